@@ -11,126 +11,169 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// AuditRecord is one accepted change. Records are chained by hash. The newest [MaxAuditRecords] are
-// in the state; each node keeps older ones itself. Its change key is Seq, 8 bytes big endian.
+// An AuditRecord is an entry in the cluster's audit log, and describes one accepted change. Each
+// record contains the hash of its predecessor, so that a modified or missing record can be detected
+// (see [VerifyAuditChain]).
+//
+// The replicated state retains the newest [MaxAuditRecords] records, and each node archives older
+// ones itself. The row key ([Change.Key]) is Seq, as 8 big-endian bytes.
 type AuditRecord struct {
-	Seq    uint64 `cbor:"1,keyasint"` // from 1, without gaps
-	Index  uint64 `cbor:"2,keyasint"` // in the log
-	Time   int64  `cbor:"3,keyasint"` // the log's, Unix milliseconds
-	Actor  Actor  `cbor:"4,keyasint"`
-	Action string `cbor:"5,keyasint"`           // "key create"
-	Target string `cbor:"6,keyasint"`           // what it was done to
-	Detail string `cbor:"7,keyasint,omitempty"` // a text, and since version 8 a tab before each fact
-	// Previous is the Hash of the record before; zero in the first.
+	Seq    uint64 `cbor:"1,keyasint"` // sequence number, starting at 1 and without gaps
+	Index  uint64 `cbor:"2,keyasint"` // log index of the command
+	Time   int64  `cbor:"3,keyasint"` // log time, in Unix milliseconds
+	Actor  Actor  `cbor:"4,keyasint"` // the requester, and the node that proposed the command
+	Action string `cbor:"5,keyasint"` // what was done, such as "key create"
+	Target string `cbor:"6,keyasint"` // what it was done to, such as the name of a key
+
+	// Detail is a human-readable text. From command version 8 on, the text is followed by
+	// attributes of the form name=value, each preceded by a tab.
+	Detail string `cbor:"7,keyasint,omitempty"`
+
+	// Previous is the Hash of the preceding record, or zero in the first record.
 	Previous dkek.Hash `cbor:"8,keyasint"`
-	// Hash is SHA-256 over "keycustodian v1 audit", 0 and the CBOR of this
-	// record with a zero Hash.
+
+	// Hash is the result of [AuditRecord.Digest].
 	Hash dkek.Hash `cbor:"9,keyasint"`
 }
 
 func (*AuditRecord) table() Table         { return TableAudit }
 func (r *AuditRecord) primaryKey() string { return uint64Key(r.Seq) }
 
-// Digest computes what Hash must be.
+// Digest computes the value that r.Hash must have: the SHA-256 of "keycustodian v1 audit", a zero
+// byte, and the CBOR encoding of the record with Hash set to zero.
 func (r AuditRecord) Digest() dkek.Hash {
 	r.Hash = dkek.Hash{}
-	enc, _ := cborModes()
+	encoder, _ := cborModes()
 	buffer := bytes.NewBuffer(make([]byte, 0, 512))
 	buffer.WriteString("keycustodian v1 audit\x00")
-	if err := enc.MarshalToBuffer(&r, buffer); err != nil {
-		return dkek.Hash{} // none of its fields can fail to encode
+	if err := encoder.MarshalToBuffer(&r, buffer); err != nil {
+		return dkek.Hash{} // unreachable: no field of a record can fail to encode
 	}
 	return sha256.Sum256(buffer.Bytes())
 }
 
-// auditAttrsSince is the first command version whose audit records have facts.
+// auditAttrsSince is the first command version in which audit records have attributes.
 const auditAttrsSince = 8
 
-// audit appends an audit record. detail is a text for people, of at most about MaxReasonLen bytes; a released one
-// stays as it is. about is the subject, with which the record can be understood by itself. The names of actor and
-// node are added to it:
+// audit appends a record of the current command to the audit log. For example:
 //
-//	t.audit("client add", name, text, client.facts(), fact("reason", reason).and("made_by", t.person(who)))
+//	t.audit("member remove", m.Name, reason, m.auditAttrs().with("reason", reason))
 //
-// Give users' text as it is. Facts for which the record has no room follow in further records. For a
-// record about a ceremony, call auditCeremony. A new action needs a row in docs/reference/audit-records.md.
-func (t *txn) audit(action, target, detail string, about ...auditAttrs) {
+// detail is a human-readable text of at most about [MaxReasonLen] bytes. It is part of the
+// replicated state, so its wording must not change once it has been released. attrLists should
+// contain enough attributes for the record to be understood on its own; audit adds those that
+// identify the actor and the proposing node. Callers can pass user input as is, because audit
+// replaces control characters in detail and in the attribute values.
+//
+// Attributes that do not fit into the record follow in continuation records, which have the action
+// "audit more". Below [auditAttrsSince], the attributes are omitted.
+//
+// Use [txn.auditCeremony] for a record about a ceremony. Every new action must be documented in
+// docs/reference/audit-records.md.
+func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 	detail = sanitiseText(detail)
 	if t.clusterVersion() < auditAttrsSince {
 		t.appendAuditRecord(action, target, detail)
 		return
 	}
-	// The first facts are in every part, so that a search for an actor or a key finds all of them.
+
+	// The common attributes are repeated in each continuation record, so that a search for an actor,
+	// a key or a ceremony's requester (subject.Asker) finds those records too.
 	name, role := t.identify(t.command.Actor.Who)
-	first := newAttrs(subject.ActorName, name)
-	rest := make(auditAttrs, 0, 8).with("actor_role", role).with(subject.NodeName, t.nodeName(t.command.Actor.Node))
+	common := newAttrs(subject.ActorName, name)
+	rest := make(auditAttrs, 0, 8).
+		with("actor_role", role).
+		with(subject.NodeName, t.nodeName(t.command.Actor.Node))
 	rest = append(rest, t.command.Workload.auditAttrs("actor")...)
-	for _, list := range about {
-		for _, f := range list {
-			if f.Value = sanitiseText(f.Value); f.Name == subject.Key || f.Name == subject.Asker {
-				first = append(first, f)
+	for _, attrs := range attrLists {
+		for _, attr := range attrs {
+			if attr.Value = sanitiseText(attr.Value); attr.Name == subject.Key || attr.Name == subject.Asker {
+				common = append(common, attr)
 			} else {
-				rest = append(rest, f)
+				rest = append(rest, attr)
 			}
 		}
 	}
-	part, rest := packAuditDetail(detail, first, rest, 0)
-	t.appendAuditRecord(action, target, part)
+
+	packed, rest := packAuditDetail(detail, common, rest, 0)
+	t.appendAuditRecord(action, target, packed)
+
+	// Each continuation record refers to the record that was just appended. It takes at least one of
+	// the remaining attributes, whatever its size, so that the loop terminates.
 	if len(rest) > 0 {
-		first = first.with(subject.Continues, formatInt(t.nextMeta.AuditSeq)).with(subject.Action, strings.ReplaceAll(action, " ", "."))
+		common = common.
+			with(subject.Continues, formatInt(t.nextMeta.AuditSeq)).
+			with(subject.Action, strings.ReplaceAll(action, " ", "."))
 	}
 	for len(rest) > 0 {
-		part, rest = packAuditDetail("", first, rest, 1)
-		t.appendAuditRecord("audit more", target, part)
+		packed, rest = packAuditDetail("", common, rest, 1)
+		t.appendAuditRecord("audit more", target, packed)
 	}
 }
 
-// packAuditDetail returns a detail with the first facts and as many of the others as fit, but no fewer than least. It
-// also returns those that are left. If there are any, the detail ends with their number.
-func packAuditDetail(text string, first, others auditAttrs, least int) (string, auditAttrs) {
-	const spare = len("\t\tmore=100000")
+// packAuditDetail builds the Detail of one audit record from text, all common attributes, and as
+// many of the others as fit, but at least minOthers of them. It returns the detail and the
+// attributes that are left over. If any are, the detail ends with an attribute "more" that gives
+// their number.
+//
+// A detail fits if it is within [MaxAuditDetailLen] as stored, and within [MaxAuditDetailJSONLen]
+// when it is encoded as JSON.
+func packAuditDetail(text string, common, others auditAttrs, minOthers int) (string, auditAttrs) {
+	// Space is reserved for the attribute "more". Its leading tab takes two bytes in JSON.
+	const reserved = len("\t\tmore=100000")
+
 	detail := append(make([]byte, 0, 256), text...)
-	for _, f := range first {
-		detail = subject.Append(detail, f)
+	for _, attr := range common {
+		detail = subject.Append(detail, attr)
 	}
-	size := subject.Size(detail)
-	for i, f := range others {
-		longer := subject.Append(detail, f)
-		size += subject.Size(longer[len(detail):])
-		if i >= least && (len(longer)+spare > MaxAuditDetailLen || size+spare > MaxAuditDetailJSONLen) {
+	jsonLen := subject.Size(detail)
+	for i, attr := range others {
+		extended := subject.Append(detail, attr)
+		jsonLen += subject.Size(extended[len(detail):])
+		if i >= minOthers && (len(extended)+reserved > MaxAuditDetailLen || jsonLen+reserved > MaxAuditDetailJSONLen) {
 			return string(subject.Append(detail, subject.Fact{Name: "more", Value: formatInt(len(others) - i)})), others[i:]
 		}
-		detail = longer
+		detail = extended
 	}
 	return string(detail), nil
 }
 
+// appendAuditRecord appends a single record to the hash chain. If the table is full, it evicts the
+// oldest record.
 func (t *txn) appendAuditRecord(action, target, detail string) {
-	r := &AuditRecord{
-		Seq: t.nextMeta.AuditSeq + 1, Index: t.logIndex, Time: t.now, Actor: t.command.Actor,
-		Action: action, Target: target, Detail: detail, Previous: t.nextMeta.AuditHead,
+	record := &AuditRecord{
+		Seq:      t.nextMeta.AuditSeq + 1,
+		Index:    t.logIndex,
+		Time:     t.now,
+		Actor:    t.command.Actor,
+		Action:   action,
+		Target:   target,
+		Detail:   detail,
+		Previous: t.nextMeta.AuditHead,
 	}
-	r.Hash = r.Digest()
-	t.nextMeta.AuditSeq, t.nextMeta.AuditHead = r.Seq, r.Hash
-	t.putRow(r)
+	record.Hash = record.Digest()
+	t.nextMeta.AuditSeq, t.nextMeta.AuditHead = record.Seq, record.Hash
+	t.putRow(record)
 	t.trimTable(TableAudit, byPrimaryKey, MaxAuditRecords, nil)
 }
 
-// VerifyAuditChain checks a run of consecutive records. previous is the hash of the record
-// before the first one. It returns the hash of the last record. Where the chain is
-// broken, the error names the record.
+// VerifyAuditChain verifies that records are consecutive and form an unbroken hash chain. previous
+// is the hash of the record that precedes the first one, or zero at the start of the audit log.
+//
+// It returns the hash of the last valid record, or previous if there is none. If the chain is
+// broken, the error names the first invalid record.
 func VerifyAuditChain(previous dkek.Hash, records iter.Seq[*AuditRecord]) (dkek.Hash, error) {
-	var seq uint64
+	var lastSeq uint64 // 0 before the first record
 	for r := range records {
 		switch {
-		case seq != 0 && r.Seq != seq+1:
-			return previous, fmt.Errorf("fsm: audit: record %d follows record %d", r.Seq, seq)
+		case lastSeq != 0 && r.Seq != lastSeq+1:
+			return previous, fmt.Errorf("fsm: audit: record %d follows record %d", r.Seq, lastSeq)
 		case r.Previous != previous:
 			return previous, fmt.Errorf("fsm: audit: record %d does not continue the chain", r.Seq)
 		case r.Digest() != r.Hash:
 			return previous, fmt.Errorf("fsm: audit: record %d was changed", r.Seq)
 		}
-		seq, previous = r.Seq, r.Hash
+		lastSeq, previous = r.Seq, r.Hash
 	}
 	return previous, nil
 }

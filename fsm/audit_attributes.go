@@ -10,29 +10,38 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// auditAttrs are the subject of an audit record. They are hashed into the state: once their command version is
-// released, their names, order and spelling never change. docs/reference/audit-records.md lists them.
+// auditAttrs is an ordered list of the name=value attributes of an [AuditRecord]. A name can occur
+// more than once. Lists are built by chaining, and passed to [txn.audit]:
+//
+//	newAttrs("serial", serial).with("reason", reason)
+//
+// Audit records are part of the replicated state, which every build must reproduce from the same
+// log. The names, order and formatting of attributes must therefore not change once their command
+// version has been released. docs/reference/audit-records.md lists them.
 type auditAttrs []subject.Fact
 
-// newAttrs returns a fact for each value that is not empty. A value must not be longer than MaxReasonLen, so a list
-// is given as several values.
+// newAttrs starts a list of attributes. The arguments are those of [auditAttrs.with].
 func newAttrs(name string, values ...string) auditAttrs { return auditAttrs(nil).with(name, values...) }
 
-func (f auditAttrs) with(name string, values ...string) auditAttrs {
+// with appends an attribute with the given name for each non-empty value, and returns the extended
+// list. A value must not be longer than [MaxReasonLen], so a list must be passed as separate values
+// and not joined into one.
+func (a auditAttrs) with(name string, values ...string) auditAttrs {
 	for _, value := range values {
 		if value != "" {
-			f = append(f, subject.Fact{Name: name, Value: value})
+			a = append(a, subject.Fact{Name: name, Value: value})
 		}
 	}
-	return f
+	return a
 }
 
-// withFormerPrefix returns the facts as what was before the change.
-func (f auditAttrs) withFormerPrefix() (was auditAttrs) {
-	for _, x := range f {
-		was = was.with("former_"+x.Name, x.Value)
+// withFormerPrefix returns a copy of the list with "former_" before each name. The prefix marks the
+// values from before a change.
+func (a auditAttrs) withFormerPrefix() (prefixed auditAttrs) {
+	for _, attr := range a {
+		prefixed = prefixed.with("former_"+attr.Name, attr.Value)
 	}
-	return was
+	return prefixed
 }
 
 func formatInt[N int | int64 | uint64](n N) string { return strconv.FormatInt(int64(n), 10) }
@@ -41,7 +50,8 @@ func formatUnixMilli(ms int64) string {
 	return time.UnixMilli(ms).UTC().Format("2006-01-02T15:04:05.000Z")
 }
 
-// valueIf returns a value if a condition holds, and otherwise the empty one that makes no fact.
+// valueIf returns value if condition is true. Otherwise it returns "", for which [auditAttrs.with]
+// adds no attribute.
 func valueIf(condition bool, value string) string {
 	if condition {
 		return value
@@ -49,63 +59,69 @@ func valueIf(condition bool, value string) string {
 	return ""
 }
 
-// nameAndRole says who has a key in this state.
-func (v *View) nameAndRole(who dkek.Fingerprint) (name, role string) {
-	if o, ok := v.Operator(who); ok {
-		return o.Name, "operator"
+// nameAndRole returns the name and the role of the operator, client or member with the given
+// fingerprint, or empty strings if there is none. A member is also found by its previous node key.
+func (v *View) nameAndRole(fingerprint dkek.Fingerprint) (name, role string) {
+	if operator, ok := v.Operator(fingerprint); ok {
+		return operator.Name, "operator"
 	}
-	if c, ok := v.Client(who); ok {
-		return c.Name, string(c.Role)
+	if client, ok := v.Client(fingerprint); ok {
+		return client.Name, string(client.Role)
 	}
 	for m := range v.Members() {
-		if m.Fingerprint == who || m.Former == who && who != (dkek.Fingerprint{}) {
+		if m.Fingerprint == fingerprint || m.Former == fingerprint && fingerprint != (dkek.Fingerprint{}) {
 			return m.Name, "member"
 		}
 	}
 	return "", ""
 }
 
-// identify is nameAndRole before the command, which may have removed the key, or else after it.
-func (t *txn) identify(who dkek.Fingerprint) (name, role string) {
-	if name, role = t.before.nameAndRole(who); name == "" {
-		return t.nameAndRole(who)
+// identify is like [View.nameAndRole], but also finds an identity that the current command has
+// removed. It searches the state from before the command first, and then the updated state.
+func (t *txn) identify(fingerprint dkek.Fingerprint) (name, role string) {
+	if name, role = t.before.nameAndRole(fingerprint); name == "" {
+		return t.nameAndRole(fingerprint)
 	}
 	return name, role
 }
 
-// formatIdentity names a key as NAME:FINGERPRINT. The name is empty if the key is nobody's.
-func (t *txn) formatIdentity(who dkek.Fingerprint) string {
-	name, _ := t.identify(who)
-	return name + ":" + who.String()
+// formatIdentity formats an operator, client or member as NAME:FINGERPRINT. NAME is empty if the
+// fingerprint is unknown.
+func (t *txn) formatIdentity(fingerprint dkek.Fingerprint) string {
+	name, _ := t.identify(fingerprint)
+	return name + ":" + fingerprint.String()
 }
 
+// formatIdentity formats the operator as NAME:FINGERPRINT.
 func (o Operator) formatIdentity() string { return o.Name + ":" + o.Fingerprint().String() }
 
 func formatOperators(operators []Operator) (list []string) {
-	for _, o := range operators {
-		list = append(list, o.formatIdentity())
+	for _, operator := range operators {
+		list = append(list, operator.formatIdentity())
 	}
 	return list
 }
 
+// formatSigners formats the signer of each approval as NAME:FINGERPRINT.
 func (t *txn) formatSigners(approvals []Approval) (list []string) {
-	for _, a := range approvals {
-		list = append(list, t.formatIdentity(a.Operator))
+	for _, approval := range approvals {
+		list = append(list, t.formatIdentity(approval.Operator))
 	}
 	return list
 }
 
+// nodeName returns the name of a current or removed member, or "" if the ID is unknown.
 func (t *txn) nodeName(id dkek.NodeID) string {
 	if m, ok := t.Member(id); ok {
 		return m.Name
 	}
-	if gone, ok := t.Removed(id); ok {
-		return gone.Name
+	if removed, ok := t.Removed(id); ok {
+		return removed.Name
 	}
 	return ""
 }
 
-// formatNode names a member as NAME:ID.
+// formatNode formats a current or removed member as NAME:ID.
 func (t *txn) formatNode(id dkek.NodeID) string { return t.nodeName(id) + ":" + id.String() }
 
 func (t *txn) formatNodes(ids ...dkek.NodeID) (list []string) {
@@ -116,16 +132,19 @@ func (t *txn) formatNodes(ids ...dkek.NodeID) (list []string) {
 }
 
 func (t *txn) formatHolders(holders []dkek.Holder) (list []string) {
-	for _, h := range holders {
-		list = append(list, t.formatNode(h.Node))
+	for _, holder := range holders {
+		list = append(list, t.formatNode(holder.Node))
 	}
 	return list
 }
 
 func (m *Member) auditAttrs() auditAttrs {
-	return newAttrs("member", m.Name+":"+m.ID.String()).with("fingerprint", m.Fingerprint.String()).with("address", m.Addr)
+	return newAttrs("member", m.Name+":"+m.ID.String()).
+		with("fingerprint", m.Fingerprint.String()).
+		with("address", m.Addr)
 }
 
+// auditAttrs identifies the device. It returns nil if d is nil.
 func (d *Device) auditAttrs() auditAttrs {
 	if d == nil {
 		return nil
@@ -133,66 +152,81 @@ func (d *Device) auditAttrs() auditAttrs {
 	return newAttrs("device_kind", d.Kind).with("serial", d.Serial)
 }
 
-func (x *Token) auditAttrs() auditAttrs {
-	return newAttrs("fingerprint", x.Fingerprint.String()).with("expires", formatUnixMilli(x.Expires))
+func (tok *Token) auditAttrs() auditAttrs {
+	return newAttrs("fingerprint", tok.Fingerprint.String()).with("expires", formatUnixMilli(tok.Expires))
 }
 
+// permissionAttrs describes the client's verbs, its expiry ("ends") if it has one, and the prefixes
+// of the key names that it may use.
 func (c *Client) permissionAttrs() auditAttrs {
-	f := newAttrs("verbs", c.Verbs.String()).with("ends", valueIf(c.Ends != 0, formatUnixMilli(c.Ends)))
+	attrs := newAttrs("verbs", c.Verbs.String()).with("ends", valueIf(c.Ends != 0, formatUnixMilli(c.Ends)))
 	for _, prefix := range c.Prefixes {
-		f = f.with("prefix", prefix+"*") // the empty prefix, which allows all keys, must be seen too
+		// Without the "*", the empty prefix, which allows all keys, would be omitted.
+		attrs = attrs.with("prefix", prefix+"*")
 	}
-	return f
+	return attrs
 }
 
+// auditAttrs describes the client's identity, permissions, login settings and usage limits.
 func (c *Client) auditAttrs() auditAttrs {
-	f := newAttrs("fingerprint", c.Fingerprint.String()).with("role", string(c.Role)).with("auth", string(c.Auth))
-	f = append(append(f, c.permissionAttrs()...), c.Login.auditAttrs()...)
+	attrs := newAttrs("fingerprint", c.Fingerprint.String()).with("role", string(c.Role)).with("auth", string(c.Auth))
+	attrs = append(append(attrs, c.permissionAttrs()...), c.Login.auditAttrs()...)
 	for _, limit := range c.Limits {
-		f = f.with("limit", limit.summary())
+		attrs = attrs.with("limit", limit.summary())
 	}
-	return f
+	return attrs
 }
 
-func labelAttrs(labels []Label) (f auditAttrs) {
-	for _, l := range labels {
-		f = f.with("label", l.Key+"="+l.Value)
+func labelAttrs(labels []Label) (attrs auditAttrs) {
+	for _, label := range labels {
+		attrs = attrs.with("label", label.Key+"="+label.Value)
 	}
-	return f
+	return attrs
 }
 
-// auditAttrs has the fingerprint that the ceremonies about the version name.
+// auditAttrs identifies the material of a key version, by the same fingerprint that appears in
+// requests to approve an operation with that version.
 func (m *Material) auditAttrs() auditAttrs {
 	return newAttrs("key_fingerprint", m.Fingerprint().String())
 }
 
+// keyAttrs describes a key's settings and labels. The attribute only_for lists the clients to which
+// the key is restricted, if any.
 func (t *txn) keyAttrs(key *Key) auditAttrs {
-	f := newAttrs("usage", key.Usage.String()).with("copies", valueIf(key.Policy.Copies != 0, formatInt(key.Policy.Copies))).with("legacy", valueIf(key.Legacy, "true"))
+	attrs := newAttrs("usage", key.Usage.String()).
+		with("copies", valueIf(key.Policy.Copies != 0, formatInt(key.Policy.Copies))).
+		with("legacy", valueIf(key.Legacy, "true"))
 	for _, client := range key.Policy.Clients {
-		f = f.with("only_for", t.formatIdentity(client))
+		attrs = attrs.with("only_for", t.formatIdentity(client))
 	}
-	return append(f, labelAttrs(key.Labels)...)
+	return append(attrs, labelAttrs(key.Labels)...)
 }
 
-// changedVersionAttrs lists the versions of a key whose state the command has changed, as runs such as 1-3.
-func (t *txn) changedVersionAttrs(key *Key) (f auditAttrs) {
+// changedVersionAttrs lists the versions of key whose state the current command has changed. There
+// is one attribute for each range of consecutive version numbers, such as "1-3".
+func (t *txn) changedVersionAttrs(key *Key) (attrs auditAttrs) {
 	var changed []uint64
-	for v := range t.Versions(key.ID) {
-		if old, ok := t.before.Version(key.ID, v.N); ok && old.State != v.State {
-			changed = append(changed, v.N)
+	for version := range t.Versions(key.ID) {
+		if old, ok := t.before.Version(key.ID, version.N); ok && old.State != version.State {
+			changed = append(changed, version.N)
 		}
 	}
-	for run := range strings.SplitSeq(string(FormatVersionRanges(changed)), ",") {
-		f = f.with("versions", run)
+	for versionRange := range strings.SplitSeq(string(FormatVersionRanges(changed)), ",") {
+		attrs = attrs.with("versions", versionRange)
 	}
-	return f
+	return attrs
 }
 
+// auditAttrs describes an approval rule: how many approvals it requires, from whom, and whether the
+// requester's own approval is excluded.
 func (r KeyRule) auditAttrs() auditAttrs {
-	return newAttrs("rule_approvals", formatInt(r.Approvals)).with("rule_approver", formatOperators(r.Named())...).with("excludes_asker", valueIf(r.ExcludesAsker, "true"))
+	return newAttrs("rule_approvals", formatInt(r.Approvals)).
+		with("rule_approver", formatOperators(r.Named())...).
+		with("excludes_asker", valueIf(r.ExcludesAsker, "true"))
 }
 
-// auditAttrs has every setting with the value that is in force, always in the same order.
+// auditAttrs describes the policy's settings, except for Rebuilding and RequireAudit. No value is
+// empty, so every policy yields the same names in the same order. [txn.diffProposal] relies on that.
 func (p Policy) auditAttrs() auditAttrs {
 	return newAttrs("copies", formatInt(p.CopiesOrDefault())).
 		with("stale_for_ms", formatInt(p.StaleTime().Milliseconds())).
@@ -202,25 +236,36 @@ func (p Policy) auditAttrs() auditAttrs {
 		with("dual_control", strconv.FormatBool(p.DualControl))
 }
 
-// clusterAttrs say who governs the cluster, and how. Its first record cannot: that has command version 1.
+// clusterAttrs describes the whole cluster: its operators, members and policy. The record of each
+// [VersionRaise] includes these attributes, because a cluster normally starts at command version 1,
+// at which the record of its creation cannot have any.
 func (t *txn) clusterAttrs() auditAttrs {
-	c := t.cluster()
-	f := newAttrs("command_version", formatInt(c.Version)).with("incarnation", formatInt(c.Incarnation)).
-		with("approvals", formatInt(c.Operators.Approvals)).with("operator", formatOperators(c.Operators.Operators)...)
+	cluster := t.cluster()
+	attrs := newAttrs("command_version", formatInt(cluster.Version)).
+		with("incarnation", formatInt(cluster.Incarnation)).
+		with("approvals", formatInt(cluster.Operators.Approvals)).
+		with("operator", formatOperators(cluster.Operators.Operators)...)
 	for m := range t.Members() {
-		f = f.with("member", t.formatNode(m.ID))
+		attrs = attrs.with("member", t.formatNode(m.ID))
 	}
-	for _, id := range c.RebuiltFrom {
-		f = f.with("rebuilt_from", id.String())
+	for _, id := range cluster.RebuiltFrom {
+		attrs = attrs.with("rebuilt_from", id.String())
 	}
-	return append(f, c.Policy.auditAttrs()...).with("rebuilding", valueIf(c.Policy.Rebuilding, "true")).
-		with("require_audit", valueIf(c.Policy.RequireAudit, "true"))
+	return append(attrs, cluster.Policy.auditAttrs()...).
+		with("rebuilding", valueIf(cluster.Policy.Rebuilding, "true")).
+		with("require_audit", valueIf(cluster.Policy.RequireAudit, "true"))
 }
 
-func (t *txn) recoveryAttrs(s *RecoverStatement, approvals []Approval) auditAttrs {
-	f := newAttrs("reason", s.Reason).with("approved_by", t.formatSigners(approvals)...).with("lost", t.formatNodes(s.Lost...)...)
-	if r := s.Restore; r != nil {
-		f = f.with("backup", valueIf(r.Backup != dkek.Hash{}, r.Backup.String())).with("entries_lost", formatInt(r.Loses)).with("back", t.formatNodes(r.Back...)...)
+// recoveryAttrs describes a recovery or a restore, and the cluster that results from it. The
+// attribute "lost" lists the members that are removed, and "back" those that a restore reinstates.
+func (t *txn) recoveryAttrs(statement *RecoverStatement, approvals []Approval) auditAttrs {
+	attrs := newAttrs("reason", statement.Reason).
+		with("approved_by", t.formatSigners(approvals)...).
+		with("lost", t.formatNodes(statement.Lost...)...)
+	if terms := statement.Restore; terms != nil {
+		attrs = attrs.with("backup", valueIf(terms.Backup != dkek.Hash{}, terms.Backup.String())).
+			with("entries_lost", formatInt(terms.Loses)).
+			with("back", t.formatNodes(terms.Back...)...)
 	}
-	return append(f, t.clusterAttrs()...)
+	return append(attrs, t.clusterAttrs()...)
 }

@@ -10,190 +10,265 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// auditCeremony appends a record whose target is a ceremony. It says what the ceremony is about.
-func (t *txn) auditCeremony(action string, c *Ceremony, detail string, more ...auditAttrs) {
-	t.audit(action, c.ID.String(), detail, t.ceremonyAttrs(c.Open), slices.Concat(more...))
+// This file describes ceremonies in the audit log. Every record about a ceremony repeats the main
+// points of its [CeremonyRequest] as name=value attributes, so that the record can be understood on
+// its own. [txn.ceremonyAttrs] builds the attributes that all ceremonies have, and adds those of the
+// ceremony's kind, for which it calls a function such as [txn.keyExportAttrs].
+//
+// The attributes are part of the replicated state, so their names, values and order must not change
+// (see [auditAttrs]). docs/reference/audit-records.md lists them.
+
+// auditCeremony appends an audit record whose target is the ceremony c. The record has the
+// attributes that describe the ceremony, followed by extra.
+func (t *txn) auditCeremony(action string, c *Ceremony, detail string, extra ...auditAttrs) {
+	t.audit(action, c.ID.String(), detail, t.ceremonyAttrs(c.Open), slices.Concat(extra...))
 }
 
-// ceremonyAttrs say what an Open asks for, who asked, and why.
-func (t *txn) ceremonyAttrs(open []byte) auditAttrs {
+// ceremonyAttrs describes an encoded ceremony request: what is requested, by whom, and why. It
+// returns nil if the request is malformed or the command version has no attributes.
+func (t *txn) ceremonyAttrs(encodedReq []byte) auditAttrs {
 	if t.clusterVersion() < auditAttrsSince {
 		return nil
 	}
-	o, err := parseCeremonyRequest(open)
+	req, err := parseCeremonyRequest(encodedReq)
 	if err != nil {
 		return nil
 	}
-	f := newAttrs("ceremony", o.Ceremony.String()).with("ceremony_kind", o.Kind.String()).with(subject.Asker, t.formatRequester(o)).with(subject.Key, o.KeyName())
-	f = append(f, o.workload().auditAttrs(subject.Asker)...)
-	if describe := o.Kind.spec().auditAttrs; describe != nil {
-		f = append(f, describe(t, o)...)
+
+	attrs := newAttrs("ceremony", req.Ceremony.String()).
+		with("ceremony_kind", req.Kind.String()).
+		with(subject.Asker, t.formatRequester(req)).
+		with(subject.Key, req.KeyName())
+	attrs = append(attrs, req.workload().auditAttrs(subject.Asker)...)
+	if kindAttrs := req.Kind.spec().auditAttrs; kindAttrs != nil {
+		attrs = append(attrs, kindAttrs(t, req)...)
 	}
-	return f.with("reason", o.Reason)
+	return attrs.with("reason", req.Reason)
 }
 
-func (t *txn) keyExportAttrs(o *CeremonyRequest) auditAttrs {
-	return newAttrs("version", formatInt(o.Export.N)).with("to", t.formatIdentity(o.Export.To))
+// keyExportAttrs describes a key export: the key version, and who may fetch it.
+func (t *txn) keyExportAttrs(req *CeremonyRequest) auditAttrs {
+	return newAttrs("version", formatInt(req.Export.N)).with("to", t.formatIdentity(req.Export.To))
 }
 
-func (t *txn) rewrapAttrs(o *CeremonyRequest) auditAttrs {
-	return newAttrs("writer", t.formatNode(o.Rewrap.Writer)).with("former_kcv", o.Rewrap.Former.KCV.String()).
+// rewrapAttrs describes a rewrap, which wraps the keys under the new DKEK after a rekey. A rewrap
+// reconstructs the DKEKs in a host's memory, which the attribute host_has_dkek points out.
+func (t *txn) rewrapAttrs(req *CeremonyRequest) auditAttrs {
+	return newAttrs("writer", t.formatNode(req.Rewrap.Writer)).
+		with("former_kcv", req.Rewrap.Former.KCV.String()).
 		with("host_has_dkek", "true")
 }
 
-// rekeyAttrs say whether a reshare generates a new DKEK or retires the former one.
-func (*txn) rekeyAttrs(o *CeremonyRequest) auditAttrs {
+// rekeyAttrs describes a reshare that generates a new DKEK or retires the former one. It returns nil
+// for an ordinary reshare.
+func (*txn) rekeyAttrs(req *CeremonyRequest) auditAttrs {
 	switch {
-	case o.Plan.IsRekey():
-		return newAttrs("new_dkek", "true").with("former_kcv", o.Source.KCV.String())
-	case o.Retire != dkek.KCV{}:
-		return newAttrs("retires", "true").with("former_kcv", o.Retire.String())
+	case req.Plan.IsRekey():
+		return newAttrs("new_dkek", "true").with("former_kcv", req.Source.KCV.String())
+	case req.Retire != dkek.KCV{}:
+		return newAttrs("retires", "true").with("former_kcv", req.Retire.String())
 	}
 	return nil
 }
 
-func (t *txn) operatorChangeAttrs(o *CeremonyRequest) auditAttrs {
-	added, removed, settings := t.diffProposal(o)
-	return append(newAttrs("operator_added", formatOperators(added)...).with("operator_removed", formatOperators(removed)...), settings...)
+// operatorChangeAttrs describes a proposed change of the operators or the policy.
+func (t *txn) operatorChangeAttrs(req *CeremonyRequest) auditAttrs {
+	added, removed, settings := t.diffProposal(req)
+	return append(
+		newAttrs("operator_added", formatOperators(added)...).with("operator_removed", formatOperators(removed)...),
+		settings...)
 }
 
-// formatRequester names who asked for a ceremony, according to the member that opened it.
-func (t *txn) formatRequester(o *CeremonyRequest) string {
-	if by, ok := o.boundRequester(); ok {
-		return t.formatIdentity(by)
+// formatRequester returns the requester of a ceremony as NAME:FINGERPRINT. The requester is not
+// verified: the result is what the member that opened the ceremony put into the request.
+func (t *txn) formatRequester(req *CeremonyRequest) string {
+	// Some kinds of request, such as a key export, have a field for the requester's fingerprint.
+	if requester, ok := req.boundRequester(); ok {
+		return t.formatIdentity(requester)
 	}
-	name := marker.Requester(o.Purpose)
+
+	// Other requests can name an operator in their purpose, as in "asked for by alice". If there is
+	// no such name, the member that opened the ceremony counts as the requester.
+	name := marker.Requester(req.Purpose)
 	if ValidateName(name) != nil {
-		return t.formatIdentity(o.Opener.Fingerprint)
+		return t.formatIdentity(req.Opener.Fingerprint)
 	}
-	for _, operator := range t.operatorSetRecordFor(o).Set.Operators {
+	for _, operator := range t.operatorSetRecordFor(req).Set.Operators {
 		if operator.Name == name {
 			return operator.formatIdentity()
 		}
 	}
-	return name + ":"
+	return name + ":" // no operator has this name, so the fingerprint is left empty
 }
 
-// operatorSetRecordFor returns the operators and the policy under which a ceremony was opened.
-func (t *txn) operatorSetRecordFor(o *CeremonyRequest) *OperatorSetRecord {
-	if record, ok := getRow[*OperatorSetRecord](&t.View, TableGoverns, uint64Key(o.Govern.Number)); ok {
+// operatorSetRecordFor returns the operators and the policy under which a ceremony was opened, to
+// which req.Govern refers. If the state has no such record, it returns an empty one.
+func (t *txn) operatorSetRecordFor(req *CeremonyRequest) *OperatorSetRecord {
+	if record, ok := getRow[*OperatorSetRecord](&t.View, TableGoverns, uint64Key(req.Govern.Number)); ok {
 		return record
 	}
 	return &OperatorSetRecord{}
 }
 
+// auditAttrs describes the key operation for which approval is requested.
 func (u *KeyUse) auditAttrs() auditAttrs {
-	f := newAttrs("use", string(u.Action)).with("version", valueIf(u.N != 0, formatInt(u.N))).
+	attrs := newAttrs("use", string(u.Action)).
+		with("version", valueIf(u.N != 0, formatInt(u.N))).
 		with("versions", valueIf(u.N == 0 && u.Ranges == "", "1-"+formatInt(u.Newest))+string(u.Ranges)).
-		with("count", valueIf(u.Count != 0, formatInt(u.Count))).with("wait_ms", valueIf(u.After != 0, formatInt(u.After)))
+		with("count", valueIf(u.Count != 0, formatInt(u.Count))).
+		with("wait_ms", valueIf(u.After != 0, formatInt(u.After)))
+	// A request to enable or delete versions (the verb Manage) has no fingerprint of key material.
 	if u.Action.Verb() != Manage {
-		f = f.with("key_fingerprint", u.Material.String())
+		attrs = attrs.with("key_fingerprint", u.Material.String())
 	}
-	return append(f, u.Input.auditAttrs()...)
+	return append(attrs, u.Input.auditAttrs()...)
 }
 
+// auditAttrs describes the input of a key operation. It returns nil if i is nil.
 func (i *UseInput) auditAttrs() auditAttrs {
 	if i == nil {
 		return nil
 	}
-	return newAttrs("digest", hex.EncodeToString(i.Digest)).with("digest_hash", i.Hash).with("scheme", i.Scheme).with("additional", hex.EncodeToString(i.Additional))
+	return newAttrs("digest", hex.EncodeToString(i.Digest)).
+		with("digest_hash", i.Hash).
+		with("scheme", i.Scheme).
+		with("additional", hex.EncodeToString(i.Additional))
 }
 
+// permitAttrs describes a change that requires approval under dual control. p must be valid, which
+// means that exactly one of Client, Token, Delete, Remove and Device is set.
 func (t *txn) permitAttrs(p *Permit) auditAttrs {
-	f := newAttrs("change", p.String())
+	attrs := newAttrs("change", p.String())
 	switch {
 	case p.Client != nil:
-		return slices.Concat(f.with("client", p.Client.Name), p.Client.auditAttrs(), p.Before.auditAttrs().withFormerPrefix())
+		return slices.Concat(
+			attrs.with("client", p.Client.Name),
+			p.Client.auditAttrs(),
+			p.Before.auditAttrs().withFormerPrefix(),
+		)
 	case p.Token != nil:
-		return f.with("token", p.Token.Name).with("lifetime_s", formatInt(p.Token.Seconds))
+		return attrs.with("token", p.Token.Name).with("lifetime_s", formatInt(p.Token.Seconds))
 	case p.Delete != nil:
-		return append(f.with(subject.Key, p.Delete.Name), p.Delete.auditAttrs()...)
+		return append(attrs.with(subject.Key, p.Delete.Name), p.Delete.auditAttrs()...)
 	case p.Remove != nil:
-		return f.with("member", t.formatNode(p.Remove.Node))
+		return attrs.with("member", t.formatNode(p.Remove.Node))
 	}
-	d := p.Device
-	return f.with("member", t.formatNode(d.Node)).with("device_kind", d.Kind).with("serial", d.Serial).with("slot", valueIf(d.Act == ActDelete, formatInt(int64(d.Slot))))
+	device := p.Device
+	return attrs.with("member", t.formatNode(device.Node)).
+		with("device_kind", device.Kind).
+		with("serial", device.Serial).
+		with("slot", valueIf(device.Act == ActDelete, formatInt(int64(device.Slot))))
 }
 
+// auditAttrs describes the client in a [Permit]. It returns nil if the receiver is nil.
 func (r *ClientPermissions) auditAttrs() auditAttrs {
 	if r == nil {
 		return nil
 	}
-	return append(newAttrs("valid_for_ms", valueIf(r.ValidFor != 0, formatInt(r.ValidFor))), r.toClient().auditAttrs()...)
+	return append(
+		newAttrs("valid_for_ms", valueIf(r.ValidFor != 0, formatInt(r.ValidFor))),
+		r.toClient().auditAttrs()...)
 }
 
-// diffProposal compares a proposal with what was in force. A setting that changes is there twice: with its
-// new value, and under former_NAME.
-func (t *txn) diffProposal(o *CeremonyRequest) (added, removed []Operator, settings auditAttrs) {
-	former, next := t.operatorSetRecordFor(o), o.Proposal
-	without := func(list, others []Operator) []Operator {
-		return slices.DeleteFunc(slices.Clone(list), func(x Operator) bool {
-			return slices.ContainsFunc(others, func(y Operator) bool { return x.Name == y.Name && slices.Equal(x.Public, y.Public) })
+// diffProposal compares the proposal in req with the operators and the policy under which the
+// ceremony was opened. An operator whose name or key changes is both removed and added. Each
+// changed setting yields two attributes: NAME with the new value, and former_NAME with the old one.
+func (t *txn) diffProposal(req *CeremonyRequest) (added, removed []Operator, settings auditAttrs) {
+	old, proposal := t.operatorSetRecordFor(req), req.Proposal
+	subtract := func(list, others []Operator) []Operator {
+		return slices.DeleteFunc(slices.Clone(list), func(a Operator) bool {
+			return slices.ContainsFunc(others, func(b Operator) bool {
+				return a.Name == b.Name && slices.Equal(a.Public, b.Public)
+			})
 		})
 	}
-	was := former.Policy.auditAttrs().with("approvals", formatInt(former.Set.Approvals))
-	for i, is := range next.Policy.auditAttrs().with("approvals", formatInt(next.Approvals)) {
-		if is != was[i] {
-			settings = settings.with(is.Name, is.Value).with("former_"+is.Name, was[i].Value)
+
+	// Both lists have the same attribute names in the same order, so they can be compared by index.
+	oldAttrs := old.Policy.auditAttrs().with("approvals", formatInt(old.Set.Approvals))
+	for i, attr := range proposal.Policy.auditAttrs().with("approvals", formatInt(proposal.Approvals)) {
+		if attr != oldAttrs[i] {
+			settings = settings.with(attr.Name, attr.Value).with("former_"+attr.Name, oldAttrs[i].Value)
 		}
 	}
-	if next.EndsRebuild {
+
+	// Policy.auditAttrs does not include the following two settings.
+	if proposal.EndsRebuild {
 		settings = settings.with("rebuilding", "false").with("former_rebuilding", "true")
 	}
-	if is := next.Policy.RequireAudit; is != former.Policy.RequireAudit {
-		settings = settings.with("require_audit", strconv.FormatBool(is)).
-			with("former_require_audit", strconv.FormatBool(!is))
+	if requireAudit := proposal.Policy.RequireAudit; requireAudit != old.Policy.RequireAudit {
+		settings = settings.with("require_audit", strconv.FormatBool(requireAudit)).
+			with("former_require_audit", strconv.FormatBool(!requireAudit))
 	}
-	return without(next.Operators, former.Set.Operators), without(former.Set.Operators, next.Operators), settings
+	return subtract(proposal.Operators, old.Set.Operators), subtract(old.Set.Operators, proposal.Operators), settings
 }
 
-// auditOperatorChange gives each change that an approved proposal makes a record of its own, on which an alert can be set.
-func (t *txn) auditOperatorChange(open []byte, approvals []Approval) {
-	o, err := parseCeremonyRequest(open)
+// auditOperatorChange records an approved change of the operators or the policy. It appends one
+// record for each removed or added operator, and one for all changed settings, so that monitoring
+// can alert on each of these actions. It does nothing below [auditAttrsSince].
+func (t *txn) auditOperatorChange(encodedReq []byte, approvals []Approval) {
+	req, err := parseCeremonyRequest(encodedReq)
 	if err != nil || t.clusterVersion() < auditAttrsSince {
 		return
 	}
-	why := newAttrs("ceremony", o.Ceremony.String()).with(subject.Asker, t.formatRequester(o)).with("approved_by", t.formatSigners(approvals)...).with("reason", o.Reason)
-	added, removed, settings := t.diffProposal(o)
+	common := newAttrs("ceremony", req.Ceremony.String()).
+		with(subject.Asker, t.formatRequester(req)).
+		with("approved_by", t.formatSigners(approvals)...).
+		with("reason", req.Reason)
+
+	added, removed, settings := t.diffProposal(req)
 	for _, operator := range removed {
-		t.audit("operator remove", operator.Name, "", newAttrs("fingerprint", operator.Fingerprint().String()), why)
+		t.audit("operator remove", operator.Name, "", newAttrs("fingerprint", operator.Fingerprint().String()), common)
 	}
 	for _, operator := range added {
-		t.audit("operator add", operator.Name, "", newAttrs("fingerprint", operator.Fingerprint().String()), why)
+		t.audit("operator add", operator.Name, "", newAttrs("fingerprint", operator.Fingerprint().String()), common)
 	}
 	if len(settings) > 0 {
-		t.audit("policy change", t.cluster().Name, "", settings, why)
+		t.audit("policy change", t.cluster().Name, "", settings, common)
 	}
 }
 
-// ceremonyOpenAttrs say whom a new ceremony waits for and how long, and where its shares will go.
-func (t *txn) ceremonyOpenAttrs(c *Ceremony, o *CeremonyRequest) auditAttrs {
+// ceremonyOpenAttrs returns the additional attributes for the record of a newly opened ceremony:
+// when it expires, who can approve it, and who will receive shares.
+func (t *txn) ceremonyOpenAttrs(c *Ceremony, req *CeremonyRequest) auditAttrs {
 	if t.clusterVersion() < auditAttrsSince {
 		return nil
 	}
-	set := t.cluster().Operators
-	f := newAttrs("expires", formatUnixMilli(o.Expires)).with("approvals_needed", formatInt(t.Needed(c, o, set)))
-	signers := withRuleClients(set, t.RuleOf(o)).Operators
+	operators := t.cluster().Operators
+	attrs := newAttrs("expires", formatUnixMilli(req.Expires)).
+		with("approvals_needed", formatInt(t.Needed(c, req, operators)))
+
+	// The possible approvers are the operators and the clients that the key's rule names. A key that
+	// occurs in both groups is listed once.
+	signers := withRuleClients(operators, t.RuleOf(req)).Operators
 	for i, signer := range signers {
 		if !signer.keyIsIn(signers[:i]) && t.Awaits(c, signer.Fingerprint()) {
-			f = f.with("can_approve", signer.formatIdentity())
+			attrs = attrs.with("can_approve", signer.formatIdentity())
 		}
 	}
-	f = f.with("recipient", t.formatNodes(c.Recipients...)...).with("writer", t.formatNodes(o.Quorum...)...)
+
+	attrs = attrs.with("recipient", t.formatNodes(c.Recipients...)...).
+		with("writer", t.formatNodes(req.Quorum...)...) // the holders that write the files of a DKEK export
 	switch {
-	case o.Plan != nil:
-		f = f.with("epoch", formatInt(o.Plan.Epoch)).with("threshold", formatInt(o.Plan.Threshold)).with("from_files", valueIf(len(o.Files) > 0, "true"))
-	case o.Successor != nil:
-		f = f.with("next_holder", t.formatHolders(o.Successor.Holders)...).with("threshold", formatInt(o.Successor.Threshold))
-	case o.Escrow != nil:
-		f = f.with("threshold", formatInt(o.Escrow.Plan.Threshold))
-		for _, p := range o.Escrow.People {
-			f = f.with("person", p.Name+":"+p.Recipient)
+	case req.Plan != nil: // the creation of the DKEK, or a reshare
+		attrs = attrs.with("epoch", formatInt(req.Plan.Epoch)).
+			with("threshold", formatInt(req.Plan.Threshold)).
+			with("from_files", valueIf(len(req.Files) > 0, "true"))
+	case req.Successor != nil: // a provision whose approvals also cover the reshare that follows it
+		attrs = attrs.with("next_holder", t.formatHolders(req.Successor.Holders)...).
+			with("threshold", formatInt(req.Successor.Threshold))
+	case req.Escrow != nil: // an escrow, which deals shares to people
+		attrs = attrs.with("threshold", formatInt(req.Escrow.Plan.Threshold))
+		for _, person := range req.Escrow.People {
+			attrs = attrs.with("person", person.Name+":"+person.Recipient)
 		}
 	}
-	if o.Cites != nil {
-		f = f.with("approved_in", o.Cites.Ceremony.String())
+	if req.Cites != nil { // a reshare that was approved as part of its parent ceremony, a provision
+		attrs = attrs.with("approved_in", req.Cites.Ceremony.String())
 	}
-	// A marker shows only in the reason, since the records of released commands must not change.
-	return f.with("accept_outage", valueIf(o.AcceptOutage, "true")).with("allow_collection", valueIf(o.AllowCollection, "true"))
+
+	// A phrase in the request's reason can have the same effect as each of these flags (see
+	// [CeremonyRequest.AcceptsOutage]). Such a phrase must not set the attribute, because replaying
+	// the log of an earlier release would then produce different records.
+	return attrs.with("accept_outage", valueIf(req.AcceptOutage, "true")).
+		with("allow_collection", valueIf(req.AllowCollection, "true"))
 }

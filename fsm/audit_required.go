@@ -1,46 +1,61 @@
 package fsm
 
+// Nodes send their audit records to external destinations, called sinks. If the policy has
+// [Policy.RequireAudit], a node refuses key operations and audited changes unless it has a working
+// required sink. Sinks are local settings, so each node enforces this for itself. The replicated
+// state stores the setting, and ensures that a [Proposal] cannot turn it off unnoticed.
+
 // RequireAuditSince is the first command version that has [Policy.RequireAudit].
 const RequireAuditSince = 13
 
-// RequiresAudit reports whether the current policy has [Policy.RequireAudit].
+// RequiresAudit reports whether [Policy.RequireAudit] is set in the current policy.
 func (v *View) RequiresAudit() bool { return v.clusterRow != nil && v.clusterRow.Policy.RequireAudit }
 
-// hasRequireAuditField reports whether a proposal has a field that requires [RequireAuditSince]. p may be nil.
+// hasRequireAuditField reports whether the proposal sets a field that was introduced in command
+// version [RequireAuditSince]. It returns false if p is nil.
 func (p *Proposal) hasRequireAuditField() bool {
 	return p != nil && (p.Policy.RequireAudit || p.EndsRequireAudit)
 }
 
-// checkEndsRequireAudit refuses a proposal that turns required auditing off without declaring it. Such a proposal could
-// come from a program that does not know the setting, and an approver's older program would not show the change.
+// checkEndsRequireAudit checks that a proposal sets EndsRequireAudit if and only if it turns
+// required auditing off.
+//
+// A proposal contains the entire new policy. Without this check, a program that predates the setting
+// would turn it off by omitting it, and an approver's older program would not display that change.
 func (t *txn) checkEndsRequireAudit(p *Proposal) *Error {
-	if ends := t.RequiresAudit() && !p.Policy.RequireAudit; ends != p.EndsRequireAudit {
-		return refuse(BadRequest, "a proposal must set EndsRequireAudit if it turns required auditing off, and only then")
+	if turnsOff := t.RequiresAudit() && !p.Policy.RequireAudit; turnsOff != p.EndsRequireAudit {
+		return refuse(BadRequest,
+			"a proposal must set EndsRequireAudit if it turns required auditing off, and only then")
 	}
 	return nil
 }
 
-// OnlyEndsRequireAudit reports whether a command opens or approves a ceremony that turns [Policy.RequireAudit] off and
-// changes nothing else. Nodes must propose such a command whatever the state of their audit sinks. Otherwise a cluster
-// in which no node has a working sink could never turn the setting off.
+// OnlyEndsRequireAudit reports whether body opens or approves a ceremony that turns
+// [Policy.RequireAudit] off and changes nothing else.
+//
+// Nodes must propose such a command regardless of the state of their audit sinks. Otherwise a
+// cluster in which no node has a working sink could never turn the setting off.
 func OnlyEndsRequireAudit(v *View, body Body) bool {
 	if !v.RequiresAudit() {
 		return false
 	}
-	var open []byte
+
+	var encodedReq []byte // remains nil, and fails to parse, for any other command
 	switch b := body.(type) {
 	case *CeremonyOpen:
-		open = b.Open
+		encodedReq = b.Open
 	case *CeremonyApprove:
 		if c, ok := v.Ceremony(b.Ceremony); ok {
-			open = c.Open
+			encodedReq = c.Open
 		}
 	}
-	o, err := parseCeremonyRequest(open)
-	if err != nil || o.Proposal == nil {
+	req, err := parseCeremonyRequest(encodedReq)
+	if err != nil || req.Proposal == nil {
 		return false
 	}
-	policy := v.clusterRow.Policy
-	policy.RequireAudit = false
-	return !o.Proposal.Changes(v.clusterRow.Operators, policy)
+
+	// The proposal must equal the current operators and policy, apart from this one setting.
+	wantPolicy := v.clusterRow.Policy
+	wantPolicy.RequireAudit = false
+	return !req.Proposal.Changes(v.clusterRow.Operators, wantPolicy)
 }

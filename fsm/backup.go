@@ -12,45 +12,61 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
+// A backup file is a [Snapshot] of the replicated state, signed by the member that wrote it. It
+// consists of:
+//
+//   - the magic string backupMagic;
+//   - the length of the signed statement, as 4 big-endian bytes;
+//   - a [BackupStatement] and its signature, as the CBOR encoding of a [Signed];
+//   - the snapshot, whose size and hash are in the statement.
 const (
 	backupMagic  = "KCBACKUP"
 	backupFormat = 1
 )
 
-// BackupStatement is what the node that made a backup file signs, domain
-// [DomainBackup]: what the file is, and the hash of the snapshot that follows.
+// A BackupStatement is the header of a backup file. The member that writes the file signs it in the
+// signature domain [DomainBackup]. Through Hash, the signature also covers the snapshot.
 type BackupStatement struct {
-	Format      int            `cbor:"1,keyasint"`
+	Format      int            `cbor:"1,keyasint"` // version of the file format
 	Cluster     dkek.ClusterID `cbor:"2,keyasint"`
 	Incarnation uint64         `cbor:"3,keyasint"`
-	Index       uint64         `cbor:"4,keyasint"` // of the state in the log
-	Time        int64          `cbor:"5,keyasint"` // by that node's clock, Unix milliseconds
-	Node        dkek.NodeID    `cbor:"6,keyasint"` // which made the file, and signs
-	Size        uint64         `cbor:"7,keyasint"` // bytes of the snapshot
+	Index       uint64         `cbor:"4,keyasint"` // index of the last log entry that the snapshot includes
+	Time        int64          `cbor:"5,keyasint"` // time of writing by the member's clock, in Unix milliseconds
+	Node        dkek.NodeID    `cbor:"6,keyasint"` // member that wrote and signed the file
+	Size        uint64         `cbor:"7,keyasint"` // size of the snapshot in bytes
 	Hash        dkek.Hash      `cbor:"8,keyasint"` // SHA-256 of the snapshot
 }
 
-// ErrBackup means that a file is no backup, or is damaged.
+// ErrBackup indicates that a file is not a backup, or is corrupt.
 var ErrBackup = errors.New("not a backup file, or a damaged one")
 
-// WriteBackup writes a backup file of a state: magic, statement, signature, and the
-// state's snapshot. The file holds no secret: its keys are wrapped. The state must
-// name the node as a member, and signer must be the node's present key. The snapshot
-// is encoded twice, since the signature comes before it.
+// WriteBackup writes the state to w as a backup file. The file contains keys only in wrapped form.
+//
+// node must be a member in v, and signer must be its current node key, or the file will fail
+// verification. now is the current time in Unix milliseconds.
 func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, now int64) error {
 	cluster, ok := v.Cluster()
 	if !ok {
 		return errors.New("fsm: backup: there is no cluster yet")
 	}
-	v = v.downgradeForBackup()
+	v = v.downgradeForBackup() // lets older releases read the file, if its content allows
+
+	// The signature precedes the snapshot in the file, so the snapshot is encoded twice: here to
+	// compute its hash, and below to write it.
 	hash := sha256.New()
 	size, err := v.Snapshot().WriteTo(hash)
 	if err != nil {
 		return fmt.Errorf("fsm: backup: %w", err)
 	}
 	signed, err := SignStatement(signer, DomainBackup, &BackupStatement{
-		Format: backupFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Index: v.Index(), Time: now,
-		Node: node, Size: uint64(size), Hash: dkek.Hash(hash.Sum(nil)),
+		Format:      backupFormat,
+		Cluster:     cluster.ID,
+		Incarnation: cluster.Incarnation,
+		Index:       v.Index(),
+		Time:        now,
+		Node:        node,
+		Size:        uint64(size),
+		Hash:        dkek.Hash(hash.Sum(nil)),
 	})
 	if err != nil {
 		return err
@@ -59,8 +75,9 @@ func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, 
 	if err != nil {
 		return fmt.Errorf("fsm: backup: %w", err)
 	}
-	head := binary.BigEndian.AppendUint32([]byte(backupMagic), uint32(len(encoded)))
-	if _, err := w.Write(append(head, encoded...)); err != nil {
+
+	prefix := binary.BigEndian.AppendUint32([]byte(backupMagic), uint32(len(encoded)))
+	if _, err := w.Write(append(prefix, encoded...)); err != nil {
 		return fmt.Errorf("fsm: backup: %w", err)
 	}
 	if _, err := v.Snapshot().WriteTo(w); err != nil {
@@ -69,20 +86,26 @@ func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, 
 	return nil
 }
 
-// Backup is a backup file that was read whole and verified.
+// A Backup is the verified content of a backup file.
 type Backup struct {
 	BackupStatement
-	// Sets is the chain of operator sets, each signed by the set before it. The last
-	// one is in force in the state.
+
+	// Sets is the history of the cluster's operator sets, oldest first. Each set after the first was
+	// approved by its predecessor. The last one is the current set in the backup's state.
 	Sets []OperatorSet
-	// Machine holds the state.
+
+	// Machine holds the backup's state.
 	Machine *Machine
 }
 
-// ReadBackup reads a backup file to its end and verifies it: a member that its state names
-// signed every byte, and each operator set follows from the one before it by signatures. An
-// attacker who forges a whole file can also forge its member and its first operators: compare
-// the set with a pinned one ([Backup.HasSet]). Errors wrap [ErrBackup] or [ErrUnknownKind].
+// ReadBackup reads and verifies an entire backup file. It verifies that the file was signed by a
+// member of the state that it contains, and that each operator set was approved by its predecessor.
+//
+// This shows only that the file is consistent in itself. An attacker who forges a whole file can
+// also forge its members and its first operators. To authenticate the backup, call [Backup.HasSet]
+// with a trusted operator set, such as the one that a node has pinned.
+//
+// The error wraps [ErrBackup], or [ErrUnknownKind] if the file requires a newer build.
 func ReadBackup(r io.Reader) (*Backup, error) {
 	b, err := readBackup(r, nil)
 	if err != nil {
@@ -91,32 +114,41 @@ func ReadBackup(r io.Reader) (*Backup, error) {
 	return b, nil
 }
 
-// BackupSummary is a backup file that was verified, without its keys. It cannot be restored.
+// A BackupSummary is the verified content of a backup file without its keys. It cannot be restored.
 type BackupSummary struct {
 	BackupStatement
-	Sets []OperatorSet // as in [Backup]
-	// State has the backup's digest and counts of rows. It lacks the rows about keys, requests and audit records.
-	// Its census knows only the states and the DKEKs of the versions.
-	State    *View
+	Sets []OperatorSet // see [Backup.Sets]
+
+	// State is the backup's state without the rows of keys, their versions and related data, request
+	// results, and audit records. Its digest and row counts are those of the complete state. Its
+	// [View.Census] classifies versions by their own rows alone, such as by state and DKEK, and not
+	// by key type or by the devices that hold them.
+	State *View
+
+	// Versions is the number of key versions in each state.
 	Versions map[VersionState]int
 }
 
-// VerifyBackup is [ReadBackup] for callers that do not restore. Its memory does not grow with the number of keys.
+// VerifyBackup is like [ReadBackup], but returns only a summary. Its memory use does not grow with
+// the number of keys.
 func VerifyBackup(r io.Reader) (*BackupSummary, error) {
 	return ScanBackup(r, func(*Key) {}, func(*Version) {})
 }
 
-// ScanBackup is [VerifyBackup] that shows each key and each version to the caller. They are verified only if it returns no error.
-func ScanBackup(r io.Reader, key func(*Key), version func(*Version)) (*BackupSummary, error) {
-	versions, classes := map[VersionState]int{}, map[VersionClass]int{}
+// ScanBackup is like [VerifyBackup], but also calls onKey for each key and onVersion for each key
+// version. The callbacks may retain their arguments. They run before the file has been verified, so
+// the caller must discard what they received if ScanBackup returns an error.
+func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*BackupSummary, error) {
+	countByState, countByClass := map[VersionState]int{}, map[VersionClass]int{}
 	b, err := readBackup(r, func(r row) bool {
+		// The reader reuses the memory of r for the next row, so the callbacks receive copies.
 		switch r := r.(type) {
 		case *Version:
-			versions[r.State]++
-			classes[baseVersionClass(r)]++
-			version(r.cloneUnpacked())
+			countByState[r.State]++
+			countByClass[baseVersionClass(r)]++
+			onVersion(r.cloneUnpacked())
 		case *Key:
-			key(new(*r)) // r is overwritten by the next row
+			onKey(new(*r))
 		case *Coverage, *Tombstone, *Certificate, *IssuerChain, *Schedule, *Attestation, *requestRow, *AuditRecord:
 		default:
 			return false
@@ -126,33 +158,38 @@ func ScanBackup(r io.Reader, key func(*Key), version func(*Version)) (*BackupSum
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
-	b.Machine.State().versionCounts.byClass = classes
-	return &BackupSummary{b.BackupStatement, b.Sets, b.Machine.State(), versions}, nil
+	b.Machine.State().versionCounts.byClass = countByClass
+	return &BackupSummary{b.BackupStatement, b.Sets, b.Machine.State(), countByState}, nil
 }
 
-// HasSet is [Backup.HasSet].
-func (s *BackupSummary) HasSet(known OperatorSet) bool { return (&Backup{Sets: s.Sets}).HasSet(known) }
+// HasSet is like [Backup.HasSet].
+func (s *BackupSummary) HasSet(trusted OperatorSet) bool {
+	return (&Backup{Sets: s.Sets}).HasSet(trusted)
+}
 
-// PeekBackup reads the statement at the beginning of a backup file, and verifies nothing. Errors wrap
-// [ErrBackup].
-func PeekBackup(r io.Reader) (s BackupStatement, err error) {
+// PeekBackup reads the statement at the start of a backup file without verifying it. The error
+// wraps [ErrBackup].
+func PeekBackup(r io.Reader) (statement BackupStatement, err error) {
 	signed, err := readBackupHeader(r)
 	if err != nil {
-		return s, fmt.Errorf("fsm: read backup: %w", err)
+		return statement, fmt.Errorf("fsm: read backup: %w", err)
 	}
-	if err := signed.DecodeUnverified(&s); err != nil {
-		return s, fmt.Errorf("fsm: read backup: %w: %w", ErrBackup, err)
+	if err := signed.DecodeUnverified(&statement); err != nil {
+		return statement, fmt.Errorf("fsm: read backup: %w: %w", ErrBackup, err)
 	}
-	return s, nil
+	return statement, nil
 }
 
-// readBackup leaves out rows as readSnapshot does.
-func readBackup(file io.Reader, skips func(row) bool) (*Backup, error) {
+// readBackup reads and verifies a backup file. If skip is not nil, it is called for each row, and
+// the rows for which it returns true are verified but not loaded (see [readSnapshot]).
+func readBackup(file io.Reader, skip func(row) bool) (*Backup, error) {
 	r := bufio.NewReaderSize(file, 64<<10)
 	signed, err := readBackupHeader(r)
 	if err != nil {
 		return nil, err
 	}
+
+	// The signer's public key is in the snapshot, so the statement can only be verified at the end.
 	b := &Backup{Machine: New()}
 	if err := signed.DecodeUnverified(&b.BackupStatement); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrBackup, err)
@@ -160,32 +197,37 @@ func readBackup(file io.Reader, skips func(row) bool) (*Backup, error) {
 	if b.Format != backupFormat {
 		return nil, fmt.Errorf("%w (backup format %d)", ErrUnknownKind, b.Format)
 	}
-	hash, body := sha256.New(), &io.LimitedReader{R: r, N: int64(min(b.Size, 1<<62))}
-	view, err := readSnapshot(io.TeeReader(body, hash), skips)
+
+	hash, snapshot := sha256.New(), &io.LimitedReader{R: r, N: int64(min(b.Size, 1<<62))}
+	view, err := readSnapshot(io.TeeReader(snapshot, hash), skip)
 	switch {
 	case errors.Is(err, ErrUnknownKind):
 		return nil, err
 	case err != nil:
 		return nil, fmt.Errorf("%w: %w", ErrBackup, err)
-	case body.N != 0 || dkek.Hash(hash.Sum(nil)) != b.Hash:
+	case snapshot.N != 0 || dkek.Hash(hash.Sum(nil)) != b.Hash:
 		return nil, fmt.Errorf("%w: its snapshot is not the one that was signed", ErrBackup)
 	}
 	if _, err := r.ReadByte(); err != io.EOF {
 		return nil, fmt.Errorf("%w: it goes on after its end", ErrBackup)
 	}
+
 	b.Machine.view.Store(view.undoBackupDowngrade())
 	return b, b.verify(signed)
 }
 
+// readBackupHeader reads a backup file up to the start of its snapshot. It returns the signed
+// [BackupStatement] without verifying it.
 func readBackupHeader(r io.Reader) (*Signed, error) {
-	head := make([]byte, len(backupMagic)+4)
-	if _, err := io.ReadFull(r, head); err != nil || string(head[:len(backupMagic)]) != backupMagic {
+	prefix := make([]byte, len(backupMagic)+4) // the magic string and the statement's length
+	if _, err := io.ReadFull(r, prefix); err != nil || string(prefix[:len(backupMagic)]) != backupMagic {
 		return nil, fmt.Errorf("%w: it does not begin like a backup file", ErrBackup)
 	}
-	size := binary.BigEndian.Uint32(head[len(backupMagic):])
+	size := binary.BigEndian.Uint32(prefix[len(backupMagic):])
 	if size > maxSnapshotHeaderBytes {
 		return nil, fmt.Errorf("%w: a statement of %d bytes", ErrBackup, size)
 	}
+
 	encoded := make([]byte, size)
 	if _, err := io.ReadFull(r, encoded); err != nil {
 		return nil, fmt.Errorf("%w: %v", ErrBackup, err)
@@ -197,7 +239,8 @@ func readBackupHeader(r io.Reader) (*Signed, error) {
 	return &signed, nil
 }
 
-// verify compares the statement with the state, and checks the signatures.
+// verify checks that the backup's statement matches its state and was signed by a member. It also
+// verifies the history of operator sets, and stores that history in b.Sets.
 func (b *Backup) verify(signed *Signed) error {
 	view := b.Machine.State()
 	cluster, ok := view.Cluster()
@@ -211,29 +254,34 @@ func (b *Backup) verify(signed *Signed) error {
 	if err := verifyMessage(member.Public, DomainBackup, signed.Statement, signed.Signature); err != nil {
 		return fmt.Errorf("%w: %w", ErrBackup, err)
 	}
+
+	// The first set was created with the cluster and has no approvals. Each later set is derived from
+	// the request that its predecessor approved, because record.Set itself is not signed.
 	for record := range view.OperatorChanges(0) {
 		set := record.Set
 		if len(b.Sets) > 0 {
-			next, err := VerifyOperatorChange(b.Sets[len(b.Sets)-1], record)
+			approved, err := VerifyOperatorChange(b.Sets[len(b.Sets)-1], record)
 			if err != nil {
 				return fmt.Errorf("%w: operator set %d: %w", ErrBackup, record.Number, err)
 			}
-			set = next
+			set = approved
 		}
 		b.Sets = append(b.Sets, set)
 	}
-	if len(b.Sets) == 0 || b.Sets[0].Number != 1 || b.Sets[0].Cluster != b.Cluster || b.Sets[len(b.Sets)-1].Digest() != cluster.Operators.Digest() {
+	if len(b.Sets) == 0 || b.Sets[0].Number != 1 || b.Sets[0].Cluster != b.Cluster ||
+		b.Sets[len(b.Sets)-1].Digest() != cluster.Operators.Digest() {
 		return fmt.Errorf("%w: the chain of operator sets does not lead to the one in force", ErrBackup)
 	}
 	return nil
 }
 
-// HasSet tells whether the chain contains an operator set that is known from elsewhere.
-// If so, this is a backup of that set's cluster, unless those operators lied.
-func (b *Backup) HasSet(known OperatorSet) bool {
+// HasSet reports whether the backup's history of operator sets includes trusted, a set that the
+// caller has obtained independently. If so, the backup's current operators either are that set or
+// derive from it through approved changes.
+func (b *Backup) HasSet(trusted OperatorSet) bool {
 	for _, set := range b.Sets {
-		if set.Number == known.Number {
-			return set.Digest() == known.Digest()
+		if set.Number == trusted.Number {
+			return set.Digest() == trusted.Digest()
 		}
 	}
 	return false

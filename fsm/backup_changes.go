@@ -7,172 +7,213 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// SignedChanges is what operators and members signed after a backup was made: changes of the operators
-// and the policy, and rotations of members' keys. With it, a restored cluster does not go back to
-// operators, rules and keys that were replaced. [Backup.WithSignedChanges] checks every signature.
+// Restoring a backup as it is would undo the changes made since, and so could reinstate a removed
+// operator, a replaced node key or a removed client. Nodes therefore record such changes outside
+// their logs, and reapply them to the backup before it is restored. This file contains the methods
+// of [Backup] for that purpose. Each returns a modified copy of the backup.
+
+// SignedChanges holds the changes that carry their own signatures, and can therefore be verified and
+// reapplied to an older backup by [Backup.WithSignedChanges].
 type SignedChanges struct {
-	Governs   []OperatorSetRecord `cbor:"1,keyasint,omitempty"` // only Open and Approvals count
-	Rotations []Signed            `cbor:"2,keyasint,omitempty"` // each a [RotateStatement] under the old key
+	// Governs lists changes of the operators and the policy, oldest first. Only the encoded request
+	// (Open) and the Approvals of each record are used.
+	Governs []OperatorSetRecord `cbor:"1,keyasint,omitempty"`
+
+	// Rotations lists rotations of node keys, oldest first. Each is a [RotateStatement] that was
+	// signed with the old key.
+	Rotations []Signed `cbor:"2,keyasint,omitempty"`
 }
 
-// SignedChangesOf returns all such changes that a state remembers.
+// SignedChangesOf returns all signed changes that v retains.
 func SignedChangesOf(v *View) *SignedChanges {
-	later := &SignedChanges{}
-	for record := range v.OperatorChanges(2) { // the first set comes with the cluster
-		later.Governs = append(later.Governs, *record)
+	changes := &SignedChanges{}
+	for record := range v.OperatorChanges(2) { // set 1 was created with the cluster, and is not a change
+		changes.Governs = append(changes.Governs, *record)
 	}
-	for c := range v.MemberChanges(0) {
-		if c.Action == MemberChangeRotate && c.Signed != nil {
-			later.Rotations = append(later.Rotations, *c.Signed)
+	for change := range v.MemberChanges(0) {
+		if change.Action == MemberChangeRotate && change.Signed != nil {
+			changes.Rotations = append(changes.Rotations, *change.Signed)
 		}
 	}
-	return later
+	return changes
 }
 
-// ParseSignedChanges reads what [Later.Encode] wrote. It checks no signature.
+// ParseSignedChanges decodes the output of [SignedChanges.Encode]. It does not verify signatures.
 func ParseSignedChanges(content []byte) (*SignedChanges, error) {
-	var later SignedChanges
-	if err := unmarshalCanonical(content, &later); err != nil {
+	var changes SignedChanges
+	if err := unmarshalCanonical(content, &changes); err != nil {
 		return nil, fmt.Errorf("fsm: later changes: %w", err)
 	}
-	return &later, nil
+	return &changes, nil
 }
 
-// Encode returns the deterministic CBOR of the changes.
-func (l *SignedChanges) Encode() ([]byte, error) { return marshalCanonical(l) }
+// Encode returns the deterministic CBOR encoding of the changes.
+func (c *SignedChanges) Encode() ([]byte, error) { return marshalCanonical(c) }
 
-// WithSignedChanges returns the backup as it is after later changes, and which of them the backup did not
-// have. Changes that it has already are left out, and so are rotations that do not start
-// from the key of a member in it. The backup itself is not changed. Each set of operators must be signed by the set
-// before it, and each key by the key before it. by is the node that restores, for the audit.
+// WithSignedChanges returns a copy of the backup with changes applied, and the subset of changes
+// that took effect. The audit records of these changes are attributed to restoringNode.
 //
-// Operators who approve a restore sign the digest of the state, and with it these changes.
-func (b *Backup) WithSignedChanges(later *SignedChanges, by dkek.NodeID) (*Backup, *SignedChanges, error) {
-	t := b.newTxnAs(by)
-	next, added := *b, &SignedChanges{}
-	next.Sets = b.Sets[:len(b.Sets):len(b.Sets)]
-	for _, signed := range later.Rotations {
-		if t.tryReplayRotation(signed) {
-			added.Rotations = append(added.Rotations, signed)
+// Changes that the backup already contains are skipped. A rotation is also skipped unless it is
+// valid and was signed with the member's current key. An operator change that was not approved by
+// the preceding operator set, or that conflicts with the backup, is an error.
+//
+// The operators who approve a restore sign the digest of the resulting state, so their approval
+// covers these changes too.
+func (b *Backup) WithSignedChanges(changes *SignedChanges, restoringNode dkek.NodeID) (*Backup, *SignedChanges, error) {
+	t := b.newTxnAs(restoringNode)
+	updated, applied := *b, &SignedChanges{}
+	updated.Sets = b.Sets[:len(b.Sets):len(b.Sets)] // appending must not write to the array of b.Sets
+
+	for _, rotation := range changes.Rotations {
+		if t.tryReplayRotation(rotation) {
+			applied.Rotations = append(applied.Rotations, rotation)
 		}
 	}
-	for _, record := range later.Governs {
+	for _, record := range changes.Governs {
 		set, err := t.replayOperatorChange(record.Open, record.Approvals)
 		if err != nil {
 			return nil, nil, fmt.Errorf("fsm: follow: operator set %d: %w", t.cluster().Operators.Number+1, err)
 		}
 		if set != nil {
-			next.Sets, added.Governs = append(next.Sets, *set), append(added.Governs, record)
+			updated.Sets, applied.Governs = append(updated.Sets, *set), append(applied.Governs, record)
 		}
 	}
-	return next.withCommitted(t), added, nil
+	return updated.withCommitted(t), applied, nil
 }
 
-// tryReplayRotation gives a member the key that its present key has signed. It returns false for
-// anything else, which changes nothing.
+// tryReplayRotation applies a signed [RotateStatement] and reports whether it did. It changes nothing
+// unless the statement was signed with the current key of a member of this cluster, and the new key
+// is valid and unused.
 func (t *txn) tryReplayRotation(signed Signed) bool {
-	var s RotateStatement
-	if signed.decodeUnverified(&s) != nil {
+	// The statement names the member whose key is needed to verify it.
+	var statement RotateStatement
+	if signed.decodeUnverified(&statement) != nil {
 		return false
 	}
-	m, ok := t.Member(s.Node)
-	if !ok || s.Cluster != t.cluster().ID || s.Old != m.Fingerprint || signed.verifyAndDecode(DomainRotate, m.Public, &s) != nil {
+	m, ok := t.Member(statement.Node)
+	if !ok || statement.Cluster != t.cluster().ID || statement.Old != m.Fingerprint ||
+		signed.verifyAndDecode(DomainRotate, m.Public, &statement) != nil {
 		return false
 	}
-	fingerprint, err := validateIdentityKey(s.Public)
-	if err != nil || t.checkIdentityUnused(fingerprint) != nil {
+
+	newFingerprint, err := validateIdentityKey(statement.Public)
+	if err != nil || t.checkIdentityUnused(newFingerprint) != nil {
 		return false
 	}
-	t.rotateMemberKey(m, fingerprint, s.Public, signed)
+	t.rotateMemberKey(m, newFingerprint, statement.Public, signed)
 	return true
 }
 
-// rotateMemberKey gives a member a new key.
+// rotateMemberKey replaces the node key of m with the given public key and its fingerprint. signed is
+// the [RotateStatement], which the caller must have verified.
 func (t *txn) rotateMemberKey(m *Member, fingerprint dkek.Fingerprint, public []byte, signed Signed) {
-	next := *m
-	next.Public, next.Fingerprint, next.Former = public, fingerprint, m.Fingerprint
-	t.putRow(&next)
-	t.appendMemberChange(MemberChange{Action: MemberChangeRotate, Node: m.ID, Fingerprint: fingerprint, Public: public, Signed: &signed})
-	t.audit("member rotate-key", m.Name, fingerprint.String(), next.auditAttrs().with("former_fingerprint", m.Fingerprint.String()))
+	updated := *m
+	updated.Public, updated.Fingerprint, updated.Former = public, fingerprint, m.Fingerprint
+	t.putRow(&updated)
+	t.appendMemberChange(MemberChange{
+		Action:      MemberChangeRotate,
+		Node:        m.ID,
+		Fingerprint: fingerprint,
+		Public:      public,
+		Signed:      &signed,
+	})
+	t.audit("member rotate-key", m.Name, fingerprint.String(),
+		updated.auditAttrs().with("former_fingerprint", m.Fingerprint.String()))
 }
 
-// replayOperatorChange puts the operators and the policy of an approved Open in force. It returns nil for
-// a change that the state has already.
-func (t *txn) replayOperatorChange(open []byte, approvals []Approval) (*OperatorSet, *Error) {
-	o, err := parseCeremonyRequest(open)
+// replayOperatorChange applies an approved change of the operators or the policy to a backup's
+// state, and returns the new operator set. It returns nil, nil if the state already has the change.
+func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*OperatorSet, *Error) {
+	req, err := parseCeremonyRequest(encodedReq)
 	if err != nil {
 		return nil, err
 	}
-	if o.Govern.Number < t.cluster().Operators.Number {
-		for known := range t.OperatorChanges(o.Govern.Number + 1) {
-			if !bytes.Equal(known.Open, open) {
-				return nil, refuse(Conflict, "the backup has another operator set %d, or another policy with it", known.Number)
+
+	// req.Govern identifies the operator set that approved the request. If that set has already been
+	// replaced in this state, it must have been replaced by this very request.
+	if req.Govern.Number < t.cluster().Operators.Number {
+		for successor := range t.OperatorChanges(req.Govern.Number + 1) {
+			if !bytes.Equal(successor.Open, encodedReq) {
+				return nil, refuse(Conflict,
+					"the backup has another operator set %d, or another policy with it", successor.Number)
 			}
 			return nil, nil
 		}
 	}
-	if o.Proposal != nil {
-		if err := o.Proposal.Policy.validate(); err != nil {
+
+	if req.Proposal != nil { // if it is nil, applyOperatorChange fails
+		if err := req.Proposal.Policy.validate(); err != nil {
 			return nil, err
 		}
 	}
-	if err := t.applyOperatorChange(open, approvals); err != nil {
+	if err := t.applyOperatorChange(encodedReq, approvals); err != nil {
 		return nil, err
 	}
-	if o.Proposal.hasRequireAuditField() && t.clusterVersion() < RequireAuditSince {
-		// The backup is from before the upgrade. At its command version, the state would refuse the proposal that
-		// turns required auditing off.
+	if req.Proposal.hasRequireAuditField() && t.clusterVersion() < RequireAuditSince {
+		// The backup predates the command version that has required auditing. Raise the version,
+		// or the restored cluster would refuse the proposal that turns the setting off again.
 		t.updateCluster(func(c *Cluster) { c.Version = RequireAuditSince })
-		t.backfillRemovedClients()
+		t.backfillRemovedClients() // as VersionRaise does
 	}
+
 	set := t.cluster().Operators
-	t.audit("ceremony follow", o.Ceremony.String(), fmt.Sprintf("operator set %d, which came after the backup", set.Number),
-		t.ceremonyAttrs(open))
+	t.audit("ceremony follow", req.Ceremony.String(),
+		fmt.Sprintf("operator set %d, which came after the backup", set.Number), t.ceremonyAttrs(encodedReq))
 	return &set, nil
 }
 
-// applyOperatorChange puts the operators and the policy of an Open in force, if enough of the present
-// operators have signed it.
-func (t *txn) applyOperatorChange(open []byte, approvals []Approval) *Error {
-	former := t.cluster().Operators
-	set, proposal, err := verifyOperatorChange(former, open, approvals)
+// applyOperatorChange verifies that enough of the current operators have approved the encoded
+// ceremony request, and installs the operators and the policy that it proposes. It is used both for
+// a ceremony that receives its last approval and for a change that is reapplied to a backup.
+func (t *txn) applyOperatorChange(encodedReq []byte, approvals []Approval) *Error {
+	oldSet := t.cluster().Operators
+	newSet, proposal, err := verifyOperatorChange(oldSet, encodedReq, approvals)
 	if err != nil {
 		return err
 	}
 	if err := t.checkOperatorsNotMembers(proposal.Operators); err != nil {
 		return err
 	}
+
 	t.putRow(&OperatorSetRecord{
-		Number: set.Number, Previous: former.Digest(), Digest: set.Digest(), Set: set,
-		Policy: proposal.Policy, Open: open, Approvals: approvals,
+		Number:    newSet.Number,
+		Previous:  oldSet.Digest(),
+		Digest:    newSet.Digest(),
+		Set:       newSet,
+		Policy:    proposal.Policy,
+		Open:      encodedReq,
+		Approvals: approvals,
 	})
-	begins := proposal.Policy.DualControl && !t.DualControl()
-	t.updateCluster(func(cluster *Cluster) { cluster.Operators, cluster.Policy = set, proposal.Policy })
-	t.auditOperatorChange(open, approvals)
-	if begins {
+	enablesDualControl := proposal.Policy.DualControl && !t.DualControl()
+	t.updateCluster(func(cluster *Cluster) { cluster.Operators, cluster.Policy = newSet, proposal.Policy })
+	t.auditOperatorChange(encodedReq, approvals)
+
+	if enablesDualControl {
 		t.onDualControlEnabled()
 	}
-	t.removeOperatorKeyClients(proposal.Operators)
-	t.revokeOrphanedTokens()
+	t.removeOperatorKeyClients(proposal.Operators) // a key cannot be both a client's and an operator's
+	t.revokeOrphanedTokens()                       // the join tokens that removed operators created
 	return nil
 }
 
-// WithoutClients returns the backup without clients that were removed after it was made. It does not change the
-// backup itself. From command version 13, it also records the removal of the clients that were added after the backup.
-// by is the node that restores, for the audit.
-func (b *Backup) WithoutClients(removed []dkek.Fingerprint, by dkek.NodeID) *Backup {
-	t := b.newTxnAs(by)
-	for _, f := range removed {
-		if c, ok := t.Client(f); ok {
-			t.removeClient(c, "it was removed after the backup")
-		} else if _, recorded := getRow[*RemovedClient](&t.View, TableRemovedClients, string(f[:])); !recorded {
-			t.recordRemovedClient(&RemovedClient{Fingerprint: f, Index: t.logIndex})
+// WithoutClients returns a copy of the backup without the given clients, which were removed after
+// the backup was made. The audit records of the removals are attributed to restoringNode.
+//
+// From command version 13 on, the state remembers removed clients (see [RemovedClient]). The copy
+// then also records the removal of each given client that the backup does not contain.
+func (b *Backup) WithoutClients(removed []dkek.Fingerprint, restoringNode dkek.NodeID) *Backup {
+	t := b.newTxnAs(restoringNode)
+	for _, fingerprint := range removed {
+		if client, ok := t.Client(fingerprint); ok {
+			t.removeClient(client, "it was removed after the backup")
+		} else if _, recorded := getRow[*RemovedClient](&t.View, TableRemovedClients, string(fingerprint[:])); !recorded {
+			t.recordRemovedClient(&RemovedClient{Fingerprint: fingerprint, Index: t.logIndex})
 		}
 	}
 	return b.withCommitted(t)
 }
 
-// newTxnAs begins a change of the backup's state in the name of a node.
+// newTxnAs starts a transaction on the backup's state, with node as the actor in its audit records.
 func (b *Backup) newTxnAs(node dkek.NodeID) *txn {
 	view := b.Machine.State()
 	actor := Actor{Node: node}
@@ -182,10 +223,10 @@ func (b *Backup) newTxnAs(node dkek.NodeID) *txn {
 	return newTxn(view, view.Index(), Command{Header: Header{Actor: actor}})
 }
 
-// withCommitted returns a copy of the backup with the state that t has made.
+// withCommitted commits t, and returns a copy of the backup that has the resulting state.
 func (b *Backup) withCommitted(t *txn) *Backup {
-	next := *b
-	next.Machine = New()
-	next.Machine.view.Store(t.commit())
-	return &next
+	updated := *b
+	updated.Machine = New()
+	updated.Machine.view.Store(t.commit())
+	return &updated
 }

@@ -9,85 +9,115 @@ import (
 	"strings"
 )
 
-// ReadBackupPartial is [ReadBackup] for a restore that has no memory for all keys. Its state has the keys and versions that
-// a restore changes or names: those that are deleted or marked. Its counts, digest and snapshots are those of the whole
-// state. A snapshot reads the other rows from the file, and fails if that has changed.
+// A backup can contain more keys than fit into memory. The functions in this file load only some of
+// the keys, and read the file again when they need the others. Each further pass is checked against
+// the signed hash, in case the file has changed since it was verified.
+//
+// They select rows with a callback that returns true for the rows to skip. The callback sees the
+// rows table by table: first all keys, ordered by name, and later all versions, ordered by key ID.
+
+// ReadBackupPartial is like [ReadBackup], but leaves most keys in the file. It loads only those that
+// a restore may need to update: the versions that are deleted, are pending deletion or have a
+// [Version.Mark], and the keys of those versions.
+//
+// The row counts, the digest and the snapshots of the returned state are those of the complete
+// state. Writing a snapshot reads the omitted rows from file, which must therefore remain open, and
+// fails if the file has changed.
 func ReadBackupPartial(file io.ReaderAt) (*Backup, error) {
-	named := map[KeyID]bool{}
-	skips := func(r row) bool {
+	neededKeys := map[KeyID]bool{}
+	skip := func(r row) bool {
 		switch r := r.(type) {
 		case *Version:
-			plain := r.Mark == "" && (r.State == Enabled || r.State == Disabled)
-			if !plain {
-				named[r.Key] = true
+			unaffected := r.Mark == "" && (r.State == Enabled || r.State == Disabled)
+			if !unaffected {
+				neededKeys[r.Key] = true
 			}
-			return plain
+			return unaffected
 		case *Key:
-			return !named[r.ID]
+			return !neededKeys[r.ID]
 		}
-		return r.table() == TableCoverage
+		return r.table() == TableCoverage // the records of which devices hold each version
 	}
-	b, err := readBackup(readerFromStart(file), skips)
+	b, err := readBackup(readerFromStart(file), skip)
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
-	f := b.snapshotIn(file, skips)
-	if len(named) > 0 { // keys come before their versions
-		v, err := f.readAndCheckHash(skips)
+
+	// Keys precede versions in the file, so the first pass skipped every key before it learnt which
+	// ones are needed. A second pass loads them.
+	backing := b.snapshotIn(file, skip)
+	if len(neededKeys) > 0 {
+		view, err := backing.readAndCheckHash(skip)
 		if err != nil {
 			return nil, fmt.Errorf("fsm: read backup: %w", err)
 		}
-		b.Machine.view.Store(v.undoBackupDowngrade())
+		b.Machine.view.Store(view.undoBackupDowngrade())
 	}
-	b.Machine.State().unloadedRows = f
+	b.Machine.State().unloadedRows = backing
 	return b, nil
 }
 
+// readerFromStart returns a new reader for the whole of file.
 func readerFromStart(file io.ReaderAt) io.Reader { return io.NewSectionReader(file, 0, math.MaxInt64) }
 
-// snapshotIn returns the snapshot of a backup that was verified.
-func (s BackupStatement) snapshotIn(file io.ReaderAt, lacks func(row) bool) *backingSnapshot {
-	return &backingSnapshot{hash: s.Hash, isOmitted: lacks, corruptErr: ErrBackup, source: func(read func(io.Reader) error) error {
-		r := readerFromStart(file)
-		if _, err := readBackupHeader(r); err != nil {
-			return err
-		}
-		return read(r)
-	}}
+// snapshotIn returns a handle for rereading the snapshot in a backup file. s must be the verified
+// statement of that file. isOmitted reports which rows were not loaded; it may be nil if the result
+// will not be used to write a snapshot.
+func (s BackupStatement) snapshotIn(file io.ReaderAt, isOmitted func(row) bool) *backingSnapshot {
+	return &backingSnapshot{
+		hash:       s.Hash,
+		isOmitted:  isOmitted,
+		corruptErr: ErrBackup,
+		source: func(read func(io.Reader) error) error {
+			r := readerFromStart(file)
+			if _, err := readBackupHeader(r); err != nil {
+				return err
+			}
+			return read(r)
+		},
+	}
 }
 
-// maxBackupParts keeps the time for all parts linear in the size of the file. Each part takes a pass, because versions are
-// not stored in the order of their keys' names.
+// maxBackupParts is the maximum number of views that [BackupSummary.Parts] yields. Each view takes a
+// full pass over the file, because versions are not stored in the order of their keys' names. The
+// limit keeps the total time linear in the size of the file.
 const maxBackupParts = 16
 
-// Parts yields the keys of the verified backup in the order of their names, in views of about this many versions.
-// Such a view has only the rows about its keys. The whole file is read and compared with the signed hash before each
-// view, so views are larger if there would be more than 16. With names, there is one view, of those keys.
-func (s *BackupSummary) Parts(file io.ReaderAt, versions int, names ...string) iter.Seq2[*View, error] {
-	perKey := max(1, s.State.Count(TableVersions)/max(1, s.State.Count(TableKeys)))
-	size := max(1, len(names), versions/perKey, (s.State.Count(TableKeys)+maxBackupParts-1)/maxBackupParts)
+// Parts iterates over the keys of the backup in batches, in the order of their names. file must be
+// the backup file from which s was read. The iteration ends after the first error.
+//
+// Each batch is a view that contains some of the keys, the rows that belong to those keys, and the
+// issuer chains of all certificates. Before it yields a view, Parts reads the whole file and checks
+// it against the signed hash.
+//
+// A view has about versionsPerPart key versions, or more if there would otherwise be more than 16
+// views. If names are given, Parts yields a single view with just the keys of those names.
+func (s *BackupSummary) Parts(file io.ReaderAt, versionsPerPart int, names ...string) iter.Seq2[*View, error] {
+	versionsPerKey := max(1, s.State.Count(TableVersions)/max(1, s.State.Count(TableKeys)))
+	keysPerPart := max(1, len(names), versionsPerPart/versionsPerKey,
+		(s.State.Count(TableKeys)+maxBackupParts-1)/maxBackupParts)
 	names = slices.Sorted(slices.Values(names))
 	return func(yield func(*View, error) bool) {
-		for last, more := "", true; more; {
-			held := map[KeyID]bool{}
-			more = false
-			v, err := s.snapshotIn(file, nil).readAndCheckHash(func(r row) bool {
+		for lastName, hasMore := "", true; hasMore; {
+			selected := map[KeyID]bool{}
+			hasMore = false
+			view, err := s.snapshotIn(file, nil).readAndCheckHash(func(r row) bool {
 				switch r := r.(type) {
 				case *Key:
-					if _, named := slices.BinarySearch(names, r.Name); r.Name > last && (named || len(names) == 0) {
-						if more = len(held) == size; !more {
-							held[r.ID], last = true, strings.Clone(r.Name)
+					if _, isNamed := slices.BinarySearch(names, r.Name); r.Name > lastName && (isNamed || len(names) == 0) {
+						if hasMore = len(selected) == keysPerPart; !hasMore {
+							selected[r.ID], lastName = true, strings.Clone(r.Name)
 						}
 					}
 				case *Schedule:
-					return !held[r.Key]
+					return !selected[r.Key]
 				case *IssuerChain:
 					return false
 				}
-				id, owned := owningKeyID(r)
-				return !owned || !held[id]
+				id, belongsToKey := owningKeyID(r)
+				return !belongsToKey || !selected[id]
 			})
-			if !yield(v, err) || err != nil {
+			if !yield(view, err) || err != nil {
 				return
 			}
 		}

@@ -2,12 +2,22 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/dkek"
 
-// A cluster of 0.2.0 goes to command version 10 by itself, and the nodectl of 0.2.0 refuses a backup of that
-// version. So a backup says version 6 while it has nothing that 0.2.0 cannot read, and the reader puts version 10 back.
-// The reader knows such a backup by its members: they all read a version that no build before this rule reported.
+// This file keeps backups readable by release 0.2.0 for as long as their content allows.
+//
+// When a cluster is upgraded from 0.2.0, its leader automatically raises the command version to 10
+// ([MaxAutoUpgradeVersion]), and the nodectl of 0.2.0 rejects a backup of that version. As long as
+// the state uses no feature of versions 7 to 10, the writer of a backup therefore labels it as
+// version 6, and the reader changes the version back to 10.
+//
+// The reader recognises a relabelled backup by its members: the cluster is at version 6 although
+// every member supports a version above 10. Release 0.3.0 and earlier, which do not relabel backups,
+// support at most version 10.
+
+// backupCompatVersion is the highest command version that release 0.2.0 supports.
 const backupCompatVersion = 6
 
-// downgradeForBackup returns the state as a backup file has it.
+// downgradeForBackup returns the state to be written to a backup file: a copy of v that is
+// relabelled as [backupCompatVersion] if that is possible, and otherwise v itself.
 func (v *View) downgradeForBackup() *View {
 	if v.membersUpgradedAt(MaxAutoUpgradeVersion) && v.compatibleWithVersion6() {
 		return v.withCommandVersion(backupCompatVersion)
@@ -15,7 +25,10 @@ func (v *View) downgradeForBackup() *View {
 	return v
 }
 
-// undoBackupDowngrade undoes downgradeForBackup. It also raises a state whose leader was about to do so.
+// undoBackupDowngrade reverses [View.downgradeForBackup] for a state that was read from a backup.
+//
+// It also raises the version of a cluster that really was at version 6 with all members upgraded.
+// The leader of such a cluster was about to do the same.
 func (v *View) undoBackupDowngrade() *View {
 	if v.membersUpgradedAt(backupCompatVersion) {
 		return v.withCommandVersion(MaxAutoUpgradeVersion)
@@ -23,49 +36,53 @@ func (v *View) undoBackupDowngrade() *View {
 	return v
 }
 
-// membersUpgradedAt reports whether the cluster has this command version, and no member is of 0.3.0 or older.
+// membersUpgradedAt reports whether the cluster is at exactly the given command version, and every
+// member runs a release newer than 0.3.0.
 func (v *View) membersUpgradedAt(version uint64) bool {
 	cluster, ok := v.Cluster()
 	return ok && cluster.Version == version && v.CommonVersion() > MaxAutoUpgradeVersion
 }
 
+// withCommandVersion returns a copy of v in which the cluster has the given command version.
 func (v *View) withCommandVersion(version uint64) *View {
 	t := newTxn(v, v.Index(), Command{})
 	t.updateCluster(func(c *Cluster) { c.Version = version })
 	return t.commit()
 }
 
-// compatibleWithVersion6 reports whether a state of version 10 has nothing that versions 7 to 10 have added.
+// compatibleWithVersion6 reports whether v, a state at command version 10, is free of the tables,
+// fields and values that versions 7 to 10 introduced. FORMAT.md lists them.
 func (v *View) compatibleWithVersion6() bool {
-	isOld := func(open []byte) bool {
-		_, err := parseCeremonyRequestAt(backupCompatVersion, open)
+	isVersion6Request := func(encodedReq []byte) bool {
+		_, err := parseCeremonyRequestAt(backupCompatVersion, encodedReq)
 		return err == nil
 	}
-	var numbers uint64
+	var sumOfNewest uint64
 	return Table(v.meta.numEncodedTables()) <= TableRules &&
 		allRowsMatch(v, func(c *Cluster) bool { return c.Replaced == 0 && !c.RewrapDue }) &&
 		allRowsMatch(v, func(m *Member) bool { return m.Invited == nil }) &&
 		allRowsMatch(v, func(t *Token) bool { return t.Made == nil }) &&
 		allRowsMatch(v, func(c *Client) bool { return c.Acts == ClientActs{} && c.Public == nil }) &&
-		allRowsMatch(v, func(g *OperatorSetRecord) bool { return !g.Policy.DualControl }) &&
+		allRowsMatch(v, func(r *OperatorSetRecord) bool { return !r.Policy.DualControl }) &&
 		allRowsMatch(v, func(s *SharingRow) bool { return s.Plan.Former == nil }) &&
-		allRowsMatch(v, func(c *Ceremony) bool { return c.Objections == nil && isOld(c.Open) }) &&
-		allRowsMatch(v, func(r *RuleRecord) bool { return isOld(r.Open) }) &&
+		allRowsMatch(v, func(c *Ceremony) bool { return c.Objections == nil && isVersion6Request(c.Open) }) &&
+		allRowsMatch(v, func(r *RuleRecord) bool { return isVersion6Request(r.Open) }) &&
 		allRowsMatch(v, func(k *Key) bool {
-			numbers += k.Newest
+			sumOfNewest += k.Newest
 			return k.Reserved == 0 && k.Newest <= MaxVersionsPerKey && KeyTypeSince(k.Type) <= backupCompatVersion
 		}) &&
-		numbers == uint64(v.Count(TableVersions)) && // no key has gaps between its versions
-		allRowsMatch(v, func(n *Version) bool {
-			return !n.Adopted && n.Mark == "" && n.Deleted == nil && n.Former == nil && n.Born == dkek.KCV{} && (n.Imported == nil || n.Imported.Wrapped == nil)
+		sumOfNewest == uint64(v.Count(TableVersions)) && // no key has gaps in its version numbers
+		allRowsMatch(v, func(ver *Version) bool {
+			return !ver.Adopted && ver.Mark == "" && ver.Deleted == nil && ver.Former == nil &&
+				ver.Born == dkek.KCV{} && (ver.Imported == nil || ver.Imported.Wrapped == nil)
 		})
 }
 
-// allRowsMatch reports whether every row of a table meets a condition.
-func allRowsMatch[R row](v *View, meets func(R) bool) bool {
-	var none R
-	for r := range scanRows[R](v, none.table(), byPrimaryKey, "") {
-		if !meets(r) {
+// allRowsMatch reports whether match returns true for every row in the table of row type R.
+func allRowsMatch[R row](v *View, match func(R) bool) bool {
+	var zero R
+	for r := range scanRows[R](v, zero.table(), byPrimaryKey, "") {
+		if !match(r) {
 			return false
 		}
 	}

@@ -9,65 +9,97 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
+// clusterRowKey is the row key ([Change.Key]) of the single [Cluster] row.
 const clusterRowKey = "\x01"
 
-// Cluster is the only row about the cluster as a whole. Its change key is one byte 1.
+// Cluster is the single row that describes the cluster as a whole. [Init] creates it. Its row key
+// ([Change.Key]) is the byte 0x01.
 type Cluster struct {
 	ID          dkek.ClusterID `cbor:"1,keyasint"`
 	Name        string         `cbor:"2,keyasint"`
-	Incarnation uint64         `cbor:"3,keyasint"` // from 1; a recovery begins the next
-	Version     uint64         `cbor:"4,keyasint"` // command version that may be written
+	Incarnation uint64         `cbor:"3,keyasint"` // starts at 1, and increases with each [Recover]
+	Version     uint64         `cbor:"4,keyasint"` // current command version; see [VersionRaise]
 	Policy      Policy         `cbor:"5,keyasint"`
 	Operators   OperatorSet    `cbor:"6,keyasint"`
-	// Epoch and Attempt are the highest pair that a sharing ever used.
+
+	// Epoch and Attempt are the high-water mark of the numbers that identify a sharing of the DKEK.
+	// The next sharing must have a higher pair, so that no pair is used twice.
 	Epoch   uint64 `cbor:"7,keyasint"`
 	Attempt uint64 `cbor:"8,keyasint"`
-	// Proven is the sharing in force; zero before the first.
+
+	// Proven identifies the current sharing. It is zero until the DKEK has been created.
 	Proven SharingRef `cbor:"9,keyasint"`
-	// ReshareDue says why the shares should be dealt again; empty: no reason.
+
+	// ReshareDue explains why the shares should be replaced, for example because a failed ceremony
+	// released some of them. It is empty if no reshare is due.
 	ReshareDue string `cbor:"10,keyasint,omitempty"`
-	// Changes counts membership changes.
+
+	// Changes is the number of membership changes so far (see [MemberChange]).
 	Changes uint64 `cbor:"11,keyasint"`
-	// Hosted says that a program's own log carries the commands and decides who is a member.
+
+	// Hosted reports that the cluster has no Raft log of its own. Instead, the log of a host program
+	// carries the commands, and the host program decides on the membership.
 	Hosted bool `cbor:"12,keyasint,omitempty"`
-	// RewrapDue is set when the DKEK is replaced, and by an adoption under the former one. Only the success of a
-	// [CeremonyRewrap] clears it. Since version 10.
+
+	// RewrapDue reports that some keys may still have to be wrapped under the current DKEK. It is set
+	// by a rekey if the cluster has keys, and by the import of a key that is wrapped under the former
+	// DKEK. A successful [CeremonyRewrap] clears it. It requires command version 10.
 	RewrapDue bool `cbor:"13,keyasint,omitempty"`
-	// Replaced is when the DKEK was last replaced, in the log's time; 0: never. Since version 10.
+
+	// Replaced is the log time of the last rekey in Unix milliseconds, or 0 if there has been none.
+	// It requires command version 10.
 	Replaced int64 `cbor:"14,keyasint,omitempty"`
-	// RebuiltFrom are the IDs of the clusters that this one replaces, newest first. A client's token may be hashed
-	// with one of them. They count for nothing else. Since version 12.
+
+	// RebuiltFrom lists the IDs of the earlier clusters that this one replaces, newest first. The
+	// fingerprint of a client token includes a cluster ID, so these IDs let the tokens of the earlier
+	// clusters be recognised. They grant nothing else. It requires command version 12.
 	RebuiltFrom []dkek.ClusterID `cbor:"15,keyasint,omitempty"`
 }
 
 func (*Cluster) table() Table       { return TableCluster }
 func (*Cluster) primaryKey() string { return clusterRowKey }
 
-// Policy is what the operators agreed on, apart from who the operators are.
+// Policy holds the cluster-wide settings. Changing it requires a [Proposal] that the operators
+// approve.
 type Policy struct {
-	// Copies is how many devices must hold a key before it is acknowledged; 0 means 1.
+	// Copies is the number of devices that must hold a new key before its creation is acknowledged,
+	// unless the key's own policy specifies a number. 0 means [DefaultCopies].
 	Copies int `cbor:"1,keyasint,omitempty"`
-	// StaleFor is how long a node without a quorum still uses keys under the state
-	// that it saw last, in milliseconds; 0 means one hour, negative: not at all.
+
+	// StaleFor is how long, in milliseconds, a node that cannot reach a quorum continues to perform
+	// key operations based on its last known state. 0 means [DefaultStaleFor], and a negative value
+	// means not at all.
 	StaleFor int64 `cbor:"2,keyasint,omitempty"`
-	// DeleteWait is how long a deletion can be taken back if the deletion itself does
-	// not say, in milliseconds; 0 means seven days.
+
+	// DeleteWait is how long, in milliseconds, the deletion of a key can be cancelled, unless the
+	// deletion specifies its own period. 0 means [DefaultDeleteWait].
 	DeleteWait int64 `cbor:"3,keyasint,omitempty"`
-	// Threshold is the least t of a new sharing; 0 means a majority.
+
+	// Threshold is the minimum threshold of a new sharing, that is, the number of shares needed to
+	// reconstruct the DKEK. 0 means a majority of the holders. See [Policy.LeastThreshold].
 	Threshold int `cbor:"4,keyasint,omitempty"`
-	// Legacy are the legacy key types that are allowed.
+
+	// Legacy lists the permitted legacy key types (see [hsm.KeyType.Legacy]), in ascending order.
 	Legacy []hsm.KeyType `cbor:"5,keyasint,omitempty"`
-	// DualControl makes k operators approve what gives rights or destroys: see [Permit]. Since version 8.
+
+	// DualControl makes certain changes that grant access or destroy data subject to the operators'
+	// approval (see [Permit]). It requires command version 8.
 	DualControl bool `cbor:"6,keyasint,omitempty"`
-	// Rebuilding keeps every key from being used, generated, privately imported or exported, and a DKEK from being
-	// generated. Only an [Init] turns it on, and only [Proposal.EndsRebuild] off. Since version 12.
+
+	// Rebuilding is set while the cluster is being rebuilt from the backup of an earlier cluster. Keys
+	// then cannot be used, generated, exported, or imported in unwrapped form, and no DKEK can be
+	// generated. Only [Init] turns it on, and only a proposal with [Proposal.EndsRebuild] turns it
+	// off. It requires command version 12.
 	Rebuilding bool `cbor:"7,keyasint,omitempty"`
-	// RequireAudit makes a node without a required audit sink refuse key operations and audited changes, like a node
-	// whose required sink fails. Only a proposal with [Proposal.EndsRequireAudit] turns it off. Since version 13.
+
+	// RequireAudit obliges each node to have a required audit sink, an external destination that must
+	// receive its audit records. A node without one refuses key operations and audited changes, just
+	// like a node whose required sink is failing. Only a proposal with [Proposal.EndsRequireAudit]
+	// turns it off. It requires command version 13.
 	RequireAudit bool `cbor:"8,keyasint,omitempty"`
 }
 
-// CopiesOrDefault returns Copies with its default.
+// CopiesOrDefault returns p.Copies, or [DefaultCopies] if that is 0.
 func (p Policy) CopiesOrDefault() int {
 	if p.Copies == 0 {
 		return DefaultCopies
@@ -75,7 +107,7 @@ func (p Policy) CopiesOrDefault() int {
 	return p.Copies
 }
 
-// StaleTime returns StaleFor with its default.
+// StaleTime returns p.StaleFor as a duration: [DefaultStaleFor] if it is 0, and 0 if it is negative.
 func (p Policy) StaleTime() time.Duration {
 	if p.StaleFor == 0 {
 		return DefaultStaleFor
@@ -83,7 +115,7 @@ func (p Policy) StaleTime() time.Duration {
 	return time.Duration(max(p.StaleFor, 0)) * time.Millisecond
 }
 
-// DeleteTime returns DeleteWait with its default.
+// DeleteTime returns p.DeleteWait as a duration, or [DefaultDeleteWait] if it is 0.
 func (p Policy) DeleteTime() time.Duration {
 	if p.DeleteWait == 0 {
 		return DefaultDeleteWait
@@ -91,8 +123,8 @@ func (p Policy) DeleteTime() time.Duration {
 	return time.Duration(p.DeleteWait) * time.Millisecond
 }
 
-// LeastThreshold returns the least t for n holders: the policy's, but no more
-// than n, and no less than a majority.
+// LeastThreshold returns the lowest threshold that the policy allows for a sharing with n holders.
+// This is p.Threshold, but at most n and at least a majority of n.
 func (p Policy) LeastThreshold(n int) int { return max(n/2+1, min(p.Threshold, n)) }
 
 func (p Policy) validate() *Error {
@@ -114,23 +146,27 @@ func (p Policy) validate() *Error {
 	return nil
 }
 
-// Init begins a cluster with its first member, who is a voter, and its first
-// operators. The actor is that member.
+// Init is the command that creates a cluster, with its first member and its first operators. That
+// member must propose the command on its own behalf, and becomes a voter.
 type Init struct {
 	Cluster   dkek.ClusterID `cbor:"1,keyasint"`
 	Name      string         `cbor:"2,keyasint"`
 	Member    NewMember      `cbor:"3,keyasint"`
-	Operators []Operator     `cbor:"4,keyasint"` // ascending by fingerprint, at least one
-	Approvals int            `cbor:"5,keyasint"` // k
+	Operators []Operator     `cbor:"4,keyasint"` // at least one, in ascending order of fingerprint
+	Approvals int            `cbor:"5,keyasint"` // number of operators who must approve a ceremony
 	Policy    Policy         `cbor:"6,keyasint"`
-	Hosted    bool           `cbor:"7,keyasint,omitempty"` // see [Cluster]
-	// RebuiltFrom is that of [Cluster]. It is set together with Policy.Rebuilding.
+	Hosted    bool           `cbor:"7,keyasint,omitempty"` // see [Cluster.Hosted]
+
+	// RebuiltFrom becomes [Cluster.RebuiltFrom]. It must be set if and only if Policy.Rebuilding is.
 	RebuiltFrom []dkek.ClusterID `cbor:"8,keyasint,omitempty"`
 }
 
+// Kind implements [Body].
 func (*Init) Kind() Kind { return KindInit }
 
-// initialCommandVersion is the command version of the new cluster. No older build can read this command, so none is left behind.
+// initialCommandVersion returns the command version at which the new cluster starts: the lowest one
+// that supports its settings. Starting above 1 excludes no additional builds, because a build that
+// lacks the version could not decode this command anyway.
 func (b *Init) initialCommandVersion() uint64 {
 	switch {
 	case b.Policy.RequireAudit:
@@ -156,10 +192,11 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 	if err := cmp.Or(b.Policy.validate(), b.validateRebuild()); err != nil {
 		return Value{}, err
 	}
-	set := OperatorSet{Cluster: b.Cluster, Number: 1, Approvals: b.Approvals, Operators: b.Operators}
-	if err := set.validate(); err != nil {
+	operators := OperatorSet{Cluster: b.Cluster, Number: 1, Approvals: b.Approvals, Operators: b.Operators}
+	if err := operators.validate(); err != nil {
 		return Value{}, err
 	}
+
 	member, err := b.Member.checkAndBuildRow(t)
 	if err != nil {
 		return Value{}, err
@@ -167,27 +204,41 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 	if t.command.Actor != (Actor{Who: member.Fingerprint, Node: member.ID}) {
 		return Value{}, refuse(NotAllowed, "a cluster is begun by its first member")
 	}
-	if _, taken := set.Find(member.Fingerprint); taken {
+	if _, isOperator := operators.Find(member.Fingerprint); isOperator {
 		return Value{}, refuse(NotAllowed, "a node's key cannot be an operator's")
 	}
 	member.Voter = true
+
 	t.putRow(&Cluster{
-		ID: b.Cluster, Name: b.Name, Incarnation: 1, Version: b.initialCommandVersion(), Policy: b.Policy, Operators: set,
-		Hosted: b.Hosted, RebuiltFrom: b.RebuiltFrom,
+		ID:          b.Cluster,
+		Name:        b.Name,
+		Incarnation: 1,
+		Version:     b.initialCommandVersion(),
+		Policy:      b.Policy,
+		Operators:   operators,
+		Hosted:      b.Hosted,
+		RebuiltFrom: b.RebuiltFrom,
 	})
-	t.putRow(&OperatorSetRecord{Number: 1, Digest: set.Digest(), Set: set, Policy: b.Policy})
+	t.putRow(&OperatorSetRecord{Number: 1, Digest: operators.Digest(), Set: operators, Policy: b.Policy})
 	t.putRow(member)
-	t.appendMemberChange(MemberChange{Action: MemberChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public})
+	t.appendMemberChange(MemberChange{
+		Action:      MemberChangeAdd,
+		Node:        member.ID,
+		Fingerprint: member.Fingerprint,
+		Public:      member.Public,
+	})
 	t.audit("cluster init", b.Name, "", t.clusterAttrs())
 	return Value{}, nil
 }
 
-// VersionRaise raises the command version: from then on commands of the new
-// version may be written. Every member must have reported that it reads it.
+// VersionRaise is the command that raises the cluster's command version by one, which enables the
+// commands and fields of the new version. Every member must have reported that it supports that
+// version ([Member.ReadsTo]). A member or an operator can request the command.
 type VersionRaise struct {
 	Version uint64 `cbor:"1,keyasint"`
 }
 
+// Kind implements [Body].
 func (*VersionRaise) Kind() Kind { return KindVersionRaise }
 
 func (b *VersionRaise) apply(t *txn) (Value, *Error) {
@@ -197,17 +248,23 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 	if b.Version <= t.cluster().Version {
 		return Value{}, refuse(WrongState, "command version is %d already", t.cluster().Version)
 	}
-	// One step at a time: a jump to a version that no build will ever read would be permanent.
+	// A raise cannot be undone, so a jump to a version that no build will ever support would stop
+	// the cluster permanently.
 	if next := t.cluster().Version + 1; b.Version != next {
 		return Value{}, refuse(WrongState, "the next command version is %d", next)
 	}
 	for m := range t.Members() {
 		if m.ReadsTo < b.Version {
-			return Value{}, refuse(WrongState, "member %s reads command versions up to %d only: upgrade it first", m.Name, m.ReadsTo)
+			return Value{}, refuse(WrongState,
+				"member %s reads command versions up to %d only: upgrade it first", m.Name, m.ReadsTo)
 		}
 	}
+
 	t.updateCluster(func(c *Cluster) { c.Version = b.Version })
 	t.audit("version raise", t.cluster().Name, "", t.clusterAttrs())
+
+	// Migrate the existing state to the rules of the new version. Each of these steps checks for
+	// itself whether it applies.
 	t.backfillRemovedClients()
 	t.voidOrphanedCeremonies()
 	return Value{}, nil

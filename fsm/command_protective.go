@@ -5,54 +5,83 @@ import (
 	"slices"
 )
 
-// IsProtective reports whether a stamped command only takes rights away, cancels a deletion or records a loss, and is not
-// a client's. Whoever has filled a required audit sink must not be able to prevent these.
+// IsProtective reports whether a command is a defensive measure: one that revokes or restricts
+// access, disables a key, cancels a deletion or a ceremony, or records a lost device. A command
+// that a client requests is never protective. c.Time must be set.
+//
+// A node normally refuses changes while it cannot write to a required audit sink, an external
+// destination for its audit records. Protective commands are exempt, so that an attacker cannot
+// block the operators' response by filling up the sink.
+//
+// IsProtective only classifies the command. It does not check that the command would be accepted.
 func IsProtective(v *View, c Command) bool {
-	if _, client := v.Client(c.Actor.Who); client || c.Body == nil {
+	if _, isClient := v.Client(c.Actor.Who); isClient || c.Body == nil {
 		return false
 	}
 	class := kindSpecs[c.Body.Kind()].auditClass
-	return class == exemptProtective || class == exemptIfProtective && c.Body.(maybeProtective).isProtective(newTxn(v, v.Index()+1, c))
+	return class == exemptProtective ||
+		class == exemptIfProtective && c.Body.(maybeProtective).isProtective(newTxn(v, v.Index()+1, c))
 }
 
-// maybeProtective is the body of a kind of which only some commands are protective.
+// maybeProtective is implemented by the command bodies that are protective in some cases only. These
+// are the kinds that [kindSpecs] classifies as [exemptIfProtective].
 type maybeProtective interface{ isProtective(*txn) bool }
+
+// Disabling a key is protective, whichever of these three commands does it.
 
 func (b *KeyState) isProtective(*txn) bool       { return b.Disable }
 func (b *KeyMarkedState) isProtective(*txn) bool { return b.Change.Disable }
 func (b *KeyReasoned) isProtective(*txn) bool    { return b.State != nil && b.State.Disable }
-func (b *DeviceRetire) isProtective(*txn) bool   { return b.Lost }
+
+// Recording a device as lost is protective, but recording it as erased is not.
+
+func (b *DeviceRetire) isProtective(*txn) bool { return b.Lost }
+
+// The following commands are protective if an operator requests them. The removal of a member is
+// not if it accepts the loss of a share that is still needed.
+
 func (*KeyUndelete) isProtective(t *txn) bool    { return t.requireOperator() == nil }
 func (*CeremonyDeny) isProtective(t *txn) bool   { return t.requireOperator() == nil }
 func (b *MemberRemove) isProtective(t *txn) bool { return t.requireOperator() == nil && !b.AcceptLoss }
-func (b *ClientSet) isProtective(t *txn) bool    { return !b.widensAccessAt(&t.View, t.now) }
+
+// isProtective reports whether the update leaves the client with no more access than it had.
+func (b *ClientSet) isProtective(t *txn) bool { return !b.widensAccessAt(&t.View, t.now) }
+
+// isProtective reports whether the ceremony to be opened does nothing but remove operators.
 func (b *CeremonyOpen) isProtective(t *txn) bool { return t.onlyRemovesOperators(b.Open) }
 
+// isProtective reports whether the ceremony to be approved does nothing but remove operators.
 func (b *CeremonyApprove) isProtective(t *txn) bool {
 	c, ok := t.Ceremony(b.Ceremony)
 	return ok && t.onlyRemovesOperators(c.Open)
 }
 
+// isProtective reports whether the change is valid and loosens none of the client's usage limits.
 func (b *ClientLimit) isProtective(t *txn) bool {
 	client, ok := t.Client(b.Fingerprint)
 	if !ok {
 		return false
 	}
-	next := *client
-	return next.setLimits(t.clusterVersion(), b.Limit) == nil && limitsAtLeastAsStrict(next.Limits, client.Limits)
+	updated := *client
+	return updated.setLimits(t.clusterVersion(), b.Limit) == nil && limitsAtLeastAsStrict(updated.Limits, client.Limits)
 }
 
-func (v *View) onlyRemovesOperators(open []byte) bool {
-	o, err := parseCeremonyRequest(open)
+// onlyRemovesOperators reports whether an encoded ceremony request proposes to remove at least one
+// operator, without adding or renaming an operator, lowering the number of required approvals, or
+// changing the policy.
+func (v *View) onlyRemovesOperators(encodedReq []byte) bool {
+	req, err := parseCeremonyRequest(encodedReq)
 	cluster, ok := v.Cluster()
-	if err != nil || !ok || o.Proposal == nil {
+	if err != nil || !ok || req.Proposal == nil {
 		return false
 	}
-	set, next := cluster.Operators, o.Proposal
-	added := slices.ContainsFunc(next.Operators, func(x Operator) bool {
-		former, ok := set.Find(x.Fingerprint())
-		return !ok || former.Name != x.Name
+	current, proposal := cluster.Operators, req.Proposal
+	addsOrRenames := slices.ContainsFunc(proposal.Operators, func(proposed Operator) bool {
+		existing, ok := current.Find(proposed.Fingerprint())
+		return !ok || existing.Name != proposed.Name
 	})
-	return !added && len(next.Operators) < len(set.Operators) && next.Approvals >= set.Approvals &&
-		reflect.DeepEqual(next.Policy, cluster.Policy)
+	return !addsOrRenames &&
+		len(proposal.Operators) < len(current.Operators) &&
+		proposal.Approvals >= current.Approvals &&
+		reflect.DeepEqual(proposal.Policy, cluster.Policy)
 }

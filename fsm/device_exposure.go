@@ -7,123 +7,156 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ExposureSince is the first command version in which a cluster can be told what was exposed elsewhere:
-// [DeviceLost], and Older and Weak in a [KeyImport].
+// This file assesses the damage if a device that has left the cluster (a [FormerDevice]) falls into
+// the wrong hands. Such a device can unwrap every key that was ever wrapped under its DKEK, for
+// example from an old backup. The questions are therefore which DKEK the device has, and which keys
+// that DKEK has wrapped.
+//
+// A DKEK is identified by its check value (KCV). From newest to oldest, it can be:
+//
+//   - staged: dealt by a rekey that has not taken effect yet;
+//   - current: that of [View.ProvenSharing], under which new keys are wrapped;
+//   - former: the one that the current DKEK replaced;
+//   - older than the former one.
+//
+// A member's last report about its device can be out of date, since the device may have been
+// provisioned with a newer DKEK afterwards. In case of doubt, the assessment assumes the worse case.
+
+// ExposureSince is the first command version in which a cluster can record exposure that it has not
+// observed itself, with [DeviceLost] and with the fields Older and Weak of [KeyImport].
 const ExposureSince = 11
 
-// unknownOlderKCV is the [Version.Born] of a version that was imported as older than the DKEK.
+// unknownOlderKCV stands for an unknown DKEK that precedes the current one. It is recorded as the
+// first DKEK ([Version.Born]) of a key version that was imported with [KeyImport.Older].
 var unknownOlderKCV = dkek.KCV{0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff}
 
-// Exposure is what a device that left the cluster gives to whoever has it. Where the state cannot tell, it is the worse case.
+// Exposure describes what a former device makes accessible to whoever possesses it.
 type Exposure struct {
-	// KCV is that of the DKEK in force, or else of the former one, if the device may have it. Otherwise it is the one last reported.
+	// KCV is the check value of the DKEK that the device is assumed to have. This is the recorded one,
+	// unless the device may have received a newer DKEK.
 	KCV dkek.KCV
-	// Replaced says that its DKEK wraps no new key.
+
+	// Replaced reports that this DKEK has been replaced, so that no new keys are wrapped under it.
 	Replaced bool
-	// OpensKeys says that its DKEK wraps new keys, or may have wrapped a version that is still live.
+
+	// OpensKeys reports that the device may be able to unwrap keys of the cluster: either its DKEK has
+	// not been replaced, or it may have wrapped a key version that has not been destroyed.
 	OpensKeys bool
 }
 
-// Exposure judges a former device of this state.
+// Exposure assesses d, which must be one of the former devices in v.
 func (d *FormerDevice) Exposure(v *View) Exposure {
 	d = v.withCurrentKCV(d)
-	proven, ok := v.ProvenSharing()
-	if !ok || d.KCV == proven.KCV || v.isStagedDKEK(d.KCV) {
+	current, ok := v.ProvenSharing()
+	if !ok || d.KCV == current.KCV || v.isStagedDKEK(d.KCV) {
 		return Exposure{KCV: d.KCV, OpensKeys: true}
 	}
-	// The log entries that a restore or recovery gave up may have refilled a member's device. The row that
-	// counts devices has only the check value of the last one.
-	uncertain := d.Serial == "" || v.Incarnation() > 1 && !isZeroNodeID(d.Node) || v.newestPossibleKCV(d.Node, d.Serial, d.KCV, 0) != d.KCV
+
+	// The recorded DKEK has been replaced. If the record is uncertain, assume that the device has the
+	// DKEK that was current when it left.
+	uncertain := d.Serial == "" || v.Incarnation() > 1 && !isZeroNodeID(d.Node) ||
+		v.newestPossibleKCV(d.Node, d.Serial, d.KCV, 0) != d.KCV
 	if uncertain && !v.leftBeforeLastRekey(d) {
-		return Exposure{KCV: proven.KCV, OpensKeys: true}
+		return Exposure{KCV: current.KCV, OpensKeys: true}
 	}
-	e := Exposure{KCV: d.KCV, Replaced: true}
-	if former := proven.Plan.Former; uncertain && former != nil && !v.leftBeforeRekeyTo(d, former.KCV) {
-		e.KCV = former.KCV
+	exposure := Exposure{KCV: d.KCV, Replaced: true}
+	if former := current.Plan.Former; uncertain && former != nil && !v.leftBeforeRekeyTo(d, former.KCV) {
+		exposure.KCV = former.KCV
 	}
+
+	// The census groups the key versions into classes with the same state and DKEKs.
 	for class := range v.Census() {
-		born := cmp.Or(class.Born, class.KCV)
-		// A DKEK from before the former one has wrapped nothing that was made under the former one.
-		// An adopted version may be older than the state says.
-		madeLater := proven.Plan.Former != nil && born == proven.Plan.Former.KCV && born != d.KCV && !uncertain && !class.Adopted
-		e.OpensKeys = e.OpensKeys || class.State.Live() && born != proven.KCV && !madeLater
+		firstKCV := cmp.Or(class.Born, class.KCV)
+		createdLater := current.Plan.Former != nil && firstKCV == current.Plan.Former.KCV &&
+			firstKCV != d.KCV && !uncertain && !class.Adopted
+		exposure.OpensKeys = exposure.OpensKeys || class.State.Live() && firstKCV != current.KCV && !createdLater
 	}
-	return e
+	return exposure
 }
 
-// withCurrentKCV returns a lost device with the DKEK that it has now, if a member uses it. A rekey refills such a
-// device like any other, and its row changes only when it leaves again.
+// withCurrentKCV returns a copy of d. If d was recorded as lost but is in use by a member again, the
+// copy has the check value of the newest DKEK that the device may have by now. A rekey provisions
+// such a device like any other, but the KCV in its row is not updated until it leaves again.
 func (v *View) withCurrentKCV(d *FormerDevice) *FormerDevice {
-	present := *d
+	updated := *d
 	for m := range v.Members() {
 		if d.Lost == "" || d.Serial == "" || m.Device == nil || m.Device.Serial != d.Serial {
 			continue
 		}
-		if kcv := v.newestPossibleKCV(m.ID, d.Serial, m.Device.KCV, 0); v.dkekRank(kcv) > v.dkekRank(present.KCV) {
-			present.KCV = kcv
+		if kcv := v.newestPossibleKCV(m.ID, d.Serial, m.Device.KCV, 0); v.dkekRank(kcv) > v.dkekRank(updated.KCV) {
+			updated.KCV = kcv
 		}
 	}
-	return &present
+	return &updated
 }
 
-// newestPossibleKCV returns the check value that a member reported for its device, or that of a newer DKEK whose shares
-// were released for that device. The member may have refilled it, and not have reported that any more.
-// Ceremonies that ended before the log index since do not count.
-func (v *View) newestPossibleKCV(node dkek.NodeID, serial string, kcv dkek.KCV, since uint64) dkek.KCV {
+// newestPossibleKCV returns the check value of the newest DKEK that a node's device may have. This is
+// kcv, the value that the node reported, unless a provision ceremony has released shares of a newer
+// DKEK for that device. The node may have loaded those shares without reporting it.
+//
+// Ceremonies that were closed before the log index sinceIndex are ignored; 0 includes all of them.
+func (v *View) newestPossibleKCV(node dkek.NodeID, serial string, kcv dkek.KCV, sinceIndex uint64) dkek.KCV {
 	for c := range v.CeremoniesButUses() {
-		if c.Kind != CeremonyProvision || len(c.Releases) == 0 || !slices.Contains(c.Recipients, node) || c.Closed != 0 && c.Closed < since {
+		if c.Kind != CeremonyProvision || len(c.Releases) == 0 || !slices.Contains(c.Recipients, node) ||
+			c.Closed != 0 && c.Closed < sinceIndex {
 			continue
 		}
-		o, err := parseCeremonyRequest(c.Open)
-		if err != nil || v.dkekRank(o.Source.KCV) <= v.dkekRank(kcv) {
+		req, err := parseCeremonyRequest(c.Open)
+		if err != nil || v.dkekRank(req.Source.KCV) <= v.dkekRank(kcv) {
 			continue
 		}
-		if target, err := o.Recipient(node); err == nil && target.DeviceSerial == serial {
-			kcv = o.Source.KCV
+		if recipient, err := req.Recipient(node); err == nil && recipient.DeviceSerial == serial {
+			kcv = req.Source.KCV
 		}
 	}
 	return kcv
 }
 
-// dkekRank orders DKEKs by their check values: a newer one has a higher number. All before the former one have 0.
+// dkekRank returns a number by which DKEKs can be compared, and which is higher for a newer DKEK:
+// 3 for a staged DKEK, 2 for the current one, 1 for the former one, and 0 for any other.
 func (v *View) dkekRank(kcv dkek.KCV) int {
-	switch proven, ok := v.ProvenSharing(); {
-	case ok && kcv == proven.KCV:
+	// The current DKEK is tested first, because an ordinary reshare stages a sharing of it too.
+	switch current, ok := v.ProvenSharing(); {
+	case ok && kcv == current.KCV:
 		return 2
 	case v.isStagedDKEK(kcv):
 		return 3
-	case ok && proven.Plan.Former != nil && kcv == proven.Plan.Former.KCV:
+	case ok && current.Plan.Former != nil && kcv == current.Plan.Former.KCV:
 		return 1
 	}
 	return 0
 }
 
-// isStagedDKEK reports whether a check value is that of a DKEK which may still come into force.
+// isStagedDKEK reports whether kcv is the check value of a staged sharing, which may yet become
+// current.
 func (v *View) isStagedDKEK(kcv dkek.KCV) bool {
-	for s := range v.Sharings() {
-		if s.KCV == kcv && s.Status == SharingStaged {
+	for sharing := range v.Sharings() {
+		if sharing.KCV == kcv && sharing.Status == SharingStaged {
 			return true
 		}
 	}
 	return false
 }
 
-// leftBeforeRekeyTo reports whether a device is known to have left before a rekey put this DKEK in force.
+// leftBeforeRekeyTo reports whether d is known to have left the cluster before a rekey made the DKEK
+// with the given check value current.
 func (v *View) leftBeforeRekeyTo(d *FormerDevice, kcv dkek.KCV) bool {
-	for s := range v.Sharings() {
-		if s.KCV == kcv && s.Plan.IsRekey() {
-			return d.Index < s.Proven
+	for sharing := range v.Sharings() {
+		if sharing.KCV == kcv && sharing.Plan.IsRekey() {
+			return d.Index < sharing.Proven // the log index at which the sharing became current
 		}
 	}
 	return false
 }
 
-// leftBeforeLastRekey reports whether a device left before the DKEK in force replaced another one.
+// leftBeforeLastRekey reports whether d is known to have left the cluster before the current DKEK
+// replaced its predecessor. It returns false if there has been no rekey.
 func (v *View) leftBeforeLastRekey(d *FormerDevice) bool {
-	for s := range v.Sharings() {
-		if s.KCV == v.clusterRow.Proven.KCV && s.Proven != 0 {
-			// If the first sharing of this DKEK is forgotten, a later one proves too little, and the times must agree.
-			return d.Index < s.Proven && (s.Plan.IsRekey() || d.Time < v.clusterRow.Replaced && v.clusterRow.Replaced <= v.Time())
+	// Find the oldest sharing of the current DKEK that took effect and is still in the state.
+	for sharing := range v.Sharings() {
+		if sharing.KCV == v.clusterRow.Proven.KCV && sharing.Proven != 0 {
+			return d.Index < sharing.Proven &&
+				(sharing.Plan.IsRekey() || d.Time < v.clusterRow.Replaced && v.clusterRow.Replaced <= v.Time())
 		}
 	}
 	return false

@@ -7,114 +7,155 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// formerDevicesSince is the first command version in which devices that leave are remembered.
+// formerDevicesSince is the first command version in which the state records former devices.
 const formerDevicesSince = 8
 
-// FormerDevice is a device that left the cluster with the DKEK in it. No row is dropped to make room:
-// devices beyond the limits are counted in the one row without a serial. Its change key is Serial, 00.
+// A FormerDevice is the row of a device that left the cluster while it contained a DKEK, because its
+// member was removed or reported a different device. Whoever has such a device may be able to unwrap
+// the cluster's keys (see [FormerDevice.Exposure]).
+//
+// The device is unresolved until a member reports it again, or an operator records with
+// [DeviceRetire] that it was wiped or lost. The row is then removed, unless the device has been
+// recorded as lost.
+//
+// Rows are not evicted. Once a limit on their number is reached, further devices are merely counted
+// in the overflow row, which has an empty Serial. The row key ([Change.Key]) is Serial followed by a
+// zero byte.
 type FormerDevice struct {
 	Serial string      `cbor:"1,keyasint,omitempty"`
-	Kind   string      `cbor:"2,keyasint,omitempty"`
-	Node   dkek.NodeID `cbor:"3,keyasint,omitzero"` // that had it
-	Name   string      `cbor:"4,keyasint,omitempty"`
-	KCV    dkek.KCV    `cbor:"5,keyasint"` // of the DKEK that it has
-	Index  uint64      `cbor:"6,keyasint"` // in the log, when it left
-	Time   int64       `cbor:"7,keyasint"`
-	// Open is how many devices of this row wait for a [DeviceRetire]: 0 or 1 in a row with a serial.
+	Kind   string      `cbor:"2,keyasint,omitempty"` // see [Device.Kind]
+	Node   dkek.NodeID `cbor:"3,keyasint,omitzero"`  // member that had the device, if known
+	Name   string      `cbor:"4,keyasint,omitempty"` // name of that member
+	KCV    dkek.KCV    `cbor:"5,keyasint"`           // check value of the device's DKEK
+	Index  uint64      `cbor:"6,keyasint"`           // log index at which it left, or was reported by [DeviceLost]
+	Time   int64       `cbor:"7,keyasint"`           // log time of that event, in Unix milliseconds
+
+	// Open is the number of unresolved devices in this row. It is 0 or 1, except in the overflow row.
 	Open uint64 `cbor:"8,keyasint,omitempty"`
-	// Lost is the reason with which an operator recorded it as lost. Such a row stays.
+
+	// Lost is the reason that an operator gave when recording the device as lost, or empty.
 	Lost string `cbor:"9,keyasint,omitempty"`
-	// Kept is the reason of a [DeviceKeep]. A kept device still has its DKEK, so Open is 1. Since command version 13.
+
+	// Kept is the reason that an operator gave for keeping the device without wiping it (see
+	// [DeviceKeep]), or empty. Such a device remains unresolved. It requires command version 13.
 	Kept string `cbor:"10,keyasint,omitempty"`
-	// OnlyCopies is the [Device.OnlyCopies] that its member last reported. Since command version 13.
+
+	// OnlyCopies lists the objects that exist only in this device, as its member last reported them
+	// in [Device.OnlyCopies]. It requires command version 13.
 	OnlyCopies string `cbor:"11,keyasint,omitempty"`
 }
 
 func (*FormerDevice) table() Table         { return TableFormerDevices }
 func (d *FormerDevice) primaryKey() string { return d.Serial + "\x00" }
 
-// FormerDevices yields the devices that left with the DKEK, by serial.
+// FormerDevices iterates over the former devices in the order of their serial numbers.
 func (v *View) FormerDevices() iter.Seq[*FormerDevice] {
 	return scanRows[*FormerDevice](v, TableFormerDevices, byPrimaryKey, "")
 }
 
+// formerDevice returns the row with the given serial number, or the overflow row if serial is empty.
 func (v *View) formerDevice(serial string) (*FormerDevice, bool) {
 	return getRow[*FormerDevice](v, TableFormerDevices, serial+"\x00")
 }
 
-// recordFormerDevice remembers the device that a member had, if it has the DKEK. The member's row must
-// already be removed or changed.
+// recordFormerDevice records that m.Device has left the cluster, if it may contain one of the
+// cluster's DKEKs. m is the member's old row. The caller must already have removed or replaced that
+// row, or the device would appear to be still in use.
 func (t *txn) recordFormerDevice(m *Member) {
-	d := m.Device
-	if t.clusterVersion() < formerDevicesSince || d == nil {
+	device := m.Device
+	if t.clusterVersion() < formerDevicesSince || device == nil {
 		return
 	}
-	if t.clusterVersion() >= ExposureSince && !t.isClusterDKEK(d.KCV) { // it may have been filled since its last report
-		filled := *d
-		filled.KCV, d = t.newestPossibleKCV(m.ID, d.Serial, d.KCV, m.Emptied), &filled
+	if t.clusterVersion() >= ExposureSince && !t.isClusterDKEK(device.KCV) {
+		// The device may have been provisioned since the member's last report. Provisions from before
+		// the device was last wiped or replaced (m.Emptied) do not count.
+		provisioned := *device
+		provisioned.KCV, device = t.newestPossibleKCV(m.ID, device.Serial, device.KCV, m.Emptied), &provisioned
 	}
-	if !t.isClusterDKEK(d.KCV) {
+	if !t.isClusterDKEK(device.KCV) {
 		return
 	}
 	for other := range t.Members() {
-		if other.Device != nil && other.Device.Serial == d.Serial && other.Device.KCV == d.KCV {
-			return // it was moved to that member
+		if other.Device != nil && other.Device.Serial == device.Serial && other.Device.KCV == device.KCV {
+			return // the device was moved to another member
 		}
 	}
-	next := FormerDevice{Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, Open: 1, OnlyCopies: d.OnlyCopies}
-	if known, ok := t.formerDevice(d.Serial); ok {
-		next.Lost = known.Lost
+
+	record := FormerDevice{
+		Serial:     device.Serial,
+		Kind:       device.Kind,
+		Node:       m.ID,
+		Name:       m.Name,
+		Open:       1,
+		OnlyCopies: device.OnlyCopies,
+	}
+	if existing, ok := t.formerDevice(device.Serial); ok {
+		record.Lost = existing.Lost
 	} else if !t.canListFormerDevice(m.ID) {
-		next = FormerDevice{}
-		if unlisted, ok := t.formerDevice(""); ok {
-			next = *unlisted
+		// Count the device in the overflow row. Its serial number is preserved in the audit log.
+		record = FormerDevice{}
+		if overflow, ok := t.formerDevice(""); ok {
+			record = *overflow
 		}
-		next.Open++
-		t.audit("device unlisted", m.Name, d.Serial, d.auditAttrs())
+		record.Open++
+		t.audit("device unlisted", m.Name, device.Serial, device.auditAttrs())
 	}
-	next.KCV, next.Index, next.Time = d.KCV, t.logIndex, t.now
-	if t.clusterVersion() >= ExposureSince { // the row outlasts the ceremony
-		next.KCV = t.newestPossibleKCV(m.ID, d.Serial, d.KCV, 0)
+
+	record.KCV, record.Index, record.Time = device.KCV, t.logIndex, t.now
+	if t.clusterVersion() >= ExposureSince {
+		// Take unreported provisions into account now, since their ceremonies are eventually evicted.
+		record.KCV = t.newestPossibleKCV(m.ID, device.Serial, device.KCV, 0)
 	}
-	if known, ok := t.formerDevice(next.Serial); ok && t.clusterVersion() >= ExposureSince && known.KCV == t.cluster().Proven.KCV && !t.isStagedDKEK(d.KCV) {
-		next.KCV = known.KCV // a member's report of an earlier DKEK does not take back that it had this one
+	// A member's report of an older DKEK must not erase the record that the device had the current one.
+	if existing, ok := t.formerDevice(record.Serial); ok && t.clusterVersion() >= ExposureSince &&
+		existing.KCV == t.cluster().Proven.KCV && !t.isStagedDKEK(device.KCV) {
+		record.KCV = existing.KCV
 	}
-	t.putRow(&next)
+	t.putRow(&record)
 }
 
-// isClusterDKEK tells whether a check value is that of the cluster's DKEK, or of one that is being made.
+// isClusterDKEK reports whether kcv is the check value of a past, current or upcoming DKEK of the
+// cluster, according to the sharings that are in the state and were not dropped.
 func (v *View) isClusterDKEK(kcv dkek.KCV) bool {
-	for s := range v.Sharings() {
-		if s.KCV == kcv && s.Status != SharingDropped {
-			return kcv != dkek.KCV{}
+	for sharing := range v.Sharings() {
+		if sharing.KCV == kcv && sharing.Status != SharingDropped {
+			return kcv != dkek.KCV{} // a sharing has a zero KCV until its check value is known
 		}
 	}
 	return false
 }
 
-// canListFormerDevice keeps one member from filling the table with serials that it makes up.
+// canListFormerDevice reports whether another former device of the given member can have a row of
+// its own. The limit per member prevents a malicious member from filling the table by reporting
+// invented serial numbers.
 func (t *txn) canListFormerDevice(node dkek.NodeID) bool {
-	own := 0
+	rowsOfNode := 0
 	for d := range t.FormerDevices() {
 		if d.Node == node {
-			own++
+			rowsOfNode++
 		}
 	}
-	return own < MaxFormerDevicesPerMember && t.rowCount(TableFormerDevices) < MaxFormerDevices
+	return rowsOfNode < MaxFormerDevicesPerMember && t.rowCount(TableFormerDevices) < MaxFormerDevices
 }
 
-// recordDeviceReturn closes the row of a device that a member has again, with the DKEK or without. A device
-// that is locked or does not answer shows neither, and could leave again unnoticed.
+// recordDeviceReturn resolves the former device, if any, that m has just reported as its device.
+// m.Device must not be nil.
+//
+// The report must show either that the device has no DKEK, or which DKEK it has. A device that is
+// locked or does not respond shows neither. If it were resolved, it could leave again without being
+// recorded, because it has no check value.
 func (t *txn) recordDeviceReturn(m *Member) {
-	d := m.Device
-	known, ok := t.formerDevice(d.Serial)
-	empty := d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing)
-	if ok && known.Open > 0 && (empty || d.KCV != dkek.KCV{}) {
-		t.resolveFormerDevice(*known)
-		t.audit("device back", m.Name, d.Serial, d.auditAttrs())
+	device := m.Device
+	former, ok := t.formerDevice(device.Serial)
+	hasNoDKEK := device.State == string(hsm.Blank) || device.State == string(hsm.SharesMissing)
+	if ok && former.Open > 0 && (hasNoDKEK || device.KCV != dkek.KCV{}) {
+		t.resolveFormerDevice(*former)
+		t.audit("device back", m.Name, device.Serial, device.auditAttrs())
 	}
 }
 
+// resolveFormerDevice marks the devices of row d as resolved. It removes the row, unless the row
+// records a loss.
 func (t *txn) resolveFormerDevice(d FormerDevice) {
 	d.Kept = ""
 	if d.Open = 0; d.Lost == "" {
@@ -124,14 +165,21 @@ func (t *txn) resolveFormerDevice(d FormerDevice) {
 	}
 }
 
-// DeviceRetire is an operator's word about a [FormerDevice]: it was wiped or destroyed, or it is lost.
+// DeviceRetire is the command by which an operator records what became of a [FormerDevice]: it was
+// wiped or destroyed, or it is lost. The state cannot verify this claim.
 type DeviceRetire struct {
-	Serial string `cbor:"1,keyasint,omitempty"` // empty: the devices that are only counted
-	Index  uint64 `cbor:"2,keyasint"`           // of the row, so that the word covers no device that left later
-	Lost   bool   `cbor:"3,keyasint,omitempty"`
-	Reason string `cbor:"4,keyasint"`
+	// Serial identifies the device. If it is empty, the command covers all devices in the overflow row.
+	Serial string `cbor:"1,keyasint,omitempty"`
+
+	// Index must equal [FormerDevice.Index]. This keeps the command from covering a device that left
+	// after the operator read the list of former devices.
+	Index uint64 `cbor:"2,keyasint"`
+
+	Lost   bool   `cbor:"3,keyasint,omitempty"` // false if the device was wiped or destroyed
+	Reason string `cbor:"4,keyasint"`           // required
 }
 
+// Kind implements [Body].
 func (*DeviceRetire) Kind() Kind { return KindDeviceRetire }
 
 func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
@@ -144,24 +192,29 @@ func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
 	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
 		return Value{}, err
 	}
-	known, ok := t.formerDevice(b.Serial)
+
+	device, ok := t.formerDevice(b.Serial)
 	switch {
 	case !ok:
 		return Value{}, refuse(NotFound, "no device %.64q has left with the DKEK", b.Serial)
-	case known.Open == 0:
-		return Value{}, refuse(WrongState, "the device is recorded as lost, and that stays: its DKEK may have been copied")
-	case known.Index != b.Index:
+	case device.Open == 0: // a resolved row exists only if it records a loss
+		return Value{}, refuse(WrongState,
+			"the device is recorded as lost, and that stays: its DKEK may have been copied")
+	case device.Index != b.Index:
 		return Value{}, refuse(Conflict, "a device has left since the list was read: read it again")
 	}
-	next, action := *known, "device erased"
+
+	updated, action := *device, "device erased"
 	if b.Lost {
-		next.Lost, action = b.Reason, "device lost"
+		updated.Lost, action = b.Reason, "device lost"
 	}
-	t.resolveFormerDevice(next)
+	t.resolveFormerDevice(updated)
+
 	target := "unlisted devices"
 	if b.Serial != "" {
-		target = known.Serial + " of " + known.Name
+		target = device.Serial + " of " + device.Name
 	}
-	t.audit(action, target, b.Reason, newAttrs("serial", b.Serial).with("device_kind", known.Kind).with("reason", b.Reason))
+	t.audit(action, target, b.Reason,
+		newAttrs("serial", b.Serial).with("device_kind", device.Kind).with("reason", b.Reason))
 	return Value{}, nil
 }

@@ -1,17 +1,26 @@
 package fsm
 
-// onlyCopiesSince is the first command version that has [DeviceKeep], [Device.OnlyCopies], and the corresponding
-// fields of a [FormerDevice].
+// onlyCopiesSince is the first command version that has [DeviceKeep], [Device.OnlyCopies], and the
+// fields Kept and OnlyCopies of [FormerDevice].
 const onlyCopiesSince = 13
 
-// DeviceKeep records that the owner keeps a [FormerDevice] without wiping it, usually because it holds objects that
-// exist nowhere else. The device still has the DKEK, so its row stays open, and a [DeviceRetire] can follow.
+// DeviceKeep is the command that records the decision to keep a [FormerDevice], a device that has
+// left the cluster, without wiping it. The usual reason is that the device holds objects that exist
+// nowhere else. Only an operator can request it.
+//
+// The device still contains the DKEK, so it remains listed as unresolved. A later [DeviceRetire] can
+// record that it was wiped or lost.
 type DeviceKeep struct {
 	Serial string `cbor:"1,keyasint"`
-	Index  uint64 `cbor:"2,keyasint"` // of the row, so that the command does not cover a later removal of the device
-	Reason string `cbor:"3,keyasint"`
+
+	// Index must equal [FormerDevice.Index]. This makes the command fail if the device has returned
+	// and left again since the operator read the list of former devices.
+	Index uint64 `cbor:"2,keyasint"`
+
+	Reason string `cbor:"3,keyasint"` // required
 }
 
+// Kind implements [Body].
 func (*DeviceKeep) Kind() Kind { return KindDeviceKeep }
 
 func (b *DeviceKeep) apply(t *txn) (Value, *Error) {
@@ -24,19 +33,21 @@ func (b *DeviceKeep) apply(t *txn) (Value, *Error) {
 	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
 		return Value{}, err
 	}
-	known, ok := t.formerDevice(b.Serial)
+
+	device, ok := t.formerDevice(b.Serial)
 	switch {
 	case !ok:
 		return Value{}, refuse(NotFound, "device %.64q is not listed as removed", b.Serial)
-	case known.Lost != "":
+	case device.Lost != "":
 		return Value{}, refuse(WrongState, "the device is recorded as lost, which cannot be undone")
-	case known.Index != b.Index:
+	case device.Index != b.Index:
 		return Value{}, refuse(Conflict, "the device was removed again since the list was read: read it again")
 	}
-	next := *known
-	next.Kept = b.Reason
-	t.putRow(&next)
-	t.audit("device kept", known.Serial+" of "+known.Name, b.Reason,
-		newAttrs("serial", b.Serial).with("device_kind", known.Kind).with("reason", b.Reason))
+
+	updated := *device
+	updated.Kept = b.Reason
+	t.putRow(&updated)
+	t.audit("device kept", device.Serial+" of "+device.Name, b.Reason,
+		newAttrs("serial", b.Serial).with("device_kind", device.Kind).with("reason", b.Reason))
 	return Value{}, nil
 }

@@ -7,16 +7,24 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// KnownDevices are the devices that have a DKEK of the cluster, by one state. A node keeps them outside its log,
-// so that the restore of an earlier state forgets no stolen device.
+// KnownDevices is a node's own record of the devices that contain a DKEK of the cluster.
+//
+// The replicated state tracks the devices that have left with a DKEK (see [FormerDevice]), but
+// restoring a backup would forget those that were provisioned or stolen after the backup was made.
+// Each node therefore stores this record outside its log, and keeps it current with
+// [KnownDevices.UpdatedFrom]. Before a restore, [KnownDevices.MissingAfterRestore] finds the devices
+// that would be forgotten, and [Backup.WithDevices] adds them to the backup.
 type KnownDevices struct {
-	Incarnation uint64 `cbor:"1,keyasint,omitempty"` // of that state
+	// Incarnation and Index identify the state from which the record was last updated.
+	Incarnation uint64 `cbor:"1,keyasint,omitempty"`
 	Index       uint64 `cbor:"2,keyasint,omitempty"`
-	// Devices have left, or are those of members. The latter have no Index and no Time.
+
+	// Devices lists both the former devices and those that members are using. The entries of the
+	// latter have a zero Index and Time, since they have not left.
 	Devices []FormerDevice `cbor:"3,keyasint,omitempty"`
 }
 
-// ParseKnownDevices reads what [KnownDevices.Encode] wrote.
+// ParseKnownDevices decodes the output of [KnownDevices.Encode].
 func ParseKnownDevices(content []byte) (*KnownDevices, error) {
 	var known KnownDevices
 	if err := unmarshalCanonical(content, &known); err != nil {
@@ -25,69 +33,92 @@ func ParseKnownDevices(content []byte) (*KnownDevices, error) {
 	return &known, nil
 }
 
-// Encode returns the deterministic CBOR of the devices.
+// Encode returns the deterministic CBOR encoding of the record.
 func (k *KnownDevices) Encode() ([]byte, error) { return marshalCanonical(k) }
 
+// newerThan reports whether k was updated from a later state than v.
 func (k *KnownDevices) newerThan(v *View) bool {
 	return k.Incarnation > v.Incarnation() || k.Incarnation == v.Incarnation() && k.Index > v.Index()
 }
 
-// UpdatedFrom returns what is known after a state was seen. An earlier state changes nothing, and no state takes back a loss.
+// UpdatedFrom returns a new record with the devices in v, and with those that k records as lost and
+// v does not. It returns k itself if v is older than k, or if the command version of v does not track
+// former devices.
 func (k *KnownDevices) UpdatedFrom(v *View) *KnownDevices {
 	if v.clusterVersion() < formerDevicesSince || k.newerThan(v) {
 		return k
 	}
-	next := &KnownDevices{Incarnation: v.Incarnation(), Index: v.Index()}
+	updated := &KnownDevices{Incarnation: v.Incarnation(), Index: v.Index()}
+
 	for d := range v.FormerDevices() {
-		row := *d
-		row.KCV = d.Exposure(v).KCV
-		next.Devices = append(next.Devices, row)
+		entry := *d
+		entry.KCV = d.Exposure(v).KCV // the device may have a newer DKEK than its row shows
+		updated.Devices = append(updated.Devices, entry)
 	}
+
+	// Retain a loss even if v does not record it, as can happen after a restore.
 	for _, d := range k.Devices {
-		if row, listed := v.formerDevice(d.Serial); d.Lost != "" && (!listed || row.Lost == "") {
-			next.Devices = append(next.Devices, d)
+		if inState, listed := v.formerDevice(d.Serial); d.Lost != "" && (!listed || inState.Lost == "") {
+			updated.Devices = append(updated.Devices, d)
 		}
 	}
+
 	for m := range v.Members() {
 		if d := m.Device; d != nil && v.isClusterDKEK(d.KCV) {
-			next.Devices = append(next.Devices, FormerDevice{
-				Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, KCV: d.KCV, OnlyCopies: d.OnlyCopies,
+			updated.Devices = append(updated.Devices, FormerDevice{
+				Serial:     d.Serial,
+				Kind:       d.Kind,
+				Node:       m.ID,
+				Name:       m.Name,
+				KCV:        d.KCV,
+				OnlyCopies: d.OnlyCopies,
 			})
 		}
 	}
-	return next
+	return updated
 }
 
-// MissingAfterRestore returns the devices of which a state would know too little after its restore without the lost members.
-func (k *KnownDevices) MissingAfterRestore(v *View, lost []dkek.NodeID) (missing []FormerDevice) {
-	followed := map[string]bool{} // the state lists these devices by itself when they leave
+// MissingAfterRestore returns the devices in k whose existence, latest departure or loss the cluster
+// would forget if it were restored to the state v. lostMembers are the members that the restore
+// removes.
+func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (missing []FormerDevice) {
+	// The restored state tracks its members' devices itself. The exception is the device of a lost
+	// member, if the command version is too old for the removal to record a former device.
+	tracked := map[string]bool{} // by serial number
 	for m := range v.Members() {
-		if m.Device != nil && v.isClusterDKEK(m.Device.KCV) && (v.clusterVersion() >= formerDevicesSince || !slices.Contains(lost, m.ID)) {
-			followed[m.Device.Serial] = true
+		if m.Device != nil && v.isClusterDKEK(m.Device.KCV) &&
+			(v.clusterVersion() >= formerDevicesSince || !slices.Contains(lostMembers, m.ID)) {
+			tracked[m.Device.Serial] = true
 		}
 	}
+
 	for _, d := range k.Devices {
-		row, listed := v.formerDevice(d.Serial)
-		lacksLoss := d.Lost != "" && (!listed || row.Lost == "")
-		lacksDevice := k.newerThan(v) && !followed[d.Serial] && (!listed || d.Index != row.Index)
-		if listed && d.KCV != row.KCV { // it was refilled since, so it counts like a member's device
+		inState, listed := v.formerDevice(d.Serial)
+		lossMissing := d.Lost != "" && (!listed || inState.Lost == "")
+		deviceMissing := k.newerThan(v) && !tracked[d.Serial] && (!listed || d.Index != inState.Index)
+		if listed && d.KCV != inState.KCV {
+			// The device may have been provisioned again since v. Treat it like a member's device,
+			// which [Backup.WithDevices] records as leaving at the time of the restore.
 			d.Index, d.Time = 0, 0
 		}
-		if lacksLoss || lacksDevice {
+		if lossMissing || deviceMissing {
 			missing = append(missing, d)
 		}
 	}
 	return missing
 }
 
-// WithDevices returns the backup with these devices among its former ones, for the restore by a statement.
-// A device without an Index leaves with that restore. The backup itself is not changed.
-func (b *Backup) WithDevices(devices []FormerDevice, s *RecoverStatement) (*Backup, error) {
+// WithDevices returns a copy of the backup in which the given devices are recorded as former devices.
+// statement describes the restore for which the copy is intended.
+//
+// A device whose Index is zero, or is beyond the log index of the restore, is recorded as leaving
+// with the restore.
+func (b *Backup) WithDevices(devices []FormerDevice, statement *RecoverStatement) (*Backup, error) {
 	view := b.Machine.State()
 	t := newTxn(view, view.Index(), Command{})
 	for _, d := range devices {
-		if d.Index == 0 || d.Index > s.Index {
-			d.Index, d.Time = s.Index, s.Time
+		if d.Index == 0 || d.Index > statement.Index {
+			d.Index, d.Time = statement.Index, statement.Time
 		}
 		if err := t.mergeFormerDevice(d); err != nil {
 			return nil, fmt.Errorf("fsm: known devices: %w", err)

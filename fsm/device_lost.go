@@ -6,14 +6,22 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// DeviceLost is an operator's word that somebody else may have a device, which the state need not list: it was in another
-// cluster with the same DKEK, a restore has forgotten it, or it was wrongly retired as wiped. Since version 11.
+// DeviceLost is the command by which an operator records that a device with a DKEK may be in someone
+// else's hands. It requires command version 11.
+//
+// Unlike [DeviceRetire], it also works for a device that is not listed as a [FormerDevice]. Such a
+// device may have belonged to another cluster with the same DKEK, may have been forgotten in a
+// restore, or may have been retired as wiped by mistake.
 type DeviceLost struct {
-	Serial string   `cbor:"1,keyasint,omitempty"` // empty: one of the devices that are only counted
-	KCV    dkek.KCV `cbor:"2,keyasint"`           // of the newest DKEK that it may have
-	Reason string   `cbor:"3,keyasint"`
+	// Serial identifies the device. If it is empty, the loss is recorded in the overflow row, which
+	// stands for the former devices that are not listed individually.
+	Serial string `cbor:"1,keyasint,omitempty"`
+
+	KCV    dkek.KCV `cbor:"2,keyasint"` // check value of the newest DKEK that the device may have
+	Reason string   `cbor:"3,keyasint"` // required
 }
 
+// Kind implements [Body].
 func (*DeviceLost) Kind() Kind { return KindDeviceLost }
 
 func (b *DeviceLost) apply(t *txn) (Value, *Error) {
@@ -23,14 +31,24 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 	if b.Reason == "" {
 		return Value{}, refuse(BadRequest, "a reason is needed: say what happened to the device")
 	}
-	if err := t.mergeFormerDevice(FormerDevice{Serial: b.Serial, KCV: b.KCV, Index: t.logIndex, Time: t.now, Lost: b.Reason}); err != nil {
+	if err := t.mergeFormerDevice(FormerDevice{
+		Serial: b.Serial,
+		KCV:    b.KCV,
+		Index:  t.logIndex,
+		Time:   t.now,
+		Lost:   b.Reason,
+	}); err != nil {
 		return Value{}, err
 	}
-	t.audit("device lost", cmp.Or(b.Serial, "unlisted devices"), b.Reason, newAttrs("serial", b.Serial).with("kcv", b.KCV.String()).with("reason", b.Reason))
+	t.audit("device lost", cmp.Or(b.Serial, "unlisted devices"), b.Reason,
+		newAttrs("serial", b.Serial).with("kcv", b.KCV.String()).with("reason", b.Reason))
 	return Value{}, nil
 }
 
-// mergeFormerDevice lists a device that is known from outside the state. It never makes a listed device look less dangerous.
+// mergeFormerDevice adds d to the former devices, or merges it into the existing row with the same
+// serial number. d comes from outside the replicated state: from an operator, or from a node's own
+// records during a restore. A merge does not clear a recorded loss, and does not replace the row's
+// DKEK with an older one. d.Open is ignored.
 func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost, d.Kept} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
@@ -40,34 +58,42 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	if err := validateText("list of objects", d.OnlyCopies, MaxOnlyCopiesLen); err != nil {
 		return err
 	}
-	if t.clusterVersion() < onlyCopiesSince { // the restored backup is from before the upgrade
+	// A backup that is being restored can predate the command version that has these fields.
+	if t.clusterVersion() < onlyCopiesSince {
 		d.Kept, d.OnlyCopies = "", ""
 	}
 	if d.KCV == (dkek.KCV{}) {
 		return refuse(BadRequest, "a former device needs the check value of its DKEK")
 	}
+
+	// If there is no capacity for a new row, drop the serial number, which selects the overflow row.
 	if _, listed := t.formerDevice(d.Serial); !listed && !t.canListFormerDevice(d.Node) {
 		d = FormerDevice{KCV: d.KCV, Index: d.Index, Time: d.Time, Lost: d.Lost}
 	}
-	next := d
-	next.Open = 0
-	if known, ok := t.formerDevice(d.Serial); ok {
-		next = *known
-		next.Lost, next.Index, next.Time = cmp.Or(known.Lost, d.Lost), max(known.Index, d.Index), max(known.Time, d.Time)
-		next.Kept, next.OnlyCopies = d.Kept, cmp.Or(d.OnlyCopies, known.OnlyCopies)
-		if t.dkekRank(d.KCV) > t.dkekRank(known.KCV) {
-			next.KCV = d.KCV
+
+	merged := d
+	merged.Open = 0
+	if existing, ok := t.formerDevice(d.Serial); ok {
+		merged = *existing
+		merged.Lost, merged.Index, merged.Time =
+			cmp.Or(existing.Lost, d.Lost), max(existing.Index, d.Index), max(existing.Time, d.Time)
+		merged.Kept, merged.OnlyCopies = d.Kept, cmp.Or(d.OnlyCopies, existing.OnlyCopies)
+		if t.dkekRank(d.KCV) > t.dkekRank(existing.KCV) {
+			merged.KCV = d.KCV
 		}
 	}
+
+	// Open counts the row's unresolved devices, and d is one of them unless it is reported as lost.
+	// Only the overflow row stands for several devices, and so retains its previous count.
 	if d.Serial != "" {
-		next.Open = 0
+		merged.Open = 0
 	}
 	if d.Lost == "" {
-		next.Open++
+		merged.Open++
 	}
-	if next.Lost != "" {
-		next.Kept = ""
+	if merged.Lost != "" {
+		merged.Kept = "" // a lost device cannot also be in safekeeping
 	}
-	t.putRow(&next)
+	t.putRow(&merged)
 	return nil
 }

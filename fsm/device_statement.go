@@ -2,48 +2,61 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/dkek"
 
-// DeviceAct is what an operator orders one node to do to its own device.
+// A DeviceAct is an action that an operator can instruct a node to perform on its device.
 type DeviceAct string
 
+// These are the actions of a [DeviceStatement].
 const (
-	ActWipe   DeviceAct = "wipe"   // erase the device
-	ActAdopt  DeviceAct = "adopt"  // make an object that is quarantined a key
-	ActDelete DeviceAct = "delete" // delete an object that is quarantined
+	ActWipe   DeviceAct = "wipe"   // erase the whole device
+	ActAdopt  DeviceAct = "adopt"  // import a quarantined object as a key of the cluster
+	ActDelete DeviceAct = "delete" // delete a quarantined object
 )
 
-// DeviceStatement is an operator's order to one node about its own device, signed
-// under [DomainDevice]. It is never in the log: the node trusts neither the leader
-// nor the members that pass it on. It counts once.
+// A DeviceStatement is a command that instructs one node to act on its device. An operator signs it
+// in the signature domain [DomainDevice].
+//
+// The statement does not go through the log. The node verifies the signature itself, and so does not
+// have to trust the leader or the members that forward the statement. It executes each statement at
+// most once.
 type DeviceStatement struct {
-	Cluster      dkek.ClusterID `cbor:"1,keyasint"`
-	Incarnation  uint64         `cbor:"2,keyasint"`
-	Request      RequestID      `cbor:"3,keyasint"` // drawn by the operator: a used one is refused
-	Expires      int64          `cbor:"4,keyasint"` // Unix milliseconds, at most MaxDeviceCommandTTL ahead
-	Node         dkek.NodeID    `cbor:"5,keyasint"`
-	DeviceKind   string         `cbor:"6,keyasint"`
-	DeviceSerial string         `cbor:"7,keyasint"`
-	Act          DeviceAct      `cbor:"8,keyasint"`
-	Slot         uint32         `cbor:"9,keyasint,omitempty"`  // of the object that is quarantined
-	Name         string         `cbor:"10,keyasint,omitempty"` // that it is adopted as: NAME or NAME@VERSION
+	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
+	Incarnation uint64         `cbor:"2,keyasint"`
+	Request     RequestID      `cbor:"3,keyasint"` // random ID by which the node detects a replay
+	Expires     int64          `cbor:"4,keyasint"` // Unix milliseconds, at most [MaxDeviceCommandTTL] ahead
+
+	// Node, DeviceKind and DeviceSerial identify the node and the device that it must have.
+	Node         dkek.NodeID `cbor:"5,keyasint"`
+	DeviceKind   string      `cbor:"6,keyasint"`
+	DeviceSerial string      `cbor:"7,keyasint"`
+
+	Act  DeviceAct `cbor:"8,keyasint"`
+	Slot uint32    `cbor:"9,keyasint,omitempty"`  // for ActAdopt and ActDelete: the object's slot
+	Name string    `cbor:"10,keyasint,omitempty"` // for ActAdopt: the key, as NAME or NAME@VERSION
 }
 
 // Encode returns the bytes that the operator signs.
 func (s *DeviceStatement) Encode() ([]byte, error) { return marshalCanonical(s) }
 
-// VerifyDeviceStatement checks that an operator of a set signed a statement, given in the exact bytes
-// that were signed, and returns the statement. A node calls this with its own pinned set. One
-// operator is enough, however many a ceremony takes: the order moves no share, and it erases
-// only this one device's content, which can be restored, except objects that were quarantined.
-// Under dual control the node also demands a ceremony: see [DeviceStatement.Permit].
-func VerifyDeviceStatement(set OperatorSet, statement []byte, by Approval) (*DeviceStatement, error) {
-	operator, ok := set.Find(by.Operator)
+// VerifyDeviceStatement verifies that an operator in set has signed the encoded statement, and
+// returns the decoded statement. A node calls it with the operator set that it has pinned. The
+// caller must still check that the statement is meant for its node, device and incarnation, and that
+// it has neither expired nor been used before.
+//
+// One operator's signature suffices, however many approvals a ceremony requires. The command releases
+// no share, and erases at most the content of one device, which can be restored except for
+// quarantined objects. Under dual control, the node additionally requires an approved ceremony
+// before it erases anything (see [DeviceStatement.Permit]).
+func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (*DeviceStatement, error) {
+	operator, ok := set.Find(approval.Operator)
 	if !ok {
-		return nil, refuse(NotAllowed, "only an operator may order this, and %v is not an operator", by.Operator)
+		return nil, refuse(NotAllowed,
+			"only an operator may order this, and %v is not an operator", approval.Operator)
 	}
 	var s DeviceStatement
-	if err := (Signed{Statement: statement, Signature: by.Signature}).verifyAndDecode(DomainDevice, operator.Public, &s); err != nil {
+	if err := (Signed{Statement: encoded, Signature: approval.Signature}).verifyAndDecode(DomainDevice, operator.Public, &s); err != nil {
 		return nil, err
 	}
+
 	switch {
 	case s.Cluster != set.Cluster:
 		return nil, refuse(Conflict, "the operator's order is for another cluster")

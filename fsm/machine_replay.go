@@ -8,21 +8,34 @@ import (
 	"strings"
 )
 
-// Tail describes the commands after a snapshot, for [Machine.RestoreFor]. Its zero value has none.
+// A recovery reconstructs a node's state from its last snapshot and the log entries that follow it,
+// the tail. Loading every key could take too much memory, so [Machine.RestoreFor] loads only the
+// keys that the tail may access. It finds them without decoding the commands: a key is loaded if its
+// name, its ID, or the request ID of one of its versions occurs as a string in a command.
+
+// A Tail summarises the commands that follow a snapshot, for [Machine.RestoreFor]. The zero value is
+// an empty tail.
 type Tail struct {
-	stringChecksums map[uint32]bool // the checksums of all strings in them; a chance match only loads one more key
-	needsAllKeys    bool
+	// stringChecksums is the set of the CRC-32 checksums of the strings in the commands. A collision
+	// is harmless, since it only causes an unneeded key to be loaded.
+	stringChecksums map[uint32]bool
+
+	// needsAllKeys is set if a command may access keys that it does not name.
+	needsAllKeys bool
 }
 
-// partialReplayKinds are the kinds that find keys only by a name, key ID or request ID in the command.
+// partialReplayKinds lists the kinds of command that can be replayed without loading all keys,
+// because they look keys up only by a name, key ID or request ID that is in the command.
 var partialReplayKinds = []Kind{
 	KindKeyCreate, KindKeyRotate, KindKeyRotateDue, KindKeyState, KindKeyMarkedState, KindKeyReasoned, KindKeyLabels,
 	KindKeyDelete, KindKeyUndelete, KindDestroy, KindDestroyConfirm, KindCover, KindCoverReset, KindMemberReport,
-	KindRecover, // it also finds the deletions and marks, which are always loaded
+	KindRecover, // also accesses other keys, but Tail.mayAccess selects those in any case
 }
 
-// Add notes an encoded command. Unless its kind is known to name its keys, all keys will be loaded.
+// Add adds an encoded command to the tail. Unless the command is of a kind that is known to name the
+// keys that it accesses, [Machine.RestoreFor] will load all keys.
 func (t *Tail) Add(command []byte) {
+	// A command consists of one byte for the format, one for the kind, and a CBOR message.
 	if len(command) < 2 || command[0] != EnvelopeFormat || !slices.Contains(partialReplayKinds, Kind(command[1])) {
 		t.needsAllKeys = true
 		return
@@ -30,60 +43,78 @@ func (t *Tail) Add(command []byte) {
 	t.addCBORStrings(command[2:])
 }
 
-// addCBORStrings notes the byte and text strings in CBOR.
+// addCBORStrings records the checksum of each byte string and text string in the CBOR data. The
+// elements of arrays and maps follow their headers directly, so a linear scan finds nested strings
+// too. Malformed data is tolerated.
 func (t *Tail) addCBORStrings(data []byte) {
 	if t.stringChecksums == nil {
 		t.stringChecksums = map[uint32]bool{}
 	}
 	for len(data) > 0 {
-		major, n, head := data[0]>>5, uint64(data[0]&31), 1
-		if n >= 24 { // the number follows, in 1, 2, 4 or 8 bytes
-			head, n = min(1+1<<(n-24), len(data)), 0
-			for _, b := range data[1:head] {
-				n = n<<8 | uint64(b)
+		major, arg, headLen := data[0]>>5, uint64(data[0]&31), 1
+		if arg >= 24 { // the argument follows in 1, 2, 4 or 8 bytes
+			headLen, arg = min(1+1<<(arg-24), len(data)), 0
+			for _, b := range data[1:headLen] {
+				arg = arg<<8 | uint64(b)
 			}
 		}
-		if data = data[head:]; (major == 2 || major == 3) && n <= uint64(len(data)) {
-			t.stringChecksums[crc32.ChecksumIEEE(data[:n])] = true
-			if major == 3 { // a name also reaches the key of another spelling
-				t.stringChecksums[crc32.ChecksumIEEE(bytes.ToLower(data[:n]))] = true
+		if data = data[headLen:]; (major == 2 || major == 3) && arg <= uint64(len(data)) {
+			t.stringChecksums[crc32.ChecksumIEEE(data[:arg])] = true
+			// Creating a key conflicts with an existing key whose name differs only in case, so names
+			// are matched in lower case.
+			if major == 3 {
+				t.stringChecksums[crc32.ChecksumIEEE(bytes.ToLower(data[:arg]))] = true
 			}
-			data = data[n:]
+			data = data[arg:]
 		}
 	}
 }
 
+// mayContain reports whether value may be one of the recorded strings. False positives are possible.
 func (t *Tail) mayContain(value []byte) bool { return t.stringChecksums[crc32.ChecksumIEEE(value)] }
 
-// mayAccess reports whether the commands or a [Recover] can find a key by this row.
+// mayAccess reports whether r, a key or one of its versions, shows that the key may be accessed by a
+// command in the tail or by the final [Recover]. It returns false for any other type of row.
 func (t *Tail) mayAccess(r row) bool {
 	switch r := r.(type) {
 	case *Key:
 		return t.mayContain([]byte(strings.ToLower(r.Name))) || t.mayContain(r.ID[:])
 	case *Version:
+		// Recover clears every [Version.Mark], and updates deletions that have not completed.
 		return r.Mark != "" || r.State.Deleted() && r.State != Destroyed || t.mayContain(r.Request[:])
 	}
 	return false
 }
 
-// RestoreFor is Restore for a new machine that then applies only the commands of the tail, and a [Recover].
-// The keys that these cannot reach stay in the source. Counts, census, digest and snapshots are those of the whole
-// state. A snapshot reads the source again, and fails if that has changed.
+// RestoreFor is like [Machine.Restore], but leaves in the snapshot the keys that neither the commands
+// in tail nor a [Recover] can access. m must be a new machine, and the caller must not apply any
+// other commands to it.
+//
+// The row counts, the [View.Census], the digest and the snapshots of the machine are those of the
+// complete state. Writing a snapshot reads source again, and fails if its content has changed.
 func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 	if tail.needsAllKeys {
 		return source(m.Restore)
 	}
-	reached := map[KeyID]bool{}
-	f := &backingSnapshot{source: source, corruptErr: ErrCorruptSnapshot, isOmitted: func(r row) bool {
-		id, owned := owningKeyID(r)
-		return owned && !reached[id]
-	}}
+	neededKeys := map[KeyID]bool{}
+	backing := &backingSnapshot{
+		source:     source,
+		corruptErr: ErrCorruptSnapshot,
+		isOmitted: func(r row) bool {
+			id, belongsToKey := owningKeyID(r)
+			return belongsToKey && !neededKeys[id]
+		},
+	}
+
+	// The first pass determines the needed keys and counts the versions. It skips every row.
 	counter := newVersionCountsBuilder()
-	_, err := f.readAndCheckHash(func(r row) bool {
-		if c, ok := r.(*Ceremony); ok { // a Recover ends it; ceremonies come before keys
-			tail.addCBORStrings(c.Open)
-		} else if id, owned := owningKeyID(r); owned && tail.mayAccess(r) {
-			reached[id] = true
+	_, err := backing.readAndCheckHash(func(r row) bool {
+		if ceremony, ok := r.(*Ceremony); ok {
+			// Recover closes open ceremonies, so treat the keys named in a ceremony's request as part
+			// of the tail. This happens in time, because ceremonies precede keys in a snapshot.
+			tail.addCBORStrings(ceremony.Open)
+		} else if id, belongsToKey := owningKeyID(r); belongsToKey && tail.mayAccess(r) {
+			neededKeys[id] = true
 		}
 		counter.addRow(r)
 		return true
@@ -91,12 +122,14 @@ func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 	if err != nil {
 		return fmt.Errorf("fsm: restore: %w", err)
 	}
-	whole := counter.finish()
-	v, err := f.readAndCheckHash(f.isOmitted)
+	completeCounts := counter.finish()
+
+	// The second pass loads everything except the rows of the keys that are not needed.
+	view, err := backing.readAndCheckHash(backing.isOmitted)
 	if err != nil {
 		return fmt.Errorf("fsm: restore: %w", err)
 	}
-	v.versionCounts, v.unloadedRows = whole, f
-	m.view.Store(v)
+	view.versionCounts, view.unloadedRows = completeCounts, backing
+	m.view.Store(view)
 	return nil
 }

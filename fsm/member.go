@@ -7,83 +7,101 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Member is a node of the cluster. Its change key is the ID, 16 bytes.
+// This file defines the rows that describe the cluster's membership, and the commands by which a
+// node joins. A node joins as a non-voter ([MemberAdd]) and is promoted later ([MemberPromote]).
+// The commands that change or remove an existing member are in member_command.go.
+
+// A Member is the row of one node of the cluster. Its row key ([Change.Key]) is the 16-byte ID.
 type Member struct {
 	ID          dkek.NodeID      `cbor:"1,keyasint"`
-	Name        string           `cbor:"2,keyasint"` // unique
-	Public      []byte           `cbor:"3,keyasint"` // DER SubjectPublicKeyInfo
-	Fingerprint dkek.Fingerprint `cbor:"4,keyasint"` // of Public
-	Addr        string           `cbor:"5,keyasint"` // host:port, unique
-	Voter       bool             `cbor:"6,keyasint,omitempty"`
-	ReadsTo     uint64           `cbor:"7,keyasint"` // command version
-	Added       uint64           `cbor:"8,keyasint"` // log index
-	// Invited says who made the token by which it joined. Since command version 8.
+	Name        string           `cbor:"2,keyasint"`           // unique among the members
+	Public      []byte           `cbor:"3,keyasint"`           // node key, as a DER SubjectPublicKeyInfo
+	Fingerprint dkek.Fingerprint `cbor:"4,keyasint"`           // fingerprint of Public
+	Addr        string           `cbor:"5,keyasint"`           // host:port, unique among the members
+	Voter       bool             `cbor:"6,keyasint,omitempty"` // whether the member votes in Raft
+	ReadsTo     uint64           `cbor:"7,keyasint"`           // highest command version that the member supports
+	Added       uint64           `cbor:"8,keyasint"`           // log index at which the member was added
+
+	// Invited identifies who created the join token that the member used. It is recorded from
+	// command version 8 on.
 	Invited *Attribution `cbor:"20,keyasint,omitempty"`
-	// What the member last reported about itself.
-	Device   *Device      `cbor:"9,keyasint,omitempty"`
-	Share    *ShareHealth `cbor:"10,keyasint,omitempty"`
-	SealKept string       `cbor:"11,keyasint,omitempty"` // why its seal secret is weak; empty: it is not
-	// Emptied is the log index at which its device was last replaced or wiped. The
-	// device does not hold anything from before that. See [Holding].
+
+	// Device and Share are the latest reports of the member about its device and its share of the
+	// DKEK (see [MemberReport]). Each is nil until the first such report.
+	Device *Device      `cbor:"9,keyasint,omitempty"`
+	Share  *ShareHealth `cbor:"10,keyasint,omitempty"`
+
+	// SealKept describes the weaknesses in how the member stores its seal secret, the secret that
+	// encrypts its share and its node key on disk. It is empty if the member has reported none.
+	SealKept string `cbor:"11,keyasint,omitempty"`
+
+	// Emptied is the log index at which the member's device was last replaced or wiped, or 0.
+	// Earlier records that the device holds a key (see [Holding]) no longer count.
 	Emptied uint64 `cbor:"12,keyasint,omitempty"`
-	// Former is the member's previous key: commands that it proposed under that key
-	// may still be on their way. The previous key gives no access.
+
+	// Former is the fingerprint of the member's previous node key, or zero if the key has not been
+	// rotated. Commands that the member proposed under that key may still be in flight, and are
+	// accepted as its own. The previous key grants no other access.
 	Former dkek.Fingerprint `cbor:"13,keyasint,omitzero"`
 }
 
 func (*Member) table() Table         { return TableMembers }
 func (m *Member) primaryKey() string { return string(m.ID[:]) }
 
-// Holder returns the member in the form that sharings use.
+// Holder returns the member's ID and fingerprint, by which a sharing identifies its holders.
 func (m *Member) Holder() dkek.Holder { return dkek.Holder{Node: m.ID, Fingerprint: m.Fingerprint} }
 
-// Device is what a member reports about its device.
+// A Device describes a member's HSM, as the member reported it.
 type Device struct {
-	Kind      string        `cbor:"1,keyasint"`
+	Kind      string        `cbor:"1,keyasint"` // such as "smartcard-hsm" or "pkcs11"
 	Serial    string        `cbor:"2,keyasint"`
 	Label     string        `cbor:"3,keyasint,omitempty"`
-	State     string        `cbor:"4,keyasint,omitempty"`
-	KCV       dkek.KCV      `cbor:"5,keyasint"`           // zero: holds no DKEK
-	BlobKinds []string      `cbor:"6,keyasint,omitempty"` // that it reads and writes
-	Types     []hsm.KeyType `cbor:"7,keyasint,omitempty"` // that it can make
-	Slots     uint32        `cbor:"8,keyasint,omitempty"`
-	Combines  bool          `cbor:"9,keyasint,omitempty"` // shares, by itself
-	Weakness  string        `cbor:"10,keyasint,omitempty"`
-	// OnlyCopies is a text for people that names, by type and quoted label, the objects in the device of which the
-	// cluster has no copy. Since command version 13.
+	State     string        `cbor:"4,keyasint,omitempty"`  // an [hsm.State], or why the device is unavailable
+	KCV       dkek.KCV      `cbor:"5,keyasint"`            // check value of its DKEK; zero if none is known
+	BlobKinds []string      `cbor:"6,keyasint,omitempty"`  // formats of wrapped keys that it reads and writes
+	Types     []hsm.KeyType `cbor:"7,keyasint,omitempty"`  // key types that it supports
+	Slots     uint32        `cbor:"8,keyasint,omitempty"`  // maximum number of keys that it can hold
+	Combines  bool          `cbor:"9,keyasint,omitempty"`  // whether it, not its host, combines DKEK shares
+	Weakness  string        `cbor:"10,keyasint,omitempty"` // description of a security weakness, if any
+
+	// OnlyCopies is a human-readable list, by type and quoted label, of the objects in the device
+	// of which the cluster has no copy. It requires command version 13.
 	OnlyCopies string `cbor:"11,keyasint,omitempty"`
 }
 
-// CanHold tells whether the device can hold a key of this type that was wrapped as
-// this kind of blob. A nil device can hold nothing.
-func (d *Device) CanHold(keyType hsm.KeyType, kind string) bool {
-	return d != nil && slices.Contains(d.Types, keyType) && slices.Contains(d.BlobKinds, kind)
+// CanHold reports whether the device supports both the key type and the format of wrapped key.
+// It returns false if d is nil.
+func (d *Device) CanHold(keyType hsm.KeyType, blobKind string) bool {
+	return d != nil && slices.Contains(d.Types, keyType) && slices.Contains(d.BlobKinds, blobKind)
 }
 
-// CanLoad tells whether the device can hold a version, and has a DKEK under which that is wrapped.
+// CanLoad reports whether the device can load a key version: it can hold the version (see
+// [Device.CanHold]), and the version has been wrapped under the device's DKEK.
 func (d *Device) CanLoad(keyType hsm.KeyType, v *Version) bool {
 	return d.CanHold(keyType, v.Material.BlobKind) && v.BlobUnder(d.KCV) != nil
 }
 
-// ShareHealth is what a member found when it last unsealed its share.
+// ShareHealth is the result of a member's check that it can still decrypt its share of the DKEK.
 type ShareHealth struct {
+	// Epoch and Attempt identify the sharing to which the share belongs.
 	Epoch   uint64 `cbor:"1,keyasint"`
 	Attempt uint64 `cbor:"2,keyasint"`
-	Index   uint64 `cbor:"3,keyasint"` // applied when it looked
-	OK      bool   `cbor:"4,keyasint,omitempty"`
-	Text    string `cbor:"5,keyasint,omitempty"` // what is wrong
+
+	Index uint64 `cbor:"3,keyasint"`           // member's applied log index at the time of the check
+	OK    bool   `cbor:"4,keyasint,omitempty"` // whether the check succeeded
+	Text  string `cbor:"5,keyasint,omitempty"` // description of the problem, if any
 }
 
-// Removed is what is remembered of a removed member: its ID never comes back.
-// Below command version 5, its address is not used for another ID while this row
-// exists. Its change key is the ID.
+// Removed is the row of a removed member. While the row exists, no node can join under the same ID
+// or node key, nor, below [AddressReuseSince], use the same address. The state retains the newest
+// [MaxRemovedMembers] rows. The row key ([Change.Key]) is the ID.
 type Removed struct {
 	ID          dkek.NodeID      `cbor:"1,keyasint"`
 	Name        string           `cbor:"2,keyasint"`
 	Fingerprint dkek.Fingerprint `cbor:"3,keyasint"`
 	Addr        string           `cbor:"4,keyasint"`
-	Index       uint64           `cbor:"5,keyasint"` // in the log
-	Time        int64            `cbor:"6,keyasint"`
+	Index       uint64           `cbor:"5,keyasint"` // log index of the removal
+	Time        int64            `cbor:"6,keyasint"` // log time of the removal, in Unix milliseconds
 	Reason      string           `cbor:"7,keyasint,omitempty"`
 }
 
@@ -91,32 +109,38 @@ func (*Removed) table() Table           { return TableRemoved }
 func (r *Removed) primaryKey() string   { return string(r.ID[:]) }
 func (r *Removed) secondaryKey() string { return uint64Key(r.Index) + string(r.ID[:]) }
 
-// What a [MemberChange] did.
+// These are the values of [MemberChange.Action].
 const (
 	MemberChangeAdd    = "add"
 	MemberChangeRotate = "rotate"
 	MemberChangeRemove = "remove"
 )
 
-// MemberChange is one link in the chain of membership changes. With this chain, a
-// node that meets an unknown fingerprint finds out whose it is. Its change key is
-// Number, 8 bytes big endian.
+// A MemberChange is an entry in the history of the membership: a member was added, rotated its node
+// key, or was removed. A node that encounters an unknown fingerprint can use this history to find
+// out which member it belongs to. The state retains the newest [MaxMemberChanges] entries. The row
+// key ([Change.Key]) is Number, as 8 big-endian bytes.
 type MemberChange struct {
-	Number      uint64           `cbor:"1,keyasint"` // from 1
-	Index       uint64           `cbor:"2,keyasint"` // in the log
-	Action      string           `cbor:"3,keyasint"`
-	Node        dkek.NodeID      `cbor:"4,keyasint"`
-	Fingerprint dkek.Fingerprint `cbor:"5,keyasint"` // after the change; at a removal the last
+	Number uint64      `cbor:"1,keyasint"` // position in the history, starting at 1
+	Index  uint64      `cbor:"2,keyasint"` // log index of the change
+	Action string      `cbor:"3,keyasint"` // one of the constants above
+	Node   dkek.NodeID `cbor:"4,keyasint"`
+
+	// Fingerprint and Public are the member's node key after the change. For a removal,
+	// Fingerprint identifies the member's last key, and Public is empty.
+	Fingerprint dkek.Fingerprint `cbor:"5,keyasint"`
 	Public      []byte           `cbor:"6,keyasint,omitempty"`
-	// Signed is the joiner's own [JoinStatement] at add (not of the first
-	// member), the old key's [RotateStatement] at rotate.
+
+	// Signed is the evidence for the change: the new member's own [JoinStatement], or a
+	// [RotateStatement] signed with the old key. It is nil for a removal and for the cluster's
+	// first member.
 	Signed *Signed `cbor:"7,keyasint,omitempty"`
 }
 
 func (*MemberChange) table() Table         { return TableChanges }
 func (c *MemberChange) primaryKey() string { return uint64Key(c.Number) }
 
-// NewMember describes a node that joins.
+// NewMember describes a node that is about to become a member. Its fields are those of [Member].
 type NewMember struct {
 	ID      dkek.NodeID `cbor:"1,keyasint"`
 	Name    string      `cbor:"2,keyasint"`
@@ -125,7 +149,8 @@ type NewMember struct {
 	ReadsTo uint64      `cbor:"5,keyasint"`
 }
 
-// checkAndBuildRow makes the new member's row, after the checks that Init and MemberAdd share.
+// checkAndBuildRow checks that n can become a member, and returns its row without storing it.
+// It serves both [Init], for which there is no cluster yet, and [MemberAdd].
 func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	fingerprint, err := validateIdentityKey(n.Public)
 	if err != nil {
@@ -140,6 +165,7 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	if err := validateAddress(n.Addr); err != nil {
 		return nil, err
 	}
+
 	if _, ok := t.Removed(n.ID); ok {
 		return nil, refuse(Conflict, "node %v was removed: it cannot come back under its old ID", n.ID)
 	}
@@ -157,53 +183,69 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	if cluster, ok := t.Cluster(); ok && n.ReadsTo < cluster.Version || n.ReadsTo == 0 {
 		return nil, refuse(WrongState, "node reads command versions up to %d only: upgrade it first", n.ReadsTo)
 	}
-	return &Member{ID: n.ID, Name: n.Name, Public: n.Public, Fingerprint: fingerprint, Addr: n.Addr, ReadsTo: n.ReadsTo, Added: t.logIndex}, nil
+
+	return &Member{
+		ID:          n.ID,
+		Name:        n.Name,
+		Public:      n.Public,
+		Fingerprint: fingerprint,
+		Addr:        n.Addr,
+		ReadsTo:     n.ReadsTo,
+		Added:       t.logIndex,
+	}, nil
 }
 
-// checkIdentityUnused refuses a key that belongs to somebody else, or that a member ever
-// had. Otherwise the signed step from key A to key B could be submitted again once
-// the member had returned to A.
-func (t *txn) checkIdentityUnused(f dkek.Fingerprint) *Error {
-	if m, ok := t.MemberByFingerprint(f); ok {
+// checkIdentityUnused returns an error if the key with the given fingerprint cannot become a node
+// key, because it belongs to a member, a client or an operator, or because the state records it as
+// an earlier node key.
+//
+// Refusing earlier keys prevents a replay: if a member could rotate from key A to key B and back to
+// A, its signed rotation from A to B would be valid a second time.
+func (t *txn) checkIdentityUnused(fingerprint dkek.Fingerprint) *Error {
+	if m, ok := t.MemberByFingerprint(fingerprint); ok {
 		return refuse(Exists, "member %s has this key", m.Name)
 	}
-	for r := range t.RemovedMembers() {
-		if r.Fingerprint == f {
-			return refuse(Exists, "removed member %s had this key", r.Name)
+	for removed := range t.RemovedMembers() {
+		if removed.Fingerprint == fingerprint {
+			return refuse(Exists, "removed member %s had this key", removed.Name)
 		}
 	}
-	for c := range t.MemberChanges(0) {
-		if c.Fingerprint == f {
-			return refuse(Exists, "node %v had this key before: make a new one", c.Node)
+	for change := range t.MemberChanges(0) {
+		if change.Fingerprint == fingerprint {
+			return refuse(Exists, "node %v had this key before: make a new one", change.Node)
 		}
 	}
-	if c, ok := t.Client(f); ok {
-		return refuse(Exists, "client %s has this key", c.Name)
+	if client, ok := t.Client(fingerprint); ok {
+		return refuse(Exists, "client %s has this key", client.Name)
 	}
-	if o, ok := t.Operator(f); ok {
-		return refuse(Exists, "operator %s has this key", o.Name)
+	if operator, ok := t.Operator(fingerprint); ok {
+		return refuse(Exists, "operator %s has this key", operator.Name)
 	}
 	return nil
 }
 
-func (t *txn) appendMemberChange(c MemberChange) {
+// appendMemberChange fills in the Number and Index of change and appends it to the history of the
+// membership. If the history is full, it evicts the oldest entry.
+func (t *txn) appendMemberChange(change MemberChange) {
 	t.updateCluster(func(cluster *Cluster) { cluster.Changes++ })
-	c.Number, c.Index = t.cluster().Changes, t.logIndex
-	t.putRow(&c)
+	change.Number, change.Index = t.cluster().Changes, t.logIndex
+	t.putRow(&change)
 	t.trimTable(TableChanges, byPrimaryKey, MaxMemberChanges, nil)
 }
 
-// MemberAdd adds a node as a non-voter. It uses up a join token. Signed is the
-// joining node's [JoinStatement].
+// MemberAdd is the command that adds a node to the cluster as a non-voter. An existing member
+// proposes it on behalf of the joining node. It consumes a join token (see [Token]).
 type MemberAdd struct {
 	Member NewMember        `cbor:"1,keyasint"`
-	Token  dkek.Fingerprint `cbor:"2,keyasint"`
-	Signed Signed           `cbor:"3,keyasint"`
+	Token  dkek.Fingerprint `cbor:"2,keyasint"` // fingerprint of the join token
+	Signed Signed           `cbor:"3,keyasint"` // the joining node's [JoinStatement]
 }
 
+// Kind implements [Body].
 func (*MemberAdd) Kind() Kind { return KindMemberAdd }
 
-// JoinStatement is what a joiner signs with its own key, domain [DomainJoin].
+// A JoinStatement specifies which cluster a node joins, with which join token, and under which
+// identity. The joining node signs it with its node key, in the signature domain [DomainJoin].
 type JoinStatement struct {
 	Cluster dkek.ClusterID   `cbor:"1,keyasint"`
 	Token   dkek.Fingerprint `cbor:"2,keyasint"`
@@ -225,6 +267,8 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
+
+	// The signature shows that the joining node has the private key and has agreed to this command.
 	var statement JoinStatement
 	if err := b.Signed.verifyAndDecode(DomainJoin, b.Member.Public, &statement); err != nil {
 		return Value{}, err
@@ -235,16 +279,28 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 	if _, nonvoters := t.countVoters(); nonvoters >= MaxNonvoters {
 		return Value{}, refuse(TooMany, "%d non-voters at most", MaxNonvoters)
 	}
+
 	member.Invited = token.Made
 	t.putRow(member)
 	t.removeRow(token)
-	t.appendMemberChange(MemberChange{Action: MemberChangeAdd, Node: member.ID, Fingerprint: member.Fingerprint, Public: member.Public, Signed: &b.Signed})
-	t.audit("member add", member.Name, member.Fingerprint.String(), member.auditAttrs().with("token", token.Name+":"+token.Fingerprint.String()))
+	t.appendMemberChange(MemberChange{
+		Action:      MemberChangeAdd,
+		Node:        member.ID,
+		Fingerprint: member.Fingerprint,
+		Public:      member.Public,
+		Signed:      &b.Signed,
+	})
+	t.audit("member add", member.Name, member.Fingerprint.String(),
+		member.auditAttrs().with("token", token.Name+":"+token.Fingerprint.String()))
 	return Value{}, nil
 }
 
-func (n NewMember) equal(o NewMember) bool {
-	return n.ID == o.ID && n.Name == o.Name && string(n.Public) == string(o.Public) && n.Addr == o.Addr && n.ReadsTo == o.ReadsTo
+func (n NewMember) equal(other NewMember) bool {
+	return n.ID == other.ID &&
+		n.Name == other.Name &&
+		string(n.Public) == string(other.Public) &&
+		n.Addr == other.Addr &&
+		n.ReadsTo == other.ReadsTo
 }
 
 func (v *View) countVoters() (voters, nonvoters int) {
@@ -258,11 +314,13 @@ func (v *View) countVoters() (voters, nonvoters int) {
 	return voters, nonvoters
 }
 
-// MemberPromote makes a non-voter a voter.
+// MemberPromote is the command that turns a non-voter into a voter. A member or an operator can
+// request it. It has no effect on a member that is already a voter.
 type MemberPromote struct {
 	Node dkek.NodeID `cbor:"1,keyasint"`
 }
 
+// Kind implements [Body].
 func (*MemberPromote) Kind() Kind { return KindMemberPromote }
 
 func (b *MemberPromote) apply(t *txn) (Value, *Error) {
@@ -279,14 +337,15 @@ func (b *MemberPromote) apply(t *txn) (Value, *Error) {
 	if voters, _ := t.countVoters(); voters >= MaxVoters {
 		return Value{}, refuse(TooMany, "%d voters at most", MaxVoters)
 	}
-	next := *m
-	next.Voter = true
-	t.putRow(&next)
+
+	promoted := *m
+	promoted.Voter = true
+	t.putRow(&promoted)
 	t.audit("member promote", m.Name, "", m.auditAttrs())
 	return Value{}, nil
 }
 
-// lookupMember returns a member that must exist.
+// lookupMember returns the member with the given ID, or a [NotFound] error.
 func (t *txn) lookupMember(id dkek.NodeID) (*Member, *Error) {
 	if m, ok := t.Member(id); ok {
 		return m, nil

@@ -2,13 +2,17 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/dkek"
 
-// AddressReuseSince is the first command version in which the address of a removed member
-// can be another member's. Every build that reads this version keeps Raft's votes by node
-// ID, and not by address alone.
+// AddressReuseSince is the first command version in which a member can take over the address of a
+// removed member.
+//
+// The Raft library records a vote by the candidate's address alone, so a node that took over a
+// candidate's address within one term could receive the votes meant for that candidate. Every
+// build that supports this command version records the candidate's node ID as well.
 const AddressReuseSince = 5
 
-// checkAddressUnused refuses an address that belongs to another node or, in older command
-// versions, belonged to a removed one.
+// checkAddressUnused returns an error if the node with the given ID cannot use addr because
+// another member has that address. Below [AddressReuseSince], the addresses of removed members are
+// refused as well.
 func (t *txn) checkAddressUnused(addr string, id dkek.NodeID) *Error {
 	for m := range t.Members() {
 		if m.Addr == addr && m.ID != id {
@@ -18,9 +22,9 @@ func (t *txn) checkAddressUnused(addr string, id dkek.NodeID) *Error {
 	if t.clusterVersion() >= AddressReuseSince {
 		return nil
 	}
-	for r := range t.RemovedMembers() {
-		if r.Addr == addr && r.ID != id {
-			return refuse(Exists, "address %s was removed member %s's: take another", addr, r.Name)
+	for removed := range t.RemovedMembers() {
+		if removed.Addr == addr && removed.ID != id {
+			return refuse(Exists, "address %s was removed member %s's: take another", addr, removed.Name)
 		}
 	}
 	return nil

@@ -7,23 +7,34 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// MemberRemove removes a member, at an operator's request or at its own. In a cluster
-// on a host's log, any member may report that the host removed a member. It is refused
-// for the last voter, and where fewer than t holders of the proven epoch would remain.
-// Since version 11, holders that have reported their share as lost count only with AcceptLoss.
+// This file contains the commands that remove or update an existing [Member].
+
+// MemberRemove is the command that removes a member. An operator or the member itself can request
+// it. If the cluster runs on the log of a host program ([Cluster.Hosted]), the host program decides
+// on the membership, and any member can use this command to report a removal.
+//
+// The command is refused for the last voter. It is also refused if fewer holders of the current
+// sharing would remain than its threshold, because the DKEK could then no longer be reconstructed.
+// From command version 11 on, holders that have reported their share as lost are not counted,
+// unless AcceptLoss is set.
 type MemberRemove struct {
 	Node   dkek.NodeID `cbor:"1,keyasint"`
 	Reason string      `cbor:"2,keyasint,omitempty"`
-	// AcceptLoss removes the member even if too few good shares remain. Only an operator may set it, and
-	// under dual control it needs a [Permit]. Since version 11.
+
+	// AcceptLoss removes the member even if too few of the remaining holders can read their shares.
+	// Only an operator can set it, and under dual control it needs an approved [Permit]. It
+	// requires command version 11.
 	AcceptLoss bool `cbor:"3,keyasint,omitempty"`
 }
 
-// AcceptLossSince is the first command version that has [MemberRemove.AcceptLoss] and [Permit.Remove].
+// AcceptLossSince is the first command version that has [MemberRemove.AcceptLoss] and
+// [Permit.Remove].
 const AcceptLossSince = 11
 
+// Kind implements [Body].
 func (*MemberRemove) Kind() Kind { return KindMemberRemove }
 
+// minVersion returns the lowest command version that supports the fields that are set in b.
 func (b *MemberRemove) minVersion() uint64 {
 	if b.AcceptLoss {
 		return AcceptLossSince
@@ -44,6 +55,7 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
+
 	if voters, _ := t.countVoters(); m.Voter && voters == 1 {
 		return Value{}, refuse(WrongState, "member %s is the last voter", m.Name)
 	}
@@ -53,77 +65,103 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 	if err := t.checkRemainingShares(m); err != nil && !b.AcceptLoss {
 		return Value{}, err
 	}
+
 	t.removeMember(m, b.Reason)
 	t.audit("member remove", m.Name, b.Reason, m.auditAttrs().with("reason", b.Reason), m.Device.auditAttrs())
 	return Value{}, nil
 }
 
-// checkRemainingHolders refuses to remove a holder that the proven epoch needs, or a rewrap that is due.
+// checkRemainingHolders returns an error if m is a holder of the current sharing, and fewer holders
+// than the threshold would remain without it. After a rekey, the same applies to the sharing of the
+// former DKEK until the keys have been rewrapped under the new DKEK.
 func (t *txn) checkRemainingHolders(m *Member) *Error {
-	if former, ok := t.FormerSharing(); ok && t.RewrapDue() && former.hasHolder(m.ID) && t.countRemainingHolders(former, m.ID) < former.Plan.Threshold {
-		return refuse(WrongState, "without %s too few shares of the former DKEK would remain: rewrap the keys first (nodectl dkek rekey)", m.Name)
+	if former, ok := t.FormerSharing(); ok && t.RewrapDue() && former.hasHolder(m.ID) &&
+		t.countRemainingHolders(former, m.ID) < former.Plan.Threshold {
+		return refuse(WrongState,
+			"without %s too few shares of the former DKEK would remain: rewrap the keys first (nodectl dkek rekey)",
+			m.Name)
 	}
-	proven, ok := t.ProvenSharing()
-	if !ok || !proven.hasHolder(m.ID) {
+
+	current, ok := t.ProvenSharing()
+	if !ok || !current.hasHolder(m.ID) {
 		return nil
 	}
-	if remain := t.countRemainingHolders(proven, m.ID); remain < proven.Plan.Threshold {
-		return refuse(WrongState, "without %s only %s of epoch %d would remain and %d are needed: reshare to the others first",
-			m.Name, words.Count(remain, "holder"), proven.Plan.Epoch, proven.Plan.Threshold)
+	if remaining := t.countRemainingHolders(current, m.ID); remaining < current.Plan.Threshold {
+		return refuse(WrongState,
+			"without %s only %s of epoch %d would remain and %d are needed: reshare to the others first",
+			m.Name, words.Count(remaining, "holder"), current.Plan.Epoch, current.Plan.Threshold)
 	}
 	return nil
 }
 
-// checkRemainingShares does not count the holders that have reported their share as lost. The node that got the request
-// has checked more than that, but it cannot see a removal that another node proposes at the same time.
+// checkRemainingShares returns an error if m is a holder of the current sharing, and fewer readable
+// shares than the threshold would remain without it. A share counts as readable unless its holder
+// has reported it as lost. The check applies from [AcceptLossSince] on.
+//
+// The node that received the request has already made a more thorough check, but it cannot see a
+// removal that another node proposes concurrently.
 func (t *txn) checkRemainingShares(m *Member) *Error {
-	proven, ok := t.ProvenSharing()
-	if !ok || !proven.hasHolder(m.ID) || t.clusterVersion() < AcceptLossSince {
+	current, ok := t.ProvenSharing()
+	if !ok || !current.hasHolder(m.ID) || t.clusterVersion() < AcceptLossSince {
 		return nil
 	}
-	remain := 0
+	remaining := 0
 	for other := range t.Members() {
-		if other.ID != m.ID && proven.hasHolder(other.ID) && !other.LostShareOf(&proven.Plan) {
-			remain++
+		if other.ID != m.ID && current.hasHolder(other.ID) && !other.LostShareOf(&current.Plan) {
+			remaining++
 		}
 	}
-	if remain < proven.Plan.Threshold {
+	if remaining < current.Plan.Threshold {
 		return refuse(WrongState, "without %s only %s would remain and %d are needed: reshare first",
-			m.Name, words.Count(remain, "readable share"), proven.Plan.Threshold)
+			m.Name, words.Count(remaining, "readable share"), current.Plan.Threshold)
 	}
 	return nil
 }
 
-// LostShareOf reports whether the member has reported that it cannot read its share of a plan.
+// LostShareOf reports whether, according to its latest report, the member cannot read its share of
+// the sharing that plan describes.
 func (m *Member) LostShareOf(plan *dkek.Plan) bool {
 	return m.Share != nil && m.Share.Epoch == plan.Epoch && m.Share.Attempt == plan.Attempt && !m.Share.OK
 }
 
-// removeMember removes a member, and everything that waits for it stops waiting.
+// removeMember removes m unconditionally, records the removal, and resolves the operations that
+// were waiting for m.
 func (t *txn) removeMember(m *Member, reason string) {
 	t.removeRow(m)
 	t.recordFormerDevice(m)
-	t.putRow(&Removed{ID: m.ID, Name: m.Name, Fingerprint: m.Fingerprint, Addr: m.Addr, Index: t.logIndex, Time: t.now, Reason: reason})
+	t.putRow(&Removed{
+		ID:          m.ID,
+		Name:        m.Name,
+		Fingerprint: m.Fingerprint,
+		Addr:        m.Addr,
+		Index:       t.logIndex,
+		Time:        t.now,
+		Reason:      reason,
+	})
 	t.trimTable(TableRemoved, bySecondaryKey, MaxRemovedMembers, nil)
 	t.appendMemberChange(MemberChange{Action: MemberChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
-	for _, stone := range slices.Collect(t.TombstonesAwaiting(m.ID)) {
-		t.confirmDestruction(stone, m.ID)
+
+	// A removed member can no longer confirm that it has erased a destroyed key, or the object of
+	// an aborted key creation, from its device. Stop waiting for these confirmations.
+	for _, tombstone := range slices.Collect(t.TombstonesAwaiting(m.ID)) {
+		t.confirmDestruction(tombstone, m.ID)
 	}
-	for _, a := range slices.Collect(t.Aborts()) {
-		if a.Node == m.ID {
-			t.removeRow(a)
+	for _, aborted := range slices.Collect(t.Aborts()) {
+		if aborted.Node == m.ID {
+			t.removeRow(aborted)
 		}
 	}
 	t.voidOrphanedCeremonies()
 }
 
-// MemberAddress changes the address at which a member is reached. Only the member
-// itself may send it.
+// MemberAddress is the command that changes a member's network address. Only the member itself can
+// request it.
 type MemberAddress struct {
 	Node dkek.NodeID `cbor:"1,keyasint"`
-	Addr string      `cbor:"2,keyasint"`
+	Addr string      `cbor:"2,keyasint"` // host:port
 }
 
+// Kind implements [Body].
 func (*MemberAddress) Kind() Kind { return KindMemberAddress }
 
 func (b *MemberAddress) apply(t *txn) (Value, *Error) {
@@ -136,51 +174,60 @@ func (b *MemberAddress) apply(t *txn) (Value, *Error) {
 	if err := t.checkAddressUnused(b.Addr, b.Node); err != nil {
 		return Value{}, err
 	}
-	next := *t.proposer()
-	next.Addr = b.Addr
-	t.putRow(&next)
-	t.audit("member address", next.Name, b.Addr, next.auditAttrs())
+
+	updated := *t.proposer()
+	updated.Addr = b.Addr
+	t.putRow(&updated)
+	t.audit("member address", updated.Name, b.Addr, updated.auditAttrs())
 	return Value{}, nil
 }
 
-// MemberRotateKey gives a member a new key. Signed is its [RotateStatement] under the
-// old key; Possession is the signature over the same bytes under the new one. It is
-// refused while the member takes part in an open ceremony, and while a reshare that
-// follows a provision is due and names the member under its present key.
+// MemberRotateKey is the command that replaces the node key of the proposing member.
+//
+// Approved ceremonies identify their participants by node key. The command is therefore refused
+// while the member takes part in an open ceremony, and while it is a designated holder in a reshare
+// that was approved together with a provision (see [Successor]) and is still to come.
 type MemberRotateKey struct {
-	Signed     Signed `cbor:"1,keyasint"`
+	// Signed is a [RotateStatement], signed with the old key.
+	Signed Signed `cbor:"1,keyasint"`
+
+	// Possession is the proof of possession of the new key: its signature of the same statement.
 	Possession []byte `cbor:"2,keyasint"`
 }
 
+// Kind implements [Body].
 func (*MemberRotateKey) Kind() Kind { return KindMemberRotateKey }
 
-// RotateStatement is what both keys sign, domain [DomainRotate].
+// A RotateStatement declares that a member replaces its node key. Both the old and the new key sign
+// it, in the signature domain [DomainRotate].
 type RotateStatement struct {
 	Cluster dkek.ClusterID   `cbor:"1,keyasint"`
 	Node    dkek.NodeID      `cbor:"2,keyasint"`
-	Old     dkek.Fingerprint `cbor:"3,keyasint"`
-	Public  []byte           `cbor:"4,keyasint"` // the new key, DER SubjectPublicKeyInfo
+	Old     dkek.Fingerprint `cbor:"3,keyasint"` // fingerprint of the old key
+	Public  []byte           `cbor:"4,keyasint"` // new key, as a DER SubjectPublicKeyInfo
 }
 
-// VerifyRotation checks a change of a member's key against the old key. It needs no
-// state, so that a node can follow the chain of [MemberChange] by itself.
+// VerifyRotation verifies that signed is a [RotateStatement] that replaces the key oldPublic and was
+// signed with that key, and returns the statement. It does not use the replicated state, so a node
+// can use it to verify a member's [MemberChange] history independently.
 func VerifyRotation(oldPublic []byte, signed Signed) (*RotateStatement, error) {
-	s, err := verifyRotation(oldPublic, signed)
+	statement, err := verifyRotation(oldPublic, signed)
 	if err != nil {
 		return nil, err
 	}
-	return s, nil
+	return statement, nil
 }
 
+// verifyRotation is like [VerifyRotation], but returns the concrete error type.
 func verifyRotation(oldPublic []byte, signed Signed) (*RotateStatement, *Error) {
-	var s RotateStatement
-	if err := signed.verifyAndDecode(DomainRotate, oldPublic, &s); err != nil {
+	var statement RotateStatement
+	if err := signed.verifyAndDecode(DomainRotate, oldPublic, &statement); err != nil {
 		return nil, err
 	}
-	if s.Old != FingerprintOf(oldPublic) {
+	if statement.Old != FingerprintOf(oldPublic) {
 		return nil, refuse(NotAllowed, "rotation of another key")
 	}
-	return &s, nil
+	return &statement, nil
 }
 
 func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
@@ -188,45 +235,53 @@ func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	m := t.proposer()
-	s, err := verifyRotation(m.Public, b.Signed)
+	statement, err := verifyRotation(m.Public, b.Signed)
 	if err != nil {
 		return Value{}, err
 	}
-	if s.Cluster != t.cluster().ID || s.Node != m.ID {
+	if statement.Cluster != t.cluster().ID || statement.Node != m.ID {
 		return Value{}, refuse(NotAllowed, "rotation of another member's key")
 	}
-	fingerprint, err := validateIdentityKey(s.Public)
+
+	newFingerprint, err := validateIdentityKey(statement.Public)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := t.checkIdentityUnused(fingerprint); err != nil {
+	if err := t.checkIdentityUnused(newFingerprint); err != nil {
 		return Value{}, err
 	}
-	if err := verifyMessage(s.Public, DomainRotate, b.Signed.Statement, b.Possession); err != nil {
+	if err := verifyMessage(statement.Public, DomainRotate, b.Signed.Statement, b.Possession); err != nil {
 		return Value{}, err
 	}
+
 	for c := range t.Ceremonies() {
 		if c.Outcome == OutcomeOpen && c.dependsOnNode(m.ID) || t.pendingSuccessorIncludes(c, m.ID) {
-			return Value{}, refuse(WrongState, "member %s takes part in ceremony %v: rotate its key when that is over", m.Name, c.ID)
+			return Value{}, refuse(WrongState,
+				"member %s takes part in ceremony %v: rotate its key when that is over", m.Name, c.ID)
 		}
 	}
-	t.rotateMemberKey(m, fingerprint, s.Public, b.Signed)
+
+	t.rotateMemberKey(m, newFingerprint, statement.Public, b.Signed)
 	return Value{}, nil
 }
 
-// MemberReport is what a member reports about itself. A nil part leaves the earlier
-// report unchanged. A device with another serial is taken to hold none of the keys
-// that the former device held.
+// MemberReport is the command by which a member reports its own status. Each field after Node
+// updates the [Member] field of the same name, and a nil field leaves the previous value unchanged.
+//
+// If the device has a different serial number than before, it is assumed to hold none of the keys
+// that the previous device held.
 type MemberReport struct {
 	Node     dkek.NodeID  `cbor:"1,keyasint"`
-	ReadsTo  uint64       `cbor:"2,keyasint"`
+	ReadsTo  uint64       `cbor:"2,keyasint"` // highest command version that the member supports
 	Device   *Device      `cbor:"3,keyasint,omitempty"`
 	Share    *ShareHealth `cbor:"4,keyasint,omitempty"`
-	SealKept *string      `cbor:"5,keyasint,omitempty"`
+	SealKept *string      `cbor:"5,keyasint,omitempty"` // weaknesses in how its seal secret is stored
 }
 
+// Kind implements [Body].
 func (*MemberReport) Kind() Kind { return KindMemberReport }
 
+// minVersion returns the lowest command version that supports the fields that are set in b.
 func (b *MemberReport) minVersion() uint64 {
 	if b.Device != nil && b.Device.OnlyCopies != "" {
 		return onlyCopiesSince
@@ -244,25 +299,29 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	if b.ReadsTo < t.cluster().Version {
 		return Value{}, refuse(WrongState, "the cluster is at command version %d already", t.cluster().Version)
 	}
+
 	old := t.proposer()
-	next := *old
-	next.ReadsTo = b.ReadsTo
+	updated := *old
+	updated.ReadsTo = b.ReadsTo
 	if b.SealKept != nil {
-		next.SealKept = *b.SealKept
+		updated.SealKept = *b.SealKept
 	}
 	if b.Share != nil {
-		next.Share = b.Share
+		updated.Share = b.Share
 	}
 	if b.Device != nil {
-		next.Device = b.Device
+		updated.Device = b.Device
 		if old.Device != nil && old.Device.Serial != b.Device.Serial {
-			next.Emptied = t.logIndex
-			t.audit("device change", next.Name, old.Device.Serial+" to "+b.Device.Serial, b.Device.auditAttrs().with("former_serial", old.Device.Serial))
+			updated.Emptied = t.logIndex
+			t.audit("device change", updated.Name, old.Device.Serial+" to "+b.Device.Serial,
+				b.Device.auditAttrs().with("former_serial", old.Device.Serial))
 		}
 	}
-	t.putRow(&next)
+	t.putRow(&updated)
+
+	// Update the list of devices that have left the cluster with a DKEK (see [FormerDevice]).
 	if b.Device != nil {
-		t.recordDeviceReturn(&next)
+		t.recordDeviceReturn(&updated)
 		if old.Device != nil && old.Device.Serial != b.Device.Serial {
 			t.recordFormerDevice(old)
 		}
@@ -270,6 +329,8 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
+// validate checks the form of the report. The command version of v determines which key types a
+// device may list.
 func (b *MemberReport) validate(v *View) *Error {
 	if b.SealKept != nil {
 		if err := validateText("seal weakness", *b.SealKept, MaxShortTextLen); err != nil {

@@ -6,60 +6,73 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// removalVoidsSince is the first command version in which a removal ends what needs the member.
+// removalVoidsSince is the first command version in which the removal of a member voids the
+// ceremonies and the staged sharings that depend on it.
 const removalVoidsSince = 3
 
-// voidOrphanedCeremonies ends the ceremonies and sharings that need a removed member. Such
-// a ceremony would otherwise stay open until its expiry. A sharing that is not in
-// force could come into force with fewer holders left than it takes to fill a device,
-// and the former shares would be erased.
+// voidOrphanedCeremonies closes the open ceremonies, and drops the staged sharings, that depend on a
+// node that is no longer a member. It runs after a removal, and also after a raise of the command
+// version, to cover the removals from before [removalVoidsSince].
 func (t *txn) voidOrphanedCeremonies() {
 	if t.clusterVersion() < removalVoidsSince {
 		return
 	}
 	isMember := func(id dkek.NodeID) bool { _, ok := t.Member(id); return ok }
+
+	// A ceremony that requires a removed member cannot succeed, but would stay open until it expires.
 	for _, c := range t.listOpenCeremonies() {
-		needed := t.requiredNodes(c)
-		if i := slices.IndexFunc(needed, func(id dkek.NodeID) bool { return !isMember(id) }); i >= 0 {
-			t.closeCeremony(c, OutcomeVoid, "it needs "+t.removedMemberName(needed[i])+", which was removed: open it again")
+		required := t.requiredNodes(c)
+		if i := slices.IndexFunc(required, func(id dkek.NodeID) bool { return !isMember(id) }); i >= 0 {
+			t.closeCeremony(c, OutcomeVoid,
+				"it needs "+t.removedMemberName(required[i])+", which was removed: open it again")
 		}
 	}
-	for _, s := range slices.Collect(t.Sharings()) {
-		if s.Status == SharingStaged && slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool { return !isMember(h.Node) }) {
-			t.dropSharing(s)
+
+	// A staged sharing that has lost a holder must not become current. Too few holders might be left
+	// to reconstruct the DKEK, and the shares of the previous sharing would then be erased.
+	for _, sharing := range slices.Collect(t.Sharings()) {
+		if sharing.Status == SharingStaged &&
+			slices.ContainsFunc(sharing.Plan.Holders, func(h dkek.Holder) bool { return !isMember(h.Node) }) {
+			t.dropSharing(sharing)
 		}
 	}
+
+	// A ceremony cannot prove a sharing that has been dropped.
 	for _, c := range t.listOpenCeremonies() {
-		if s, err := t.subjectSharing(c); err == nil && s.Status == SharingDropped {
+		if sharing, err := t.subjectSharing(c); err == nil && sharing.Status == SharingDropped {
 			t.closeCeremony(c, OutcomeVoid, "a holder of the shares that it was to prove was removed: reshare")
 		}
 	}
 }
 
-// requiredNodes returns the nodes without which a ceremony cannot succeed. These are its opener,
-// since nodes check the opener's signature at each step, its recipients, and the nodes that
-// give. The last are not needed where any t holders are enough, or once everything is dealt.
+// requiredNodes returns the nodes without which the ceremony cannot succeed. In general these are:
+//
+//   - the member that opened it, because the nodes verify that member's signature at each step;
+//   - the nodes that receive shares (c.Recipients);
+//   - the nodes that contribute shares (c.Holders).
 func (t *txn) requiredNodes(c *Ceremony) []dkek.NodeID {
-	kind := c.Kind.spec()
-	if kind.outlivesOpener || kind.enact != nil {
-		return nil
+	spec := c.Kind.spec()
+	if spec.outlivesOpener || spec.enact != nil {
+		return nil // this kind of ceremony depends on its approvals, not on particular nodes
 	}
-	needed := append([]dkek.NodeID{c.Opener}, c.Recipients...)
-	switch kind.shareFlow {
+
+	required := append([]dkek.NodeID{c.Opener}, c.Recipients...)
+	switch spec.shareFlow {
 	case flowToOneNode, flowToHostMemory:
-		return needed
+		return required // any threshold of holders can contribute
 	case flowToNewHolders:
-		if s, err := t.sharingDealtBy(c); err == nil && s.Status != SharingDealing {
-			return needed
+		if sharing, err := t.sharingDealtBy(c); err == nil && sharing.Status != SharingDealing {
+			return required // the dealers have finished
 		}
 	}
-	return append(needed, c.Holders...)
+	return append(required, c.Holders...)
 }
 
-// removedMemberName returns a removed member's name, or its ID once the name is forgotten.
+// removedMemberName returns the name of a removed member for use in a message. It falls back to the
+// ID if the member's [Removed] row has been evicted.
 func (t *txn) removedMemberName(id dkek.NodeID) string {
-	if r, ok := t.Removed(id); ok {
-		return r.Name
+	if removed, ok := t.Removed(id); ok {
+		return removed.Name
 	}
 	return "node " + id.String()
 }

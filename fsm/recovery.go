@@ -7,69 +7,85 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Recover begins a new incarnation, after the cluster was restored from a backup or
-// when it goes on without lost members. Open ceremonies become void. Keys that
-// devices made in an earlier incarnation and that were not committed can neither be
-// committed nor aborted any more. Lost members are removed, even where a removal
-// would otherwise be refused. The log's time restarts at this command's time.
+// Recover is the command that starts a new incarnation of the cluster. It serves both a recovery, in
+// which the surviving members continue without the lost ones, and a restore from a backup. Its main
+// effects are:
 //
-// One member's word is not enough for that: a node that joined with a stolen token
-// could remove all others. So the command carries a [RecoverStatement] in the exact
-// bytes that operators signed, domain [DomainRecover]. The actor is the node that the
-// statement names, or an operator through that node.
+//   - The lost members are removed, even where [MemberRemove] would be refused.
+//   - Open ceremonies are voided.
+//   - A key that a device generated in an earlier incarnation, and that was not committed, can no
+//     longer be committed or aborted.
+//   - The log time is reset to the time of this command.
 //
-// The command is not written to a log but applied directly to a state: every node
-// that restarts from the same state applies the same command to it. In a cluster on a
-// host's log, which restarts by itself, the command is an entry of that log.
+// A single member must not be able to do this, or a node that joined with a stolen join token could
+// remove all the others. The command therefore carries a [RecoverStatement] that the operators have
+// signed. It must be proposed by the node that the statement names, on its own behalf or on that of
+// an operator.
 //
-// Prehashed approvals count at every command version, but builds from before [PrehashedSince] refuse them.
+// Normally the command is not appended to a log. Instead, each node that restarts from the recovered
+// state applies it directly to that state. The exception is a cluster on the log of a host program
+// ([Cluster.Hosted]), which restarts that log itself. There the command is an ordinary log entry.
 type Recover struct {
-	Statement []byte     `cbor:"1,keyasint"`
+	// Statement is the encoded [RecoverStatement], exactly as it was signed.
+	Statement []byte `cbor:"1,keyasint"`
+
+	// Approvals are the operators' signatures of Statement, in the signature domain [DomainRecover].
+	// Prehashed signatures are accepted at every command version, but builds that predate
+	// [PrehashedSince] reject them.
 	Approvals []Approval `cbor:"2,keyasint"`
-	// Sharing is the sharing that the statement's Restore names, as encoded by
-	// [EncodeSharings].
+
+	// Sharing is the sharing whose hash is in [RestoreTerms.Sharing], as encoded by [EncodeSharings].
+	// It must be empty if the statement names no sharing.
 	Sharing []byte `cbor:"3,keyasint,omitempty"`
 }
 
-// RecoverStatement is what operators sign so that a node may recover the cluster. It
-// counts once, and for one state only.
+// A RecoverStatement is what the operators sign to authorise a [Recover]. It is valid for one state
+// only. Since applying it changes that state, it cannot be used twice.
 type RecoverStatement struct {
 	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
-	Incarnation uint64         `cbor:"2,keyasint"` // the new one: above every one that a member knows of
-	Node        dkek.NodeID    `cbor:"3,keyasint"` // the node that recovers
-	Lost        []dkek.NodeID  `cbor:"4,keyasint,omitempty"`
+	Incarnation uint64         `cbor:"2,keyasint"`           // new incarnation, above any that a member has seen
+	Node        dkek.NodeID    `cbor:"3,keyasint"`           // member that performs the recovery
+	Lost        []dkek.NodeID  `cbor:"4,keyasint,omitempty"` // members to remove
 	Reason      string         `cbor:"5,keyasint,omitempty"`
-	State       dkek.Hash      `cbor:"6,keyasint"` // digest of the state that is recovered
-	// Index and Term are the place in the log that each node gives the command. The
-	// index is above every index that a member knows of. Both are zero on a host's log.
+	State       dkek.Hash      `cbor:"6,keyasint"` // digest of the state to which the command applies
+
+	// Index and Term are the Raft log position that each node assigns to the command. Index is above
+	// any index that a member has seen. Both are zero if the command goes into a host program's log.
 	Index uint64 `cbor:"7,keyasint"`
 	Term  uint64 `cbor:"8,keyasint"`
-	Time  int64  `cbor:"9,keyasint"` // the log's from then on, Unix milliseconds
-	// Restore is set where the state comes from a backup, and not from the node itself.
+
+	// Time is the log time at which the new incarnation starts, in Unix milliseconds.
+	Time int64 `cbor:"9,keyasint"`
+
+	// Restore is set if the state comes from a backup. It is nil for a recovery from a node's own state.
 	Restore *RestoreTerms `cbor:"10,keyasint,omitempty"`
-	// Wait, in milliseconds, is how long pending deletions wait at least from Time on. If it is not
-	// zero, aborts are forgotten too. It counts at every command version, but builds from before
-	// version 7 refuse a statement that has it.
+
+	// Wait protects keys that the discarded log entries may have saved from erasure. If it is not
+	// zero, pending deletions are postponed until at least Wait milliseconds after Time, and the
+	// records of aborted key creations are removed. It takes effect at every command version, but
+	// builds that predate version 7 reject a statement that sets it.
 	Wait int64 `cbor:"11,keyasint,omitempty"`
-	// LogKey makes this the statement of no recovery: it lets the programs around the nodes use that key
-	// for their log. Incarnation is 0 then, so that no state accepts it.
+
+	// LogKey, if set, gives the statement a different purpose. Instead of a recovery, it authorises
+	// the host programs to use the named key for their own log. Nodes check such a statement
+	// themselves. [Recover] rejects it, and its Incarnation is 0, which no state accepts.
 	LogKey string `cbor:"12,keyasint,omitempty"`
 }
 
-// AuditActionRecover and AuditActionRestore are the actions of the audit record that begins
-// an incarnation.
+// These are the actions of the audit record that [Recover] writes, for a recovery and for a restore.
 const (
 	AuditActionRecover = "cluster recover"
 	AuditActionRestore = "cluster restore"
 )
 
-// MaxIncarnation limits a statement's incarnation, so that there is always a next one.
+// MaxIncarnation is the highest incarnation that a [RecoverStatement] can specify. The limit keeps
+// the number far from overflowing.
 const MaxIncarnation = 1 << 32
 
+// Kind implements [Body].
 func (*Recover) Kind() Kind { return KindRecover }
 
-// EncodeRecoverStatement returns a statement's bytes, for operators to sign by
-// [SignMessage].
+// EncodeRecoverStatement returns the bytes that the operators sign with [SignMessage].
 func EncodeRecoverStatement(s *RecoverStatement) ([]byte, error) {
 	if err := validateText("reason", s.Reason, MaxReasonLen); err != nil {
 		return nil, err
@@ -77,29 +93,30 @@ func EncodeRecoverStatement(s *RecoverStatement) ([]byte, error) {
 	return marshalCanonical(s)
 }
 
-// VerifyRecoverStatement checks that k distinct operators of a set approved a statement, given
-// in the exact bytes that were signed, and returns the statement. A node calls this
-// with its own pinned set before it recovers.
-func VerifyRecoverStatement(set OperatorSet, statement []byte, approvals []Approval) (*RecoverStatement, error) {
-	s, err := verifyRecoverStatement(set, statement, approvals)
+// VerifyRecoverStatement verifies that the encoded statement is for the cluster of set, and that at
+// least set.Approvals distinct operators in set have signed it. It returns the decoded statement.
+// Before a recovery, a node calls it with the operator set that it has pinned.
+func VerifyRecoverStatement(set OperatorSet, encoded []byte, approvals []Approval) (*RecoverStatement, error) {
+	statement, err := verifyRecoverStatement(set, encoded, approvals)
 	if err != nil {
 		return nil, err
 	}
-	return s, nil
+	return statement, nil
 }
 
-func verifyRecoverStatement(set OperatorSet, statement []byte, approvals []Approval) (*RecoverStatement, *Error) {
-	var s RecoverStatement
-	if err := (Signed{Statement: statement}).decodeUnverified(&s); err != nil {
+// verifyRecoverStatement is like [VerifyRecoverStatement], but returns the concrete error type.
+func verifyRecoverStatement(set OperatorSet, encoded []byte, approvals []Approval) (*RecoverStatement, *Error) {
+	var statement RecoverStatement
+	if err := (Signed{Statement: encoded}).decodeUnverified(&statement); err != nil {
 		return nil, err
 	}
-	if s.Cluster != set.Cluster {
+	if statement.Cluster != set.Cluster {
 		return nil, refuse(Conflict, "recovery of another cluster")
 	}
-	if err := set.verifySignatures(DomainRecover, statement, approvals); err != nil {
+	if err := set.verifySignatures(DomainRecover, encoded, approvals); err != nil {
 		return nil, err
 	}
-	return &s, nil
+	return &statement, nil
 }
 
 func (b *Recover) apply(t *txn) (Value, *Error) {
@@ -116,6 +133,7 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if s.Node != t.command.Actor.Node {
 		return Value{}, refuse(NotAllowed, "operators approved that node %v recovers", s.Node)
 	}
+
 	sharings, err := b.sharingsToRestore(t, s)
 	if err != nil {
 		return Value{}, err
@@ -123,35 +141,39 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if err := validateText("reason", s.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	if present := t.cluster().Incarnation; s.Incarnation <= present || s.Incarnation > MaxIncarnation {
-		return Value{}, refuse(Conflict, "incarnation %d does not follow incarnation %d", s.Incarnation, present)
+	if current := t.cluster().Incarnation; s.Incarnation <= current || s.Incarnation > MaxIncarnation {
+		return Value{}, refuse(Conflict, "incarnation %d does not follow incarnation %d", s.Incarnation, current)
 	}
 	if s.State != t.nextMeta.digest() || s.Time != t.command.Time {
 		return Value{}, refuse(Conflict, "operators approved the recovery of another state, or for another time")
 	}
-	lost, err := t.resolveLostMembers(s)
+	lostMembers, err := t.resolveLostMembers(s)
 	if err != nil {
 		return Value{}, err
 	}
 	if s.Wait < 0 || s.Wait > MaxDeleteWait.Milliseconds() {
 		return Value{}, refuse(BadRequest, "wait: want up to %v", words.Duration(MaxDeleteWait))
 	}
-	t.now = t.command.Time // a leader's wrong clock may have moved it years ahead
+
+	// No other command can set the log time back. This one must be able to, because a leader with a
+	// wrong clock may have advanced it by years.
+	t.now = t.command.Time
 	t.updateCluster(func(c *Cluster) {
 		c.Incarnation = s.Incarnation
-		c.Hosted = c.Hosted && s.Restore != nil && s.Restore.Backup == dkek.Hash{} // otherwise the cluster has its own log from here on
+		c.Hosted = c.Hosted && s.Restore != nil && s.Restore.Backup == dkek.Hash{}
 	})
 	for _, c := range t.listOpenCeremonies() {
 		t.closeCeremony(c, OutcomeVoid, "a recovery began a new incarnation")
 	}
-	for _, m := range lost {
+	for _, m := range lostMembers {
 		t.removeMember(m, s.Reason)
 	}
 	if s.Wait > 0 {
 		t.deferErasures(s.Wait)
 	}
-	t.clearDisableMarks()
-	t.rescheduleAfterRecovery()
+	t.clearDisableMarks()       // a discarded log entry may have cleared a [Version.Mark]
+	t.rescheduleAfterRecovery() // adjusts the scheduled key rotations to the new log time
+
 	action := AuditActionRecover
 	if s.Restore != nil {
 		action = AuditActionRestore
@@ -161,7 +183,8 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	return Value{Number: s.Incarnation}, nil
 }
 
-// resolveLostMembers returns the members that a recovery goes on without.
+// resolveLostMembers returns the rows of the members in s.Lost. They must be distinct, and must not
+// include the member that performs the recovery.
 func (t *txn) resolveLostMembers(s *RecoverStatement) ([]*Member, *Error) {
 	var lost []*Member
 	for i, id := range s.Lost {

@@ -6,15 +6,24 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
+// A rebuild replaces a cluster with a new one, into which the operators import the old cluster's DKEK
+// and the wrapped keys from its backup. The new cluster is created with [Policy.Rebuilding] set, which
+// blocks operations that would interfere with the import. For example, key names cannot be reused, so
+// a newly generated key could take the name of a key that is still to be imported. The operators end
+// the rebuild by approving a [Proposal] that turns the setting off.
+
 // rebuildSince is the first command version that has [Cluster.RebuiltFrom] and [Policy.Rebuilding].
 const rebuildSince = 12
 
-// MaxRebuiltFrom is how many former IDs a cluster can have. A larger value needs a new command version.
+// MaxRebuiltFrom is the maximum length of [Cluster.RebuiltFrom]. All members must agree on it, so
+// raising it requires a new command version.
 const MaxRebuiltFrom = 16
 
-// Rebuilding tells whether the policy in force has that setting.
+// Rebuilding reports whether [Policy.Rebuilding] is set in the current policy.
 func (v *View) Rebuilding() bool { return v.clusterRow != nil && v.clusterRow.Policy.Rebuilding }
 
+// validateRebuild checks that b names earlier clusters if and only if it starts a rebuild, and that
+// their IDs are valid.
 func (b *Init) validateRebuild() *Error {
 	if len(b.RebuiltFrom) > MaxRebuiltFrom || b.Policy.Rebuilding != (len(b.RebuiltFrom) > 0) {
 		return refuse(BadRequest, "a rebuild, and only a rebuild, names 1 to %d former clusters", MaxRebuiltFrom)
@@ -27,24 +36,31 @@ func (b *Init) validateRebuild() *Error {
 	return nil
 }
 
-// checkNotRebuilding refuses what has to wait for the end of a rebuild.
+// checkNotRebuilding returns an error if the cluster is being rebuilt.
 func (v *View) checkNotRebuilding() *Error {
 	if !v.Rebuilding() {
 		return nil
 	}
-	return refuse(WrongState, "the cluster is being rebuilt: to finish, the operators repeat nodectl cluster setup --from")
+	return refuse(WrongState,
+		"the cluster is being rebuilt: to finish, the operators repeat nodectl cluster setup --from")
 }
 
-// checkRebuildRestrictions refuses a ceremony that begins a rebuild, ends one without saying so, or has to wait for its end.
-func (t *txn) checkRebuildRestrictions(o *CeremonyRequest) *Error {
-	generatesDKEK := o.Plan != nil && o.Plan.Previous == dkek.Hash{} && len(o.Files) == 0
-	switch p := o.Proposal; {
-	case generatesDKEK || o.Import != nil || o.Export != nil:
+// checkRebuildRestrictions returns an error if a ceremony request:
+//
+//   - generates a DKEK, imports unwrapped keys or exports a key during a rebuild;
+//   - proposes to start a rebuild, which only [Init] can do; or
+//   - sets [Proposal.EndsRebuild] without ending a rebuild, or ends one without setting it. The flag
+//     ensures that the approvers are warned.
+func (t *txn) checkRebuildRestrictions(req *CeremonyRequest) *Error {
+	// A dealing plan generates a DKEK unless it starts from a previous sharing or from share files.
+	generatesDKEK := req.Plan != nil && req.Plan.Previous == dkek.Hash{} && len(req.Files) == 0
+	switch proposal := req.Proposal; {
+	case generatesDKEK || req.Import != nil || req.Export != nil:
 		return t.checkNotRebuilding()
-	case p == nil:
-	case p.Policy.Rebuilding && !t.Rebuilding():
+	case proposal == nil:
+	case proposal.Policy.Rebuilding && !t.Rebuilding():
 		return refuse(WrongState, "the cluster is not being rebuilt, and only a new cluster can begin a rebuild")
-	case p.EndsRebuild != (t.Rebuilding() && !p.Policy.Rebuilding):
+	case proposal.EndsRebuild != (t.Rebuilding() && !proposal.Policy.Rebuilding):
 		return refuse(BadRequest, "a proposal sets EndsRebuild if it turns Policy.Rebuilding off, and only then")
 	}
 	return nil

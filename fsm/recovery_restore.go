@@ -10,86 +10,123 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// RestoreTerms are what operators sign in addition, in a [RecoverStatement], where a backup
-// becomes the cluster's state. Every member that goes on carries out the same statement.
+// This file contains the parts of [Recover] that deal with discarded log entries, mainly for a restore
+// from a backup.
+//
+// A restore takes the replicated state back in time, but not the shares on the nodes' disks. If there
+// was a reshare or a rekey after the backup, the holders may have erased the shares that the backup
+// refers to. The restore must then reinstate the later sharing, which is possible only if that
+// sharing still gives access to the DKEK under which the backup's keys are wrapped.
+
+// RestoreTerms is the part of a [RecoverStatement] that is specific to a restore. Every member that
+// continues in the restored cluster applies the same statement.
 type RestoreTerms struct {
-	Backup dkek.Hash `cbor:"1,keyasint"` // [BackupStatement.Hash]; zero: a host was restored, and its log goes on
-	// Loses is how many entries of the log are given up: those after the backup's index, as
-	// far as a member knows of them. A member that knows of more entries does not go on.
+	// Backup is the [BackupStatement.Hash] of the backup file. It is zero if the host program was
+	// restored from a backup of its own, and the cluster continues on the host program's log.
+	Backup dkek.Hash `cbor:"1,keyasint"`
+
+	// Loses is the number of log entries that the restore discards: those after the backup's index,
+	// as far as they are known. A member that knows of more entries refuses to take part.
 	Loses uint64 `cbor:"2,keyasint"`
-	// Epoch is the highest epoch of which a member has a share or a proof. It is not
-	// used again.
+
+	// Epoch is the highest epoch for which a member has a share or a proof. Future sharings get higher
+	// epochs, so that no number identifies two sharings.
 	Epoch uint64 `cbor:"3,keyasint"`
-	// Sharing is the hash of a sharing that came into force after the backup was made.
-	// The restore puts it in force again, and the shares of the one before it are erased.
+
+	// Sharing, if not nil, is the hash of a sharing that became current after the backup was made.
+	// The restore makes it current again, since the shares of its predecessors are erased.
 	Sharing *dkek.Hash `cbor:"4,keyasint,omitempty"`
-	// Back are the members that were removed after the backup was made. They are members again.
+
+	// Back lists the members that were removed after the backup, and that the restore reinstates.
 	Back []dkek.NodeID `cbor:"5,keyasint,omitempty"`
-	// KCV is the check value of Sharing if that dealt a new DKEK: its plan has none.
+
+	// KCV is the check value of the DKEK if Sharing is a rekey, and zero otherwise. The dealing plan
+	// of a rekey has no check value, because the new DKEK does not exist yet when the plan is made.
 	KCV dkek.KCV `cbor:"6,keyasint,omitzero"`
 }
 
-// EncodeSharings returns [Recover.Sharing]: the sharing that goes on, followed by that of its former DKEK. The second is
-// nil unless it is later than the backup's.
-func EncodeSharings(inForce, former *dkek.Sharing) ([]byte, error) {
-	encoded, err := inForce.Encode()
+// EncodeSharings returns the value for [Recover.Sharing], which is the concatenation of the encoded
+// sharings. current is the sharing that the restore makes current.
+//
+// former is needed only if the backup's DKEK was first reshared and then replaced. It is then the
+// last sharing of that DKEK, which the backup does not contain. Otherwise it is nil.
+func EncodeSharings(current, former *dkek.Sharing) ([]byte, error) {
+	encoded, err := current.Encode()
 	if err != nil || former == nil {
 		return encoded, err
 	}
-	second, err := former.Encode()
-	return append(encoded, second...), err
+	encodedFormer, err := former.Encode()
+	return append(encoded, encodedFormer...), err
 }
 
-// ParseSharings reverses [EncodeSharings]. It checks that the first sharing names the second.
-func ParseSharings(encoded []byte) (inForce, former *dkek.Sharing, err error) {
+// ParseSharings decodes the output of [EncodeSharings]. If there is a second sharing, it checks that
+// the first one refers to it as the sharing of its former DKEK.
+func ParseSharings(encoded []byte) (current, former *dkek.Sharing, err error) {
 	var first cbor.RawMessage
 	rest, err := cbor.UnmarshalFirst(encoded, &first)
 	if err != nil {
 		return nil, nil, err
 	}
-	if inForce, err = dkek.ParseSharing(first); err != nil || len(rest) == 0 {
-		return inForce, nil, err
+	if current, err = dkek.ParseSharing(first); err != nil || len(rest) == 0 {
+		return current, nil, err
 	}
 	if former, err = dkek.ParseSharing(rest); err != nil {
 		return nil, nil, err
 	}
-	if inForce.Plan.Former == nil || !inForce.Plan.Former.Equal(former.AsFormer(former.Plan.KCV)) {
+	if current.Plan.Former == nil || !current.Plan.Former.Equal(former.AsFormer(former.Plan.KCV)) {
 		return nil, nil, errors.New("the second sharing is not the former one of the first")
 	}
-	return inForce, former, nil
+	return current, former, nil
 }
 
-// GoesOnWith returns an error if the keys of a backup's state could not be had with a later sharing, whose check value is kcv.
-func (v *View) GoesOnWith(later *dkek.Plan, kcv dkek.KCV) error {
-	if err := v.checkSharingCoversKeys(later, kcv); err != nil {
+// GoesOnWith checks that v, the state in a backup, can be restored with a later sharing. It returns
+// an error if the backup's keys could not be unwrapped afterwards. later is the dealing plan of that
+// sharing, and laterKCV is the check value of its DKEK.
+func (v *View) GoesOnWith(later *dkek.Plan, laterKCV dkek.KCV) error {
+	if err := v.checkSharingCoversKeys(later, laterKCV); err != nil {
 		return err
 	}
 	return nil
 }
 
-func (v *View) checkSharingCoversKeys(later *dkek.Plan, kcv dkek.KCV) *Error {
-	before, ok := v.ProvenSharing()
-	if !ok || later.Cluster != before.Plan.Cluster {
+// checkSharingCoversKeys is like [View.GoesOnWith], but returns the concrete error type.
+func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Error {
+	atBackup, ok := v.ProvenSharing()
+	if !ok || later.Cluster != atBackup.Plan.Cluster {
 		return refuse(Conflict, "the sharing is not of the DKEK in force")
 	}
-	needed := before.KCV
+
+	// The keys need the DKEK that was current at the time of the backup. If they had not yet been
+	// rewrapped after a rekey, they need the former DKEK instead.
+	neededKCV := atBackup.KCV
 	if former, ok := v.FormerSharing(); ok && v.RewrapDue() {
-		needed = former.KCV
+		neededKCV = former.KCV
 	}
-	sameFormer := later.Former.Equal(before.Plan.Former) || later.Former.Equal(before.Plan.Former.AsRetired())
+
+	// Each dealing plan refers to the DKEK that the last rekey replaced. Without a further rekey, this
+	// reference stays the same, except that the DKEK may be marked as retired.
+	sameFormer := later.Former.Equal(atBackup.Plan.Former) || later.Former.Equal(atBackup.Plan.Former.AsRetired())
 	switch {
-	case kcv == needed && sameFormer, later.Former.RetainsShares() && later.Former.KCV == needed && (kcv != before.KCV || sameFormer):
+	case laterKCV == neededKCV && sameFormer,
+		later.Former.RetainsShares() && later.Former.KCV == neededKCV && (laterKCV != atBackup.KCV || sameFormer):
 		return nil
-	case later.Former == nil || kcv == needed:
+	case later.Former == nil || laterKCV == neededKCV:
 		return refuse(Conflict, "the sharing is not of the DKEK in force")
 	}
-	return refuse(Conflict, "the keys of the backup need the DKEK %v, which was replaced and retired: take a backup from after the rewrap; "+
-		"or with share files of that DKEK, import this one into a new cluster (nodectl key import-backup)", needed)
+	return refuse(Conflict,
+		"the keys of the backup need the DKEK %v, which was replaced and retired: take a backup from after the rewrap; "+
+			"or with share files of that DKEK, import this one into a new cluster (nodectl key import-backup)",
+		neededKCV)
 }
 
-// sharingsToRestore returns the sharings that a restore puts in force, one after the other. The operators who signed the hash
-// of the last one vouch that it was proven. The state checks that it is a later one, with which the keys can be had.
+// sharingsToRestore validates b.Sharing against the statement, and returns the sharings that the
+// restore must make current, in that order. It returns nil if the statement names no sharing.
+//
+// The state cannot verify that the named sharing was proven: the operators vouch for that by signing
+// its hash. The state does check that the sharing is later than the backup's, and that it gives access
+// to the backup's keys.
 func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow, *Error) {
+	// Epochs have the same limit as incarnations, to keep them from overflowing.
 	if s.Restore != nil && s.Restore.Epoch > MaxIncarnation {
 		return nil, refuse(BadRequest, "epoch %d is too high: there must always be a next one", s.Restore.Epoch)
 	}
@@ -99,68 +136,83 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 		}
 		return nil, nil
 	}
-	sharing, former, err := ParseSharings(b.Sharing)
+
+	later, former, err := ParseSharings(b.Sharing)
 	if err != nil {
 		return nil, refuse(BadRequest, "the sharing is malformed")
 	}
-	if sharing.Hash() != *s.Restore.Sharing || sharing.Plan.IsRekey() != (s.Restore.KCV != dkek.KCV{}) {
+	if later.Hash() != *s.Restore.Sharing || later.Plan.IsRekey() != (s.Restore.KCV != dkek.KCV{}) {
 		return nil, refuse(Conflict, "operators approved another sharing")
 	}
-	next := t.sharingRowFor(sharing, cmp.Or(sharing.Plan.KCV, s.Restore.KCV))
-	if err := t.checkSharingCoversKeys(&next.Plan, next.KCV); err != nil {
+	laterRow := t.sharingRowFor(later, cmp.Or(later.Plan.KCV, s.Restore.KCV))
+	if err := t.checkSharingCoversKeys(&laterRow.Plan, laterRow.KCV); err != nil {
 		return nil, err
 	}
-	before, _ := t.ProvenSharing()
-	if sharing.Plan.Epoch <= before.Plan.Epoch || sharing.Plan.Epoch > s.Restore.Epoch {
-		return nil, refuse(Conflict, "sharing %d.%d does not follow %d.%d", sharing.Plan.Epoch, sharing.Plan.Attempt, before.Plan.Epoch, before.Plan.Attempt)
+	atBackup, _ := t.ProvenSharing() // it exists, or checkSharingCoversKeys would have failed
+	if later.Plan.Epoch <= atBackup.Plan.Epoch || later.Plan.Epoch > s.Restore.Epoch {
+		return nil, refuse(Conflict, "sharing %d.%d does not follow %d.%d",
+			later.Plan.Epoch, later.Plan.Attempt, atBackup.Plan.Epoch, atBackup.Plan.Attempt)
 	}
+
+	// If the backup's DKEK has been replaced, the state also needs the last sharing of that DKEK, so
+	// that the keys can be rewrapped. Unless that is the backup's own sharing, b must supply it.
 	switch {
-	case next.KCV == before.KCV || formerSharingRef(next.Plan.Former) == before.Ref():
-		return []*SharingRow{next}, nil
-	case former == nil || former.Plan.Epoch <= before.Plan.Epoch || former.Plan.KCV != before.KCV:
+	case laterRow.KCV == atBackup.KCV || formerSharingRef(laterRow.Plan.Former) == atBackup.Ref():
+		return []*SharingRow{laterRow}, nil
+	case former == nil || former.Plan.Epoch <= atBackup.Plan.Epoch || former.Plan.KCV != atBackup.KCV:
 		return nil, refuse(Conflict, "the last sharing of the backup's DKEK is missing")
 	}
-	return []*SharingRow{t.sharingRowFor(former, before.KCV), next}, nil
+	return []*SharingRow{t.sharingRowFor(former, atBackup.KCV), laterRow}, nil
 }
 
-// sharingRowFor returns the row of a sharing that the state may not know, or know only from before its proof.
+// sharingRowFor returns a new row for a sharing whose DKEK has the given check value. If the state
+// already has that sharing, because the backup was made before it was proven, the result is based on
+// the existing row.
 func (v *View) sharingRowFor(sharing *dkek.Sharing, kcv dkek.KCV) *SharingRow {
 	row := SharingRow{Plan: sharing.Plan, Dealings: sharing.Dealings, Hash: sharing.Hash()}
-	if known, ok := v.Sharing(row.Plan.Epoch, row.Plan.Attempt); ok && known.Hash == row.Hash {
-		row = *known
+	if existing, ok := v.Sharing(row.Plan.Epoch, row.Plan.Attempt); ok && existing.Hash == row.Hash {
+		row = *existing
 	}
 	row.KCV = kcv
 	return &row
 }
 
-// applyRestoreTerms makes a restored state safe to go on from: what counted once must not count again.
-func (t *txn) applyRestoreTerms(r *RestoreTerms, sharings []*SharingRow) {
-	for _, token := range slices.Collect(t.Tokens()) { // it may have been used since
+// applyRestoreTerms makes the given sharings current, one after the other. It also prevents the reuse
+// of join tokens and epochs that the discarded log entries may have used.
+func (t *txn) applyRestoreTerms(terms *RestoreTerms, sharings []*SharingRow) {
+	for _, token := range slices.Collect(t.Tokens()) {
 		t.removeRow(token)
 	}
-	for _, s := range sharings {
-		if s.Plan.Former != nil { // every member has read that version since the backup
+	for _, sharing := range sharings {
+		if sharing.Plan.Former != nil {
+			// The sharing belongs to or follows a rekey, so the cluster had reached the command version
+			// for rekeys, even if the backup is older.
 			t.updateCluster(func(c *Cluster) { c.Version = max(c.Version, RekeySince) })
 		}
-		t.activateSharing(s)
+		t.activateSharing(sharing)
 	}
 	t.updateCluster(func(c *Cluster) {
-		c.Epoch, c.Attempt = max(c.Epoch, r.Epoch)+1, 0
+		c.Epoch, c.Attempt = max(c.Epoch, terms.Epoch)+1, 0
 	})
 }
 
-// deferErasures keeps a state from erasing what the entries that are given up may have saved. A deletion
-// may have been taken back, so it waits again: for wait, or for what was left of its own wait if that
-// is longer. An aborted request may have made a key later, so its object is quarantined.
-func (t *txn) deferErasures(wait int64) {
+// deferErasures prevents the erasure of keys that the discarded log entries may have saved. It
+// implements [RecoverStatement.Wait].
+func (t *txn) deferErasures(waitMillis int64) {
+	// A discarded entry may have cancelled a pending deletion. Restart each waiting period, with
+	// waitMillis or with the time that was remaining, whichever is longer.
 	var pending []Version
-	for v := range t.PendingVersions() {
-		pending = append(pending, *v)
+	for version := range t.PendingVersions() {
+		pending = append(pending, *version)
 	}
-	for _, v := range pending {
-		v.DeleteAfter = t.now + max(wait, v.DeleteAfter-t.nextMeta.Time)
-		t.putRow(&v)
+	for _, version := range pending {
+		version.DeleteAfter = t.now + max(waitMillis, version.DeleteAfter-t.nextMeta.Time)
+		t.putRow(&version)
 	}
+
+	// An [Aborted] row tells a node to delete the object that its device generated for a request. In a
+	// discarded entry, that request may have created a key after all. Without the row, the node
+	// quarantines the object instead.
 	for _, aborted := range slices.Collect(t.Aborts()) {
 		t.removeRow(aborted)
 	}

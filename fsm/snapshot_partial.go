@@ -12,48 +12,60 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// SnapshotSource calls read with a snapshot, each time from its beginning.
+// To save memory, a restore or a recovery can work on a partial [View], which omits the rows of most
+// keys (see [ReadBackupPartial] and [Machine.RestoreFor]). The omitted rows stay in the snapshot
+// from which the view was read. When the view is written as a new snapshot, they are read again and
+// merged with the rows in memory, so that the new snapshot is complete.
+
+// A SnapshotSource provides repeated access to a snapshot. Each time it is called, it calls read with
+// a reader that is positioned at the start of the snapshot, and returns any error from read.
 type SnapshotSource func(read func(io.Reader) error) error
 
-// backingSnapshot is the snapshot that has the rows which a view lacks.
+// A backingSnapshot is the snapshot that holds the rows omitted from a partial view.
 type backingSnapshot struct {
 	source     SnapshotSource
-	hash       dkek.Hash      // zero until it was read
-	isOmitted  func(row) bool // whether the view lacks a row of the snapshot
-	corruptErr error          // ErrBackup or ErrCorruptSnapshot
+	hash       dkek.Hash      // expected SHA-256 of the snapshot; if zero, the first read sets it
+	isOmitted  func(row) bool // reports whether a row of the snapshot was omitted from the view
+	corruptErr error          // wrapped by the error if a reread fails: ErrBackup or ErrCorruptSnapshot
 }
 
-// owningKeyID returns the key of a row, if the row is of a table that a view may have in part.
+// owningKeyID returns the ID of the key to which r belongs, if r is in one of the tables that a
+// partial view may omit rows from. For any other row, the boolean result is false.
 func owningKeyID(r row) (KeyID, bool) {
 	switch r := r.(type) {
 	case *Key:
 		return r.ID, true
 	case *Version, *Coverage, *Tombstone, *Certificate, *Attestation:
+		// The primary keys of these rows begin with the key ID, and the conversion drops the rest.
 		return KeyID([]byte(r.primaryKey())), true
 	}
 	return KeyID{}, false
 }
 
-// readAndCheckHash is readSnapshot that fails if the snapshot is not the one that was read before.
-func (f *backingSnapshot) readAndCheckHash(skips func(row) bool) (v *View, err error) {
+// readAndCheckHash reads the snapshot and returns a view without the rows for which skip returns
+// true (see [readSnapshot]). It fails if the snapshot does not have the expected hash. If no hash is
+// expected yet, it records the hash for later calls.
+func (s *backingSnapshot) readAndCheckHash(skip func(row) bool) (view *View, err error) {
 	hash := sha256.New()
-	err = f.source(func(r io.Reader) (err error) {
-		v, err = readSnapshot(io.TeeReader(r, hash), skips)
+	err = s.source(func(r io.Reader) (err error) {
+		view, err = readSnapshot(io.TeeReader(r, hash), skip)
 		return err
 	})
-	if f.hash == (dkek.Hash{}) {
-		f.hash = dkek.Hash(hash.Sum(nil))
+	if s.hash == (dkek.Hash{}) {
+		s.hash = dkek.Hash(hash.Sum(nil))
 	} else if err != nil {
-		return nil, fmt.Errorf("%w: it cannot be read again: %w", f.corruptErr, err)
-	} else if dkek.Hash(hash.Sum(nil)) != f.hash {
-		return nil, fmt.Errorf("%w: it has changed since it was verified", f.corruptErr)
+		return nil, fmt.Errorf("%w: it cannot be read again: %w", s.corruptErr, err)
+	} else if dkek.Hash(hash.Sum(nil)) != s.hash {
+		return nil, fmt.Errorf("%w: it has changed since it was verified", s.corruptErr)
 	}
-	return v, err
+	return view, err
 }
 
-// writeMergedRows merges the rows of a view with those that it lacks.
-func (f *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) (failed error) {
-	next, stop := iter.Pull(func(yield func(row) bool) {
+// writeMergedRows writes the rows of the partial view v to w, together with the rows that v omits.
+// Both sequences are sorted by table and primary key, and so is the output. buffer is scratch space
+// for encoding. After an error, the output must be discarded.
+func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) (mergeErr error) {
+	nextLoaded, stop := iter.Pull(func(yield func(row) bool) {
 		for table := Table(1); table <= lastTable; table++ {
 			for r := range scanRows[row](v, table, byPrimaryKey, "") {
 				if !yield(r) {
@@ -63,30 +75,35 @@ func (f *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer,
 		}
 	})
 	defer stop()
+
+	// The callback below cannot abort the read, so an error only suppresses further writes.
 	write := func(r row) {
-		if failed == nil {
-			failed = writeChunk(w, buffer, r)
+		if mergeErr == nil {
+			mergeErr = writeChunk(w, buffer, r)
 		}
 	}
-	own, more := next()
-	compare := func(r row) int {
-		return cmp.Or(cmp.Compare(own.table(), r.table()), cmp.Compare(own.primaryKey(), r.primaryKey()))
+	loaded, haveLoaded := nextLoaded()
+	compareLoadedTo := func(r row) int {
+		return cmp.Or(cmp.Compare(loaded.table(), r.table()), cmp.Compare(loaded.primaryKey(), r.primaryKey()))
 	}
-	_, err := f.readAndCheckHash(func(r row) bool {
-		if !f.isOmitted(r) {
-			return true
+
+	// The callback always returns true (skip), so that the read retains no rows in memory.
+	_, readErr := s.readAndCheckHash(func(r row) bool {
+		if !s.isOmitted(r) {
+			return true // v has the current form of this row, unless a command has removed it
 		}
-		for ; more && compare(r) < 0; own, more = next() {
-			write(own)
+		for ; haveLoaded && compareLoadedTo(r) < 0; loaded, haveLoaded = nextLoaded() {
+			write(loaded)
 		}
-		if more && compare(r) == 0 {
-			failed = fmt.Errorf("a command has replaced a row of table %s that was not in memory", r.table())
+		if haveLoaded && compareLoadedTo(r) == 0 {
+			// A command wrote this row without seeing the existing one, so v cannot be trusted.
+			mergeErr = fmt.Errorf("a command has replaced a row of table %s that was not in memory", r.table())
 		}
 		write(r)
 		return true
 	})
-	for ; more; own, more = next() {
-		write(own)
+	for ; haveLoaded; loaded, haveLoaded = nextLoaded() {
+		write(loaded)
 	}
-	return cmp.Or(err, failed)
+	return cmp.Or(readErr, mergeErr)
 }
