@@ -16,7 +16,7 @@ import (
 // (see [VerifyAuditChain]).
 //
 // The replicated state retains the newest [MaxAuditRecords] records, and each node archives older
-// ones itself. The row key ([Change.Key]) is Seq, as 8 big-endian bytes.
+// ones itself. The row key is Seq, as 8 big-endian bytes.
 type AuditRecord struct {
 	Seq    uint64 `cbor:"1,keyasint"` // sequence number, starting at 1 and without gaps
 	Index  uint64 `cbor:"2,keyasint"` // log index of the command
@@ -87,7 +87,8 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 	rest = append(rest, t.command.Workload.auditAttrs("actor")...)
 	for _, attrs := range attrLists {
 		for _, attr := range attrs {
-			if attr.Value = sanitiseText(attr.Value); attr.Name == subject.Key || attr.Name == subject.Asker {
+			attr.Value = sanitiseText(attr.Value)
+			if attr.Name == subject.Key || attr.Name == subject.Asker {
 				common = append(common, attr)
 			} else {
 				rest = append(rest, attr)
@@ -130,8 +131,11 @@ func packAuditDetail(text string, common, others auditAttrs, minOthers int) (str
 	for i, attr := range others {
 		extended := subject.Append(detail, attr)
 		jsonLen += subject.Size(extended[len(detail):])
-		if i >= minOthers && (len(extended)+reserved > MaxAuditDetailLen || jsonLen+reserved > MaxAuditDetailJSONLen) {
-			return string(subject.Append(detail, subject.Fact{Name: "more", Value: formatInt(len(others) - i)})), others[i:]
+		fits := len(extended)+reserved <= MaxAuditDetailLen && jsonLen+reserved <= MaxAuditDetailJSONLen
+		if !fits && i >= minOthers {
+			leftOver := others[i:]
+			detail = subject.Append(detail, subject.Fact{Name: "more", Value: formatInt(len(leftOver))})
+			return string(detail), leftOver
 		}
 		detail = extended
 	}

@@ -69,7 +69,8 @@ func (v *View) nameAndRole(fingerprint dkek.Fingerprint) (name, role string) {
 		return client.Name, string(client.Role)
 	}
 	for m := range v.Members() {
-		if m.Fingerprint == fingerprint || m.Former == fingerprint && fingerprint != (dkek.Fingerprint{}) {
+		isPreviousKey := m.Former == fingerprint && fingerprint != (dkek.Fingerprint{})
+		if m.Fingerprint == fingerprint || isPreviousKey {
 			return m.Name, "member"
 		}
 	}
@@ -79,10 +80,10 @@ func (v *View) nameAndRole(fingerprint dkek.Fingerprint) (name, role string) {
 // identify is like [View.nameAndRole], but also finds an identity that the current command has
 // removed. It searches the state from before the command first, and then the updated state.
 func (t *txn) identify(fingerprint dkek.Fingerprint) (name, role string) {
-	if name, role = t.before.nameAndRole(fingerprint); name == "" {
-		return t.nameAndRole(fingerprint)
+	if name, role := t.before.nameAndRole(fingerprint); name != "" {
+		return name, role
 	}
-	return name, role
+	return t.nameAndRole(fingerprint)
 }
 
 // formatIdentity formats an operator, client or member as NAME:FINGERPRINT. NAME is empty if the
@@ -170,7 +171,8 @@ func (c *Client) permissionAttrs() auditAttrs {
 // auditAttrs describes the client's identity, permissions, login settings and usage limits.
 func (c *Client) auditAttrs() auditAttrs {
 	attrs := newAttrs("fingerprint", c.Fingerprint.String()).with("role", string(c.Role)).with("auth", string(c.Auth))
-	attrs = append(append(attrs, c.permissionAttrs()...), c.Login.auditAttrs()...)
+	attrs = append(attrs, c.permissionAttrs()...)
+	attrs = append(attrs, c.Login.auditAttrs()...)
 	for _, limit := range c.Limits {
 		attrs = attrs.with("limit", limit.summary())
 	}

@@ -74,9 +74,8 @@ func (*txn) rekeyAttrs(req *CeremonyRequest) auditAttrs {
 // operatorChangeAttrs describes a proposed change of the operators or the policy.
 func (t *txn) operatorChangeAttrs(req *CeremonyRequest) auditAttrs {
 	added, removed, settings := t.diffProposal(req)
-	return append(
-		newAttrs("operator_added", formatOperators(added)...).with("operator_removed", formatOperators(removed)...),
-		settings...)
+	attrs := newAttrs("operator_added", formatOperators(added)...).with("operator_removed", formatOperators(removed)...)
+	return append(attrs, settings...)
 }
 
 // formatRequester returns the requester of a ceremony as NAME:FINGERPRINT. The requester is not
@@ -112,9 +111,14 @@ func (t *txn) operatorSetRecordFor(req *CeremonyRequest) *OperatorSetRecord {
 
 // auditAttrs describes the key operation for which approval is requested.
 func (u *KeyUse) auditAttrs() auditAttrs {
+	// The request names a single version (u.N), ranges of versions, or neither, which means all.
+	versions := string(u.Ranges)
+	if u.N == 0 && u.Ranges == "" {
+		versions = "1-" + formatInt(u.Newest)
+	}
 	attrs := newAttrs("use", string(u.Action)).
 		with("version", valueIf(u.N != 0, formatInt(u.N))).
-		with("versions", valueIf(u.N == 0 && u.Ranges == "", "1-"+formatInt(u.Newest))+string(u.Ranges)).
+		with("versions", versions).
 		with("count", valueIf(u.Count != 0, formatInt(u.Count))).
 		with("wait_ms", valueIf(u.After != 0, formatInt(u.After)))
 	// A request to enable or delete versions (the verb Manage) has no fingerprint of key material.
@@ -165,9 +169,8 @@ func (r *ClientPermissions) auditAttrs() auditAttrs {
 	if r == nil {
 		return nil
 	}
-	return append(
-		newAttrs("valid_for_ms", valueIf(r.ValidFor != 0, formatInt(r.ValidFor))),
-		r.toClient().auditAttrs()...)
+	attrs := newAttrs("valid_for_ms", valueIf(r.ValidFor != 0, formatInt(r.ValidFor)))
+	return append(attrs, r.toClient().auditAttrs()...)
 }
 
 // diffProposal compares the proposal in req with the operators and the policy under which the
@@ -175,17 +178,13 @@ func (r *ClientPermissions) auditAttrs() auditAttrs {
 // changed setting yields two attributes: NAME with the new value, and former_NAME with the old one.
 func (t *txn) diffProposal(req *CeremonyRequest) (added, removed []Operator, settings auditAttrs) {
 	old, proposal := t.operatorSetRecordFor(req), req.Proposal
-	subtract := func(list, others []Operator) []Operator {
-		return slices.DeleteFunc(slices.Clone(list), func(a Operator) bool {
-			return slices.ContainsFunc(others, func(b Operator) bool {
-				return a.Name == b.Name && slices.Equal(a.Public, b.Public)
-			})
-		})
-	}
+	added = subtractOperators(proposal.Operators, old.Set.Operators)
+	removed = subtractOperators(old.Set.Operators, proposal.Operators)
 
 	// Both lists have the same attribute names in the same order, so they can be compared by index.
 	oldAttrs := old.Policy.auditAttrs().with("approvals", formatInt(old.Set.Approvals))
-	for i, attr := range proposal.Policy.auditAttrs().with("approvals", formatInt(proposal.Approvals)) {
+	proposedAttrs := proposal.Policy.auditAttrs().with("approvals", formatInt(proposal.Approvals))
+	for i, attr := range proposedAttrs {
 		if attr != oldAttrs[i] {
 			settings = settings.with(attr.Name, attr.Value).with("former_"+attr.Name, oldAttrs[i].Value)
 		}
@@ -199,7 +198,17 @@ func (t *txn) diffProposal(req *CeremonyRequest) (added, removed []Operator, set
 		settings = settings.with("require_audit", strconv.FormatBool(requireAudit)).
 			with("former_require_audit", strconv.FormatBool(!requireAudit))
 	}
-	return subtract(proposal.Operators, old.Set.Operators), subtract(old.Set.Operators, proposal.Operators), settings
+	return added, removed, settings
+}
+
+// subtractOperators returns the operators in list that do not occur in others with the same name and
+// key.
+func subtractOperators(list, others []Operator) []Operator {
+	return slices.DeleteFunc(slices.Clone(list), func(a Operator) bool {
+		return slices.ContainsFunc(others, func(b Operator) bool {
+			return a.Name == b.Name && slices.Equal(a.Public, b.Public)
+		})
+	})
 }
 
 // auditOperatorChange records an approved change of the operators or the policy. It appends one

@@ -139,8 +139,9 @@ func VerifyBackup(r io.Reader) (*BackupSummary, error) {
 // version. The callbacks may retain their arguments. They run before the file has been verified, so
 // the caller must discard what they received if ScanBackup returns an error.
 func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*BackupSummary, error) {
-	countByState, countByClass := map[VersionState]int{}, map[VersionClass]int{}
-	b, err := readBackup(r, func(r row) bool {
+	countByState := map[VersionState]int{}
+	countByClass := map[VersionClass]int{}
+	b, err := readBackup(r, func(r row) (skip bool) {
 		// The reader reuses the memory of r for the next row, so the callbacks receive copies.
 		switch r := r.(type) {
 		case *Version:
@@ -150,6 +151,7 @@ func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*Backu
 		case *Key:
 			onKey(new(*r))
 		case *Coverage, *Tombstone, *Certificate, *IssuerChain, *Schedule, *Attestation, *requestRow, *AuditRecord:
+			// These rows are not part of a summary either.
 		default:
 			return false
 		}
@@ -159,7 +161,12 @@ func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*Backu
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
 	b.Machine.State().versionCounts.byClass = countByClass
-	return &BackupSummary{b.BackupStatement, b.Sets, b.Machine.State(), countByState}, nil
+	return &BackupSummary{
+		BackupStatement: b.BackupStatement,
+		Sets:            b.Sets,
+		State:           b.Machine.State(),
+		Versions:        countByState,
+	}, nil
 }
 
 // HasSet is like [Backup.HasSet].
@@ -198,7 +205,9 @@ func readBackup(file io.Reader, skip func(row) bool) (*Backup, error) {
 		return nil, fmt.Errorf("%w (backup format %d)", ErrUnknownKind, b.Format)
 	}
 
-	hash, snapshot := sha256.New(), &io.LimitedReader{R: r, N: int64(min(b.Size, 1<<62))}
+	const maxSize = 1 << 62 // keeps a forged size from overflowing an int64
+	snapshot := &io.LimitedReader{R: r, N: int64(min(b.Size, maxSize))}
+	hash := sha256.New()
 	view, err := readSnapshot(io.TeeReader(snapshot, hash), skip)
 	switch {
 	case errors.Is(err, ErrUnknownKind):
@@ -213,7 +222,8 @@ func readBackup(file io.Reader, skip func(row) bool) (*Backup, error) {
 	}
 
 	b.Machine.view.Store(view.undoBackupDowngrade())
-	return b, b.verify(signed)
+	err = b.verify(signed)
+	return b, err
 }
 
 // readBackupHeader reads a backup file up to the start of its snapshot. It returns the signed
@@ -244,7 +254,8 @@ func readBackupHeader(r io.Reader) (*Signed, error) {
 func (b *Backup) verify(signed *Signed) error {
 	view := b.Machine.State()
 	cluster, ok := view.Cluster()
-	if !ok || cluster.ID != b.Cluster || cluster.Incarnation != b.Incarnation || view.Index() != b.Index {
+	sameIncarnation := ok && cluster.ID == b.Cluster && cluster.Incarnation == b.Incarnation
+	if !sameIncarnation || view.Index() != b.Index {
 		return fmt.Errorf("%w: statement and state differ", ErrBackup)
 	}
 	member, ok := view.Member(b.Node)
@@ -268,8 +279,8 @@ func (b *Backup) verify(signed *Signed) error {
 		}
 		b.Sets = append(b.Sets, set)
 	}
-	if len(b.Sets) == 0 || b.Sets[0].Number != 1 || b.Sets[0].Cluster != b.Cluster ||
-		b.Sets[len(b.Sets)-1].Digest() != cluster.Operators.Digest() {
+	startsAtFirstSet := len(b.Sets) > 0 && b.Sets[0].Number == 1 && b.Sets[0].Cluster == b.Cluster
+	if !startsAtFirstSet || b.Sets[len(b.Sets)-1].Digest() != cluster.Operators.Digest() {
 		return fmt.Errorf("%w: the chain of operator sets does not lead to the one in force", ErrBackup)
 	}
 	return nil

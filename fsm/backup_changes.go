@@ -3,6 +3,7 @@ package fsm
 import (
 	"bytes"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 )
@@ -61,11 +62,13 @@ func (c *SignedChanges) Encode() ([]byte, error) { return marshalCanonical(c) }
 // covers these changes too.
 func (b *Backup) WithSignedChanges(changes *SignedChanges, restoringNode dkek.NodeID) (*Backup, *SignedChanges, error) {
 	t := b.newTxnAs(restoringNode)
-	updated, applied := *b, &SignedChanges{}
-	updated.Sets = b.Sets[:len(b.Sets):len(b.Sets)] // appending must not write to the array of b.Sets
+	applied := &SignedChanges{}
+	updated := *b
+	updated.Sets = slices.Clip(b.Sets) // appending must not write to the array of b.Sets
 
 	for _, rotation := range changes.Rotations {
-		if t.tryReplayRotation(rotation) {
+		replayed := t.tryReplayRotation(rotation)
+		if replayed {
 			applied.Rotations = append(applied.Rotations, rotation)
 		}
 	}
@@ -75,7 +78,8 @@ func (b *Backup) WithSignedChanges(changes *SignedChanges, restoringNode dkek.No
 			return nil, nil, fmt.Errorf("fsm: follow: operator set %d: %w", t.cluster().Operators.Number+1, err)
 		}
 		if set != nil {
-			updated.Sets, applied.Governs = append(updated.Sets, *set), append(applied.Governs, record)
+			updated.Sets = append(updated.Sets, *set)
+			applied.Governs = append(applied.Governs, record)
 		}
 	}
 	return updated.withCommitted(t), applied, nil
@@ -87,12 +91,14 @@ func (b *Backup) WithSignedChanges(changes *SignedChanges, restoringNode dkek.No
 func (t *txn) tryReplayRotation(signed Signed) bool {
 	// The statement names the member whose key is needed to verify it.
 	var statement RotateStatement
-	if signed.decodeUnverified(&statement) != nil {
+	if err := signed.decodeUnverified(&statement); err != nil {
 		return false
 	}
 	m, ok := t.Member(statement.Node)
-	if !ok || statement.Cluster != t.cluster().ID || statement.Old != m.Fingerprint ||
-		signed.verifyAndDecode(DomainRotate, m.Public, &statement) != nil {
+	if !ok || statement.Cluster != t.cluster().ID || statement.Old != m.Fingerprint {
+		return false
+	}
+	if err := signed.verifyAndDecode(DomainRotate, m.Public, &statement); err != nil {
 		return false
 	}
 
@@ -108,7 +114,8 @@ func (t *txn) tryReplayRotation(signed Signed) bool {
 // the [RotateStatement], which the caller must have verified.
 func (t *txn) rotateMemberKey(m *Member, fingerprint dkek.Fingerprint, public []byte, signed Signed) {
 	updated := *m
-	updated.Public, updated.Fingerprint, updated.Former = public, fingerprint, m.Fingerprint
+	updated.Public, updated.Fingerprint = public, fingerprint
+	updated.Former = m.Fingerprint
 	t.putRow(&updated)
 	t.appendMemberChange(MemberChange{
 		Action:      MemberChangeRotate,
@@ -137,7 +144,7 @@ func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*Op
 				return nil, refuse(Conflict,
 					"the backup has another operator set %d, or another policy with it", successor.Number)
 			}
-			return nil, nil
+			return nil, nil // only the immediate successor is compared
 		}
 	}
 
@@ -206,7 +213,9 @@ func (b *Backup) WithoutClients(removed []dkek.Fingerprint, restoringNode dkek.N
 	for _, fingerprint := range removed {
 		if client, ok := t.Client(fingerprint); ok {
 			t.removeClient(client, "it was removed after the backup")
-		} else if _, recorded := getRow[*RemovedClient](&t.View, TableRemovedClients, string(fingerprint[:])); !recorded {
+			continue
+		}
+		if _, recorded := getRow[*RemovedClient](&t.View, TableRemovedClients, string(fingerprint[:])); !recorded {
 			t.recordRemovedClient(&RemovedClient{Fingerprint: fingerprint, Index: t.logIndex})
 		}
 	}

@@ -93,33 +93,68 @@ const maxBackupParts = 16
 // A view has about versionsPerPart key versions, or more if there would otherwise be more than 16
 // views. If names are given, Parts yields a single view with just the keys of those names.
 func (s *BackupSummary) Parts(file io.ReaderAt, versionsPerPart int, names ...string) iter.Seq2[*View, error] {
-	versionsPerKey := max(1, s.State.Count(TableVersions)/max(1, s.State.Count(TableKeys)))
-	keysPerPart := max(1, len(names), versionsPerPart/versionsPerKey,
-		(s.State.Count(TableKeys)+maxBackupParts-1)/maxBackupParts)
+	numKeys := s.State.Count(TableKeys)
+	versionsPerKey := max(1, s.State.Count(TableVersions)/max(1, numKeys))
+	minKeysPerPart := (numKeys + maxBackupParts - 1) / maxBackupParts
+	keysPerPart := max(1, len(names), versionsPerPart/versionsPerKey, minKeysPerPart)
 	names = slices.Sorted(slices.Values(names))
+
 	return func(yield func(*View, error) bool) {
-		for lastName, hasMore := "", true; hasMore; {
-			selected := map[KeyID]bool{}
-			hasMore = false
-			view, err := s.snapshotIn(file, nil).readAndCheckHash(func(r row) bool {
-				switch r := r.(type) {
-				case *Key:
-					if _, isNamed := slices.BinarySearch(names, r.Name); r.Name > lastName && (isNamed || len(names) == 0) {
-						if hasMore = len(selected) == keysPerPart; !hasMore {
-							selected[r.ID], lastName = true, strings.Clone(r.Name)
-						}
-					}
-				case *Schedule:
-					return !selected[r.Key]
-				case *IssuerChain:
-					return false
-				}
-				id, belongsToKey := owningKeyID(r)
-				return !belongsToKey || !selected[id]
-			})
-			if !yield(view, err) || err != nil {
+		lastName := ""
+		for {
+			part := &backupPartFilter{
+				names:    names,
+				maxKeys:  keysPerPart,
+				lastName: lastName,
+				selected: map[KeyID]bool{},
+			}
+			view, err := s.snapshotIn(file, nil).readAndCheckHash(part.skip)
+			if !yield(view, err) {
 				return
 			}
+			if err != nil || !part.hasMore {
+				return
+			}
+			lastName = part.lastName
 		}
 	}
+}
+
+// A backupPartFilter selects the rows for one view of [BackupSummary.Parts], in one pass over the file.
+type backupPartFilter struct {
+	names    []string       // sorted names of the wanted keys; empty if all keys are wanted
+	maxKeys  int            // maximum number of keys in this part
+	lastName string         // name of the last key selected so far, for this part or an earlier one
+	selected map[KeyID]bool // the keys in this part
+	hasMore  bool           // whether a wanted key did not fit into this part
+}
+
+// skip reports whether r is to be left out of the part. It selects the keys as it encounters them,
+// which is before it encounters the rows that belong to them.
+func (f *backupPartFilter) skip(r row) bool {
+	switch r := r.(type) {
+	case *Key:
+		f.selectIfWanted(r)
+	case *Schedule: // belongs to a key, but owningKeyID does not cover it
+		return !f.selected[r.Key]
+	case *IssuerChain: // can be shared by several keys
+		return false
+	}
+	id, belongsToKey := owningKeyID(r)
+	return !belongsToKey || !f.selected[id]
+}
+
+// selectIfWanted adds key to the part if it is wanted, was not in an earlier part, and still fits.
+func (f *backupPartFilter) selectIfWanted(key *Key) {
+	_, isNamed := slices.BinarySearch(f.names, key.Name)
+	wanted := isNamed || len(f.names) == 0
+	if !wanted || key.Name <= f.lastName {
+		return
+	}
+	if len(f.selected) == f.maxKeys {
+		f.hasMore = true
+		return
+	}
+	f.selected[key.ID] = true
+	f.lastName = strings.Clone(key.Name)
 }

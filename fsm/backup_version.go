@@ -57,9 +57,12 @@ func (v *View) compatibleWithVersion6() bool {
 		_, err := parseCeremonyRequestAt(backupCompatVersion, encodedReq)
 		return err == nil
 	}
-	var sumOfNewest uint64
-	return Table(v.meta.numEncodedTables()) <= TableRules &&
-		allRowsMatch(v, func(c *Cluster) bool { return c.Replaced == 0 && !c.RewrapDue }) &&
+	if Table(v.meta.numEncodedTables()) > TableRules {
+		return false // a table that version 6 does not have contains rows
+	}
+
+	// In each of these tables, the fields that were added after version 6 must be unset.
+	return allRowsMatch(v, func(c *Cluster) bool { return c.Replaced == 0 && !c.RewrapDue }) &&
 		allRowsMatch(v, func(m *Member) bool { return m.Invited == nil }) &&
 		allRowsMatch(v, func(t *Token) bool { return t.Made == nil }) &&
 		allRowsMatch(v, func(c *Client) bool { return c.Acts == ClientActs{} && c.Public == nil }) &&
@@ -67,15 +70,31 @@ func (v *View) compatibleWithVersion6() bool {
 		allRowsMatch(v, func(s *SharingRow) bool { return s.Plan.Former == nil }) &&
 		allRowsMatch(v, func(c *Ceremony) bool { return c.Objections == nil && isVersion6Request(c.Open) }) &&
 		allRowsMatch(v, func(r *RuleRecord) bool { return isVersion6Request(r.Open) }) &&
-		allRowsMatch(v, func(k *Key) bool {
-			sumOfNewest += k.Newest
-			return k.Reserved == 0 && k.Newest <= MaxVersionsPerKey && KeyTypeSince(k.Type) <= backupCompatVersion
-		}) &&
-		sumOfNewest == uint64(v.Count(TableVersions)) && // no key has gaps in its version numbers
-		allRowsMatch(v, func(ver *Version) bool {
-			return !ver.Adopted && ver.Mark == "" && ver.Deleted == nil && ver.Former == nil &&
-				ver.Born == dkek.KCV{} && (ver.Imported == nil || ver.Imported.Wrapped == nil)
-		})
+		v.keysCompatibleWithVersion6() &&
+		allRowsMatch(v, (*Version).compatibleWithVersion6)
+}
+
+// keysCompatibleWithVersion6 reports whether command version 6 supports the type of every key and the
+// numbering of its versions, which must run from 1 to at most [MaxVersionsPerKey] without gaps.
+func (v *View) keysCompatibleWithVersion6() bool {
+	var versionsIfNoGaps uint64
+	for key := range scanRows[*Key](v, TableKeys, byPrimaryKey, "") {
+		if key.Reserved != 0 || key.Newest > MaxVersionsPerKey || KeyTypeSince(key.Type) > backupCompatVersion {
+			return false
+		}
+		versionsIfNoGaps += key.Newest
+	}
+	return versionsIfNoGaps == uint64(v.Count(TableVersions))
+}
+
+// compatibleWithVersion6 reports whether the key version sets none of the fields that command versions
+// 7 to 10 introduced.
+func (v *Version) compatibleWithVersion6() bool {
+	usesVersion7 := v.Adopted
+	usesVersion8 := v.Mark != "" || v.Deleted != nil
+	usesVersion9 := v.Imported != nil && v.Imported.Wrapped != nil
+	usesVersion10 := v.Former != nil || v.Born != dkek.KCV{}
+	return !usesVersion7 && !usesVersion8 && !usesVersion9 && !usesVersion10
 }
 
 // allRowsMatch reports whether match returns true for every row in the table of row type R.

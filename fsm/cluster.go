@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"cmp"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -139,7 +138,7 @@ func (p Policy) validate() *Error {
 		return refuse(BadRequest, "policy: threshold %d: want 0 to %d", p.Threshold, dkek.MaxHolders)
 	}
 	for i, keyType := range p.Legacy {
-		if !keyType.Legacy() || i > 0 && p.Legacy[i-1] >= keyType {
+		if !keyType.Legacy() || (i > 0 && p.Legacy[i-1] >= keyType) {
 			return refuse(BadRequest, "policy: legacy types: want distinct legacy key types in order")
 		}
 	}
@@ -189,7 +188,10 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 	if err := ValidateName(b.Name); err != nil {
 		return Value{}, err
 	}
-	if err := cmp.Or(b.Policy.validate(), b.validateRebuild()); err != nil {
+	if err := b.Policy.validate(); err != nil {
+		return Value{}, err
+	}
+	if err := b.validateRebuild(); err != nil {
 		return Value{}, err
 	}
 	operators := OperatorSet{Cluster: b.Cluster, Number: 1, Approvals: b.Approvals, Operators: b.Operators}

@@ -18,9 +18,14 @@ func IsProtective(v *View, c Command) bool {
 	if _, isClient := v.Client(c.Actor.Who); isClient || c.Body == nil {
 		return false
 	}
-	class := kindSpecs[c.Body.Kind()].auditClass
-	return class == exemptProtective ||
-		class == exemptIfProtective && c.Body.(maybeProtective).isProtective(newTxn(v, v.Index()+1, c))
+	switch kindSpecs[c.Body.Kind()].auditClass {
+	case exemptProtective:
+		return true
+	case exemptIfProtective:
+		t := newTxn(v, v.Index()+1, c) // used only to read the state, and never committed
+		return c.Body.(maybeProtective).isProtective(t)
+	}
+	return false
 }
 
 // maybeProtective is implemented by the command bodies that are protective in some cases only. These
@@ -63,7 +68,10 @@ func (b *ClientLimit) isProtective(t *txn) bool {
 		return false
 	}
 	updated := *client
-	return updated.setLimits(t.clusterVersion(), b.Limit) == nil && limitsAtLeastAsStrict(updated.Limits, client.Limits)
+	if err := updated.setLimits(t.clusterVersion(), b.Limit); err != nil {
+		return false
+	}
+	return limitsAtLeastAsStrict(updated.Limits, client.Limits)
 }
 
 // onlyRemovesOperators reports whether an encoded ceremony request proposes to remove at least one
@@ -80,8 +88,6 @@ func (v *View) onlyRemovesOperators(encodedReq []byte) bool {
 		existing, ok := current.Find(proposed.Fingerprint())
 		return !ok || existing.Name != proposed.Name
 	})
-	return !addsOrRenames &&
-		len(proposal.Operators) < len(current.Operators) &&
-		proposal.Approvals >= current.Approvals &&
-		reflect.DeepEqual(proposal.Policy, cluster.Policy)
+	onlyRemoves := !addsOrRenames && len(proposal.Operators) < len(current.Operators)
+	return onlyRemoves && proposal.Approvals >= current.Approvals && reflect.DeepEqual(proposal.Policy, cluster.Policy)
 }

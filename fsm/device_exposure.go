@@ -53,25 +53,45 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 	}
 
 	// The recorded DKEK has been replaced. If the record is uncertain, assume that the device has the
-	// DKEK that was current when it left.
-	uncertain := d.Serial == "" || v.Incarnation() > 1 && !isZeroNodeID(d.Node) ||
-		v.newestPossibleKCV(d.Node, d.Serial, d.KCV, 0) != d.KCV
+	// newest DKEK that may have been current when it left.
+	uncertain := v.mayHaveNewerDKEK(d)
 	if uncertain && !v.leftBeforeLastRekey(d) {
 		return Exposure{KCV: current.KCV, OpensKeys: true}
 	}
 	exposure := Exposure{KCV: d.KCV, Replaced: true}
-	if former := current.Plan.Former; uncertain && former != nil && !v.leftBeforeRekeyTo(d, former.KCV) {
+	former := current.Plan.Former
+	if uncertain && former != nil && !v.leftBeforeRekeyTo(d, former.KCV) {
 		exposure.KCV = former.KCV
 	}
 
-	// The census groups the key versions into classes with the same state and DKEKs.
+	// A key version does not count if it has been destroyed, or if the first DKEK that wrapped it is
+	// newer than the device's. The census groups the versions by these properties.
+	predatesFormer := former != nil && d.KCV != former.KCV && !uncertain
 	for class := range v.Census() {
-		firstKCV := cmp.Or(class.Born, class.KCV)
-		createdLater := current.Plan.Former != nil && firstKCV == current.Plan.Former.KCV &&
-			firstKCV != d.KCV && !uncertain && !class.Adopted
-		exposure.OpensKeys = exposure.OpensKeys || class.State.Live() && firstKCV != current.KCV && !createdLater
+		firstKCV := cmp.Or(class.Born, class.KCV) // Born is zero if the first DKEK is that of class.KCV
+		if !class.State.Live() || firstKCV == current.KCV {
+			continue
+		}
+		// A version that was adopted from a device may be older than firstKCV suggests.
+		if predatesFormer && firstKCV == former.KCV && !class.Adopted {
+			continue
+		}
+		exposure.OpensKeys = true
 	}
 	return exposure
+}
+
+// mayHaveNewerDKEK reports whether the former device d may have a newer DKEK than d.KCV.
+func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
+	// The row without a serial number stands for several devices, but has only one check value.
+	if d.Serial == "" {
+		return true
+	}
+	// A recovery or a restore may have discarded log entries in which a member's device was provisioned.
+	if v.Incarnation() > 1 && !isZeroNodeID(d.Node) {
+		return true
+	}
+	return v.newestPossibleKCV(d.Node, d.Serial, d.KCV, 0) != d.KCV
 }
 
 // withCurrentKCV returns a copy of d. If d was recorded as lost but is in use by a member again, the
@@ -79,8 +99,11 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 // such a device like any other, but the KCV in its row is not updated until it leaves again.
 func (v *View) withCurrentKCV(d *FormerDevice) *FormerDevice {
 	updated := *d
+	if d.Lost == "" || d.Serial == "" {
+		return &updated
+	}
 	for m := range v.Members() {
-		if d.Lost == "" || d.Serial == "" || m.Device == nil || m.Device.Serial != d.Serial {
+		if m.Device == nil || m.Device.Serial != d.Serial {
 			continue
 		}
 		if kcv := v.newestPossibleKCV(m.ID, d.Serial, m.Device.KCV, 0); v.dkekRank(kcv) > v.dkekRank(updated.KCV) {
@@ -97,8 +120,9 @@ func (v *View) withCurrentKCV(d *FormerDevice) *FormerDevice {
 // Ceremonies that were closed before the log index sinceIndex are ignored; 0 includes all of them.
 func (v *View) newestPossibleKCV(node dkek.NodeID, serial string, kcv dkek.KCV, sinceIndex uint64) dkek.KCV {
 	for c := range v.CeremoniesButUses() {
-		if c.Kind != CeremonyProvision || len(c.Releases) == 0 || !slices.Contains(c.Recipients, node) ||
-			c.Closed != 0 && c.Closed < sinceIndex {
+		releasedToNode := c.Kind == CeremonyProvision && len(c.Releases) > 0 && slices.Contains(c.Recipients, node)
+		closedTooEarly := c.Closed != 0 && c.Closed < sinceIndex
+		if !releasedToNode || closedTooEarly {
 			continue
 		}
 		req, err := parseCeremonyRequest(c.Open)
@@ -112,19 +136,27 @@ func (v *View) newestPossibleKCV(node dkek.NodeID, serial string, kcv dkek.KCV, 
 	return kcv
 }
 
-// dkekRank returns a number by which DKEKs can be compared, and which is higher for a newer DKEK:
-// 3 for a staged DKEK, 2 for the current one, 1 for the former one, and 0 for any other.
+// These are the results of [View.dkekRank], from the oldest DKEK to the newest.
+const (
+	dkekRankOther = iota // older than the former DKEK, or unknown
+	dkekRankFormer
+	dkekRankCurrent
+	dkekRankStaged
+)
+
+// dkekRank returns a number by which DKEKs can be compared. A newer DKEK has a higher rank.
 func (v *View) dkekRank(kcv dkek.KCV) int {
 	// The current DKEK is tested first, because an ordinary reshare stages a sharing of it too.
-	switch current, ok := v.ProvenSharing(); {
+	current, ok := v.ProvenSharing()
+	switch {
 	case ok && kcv == current.KCV:
-		return 2
+		return dkekRankCurrent
 	case v.isStagedDKEK(kcv):
-		return 3
+		return dkekRankStaged
 	case ok && current.Plan.Former != nil && kcv == current.Plan.Former.KCV:
-		return 1
+		return dkekRankFormer
 	}
-	return 0
+	return dkekRankOther
 }
 
 // isStagedDKEK reports whether kcv is the check value of a staged sharing, which may yet become
@@ -154,10 +186,20 @@ func (v *View) leftBeforeRekeyTo(d *FormerDevice, kcv dkek.KCV) bool {
 func (v *View) leftBeforeLastRekey(d *FormerDevice) bool {
 	// Find the oldest sharing of the current DKEK that took effect and is still in the state.
 	for sharing := range v.Sharings() {
-		if sharing.KCV == v.clusterRow.Proven.KCV && sharing.Proven != 0 {
-			return d.Index < sharing.Proven &&
-				(sharing.Plan.IsRekey() || d.Time < v.clusterRow.Replaced && v.clusterRow.Replaced <= v.Time())
+		if sharing.KCV != v.clusterRow.Proven.KCV || sharing.Proven == 0 {
+			continue
 		}
+		if d.Index >= sharing.Proven {
+			return false
+		}
+		if sharing.Plan.IsRekey() {
+			return true
+		}
+		// If there was a rekey, its own sharing is not in the state, and d may have left between the
+		// rekey and this later sharing. Compare the times instead, unless a recovery has set the log
+		// time back to before the rekey.
+		rekeyTime := v.clusterRow.Replaced // 0 if there has been no rekey
+		return d.Time < rekeyTime && rekeyTime <= v.Time()
 	}
 	return false
 }

@@ -70,7 +70,8 @@ func (t *txn) recordFormerDevice(m *Member) {
 		// The device may have been provisioned since the member's last report. Provisions from before
 		// the device was last wiped or replaced (m.Emptied) do not count.
 		provisioned := *device
-		provisioned.KCV, device = t.newestPossibleKCV(m.ID, device.Serial, device.KCV, m.Emptied), &provisioned
+		provisioned.KCV = t.newestPossibleKCV(m.ID, device.Serial, device.KCV, m.Emptied)
+		device = &provisioned
 	}
 	if !t.isClusterDKEK(device.KCV) {
 		return
@@ -101,17 +102,24 @@ func (t *txn) recordFormerDevice(m *Member) {
 		t.audit("device unlisted", m.Name, device.Serial, device.auditAttrs())
 	}
 
-	record.KCV, record.Index, record.Time = device.KCV, t.logIndex, t.now
-	if t.clusterVersion() >= ExposureSince {
-		// Take unreported provisions into account now, since their ceremonies are eventually evicted.
-		record.KCV = t.newestPossibleKCV(m.ID, device.Serial, device.KCV, 0)
+	record.Index, record.Time = t.logIndex, t.now
+	record.KCV = t.formerDeviceKCV(m.ID, device, record.Serial)
+	t.putRow(&record)
+}
+
+// formerDeviceKCV returns the check value to record for a device that has left the given member.
+// rowSerial identifies the row that will be written, and is empty for the overflow row.
+func (t *txn) formerDeviceKCV(node dkek.NodeID, device *Device, rowSerial string) dkek.KCV {
+	if t.clusterVersion() < ExposureSince {
+		return device.KCV
 	}
 	// A member's report of an older DKEK must not erase the record that the device had the current one.
-	if existing, ok := t.formerDevice(record.Serial); ok && t.clusterVersion() >= ExposureSince &&
-		existing.KCV == t.cluster().Proven.KCV && !t.isStagedDKEK(device.KCV) {
-		record.KCV = existing.KCV
+	existing, ok := t.formerDevice(rowSerial)
+	if ok && existing.KCV == t.cluster().Proven.KCV && !t.isStagedDKEK(device.KCV) {
+		return existing.KCV
 	}
-	t.putRow(&record)
+	// Take unreported provisions into account now, since their ceremonies are eventually evicted.
+	return t.newestPossibleKCV(node, device.Serial, device.KCV, 0)
 }
 
 // isClusterDKEK reports whether kcv is the check value of a past, current or upcoming DKEK of the
@@ -148,7 +156,8 @@ func (t *txn) recordDeviceReturn(m *Member) {
 	device := m.Device
 	former, ok := t.formerDevice(device.Serial)
 	hasNoDKEK := device.State == string(hsm.Blank) || device.State == string(hsm.SharesMissing)
-	if ok && former.Open > 0 && (hasNoDKEK || device.KCV != dkek.KCV{}) {
+	dkekIsKnown := hasNoDKEK || device.KCV != dkek.KCV{}
+	if ok && former.Open > 0 && dkekIsKnown {
 		t.resolveFormerDevice(*former)
 		t.audit("device back", m.Name, device.Serial, device.auditAttrs())
 	}
@@ -158,7 +167,8 @@ func (t *txn) recordDeviceReturn(m *Member) {
 // records a loss.
 func (t *txn) resolveFormerDevice(d FormerDevice) {
 	d.Kept = ""
-	if d.Open = 0; d.Lost == "" {
+	d.Open = 0
+	if d.Lost == "" {
 		t.removeRow(&d)
 	} else {
 		t.putRow(&d)
@@ -204,9 +214,11 @@ func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(Conflict, "a device has left since the list was read: read it again")
 	}
 
-	updated, action := *device, "device erased"
+	updated := *device
+	action := "device erased"
 	if b.Lost {
-		updated.Lost, action = b.Reason, "device lost"
+		updated.Lost = b.Reason
+		action = "device lost"
 	}
 	t.resolveFormerDevice(updated)
 

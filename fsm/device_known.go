@@ -38,7 +38,7 @@ func (k *KnownDevices) Encode() ([]byte, error) { return marshalCanonical(k) }
 
 // newerThan reports whether k was updated from a later state than v.
 func (k *KnownDevices) newerThan(v *View) bool {
-	return k.Incarnation > v.Incarnation() || k.Incarnation == v.Incarnation() && k.Index > v.Index()
+	return k.Incarnation > v.Incarnation() || (k.Incarnation == v.Incarnation() && k.Index > v.Index())
 }
 
 // UpdatedFrom returns a new record with the devices in v, and with those that k records as lost and
@@ -58,7 +58,7 @@ func (k *KnownDevices) UpdatedFrom(v *View) *KnownDevices {
 
 	// Retain a loss even if v does not record it, as can happen after a restore.
 	for _, d := range k.Devices {
-		if inState, listed := v.formerDevice(d.Serial); d.Lost != "" && (!listed || inState.Lost == "") {
+		if d.Lost != "" && !v.recordsDeviceAsLost(d.Serial) {
 			updated.Devices = append(updated.Devices, d)
 		}
 	}
@@ -78,6 +78,12 @@ func (k *KnownDevices) UpdatedFrom(v *View) *KnownDevices {
 	return updated
 }
 
+// recordsDeviceAsLost reports whether v lists the device with the given serial number as lost.
+func (v *View) recordsDeviceAsLost(serial string) bool {
+	d, ok := v.formerDevice(serial)
+	return ok && d.Lost != ""
+}
+
 // MissingAfterRestore returns the devices in k whose existence, latest departure or loss the cluster
 // would forget if it were restored to the state v. lostMembers are the members that the restore
 // removes.
@@ -86,16 +92,19 @@ func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (
 	// member, if the command version is too old for the removal to record a former device.
 	tracked := map[string]bool{} // by serial number
 	for m := range v.Members() {
-		if m.Device != nil && v.isClusterDKEK(m.Device.KCV) &&
-			(v.clusterVersion() >= formerDevicesSince || !slices.Contains(lostMembers, m.ID)) {
+		if m.Device == nil || !v.isClusterDKEK(m.Device.KCV) {
+			continue
+		}
+		if v.clusterVersion() >= formerDevicesSince || !slices.Contains(lostMembers, m.ID) {
 			tracked[m.Device.Serial] = true
 		}
 	}
 
 	for _, d := range k.Devices {
 		inState, listed := v.formerDevice(d.Serial)
-		lossMissing := d.Lost != "" && (!listed || inState.Lost == "")
-		deviceMissing := k.newerThan(v) && !tracked[d.Serial] && (!listed || d.Index != inState.Index)
+		lossMissing := d.Lost != "" && !v.recordsDeviceAsLost(d.Serial)
+		departureRecorded := listed && d.Index == inState.Index
+		deviceMissing := k.newerThan(v) && !tracked[d.Serial] && !departureRecorded
 		if listed && d.KCV != inState.KCV {
 			// The device may have been provisioned again since v. Treat it like a member's device,
 			// which [Backup.WithDevices] records as leaving at the time of the restore.

@@ -31,13 +31,8 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 	if b.Reason == "" {
 		return Value{}, refuse(BadRequest, "a reason is needed: say what happened to the device")
 	}
-	if err := t.mergeFormerDevice(FormerDevice{
-		Serial: b.Serial,
-		KCV:    b.KCV,
-		Index:  t.logIndex,
-		Time:   t.now,
-		Lost:   b.Reason,
-	}); err != nil {
+	device := FormerDevice{Serial: b.Serial, KCV: b.KCV, Index: t.logIndex, Time: t.now, Lost: b.Reason}
+	if err := t.mergeFormerDevice(device); err != nil {
 		return Value{}, err
 	}
 	t.audit("device lost", cmp.Or(b.Serial, "unlisted devices"), b.Reason,
@@ -75,9 +70,11 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	merged.Open = 0
 	if existing, ok := t.formerDevice(d.Serial); ok {
 		merged = *existing
-		merged.Lost, merged.Index, merged.Time =
-			cmp.Or(existing.Lost, d.Lost), max(existing.Index, d.Index), max(existing.Time, d.Time)
-		merged.Kept, merged.OnlyCopies = d.Kept, cmp.Or(d.OnlyCopies, existing.OnlyCopies)
+		merged.Lost = cmp.Or(existing.Lost, d.Lost)
+		merged.Index = max(existing.Index, d.Index)
+		merged.Time = max(existing.Time, d.Time)
+		merged.Kept = d.Kept
+		merged.OnlyCopies = cmp.Or(d.OnlyCopies, existing.OnlyCopies)
 		if t.dkekRank(d.KCV) > t.dkekRank(existing.KCV) {
 			merged.KCV = d.KCV
 		}

@@ -53,16 +53,18 @@ func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (
 			"only an operator may order this, and %v is not an operator", approval.Operator)
 	}
 	var s DeviceStatement
-	if err := (Signed{Statement: encoded, Signature: approval.Signature}).verifyAndDecode(DomainDevice, operator.Public, &s); err != nil {
+	signed := Signed{Statement: encoded, Signature: approval.Signature}
+	if err := signed.verifyAndDecode(DomainDevice, operator.Public, &s); err != nil {
 		return nil, err
 	}
 
+	hasName, needsName := s.Name != "", s.Act == ActAdopt
 	switch {
 	case s.Cluster != set.Cluster:
 		return nil, refuse(Conflict, "the operator's order is for another cluster")
 	case s.Act != ActWipe && s.Act != ActAdopt && s.Act != ActDelete:
 		return nil, refuse(BadRequest, "device: want %s, %s or %s", ActWipe, ActAdopt, ActDelete)
-	case (s.Name != "") != (s.Act == ActAdopt) || s.Slot != 0 && s.Act == ActWipe:
+	case hasName != needsName || (s.Act == ActWipe && s.Slot != 0):
 		return nil, refuse(BadRequest, "device: an object is adopted under a name; a wipe names no slot")
 	}
 	return &s, nil

@@ -44,30 +44,46 @@ func (t *Tail) Add(command []byte) {
 }
 
 // addCBORStrings records the checksum of each byte string and text string in the CBOR data. The
-// elements of arrays and maps follow their headers directly, so a linear scan finds nested strings
+// elements of arrays and maps follow their heads directly, so a linear scan finds nested strings
 // too. Malformed data is tolerated.
 func (t *Tail) addCBORStrings(data []byte) {
 	if t.stringChecksums == nil {
 		t.stringChecksums = map[uint32]bool{}
 	}
+	const byteString, textString = 2, 3 // CBOR major types
 	for len(data) > 0 {
-		major, arg, headLen := data[0]>>5, uint64(data[0]&31), 1
-		if arg >= 24 { // the argument follows in 1, 2, 4 or 8 bytes
-			headLen, arg = min(1+1<<(arg-24), len(data)), 0
-			for _, b := range data[1:headLen] {
-				arg = arg<<8 | uint64(b)
-			}
+		majorType, length, rest := splitCBORHead(data)
+		isString := majorType == byteString || majorType == textString
+		if !isString || length > uint64(len(rest)) {
+			data = rest
+			continue
 		}
-		if data = data[headLen:]; (major == 2 || major == 3) && arg <= uint64(len(data)) {
-			t.stringChecksums[crc32.ChecksumIEEE(data[:arg])] = true
-			// Creating a key conflicts with an existing key whose name differs only in case, so names
-			// are matched in lower case.
-			if major == 3 {
-				t.stringChecksums[crc32.ChecksumIEEE(bytes.ToLower(data[:arg]))] = true
-			}
-			data = data[arg:]
+		value := rest[:length]
+		t.stringChecksums[crc32.ChecksumIEEE(value)] = true
+		if majorType == textString {
+			// A new key conflicts with an existing key whose name differs only in case, so names are
+			// matched in lower case.
+			t.stringChecksums[crc32.ChecksumIEEE(bytes.ToLower(value))] = true
 		}
+		data = rest[length:]
 	}
+}
+
+// splitCBORHead decodes the head of the first CBOR item in data (RFC 8949, section 3), and returns the
+// bytes that follow the head. For a string, the argument is its length. data must not be empty.
+func splitCBORHead(data []byte) (majorType byte, argument uint64, rest []byte) {
+	majorType = data[0] >> 5
+	info := data[0] & 0x1f
+	if info < 24 {
+		return majorType, uint64(info), data[1:]
+	}
+	// The values 24 to 27 mean that the argument follows in 1, 2, 4 or 8 big-endian bytes.
+	argumentLen := 1 << (info - 24)
+	headLen := min(1+argumentLen, len(data))
+	for _, b := range data[1:headLen] {
+		argument = argument<<8 | uint64(b)
+	}
+	return majorType, argument, data[headLen:]
 }
 
 // mayContain reports whether value may be one of the recorded strings. False positives are possible.
@@ -81,7 +97,8 @@ func (t *Tail) mayAccess(r row) bool {
 		return t.mayContain([]byte(strings.ToLower(r.Name))) || t.mayContain(r.ID[:])
 	case *Version:
 		// Recover clears every [Version.Mark], and updates deletions that have not completed.
-		return r.Mark != "" || r.State.Deleted() && r.State != Destroyed || t.mayContain(r.Request[:])
+		deletionIncomplete := r.State.Deleted() && r.State != Destroyed
+		return r.Mark != "" || deletionIncomplete || t.mayContain(r.Request[:])
 	}
 	return false
 }
@@ -129,7 +146,8 @@ func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 	if err != nil {
 		return fmt.Errorf("fsm: restore: %w", err)
 	}
-	view.versionCounts, view.unloadedRows = completeCounts, backing
+	view.versionCounts = completeCounts
+	view.unloadedRows = backing
 	m.view.Store(view)
 	return nil
 }

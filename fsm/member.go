@@ -56,7 +56,7 @@ type Device struct {
 	Kind      string        `cbor:"1,keyasint"` // such as "smartcard-hsm" or "pkcs11"
 	Serial    string        `cbor:"2,keyasint"`
 	Label     string        `cbor:"3,keyasint,omitempty"`
-	State     string        `cbor:"4,keyasint,omitempty"`  // an [hsm.State], or why the device is unavailable
+	State     string        `cbor:"4,keyasint,omitempty"`  // such as "ready" or "blank"
 	KCV       dkek.KCV      `cbor:"5,keyasint"`            // check value of its DKEK; zero if none is known
 	BlobKinds []string      `cbor:"6,keyasint,omitempty"`  // formats of wrapped keys that it reads and writes
 	Types     []hsm.KeyType `cbor:"7,keyasint,omitempty"`  // key types that it supports
@@ -180,7 +180,7 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	if err := t.checkAddressUnused(n.Addr, n.ID); err != nil {
 		return nil, err
 	}
-	if cluster, ok := t.Cluster(); ok && n.ReadsTo < cluster.Version || n.ReadsTo == 0 {
+	if cluster, ok := t.Cluster(); (ok && n.ReadsTo < cluster.Version) || n.ReadsTo == 0 {
 		return nil, refuse(WrongState, "node reads command versions up to %d only: upgrade it first", n.ReadsTo)
 	}
 

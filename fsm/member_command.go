@@ -42,11 +42,19 @@ func (b *MemberRemove) minVersion() uint64 {
 	return 1
 }
 
+// checkRequester returns an error unless the command's requester may remove the member.
+func (b *MemberRemove) checkRequester(t *txn) *Error {
+	removesItself := t.requireNode(b.Node) == nil
+	reportsForHost := t.cluster().Hosted && t.requireMember() == nil
+	if (removesItself || reportsForHost) && !b.AcceptLoss {
+		return nil
+	}
+	return t.requireOperator()
+}
+
 func (b *MemberRemove) apply(t *txn) (Value, *Error) {
-	if allowed := t.requireNode(b.Node) == nil || t.cluster().Hosted && t.requireMember() == nil; !allowed || b.AcceptLoss {
-		if err := t.requireOperator(); err != nil {
-			return Value{}, err
-		}
+	if err := b.checkRequester(t); err != nil {
+		return Value{}, err
 	}
 	if err := validateText("reason", b.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
@@ -75,8 +83,9 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 // than the threshold would remain without it. After a rekey, the same applies to the sharing of the
 // former DKEK until the keys have been rewrapped under the new DKEK.
 func (t *txn) checkRemainingHolders(m *Member) *Error {
-	if former, ok := t.FormerSharing(); ok && t.RewrapDue() && former.hasHolder(m.ID) &&
-		t.countRemainingHolders(former, m.ID) < former.Plan.Threshold {
+	former, ok := t.FormerSharing()
+	holdsNeededFormerShare := ok && t.RewrapDue() && former.hasHolder(m.ID)
+	if holdsNeededFormerShare && t.countRemainingHolders(former, m.ID) < former.Plan.Threshold {
 		return refuse(WrongState,
 			"without %s too few shares of the former DKEK would remain: rewrap the keys first (nodectl dkek rekey)",
 			m.Name)
@@ -121,7 +130,10 @@ func (t *txn) checkRemainingShares(m *Member) *Error {
 // LostShareOf reports whether, according to its latest report, the member cannot read its share of
 // the sharing that plan describes.
 func (m *Member) LostShareOf(plan *dkek.Plan) bool {
-	return m.Share != nil && m.Share.Epoch == plan.Epoch && m.Share.Attempt == plan.Attempt && !m.Share.OK
+	if m.Share == nil || m.Share.OK {
+		return false
+	}
+	return m.Share.Epoch == plan.Epoch && m.Share.Attempt == plan.Attempt
 }
 
 // removeMember removes m unconditionally, records the removal, and resolves the operations that
@@ -184,7 +196,7 @@ func (b *MemberAddress) apply(t *txn) (Value, *Error) {
 
 // MemberRotateKey is the command that replaces the node key of the proposing member.
 //
-// Approved ceremonies identify their participants by node key. The command is therefore refused
+// Ceremony requests identify their participants by node key. The command is therefore refused
 // while the member takes part in an open ceremony, and while it is a designated holder in a reshare
 // that was approved together with a provision (see [Successor]) and is still to come.
 type MemberRotateKey struct {
@@ -255,7 +267,7 @@ func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
 	}
 
 	for c := range t.Ceremonies() {
-		if c.Outcome == OutcomeOpen && c.dependsOnNode(m.ID) || t.pendingSuccessorIncludes(c, m.ID) {
+		if (c.Outcome == OutcomeOpen && c.dependsOnNode(m.ID)) || t.pendingSuccessorIncludes(c, m.ID) {
 			return Value{}, refuse(WrongState,
 				"member %s takes part in ceremony %v: rotate its key when that is over", m.Name, c.ID)
 		}
@@ -311,26 +323,26 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	}
 	if b.Device != nil {
 		updated.Device = b.Device
-		if old.Device != nil && old.Device.Serial != b.Device.Serial {
-			updated.Emptied = t.logIndex
-			t.audit("device change", updated.Name, old.Device.Serial+" to "+b.Device.Serial,
-				b.Device.auditAttrs().with("former_serial", old.Device.Serial))
-		}
+	}
+	deviceReplaced := b.Device != nil && old.Device != nil && old.Device.Serial != b.Device.Serial
+	if deviceReplaced {
+		updated.Emptied = t.logIndex
+		t.audit("device change", updated.Name, old.Device.Serial+" to "+b.Device.Serial,
+			b.Device.auditAttrs().with("former_serial", old.Device.Serial))
 	}
 	t.putRow(&updated)
 
 	// Update the list of devices that have left the cluster with a DKEK (see [FormerDevice]).
 	if b.Device != nil {
 		t.recordDeviceReturn(&updated)
-		if old.Device != nil && old.Device.Serial != b.Device.Serial {
-			t.recordFormerDevice(old)
-		}
+	}
+	if deviceReplaced {
+		t.recordFormerDevice(old)
 	}
 	return Value{}, nil
 }
 
-// validate checks the form of the report. The command version of v determines which key types a
-// device may list.
+// validate checks the form of the report.
 func (b *MemberReport) validate(v *View) *Error {
 	if b.SealKept != nil {
 		if err := validateText("seal weakness", *b.SealKept, MaxShortTextLen); err != nil {
@@ -342,33 +354,42 @@ func (b *MemberReport) validate(v *View) *Error {
 			return err
 		}
 	}
-	if d := b.Device; d != nil {
-		if d.Kind == "" || d.Serial == "" {
-			return refuse(BadRequest, "device without a kind or serial")
-		}
-		for _, text := range []string{d.Kind, d.Serial, d.Label, d.State, d.Weakness} {
-			if err := validateText("device", text, MaxShortTextLen); err != nil {
-				return err
-			}
-		}
-		if err := validateText("list of objects", d.OnlyCopies, MaxOnlyCopiesLen); err != nil {
+	if b.Device != nil {
+		return b.Device.validate(v)
+	}
+	return nil
+}
+
+// validate checks the form of a reported device. The command version of v determines which key types
+// the device may list.
+func (d *Device) validate(v *View) *Error {
+	if d.Kind == "" || d.Serial == "" {
+		return refuse(BadRequest, "device without a kind or serial")
+	}
+	for _, text := range []string{d.Kind, d.Serial, d.Label, d.State, d.Weakness} {
+		if err := validateText("device", text, MaxShortTextLen); err != nil {
 			return err
 		}
-		if len(d.BlobKinds) > MaxBlobKinds {
-			return refuse(BadRequest, "device with %d kinds of blob: %d at most", len(d.BlobKinds), MaxBlobKinds)
+	}
+	if err := validateText("list of objects", d.OnlyCopies, MaxOnlyCopiesLen); err != nil {
+		return err
+	}
+
+	if len(d.BlobKinds) > MaxBlobKinds {
+		return refuse(BadRequest, "device with %d kinds of blob: %d at most", len(d.BlobKinds), MaxBlobKinds)
+	}
+	for _, kind := range d.BlobKinds {
+		if err := validateText("kind of blob", kind, MaxShortNameLen); err != nil {
+			return err
 		}
-		for _, kind := range d.BlobKinds {
-			if err := validateText("kind of blob", kind, MaxShortNameLen); err != nil {
-				return err
-			}
-		}
-		if len(d.Types) > countKeyTypes(v) {
-			return refuse(BadRequest, "device with %d key types", len(d.Types))
-		}
-		for _, keyType := range d.Types {
-			if !SupportsKeyType(v, keyType) {
-				return refuse(BadRequest, "device with unknown key type %.40q", keyType)
-			}
+	}
+
+	if len(d.Types) > countKeyTypes(v) {
+		return refuse(BadRequest, "device with %d key types", len(d.Types))
+	}
+	for _, keyType := range d.Types {
+		if !SupportsKeyType(v, keyType) {
+			return refuse(BadRequest, "device with unknown key type %.40q", keyType)
 		}
 	}
 	return nil

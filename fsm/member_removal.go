@@ -17,12 +17,16 @@ func (t *txn) voidOrphanedCeremonies() {
 	if t.clusterVersion() < removalVoidsSince {
 		return
 	}
-	isMember := func(id dkek.NodeID) bool { _, ok := t.Member(id); return ok }
+	isRemoved := func(id dkek.NodeID) bool {
+		_, isMember := t.Member(id)
+		return !isMember
+	}
+	isRemovedHolder := func(h dkek.Holder) bool { return isRemoved(h.Node) }
 
 	// A ceremony that requires a removed member cannot succeed, but would stay open until it expires.
 	for _, c := range t.listOpenCeremonies() {
 		required := t.requiredNodes(c)
-		if i := slices.IndexFunc(required, func(id dkek.NodeID) bool { return !isMember(id) }); i >= 0 {
+		if i := slices.IndexFunc(required, isRemoved); i >= 0 {
 			t.closeCeremony(c, OutcomeVoid,
 				"it needs "+t.removedMemberName(required[i])+", which was removed: open it again")
 		}
@@ -31,8 +35,7 @@ func (t *txn) voidOrphanedCeremonies() {
 	// A staged sharing that has lost a holder must not become current. Too few holders might be left
 	// to reconstruct the DKEK, and the shares of the previous sharing would then be erased.
 	for _, sharing := range slices.Collect(t.Sharings()) {
-		if sharing.Status == SharingStaged &&
-			slices.ContainsFunc(sharing.Plan.Holders, func(h dkek.Holder) bool { return !isMember(h.Node) }) {
+		if sharing.Status == SharingStaged && slices.ContainsFunc(sharing.Plan.Holders, isRemovedHolder) {
 			t.dropSharing(sharing)
 		}
 	}

@@ -23,8 +23,8 @@ import (
 // an operator.
 //
 // Normally the command is not appended to a log. Instead, each node that restarts from the recovered
-// state applies it directly to that state. The exception is a cluster on the log of a host program
-// ([Cluster.Hosted]), which restarts that log itself. There the command is an ordinary log entry.
+// state applies it directly to that state. The exception is a cluster that stays on the log of a host
+// program ([Cluster.Hosted]), which restarts that log itself. There the command is a log entry.
 type Recover struct {
 	// Statement is the encoded [RecoverStatement], exactly as it was signed.
 	Statement []byte `cbor:"1,keyasint"`
@@ -155,13 +155,32 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(BadRequest, "wait: want up to %v", words.Duration(MaxDeleteWait))
 	}
 
+	t.beginIncarnation(s, lostMembers)
+
+	action := AuditActionRecover
+	if s.Restore != nil {
+		action = AuditActionRestore
+		t.applyRestoreTerms(s.Restore, sharings)
+	}
+	t.audit(action, t.cluster().Name, s.Reason, t.recoveryAttrs(s, b.Approvals))
+	return Value{Number: s.Incarnation}, nil
+}
+
+// beginIncarnation makes the changes that a recovery and a restore have in common. The caller must
+// have verified s.
+func (t *txn) beginIncarnation(s *RecoverStatement, lostMembers []*Member) {
 	// No other command can set the log time back. This one must be able to, because a leader with a
 	// wrong clock may have advanced it by years.
 	t.now = t.command.Time
+
+	// A hosted cluster stays on the host program's log only if the host program itself was restored.
+	// In every other case, the cluster has its own log from now on.
+	hostWasRestored := s.Restore != nil && s.Restore.Backup == dkek.Hash{}
 	t.updateCluster(func(c *Cluster) {
 		c.Incarnation = s.Incarnation
-		c.Hosted = c.Hosted && s.Restore != nil && s.Restore.Backup == dkek.Hash{}
+		c.Hosted = c.Hosted && hostWasRestored
 	})
+
 	for _, c := range t.listOpenCeremonies() {
 		t.closeCeremony(c, OutcomeVoid, "a recovery began a new incarnation")
 	}
@@ -173,14 +192,6 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	}
 	t.clearDisableMarks()       // a discarded log entry may have cleared a [Version.Mark]
 	t.rescheduleAfterRecovery() // adjusts the scheduled key rotations to the new log time
-
-	action := AuditActionRecover
-	if s.Restore != nil {
-		action = AuditActionRestore
-		t.applyRestoreTerms(s.Restore, sharings)
-	}
-	t.audit(action, t.cluster().Name, s.Reason, t.recoveryAttrs(s, b.Approvals))
-	return Value{Number: s.Incarnation}, nil
 }
 
 // resolveLostMembers returns the rows of the members in s.Lost. They must be distinct, and must not

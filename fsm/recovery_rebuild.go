@@ -25,7 +25,8 @@ func (v *View) Rebuilding() bool { return v.clusterRow != nil && v.clusterRow.Po
 // validateRebuild checks that b names earlier clusters if and only if it starts a rebuild, and that
 // their IDs are valid.
 func (b *Init) validateRebuild() *Error {
-	if len(b.RebuiltFrom) > MaxRebuiltFrom || b.Policy.Rebuilding != (len(b.RebuiltFrom) > 0) {
+	namesClusters := len(b.RebuiltFrom) > 0
+	if len(b.RebuiltFrom) > MaxRebuiltFrom || b.Policy.Rebuilding != namesClusters {
 		return refuse(BadRequest, "a rebuild, and only a rebuild, names 1 to %d former clusters", MaxRebuiltFrom)
 	}
 	for i, id := range b.RebuiltFrom {
@@ -54,13 +55,19 @@ func (v *View) checkNotRebuilding() *Error {
 func (t *txn) checkRebuildRestrictions(req *CeremonyRequest) *Error {
 	// A dealing plan generates a DKEK unless it starts from a previous sharing or from share files.
 	generatesDKEK := req.Plan != nil && req.Plan.Previous == dkek.Hash{} && len(req.Files) == 0
-	switch proposal := req.Proposal; {
-	case generatesDKEK || req.Import != nil || req.Export != nil:
+	if generatesDKEK || req.Import != nil || req.Export != nil {
 		return t.checkNotRebuilding()
-	case proposal == nil:
-	case proposal.Policy.Rebuilding && !t.Rebuilding():
+	}
+
+	proposal := req.Proposal
+	if proposal == nil {
+		return nil
+	}
+	if proposal.Policy.Rebuilding && !t.Rebuilding() {
 		return refuse(WrongState, "the cluster is not being rebuilt, and only a new cluster can begin a rebuild")
-	case proposal.EndsRebuild != (t.Rebuilding() && !proposal.Policy.Rebuilding):
+	}
+	turnsOff := t.Rebuilding() && !proposal.Policy.Rebuilding
+	if proposal.EndsRebuild != turnsOff {
 		return refuse(BadRequest, "a proposal sets EndsRebuild if it turns Policy.Rebuilding off, and only then")
 	}
 	return nil

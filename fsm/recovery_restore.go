@@ -67,10 +67,12 @@ func ParseSharings(encoded []byte) (current, former *dkek.Sharing, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	if current, err = dkek.ParseSharing(first); err != nil || len(rest) == 0 {
+	current, err = dkek.ParseSharing(first)
+	if err != nil || len(rest) == 0 {
 		return current, nil, err
 	}
-	if former, err = dkek.ParseSharing(rest); err != nil {
+	former, err = dkek.ParseSharing(rest)
+	if err != nil {
 		return nil, nil, err
 	}
 	if current.Plan.Former == nil || !current.Plan.Former.Equal(former.AsFormer(former.Plan.KCV)) {
@@ -106,15 +108,22 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 	// Each dealing plan refers to the DKEK that the last rekey replaced. Without a further rekey, this
 	// reference stays the same, except that the DKEK may be marked as retired.
 	sameFormer := later.Former.Equal(atBackup.Plan.Former) || later.Former.Equal(atBackup.Plan.Former.AsRetired())
-	switch {
-	case laterKCV == neededKCV && sameFormer,
-		later.Former.RetainsShares() && later.Former.KCV == neededKCV && (laterKCV != atBackup.KCV || sameFormer):
-		return nil
-	case later.Former == nil || laterKCV == neededKCV:
+
+	if laterKCV == neededKCV && sameFormer {
+		return nil // the later sharing is of the needed DKEK itself
+	}
+	retainsNeeded := later.Former.RetainsShares() && later.Former.KCV == neededKCV
+	rekeyedSinceBackup := laterKCV != atBackup.KCV
+	if retainsNeeded && (rekeyedSinceBackup || sameFormer) {
+		return nil // the needed DKEK has been replaced, but the holders still have its shares
+	}
+
+	if later.Former == nil || laterKCV == neededKCV {
 		return refuse(Conflict, "the sharing is not of the DKEK in force")
 	}
 	return refuse(Conflict,
-		"the keys of the backup need the DKEK %v, which was replaced and retired: take a backup from after the rewrap; "+
+		"the keys of the backup need the DKEK %v, which was replaced and retired: "+
+			"take a backup from after the rewrap; "+
 			"or with share files of that DKEK, import this one into a new cluster (nodectl key import-backup)",
 		neededKCV)
 }
@@ -141,7 +150,8 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 	if err != nil {
 		return nil, refuse(BadRequest, "the sharing is malformed")
 	}
-	if later.Hash() != *s.Restore.Sharing || later.Plan.IsRekey() != (s.Restore.KCV != dkek.KCV{}) {
+	termsHaveKCV := s.Restore.KCV != dkek.KCV{}
+	if later.Hash() != *s.Restore.Sharing || later.Plan.IsRekey() != termsHaveKCV {
 		return nil, refuse(Conflict, "operators approved another sharing")
 	}
 	laterRow := t.sharingRowFor(later, cmp.Or(later.Plan.KCV, s.Restore.KCV))
@@ -192,7 +202,8 @@ func (t *txn) applyRestoreTerms(terms *RestoreTerms, sharings []*SharingRow) {
 		t.activateSharing(sharing)
 	}
 	t.updateCluster(func(c *Cluster) {
-		c.Epoch, c.Attempt = max(c.Epoch, terms.Epoch)+1, 0
+		c.Epoch = max(c.Epoch, terms.Epoch) + 1
+		c.Attempt = 0
 	})
 }
 

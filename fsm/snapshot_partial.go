@@ -51,14 +51,18 @@ func (s *backingSnapshot) readAndCheckHash(skip func(row) bool) (view *View, err
 		view, err = readSnapshot(io.TeeReader(r, hash), skip)
 		return err
 	})
-	if s.hash == (dkek.Hash{}) {
-		s.hash = dkek.Hash(hash.Sum(nil))
-	} else if err != nil {
+	sum := dkek.Hash(hash.Sum(nil))
+	if s.hash == (dkek.Hash{}) { // this is the first read
+		s.hash = sum
+		return view, err
+	}
+	if err != nil {
 		return nil, fmt.Errorf("%w: it cannot be read again: %w", s.corruptErr, err)
-	} else if dkek.Hash(hash.Sum(nil)) != s.hash {
+	}
+	if sum != s.hash {
 		return nil, fmt.Errorf("%w: it has changed since it was verified", s.corruptErr)
 	}
-	return view, err
+	return view, nil
 }
 
 // writeMergedRows writes the rows of the partial view v to w, together with the rows that v omits.
@@ -92,8 +96,9 @@ func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer,
 		if !s.isOmitted(r) {
 			return true // v has the current form of this row, unless a command has removed it
 		}
-		for ; haveLoaded && compareLoadedTo(r) < 0; loaded, haveLoaded = nextLoaded() {
+		for haveLoaded && compareLoadedTo(r) < 0 {
 			write(loaded)
+			loaded, haveLoaded = nextLoaded()
 		}
 		if haveLoaded && compareLoadedTo(r) == 0 {
 			// A command wrote this row without seeing the existing one, so v cannot be trusted.
@@ -102,8 +107,9 @@ func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer,
 		write(r)
 		return true
 	})
-	for ; haveLoaded; loaded, haveLoaded = nextLoaded() {
+	for haveLoaded {
 		write(loaded)
+		loaded, haveLoaded = nextLoaded()
 	}
 	return cmp.Or(readErr, mergeErr)
 }
