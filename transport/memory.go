@@ -10,28 +10,31 @@ import (
 	"time"
 )
 
-// Memory is a network in memory for tests: hosts with names that the test chooses, joined by
-// buffered streams. Nothing in it waits except on locks, condition variables and timers. So it
-// works inside testing/synctest bubbles, where its delays cost no real time.
+// Memory is an in-memory network for tests. It simulates hosts that are connected by buffered,
+// TCP-like streams, and lets a test inject partitions, delays and crashes. Use [Memory.Host] to
+// obtain the [Network] of each host. A Memory is safe for concurrent use.
 //
-// A cut link behaves like TCP over a cut wire: bytes under way are held back and arrive after
-// Heal, dials wait, and neither side is told.
+// It blocks only on mutexes, condition variables, timers and contexts. It therefore works inside a
+// testing/synctest bubble, where its delays take no real time.
+//
+// A partition behaves like TCP over a cut cable: neither side gets an error, dials block, and data
+// in transit is held back until the partition is healed.
 type Memory struct {
-	mu        sync.Mutex
-	dialCond  *sync.Cond
-	listeners map[string]*memoryListener
-	conns     map[*memoryConn]struct{}
-	blocked   map[hostLink]bool
-	delays    map[hostLink]time.Duration
-	hung      map[string]bool
-	unplugged map[string]bool
-	lastPort  int
+	mu        sync.Mutex                 // guards the whole network, including its listeners and connections
+	dialCond  *sync.Cond                 // broadcast when a blocked dial may be able to proceed
+	listeners map[string]*memoryListener // open listeners, by "host:port"
+	conns     map[*memoryConn]struct{}   // connection ends that have not been closed
+	blocked   map[hostLink]bool          // links that are partitioned
+	delays    map[hostLink]time.Duration // one-way latencies
+	hung      map[string]bool            // by host name; see Hang
+	unplugged map[string]bool            // by host name; see Unplug
+	lastPort  int                        // the most recently allocated ephemeral port
 }
 
-// hostLink is one direction between two hosts.
+// hostLink identifies one direction of the link between two hosts.
 type hostLink struct{ from, to string }
 
-// NewMemory returns a network on which every host reaches every other.
+// NewMemory returns a network in which every host can reach every other without delay.
 func NewMemory() *Memory {
 	m := &Memory{
 		listeners: map[string]*memoryListener{},
@@ -40,38 +43,39 @@ func NewMemory() *Memory {
 		delays:    map[hostLink]time.Duration{},
 		hung:      map[string]bool{},
 		unplugged: map[string]bool{},
-		lastPort:  40000,
+		lastPort:  40000, // arbitrary start of the ephemeral ports
 	}
 	m.dialCond = sync.NewCond(&m.mu)
 	return m
 }
 
-// Host returns the network as seen by the host of that name, such as
-// "10.0.0.1". It may be called again for the same host.
+// Host returns the network as seen from the named host. The name is the host part of its addresses,
+// such as "10.0.0.1". Hosts need not be declared, and Host may be called repeatedly with the same name.
 func (m *Memory) Host(name string) Network { return memoryHost{m, name} }
 
-// Partition cuts both directions between two hosts.
+// Partition blocks traffic between hosts a and b in both directions.
 func (m *Memory) Partition(a, b string) {
 	m.updateAndWake(func() { m.blocked[hostLink{a, b}], m.blocked[hostLink{b, a}] = true, true })
 }
 
-// PartitionOneWay holds back what one host sends to the other. Dials between them wait in either
-// direction, since a handshake needs both.
+// PartitionOneWay blocks traffic from one host to another. Dials between the two block whichever
+// host dials, since a TCP handshake needs both directions.
 func (m *Memory) PartitionOneWay(from, to string) {
 	m.updateAndWake(func() { m.blocked[hostLink{from, to}] = true })
 }
 
-// Heal repairs both directions between two hosts.
+// Heal removes any partition between hosts a and b, in both directions.
 func (m *Memory) Heal(a, b string) {
 	m.updateAndWake(func() { delete(m.blocked, hostLink{a, b}); delete(m.blocked, hostLink{b, a}) })
 }
 
-// HealAll repairs every cut link and resumes every hung host. Delays stay.
+// HealAll removes all partitions and resumes all hung hosts. It does not undo [Memory.Delay] or
+// [Memory.Unplug].
 func (m *Memory) HealAll() {
 	m.updateAndWake(func() { clear(m.blocked); clear(m.hung) })
 }
 
-// Isolate cuts a host off from every host that listens or is connected now.
+// Isolate partitions host from every other host that currently has a listener or a connection.
 func (m *Memory) Isolate(host string) {
 	m.updateAndWake(func() {
 		others := map[string]bool{}
@@ -87,14 +91,13 @@ func (m *Memory) Isolate(host string) {
 	})
 }
 
-// Delay makes every byte between two hosts take d in each direction; bytes
-// already under way keep their time.
+// Delay sets the one-way latency between hosts a and b to d, in both directions. It does not affect
+// data that is already in transit.
 func (m *Memory) Delay(a, b string, d time.Duration) {
 	m.updateAndWake(func() { m.delays[hostLink{a, b}], m.delays[hostLink{b, a}] = d, d })
 }
 
-// Drop resets the connections that are open between two hosts. New ones can be
-// made at once.
+// Drop resets the open connections between hosts a and b. It does not prevent new connections.
 func (m *Memory) Drop(a, b string) {
 	m.updateAndWake(func() {
 		for c := range m.conns {
@@ -105,16 +108,15 @@ func (m *Memory) Drop(a, b string) {
 	})
 }
 
-// Hang makes a host silent: what it sends and what is sent to it is held back,
-// its connections stay open, and dials to it wait. It is a stopped process or
-// a dead switch port.
+// Hang simulates a suspended process or a dead switch port. The host's connections stay open, but
+// traffic between it and other hosts is held back, and dials block, until [Memory.Resume] is called.
 func (m *Memory) Hang(host string) { m.updateAndWake(func() { m.hung[host] = true }) }
 
-// Resume ends Hang.
+// Resume undoes [Memory.Hang].
 func (m *Memory) Resume(host string) { m.updateAndWake(func() { delete(m.hung, host) }) }
 
-// Crash closes a host's listeners and resets its connections, as the kernel
-// does for a killed process. The host may listen again.
+// Crash closes the host's listeners and resets its connections, as the kernel does when a process
+// is killed. The host may listen again afterwards.
 func (m *Memory) Crash(host string) {
 	m.updateAndWake(func() {
 		for addr, l := range m.listeners {
@@ -130,8 +132,8 @@ func (m *Memory) Crash(host string) {
 	})
 }
 
-// Unplug resets a host's connections, and fails every dial from it and to it. Unlike after Crash,
-// a dial is not told that the host refuses.
+// Unplug resets the host's connections, and makes dials from and to it fail with ENETUNREACH. After
+// [Memory.Crash], by contrast, dials to the host fail with ECONNREFUSED.
 func (m *Memory) Unplug(host string) {
 	m.updateAndWake(func() {
 		m.unplugged[host] = true
@@ -143,29 +145,35 @@ func (m *Memory) Unplug(host string) {
 	})
 }
 
-// Plug ends Unplug.
+// Plug undoes [Memory.Unplug].
 func (m *Memory) Plug(host string) { m.updateAndWake(func() { delete(m.unplugged, host) }) }
 
-// updateAndWake runs f under the lock and wakes everything that may have waited for it.
-func (m *Memory) updateAndWake(f func()) {
+// updateAndWake calls update with m.mu held. It then wakes all blocked dials, reads and writes, so
+// that they check again whether they can proceed.
+func (m *Memory) updateAndWake(update func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	f()
+	update()
 	m.dialCond.Broadcast()
 	for c := range m.conns {
 		c.cond.Broadcast()
 	}
 }
 
+// canDeliverLocked reports whether traffic currently flows from one host to another. Traffic within
+// a host is never held back. The caller must hold m.mu.
 func (m *Memory) canDeliverLocked(from, to string) bool {
 	return from == to || !m.hung[from] && !m.hung[to] && !m.blocked[hostLink{from, to}]
 }
 
+// memoryHost implements [Network] for one host of a [Memory].
 type memoryHost struct {
 	memory *Memory
 	name   string
 }
 
+// Listen implements [Network]. The host part of addr must be the host's own name, empty, or a
+// wildcard address. Port 0 selects a port automatically.
 func (h memoryHost) Listen(addr string) (net.Listener, error) {
 	m := h.memory
 	host, port, err := net.SplitHostPort(addr)
@@ -178,21 +186,24 @@ func (h memoryHost) Listen(addr string) (net.Listener, error) {
 	if host != h.name {
 		return nil, fmt.Errorf("transport: memory: listen %s: %w", addr, syscall.EADDRNOTAVAIL)
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if port == "0" {
 		port = m.allocatePortLocked()
 	}
-	full := net.JoinHostPort(host, port)
-	if m.listeners[full] != nil {
-		return nil, fmt.Errorf("transport: memory: listen %s: %w", full, syscall.EADDRINUSE)
+	listenAddr := net.JoinHostPort(host, port)
+	if m.listeners[listenAddr] != nil {
+		return nil, fmt.Errorf("transport: memory: listen %s: %w", listenAddr, syscall.EADDRINUSE)
 	}
-	l := &memoryListener{memory: m, host: h.name, addr: memoryAddr(full), cond: sync.NewCond(&m.mu)}
-	m.listeners[full] = l
+	l := &memoryListener{memory: m, host: h.name, addr: memoryAddr(listenAddr), cond: sync.NewCond(&m.mu)}
+	m.listeners[listenAddr] = l
 	m.dialCond.Broadcast()
 	return l, nil
 }
 
+// Dial implements [Network]. It blocks while traffic between the two hosts is held back or the
+// listener's backlog is full, until ctx is done.
 func (h memoryHost) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	m := h.memory
 	host, _, err := net.SplitHostPort(addr)
@@ -202,7 +213,10 @@ func (h memoryHost) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	if err := m.sleepRoundTrip(ctx, h.name, host); err != nil {
 		return nil, fmt.Errorf("transport: memory: dial %s: %w", addr, err)
 	}
+
+	// A sync.Cond cannot wait for a context, so wake the loop below when ctx is done.
 	defer context.AfterFunc(ctx, func() { m.updateAndWake(func() {}) })()
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for {
@@ -218,17 +232,18 @@ func (h memoryHost) Dial(ctx context.Context, addr string) (net.Conn, error) {
 				return nil, fmt.Errorf("transport: memory: dial %s: %w", addr, syscall.ECONNREFUSED)
 			}
 			if len(l.queue) < memoryBacklog {
-				near, far := m.newConnPairLocked(h.name, memoryAddr(net.JoinHostPort(h.name, m.allocatePortLocked())), l.host, l.addr)
-				l.queue = append(l.queue, far)
+				client, server := m.newConnPairLocked(h.name, memoryAddr(net.JoinHostPort(h.name, m.allocatePortLocked())), l.host, l.addr)
+				l.queue = append(l.queue, server)
 				l.cond.Signal()
-				return near, nil
+				return client, nil
 			}
 		}
 		m.dialCond.Wait()
 	}
 }
 
-// sleepRoundTrip waits for the time that it takes to set up a connection.
+// sleepRoundTrip simulates the TCP handshake by sleeping for one round trip between two hosts. It
+// returns the context's error if ctx is done first.
 func (m *Memory) sleepRoundTrip(ctx context.Context, from, to string) error {
 	m.mu.Lock()
 	d := m.delays[hostLink{from, to}] + m.delays[hostLink{to, from}]
@@ -246,20 +261,22 @@ func (m *Memory) sleepRoundTrip(ctx context.Context, from, to string) error {
 	}
 }
 
+// allocatePortLocked returns the next ephemeral port number. The caller must hold m.mu.
 func (m *Memory) allocatePortLocked() string {
 	m.lastPort++
 	return strconv.Itoa(m.lastPort)
 }
 
-// memoryBacklog is how many connections wait for Accept before dials wait too.
+// memoryBacklog is the number of connections that may wait for Accept. Further dials block.
 const memoryBacklog = 128
 
+// memoryListener implements [net.Listener] for a [Memory]. It is guarded by memory.mu.
 type memoryListener struct {
 	memory *Memory
 	host   string
 	addr   memoryAddr
-	cond   *sync.Cond
-	queue  []*memoryConn
+	cond   *sync.Cond    // signalled when a connection is queued or the listener is closed
+	queue  []*memoryConn // server ends of the connections that wait for Accept, oldest first
 	closed bool
 }
 
@@ -274,7 +291,7 @@ func (l *memoryListener) Accept() (net.Conn, error) {
 	}
 	c := l.queue[0]
 	l.queue = l.queue[1:]
-	l.memory.dialCond.Broadcast()
+	l.memory.dialCond.Broadcast() // the backlog has space again
 	return c, nil
 }
 
@@ -288,7 +305,8 @@ func (l *memoryListener) Close() error {
 	return nil
 }
 
-// closeLocked is called under the lock. Connections nobody accepted are reset.
+// closeLocked closes the listener, which is registered under addr, and resets the connections that
+// have not been accepted. The caller must hold l.memory.mu.
 func (l *memoryListener) closeLocked(addr string) {
 	l.closed = true
 	delete(l.memory.listeners, addr)
@@ -303,13 +321,14 @@ func (l *memoryListener) closeLocked(addr string) {
 
 func (l *memoryListener) Addr() net.Addr { return l.addr }
 
+// memoryAddr implements [net.Addr] for an address of the form "host:port".
 type memoryAddr string
 
 func (memoryAddr) Network() string  { return "memory" }
 func (a memoryAddr) String() string { return string(a) }
 
-// Connections returns how many connections are open between two hosts, seen
-// from the first.
+// Connections returns the number of connections between hosts a and b whose end on a has been
+// neither closed nor reset. It does not matter which host dialled.
 func (m *Memory) Connections(a, b string) int {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -9,50 +9,61 @@ import (
 	"time"
 )
 
-// memoryWindow is how many bytes one direction holds before a writer waits.
+// memoryWindow is the number of unread bytes that a connection buffers in each direction. Like a
+// full TCP window, a full buffer makes Write block.
 const memoryWindow = 256 << 10
 
-// memoryConn is one end of a stream. It reads from its own inbox, into which its peer's Write
-// puts the data. The network's lock guards everything.
+// memoryConn implements [net.Conn] for one end of a connection in a [Memory], the simulated network
+// for tests.
+//
+// Write appends data directly to the inbox of the other end, marked with an arrival time that
+// simulates latency. Read returns the data once that time has come, provided that the hosts are not
+// partitioned. All mutable fields are guarded by memory.mu.
 type memoryConn struct {
 	memory        *Memory
-	host          string
+	host          string // name of the host that this end is on
 	local, remote memoryAddr
-	peer          *memoryConn
-	cond          *sync.Cond
+	peer          *memoryConn // the other end
+	cond          *sync.Cond  // broadcast when a blocked Read or Write on this end may be able to proceed
 
-	inbox      []memorySegment
-	inboxBytes int
-	finAt      time.Time // when the peer's close arrives; zero while it is open
-	closed     bool
-	reset      bool
+	inbox      []memorySegment // data from the peer that is unread or still in transit, oldest first
+	inboxBytes int             // bytes added to inbox and not yet read
+	finAt      time.Time       // when the peer's close (its TCP FIN) arrives; zero while the peer is open
+	closed     bool            // Close was called on this end
+	reset      bool            // reads and writes fail with ECONNRESET
 
 	readDeadline, writeDeadline memoryDeadline
-	arrivalTimer                *time.Timer
-	arrivalAt                   time.Time
+	arrivalTimer                *time.Timer // wakes Read when the next segment or the FIN arrives
+	arrivalAt                   time.Time   // when arrivalTimer fires
 }
 
-// memorySegment is what one Write sent, readable from at on.
+// A memorySegment is a chunk of written data, which becomes readable at arrivesAt.
 type memorySegment struct {
 	arrivesAt time.Time
 	data      []byte
 }
 
+// memoryDeadline is a read or write deadline. The zero value means no deadline.
 type memoryDeadline struct {
 	at    time.Time
-	timer *time.Timer
+	timer *time.Timer // wakes blocked calls at the deadline; nil if none was needed
 }
 
 func (d memoryDeadline) expired() bool { return !d.at.IsZero() && !time.Now().Before(d.at) }
 
-func (m *Memory) newConnPairLocked(nearHost string, near memoryAddr, farHost string, far memoryAddr) (*memoryConn, *memoryConn) {
-	a := &memoryConn{memory: m, host: nearHost, local: near, remote: far, cond: sync.NewCond(&m.mu)}
-	b := &memoryConn{memory: m, host: farHost, local: far, remote: near, cond: sync.NewCond(&m.mu)}
-	a.peer, b.peer = b, a
-	m.conns[a], m.conns[b] = struct{}{}, struct{}{}
-	return a, b
+// newConnPairLocked creates and registers the two ends of a connection, and returns the client's
+// end first. The caller must hold m.mu.
+func (m *Memory) newConnPairLocked(clientHost string, clientAddr memoryAddr,
+	serverHost string, serverAddr memoryAddr) (*memoryConn, *memoryConn) {
+	client := &memoryConn{memory: m, host: clientHost, local: clientAddr, remote: serverAddr, cond: sync.NewCond(&m.mu)}
+	server := &memoryConn{memory: m, host: serverHost, local: serverAddr, remote: clientAddr, cond: sync.NewCond(&m.mu)}
+	client.peer, server.peer = server, client
+	m.conns[client], m.conns[server] = struct{}{}, struct{}{}
+	return client, server
 }
 
+// Read implements [net.Conn]. It returns io.EOF once the peer's close has arrived and all data has
+// been read. A reset takes effect at once, even if there is unread data.
 func (c *memoryConn) Read(p []byte) (int, error) {
 	c.memory.mu.Lock()
 	defer c.memory.mu.Unlock()
@@ -85,6 +96,8 @@ func (c *memoryConn) Read(p []byte) (int, error) {
 	}
 }
 
+// readInboxLocked moves data from the first segment of the inbox to p, and returns the number of
+// bytes moved. The inbox must not be empty. The caller must hold c.memory.mu.
 func (c *memoryConn) readInboxLocked(p []byte) int {
 	head := &c.inbox[0]
 	n := copy(p, head.data)
@@ -93,10 +106,12 @@ func (c *memoryConn) readInboxLocked(p []byte) int {
 		c.inbox = c.inbox[1:]
 	}
 	c.inboxBytes -= n
-	c.peer.cond.Broadcast()
+	c.peer.cond.Broadcast() // the peer may be waiting for space to write
 	return n
 }
 
+// Write implements [net.Conn]. It blocks while the peer's inbox is full. As with TCP, a partition
+// does not affect the writer until then.
 func (c *memoryConn) Write(p []byte) (int, error) {
 	c.memory.mu.Lock()
 	defer c.memory.mu.Unlock()
@@ -124,15 +139,16 @@ func (c *memoryConn) Write(p []byte) (int, error) {
 	}
 }
 
+// sendLocked appends a copy of p to the peer's inbox. The caller must hold c.memory.mu.
 func (c *memoryConn) sendLocked(p []byte) {
-	far := c.peer
-	far.inbox = append(far.inbox, memorySegment{c.arrivalTimeLocked(), append([]byte(nil), p...)})
-	far.inboxBytes += len(p)
-	far.cond.Broadcast()
+	peer := c.peer
+	peer.inbox = append(peer.inbox, memorySegment{c.arrivalTimeLocked(), append([]byte(nil), p...)})
+	peer.inboxBytes += len(p)
+	peer.cond.Broadcast()
 }
 
-// arrivalTimeLocked returns when something sent now reaches the peer: never before what
-// was sent earlier.
+// arrivalTimeLocked returns the time at which something sent now reaches the peer. It does not overtake
+// data in transit, even if the latency has been reduced since. The caller must hold c.memory.mu.
 func (c *memoryConn) arrivalTimeLocked() time.Time {
 	at := time.Now().Add(c.memory.delays[hostLink{c.host, c.peer.host}])
 	if n := len(c.peer.inbox); n > 0 && c.peer.inbox[n-1].arrivesAt.After(at) {
@@ -141,6 +157,8 @@ func (c *memoryConn) arrivalTimeLocked() time.Time {
 	return at
 }
 
+// Close implements [net.Conn]. It discards this end's unread data. The peer can still read the data
+// that was written before, followed by io.EOF.
 func (c *memoryConn) Close() error {
 	c.memory.mu.Lock()
 	defer c.memory.mu.Unlock()
@@ -161,7 +179,8 @@ func (c *memoryConn) Close() error {
 	return nil
 }
 
-// wakeAtLocked makes the reader look again when the next parcel arrives.
+// wakeAtLocked arranges for a blocked Read to be woken at the given arrival time, replacing any
+// earlier such arrangement. The caller must hold c.memory.mu.
 func (c *memoryConn) wakeAtLocked(at time.Time) {
 	if c.arrivalTimer != nil && c.arrivalAt.Equal(at) {
 		return
@@ -172,6 +191,7 @@ func (c *memoryConn) wakeAtLocked(at time.Time) {
 	c.arrivalAt, c.arrivalTimer = at, c.wakeAfter(time.Until(at))
 }
 
+// wakeAfter starts a timer that wakes the blocked reads and writes on c after d.
 func (c *memoryConn) wakeAfter(d time.Duration) *time.Timer {
 	return time.AfterFunc(d, func() {
 		c.memory.mu.Lock()
@@ -190,6 +210,7 @@ func (c *memoryConn) SetDeadline(t time.Time) error {
 func (c *memoryConn) SetReadDeadline(t time.Time) error  { return c.setDeadline(&c.readDeadline, t) }
 func (c *memoryConn) SetWriteDeadline(t time.Time) error { return c.setDeadline(&c.writeDeadline, t) }
 
+// setDeadline sets d, which is one of c's two deadlines, to t. The zero Time clears the deadline.
 func (c *memoryConn) setDeadline(d *memoryDeadline, t time.Time) error {
 	c.memory.mu.Lock()
 	defer c.memory.mu.Unlock()
@@ -204,13 +225,14 @@ func (c *memoryConn) setDeadline(d *memoryDeadline, t time.Time) error {
 	if !t.IsZero() && time.Until(t) > 0 {
 		d.timer = c.wakeAfter(time.Until(t))
 	}
-	c.cond.Broadcast()
+	c.cond.Broadcast() // the new deadline may already have passed
 	return nil
 }
 
 func (c *memoryConn) LocalAddr() net.Addr  { return c.local }
 func (c *memoryConn) RemoteAddr() net.Addr { return c.remote }
 
+// opError wraps err in a [net.OpError], as a real network connection does.
 func (c *memoryConn) opError(op string, err error) error {
 	return &net.OpError{Op: op, Net: "memory", Source: c.local, Addr: c.remote, Err: err}
 }

@@ -1,13 +1,20 @@
-// Package shamir splits a secret into shares, of which a chosen number give it back and fewer tell
-// nothing about it.
+// Package shamir implements Shamir's secret sharing. [Split] divides a secret into shares, and
+// [Combine] reconstructs it from any threshold of them. Fewer shares reveal nothing about the
+// secret but its length.
 //
-// It can take the place of the package of the same name in github.com/hashicorp/vault, which is one
-// small part of a module with hundreds of requirements. The shares of both are alike:
+// The package is a drop-in replacement for github.com/hashicorp/vault/shamir, and uses the same
+// share format. That package is a small part of a module with hundreds of dependencies, which a
+// program can avoid as follows:
 //
 //	go mod edit -replace=github.com/hashicorp/vault=/path/to/keycustodian/dkek/vault
 //
-// Each byte of the secret is the value at 0 of its own polynomial over GF(2^8), whose other
-// coefficients are random. A share has the polynomials' values at one point, and then that point.
+// Each byte of the secret is the constant term of its own polynomial over GF(2^8). The polynomial
+// has threshold-1 further coefficients, which are random. A share consists of the value of each
+// polynomial at some non-zero x coordinate, followed by that coordinate:
+//
+//	y[0], y[1], ..., y[len(secret)-1], x
+//
+// In GF(2^8), addition and subtraction are both XOR.
 package shamir
 
 import (
@@ -17,13 +24,15 @@ import (
 	mathrand "math/rand/v2"
 )
 
-// ShareOverhead is how many bytes longer than the secret a share is.
+// ShareOverhead is the number of bytes by which a share is longer than the secret.
 const ShareOverhead = 1
 
-// maxShares is the number of points other than 0.
+// maxShares is the number of non-zero x coordinates in GF(2^8). The share at 0 would be the secret
+// itself.
 const maxShares = 255
 
-// Split makes as many shares as parts says. Any threshold of them give the secret back.
+// Split divides secret into the given number of shares, any threshold of which can reconstruct it.
+// The secret must not be empty, and 2 <= threshold <= parts <= 255 must hold.
 func Split(secret []byte, parts, threshold int) ([][]byte, error) {
 	switch {
 	case threshold < 2 || threshold > parts || parts > maxShares:
@@ -31,51 +40,62 @@ func Split(secret []byte, parts, threshold int) ([][]byte, error) {
 	case len(secret) == 0:
 		return nil, errors.New("shamir: the secret is empty")
 	}
+
+	// Give each share a distinct x coordinate from 1 to 255. The coordinates are not secret, so
+	// they need no cryptographic randomness.
 	shares := make([][]byte, parts)
-	for i, point := range mathrand.Perm(maxShares)[:parts] { // points are no secret, but distinct and not 0
+	for i, n := range mathrand.Perm(maxShares)[:parts] {
 		shares[i] = make([]byte, len(secret)+ShareOverhead)
-		shares[i][len(secret)] = byte(point + 1)
+		shares[i][len(secret)] = byte(n + 1)
 	}
-	coefficients := make([]byte, threshold-1)
+
+	coefficients := make([]byte, threshold-1) // highest degree first, without the constant term
 	defer clear(coefficients)
-	for i, value := range secret {
-		rand.Read(coefficients) // it never fails
+	for i, secretByte := range secret {
+		rand.Read(coefficients) // never returns an error
 		for _, share := range shares {
-			point := share[len(secret)]
+			// Evaluate the polynomial at x by Horner's method.
+			x := share[len(secret)]
 			var y byte
 			for _, coefficient := range coefficients {
-				y = multiply(y^coefficient, point)
+				y = multiply(y^coefficient, x)
 			}
-			share[i] = y ^ value
+			share[i] = y ^ secretByte
 		}
 	}
 	return shares, nil
 }
 
-// Combine returns the secret of which these are shares. It cannot tell whether they are enough, of
-// one secret, and undamaged: without that, the result is a wrong secret and no error.
-func Combine(parts [][]byte) ([]byte, error) {
-	if len(parts) < 2 {
-		return nil, fmt.Errorf("shamir: %d shares: want 2 or more", len(parts))
+// Combine reconstructs a secret from shares that [Split] returned.
+//
+// It checks only that there are at least two shares, of equal and valid length and with distinct x
+// coordinates. If the shares are fewer than the threshold, are damaged, or belong to different
+// secrets, Combine returns a wrong secret and no error.
+func Combine(shares [][]byte) ([]byte, error) {
+	if len(shares) < 2 {
+		return nil, fmt.Errorf("shamir: %d shares: want 2 or more", len(shares))
 	}
-	size := len(parts[0]) - ShareOverhead
-	if size < 1 {
+	secretLen := len(shares[0]) - ShareOverhead
+	if secretLen < 1 {
 		return nil, errors.New("shamir: a share is too short")
 	}
-	var seen [maxShares + 1]bool
-	for _, share := range parts {
-		if len(share) != size+ShareOverhead {
+	var seen [maxShares + 1]bool // indexed by x coordinate
+	for _, share := range shares {
+		if len(share) != secretLen+ShareOverhead {
 			return nil, errors.New("shamir: the shares have different lengths")
 		}
-		if point := share[size]; seen[point] {
+		if x := share[secretLen]; seen[x] {
 			return nil, errors.New("shamir: two shares are of the same point")
 		} else {
-			seen[point] = true
+			seen[x] = true
 		}
 	}
-	secret := make([]byte, size)
-	for i, share := range parts {
-		weight := lagrangeWeight(i, parts)
+
+	// By Lagrange interpolation, each polynomial's value at 0 is a weighted sum of its values in
+	// the shares.
+	secret := make([]byte, secretLen)
+	for i, share := range shares {
+		weight := lagrangeWeight(i, shares)
 		for j := range secret {
 			secret[j] ^= multiply(weight, share[j])
 		}
@@ -83,34 +103,40 @@ func Combine(parts [][]byte) ([]byte, error) {
 	return secret, nil
 }
 
-// lagrangeWeight returns what the value of share i is multiplied by in Lagrange's formula for the value
-// at 0.
-func lagrangeWeight(i int, parts [][]byte) byte {
-	last := len(parts[i]) - 1
-	own := parts[i][last]
-	above, below := byte(1), byte(1)
-	for j, share := range parts {
+// lagrangeWeight returns the value at 0 of the Lagrange basis polynomial for shares[i]. That is the
+// product of xj / (xj - xi) over all j != i, where xj is the x coordinate of shares[j].
+func lagrangeWeight(i int, shares [][]byte) byte {
+	last := len(shares[i]) - 1 // position of the x coordinate in a share
+	xi := shares[i][last]
+	numerator, denominator := byte(1), byte(1)
+	for j, share := range shares {
 		if j != i {
-			above = multiply(above, share[last])
-			below = multiply(below, share[last]^own)
+			numerator = multiply(numerator, share[last])
+			denominator = multiply(denominator, share[last]^xi)
 		}
 	}
-	return multiply(above, invert(below))
+	return multiply(numerator, invert(denominator))
 }
 
-// multiply returns the product in GF(2^8) modulo x^8+x^4+x^3+x+1. It has no branch and no table, so
-// its time tells nothing about a and b.
+// multiply returns the product of a and b in GF(2^8), modulo the polynomial x^8 + x^4 + x^3 + x + 1.
+//
+// To run in constant time, it uses no lookup table and does not branch on its arguments. Instead it
+// negates a bit to obtain a mask: 0x00 for 0, and 0xff for 1.
 func multiply(a, b byte) byte {
 	var product byte
 	for range 8 {
+		// If the low bit of b is set, add a to the product.
 		product ^= a & -(b & 1)
 		b >>= 1
+		// Multiply a by x. If that shifts out the high bit, add x^8 = x^4 + x^3 + x + 1, which is 0x1b.
 		a = a<<1 ^ 0x1b&-(a>>7)
 	}
 	return product
 }
 
-// invert returns a to the power of 254, by which a gives 1 unless it is 0.
+// invert returns the multiplicative inverse of a in GF(2^8), or 0 if a is 0.
+//
+// Since a^255 = 1 for every non-zero a, the inverse is a^254 = a^2 * a^4 * ... * a^128.
 func invert(a byte) byte {
 	result := byte(1)
 	for range 7 {

@@ -5,26 +5,35 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// IsAbsentFromHostLog reports whether a member's server is missing from the host's log. Such a member gets no
-// entries and has no vote, even if it answers. It goes on when its server is back.
+// Embedded nodes can replicate their state through the log of their host program, the host log. That
+// log has its own list of servers, one for each instance of the host program, which the host program
+// manages. A member is called absent if its server is missing from that list. If a member stays absent,
+// the leader removes it from the cluster, provided that this is safe; see package members.
+
+// IsAbsentFromHostLog reports whether the host log has no server for m. An absent member receives no
+// log entries and has no vote, even if it responds to RPCs. It resumes when its server is added again.
+//
+// The result is false if this node runs its own Raft group.
 func (n *Node) IsAbsentFromHostLog(m *fsm.Member) bool {
 	log, hosted := n.HostLog()
 	return hosted && log.Lacks(m.Name)
 }
 
-// CountsForQuorum reports whether a member counts for the quorum.
+// CountsForQuorum reports whether m is a voter and is not absent from the host log.
 func (n *Node) CountsForQuorum(m *fsm.Member) bool { return m.Voter && !n.IsAbsentFromHostLog(m) }
 
-// ScheduledRemoval says when the leader will remove an absent member.
+// A ScheduledRemoval announces when the leader will remove an absent member from the cluster.
 type ScheduledRemoval struct {
-	Node dkek.NodeID `cbor:"1,keyasint"`
-	At   int64       `cbor:"2,keyasint"` // Unix milliseconds by the leader's clock
+	Node dkek.NodeID `cbor:"1,keyasint"` // the absent member
+	At   int64       `cbor:"2,keyasint"` // Unix milliseconds, by the leader's clock
 }
 
-// reportRemovalsSince is the command version with which Report.ScheduledRemovals came.
+// reportRemovalsSince is the command version that introduced [StatusReport.ScheduledRemovals].
 const reportRemovalsSince = 5
 
-// CanReportRemovals reports whether answers to members may have Report.ScheduledRemovals: see CanSendV4Fields.
+// CanReportRemovals reports whether [StatusReport.ScheduledRemovals] may be sent to other members.
+// Members reject a response with an unknown field, so the field must be omitted until the cluster's
+// command version shows that all of them know it.
 func CanReportRemovals(view *fsm.View) bool {
 	cluster, ok := view.Cluster()
 	return ok && cluster.Version >= reportRemovalsSince

@@ -10,12 +10,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// ErrAuditSink means that a record cannot be written to a required audit sink. It does not say which
-// sink or why, because every caller may read it.
+// An audit sink is a destination to which a node writes audit records of key operations and of changes
+// to the replicated state. A sink can be configured as required. An audited operation is then reported
+// as successful only after that sink has accepted its record, and is refused while the sink is failing.
+// In addition, the cluster's policy can demand that every node has a required sink.
+//
+// This file enforces those rules. The sinks themselves are implemented in package audit.
+
+// ErrAuditSink indicates that a record cannot be written to a required audit sink. It names neither
+// the sink nor the cause, because any caller may see the message.
 var ErrAuditSink = errors.New("node: a required audit sink does not take records" + hints.SeeDiagnosis)
 
-// ErrSinkMissing means that the policy requires auditing and this node has no required sink. It matches [ErrAuditSink],
-// because the node refuses the same operations as with a failing sink.
+// ErrSinkMissing indicates that the policy requires auditing, but this node has no required sink.
+// It matches [ErrAuditSink], because the node refuses the same operations as with a failing sink.
 var ErrSinkMissing error = sinkMissingError{}
 
 type sinkMissingError struct{}
@@ -23,57 +30,66 @@ type sinkMissingError struct{}
 func (sinkMissingError) Error() string {
 	return "node: the cluster's policy requires auditing, but this node has no required audit sink" + hints.SeeDiagnosis
 }
+
 func (sinkMissingError) Is(target error) bool { return target == ErrAuditSink }
 
-// AuditSinks are a node's audit sinks, as the parts see them whose operations are recorded. Each error
-// is an [ErrAuditSink], or that of the context.
+// AuditSinks is the interface through which a [Node] uses its audit sinks. Each error that its
+// methods return either matches [ErrAuditSink] or comes from the context.
 type AuditSinks interface {
-	// Err returns an error while a required sink fails.
+	// Err returns an error while a required sink is failing.
 	Err() error
-	// RecordOperations makes a record of each use, and returns when each required sink has them. A refusal that
-	// repeats an earlier one is only counted.
-	RecordOperations(ctx context.Context, uses ...AuditedOperation) error
-	// AwaitChangeRecords returns when each required sink has the records of all changes in this node's state.
+
+	// RecordOperations writes a record of each operation, and waits until every required sink has
+	// accepted them. A refusal that repeats an earlier one is counted instead of being recorded.
+	RecordOperations(ctx context.Context, ops ...AuditedOperation) error
+
+	// AwaitChangeRecords waits until every required sink has accepted the records of all changes
+	// that this node has applied to its state.
 	AwaitChangeRecords(ctx context.Context) error
 }
 
-// AuditedOperation is what is recorded of a use of a key. It has no input and no output.
+// AuditedOperation describes a key operation, a login or a file download for the audit log. It
+// contains neither the input nor the output of the operation.
 type AuditedOperation struct {
 	Caller      Caller
-	ForwardedBy string // the member that forwarded it
-	ForwardedTo string // the member to which it was forwarded
-	Key         string // NAME or NAME@VERSION; empty for random bytes
-	Verb        fsm.Verbs
-	IsLogin     bool     // it is a login, which has no key and no verb
-	Reason      string   // as the caller gave it
-	Outcome     api.Code // empty: done
+	ForwardedBy string    // name of the member that forwarded the operation to this node, if any
+	ForwardedTo string    // name of the member to which this node forwarded the operation, if any
+	Key         string    // NAME or NAME@VERSION; empty if no key is involved, as for random bytes
+	Verb        fsm.Verbs // the action, such as sign
+	IsLogin     bool      // the operation is a login, which has no key and no verb
+	Reason      string    // justification supplied by the caller
+	Outcome     api.Code  // error code; empty if the operation succeeded
 
 	FetchedFile *FetchedFile // set if the record is about a file instead of a key
 }
 
-// FetchedFile describes an escrow file or a share file that a node returns to a caller.
+// FetchedFile describes a file with a share of the DKEK that a node returns to a caller. It is
+// either an escrow file, which has a person's share, or a share file, which a node has exported.
 type FetchedFile struct {
-	Action   string // "escrow.fetch" or "share.fetch"
-	Owner    string // the person or the node whose share is in the file
-	Ceremony fsm.CeremonyID
-	SHA256   [32]byte
+	Action   string         // "escrow.fetch" or "share.fetch"
+	Owner    string         // the person or node whose share is in the file
+	Ceremony fsm.CeremonyID // the ceremony that produced the file
+	SHA256   [32]byte       // digest of the file
 }
 
-// Origin is what the record of a use says about a request to the Transit port.
+// Origin describes where a request came from, for its audit record. It is set for requests to the
+// Transit port, which serves the Vault-compatible API, and for logins.
 type Origin struct {
-	Auth    string // "token" or "login"
-	Source  string // the host that connected, which may be a load balancer
-	Subject string // of a login
+	Auth    string // how the client authenticated: "token" or "login"
+	Source  string // the remote host of the connection, which may be a load balancer
+	Subject string // for a login, the subject of its JWT
 }
 
+// originKey is the context key for an *Origin.
 type originKey struct{}
 
-// WithOrigin returns a context whose uses are recorded with an origin.
+// WithOrigin returns a copy of ctx that carries origin. The audit records of operations that run
+// under the returned context include the origin.
 func WithOrigin(ctx context.Context, origin *Origin) context.Context {
 	return context.WithValue(ctx, originKey{}, origin)
 }
 
-// OriginFromContext returns the origin of [WithOrigin], or the zero value.
+// OriginFromContext returns the origin that [WithOrigin] stored in ctx, or the zero Origin.
 func OriginFromContext(ctx context.Context) Origin {
 	if origin, ok := ctx.Value(originKey{}).(*Origin); ok {
 		return *origin
@@ -81,11 +97,13 @@ func OriginFromContext(ctx context.Context) Origin {
 	return Origin{}
 }
 
-// SetAuditSinks makes the node record to these sinks. It is called once, before anything runs. New cannot take them,
-// because they are built on the node.
+// SetAuditSinks sets the node's audit sinks. It must be called at most once, before other
+// goroutines use the node. The sinks cannot be passed to [New], because constructing them requires
+// the node.
 func (n *Node) SetAuditSinks(sinks AuditSinks) { n.auditSinks = sinks }
 
-// CheckRequiredSink returns [ErrSinkMissing] if the policy requires auditing and this node has no required sink.
+// CheckRequiredSink returns [ErrSinkMissing] if the policy requires auditing and this node has no
+// required sink.
 func (n *Node) CheckRequiredSink() error {
 	if !n.config.HasRequiredSink && n.View().RequiresAudit() {
 		return ErrSinkMissing
@@ -93,19 +111,24 @@ func (n *Node) CheckRequiredSink() error {
 	return nil
 }
 
-// IsAuditing reports whether the result of a key operation must pass [Node.RecordOperations] before it is returned.
+// IsAuditing reports whether the node has audit sinks or the policy requires auditing. If so, a key
+// operation must be passed to [Node.RecordOperations] before its result is returned.
 func (n *Node) IsAuditing() bool { return n.auditSinks != nil || n.View().RequiresAudit() }
 
-// RecordOperations calls [AuditSinks.RecordOperations] if the node has sinks. It also checks the policy again: a node that was
-// catching up when the operation started may have learned only since then that auditing is required.
-func (n *Node) RecordOperations(ctx context.Context, uses ...AuditedOperation) error {
+// RecordOperations calls [AuditSinks.RecordOperations] if the node has sinks.
+//
+// It first calls [Node.CheckRequiredSink], even if the caller has checked that before the
+// operation. A node that was catching up with the log may have learned only since then that
+// auditing is required.
+func (n *Node) RecordOperations(ctx context.Context, ops ...AuditedOperation) error {
 	if err := n.CheckRequiredSink(); err != nil || n.auditSinks == nil {
 		return err
 	}
-	return n.auditSinks.RecordOperations(ctx, uses...)
+	return n.auditSinks.RecordOperations(ctx, ops...)
 }
 
-// AuditErr returns an error while this node must refuse operations that are recorded.
+// AuditErr returns an error while a required sink is failing or missing. The node must refuse
+// audited operations during that time.
 func (n *Node) AuditErr() error {
 	if err := n.CheckRequiredSink(); err != nil || n.auditSinks == nil {
 		return err
@@ -113,8 +136,11 @@ func (n *Node) AuditErr() error {
 	return n.auditSinks.Err()
 }
 
-// AwaitAudit is called after a change is committed and applied here, and before it is acknowledged. It
-// returns when each required sink has the change's record. Its error is an [replog.ErrOutcomeUnknown].
+// AwaitAudit waits until every required sink has the records of the changes applied so far. It is
+// called after a change has been applied locally and before it is acknowledged to the requester.
+//
+// An error wraps [replog.ErrOutcomeUnknown]: the change has taken effect, so it cannot be reported
+// as refused, but without its record it must not be reported as successful either.
 func (n *Node) AwaitAudit(ctx context.Context) error {
 	err := n.CheckRequiredSink()
 	if err == nil && n.auditSinks != nil {
@@ -126,26 +152,34 @@ func (n *Node) AwaitAudit(ctx context.Context) error {
 	return nil
 }
 
+// lateAuditKey is the context key for the *bool passed to [WithLateAudit].
 type lateAuditKey struct{}
 
-// WithLateAudit is for callers whose answer can say that a record is pending. Under the context, a command that
-// [fsm.IsProtective] succeeds even while a required sink fails, and then sets *late. A nil late ends this exception.
-func WithLateAudit(ctx context.Context, late *bool) context.Context {
-	return context.WithValue(ctx, lateAuditKey{}, late)
+// WithLateAudit returns a copy of ctx under which a protective command, such as one that revokes
+// permissions (see [fsm.IsProtective]), succeeds even while a required sink is failing. Otherwise
+// an attacker who fills up a sink could not be locked out.
+//
+// After such a command, [Node.Propose] sets *pending to whether the audit record is still
+// outstanding. The caller must report that in its response. Passing nil cancels an exemption that
+// ctx has inherited.
+func WithLateAudit(ctx context.Context, pending *bool) context.Context {
+	return context.WithValue(ctx, lateAuditKey{}, pending)
 }
 
-// proposeAudited refuses a command while a required sink fails or is missing, and succeeds only when each required
-// sink has its record. See [Node.mayAuditLate] for the exceptions.
+// proposeAudited proposes a command that must be audited. It refuses the command while a required
+// sink is failing or missing, and succeeds only once every required sink has the command's record.
+// [Node.mayAuditLate] defines the exceptions.
 func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	late, _ := ctx.Value(lateAuditKey{}).(*bool)
-	if n.IsAuditing() && n.mayAuditLate(command, late != nil) {
+	pendingOut, _ := ctx.Value(lateAuditKey{}).(*bool)
+	if n.IsAuditing() && n.mayAuditLate(command, pendingOut != nil) {
 		result, err := n.proposeWithRetry(ctx, command)
 		pending := err == nil && n.AwaitAudit(ctx) != nil
-		if late != nil {
-			*late = pending
+		if pendingOut != nil {
+			*pendingOut = pending
 		}
 		return result, err
 	}
+
 	if err := n.AuditErr(); err != nil {
 		return fsm.Result{}, replog.WrapNotAppended(err)
 	}
@@ -156,10 +190,15 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 	return result, n.AwaitAudit(ctx)
 }
 
-// mayAuditLate reports whether a command may succeed before the required sinks have its record. A protective command
-// may if the caller can report that (see [WithLateAudit]). Turning required auditing off always may.
-func (n *Node) mayAuditLate(command fsm.Command, canReport bool) bool {
+// mayAuditLate reports whether command may succeed before the required sinks have its record. That
+// is allowed in two cases:
+//
+//   - The command does nothing but help to turn off the policy's audit requirement. A cluster
+//     without a working sink could otherwise never turn it off.
+//   - The command is protective, and the caller can report a pending record. See [WithLateAudit].
+func (n *Node) mayAuditLate(command fsm.Command, canReportPending bool) bool {
 	view := n.View()
+	// IsProtective expects the timestamp that the leader adds later, so give this copy an estimate.
 	command.Time = n.Now().UnixMilli()
-	return fsm.OnlyEndsRequireAudit(view, command.Body) || (canReport && fsm.IsProtective(view, command))
+	return fsm.OnlyEndsRequireAudit(view, command.Body) || (canReportPending && fsm.IsProtective(view, command))
 }

@@ -8,17 +8,18 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// CallerKind says how a caller proved who it is.
+// CallerKind classifies a [Caller] by how it was authenticated. The zero value is an unknown caller.
 type CallerKind uint8
 
 const (
-	CallerSelf     CallerKind = iota + 1 // the program that this node runs in
-	CallerSocket                         // the administrator of this machine, over the unix socket
-	CallerMember                         // another node, for itself
-	CallerOperator                       // an operator's key
-	CallerClient                         // a client's key, token or login
+	CallerSelf     CallerKind = iota + 1 // this process: the host program, or the node itself
+	CallerSocket                         // the machine's administrator, connected to the Unix socket
+	CallerMember                         // a member of the cluster, authenticated by its node key
+	CallerOperator                       // an operator, authenticated by their key
+	CallerClient                         // a client, authenticated by its key, client token or login
 )
 
+// String returns a description of k for use in messages.
 func (k CallerKind) String() string {
 	names := [...]string{"nobody", "this program", "local administrator", "member", "operator", "client"}
 	if int(k) >= len(names) {
@@ -27,79 +28,90 @@ func (k CallerKind) String() string {
 	return names[k]
 }
 
-// Caller is who asks for something, as proved by the connection. What the caller may do is
-// looked up in the state at every request, so a removal takes effect at the next request.
+// A Caller is the authenticated originator of a request.
+//
+// It carries no permissions. They are looked up in the replicated state for each request, so that
+// removing a client or an operator takes effect even on a connection that is already open.
 type Caller struct {
 	Kind        CallerKind
-	Fingerprint dkek.Fingerprint // zero for the socket
-	Name        string           // for people
-	Workload    fsm.Workload     // of a login's session; otherwise zero
+	Fingerprint dkek.Fingerprint // identifies the caller in the state; zero for CallerSocket
+	Name        string           // human-readable name
+	Workload    fsm.Workload     // for a login, which of the programs that share it is calling; else zero
 }
 
-// LookupCaller returns the operator, client or member with this fingerprint, or an error that matches [ErrForbidden].
-func LookupCaller(view *fsm.View, f dkek.Fingerprint) (Caller, error) {
-	if o, ok := view.Operator(f); ok {
-		return Caller{Kind: CallerOperator, Fingerprint: f, Name: o.Name}, nil
+// LookupCaller returns the operator, client or member with the given fingerprint. If there is none,
+// the error wraps [ErrForbidden].
+func LookupCaller(view *fsm.View, fingerprint dkek.Fingerprint) (Caller, error) {
+	if operator, ok := view.Operator(fingerprint); ok {
+		return Caller{Kind: CallerOperator, Fingerprint: fingerprint, Name: operator.Name}, nil
 	}
-	if c, ok := view.Client(f); ok {
-		return Caller{Kind: CallerClient, Fingerprint: f, Name: c.Name}, nil
+	if client, ok := view.Client(fingerprint); ok {
+		return Caller{Kind: CallerClient, Fingerprint: fingerprint, Name: client.Name}, nil
 	}
-	if m, ok := view.MemberByFingerprint(f); ok {
-		return Caller{Kind: CallerMember, Fingerprint: f, Name: m.Name}, nil
+	if member, ok := view.MemberByFingerprint(fingerprint); ok {
+		return Caller{Kind: CallerMember, Fingerprint: fingerprint, Name: member.Name}, nil
 	}
-	return Caller{}, fmt.Errorf("%w: no operator, client or member has the fingerprint %s", ErrForbidden, f)
+	return Caller{}, fmt.Errorf("%w: no operator, client or member has the fingerprint %s", ErrForbidden, fingerprint)
 }
 
-// withCurrentFingerprint returns the caller with its fingerprint in the state. For the program that this node runs
-// in, that is the node's current one: the key may have been rotated since the caller was made.
+// withCurrentFingerprint returns caller with the fingerprint under which view knows it. Only a
+// [CallerSelf] is changed: it has the fingerprint of the node key, which may have been rotated
+// since the Caller value was created.
 func (n *Node) withCurrentFingerprint(caller Caller, view *fsm.View) Caller {
 	if caller.Kind == CallerSelf && n.IsCurrentOrPastKey(caller.Fingerprint) {
-		if m, ok := view.Member(n.ID()); ok {
-			caller.Fingerprint = m.Fingerprint
+		if self, ok := view.Member(n.ID()); ok {
+			caller.Fingerprint = self.Fingerprint
 		}
 	}
 	return caller
 }
 
-// Authorise says why the caller may not do this with a key, or nil. The answer
-// is a *fsm.Error with code NotAllowed, or ErrForbidden for the socket, which
-// never acts on keys.
-func (n *Node) Authorise(view *fsm.View, caller Caller, verb fsm.Verbs, name string) error {
+// Authorise returns nil if caller may perform verb on the key with the given name, which need not
+// exist yet. The error is an [*fsm.Error] if the state denies the request. It wraps [ErrForbidden]
+// if this kind of caller has no access to keys at all, as is the case for [CallerSocket].
+func (n *Node) Authorise(view *fsm.View, caller Caller, verb fsm.Verbs, keyName string) error {
 	if err := n.checkMayUseKeys(view, caller); err != nil {
 		return err
 	}
-	return view.May(n.withCurrentFingerprint(caller, view).Fingerprint, verb, name)
+	return view.May(n.withCurrentFingerprint(caller, view).Fingerprint, verb, keyName)
 }
 
-// checkMayUseKeys refuses the socket, and a client that has ended by this node's clock.
-func (n *Node) checkMayUseKeys(view *fsm.View, c Caller) error {
-	switch c.Kind {
+// checkMayUseKeys performs the checks that do not depend on the key. It rejects the Unix socket,
+// unknown kinds of caller, and expired clients.
+func (n *Node) checkMayUseKeys(view *fsm.View, caller Caller) error {
+	switch caller.Kind {
 	case CallerClient:
-		if client, ok := view.Client(c.Fingerprint); ok && client.Ends != 0 {
+		// Ends is the client's expiry time, or 0 if it has none. The state's own checks compare it
+		// with the log time only, which stands still while the log is idle, so check this node's
+		// clock too.
+		if client, ok := view.Client(caller.Fingerprint); ok && client.Ends != 0 {
 			return client.CheckEnd(view.Now(n.Now()))
 		}
 		return nil
 	case CallerSelf, CallerMember, CallerOperator:
 		return nil
 	}
-	return fmt.Errorf("%w: the %s does not act on keys: use a client's or operator's identity", ErrForbidden, c.Kind)
+	return fmt.Errorf("%w: the %s does not act on keys: use a client's or operator's identity",
+		ErrForbidden, caller.Kind)
 }
 
-// AuthoriseOperation is Authorise for one use of a key that was looked up already. It is faster for
-// the program that the node runs in.
+// AuthoriseOperation is like [Node.Authorise], for an operation with a key that has already been
+// looked up. It has a fast path for the host program.
 func (n *Node) AuthoriseOperation(view *fsm.View, caller Caller, verb fsm.Verbs, key *fsm.Key) error {
 	if err := n.checkMayUseKeys(view, caller); err != nil {
 		return err
 	}
-	if caller.Kind == CallerSelf && key.Usage&verb == verb && (len(key.Policy.Clients) == 0 || slices.Contains(key.Policy.Clients, caller.Fingerprint)) {
-		if m, ok := view.Member(n.ID()); ok && m.Fingerprint == caller.Fingerprint {
+	if caller.Kind == CallerSelf && key.Usage&verb == verb &&
+		(len(key.Policy.Clients) == 0 || slices.Contains(key.Policy.Clients, caller.Fingerprint)) {
+		if self, ok := view.Member(n.ID()); ok && self.Fingerprint == caller.Fingerprint {
 			return nil
 		}
 	}
 	return view.MayUse(n.withCurrentFingerprint(caller, view).Fingerprint, verb, key)
 }
 
-// ActorOf is the caller as commands name it: this node vouches for it.
+// ActorOf returns the actor for a command that this node proposes on behalf of caller. The actor names
+// the caller as the requester, and this node as the one that vouches for having authenticated it.
 func (n *Node) ActorOf(caller Caller) fsm.Actor {
 	if caller.Kind == CallerSelf {
 		return n.Actor()
@@ -107,11 +119,12 @@ func (n *Node) ActorOf(caller Caller) fsm.Actor {
 	return fsm.Actor{Who: caller.Fingerprint, Node: n.ID()}
 }
 
-// NewCommand makes a caller's command. A zero request ID is replaced by a new one.
-func (n *Node) NewCommand(caller Caller, request fsm.RequestID, body fsm.Body) fsm.Command {
-	if request == (fsm.RequestID{}) {
-		request = NewRequestID()
+// NewCommand returns a command with the given body, to be proposed on behalf of caller. If
+// requestID is zero, a new one is generated.
+func (n *Node) NewCommand(caller Caller, requestID fsm.RequestID, body fsm.Body) fsm.Command {
+	if requestID == (fsm.RequestID{}) {
+		requestID = NewRequestID()
 	}
-	header := fsm.Header{Request: request, Actor: n.ActorOf(caller), Workload: caller.Workload}
+	header := fsm.Header{Request: requestID, Actor: n.ActorOf(caller), Workload: caller.Workload}
 	return fsm.Command{Header: header, Body: body}
 }

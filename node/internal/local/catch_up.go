@@ -4,7 +4,17 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// NotCaughtUpError says why this node does not have all of the cluster's state yet.
+// After a start, a node's copy of the replicated state may be incomplete until the node has caught
+// up with the leader. Something that is missing from the local state may then exist all the same.
+// The methods in this file detect that situation, and explain it in errors and status reports.
+//
+// An embedded node may receive its state through the log of its host program. If that program is
+// restored from a backup, its log goes back in time. The node then refuses all changes until the
+// operators have signed a plan that starts a new incarnation of the cluster.
+
+// NotCaughtUpError returns the most specific reason why the node has not caught up: a problem with
+// the host program's log, [ErrCatchingUp] if the node has a quorum, or else [ErrStateNotLoaded]. It
+// never returns nil, so the caller must already have found that the state is incomplete.
 func (n *Node) NotCaughtUpError() error {
 	if err := n.hostStateErr(); err != nil {
 		return err
@@ -15,8 +25,9 @@ func (n *Node) NotCaughtUpError() error {
 	return ErrStateNotLoaded
 }
 
-// hostStateErr says why the state does not arrive by itself from the log of the program around this
-// node, or nil.
+// hostStateErr returns an error if the host program's log cannot deliver the missing state, for
+// example because the program has not attached its log to the node. It returns nil if the node uses
+// no such log.
 func (n *Node) hostStateErr() error {
 	if log, hosted := n.HostLog(); hosted {
 		return log.StateErr()
@@ -24,40 +35,46 @@ func (n *Node) hostStateErr() error {
 	return nil
 }
 
-// HostRestoredErr returns a [hostlog.HostRestoredError] if the program around this node was restored from a
-// backup, and operators have not signed a new incarnation yet.
+// HostRestoredErr returns a [hostlog.HostRestoredError] if the host program was restored from a
+// backup and the operators have not yet started a new incarnation. Otherwise it returns nil.
 func (n *Node) HostRestoredErr() error {
 	if log, hosted := n.HostLog(); hosted {
-		return log.PutBack()
+		return log.PutBack() // a getter: "put back" means restored from a backup
 	}
 	return nil
 }
 
-// IsHostBackupTooOld reports whether the program around this node was restored to a state without a cluster. No new
-// incarnation can begin from such a state.
+// IsHostBackupTooOld reports whether the host program was restored from a backup that predates the
+// creation of the cluster. A new incarnation cannot be started from such a backup.
 func (n *Node) IsHostBackupTooOld() bool {
 	m := n.membership.Load()
 	if m == nil || n.HostRestoredErr() == nil {
 		return false
 	}
-	_, ok := m.State.Machine.State().Cluster() // View may still show the state from before the restore
-	return !ok
+	// Query the state machine directly, because n.View may still return the state from before the
+	// restore.
+	_, hasCluster := m.State.Machine.State().Cluster()
+	return !hasCluster
 }
 
-// StateMayBeIncomplete tells whether this node's state may lack what its cluster did before the start.
+// StateMayBeIncomplete reports whether the node belongs to a cluster, but no quorum has confirmed its
+// state since it started. The state may then be missing commands that were committed before the start.
 func (n *Node) StateMayBeIncomplete() bool {
 	return (n.membership.Load() != nil || n.clusterAtStart.Load() != nil) && !n.ConfirmedSinceStart()
 }
 
-// IsCatchingUp reports whether this node lacks the newest state for another reason than missing members: it
-// is opening its log, or has a leader whose entries or snapshot it has yet to read.
+// IsCatchingUp reports whether the node is behind for a reason that resolves itself: it is
+// receiving a snapshot, is still opening its log, or has a leader whose entries it has yet to
+// apply. A node that is behind because too few members are running to elect a leader is not
+// catching up.
 func (n *Node) IsCatchingUp() bool {
-	_, receiving := n.SnapshotProgress(n.ID())
-	return receiving || n.StateMayBeIncomplete() && (!n.IsMember() || n.hasLeader())
+	_, receivingSnapshot := n.SnapshotProgress(n.ID())
+	return receivingSnapshot || n.StateMayBeIncomplete() && (!n.IsMember() || n.hasLeader())
 }
 
-// ExplainNoDKEK says why there is no proven DKEK in this node's state: the cluster has none, this node
-// has not caught up since its start, or it is in no cluster.
+// ExplainNoDKEK returns the error to report when the caller has found no proven DKEK in the local
+// state. The error matches [ErrNoDKEK] only if a quorum has confirmed the state since the node
+// started. Otherwise it says that the node is in no cluster or has not caught up.
 func (n *Node) ExplainNoDKEK() error {
 	switch {
 	case n.membership.Load() == nil:
@@ -73,11 +90,13 @@ func (n *Node) ExplainNoDKEK() error {
 	return n.NotCaughtUpError()
 }
 
-// DKEKBeingCreatedError is an ErrNoDKEK while a ceremony creates the DKEK.
+// DKEKBeingCreatedError indicates that the cluster has no DKEK yet, but that a ceremony to create
+// one is in progress. It matches [ErrNoDKEK].
 type DKEKBeingCreatedError struct{ ceremony fsm.CeremonyID }
 
-func (b DKEKBeingCreatedError) Error() string {
-	return "node: the cluster has no DKEK yet, a ceremony creates it: nodectl ceremony show " + b.ceremony.String()
+func (e DKEKBeingCreatedError) Error() string {
+	return "node: the cluster has no DKEK yet, a ceremony creates it: nodectl ceremony show " + e.ceremony.String()
 }
 
+// Is reports whether target is [ErrNoDKEK].
 func (DKEKBeingCreatedError) Is(target error) bool { return target == ErrNoDKEK }

@@ -13,39 +13,50 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// Ceremonies and join tokens expire, so a wrong clock on one member can make them fail. Each member
+// therefore includes its clock in its [StatusReport], and this file compares those clocks with each
+// other and with the log time. It uses two measures, both positive for a clock that is ahead:
+//
+//   - An offset is the difference from this node's clock.
+//   - A skew is the difference from the median of the members' clocks, which is taken to be correct.
+
 const (
-	// clockPollInterval is how often a node asks the others for their clocks.
+	// clockPollInterval is how often a node polls the other members for their clocks.
 	clockPollInterval = 10 * time.Second
-	// clockSkewTolerance is how far a clock may be off before a warning says so: far more than an
-	// answer takes, far less than the time after which anything expires.
+
+	// clockSkewTolerance is the largest skew that causes no warning. It is well above the error
+	// that network delay introduces, and well below the lifetime of a ceremony or join token.
 	clockSkewTolerance = 10 * time.Second
-	// maxClockOffset bounds the difference that a member can report, so that sums of times do not
-	// overflow.
+
+	// maxClockOffset bounds the offset that a member can claim, so that the sum or difference of
+	// two offsets cannot overflow a time.Duration.
 	maxClockOffset = 100 * 365 * 24 * time.Hour
 )
 
-// memberClock says how far a member's clock is ahead of this node's.
+// memberClock describes the clock of one member.
 type memberClock struct {
-	name     string
+	name     string // the member's name
 	isLeader bool
 	offset   time.Duration
 }
 
-// ClockComparison compares the clocks of the members that answer. It decides only from when an expiry
-// counts: holders check an expiry against the log's time and their own clock.
+// ClockComparison is a comparison of the members' clocks at one moment. It is used to warn about
+// wrong clocks, and to choose expiry times in [Node.ComputeExpiry]. It plays no part in deciding
+// whether something has expired: a node checks that against the log time and its own clock.
 type ClockComparison struct {
-	members        []memberClock // by name, this node's among them
-	now            time.Time     // by this node's clock
-	MedianOffset   time.Duration // ahead of this node's clock
-	majorityAgrees bool          // more than half of them are near the median
-	LogTimeSkew    time.Duration // the log's time, ahead of the median
+	members        []memberClock // the known clocks, including this node's, sorted by name
+	now            time.Time     // time of the comparison, by this node's clock
+	MedianOffset   time.Duration // how far the median clock is ahead of this node's clock
+	majorityAgrees bool          // more than half of the known clocks have a tolerable skew
+	LogTimeSkew    time.Duration // how far the log time is ahead of the median; 0 if there is no log time
 }
 
-// StartClockPolling asks the members for their clocks every clockPollInterval. Without it, an expiry
-// would count from old answers where nobody looks at the status.
+// StartClockPolling starts a goroutine that refreshes the members' status reports, and thus their
+// clocks, every [clockPollInterval]. Without it, expiry times would be computed from outdated
+// offsets in a cluster whose status nobody requests.
 func (n *Node) StartClockPolling() {
 	n.Go(func(ctx context.Context) {
-		tick := wait.Tick(clockPollInterval)
+		tick := wait.Tick(clockPollInterval) // fires once, unlike time.Tick
 		for {
 			n.RefreshReports(ctx, n.View())
 			select {
@@ -58,28 +69,30 @@ func (n *Node) StartClockPolling() {
 	})
 }
 
-// estimateClockOffset is how far a member's clock is ahead of this node's. The answer is taken to travel
-// for half of the round trip.
-func estimateClockOffset(said int64, asked time.Time, trip time.Duration) time.Duration {
-	ahead := time.UnixMilli(said).Sub(asked.Add(trip / 2))
-	return min(max(ahead, -maxClockOffset), maxClockOffset)
+// estimateClockOffset returns the offset of a member's clock, which read remoteMillis (in Unix
+// milliseconds) during a request that this node sent at sentAt. It assumes that the member read its
+// clock halfway through the round trip.
+func estimateClockOffset(remoteMillis int64, sentAt time.Time, roundTrip time.Duration) time.Duration {
+	offset := time.UnixMilli(remoteMillis).Sub(sentAt.Add(roundTrip / 2))
+	return min(max(offset, -maxClockOffset), maxClockOffset)
 }
 
-// ClockComparison returns the members' clocks as last heard.
+// ClockComparison compares the clocks of the members in view, using their cached status reports. It
+// omits the members that did not report a clock when they were last polled.
 func (n *Node) ClockComparison(view *fsm.View) ClockComparison {
 	c := ClockComparison{now: n.Now()}
-	leader := ""
+	leaderID := ""
 	if peer, ok := n.Leader(); ok {
-		leader = peer.ID
+		leaderID = peer.ID
 	}
 	for _, m := range SortedMembers(view) {
-		clock := memberClock{name: m.Name, isLeader: m.ID.String() == leader}
+		clock := memberClock{name: m.Name, isLeader: m.ID.String() == leaderID}
 		if m.ID != n.ID() {
-			last := n.CachedReport(m.ID)
-			if !last.responded || last.Report.ClockMillis == 0 {
+			cached := n.CachedReport(m.ID)
+			if !cached.responded || cached.Report.ClockMillis == 0 {
 				continue
 			}
-			clock.offset = last.clockOffset
+			clock.offset = cached.clockOffset
 		}
 		c.members = append(c.members, clock)
 	}
@@ -87,33 +100,41 @@ func (n *Node) ClockComparison(view *fsm.View) ClockComparison {
 	return c
 }
 
+// computeSkew sets MedianOffset, majorityAgrees and LogTimeSkew from c.members and the log time,
+// which is in Unix milliseconds and is 0 if the state is empty.
 func (c *ClockComparison) computeSkew(logTime int64) {
 	if len(c.members) == 0 {
-		c.members = []memberClock{{}} // no member yet: its own clock alone
+		// The node is not a member yet. Use its own clock alone, whose offset is zero.
+		c.members = []memberClock{{}}
 	}
-	byTime := slices.SortedFunc(slices.Values(c.members), func(x, y memberClock) int { return cmp.Compare(x.offset, y.offset) })
-	half := len(byTime) / 2
-	c.MedianOffset = byTime[half].offset
-	if len(byTime)%2 == 0 {
-		c.MedianOffset = (byTime[half-1].offset + byTime[half].offset) / 2
+
+	byOffset := slices.SortedFunc(slices.Values(c.members), func(x, y memberClock) int {
+		return cmp.Compare(x.offset, y.offset)
+	})
+	mid := len(byOffset) / 2
+	c.MedianOffset = byOffset[mid].offset
+	if len(byOffset)%2 == 0 {
+		c.MedianOffset = (byOffset[mid-1].offset + byOffset[mid].offset) / 2
 	}
-	near := 0
+
+	agreeing := 0
 	for _, m := range c.members {
 		if c.skew(m).Abs() <= clockSkewTolerance {
-			near++
+			agreeing++
 		}
 	}
-	c.majorityAgrees = near > len(c.members)/2
+	c.majorityAgrees = agreeing > len(c.members)/2
+
 	if logTime != 0 {
 		c.LogTimeSkew = time.UnixMilli(logTime).Sub(c.now.Add(c.MedianOffset))
 	}
 }
 
-// skew is how far a clock is ahead of the median.
+// skew returns how far m is ahead of the median clock.
 func (c *ClockComparison) skew(m memberClock) time.Duration { return m.offset - c.MedianOffset }
 
-// SkewSeconds is how far the clock of the member with this name is ahead of the median; nil if
-// the clock is not known.
+// SkewSeconds returns how many seconds the named member's clock is ahead of the median clock, or
+// nil if that member's clock is unknown.
 func (c *ClockComparison) SkewSeconds(name string) *float64 {
 	for _, m := range c.members {
 		if m.name == name {
@@ -124,37 +145,46 @@ func (c *ClockComparison) SkewSeconds(name string) *float64 {
 	return nil
 }
 
-// Warnings says which clocks are wrong, by how much, and what to do about it.
+// Warnings returns messages that tell an operator which clocks are wrong, by how much, and what to
+// do. It blames an individual clock only if a majority of the clocks agree, since the median cannot
+// be trusted otherwise.
 func (c *ClockComparison) Warnings() []string {
-	var said, spread []string
-	leads := time.Duration(0) // how far the leader's clock moves the log's time ahead
+	var warnings, offsets []string
+	leaderAhead := time.Duration(0) // the leader's skew, if it is positive
 	for _, m := range c.members {
 		if m.isLeader {
-			leads = max(c.skew(m), 0)
+			leaderAhead = max(c.skew(m), 0)
 		}
-		spread = append(spread, m.name+" "+formatSignedDuration(m.offset))
-		if off := c.skew(m); c.majorityAgrees && off.Abs() > clockSkewTolerance {
-			follows := ""
+		offsets = append(offsets, m.name+" "+formatSignedDuration(m.offset))
+		if skew := c.skew(m); c.majorityAgrees && skew.Abs() > clockSkewTolerance {
+			leaderNote := ""
 			if m.isLeader {
-				follows = ", and it leads, so that the log's time follows it"
+				leaderNote = ", and it leads, so that the log's time follows it"
 			}
-			said = append(said, fmt.Sprintf("%s's clock is %s most members' clocks%s: "+
-				"set it, and see on %s why its time synchronisation does not (timedatectl)", m.name, describeSkew(off), follows, m.name))
+			warnings = append(warnings, fmt.Sprintf("%s's clock is %s most members' clocks%s: "+
+				"set it, and see on %s why its time synchronisation does not (timedatectl)",
+				m.name, describeSkew(skew), leaderNote, m.name))
 		}
 	}
 	if !c.majorityAgrees {
-		said = append(said, fmt.Sprintf("the members' clocks differ, and no majority of them agrees (compared with the clock of the node that answers: %s): "+
-			"set the wrong ones, and see why their time synchronisation does not (timedatectl)", strings.Join(spread, ", ")))
+		warnings = append(warnings, fmt.Sprintf(
+			"the members' clocks differ, and no majority of them agrees (compared with the clock of the node that answers: %s): "+
+				"set the wrong ones, and see why their time synchronisation does not (timedatectl)",
+			strings.Join(offsets, ", ")))
 	}
-	if c.LogTimeSkew-leads > clockSkewTolerance {
-		until := c.now.Add(c.MedianOffset + c.LogTimeSkew).UTC().Format(time.RFC3339)
-		said = append(said, fmt.Sprintf("the log's time is %s most members' clocks, and never goes back: "+
-			"until these reach it, at %s, what is opened now lasts that much longer (docs/repair/repair-start.md#correct-a-clock)", describeSkew(c.LogTimeSkew), until))
+
+	// The log time never goes back, so it stays ahead after a leader's fast clock has been
+	// corrected. Warn about that unless the current leader's clock explains the skew.
+	if c.LogTimeSkew-leaderAhead > clockSkewTolerance {
+		logTime := c.now.Add(c.MedianOffset + c.LogTimeSkew).UTC().Format(time.RFC3339)
+		warnings = append(warnings, fmt.Sprintf("the log's time is %s most members' clocks, and never goes back: "+
+			"until these reach it, at %s, what is opened now lasts that much longer (docs/repair/repair-start.md#correct-a-clock)",
+			describeSkew(c.LogTimeSkew), logTime))
 	}
-	return said
+	return warnings
 }
 
-// describeSkew is a difference in words: "1 hour ahead of", "20 seconds behind".
+// describeSkew formats a skew as a phrase such as "1 hour ahead of" or "20 seconds behind".
 func describeSkew(d time.Duration) string {
 	if d < 0 {
 		return words.Duration((-d).Round(time.Second)) + " behind"
@@ -162,6 +192,7 @@ func describeSkew(d time.Duration) string {
 	return words.Duration(d.Round(time.Second)) + " ahead of"
 }
 
+// formatSignedDuration formats d to the nearest second, with a plus sign if the result is positive.
 func formatSignedDuration(d time.Duration) string {
 	if d = d.Round(time.Second); d > 0 {
 		return "+" + words.Duration(d)

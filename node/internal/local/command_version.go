@@ -9,98 +9,121 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
+// The cluster's command version determines which formats may be written to the log. During a
+// rolling upgrade, it must stay at a version that every member supports. Once all of them support
+// the next one, the leader raises the version, and older builds can no longer run as members.
+//
+// The leader does this automatically only up to the enabled version ([Node.enabledVersion]). Later
+// versions require an operator to call [Node.UpgradeCommandVersion]. A request that depends on a
+// newer format first waits for its version with [Node.AwaitCommandVersion].
+
 const (
-	// versionCheckInterval is how often a leader checks whether all members read a later command version. It
-	// also checks when it gets the lead, and at every change of the table of members.
+	// versionCheckInterval is how often the leader checks whether it can raise the command version.
+	// It also checks whenever the leadership, the member table or the cluster's settings change.
 	versionCheckInterval = 10 * time.Second
-	// versionRetryDelay is when it asks again if the state says so and a member has not confirmed it. The
-	// member's last answer has expired by then.
+
+	// versionRetryDelay is the initial delay before a check that failed with errVersionUnconfirmed is
+	// retried. It exceeds reportTTL, so that the retry polls the members and does not use the cache.
 	versionRetryDelay = 2 * reportTTL
 )
 
-// errVersionUnconfirmed: the state says that all members read the next command version, but one of them
-// does not answer, or answers otherwise.
+// errVersionUnconfirmed indicates that all members support the next command version according to
+// the replicated state, but that one of them did not confirm this when it was polled.
 var errVersionUnconfirmed = errors.New("a member has not confirmed that it reads the next command version")
 
-// StartVersionRaiser raises the command version while this node leads, as soon as every member reads
-// the next one, up to the version that is enabled. A build that does not read the new version cannot come back.
+// StartVersionRaiser starts a goroutine that raises the command version as far as possible whenever
+// this node is the leader. On every node, the goroutine also keeps [enabledVersionFile] up to date.
 func (n *Node) StartVersionRaiser(m *Membership) {
-	members, log := m.State.Watch(fsm.TableMembers, fsm.TableCluster), m.Log
+	stateChanged, log := m.State.Watch(fsm.TableMembers, fsm.TableCluster), m.Log
 	n.loadEnabledVersion(m)
 	n.Go(func(ctx context.Context) {
-		pause := versionRetryDelay
+		backoff := versionRetryDelay
 		for {
-			leader := log.LeaderChanged()
-			next := versionCheckInterval
+			leaderChanged := log.LeaderChanged()
+			delay := versionCheckInterval
 			n.saveEnabledVersion(m)
 			if err := n.raiseVersionIfLeader(ctx); errors.Is(err, errVersionUnconfirmed) {
-				next, pause = pause, min(2*pause, versionCheckInterval)
+				delay, backoff = backoff, min(2*backoff, versionCheckInterval)
 			} else if err != nil && ctx.Err() == nil {
 				n.config.Logger.Info("the command version could not be raised yet", "reason", err)
 			}
+
 			select {
 			case <-ctx.Done():
 				return
-			case <-members:
-				pause = versionRetryDelay
-			case <-leader:
-				pause = versionRetryDelay
-			case <-time.After(next):
+			case <-stateChanged:
+				backoff = versionRetryDelay
+			case <-leaderChanged:
+				backoff = versionRetryDelay
+			case <-time.After(delay):
 			}
 		}
 	})
 }
 
-// raiseVersionIfLeader proposes one command version after the other, while this node leads, the state says
-// that every member reads the next one, and every member confirms it now. The state alone may be out
-// of date: an older build may have been put back, and not have started yet.
+// raiseVersionIfLeader raises the command version one step at a time, for as long as this node is
+// the leader and the next version is both enabled and supported by every member.
 func (n *Node) raiseVersionIfLeader(ctx context.Context) error {
 	for {
+		// CommonVersion is the highest version that all members support according to the state.
 		view := n.View()
 		cluster, ok := view.Cluster()
 		if !ok || !n.IsLeader() || cluster.Version >= min(view.CommonVersion(), n.enabledVersion()) {
 			return nil
 		}
+
+		// The state may be out of date: a member that is down may have been downgraded, and could
+		// not start again after the raise. So every member must also confirm its support now.
 		n.RefreshReports(ctx, view)
 		for m := range view.Members() {
 			if n.reportedMaxVersion(m) <= cluster.Version {
 				return errVersionUnconfirmed
 			}
 		}
+
 		if err := n.proposeVersionRaise(ctx, n.SelfCaller(), cluster.Version+1); err != nil {
 			return err
 		}
 	}
 }
 
+// proposeVersionRaise proposes, on behalf of caller, to raise the command version to version, which
+// must be one above the active version.
 func (n *Node) proposeVersionRaise(ctx context.Context, caller Caller, version uint64) error {
 	if _, err := n.Propose(ctx, n.NewCommand(caller, NewRequestID(), &fsm.VersionRaise{Version: version})); err != nil {
 		return err
 	}
-	n.config.Logger.Info("the command version is raised: builds that do not read it cannot come back", "from", version-1, "to", version)
+	n.config.Logger.Info("the command version is raised: builds that do not read it cannot come back",
+		"from", version-1, "to", version)
 	return nil
 }
 
-// versionWaitTimeout is how long a request waits for the next command version. A leader of a released
-// build raises the version by only one at each check.
+// versionWaitTimeout is how long a request waits for the command version to rise by one step. It
+// exceeds versionCheckInterval because a leader that runs an older release may take only one step
+// per check.
 const versionWaitTimeout = versionCheckInterval + 5*time.Second
 
-// AwaitKindSupport waits for the command version that introduced a kind. It refuses if the version
-// does not come because some member does not read it, or operators have not enabled it.
-func (n *Node) AwaitKindSupport(ctx context.Context, kind fsm.Kind, what string) error {
-	return n.AwaitCommandVersion(ctx, fsm.MinCommandVersion(kind), what)
+// AwaitKindSupport calls [Node.AwaitCommandVersion] for the version that introduced a kind of command.
+func (n *Node) AwaitKindSupport(ctx context.Context, kind fsm.Kind, feature string) error {
+	return n.AwaitCommandVersion(ctx, fsm.MinCommandVersion(kind), feature)
 }
 
-// AwaitCommandVersion is AwaitKindSupport for a field that a later version added to a kind.
-func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, what string) error {
+// AwaitCommandVersion waits until the cluster's command version is at least version. It requires a
+// quorum. Waiting helps when the leader is about to raise the version, as just after a node has joined.
+//
+// It fails with [fsm.WrongState] if operators have not enabled the version, or if the version stops
+// rising because some member does not support it. The message names feature, a phrase such as
+// "dual control", as what is unavailable.
+func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, feature string) error {
 	if _, err := n.LatestView(ctx); err != nil {
 		return err
 	}
-	return n.awaitVersionLocally(ctx, version, what)
+	return n.awaitVersionLocally(ctx, version, feature)
 }
 
-// UpgradeNewCluster gives a new cluster the newest command version of its first node. It leaves a cluster with a DKEK as it
-// is: a node that has not read its log yet takes a repeated Init for an interrupted one.
+// UpgradeNewCluster raises a cluster that this node has just created to the highest command version
+// that the node supports. It waits for the automatic raises, and then performs the remaining ones
+// itself.
 func (n *Node) UpgradeNewCluster(ctx context.Context) error {
 	if err := n.awaitVersionLocally(ctx, min(n.MaxCommandVersion(), fsm.MaxAutoUpgradeVersion), "all commands of this build"); err != nil {
 		return err
@@ -109,23 +132,28 @@ func (n *Node) UpgradeNewCluster(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if _, inUse := view.ProvenSharing(); inUse {
+	// A cluster with a DKEK is not new, and only operators may upgrade it. This case arises if Init is
+	// repeated on a node that has not applied its log yet, and so assumes that Init was interrupted.
+	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 		return nil
 	}
 	_, err = n.UpgradeCommandVersion(ctx, n.SelfCaller())
 	return err
 }
 
-func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, what string) error {
+// awaitVersionLocally is like [Node.AwaitCommandVersion], but watches the local state without first
+// bringing it up to date.
+func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, feature string) error {
 	m, err := n.Membership()
 	if err != nil {
 		return err
 	}
-	timeout := time.NewTimer(versionWaitTimeout)
-	defer timeout.Stop()
-	var reached uint64
+	timer := time.NewTimer(versionWaitTimeout)
+	defer timer.Stop()
+
+	var highestSeen uint64
 	for {
-		changed := m.Log.AppliedChanged()
+		changed := m.Log.AppliedChanged() // before reading the state, so that no change is missed
 		cluster, ok := n.View().Cluster()
 		switch {
 		case !ok:
@@ -136,19 +164,23 @@ func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, what str
 			return &fsm.Error{
 				Code: fsm.WrongState,
 				Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: "+
-					"once all members run this build, enable it with nodectl cluster upgrade", cluster.Version, what),
+					"once all members run this build, enable it with nodectl cluster upgrade",
+					cluster.Version, feature),
 			}
-		case cluster.Version > reached:
-			reached = cluster.Version
-			timeout.Reset(versionWaitTimeout)
+		case cluster.Version > highestSeen:
+			// The timeout applies to each step separately.
+			highestSeen = cluster.Version
+			timer.Reset(versionWaitTimeout)
 		}
+
 		select {
 		case <-changed:
-		case <-timeout.C:
+		case <-timer.C:
 			return &fsm.Error{
 				Code: fsm.WrongState,
-				Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: upgrade the members that status names",
-					cluster.Version, what),
+				Message: fmt.Sprintf(
+					"the cluster is at command version %d, which does not have %s yet: upgrade the members that status names",
+					cluster.Version, feature),
 			}
 		case <-ctx.Done():
 			return ctx.Err()
@@ -156,17 +188,17 @@ func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, what str
 	}
 }
 
-// reportedMaxVersion is the newest command version that a member says it reads now; zero if it does not
-// answer.
+// reportedMaxVersion returns the highest command version that m supports according to its status
+// report. It returns 0 if m is another member and did not send a report when it was last polled.
 func (n *Node) reportedMaxVersion(m *fsm.Member) uint64 {
-	if last := n.CachedReport(m.ID); m.ID != n.ID() && !last.responded {
+	if cached := n.CachedReport(m.ID); m.ID != n.ID() && !cached.responded {
 		return 0
 	}
 	return n.MemberStatus(m.ID).MaxCommandVersion
 }
 
-// MaxCommandVersion is the newest command version that this node reads.
+// MaxCommandVersion returns the highest command version that this node supports.
 func (n *Node) MaxCommandVersion() uint64 { return n.maxCommandVersion.Load() }
 
-// SetMaxVersionForTest makes the node report that it reads commands up to this version, as another build would. It is for tests.
+// SetMaxVersionForTest overrides [Node.MaxCommandVersion], so that a test can imitate another build.
 func (n *Node) SetMaxVersionForTest(version uint64) { n.maxCommandVersion.Store(version) }

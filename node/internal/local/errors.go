@@ -9,50 +9,67 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Errors that a caller of this package can act on, tested with errors.Is. The log's own errors
-// are in log.go of package replog. The replicated state refuses with a *fsm.Error, a device
-// with an *hsm.Error.
+// Errors that callers can test for with [errors.Is]. The errors of the replicated log are defined
+// in package replog. The state machine rejects a command with an *fsm.Error, and a device reports a
+// failure with an *hsm.Error.
 var (
-	// ErrSealed: the node lacks its seal secret or PIN; it answers health and
-	// status and nothing else.
+	// ErrSealed indicates that the node is missing a secret that it needs to operate: either its
+	// seal secret, which decrypts its files, or the PIN of its device.
 	ErrSealed = errors.New("node: sealed")
-	// ErrNoCluster: the node is in no cluster yet.
+
+	// ErrNoCluster indicates that the node has neither created nor joined a cluster.
 	ErrNoCluster = errors.New("node: in no cluster yet: init one, or join one by token")
-	// ErrHasCluster: the node is in a cluster already.
+
+	// ErrHasCluster indicates that the node cannot create or join a cluster, because it is in one.
 	ErrHasCluster = errors.New("node: in a cluster already: a node joins another one only with an empty data folder")
-	// ErrStale: no contact to a quorum for longer than the policy allows.
+
+	// ErrStale indicates that the node has been out of contact with a quorum for longer than the
+	// policy allows, so that its state is too old to authorise key operations.
 	ErrStale = errors.New("node: no contact to a quorum for longer than the policy allows")
-	// ErrNoDKEK: the cluster has no proven DKEK yet.
+
+	// ErrNoDKEK indicates that the cluster has no proven DKEK yet.
 	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: run dkek create, or dkek import for existing keys")
-	// ErrNotHere: the key cannot be used on this node and no other was reached.
+
+	// ErrNotHere indicates that a key is unavailable: this node's device cannot use it, and the
+	// operation could not be forwarded to a node whose device can.
 	ErrNotHere = errors.New("node: no device that holds this key was reached")
-	// ErrForbidden: the caller's role does not allow this.
+
+	// ErrForbidden indicates that the caller is unknown, or that its role does not allow the request.
 	ErrForbidden = errors.New("node: not allowed")
-	// ErrInUse: another process has the data folder open.
+
+	// ErrInUse indicates that another process has the data directory open.
 	ErrInUse = datadir.ErrInUse
 )
 
-// ErrStateNotLoaded: a member that has just started reads its log only once a leader
-// has told it how much of it is committed. Until then its state is empty.
-var ErrStateNotLoaded = fmt.Errorf("node: this node has read nothing of its cluster's state since it started: %w", replog.ErrNoLeader)
+// ErrStateNotLoaded indicates that the node's copy of the replicated state is still empty. After a
+// start, a member applies its log only once a leader has told it how much of the log is committed.
+// The error therefore wraps [replog.ErrNoLeader].
+var ErrStateNotLoaded = fmt.Errorf("node: this node has read nothing of its cluster's state since it started: %w",
+	replog.ErrNoLeader)
 
-// ErrCatchingUp: there is a leader, but this node does not have all of the cluster's state yet.
-var ErrCatchingUp = errors.New("node: this node has not read all of its cluster's state since it started: wait, it does so by itself")
+// ErrCatchingUp indicates that there is a leader, but that this node has not yet applied all the
+// commands that were committed before it started.
+var ErrCatchingUp = errors.New(
+	"node: this node has not read all of its cluster's state since it started: wait, it does so by itself")
 
-// ErrBackupTooOld: the program around this node was restored to a state without a cluster.
-var ErrBackupTooOld = errors.New("the host was restored from a backup from before the custodians had a cluster, which has none of their keys: " +
-	"restore a later backup (unless the host left the custodians' section out of a snapshot: correct that first)")
+// ErrBackupTooOld indicates that the host program, whose log holds the replicated state, was
+// restored from a backup that predates the creation of the cluster.
+var ErrBackupTooOld = errors.New(
+	"the host was restored from a backup from before the custodians had a cluster, which has none of their keys: " +
+		"restore a later backup (unless the host left the custodians' section out of a snapshot: correct that first)")
 
-// ErrStarting: the node has not read its identity yet.
+// ErrStarting indicates that the node is sealed because it is still starting. It wraps [ErrSealed].
 var ErrStarting = fmt.Errorf("%w: it is starting", ErrSealed)
 
-// ErrUnchanged: no ceremony was opened, because it would set what is already in force.
+// ErrUnchanged indicates that no ceremony was opened, because the requested setting is already active.
 var ErrUnchanged = errors.New("node: this is already in force, so no ceremony was opened")
 
-// ErrTooFewShares: the holders that can be reached are too few to put the DKEK together.
+// ErrTooFewShares indicates that too few holders are available to reconstruct the DKEK.
 var ErrTooFewShares = errors.New("too few shares")
 
-// TooFewSharesError returns the error, matching [ErrTooFewShares], for fewer reachable holders than the threshold.
-func TooFewSharesError(able, threshold int) error {
-	return fmt.Errorf("node: %s reached that can give a share, and it takes %d: %w", words.Count(able, "holder was", "holders were"), threshold, ErrTooFewShares)
+// TooFewSharesError returns an error that wraps [ErrTooFewShares]. It states how many holders are
+// available to supply a share, and how many are needed.
+func TooFewSharesError(available, threshold int) error {
+	return fmt.Errorf("node: %s reached that can give a share, and it takes %d: %w",
+		words.Count(available, "holder was", "holders were"), threshold, ErrTooFewShares)
 }

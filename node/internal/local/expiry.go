@@ -10,29 +10,44 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// leaderClockMargin is how far this node's estimate of the leader's clock may be wrong.
+// Ceremonies and join tokens have an expiry time. The state machine checks it against the log time,
+// which follows the leader's clock. A node that acts on a ceremony also checks it against its own
+// clock. This file chooses expiry times that work even if one clock is wrong, and adds warnings
+// about wrong clocks to the errors that report an expiry.
+
+// leaderClockMargin allows for the error in this node's estimate of the leader's clock.
 const leaderClockMargin = time.Second
 
-// ComputeExpiry is when something that begins now and lasts for d expires, in the log's time. It
-// counts from the latest time by which a node may check the expiry: the log's time, which
-// follows the leader's clock, this node's clock, and the median of the members' clocks. The
-// state refuses an expiry that is further away than most, so it is never later than that.
-func (n *Node) ComputeExpiry(view *fsm.View, d, most time.Duration) int64 {
-	c := n.ClockComparison(view)
-	logTime, known := time.UnixMilli(view.Time()), false
-	for _, m := range c.members {
+// ComputeExpiry returns the expiry time, in Unix milliseconds, of something that is created now and
+// should last for ttl.
+//
+// The ttl counts from the latest of the log time, the leader's clock, this node's clock and the
+// median of the members' clocks. If it counted from this node's clock alone and the leader's clock
+// were ahead, the result could have expired before it is committed.
+//
+// The state machine rejects an expiry that is more than maxTTL after the log time. If the leader's
+// clock is known, the result is therefore capped just below that limit.
+func (n *Node) ComputeExpiry(view *fsm.View, ttl, maxTTL time.Duration) int64 {
+	clocks := n.ClockComparison(view)
+
+	// Estimate the log time of the next command. The log time stands still while the log is idle,
+	// and jumps to the leader's clock with the next entry.
+	logTime, leaderKnown := time.UnixMilli(view.Time()), false
+	for _, m := range clocks.members {
 		if m.isLeader {
-			known = true
-			logTime = maxTime(logTime, c.now.Add(m.offset))
+			leaderKnown = true
+			logTime = maxTime(logTime, clocks.now.Add(m.offset))
 		}
 	}
-	end := maxTime(maxTime(c.now, logTime), c.now.Add(c.MedianOffset)).Add(d)
-	if limit := logTime.Add(most - leaderClockMargin); known && end.After(limit) {
-		end = limit
+
+	expiry := maxTime(maxTime(clocks.now, logTime), clocks.now.Add(clocks.MedianOffset)).Add(ttl)
+	if limit := logTime.Add(maxTTL - leaderClockMargin); leaderKnown && expiry.After(limit) {
+		expiry = limit
 	}
-	return end.UnixMilli()
+	return expiry.UnixMilli()
 }
 
+// maxTime returns the later of x and y.
 func maxTime(x, y time.Time) time.Time {
 	if x.After(y) {
 		return x
@@ -40,47 +55,55 @@ func maxTime(x, y time.Time) time.Time {
 	return y
 }
 
-// addClockWarnings adds to an error about an expiry which clocks are wrong: the expiry may have been
-// set by one of them.
-func (n *Node) addClockWarnings(refused *fsm.Error) *fsm.Error {
-	if refused.Code != fsm.Expired {
-		return refused
+// addClockWarnings returns a copy of an [fsm.Expired] error with [Node.ClockWarnings] appended,
+// since a wrong clock may be the real cause. It returns err itself if err has another code, or if
+// there are no warnings.
+func (n *Node) addClockWarnings(err *fsm.Error) *fsm.Error {
+	if err.Code != fsm.Expired {
+		return err
 	}
-	wrong := n.ClockWarnings()
-	if wrong == "" {
-		return refused
+	warnings := n.ClockWarnings()
+	if warnings == "" {
+		return err
 	}
-	return &fsm.Error{Code: fsm.Expired, Message: refused.Message + ": " + wrong}
+	return &fsm.Error{Code: fsm.Expired, Message: err.Message + ": " + warnings}
 }
 
-// explainRefusal is addClockWarnings after asking for the clocks again: one may have been set a moment ago.
-func (n *Node) explainRefusal(ctx context.Context, refused *fsm.Error) error {
-	if refused.Code == fsm.Expired {
+// explainRefusal is like [Node.addClockWarnings], but for an [fsm.Expired] error it first polls the
+// members' clocks again, because one of them may have been changed a moment ago.
+func (n *Node) explainRefusal(ctx context.Context, err *fsm.Error) error {
+	if err.Code == fsm.Expired {
 		n.RefreshReports(ctx, n.View())
 	}
-	return n.addClockWarnings(refused)
+	return n.addClockWarnings(err)
 }
 
-// ClockWarnings says which clocks are wrong in one line; empty where none is.
+// ClockWarnings returns the warnings about wrong clocks as a single line, or "" if there are none.
 func (n *Node) ClockWarnings() string {
 	clocks := n.ClockComparison(n.View())
 	return strings.Join(clocks.Warnings(), "; ")
 }
 
-// ExpiredError says by which time something has expired: the log's, this node's own, or both.
-func (n *Node) ExpiredError(view *fsm.View, what string, expires int64) error {
-	late := func(now int64) time.Duration {
-		return (time.Duration(now-expires) * time.Millisecond).Round(time.Second)
+// ExpiredError returns an [fsm.Expired] error for something that the caller has found to be expired.
+// The subject names it, as in "ceremony 1a2b", and expiry is its expiry time in Unix milliseconds.
+//
+// This node's clock and the log time can disagree on whether it has expired, so the message cites both.
+func (n *Node) ExpiredError(view *fsm.View, subject string, expiry int64) error {
+	// overdue returns how long before now the subject expired. It is negative if time is left.
+	overdue := func(now int64) time.Duration {
+		return (time.Duration(now-expiry) * time.Millisecond).Round(time.Second)
 	}
-	own, log := late(n.Now().UnixMilli()), late(view.Time())
-	said := fmt.Sprintf("%s expired %v ago by the clock of %s, and %v ago by the log's time", what, words.Duration(own), n.config.Name, words.Duration(log))
+	byClock, byLog := overdue(n.Now().UnixMilli()), overdue(view.Time())
+
+	message := fmt.Sprintf("%s expired %v ago by the clock of %s, and %v ago by the log's time",
+		subject, words.Duration(byClock), n.config.Name, words.Duration(byLog))
 	switch {
-	case log <= 0:
-		said = fmt.Sprintf("%s expired %v ago by the clock of %s; by the log's time it has %v left",
-			what, words.Duration(own), n.config.Name, words.Duration(-log))
-	case own <= 0:
-		said = fmt.Sprintf("%s expired %v ago by the log's time; by the clock of %s it has %v left",
-			what, words.Duration(log), n.config.Name, words.Duration(-own))
+	case byLog <= 0:
+		message = fmt.Sprintf("%s expired %v ago by the clock of %s; by the log's time it has %v left",
+			subject, words.Duration(byClock), n.config.Name, words.Duration(-byLog))
+	case byClock <= 0:
+		message = fmt.Sprintf("%s expired %v ago by the log's time; by the clock of %s it has %v left",
+			subject, words.Duration(byLog), n.config.Name, words.Duration(-byClock))
 	}
-	return n.addClockWarnings(&fsm.Error{Code: fsm.Expired, Message: said})
+	return n.addClockWarnings(&fsm.Error{Code: fsm.Expired, Message: message})
 }

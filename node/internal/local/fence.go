@@ -6,18 +6,24 @@ import (
 	"io/fs"
 )
 
-// FencedFile is an empty file that exists on a node that is fenced.
+// When a cluster has lost its majority, the operators can recover it from the surviving members and
+// declare the others lost. A lost node may later turn out to be running after all. Once it has verified
+// that the recovered cluster runs without it, the node fences itself: it stops serving, but retains its
+// data so that keys can be rescued from it. Package recovery performs the verification.
+
+// FencedFile is the name of an empty file whose existence records that the node is fenced.
 const FencedFile = "fenced"
 
-// ErrFenced is returned for key operations, changes and erasures on a node that a recovery has declared lost.
+// ErrFenced is the error with which a fenced node refuses key operations, proposals and erasures.
 var ErrFenced = errors.New("node: this node is fenced: the operators declared it lost, " +
 	"and the recovered cluster runs without it")
 
-// FencedErr returns [ErrFenced] if this node has verified that a recovered cluster runs without it, and otherwise nil.
+// FencedErr returns [ErrFenced] if this node is fenced, and nil otherwise.
 //
-// A fenced node misses the recovered cluster's revocations, so it must not use keys, propose commands or release
-// shares. It may hold the only copy of an acknowledged key, so it must not erase anything either. It still takes part
-// in Raft, because a backup needs a majority.
+// A fenced node does not learn of revocations in the recovered cluster, so it must not use keys,
+// propose commands or release shares. It may hold the only copy of a key whose creation was
+// acknowledged, so it must not erase anything either. It still takes part in its old Raft group,
+// because taking a backup of that group's state requires a majority.
 func (n *Node) FencedErr() error {
 	if n.fenced.Load() {
 		return ErrFenced
@@ -25,19 +31,20 @@ func (n *Node) FencedErr() error {
 	return nil
 }
 
-// Fence fences this node and persists that. If the file cannot be written, the node is fenced only until it restarts,
-// and the caller should retry.
+// Fence fences this node and creates [FencedFile]. It is idempotent. If the file cannot be written,
+// the node is fenced only until it restarts, and the caller should retry.
 func (n *Node) Fence() error {
 	if !n.fenced.Swap(true) {
 		n.Logger().Error("key operations and changes are refused from now on", "reason", ErrFenced)
 	}
 	if _, err := n.Files().Read(FencedFile); err == nil {
-		return nil
+		return nil // an earlier call has created the file
 	}
 	return n.Files().Write(FencedFile, nil)
 }
 
-// LoadFence restores the fence after a restart. It must be called before the node enters its cluster.
+// LoadFence fences the node if [FencedFile] exists, so that a restart does not lift the fence. It
+// must be called before [Node.EnterCluster].
 func (n *Node) LoadFence() error {
 	_, err := n.Files().Read(FencedFile)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -15,59 +15,77 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// A node authorises key operations from its local copy of the replicated state, so that it can keep
+// serving while it is cut off from the quorum. That copy may be missing a revocation, however, so
+// the policy limits how old it may be ([fsm.Policy.StaleTime], called the staleness limit here).
+//
+// The age of the state is the time since a quorum last confirmed it. A confirmation is a successful
+// proposal or read barrier ([Node.LatestView]). Either one proves that the local state contains
+// every command that had been acknowledged when it began. [Node.ConfirmStateLoop] obtains
+// confirmations in the background, and [Node.RecentView] enforces the limit.
+
 const (
-	// confirmInterval is how often a node has a quorum confirm its state.
+	// confirmInterval is the normal delay between two background confirmations.
 	confirmInterval = 10 * time.Second
-	// confirmTimeout is how long it waits for the confirmation.
+
+	// confirmTimeout is how long a background confirmation may take.
 	confirmTimeout = 5 * time.Second
-	// quickConfirmTimeout is how long the use of a key waits for a quorum before it is refused as
-	// stale. It is also the pause between attempts until a quorum has confirmed the state for
-	// the first time.
+
+	// quickConfirmTimeout is how long a key operation waits for a confirmation before it is
+	// refused. It is also the delay between background attempts until the first one succeeds.
 	quickConfirmTimeout = time.Second
-	// catchUpTimeout is how long an unseal waits for the commands that the node has missed. A leader
-	// pauses for up to 10 seconds between its attempts to send them to a member that was away.
+
+	// catchUpTimeout is how long an unseal request waits for the commands that the node has missed.
+	// A leader backs off for up to 10 seconds between attempts to reach a member that was down.
 	catchUpTimeout = 20 * time.Second
 )
 
-// freshnessTracker remembers when a quorum last confirmed that the local state was complete. The state's
-// age is the larger of its ages by the monotonic clock and by the wall clock. So the state does
-// not become younger when the machine's clock is set, nor while the machine sleeps, when the
-// monotonic clock stops.
+// freshnessTracker records when a quorum last confirmed the local state.
 type freshnessTracker struct {
-	now         func() time.Time // the node's clock
-	startedAt   dualTime         // the start
-	confirmedAt atomic.Pointer[dualTime]
-	barrierErr  atomic.Pointer[error] // why the last question was not answered; nil: it was
+	now         func() time.Time         // the node's wall clock
+	startedAt   dualTime                 // when tracking began
+	confirmedAt atomic.Pointer[dualTime] // nil until the first confirmation
+	barrierErr  atomic.Pointer[error]    // error of the latest call of Node.confirmState; nil if it succeeded
 }
 
-// dualTime is a time by the monotonic clock and by the wall clock.
+// dualTime is one instant as read from both the monotonic clock and the node's wall clock. Neither
+// clock is enough to measure an age: the wall clock can be set back, and the monotonic clock stops
+// while the machine is suspended.
+//
+// The wall time is passed through Round(0), which strips its monotonic reading.
 type dualTime struct{ monotonic, wall time.Time }
 
-func (m dualTime) age(now func() time.Time) time.Duration {
-	return max(time.Since(m.monotonic), now().Round(0).Sub(m.wall))
+// age returns the time elapsed since t, by whichever clock has advanced more. now is the wall clock.
+func (t dualTime) age(now func() time.Time) time.Duration {
+	return max(time.Since(t.monotonic), now().Round(0).Sub(t.wall))
 }
 
-func (c *freshnessTracker) start(now func() time.Time) {
-	c.now = now
-	c.startedAt = c.timestamp()
+// start initialises the tracker with the node's wall clock.
+func (f *freshnessTracker) start(now func() time.Time) {
+	f.now = now
+	f.startedAt = f.timestamp()
 }
 
-// timestamp is the time of a question whose answer will confirm the state.
-func (c *freshnessTracker) timestamp() dualTime { return dualTime{time.Now(), c.now().Round(0)} }
+// timestamp returns the current time, for a later call of recordConfirmation.
+func (f *freshnessTracker) timestamp() dualTime { return dualTime{time.Now(), f.now().Round(0)} }
 
-// recordConfirmation records that the state was confirmed by the answer to a question asked at that time.
-func (c *freshnessTracker) recordConfirmation(asked dualTime) {
+// recordConfirmation records the success of a proposal or read barrier that began at requestedAt.
+// The start is what counts, because the response may have been delayed for any length of time.
+// Concurrent requests can complete out of order, so the recorded time only moves forward.
+func (f *freshnessTracker) recordConfirmation(requestedAt dualTime) {
 	for {
-		last := c.confirmedAt.Load()
-		if last != nil && !last.monotonic.Before(asked.monotonic) || c.confirmedAt.CompareAndSwap(last, &asked) {
+		last := f.confirmedAt.Load()
+		if last != nil && !last.monotonic.Before(requestedAt.monotonic) || f.confirmedAt.CompareAndSwap(last, &requestedAt) {
 			return
 		}
 	}
 }
 
-// ViewAge is how old the local state may be. Until a quorum confirms the state after a start, its
-// age counts from the newest command in it, by the wall clock: a restart must not make a state
-// younger.
+// ViewAge returns the time since a quorum last confirmed the local state.
+//
+// If there has been no confirmation since the node started, ViewAge returns the time since the last
+// command in view, or since the start if that is longer. Counting from the start alone would let a
+// restart make an old state look recent.
 func (n *Node) ViewAge(view *fsm.View) time.Duration {
 	if last := n.freshness.confirmedAt.Load(); last != nil {
 		return last.age(n.freshness.now)
@@ -75,29 +93,33 @@ func (n *Node) ViewAge(view *fsm.View) time.Duration {
 	return max(n.freshness.startedAt.age(n.freshness.now), n.Now().Sub(time.UnixMilli(view.Time())))
 }
 
-// ConfirmedSinceStart reports whether a quorum has confirmed the state since the start. Until then the state
-// may lack what the cluster did while this node was down.
+// ConfirmedSinceStart reports whether a quorum has confirmed the state since the node started.
+// Until then, the state may be missing commands that were committed while the node was down.
 func (n *Node) ConfirmedSinceStart() bool { return n.freshness.confirmedAt.Load() != nil }
 
-// ConfirmStateLoop asks for a read barrier at regular intervals.
+// ConfirmStateLoop confirms the state periodically, and returns when ctx is cancelled. It retries
+// quickly until the first confirmation has succeeded.
 func (n *Node) ConfirmStateLoop(ctx context.Context) {
-	for pause := time.Duration(0); wait.Sleep(ctx, pause); {
-		if pause = quickConfirmTimeout; n.confirmState(ctx, confirmTimeout) == nil || n.ConfirmedSinceStart() {
-			pause = n.nextConfirmDelay()
+	for delay := time.Duration(0); wait.Sleep(ctx, delay); {
+		if delay = quickConfirmTimeout; n.confirmState(ctx, confirmTimeout) == nil || n.ConfirmedSinceStart() {
+			delay = n.nextConfirmDelay()
 		}
 	}
 }
 
-// AwaitCatchUp waits until a quorum has confirmed the state for the first time since the start. It returns early if
-// there is no quorum.
+// AwaitCatchUp waits for the first confirmation since the node started. It gives up if there is no
+// quorum, or after [catchUpTimeout].
 func (n *Node) AwaitCatchUp(ctx context.Context) {
 	if !n.ConfirmedSinceStart() && n.AwaitQuorum(ctx) {
-		_ = n.confirmState(ctx, catchUpTimeout) // the node's health shows the error
+		_ = n.confirmState(ctx, catchUpTimeout) // a failure shows in the node's health status
 	}
 }
 
-// nextConfirmDelay is confirmInterval, or longer if each barrier costs a host's log an entry. A node that
-// is cut off then uses keys for up to a 60th less than the policy allows, and never for longer.
+// nextConfirmDelay returns the delay until the next background confirmation.
+//
+// That is normally [confirmInterval]. But if the node uses its host program's log, each read barrier
+// may append an entry to that log, and the delay is then extended to a 60th of the staleness limit. As
+// a result, a node that is cut off may stop serving that much earlier, but not later.
 func (n *Node) nextConfirmDelay() time.Duration {
 	cluster, ok := n.View().Cluster()
 	log, hosted := n.HostLog()
@@ -110,11 +132,11 @@ func (n *Node) nextConfirmDelay() time.Duration {
 	return max(confirmInterval, cluster.Policy.StaleTime()/60)
 }
 
-// confirmState asks for one read barrier.
-func (n *Node) confirmState(ctx context.Context, wait time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(wait))
+// confirmState performs one read barrier, and stores its outcome for [Node.StaleErr].
+func (n *Node) confirmState(ctx context.Context, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(timeout))
 	defer cancel()
-	_, err := n.LatestView(ctx)
+	_, err := n.LatestView(ctx) // records the confirmation
 	if err != nil {
 		n.freshness.barrierErr.Store(&err)
 	} else {
@@ -123,24 +145,32 @@ func (n *Node) confirmState(ctx context.Context, wait time.Duration) error {
 	return err
 }
 
-// StaleErr returns an [ErrStale] if the use of a key would find the state too old, as far as this node
-// knows without a question. It is for a node that was in contact since its start, or whose host was
-// restored.
+// StaleErr returns an error that wraps [ErrStale] if a key operation would probably be refused
+// because the state is too old. It contacts no other member, and so suits health checks.
+//
+// It is meant for a node whose state has been confirmed since the start, or cannot be confirmed
+// because its host program was restored from a backup.
 func (n *Node) StaleErr(view *fsm.View) error {
 	cluster, _ := view.Cluster()
-	limit, age, why := cluster.Policy.StaleTime(), n.ViewAge(view), n.freshness.barrierErr.Load()
-	if why == nil || age <= limit || age <= n.nextConfirmDelay()+n.ScaleTimeout(confirmTimeout) { // the next question may be answered
+	limit, age, barrierErr := cluster.Policy.StaleTime(), n.ViewAge(view), n.freshness.barrierErr.Load()
+	// Even if the limit is very short, allow time for one more background confirmation to succeed.
+	if barrierErr == nil || age <= limit || age <= n.nextConfirmDelay()+n.ScaleTimeout(confirmTimeout) {
 		return nil
 	}
-	return staleError(age, limit, *why)
+	return staleError(age, limit, *barrierErr)
 }
 
-func staleError(age, limit time.Duration, why error) error {
-	return fmt.Errorf("%w: the last was %v ago, the policy allows %v: %w", ErrStale, words.Duration(age.Round(time.Second)), words.Duration(limit), why)
+// staleError returns an error that wraps both [ErrStale] and the error of the failed read barrier.
+func staleError(age, limit time.Duration, barrierErr error) error {
+	return fmt.Errorf("%w: the last was %v ago, the policy allows %v: %w",
+		ErrStale, words.Duration(age.Round(time.Second)), words.Duration(limit), barrierErr)
 }
 
-// RecentView returns a state that may be acted on, and how old it may be, or
-// [ErrStale] or [ErrFenced].
+// RecentView returns a view that is recent enough to authorise a key operation, and its age.
+//
+// If the local state is older than the staleness limit, RecentView tries to confirm it, and returns an
+// error that wraps [ErrStale] if that fails. It also fails if the node is fenced ([ErrFenced]), has not
+// loaded its state ([Node.AwaitLoadedView]), or has a restored state that no quorum has accepted.
 func (n *Node) RecentView(ctx context.Context) (*fsm.View, time.Duration, error) {
 	if err := n.FencedErr(); err != nil {
 		return nil, 0, err
@@ -149,71 +179,85 @@ func (n *Node) RecentView(ctx context.Context) (*fsm.View, time.Duration, error)
 	if err != nil {
 		return nil, 0, err
 	}
-	if n.isRestorePending() { // the others may have given it up, and revoked what it allows
+	if n.isRestorePending() {
+		// The other members may have abandoned the restore, and revoked permissions that the
+		// restored state still grants.
 		if err := n.confirmAfterRestore(ctx); err != nil {
 			return nil, 0, err
 		}
 		view = n.View()
 	}
+
 	cluster, _ := view.Cluster()
 	limit := cluster.Policy.StaleTime()
 	age := n.ViewAge(view)
 	if age <= limit {
 		return view, age, nil
 	}
-	n.AwaitQuorum(ctx)
+
+	n.AwaitQuorum(ctx) // the first election can take longer than quickConfirmTimeout
 	if err := n.confirmState(ctx, quickConfirmTimeout); err != nil {
 		return nil, age, staleError(age, limit, err)
 	}
 	return n.View(), 0, nil
 }
 
-// confirmAfterRestore waits a little for the first leader after a restore, however long there has been none: the other members
-// may just have started.
+// confirmAfterRestore waits briefly for the first leader after a restore, and then confirms the
+// state. Unlike [Node.AwaitQuorum], it waits even if there has been no leader for a long time,
+// because the other members may only just have been started.
 func (n *Node) confirmAfterRestore(ctx context.Context) error {
-	election, cancel := context.WithTimeout(ctx, n.ScaleTimeout(confirmTimeout))
+	electionCtx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(confirmTimeout))
 	defer cancel()
-	for !n.hasLeader() && wait.Sleep(election, quickConfirmTimeout/20) {
+	for !n.hasLeader() && wait.Sleep(electionCtx, quickConfirmTimeout/20) {
 	}
 	return n.confirmState(ctx, quickConfirmTimeout)
 }
 
+// isRestorePending reports whether the node's own Raft log was restored from a backup, and the
+// restore has not taken effect yet. It takes effect once a majority of the voters run with the
+// restored log.
 func (n *Node) isRestorePending() bool {
 	if m := n.membership.Load(); m != nil && !n.ConfirmedSinceStart() {
-		own, ok := m.Log.(*replog.Raft)
-		return ok && own.IsRestorePending()
+		raftLog, ok := m.Log.(*replog.Raft)
+		return ok && raftLog.IsRestorePending()
 	}
 	return false
 }
 
-// AwaitLoadedView returns the local state. After a start the state may be empty, or a client or a key's
-// newest version may be missing, as the log was read only in part. So Known first waits for a
-// read barrier if the state is empty, or if there is a leader and no quorum has confirmed the
-// state yet. If the program around this node was restored, no quorum will: the state from before is
-// then used as without a quorum.
+// AwaitLoadedView returns the local state once the node has loaded as much of it as it can.
+//
+// Just after a start, the node may have applied only part of its log, so that the state is empty or is
+// missing a client or the newest version of a key. AwaitLoadedView therefore performs a read barrier if
+// the state is empty, or if it is unconfirmed and there is a leader that could confirm it.
+//
+// If the barrier fails, the error normally wraps [ErrCatchingUp] or [ErrStateNotLoaded].
 func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 	view := n.View()
-	_, some := view.Cluster()
-	if some && (n.ConfirmedSinceStart() || !n.hasLeader()) {
+	_, hasState := view.Cluster()
+	if hasState && (n.ConfirmedSinceStart() || !n.hasLeader()) {
 		return view, nil
 	}
-	n.AwaitQuorum(ctx) // an election can take longer than touch waits
+
+	n.AwaitQuorum(ctx) // the first election can take longer than quickConfirmTimeout
 	if err := n.confirmState(ctx, quickConfirmTimeout); err != nil {
-		if putBack := (*hostlog.HostRestoredError)(nil); errors.As(err, &putBack) {
+		if restoredErr := (*hostlog.HostRestoredError)(nil); errors.As(err, &restoredErr) {
+			// The host program was restored from a backup, and no barrier can succeed until the
+			// operators act. Use the state from before the restore, as if there were no quorum.
 			view = n.View()
-			if _, some = view.Cluster(); some {
+			if _, hasState = view.Cluster(); hasState {
 				return view, nil
 			}
-			return nil, err // waiting does not help
+			return nil, err // not ErrStateNotLoaded, because waiting would not help
 		}
-		if some {
+		if hasState {
 			return nil, fmt.Errorf("%w: %w", ErrCatchingUp, err)
 		}
-		if why := n.hostStateErr(); why != nil {
-			return nil, why
+		if hostErr := n.hostStateErr(); hostErr != nil {
+			return nil, hostErr
 		}
 		return nil, fmt.Errorf("%w: %w", ErrStateNotLoaded, err)
 	}
+
 	view = n.View()
 	if _, ok := view.Cluster(); !ok {
 		return nil, ErrStateNotLoaded
@@ -221,8 +265,8 @@ func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 	return view, nil
 }
 
-// hasLeader reports whether there is a leader. Unlike the answer of HasQuorum, this is known before
-// the first entry is read.
+// hasLeader reports whether the node knows a leader. After a start, this is true before the
+// leader's first entry is applied, whereas [Node.HasQuorum] may become true only later.
 func (n *Node) hasLeader() bool {
 	_, ok := n.Leader()
 	return ok

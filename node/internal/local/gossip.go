@@ -8,58 +8,67 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// gossipState is what gossip believes about the other members. It is only a hint which member to
-// try first, and the status shows it.
+// gossipState records which members are alive according to the gossip protocol, a failure detector
+// that runs independently of Raft. The information is only a hint, for choosing which member to try
+// first and for status displays.
+//
+// In the gossip protocol, a member's name is its node ID in hexadecimal.
 type gossipState struct {
-	mu        sync.Mutex
-	lastEvent map[string]transport.GossipEventKind // by node ID
+	mu        sync.Mutex                           // guards the other fields
+	lastEvent map[string]transport.GossipEventKind // PeerAlive or PeerDead, by gossip name
 
-	service *transport.Gossip // nil before it runs
+	service *transport.Gossip // nil until StartGossip has succeeded
 }
 
-// GossipScore is gossip's measure of this node's health: 0 is healthy, and more is worse.
+// GossipScore returns the gossip protocol's estimate of this node's own health. Zero is healthy,
+// and the score rises when the node's probes go unanswered. It is zero before [Node.StartGossip].
 func (n *Node) GossipScore() int {
-	b := &n.gossip
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.service == nil {
+	g := &n.gossip
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.service == nil {
 		return 0
 	}
-	return b.service.HealthScore()
+	return g.service.HealthScore()
 }
 
-func (b *gossipState) recordEvent(event transport.GossipEvent) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.lastEvent == nil {
-		b.lastEvent = map[string]transport.GossipEventKind{}
+// recordEvent records that a member was found to be alive or dead. It ignores changes of metadata.
+func (g *gossipState) recordEvent(event transport.GossipEvent) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.lastEvent == nil {
+		g.lastEvent = map[string]transport.GossipEventKind{}
 	}
 	if event.Kind != transport.PeerMetaChanged {
-		b.lastEvent[event.Name] = event.Kind
+		g.lastEvent[event.Name] = event.Kind
 	}
 }
 
-// isPresumedAlive reports whether a member is believed to answer. It is true for a member that gossip
-// has not mentioned yet: trying costs little.
-func (b *gossipState) isPresumedAlive(id dkek.NodeID) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	kind, known := b.lastEvent[id.String()]
+// isPresumedAlive reports whether a member is alive according to its latest event. A member without
+// any event is presumed alive, because trying to reach it costs little.
+func (g *gossipState) isPresumedAlive(id dkek.NodeID) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	kind, known := g.lastEvent[id.String()]
 	return !known || kind == transport.PeerAlive
 }
 
-// IsAliveInGossip reports whether gossip has said that a member answers.
+// IsAliveInGossip reports whether a member is alive according to its latest gossip event. It
+// returns false if there has been no event for the member.
 func (n *Node) IsAliveInGossip(id dkek.NodeID) bool {
-	b := &n.gossip
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.lastEvent[id.String()] == transport.PeerAlive
+	g := &n.gossip
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.lastEvent[id.String()] == transport.PeerAlive
 }
 
-// StartGossip lets this node gossip with the other members, over its streams to them.
+// StartGossip starts the gossip protocol on the node's port, which [Node.Listen] must have opened.
+// The gossip peers are the members in the current state of m.
 func (n *Node) StartGossip(m *Membership) error {
-	gossip, err := n.server.StartGossip(transport.GossipConfig{
-		Name: n.ID().String(), Meta: []byte(n.config.AdvertiseAddress), Logger: n.config.Logger,
+	service, err := n.server.StartGossip(transport.GossipConfig{
+		Name:   n.ID().String(),
+		Meta:   []byte(n.config.AdvertiseAddress),
+		Logger: n.config.Logger,
 		MemberNames: func() []string {
 			var names []string
 			for member := range m.State.State().Members() {
@@ -76,26 +85,30 @@ func (n *Node) StartGossip(m *Membership) error {
 			if !ok {
 				return transport.Peer{}, false
 			}
-			return transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: NormaliseAddress(member.Addr)}, true
+			return transport.Peer{
+				Fingerprint: transport.Fingerprint(member.Fingerprint),
+				Addr:        NormaliseAddress(member.Addr),
+			}, true
 		},
 		Notify: n.gossip.recordEvent,
 	})
 	if err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
+
 	n.gossip.mu.Lock()
-	n.gossip.service = gossip
+	n.gossip.service = service
 	n.gossip.mu.Unlock()
 	return nil
 }
 
-// StopGossip ends what StartGossip began, if anything.
+// StopGossip stops the gossip protocol. It does nothing if the protocol was not started.
 func (n *Node) StopGossip() error {
 	n.gossip.mu.Lock()
-	gossip := n.gossip.service
+	service := n.gossip.service
 	n.gossip.mu.Unlock()
-	if gossip == nil {
+	if service == nil {
 		return nil
 	}
-	return gossip.Close()
+	return service.Close()
 }

@@ -7,36 +7,50 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// RecentViewForHost is Fresh for the program that embeds this node.
+// RecentViewForHost returns the view that authorises a key operation of the host program, and the
+// age of that view. It is like [Node.RecentView], which fails if the local state is too old and a
+// read barrier cannot refresh it, but it makes one exception in order to avoid a deadlock.
 //
-// If the log of that program is encrypted with a key of the cluster, the next entry needs the key,
-// and every read barrier needs that entry. So if the log has a leader and still gives no barrier,
-// the program may use keys by the last state that this node knows, however old. It has the memory
-// of this node anyway. Without a leader there is no next entry, and Fresh has the last word: a
-// member that was cut off or removed stops using keys.
+// The node may replicate its state through the host program's log, and the program may encrypt that
+// log with one of the cluster's keys. Writing the next log entry then needs a key operation, the
+// key operation needs a read barrier, and the barrier needs the next log entry.
+//
+// So if RecentView fails although the host's log has a leader, RecentViewForHost falls back to the
+// local state, however old it is. This gives the program no new power, since it shares its memory with
+// the node anyway. Without a leader there is no next entry and thus no deadlock, and the result of
+// RecentView stands. A member that was cut off or removed therefore still stops using keys.
+//
+// The fallback also applies to a fenced node, so the caller must check [Node.FencedErr] first.
 func (n *Node) RecentViewForHost(ctx context.Context) (*fsm.View, time.Duration, error) {
-	if asked := n.hostFallbackAt.Load(); asked != nil && time.Since(*asked) < confirmInterval && n.hostMayUseStaleState() {
+	// The host's log waits for these operations. For a while after a fallback, do not make each of
+	// them wait for another read barrier to time out.
+	if fallbackAt := n.hostFallbackAt.Load(); fallbackAt != nil && time.Since(*fallbackAt) < confirmInterval && n.hostMayUseStaleState() {
 		view := n.View()
 		return view, n.ViewAge(view), nil
 	}
+
 	view, age, err := n.RecentView(ctx)
 	if err == nil || ctx.Err() != nil || !n.hostMayUseStaleState() {
 		return view, age, err
 	}
+
 	now := time.Now()
-	n.hostFallbackAt.Store(&now) // the log waits for this use: the next ones do not ask again at once
+	n.hostFallbackAt.Store(&now)
 	view = n.View()
 	return view, n.ViewAge(view), nil
 }
 
-// hostMayUseStaleState reports whether the program may use keys by the last known state: its log has a leader,
-// and the state is not one of which only the beginning was read.
+// hostMayUseStaleState reports whether [Node.RecentViewForHost] may fall back to the local state.
+// That requires a host log with a leader, and a state that is fully loaded.
 func (n *Node) hostMayUseStaleState() bool {
 	log, hosted := n.HostLog()
 	if !hosted || log.HostLeader() == "" {
 		return false
 	}
+	// While the log is being replayed after a start, the state can be arbitrarily far behind what
+	// this node once knew. It is usable once a quorum has confirmed it, or if a saved copy of the
+	// state stands in for it during the replay, which is what HasShown reports.
 	m := n.membership.Load()
-	_, some := m.State.State().Cluster()
-	return some && (n.ConfirmedSinceStart() || m.State.HasShown())
+	_, hasState := m.State.State().Cluster()
+	return hasState && (n.ConfirmedSinceStart() || m.State.HasShown())
 }

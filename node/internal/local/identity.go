@@ -17,18 +17,23 @@ import (
 )
 
 const (
-	IdentityFile   = "identity"
-	NodeKeyPurpose = "node key" // purpose of the box that seals the node's key
+	// IdentityFile is the name of the file in which a node stores its [Identity].
+	IdentityFile = "identity"
+
+	// NodeKeyPurpose selects the [secret.Box] that seals (encrypts) the private keys in the identity
+	// file. Each box is derived from the node's seal secret and a purpose; see [Node.DeriveBox].
+	NodeKeyPurpose = "node key"
 )
 
-// NodeKey is a key pair of this node, in the forms in which it is used.
+// A NodeKey is an Ed25519 key pair that identifies a node, together with values derived from it.
 type NodeKey struct {
 	Signer      ed25519.PrivateKey
-	SPKI        []byte // DER SubjectPublicKeyInfo
-	Fingerprint dkek.Fingerprint
-	TLS         *transport.Identity
+	SPKI        []byte              // the public key, as a DER SubjectPublicKeyInfo
+	Fingerprint dkek.Fingerprint    // hash of SPKI
+	TLS         *transport.Identity // the key in the form needed for TLS handshakes
 }
 
+// newNodeKey returns the NodeKey for an existing private key.
 func newNodeKey(signer ed25519.PrivateKey) (*NodeKey, error) {
 	spki, err := x509.MarshalPKIXPublicKey(signer.Public())
 	if err != nil {
@@ -41,7 +46,7 @@ func newNodeKey(signer ed25519.PrivateKey) (*NodeKey, error) {
 	return &NodeKey{signer, spki, fsm.FingerprintOf(spki), tls}, nil
 }
 
-// GenerateNodeKey generates a new Ed25519 key for a node.
+// GenerateNodeKey generates a random node key.
 func GenerateNodeKey() (*NodeKey, error) {
 	_, signer, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
@@ -50,43 +55,50 @@ func GenerateNodeKey() (*NodeKey, error) {
 	return newNodeKey(signer)
 }
 
-// Identity is a node's permanent ID and its Ed25519 key. The key signs the node's TLS
-// handshakes, recipient entries, releases and reports.
+// Identity holds a node's permanent ID, its cluster and its node key. The key signs the node's TLS
+// handshakes and its statements in ceremonies.
+//
+// The key can be rotated. The members do not all learn of a rotation at the same moment, so the
+// node has two keys while one is in progress: first Key and NextKey, then Key and PreviousKey.
 type Identity struct {
 	Node           dkek.NodeID
-	Cluster        dkek.ClusterID // zero until init or join
-	Key            *NodeKey
-	NextKey        *NodeKey // the new key of a rotation that is not known to be committed
-	PreviousKey    *NodeKey // the key before Key, until every member knows Key
-	PastPublicKeys [][]byte // SubjectPublicKeyInfo of all keys before Key, oldest first
+	Cluster        dkek.ClusterID // zero until the node creates or joins a cluster
+	Key            *NodeKey       // the current key
+	NextKey        *NodeKey       // the new key, until its rotation is known to be committed; else nil
+	PreviousKey    *NodeKey       // the key before Key, until every member knows Key; else nil
+	PastPublicKeys [][]byte       // SubjectPublicKeyInfo of each key before Key, oldest first
 }
 
-// identityRecord is the identity file, JSON. Each sealed key is a 32-byte Ed25519
-// seed in a box of purpose "node key" with the node ID as context.
+// identityRecord is the JSON form of an [Identity], as stored in [IdentityFile].
+//
+// Each sealed key is a 32-byte Ed25519 seed, encrypted with the box for [NodeKeyPurpose]. The node
+// ID is authenticated as additional data.
 type identityRecord struct {
-	Format         int      `json:"format"` // 1
-	Node           string   `json:"node"`
-	Cluster        string   `json:"cluster,omitempty"`
+	Format         int      `json:"format"`            // version of the file format; must be 1
+	Node           string   `json:"node"`              // hexadecimal
+	Cluster        string   `json:"cluster,omitempty"` // hexadecimal
 	SealedKey      []byte   `json:"sealed_key"`
 	SealedNext     []byte   `json:"sealed_next,omitempty"`
 	SealedPrevious []byte   `json:"sealed_former,omitempty"`
 	PastPublicKeys [][]byte `json:"past,omitempty"`
 }
 
-// sealedKeys returns the boxes that a record has.
+// sealedKeys returns pointers to the sealed keys in r, so that the caller can replace them. SealedKey
+// is mandatory and is included even if it is empty. The other two are included only if present.
 func (r *identityRecord) sealedKeys() []*[]byte {
-	var all []*[]byte
-	for _, box := range []*[]byte{&r.SealedKey, &r.SealedNext, &r.SealedPrevious} {
-		if box == &r.SealedKey || len(*box) > 0 {
-			all = append(all, box)
+	var keys []*[]byte
+	for _, key := range []*[]byte{&r.SealedKey, &r.SealedNext, &r.SealedPrevious} {
+		if key == &r.SealedKey || len(*key) > 0 {
+			keys = append(keys, key)
 		}
 	}
-	return all
+	return keys
 }
 
-// ReadIdentity reads the identity; a missing file is fs.ErrNotExist.
-func ReadIdentity(f datadir.Files, box *secret.Box) (Identity, error) {
-	content, err := f.Read(IdentityFile)
+// ReadIdentity reads [IdentityFile] and decrypts its keys with box. The error wraps fs.ErrNotExist
+// if the file is missing, and [ErrSealed] if box cannot decrypt a key.
+func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
+	content, err := files.Read(IdentityFile)
 	if err != nil {
 		return Identity{}, fmt.Errorf("node: identity: %w", err)
 	}
@@ -95,30 +107,36 @@ func ReadIdentity(f datadir.Files, box *secret.Box) (Identity, error) {
 		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged or of another version: "+
 			"restore it, or remove this node and join again with an empty data folder", IdentityFile)
 	}
-	who := Identity{PastPublicKeys: record.PastPublicKeys}
-	if !DecodeID(who.Node[:], record.Node) || record.Cluster != "" && !DecodeID(who.Cluster[:], record.Cluster) {
-		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged: remove this node and join again with an empty data folder", IdentityFile)
+
+	identity := Identity{PastPublicKeys: record.PastPublicKeys}
+	if !DecodeID(identity.Node[:], record.Node) || record.Cluster != "" && !DecodeID(identity.Cluster[:], record.Cluster) {
+		return Identity{}, fmt.Errorf(
+			"node: identity: the file %q is damaged: remove this node and join again with an empty data folder",
+			IdentityFile)
 	}
-	if who.Key, err = unsealNodeKey(box, record.SealedKey, who.Node); err != nil {
+
+	if identity.Key, err = unsealNodeKey(box, record.SealedKey, identity.Node); err != nil {
 		return Identity{}, err
 	}
 	if len(record.SealedNext) > 0 {
-		if who.NextKey, err = unsealNodeKey(box, record.SealedNext, who.Node); err != nil {
+		if identity.NextKey, err = unsealNodeKey(box, record.SealedNext, identity.Node); err != nil {
 			return Identity{}, err
 		}
 	}
 	if len(record.SealedPrevious) > 0 {
-		if who.PreviousKey, err = unsealNodeKey(box, record.SealedPrevious, who.Node); err != nil {
+		if identity.PreviousKey, err = unsealNodeKey(box, record.SealedPrevious, identity.Node); err != nil {
 			return Identity{}, err
 		}
 	}
-	return who, nil
+	return identity, nil
 }
 
+// unsealNodeKey decrypts one of the sealed keys in the [identityRecord] of the given node.
 func unsealNodeKey(box *secret.Box, sealed []byte, node dkek.NodeID) (*NodeKey, error) {
 	seed, err := box.Open(sealed, node[:])
 	if err != nil {
-		return nil, fmt.Errorf("%w: the node key does not open: this is not the seal secret that it was sealed under, or the file %q was changed",
+		return nil, fmt.Errorf(
+			"%w: the node key does not open: this is not the seal secret that it was sealed under, or the file %q was changed",
 			ErrSealed, IdentityFile)
 	}
 	defer secret.Wipe(seed)
@@ -128,22 +146,22 @@ func unsealNodeKey(box *secret.Box, sealed []byte, node dkek.NodeID) (*NodeKey, 
 	return newNodeKey(ed25519.NewKeyFromSeed(seed))
 }
 
-// CreateIdentity draws an identity and writes it.
-func CreateIdentity(f datadir.Files, box *secret.Box) (Identity, error) {
-	var who Identity
-	rand.Read(who.Node[:])
+// CreateIdentity generates a random node ID and node key, and writes them to [IdentityFile].
+func CreateIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
+	var identity Identity
+	rand.Read(identity.Node[:])
 	var err error
-	if who.Key, err = GenerateNodeKey(); err != nil {
+	if identity.Key, err = GenerateNodeKey(); err != nil {
 		return Identity{}, err
 	}
-	return who, who.save(f, box)
+	return identity, identity.save(files, box)
 }
 
-// save writes the identity; joining a cluster and rotating the key change it.
-func (who Identity) save(f datadir.Files, box *secret.Box) error {
-	record := identityRecord{Format: 1, Node: who.Node.String(), PastPublicKeys: who.PastPublicKeys}
-	if who.Cluster != (dkek.ClusterID{}) {
-		record.Cluster = who.Cluster.String()
+// save writes the identity to [IdentityFile], encrypting its private keys with box.
+func (identity Identity) save(files datadir.Files, box *secret.Box) error {
+	record := identityRecord{Format: 1, Node: identity.Node.String(), PastPublicKeys: identity.PastPublicKeys}
+	if identity.Cluster != (dkek.ClusterID{}) {
+		record.Cluster = identity.Cluster.String()
 	}
 	seal := func(key *NodeKey) []byte {
 		if key == nil {
@@ -151,107 +169,123 @@ func (who Identity) save(f datadir.Files, box *secret.Box) error {
 		}
 		seed := key.Signer.Seed()
 		defer secret.Wipe(seed)
-		return box.Seal(seed, who.Node[:])
+		return box.Seal(seed, identity.Node[:])
 	}
-	record.SealedKey, record.SealedNext, record.SealedPrevious = seal(who.Key), seal(who.NextKey), seal(who.PreviousKey)
+	record.SealedKey, record.SealedNext, record.SealedPrevious = seal(identity.Key), seal(identity.NextKey), seal(identity.PreviousKey)
+
 	content, err := json.MarshalIndent(record, "", "  ")
 	if err != nil {
 		return err
 	}
-	if err := f.Write(IdentityFile, append(content, '\n')); err != nil {
+	if err := files.Write(IdentityFile, append(content, '\n')); err != nil {
 		return fmt.Errorf("node: identity: %w", err)
 	}
 	return nil
 }
 
-// UpdateIdentity writes a change of this node's identity to disk, then makes the node use it.
-// Nothing happens if change returns false.
-func (n *Node) UpdateIdentity(change func(who *Identity) bool) error {
+// UpdateIdentity changes the node's identity, as when it joins a cluster or rotates its key.
+//
+// It passes a shallow copy of the identity to update. If update returns true, the copy is written to
+// disk and, if that succeeds, becomes the node's identity. update is called with n.identityMu held.
+func (n *Node) UpdateIdentity(update func(identity *Identity) bool) error {
 	n.identityMu.Lock()
 	defer n.identityMu.Unlock()
-	who := n.identity
-	if !change(&who) {
+	identity := n.identity
+	if !update(&identity) {
 		return nil
 	}
 	box, err := n.DeriveBox(NodeKeyPurpose)
 	if err != nil {
 		return err
 	}
-	if err := who.save(n.config.Files, box); err != nil {
+	if err := identity.save(n.config.Files, box); err != nil {
 		return err
 	}
-	n.setIdentityLocked(who)
+	n.setIdentityLocked(identity)
 	return nil
 }
 
-// InitIdentity gives the node the identity that was read or drawn at its start. It is called once.
-func (n *Node) InitIdentity(who Identity) {
+// InitIdentity sets the identity that was read or created at startup, and starts tracking the age
+// of the local state (see [Node.ViewAge]). It must be called only once.
+func (n *Node) InitIdentity(identity Identity) {
 	n.identityMu.Lock()
 	defer n.identityMu.Unlock()
-	n.id.Store(new(who.Node))
-	if who.Cluster != (dkek.ClusterID{}) {
-		n.clusterAtStart.Store(new(who.Cluster))
+	n.id.Store(new(identity.Node))
+	if identity.Cluster != (dkek.ClusterID{}) {
+		n.clusterAtStart.Store(new(identity.Cluster))
 	}
 	n.freshness.start(n.Now)
-	n.setIdentityLocked(who)
+	n.setIdentityLocked(identity)
 }
 
-// CurrentKey returns the key with which the node signs now, or nil while it has no identity.
+// CurrentKey returns the key with which the node signs, or nil before [Node.InitIdentity].
 func (n *Node) CurrentKey() *NodeKey { return n.currentKey.Load() }
 
-// Listen opens the node's port. It adds the node's keys, address and logger to config.
+// Listen opens the node's network port. It overrides the Identity, Advertise and Logger fields of
+// config with the node's own values. [Node.InitIdentity] must have been called.
 func (n *Node) Listen(config transport.Config) error {
 	config.Identity, config.Advertise, config.Logger = n.CurrentKey().TLS, n.config.AdvertiseAddress, n.config.Logger
 	server, err := transport.Listen(config)
 	if err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
+
 	n.identityMu.Lock()
 	defer n.identityMu.Unlock()
 	n.server = server
-	n.setIdentityLocked(n.identity) // during a rotation it has both keys
+	// The server has only the current key so far. If a rotation is in progress, it needs both.
+	n.setIdentityLocked(n.identity)
 	return nil
 }
 
-// Server is the node's port. It is nil before Listen.
+// Server returns the server on the node's network port, or nil before [Node.Listen].
 func (n *Node) Server() *transport.Server { return n.server }
 
-// setIdentityLocked makes the node and its port use an identity. The caller holds identityMu.
-func (n *Node) setIdentityLocked(who Identity) {
-	n.identity = who
-	n.currentKey.Store(who.Key)
-	other := who.NextKey
-	if other == nil {
-		other = who.PreviousKey
+// setIdentityLocked makes identity the node's identity, and passes its keys to the server, if there
+// is one. The caller must hold n.identityMu.
+func (n *Node) setIdentityLocked(identity Identity) {
+	n.identity = identity
+	n.currentKey.Store(identity.Key)
+
+	// During a rotation, the server uses the alternate key with peers that do not accept Key.
+	alternate := identity.NextKey
+	if alternate == nil {
+		alternate = identity.PreviousKey
 	}
 	switch {
 	case n.server == nil:
-	case other == nil:
-		n.server.SetIdentities(who.Key.TLS, nil)
+	case alternate == nil:
+		n.server.SetIdentities(identity.Key.TLS, nil)
 	default:
-		n.server.SetIdentities(who.Key.TLS, other.TLS)
+		n.server.SetIdentities(identity.Key.TLS, alternate.TLS)
 	}
 }
 
-// Identity returns the current identity.
+// Identity returns the node's current identity.
 func (n *Node) Identity() Identity {
 	n.identityMu.Lock()
 	defer n.identityMu.Unlock()
 	return n.identity
 }
 
-// IsCurrentOrPastKey tells whether a key is, or was, this node's.
-func (n *Node) IsCurrentOrPastKey(f dkek.Fingerprint) bool {
-	who := n.Identity()
-	return f == who.Key.Fingerprint || slices.ContainsFunc(who.PastPublicKeys, func(public []byte) bool { return fsm.FingerprintOf(public) == f })
+// IsCurrentOrPastKey reports whether fingerprint belongs to the current node key, or to a key that
+// this node had before a rotation.
+func (n *Node) IsCurrentOrPastKey(fingerprint dkek.Fingerprint) bool {
+	identity := n.Identity()
+	return fingerprint == identity.Key.Fingerprint ||
+		slices.ContainsFunc(identity.PastPublicKeys, func(spki []byte) bool {
+			return fsm.FingerprintOf(spki) == fingerprint
+		})
 }
 
-// Holder is this node as sharings and ceremonies name it.
+// Holder returns the pair of node ID and key fingerprint by which sharings and ceremonies refer to
+// the node that owns k.
 func (k *NodeKey) Holder(node dkek.NodeID) dkek.Holder {
 	return dkek.Holder{Node: node, Fingerprint: k.Fingerprint}
 }
 
-// DecodeID decodes hexadecimal text into id, and reports whether it filled id exactly.
+// DecodeID decodes the hexadecimal string text into id. It reports whether text is valid and
+// encodes exactly len(id) bytes. If it returns false, id may still have been modified.
 func DecodeID(id []byte, text string) bool {
 	decoded, err := hex.DecodeString(text)
 	return err == nil && copy(id, decoded) == len(decoded) && len(decoded) == len(id)

@@ -13,72 +13,94 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// The local copy of the replicated state may lag behind the cluster. If a client creates a key through
+// one node and uses it at once through another, the second node may not know the key yet. A node may
+// therefore grant a request from its local state, but it must not refuse one without checking the
+// latest state. To obtain that, it performs a read barrier ([Node.LatestView]), which waits until the
+// local state contains every acknowledged command, and requires contact with a quorum.
+
 const (
-	// readBarrierTimeout is how long a request waits for a read barrier.
+	// readBarrierTimeout is how long a read barrier on behalf of a request may take.
 	readBarrierTimeout = time.Second
-	// minBarrierInterval is the least time between the beginnings of two read barriers for refusals.
+
+	// minBarrierInterval is the minimum time between the starts of two batched read barriers.
 	minBarrierInterval = 10 * time.Millisecond
 )
 
-// barrierBatcher are the read barriers for refusals. Anybody can cause a refusal, so there is one at a
-// time, and it serves all who came before it began.
+// barrierBatcher lets concurrent calls of [Node.BatchedLatestView] share read barriers. Even an
+// unauthenticated caller can provoke a refusal, so one barrier per refusal would let anybody flood
+// the leader. Instead, one barrier runs at a time, and its result serves all the calls that arrived
+// before it started. Barriers have sequence numbers, beginning with 1.
 type barrierBatcher struct {
-	startedSeq atomic.Uint64 // the number of the last one
+	startedSeq atomic.Uint64 // sequence number of the most recently started barrier
 
-	lock         wait.Lock // guards the rest
-	startedAt    time.Time
-	completedSeq uint64 // the number of the last one that has a result
-	err          error  // that result
+	lock         wait.Lock // held while a barrier runs; guards the following fields
+	startedAt    time.Time // when barrier startedSeq started
+	completedSeq uint64    // sequence number of the most recent barrier that has a result
+	err          error     // result of barrier completedSeq
 }
 
-// BatchedLatestView is Consistent for a request that the local state refuses. It waits about a second, and
-// shares its read barrier with other such requests.
+// BatchedLatestView is like [Node.LatestView], but shares a rate-limited read barrier with
+// concurrent calls, and times out quickly. It is meant for rechecking a request that the local
+// state refuses.
 func (n *Node) BatchedLatestView(ctx context.Context) (*fsm.View, error) {
-	n.AwaitQuorum(ctx) // the first election can take longer than that
-	r := &n.barrierBatch
-	before := r.startedSeq.Load()
-	waiting, cancel := context.WithTimeout(ctx, 2*n.ScaleTimeout(readBarrierTimeout+minBarrierInterval))
+	n.AwaitQuorum(ctx) // the first election can take longer than the timeout below
+
+	batch := &n.barrierBatch
+	seqAtArrival := batch.startedSeq.Load()
+
+	// Allow time for two barriers: one that is already running, and the next one.
+	waitCtx, cancel := context.WithTimeout(ctx, 2*n.ScaleTimeout(readBarrierTimeout+minBarrierInterval))
 	defer cancel()
-	if err := r.lock.Take(waiting); err != nil {
+	if err := batch.lock.Take(waitCtx); err != nil {
 		return nil, err
 	}
-	defer r.lock.Give()
-	if r.completedSeq <= before {
-		if pause := minBarrierInterval - time.Since(r.startedAt); pause > 0 && !wait.Sleep(waiting, pause) {
-			return nil, waiting.Err()
+	defer batch.lock.Give()
+
+	// A barrier that started before this call arrived could miss a command that was acknowledged in
+	// between. Run a new barrier, unless a later one has completed while this call waited for the lock.
+	if batch.completedSeq <= seqAtArrival {
+		if delay := minBarrierInterval - time.Since(batch.startedAt); delay > 0 && !wait.Sleep(waitCtx, delay) {
+			return nil, waitCtx.Err()
 		}
-		r.startedAt = time.Now()
-		number := r.startedSeq.Add(1)
-		_, err := n.latestViewWithTimeout(waiting)
-		if err != nil && waiting.Err() != nil {
-			return nil, err // only this caller's time is over
+		batch.startedAt = time.Now()
+		seq := batch.startedSeq.Add(1)
+		_, err := n.latestViewWithTimeout(waitCtx)
+		if err != nil && waitCtx.Err() != nil {
+			// This call was cancelled or ran out of time. Do not pass that failure on to the others.
+			return nil, err
 		}
-		r.completedSeq, r.err = number, err
+		batch.completedSeq, batch.err = seq, err
 	}
-	if r.err != nil {
-		return nil, r.err
+
+	if batch.err != nil {
+		return nil, batch.err
 	}
 	return n.View(), nil
 }
 
+// latestViewWithTimeout calls [Node.LatestView] with a time limit of [readBarrierTimeout].
 func (n *Node) latestViewWithTimeout(ctx context.Context) (*fsm.View, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(readBarrierTimeout))
 	defer cancel()
 	return n.LatestView(ctx)
 }
 
-// BestEffortView returns the state for a request that reads: the newest one if a majority answers soon.
-// Otherwise it returns the local state, which may be empty, and why that is not confirmed.
-func (n *Node) BestEffortView(ctx context.Context) (view *fsm.View, unconfirmed error) {
+// BestEffortView returns the view for a read-only request. The view is never nil.
+//
+// If a quorum responds promptly, the view is the latest state and barrierErr is nil. Otherwise the
+// view is the local state, which may be stale or empty, and barrierErr says why it is unconfirmed.
+func (n *Node) BestEffortView(ctx context.Context) (view *fsm.View, barrierErr error) {
 	return n.bestEffortView(ctx, n.AwaitQuorum(ctx))
 }
 
-// BestEffortViewNoWait is Look for a diagnosis: it does not wait for the first election after a start.
-func (n *Node) BestEffortViewNoWait(ctx context.Context) (view *fsm.View, unconfirmed error) {
+// BestEffortViewNoWait is like [Node.BestEffortView], but does not wait for the first election
+// after the node has started. It is meant for diagnostic requests.
+func (n *Node) BestEffortViewNoWait(ctx context.Context) (view *fsm.View, barrierErr error) {
 	return n.bestEffortView(ctx, n.HasQuorum())
 }
 
-func (n *Node) bestEffortView(ctx context.Context, hasQuorum bool) (view *fsm.View, unconfirmed error) {
+func (n *Node) bestEffortView(ctx context.Context, hasQuorum bool) (view *fsm.View, barrierErr error) {
 	if !hasQuorum {
 		return n.View(), replog.ErrNoLeader
 	}
@@ -89,48 +111,58 @@ func (n *Node) bestEffortView(ctx context.Context, hasQuorum bool) (view *fsm.Vi
 	return view, nil
 }
 
-// DecideWithRecheck returns what decide says of a state. If that is a refusal, the state may lack what another
-// node has just acknowledged. So Decide then returns what decide says of the newest state, or an
-// [UnconfirmedError] if there is no majority to ask. decide must have no effect when it refuses.
+// DecideWithRecheck calls decide with view and returns its result, unless that is a refusal which a
+// stale view could have caused (see [IsStateRefusal]). In that case it returns the decision for the
+// latest state, or an [UnconfirmedError] if it cannot obtain the latest state.
+//
+// Since decide may be called twice, it must have no side effects when it refuses.
 func (n *Node) DecideWithRecheck(ctx context.Context, view *fsm.View, decide func(*fsm.View) error) error {
-	refusal := decide(view)
-	if !IsStateRefusal(refusal) {
-		return refusal
+	decideErr := decide(view)
+	if !IsStateRefusal(decideErr) {
+		return decideErr
 	}
-	newest, err := n.BatchedLatestView(ctx)
+	latest, err := n.BatchedLatestView(ctx)
 	switch {
 	case err != nil:
-		return UnconfirmedError(refusal, err)
-	case newest == view:
-		return refusal
+		return UnconfirmedError(decideErr, err)
+	case latest == view:
+		return decideErr // view was not stale after all
 	}
-	return decide(newest)
+	return decide(latest)
 }
 
-// IsStateRefusal reports whether an error is an answer that a newer state may not give.
+// IsStateRefusal reports whether err is a refusal that depends on the replicated state, such as an
+// unknown key or a missing permission, so that a newer state might allow the request.
 func IsStateRefusal(err error) bool {
 	if err == nil || errors.Is(err, replog.ErrOutcomeUnknown) {
 		return false
 	}
+
 	var code api.Code
-	if said := (*api.Error)(nil); errors.As(err, &said) {
-		code = said.Code
-	} else if refused := (*fsm.Error)(nil); errors.As(err, &refused) {
-		code = api.Code(refused.Code)
+	if apiErr := (*api.Error)(nil); errors.As(err, &apiErr) {
+		code = apiErr.Code
+	} else if fsmErr := (*fsm.Error)(nil); errors.As(err, &fsmErr) {
+		code = api.Code(fsmErr.Code)
 	}
+	// CodeTooLarge is listed because a batch can have more inputs than the client's rate limit
+	// allows, and that limit is part of the state.
 	switch code {
 	case api.CodeNotFound, api.CodeNotAllowed, api.CodeForbidden, api.CodeWrongState, api.CodeConflict,
-		api.CodeUnapproved, api.CodeLimited, api.CodeTooLarge: // the last: more inputs than a limit allows
+		api.CodeUnapproved, api.CodeLimited, api.CodeTooLarge:
 		return true
 	}
 	return errors.Is(err, ErrForbidden) || errors.Is(err, ErrNoDKEK) || errors.Is(err, ErrRebuilding)
 }
 
-// UnconfirmedError turns a refusal by a state that may be old into an error that says to try again. It has
-// only the text of the refusal, so that no caller acts on it. why is the error of the read barrier.
-func UnconfirmedError(refusal, why error) error {
-	if !errors.Is(why, replog.ErrNoLeader) {
-		why = replog.WrapNoLeader(why)
+// UnconfirmedError returns the error for a refusal that could not be checked against the latest
+// state, because the read barrier failed with barrierErr.
+//
+// The error wraps [replog.ErrNoLeader], which tells the requester to retry. It quotes refusalErr
+// but does not wrap it, so that no caller treats the refusal as final.
+func UnconfirmedError(refusalErr, barrierErr error) error {
+	if !errors.Is(barrierErr, replog.ErrNoLeader) {
+		barrierErr = replog.WrapNoLeader(barrierErr)
 	}
-	return fmt.Errorf("node: this node's state may be stale; as far as it knows, %s: %w", api.Plain(refusal.Error()), why)
+	return fmt.Errorf("node: this node's state may be stale; as far as it knows, %s: %w",
+		api.Plain(refusalErr.Error()), barrierErr)
 }

@@ -11,28 +11,33 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// SortedMembers returns the members sorted by name; the state sorts them by ID.
+// This file contains helpers for looking up members in a view of the replicated state, and for
+// presenting values to users.
+
+// SortedMembers returns the members sorted by name. ([fsm.View.Members] yields them sorted by ID.)
 func SortedMembers(view *fsm.View) []*fsm.Member {
 	return slices.SortedFunc(view.Members(), func(x, y *fsm.Member) int { return strings.Compare(x.Name, y.Name) })
 }
 
-// MemberName returns a node's name for messages. A removed member is marked as such, and an unknown node has its ID.
+// MemberName returns the name of a node for use in messages. It appends " (removed)" to the name of
+// a removed member, and falls back to the ID for an unknown node.
 func MemberName(view *fsm.View, id dkek.NodeID) string {
 	if m, ok := view.Member(id); ok {
 		return m.Name
 	}
-	if gone, ok := view.Removed(id); ok {
-		return gone.Name + " (removed)"
+	if removed, ok := view.Removed(id); ok {
+		return removed.Name + " (removed)"
 	}
 	return id.String()
 }
 
-// AllHoldersAreMembers reports whether every holder is a member.
+// AllHoldersAreMembers reports whether each of the holders is currently a member of the cluster.
 func AllHoldersAreMembers(view *fsm.View, holders []dkek.Holder) bool {
 	return !slices.ContainsFunc(holders, func(h dkek.Holder) bool { _, ok := view.Member(h.Node); return !ok })
 }
 
-// FromLogTime converts a time of the log for the API; 0 is no time.
+// FromLogTime converts a log time, which is in Unix milliseconds, to a UTC time. A log time of 0
+// means "not set", and yields the zero Time.
 func FromLogTime(milliseconds int64) time.Time {
 	if milliseconds == 0 {
 		return time.Time{}
@@ -40,30 +45,39 @@ func FromLogTime(milliseconds int64) time.Time {
 	return time.UnixMilli(milliseconds).UTC()
 }
 
-// FindMemberExact finds a member for a change that cannot be undone. It takes only a whole name
-// or a whole ID: a command repeated for node-1, which was removed, must not find node-10.
-func FindMemberExact(view *fsm.View, text string) (*fsm.Member, error) {
+// FindMemberExact returns the member with the given full name or full hexadecimal ID. If there is
+// none, it returns an [api.Error] with [api.CodeNotFound].
+//
+// It is meant for changes that cannot be undone, and therefore does not match prefixes. Otherwise,
+// repeating a command that has removed node-1 would remove node-10.
+func FindMemberExact(view *fsm.View, nameOrID string) (*fsm.Member, error) {
+	// IDs take precedence, because a member's name could be the same text as another member's ID.
 	var id dkek.NodeID
-	if DecodeID(id[:], text) { // before names: a name may look like another member's ID
+	if DecodeID(id[:], nameOrID) {
 		if m, ok := view.Member(id); ok {
 			return m, nil
 		}
 	}
 	for m := range view.Members() {
-		if m.Name == text {
+		if m.Name == nameOrID {
 			return m, nil
 		}
 	}
-	return nil, &api.Error{Code: api.CodeNotFound, Message: "no member is called " + QuoteInput(text), Hint: "give the whole name or ID: this cannot be undone"}
+	return nil, &api.Error{
+		Code:    api.CodeNotFound,
+		Message: "no member is called " + QuoteInput(nameOrID),
+		Hint:    "give the whole name or ID: this cannot be undone",
+	}
 }
 
-// QuoteInput quotes what a user gave, shortened for a message.
+// QuoteInput truncates user input to 80 characters and quotes it, for use in a message.
 func QuoteInput(text string) string { return fmt.Sprintf("%.80q", text) }
 
-// SealWeaknessSeparator separates the weaknesses in [fsm.Member.SealKept].
+// SealWeaknessSeparator separates the items in [fsm.Member.SealKept], which lists the reasons why a
+// member's seal secret (the secret that encrypts its files) is weakly protected.
 const SealWeaknessSeparator = "; "
 
-// MemberByName returns the member with this name, or false if there is none.
+// MemberByName returns the member with the given name, or false if there is none.
 func MemberByName(view *fsm.View, name string) (*fsm.Member, bool) {
 	for m := range view.Members() {
 		if m.Name == name {

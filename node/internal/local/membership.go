@@ -10,18 +10,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/state"
 )
 
-// Membership is what a node has from the moment it is in a cluster. A part that runs only from then on gets it
-// when it is started. Code that callers can reach earlier asks [Node.Membership].
+// Membership holds what a node has only while it is in a cluster: the replicated state and the log
+// that replicates it.
+//
+// A component that runs only in a cluster is passed the Membership when it is started. Request
+// handlers can be reached before then, and must call [Node.Membership] instead.
 type Membership struct {
 	ID    dkek.ClusterID
-	State *state.State
-	Log   replog.Log // nil in a node that does not run: see package recovery
+	State *state.State // the local copy of the replicated state
+	Log   replog.Log   // nil if package recovery has opened the files of a stopped node
 }
 
-// EnterCluster makes the node a member. Requests can use the state and the log from now on.
+// EnterCluster sets the node's membership. From then on, requests can reach the state and the log.
 func (n *Node) EnterCluster(m *Membership) { n.membership.Store(m) }
 
-// Membership returns the node's cluster, or the error of NotJoinedError.
+// Membership returns the node's membership. Before [Node.EnterCluster] has been called, it returns
+// the error of [Node.NotJoinedError].
 func (n *Node) Membership() (*Membership, error) {
 	if m := n.membership.Load(); m != nil {
 		return m, nil
@@ -29,10 +33,12 @@ func (n *Node) Membership() (*Membership, error) {
 	return nil, n.NotJoinedError()
 }
 
-// IsMember reports whether the node has entered a cluster. To refuse a request, use Membership, which says why not.
+// IsMember reports whether [Node.EnterCluster] has been called. Code that refuses a request should
+// use [Node.Membership] instead, whose error explains the refusal.
 func (n *Node) IsMember() bool { return n.membership.Load() != nil }
 
-// HostLog returns the node's log, if it is a member and uses the log of the program around it.
+// HostLog returns the node's log if the node replicates through the log of its host program. It
+// returns false if the node runs its own Raft group or is in no cluster.
 func (n *Node) HostLog() (log *hostlog.Log, hosted bool) {
 	if m := n.membership.Load(); m != nil {
 		log, hosted = m.Log.(*hostlog.Log)
@@ -40,7 +46,7 @@ func (n *Node) HostLog() (log *hostlog.Log, hosted bool) {
 	return log, hosted
 }
 
-// Leader returns the leader of the node's cluster, if it knows one.
+// Leader returns the leader of the cluster, or false if this node knows of none.
 func (n *Node) Leader() (replog.Peer, bool) {
 	if m := n.membership.Load(); m != nil {
 		return m.Log.Leader()
@@ -48,7 +54,7 @@ func (n *Node) Leader() (replog.Peer, bool) {
 	return replog.Peer{}, false
 }
 
-// WaitApplied returns when the node's state has the entry with this index.
+// WaitApplied waits until the log entry with the given index has been applied to the local state.
 func (n *Node) WaitApplied(ctx context.Context, index uint64) error {
 	m, err := n.Membership()
 	if err != nil {
@@ -57,7 +63,7 @@ func (n *Node) WaitApplied(ctx context.Context, index uint64) error {
 	return m.Log.WaitApplied(ctx, index)
 }
 
-// ClusterID is the ID of the cluster that the node is in; zero for none.
+// ClusterID returns the ID of the node's cluster, or the zero ID before [Node.EnterCluster].
 func (n *Node) ClusterID() dkek.ClusterID {
 	if m := n.membership.Load(); m != nil {
 		return m.ID
@@ -65,13 +71,14 @@ func (n *Node) ClusterID() dkek.ClusterID {
 	return dkek.ClusterID{}
 }
 
-// IsLeader tells whether this node leads its cluster and has finished taking over.
+// IsLeader reports whether this node is the leader and has finished taking over after its election.
 func (n *Node) IsLeader() bool {
 	m := n.membership.Load()
 	return m != nil && m.Log.IsLeader()
 }
 
-// ClusterIDAtStart returns the cluster that the node's identity named when the node started.
+// ClusterIDAtStart returns the cluster ID that was in the node's identity file at startup, or false
+// if there was none. Unlike [Node.ClusterID], it is available before [Node.EnterCluster].
 func (n *Node) ClusterIDAtStart() (dkek.ClusterID, bool) {
 	if id := n.clusterAtStart.Load(); id != nil {
 		return *id, true
@@ -79,19 +86,23 @@ func (n *Node) ClusterIDAtStart() (dkek.ClusterID, bool) {
 	return dkek.ClusterID{}, false
 }
 
-// RecordDeviceHasDKEK records, before the node is unsealed, that it is in no cluster although its device holds a
-// DKEK and keys. NotJoinedError then asks whether the data folder is mounted.
+// RecordDeviceHasDKEK records that the node's device holds a DKEK and keys, although the node is in no
+// cluster. The likely cause is that the real data directory is not mounted, and [Node.NotJoinedError]
+// then says so. RecordDeviceHasDKEK must be called before [Node.MarkUnsealed].
 func (n *Node) RecordDeviceHasDKEK() { n.deviceHasDKEK = true }
 
-// NotJoinedError says why the node is in no cluster: it was in none when it started, or it is starting
-// and has not entered its own yet.
+// NotJoinedError returns the error for a request that arrives before [Node.EnterCluster].
+//
+// If the node belongs to a cluster and is merely still starting, the error wraps
+// [replog.ErrNoLeader], so that the request is retried. Otherwise it matches [ErrNoCluster].
 func (n *Node) NotJoinedError() error {
 	if n.clusterAtStart.Load() != nil {
 		return fmt.Errorf("%w: the node starts, and has yet to enter its cluster", replog.ErrNoLeader)
 	}
 	if n.deviceHasDKEK {
-		return fmt.Errorf("%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: "+
-			"stop it, mount that, and start again", ErrNoCluster)
+		return fmt.Errorf(
+			"%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: "+
+				"stop it, mount that, and start again", ErrNoCluster)
 	}
 	return ErrNoCluster
 }

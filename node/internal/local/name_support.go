@@ -7,8 +7,17 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// AwaitKeyNameSupport is [Node.AwaitCommandVersion] for the version that these names, prefixes or keys of limits need. It leaves
-// malformed ones to the state.
+// Command version [fsm.ExtendedNamesSince] allows more characters in names: capital letters in key
+// names, and "_" and "." in client names. Handlers call the methods in this file before they
+// propose a name. In a cluster with an older version, the requester is then told to upgrade, not
+// that the name is invalid.
+
+// AwaitKeyNameSupport calls [Node.AwaitCommandVersion] if one of the names needs a newer command
+// version than the cluster has. Each name is a key name or a prefix of key names, optionally
+// followed by "*".
+//
+// It ignores names that are invalid in every version, and leaves it to the state machine to reject
+// them.
 func (n *Node) AwaitKeyNameSupport(ctx context.Context, names ...string) error {
 	for _, name := range names {
 		if name != strings.ToLower(name) && n.View().CommandVersion() < fsm.ExtendedNamesSince &&
@@ -19,10 +28,12 @@ func (n *Node) AwaitKeyNameSupport(ctx context.Context, names ...string) error {
 	return nil
 }
 
-// AwaitClientNameSupport is [Node.AwaitKeyNameSupport] for the name and the prefixes of a new client.
-func (n *Node) AwaitClientNameSupport(ctx context.Context, c *fsm.ClientAdd) error {
-	if fsm.ValidateName(c.Name) != nil && fsm.ValidateClientName(c.Role, c.Name) == nil {
+// AwaitClientNameSupport is like [Node.AwaitKeyNameSupport] for a client that is about to be added. It
+// considers both the client's name and the key name prefixes to which the client is granted access.
+func (n *Node) AwaitClientNameSupport(ctx context.Context, client *fsm.ClientAdd) error {
+	// ValidateName applies the old rules for a client's name, and ValidateClientName the extended ones.
+	if fsm.ValidateName(client.Name) != nil && fsm.ValidateClientName(client.Role, client.Name) == nil {
 		return n.AwaitCommandVersion(ctx, fsm.ExtendedNamesSince, "_ and . in the names of clients")
 	}
-	return n.AwaitKeyNameSupport(ctx, c.Prefixes...)
+	return n.AwaitKeyNameSupport(ctx, client.Prefixes...)
 }

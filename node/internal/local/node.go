@@ -1,5 +1,29 @@
-// Package local has what all parts of a node share: the node's identity, the state that its
-// cluster agreed on, and calls to the other members. It decides nothing for any of the parts.
+// Package local provides what all components of a node have in common: the node's identity and seal
+// secret, its copy of the replicated state, and the means to propose commands and call other
+// members. Features such as keys and ceremonies are implemented in the packages that are built on
+// this one.
+//
+// Start with [Node]. A component changes the replicated state with [Node.Propose], and reads it
+// through an immutable [fsm.View]. The local copy of the state can lag behind the cluster, so there
+// are several ways to obtain a view:
+//
+//   - [Node.View] returns the local state at once, however old it is.
+//   - [Node.RecentView] returns a state that is recent enough to authorise a key operation.
+//   - [Node.LatestView] first passes a read barrier, that is, it waits until the local state
+//     contains every command that any member has acknowledged. This requires a quorum.
+//
+// A node replicates the state either with its own Raft group or, if it is embedded in a host
+// program, through that program's log (the host log).
+//
+// The package maintains these invariants:
+//
+//   - Node exports no fields, so components can change it only through its methods.
+//   - Node does not return its seal secret, under which secrets are encrypted on disk. A component
+//     obtains a cipher for its own purpose from [Node.DeriveBox].
+//   - A change to the node's identity is written to disk before it takes effect.
+//   - A node that is fenced (see [Node.FencedErr]) proposes no commands.
+//
+// DESIGN.md explains the decisions about stale state, clocks and command versions.
 package local
 
 import (
@@ -25,58 +49,66 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Config has the constants of a node.
+// Config holds the settings of a [Node]. They do not change while the node runs.
 type Config struct {
-	Name             string // for people
-	AdvertiseAddress string // where members reach this node
-	APIAddress       string // where its API answers
+	Name             string // human-readable name of the node
+	AdvertiseAddress string // address at which other members reach the node
+	APIAddress       string // address at which the node serves its API
 	Logger           *slog.Logger
-	Files            datadir.Files
-	MaxRoundTrip     time.Duration // the greatest to a member: see Stretch
-	Clock            func() time.Time
-	// HasRequiredSink is true if the sinks that are passed to [Node.SetAuditSinks] include a required one.
+	Files            datadir.Files    // the small files in the node's data directory
+	MaxRoundTrip     time.Duration    // longest expected round trip to a member; see [Node.ScaleTimeout]
+	Clock            func() time.Time // the node's wall clock; must not be nil
+
+	// HasRequiredSink reports whether the sinks passed to [Node.SetAuditSinks] include a required one,
+	// that is, a sink that must accept an operation's audit record for the operation to succeed.
 	HasRequiredSink bool
 }
 
-// Node is what all parts of this node share. It begins sealed, and gets in this order its seal secret
-// (SetSealSecret), its identity (InitIdentity), its port (Listen) and its cluster (Enter).
+// Node holds the state that is shared by all components of a running node.
+//
+// A new Node is sealed: it cannot decrypt its files yet. It is then given, in this order, its seal
+// secret ([Node.SetSealSecret]), its identity ([Node.InitIdentity]), its network port
+// ([Node.Listen]) and its cluster ([Node.EnterCluster]). Requests can arrive at any of these
+// stages, which is why most fields are atomic.
 type Node struct {
+	// These fields are set before any goroutine uses the node, and do not change afterwards.
 	config     Config
-	auditSinks AuditSinks // nil: the node has none
-	reporter   StatusReporter
+	auditSinks AuditSinks     // nil if the node has no audit sinks
+	reporter   StatusReporter // source of this node's own status report
 
-	ctx        context.Context // ends at BeginClose
+	ctx        context.Context // cancelled by BeginClose and Close
 	cancel     context.CancelFunc
-	loops      sync.WaitGroup
-	stopErr    atomic.Pointer[error]
-	fenced     atomic.Bool                  // see Fenced
-	stopped    chan struct{}                // closed once, when the node cannot go on
-	sealedErr  atomic.Pointer[error]        // nil: the node is not sealed
-	sealSecret atomic.Pointer[secret.Bytes] // changed by FinishReseal
+	loops      sync.WaitGroup               // goroutines started by the Go method
+	stopErr    atomic.Pointer[error]        // set by the first call of StopWithError
+	fenced     atomic.Bool                  // a recovery has declared the node lost; see FencedErr
+	stopped    chan struct{}                // closed by the first call of StopWithError
+	sealedErr  atomic.Pointer[error]        // why the node is sealed; nil if it is unsealed
+	sealSecret atomic.Pointer[secret.Bytes] // nil until SetSealSecret; replaced by FinishReseal
 
-	id atomic.Pointer[dkek.NodeID] // callers may ask for it while the node is being unsealed
+	id atomic.Pointer[dkek.NodeID] // nil until InitIdentity
 
-	// Set when the node is unsealed, in this order, and constant afterwards.
+	// These fields are set while the node is being unsealed, and do not change afterwards.
 	server        *transport.Server
-	deviceHasDKEK bool // the node is in no cluster, but its device holds a DKEK and keys
+	deviceHasDKEK bool // the node is in no cluster, yet its device holds a DKEK and keys
 
-	identityMu        sync.Mutex // guards identity and its file
+	identityMu        sync.Mutex // guards identity and the identity file
 	identity          Identity
-	currentKey        atomic.Pointer[NodeKey] // identity.Key
-	maxCommandVersion atomic.Uint64
-	savedVersion      atomic.Uint64 // see enabledVersionFile
+	currentKey        atomic.Pointer[NodeKey] // identity.Key, readable without identityMu
+	maxCommandVersion atomic.Uint64           // fsm.CommandVersion, unless a test overrides it
+	savedVersion      atomic.Uint64           // command version in enabledVersionFile; 0 if there is none
 
-	clusterAtStart atomic.Pointer[dkek.ClusterID] // nil: the node was in none when it started
-	membership     atomic.Pointer[Membership]
-	freshness      freshnessTracker
-	hostFallbackAt atomic.Pointer[time.Time] // see RecentViewForHost; nil: never
-	barrierBatch   barrierBatcher
-	gossip         gossipState
-	reports        reportCache
-	failpointHook  atomic.Pointer[func(ctx context.Context, point string) error] // see SetFailpointHook
+	clusterAtStart atomic.Pointer[dkek.ClusterID] // nil if the node was in no cluster when it started
+	membership     atomic.Pointer[Membership]     // nil until EnterCluster
+	freshness      freshnessTracker               // when a quorum last confirmed the local state
+	hostFallbackAt atomic.Pointer[time.Time]      // when RecentViewForHost last gave up on a read barrier
+	barrierBatch   barrierBatcher                 // read barriers of BatchedLatestView
+	gossip         gossipState                    // which members are alive, according to gossip
+	reports        reportCache                    // the other members' most recent status reports
+
+	failpointHook atomic.Pointer[func(ctx context.Context, point string) error] // see SetFailpointHook
 }
 
-// New returns a node that is sealed with [ErrStarting].
+// New returns a sealed node whose [Node.SealedErr] is [ErrStarting].
 func New(config Config) *Node {
 	n := &Node{config: config, stopped: make(chan struct{})}
 	n.MarkSealed(ErrStarting)
@@ -86,7 +118,7 @@ func New(config Config) *Node {
 	return n
 }
 
-// ID never changes. It is zero until the node has its identity.
+// ID returns the node's permanent ID, or the zero ID before [Node.InitIdentity] has been called.
 func (n *Node) ID() dkek.NodeID {
 	if id := n.id.Load(); id != nil {
 		return *id
@@ -94,30 +126,33 @@ func (n *Node) ID() dkek.NodeID {
 	return dkek.NodeID{}
 }
 
-// Name is the node's name for people.
+// Name returns the node's human-readable name.
 func (n *Node) Name() string { return n.config.Name }
 
-// AdvertiseAddress is the address at which members reach this node.
+// AdvertiseAddress returns the address at which other members reach this node.
 func (n *Node) AdvertiseAddress() string { return n.config.AdvertiseAddress }
 
-// APIAddress is the address at which the node's API answers.
+// APIAddress returns the address at which the node serves its API.
 func (n *Node) APIAddress() string { return n.config.APIAddress }
 
+// Logger returns the node's logger.
 func (n *Node) Logger() *slog.Logger { return n.config.Logger }
 
-// Files are the small files in the node's data folder.
+// Files gives access to the small files in the node's data directory.
 func (n *Node) Files() datadir.Files { return n.config.Files }
 
-// MaxRoundTrip is the greatest round trip to a member that the configuration allows for.
+// MaxRoundTrip returns the longest round trip to a member that the configuration allows for.
 func (n *Node) MaxRoundTrip() time.Duration { return n.config.MaxRoundTrip }
 
-// Context ends when the node begins to close.
+// Context returns a context that is cancelled when the node begins to close.
 func (n *Node) Context() context.Context { return n.ctx }
 
-// BeginClose ends the node's context, and so tells its loops to end.
+// BeginClose cancels the node's context, which tells the goroutines started by [Node.Go] to return.
+// It does not wait for them.
 func (n *Node) BeginClose() { n.cancel() }
 
-// Close closes the node's port and waits until its loops have ended.
+// Close cancels the node's context, closes its network port, and waits for the goroutines started
+// by [Node.Go] to return.
 func (n *Node) Close() (err error) {
 	n.cancel()
 	if n.server != nil {
@@ -127,26 +162,32 @@ func (n *Node) Close() (err error) {
 	return err
 }
 
-// Done is closed when the node has stopped by itself: see Stop.
+// Done returns a channel that is closed by [Node.StopWithError]. [Node.Close] does not close it.
 func (n *Node) Done() <-chan struct{} { return n.stopped }
 
-// ScaleTimeout returns a timeout that waits for members, as long as their distance demands.
+// ScaleTimeout adapts a timeout for an exchange with other members to the latency of the network.
+// If the configured round trip exceeds [transport.DefaultRoundTrip], the timeout grows in
+// proportion. Otherwise it is unchanged.
 func (n *Node) ScaleTimeout(timeout time.Duration) time.Duration {
 	return transport.ScaleTimeout(timeout, n.config.MaxRoundTrip)
 }
 
-// StopWithError ends the node's work permanently; the process is expected to exit.
+// StopWithError reports a fatal error: it logs err, stores it for [Node.Err], and closes the
+// [Node.Done] channel. The owner of the node is then expected to close it. Only the first call has
+// an effect.
 func (n *Node) StopWithError(err error) {
 	if n.stopErr.CompareAndSwap(nil, &err) {
 		n.config.Logger.Error("the node stops", "reason", err)
-		if removed, ok := n.View().Removed(n.ID()); ok { // whichever part called Stop
+		// If the node has been removed from its cluster, persist that, whichever component stopped
+		// it. This must come first, because the process may exit as soon as the channel is closed.
+		if removed, ok := n.View().Removed(n.ID()); ok {
 			n.recordRemoval(removed.Index)
 		}
 		close(n.stopped)
 	}
 }
 
-// Err says why the node has stopped by itself, or nil.
+// Err returns the error passed to the first call of [Node.StopWithError], or nil if there was none.
 func (n *Node) Err() error {
 	if err := n.stopErr.Load(); err != nil {
 		return *err
@@ -154,67 +195,77 @@ func (n *Node) Err() error {
 	return nil
 }
 
-// Fingerprint is that of the node's public key. Zero while sealed.
+// Fingerprint returns the fingerprint of the current node key, or the zero value before
+// [Node.InitIdentity] has been called.
 func (n *Node) Fingerprint() dkek.Fingerprint {
-	if own := n.currentKey.Load(); own != nil {
-		return own.Fingerprint
+	if key := n.currentKey.Load(); key != nil {
+		return key.Fingerprint
 	}
 	return dkek.Fingerprint{}
 }
 
-// SelfCaller is the program that this node runs in. It may do what a member may.
+// SelfCaller returns the [Caller] for requests that originate in this process, from the host
+// program or from the node itself. That caller has the permissions of a member.
 func (n *Node) SelfCaller() Caller {
 	return Caller{Kind: CallerSelf, Fingerprint: n.Fingerprint(), Name: n.config.Name}
 }
 
-// Now returns the time of the node's configured clock.
+// Now returns the current time according to [Config.Clock].
 func (n *Node) Now() time.Time { return n.config.Clock() }
 
-// Go starts a loop that ends with the node.
+// Go runs loop in a new goroutine, which [Node.Close] waits for. The function must return once its
+// context is cancelled.
 func (n *Node) Go(loop func(ctx context.Context)) {
 	n.loops.Go(func() { loop(n.ctx) })
 }
 
-// StartChangeLoop runs step at each change and each tick until the node ends. A step that failed is
-// repeated at the next one.
-func (n *Node) StartChangeLoop(changed <-chan struct{}, every time.Duration, step func(ctx context.Context)) {
+// StartChangeLoop starts a goroutine that calls step after each receive from changed, and also once
+// per interval, until the node closes. The periodic call lets step retry work that failed.
+func (n *Node) StartChangeLoop(changed <-chan struct{}, interval time.Duration, step func(ctx context.Context)) {
 	n.Go(func(ctx context.Context) {
-		tick := wait.Tick(every)
+		tick := wait.Tick(interval) // fires once, unlike time.Tick
 		for {
 			select {
 			case <-ctx.Done():
 				return
 			case <-changed:
 			case <-tick:
-				tick = wait.Tick(every)
+				tick = wait.Tick(interval)
 			}
 			step(ctx)
 		}
 	})
 }
 
-// SetFailpointHook is for tests and builds with faults. Reach calls reached from now on, and its error ends the step there.
-func (n *Node) SetFailpointHook(reached func(ctx context.Context, point string) error) {
-	n.failpointHook.Store(&reached)
+// SetFailpointHook installs a function that [Node.Failpoint] calls from now on. It is meant for
+// tests and for builds with the "faults" tag.
+func (n *Node) SetFailpointHook(hook func(ctx context.Context, point string) error) {
+	n.failpointHook.Store(&hook)
 }
 
-// Failpoint tells a test that a point in the table of crash points was reached.
+// Failpoint marks a named point in the code at which a test can pause the node, crash it, or inject
+// an error. The caller should abort its current step if there is an error. Without a hook,
+// Failpoint returns nil.
 func (n *Node) Failpoint(ctx context.Context, point string) error {
-	fault.Reach(point)
-	if reached := n.failpointHook.Load(); reached != nil {
-		return (*reached)(ctx, point)
+	fault.Reach(point) // may kill or suspend the process, but only in builds with the "faults" tag
+	if hook := n.failpointHook.Load(); hook != nil {
+		return (*hook)(ctx, point)
 	}
 	return nil
 }
 
-// ProposeTimeout limits a proposal whose caller set no deadline.
+// ProposeTimeout is the default time limit for proposing a command. See [WithProposeTimeout].
 const ProposeTimeout = 30 * time.Second
 
-// Empty is the request or answer of a peer call that has no content.
+// Empty is the request or response type of an RPC that carries no data in that direction.
 type Empty struct{}
 
-// NormaliseAddress returns an address as its member gives it. The table of members and Raft's
-// configuration may have it with zeros before the port: see uniqueAddress in package members.
+// NormaliseAddress removes leading zeros from the port of addr, so that "host:07400" becomes
+// "host:7400". An address that cannot be parsed is returned unchanged.
+//
+// Addresses must be unique in the member table and in the Raft configuration. If a member moves to
+// an address that is still listed for another member, package members pads the port with zeros to
+// make the text unique.
 func NormaliseAddress(addr string) string {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -223,24 +274,26 @@ func NormaliseAddress(addr string) string {
 	return net.JoinHostPort(host, strings.TrimLeft(port, "0"))
 }
 
-// RemovedFile says that this node was removed from its cluster. It has the log index of the
-// removal, in decimal. Without it, a removed node that is started again would wait for ever:
-// the other members tell it nothing.
+// RemovedFile is the name of the file which records that this node was removed from its cluster. It
+// contains the log index of the removal, in decimal. Without the file, a removed node that is
+// restarted would wait for ever, because the other members no longer replicate the log to it.
 const RemovedFile = "removed"
 
-// RemovedError returns the error, matching [replog.ErrRemoved], of a node that was removed at this log index.
+// RemovedError returns the error of a node that was removed from its cluster at the given log
+// index. The error wraps [replog.ErrRemoved].
 func RemovedError(index string) error {
 	return fmt.Errorf("node: %w (log index %s)", replog.ErrRemoved, index)
 }
 
-// recordRemoval writes RemovedFile, before anything can see that this node has stopped.
+// recordRemoval writes [RemovedFile]. A failure is only logged, since the node is stopping anyway.
 func (n *Node) recordRemoval(index uint64) {
 	if err := n.config.Files.Write(RemovedFile, strconv.AppendUint(nil, index, 10)); err != nil {
 		n.config.Logger.Warn("members: the removal could not be recorded", "reason", err)
 	}
 }
 
-// CheckNotRemoved refuses the start of a node that was told of its removal.
+// CheckNotRemoved returns nil if [RemovedFile] does not exist. Otherwise the node must not start,
+// and the result is a [RemovedError] or the error from reading the file.
 func (n *Node) CheckNotRemoved() error {
 	index, err := n.config.Files.Read(RemovedFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -249,5 +302,6 @@ func (n *Node) CheckNotRemoved() error {
 	if err != nil {
 		return fmt.Errorf("node: %s: %w", RemovedFile, err)
 	}
+	// A uint64 has at most 20 digits. Truncating keeps a damaged file from flooding the message.
 	return RemovedError(fmt.Sprintf("%.20s", index))
 }

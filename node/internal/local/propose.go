@@ -13,27 +13,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// ProposeRetryDelay is the pause before a proposal is repeated.
+// ProposeRetryDelay is the delay before a failed proposal is retried.
 const ProposeRetryDelay = 50 * time.Millisecond
 
-// NewRequestID draws a request ID.
+// NewRequestID returns a random request ID. The state machine remembers the request IDs of the
+// commands that it has applied, which makes it safe to retry a command.
 func NewRequestID() (id fsm.RequestID) {
 	rand.Read(id[:])
 	return id
 }
 
-// Actor is this node as commands name it.
+// Actor returns the actor for commands that this node proposes on its own behalf. An actor names
+// the requester of a command and the node that proposed it.
 func (n *Node) Actor() fsm.Actor { return fsm.Actor{Who: n.Fingerprint(), Node: n.ID()} }
 
-// ProposeAsSelf proposes on this node's own behalf.
+// ProposeAsSelf calls [Node.Propose] with a command that has the given body, a new request ID, and
+// this node as its actor.
 func (n *Node) ProposeAsSelf(ctx context.Context, body fsm.Body) (fsm.Result, error) {
 	return n.Propose(ctx, fsm.Command{Header: fsm.Header{Request: NewRequestID(), Actor: n.Actor()}, Body: body})
 }
 
-// Propose commits a command and returns when it is applied here. It repeats the same request
-// until ctx ends, unless there is no leader or a disk fails. The error says what became of the
-// command: nil, a *fsm.Error that every node agrees on, or an error that wraps
-// [ErrOutcomeUnknown] or [ErrNotAppended].
+// Propose appends a command to the replicated log, and waits until it has been applied on this
+// node. It retries until ctx is done, but gives up if there is no leader or a disk has failed.
+// Unless the command is exempt from auditing ([fsm.IsMaintenance]), Propose also waits for its
+// audit record.
+//
+// Callers distinguish these errors:
+//
+//   - An [*fsm.Error] means that the state machine rejected the command.
+//   - [replog.ErrOutcomeUnknown] means that the command may have been applied, or may be applied later.
+//   - [replog.ErrNotAppended], if the error is not also ErrOutcomeUnknown, means that the command
+//     did not reach the log.
+//   - [ErrNoCluster] means that the node has no log yet.
 func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	if !fsm.IsMaintenance(command.Body) {
 		return n.proposeAudited(ctx, command)
@@ -41,6 +52,7 @@ func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, er
 	return n.proposeWithRetry(ctx, command)
 }
 
+// proposeWithRetry implements [Node.Propose], apart from auditing.
 func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	m := n.membership.Load()
 	if m == nil {
@@ -53,42 +65,54 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 	if err != nil {
 		return fsm.Result{}, operr.Wrap(err, "propose")
 	}
-	unknown := false // an earlier try may have been appended
+
+	maybeAppended := false // some attempt had an unknown outcome
 	for {
-		asked := n.freshness.timestamp()
+		requestedAt := n.freshness.timestamp()
 		applied, err := m.Log.Propose(ctx, encoded)
 		if err == nil {
-			n.freshness.recordConfirmation(asked)
+			// Like a read barrier, a commit proves that the local state is up to date.
+			n.freshness.recordConfirmation(requestedAt)
 			return n.ResultOf(ctx, applied)
 		}
-		var refused *fsm.Error
-		if errors.As(err, &refused) {
-			return fsm.Result{}, n.explainRefusal(ctx, refused)
+
+		// The leader validates a command before appending it, and may reject it at that point.
+		var fsmErr *fsm.Error
+		if errors.As(err, &fsmErr) {
+			return fsm.Result{}, n.explainRefusal(ctx, fsmErr)
 		}
-		if _, begins := command.Body.(*fsm.Init); begins && errors.As(err, new(*hostlog.ResultError)) {
-			return fsm.Result{}, operr.Wrap(err, "propose") // a program that was never right gives the same answer again
+		// A ResultError means that the host program did not pass on the state machine's result. If
+		// that happens with Init, the cluster's first command, the program has never worked, and a
+		// retry would fail in the same way.
+		if _, isInit := command.Body.(*fsm.Init); isInit && errors.As(err, new(*hostlog.ResultError)) {
+			return fsm.Result{}, operr.Wrap(err, "propose")
 		}
-		unknown = unknown || errors.Is(err, replog.ErrOutcomeUnknown)
-		repeat := errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, replog.ErrNotAppended)
-		if repeat && !errors.Is(err, replog.ErrNoLeader) && !errors.Is(err, replog.ErrDisk) && ctx.Err() == nil {
+
+		maybeAppended = maybeAppended || errors.Is(err, replog.ErrOutcomeUnknown)
+		retryable := errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, replog.ErrNotAppended)
+		if retryable && !errors.Is(err, replog.ErrNoLeader) && !errors.Is(err, replog.ErrDisk) && ctx.Err() == nil {
 			select {
 			case <-time.After(ProposeRetryDelay):
 				continue
 			case <-ctx.Done():
 			}
 		}
-		if unknown && !errors.Is(err, replog.ErrOutcomeUnknown) {
+
+		// Even if the last attempt was not appended, an earlier one may still be committed.
+		if maybeAppended && !errors.Is(err, replog.ErrOutcomeUnknown) {
 			err = errors.Join(replog.ErrOutcomeUnknown, err)
 		}
 		return fsm.Result{}, operr.Wrap(err, "propose")
 	}
 }
 
-// ResultOf returns the state's result for an applied command, and the error if the state refused it.
+// ResultOf extracts the state machine's result from an applied command. If the state machine
+// rejected the command, ResultOf also returns the rejection as an error.
 func (n *Node) ResultOf(ctx context.Context, applied replog.AppliedCommand) (fsm.Result, error) {
 	result, ok := applied.Result.(fsm.Result)
 	if !ok {
-		return fsm.Result{}, fmt.Errorf("node: propose: %w: the state answered with %T", replog.ErrOutcomeUnknown, applied.Result)
+		return fsm.Result{}, fmt.Errorf("node: propose: %w: the state answered with %T",
+			replog.ErrOutcomeUnknown, applied.Result)
 	}
 	if result.Err != nil {
 		return result, n.explainRefusal(ctx, result.Err)
@@ -96,7 +120,8 @@ func (n *Node) ResultOf(ctx context.Context, applied replog.AppliedCommand) (fsm
 	return result, nil
 }
 
-// View is the local state as it is now; it may lag behind the cluster's.
+// View returns an immutable view of the local state, which may lag behind the cluster. If the node
+// is in no cluster, the view is empty.
 func (n *Node) View() *fsm.View {
 	if m := n.membership.Load(); m != nil {
 		return m.State.State()
@@ -104,19 +129,22 @@ func (n *Node) View() *fsm.View {
 	return emptyView
 }
 
-// emptyView is the state of a node that is in no cluster. Views never change, so all nodes share it.
+// emptyView is the state of a node that is in no cluster. Views are immutable, so all nodes can
+// share it.
 var emptyView = fsm.New().State()
 
-// LatestView returns a state that contains everything acknowledged before the call.
+// LatestView performs a linearisable read: it returns a view that contains every command that any
+// member had acknowledged before the call. This requires a quorum. On success, it also resets
+// [Node.ViewAge].
 func (n *Node) LatestView(ctx context.Context) (*fsm.View, error) {
 	m, err := n.Membership()
 	if err != nil {
 		return nil, err
 	}
-	asked := n.freshness.timestamp()
+	requestedAt := n.freshness.timestamp()
 	if _, err := m.Log.ReadBarrier(ctx); err != nil {
 		return nil, operr.Wrap(err, "consistent read")
 	}
-	n.freshness.recordConfirmation(asked)
+	n.freshness.recordConfirmation(requestedAt)
 	return m.State.State(), nil
 }

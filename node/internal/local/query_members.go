@@ -9,33 +9,39 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// MemberResult is what [QueryMembers] has got for one member.
-type MemberResult[A any] struct {
+// MemberResult is the result that [QueryMembers] obtained for one member.
+type MemberResult[R any] struct {
 	Member *fsm.Member
-	Result A
+	Result R
 }
 
-// QueryMembers calls ask for all members of a state at the same time, also for this node, and returns the
-// results in the order of the members' names. The context of ask ends after timeout, which is stretched
-// for members that are far apart.
-func QueryMembers[A any](ctx context.Context, n *Node, view *fsm.View, timeout time.Duration, ask func(context.Context, *fsm.Member) A) []MemberResult[A] {
+// QueryMembers calls query concurrently for each member in view, including this node. It waits for
+// all calls to return, and returns their results sorted by member name.
+//
+// The context passed to query expires after timeout, which [Node.ScaleTimeout] first extends for
+// networks with a high latency.
+func QueryMembers[R any](ctx context.Context, n *Node, view *fsm.View, timeout time.Duration,
+	query func(context.Context, *fsm.Member) R) []MemberResult[R] {
 	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(timeout))
 	defer cancel()
+
 	members := SortedMembers(view)
-	answers := make([]MemberResult[A], len(members))
-	var asking sync.WaitGroup
+	results := make([]MemberResult[R], len(members))
+	var wg sync.WaitGroup
 	for i, m := range members {
-		asking.Go(func() { answers[i] = MemberResult[A]{m, ask(ctx, m)} })
+		wg.Go(func() { results[i] = MemberResult[R]{m, query(ctx, m)} })
 	}
-	asking.Wait()
-	return answers
+	wg.Wait()
+	return results
 }
 
-// QueryOtherMembers is [QueryMembers] without this node, for callers that deal with each answer as it comes.
-func (n *Node) QueryOtherMembers(ctx context.Context, view *fsm.View, timeout time.Duration, ask func(context.Context, dkek.NodeID)) {
+// QueryOtherMembers is like [QueryMembers], but skips this node and collects no results. It suits
+// callers that handle each response inside query, as soon as it arrives.
+func (n *Node) QueryOtherMembers(ctx context.Context, view *fsm.View, timeout time.Duration,
+	query func(context.Context, dkek.NodeID)) {
 	QueryMembers(ctx, n, view, timeout, func(ctx context.Context, m *fsm.Member) Empty {
 		if m.ID != n.ID() {
-			ask(ctx, m.ID)
+			query(ctx, m.ID)
 		}
 		return Empty{}
 	})

@@ -7,49 +7,62 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// QuorumTimeout is how long a node may hear nothing before it says that it has no quorum. It is
-// several heartbeats long.
+// QuorumTimeout is how long a node may be out of contact with a majority of the voters before
+// [Node.HasQuorum] reports false. It spans several Raft heartbeats.
 const QuorumTimeout = 3 * time.Second
 
-// ReplicationAge is how long ago this node last had everything that a majority has. It returns false
-// if that was never so since the node was opened.
+// ReplicationAge returns the time since the local log was last known to be up to date with a
+// majority of the voters. It returns false if that has not been the case since the node started.
+//
+// Unlike [Node.ViewAge], it is derived from ordinary Raft traffic and not from read barriers.
 func (n *Node) ReplicationAge() (time.Duration, bool) {
 	return n.timeSinceLogEvent(replog.Log.CurrentAsOf)
 }
 
-func (n *Node) timeSinceLogEvent(when func(replog.Log) time.Time) (time.Duration, bool) {
+// timeSinceLogEvent calls eventTime on the node's replicated log, and returns how long ago the
+// resulting time was. It returns false if the node is in no cluster, or if the time is zero, which
+// means that the event has not occurred.
+func (n *Node) timeSinceLogEvent(eventTime func(replog.Log) time.Time) (time.Duration, bool) {
 	m := n.membership.Load()
 	if m == nil {
 		return 0, false
 	}
-	last := when(m.Log)
+	last := eventTime(m.Log)
 	if last.IsZero() {
 		return 0, false
 	}
-	// The wall clock counts too: the monotonic clock stops while the machine sleeps.
+	// The monotonic clock stops while the machine is suspended, so measure with the wall clock too.
+	// Round(0) strips the monotonic reading from a time.
 	return max(0, time.Since(last), time.Now().Round(0).Sub(last.Round(0))), true
 }
 
-// HasQuorum reports whether this node heard from a majority within QuorumTimeout.
+// HasQuorum reports whether this node has been in contact with a majority of the voters within
+// [QuorumTimeout], scaled by [Node.ScaleTimeout]. For a follower, contact with the leader counts.
 func (n *Node) HasQuorum() bool {
 	age, ok := n.timeSinceLogEvent(replog.Log.LastContact)
 	return ok && age < n.ScaleTimeout(QuorumTimeout)
 }
 
-// AwaitQuorum is HasQuorum for a request that would fail without one. A node that has just started waits
-// for the first election, as long as the log's requests wait for a leader.
+// AwaitQuorum is like [Node.HasQuorum], but if the node has had no contact with a majority since it
+// started, it waits for the first election and reports whether there is a leader. This keeps
+// requests from failing merely because they arrive just after a start. [replog.Log.AwaitLeader]
+// limits the wait.
 func (n *Node) AwaitQuorum(ctx context.Context) bool {
 	if m := n.membership.Load(); m != nil && m.Log.LastContact().IsZero() {
 		select {
 		case <-m.Log.Started():
 			return m.Log.AwaitLeader(ctx)
-		default: // a host holds no election before it has attached its log, and may need this answer for that
+		default:
+			// The node uses its host program's log, which has not been attached yet. Do not wait:
+			// there is no election until then, and the program may need this very request to
+			// complete before it can attach the log.
 		}
 	}
 	return n.HasQuorum()
 }
 
-// DiskErr says why this node cannot take part in changes now, or nil.
+// DiskErr returns the storage error that currently keeps this node from taking part in commits. It
+// returns nil if there is none, or if the node is in no cluster.
 func (n *Node) DiskErr() error {
 	if m := n.membership.Load(); m != nil {
 		return m.Log.DiskErr()

@@ -6,10 +6,16 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// ErrRebuilding: no key is used or generated until the operators have finished the rebuild.
-var ErrRebuilding = errors.New("node: the cluster is being rebuilt, and uses and generates no key until that is finished")
+// A rebuild sets up a new cluster in place of a lost one, by importing the old DKEK and the old keys.
+// The cluster is created with [fsm.Policy.Rebuilding] set, and the operators clear that setting when
+// they have finished. Until then, no key may be used or generated, and no DKEK may be generated.
 
-// ErrDKEKNotImported is the ErrNoDKEK of a rebuild, in which none may be created.
+// ErrRebuilding is returned for an attempt to use or generate a key during a rebuild.
+var ErrRebuilding = errors.New(
+	"node: the cluster is being rebuilt, and uses and generates no key until that is finished")
+
+// ErrDKEKNotImported indicates that a cluster which is being rebuilt has no DKEK yet. It matches
+// [ErrNoDKEK], but omits that error's advice to create a DKEK, which a rebuild does not allow.
 var ErrDKEKNotImported error = dkekNotImportedError{}
 
 type dkekNotImportedError struct{}
@@ -17,9 +23,10 @@ type dkekNotImportedError struct{}
 func (dkekNotImportedError) Error() string {
 	return "node: the cluster is being rebuilt, and has no DKEK yet"
 }
+
 func (dkekNotImportedError) Is(target error) bool { return target == ErrNoDKEK }
 
-// CheckNotRebuilding returns ErrRebuilding during a rebuild.
+// CheckNotRebuilding returns [ErrRebuilding] if the cluster is being rebuilt, and nil otherwise.
 func CheckNotRebuilding(view *fsm.View) error {
 	if view.Rebuilding() {
 		return ErrRebuilding
@@ -27,7 +34,8 @@ func CheckNotRebuilding(view *fsm.View) error {
 	return nil
 }
 
-// NoDKEKError returns the error for a state without a proven DKEK.
+// NoDKEKError returns the error to report when the caller has found no proven DKEK in view. That is
+// [ErrDKEKNotImported] during a rebuild, and [ErrNoDKEK] otherwise.
 func NoDKEKError(view *fsm.View) error {
 	if view.Rebuilding() {
 		return ErrDKEKNotImported

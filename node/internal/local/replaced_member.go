@@ -5,21 +5,28 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// ReplacementName returns the name of the node whose device was filled in place of that of a member
-// (device replace --replaces). It returns "" if there is none, or if the member holds a share
-// again. Such a member is to be removed, and gets no share.
-func ReplacementName(view *fsm.View, id dkek.NodeID) (by string) {
-	proven, ok := view.ProvenSharing()
-	if _, member := view.Member(id); !ok || !member || proven.Plan.HolderIndex(id) >= 0 {
+// ReplacementName returns the name of the node that has replaced member id, or "" if there is none.
+//
+// When a member's machine is lost, operators run "nodectl device replace --replaces". That opens a
+// provision ceremony, which loads the DKEK into another node's device. A reshare follows, in which
+// that node takes the lost member's place as a holder. The lost member stays in the member table
+// until operators remove it, and messages should advise them to remove it, not to give it a share.
+//
+// The result is also "" if id is no longer a member, or if it is a holder of the current sharing.
+func ReplacementName(view *fsm.View, id dkek.NodeID) (name string) {
+	sharing, hasSharing := view.ProvenSharing()
+	if _, isMember := view.Member(id); !hasSharing || !isMember || sharing.Plan.HolderIndex(id) >= 0 {
 		return ""
 	}
+	// CeremoniesButUses skips the ceremonies that approve key operations, which can be numerous.
 	for c := range view.CeremoniesButUses() {
 		if c.Kind != fsm.CeremonyProvision || c.Outcome != fsm.OutcomeSuccess || len(c.Recipients) != 1 {
 			continue
 		}
-		if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil && open.Successor != nil && open.Successor.Replaced == id {
-			by = MemberName(view, c.Recipients[0])
+		// c.Open is the encoded ceremony request. Its Successor describes the reshare that follows.
+		if request, err := fsm.ParseCeremonyRequest(c.Open); err == nil && request.Successor != nil && request.Successor.Replaced == id {
+			name = MemberName(view, c.Recipients[0])
 		}
 	}
-	return by
+	return name
 }

@@ -16,38 +16,50 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// BadRequest refuses what no node would accept.
+// This file contains helpers for request handlers, mostly to construct and classify errors. Two
+// error types carry a code: [fsm.Error], which the state machine also uses to reject commands, and
+// [api.Error], which is the form in which the HTTP API sends errors to its clients.
+
+// BadRequest returns an [fsm.Error] with the code [fsm.BadRequest] and a formatted message. It is
+// for a request that no node would accept, such as one with a value out of range.
 func BadRequest(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf(format, args...)}
 }
 
-// NotFound returns an [fsm.Error] with the code NotFound.
+// NotFound returns an [fsm.Error] with the code [fsm.NotFound] and a formatted message.
 func NotFound(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(format, args...)}
 }
 
-// Malformed refuses what cannot be understood.
+// Malformed returns an [api.Error] with the code [api.CodeBadRequest] and a formatted message. It
+// is for an API request whose body or parameters are invalid.
 func Malformed(format string, args ...any) error {
 	return &api.Error{Code: api.CodeBadRequest, Message: fmt.Sprintf(format, args...)}
 }
 
-// IsPeerResponse reports whether an error was sent by the other node.
+// IsPeerResponse reports whether err, the error of an RPC such as [Node.CallMember], was sent by
+// the other node. It is false if the call failed without a response, as on a timeout.
 func IsPeerResponse(err error) bool {
-	var refused *fsm.Error
-	var said *PeerError
-	return errors.As(err, &refused) || errors.As(err, &said)
+	var fsmErr *fsm.Error
+	var peerErr *PeerError
+	return errors.As(err, &fsmErr) || errors.As(err, &peerErr)
 }
 
-// IsKnownNotAppended tells whether a proposal certainly left nothing in the log.
+// IsKnownNotAppended reports whether err, an error from [Node.Propose], proves that the command has not
+// taken effect and never will: it either did not reach the log or was rejected by the state machine.
 func IsKnownNotAppended(err error) bool {
-	var refused *fsm.Error
+	var fsmErr *fsm.Error
 	if errors.Is(err, replog.ErrOutcomeUnknown) {
-		return false
+		return false // takes precedence, because a retried proposal can also match the errors below
 	}
-	return errors.As(err, &refused) || errors.Is(err, replog.ErrNotAppended) || errors.Is(err, ErrNoCluster) || errors.Is(err, replog.ErrHostRestored)
+	return errors.As(err, &fsmErr) ||
+		errors.Is(err, replog.ErrNotAppended) ||
+		errors.Is(err, ErrNoCluster) ||
+		errors.Is(err, replog.ErrHostRestored)
 }
 
-// WithProposeTimeout gives a proposal a deadline where its caller set none.
+// WithProposeTimeout returns a cancellable copy of ctx. If ctx has no deadline, the copy expires
+// after [ProposeTimeout].
 func WithProposeTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
@@ -55,41 +67,51 @@ func WithProposeTimeout(ctx context.Context) (context.Context, context.CancelFun
 	return context.WithTimeout(ctx, ProposeTimeout)
 }
 
-// NoResponseError names the member that did not answer. acts says that the member was asked to do
-// something: it may have done it, unless the connection was refused.
-func NoResponseError(view *fsm.View, id dkek.NodeID, acts bool, err error) error {
+// NoResponseError returns an [api.Error] for an RPC to member id that failed with err and got no
+// response. The error names the member, and has a hint on what to do.
+//
+// hasSideEffects specifies whether the RPC asked the member to change something. In that case the error
+// is a timeout, which warns that the change may have been made, unless the connection was refused.
+func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err error) error {
 	name := MemberName(view, id)
-	said := &api.Error{
-		Code: api.CodeUnavailable, Node: name, Message: "does not answer: " + err.Error(),
-		Hint: "start it, or see why it cannot be reached: systemctl status keycustodian on its machine",
+	apiErr := &api.Error{
+		Code:    api.CodeUnavailable,
+		Node:    name,
+		Message: "does not answer: " + err.Error(),
+		Hint:    "start it, or see why it cannot be reached: systemctl status keycustodian on its machine",
 	}
+
+	// Each of these hints is more specific than those before it, and overrides them.
 	if IsEmbedded() {
-		said.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
+		apiErr.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
 	}
 	if errors.As(err, new(*transport.FingerprintError)) {
-		said.Hint = "a node with another key answers at its address; " + hints.Emptied(name, "nodectl --addr unix:SOCKET ") +
+		apiErr.Hint = "a node with another key answers at its address; " +
+			hints.Emptied(name, "nodectl --addr unix:SOCKET ") +
 			"; for other causes see nodectl cluster diagnose"
 	}
-	if by := ReplacementName(view, id); by != "" {
-		said.Hint = "it was replaced by " + by + ": nodectl cluster remove " + name
+	if replacement := ReplacementName(view, id); replacement != "" {
+		apiErr.Hint = "it was replaced by " + replacement + ": nodectl cluster remove " + name
 	}
-	if acts && !errors.Is(err, syscall.ECONNREFUSED) {
-		said.Code, said.Hint = api.CodeTimeout, "it may have been done: look with nodectl device info --node "+name
+	if hasSideEffects && !errors.Is(err, syscall.ECONNREFUSED) {
+		apiErr.Code, apiErr.Hint = api.CodeTimeout, "it may have been done: look with nodectl device info --node "+name
 	}
-	return said
+	return apiErr
 }
 
-// IsEmbedded reports whether this node runs inside another program than nodectl, which has another
-// service, log and socket than the documentation describes.
+// IsEmbedded reports whether the running binary is a host program and not nodectl, the standalone
+// server. Hints that mention nodectl's service, log or socket do not apply to a host program. If
+// the binary has no build information, IsEmbedded returns false.
 func IsEmbedded() bool {
 	info, ok := debug.ReadBuildInfo()
 	return ok && !strings.HasPrefix(info.Path, "github.com/keycustodian/keycustodian/cmd/nodectl")
 }
 
-// CeremonyNotFound returns the error for a ceremony that does not exist.
+// CeremonyNotFound returns the [NotFound] error for a ceremony that does not exist.
 func CeremonyNotFound(id fsm.CeremonyID) error { return NotFound("no ceremony %v", id) }
 
-// ResolvePageLimit checks the length that a caller wants for a page, and replaces 0 by the default.
+// ResolvePageLimit validates the page size that a list request specifies, and returns the size to
+// use. A limit of 0 selects [api.DefaultPage].
 func ResolvePageLimit(limit int) (int, error) {
 	switch {
 	case limit == 0:

@@ -13,45 +13,58 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
-// Resealer seals a node's files under the next seal secret. Every step may be repeated, and
-// each file opens under one of the two secrets at any time. A file that opens under neither was
-// damaged before: it is not changed, so that its reader reports it.
+// A Resealer re-encrypts a node's files when its seal secret is changed.
+//
+// Each kind of file is sealed (encrypted) with its own [secret.Box], which is derived from the seal
+// secret and a purpose string. Each component uses the Resealer on the files that it owns.
+//
+// Resealing can be interrupted by a crash and run again. Every step is idempotent, and at any
+// moment each file can be decrypted with either the old or the new secret. A file that neither
+// secret decrypts must have been damaged beforehand. It is left unchanged, so that its owner
+// reports the damage.
 type Resealer struct {
 	Files                datadir.Files
 	Logger               *slog.Logger
-	NodeID               dkek.NodeID
-	OldSecret, NewSecret *secret.Bytes
+	NodeID               dkek.NodeID   // authenticated as additional data in sealed files
+	OldSecret, NewSecret *secret.Bytes // the seal secrets before and after the change
 }
 
-// Boxes returns the boxes of one purpose under the former and the next seal secret.
-func (r *Resealer) Boxes(purpose string) (former, next *secret.Box, err error) {
-	if former, err = secret.NewBox(r.OldSecret, purpose); err != nil {
+// Boxes returns the boxes for the given purpose under the old and the new seal secret.
+func (r *Resealer) Boxes(purpose string) (oldBox, newBox *secret.Box, err error) {
+	if oldBox, err = secret.NewBox(r.OldSecret, purpose); err != nil {
 		return nil, nil, err
 	}
-	next, err = secret.NewBox(r.NewSecret, purpose)
-	return former, next, err
+	newBox, err = secret.NewBox(r.NewSecret, purpose)
+	return oldBox, newBox, err
 }
 
-// ResealAndSwapBox reseals the one file of a part and gives the part the box for it. The caller holds the
-// part's lock.
-func (r *Resealer) ResealAndSwapBox(purpose string, box **secret.Box, file func(*Resealer) error) error {
-	_, next, err := r.Boxes(purpose)
+// ResealAndSwapBox reseals the file of a running component that holds its box in *box. It calls
+// resealFile and, if that succeeds, sets *box to the box for purpose under the new secret.
+//
+// The caller must hold the component's lock, so that the file and the box change together.
+func (r *Resealer) ResealAndSwapBox(purpose string, box **secret.Box, resealFile func(*Resealer) error) error {
+	_, newBox, err := r.Boxes(purpose)
 	if err != nil {
 		return err
 	}
-	if err := file(r); err != nil {
+	if err := resealFile(r); err != nil {
 		return err
 	}
-	*box = next
+	*box = newBox
 	return nil
 }
 
-// ErrNeitherSecretOpens: what was sealed opens under neither of the two secrets.
+// ErrNeitherSecretOpens indicates that sealed data can be decrypted with neither the old nor the
+// new seal secret.
 var ErrNeitherSecretOpens = errors.New("it opens under neither seal secret: it was damaged before")
 
-// ResealFile reseals one file. seal returns the new content, or nil if the file is already sealed
-// under the next secret.
-func (r *Resealer) ResealFile(name, purpose string, seal func(content []byte, former, next *secret.Box) ([]byte, error)) error {
+// ResealFile reseals the named file, if it exists.
+//
+// It calls reseal with the file's content and the two boxes for purpose. That function returns the
+// new content, or nil if the file is already sealed under the new secret. If its error matches
+// [ErrNeitherSecretOpens], ResealFile logs the error, leaves the file unchanged and returns nil.
+func (r *Resealer) ResealFile(name, purpose string,
+	reseal func(content []byte, oldBox, newBox *secret.Box) ([]byte, error)) error {
 	content, err := r.Files.Read(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -59,11 +72,12 @@ func (r *Resealer) ResealFile(name, purpose string, seal func(content []byte, fo
 	if err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
-	former, next, err := r.Boxes(purpose)
+
+	oldBox, newBox, err := r.Boxes(purpose)
 	if err != nil {
 		return err
 	}
-	fresh, err := seal(content, former, next)
+	resealed, err := reseal(content, oldBox, newBox)
 	if errors.Is(err, ErrNeitherSecretOpens) {
 		r.Logger.Error("reseal: a file stays as it is", "file", name, "reason", err)
 		return nil
@@ -71,14 +85,16 @@ func (r *Resealer) ResealFile(name, purpose string, seal func(content []byte, fo
 	if err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
-	if fresh == nil {
+	if resealed == nil {
 		return nil
 	}
-	if err := r.Files.Write(name, fresh); err != nil {
+
+	if err := r.Files.Write(name, resealed); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
-	back, err := r.Files.Read(name)
-	if err == nil && !bytes.Equal(back, fresh) {
+	// Verify the write now, so that a faulty disk is noticed before the reseal is reported as complete.
+	readBack, err := r.Files.Read(name)
+	if err == nil && !bytes.Equal(readBack, resealed) {
 		err = errors.New("what was read back is not what was written: do not trust this disk")
 	}
 	if err != nil {
@@ -87,45 +103,52 @@ func (r *Resealer) ResealFile(name, purpose string, seal func(content []byte, fo
 	return nil
 }
 
-// ResealData seals in next what former opens. It returns nil if that was done before.
-func ResealData(sealed, context []byte, former, next *secret.Box) ([]byte, error) {
-	if plain, err := next.Open(sealed, context); err == nil {
-		secret.Wipe(plain)
+// ResealData decrypts sealed with oldBox and returns it encrypted with newBox, using the same
+// additional data. It returns nil, nil if sealed is already encrypted with newBox, and
+// [ErrNeitherSecretOpens] if neither box can decrypt it.
+func ResealData(sealed, additionalData []byte, oldBox, newBox *secret.Box) ([]byte, error) {
+	if plaintext, err := newBox.Open(sealed, additionalData); err == nil {
+		secret.Wipe(plaintext)
 		return nil, nil
 	}
-	plain, err := former.Open(sealed, context)
+	plaintext, err := oldBox.Open(sealed, additionalData)
 	if err != nil {
 		return nil, ErrNeitherSecretOpens
 	}
-	defer secret.Wipe(plain)
-	return next.Seal(plain, context), nil
+	defer secret.Wipe(plaintext)
+	return newBox.Seal(plaintext, additionalData), nil
 }
 
-// ResealIdentity reseals the identity file. It comes last: as long as the identity opens under the
-// former secret, other files may too.
+// ResealIdentity reseals the node keys in [IdentityFile]. It must be called after all other files
+// have been resealed, so that an identity under the new secret implies that no file still needs the
+// old one.
 func (r *Resealer) ResealIdentity() error {
-	return r.ResealFile(IdentityFile, NodeKeyPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
+	return r.ResealFile(IdentityFile, NodeKeyPurpose, func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
 		var record identityRecord
 		if err := json.Unmarshal(content, &record); err != nil {
 			return nil, fmt.Errorf("damaged: %w", err)
 		}
+
 		changed := false
 		for _, key := range record.sealedKeys() {
-			sealed, err := ResealData(*key, r.NodeID[:], former, next)
+			resealed, err := ResealData(*key, r.NodeID[:], oldBox, newBox)
 			if errors.Is(err, ErrNeitherSecretOpens) {
+				// Do not wrap err, or ResealFile would skip the file and report success. The node
+				// cannot start without its key.
 				return nil, errors.New("the node key opens under neither seal secret")
 			}
 			if err != nil {
 				return nil, err
 			}
-			if sealed != nil {
-				*key, changed = sealed, true
+			if resealed != nil {
+				*key, changed = resealed, true
 			}
 		}
 		if !changed {
 			return nil, nil
 		}
-		fresh, err := json.MarshalIndent(record, "", "  ")
-		return append(fresh, '\n'), err
+
+		encoded, err := json.MarshalIndent(record, "", "  ")
+		return append(encoded, '\n'), err
 	})
 }

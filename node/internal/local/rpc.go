@@ -17,28 +17,39 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// Bodies of peer calls are deterministic CBOR, read strictly: a field that this
-// version does not know is an error.
+// This file implements typed RPCs between nodes. Package transport authenticates the peers and
+// carries the bytes. This layer encodes requests and responses as CBOR, and maps errors to codes
+// and back, so that [errors.Is] works across a call. Use [Handle] to serve a method and
+// [Node.CallMember] to call it.
+
+// WireEncoder and WireDecoder convert the bodies of RPCs to and from deterministic CBOR. Decoding
+// is strict: in particular, an unknown field is an error.
 var (
 	WireEncoder = mustMode(cbor.CoreDetEncOptions().EncMode())
 	WireDecoder = mustMode(cbor.DecOptions{
-		DupMapKey: cbor.DupMapKeyEnforcedAPF, ExtraReturnErrors: cbor.ExtraDecErrorUnknownField,
-		IndefLength: cbor.IndefLengthForbidden, TagsMd: cbor.TagsForbidden, MaxNestedLevels: 16,
+		DupMapKey:         cbor.DupMapKeyEnforcedAPF,
+		ExtraReturnErrors: cbor.ExtraDecErrorUnknownField,
+		IndefLength:       cbor.IndefLengthForbidden,
+		TagsMd:            cbor.TagsForbidden,
+		MaxNestedLevels:   16,
 	}.DecMode())
 )
 
 func mustMode[M any](mode M, err error) M {
 	if err != nil {
-		panic(err) // the options are constants
+		panic(err) // the options are constants, so this is a programming error
 	}
 	return mode
 }
 
-// wireErrorCodes are the codes of peer calls in addition to those of fsm and transport. The first
-// match is sent, so the outcome of a command comes before its reason.
+// wireErrorCodes maps sentinel errors to the codes that represent them in a response. Packages fsm
+// and transport define further codes.
+//
+// An error can match several entries, and the first one is sent. The entries that tell what became
+// of a command therefore come before those that tell why it failed.
 var wireErrorCodes = []struct {
 	code string
-	base error
+	base error // the sentinel error
 }{
 	{"outcome-unknown", replog.ErrOutcomeUnknown},
 	{"not-appended", replog.ErrNotAppended},
@@ -52,134 +63,162 @@ var wireErrorCodes = []struct {
 	{"not-here", ErrNotHere},
 	{"forbidden", ErrForbidden},
 	{"put-back", replog.ErrHostRestored},
-	// ErrLost is not here: by it a node ends a ceremony for something that it has lost itself.
+	// ceremony.ErrLost is deliberately omitted. It makes a node abort a ceremony because the node
+	// itself has lost a secret, so a peer's response must not be able to produce it.
 }
 
-// PeerError is an error that another node answered, or that is sent to one.
+// A PeerError is an error in an RPC response, either received from another node or about to be sent.
 type PeerError struct {
 	Code     string
 	Message  string
-	Sentinel error // what errors.Is finds; nil for an unknown code
+	Sentinel error // in a received error, the sentinel for Code; nil if Code is not in wireErrorCodes
 }
 
-func (e *PeerError) Error() string     { return e.Message }
-func (e *PeerError) Unwrap() error     { return e.Sentinel }
+// Error returns e.Message.
+func (e *PeerError) Error() string { return e.Message }
+
+// Unwrap returns e.Sentinel.
+func (e *PeerError) Unwrap() error { return e.Sentinel }
+
+// ErrorCode returns e.Code. Package transport calls it to obtain the code for a response.
 func (e *PeerError) ErrorCode() string { return e.Code }
 
-// ToWireError gives an error the code by which FromWireError restores it.
+// ToWireError prepares a handler's error for sending. It converts an [fsm.Error], or an error that
+// matches an entry of [wireErrorCodes], to a [PeerError] with the corresponding code. Any other
+// error is returned unchanged.
 func ToWireError(err error) error {
 	if err == nil {
 		return nil
 	}
-	var refused *fsm.Error
-	if errors.As(err, &refused) {
-		return &PeerError{Code: string(refused.Code), Message: refused.Message}
+	var fsmErr *fsm.Error
+	if errors.As(err, &fsmErr) {
+		return &PeerError{Code: string(fsmErr.Code), Message: fsmErr.Message}
 	}
-	for _, known := range wireErrorCodes {
-		if errors.Is(err, known.base) {
-			return &PeerError{Code: known.code, Message: err.Error()}
+	for _, entry := range wireErrorCodes {
+		if errors.Is(err, entry.base) {
+			return &PeerError{Code: entry.code, Message: err.Error()}
 		}
 	}
 	return err
 }
 
-// FromWireError restores an error that ToWireError encoded.
+// FromWireError is the inverse of [ToWireError]. It converts an error response to an [fsm.Error] if
+// it has one of that type's codes, and to a [PeerError] otherwise. An error that is not a response,
+// such as a connection failure, is returned unchanged.
 func FromWireError(err error) error {
-	var remote *transport.RemoteError
-	if !errors.As(err, &remote) {
+	var remoteErr *transport.RemoteError
+	if !errors.As(err, &remoteErr) {
 		return err
 	}
-	text := api.OneLine(strings.ReplaceAll(remote.Message, "\n", "; ")) // joined errors have a line each
+	// The message comes from another machine, so make it safe for logs and terminals. Newlines
+	// occur legitimately, as separators from errors.Join.
+	message := api.OneLine(strings.ReplaceAll(remoteErr.Message, "\n", "; "))
+
 	for _, code := range fsm.Codes() {
-		if remote.Code == string(code) {
-			return &fsm.Error{Code: code, Message: text}
+		if remoteErr.Code == string(code) {
+			return &fsm.Error{Code: code, Message: message}
 		}
 	}
-	far := &PeerError{Code: remote.Code, Message: text}
-	for _, known := range wireErrorCodes {
-		if remote.Code == known.code {
-			far.Sentinel = known.base
+	peerErr := &PeerError{Code: remoteErr.Code, Message: message}
+	for _, entry := range wireErrorCodes {
+		if remoteErr.Code == entry.code {
+			peerErr.Sentinel = entry.base
 		}
 	}
-	return far
+	return peerErr
 }
 
-// IsUnknownMethod reports whether the other node does not know the method, because its version is older.
+// IsUnknownMethod reports whether err is a peer's response that it has no handler for the method,
+// typically because it runs an older release.
 func IsUnknownMethod(err error) bool {
-	var said *PeerError
-	return errors.As(err, &said) && said.Code == transport.CodeUnknownMethod
+	var peerErr *PeerError
+	return errors.As(err, &peerErr) && peerErr.Code == transport.CodeUnknownMethod
 }
 
-// CallMember asks another member.
-func (n *Node) CallMember(ctx context.Context, to dkek.NodeID, method string, request, answer any) error {
-	member, ok := n.View().Member(to)
+// CallMember is like [Node.CallPeer], but looks up the fingerprint and address of a member in the
+// local state. It fails if id is not a member.
+func (n *Node) CallMember(ctx context.Context, id dkek.NodeID, method string, request, response any) error {
+	member, ok := n.View().Member(id)
 	if !ok {
-		return fmt.Errorf("node: call %s: node %s is no member", method, to)
+		return fmt.Errorf("node: call %s: node %s is no member", method, id)
 	}
-	return n.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr}, method, request, answer)
+	return n.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr},
+		method, request, response)
 }
 
-// CallPeer calls a method of another node, with request and answer in CBOR.
-func (n *Node) CallPeer(ctx context.Context, peer transport.Peer, method string, request, answer any) error {
+// CallPeer calls a method of another node, and decodes the result into response, which must be a
+// pointer. If the peer responds with an error, it is converted by [FromWireError].
+func (n *Node) CallPeer(ctx context.Context, peer transport.Peer, method string, request, response any) error {
 	peer.Addr = NormaliseAddress(peer.Addr)
-	return CallWith(ctx, n.server.Peers().Call, peer, method, request, answer)
+	return CallWith(ctx, n.server.Peers().Call, peer, method, request, response)
 }
 
-// CallWith is [Node.CallPeer] with another function that makes the call.
-func CallWith(ctx context.Context, call func(context.Context, transport.Peer, string, []byte) ([]byte, error),
-	peer transport.Peer, method string, request, answer any) error {
+// CallWith is like [Node.CallPeer], but sends the encoded request with the given function instead
+// of over the node's pooled connections, and does not normalise the peer's address.
+func CallWith(ctx context.Context, send func(context.Context, transport.Peer, string, []byte) ([]byte, error),
+	peer transport.Peer, method string, request, response any) error {
 	body, err := WireEncoder.Marshal(request)
 	if err != nil {
 		return operr.Wrap(err, "call %s", method)
 	}
-	body, err = call(ctx, peer, method, body)
+	body, err = send(ctx, peer, method, body)
 	if err != nil {
 		return FromWireError(err)
 	}
-	if err := WireDecoder.Unmarshal(body, answer); err != nil {
+	if err := WireDecoder.Unmarshal(body, response); err != nil {
 		return operr.Wrap(err, "call %s: the answer cannot be read", method)
 	}
 	return nil
 }
 
-// Handle answers members' calls of one method. from is the caller, who proved
-// its key on this connection.
-func Handle[Q, A any](n *Node, method string, answer func(ctx context.Context, from *fsm.Member, request Q) (A, error)) {
-	HandleAnyPeer(n, method, func(ctx context.Context, from dkek.Fingerprint, request Q) (a A, err error) {
+// Handle registers the handler for an RPC method that only members may call. The handler is passed
+// the calling member, which has proved possession of its node key in the TLS handshake.
+//
+// Handle must be called after [Node.Listen]. It panics if the method cannot be registered.
+func Handle[Req, Resp any](n *Node, method string,
+	handler func(ctx context.Context, from *fsm.Member, request Req) (Resp, error)) {
+	HandleAnyPeer(n, method, func(ctx context.Context, from dkek.Fingerprint, request Req) (response Resp, err error) {
 		member, ok := n.awaitMember(ctx, from)
 		if !ok {
-			// The transport admits this peer for Raft only, because of a join's answer or
-			// another member's word.
-			return a, &transport.RemoteError{Code: transport.CodeNotMember, Message: "this node does not know you yet"}
+			// The transport also admits peers that are known only from a join response or from
+			// another member, so that Raft can deliver the log. That is not enough for this method.
+			return response, &transport.RemoteError{
+				Code:    transport.CodeNotMember,
+				Message: "this node does not know you yet",
+			}
 		}
-		return answer(ctx, member, request)
+		return handler(ctx, member, request)
 	})
 }
 
-// HandleAnyPeer is Handle for methods that a peer may call before this node's state knows it as a
-// member.
-func HandleAnyPeer[Q, A any](n *Node, method string, answer func(ctx context.Context, from dkek.Fingerprint, request Q) (A, error)) {
+// HandleAnyPeer is like [Handle], but serves every peer that the transport admits, even if the
+// local state does not list it as a member yet. The handler is passed the fingerprint of the peer's
+// node key.
+func HandleAnyPeer[Req, Resp any](n *Node, method string,
+	handler func(ctx context.Context, from dkek.Fingerprint, request Req) (Resp, error)) {
 	err := n.server.Peers().Handle(method, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
-		var request Q
+		var request Req
 		if err := WireDecoder.Unmarshal(body, &request); err != nil {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
 		}
-		out, err := answer(ctx, dkek.Fingerprint(from), request)
+		response, err := handler(ctx, dkek.Fingerprint(from), request)
 		if err != nil {
 			return nil, ToWireError(err)
 		}
-		return WireEncoder.Marshal(out)
+		return WireEncoder.Marshal(response)
 	})
 	if err != nil {
-		panic(err) // the method's name is a constant
+		panic(err) // method names are constants, so this is a programming error
 	}
 }
 
-// awaitMemberTimeout is how long a call waits for a node that has just started: it learns from its log
-// who the caller is.
+// awaitMemberTimeout is how long an incoming RPC waits for its caller to appear in the local state.
 const awaitMemberTimeout = 3 * time.Second
 
-func (n *Node) awaitMember(ctx context.Context, f dkek.Fingerprint) (*fsm.Member, bool) {
+// awaitMember returns the member with the given fingerprint. A node that has just started may not
+// have applied the log entry that added the member, so awaitMember waits up to [awaitMemberTimeout]
+// for it. It returns false if the member does not appear, or if this node is in no cluster.
+func (n *Node) awaitMember(ctx context.Context, fingerprint dkek.Fingerprint) (*fsm.Member, bool) {
 	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(awaitMemberTimeout))
 	defer cancel()
 	m, err := n.Membership()
@@ -187,8 +226,8 @@ func (n *Node) awaitMember(ctx context.Context, f dkek.Fingerprint) (*fsm.Member
 		return nil, false
 	}
 	for {
-		changed := m.State.Changed()
-		if member, ok := m.State.State().MemberByFingerprint(f); ok {
+		changed := m.State.Changed() // before reading the state, so that no change is missed
+		if member, ok := m.State.State().MemberByFingerprint(fingerprint); ok {
 			return member, true
 		}
 		select {

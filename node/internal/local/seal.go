@@ -7,7 +7,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// SealedErr says why the node is sealed, or nil.
+// A node encrypts the secrets in its data directory, such as its node key and its share of the
+// DKEK, under a seal secret that is supplied from outside at each start. The node is called sealed
+// until it has obtained that secret and opened its identity and its device with it.
+
+// SealedErr returns the reason why the node is sealed, which matches [ErrSealed]. It returns nil if
+// the node is unsealed.
 func (n *Node) SealedErr() error {
 	if err := n.sealedErr.Load(); err != nil {
 		return *err
@@ -15,34 +20,41 @@ func (n *Node) SealedErr() error {
 	return nil
 }
 
-// MarkSealed records why the node is sealed, and returns that as an [ErrSealed].
-func (n *Node) MarkSealed(why error) error {
-	if !errors.Is(why, ErrSealed) {
-		why = fmt.Errorf("%w: %w", ErrSealed, why)
+// MarkSealed records err as the reason why the node is sealed. It wraps err in [ErrSealed] if
+// necessary, and returns the error that [Node.SealedErr] reports from now on.
+func (n *Node) MarkSealed(err error) error {
+	if !errors.Is(err, ErrSealed) {
+		err = fmt.Errorf("%w: %w", ErrSealed, err)
 	}
-	n.sealedErr.Store(&why)
-	return why
+	n.sealedErr.Store(&err)
+	return err
 }
 
-// MarkUnsealed ends the sealed state. All parts of the node must exist by then, since callers reach them from now on.
+// MarkUnsealed records that the node is no longer sealed. All of the node's components must have
+// been constructed by then, because requests can reach them from that moment on.
 func (n *Node) MarkUnsealed() { n.sealedErr.Store(nil) }
 
-// SetSealSecret gives the node its seal secret. The node owns it from here on, and never hands it out.
-func (n *Node) SetSealSecret(seal *secret.Bytes) { n.sealSecret.Store(seal) }
+// SetSealSecret sets the node's seal secret. The node takes ownership of it. No method returns the
+// secret: components obtain a cipher from [Node.DeriveBox] instead.
+func (n *Node) SetSealSecret(sealSecret *secret.Bytes) { n.sealSecret.Store(sealSecret) }
 
-// HasSealSecret reports whether SetSealSecret was called.
+// HasSealSecret reports whether [Node.SetSealSecret] has been called.
 func (n *Node) HasSealSecret() bool { return n.sealSecret.Load() != nil }
 
-// SealSecretEquals reports whether a secret is the node's seal secret.
+// SealSecretEquals reports whether other is equal to the node's seal secret.
 func (n *Node) SealSecretEquals(other *secret.Bytes) bool { return n.sealSecret.Load().Equal(other) }
 
-// DeriveBox derives the box that seals what one purpose keeps on disk.
+// DeriveBox returns an authenticated cipher for data on disk, whose key is derived from the seal
+// secret and purpose. Each kind of data has its own purpose, such as [NodeKeyPurpose].
 func (n *Node) DeriveBox(purpose string) (*secret.Box, error) {
 	return secret.NewBox(n.sealSecret.Load(), purpose)
 }
 
-// FinishReseal reseals the identity, which is the last file, and makes a copy of r.Next the node's seal secret.
+// FinishReseal completes a change of the seal secret, after all other files have been re-encrypted.
+// It re-encrypts the identity file, replaces the node's seal secret with a copy of r.NewSecret, and
+// wipes the old secret.
 func (n *Node) FinishReseal(r *Resealer) error {
+	// The lock keeps UpdateIdentity from rewriting the file under the old secret in between.
 	n.identityMu.Lock()
 	defer n.identityMu.Unlock()
 	if err := r.ResealIdentity(); err != nil {
@@ -52,5 +64,6 @@ func (n *Node) FinishReseal(r *Resealer) error {
 	return nil
 }
 
-// WipeSealSecret wipes the seal secret, if the node has one. It is the last step of closing.
+// WipeSealSecret erases the seal secret from memory, if the node has one. It is called at the end
+// of a shutdown, when no component needs the secret any more.
 func (n *Node) WipeSealSecret() { n.sealSecret.Load().Wipe() }

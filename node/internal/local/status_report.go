@@ -12,194 +12,236 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// Members poll each other for a [StatusReport], which has information that is not in the replicated
+// state, such as a member's health and its clock. [Node.RefreshReports] polls the members and
+// caches their reports. The other methods in this file read that cache, and make no network calls.
+
 const (
-	reportTTL     = 300 * time.Millisecond // a younger report is not asked for again
+	// reportTTL is how long the result of a poll is reused before the member is polled again.
+	reportTTL = 300 * time.Millisecond
+
+	// reportTimeout is the time limit for polling the members.
 	reportTimeout = time.Second
 )
 
-// StatusReport is what a member says about itself to another one.
+// A StatusReport is a member's description of its own condition, sent in response to a poll.
+//
+// Members reject a response with an unknown field. Newer fields must therefore stay empty until the
+// cluster's command version shows that every member knows them; their comments name the condition.
 type StatusReport struct {
-	State        string `cbor:"1,keyasint"` // of api.Health
-	BuildVersion string `cbor:"2,keyasint"`
-	APIAddress   string `cbor:"3,keyasint"` // where its API answers
-	AppliedIndex uint64 `cbor:"4,keyasint"`
-	// Problem is that of api.Health. An open node says here which file it has no room for.
+	State        string `cbor:"1,keyasint"` // "open", "sealed" or "unready", as in api.Health
+	BuildVersion string `cbor:"2,keyasint"` // version of the member's binary
+	APIAddress   string `cbor:"3,keyasint"` // address at which the member serves its API
+	AppliedIndex uint64 `cbor:"4,keyasint"` // index of the last log entry that the member has applied
+
+	// Problem describes what a sealed or unready member is waiting for. A member that is open can
+	// use it for a warning, such as that its disk has no space for some file.
 	Problem string `cbor:"5,keyasint,omitempty"`
-	// RestoreProgress is how many of the keys the member's device holds; nil until the member could use
-	// its device.
+
+	// RestoreProgress is the member's progress in loading the cluster's keys into its device. It is
+	// nil until the member has been able to use the device.
 	RestoreProgress *RestoreProgress `cbor:"6,keyasint,omitempty"`
-	// Stuck: the member cannot write its log, so it takes part in no change.
+
+	// LogUnwritable is true if the member cannot write its log, and so cannot take part in commits.
 	LogUnwritable bool `cbor:"7,keyasint,omitempty"`
-	// ClockMillis is the member's clock when it answered, in Unix milliseconds.
+
+	// ClockMillis is the time on the member's clock when it responded, in Unix milliseconds.
 	ClockMillis int64 `cbor:"8,keyasint"`
-	// MaxCommandVersion is the newest command version that the member reads.
+
+	// MaxCommandVersion is the highest command version that the member supports.
 	MaxCommandVersion uint64 `cbor:"9,keyasint"`
-	// BlockedCeremonies are the open ceremonies in which the member cannot do its part. See CanSendV4Fields.
+
+	// BlockedCeremonies lists the open ceremonies in which the member cannot perform its step.
+	// It is sent only if [CanSendV4Fields] is true.
 	BlockedCeremonies []BlockedCeremony `cbor:"10,keyasint,omitempty"`
-	// RefusedVersions are key versions that the member's device does not take, although it has their type
-	// and reads their blobs. See CanSendV4Fields.
+
+	// RefusedVersions lists key versions that the member's device refused to load, although it
+	// supports their key type and wrapping format. It is sent only if [CanSendV4Fields] is true.
 	RefusedVersions []fsm.VersionRef `cbor:"11,keyasint,omitempty"`
-	// ScheduledRemovals are those that the member will make, if it leads. See CanReportRemovals.
+
+	// ScheduledRemovals lists the members that this member, as the leader, is going to remove.
+	// It is sent only if [CanReportRemovals] is true.
 	ScheduledRemovals []ScheduledRemoval `cbor:"12,keyasint,omitempty"`
-	// AuditSinkFailing: a required audit sink of the member takes no records. See CanReportSinkFailure.
+
+	// AuditSinkFailing is true if a required audit sink of the member is failing or missing.
+	// It is sent only if [CanReportSinkFailure] is true.
 	AuditSinkFailing bool `cbor:"13,keyasint,omitempty"`
-	// FormerShareMissing: the member cannot read its share of the former DKEK. There is none before command version 10.
+
+	// FormerShareMissing is true if the member should have a share of the DKEK from before a rekey,
+	// but cannot read it. The field needs no condition, since there is no rekey before command
+	// version 10.
 	FormerShareMissing bool `cbor:"14,keyasint,omitempty"`
-	// NoQuorum: the member has not heard from a leader for some time. See CanReportNoQuorum.
+
+	// NoQuorum is true if [Node.HasQuorum] is false on the member.
+	// It is sent only if [CanReportNoQuorum] is true.
 	NoQuorum bool `cbor:"15,keyasint,omitempty"`
 }
 
-// ShareBelongsTo reports whether a reported share belongs to this sharing.
-func ShareBelongsTo(share *fsm.ShareHealth, s *fsm.SharingRow) bool {
-	return share.Epoch == s.Plan.Epoch && share.Attempt == s.Plan.Attempt
+// ShareBelongsTo reports whether the share on whose health a member has reported is part of sharing.
+func ShareBelongsTo(share *fsm.ShareHealth, sharing *fsm.SharingRow) bool {
+	return share.Epoch == sharing.Plan.Epoch && share.Attempt == sharing.Plan.Attempt
 }
 
-// reportSinkFailureSince is the command version with which Report.AuditSinkFailing came.
+// reportSinkFailureSince is the command version that introduced [StatusReport.AuditSinkFailing].
 const reportSinkFailureSince = 7
 
-// CanReportSinkFailure reports whether answers to members may have Report.AuditSinkFailing: see CanSendV4Fields.
+// CanReportSinkFailure reports whether every member can decode [StatusReport.AuditSinkFailing].
 func CanReportSinkFailure(view *fsm.View) bool {
 	cluster, ok := view.Cluster()
 	return ok && cluster.Version >= reportSinkFailureSince
 }
 
-// reportNoQuorumSince is the command version with which Report.NoQuorum came.
+// reportNoQuorumSince is the command version that introduced [StatusReport.NoQuorum].
 const reportNoQuorumSince = 12
 
-// CanReportNoQuorum reports whether answers to members may have Report.NoQuorum: see CanSendV4Fields.
+// CanReportNoQuorum reports whether every member can decode [StatusReport.NoQuorum].
 func CanReportNoQuorum(view *fsm.View) bool {
 	cluster, ok := view.Cluster()
 	return ok && cluster.Version >= reportNoQuorumSince
 }
 
-// BlockedCeremony says why a member cannot do its part of a ceremony.
+// BlockedCeremony explains why a member cannot perform its step of a ceremony.
 type BlockedCeremony struct {
 	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
 	Reason   string         `cbor:"2,keyasint"`
 }
 
-// CanSendV4Fields reports whether answers to members may have the fields that came with command version
-// 4. Members refuse an answer with fields that they do not know.
+// CanSendV4Fields reports whether every member can decode the RPC fields that were introduced with
+// command version 4, the version that also introduced [fsm.KindKeyWeak].
 func CanSendV4Fields(view *fsm.View) bool {
 	cluster, ok := view.Cluster()
 	return ok && cluster.Version >= fsm.MinCommandVersion(fsm.KindKeyWeak)
 }
 
-// RestoreProgress is api.Restored.
+// RestoreProgress counts how many of the key versions that a device should hold have been loaded
+// into it. It is converted to api.Restored, and so must have the same fields.
 type RestoreProgress struct {
-	Total  int  `cbor:"1,keyasint"`
-	Done   int  `cbor:"2,keyasint"`
-	Failed int  `cbor:"3,keyasint"`
-	Unable int  `cbor:"4,keyasint,omitempty"`
-	Full   bool `cbor:"5,keyasint,omitempty"`
+	Total  int  `cbor:"1,keyasint"`           // all versions
+	Done   int  `cbor:"2,keyasint"`           // versions that are loaded and proven
+	Failed int  `cbor:"3,keyasint"`           // versions that failed to load, and will be retried
+	Unable int  `cbor:"4,keyasint,omitempty"` // versions whose type or wrapping the device does not support
+	Full   bool `cbor:"5,keyasint,omitempty"` // the device has no space for another key
 }
 
-// reportCache are the last reports of the members.
+// reportCache holds the results of polling the other members.
 type reportCache struct {
-	mu       sync.Mutex
+	mu       sync.Mutex // guards byMember
 	byMember map[dkek.NodeID]cachedReport
 }
 
+// cachedReport is the cache entry for one member. The zero value means that it was never polled.
 type cachedReport struct {
-	Report      StatusReport
-	polledAt    time.Time     // of the last call
-	responded   bool          // it answered that call
-	lagging     bool          // see Lags
-	respondedAt time.Time     // when it last answered; zero if never
-	clockOffset time.Duration // how far its clock is ahead of this node's
+	Report      StatusReport  // from the latest response; empty if that response was an error
+	polledAt    time.Time     // when the latest poll ended
+	responded   bool          // the member responded to the latest poll, possibly with an error
+	lagging     bool          // see Node.IsLagging
+	respondedAt time.Time     // when the member last responded; zero if it never has
+	clockOffset time.Duration // how far the clock in Report is ahead of this node's clock
 }
 
-// RefreshReports asks all members that were not asked within reportTTL. It waits for reportTimeout
-// at most. A member that begins to lag gets half of that time to catch up, since it may just have started.
+// RefreshReports polls the other members in view concurrently, and caches their reports. It skips a
+// member that was polled within [reportTTL], unless that member is lagging. It waits for at most
+// [reportTimeout], scaled by [Node.ScaleTimeout].
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 	n.refreshReportsOlderThan(ctx, view, reportTTL)
 }
 
-func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, lifetime time.Duration) {
-	joined, due := uint64(0), false
+// refreshReportsOlderThan is like [Node.RefreshReports], with maxAge in place of [reportTTL].
+func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxAge time.Duration) {
+	lastJoinIndex, anyDue := uint64(0), false
 	for m := range view.Members() {
-		joined = max(joined, min(m.Added, view.Index()))
-		due = due || m.ID != n.ID() && n.reports.needsRefresh(m.ID, lifetime)
+		lastJoinIndex = max(lastJoinIndex, min(m.Added, view.Index()))
+		anyDue = anyDue || m.ID != n.ID() && n.reports.needsRefresh(m.ID, maxAge)
 	}
-	if !due { // each read of a key comes here
-		return
+	if !anyDue {
+		return // every request that reads a key gets here, so avoid starting goroutines
 	}
-	end := time.Now().Add(n.ScaleTimeout(reportTimeout) / 2)
+
+	// A member that is newly found to be lagging may just have started. Keep polling it for half of
+	// the timeout, to give it a chance to catch up.
+	retryDeadline := time.Now().Add(n.ScaleTimeout(reportTimeout) / 2)
 	n.QueryOtherMembers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {
-		lagged := n.IsLagging(id)
-		for again := n.reports.needsRefresh(id, lifetime); again; {
-			var w StatusReport
-			asked, began := n.Now(), time.Now()
-			err := n.CallMember(ctx, id, "node.word", struct{}{}, &w)
+		wasLagging := n.IsLagging(id)
+		for again := n.reports.needsRefresh(id, maxAge); again; {
+			var report StatusReport
+			sentAt, start := n.Now(), time.Now()
+			err := n.CallMember(ctx, id, "node.word", struct{}{}, &report)
 			if err != nil && errors.Is(ctx.Err(), context.Canceled) {
-				return // the caller has gone, which says nothing about the member
+				return // the caller gave up, which says nothing about the member
 			}
-			behind := w.AppliedIndex < joined || w.NoQuorum && w.AppliedIndex < view.Index()
-			lags := err == nil && behind && n.HasQuorum()
-			n.reports.record(id, w, estimateClockOffset(w.ClockMillis, asked, time.Since(began)), err == nil || isPeerError(err), lags)
-			again = lags && !lagged && time.Now().Before(end) && wait.Sleep(ctx, reportTimeout/10)
+			behind := report.AppliedIndex < lastJoinIndex || report.NoQuorum && report.AppliedIndex < view.Index()
+			lagging := err == nil && behind && n.HasQuorum()
+			n.reports.record(id, report, estimateClockOffset(report.ClockMillis, sentAt, time.Since(start)), err == nil || isPeerError(err), lagging)
+			again = lagging && !wasLagging && time.Now().Before(retryDeadline) && wait.Sleep(ctx, reportTimeout/10)
 		}
 	})
 }
 
-// isPeerError reports whether an error is a member's answer: a member that has not caught up yet
-// answers that it does not know this node.
+// isPeerError reports whether err is an error response from another member, which shows that the
+// member is reachable. For example, a member that has not caught up yet responds that it does not
+// know this node.
 func isPeerError(err error) bool {
-	var said *PeerError
-	return errors.As(err, &said)
+	var peerErr *PeerError
+	return errors.As(err, &peerErr)
 }
 
-func (w *reportCache) needsRefresh(id dkek.NodeID, lifetime time.Duration) bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	last, ok := w.byMember[id]
-	return !ok || last.lagging || time.Since(last.polledAt) >= lifetime
+// needsRefresh reports whether a member was never polled, is lagging, or was last polled at least
+// maxAge ago.
+func (c *reportCache) needsRefresh(id dkek.NodeID, maxAge time.Duration) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	entry, ok := c.byMember[id]
+	return !ok || entry.lagging || time.Since(entry.polledAt) >= maxAge
 }
 
-func (w *reportCache) record(id dkek.NodeID, said StatusReport, ahead time.Duration, lives, lags bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.byMember == nil {
-		w.byMember = map[dkek.NodeID]cachedReport{}
+// record stores the result of polling a member. If the member did not respond, its previous report
+// and clock offset are retained.
+func (c *reportCache) record(id dkek.NodeID, report StatusReport, clockOffset time.Duration, responded, lagging bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.byMember == nil {
+		c.byMember = map[dkek.NodeID]cachedReport{}
 	}
-	last := w.byMember[id]
-	last.polledAt, last.responded, last.lagging = time.Now(), lives, lags
-	if lives {
-		last.Report, last.clockOffset, last.respondedAt = said, ahead, last.polledAt
+	entry := c.byMember[id]
+	entry.polledAt, entry.responded, entry.lagging = time.Now(), responded, lagging
+	if responded {
+		entry.Report, entry.clockOffset, entry.respondedAt = report, clockOffset, entry.polledAt
 	}
-	w.byMember[id] = last
+	c.byMember[id] = entry
 }
 
-// CachedReport returns what a member said last, and when.
+// CachedReport returns the cache entry for another member, or the zero value if it was never polled.
 func (n *Node) CachedReport(id dkek.NodeID) cachedReport {
-	w := &n.reports
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.byMember[id]
+	c := &n.reports
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.byMember[id]
 }
 
-// SecondsSinceResponse is for how many seconds a member has not answered; -1 if it never answered.
-func (h cachedReport) SecondsSinceResponse() float64 {
-	if h.respondedAt.IsZero() {
+// SecondsSinceResponse returns the seconds since the member last responded, or -1 if it never has.
+func (r cachedReport) SecondsSinceResponse() float64 {
+	if r.respondedAt.IsZero() {
 		return -1
 	}
-	return time.Since(h.respondedAt).Round(time.Millisecond).Seconds()
+	return time.Since(r.respondedAt).Round(time.Millisecond).Seconds()
 }
 
-// RespondedAt is when a member last answered; zero if it never did.
-func (h cachedReport) RespondedAt() time.Time { return h.respondedAt }
+// RespondedAt returns when the member last responded, or the zero Time if it never has.
+func (r cachedReport) RespondedAt() time.Time { return r.respondedAt }
 
-// StatusReporter says about this node what other members say about themselves in their reports.
+// A StatusReporter supplies this node's own status, so that the node can be treated like any other
+// member without polling itself.
 type StatusReporter struct {
-	Report          func() StatusReport
-	RefusedVersions func() []fsm.VersionRef // Report.RefusedVersions alone, which costs less
+	Report          func() StatusReport     // builds the whole report
+	RefusedVersions func() []fsm.VersionRef // returns only StatusReport.RefusedVersions, which is cheaper
 }
 
-// SetStatusReporter names the source of this node's own report. It is called once, before anything runs. New cannot take
-// it, because the report is made of parts that are built on the node.
+// SetStatusReporter sets the source of this node's own status. It must be called once, before other
+// goroutines use the node. The reporter cannot be passed to [New], because it collects the status
+// from components whose construction requires the node.
 func (n *Node) SetStatusReporter(reporter StatusReporter) { n.reporter = reporter }
 
-// MemberStatus is what a member said about itself last.
+// MemberStatus returns the cached report of another member, or a new report if id is this node.
 func (n *Node) MemberStatus(id dkek.NodeID) StatusReport {
 	if id == n.ID() {
 		return n.reporter.Report()
@@ -207,7 +249,8 @@ func (n *Node) MemberStatus(id dkek.NodeID) StatusReport {
 	return n.CachedReport(id).Report
 }
 
-// DeviceRefusesVersion reports whether a member's device does not take a key version, as the member said last.
+// DeviceRefusesVersion reports whether a member's status lists ref as a key version that its device
+// refused to load.
 func (n *Node) DeviceRefusesVersion(id dkek.NodeID, ref fsm.VersionRef) bool {
 	if id == n.ID() {
 		return slices.Contains(n.reporter.RefusedVersions(), ref)
@@ -215,40 +258,46 @@ func (n *Node) DeviceRefusesVersion(id dkek.NodeID, ref fsm.VersionRef) bool {
 	return slices.Contains(n.MemberStatus(id).RefusedVersions, ref)
 }
 
-// IsLagging reports whether a member's last answer showed that it cannot catch up, although there was a quorum: it has an
-// older state and no leader, or no state since the newest member's join, who may be the leader.
+// IsLagging reports whether the latest poll found that a member responds but is not receiving the
+// log, although this node had a quorum. There are two signs of that:
+//
+//   - The member is behind this node, and reports that it has no quorum.
+//   - The member has not applied the entry that added the newest member. It then does not know that
+//     member, which may be the leader.
 func (n *Node) IsLagging(id dkek.NodeID) bool { return n.CachedReport(id).lagging }
 
-// CanParticipate reports whether a member can take part in a commit: it answers, can write its log, and
-// neither lags nor is absent.
+// CanParticipate reports whether a member can take part in a commit. It must be reachable, not
+// lagging and able to write its log. If the cluster uses a host program's log, it must also have a
+// server there.
 func (n *Node) CanParticipate(id dkek.NodeID) bool {
 	m, ok := n.View().Member(id)
 	return n.IsReachable(id) && !n.IsLagging(id) && !n.MemberStatus(id).LogUnwritable && !(ok && n.IsAbsentFromHostLog(m))
 }
 
-// MajorityCanWrite is false if so many voters cannot write their log that no majority is left. All of
-// them may still answer.
+// MajorityCanWrite reports false if so many voters cannot write their logs that the others are not
+// a majority. Nothing can be committed then, even if every member is reachable. It does not
+// consider whether the voters are reachable.
 func (n *Node) MajorityCanWrite(view *fsm.View) bool {
-	voters, stuck := 0, 0
+	voters, unwritable := 0, 0
 	for m := range view.Members() {
 		if n.CountsForQuorum(m) {
 			voters++
 			if n.MemberStatus(m.ID).LogUnwritable {
-				stuck++
+				unwritable++
 			}
 		}
 	}
-	return stuck == 0 || voters-stuck > voters/2
+	return unwritable == 0 || voters-unwritable > voters/2
 }
 
-// IsReachable reports whether a member answered when it was last asked. For a member that was
-// never asked it says what gossip believes.
+// IsReachable reports whether a member responded to its latest poll. For a member that was never
+// polled, it falls back to the gossip protocol. This node itself counts as reachable.
 func (n *Node) IsReachable(id dkek.NodeID) bool {
 	if id == n.ID() {
 		return true
 	}
-	if last := n.CachedReport(id); !last.polledAt.IsZero() {
-		return last.responded
+	if cached := n.CachedReport(id); !cached.polledAt.IsZero() {
+		return cached.responded
 	}
 	return n.gossip.isPresumedAlive(id)
 }

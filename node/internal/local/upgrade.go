@@ -10,12 +10,26 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// enabledVersionFile has the cluster's ID and the highest command version that this node has seen in force. After the
-// restore of an older backup the leader raises the version to it again: what nodes have pinned since may need it.
+// The cluster's command version determines which formats may be written to the log. Raising it
+// locks out older releases, which can then read neither the log nor new backups. The leader
+// therefore raises it automatically only as far as the enabled version, which is initially
+// [fsm.MaxAutoUpgradeVersion]. Operators enable later versions with "nodectl cluster upgrade",
+// which this file implements.
+
+// enabledVersionFile is the name of the file that holds the cluster ID and the highest command
+// version that this node has seen active, if that is above [fsm.MaxAutoUpgradeVersion].
+//
+// Restoring an older backup lowers the cluster's command version, but data that the nodes have
+// pinned on their own disks since then may need the higher one. The file lets the leader raise the
+// version again without an operator.
 const enabledVersionFile = "command-version"
 
-// UpgradeCommandVersion raises the command version to the newest that this node reads, and returns the version in force. Every member
-// must read it. A member that does not answer counts with its last report, since its repair may need the new version.
+// UpgradeCommandVersion raises the cluster's command version to the highest one that this node
+// supports, on behalf of caller, and returns the version that is then active.
+//
+// It fails with [fsm.WrongState] unless every member supports that version. A member that does not
+// respond is judged by the version last recorded for it in the replicated state. It does not block
+// the upgrade merely by being down, because repairing that member may require the new version.
 func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64, error) {
 	view, err := n.LatestView(ctx)
 	if err != nil {
@@ -25,22 +39,29 @@ func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64
 	if view.CommandVersion() >= target {
 		return view.CommandVersion(), nil
 	}
-	n.refreshReportsOlderThan(ctx, view, 0) // a member may just have started with another build
-	var older []string
+
+	// Bypass the cache of status reports, since a member may just have restarted with another build.
+	n.refreshReportsOlderThan(ctx, view, 0)
+	var outdated []string
 	for m := range view.Members() {
-		if now := n.reportedMaxVersion(m); m.ReadsTo < target || now != 0 && now < target {
-			older = append(older, m.Name)
+		// m.ReadsTo is the member's highest supported version according to the replicated state.
+		if reported := n.reportedMaxVersion(m); m.ReadsTo < target || reported != 0 && reported < target {
+			outdated = append(outdated, m.Name)
 		}
 	}
-	if len(older) > 0 {
+	if len(outdated) > 0 {
 		return 0, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"these members have not reported that they read command version %d: %s. Start them with the new build, or remove those that are gone",
-			target, strings.Join(older, ", "))}
+			target, strings.Join(outdated, ", "))}
 	}
+
+	// Each command raises the version by one.
 	for view.CommandVersion() < target {
 		next := view.CommandVersion() + 1
 		err := n.proposeVersionRaise(ctx, caller, next)
-		if errors.Is(err, fsm.WrongState) { // the leader or another operator may have raised it meanwhile
+		if errors.Is(err, fsm.WrongState) {
+			// The leader or another operator may have raised the version first. Bring the local
+			// state up to date, so that the check below can tell. If that fails, err is returned.
 			_, _ = n.LatestView(ctx)
 		}
 		if view = n.View(); err != nil && view.CommandVersion() < next {
@@ -50,7 +71,9 @@ func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64
 	return target, nil
 }
 
-// AvailableUpgrade returns the command version that all members read and that waits for [Node.UpgradeCommandVersion], or 0.
+// AvailableUpgrade returns the highest command version that all members support, if it takes a call
+// of [Node.UpgradeCommandVersion] to activate it. It returns 0 if that version is already active or
+// enabled.
 func (n *Node) AvailableUpgrade(view *fsm.View) uint64 {
 	if common := view.CommonVersion(); common > max(view.CommandVersion(), n.enabledVersion()) {
 		return common
@@ -58,24 +81,30 @@ func (n *Node) AvailableUpgrade(view *fsm.View) uint64 {
 	return 0
 }
 
-// enabledVersion is how far this node, as the leader, raises the command version without an operator.
+// enabledVersion returns the highest command version that this node, as the leader, activates
+// without an operator's request.
 func (n *Node) enabledVersion() uint64 { return max(fsm.MaxAutoUpgradeVersion, n.savedVersion.Load()) }
 
-// loadEnabledVersion reads enabledVersionFile. Without it, operators repeat the upgrade after a restore.
+// loadEnabledVersion reads [enabledVersionFile] into n.savedVersion. A file that is missing,
+// unreadable or from another cluster is ignored. At worst, operators then have to repeat an upgrade
+// after a restore.
 func (n *Node) loadEnabledVersion(m *Membership) {
 	var version uint64
 	content, err := n.Files().Read(enabledVersionFile)
 	if err == nil {
+		// The cluster ID is part of the format, so scanning fails if the file has another ID.
 		_, err = fmt.Sscanf(string(content), m.ID.String()+" %d\n", &version)
 	}
 	if err == nil {
 		n.savedVersion.Store(version)
 	} else if !errors.Is(err, fs.ErrNotExist) {
-		n.Logger().Warn("the file with the enabled command version is ignored", "file", enabledVersionFile, "reason", err)
+		n.Logger().Warn("the file with the enabled command version is ignored",
+			"file", enabledVersionFile, "reason", err)
 	}
 }
 
-// saveEnabledVersion writes enabledVersionFile if the version in force is higher than it says.
+// saveEnabledVersion writes the active command version to [enabledVersionFile], if it is higher
+// than the enabled version. A failure is logged, and the next call tries again.
 func (n *Node) saveEnabledVersion(m *Membership) {
 	version := n.View().CommandVersion()
 	if version <= n.enabledVersion() {
