@@ -55,7 +55,10 @@ func (m *Memory) Host(name string) Network { return memoryHost{m, name} }
 
 // Partition blocks traffic between hosts a and b in both directions.
 func (m *Memory) Partition(a, b string) {
-	m.updateAndWake(func() { m.blocked[hostLink{a, b}], m.blocked[hostLink{b, a}] = true, true })
+	m.updateAndWake(func() {
+		m.blocked[hostLink{a, b}] = true
+		m.blocked[hostLink{b, a}] = true
+	})
 }
 
 // PartitionOneWay blocks traffic from one host to another. Dials between the two block whichever
@@ -66,13 +69,19 @@ func (m *Memory) PartitionOneWay(from, to string) {
 
 // Heal removes any partition between hosts a and b, in both directions.
 func (m *Memory) Heal(a, b string) {
-	m.updateAndWake(func() { delete(m.blocked, hostLink{a, b}); delete(m.blocked, hostLink{b, a}) })
+	m.updateAndWake(func() {
+		delete(m.blocked, hostLink{a, b})
+		delete(m.blocked, hostLink{b, a})
+	})
 }
 
 // HealAll removes all partitions and resumes all hung hosts. It does not undo [Memory.Delay] or
 // [Memory.Unplug].
 func (m *Memory) HealAll() {
-	m.updateAndWake(func() { clear(m.blocked); clear(m.hung) })
+	m.updateAndWake(func() {
+		clear(m.blocked)
+		clear(m.hung)
+	})
 }
 
 // Isolate partitions host from every other host that currently has a listener or a connection.
@@ -86,7 +95,8 @@ func (m *Memory) Isolate(host string) {
 			others[c.host] = true
 		}
 		for other := range others {
-			m.blocked[hostLink{host, other}], m.blocked[hostLink{other, host}] = true, true
+			m.blocked[hostLink{host, other}] = true
+			m.blocked[hostLink{other, host}] = true
 		}
 	})
 }
@@ -94,14 +104,18 @@ func (m *Memory) Isolate(host string) {
 // Delay sets the one-way latency between hosts a and b to d, in both directions. It does not affect
 // data that is already in transit.
 func (m *Memory) Delay(a, b string, d time.Duration) {
-	m.updateAndWake(func() { m.delays[hostLink{a, b}], m.delays[hostLink{b, a}] = d, d })
+	m.updateAndWake(func() {
+		m.delays[hostLink{a, b}] = d
+		m.delays[hostLink{b, a}] = d
+	})
 }
 
 // Drop resets the open connections between hosts a and b. It does not prevent new connections.
 func (m *Memory) Drop(a, b string) {
 	m.updateAndWake(func() {
 		for c := range m.conns {
-			if c.host == a && c.peer.host == b || c.host == b && c.peer.host == a {
+			link := hostLink{c.host, c.peer.host}
+			if link == (hostLink{a, b}) || link == (hostLink{b, a}) {
 				c.reset = true
 			}
 		}
@@ -163,7 +177,16 @@ func (m *Memory) updateAndWake(update func()) {
 // canDeliverLocked reports whether traffic currently flows from one host to another. Traffic within
 // a host is never held back. The caller must hold m.mu.
 func (m *Memory) canDeliverLocked(from, to string) bool {
-	return from == to || !m.hung[from] && !m.hung[to] && !m.blocked[hostLink{from, to}]
+	if from == to {
+		return true
+	}
+	return !m.hung[from] && !m.hung[to] && !m.blocked[hostLink{from, to}]
+}
+
+// canRoundTripLocked reports whether traffic currently flows between hosts a and b in both
+// directions. The caller must hold m.mu.
+func (m *Memory) canRoundTripLocked(a, b string) bool {
+	return m.canDeliverLocked(a, b) && m.canDeliverLocked(b, a)
 }
 
 // memoryHost implements [Network] for one host of a [Memory].
@@ -215,7 +238,8 @@ func (h memoryHost) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	}
 
 	// A sync.Cond cannot wait for a context, so wake the loop below when ctx is done.
-	defer context.AfterFunc(ctx, func() { m.updateAndWake(func() {}) })()
+	stop := context.AfterFunc(ctx, func() { m.updateAndWake(func() {}) })
+	defer stop()
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -226,13 +250,15 @@ func (h memoryHost) Dial(ctx context.Context, addr string) (net.Conn, error) {
 		if m.unplugged[h.name] || m.unplugged[host] {
 			return nil, fmt.Errorf("transport: memory: dial %s: %w", addr, syscall.ENETUNREACH)
 		}
-		if m.canDeliverLocked(h.name, host) && m.canDeliverLocked(host, h.name) {
+		if m.canRoundTripLocked(h.name, host) {
 			l := m.listeners[addr]
 			if l == nil {
 				return nil, fmt.Errorf("transport: memory: dial %s: %w", addr, syscall.ECONNREFUSED)
 			}
 			if len(l.queue) < memoryBacklog {
-				client, server := m.newConnPairLocked(h.name, memoryAddr(net.JoinHostPort(h.name, m.allocatePortLocked())), l.host, l.addr)
+				port := m.allocatePortLocked()
+				clientAddr := memoryAddr(net.JoinHostPort(h.name, port))
+				client, server := m.newConnPairLocked(h.name, clientAddr, l.host, l.addr)
 				l.queue = append(l.queue, server)
 				l.cond.Signal()
 				return client, nil

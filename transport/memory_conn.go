@@ -124,7 +124,9 @@ func (c *memoryConn) Write(p []byte) (int, error) {
 			return written, c.opError("write", os.ErrDeadlineExceeded)
 		case c.reset:
 			return written, c.opError("write", syscall.ECONNRESET)
-		case c.peer.closed && c.memory.canDeliverLocked(c.host, c.peer.host) && c.memory.canDeliverLocked(c.peer.host, c.host):
+		case c.peer.closed && c.memory.canRoundTripLocked(c.host, c.peer.host):
+			// A TCP writer learns of the close only if its data gets through and the peer's reset
+			// comes back.
 			return written, c.opError("write", syscall.EPIPE)
 		case len(p) == 0:
 			return written, nil
@@ -132,7 +134,8 @@ func (c *memoryConn) Write(p []byte) (int, error) {
 		if space := memoryWindow - c.peer.inboxBytes; space > 0 {
 			n := min(space, len(p))
 			c.sendLocked(p[:n])
-			p, written = p[n:], written+n
+			p = p[n:]
+			written += n
 			continue
 		}
 		c.cond.Wait()
@@ -142,7 +145,8 @@ func (c *memoryConn) Write(p []byte) (int, error) {
 // sendLocked appends a copy of p to the peer's inbox. The caller must hold c.memory.mu.
 func (c *memoryConn) sendLocked(p []byte) {
 	peer := c.peer
-	peer.inbox = append(peer.inbox, memorySegment{c.arrivalTimeLocked(), append([]byte(nil), p...)})
+	segment := memorySegment{arrivesAt: c.arrivalTimeLocked(), data: append([]byte(nil), p...)}
+	peer.inbox = append(peer.inbox, segment)
 	peer.inboxBytes += len(p)
 	peer.cond.Broadcast()
 }
@@ -188,7 +192,8 @@ func (c *memoryConn) wakeAtLocked(at time.Time) {
 	if c.arrivalTimer != nil {
 		c.arrivalTimer.Stop()
 	}
-	c.arrivalAt, c.arrivalTimer = at, c.wakeAfter(time.Until(at))
+	c.arrivalAt = at
+	c.arrivalTimer = c.wakeAfter(time.Until(at))
 }
 
 // wakeAfter starts a timer that wakes the blocked reads and writes on c after d.

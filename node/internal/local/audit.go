@@ -121,8 +121,11 @@ func (n *Node) IsAuditing() bool { return n.auditSinks != nil || n.View().Requir
 // operation. A node that was catching up with the log may have learned only since then that
 // auditing is required.
 func (n *Node) RecordOperations(ctx context.Context, ops ...AuditedOperation) error {
-	if err := n.CheckRequiredSink(); err != nil || n.auditSinks == nil {
+	if err := n.CheckRequiredSink(); err != nil {
 		return err
+	}
+	if n.auditSinks == nil {
+		return nil
 	}
 	return n.auditSinks.RecordOperations(ctx, ops...)
 }
@@ -130,8 +133,11 @@ func (n *Node) RecordOperations(ctx context.Context, ops ...AuditedOperation) er
 // AuditErr returns an error while a required sink is failing or missing. The node must refuse
 // audited operations during that time.
 func (n *Node) AuditErr() error {
-	if err := n.CheckRequiredSink(); err != nil || n.auditSinks == nil {
+	if err := n.CheckRequiredSink(); err != nil {
 		return err
+	}
+	if n.auditSinks == nil {
+		return nil
 	}
 	return n.auditSinks.Err()
 }
@@ -173,9 +179,12 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 	pendingOut, _ := ctx.Value(lateAuditKey{}).(*bool)
 	if n.IsAuditing() && n.mayAuditLate(command, pendingOut != nil) {
 		result, err := n.proposeWithRetry(ctx, command)
-		pending := err == nil && n.AwaitAudit(ctx) != nil
+		var auditErr error
+		if err == nil {
+			auditErr = n.AwaitAudit(ctx)
+		}
 		if pendingOut != nil {
-			*pendingOut = pending
+			*pendingOut = auditErr != nil
 		}
 		return result, err
 	}

@@ -101,13 +101,24 @@ func (n *Node) AuthoriseOperation(view *fsm.View, caller Caller, verb fsm.Verbs,
 	if err := n.checkMayUseKeys(view, caller); err != nil {
 		return err
 	}
-	if caller.Kind == CallerSelf && key.Usage&verb == verb &&
-		(len(key.Policy.Clients) == 0 || slices.Contains(key.Policy.Clients, caller.Fingerprint)) {
-		if self, ok := view.Member(n.ID()); ok && self.Fingerprint == caller.Fingerprint {
-			return nil
-		}
+	if caller.Kind == CallerSelf && n.isSelfAllowedFast(view, caller, verb, key) {
+		return nil
 	}
 	return view.MayUse(n.withCurrentFingerprint(caller, view).Fingerprint, verb, key)
+}
+
+// isSelfAllowedFast reports whether a [CallerSelf] is certainly allowed to perform verb with key. A
+// member has all permissions, so only the key's own restrictions matter. A false result is not a
+// refusal: it means that the full check is needed, for example after a rotation of the node key.
+func (n *Node) isSelfAllowedFast(view *fsm.View, caller Caller, verb fsm.Verbs, key *fsm.Key) bool {
+	if key.Usage&verb != verb { // both are bit sets
+		return false
+	}
+	if len(key.Policy.Clients) > 0 && !slices.Contains(key.Policy.Clients, caller.Fingerprint) {
+		return false // the key is restricted to specific callers
+	}
+	self, ok := view.Member(n.ID())
+	return ok && self.Fingerprint == caller.Fingerprint
 }
 
 // ActorOf returns the actor for a command that this node proposes on behalf of caller. The actor names

@@ -60,7 +60,8 @@ func (n *Node) IsHostBackupTooOld() bool {
 // StateMayBeIncomplete reports whether the node belongs to a cluster, but no quorum has confirmed its
 // state since it started. The state may then be missing commands that were committed before the start.
 func (n *Node) StateMayBeIncomplete() bool {
-	return (n.membership.Load() != nil || n.clusterAtStart.Load() != nil) && !n.ConfirmedSinceStart()
+	inCluster := n.membership.Load() != nil || n.clusterAtStart.Load() != nil
+	return inCluster && !n.ConfirmedSinceStart()
 }
 
 // IsCatchingUp reports whether the node is behind for a reason that resolves itself: it is
@@ -68,8 +69,14 @@ func (n *Node) StateMayBeIncomplete() bool {
 // apply. A node that is behind because too few members are running to elect a leader is not
 // catching up.
 func (n *Node) IsCatchingUp() bool {
-	_, receivingSnapshot := n.SnapshotProgress(n.ID())
-	return receivingSnapshot || n.StateMayBeIncomplete() && (!n.IsMember() || n.hasLeader())
+	if _, receivingSnapshot := n.SnapshotProgress(n.ID()); receivingSnapshot {
+		return true
+	}
+	if !n.StateMayBeIncomplete() {
+		return false
+	}
+	openingLog := !n.IsMember() // the membership is set only once the log is open
+	return openingLog || n.hasLeader()
 }
 
 // ExplainNoDKEK returns the error to report when the caller has found no proven DKEK in the local

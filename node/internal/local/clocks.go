@@ -168,7 +168,8 @@ func (c *ClockComparison) Warnings() []string {
 	}
 	if !c.majorityAgrees {
 		warnings = append(warnings, fmt.Sprintf(
-			"the members' clocks differ, and no majority of them agrees (compared with the clock of the node that answers: %s): "+
+			"the members' clocks differ, and no majority of them agrees "+
+				"(compared with the clock of the node that answers: %s): "+
 				"set the wrong ones, and see why their time synchronisation does not (timedatectl)",
 			strings.Join(offsets, ", ")))
 	}
@@ -178,7 +179,8 @@ func (c *ClockComparison) Warnings() []string {
 	if c.LogTimeSkew-leaderAhead > clockSkewTolerance {
 		logTime := c.now.Add(c.MedianOffset + c.LogTimeSkew).UTC().Format(time.RFC3339)
 		warnings = append(warnings, fmt.Sprintf("the log's time is %s most members' clocks, and never goes back: "+
-			"until these reach it, at %s, what is opened now lasts that much longer (docs/repair/repair-start.md#correct-a-clock)",
+			"until these reach it, at %s, what is opened now lasts that much longer "+
+			"(docs/repair/repair-start.md#correct-a-clock)",
 			describeSkew(c.LogTimeSkew), logTime))
 	}
 	return warnings
@@ -194,7 +196,8 @@ func describeSkew(d time.Duration) string {
 
 // formatSignedDuration formats d to the nearest second, with a plus sign if the result is positive.
 func formatSignedDuration(d time.Duration) string {
-	if d = d.Round(time.Second); d > 0 {
+	d = d.Round(time.Second)
+	if d > 0 {
 		return "+" + words.Duration(d)
 	}
 	return words.Duration(d)

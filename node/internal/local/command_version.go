@@ -34,17 +34,22 @@ var errVersionUnconfirmed = errors.New("a member has not confirmed that it reads
 // StartVersionRaiser starts a goroutine that raises the command version as far as possible whenever
 // this node is the leader. On every node, the goroutine also keeps [enabledVersionFile] up to date.
 func (n *Node) StartVersionRaiser(m *Membership) {
-	stateChanged, log := m.State.Watch(fsm.TableMembers, fsm.TableCluster), m.Log
+	stateChanged := m.State.Watch(fsm.TableMembers, fsm.TableCluster)
+	log := m.Log
 	n.loadEnabledVersion(m)
 	n.Go(func(ctx context.Context) {
 		backoff := versionRetryDelay
 		for {
 			leaderChanged := log.LeaderChanged()
-			delay := versionCheckInterval
 			n.saveEnabledVersion(m)
-			if err := n.raiseVersionIfLeader(ctx); errors.Is(err, errVersionUnconfirmed) {
-				delay, backoff = backoff, min(2*backoff, versionCheckInterval)
-			} else if err != nil && ctx.Err() == nil {
+			err := n.raiseVersionIfLeader(ctx)
+
+			delay := versionCheckInterval
+			switch {
+			case errors.Is(err, errVersionUnconfirmed):
+				delay = backoff
+				backoff = min(2*backoff, versionCheckInterval)
+			case err != nil && ctx.Err() == nil:
 				n.config.Logger.Info("the command version could not be raised yet", "reason", err)
 			}
 
@@ -90,7 +95,8 @@ func (n *Node) raiseVersionIfLeader(ctx context.Context) error {
 // proposeVersionRaise proposes, on behalf of caller, to raise the command version to version, which
 // must be one above the active version.
 func (n *Node) proposeVersionRaise(ctx context.Context, caller Caller, version uint64) error {
-	if _, err := n.Propose(ctx, n.NewCommand(caller, NewRequestID(), &fsm.VersionRaise{Version: version})); err != nil {
+	command := n.NewCommand(caller, NewRequestID(), &fsm.VersionRaise{Version: version})
+	if _, err := n.Propose(ctx, command); err != nil {
 		return err
 	}
 	n.config.Logger.Info("the command version is raised: builds that do not read it cannot come back",
@@ -125,7 +131,8 @@ func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, feature 
 // that the node supports. It waits for the automatic raises, and then performs the remaining ones
 // itself.
 func (n *Node) UpgradeNewCluster(ctx context.Context) error {
-	if err := n.awaitVersionLocally(ctx, min(n.MaxCommandVersion(), fsm.MaxAutoUpgradeVersion), "all commands of this build"); err != nil {
+	lastAutomatic := min(n.MaxCommandVersion(), fsm.MaxAutoUpgradeVersion)
+	if err := n.awaitVersionLocally(ctx, lastAutomatic, "all commands of this build"); err != nil {
 		return err
 	}
 	view, err := n.LatestView(ctx)
@@ -178,9 +185,8 @@ func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, feature 
 		case <-timer.C:
 			return &fsm.Error{
 				Code: fsm.WrongState,
-				Message: fmt.Sprintf(
-					"the cluster is at command version %d, which does not have %s yet: upgrade the members that status names",
-					cluster.Version, feature),
+				Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: "+
+					"upgrade the members that status names", cluster.Version, feature),
 			}
 		case <-ctx.Done():
 			return ctx.Err()

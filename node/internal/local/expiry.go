@@ -32,7 +32,8 @@ func (n *Node) ComputeExpiry(view *fsm.View, ttl, maxTTL time.Duration) int64 {
 
 	// Estimate the log time of the next command. The log time stands still while the log is idle,
 	// and jumps to the leader's clock with the next entry.
-	logTime, leaderKnown := time.UnixMilli(view.Time()), false
+	logTime := time.UnixMilli(view.Time())
+	leaderKnown := false
 	for _, m := range clocks.members {
 		if m.isLeader {
 			leaderKnown = true

@@ -34,7 +34,8 @@ func (n *Node) FencedErr() error {
 // Fence fences this node and creates [FencedFile]. It is idempotent. If the file cannot be written,
 // the node is fenced only until it restarts, and the caller should retry.
 func (n *Node) Fence() error {
-	if !n.fenced.Swap(true) {
+	wasFenced := n.fenced.Swap(true)
+	if !wasFenced {
 		n.Logger().Error("key operations and changes are refused from now on", "reason", ErrFenced)
 	}
 	if _, err := n.Files().Read(FencedFile); err == nil {

@@ -38,6 +38,13 @@ const (
 	// catchUpTimeout is how long an unseal request waits for the commands that the node has missed.
 	// A leader backs off for up to 10 seconds between attempts to reach a member that was down.
 	catchUpTimeout = 20 * time.Second
+
+	// leaderPollInterval is how often confirmAfterRestore checks whether a leader has been elected.
+	leaderPollInterval = quickConfirmTimeout / 20
+
+	// confirmationsPerStaleLimit caps the number of background confirmations within one staleness
+	// limit when they are expensive. With the default limit of an hour, there is one a minute.
+	confirmationsPerStaleLimit = 60
 )
 
 // freshnessTracker records when a quorum last confirmed the local state.
@@ -75,7 +82,10 @@ func (f *freshnessTracker) timestamp() dualTime { return dualTime{time.Now(), f.
 func (f *freshnessTracker) recordConfirmation(requestedAt dualTime) {
 	for {
 		last := f.confirmedAt.Load()
-		if last != nil && !last.monotonic.Before(requestedAt.monotonic) || f.confirmedAt.CompareAndSwap(last, &requestedAt) {
+		if last != nil && !last.monotonic.Before(requestedAt.monotonic) {
+			return
+		}
+		if f.confirmedAt.CompareAndSwap(last, &requestedAt) {
 			return
 		}
 	}
@@ -100,9 +110,13 @@ func (n *Node) ConfirmedSinceStart() bool { return n.freshness.confirmedAt.Load(
 // ConfirmStateLoop confirms the state periodically, and returns when ctx is cancelled. It retries
 // quickly until the first confirmation has succeeded.
 func (n *Node) ConfirmStateLoop(ctx context.Context) {
-	for delay := time.Duration(0); wait.Sleep(ctx, delay); {
-		if delay = quickConfirmTimeout; n.confirmState(ctx, confirmTimeout) == nil || n.ConfirmedSinceStart() {
+	var delay time.Duration
+	for wait.Sleep(ctx, delay) {
+		err := n.confirmState(ctx, confirmTimeout)
+		if err == nil || n.ConfirmedSinceStart() {
 			delay = n.nextConfirmDelay()
+		} else {
+			delay = quickConfirmTimeout
 		}
 	}
 }
@@ -123,13 +137,17 @@ func (n *Node) AwaitCatchUp(ctx context.Context) {
 func (n *Node) nextConfirmDelay() time.Duration {
 	cluster, ok := n.View().Cluster()
 	log, hosted := n.HostLog()
-	if !ok || !hosted || log.ReadsAreFree(func(peer replog.Peer) bool {
-		var id dkek.NodeID
-		return DecodeID(id[:], peer.ID) && n.IsReachable(id)
-	}) {
+	if !ok || !hosted {
 		return confirmInterval
 	}
-	return max(confirmInterval, cluster.Policy.StaleTime()/60)
+	isReachable := func(peer replog.Peer) bool {
+		var id dkek.NodeID
+		return DecodeID(id[:], peer.ID) && n.IsReachable(id)
+	}
+	if log.ReadsAreFree(isReachable) { // a read barrier needs no log entry at present
+		return confirmInterval
+	}
+	return max(confirmInterval, cluster.Policy.StaleTime()/confirmationsPerStaleLimit)
 }
 
 // confirmState performs one read barrier, and stores its outcome for [Node.StaleErr].
@@ -152,9 +170,14 @@ func (n *Node) confirmState(ctx context.Context, timeout time.Duration) error {
 // because its host program was restored from a backup.
 func (n *Node) StaleErr(view *fsm.View) error {
 	cluster, _ := view.Cluster()
-	limit, age, barrierErr := cluster.Policy.StaleTime(), n.ViewAge(view), n.freshness.barrierErr.Load()
+	limit := cluster.Policy.StaleTime()
+	age := n.ViewAge(view)
+	barrierErr := n.freshness.barrierErr.Load()
+	if barrierErr == nil || age <= limit {
+		return nil
+	}
 	// Even if the limit is very short, allow time for one more background confirmation to succeed.
-	if barrierErr == nil || age <= limit || age <= n.nextConfirmDelay()+n.ScaleTimeout(confirmTimeout) {
+	if age <= n.nextConfirmDelay()+n.ScaleTimeout(confirmTimeout) {
 		return nil
 	}
 	return staleError(age, limit, *barrierErr)
@@ -208,7 +231,10 @@ func (n *Node) RecentView(ctx context.Context) (*fsm.View, time.Duration, error)
 func (n *Node) confirmAfterRestore(ctx context.Context) error {
 	electionCtx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(confirmTimeout))
 	defer cancel()
-	for !n.hasLeader() && wait.Sleep(electionCtx, quickConfirmTimeout/20) {
+	for !n.hasLeader() {
+		if !wait.Sleep(electionCtx, leaderPollInterval) {
+			break
+		}
 	}
 	return n.confirmState(ctx, quickConfirmTimeout)
 }
@@ -240,7 +266,8 @@ func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 
 	n.AwaitQuorum(ctx) // the first election can take longer than quickConfirmTimeout
 	if err := n.confirmState(ctx, quickConfirmTimeout); err != nil {
-		if restoredErr := (*hostlog.HostRestoredError)(nil); errors.As(err, &restoredErr) {
+		var restoredErr *hostlog.HostRestoredError
+		if errors.As(err, &restoredErr) {
 			// The host program was restored from a backup, and no barrier can succeed until the
 			// operators act. Use the state from before the restore, as if there were no quorum.
 			view = n.View()

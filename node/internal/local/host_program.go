@@ -24,7 +24,9 @@ import (
 func (n *Node) RecentViewForHost(ctx context.Context) (*fsm.View, time.Duration, error) {
 	// The host's log waits for these operations. For a while after a fallback, do not make each of
 	// them wait for another read barrier to time out.
-	if fallbackAt := n.hostFallbackAt.Load(); fallbackAt != nil && time.Since(*fallbackAt) < confirmInterval && n.hostMayUseStaleState() {
+	fallbackAt := n.hostFallbackAt.Load()
+	fellBackRecently := fallbackAt != nil && time.Since(*fallbackAt) < confirmInterval
+	if fellBackRecently && n.hostMayUseStaleState() {
 		view := n.View()
 		return view, n.ViewAge(view), nil
 	}

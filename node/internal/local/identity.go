@@ -23,6 +23,9 @@ const (
 	// NodeKeyPurpose selects the [secret.Box] that seals (encrypts) the private keys in the identity
 	// file. Each box is derived from the node's seal secret and a purpose; see [Node.DeriveBox].
 	NodeKeyPurpose = "node key"
+
+	// identityFormat is the version of the identity file's format.
+	identityFormat = 1
 )
 
 // A NodeKey is an Ed25519 key pair that identifies a node, together with values derived from it.
@@ -74,7 +77,7 @@ type Identity struct {
 // Each sealed key is a 32-byte Ed25519 seed, encrypted with the box for [NodeKeyPurpose]. The node
 // ID is authenticated as additional data.
 type identityRecord struct {
-	Format         int      `json:"format"`            // version of the file format; must be 1
+	Format         int      `json:"format"`            // must be identityFormat
 	Node           string   `json:"node"`              // hexadecimal
 	Cluster        string   `json:"cluster,omitempty"` // hexadecimal
 	SealedKey      []byte   `json:"sealed_key"`
@@ -103,13 +106,17 @@ func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 		return Identity{}, fmt.Errorf("node: identity: %w", err)
 	}
 	var record identityRecord
-	if err := json.Unmarshal(content, &record); err != nil || record.Format != 1 {
+	if err := json.Unmarshal(content, &record); err != nil || record.Format != identityFormat {
 		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged or of another version: "+
 			"restore it, or remove this node and join again with an empty data folder", IdentityFile)
 	}
 
 	identity := Identity{PastPublicKeys: record.PastPublicKeys}
-	if !DecodeID(identity.Node[:], record.Node) || record.Cluster != "" && !DecodeID(identity.Cluster[:], record.Cluster) {
+	validIDs := DecodeID(identity.Node[:], record.Node)
+	if validIDs && record.Cluster != "" {
+		validIDs = DecodeID(identity.Cluster[:], record.Cluster)
+	}
+	if !validIDs {
 		return Identity{}, fmt.Errorf(
 			"node: identity: the file %q is damaged: remove this node and join again with an empty data folder",
 			IdentityFile)
@@ -135,8 +142,8 @@ func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 func unsealNodeKey(box *secret.Box, sealed []byte, node dkek.NodeID) (*NodeKey, error) {
 	seed, err := box.Open(sealed, node[:])
 	if err != nil {
-		return nil, fmt.Errorf(
-			"%w: the node key does not open: this is not the seal secret that it was sealed under, or the file %q was changed",
+		return nil, fmt.Errorf("%w: the node key does not open: "+
+			"this is not the seal secret that it was sealed under, or the file %q was changed",
 			ErrSealed, IdentityFile)
 	}
 	defer secret.Wipe(seed)
@@ -154,12 +161,17 @@ func CreateIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 	if identity.Key, err = GenerateNodeKey(); err != nil {
 		return Identity{}, err
 	}
-	return identity, identity.save(files, box)
+	err = identity.save(files, box)
+	return identity, err
 }
 
 // save writes the identity to [IdentityFile], encrypting its private keys with box.
 func (identity Identity) save(files datadir.Files, box *secret.Box) error {
-	record := identityRecord{Format: 1, Node: identity.Node.String(), PastPublicKeys: identity.PastPublicKeys}
+	record := identityRecord{
+		Format:         identityFormat,
+		Node:           identity.Node.String(),
+		PastPublicKeys: identity.PastPublicKeys,
+	}
 	if identity.Cluster != (dkek.ClusterID{}) {
 		record.Cluster = identity.Cluster.String()
 	}
@@ -171,7 +183,9 @@ func (identity Identity) save(files datadir.Files, box *secret.Box) error {
 		defer secret.Wipe(seed)
 		return box.Seal(seed, identity.Node[:])
 	}
-	record.SealedKey, record.SealedNext, record.SealedPrevious = seal(identity.Key), seal(identity.NextKey), seal(identity.PreviousKey)
+	record.SealedKey = seal(identity.Key)
+	record.SealedNext = seal(identity.NextKey)
+	record.SealedPrevious = seal(identity.PreviousKey)
 
 	content, err := json.MarshalIndent(record, "", "  ")
 	if err != nil {
@@ -224,7 +238,9 @@ func (n *Node) CurrentKey() *NodeKey { return n.currentKey.Load() }
 // Listen opens the node's network port. It overrides the Identity, Advertise and Logger fields of
 // config with the node's own values. [Node.InitIdentity] must have been called.
 func (n *Node) Listen(config transport.Config) error {
-	config.Identity, config.Advertise, config.Logger = n.CurrentKey().TLS, n.config.AdvertiseAddress, n.config.Logger
+	config.Identity = n.CurrentKey().TLS
+	config.Advertise = n.config.AdvertiseAddress
+	config.Logger = n.config.Logger
 	server, err := transport.Listen(config)
 	if err != nil {
 		return fmt.Errorf("node: %w", err)
@@ -246,19 +262,19 @@ func (n *Node) Server() *transport.Server { return n.server }
 func (n *Node) setIdentityLocked(identity Identity) {
 	n.identity = identity
 	n.currentKey.Store(identity.Key)
+	if n.server == nil {
+		return
+	}
 
 	// During a rotation, the server uses the alternate key with peers that do not accept Key.
-	alternate := identity.NextKey
-	if alternate == nil {
-		alternate = identity.PreviousKey
-	}
+	var alternate *transport.Identity
 	switch {
-	case n.server == nil:
-	case alternate == nil:
-		n.server.SetIdentities(identity.Key.TLS, nil)
-	default:
-		n.server.SetIdentities(identity.Key.TLS, alternate.TLS)
+	case identity.NextKey != nil:
+		alternate = identity.NextKey.TLS
+	case identity.PreviousKey != nil:
+		alternate = identity.PreviousKey.TLS
 	}
+	n.server.SetIdentities(identity.Key.TLS, alternate)
 }
 
 // Identity returns the node's current identity.
@@ -288,5 +304,9 @@ func (k *NodeKey) Holder(node dkek.NodeID) dkek.Holder {
 // encodes exactly len(id) bytes. If it returns false, id may still have been modified.
 func DecodeID(id []byte, text string) bool {
 	decoded, err := hex.DecodeString(text)
-	return err == nil && copy(id, decoded) == len(decoded) && len(decoded) == len(id)
+	if err != nil {
+		return false
+	}
+	copy(id, decoded)
+	return len(decoded) == len(id)
 }

@@ -60,8 +60,10 @@ func (n *Node) BatchedLatestView(ctx context.Context) (*fsm.View, error) {
 	// A barrier that started before this call arrived could miss a command that was acknowledged in
 	// between. Run a new barrier, unless a later one has completed while this call waited for the lock.
 	if batch.completedSeq <= seqAtArrival {
-		if delay := minBarrierInterval - time.Since(batch.startedAt); delay > 0 && !wait.Sleep(waitCtx, delay) {
-			return nil, waitCtx.Err()
+		if delay := minBarrierInterval - time.Since(batch.startedAt); delay > 0 {
+			if !wait.Sleep(waitCtx, delay) {
+				return nil, waitCtx.Err()
+			}
 		}
 		batch.startedAt = time.Now()
 		seq := batch.startedSeq.Add(1)
@@ -139,11 +141,12 @@ func IsStateRefusal(err error) bool {
 	}
 
 	var code api.Code
-	if apiErr := (*api.Error)(nil); errors.As(err, &apiErr) {
+	if apiErr, ok := errors.AsType[*api.Error](err); ok {
 		code = apiErr.Code
-	} else if fsmErr := (*fsm.Error)(nil); errors.As(err, &fsmErr) {
+	} else if fsmErr, ok := errors.AsType[*fsm.Error](err); ok {
 		code = api.Code(fsmErr.Code)
 	}
+
 	// CodeTooLarge is listed because a batch can have more inputs than the client's rate limit
 	// allows, and that limit is part of the state.
 	switch code {

@@ -33,7 +33,12 @@ func MemberName(view *fsm.View, id dkek.NodeID) string {
 
 // AllHoldersAreMembers reports whether each of the holders is currently a member of the cluster.
 func AllHoldersAreMembers(view *fsm.View, holders []dkek.Holder) bool {
-	return !slices.ContainsFunc(holders, func(h dkek.Holder) bool { _, ok := view.Member(h.Node); return !ok })
+	for _, holder := range holders {
+		if _, ok := view.Member(holder.Node); !ok {
+			return false
+		}
+	}
+	return true
 }
 
 // FromLogTime converts a log time, which is in Unix milliseconds, to a UTC time. A log time of 0
@@ -58,10 +63,8 @@ func FindMemberExact(view *fsm.View, nameOrID string) (*fsm.Member, error) {
 			return m, nil
 		}
 	}
-	for m := range view.Members() {
-		if m.Name == nameOrID {
-			return m, nil
-		}
+	if m, ok := MemberByName(view, nameOrID); ok {
+		return m, nil
 	}
 	return nil, &api.Error{
 		Code:    api.CodeNotFound,

@@ -20,8 +20,11 @@ import (
 // them.
 func (n *Node) AwaitKeyNameSupport(ctx context.Context, names ...string) error {
 	for _, name := range names {
-		if name != strings.ToLower(name) && n.View().CommandVersion() < fsm.ExtendedNamesSince &&
-			fsm.ValidateKeyName(strings.TrimSuffix(name, "*")) == nil {
+		hasCapitals := name != strings.ToLower(name)
+		if !hasCapitals || n.View().CommandVersion() >= fsm.ExtendedNamesSince {
+			continue
+		}
+		if fsm.ValidateKeyName(strings.TrimSuffix(name, "*")) == nil {
 			return n.AwaitCommandVersion(ctx, fsm.ExtendedNamesSince, "capitals in the names of keys")
 		}
 	}

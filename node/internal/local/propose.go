@@ -89,8 +89,7 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 		}
 
 		maybeAppended = maybeAppended || errors.Is(err, replog.ErrOutcomeUnknown)
-		retryable := errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, replog.ErrNotAppended)
-		if retryable && !errors.Is(err, replog.ErrNoLeader) && !errors.Is(err, replog.ErrDisk) && ctx.Err() == nil {
+		if isRetryableProposeError(err) && ctx.Err() == nil {
 			select {
 			case <-time.After(ProposeRetryDelay):
 				continue
@@ -104,6 +103,16 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 		}
 		return fsm.Result{}, operr.Wrap(err, "propose")
 	}
+}
+
+// isRetryableProposeError reports whether an attempt that failed with err should be retried. A
+// missing leader is final, because the log itself waits for as long as an election may succeed. A
+// disk failure is final too.
+func isRetryableProposeError(err error) bool {
+	if errors.Is(err, replog.ErrNoLeader) || errors.Is(err, replog.ErrDisk) {
+		return false
+	}
+	return errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, replog.ErrNotAppended)
 }
 
 // ResultOf extracts the state machine's result from an applied command. If the state machine

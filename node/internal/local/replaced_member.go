@@ -15,7 +15,8 @@ import (
 // The result is also "" if id is no longer a member, or if it is a holder of the current sharing.
 func ReplacementName(view *fsm.View, id dkek.NodeID) (name string) {
 	sharing, hasSharing := view.ProvenSharing()
-	if _, isMember := view.Member(id); !hasSharing || !isMember || sharing.Plan.HolderIndex(id) >= 0 {
+	_, isMember := view.Member(id)
+	if !hasSharing || !isMember || sharing.Plan.HolderIndex(id) >= 0 {
 		return ""
 	}
 	// CeremoniesButUses skips the ceremonies that approve key operations, which can be numerous.
@@ -24,7 +25,8 @@ func ReplacementName(view *fsm.View, id dkek.NodeID) (name string) {
 			continue
 		}
 		// c.Open is the encoded ceremony request. Its Successor describes the reshare that follows.
-		if request, err := fsm.ParseCeremonyRequest(c.Open); err == nil && request.Successor != nil && request.Successor.Replaced == id {
+		request, err := fsm.ParseCeremonyRequest(c.Open)
+		if err == nil && request.Successor != nil && request.Successor.Replaced == id {
 			name = MemberName(view, c.Recipients[0])
 		}
 	}

@@ -94,7 +94,8 @@ func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err er
 		apiErr.Hint = "it was replaced by " + replacement + ": nodectl cluster remove " + name
 	}
 	if hasSideEffects && !errors.Is(err, syscall.ECONNREFUSED) {
-		apiErr.Code, apiErr.Hint = api.CodeTimeout, "it may have been done: look with nodectl device info --node "+name
+		apiErr.Code = api.CodeTimeout
+		apiErr.Hint = "it may have been done: look with nodectl device info --node " + name
 	}
 	return apiErr
 }

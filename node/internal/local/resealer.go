@@ -141,7 +141,8 @@ func (r *Resealer) ResealIdentity() error {
 				return nil, err
 			}
 			if resealed != nil {
-				*key, changed = resealed, true
+				*key = resealed
+				changed = true
 			}
 		}
 		if !changed {

@@ -142,8 +142,8 @@ func (n *Node) CallMember(ctx context.Context, id dkek.NodeID, method string, re
 	if !ok {
 		return fmt.Errorf("node: call %s: node %s is no member", method, id)
 	}
-	return n.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr},
-		method, request, response)
+	peer := transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr}
+	return n.CallPeer(ctx, peer, method, request, response)
 }
 
 // CallPeer calls a method of another node, and decodes the result into response, which must be a
@@ -196,7 +196,7 @@ func Handle[Req, Resp any](n *Node, method string,
 // node key.
 func HandleAnyPeer[Req, Resp any](n *Node, method string,
 	handler func(ctx context.Context, from dkek.Fingerprint, request Req) (Resp, error)) {
-	err := n.server.Peers().Handle(method, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
+	serve := func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var request Req
 		if err := WireDecoder.Unmarshal(body, &request); err != nil {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
@@ -206,8 +206,8 @@ func HandleAnyPeer[Req, Resp any](n *Node, method string,
 			return nil, ToWireError(err)
 		}
 		return WireEncoder.Marshal(response)
-	})
-	if err != nil {
+	}
+	if err := n.server.Peers().Handle(method, serve); err != nil {
 		panic(err) // method names are constants, so this is a programming error
 	}
 }

@@ -60,7 +60,8 @@ func (n *Node) FinishReseal(r *Resealer) error {
 	if err := r.ResealIdentity(); err != nil {
 		return err
 	}
-	n.sealSecret.Swap(r.NewSecret.Clone()).Wipe()
+	oldSecret := n.sealSecret.Swap(r.NewSecret.Clone())
+	oldSecret.Wipe()
 	return nil
 }
 

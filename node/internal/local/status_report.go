@@ -22,6 +22,12 @@ const (
 
 	// reportTimeout is the time limit for polling the members.
 	reportTimeout = time.Second
+
+	// lagRetryDelay is the delay between repeated polls of a member that has begun to lag.
+	lagRetryDelay = reportTimeout / 10
+
+	// statusReportMethod is the name of the RPC method that returns a member's StatusReport.
+	statusReportMethod = "node.word"
 )
 
 // A StatusReport is a member's description of its own condition, sent in response to a poll.
@@ -148,33 +154,57 @@ func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 
 // refreshReportsOlderThan is like [Node.RefreshReports], with maxAge in place of [reportTTL].
 func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxAge time.Duration) {
-	lastJoinIndex, anyDue := uint64(0), false
+	var lastJoinIndex uint64 // log index at which the newest member was added
+	anyDue := false
 	for m := range view.Members() {
 		lastJoinIndex = max(lastJoinIndex, min(m.Added, view.Index()))
-		anyDue = anyDue || m.ID != n.ID() && n.reports.needsRefresh(m.ID, maxAge)
+		if !anyDue && m.ID != n.ID() {
+			anyDue = n.reports.needsRefresh(m.ID, maxAge)
+		}
 	}
 	if !anyDue {
 		return // every request that reads a key gets here, so avoid starting goroutines
 	}
 
-	// A member that is newly found to be lagging may just have started. Keep polling it for half of
-	// the timeout, to give it a chance to catch up.
 	retryDeadline := time.Now().Add(n.ScaleTimeout(reportTimeout) / 2)
 	n.QueryOtherMembers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {
 		wasLagging := n.IsLagging(id)
-		for again := n.reports.needsRefresh(id, maxAge); again; {
-			var report StatusReport
-			sentAt, start := n.Now(), time.Now()
-			err := n.CallMember(ctx, id, "node.word", struct{}{}, &report)
-			if err != nil && errors.Is(ctx.Err(), context.Canceled) {
-				return // the caller gave up, which says nothing about the member
+		if !n.reports.needsRefresh(id, maxAge) {
+			return
+		}
+		// A member that is newly found to be lagging may just have started. Keep polling it for
+		// half of the timeout, to give it a chance to catch up.
+		for {
+			lagging := n.pollMemberStatus(ctx, view, id, lastJoinIndex)
+			retry := lagging && !wasLagging && time.Now().Before(retryDeadline)
+			if !retry || !wait.Sleep(ctx, lagRetryDelay) {
+				return
 			}
-			behind := report.AppliedIndex < lastJoinIndex || report.NoQuorum && report.AppliedIndex < view.Index()
-			lagging := err == nil && behind && n.HasQuorum()
-			n.reports.record(id, report, estimateClockOffset(report.ClockMillis, sentAt, time.Since(start)), err == nil || isPeerError(err), lagging)
-			again = lagging && !wasLagging && time.Now().Before(retryDeadline) && wait.Sleep(ctx, reportTimeout/10)
 		}
 	})
+}
+
+// pollMemberStatus requests a member's status report and caches the outcome. It reports whether it
+// found the member to be lagging, as defined at [Node.IsLagging]. lastJoinIndex is the log index at
+// which the newest member in view was added.
+func (n *Node) pollMemberStatus(ctx context.Context, view *fsm.View, id dkek.NodeID, lastJoinIndex uint64) bool {
+	var report StatusReport
+	sentAt := n.Now()   // by the node's clock, which is compared with the member's
+	start := time.Now() // by the monotonic clock, to measure the round trip
+	err := n.CallMember(ctx, id, statusReportMethod, struct{}{}, &report)
+	if err != nil && errors.Is(ctx.Err(), context.Canceled) {
+		return false // the caller gave up, which says nothing about the member
+	}
+
+	missedLastJoin := report.AppliedIndex < lastJoinIndex
+	behindWithoutQuorum := report.NoQuorum && report.AppliedIndex < view.Index()
+	behind := missedLastJoin || behindWithoutQuorum
+	lagging := err == nil && behind && n.HasQuorum()
+
+	clockOffset := estimateClockOffset(report.ClockMillis, sentAt, time.Since(start))
+	responded := err == nil || isPeerError(err)
+	n.reports.record(id, report, clockOffset, responded, lagging)
+	return lagging
 }
 
 // isPeerError reports whether err is an error response from another member, which shows that the
@@ -203,9 +233,13 @@ func (c *reportCache) record(id dkek.NodeID, report StatusReport, clockOffset ti
 		c.byMember = map[dkek.NodeID]cachedReport{}
 	}
 	entry := c.byMember[id]
-	entry.polledAt, entry.responded, entry.lagging = time.Now(), responded, lagging
+	entry.polledAt = time.Now()
+	entry.responded = responded
+	entry.lagging = lagging
 	if responded {
-		entry.Report, entry.clockOffset, entry.respondedAt = report, clockOffset, entry.polledAt
+		entry.Report = report
+		entry.clockOffset = clockOffset
+		entry.respondedAt = entry.polledAt
 	}
 	c.byMember[id] = entry
 }
@@ -270,8 +304,12 @@ func (n *Node) IsLagging(id dkek.NodeID) bool { return n.CachedReport(id).laggin
 // lagging and able to write its log. If the cluster uses a host program's log, it must also have a
 // server there.
 func (n *Node) CanParticipate(id dkek.NodeID) bool {
-	m, ok := n.View().Member(id)
-	return n.IsReachable(id) && !n.IsLagging(id) && !n.MemberStatus(id).LogUnwritable && !(ok && n.IsAbsentFromHostLog(m))
+	m, isMember := n.View().Member(id)
+	if !n.IsReachable(id) || n.IsLagging(id) || n.MemberStatus(id).LogUnwritable {
+		return false
+	}
+	absent := isMember && n.IsAbsentFromHostLog(m)
+	return !absent
 }
 
 // MajorityCanWrite reports false if so many voters cannot write their logs that the others are not

@@ -44,14 +44,17 @@ func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64
 	n.refreshReportsOlderThan(ctx, view, 0)
 	var outdated []string
 	for m := range view.Members() {
-		// m.ReadsTo is the member's highest supported version according to the replicated state.
-		if reported := n.reportedMaxVersion(m); m.ReadsTo < target || reported != 0 && reported < target {
+		// Each member's highest supported version is known from two sources.
+		recorded := m.ReadsTo               // from the replicated state
+		reported := n.reportedMaxVersion(m) // from the poll; 0 if the member sent no report
+		if recorded < target || (reported != 0 && reported < target) {
 			outdated = append(outdated, m.Name)
 		}
 	}
 	if len(outdated) > 0 {
 		return 0, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"these members have not reported that they read command version %d: %s. Start them with the new build, or remove those that are gone",
+			"these members have not reported that they read command version %d: %s. "+
+				"Start them with the new build, or remove those that are gone",
 			target, strings.Join(outdated, ", "))}
 	}
 
@@ -64,7 +67,8 @@ func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64
 			// state up to date, so that the check below can tell. If that fails, err is returned.
 			_, _ = n.LatestView(ctx)
 		}
-		if view = n.View(); err != nil && view.CommandVersion() < next {
+		view = n.View()
+		if err != nil && view.CommandVersion() < next {
 			return 0, err
 		}
 	}
