@@ -16,52 +16,76 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// ApprovalOptions says how approvals are asked for, if a key's rule demands them.
+// A key can have an approval rule, under which a number of approvers must agree before the key is
+// used, enabled or deleted. This file obtains those approvals.
+//
+// The node that receives the request opens a ceremony: a record in the replicated state that
+// describes the action (an [fsm.KeyUse]) and collects the approvers' signatures. The caller either
+// waits for them, or receives an "unapproved" error and repeats its request later. A repeated
+// request is matched to its ceremony by content, so the caller does not have to name the ceremony.
+//
+// A malicious Raft leader can forge the replicated state. Before a cryptographic operation, the
+// node therefore verifies the signatures against the rule that it has pinned, that is, verified and
+// stored on its own disk.
+
+// ApprovalOptions control how approvals are requested for a call that requires them.
 type ApprovalOptions struct {
-	Reason  string        // for the approvers
-	Expires time.Duration // how long the ceremony is open; 0 is an hour
-	Wait    time.Duration // how long the call waits for the approvals; 0: it does not
-	Attach  api.Attach    // which bytes to be signed the approvers get
+	Reason  string        // shown to the approvers
+	Expires time.Duration // how long the ceremony stays open; 0 means one hour
+	Wait    time.Duration // how long the call waits for the approvals; 0 means that it does not wait
+	Attach  api.Attach    // which kinds of message to be signed are shown to the approvers
 }
 
+// approvalOptionsKey is the context key for a [timedApprovalOptions].
 type approvalOptionsKey struct{}
 
-// timedApprovalOptions is an Asking whose Wait may have begun.
+// timedApprovalOptions adds to [ApprovalOptions] the time from which Wait is measured.
 type timedApprovalOptions struct {
 	ApprovalOptions
-	waitStart time.Time // zero: each call has the whole Wait
+	waitStart time.Time // if zero, each call may wait for the whole of Wait
 }
 
-// WithApproval returns a context under which approvals are asked for in this way.
-func WithApproval(ctx context.Context, asking ApprovalOptions) context.Context {
-	return context.WithValue(ctx, approvalOptionsKey{}, timedApprovalOptions{ApprovalOptions: asking})
+// WithApproval returns a context whose calls request approvals with the given options.
+func WithApproval(ctx context.Context, options ApprovalOptions) context.Context {
+	return context.WithValue(ctx, approvalOptionsKey{}, timedApprovalOptions{ApprovalOptions: options})
 }
 
-// WithApprovalSharedWait is WithApproval for one request, whose uses share one Wait that begins now.
-func WithApprovalSharedWait(ctx context.Context, asking ApprovalOptions) context.Context {
-	return context.WithValue(ctx, approvalOptionsKey{}, timedApprovalOptions{asking, time.Now()})
+// WithApprovalSharedWait is like [WithApproval], but all calls under the context share a single
+// options.Wait, which starts now. It is for a request that consists of several operations.
+func WithApprovalSharedWait(ctx context.Context, options ApprovalOptions) context.Context {
+	return context.WithValue(ctx, approvalOptionsKey{}, timedApprovalOptions{options, time.Now()})
 }
 
-// approvalOptionsFrom returns the Asking of a context, with what is left of its Wait.
+// approvalOptionsFrom returns the options in ctx, or the zero value if it has none. A shared Wait
+// is reduced by the time that has elapsed, and can become negative.
 func approvalOptionsFrom(ctx context.Context) ApprovalOptions {
-	a, _ := ctx.Value(approvalOptionsKey{}).(timedApprovalOptions)
-	if !a.waitStart.IsZero() {
-		a.Wait -= time.Since(a.waitStart)
+	options, _ := ctx.Value(approvalOptionsKey{}).(timedApprovalOptions)
+	if !options.waitStart.IsZero() {
+		options.Wait -= time.Since(options.waitStart)
 	}
-	return a.ApprovalOptions
+	return options.ApprovalOptions
 }
 
-// CeremonyOpener opens a ceremony whose terms fill writes into its Open. It is of kind key use, unless fill sets another.
-type CeremonyOpener func(ctx context.Context, asking ApprovalOptions, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error
+// A CeremonyOpener opens a ceremony. It calls fill with the latest state to complete the ceremony
+// request, and opens nothing if fill fails. The ceremony is of kind [fsm.CeremonyKeyUse], unless
+// fill sets another kind.
+type CeremonyOpener func(ctx context.Context, options ApprovalOptions,
+	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error
 
-// ruleActionByVerb are the uses that a rule demands approvals for. The others need no private key, or
-// encrypt under a nonce that the device draws.
+// ruleActionByVerb maps each operation that is subject to approval rules to its action in a
+// ceremony. Verification and encryption are exempt: they either need only the public key, or
+// encrypt under a nonce that the device generates.
 var ruleActionByVerb = map[fsm.Verbs]fsm.KeyAction{
-	fsm.Sign: fsm.ActionSign, fsm.Decrypt: fsm.ActionDecrypt, fsm.Derive: fsm.ActionDerive, fsm.MAC: fsm.ActionMAC,
+	fsm.Sign:    fsm.ActionSign,
+	fsm.Decrypt: fsm.ActionDecrypt,
+	fsm.Derive:  fsm.ActionDerive,
+	fsm.MAC:     fsm.ActionMAC,
 }
 
-// ruleRequiringApproval returns the rule that demands approvals for a use, or nil.
-func (k *Keys) ruleRequiringApproval(view *fsm.View, key *fsm.Key, version *fsm.Version, verb fsm.Verbs) (*fsm.RuleRecord, error) {
+// ruleRequiringApproval returns the key's rule if it requires approvals for verb, and otherwise
+// nil. It returns an error if view contradicts the rules that this node has pinned.
+func (k *Keys) ruleRequiringApproval(view *fsm.View, key *fsm.Key, version *fsm.Version,
+	verb fsm.Verbs) (*fsm.RuleRecord, error) {
 	rule, err := k.rules.RuleFor(view, key, version)
 	if err != nil || !rule.RequiresApproval() || verb == fsm.Encrypt {
 		return nil, err
@@ -69,174 +93,217 @@ func (k *Keys) ruleRequiringApproval(view *fsm.View, key *fsm.Key, version *fsm.
 	return rule, nil
 }
 
-// approvalInput returns what approvers are shown of a use that is planned.
-func (u *Operation) approvalInput() *fsm.UseInput {
-	input := &fsm.UseInput{Digest: slices.Clone(u.Input), Scheme: string(u.Scheme)}
-	if u.Hash != 0 {
-		if input.Hash = api.HashName(u.Hash); input.Hash == "" {
-			input.Hash = u.Hash.String()
+// approvalInput returns the description of op's input that approvers see and sign. A digest to be
+// signed appears as it is, and any other input as its SHA-256. op must have been normalised.
+func (op *Operation) approvalInput() *fsm.UseInput {
+	input := &fsm.UseInput{Digest: slices.Clone(op.Input), Scheme: string(op.Scheme)}
+	if op.Hash != 0 {
+		if input.Hash = api.HashName(op.Hash); input.Hash == "" {
+			input.Hash = op.Hash.String()
 		}
 	}
-	if u.Verb != fsm.Sign || u.Hash == 0 {
-		sum := sha256.Sum256(u.Input)
+	if op.Verb != fsm.Sign || op.Hash == 0 {
+		sum := sha256.Sum256(op.Input)
 		input.Digest = sum[:]
 	}
-	if len(u.Additional) > 0 {
-		sum := sha256.Sum256(u.Additional)
+	if len(op.Additional) > 0 {
+		sum := sha256.Sum256(op.Additional)
 		input.Additional = sum[:]
 	}
 	return input
 }
 
-// newKeyUse returns the terms of a use by a caller, without its input or count.
+// newKeyUse describes an action by caller on a key version. It leaves Input and Count unset.
 func (k *Keys) newKeyUse(caller local.Caller, key *fsm.Key, version *fsm.Version, action fsm.KeyAction) *fsm.KeyUse {
 	return &fsm.KeyUse{
-		Key: key.ID, Name: key.Name, N: version.N, Material: version.Material.Fingerprint(), Action: action,
-		By: k.node.ActorOf(caller).Who, Workload: caller.Workload,
+		Key:      key.ID,
+		Name:     key.Name,
+		N:        version.N,
+		Material: version.Material.Fingerprint(),
+		Action:   action,
+		By:       k.node.ActorOf(caller).Who,
+		Workload: caller.Workload,
 	}
 }
 
-// acquireApproval returns nil if a use of a key with a rule may be done now. This node has then checked
-// the approvers' signatures itself, and the use is recorded in the log and counted on this disk.
-func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, a *authorisedOp, use *Operation) error {
-	asked := k.newKeyUse(caller, a.key, a.version, ruleActionByVerb[use.Verb])
-	asked.Input = use.approvalInput()
-	if k.rules.IsRuleMissing(a.view, a.key.Name) {
-		if err := k.awaitRuleRestored(ctx, a.key.Name); err != nil {
+// acquireApproval obtains the approval for op, whose key has a rule, and records op's input against
+// that approval. It returns nil if op may be performed now: either this node has verified the
+// approvers' signatures, or the rule no longer applies.
+//
+// Because it may wait for a long time, it authorises op again and overwrites *auth with the result.
+func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, auth *authorisedOp, op *Operation) error {
+	requested := k.newKeyUse(caller, auth.key, auth.version, ruleActionByVerb[op.Verb])
+	requested.Input = op.approvalInput()
+	if k.rules.IsRuleMissing(auth.view, auth.key.Name) {
+		if err := k.awaitRuleRestored(ctx, auth.key.Name); err != nil {
 			return err
 		}
 	}
-	view, row, err := k.requestAndAwaitApproval(ctx, asked)
+	view, ceremony, err := k.requestAndAwaitApproval(ctx, requested)
 	if err != nil {
 		return err
 	}
-	// While this call waited, the key may have been disabled, the caller removed or its hours over, the
-	// rule removed, or the state may have become too old.
-	now, _, err := k.authoriseOrUsePublicKey(ctx, caller, use, a.version.N, k.checkAndChargeLimits)
+
+	// During the wait, the key may have been disabled, the caller or the rule may have been removed,
+	// the caller's allowed hours may have ended, or this node's state may have become stale.
+	current, _, err := k.authoriseOrUsePublicKey(ctx, caller, op, auth.version.N, k.checkAndChargeLimits)
 	if err != nil {
 		return err
 	}
-	if *a = *now; a.rule == nil {
+	if *auth = *current; auth.rule == nil {
 		return nil
 	}
-	if row == nil {
-		return k.acquireApproval(ctx, caller, a, use) // the rule was removed, and set again
+	if ceremony == nil {
+		// The rule was removed during the wait, but has been set again since. Start over.
+		return k.acquireApproval(ctx, caller, auth, op)
 	}
-	o, err := k.rules.VerifyApproval(view, a.rule, row)
+
+	approved, err := k.rules.VerifyApproval(view, auth.rule, ceremony)
 	if err != nil {
 		return err
 	}
-	if o.Use == nil || !o.Use.Covers(asked) || asked.Material != a.version.Material.Fingerprint() {
-		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v permits something else", o.Ceremony)}
+	if approved.Use == nil || !approved.Use.Covers(requested) || requested.Material != auth.version.Material.Fingerprint() {
+		return &fsm.Error{
+			Code:    fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v permits something else", approved.Ceremony),
+		}
 	}
-	if !slices.Contains(row.Used, asked.Input.Sum()) {
-		ended, err := k.proposeKeyUsed(ctx, caller, row.ID, asked.Input)
-		if ended {
-			return k.acquireApproval(ctx, caller, a, use)
+
+	// Record the input in the replicated state, unless an earlier attempt has done so.
+	if !slices.Contains(ceremony.Used, requested.Input.Sum()) {
+		closed, err := k.proposeKeyUsed(ctx, caller, ceremony.ID, requested.Input)
+		if closed {
+			return k.acquireApproval(ctx, caller, auth, op) // start over with another ceremony
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return k.rules.RecordOperation(o, fsm.HashCeremonyRequest(row.Open), asked.Input)
+	// An approval for several inputs is also counted on this node's disk, where a malicious leader
+	// cannot reset the count. ceremony.Open is the encoded ceremony request.
+	return k.rules.RecordOperation(approved, fsm.HashCeremonyRequest(ceremony.Open), requested.Input)
 }
 
-// proposeKeyUsed commits that an approval is used for an input. ended says that its ceremony has ended
-// meanwhile, as when another request took the last use, and that this node's state now shows it.
-func (k *Keys) proposeKeyUsed(ctx context.Context, caller local.Caller, id fsm.CeremonyID, input *fsm.UseInput) (ended bool, err error) {
+// proposeKeyUsed records in the replicated state that the approval of a ceremony is used for input.
+// The closed result reports that the proposal failed because the ceremony has closed, for example
+// because another request consumed its last operation. This node's state then shows it as closed.
+func (k *Keys) proposeKeyUsed(ctx context.Context, caller local.Caller, id fsm.CeremonyID,
+	input *fsm.UseInput) (closed bool, err error) {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
 	_, err = k.node.Propose(ctx, k.node.NewCommand(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: id, Input: *input}))
 	if errors.Is(err, fsm.WrongState) {
-		if view, unknown := k.node.LatestView(ctx); unknown == nil {
-			row, ok := view.Ceremony(id)
-			ended = ok && row.Outcome != fsm.OutcomeOpen
+		if view, viewErr := k.node.LatestView(ctx); viewErr == nil {
+			ceremony, ok := view.Ceremony(id)
+			closed = ok && ceremony.Outcome != fsm.OutcomeOpen
 		}
 	}
-	return ended, err
+	return closed, err
 }
 
-// requestAndAwaitApproval returns the ceremony that permits what is asked for, according to the state. If
-// there is none, it opens one. It waits for the approvals as long as the context's Asking says.
-// It returns no ceremony if the rule was removed. Only the newest state refuses.
-func (k *Keys) requestAndAwaitApproval(ctx context.Context, asked *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
-	asking := approvalOptionsFrom(ctx)
-	began, opened, confirmed := time.Now(), false, false
+// requestAndAwaitApproval returns a ceremony that permits the requested action, and the view that
+// shows it as approved. It does not verify the signatures. If there is no matching ceremony, it
+// opens one. It waits for the approvals for as long as the [ApprovalOptions] in ctx specify. If the
+// key's rule has been removed, it returns a nil ceremony and a nil error.
+//
+// This node's state may lag behind. Before the function reports that a ceremony was denied, has
+// ended or is still pending, it therefore has a quorum confirm the state.
+func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
+	options := approvalOptionsFrom(ctx)
+	start, hadCeremony, viewConfirmed := time.Now(), false, false
 	incarnation := k.node.View().Incarnation()
-	var attachedTo fsm.CeremonyID
-	m, err := k.node.Membership()
+	var attachedTo fsm.CeremonyID // the last ceremony to which the message to be signed was attached
+	membership, err := k.node.Membership()
 	if err != nil {
 		return nil, nil, err
 	}
+
 	for {
-		changed := m.State.Changed()
+		changed := membership.State.Changed()
 		view := k.node.View()
-		if view.Incarnation() != incarnation { // the ceremony is void, and the log may lack the rule
-			if err := k.awaitRuleRestored(WithApproval(ctx, ApprovalOptions{Wait: asking.Wait - time.Since(began)}), asked.Name); err != nil {
+		if view.Incarnation() != incarnation {
+			// The cluster was restored or recovered. That voids the ceremony, and may have removed
+			// the rule from the state. Start over once the rule is back.
+			if err := k.awaitRuleRestored(WithApproval(ctx, ApprovalOptions{Wait: options.Wait - time.Since(start)}), requested.Name); err != nil {
 				return nil, nil, err
 			}
-			incarnation, opened, confirmed = view.Incarnation(), false, false
+			incarnation, hadCeremony, viewConfirmed = view.Incarnation(), false, false
 			continue
 		}
+
 		now := max(view.Time(), k.node.Now().UnixMilli())
-		row, o := findKeyUseCeremony(view, asked, asking.Reason, now)
-		if row != nil && row.Approved == 0 && row.ID != attachedTo {
-			k.storeAndOfferAttachment(ctx, row.ID, asking.Attach)
-			attachedTo = row.ID
+		ceremony, request := findKeyUseCeremony(view, requested, options.Reason, now)
+		if ceremony != nil && ceremony.Approved == 0 && ceremony.ID != attachedTo {
+			k.storeAndOfferAttachment(ctx, ceremony.ID, options.Attach)
+			attachedTo = ceremony.ID
 		}
-		remaining := asking.Wait - time.Since(began)
-		var refusal error
+
+		waitLeft := options.Wait - time.Since(start)
+		var refusalErr error
 		switch {
-		case k.isRuleRemoved(view, asked.Name):
+		case k.isRuleRemoved(view, requested.Name):
 			return view, nil, nil
-		case row == nil && opened:
-			refusal = &fsm.Error{
-				Code:    fsm.Expired,
-				Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", asked.Action, asked.Name),
+		case ceremony == nil && hadCeremony:
+			refusalErr = &fsm.Error{
+				Code: fsm.Expired,
+				Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals",
+					requested.Action, requested.Name),
 			}
-		case row == nil:
-			err := k.openKeyUseCeremony(ctx, asking, asked)
-			if opened = !errors.Is(err, errRuleMissing); !opened {
-				err = k.awaitRuleRestored(WithApproval(ctx, ApprovalOptions{Wait: remaining}), asked.Name)
+		case ceremony == nil:
+			err := k.openKeyUseCeremony(ctx, options, requested)
+			if hadCeremony = !errors.Is(err, errRuleMissing); !hadCeremony {
+				err = k.awaitRuleRestored(WithApproval(ctx, ApprovalOptions{Wait: waitLeft}), requested.Name)
 			}
 			if err != nil {
 				return nil, nil, err
 			}
-			confirmed = true
+			viewConfirmed = true // the calls above have read the latest state
 			continue
-		case row.Outcome == fsm.OutcomeDenied:
-			refusal = &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("ceremony %v was denied %s", row.ID, row.Detail),
-				Hint: "to ask again before it has expired, give another reason"}
-		case row.Approved != 0:
-			return view, row, nil
-		case remaining <= 0:
-			refusal = k.approvalPendingError(view, row, o, time.Duration(row.Expires-now)*time.Millisecond)
-		}
-		if refusal != nil {
-			if confirmed {
-				return nil, nil, refusal
+		case ceremony.Outcome == fsm.OutcomeDenied:
+			refusalErr = &api.Error{
+				Code:    api.CodeNotAllowed,
+				Message: fmt.Sprintf("ceremony %v was denied %s", ceremony.ID, ceremony.Detail),
+				Hint:    "to ask again before it has expired, give another reason",
 			}
+		case ceremony.Approved != 0:
+			return view, ceremony, nil
+		case waitLeft <= 0:
+			refusalErr = k.approvalPendingError(view, ceremony, request, time.Duration(ceremony.Expires-now)*time.Millisecond)
+		}
+
+		if refusalErr != nil {
+			if viewConfirmed {
+				return nil, nil, refusalErr
+			}
+			// Catch up with the latest state and decide again.
 			_, err := k.node.BatchedLatestView(ctx)
-			if confirmed = err == nil; errors.Is(err, replog.ErrHostRestored) && remaining > 0 {
-				err = k.awaitStateChange(ctx, changed, remaining) // the restored state comes just before its incarnation
+			if viewConfirmed = err == nil; errors.Is(err, replog.ErrHostRestored) && waitLeft > 0 {
+				// The host program was restored from a backup. The restored state appears just before
+				// the new incarnation does, so wait for the next change instead of failing.
+				err = k.awaitStateChange(ctx, changed, waitLeft)
 			}
 			if err != nil {
-				return nil, nil, local.UnconfirmedError(refusal, err)
+				return nil, nil, local.UnconfirmedError(refusalErr, err)
 			}
 			continue
 		}
-		opened, confirmed = true, false
-		left := time.Duration(row.Expires-now) * time.Millisecond
-		if err := k.awaitStateChange(ctx, changed, min(remaining, left+time.Millisecond)); err != nil {
-			return nil, nil, fmt.Errorf("node: ceremony %v still waits for approvals: %w", row.ID, err)
+
+		// The ceremony is pending. Wait until the state changes, the caller's wait is over, or the
+		// ceremony has expired, which it has one millisecond after ceremony.Expires.
+		hadCeremony, viewConfirmed = true, false
+		expiresIn := time.Duration(ceremony.Expires-now) * time.Millisecond
+		if err := k.awaitStateChange(ctx, changed, min(waitLeft, expiresIn+time.Millisecond)); err != nil {
+			return nil, nil, fmt.Errorf("node: ceremony %v still waits for approvals: %w", ceremony.ID, err)
 		}
 	}
 }
 
-// awaitStateChange is one step of a wait for approvals. It ends when changed is closed, or after d.
-func (k *Keys) awaitStateChange(ctx context.Context, changed <-chan struct{}, d time.Duration) error {
+// awaitStateChange returns nil when changed is closed or the timeout has elapsed. It returns an
+// error if ctx is done or the node shuts down first. While it waits, it suspends the timeouts that
+// outer layers have set with [approvalwait.Timeout].
+func (k *Keys) awaitStateChange(ctx context.Context, changed <-chan struct{}, timeout time.Duration) error {
 	defer approvalwait.Begin(ctx)()
-	timer := time.NewTimer(d)
+	timer := time.NewTimer(timeout)
 	defer timer.Stop()
 	select {
 	case <-changed:
@@ -249,7 +316,8 @@ func (k *Keys) awaitStateChange(ctx context.Context, changed <-chan struct{}, d 
 	return nil
 }
 
-// isRuleRemoved reports whether a state has removed the rule of a key, and this node believes it.
+// isRuleRemoved reports whether the named key requires no approvals, according to both view and the
+// rules that this node has pinned.
 func (k *Keys) isRuleRemoved(view *fsm.View, name string) bool {
 	if view.Rule(name).RequiresApproval() {
 		return false
@@ -262,97 +330,123 @@ func (k *Keys) isRuleRemoved(view *fsm.View, name string) bool {
 	return err == nil && !rule.RequiresApproval()
 }
 
-// findKeyUseCeremony returns the ceremony that decides about what is asked for: one that has recorded this
-// input, else an approved one, else one that waits for approvals of just this, else one that denied
-// it for the same reason. Ceremonies that have expired, or are of another rule, decide nothing.
-func findKeyUseCeremony(view *fsm.View, asked *fsm.KeyUse, reason string, now int64) (found *fsm.Ceremony, terms *fsm.CeremonyRequest) {
+// findKeyUseCeremony returns the ceremony that decides the requested action, and its decoded
+// request. It returns nil if there is none. In order of preference, the ceremony is one that
+//
+//  1. has already recorded the requested input,
+//  2. is approved for exactly this action,
+//  3. is approved for a set of inputs that covers this one,
+//  4. awaits approvals for exactly this action, or
+//  5. denied exactly this action when it was requested with the same reason.
+//
+// Among equals, the oldest wins. A ceremony is ignored if it has expired at now (in Unix
+// milliseconds), or was opened under another rule, operator set or incarnation.
+func findKeyUseCeremony(view *fsm.View, requested *fsm.KeyUse, reason string,
+	now int64) (best *fsm.Ceremony, bestRequest *fsm.CeremonyRequest) {
 	cluster, _ := view.Cluster()
-	rule, best := view.Rule(asked.Name).Ref(), 0
-	rows := slices.AppendSeq(slices.Collect(view.OpenCeremonies()), view.DeniedUses())
-	if asked.Input != nil {
-		rows = slices.AppendSeq(rows, view.UsesOf(asked.Input.Sum()))
+	rule, bestRank := view.Rule(requested.Name).Ref(), 0
+	candidates := slices.AppendSeq(slices.Collect(view.OpenCeremonies()), view.DeniedUses())
+	if requested.Input != nil {
+		candidates = slices.AppendSeq(candidates, view.UsesOf(requested.Input.Sum()))
 	}
-	slices.SortFunc(rows, func(a, b *fsm.Ceremony) int { return cmp.Compare(a.Opened, b.Opened) })
-	for _, c := range rows {
+	slices.SortFunc(candidates, func(a, b *fsm.Ceremony) int { return cmp.Compare(a.Opened, b.Opened) })
+
+	for _, c := range candidates {
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
 		}
-		o, err := fsm.ParseCeremonyRequest(c.Open)
-		if err != nil || o.Use == nil || !o.Use.Covers(asked) || rule == nil || *o.Rule != *rule ||
-			o.Govern.Number != cluster.Operators.Number || o.Incarnation != cluster.Incarnation {
+		request, err := fsm.ParseCeremonyRequest(c.Open)
+		if err != nil || request.Use == nil || !request.Use.Covers(requested) || rule == nil || *request.Rule != *rule ||
+			request.Govern.Number != cluster.Operators.Number || request.Incarnation != cluster.Incarnation {
 			continue
 		}
-		rank, open := 0, c.Outcome == fsm.OutcomeOpen
+		rank, isOpen := 0, c.Outcome == fsm.OutcomeOpen
 		switch {
-		case (open || c.Outcome == fsm.OutcomeSuccess) && asked.Input != nil && slices.Contains(c.Used, asked.Input.Sum()):
+		case (isOpen || c.Outcome == fsm.OutcomeSuccess) && requested.Input != nil && slices.Contains(c.Used, requested.Input.Sum()):
 			rank = 5
-		case open && c.Approved != 0 && o.Use.Equal(asked):
+		case isOpen && c.Approved != 0 && request.Use.Equal(requested):
 			rank = 4
-		case open && c.Approved != 0:
+		case isOpen && c.Approved != 0:
 			rank = 3
-		case open && o.Use.Equal(asked):
+		case isOpen && request.Use.Equal(requested):
 			rank = 2
-		case c.Outcome == fsm.OutcomeDenied && o.Use.Equal(asked) && o.Reason == reason:
+		case c.Outcome == fsm.OutcomeDenied && request.Use.Equal(requested) && request.Reason == reason:
 			rank = 1
 		}
-		if rank > best {
-			found, terms, best = c, o, rank
+		if rank > bestRank {
+			best, bestRequest, bestRank = c, request, rank
 		}
 	}
-	return found, terms
+	return best, bestRequest
 }
 
-// findRepeatedCeremony returns the open ceremony of which a request for several uses is a repetition, if there is one.
-// The state takes no second ceremony for the same uses. So findRepeatedCeremony refuses if the open one is for another
-// reason or a shorter time, or has been used: the caller would not get what it asks for.
-func (k *Keys) findRepeatedCeremony(view *fsm.View, asked *fsm.KeyUse, asking ApprovalOptions) (id fsm.CeremonyID, found bool, err error) {
+// findRepeatedCeremony looks for an open ceremony that a request to approve several operations
+// merely repeats, and returns its ID.
+//
+// The state machine rejects a second open ceremony for the same operations. If the existing one has
+// another reason or a shorter lifetime, or is partly used, it would not give the caller what was
+// requested, so findRepeatedCeremony returns an error.
+func (k *Keys) findRepeatedCeremony(view *fsm.View, requested *fsm.KeyUse,
+	options ApprovalOptions) (id fsm.CeremonyID, found bool, err error) {
 	now := max(view.Time(), k.node.Now().UnixMilli())
 	for c := range view.OpenCeremonies() {
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
 		}
-		o, err := fsm.ParseCeremonyRequest(c.Open)
-		if err != nil || o.Use == nil || !o.Use.Equal(asked) {
+		request, err := fsm.ParseCeremonyRequest(c.Open)
+		if err != nil || request.Use == nil || !request.Use.Equal(requested) {
 			continue
 		}
-		lasts := time.Duration(c.Expires-c.Time) * time.Millisecond
-		if o.Reason == asking.Reason && len(c.Used) == 0 && asking.Expires <= lasts+time.Minute { // it was opened a moment after it was asked for
+
+		// A ceremony is opened a moment after its expiry is computed, so its lifetime is slightly
+		// shorter than was requested. Allow a minute for that.
+		lifetime := time.Duration(c.Expires-c.Time) * time.Millisecond
+		if request.Reason == options.Reason && len(c.Used) == 0 && options.Expires <= lifetime+time.Minute {
 			return c.ID, true, nil
 		}
-		return id, false, &api.Error{Code: api.CodeExists,
+		return id, false, &api.Error{
+			Code: api.CodeExists,
 			Message: fmt.Sprintf("ceremony %v, with the reason %q, is open for the same number of uses of key %s: %d of %d uses are left, until %s",
-				c.ID, o.Reason, asked.Name, asked.Uses()-len(c.Used), asked.Uses(), local.FromLogTime(c.Expires).Format(time.RFC3339)),
-			Hint: fmt.Sprintf("to ask anew, let an operator end it first: nodectl ceremony deny %v", c.ID)}
+				c.ID, request.Reason, requested.Name, requested.Uses()-len(c.Used), requested.Uses(),
+				local.FromLogTime(c.Expires).Format(time.RFC3339)),
+			Hint: fmt.Sprintf("to ask anew, let an operator end it first: nodectl ceremony deny %v", c.ID),
+		}
 	}
 	return id, false, nil
 }
 
-// errNoCeremonyNeeded ends the opening of a ceremony, because the newest state has one for the same, or needs none.
+// errNoCeremonyNeeded aborts the opening of a ceremony because the latest state already has a
+// matching one, or no longer requires approvals for the key.
 var errNoCeremonyNeeded = errors.New("there is a ceremony already")
 
-// errRuleMissing ends the opening of a ceremony, because the newest state lacks the pinned rule, as after a restore.
+// errRuleMissing aborts the opening of a ceremony because the latest state is missing the rule that
+// this node has pinned, as happens after a restore from an older backup.
 var errRuleMissing = errors.New("the log lacks the rule")
 
-// openKeyUseCeremony opens the ceremony for what is asked for, unless another node has just done so.
-func (k *Keys) openKeyUseCeremony(ctx context.Context, asking ApprovalOptions, asked *fsm.KeyUse) error {
+// openKeyUseCeremony opens a ceremony for the requested action. It also returns nil if none is
+// needed, for example because another node has just opened one. It returns [errRuleMissing] if the
+// key's rule must be restored first.
+func (k *Keys) openKeyUseCeremony(ctx context.Context, options ApprovalOptions, requested *fsm.KeyUse) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	err := k.openCeremony(ctx, asking, func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
-		if k.rules.IsRuleMissing(view, asked.Name) {
+	err := k.openCeremony(ctx, options, func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
+		if k.rules.IsRuleMissing(view, requested.Name) {
 			return errRuleMissing
 		}
-		if row, _ := findKeyUseCeremony(view, asked, asking.Reason, max(view.Time(), k.node.Now().UnixMilli())); row != nil || k.isRuleRemoved(view, asked.Name) {
+		if existing, _ := findKeyUseCeremony(view, requested, options.Reason, max(view.Time(), k.node.Now().UnixMilli())); existing != nil || k.isRuleRemoved(view, requested.Name) {
 			return errNoCeremonyNeeded
 		}
-		if o.Use, o.Rule = asked, view.Rule(asked.Name).Ref(); o.Rule == nil {
+		if request.Use, request.Rule = requested, view.Rule(requested.Name).Ref(); request.Rule == nil {
 			return &fsm.Error{
-				Code:    fsm.NotAllowed,
-				Message: fmt.Sprintf("key %s needs approvals, and the log lacks its rule: see nodectl cluster status", asked.Name),
+				Code: fsm.NotAllowed,
+				Message: fmt.Sprintf("key %s needs approvals, and the log lacks its rule: see nodectl cluster status",
+					requested.Name),
 			}
 		}
 		return nil
 	})
 	if errors.Is(err, fsm.Exists) {
+		// Another request opened the same ceremony first. Catch up, so that the caller finds it.
 		_, err = k.node.LatestView(ctx)
 	}
 	if errors.Is(err, errNoCeremonyNeeded) {
@@ -361,38 +455,45 @@ func (k *Keys) openKeyUseCeremony(ctx context.Context, asking ApprovalOptions, a
 	return err
 }
 
-// approvalPendingError is the answer while a ceremony waits for approvals.
-func (k *Keys) approvalPendingError(view *fsm.View, row *fsm.Ceremony, o *fsm.CeremonyRequest, left time.Duration) error {
+// approvalPendingError returns the error that tells a caller which approvals its ceremony awaits.
+func (k *Keys) approvalPendingError(view *fsm.View, ceremony *fsm.Ceremony, request *fsm.CeremonyRequest,
+	expiresIn time.Duration) error {
 	cluster, _ := view.Cluster()
-	rule := view.Rule(o.Use.Name)
-	whose := rule.Rule.String()
-	if o.NeedsOperators(rule) {
-		whose += fmt.Sprintf(", and of %d of the operators", cluster.Operators.Approvals)
+	rule := view.Rule(request.Use.Name)
+	approvers := rule.Rule.String()
+	if request.NeedsOperators(rule) {
+		approvers += fmt.Sprintf(", and of %d of the operators", cluster.Operators.Approvals)
 	}
-	needed := view.Needed(row, o, cluster.Operators)
+	needed := view.Needed(ceremony, request, cluster.Operators)
 	return &api.Error{
 		Code: api.CodeUnapproved,
 		Message: fmt.Sprintf("to %s, key %s needs the approval of %s: ceremony %v has %d so far",
-			o.Use.Action, o.Use.Name, whose, row.ID, len(row.Approvals)),
-		Hint: fmt.Sprintf("approvers run nodectl ceremony approve %v; then send the same request again", row.ID),
+			request.Use.Action, request.Use.Name, approvers, ceremony.ID, len(ceremony.Approvals)),
+		Hint: fmt.Sprintf("approvers run nodectl ceremony approve %v; then send the same request again", ceremony.ID),
 		Pending: &api.Pending{
-			Ceremony: row.ID.String(), Approvals: len(row.Approvals), Needed: needed, SecondsLeft: int64(left / time.Second),
-			WantsMessage: k.isAttachmentMissing(row.ID),
+			Ceremony:     ceremony.ID.String(),
+			Approvals:    len(ceremony.Approvals),
+			Needed:       needed,
+			SecondsLeft:  int64(expiresIn / time.Second),
+			WantsMessage: k.isAttachmentMissing(ceremony.ID),
 		},
 	}
 }
 
-// awaitRuleApproval returns nil if the rule of a key does not stand against a command. Otherwise it
-// asks for the approvals to enable or delete the key. The state checks and uses them up.
+// awaitRuleApproval requests and awaits the approvals that a key's rule requires for command, which
+// is the case for enabling or deleting the key. It returns nil at once if none are missing. The
+// state machine checks and consumes the approval when it applies the command.
 func (k *Keys) awaitRuleApproval(ctx context.Context, command fsm.Command) error {
 	command.Time = k.node.Now().UnixMilli()
-	use := fsm.MissingRuleApproval(k.node.View(), command)
-	if use == nil {
+	requested := fsm.MissingRuleApproval(k.node.View(), command)
+	if requested == nil {
 		return nil
 	}
-	_, _, err := k.requestAndAwaitApproval(ctx, use)
-	if err == nil && use.Action == fsm.ActionDelete && use.Ranges == "" {
-		err = k.checkNotActiveLogKey(ctx, use.Name, use.N) // the log may have come to need the key during the wait
+	_, _, err := k.requestAndAwaitApproval(ctx, requested)
+	if err == nil && requested.Action == fsm.ActionDelete && requested.Ranges == "" {
+		// During the wait, the host program may have come to need the version for its own log. It
+		// needs the newest version, which a deletion of ranges cannot include.
+		err = k.checkNotActiveLogKey(ctx, requested.Name, requested.N)
 	}
 	return err
 }

@@ -13,96 +13,117 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// The bytes that a request to sign carries for its approvers are only in the memory of the nodes, and only
-// while its ceremony is open: what is in the log would be in backups for ever. The state limits how many
-// ceremonies are open. Nobody is believed about the bytes, since the Open has their digest.
+// When a signature requires approvals, its ceremony contains only a digest of the message. So that
+// approvers can read what they approve, the caller can attach the message itself.
+//
+// An attachment is not written to the Raft log, because it would then stay in backups for ever.
+// Nodes hold it in memory, and only while its ceremony is open. The state machine limits the number
+// of open ceremonies, which bounds that memory. A node that has an attachment offers it to the other
+// members, which then fetch it. No sender has to be trusted, because each node verifies the message
+// against the digest in the ceremony request.
+
 const (
-	// MethodFetchAttachment asks a node for the bytes of a ceremony. Nodes of earlier versions lack it.
+	// MethodFetchAttachment is the peer RPC that returns the attachment of a ceremony. Older releases
+	// do not support it.
 	MethodFetchAttachment = "key.attached"
-	// MethodOfferAttachment tells a node that the caller has them. Nodes of earlier versions lack it.
+	// MethodOfferAttachment is the peer RPC by which a node announces that it has the attachment of a
+	// ceremony. Older releases do not support it.
 	MethodOfferAttachment = "key.offer"
 
-	attachmentTimeout       = 2 * time.Second  // for the other nodes' answers
-	attachmentOfferInterval = 30 * time.Second // for nodes that have restarted
+	// attachmentTimeout is how long a node waits for the responses of the other members.
+	attachmentTimeout = 2 * time.Second
+	// attachmentOfferInterval is how often an offer is repeated, for members that have restarted.
+	attachmentOfferInterval = 30 * time.Second
 )
 
-// AttachmentRequest names a ceremony, and the index of a state that has it.
+// AttachmentRequest is the request of [MethodFetchAttachment] and [MethodOfferAttachment].
 type AttachmentRequest struct {
 	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
-	Index    uint64         `cbor:"2,keyasint"`
+	// Index is a log index at which the ceremony exists. The recipient of an offer waits until it has
+	// applied that index. A fetch leaves it 0.
+	Index uint64 `cbor:"2,keyasint"`
 }
 
-// attachmentStore are the bytes that this node has.
+// attachmentStore holds this node's attachments. The zero value is an empty store.
 type attachmentStore struct {
 	mu         sync.Mutex
 	byCeremony map[fsm.CeremonyID][]byte
 }
 
-func (a *attachmentStore) get(id fsm.CeremonyID) []byte {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return a.byCeremony[id]
+// get returns the attachment of a ceremony, or nil. The caller must not modify it.
+func (s *attachmentStore) get(id fsm.CeremonyID) []byte {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.byCeremony[id]
 }
 
-// add reports whether the bytes are new.
-func (a *attachmentStore) add(id fsm.CeremonyID, message []byte) bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.byCeremony[id] != nil {
+// add stores a copy of message, unless the ceremony already has an attachment. It reports whether
+// it stored the message.
+func (s *attachmentStore) add(id fsm.CeremonyID, message []byte) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.byCeremony[id] != nil {
 		return false
 	}
-	if a.byCeremony == nil {
-		a.byCeremony = map[fsm.CeremonyID][]byte{}
+	if s.byCeremony == nil {
+		s.byCeremony = map[fsm.CeremonyID][]byte{}
 	}
-	a.byCeremony[id] = bytes.Clone(message)
+	s.byCeremony[id] = bytes.Clone(message)
 	return true
 }
 
-func (a *attachmentStore) remove(id fsm.CeremonyID) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	delete(a.byCeremony, id)
+func (s *attachmentStore) remove(id fsm.CeremonyID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.byCeremony, id)
 }
 
-// WithAttachment returns a context under which a request to sign hands message to its approvers, whatever it is.
+// WithAttachment returns a context under which a signing request attaches message for its
+// approvers. It overrides [ApprovalOptions.Attach], so that any kind of message is attached.
 func WithAttachment(ctx context.Context, message []byte) context.Context {
-	a, _ := ctx.Value(approvalOptionsKey{}).(timedApprovalOptions)
-	a.Attach = api.AttachAll
-	return tobesigned.With(context.WithValue(ctx, approvalOptionsKey{}, a), message)
+	options, _ := ctx.Value(approvalOptionsKey{}).(timedApprovalOptions)
+	options.Attach = api.AttachAll
+	return tobesigned.With(context.WithValue(ctx, approvalOptionsKey{}, options), message)
 }
 
-// openSigningInput returns the one input that an open ceremony permits to sign, and how long it stays open. For
-// all other ceremonies it returns nil.
+// openSigningInput returns the input that a ceremony is to approve for signing, and the time until
+// the ceremony has expired. The input is nil unless the ceremony is open and is about signing one
+// specific input. Only such a ceremony can have an attachment.
 func (k *Keys) openSigningInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
-	row, ok := view.Ceremony(id)
+	ceremony, ok := view.Ceremony(id)
 	now := max(view.Time(), k.node.Now().UnixMilli())
-	if !ok || row.Outcome != fsm.OutcomeOpen || now > row.Expires {
+	if !ok || ceremony.Outcome != fsm.OutcomeOpen || now > ceremony.Expires {
 		return nil, 0
 	}
-	o, err := fsm.ParseCeremonyRequest(row.Open)
-	if err != nil || o.Use == nil || o.Use.Action != fsm.ActionSign {
+	request, err := fsm.ParseCeremonyRequest(ceremony.Open)
+	if err != nil || request.Use == nil || request.Use.Action != fsm.ActionSign {
 		return nil, 0
 	}
-	return o.Use.Input, time.Duration(row.Expires-now+1) * time.Millisecond
+	// Expires is the last millisecond in which the ceremony is valid, hence the +1.
+	return request.Use.Input, time.Duration(ceremony.Expires-now+1) * time.Millisecond
 }
 
-// isAttachmentMissing reports whether a ceremony takes bytes, and this node has none.
+// isAttachmentMissing reports whether a ceremony can have an attachment, but this node has none.
 func (k *Keys) isAttachmentMissing(id fsm.CeremonyID) bool {
 	input, _ := k.openSigningInput(k.node.View(), id)
 	return input != nil && k.attachments.get(id) == nil
 }
 
-// storeAndOfferAttachment keeps the bytes of a request that lacks approvals, if it has any, and offers them to the other nodes.
-func (k *Keys) storeAndOfferAttachment(ctx context.Context, id fsm.CeremonyID, which api.Attach) {
+// storeAndOfferAttachment stores the message that ctx carries as the attachment of a ceremony, and
+// offers it to the other members. It does nothing if no attachment is missing, if ctx has no
+// matching message, or if the message is not of one of the given kinds.
+func (k *Keys) storeAndOfferAttachment(ctx context.Context, id fsm.CeremonyID, kinds api.Attach) {
 	if !k.isAttachmentMissing(id) {
 		return
 	}
-	if message := tobesigned.From(ctx); which.Permits(message) && k.verifyAndStoreAttachment(id, message) {
+	if message := tobesigned.From(ctx); kinds.Permits(message) && k.verifyAndStoreAttachment(id, message) {
 		k.offerAttachment(ctx, id)
 	}
 }
 
-// verifyAndStoreAttachment keeps bytes until their ceremony ends. It returns false if they are not its input, or are not new.
+// verifyAndStoreAttachment stores message as the attachment of a ceremony, and reports whether it
+// did so. The message must match the ceremony's digest, and the ceremony must not have an attachment
+// yet. A new goroutine then offers the attachment periodically, and removes it when the ceremony ends.
 func (k *Keys) verifyAndStoreAttachment(id fsm.CeremonyID, message []byte) bool {
 	input, _ := k.openSigningInput(k.node.View(), id)
 	if input == nil || len(message) == 0 || len(message) > api.MaxAttached {
@@ -119,61 +140,71 @@ func (k *Keys) verifyAndStoreAttachment(id fsm.CeremonyID, message []byte) bool 
 	return true
 }
 
-// offerAttachmentLoop returns when a ceremony has ended.
+// offerAttachmentLoop offers the attachment of a ceremony every [attachmentOfferInterval]. It
+// returns when the ceremony has closed or expired, or when ctx is done.
 func (k *Keys) offerAttachmentLoop(ctx context.Context, id fsm.CeremonyID) {
-	m, err := k.node.Membership()
-	for next := time.Now().Add(attachmentOfferInterval); err == nil; {
-		changed := m.State.Changed()
-		input, left := k.openSigningInput(k.node.View(), id)
+	membership, err := k.node.Membership()
+	for nextOffer := time.Now().Add(attachmentOfferInterval); err == nil; {
+		changed := membership.State.Changed()
+		input, expiresIn := k.openSigningInput(k.node.View(), id)
 		if input == nil {
 			return
 		}
-		if time.Until(next) <= 0 {
+		if time.Until(nextOffer) <= 0 {
 			k.offerAttachment(ctx, id)
-			next = time.Now().Add(attachmentOfferInterval)
+			nextOffer = time.Now().Add(attachmentOfferInterval)
 		}
-		err = k.awaitStateChange(ctx, changed, min(left, time.Until(next)))
+		err = k.awaitStateChange(ctx, changed, min(expiresIn, time.Until(nextOffer)))
 	}
 }
 
+// offerAttachment notifies the other members that this node has the attachment of a ceremony.
 func (k *Keys) offerAttachment(ctx context.Context, id fsm.CeremonyID) {
 	view := k.node.View()
-	k.node.QueryOtherMembers(ctx, view, attachmentTimeout, func(ctx context.Context, other dkek.NodeID) {
-		_ = k.node.CallMember(ctx, other, MethodOfferAttachment, AttachmentRequest{id, view.Index()}, &local.Empty{}) // it gets the next offer, or asks
+	k.node.QueryOtherMembers(ctx, view, attachmentTimeout, func(ctx context.Context, peer dkek.NodeID) {
+		// A member that misses this offer receives the next one, or fetches the attachment on demand.
+		_ = k.node.CallMember(ctx, peer, MethodOfferAttachment, AttachmentRequest{id, view.Index()}, &local.Empty{})
 	})
 }
 
-func (k *Keys) handleOfferAttachment(ctx context.Context, from *fsm.Member, q AttachmentRequest) (local.Empty, error) {
+// handleOfferAttachment serves [MethodOfferAttachment]. If this node is missing the attachment, it
+// fetches it from the member that made the offer.
+func (k *Keys) handleOfferAttachment(ctx context.Context, from *fsm.Member,
+	req AttachmentRequest) (local.Empty, error) {
 	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(attachmentTimeout))
 	defer cancel()
-	err := k.node.WaitApplied(ctx, q.Index)
-	if err == nil && k.isAttachmentMissing(q.Ceremony) {
-		k.fetchAndStoreAttachment(ctx, from.ID, q.Ceremony)
+	err := k.node.WaitApplied(ctx, req.Index)
+	if err == nil && k.isAttachmentMissing(req.Ceremony) {
+		k.fetchAndStoreAttachment(ctx, from.ID, req.Ceremony)
 	}
 	return local.Empty{}, err
 }
 
-func (k *Keys) fetchAndStoreAttachment(ctx context.Context, from dkek.NodeID, id fsm.CeremonyID) (kept bool) {
+// fetchAndStoreAttachment requests the attachment of a ceremony from peer, and reports whether it
+// stored the response.
+func (k *Keys) fetchAndStoreAttachment(ctx context.Context, peer dkek.NodeID, id fsm.CeremonyID) (stored bool) {
 	var message []byte
-	return k.node.CallMember(ctx, from, MethodFetchAttachment, AttachmentRequest{Ceremony: id}, &message) == nil && k.verifyAndStoreAttachment(id, message)
+	return k.node.CallMember(ctx, peer, MethodFetchAttachment, AttachmentRequest{Ceremony: id}, &message) == nil && k.verifyAndStoreAttachment(id, message)
 }
 
-func (k *Keys) handleFetchAttachment(_ context.Context, _ *fsm.Member, q AttachmentRequest) ([]byte, error) {
-	return append([]byte{}, k.attachments.get(q.Ceremony)...), nil
+// handleFetchAttachment serves [MethodFetchAttachment]. If this node has no attachment, the response
+// is an empty, non-nil slice.
+func (k *Keys) handleFetchAttachment(_ context.Context, _ *fsm.Member, req AttachmentRequest) ([]byte, error) {
+	return append([]byte{}, k.attachments.get(req.Ceremony)...), nil
 }
 
-// FindAttachment returns the bytes that the request of an open ceremony has carried, or nil. If this node lacks
-// them, it asks the others. The caller must not change them.
+// FindAttachment returns the message attached to an open ceremony, or nil. If this node does not
+// have it, FindAttachment queries the other members. The caller must not modify the result.
 func (k *Keys) FindAttachment(ctx context.Context, id fsm.CeremonyID) []byte {
 	if input, _ := k.openSigningInput(k.node.View(), id); input == nil {
 		return nil
 	}
 	if k.attachments.get(id) == nil {
-		ctx, found := context.WithCancel(ctx)
-		defer found()
-		k.node.QueryOtherMembers(ctx, k.node.View(), attachmentTimeout, func(ctx context.Context, other dkek.NodeID) {
-			if k.fetchAndStoreAttachment(ctx, other, id) {
-				found()
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		k.node.QueryOtherMembers(ctx, k.node.View(), attachmentTimeout, func(ctx context.Context, peer dkek.NodeID) {
+			if k.fetchAndStoreAttachment(ctx, peer, id) {
+				cancel() // do not wait for the remaining members
 			}
 		})
 	}

@@ -7,22 +7,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// checkAndChargeLimits checks a use against the limits of its caller, and counts it. A use that needs approvals is not
-// counted: its caller repeats it until they are there, and they state how many uses it gets.
-func (k *Keys) checkAndChargeLimits(ctx context.Context, caller local.Caller, a *authorisedOp, use *Operation) error {
-	if !limit.Applies(a.view, caller) {
+// A client can have limits on how many key operations it performs in a period, and on the hours of the
+// day in which it performs them. Package limit enforces them. The two methods in this file have the
+// same signature, because either can be passed to [Keys.authoriseOrUsePublicKey].
+
+// checkAndChargeLimits returns an error if op would violate one of the caller's limits, and otherwise
+// counts op against them.
+//
+// An operation that requires approvals is only checked against the allowed hours, and is not counted.
+// Its caller repeats the request until it is approved, and the approval itself limits the number of
+// operations.
+func (k *Keys) checkAndChargeLimits(ctx context.Context, caller local.Caller, auth *authorisedOp, op *Operation) error {
+	if !limit.Applies(auth.view, caller) {
 		return nil
 	}
-	if a.rule != nil {
-		return k.checkAllowedHours(ctx, caller, a, use)
+	if auth.rule != nil {
+		return k.checkAllowedHours(ctx, caller, auth, op)
 	}
-	return k.Limits.Admit(ctx, a.view, caller, limit.Use{
-		Key: a.key, Version: a.version.N, Verb: use.Verb, Input: use.Input, Additional: use.Additional,
-		Parameters: [2]string{use.Hash.String(), string(use.Scheme)},
+	return k.Limits.Admit(ctx, auth.view, caller, limit.Use{
+		Key:        auth.key,
+		Version:    auth.version.N,
+		Verb:       op.Verb,
+		Input:      op.Input,
+		Additional: op.Additional,
+		Parameters: [2]string{op.Hash.String(), string(op.Scheme)},
 	})
 }
 
-// checkAllowedHours is admit for a use that is not counted here.
-func (k *Keys) checkAllowedHours(_ context.Context, caller local.Caller, a *authorisedOp, _ *Operation) error {
-	return k.Limits.CheckHours(a.view, caller, a.key.Name)
+// checkAllowedHours returns an error if the caller may not use the key at the current time. It counts
+// nothing, so it also suits a forwarded operation, which the forwarding node has already counted.
+func (k *Keys) checkAllowedHours(_ context.Context, caller local.Caller, auth *authorisedOp, _ *Operation) error {
+	return k.Limits.CheckHours(auth.view, caller, auth.key.Name)
 }

@@ -13,88 +13,112 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// A key's homes are the members whose devices could hold it: they support its type and read the
-// kind of blob in which it is wrapped. Its maker chooses that kind, which never changes.
+// A cluster can have several kinds of device, which differ in the key types that they support and in
+// the formats of wrapped key (blob kinds) that they read. A device is eligible for a key version if it
+// supports both the key's type and the version's blob kind. The node that creates a version chooses
+// the blob kind, and it never changes afterwards.
+//
+// This file checks, before a version is created, that enough devices will be able to hold it.
 
-// chooseBlobKind decides how a new key is wrapped. It refuses a key that fewer devices could hold
-// than its policy wants.
-func (k *Keys) chooseBlobKind(view *fsm.View, m *versionPlan) error {
-	var homes []dkek.NodeID
-	m.blobKind, homes = device.BestBlobKind(view, m.key.Type, k.device.Capabilities().BlobKinds)
-	copies := device.RequiredCopies(view, &m.key)
-	if copies <= 1 || len(homes) >= copies {
-		return checkEnoughReprovisioned(view, m, homes, copies)
+// chooseBlobKind sets plan.blobKind to the kind, among those that this node's device writes, for which
+// the most devices are eligible. It returns an error if fewer devices could hold the version than the
+// key's policy requires copies.
+func (k *Keys) chooseBlobKind(view *fsm.View, plan *versionPlan) error {
+	var eligible []dkek.NodeID
+	plan.blobKind, eligible = device.BestBlobKind(view, plan.key.Type, k.device.Capabilities().BlobKinds)
+	copies := device.RequiredCopies(view, &plan.key)
+	if copies <= 1 || len(eligible) >= copies {
+		return checkEnoughReprovisioned(view, plan, eligible, copies)
 	}
-	hint := "add a node, or ask for fewer copies: " + fewerCopiesCommand(view, m, max(1, len(homes)))
-	if makers := device.MembersThatCanGenerate(view, m.key.Type, copies); len(makers) > 0 {
-		hint = "make it at " + strings.Join(makers, " or ") + ": nodectl --addr"
+
+	hint := "add a node, or ask for fewer copies: " + fewerCopiesCommand(view, plan, max(1, len(eligible)))
+	if alternatives := device.MembersThatCanGenerate(view, plan.key.Type, copies); len(alternatives) > 0 {
+		hint = "make it at " + strings.Join(alternatives, " or ") + ": nodectl --addr"
 	}
-	return &fsm.Error{Code: fsm.WrongState,
+	return &fsm.Error{
+		Code: fsm.WrongState,
 		Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %s: %s; %s",
-			copies, m.key.Type, k.node.Name(), m.blobKind, words.Count(len(homes), "device"), device.DescribeEligibility(view, m.key.Type, m.blobKind), hint)}
+			copies, plan.key.Type, k.node.Name(), plan.blobKind, words.Count(len(eligible), "device"),
+			device.DescribeEligibility(view, plan.key.Type, plan.blobKind), hint),
+	}
 }
 
-// fewerCopiesCommand returns the command that lowers the copies of a key to this number.
-func fewerCopiesCommand(view *fsm.View, m *versionPlan, copies int) string {
-	switch _, exists := view.Key(m.key.Name); {
-	case exists && m.key.Policy.Copies == 0:
+// fewerCopiesCommand returns the nodectl command that lowers the required number of copies of the
+// planned version to copies. A key whose Policy.Copies is 0 follows the cluster's policy.
+func fewerCopiesCommand(view *fsm.View, plan *versionPlan, copies int) string {
+	switch _, keyExists := view.Key(plan.key.Name); {
+	case keyExists && plan.key.Policy.Copies == 0:
 		return fmt.Sprintf("nodectl operator policy --copies %d", copies)
-	case exists:
-		return fmt.Sprintf("nodectl key set %s --copies %d", m.key.Name, copies)
-	case m.source == nil:
+	case keyExists:
+		return fmt.Sprintf("nodectl key set %s --copies %d", plan.key.Name, copies)
+	case plan.source == nil: // the key is generated, not imported
 		return fmt.Sprintf("nodectl key create --copies %d", copies)
-	case m.key.Policy.Copies == 0: // an adoption and the import of a backup have no such flag
+	case plan.key.Policy.Copies == 0:
+		// This may be an adoption or an import from a backup, which have no --copies flag.
 		return fmt.Sprintf("nodectl operator policy --copies %d", copies)
 	}
 	return fmt.Sprintf("nodectl key import --copies %d", copies)
 }
 
-// suggestOtherDevices adds to an error of this node's device which members' devices could make the key.
-func (k *Keys) suggestOtherDevices(m *versionPlan, err error) error {
-	if m.source != nil || k.device.CheckUsable() == nil && !device.IsDeviceError(err) && !k.device.HasFormerDKEK(k.node.View()) {
+// suggestOtherDevices adds to err, the error from creating the planned version, the names of the other
+// members whose devices could generate the key. It returns err unchanged if there are none, if the
+// version is imported, or if this node's device is not the cause.
+func (k *Keys) suggestOtherDevices(plan *versionPlan, err error) error {
+	if plan.source != nil || k.device.CheckUsable() == nil && !device.IsDeviceError(err) && !k.device.HasFormerDKEK(k.node.View()) {
 		return err
 	}
+
 	view := k.node.View()
 	proven, _ := view.ProvenSharing()
-	var able []string
-	for _, other := range local.SortedMembers(view) {
-		d := other.Device
-		if other.ID != k.node.ID() && d != nil && d.State == string(hsm.Ready) && proven != nil && d.KCV == proven.KCV && slices.Contains(d.Types, m.key.Type) {
-			able = append(able, other.Name)
+	var names []string
+	for _, member := range local.SortedMembers(view) {
+		dev := member.Device
+		if member.ID != k.node.ID() && dev != nil && dev.State == string(hsm.Ready) && proven != nil && dev.KCV == proven.KCV && slices.Contains(dev.Types, plan.key.Type) {
+			names = append(names, member.Name)
 		}
 	}
-	if len(able) == 0 {
+	if len(names) == 0 {
 		return err
 	}
-	return fmt.Errorf("the devices of %s can make it, so make it there; that of %s cannot: %w", strings.Join(able, ", "), k.node.Name(), err)
+	return fmt.Errorf("the devices of %s can make it, so make it there; that of %s cannot: %w",
+		strings.Join(names, ", "), k.node.Name(), err)
 }
 
-// checkEnoughReprovisioned refuses a key for now if too many of its homes have the former DKEK. One is too many if the key names its
-// clients or has a rule: that node could neither use the key nor pass a use on.
-func checkEnoughReprovisioned(view *fsm.View, m *versionPlan, homes []dkek.NodeID, copies int) error {
-	if _, replaced := view.FormerSharing(); !replaced || m.source.isUnderFormerDKEK() {
+// checkEnoughReprovisioned returns a [device.ErrRekey] if a rekey is in progress, and too few of the
+// eligible devices have been provisioned with the new DKEK. A device that still has the former DKEK
+// cannot load a version that is wrapped under the new one.
+//
+// Normally the required number of copies is enough. However, a generated key that is restricted to
+// specific clients or has an approval rule needs all eligible devices. Its operations are not
+// forwarded, so a node with the former DKEK could not serve them at all.
+func checkEnoughReprovisioned(view *fsm.View, plan *versionPlan, eligible []dkek.NodeID, copies int) error {
+	if _, rekeying := view.FormerSharing(); !rekeying || plan.source.isUnderFormerDKEK() {
 		return nil
 	}
-	able := len(homes)
+
+	reprovisioned := len(eligible)
 	for _, member := range view.MembersWithFormerDKEK() {
-		if !slices.Contains(homes, member.ID) {
+		if !slices.Contains(eligible, member.ID) {
 			continue
 		}
-		if able--; m.source == nil && (isRestrictedToClients(&m.key) || view.Rule(m.key.Name).RequiresApproval()) {
-			return fmt.Errorf("%w, and this key is used only at the node that is asked: %s needs the new one first", device.ErrRekey, member.Name)
+		if reprovisioned--; plan.source == nil && (isRestrictedToClients(&plan.key) || view.Rule(plan.key.Name).RequiresApproval()) {
+			return fmt.Errorf("%w, and this key is used only at the node that is asked: %s needs the new one first",
+				device.ErrRekey, member.Name)
 		}
 	}
-	if copies > 1 && able < copies {
-		return fmt.Errorf("%w: %d copies are wanted, and %s the new one", device.ErrRekey, copies, words.Count(able, "device has", "devices have"))
+	if copies > 1 && reprovisioned < copies {
+		return fmt.Errorf("%w: %d copies are wanted, and %s the new one",
+			device.ErrRekey, copies, words.Count(reprovisioned, "device has", "devices have"))
 	}
 	return nil
 }
 
-// awaitsNewDKEK reports whether a member's device has the former DKEK, under which a version is not wrapped.
-func awaitsNewDKEK(view *fsm.View, id dkek.NodeID, v *fsm.Version) bool {
-	if _, replaced := view.FormerSharing(); !replaced {
+// awaitsNewDKEK reports whether a member's device cannot load version until it has the new DKEK,
+// because it still has the former DKEK and version is not wrapped under that.
+func awaitsNewDKEK(view *fsm.View, id dkek.NodeID, version *fsm.Version) bool {
+	if _, rekeying := view.FormerSharing(); !rekeying {
 		return false
 	}
-	m, ok := view.Member(id)
-	return ok && m.Device != nil && view.IsFormer(m.Device.KCV) && v.BlobUnder(m.Device.KCV) == nil
+	member, ok := view.Member(id)
+	return ok && member.Device != nil && view.IsFormer(member.Device.KCV) && version.BlobUnder(member.Device.KCV) == nil
 }

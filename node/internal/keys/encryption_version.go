@@ -7,44 +7,54 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// chooseEncryptionVersion returns the version under which new data is encrypted. wanted is what the caller
-// asks for; 0 is the newest version.
+// chooseEncryptionVersion returns the number of the key version under which to encrypt new data.
+// Normally that is the requested version, or the newest if requested is 0.
 //
-// After the host was restored from a backup, keys are used by the state from before. The log has the
-// older state, which comes into force with the new incarnation. A version that it lacks is lost then,
-// with everything that the version has encrypted.
-func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, wanted uint64) (uint64, error) {
-	m, err := k.node.Membership()
+// The exception concerns a node that runs on the Raft log of a host program. If the host is restored
+// from a backup, the node has two states. Operations continue to use view, the state from before the
+// restore. The log holds the older state of the backup, which takes over once the operators confirm
+// the restore. A version that the older state does not retain is then lost, and with it everything
+// that was encrypted under that version.
+//
+// To prevent this loss, the function falls back to the newest enabled version that is retained. If the
+// caller requested a specific version, or there is no such fallback, it returns an error.
+func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested uint64) (uint64, error) {
+	membership, err := k.node.Membership()
 	if err != nil {
 		return 0, err
 	}
-	state, number := m.State, cmp.Or(wanted, key.Newest)
-	inLog := state.Machine.State()
-	if !state.LagsBehind(view) || isVersionRetained(inLog, key.ID, number) {
+	state, number := membership.State, cmp.Or(requested, key.Newest)
+	logView := state.Machine.State() // the state that results from the log alone
+	if !state.LagsBehind(view) || isVersionRetained(logView, key.ID, number) {
 		return number, nil
 	}
-	other := key.Newest
-	for ; other > 0; other-- {
-		if version, ok := view.Version(key.ID, other); ok && version.State == fsm.Enabled && isVersionRetained(inLog, key.ID, other) {
+
+	fallback := key.Newest
+	for ; fallback > 0; fallback-- {
+		if version, ok := view.Version(key.ID, fallback); ok && version.State == fsm.Enabled && isVersionRetained(logView, key.ID, fallback) {
 			break
 		}
 	}
-	if wanted == 0 && other > 0 {
-		return other, nil
+	if requested == 0 && fallback > 0 {
+		return fallback, nil
 	}
-	back := k.node.HostRestoredErr()
-	if back == nil {
-		return number, nil // the log may only not be read yet, and may need this use for that
+
+	restoredErr := k.node.HostRestoredErr()
+	if restoredErr == nil {
+		// No restore has been detected. The log may simply not have been replayed yet, and the host may
+		// need this very operation to replay it.
+		return number, nil
 	}
-	instead := "and no other version can be used instead"
-	if other > 0 {
-		instead = fmt.Sprintf("use %s@%d instead", key.Name, other)
+	advice := "and no other version can be used instead"
+	if fallback > 0 {
+		advice = fmt.Sprintf("use %s@%d instead", key.Name, fallback)
 	}
 	return 0, fmt.Errorf("node: %s@%d does not encrypt: the host was restored from a backup that lacks or deletes that version, "+
-		"and what it encrypts would be lost; %s: %w", key.Name, number, instead, back)
+		"and what it encrypts would be lost; %s: %w", key.Name, number, advice, restoredErr)
 }
 
-// isVersionRetained reports whether a state has a version and will not delete it.
+// isVersionRetained reports whether view has the given key version, and has neither deleted it nor
+// scheduled its deletion.
 func isVersionRetained(view *fsm.View, key fsm.KeyID, number uint64) bool {
 	version, ok := view.Version(key, number)
 	return ok && (version.State == fsm.Enabled || version.State == fsm.Disabled)

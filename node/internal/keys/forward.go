@@ -15,178 +15,236 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A node forwards a key operation to another member if its own device cannot perform it, or would
+// take longer. [Keys.routeToFastest] chooses the member. This file has both sides of the call.
+//
+// The receiving node trusts the forwarding member only to identify the original caller. It checks
+// that caller's permissions itself, and never forwards the operation again. For two kinds of key, a
+// member's word is not enough: a key with an approval rule is not used for forwarded operations at
+// all, and a key that is restricted to specific clients is used only for the member itself.
+
 const (
-	// MethodForward lets another node do a use in its own device. Nothing is forwarded twice.
+	// MethodForward is the peer RPC that performs a key operation in the receiving node's device.
 	MethodForward = "key.use"
-	// MethodBalancedForward is MethodForward with what the device has to do. Nodes of earlier versions lack it.
+	// MethodBalancedForward is like [MethodForward], but the receiving node reports the load of its
+	// device, and may decline if the device is busy. Older releases do not support it.
 	MethodBalancedForward = "key.pass-on"
-	// MethodDeviceLoad asks what a node's device has to do. Nodes of earlier versions lack it.
+	// MethodDeviceLoad is the peer RPC that returns the load of the receiving node's device. Older
+	// releases do not support it.
 	MethodDeviceLoad = "key.load"
-	// forwardTimeout bounds a use by another node, unless its device has more to do than that.
+
+	// forwardTimeout is the timeout of a forwarded operation. It is extended to twice the maximum
+	// cost in a [BalancedRequest] if that is longer.
 	forwardTimeout = 10 * time.Second
 )
 
-// ForwardRequest is a use that is sent to another node. It names the original caller, whose rights
-// are checked there again.
+// ForwardRequest is the request of [MethodForward]. Most fields correspond to those of [Operation].
 type ForwardRequest struct {
+	// Caller identifies the original caller. Zero means the program in which the forwarding node runs.
 	Caller     dkek.Fingerprint `cbor:"1,keyasint"`
-	Key        string           `cbor:"2,keyasint,omitempty"`
+	Key        string           `cbor:"2,keyasint,omitempty"` // the name, without a version
 	Version    uint64           `cbor:"3,keyasint,omitempty"`
-	Verb       uint32           `cbor:"4,keyasint"`
+	Verb       uint32           `cbor:"4,keyasint"` // one bit of [fsm.Verbs]
 	Input      []byte           `cbor:"5,keyasint,omitempty"`
 	Additional []byte           `cbor:"6,keyasint,omitempty"`
-	Hash       uint64           `cbor:"7,keyasint,omitempty"` // number of crypto.Hash
-	Scheme     string           `cbor:"8,keyasint,omitempty"`
-	RandomLen  int              `cbor:"9,keyasint,omitempty"` // of random bytes
-	// StateIndex is that of the state that allowed the use. The other node waits until its own state
-	// has reached it.
+	Hash       uint64           `cbor:"7,keyasint,omitempty"` // a [crypto.Hash]
+	Scheme     string           `cbor:"8,keyasint,omitempty"` // an [hsm.Scheme]
+	RandomLen  int              `cbor:"9,keyasint,omitempty"` // number of bytes, if Verb is [fsm.Random]
+	// StateIndex is the log index of the state in which the forwarding node authorised the operation.
+	// The receiving node waits until it has applied that index.
 	StateIndex uint64 `cbor:"10,keyasint,omitempty"`
 }
 
-// ForwardResponse is a member's answer to a use of a key that was forwarded to it.
+// ForwardResponse is the response of [MethodForward].
 type ForwardResponse struct {
-	Output         []byte `cbor:"1,keyasint,omitempty"`
-	StateAgeMillis int64  `cbor:"2,keyasint,omitempty"` // milliseconds
-	// InputError names what is wrong with the request itself, see inputErrors. No other device would do
-	// it either, unless the input is only too large for this one.
-	InputError   string `cbor:"3,keyasint,omitempty"`
-	DeviceSerial string `cbor:"4,keyasint,omitempty"` // the device that found the fault
+	Output []byte `cbor:"1,keyasint,omitempty"`
+	// StateAgeMillis is how far the receiving node's state may have been out of date.
+	StateAgeMillis int64 `cbor:"2,keyasint,omitempty"`
+	// InputError is set instead of Output if the device rejected the input. It is a key of
+	// [inputErrors]. Any other device would reject the input too, unless it was merely too large.
+	InputError string `cbor:"3,keyasint,omitempty"`
+	// DeviceSerial is the serial number of the device that reported InputError.
+	DeviceSerial string `cbor:"4,keyasint,omitempty"`
 }
 
-// inputErrors are the errors of a device that mean that the request is wrong.
-var inputErrors = map[string]error{"input": hsm.ErrBadInput, inputErrorTooLarge: hsm.ErrTooLarge, "decryption": hsm.ErrDecryption}
+// inputErrors lists the errors by which a device rejects an input, under their names on the wire.
+var inputErrors = map[string]error{
+	"input":            hsm.ErrBadInput,
+	inputErrorTooLarge: hsm.ErrTooLarge,
+	"decryption":       hsm.ErrDecryption,
+}
 
+// inputErrorTooLarge is the one input error that depends on the kind of device.
 const inputErrorTooLarge = "size"
 
-// errNotForwardable refuses a use of a key that must not be forwarded.
+// errNotForwardable rejects a forwarded operation because its key has an approval rule or is
+// restricted to specific clients.
 var errNotForwardable = fmt.Errorf("%w: its callers must ask this node themselves", local.ErrForbidden)
 
-// isDeviceLimitation reports whether an error is about the limits of a device: the device works, and another
-// kind of device may do more. An error about a wrong state is not about limits.
+// isDeviceLimitation reports whether err means that the device is working, but is not capable of an
+// operation that another device may be able to perform.
 func isDeviceLimitation(err error) bool {
+	// A card can return an error that matches both ErrWrongState and ErrUnsupported. The card may
+	// then be in the wrong state, which is not a limitation.
 	if errors.Is(err, hsm.ErrWrongState) {
 		return false
 	}
 	return errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, device.ErrRekey)
 }
 
-// forwardOperation asks another node to do a use. busy means that it would take longer than within.
-func (k *Keys) forwardOperation(ctx context.Context, to *routeTarget, request ForwardRequest, within time.Duration) (answer ForwardResponse, busy bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(forwardTimeout), 2*within))
+// forwardOperation sends req to the target's node, and updates this node's estimate of the target's
+// load. Unless maxCost is 0, the node may decline if the operation would cost its device more than
+// that (see [balance.Load.Cost]). The busy result reports that it did so.
+func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req ForwardRequest,
+	maxCost time.Duration) (resp ForwardResponse, busy bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(forwardTimeout), 2*maxCost))
 	defer cancel()
-	began, id := time.Now(), to.member.ID
-	if !k.legacyPeers.contains(id) {
-		var passed BalancedResponse
-		err = k.node.CallMember(ctx, id, MethodBalancedForward, BalancedRequest{Request: request, MaxCostMicros: within.Microseconds()}, &passed)
+	start, peer := time.Now(), target.member.ID
+
+	if !k.legacyPeers.contains(peer) {
+		var balanced BalancedResponse
+		err = k.node.CallMember(ctx, peer, MethodBalancedForward,
+			BalancedRequest{Request: req, MaxCostMicros: maxCost.Microseconds()}, &balanced)
 		if !local.IsUnknownMethod(err) {
 			if err == nil {
-				k.peerLoads.Answered(id, to.work, passed.deviceLoad(), time.Since(began), durationFromMicros(passed.ElapsedMicros))
+				k.peerLoads.Answered(peer, target.work, balanced.deviceLoad(),
+					time.Since(start), durationFromMicros(balanced.ElapsedMicros))
 			}
-			return passed.Response, passed.Busy, err
+			return balanced.Response, balanced.Busy, err
 		}
-		k.legacyPeers.add(id)
+		k.legacyPeers.add(peer)
 	}
-	if err = k.node.CallMember(ctx, id, MethodForward, request, &answer); err == nil {
-		took := time.Since(began)
-		k.peerLoads.Answered(id, to.work, balance.Load{Takes: took}, took, took)
+
+	// The peer runs an older release, which reports no load. Attribute the whole duration of the call
+	// to its device.
+	if err = k.node.CallMember(ctx, peer, MethodForward, req, &resp); err == nil {
+		elapsed := time.Since(start)
+		k.peerLoads.Answered(peer, target.work, balance.Load{Takes: elapsed}, elapsed, elapsed)
 	}
-	return answer, false, err
+	return resp, false, err
 }
 
-// handleForward does a use that another member forwards, in this node's device or not at all.
-func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, q ForwardRequest) (ForwardResponse, error) {
+// handleForward serves [MethodForward]. It performs the operation in this node's device, and audits
+// the outcome.
+func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, req ForwardRequest) (ForwardResponse, error) {
 	if err := k.node.AuditErr(); err != nil {
 		return ForwardResponse{}, err
 	}
-	if err := k.awaitStateIndex(ctx, q.StateIndex); err != nil {
+	if err := k.awaitStateIndex(ctx, req.StateIndex); err != nil {
 		return ForwardResponse{}, err
 	}
-	caller, err := k.resolveForwardedCaller(from, q.Caller)
-	var answer ForwardResponse
+
+	caller, err := k.resolveForwardedCaller(from, req.Caller)
+	var resp ForwardResponse
 	switch {
 	case err != nil:
-	case fsm.Verbs(q.Verb) == fsm.Random:
-		answer, err = k.performForwardedRandom(ctx, caller, q.RandomLen)
+	case fsm.Verbs(req.Verb) == fsm.Random:
+		resp, err = k.performForwardedRandom(ctx, caller, req.RandomLen)
 	default:
-		answer, err = k.performForwardedKeyOp(ctx, from, caller, q)
+		resp, err = k.performForwardedKeyOp(ctx, from, caller, req)
 	}
-	if _, err = k.AuditResult(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), OperationResult{Output: answer.Output}, err); err != nil {
-		answer = ForwardResponse{}
+
+	// AuditResult returns err, or its own error if the audit record could not be written.
+	if _, err = k.AuditResult(ctx, caller, from, req.Key, req.Version, fsm.Verbs(req.Verb), OperationResult{Output: resp.Output}, err); err != nil {
+		resp = ForwardResponse{}
 	}
-	outcome := err
-	for name, fault := range inputErrors {
-		if errors.Is(err, fault) {
-			answer, err = ForwardResponse{InputError: name, DeviceSerial: k.device.Serial()}, nil
+
+	// An input error is sent in the response, from which the forwarding node reconstructs it.
+	opErr := err
+	for name, inputErr := range inputErrors {
+		if errors.Is(err, inputErr) {
+			resp, err = ForwardResponse{InputError: name, DeviceSerial: k.device.Serial()}, nil
 		}
 	}
-	if isFinalResponse(answer, err) {
-		k.OperationLog.Record(ctx, caller, from, q.Key, q.Version, fsm.Verbs(q.Verb), outcome)
+	if isFinalResponse(resp, err) {
+		k.OperationLog.Record(ctx, caller, from, req.Key, req.Version, fsm.Verbs(req.Verb), opErr)
 	}
-	if errors.Is(err, errNotForwardable) { // the member's state may be outdated, and its caller may have the right
-		return answer, fmt.Errorf("%w: %v", local.ErrNotHere, err)
+
+	// An honest member forwards such an operation if its state is out of date, and the caller may
+	// well have the permission. Unlike ErrForbidden, ErrNotHere lets the caller try another node.
+	if errors.Is(err, errNotForwardable) {
+		return resp, fmt.Errorf("%w: %v", local.ErrNotHere, err)
 	}
-	return answer, err
+	return resp, err
 }
 
-// awaitStateIndex waits until this node's state is as new as that of the node that asks.
+// awaitStateIndex waits until this node has applied the log up to index, so that its state is at
+// least as recent as the forwarding node's.
+//
+// It does not wait if the program that embeds this node was restored from a backup. Operations then
+// use the state from before the restore, whose index the restored log does not reach.
 func (k *Keys) awaitStateIndex(ctx context.Context, index uint64) error {
-	if k.node.HostRestoredErr() != nil { // the log of a restored host does not come as far as the state by which keys are used
+	if k.node.HostRestoredErr() != nil {
 		return nil
 	}
 	return k.node.WaitApplied(ctx, index)
 }
 
-// resolveForwardedCaller returns the original caller. The member vouches for who that is. What the
-// caller may do is looked up here.
-func (k *Keys) resolveForwardedCaller(from *fsm.Member, who dkek.Fingerprint) (local.Caller, error) {
-	if who == (dkek.Fingerprint{}) {
-		who = from.Fingerprint
+// resolveForwardedCaller looks up the original caller of an operation that the member from has
+// forwarded. A zero fingerprint means that member itself. A member may not act for another member.
+// Even with an error, the returned caller has its fingerprint set, for the audit record.
+func (k *Keys) resolveForwardedCaller(from *fsm.Member, fingerprint dkek.Fingerprint) (local.Caller, error) {
+	if fingerprint == (dkek.Fingerprint{}) {
+		fingerprint = from.Fingerprint
 	}
-	caller, err := local.LookupCaller(k.node.View(), who)
+	caller, err := local.LookupCaller(k.node.View(), fingerprint)
 	if err != nil {
-		return local.Caller{Fingerprint: who}, err
+		return local.Caller{Fingerprint: fingerprint}, err
 	}
-	if caller.Kind == local.CallerMember && who != from.Fingerprint {
+	if caller.Kind == local.CallerMember && fingerprint != from.Fingerprint {
 		return caller, fmt.Errorf("%w: a member may ask only for itself or for a client", local.ErrForbidden)
 	}
 	return caller, nil
 }
 
-// performForwardedKeyOp does a forwarded use of a key. If the key names its clients, it refuses a use for
-// anybody but the member itself: the member's word for who asked is not enough.
-func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, caller local.Caller, q ForwardRequest) (ForwardResponse, error) {
-	use := Operation{
-		Key: q.Key, Verb: fsm.Verbs(q.Verb), Input: q.Input, Additional: q.Additional,
-		Hash: crypto.Hash(min(q.Hash, 1<<16)), Scheme: hsm.Scheme(q.Scheme),
+// performForwardedKeyOp authorises a forwarded key operation and performs it on this node.
+func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, caller local.Caller,
+	req ForwardRequest) (ForwardResponse, error) {
+	op := Operation{
+		Key:        req.Key,
+		Verb:       fsm.Verbs(req.Verb),
+		Input:      req.Input,
+		Additional: req.Additional,
+		Hash:       crypto.Hash(min(req.Hash, 1<<16)),
+		Scheme:     hsm.Scheme(req.Scheme),
 	}
-	allowed, used, err := k.authoriseOrUsePublicKey(ctx, caller, &use, q.Version, k.checkAllowedHours) // the node that got the request has counted it
-	if err == nil && allowed != nil && caller.Fingerprint != from.Fingerprint && isRestrictedToClients(allowed.key) {
-		err = fmt.Errorf("key %s names its clients: %w", allowed.key.Name, errNotForwardable)
+
+	// The forwarding node has already counted the operation against the caller's limits, so only the
+	// caller's allowed hours are checked again.
+	auth, result, err := k.authoriseOrUsePublicKey(ctx, caller, &op, req.Version, k.checkAllowedHours)
+	if err == nil && auth != nil && caller.Fingerprint != from.Fingerprint && isRestrictedToClients(auth.key) {
+		err = fmt.Errorf("key %s names its clients: %w", auth.key.Name, errNotForwardable)
 	}
-	if err == nil && allowed != nil && allowed.rule != nil {
-		err = fmt.Errorf("key %s needs approvals: %w", allowed.key.Name, errNotForwardable)
+	if err == nil && auth != nil && auth.rule != nil {
+		err = fmt.Errorf("key %s needs approvals: %w", auth.key.Name, errNotForwardable)
 	}
-	if err == nil && allowed != nil {
-		err = k.queueAndOperateDetached(ctx, allowed, &use, &used)
+	if err == nil && auth != nil {
+		err = k.queueAndOperateDetached(ctx, auth, &op, &result)
 	}
-	if age, ok := k.node.ReplicationAge(); ok { // the last read barrier may be ten seconds old with a leader in touch
-		used.Age = min(used.Age, age)
+
+	// result.Age counts from the last time a quorum confirmed the state, which can be ten seconds ago
+	// on a healthy node. The progress of replication may give a tighter bound.
+	if age, ok := k.node.ReplicationAge(); ok {
+		result.Age = min(result.Age, age)
 	}
-	return ForwardResponse{Output: used.Output, StateAgeMillis: used.Age.Milliseconds()}, err
+	return ForwardResponse{Output: result.Output, StateAgeMillis: result.Age.Milliseconds()}, err
 }
 
-func (k *Keys) performForwardedRandom(ctx context.Context, caller local.Caller, count int) (answer ForwardResponse, err error) {
+// performForwardedRandom authorises a forwarded request for count random bytes, and generates them
+// in this node's device.
+func (k *Keys) performForwardedRandom(ctx context.Context, caller local.Caller,
+	count int) (resp ForwardResponse, err error) {
 	if count < 1 || count > hsm.MaxRandom {
-		return answer, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
+		return resp, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
 	}
 	view, _, err := k.node.RecentView(ctx)
 	if err == nil {
 		err = k.node.Authorise(view, caller, fsm.Random, "")
 	}
 	if err == nil {
-		var used OperationResult
-		err = k.queueAndOperateDetached(ctx, &authorisedOp{view: view}, &Operation{Verb: fsm.Random, Input: make([]byte, count)}, &used)
-		answer.Output = used.Output
+		var result OperationResult
+		err = k.queueAndOperateDetached(ctx, &authorisedOp{view: view}, &Operation{Verb: fsm.Random, Input: make([]byte, count)}, &result)
+		resp.Output = result.Output
 	}
-	return answer, err
+	return resp, err
 }

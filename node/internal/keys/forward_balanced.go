@@ -10,125 +10,161 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 )
 
-// BalancedRequest is a use that a node sends to the device that it expects to end first.
+// To choose the fastest device for a key operation, a node needs to know the load of the other
+// members' devices. It learns that from their responses to forwarded operations, and by polling
+// members to which it is currently sending none. This knowledge can be out of date, so a forwarded
+// operation carries the cost of the best alternative, and a member whose device would cost more
+// declines it. A cost is an estimated duration, weighted as described at [balance.Load.Cost].
+
+// BalancedRequest is the request of [MethodBalancedForward].
 type BalancedRequest struct {
 	Request ForwardRequest `cbor:"1,keyasint"`
-	// MaxCostMicros is the cost of the use in another device, in microseconds (balance.Load). A node whose
-	// device would cost more refuses. 0: the node is to do the use anyway.
+	// MaxCostMicros is the highest cost, in microseconds, at which a node with a hardware device
+	// accepts the operation. If it is 0, the node accepts the operation at any cost.
 	MaxCostMicros int64 `cbor:"2,keyasint,omitempty"`
 }
 
-// BalancedResponse is the answer to a BalancedRequest. All times are in microseconds.
+// BalancedResponse is the response of [MethodBalancedForward] and [MethodDeviceLoad]. All durations
+// are in microseconds.
 type BalancedResponse struct {
-	Response        ForwardResponse `cbor:"1,keyasint"`
-	Busy            bool            `cbor:"2,keyasint,omitempty"` // the device would cost more than Within
-	WaitMicros      int64           `cbor:"3,keyasint,omitempty"` // until the device has done all that it has to do
-	OperationMicros int64           `cbor:"4,keyasint,omitempty"` // the device, for such a use
-	Parallelism     int             `cbor:"5,keyasint,omitempty"` // operations that the device does at a time
-	ElapsedMicros   int64           `cbor:"6,keyasint,omitempty"` // by the node, from the request to its answer
-	OverdueMicros   int64           `cbor:"7,keyasint,omitempty"` // for so long, the device should have ended what it does
+	Response ForwardResponse `cbor:"1,keyasint"`
+	// Busy reports that the node declined the operation because of [BalancedRequest.MaxCostMicros].
+	Busy bool `cbor:"2,keyasint,omitempty"`
+	// WaitMicros is how long a new operation would have to wait for the device.
+	WaitMicros int64 `cbor:"3,keyasint,omitempty"`
+	// OperationMicros is how long the device takes for an operation of this kind, or 0 if unknown.
+	OperationMicros int64 `cbor:"4,keyasint,omitempty"`
+	// Parallelism is how many operations the device performs at a time, or 0 for a software device.
+	Parallelism int `cbor:"5,keyasint,omitempty"`
+	// ElapsedMicros is how long the node spent on this request. The forwarding node subtracts it from
+	// the duration of the call to obtain the network latency.
+	ElapsedMicros int64 `cbor:"6,keyasint,omitempty"`
+	// OverdueMicros is by how much the operations in progress in the device are overdue, or 0.
+	OverdueMicros int64 `cbor:"7,keyasint,omitempty"`
 }
 
-func (a BalancedResponse) deviceLoad() balance.Load {
-	return balance.Load{Wait: durationFromMicros(a.WaitMicros), Overdue: durationFromMicros(a.OverdueMicros), Takes: durationFromMicros(a.OperationMicros), Width: a.Parallelism}
-}
-
-// durationFromMicros is a time that another node said. It is bounded, so that it can be added to others.
-func durationFromMicros(n int64) time.Duration {
-	return time.Duration(min(max(n, 0), time.Hour.Microseconds())) * time.Microsecond
-}
-
-// handleBalancedForward does a use that another member passes on, or says that this device has too much to do.
-func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member, q BalancedRequest) (BalancedResponse, error) {
-	began := time.Now()
-	var a BalancedResponse
-	var err error
-	work, hardware := k.forwardedWork(q.Request), k.device.IsHardware()
-	if hardware && q.MaxCostMicros > 0 {
-		a.Busy = k.localDeviceLoad(work).Cost() > durationFromMicros(q.MaxCostMicros)
+// deviceLoad returns the load that the response reports.
+func (r BalancedResponse) deviceLoad() balance.Load {
+	return balance.Load{
+		Wait:    durationFromMicros(r.WaitMicros),
+		Overdue: durationFromMicros(r.OverdueMicros),
+		Takes:   durationFromMicros(r.OperationMicros),
+		Width:   r.Parallelism,
 	}
-	if !a.Busy {
-		ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(forwardTimeout), 2*durationFromMicros(q.MaxCostMicros)))
+}
+
+// durationFromMicros converts a duration received from another node. It clamps the value to between
+// zero and an hour, so that sums of such durations cannot overflow.
+func durationFromMicros(micros int64) time.Duration {
+	return time.Duration(min(max(micros, 0), time.Hour.Microseconds())) * time.Microsecond
+}
+
+// handleBalancedForward serves [MethodBalancedForward]. It performs the operation unless this node's
+// device is too busy, and reports the device's load in either case.
+func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member,
+	req BalancedRequest) (BalancedResponse, error) {
+	start := time.Now()
+	var resp BalancedResponse
+	var err error
+	work, isHardware := k.forwardedWork(req.Request), k.device.IsHardware()
+	if isHardware && req.MaxCostMicros > 0 {
+		resp.Busy = k.localDeviceLoad(work).Cost() > durationFromMicros(req.MaxCostMicros)
+	}
+
+	if !resp.Busy {
+		ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(forwardTimeout), 2*durationFromMicros(req.MaxCostMicros)))
 		defer cancel()
-		if a.Response, err = k.handleForward(ctx, from, q.Request); err != nil {
-			return a, err
+		if resp.Response, err = k.handleForward(ctx, from, req.Request); err != nil {
+			return resp, err
 		}
 	}
-	a.ElapsedMicros = time.Since(began).Microseconds()
-	a.OperationMicros = max(a.ElapsedMicros, 1) // 0 means that it is not known
-	if hardware {
-		l := k.localDeviceLoad(work)
-		a.WaitMicros, a.OverdueMicros, a.OperationMicros, a.Parallelism = l.Wait.Microseconds(), l.Overdue.Microseconds(), l.Takes.Microseconds(), l.Width
+
+	// A software device has no queue that measures its speed, so the duration of this request serves
+	// as its time for the operation. That must be at least 1, because 0 means unknown.
+	resp.ElapsedMicros = time.Since(start).Microseconds()
+	resp.OperationMicros = max(resp.ElapsedMicros, 1)
+	if isHardware {
+		load := k.localDeviceLoad(work)
+		resp.WaitMicros, resp.OverdueMicros, resp.OperationMicros, resp.Parallelism = load.Wait.Microseconds(), load.Overdue.Microseconds(), load.Takes.Microseconds(), load.Width
 	}
-	return a, nil
+	return resp, nil
 }
 
-// DeviceLoadRequest asks a node what its device has to do. The answer is a BalancedResponse with Wait, Overdue
-// and Width, or an empty one for a software device.
+// DeviceLoadRequest is the request of [MethodDeviceLoad]. The response is a [BalancedResponse] in
+// which only WaitMicros, OverdueMicros and Parallelism are set. It is empty for a software device.
 type DeviceLoadRequest struct {
-	StateIndex uint64 `cbor:"1,keyasint,omitempty"` // as in ForwardRequest
+	StateIndex uint64 `cbor:"1,keyasint,omitempty"` // see [ForwardRequest.StateIndex]
 }
 
-// loadPollTimeout bounds a DeviceLoadRequest and its answer.
+// loadPollTimeout is the timeout of a [MethodDeviceLoad] call, on both sides.
 const loadPollTimeout = time.Second
 
-// pollDeviceLoad asks a node that gets no uses whether it could do some again. No use waits for the answer.
-func (k *Keys) pollDeviceLoad(id dkek.NodeID, index uint64) {
+// pollDeviceLoad queries the load of a peer that this node is avoiding because it was slow or busy,
+// to find out whether it has recovered. It runs in the background, and no operation waits for it.
+// The caller must have obtained true from [balance.Others.BeginAsking].
+func (k *Keys) pollDeviceLoad(peer dkek.NodeID, stateIndex uint64) {
 	ctx, cancel := context.WithTimeout(k.node.Context(), k.node.ScaleTimeout(loadPollTimeout))
 	defer cancel()
-	var answer BalancedResponse
-	began := time.Now()
-	err := k.node.CallMember(ctx, id, MethodDeviceLoad, DeviceLoadRequest{StateIndex: index}, &answer)
-	k.peerLoads.EndAsking(id, answer.deviceLoad(), time.Since(began), err == nil)
+	var resp BalancedResponse
+	start := time.Now()
+	err := k.node.CallMember(ctx, peer, MethodDeviceLoad, DeviceLoadRequest{StateIndex: stateIndex}, &resp)
+	k.peerLoads.EndAsking(peer, resp.deviceLoad(), time.Since(start), err == nil)
 }
 
-// handleDeviceLoad says what this node's device has to do. It waits for the state as a use does, so that a
-// node which would be late with a use is late with this answer too.
-func (k *Keys) handleDeviceLoad(ctx context.Context, _ *fsm.Member, q DeviceLoadRequest) (BalancedResponse, error) {
+// handleDeviceLoad serves [MethodDeviceLoad]. It waits for a recent state just as a forwarded
+// operation does, so that a node that would be slow to perform an operation is slow to respond here.
+func (k *Keys) handleDeviceLoad(ctx context.Context, _ *fsm.Member, req DeviceLoadRequest) (BalancedResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(loadPollTimeout))
 	defer cancel()
-	if err := k.awaitStateIndex(ctx, q.StateIndex); err != nil {
+	if err := k.awaitStateIndex(ctx, req.StateIndex); err != nil {
 		return BalancedResponse{}, err
 	}
 	if _, _, err := k.node.RecentView(ctx); err != nil || !k.device.IsHardware() {
 		return BalancedResponse{}, err
 	}
-	l := k.localDeviceLoad(balance.Work{})
-	return BalancedResponse{WaitMicros: l.Wait.Microseconds(), OverdueMicros: l.Overdue.Microseconds(), Parallelism: l.Width}, nil
+	load := k.localDeviceLoad(balance.Work{})
+	return BalancedResponse{
+		WaitMicros:    load.Wait.Microseconds(),
+		OverdueMicros: load.Overdue.Microseconds(),
+		Parallelism:   load.Width,
+	}, nil
 }
 
-// forwardedWork returns what a forwarded use means for this node's device.
-func (k *Keys) forwardedWork(q ForwardRequest) balance.Work {
+// forwardedWork classifies a forwarded operation, so that its cost in this node's device can be
+// estimated. It does not authorise the operation.
+func (k *Keys) forwardedWork(req ForwardRequest) balance.Work {
 	view := k.node.View()
-	a := &authorisedOp{view: view}
-	if key, ok := view.Key(q.Key); ok {
-		if version, ok := view.Version(key.ID, q.Version); ok {
-			a.key, a.version = key, version
+	op := &authorisedOp{view: view} // only used to call workFor
+	if key, ok := view.Key(req.Key); ok {
+		if version, ok := view.Version(key.ID, req.Version); ok {
+			op.key, op.version = key, version
 		}
 	}
-	return a.workFor(fsm.Verbs(q.Verb), q.Input, k.node.ID())
+	return op.workFor(fsm.Verbs(req.Verb), req.Input, k.node.ID())
 }
 
-// legacyPeerSet has the nodes that do not know MethodBalancedForward, because their version is older.
+// legacyPeerSet caches which members run a release without [MethodBalancedForward]. The zero value
+// is an empty set.
 type legacyPeerSet struct {
 	mu     sync.Mutex
 	expiry map[dkek.NodeID]time.Time
 }
 
-// legacyPeerTTL is how long a node is taken for an older one. It may have been upgraded then.
+// legacyPeerTTL is how long a member stays in a [legacyPeerSet]. Entries expire because the member
+// may be upgraded.
 const legacyPeerTTL = time.Minute
 
-func (o *legacyPeerSet) contains(id dkek.NodeID) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return time.Now().Before(o.expiry[id])
+func (s *legacyPeerSet) contains(id dkek.NodeID) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return time.Now().Before(s.expiry[id])
 }
 
-func (o *legacyPeerSet) add(id dkek.NodeID) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.expiry == nil {
-		o.expiry = map[dkek.NodeID]time.Time{}
+func (s *legacyPeerSet) add(id dkek.NodeID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.expiry == nil {
+		s.expiry = map[dkek.NodeID]time.Time{}
 	}
-	o.expiry[id] = time.Now().Add(legacyPeerTTL)
+	s.expiry[id] = time.Now().Add(legacyPeerTTL)
 }

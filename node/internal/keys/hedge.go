@@ -6,52 +6,62 @@ import (
 	"time"
 )
 
-// hedgedCall is a call that may take long. After timeout without a result, the next one begins as well.
+// A hedgedCall is one of several alternative ways to obtain a result. If it is slow, [runHedged]
+// starts the next alternative without cancelling this one, and the two race.
 type hedgedCall[T any] struct {
-	run        func(context.Context) T
-	hedgeDelay time.Duration
+	run        func(context.Context) T // must return promptly once its context is done
+	hedgeDelay time.Duration           // how long to wait for run before starting the next call
 }
 
-// runHedged makes one call after the other and yields their results. next returns false when there is
-// no further call, but is asked again after each result. When the caller stops the iteration, the
-// remaining calls are cancelled.
+// runHedged starts the calls that next returns, each in its own goroutine, and yields their results
+// in the order of completion. It requests the next call when the most recent one has completed or
+// its hedgeDelay has elapsed.
+//
+// If next returns false while calls are in flight, it is called again after the next result, since
+// that result may make another call possible. If it returns false and no call is in flight, the
+// iteration ends. If the consumer stops the iteration, the calls in flight are cancelled.
+//
+// next runs in the consumer's goroutine, so the two can share state without locking.
 func runHedged[T any](ctx context.Context, next func() (hedgedCall[T], bool)) iter.Seq[T] {
 	return func(yield func(T) bool) {
-		type end struct {
-			of     int
+		type completion struct {
+			of     int // the round in which the call was started
 			result T
 		}
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
-		stopped := make(chan struct{})
+		stopped := make(chan struct{}) // releases the goroutines whose results are no longer wanted
 		defer close(stopped)
-		ended, underWay := make(chan end), 0
-		for last := 0; ; last++ {
-			var late <-chan time.Time
-			if a, ok := next(); ok {
-				underWay++
+		completed, inFlight := make(chan completion), 0
+
+		// Each round starts at most one call, and then waits until another call is due.
+		for round := 0; ; round++ {
+			var hedgeDue <-chan time.Time // nil if this round starts no call
+			if call, ok := next(); ok {
+				inFlight++
 				go func() {
 					select {
-					case ended <- end{last, a.run(ctx)}:
+					case completed <- completion{round, call.run(ctx)}:
 					case <-stopped:
 					}
 				}()
-				timer := time.NewTimer(a.hedgeDelay)
+				timer := time.NewTimer(call.hedgeDelay)
 				defer timer.Stop()
-				late = timer.C
-			} else if underWay == 0 {
+				hedgeDue = timer.C
+			} else if inFlight == 0 {
 				return
 			}
-			for waits := true; waits; {
+
+			for waiting := true; waiting; {
 				select {
-				case e := <-ended:
-					underWay--
-					if !yield(e.result) {
+				case c := <-completed:
+					inFlight--
+					if !yield(c.result) {
 						return
 					}
-					waits = e.of != last && underWay > 0 && late != nil
-				case <-late:
-					waits = false
+					waiting = c.of != round && inFlight > 0 && hedgeDue != nil
+				case <-hedgeDue:
+					waiting = false
 				}
 			}
 		}

@@ -11,49 +11,75 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// hostLogVerbs are the uses by which a program can protect its log.
+// hostLogVerbs are the operations with which a host program can protect its log.
 const hostLogVerbs = fsm.Encrypt | fsm.Decrypt | fsm.Derive | fsm.MAC
 
-// HostLogKeys knows the keys that the program around this node needs for its log. Approvals and every
-// change of a key need that log, so whatever stops such a key cannot be undone through the log.
+// HostLogKeys tracks the keys that the host program needs to read and write its own Raft log.
+//
+// An embedded node replicates its state through the log of its host program, and the host may in turn
+// encrypt that log with one of the cluster's keys. Disabling or deleting such a key, or giving it an
+// approval rule, would lock the host out: undoing the change, or approving an operation, needs the log.
+//
+// The node therefore rejects such changes to the keys that the host has configured. If the host has
+// configured none, the node observes which keys it uses, and protects those from a rule and from a
+// policy that excludes a member. If the host is locked out all the same, a signed exemption lets it
+// use the key; see [HostLogKeys.AddExemption].
 type HostLogKeys struct {
-	configured      []string    // by the program
-	KeepStateCalled atomic.Bool // the program has called KeepState, so its log needs some key
+	// configured has the key names from node.Config.LogKeys.
+	configured []string
+	// KeepStateCalled is set once the host has called node.Node.KeepState, which shows that its log
+	// depends on some key.
+	KeepStateCalled atomic.Bool
 
-	observed   sync.Map // names of keys that the log may need, if none are named
-	exemptions sync.Map // *fsm.RecoverStatement by the name of its key
+	// observed is the set of the names of keys that the host has used and may need for its log. It is
+	// empty if any keys are configured.
+	observed sync.Map
+	// exemptions maps the name of a key to the *fsm.RecoverStatement that exempts it.
+	exemptions sync.Map
 }
 
-// recordHostLogKey remembers a key that the program has used, if its log may need it.
-func (k *Keys) recordHostLogKey(caller local.Caller, use *Operation) {
-	if caller.Kind != local.CallerSelf || use.Verb&hostLogVerbs == 0 || len(k.HostLogKeys.configured) > 0 || !k.HostLogKeys.KeepStateCalled.Load() && !k.isHostBeforeLogStart(caller) {
+// recordHostLogKey adds the key of op to the observed keys if op may be protecting the host's log.
+func (k *Keys) recordHostLogKey(caller local.Caller, op *Operation) {
+	if caller.Kind != local.CallerSelf || op.Verb&hostLogVerbs == 0 || len(k.HostLogKeys.configured) > 0 || !k.HostLogKeys.KeepStateCalled.Load() && !k.isHostBeforeLogStart(caller) {
 		return
 	}
-	if _, known := k.HostLogKeys.observed.Load(use.Key); !known {
-		k.HostLogKeys.observed.Store(use.Key, true)
+	// This runs for every such operation, and Load is cheaper than Store.
+	if _, ok := k.HostLogKeys.observed.Load(op.Key); !ok {
+		k.HostLogKeys.observed.Store(op.Key, true)
 	}
 }
 
-// checkRuleAllowed refuses a rule for a key that the log needs.
+// checkRuleAllowed returns an error if the named key must not get an approval rule, because the host
+// may need it for its log.
 func (l *HostLogKeys) checkRuleAllowed(name string) error {
 	return l.checkNotNeeded(name, "approvals need that log, so with a rule the program could not start again")
 }
 
-// checkNotNeeded refuses a change of a key that the log needs. why says what the change would do.
-func (l *HostLogKeys) checkNotNeeded(name, why string) error {
+// checkNotNeeded returns an error if the named key is a configured or an observed log key. The message
+// includes consequence, which describes the harm that the rejected change would do.
+func (l *HostLogKeys) checkNotNeeded(name, consequence string) error {
 	if slices.Contains(l.configured, name) {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node needs key %s for its log: %s", name, why)}
+		return &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: fmt.Sprintf("the program around this node needs key %s for its log: %s", name, consequence),
+		}
 	}
-	if _, used := l.observed.Load(name); used {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the program around this node uses key %s, and may need it for its log: "+
-			"%s. If the log needs other keys only, name those in node.Config.LogKeys", name, why)}
+	if _, ok := l.observed.Load(name); ok {
+		return &fsm.Error{
+			Code: fsm.WrongState,
+			Message: fmt.Sprintf("the program around this node uses key %s, and may need it for its log: "+
+				"%s. If the log needs other keys only, name those in node.Config.LogKeys", name, consequence),
+		}
 	}
 	return nil
 }
 
-// checkNotActiveLogKey refuses to disable or delete the newest version of a key that the program has named. n 0
-// is all versions. Apply does not check this, so it is decided by the newest state.
-func (k *Keys) checkNotActiveLogKey(ctx context.Context, name string, n uint64) error {
+// checkNotActiveLogKey is called before a key version is disabled or deleted. It returns an error if
+// that is the newest version of a configured log key. A number of 0 stands for all versions.
+//
+// The state machine does not repeat this check when it applies the change. The check therefore uses
+// the latest state, since a node that lags behind might not know the newest version.
+func (k *Keys) checkNotActiveLogKey(ctx context.Context, name string, number uint64) error {
 	if !slices.Contains(k.HostLogKeys.configured, name) {
 		return nil
 	}
@@ -62,29 +88,39 @@ func (k *Keys) checkNotActiveLogKey(ctx context.Context, name string, n uint64) 
 		return err
 	}
 	key, _, err := FindVersion(view, name)
-	if err == nil && n != 0 {
-		_, err = findVersionByNumber(view, key, n) // a rotation may make it before the change is applied
+	if err == nil && number != 0 {
+		// Reject a version that does not exist yet. A rotation could create it, as the newest version,
+		// before the change is applied.
+		_, err = findVersionByNumber(view, key, number)
 	}
-	if err != nil || n != 0 && n != key.Newest {
+	if err != nil || number != 0 && number != key.Newest {
 		return err
 	}
-	return &fsm.Error{Code: fsm.WrongState,
+	return &fsm.Error{
+		Code: fsm.WrongState,
 		Message: fmt.Sprintf("the program around this node needs %s@%d for its log, and could neither write nor start without it: "+
-			"rotate the key, let every member wrap its data keys again, and then disable or delete the older version", name, key.Newest)}
+			"rotate the key, let every member wrap its data keys again, and then disable or delete the older version",
+			name, key.Newest),
+	}
 }
 
-// AddExemption lets the program use the key of a statement whose signatures are checked.
+// AddExemption lets the host use the key statement.LogKey for its log without approvals, and even if
+// the key is disabled or pending deletion. The caller must have verified the statement's signatures.
+// The exemption is held only in memory.
 func (l *HostLogKeys) AddExemption(statement *fsm.RecoverStatement) {
 	l.exemptions.Store(statement.LogKey, statement)
 }
 
-// hasLogKeyExemption reports whether the program may do a use although the key has a rule, or is not enabled.
-func (k *Keys) hasLogKeyExemption(view *fsm.View, caller local.Caller, key *fsm.Key, version *fsm.Version, verb fsm.Verbs) bool {
+// hasLogKeyExemption reports whether caller is the host, and a valid exemption lets it use the key
+// version with verb. An exemption lapses when its statement expires, or when the key's rule or the
+// operators change.
+func (k *Keys) hasLogKeyExemption(view *fsm.View, caller local.Caller, key *fsm.Key, version *fsm.Version,
+	verb fsm.Verbs) bool {
 	if caller.Kind != local.CallerSelf || verb&hostLogVerbs == 0 || !version.State.Live() {
 		return false
 	}
-	permit, _ := k.HostLogKeys.exemptions.Load(key.Name)
-	statement, ok := permit.(*fsm.RecoverStatement)
+	exemption, _ := k.HostLogKeys.exemptions.Load(key.Name)
+	statement, ok := exemption.(*fsm.RecoverStatement)
 	if !ok {
 		return false
 	}
@@ -92,10 +128,11 @@ func (k *Keys) hasLogKeyExemption(view *fsm.View, caller local.Caller, key *fsm.
 	return err == nil
 }
 
-// wrongStateError adds the way out to the refusal of a use that the program needs before it has its log.
-func (k *Keys) wrongStateError(caller local.Caller, refusal string) *fsm.Error {
+// wrongStateError returns an [fsm.WrongState] error with the given message. If caller is the host and
+// its log has not started, the host may be locked out, so the error also points to the exemption.
+func (k *Keys) wrongStateError(caller local.Caller, message string) *fsm.Error {
 	if k.isHostBeforeLogStart(caller) {
-		refusal += ", and that cannot be dealt with before the program's log is attached: if the log needs this key, see Node.PlanLogKey"
+		message += ", and that cannot be dealt with before the program's log is attached: if the log needs this key, see Node.PlanLogKey"
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
+	return &fsm.Error{Code: fsm.WrongState, Message: message}
 }

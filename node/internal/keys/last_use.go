@@ -12,17 +12,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// notEnabledError refuses the use of a version because of its state.
+// Each node records who last used a key version, and who was last refused because the version was not
+// enabled. From this, an operator can tell whether a version is still needed. Package lastuse stores
+// the records, which are not replicated.
+
+// A notEnabledError rejects an operation because the key version is not enabled. It carries the
+// version, so that [Keys.recordLastUse] can record the refusal.
 type notEnabledError struct {
-	refusal           *fsm.Error
+	refusal           *fsm.Error // has the message, and the code [fsm.WrongState]
 	keyName           string
 	version           *fsm.Version
-	defaultedToNewest bool // the caller named no version, and so got the newest
+	defaultedToNewest bool // the caller did not specify a version
 }
 
 func (e *notEnabledError) Error() string { return e.refusal.Error() }
 
-// Unwrap returns the refusal, and for a pending deletion also the form with a hint that callers of the API get.
+// Unwrap returns the underlying refusal. If the version is pending deletion, it also returns an
+// [api.Error] with a hint on how to proceed, which is what callers of the API receive.
 func (e *notEnabledError) Unwrap() []error {
 	if e.version.State != fsm.Pending {
 		return []error{e.refusal}
@@ -30,40 +36,48 @@ func (e *notEnabledError) Unwrap() []error {
 	hint := fmt.Sprintf("if the key is still needed, an operator runs nodectl key undelete %s@%d before %s",
 		e.keyName, e.version.N, local.FromLogTime(e.version.DeleteAfter).Format(time.RFC3339))
 	if e.defaultedToNewest && e.version.N > 1 {
-		hint += fmt.Sprintf("; or, if an older version is enabled, name it, as in %s@%d, or make a new one: nodectl key rotate %[1]s", e.keyName, e.version.N-1)
+		hint += fmt.Sprintf("; or, if an older version is enabled, name it, as in %s@%d, or make a new one: nodectl key rotate %[1]s",
+			e.keyName, e.version.N-1)
 	}
 	return []error{e.refusal, &api.Error{Code: api.CodeWrongState, Message: e.refusal.Message, Hint: hint}}
 }
 
-// recordLastUse notes a use that a caller has asked this node for, whichever device did it.
-func (k *Keys) recordLastUse(caller local.Caller, use *Operation, version uint64, err error) {
-	if err == nil {
-		k.LastUses.Used(caller, use.Verb, use.Key, version)
-	} else if refused, ok := errors.AsType[*notEnabledError](err); ok {
-		k.LastUses.Refused(caller, use.Verb, use.Key, refused.version)
+// recordLastUse records the outcome of an operation that caller requested from this node, regardless
+// of which device performed it. Of the failures, only a [notEnabledError] is recorded.
+func (k *Keys) recordLastUse(caller local.Caller, op *Operation, version uint64, opErr error) {
+	if opErr == nil {
+		k.LastUses.Used(caller, op.Verb, op.Key, version)
+	} else if notEnabledErr, ok := errors.AsType[*notEnabledError](opErr); ok {
+		k.LastUses.Refused(caller, op.Verb, op.Key, notEnabledErr.version)
 	}
 }
 
-// QueryLastUses asks the members who last used NAME or NAME@VERSION. A client that uses keys learns that only of those
-// that it may delete.
-func (k *Keys) QueryLastUses(ctx context.Context, view *fsm.View, caller local.Caller, role api.Who, ref string) (api.LastUses, error) {
-	name, _, single := strings.Cut(ref, "@")
-	verb := fsm.List
+// QueryLastUses queries all members for the last use and the last refusal of a key's versions. ref is
+// NAME@VERSION for one version, or NAME for all that [versionsToDisplay] selects.
+//
+// The result reveals who else uses the key. An ordinary client (the role [api.User]) therefore needs
+// the permission to manage the key, which includes deleting it. Other roles need only be allowed to
+// list the key.
+func (k *Keys) QueryLastUses(ctx context.Context, view *fsm.View, caller local.Caller, role api.Who,
+	ref string) (api.LastUses, error) {
+	name, _, hasVersion := strings.Cut(ref, "@")
+	permission := fsm.List
 	if role == api.User {
-		verb = fsm.Manage
+		permission = fsm.Manage
 	}
-	if err := k.node.Authorise(view, caller, verb, name); err != nil {
+	if err := k.node.Authorise(view, caller, permission, name); err != nil {
 		return api.LastUses{}, err
 	}
-	key, asked, err := FindVersion(view, ref)
+
+	key, selected, err := FindVersion(view, ref)
 	if err != nil {
 		return api.LastUses{}, err
 	}
 	var numbers []uint64
-	versions, _ := versionsToDisplay(view, key, asked.N)
-	for _, v := range versions {
-		if !single || v.N == asked.N {
-			numbers = append(numbers, v.N)
+	versions, _ := versionsToDisplay(view, key, selected.N)
+	for _, version := range versions {
+		if !hasVersion || version.N == selected.N {
+			numbers = append(numbers, version.N)
 		}
 	}
 	return k.LastUses.OfKey(ctx, view, key.Name, numbers), nil

@@ -7,21 +7,31 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// LookUpForOperation looks up NAME or NAME@VERSION for a caller who may use it with the verb, or list it. Like a use, it asks
-// for the newest state only to confirm a refusal, or that the version is not enabled. In the latter case it returns
-// the other versions too.
+// LookUpForOperation looks up a key for a caller that is about to use it with verb. ref is NAME, which
+// selects the newest version, or NAME@VERSION. The caller must have permission either to use the key
+// with verb or to list it.
+//
+// If the selected version is enabled, it is the only element of versions. If it is not enabled, that
+// is not an error, and versions also contains the key's other versions.
+//
+// Like an operation, the lookup normally uses this node's own state and needs no quorum. It consults
+// the latest state only to confirm a refusal, or to confirm that the version is not enabled.
 func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref string, verb fsm.Verbs) (
 	key *fsm.Key, versions []*fsm.Version, err error) {
 	name, _, err := SplitVersion(ref)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	var version *fsm.Version
-	var notEnabled error
+	// DecideWithRecheck repeats the lookup with the latest state only after a refusal. notEnabledErr
+	// serves as that refusal for a version that is not enabled, and is then ignored below.
+	var notEnabledErr error
 	err = k.node.DecideWithRecheck(ctx, k.node.View(), func(view *fsm.View) error {
 		may := func(other fsm.Verbs) bool { return k.node.Authorise(view, caller, other, name) == nil }
 		err := k.node.Authorise(view, caller, verb, name)
-		if err != nil && !may(fsm.List) && (verb != fsm.Verify || !may(fsm.MAC)) { // an HMAC is verified by making it
+		// An HMAC is verified by computing it, so the permission for MAC also serves for Verify.
+		if err != nil && !may(fsm.List) && (verb != fsm.Verify || !may(fsm.MAC)) {
 			return err
 		}
 		if key, version, err = FindVersion(view, ref); err != nil || version.State == fsm.Enabled {
@@ -29,12 +39,14 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 			return err
 		}
 		versions, _ = versionsToDisplay(view, key, version.N)
-		notEnabled = &fsm.Error{Code: fsm.WrongState, Message: ref + " is " + version.State.String()}
-		return notEnabled
+		notEnabledErr = &fsm.Error{Code: fsm.WrongState, Message: ref + " is " + version.State.String()}
+		return notEnabledErr
 	})
-	if err != nil && err != notEnabled {
+	if err != nil && err != notEnabledErr {
 		return nil, nil, err
 	}
+
+	// If the version is pending deletion, this records that a client still wants it.
 	k.LastUses.LookedUp(caller, name, version)
 	return key, versions, nil
 }

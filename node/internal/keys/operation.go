@@ -19,103 +19,126 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// Operation is one operation with a key.
+// This file performs cryptographic operations with keys. An operation passes through these layers:
+//
+//  1. [Keys.performAndAudit], or [Keys.PerformBatch] for a batch, logs and audits the outcome.
+//  2. [Keys.performWithRotationRetry] retries if this node had missed a rotation of the key.
+//  3. [Keys.authoriseAndRoute] checks permissions and limits, and obtains any required approvals.
+//  4. [Keys.routeOnce] uses this node's device, or has [Keys.routeToFastest] choose among the devices
+//     of all members.
+//  5. [Keys.queueAndOperate] and [Keys.loadAndOperate] run the operation in this node's device.
+//
+// An operation normally needs no quorum. It is authorised against this node's copy of the replicated
+// state (a view), provided that the copy is recent enough for the cluster's policy.
+
+// An Operation is one cryptographic operation with a key.
+//
+// Internally, it also represents a request for random bytes. Verb is then [fsm.Random], and the
+// length of Input is the number of bytes.
 type Operation struct {
-	Key        string    // NAME or NAME@VERSION
-	Verb       fsm.Verbs // one of Sign, Verify, Encrypt, Decrypt, Derive and MAC
-	Input      []byte
-	Additional []byte // authenticated by AES-GCM; the label of OAEP
-	Signature  []byte // to verify
-	Hash       crypto.Hash
-	Scheme     hsm.Scheme
-	Here       bool // only in this node's device
+	Key        string      // NAME or NAME@VERSION
+	Verb       fsm.Verbs   // one of Sign, Verify, Encrypt, Decrypt, Derive and MAC
+	Input      []byte      // the digest, message, plaintext, ciphertext or peer's public key
+	Additional []byte      // the additional data of AES-GCM, or the label of OAEP
+	Signature  []byte      // the signature to verify
+	Hash       crypto.Hash // the hash function of the digest, of OAEP or of HMAC
+	Scheme     hsm.Scheme  // the signature or encryption scheme; empty selects the default
+	Here       bool        // use only this node's device, and never forward the operation
 }
 
-// cloneInputs returns the use with copies of its buffers. The caller may reuse the originals as soon as
-// it has an answer, while a late device is still working on the use.
-func (u Operation) cloneInputs() Operation {
-	u.Input, u.Additional = bytes.Clone(u.Input), bytes.Clone(u.Additional)
-	return u
+// cloneInputs returns op with its own copies of Input and Additional. A caller may reuse its buffers
+// as soon as one device has responded, while a slower device may still be reading the input.
+func (op Operation) cloneInputs() Operation {
+	op.Input, op.Additional = bytes.Clone(op.Input), bytes.Clone(op.Additional)
+	return op
 }
 
-// OperationResult is the result of a use.
+// An OperationResult is the result of an [Operation]. Version and Node may be set even after an error.
 type OperationResult struct {
-	Version uint64
+	Version uint64 // the number of the key version
 	Output  []byte
-	Valid   bool          // the answer to Verify
-	Age     time.Duration // how old the state that allowed it may be
-	Node    dkek.NodeID   // whose device did it
+	Valid   bool          // for Verify, whether the signature is valid
+	Age     time.Duration // how far out of date the state that authorised the operation may have been
+	Node    dkek.NodeID   // the node that performed the operation
 }
 
-// RouteTrace is told about the wait for the devices that may do a use. Nil is told nothing.
+// A RouteTrace lets a caller observe how an operation waits for a device.
 type RouteTrace struct {
-	// Expects, if set, is called before a wait for a token, with the time that the use will take.
+	// OnEstimate, if not nil, is called with the expected duration of an operation before the first
+	// attempt, when the node chooses among several devices. [Keys.PerformBatch] also calls it.
 	OnEstimate func(time.Duration)
-	// QueuedUnforwardable is set if the use had to wait for this node's device because no other node may do it.
+	// QueuedUnforwardable is an output. It reports that the operation had to queue for this node's
+	// device, and could not be forwarded because the key is restricted to specific clients.
 	QueuedUnforwardable bool
 }
 
-// Perform does one operation for a caller in this node's device, or in another node's.
-func (k *Keys) Perform(ctx context.Context, caller local.Caller, use Operation) (OperationResult, error) {
+// Perform performs op for caller, in this node's device or in another member's.
+func (k *Keys) Perform(ctx context.Context, caller local.Caller, op Operation) (OperationResult, error) {
 	if err := k.CheckReady(); err != nil {
 		return OperationResult{}, err
 	}
-	name, version, err := SplitVersion(use.Key)
+	name, number, err := SplitVersion(op.Key)
 	if err != nil {
 		return OperationResult{}, err
 	}
-	use.Key = name
-	return k.performAndAudit(ctx, caller, use, version)
+	op.Key = name
+	return k.performAndAudit(ctx, caller, op, number)
 }
 
-// PerformWithVersion is Perform for a key's name and a separate version number. number 0 is the newest version.
-func (k *Keys) PerformWithVersion(ctx context.Context, caller local.Caller, use Operation, number uint64) (OperationResult, error) {
+// PerformWithVersion is like [Keys.Perform], but op.Key is just a name, and the version number is
+// passed separately. Here and in the functions below, number 0 selects the newest version.
+func (k *Keys) PerformWithVersion(ctx context.Context, caller local.Caller, op Operation,
+	number uint64) (OperationResult, error) {
 	if err := k.CheckReady(); err != nil {
 		return OperationResult{}, err
 	}
-	return k.performAndAudit(ctx, caller, use, number)
+	return k.performAndAudit(ctx, caller, op, number)
 }
 
-// A use passes these layers: performAndAudit or PerformBatch, performWithRotationRetry, authoriseAndRoute, route, and then
-// queueAndOperate and loadAndOperate for this node's device, or routeToFastest for any node's.
-
-// performAndAudit returns a result only when each required audit sink has its record.
-func (k *Keys) performAndAudit(ctx context.Context, caller local.Caller, use Operation, number uint64) (OperationResult, error) {
+// performAndAudit performs op and logs the outcome. It returns the result only after every required
+// audit sink has accepted the record.
+func (k *Keys) performAndAudit(ctx context.Context, caller local.Caller, op Operation,
+	number uint64) (OperationResult, error) {
 	if err := k.node.AuditErr(); err != nil {
 		return OperationResult{}, err
 	}
-	used, err := k.performWithRotationRetry(ctx, caller, use, number, nil, nil)
-	k.logResults(ctx, caller, &use, number, []ItemResult{{used, err}})
-	return k.AuditResult(ctx, caller, nil, use.Key, number, use.Verb, used, err)
+	result, err := k.performWithRotationRetry(ctx, caller, op, number, nil, nil)
+	k.logResults(ctx, caller, &op, number, []ItemResult{{result, err}})
+	return k.AuditResult(ctx, caller, nil, op.Key, number, op.Verb, result, err)
 }
 
-// performWithRotationRetry repeats a use whose input may be of a version that this node did not know. route and last may be nil.
-func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller, use Operation, number uint64, route *RouteTrace, last *batchAuthCache) (OperationResult, error) {
-	used, err := k.authoriseAndRoute(ctx, caller, use, number, route, last)
-	mismatch := errors.Is(err, hsm.ErrDecryption) || err == nil && use.Verb == fsm.Verify && !used.Valid
-	if number == 0 && mismatch && k.wasRotated(ctx, use.Key, used.Version) {
-		used, err = k.authoriseAndRoute(ctx, caller, use, number, route, last)
+// performWithRotationRetry performs op, and retries it once if it may have failed because this node
+// had not yet learned of a rotation. That happens if the caller names no version, and passes a
+// ciphertext or signature that another node made with the new version. trace and cache may be nil.
+func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller, op Operation, number uint64,
+	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
+	result, err := k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
+	mismatch := errors.Is(err, hsm.ErrDecryption) || err == nil && op.Verb == fsm.Verify && !result.Valid
+	if number == 0 && mismatch && k.wasRotated(ctx, op.Key, result.Version) {
+		result, err = k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
 	}
-	return used, err
+	return result, err
 }
 
-// logResults notes results in the node's log and as the key's last use. Successes in a row in one device are noted together.
-func (k *Keys) logResults(ctx context.Context, caller local.Caller, use *Operation, number uint64, results []ItemResult) {
+// logResults records results in the operation log, and updates the record of the key's last use.
+// Consecutive successes on the same node are recorded together, which makes large batches cheaper.
+func (k *Keys) logResults(ctx context.Context, caller local.Caller, op *Operation, number uint64,
+	results []ItemResult) {
 	for len(results) > 0 {
-		r, n := results[0], 1
-		for r.Err == nil && n < len(results) && results[n].Err == nil && results[n].Node == r.Node {
-			n++
+		first, count := results[0], 1
+		for first.Err == nil && count < len(results) && results[count].Err == nil && results[count].Node == first.Node {
+			count++
 		}
-		k.recordLastUse(caller, use, r.Version, r.Err)
-		if k.wasHandledLocally(r.OperationResult) {
-			k.OperationLog.add(ctx, k.OperationLog.newRow(caller, nil, use.Key, cmp.Or(r.Version, number), use.Verb, r.Err), n)
+		k.recordLastUse(caller, op, first.Version, first.Err)
+		if k.wasHandledLocally(first.OperationResult) {
+			k.OperationLog.add(ctx, k.OperationLog.newRow(caller, nil, op.Key, cmp.Or(first.Version, number), op.Verb, first.Err), count)
 		}
-		results = results[n:]
+		results = results[count:]
 	}
 }
 
-// wasRotated reports whether the newest state has a later version of a key. A ciphertext or a
-// signature that does not fit may be of that one.
+// wasRotated catches up with the latest state, and reports whether the named key has a version newer
+// than the given one. It returns false if version is 0 or no quorum confirms the state.
 func (k *Keys) wasRotated(ctx context.Context, name string, version uint64) bool {
 	if !k.node.HasQuorum() {
 		return false
@@ -128,142 +151,168 @@ func (k *Keys) wasRotated(ctx context.Context, name string, version uint64) bool
 	return ok && version != 0 && key.Newest > version
 }
 
-// wasHandledLocally reports whether this node, or no node, did or refused a use. If another node
-// answered, the use is in that node's log.
-func (k *Keys) wasHandledLocally(used OperationResult) bool {
-	return used.Node == k.node.ID() || used.Node == dkek.NodeID{}
+// wasHandledLocally reports whether result did not come from another member. If it did, that member
+// has entered the operation in its own operation log.
+func (k *Keys) wasHandledLocally(result OperationResult) bool {
+	return result.Node == k.node.ID() || result.Node == dkek.NodeID{}
 }
 
-// authoriseAndRoute checks rights, limits and approvals before a device gets the use.
-func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, use Operation, number uint64, route *RouteTrace, last *batchAuthCache) (OperationResult, error) {
-	allowed, used, err := k.authoriseWithCache(ctx, caller, &use, number, last)
-	if err != nil || allowed == nil {
-		return used, err
+// authoriseAndRoute checks the caller's permissions and limits, obtains the approvals that the key's
+// rule requires, if any, and then sends op to a device.
+func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, op Operation, number uint64,
+	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
+	auth, result, err := k.authoriseWithCache(ctx, caller, &op, number, cache)
+	if err != nil || auth == nil { // without auth, op needed no device and is already complete
+		return result, err
 	}
-	if allowed.rule != nil {
-		if err := k.acquireApproval(ctx, caller, allowed, &use); err != nil {
-			return used, err
+	if auth.rule != nil {
+		if err := k.acquireApproval(ctx, caller, auth, &op); err != nil {
+			return result, err
 		}
-		use.Here = true // another node would have to believe this one about who asks
+		// The approval is for this caller, whose identity another node could not verify.
+		op.Here = true
 	}
-	allowed.trace = route
-	return k.routeWithStartupRetry(ctx, caller, allowed, use, used)
+	auth.trace = trace
+	return k.routeWithStartupRetry(ctx, caller, auth, op, result)
 }
 
-// routeWithStartupRetry is routeOnce. But right after a start or an unseal, a use that no device could do waits for the first check of
-// this node's device.
-func (k *Keys) routeWithStartupRetry(ctx context.Context, caller local.Caller, a *authorisedOp, use Operation, used OperationResult) (OperationResult, error) {
-	unchecked := k.device.Health() == nil
-	result, err := k.routeOnce(ctx, caller, a, use, used)
-	if unchecked && errors.Is(err, hsm.ErrGone) && k.device.AwaitFirstProbe(ctx) {
-		return k.routeOnce(ctx, caller, a, use, used)
+// routeWithStartupRetry calls [Keys.routeOnce]. Just after the node has started or been unsealed, its
+// device appears to be absent until it has been probed. If op fails for that reason, the function
+// waits for the first probe and tries once more.
+func (k *Keys) routeWithStartupRetry(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
+	baseResult OperationResult) (OperationResult, error) {
+	unprobed := k.device.Health() == nil
+	result, err := k.routeOnce(ctx, caller, auth, op, baseResult)
+	if unprobed && errors.Is(err, hsm.ErrGone) && k.device.AwaitFirstProbe(ctx) {
+		return k.routeOnce(ctx, caller, auth, op, baseResult)
 	}
 	return result, err
 }
 
-// routeOnce does a use in this node's device. If that is a token which has more to do than another
-// node's, or if it fails, the other one does it, unless the use is for this device only.
-func (k *Keys) routeOnce(ctx context.Context, caller local.Caller, a *authorisedOp, use Operation, used OperationResult) (OperationResult, error) {
-	if !use.Here && k.device.IsHardware() && k.localDeviceLoad(a.workFor(use.Verb, use.Input, k.node.ID())).Cost() > minForwardGain {
-		return k.routeToFastest(ctx, caller, a, use, used, nil)
+// routeOnce performs an authorised operation, and returns result with the output added. It uses this
+// node's device directly, unless that is hardware and slow or busy enough that another member's might
+// be faster. If the local device fails, it falls back to the others. With op.Here, it uses only the
+// local device.
+func (k *Keys) routeOnce(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
+	result OperationResult) (OperationResult, error) {
+	if !op.Here && k.device.IsHardware() && k.localDeviceLoad(auth.workFor(op.Verb, op.Input, k.node.ID())).Cost() > minForwardGain {
+		return k.routeToFastest(ctx, caller, auth, op, result, nil)
 	}
-	err := k.queueAndOperate(ctx, a, &use, &used)
-	if err == nil || use.Here || !canRetryOnOtherDevice(ctx, err) {
-		return used, err
+	err := k.queueAndOperate(ctx, auth, &op, &result)
+	if err == nil || op.Here || !canRetryOnOtherDevice(ctx, err) {
+		return result, err
 	}
-	return k.routeToFastest(ctx, caller, a, use, used, err)
+	return k.routeToFastest(ctx, caller, auth, op, result, err)
 }
 
-// authorisedOp is a version of a key that the caller may use as it asks, by a state that is recent
-// enough.
+// An authorisedOp records that a caller has permission for an operation with a key version. It does
+// not imply that the approvals which rule requires have been given.
 type authorisedOp struct {
-	view    *fsm.View
-	key     *fsm.Key
-	version *fsm.Version
-	rule    *fsm.RuleRecord // that demands approvals for the use, which allow does not check; may be nil
+	view    *fsm.View       // the state in which the permission was checked
+	key     *fsm.Key        // nil for a request for random bytes
+	version *fsm.Version    // nil for a request for random bytes
+	rule    *fsm.RuleRecord // nil if the operation requires no approvals
 	trace   *RouteTrace     // may be nil
 }
 
-// authoriseOrUsePublicKey looks up the key, and checks its state and the caller's rights. limits then checks the caller's
-// limits. If the use needs no device, allow does it at once and returns nil for allowed. Only the newest
-// state refuses a use.
-func (k *Keys) authoriseOrUsePublicKey(ctx context.Context, caller local.Caller, use *Operation, number uint64,
-	limits func(context.Context, local.Caller, *authorisedOp, *Operation) error) (a *authorisedOp, used OperationResult, err error) {
-	known, age, err := k.recentViewFor(ctx, caller)
+// authoriseOrUsePublicKey looks up the key version, checks its state and the caller's permissions,
+// normalises op, and finally calls checkLimits. If this node's state refuses op, the checks are
+// repeated with the latest state, in case this node lags behind.
+//
+// An operation that needs only the public key is performed at once, without a call to checkLimits.
+// auth is then nil and result is complete. For other operations, result has no output yet.
+func (k *Keys) authoriseOrUsePublicKey(ctx context.Context, caller local.Caller, op *Operation, number uint64,
+	checkLimits func(context.Context, local.Caller, *authorisedOp, *Operation) error,
+) (auth *authorisedOp, result OperationResult, err error) {
+	recentView, age, err := k.recentViewFor(ctx, caller)
 	if err != nil {
-		return nil, used, err
+		return nil, result, err
 	}
-	err = k.node.DecideWithRecheck(ctx, known, func(view *fsm.View) (err error) {
-		if view != known {
-			age = 0
+	err = k.node.DecideWithRecheck(ctx, recentView, func(view *fsm.View) (err error) {
+		if view != recentView {
+			age = 0 // this is the recheck, with a state that a quorum has just confirmed
 		}
-		if a, used, err = k.authoriseInView(view, age, caller, use, number); err != nil || a == nil {
+		if auth, result, err = k.authoriseInView(view, age, caller, op, number); err != nil || auth == nil {
 			return err
 		}
-		return limits(ctx, caller, a, use)
+		return checkLimits(ctx, caller, auth, op)
 	})
-	return a, used, err
+	return auth, result, err
 }
 
-// authoriseInView is allow by one state, without the limits.
-func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.Caller, use *Operation, number uint64) (*authorisedOp, OperationResult, error) {
-	var used OperationResult
-	if view.Rebuilding() { // also for a key that is yet to be imported
-		return nil, used, local.ErrRebuilding
+// authoriseInView does the work of [Keys.authoriseOrUsePublicKey] for one view, whose age is given.
+// It does not check the caller's limits.
+func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.Caller, op *Operation,
+	number uint64) (*authorisedOp, OperationResult, error) {
+	var result OperationResult
+	// While the cluster is being rebuilt from a backup, a key's rule may not be back yet. This check
+	// precedes the lookup, so that it also applies to keys that are yet to be imported.
+	if view.Rebuilding() {
+		return nil, result, local.ErrRebuilding
 	}
-	key, version, err := k.findAuthorisedVersion(view, caller, use, number)
+
+	key, version, err := k.findAuthorisedVersion(view, caller, op, number)
 	if err != nil {
-		return nil, used, err
+		return nil, result, err
 	}
-	unnamed := number == 0
-	number, used.Version = version.N, version.N
-	permitted := k.hasLogKeyExemption(view, caller, key, version, use.Verb)
-	if version.State != fsm.Enabled && !permitted {
-		return nil, used, &notEnabledError{k.wrongStateError(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State)), key.Name, version, unnamed}
+	defaultedToNewest := number == 0
+	number, result.Version = version.N, version.N
+
+	// A program that embeds this node and needs the key to read its own log can be exempted from the
+	// version's state and from the key's rule. See [HostLogKeys].
+	exempt := k.hasLogKeyExemption(view, caller, key, version, op.Verb)
+	if version.State != fsm.Enabled && !exempt {
+		return nil, result, &notEnabledError{k.wrongStateError(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State)), key.Name, version, defaultedToNewest}
 	}
-	k.recordHostLogKey(caller, use)
-	if err := use.normalise(key); err != nil {
-		return nil, used, err
+	k.recordHostLogKey(caller, op)
+	if err := op.normalise(key); err != nil {
+		return nil, result, err
 	}
-	used.Age, used.Node = age, k.node.ID()
-	if use.Verb != fsm.Verify && (use.Verb != fsm.Encrypt || key.Type.Symmetric()) {
-		rule, err := k.ruleRequiringApproval(view, key, version, use.Verb)
+	result.Age, result.Node = age, k.node.ID()
+
+	if op.Verb != fsm.Verify && (op.Verb != fsm.Encrypt || key.Type.Symmetric()) {
+		rule, err := k.ruleRequiringApproval(view, key, version, op.Verb)
 		if err != nil {
-			return nil, used, err
+			return nil, result, err
 		}
-		if permitted {
-			rule, use.Here = nil, true // other nodes would refuse
+		if exempt {
+			rule, op.Here = nil, true // other nodes would not honour the exemption
 		} else if rule != nil && k.isHostBeforeLogStart(caller) {
-			return nil, used, k.wrongStateError(caller, fmt.Sprintf("key %s needs the approval of %s", key.Name, rule.Rule))
+			// Approvals are collected through the log, so waiting for them would be futile.
+			return nil, result, k.wrongStateError(caller, fmt.Sprintf("key %s needs the approval of %s", key.Name, rule.Rule))
 		}
-		return &authorisedOp{view: view, key: key, version: version, rule: rule}, used, nil
+		return &authorisedOp{view: view, key: key, version: version, rule: rule}, result, nil
 	}
-	public, err := device.VersionPublicKey(version)
+
+	publicKey, err := device.VersionPublicKey(version)
 	if err != nil {
-		return nil, used, err
+		return nil, result, err
 	}
-	result, _, err := use.performWithPublicKey(public)
-	used.Output, used.Valid = result.Output, result.Valid
-	return nil, used, err
+	computed, _, err := op.performWithPublicKey(publicKey)
+	result.Output, result.Valid = computed.Output, computed.Valid
+	return nil, result, err
 }
 
-// findAuthorisedVersion finds the version that the caller may use as it asks. It checks rights first, so that a
-// caller without rights does not learn which keys there are.
-func (k *Keys) findAuthorisedVersion(view *fsm.View, caller local.Caller, use *Operation, number uint64) (*fsm.Key, *fsm.Version, error) {
-	key, ok := view.Key(use.Key)
+// findAuthorisedVersion checks that caller has permission for op, and returns the key and the version
+// to use. A permission error takes precedence over a missing key, so that an unauthorised caller
+// cannot find out which keys exist.
+func (k *Keys) findAuthorisedVersion(view *fsm.View, caller local.Caller, op *Operation,
+	number uint64) (*fsm.Key, *fsm.Version, error) {
+	key, exists := view.Key(op.Key)
 	var err error
-	if ok {
-		err = k.node.AuthoriseOperation(view, caller, use.Verb, key)
+	if exists {
+		err = k.node.AuthoriseOperation(view, caller, op.Verb, key)
 	} else {
-		err = k.node.Authorise(view, caller, use.Verb, use.Key)
+		err = k.node.Authorise(view, caller, op.Verb, op.Key)
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	if !ok {
-		return FindVersion(view, use.Key) // which says what is wrong with the name
+	if !exists {
+		return FindVersion(view, op.Key) // its error distinguishes an invalid name from an unknown one
 	}
-	if use.Verb == fsm.Encrypt {
+
+	if op.Verb == fsm.Encrypt {
 		if number, err = k.chooseEncryptionVersion(view, key, number); err != nil {
 			return nil, nil, err
 		}
@@ -275,87 +324,112 @@ func (k *Keys) findAuthorisedVersion(view *fsm.View, caller local.Caller, use *O
 	return key, version, err
 }
 
-// queueAndOperate does a use in this node's device. A token gets as many uses as it does at a time.
-func (k *Keys) queueAndOperate(ctx context.Context, a *authorisedOp, use *Operation, used *OperationResult) (err error) {
-	d := k.device
-	if d.IsHardware() {
+// queueAndOperate performs op in this node's device and sets result.Output. For a hardware device, op
+// first waits in a queue that admits only as many operations as the device can perform at a time.
+func (k *Keys) queueAndOperate(ctx context.Context, auth *authorisedOp, op *Operation,
+	result *OperationResult) (err error) {
+	dev := k.device
+	if dev.IsHardware() {
 		var turn *balance.Turn
-		if turn, err = d.Queue().Take(ctx, a.workFor(use.Verb, use.Input, k.node.ID())); err != nil {
+		if turn, err = dev.Queue().Take(ctx, auth.workFor(op.Verb, op.Input, k.node.ID())); err != nil {
 			return err
 		}
 		defer func() { turn.End(k.classifyTurnEnd(ctx, err)) }()
 	}
-	return k.loadAndOperate(ctx, a, use, used)
+	return k.loadAndOperate(ctx, auth, op, result)
 }
 
-// queueAndOperateDetached is queueAndOperate for a use that another device may end first. Once it has begun in a token, it keeps
-// its place there until the token answers, or for forwardTimeout after ctx has ended. The token works on it
-// anyway. So the queue knows that a token hangs, and when it answers again.
-func (k *Keys) queueAndOperateDetached(ctx context.Context, a *authorisedOp, use *Operation, used *OperationResult) error {
+// queueAndOperateDetached is like [Keys.queueAndOperate], for an operation whose ctx is cancelled if
+// another device completes it first.
+//
+// A hardware device continues to work on an operation that it has started, cancelled or not. Once
+// started, the operation therefore keeps its place in the queue until the device responds, or until
+// [forwardTimeout] after ctx is done. This lets the queue detect that the device hangs, and that it
+// has recovered.
+func (k *Keys) queueAndOperateDetached(ctx context.Context, auth *authorisedOp, op *Operation,
+	result *OperationResult) error {
 	if !k.device.IsHardware() {
-		return k.loadAndOperate(ctx, a, use, used)
+		return k.loadAndOperate(ctx, auth, op, result)
 	}
-	turn, err := k.device.Queue().Take(ctx, a.workFor(use.Verb, use.Input, k.node.ID()))
+	turn, err := k.device.Queue().Take(ctx, auth.workFor(op.Verb, op.Input, k.node.ID()))
 	if err != nil {
 		return err
 	}
-	how := balance.Failed
-	defer func() { turn.End(how) }()
+	turnEnd := balance.Failed
+	defer func() { turn.End(turnEnd) }()
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	begun, giveUp := context.WithCancelCause(k.node.Context())
-	defer giveUp(nil)
+
+	detachedCtx, cancel := context.WithCancelCause(k.node.Context())
+	defer cancel(nil)
 	defer context.AfterFunc(ctx, func() {
-		if wait.Sleep(begun, forwardTimeout) && !k.device.IsGenerating() {
-			giveUp(context.DeadlineExceeded) // which counts as a failure of the token
+		// The cause DeadlineExceeded counts as a failure of the device. A device that is generating a
+		// key is expected to be slow, and is not blamed.
+		if wait.Sleep(detachedCtx, forwardTimeout) && !k.device.IsGenerating() {
+			cancel(context.DeadlineExceeded)
 		}
-		giveUp(nil)
+		cancel(nil)
 	})()
-	if err = k.loadAndOperate(begun, a, use, used); begun.Err() == nil {
-		how = k.classifyTurnEnd(begun, err)
+
+	if err = k.loadAndOperate(detachedCtx, auth, op, result); detachedCtx.Err() == nil {
+		turnEnd = k.classifyTurnEnd(detachedCtx, err)
 	}
 	return err
 }
 
-// loadAndOperate does a use in this node's device at once, and loads the key if necessary.
-func (k *Keys) loadAndOperate(ctx context.Context, a *authorisedOp, use *Operation, used *OperationResult) (err error) {
-	d := k.device
-	if use.Verb == fsm.Random {
-		used.Output, err = k.randomFromLocalDevice(ctx, len(use.Input))
+// loadAndOperate performs op in this node's device without queueing, and sets result.Output. It loads
+// the key into the device if necessary, and retries once if the loaded key turns out to be gone.
+func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Operation,
+	result *OperationResult) (err error) {
+	dev := k.device
+	if op.Verb == fsm.Random {
+		result.Output, err = k.randomFromLocalDevice(ctx, len(op.Input))
 		return err
 	}
-	for try := 0; ; try++ {
-		residence, err := d.Slots().AcquireKey(ctx, a.key, a.version, true)
+
+	for attempt := 0; ; attempt++ {
+		loaded, err := dev.Slots().AcquireKey(ctx, auth.key, auth.version, true) // may evict other keys
 		if err != nil {
 			return err
 		}
-		used.Output, err = d.PerformOperation(ctx, residence,
-			device.Operation{Verb: use.Verb, Version: a.version, Input: use.Input, AdditionalData: use.Additional, Hash: use.Hash, Scheme: use.Scheme})
-		gone := residence.IsInvalidated()
-		d.Slots().ReleaseKey(residence)
+		result.Output, err = dev.PerformOperation(ctx, loaded, device.Operation{
+			Verb:           op.Verb,
+			Version:        auth.version,
+			Input:          op.Input,
+			AdditionalData: op.Additional,
+			Hash:           op.Hash,
+			Scheme:         op.Scheme,
+		})
+		invalidated := loaded.IsInvalidated()
+		dev.Slots().ReleaseKey(loaded)
 		if err == nil {
 			return nil
 		}
-		if gone && try == 0 {
-			continue // Acquire loads it again, or says what has become of the device
+
+		if invalidated && attempt == 0 {
+			// For example, the device was erased during the operation. AcquireKey loads the key again,
+			// or reports what has happened to the device.
+			continue
 		}
-		if (errors.Is(err, hsm.ErrNoKey) || errors.Is(err, device.ErrWrongKey)) && try == 0 {
-			d.Slots().InvalidateKey(residence) // somebody else emptied the slot, or put a key there: load it again
+		if (errors.Is(err, hsm.ErrNoKey) || errors.Is(err, device.ErrWrongKey)) && attempt == 0 {
+			// Another program has emptied the key's slot, or put a different key there.
+			dev.Slots().InvalidateKey(loaded)
 			continue
 		}
 		if canRetryOnOtherDevice(ctx, err) && !isDeviceLimitation(err) {
-			d.RequestProbe()
+			dev.RequestProbe() // the device itself may be faulty
 		}
 		return err
 	}
 }
 
-// classifyTurnEnd returns what a use says about the speed of this node's device.
+// classifyTurnEnd tells the device's queue whether the duration of an operation that ended with err
+// is a measurement of the device's speed. [balance.Failed] means that it is not.
 func (k *Keys) classifyTurnEnd(ctx context.Context, err error) balance.End {
 	switch {
 	case k.device.IsGenerating():
-		return balance.Failed
+		return balance.Failed // the generation of a key may have delayed the operation
 	case err == nil:
 		return balance.Done
 	case ctx.Err() != nil:
@@ -364,23 +438,24 @@ func (k *Keys) classifyTurnEnd(ctx context.Context, err error) balance.End {
 	return balance.Failed
 }
 
-// canRetryOnOtherDevice reports whether another device could succeed where this one failed. It could not if
-// the request itself is at fault, or its time is over. An input that is too large for this device
-// may fit another kind of device.
+// canRetryOnOtherDevice reports whether another device might succeed where one has failed with err.
+// That is not so if ctx is done, if the state is stale or refuses the operation, or if the input is
+// invalid. However, an input that is too large for one kind of device may suit another.
 func canRetryOnOtherDevice(ctx context.Context, err error) bool {
-	var refused *fsm.Error
-	if ctx.Err() != nil || errors.As(err, &refused) {
+	var stateErr *fsm.Error
+	if ctx.Err() != nil || errors.As(err, &stateErr) {
 		return false
 	}
-	for name, fault := range inputErrors {
-		if name != inputErrorTooLarge && errors.Is(err, fault) {
+	for name, inputErr := range inputErrors {
+		if name != inputErrorTooLarge && errors.Is(err, inputErr) {
 			return false
 		}
 	}
 	return !errors.Is(err, local.ErrStale) && !errors.Is(err, local.ErrForbidden)
 }
 
-// Random returns random bytes from this node's device, or from another node's if this one cannot.
+// Random returns count random bytes from a device. The request is routed, logged and audited like a
+// key operation.
 func (k *Keys) Random(ctx context.Context, caller local.Caller, count int) ([]byte, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
@@ -388,59 +463,67 @@ func (k *Keys) Random(ctx context.Context, caller local.Caller, count int) ([]by
 	if err := k.node.AuditErr(); err != nil {
 		return nil, err
 	}
-	used, err := k.authoriseAndRouteRandom(ctx, caller, count)
-	if k.wasHandledLocally(used) {
+	result, err := k.authoriseAndRouteRandom(ctx, caller, count)
+	// The records have no forwarding member, no key name and no version.
+	if k.wasHandledLocally(result) {
 		k.OperationLog.Record(ctx, caller, nil, "", 0, fsm.Random, err)
 	}
-	used, err = k.AuditResult(ctx, caller, nil, "", 0, fsm.Random, used, err)
-	return used.Output, err
+	result, err = k.AuditResult(ctx, caller, nil, "", 0, fsm.Random, result, err)
+	return result.Output, err
 }
 
-func (k *Keys) authoriseAndRouteRandom(ctx context.Context, caller local.Caller, count int) (used OperationResult, err error) {
+// authoriseAndRouteRandom checks that caller may request count random bytes, and obtains them.
+func (k *Keys) authoriseAndRouteRandom(ctx context.Context, caller local.Caller,
+	count int) (result OperationResult, err error) {
 	if count < 1 || count > hsm.MaxRandom {
-		return used, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
+		return result, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
 	}
 	view, _, err := k.recentViewFor(ctx, caller)
 	if err != nil {
-		return used, err
+		return result, err
 	}
 	if err := k.node.DecideWithRecheck(ctx, view, func(view *fsm.View) error { return k.node.Authorise(view, caller, fsm.Random, "") }); err != nil {
-		return used, err
+		return result, err
 	}
-	used.Node = k.node.ID()
-	return k.routeWithStartupRetry(ctx, caller, &authorisedOp{view: view}, Operation{Verb: fsm.Random, Input: make([]byte, count)}, used)
+	result.Node = k.node.ID()
+	return k.routeWithStartupRetry(ctx, caller, &authorisedOp{view: view}, Operation{Verb: fsm.Random, Input: make([]byte, count)}, result)
 }
 
+// randomFromLocalDevice reads count random bytes from this node's device. It fails if the device
+// returns a different number.
 func (k *Keys) randomFromLocalDevice(ctx context.Context, count int) ([]byte, error) {
-	d := k.device
-	out, err := d.Random(ctx, count)
+	dev := k.device
+	out, err := dev.Random(ctx, count)
 	if err == nil && len(out) != count {
 		secret.Wipe(out)
-		return nil, fmt.Errorf("node: device %s gave %d random bytes of %d", d.Serial(), len(out), count)
+		return nil, fmt.Errorf("node: device %s gave %d random bytes of %d", dev.Serial(), len(out), count)
 	}
 	return out, err
 }
 
-// isHostBeforeLogStart reports whether the caller is the program that embeds this node and has yet to begin
-// its log. It may need the key to do that, and until then no other node can be asked for a newer
-// state.
+// isHostBeforeLogStart reports whether caller is the program that embeds this node, and that program
+// has not yet started the Raft log on which the node runs. The program may need a key to decrypt that
+// log. Until the log has started, no quorum can confirm this node's state.
 func (k *Keys) isHostBeforeLogStart(caller local.Caller) bool {
-	m, err := k.node.Membership()
+	membership, err := k.node.Membership()
 	if err != nil {
 		return false
 	}
 	select {
-	case <-m.Log.Started():
+	case <-membership.Log.Started():
 		return false
 	default:
 		return caller.Kind == local.CallerSelf
 	}
 }
 
-// recentViewFor returns the state by which a caller may use keys: the program that embeds this node may
-// need them for its log.
+// recentViewFor returns the view against which caller's operations are authorised, and how far out of
+// date it may be. Normally the view must be as recent as the cluster's policy requires. That is
+// relaxed for the program that embeds this node, which may need a key before its log can advance.
 func (k *Keys) recentViewFor(ctx context.Context, caller local.Caller) (*fsm.View, time.Duration, error) {
-	if err := k.node.FencedErr(); err != nil { // the host program is exempt from some checks of Fresh, but not from this
+	// A node is fenced if the cluster was recovered without it. It then misses all revocations, so not
+	// even the embedding program may use keys.
+	if err := k.node.FencedErr(); err != nil {
 		return nil, 0, err
 	}
 	switch {
@@ -449,15 +532,19 @@ func (k *Keys) recentViewFor(ctx context.Context, caller local.Caller) (*fsm.Vie
 	case !k.isHostBeforeLogStart(caller):
 		return k.node.RecentViewForHost(ctx)
 	}
-	// No other node can be asked, so wait for this device.
+
+	// The log has not started, so no other node can help. Wait for this node's own device, and use the
+	// copy of the state that the node has stored outside the log, however old it is.
 	for start := time.Now(); !k.device.IsStartupDone() && time.Since(start) < deviceStartupTimeout && wait.Sleep(ctx, local.ProposeRetryDelay); {
 	}
 	view := k.node.View()
 	if _, ok := view.Cluster(); !ok {
-		return nil, 0, fmt.Errorf("%w: no copy of the state was kept with the host's log: attach the log first", local.ErrStateNotLoaded)
+		return nil, 0, fmt.Errorf("%w: no copy of the state was kept with the host's log: attach the log first",
+			local.ErrStateNotLoaded)
 	}
 	return view, k.node.ViewAge(view), nil
 }
 
-// deviceStartupTimeout is how long a device may take until it is open, logged in and listed.
+// deviceStartupTimeout is how long an operation waits for the node to open its device, log in and list
+// the device's keys.
 const deviceStartupTimeout = 30 * time.Second

@@ -9,48 +9,59 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// AuditResult gives the record of a use to this node's audit sinks, if it has any, and returns the use's
-// result when each required sink has the record. Otherwise it withholds the result, even if that is an
-// error: a failed decryption tells something too. via is the member that forwarded the use, or nil.
-func (k *Keys) AuditResult(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
-	number uint64, verb fsm.Verbs, used OperationResult, err error) (OperationResult, error) {
-	if failure := k.auditOrWipeResults(ctx, caller, via, key, number, verb, []ItemResult{{used, err}}); failure != nil {
-		return OperationResult{Version: used.Version, Node: used.Node}, failure
+// AuditResult sends the record of a key operation to this node's audit sinks, if it has any. It
+// returns result and opErr, the outcome of the operation, once every required sink has accepted the
+// record.
+//
+// If the record cannot be written, AuditResult wipes result.Output and returns the audit error. It
+// then withholds opErr too, because even a failed decryption reveals something to the caller.
+//
+// forwardedBy is the member that forwarded the operation, or nil. keyName is empty if no key is
+// involved or known. number is the requested key version, which is recorded if result has none.
+func (k *Keys) AuditResult(ctx context.Context, caller local.Caller, forwardedBy *fsm.Member, keyName string,
+	number uint64, verb fsm.Verbs, result OperationResult, opErr error) (OperationResult, error) {
+	if err := k.auditOrWipeResults(ctx, caller, forwardedBy, keyName, number, verb, []ItemResult{{result, opErr}}); err != nil {
+		return OperationResult{Version: result.Version, Node: result.Node}, err
 	}
-	return used, err
+	return result, opErr
 }
 
-// auditOrWipeResults makes one record for each result, and waits for the sinks once. If that fails, it wipes the outputs.
-func (k *Keys) auditOrWipeResults(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
+// auditOrWipeResults writes one audit record for each result, and waits once for the required sinks
+// to accept them all. If that fails, it wipes the outputs of all results. The other parameters are as
+// for [Keys.AuditResult].
+func (k *Keys) auditOrWipeResults(ctx context.Context, caller local.Caller, forwardedBy *fsm.Member, keyName string,
 	number uint64, verb fsm.Verbs, results []ItemResult) error {
 	if !k.node.IsAuditing() {
 		return nil
 	}
 	records := make([]local.AuditedOperation, len(results))
-	for i, r := range results {
-		records[i] = k.newAuditRecord(ctx, caller, via, key, cmp.Or(r.Version, number), verb, r)
+	for i, result := range results {
+		records[i] = k.newAuditRecord(ctx, caller, forwardedBy, keyName, cmp.Or(result.Version, number), verb, result)
 	}
 	if err := k.node.RecordOperations(ctx, records...); err != nil {
-		for _, r := range results {
-			secret.Wipe(r.Output)
+		for _, result := range results {
+			secret.Wipe(result.Output)
 		}
 		return err
 	}
 	return nil
 }
 
-func (k *Keys) newAuditRecord(ctx context.Context, caller local.Caller, via *fsm.Member, key string,
+// newAuditRecord returns the audit record of one operation. It contains neither input nor output.
+func (k *Keys) newAuditRecord(ctx context.Context, caller local.Caller, forwardedBy *fsm.Member, keyName string,
 	number uint64, verb fsm.Verbs, result ItemResult) local.AuditedOperation {
-	record := local.AuditedOperation{Caller: caller, Key: key, Verb: verb, Reason: approvalOptionsFrom(ctx).Reason}
+	record := local.AuditedOperation{Caller: caller, Key: keyName, Verb: verb, Reason: approvalOptionsFrom(ctx).Reason}
 	switch {
-	case key == "":
-	case fsm.ValidateKeyName(key) != nil:
-		record.Key = "(not a name)" // it may be an input in the wrong field
+	case keyName == "":
+		// There is no name to validate or to add a version to.
+	case fsm.ValidateKeyName(keyName) != nil:
+		// The caller may have put a secret input into the wrong field, so do not record the text.
+		record.Key = "(not a name)"
 	case number != 0:
-		record.Key = FormatVersionRef(key, uint32(number))
+		record.Key = FormatVersionRef(keyName, uint32(number))
 	}
-	if via != nil {
-		record.ForwardedBy = via.Name
+	if forwardedBy != nil {
+		record.ForwardedBy = forwardedBy.Name
 	}
 	if !k.wasHandledLocally(result.OperationResult) {
 		record.ForwardedTo = local.MemberName(k.node.View(), result.Node)
@@ -61,11 +72,16 @@ func (k *Keys) newAuditRecord(ctx context.Context, caller local.Caller, via *fsm
 	return record
 }
 
-// RecordRefusal records that a caller may not use keys at all. A caller without a kind is a stranger. Its
-// refusal goes only to the log of uses, since strangers must not be able to fill a sink.
-func (k *Keys) RecordRefusal(ctx context.Context, caller local.Caller, verb fsm.Verbs, refusal error) {
-	k.OperationLog.Record(ctx, caller, nil, "", 0, verb, refusal)
+// RecordRefusal records that a request for a key operation was refused before the name of its key was
+// read, because the caller may not use keys at all.
+//
+// If caller.Kind is 0, the caller is unknown to the cluster. Its refusal is only counted in the
+// operation log and is not audited, because strangers must not be able to fill an audit sink.
+func (k *Keys) RecordRefusal(ctx context.Context, caller local.Caller, verb fsm.Verbs, refusalErr error) {
+	// The records have no forwarding member, no key name and no version.
+	k.OperationLog.Record(ctx, caller, nil, "", 0, verb, refusalErr)
 	if caller.Kind != 0 && k.node.AuditErr() == nil {
-		_, _ = k.AuditResult(ctx, caller, nil, "", 0, verb, OperationResult{}, refusal) // the caller is refused in any case
+		// An audit error changes nothing, since the request is refused anyway.
+		_, _ = k.AuditResult(ctx, caller, nil, "", 0, verb, OperationResult{}, refusalErr)
 	}
 }

@@ -15,38 +15,49 @@ import (
 )
 
 const (
-	// authCacheTTL is how long one check of key and rights holds for further items, if the state does not change.
-	// Both can also end with time: a client expires, or the state becomes too old.
+	// authCacheTTL is how long the authorisation of one item is reused for later items, provided that
+	// the state does not change. It is short because an authorisation can also lapse with time alone:
+	// the client may expire, or the state may become stale.
 	authCacheTTL = 100 * time.Millisecond
-	// partialBatchTimeout is the time after which no further item of a partial batch is begun. So a slow device does not
-	// run into the request's deadline, which would lose all results.
+	// partialBatchTimeout is the time after which a partial batch stops and returns the results that
+	// it has. Otherwise a slow device could exceed the request's deadline, and all would be lost.
 	partialBatchTimeout = time.Second
-	// auditChunkSize is how many items are done before their records are made. It bounds the results that a failing sink
-	// withholds, and how late a record is.
+	// auditChunkSize is how many items are performed before their audit records are written. It bounds
+	// the delay of a record, and the number of results that are discarded if an audit sink fails.
 	auditChunkSize = 128
-	// minWorkPerWorker is the least work for which another goroutine is worth its start, as estimated from the
-	// first item, which takes longer than the others.
+	// minWorkPerWorker is the least amount of work that justifies starting a goroutine. The work is
+	// extrapolated from the first item, which takes longer than the others.
 	minWorkPerWorker = 1500 * time.Microsecond
 )
 
-// Batch is one operation on many inputs.
+// A Batch applies the same key operation to several inputs.
 type Batch struct {
-	Operation // without Input and Additional
+	Operation // its Input and Additional are replaced by those of each item
 	Items     []api.Item
-	// Partial means that the caller takes each result by itself. A wrong item then does not stop the others, and
-	// limits admit the items one by one.
+	// Partial means that the caller accepts results for only some of the items. An invalid item then
+	// does not stop the batch, and the caller's rate limits are charged item by item. The batch stops
+	// after [partialBatchTimeout].
 	Partial bool
 }
 
-// ItemResult is the outcome of one item.
+// An ItemResult is the outcome of one item of a [Batch].
 type ItemResult struct {
 	OperationResult
 	Err error
 }
 
-// PerformBatch does one operation for each item, all with the version of the key that the first one gets. It returns the
-// results of the first items, at least one. An output is returned only when each required audit sink has its record.
-func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch, route *RouteTrace) ([]ItemResult, error) {
+// PerformBatch performs the operation for each item of b, which must have at least one. The first
+// item determines the key version for the others, which may run concurrently.
+//
+// An error means that the batch was rejected as a whole. Otherwise the results correspond to a
+// non-empty prefix of b.Items, which is shorter than b.Items if the batch stopped early. A result is
+// returned only after every required audit sink has accepted its record. If auditing fails, the last
+// result has the audit error, and the results that were not recorded are discarded.
+//
+// If b has several items, trace and trace.OnEstimate must not be nil. After the first item, OnEstimate
+// is called with the expected duration of the rest.
+func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
+	trace *RouteTrace) ([]ItemResult, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
@@ -60,123 +71,147 @@ func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch, r
 	if b.Key = name; b.Partial && k.needsApprovals(caller, &b.Operation, number) {
 		return nil, local.BadRequest("key %s needs approvals for each use: send one request for each item", name)
 	}
-	run, size := &batchRun{Batch: b, keys: k, caller: caller, version: number, startedAt: time.Now()}, len(b.Items)
-	if run.results = make([]ItemResult, size); size > 1 {
+
+	run, chunkSize := &batchRun{Batch: b, keys: k, caller: caller, version: number, startedAt: time.Now()}, len(b.Items)
+	if run.results = make([]ItemResult, chunkSize); chunkSize > 1 {
 		run.authCache = new(batchAuthCache)
 	}
 	if k.node.IsAuditing() {
-		size = auditChunkSize
+		chunkSize = auditChunkSize
 	}
-	workers, done := run.performFirstItem(ctx, route), 1
-	for recorded := 0; ; recorded = done {
-		done = run.performItems(ctx, done, min(recorded+size, len(b.Items)), workers)
-		part := run.results[recorded:done]
-		k.logResults(ctx, caller, &b.Operation, number, part)
-		if err := k.auditOrWipeResults(ctx, caller, nil, name, number, b.Verb, part); err != nil {
-			return append(run.results[:recorded], ItemResult{Err: err}), nil
+
+	// Perform and audit one chunk at a time. The first chunk includes the first item.
+	workers, performed := run.performFirstItem(ctx, trace), 1
+	for audited := 0; ; audited = performed {
+		performed = run.performItems(ctx, performed, min(audited+chunkSize, len(b.Items)), workers)
+		chunk := run.results[audited:performed]
+		k.logResults(ctx, caller, &b.Operation, number, chunk)
+		if err := k.auditOrWipeResults(ctx, caller, nil, name, number, b.Verb, chunk); err != nil {
+			return append(run.results[:audited], ItemResult{Err: err}), nil
 		}
-		if done == len(b.Items) || run.stopped.Load() {
-			return run.results[:done], nil
+		if performed == len(b.Items) || run.stopped.Load() {
+			return run.results[:performed], nil
 		}
 	}
 }
 
-// needsApprovals is no guard, since each use checks the rule. It keeps one request from opening a thousand ceremonies.
-func (k *Keys) needsApprovals(caller local.Caller, use *Operation, number uint64) bool {
+// needsApprovals reports whether the key has a rule that requires approvals for op. It serves to keep
+// a partial batch from opening an approval ceremony for each of its items.
+//
+// It is not a security check, because each item is checked against the rule when it is performed. It
+// can therefore ignore errors, which the first item will report.
+func (k *Keys) needsApprovals(caller local.Caller, op *Operation, number uint64) bool {
 	view := k.node.View()
-	key, version, err := k.findAuthorisedVersion(view, caller, use, number)
+	key, version, err := k.findAuthorisedVersion(view, caller, op, number)
 	if err != nil {
 		return false
 	}
-	rule, _ := k.ruleRequiringApproval(view, key, version, use.Verb) // the first use returns the error
+	rule, _ := k.ruleRequiringApproval(view, key, version, op.Verb)
 	return rule != nil
 }
 
-// batchRun is a batch in progress.
+// A batchRun is a [Batch] in progress.
 type batchRun struct {
 	Batch
 	keys      *Keys
 	caller    local.Caller
-	version   uint64 // of the version
+	version   uint64 // the key version; 0 means the newest, until the first item has resolved it
 	startedAt time.Time
-	authCache *batchAuthCache // nil for a single item
-	results   []ItemResult
-	stopped   atomic.Bool // no further item begins
+	authCache *batchAuthCache // nil if there is only one item
+	results   []ItemResult    // one for each item
+	stopped   atomic.Bool     // set once no further item is to be started
 }
 
-// performFirstItem does the first item alone, which shows the version and how many goroutines the others are worth.
-func (b *batchRun) performFirstItem(ctx context.Context, route *RouteTrace) (workers int) {
-	k, others := b.keys, len(b.Items)-1
-	if !b.performItem(ctx, 0, route) || others == 0 {
+// performFirstItem performs the first item alone, and fixes the key version for the others. It returns
+// the number of goroutines that should perform them. Zero has the same effect as one.
+func (b *batchRun) performFirstItem(ctx context.Context, trace *RouteTrace) (workers int) {
+	k, remainingItems := b.keys, len(b.Items)-1
+	if !b.performItem(ctx, 0, trace) || remainingItems == 0 {
 		return 0
 	}
 	b.version = max(b.version, b.results[0].Version)
-	work, width := time.Since(b.startedAt)*time.Duration(others), k.parallelism(b.Here)
-	route.OnEstimate(work / time.Duration(width))
+
+	remainingWork, parallelism := time.Since(b.startedAt)*time.Duration(remainingItems), k.parallelism(b.Here)
+	trace.OnEstimate(remainingWork / time.Duration(parallelism))
 	switch {
 	case k.device.IsHardware():
-		return 2 * width // so that a token has the next item when it is done with one
+		// Keep an item queued behind each one in progress, so that the devices are never idle.
+		return 2 * parallelism
 	case !k.wasHandledLocally(b.results[0].OperationResult), b.Partial && limit.Applies(k.node.View(), b.caller):
-		return batch.Parallel // each item waits for another node
+		// Each item is likely to wait for another node, which performs it or counts it against a limit.
+		return batch.Parallel
 	}
-	return min(width, int(work/minWorkPerWorker))
+	return min(parallelism, int(remainingWork/minWorkPerWorker))
 }
 
-// performItems does the items from first to end-1, and returns the first one that was not tried.
-func (b *batchRun) performItems(ctx context.Context, first, end, workers int) int {
-	if first == end || b.stopped.Load() {
-		return first
+// performItems performs b.Items[start:end] in up to workers goroutines. It returns the index of the
+// first item that was not attempted, which is end unless the batch has stopped.
+func (b *batchRun) performItems(ctx context.Context, start, end, workers int) int {
+	if start == end || b.stopped.Load() {
+		return start
 	}
-	return first + batch.Run(end-first, workers, func(i int) bool { return b.performItem(ctx, first+i, nil) })
+	return start + batch.Run(end-start, workers, func(i int) bool { return b.performItem(ctx, start+i, nil) })
 }
 
-func (b *batchRun) performItem(ctx context.Context, i int, route *RouteTrace) (goOn bool) {
-	use, r := b.Operation, &b.results[i]
-	use.Input, use.Additional = b.Items[i].Input, b.Items[i].Additional
+// performItem performs item i and stores its result. If the batch must not proceed to further items,
+// it sets b.stopped and returns false.
+func (b *batchRun) performItem(ctx context.Context, i int, trace *RouteTrace) (proceed bool) {
+	op, result := b.Operation, &b.results[i]
+	op.Input, op.Additional = b.Items[i].Input, b.Items[i].Additional
 	if b.Partial {
-		ctx = limit.ForItem(ctx)
+		ctx = limit.ForItem(ctx) // charge the caller's limits for this item alone
 	}
-	r.OperationResult, r.Err = b.keys.performWithRotationRetry(ctx, b.caller, use, b.version, route, b.authCache)
-	if goOn = r.Err == nil; b.Partial {
-		goOn = (goOn || isItemError(r.Err)) && time.Since(b.startedAt) < partialBatchTimeout
+	result.OperationResult, result.Err = b.keys.performWithRotationRetry(ctx, b.caller, op, b.version, trace, b.authCache)
+
+	if proceed = result.Err == nil; b.Partial {
+		proceed = (proceed || isItemError(result.Err)) && time.Since(b.startedAt) < partialBatchTimeout
 	}
-	if !goOn {
+	if !proceed {
 		b.stopped.Store(true)
 	}
-	return goOn
+	return proceed
 }
 
-// isItemError reports whether an error may be about one item, and so says nothing about the next one.
+// isItemError reports whether err may be due to the input of one item, so that others may succeed.
 func isItemError(err error) bool {
 	return errors.Is(err, fsm.BadRequest) || errors.Is(err, hsm.ErrBadInput) ||
 		errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, hsm.ErrDecryption)
 }
 
-// batchAuthCache has the newest result of allow for the items of one batch.
+// A batchAuthCache holds the most recent authorisation of a batch, for its goroutines to share.
 type batchAuthCache = atomic.Pointer[batchAuthEntry]
 
+// A batchAuthEntry holds the results of a successful call to [Keys.authoriseOrUsePublicKey].
 type batchAuthEntry struct {
 	auth       authorisedOp
 	baseResult OperationResult
-	checkedAt  time.Time
+	checkedAt  time.Time // when the call started
 }
 
-// authoriseWithCache is allow. If last is not nil and still holds, only the input is checked.
-func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, use *Operation, number uint64, last *batchAuthCache) (*authorisedOp, OperationResult, error) {
-	if last == nil {
-		return k.authoriseOrUsePublicKey(ctx, caller, use, number, k.checkAndChargeLimits)
+// authoriseWithCache is like [Keys.authoriseOrUsePublicKey], and charges the caller's limits. If cache
+// is not nil and its entry is still valid, it reuses that entry and only validates and normalises op.
+func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *Operation, number uint64,
+	cache *batchAuthCache) (*authorisedOp, OperationResult, error) {
+	if cache == nil {
+		return k.authoriseOrUsePublicKey(ctx, caller, op, number, k.checkAndChargeLimits)
 	}
-	if c := last.Load(); c != nil && c.auth.view == k.node.View() && time.Since(c.checkedAt) < authCacheTTL {
-		return new(c.auth), c.baseResult, use.normalise(c.auth.key)
+	if entry := cache.Load(); entry != nil && entry.auth.view == k.node.View() && time.Since(entry.checkedAt) < authCacheTTL {
+		// Return a copy of the authorisation, because the caller modifies it.
+		return new(entry.auth), entry.baseResult, op.normalise(entry.auth.key)
 	}
+
+	// An audit sink may have failed since the batch started.
 	if err := k.node.AuditErr(); err != nil {
 		return nil, OperationResult{}, err
 	}
-	began := time.Now()
-	a, used, err := k.authoriseOrUsePublicKey(ctx, caller, use, number, k.checkAndChargeLimits)
-	// Limits count each item, and the program around the node may have a permit that ends at any time.
-	if err == nil && a != nil && !limit.Applies(a.view, caller) && caller.Kind != local.CallerSelf {
-		last.Store(&batchAuthEntry{*a, used, began})
+	start := time.Now()
+	auth, result, err := k.authoriseOrUsePublicKey(ctx, caller, op, number, k.checkAndChargeLimits)
+
+	// Nothing is cached for a caller with limits, because they must count each item. Nor is anything
+	// cached for the program that embeds this node, whose exemption for a log key (see [HostLogKeys])
+	// can lapse at any time.
+	if err == nil && auth != nil && !limit.Applies(auth.view, caller) && caller.Kind != local.CallerSelf {
+		cache.Store(&batchAuthEntry{*auth, result, start})
 	}
-	return a, used, err
+	return auth, result, err
 }

@@ -16,133 +16,152 @@ import (
 )
 
 const (
-	// summaryInterval is how often uses are written to the node's log.
+	// summaryInterval is how often a summary of the operations is written to the node's logger.
 	summaryInterval = 10 * time.Second
-	// operationLogShards is how many tables share the counting. A use takes a random one, so that many
-	// simultaneous uses of one key do not wait for one lock.
+	// operationLogShards is the number of independently locked tables. An operation is counted in a
+	// random one, so that concurrent operations rarely contend, even if they all use the same key.
 	operationLogShards = 16
-	// maxSuccessRows and maxFailureRows bound one summary. Failed uses have their own, fewer rows:
-	// anybody can ask for names that no key has. That must neither fill the log nor push
-	// successful uses into the row "others".
+	// maxSuccessRows and maxFailureRows bound the size of a summary. Failures have a separate, lower
+	// limit because anybody can cause them, by requesting keys that do not exist. That must neither
+	// flood the log nor displace the rows of successful operations.
 	maxSuccessRows, maxFailureRows = 1000, 100
 )
 
-// operationLog counts who used which key, and writes it to the node's own log: uses are
-// too many for Raft. It holds names and never an input or an output.
+// An operationLog counts key operations by caller, key and outcome, and periodically writes the counts
+// to the node's logger. Operations are too frequent to be recorded through Raft. The log contains
+// names, but never an input or an output. It is safe for concurrent use.
 type operationLog struct {
 	node      *local.Node
-	errorCode func(error) api.Code
+	errorCode func(error) api.Code // maps an error to the code that API callers see
 	shards    [operationLogShards]operationLogShard
 }
 
+// An operationLogShard holds some of the counts since the last summary.
 type operationLogShard struct {
 	mu     sync.Mutex
-	closed bool // there is no further summary: a use is written at once
+	closed bool // the final summary has been written, so further operations are written immediately
 	table  summaryTable
-	_      [64]byte // puts the next shard's lock into another cache line
+	_      [64]byte // keeps the next shard's mutex out of this cache line
 }
 
-// summaryRow is one line of a summary: who did what, and how it ended.
+// A summaryRow identifies one line of a summary. Operations with equal rows are counted together.
 type summaryRow struct {
-	overflow    bool // rows for which there was no room
+	// overflow marks the row that collects the operations for which the table had no room. Such a row
+	// has no other field set, apart from errorCode.
+	overflow    bool
 	callerKind  local.CallerKind
-	fingerprint dkek.Fingerprint
+	fingerprint dkek.Fingerprint // the caller's
 	callerName  string
-	forwardedBy string // the member that forwarded it
-	key         string
-	version     uint64 // 0 where none was found
+	forwardedBy string // the member that forwarded the operation on the caller's behalf, if any
+	key         string // empty if no key is involved or known
+	version     uint64 // 0 if unknown
 	verb        fsm.Verbs
-	errorCode   api.Code // empty: done
+	errorCode   api.Code // empty for success
 }
 
-// summaryCount is how often a use was made, and when first and last, in milliseconds by the node's
-// clock.
+// A summaryCount is the number of operations in a row of a summary, and the period that they span.
 type summaryCount struct {
 	count                   uint64
-	firstMillis, lastMillis int64
+	firstMillis, lastMillis int64 // Unix milliseconds by the node's clock
 }
 
-// summaryTable is a bounded sum of uses.
+// A summaryTable holds the counts of a bounded number of rows. The zero value is an empty table.
 type summaryTable struct {
 	rows        map[summaryRow]summaryCount
-	failureRows int // rows of failed uses
+	failureRows int // how many of the rows have an errorCode
 }
 
-func (t *summaryTable) add(row summaryRow, more summaryCount) {
+// add adds delta to the count of row. If row is new and the table has no room for it, delta is added
+// to the overflow row for successes or to that for failures.
+func (t *summaryTable) add(row summaryRow, delta summaryCount) {
 	if t.rows == nil {
 		t.rows = make(map[summaryRow]summaryCount)
 	}
-	sum, known := t.rows[row]
+	total, exists := t.rows[row]
 	failed := row.errorCode != ""
 	switch {
-	case known:
+	case exists:
 	case failed && t.failureRows >= maxFailureRows, !failed && len(t.rows)-t.failureRows >= maxSuccessRows:
 		row = summaryRow{overflow: true}
 		if failed {
 			row.errorCode = codeSeveralErrors
 		}
-		sum, known = t.rows[row]
+		total, exists = t.rows[row]
 	}
-	if !known {
-		sum.firstMillis = more.firstMillis
+
+	if !exists {
+		total.firstMillis = delta.firstMillis
 		if failed {
 			t.failureRows++
 		}
 	}
-	sum.count += more.count
-	sum.firstMillis, sum.lastMillis = min(sum.firstMillis, more.firstMillis), max(sum.lastMillis, more.lastMillis)
-	t.rows[row] = sum
+	total.count += delta.count
+	total.firstMillis, total.lastMillis = min(total.firstMillis, delta.firstMillis), max(total.lastMillis, delta.lastMillis)
+	t.rows[row] = total
 }
 
-// codeSeveralErrors is the outcome in the row "others" of failed uses, which may have failed for
-// different reasons.
+// codeSeveralErrors is the error code of the overflow row for failures, whose causes may differ.
 const codeSeveralErrors api.Code = "several"
 
-// Record counts one use that ended here. via is the member that forwarded it, or nil.
-func (l *operationLog) Record(ctx context.Context, caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) {
-	l.add(ctx, l.newRow(caller, via, key, version, verb, err), 1)
+// Record counts one operation whose outcome this node decided. forwardedBy is the member that
+// forwarded the operation, or nil. opErr is nil if the operation succeeded.
+func (l *operationLog) Record(ctx context.Context, caller local.Caller, forwardedBy *fsm.Member, key string,
+	version uint64, verb fsm.Verbs, opErr error) {
+	l.add(ctx, l.newRow(caller, forwardedBy, key, version, verb, opErr), 1)
 }
 
-func (l *operationLog) newRow(caller local.Caller, via *fsm.Member, key string, version uint64, verb fsm.Verbs, err error) summaryRow {
-	row := summaryRow{callerKind: caller.Kind, fingerprint: caller.Fingerprint, callerName: caller.Name, key: key, version: version, verb: verb}
-	if via != nil && via.Fingerprint != caller.Fingerprint {
-		row.forwardedBy = via.Name
+// newRow returns the row in which an operation is counted. See [operationLog.Record].
+func (l *operationLog) newRow(caller local.Caller, forwardedBy *fsm.Member, key string,
+	version uint64, verb fsm.Verbs, opErr error) summaryRow {
+	row := summaryRow{
+		callerKind:  caller.Kind,
+		fingerprint: caller.Fingerprint,
+		callerName:  caller.Name,
+		key:         key,
+		version:     version,
+		verb:        verb,
 	}
-	if err != nil {
-		row.errorCode = l.errorCode(err)
+	if forwardedBy != nil && forwardedBy.Fingerprint != caller.Fingerprint {
+		row.forwardedBy = forwardedBy.Name
+	}
+	if opErr != nil {
+		row.errorCode = l.errorCode(opErr)
 		if key != "" && fsm.ValidateKeyName(key) != nil {
-			row.key, row.version = "(not a name)", 0 // do not log the caller's own text
+			row.key, row.version = "(not a name)", 0 // do not log arbitrary text from the caller
 		}
 	}
 	return row
 }
 
-func (l *operationLog) add(ctx context.Context, row summaryRow, uses int) {
+// add counts the given number of operations in row. It does nothing if the logger would discard the
+// summary. At debug level, it also logs each operation immediately.
+func (l *operationLog) add(ctx context.Context, row summaryRow, count int) {
 	logger := l.node.Logger()
 	if !logger.Enabled(ctx, slog.LevelInfo) {
 		return
 	}
 	now := l.node.Now().UnixMilli()
 	if logger.Enabled(ctx, slog.LevelDebug) {
-		for range uses {
+		for range count {
 			logger.LogAttrs(ctx, slog.LevelDebug, "key use", row.logAttrs()...)
 		}
 	}
-	more := summaryCount{uint64(uses), now, now}
+
+	delta := summaryCount{uint64(count), now, now}
 	shard := &l.shards[rand.Uint32N(operationLogShards)]
 	shard.mu.Lock()
-	ended := shard.closed
-	if !ended {
-		shard.table.add(row, more)
+	closed := shard.closed
+	if !closed {
+		shard.table.add(row, delta)
 	}
 	shard.mu.Unlock()
-	if ended {
-		l.writeRow(row, more)
+	if closed {
+		l.writeRow(row, delta)
 	}
 }
 
-// flushLoop writes summaries as long as the node runs. It calls also each time.
-func (l *operationLog) flushLoop(ctx context.Context, also func()) {
+// flushLoop writes a summary and then calls afterFlush, every [summaryInterval] until ctx is done.
+func (l *operationLog) flushLoop(ctx context.Context, afterFlush func()) {
 	ticker := time.NewTicker(summaryInterval)
 	defer ticker.Stop()
 	for {
@@ -150,42 +169,49 @@ func (l *operationLog) flushLoop(ctx context.Context, also func()) {
 		case <-ctx.Done():
 			return
 		case <-ticker.C:
-			l.Flush(false)
-			also()
+			l.Flush(false) // not the final summary
+			afterFlush()
 		}
 	}
 }
 
-// Flush writes what was counted since the last time, one line for each row. If end is set,
-// later uses are written one by one as they are counted.
-func (l *operationLog) Flush(end bool) {
-	var sum summaryTable
+// Flush writes the counts since the last summary and resets them. It writes one line for each row, in
+// order of first occurrence. If final is true, as at shutdown, any later operations are written
+// immediately instead of being counted.
+func (l *operationLog) Flush(final bool) {
+	var merged summaryTable
 	for i := range l.shards {
 		shard := &l.shards[i]
 		shard.mu.Lock()
-		part := shard.table
-		shard.table, shard.closed = summaryTable{}, shard.closed || end
+		table := shard.table
+		shard.table, shard.closed = summaryTable{}, shard.closed || final
 		shard.mu.Unlock()
-		for row, count := range part.rows {
-			sum.add(row, count)
+		for row, count := range table.rows {
+			merged.add(row, count)
 		}
 	}
-	rows := make([]summaryRow, 0, len(sum.rows))
-	for row := range sum.rows {
+
+	rows := make([]summaryRow, 0, len(merged.rows))
+	for row := range merged.rows {
 		rows = append(rows, row)
 	}
-	slices.SortFunc(rows, func(a, b summaryRow) int { return int(sum.rows[a].firstMillis - sum.rows[b].firstMillis) })
+	slices.SortFunc(rows, func(a, b summaryRow) int {
+		return int(merged.rows[a].firstMillis - merged.rows[b].firstMillis)
+	})
 	for _, row := range rows {
-		l.writeRow(row, sum.rows[row])
+		l.writeRow(row, merged.rows[row])
 	}
 }
 
+// writeRow logs one line of a summary.
 func (l *operationLog) writeRow(row summaryRow, c summaryCount) {
 	l.node.Logger().LogAttrs(context.Background(), slog.LevelInfo, "key uses", append(row.logAttrs(),
-		slog.Uint64("count", c.count), slog.Time("first", time.UnixMilli(c.firstMillis).UTC()), slog.Time("last", time.UnixMilli(c.lastMillis).UTC()))...)
+		slog.Uint64("count", c.count),
+		slog.Time("first", time.UnixMilli(c.firstMillis).UTC()),
+		slog.Time("last", time.UnixMilli(c.lastMillis).UTC()))...)
 }
 
-// logAttrs returns the row as the log shows it.
+// logAttrs returns the attributes with which the row is logged.
 func (r summaryRow) logAttrs() []slog.Attr {
 	outcome := string(r.errorCode)
 	if r.errorCode == "" {
@@ -194,31 +220,36 @@ func (r summaryRow) logAttrs() []slog.Attr {
 	if r.overflow {
 		return []slog.Attr{slog.String("caller", "others"), slog.String("outcome", outcome)}
 	}
-	all := []slog.Attr{slog.String("caller", r.callerKind.String())}
+
+	attrs := []slog.Attr{slog.String("caller", r.callerKind.String())}
 	if r.callerName != "" && r.callerKind != local.CallerSocket {
-		all = append(all, slog.String("name", r.callerName))
+		attrs = append(attrs, slog.String("name", r.callerName))
 	}
 	if r.fingerprint != (dkek.Fingerprint{}) {
-		all = append(all, slog.String("fingerprint", r.fingerprint.String()))
+		attrs = append(attrs, slog.String("fingerprint", r.fingerprint.String()))
 	}
 	if r.forwardedBy != "" {
-		all = append(all, slog.String("via", r.forwardedBy))
+		attrs = append(attrs, slog.String("via", r.forwardedBy))
 	}
 	if key := r.key; key != "" {
 		if r.version != 0 {
 			key = FormatVersionRef(key, uint32(r.version))
 		}
-		all = append(all, slog.String("key", key))
+		attrs = append(attrs, slog.String("key", key))
 	}
-	return append(all, slog.String("verb", r.verb.String()), slog.String("outcome", outcome))
+	return append(attrs, slog.String("verb", r.verb.String()), slog.String("outcome", outcome))
 }
 
-// isFinalResponse reports whether the member that forwarded a use asks no other node after this answer.
-// Then the use ended here, and is logged here. So is errNotForwardable, although the member then asks the next node.
-func isFinalResponse(answer ForwardResponse, err error) bool {
-	var refused *fsm.Error
-	if answer.InputError == inputErrorTooLarge {
-		return false // another kind of device may take more
+// isFinalResponse reports whether this node's response to a forwarded operation decides its outcome,
+// so that the forwarding member tries no other node. To avoid counting an operation twice, this node
+// logs it only in that case.
+//
+// [errNotForwardable] counts as final although the member then tries another node. Otherwise a member
+// that lies about its caller might leave no trace.
+func isFinalResponse(resp ForwardResponse, err error) bool {
+	var stateErr *fsm.Error
+	if resp.InputError == inputErrorTooLarge {
+		return false // another kind of device may accept the input
 	}
-	return err == nil || answer.InputError != "" || errors.As(err, &refused) || errors.Is(err, local.ErrForbidden)
+	return err == nil || resp.InputError != "" || errors.As(err, &stateErr) || errors.Is(err, local.ErrForbidden)
 }

@@ -17,8 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// MaxInputLen returns the length in bytes of the longest input of one use. A device may accept
-// less. All that was encrypted can be decrypted.
+// MaxInputLen returns the maximum length in bytes of the input of an operation. A particular device
+// may accept less. The limit is higher for decryption, to allow for the nonce and tag that encryption
+// adds to the longest message.
 func MaxInputLen(verb fsm.Verbs) int {
 	if verb == fsm.Decrypt {
 		return api.MaxCiphertext
@@ -26,146 +27,164 @@ func MaxInputLen(verb fsm.Verbs) int {
 	return api.MaxMessage
 }
 
-// isLegacyHash reports whether a hash needs the key's legacy permission. A signature without a hash
-// needs it too: under PKCS #1 v1.5 the caller could then sign anything, for example MD5 with
-// SHA-1.
+// isLegacyHash reports whether hash may be used only with a key that has the legacy permission
+// ([fsm.Key.Legacy]). That includes 0, meaning no hash: with PKCS #1 v1.5, the caller could then sign
+// arbitrary bytes, such as an MD5 and a SHA-1 digest.
 func isLegacyHash(hash crypto.Hash) bool {
 	return hash == 0 || hash == crypto.MD5 || hash == crypto.SHA1 || hash == crypto.MD5SHA1
 }
 
-// ValidateSize refuses a use whose input or additional data is too long for any key.
-func (u *Operation) ValidateSize() error {
-	if limit := MaxInputLen(u.Verb); len(u.Input) > limit {
+// ValidateSize returns an error if op's input or additional data exceeds the limit for all keys.
+func (op *Operation) ValidateSize() error {
+	if limit := MaxInputLen(op.Verb); len(op.Input) > limit {
 		return local.BadRequest("input longer than %d bytes", limit)
 	}
-	if len(u.Additional) > api.MaxMessage {
+	if len(op.Additional) > api.MaxMessage {
 		return local.BadRequest("additional data longer than %d bytes", api.MaxMessage)
 	}
 	return nil
 }
 
-// normalise fills in a use's defaults, and refuses what the key's type cannot do or
-// its permissions do not cover.
-func (u *Operation) normalise(key *fsm.Key) error {
-	if err := u.ValidateSize(); err != nil {
+// normalise validates op for the given key, and fills in the default hash and scheme. It rejects what
+// the key's type does not support, and weak hashes unless the key has the legacy permission.
+func (op *Operation) normalise(key *fsm.Key) error {
+	if err := op.ValidateSize(); err != nil {
 		return err
 	}
-	if u.Verb&fsm.SupportedVerbs(key.Type) != u.Verb || u.Verb&(u.Verb-1) != 0 || u.Verb == 0 {
-		return local.BadRequest("a key of type %s cannot %s: it can %s", key.Type, u.Verb, fsm.SupportedVerbs(key.Type))
+	// op.Verb is a bit set, which must consist of exactly one supported verb.
+	if op.Verb&fsm.SupportedVerbs(key.Type) != op.Verb || op.Verb&(op.Verb-1) != 0 || op.Verb == 0 {
+		return local.BadRequest("a key of type %s cannot %s: it can %s", key.Type, op.Verb, fsm.SupportedVerbs(key.Type))
 	}
+
 	var err error
-	switch u.Verb {
+	switch op.Verb {
 	case fsm.Sign, fsm.Verify:
-		err = u.normaliseSignature(key)
+		err = op.normaliseSignature(key)
 	case fsm.Encrypt, fsm.Decrypt:
-		err = u.normaliseEncryption(key)
+		err = op.normaliseEncryption(key)
 	case fsm.MAC:
-		err = u.normaliseMAC(key)
+		err = op.normaliseMAC(key)
 	case fsm.Derive:
-		if u.Hash != 0 || u.Scheme != "" {
-			return local.BadRequest("%s takes no hash and no scheme", u.Verb)
+		if op.Hash != 0 || op.Scheme != "" {
+			return local.BadRequest("%s takes no hash and no scheme", op.Verb)
 		}
-		u.normalisePeerKey(key)
+		op.normalisePeerKey(key)
 	}
 	if err != nil {
 		return err
 	}
-	if u.Hash != 0 && !u.Hash.Available() {
+
+	if op.Hash != 0 && !op.Hash.Available() {
 		return local.BadRequest("unknown hash")
 	}
 	family := key.Type.Family()
-	wantsHash := family == hsm.FamilyRSA || family == hsm.FamilyEC && u.Verb != fsm.Derive
-	if wantsHash && !(u.Verb == fsm.Decrypt && u.Scheme == hsm.PKCS1v15) && isLegacyHash(u.Hash) && !key.Legacy {
-		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("SHA-1, MD5 and unnamed digests need the legacy permission, which key %s lacks", key.Name)}
+	usesHash := family == hsm.FamilyRSA || family == hsm.FamilyEC && op.Verb != fsm.Derive
+	if usesHash && !(op.Verb == fsm.Decrypt && op.Scheme == hsm.PKCS1v15) && isLegacyHash(op.Hash) && !key.Legacy {
+		return &fsm.Error{
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf("SHA-1, MD5 and unnamed digests need the legacy permission, which key %s lacks",
+				key.Name),
+		}
 	}
 	return nil
 }
 
-// normalisePeerKey gives the peer's key its standard form, which approvers are shown and every member reads.
-// The device refuses a key that is damaged.
-func (u *Operation) normalisePeerKey(key *fsm.Key) {
-	u.Input = publickey.Standard(u.Input)
-	if peer, err := publickey.ParsePoint(keytype.Named(key.Type).Curve, u.Input); err == nil {
+// normalisePeerKey converts the input of a key agreement, the peer's public key, to its standard
+// encoding with an uncompressed point. That is the form that approvers are shown and that every member
+// can parse. An invalid key is left as it is, for the device to reject.
+func (op *Operation) normalisePeerKey(key *fsm.Key) {
+	// The input is either a SubjectPublicKeyInfo, which Standard converts, or a bare point.
+	op.Input = publickey.Standard(op.Input)
+	if peer, err := publickey.ParsePoint(keytype.Named(key.Type).Curve, op.Input); err == nil {
 		if point, err := peer.Bytes(); err == nil {
-			u.Input = point
+			op.Input = point
 		}
 	}
 }
 
-// normaliseMAC leaves a hash in the use if, and only if, the key is an HMAC key.
-func (u *Operation) normaliseMAC(key *fsm.Key) error {
-	own := keytype.Named(key.Type).Hash
-	u.Hash = cmp.Or(u.Hash, own)
+// normaliseMAC validates the parameters of a MAC. On success, op.Hash is set for an HMAC key, by
+// default to the hash of the key's type, and is 0 for an AES key.
+func (op *Operation) normaliseMAC(key *fsm.Key) error {
+	keyHash := keytype.Named(key.Type).Hash // 0 for an AES key
+	op.Hash = cmp.Or(op.Hash, keyHash)
 	switch {
-	case own == 0 && (u.Hash != 0 || u.Scheme != ""):
+	case keyHash == 0 && (op.Hash != 0 || op.Scheme != ""):
 		return local.BadRequest("the mac of an AES key is its CMAC, which takes no hash and no scheme")
-	case own != 0 && (!keytype.IsHMACHash(u.Hash) || u.Scheme != ""):
+	case keyHash != 0 && (!keytype.IsHMACHash(op.Hash) || op.Scheme != ""):
 		return local.BadRequest("an HMAC key takes sha256, sha384 or sha512, and no scheme")
 	}
 	return nil
 }
 
-func (u *Operation) normaliseSignature(key *fsm.Key) error {
-	standard := device.DefaultScheme(key.Type)
-	u.Scheme = cmp.Or(u.Scheme, standard)
+// normaliseSignature sets the default scheme for signing or verifying, and checks that the scheme, the
+// hash and the length of the digest suit the key.
+func (op *Operation) normaliseSignature(key *fsm.Key) error {
+	defaultScheme := device.DefaultScheme(key.Type)
+	op.Scheme = cmp.Or(op.Scheme, defaultScheme)
 	switch key.Type.Family() {
 	case hsm.FamilyEd25519, hsm.FamilyMLDSA:
-		if u.Scheme != standard || u.Hash != 0 {
+		if op.Scheme != defaultScheme || op.Hash != 0 {
 			return local.BadRequest("a key of type %s signs the message itself: no hash", key.Type)
 		}
 		return nil
 	case hsm.FamilyEC:
-		if u.Scheme != hsm.ECDSA || u.Hash == 0 {
+		if op.Scheme != hsm.ECDSA || op.Hash == 0 {
 			return local.BadRequest("an ECDSA key signs a digest: name its hash")
 		}
-	default:
-		if u.Scheme != hsm.PKCS1v15 && u.Scheme != hsm.PSS || u.Scheme == hsm.PSS && u.Hash == 0 {
+	default: // RSA
+		if op.Scheme != hsm.PKCS1v15 && op.Scheme != hsm.PSS || op.Scheme == hsm.PSS && op.Hash == 0 {
 			return local.BadRequest("an RSA key signs with scheme pkcs1v15, or pss and a hash")
 		}
 	}
-	if u.Hash != 0 && u.Hash.Available() && len(u.Input) != u.Hash.Size() {
-		return local.BadRequest("a digest of %v has %d bytes, not %d", u.Hash, u.Hash.Size(), len(u.Input))
+
+	// An unavailable hash is rejected by normalise. Its Size method could panic.
+	if op.Hash != 0 && op.Hash.Available() && len(op.Input) != op.Hash.Size() {
+		return local.BadRequest("a digest of %v has %d bytes, not %d", op.Hash, op.Hash.Size(), len(op.Input))
 	}
 	return nil
 }
 
-func (u *Operation) normaliseEncryption(key *fsm.Key) error {
+// normaliseEncryption validates the parameters for encrypting or decrypting. An AES key uses GCM. An
+// RSA key defaults to OAEP with SHA-256, and supports PKCS #1 v1.5 only for decryption.
+func (op *Operation) normaliseEncryption(key *fsm.Key) error {
 	if key.Type.Symmetric() {
-		if u.Hash != 0 || u.Scheme != "" {
+		if op.Hash != 0 || op.Scheme != "" {
 			return local.BadRequest("AES-GCM takes no hash and no scheme")
 		}
 		return nil
 	}
-	if u.Scheme == "" {
-		u.Scheme = hsm.OAEP
+
+	if op.Scheme == "" {
+		op.Scheme = hsm.OAEP
 	}
 	switch {
-	case u.Scheme == hsm.OAEP && u.Hash == 0:
-		u.Hash = crypto.SHA256
-	case u.Scheme == hsm.PKCS1v15 && u.Verb == fsm.Decrypt && u.Hash == 0 && len(u.Additional) == 0:
-	case u.Scheme != hsm.OAEP:
+	case op.Scheme == hsm.OAEP && op.Hash == 0:
+		op.Hash = crypto.SHA256
+	case op.Scheme == hsm.PKCS1v15 && op.Verb == fsm.Decrypt && op.Hash == 0 && len(op.Additional) == 0:
+	case op.Scheme != hsm.OAEP:
 		return local.BadRequest("an RSA key encrypts with scheme oaep; it also decrypts pkcs1v15, without a hash or label")
 	}
 	return nil
 }
 
-// performWithPublicKey does what needs no device: checking a signature and encrypting to a
-// public key. done is false for everything else.
-func (u *Operation) performWithPublicKey(public crypto.PublicKey) (used OperationResult, done bool, err error) {
+// performWithPublicKey performs op if it needs no device, that is, if it verifies a signature or
+// encrypts to a public key. For any other operation, handled is false. op must have been normalised.
+func (op *Operation) performWithPublicKey(public crypto.PublicKey) (result OperationResult, handled bool, err error) {
 	switch {
-	case u.Verb == fsm.Verify:
-		used.Valid = signature.Verify(public, u.Input, u.Signature, u.Hash, u.Scheme == hsm.PSS)
-		return used, true, nil
-	case u.Verb == fsm.Encrypt && public != nil:
+	case op.Verb == fsm.Verify:
+		result.Valid = signature.Verify(public, op.Input, op.Signature, op.Hash, op.Scheme == hsm.PSS)
+		return result, true, nil
+	case op.Verb == fsm.Encrypt && public != nil:
 		key, ok := public.(*rsa.PublicKey)
 		if !ok {
-			return used, true, local.BadRequest("only RSA public keys encrypt")
+			return result, true, local.BadRequest("only RSA public keys encrypt")
 		}
-		if most := key.Size() - 2*u.Hash.Size() - 2; len(u.Input) > most {
-			return used, true, local.BadRequest("the key encrypts %d bytes at most, not %d", most, len(u.Input))
+		// This is the maximum message length of OAEP (RFC 8017, section 7.1.1).
+		if maxLen := key.Size() - 2*op.Hash.Size() - 2; len(op.Input) > maxLen {
+			return result, true, local.BadRequest("the key encrypts %d bytes at most, not %d", maxLen, len(op.Input))
 		}
-		used.Output, err = rsa.EncryptOAEP(u.Hash.New(), rand.Reader, key, u.Input, u.Additional)
-		return used, true, err
+		result.Output, err = rsa.EncryptOAEP(op.Hash.New(), rand.Reader, key, op.Input, op.Additional)
+		return result, true, err
 	}
-	return used, false, nil
+	return result, false, nil
 }

@@ -19,145 +19,176 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// Several members of a cluster usually have a device that can perform a given key operation. This
+// file routes the operation to the device that is expected to complete it first.
+//
+// Devices are compared by cost, an estimated duration that penalises a device with other work (see
+// [balance.Load.Cost]). The cheapest device is tried first. If it fails, or its node declines because
+// it is busier than was known, the next one is tried. If it is merely slow, the next one is tried in
+// parallel (a hedged request), and the first success is returned.
+
 const (
-	// MinHedgeDelay is the time within which a healthy node answers over a healthy link. After that, or
-	// after twice the time that a use is expected to take, the next node is asked as well.
+	// MinHedgeDelay is the minimum time for which a node waits for a device before it also tries the
+	// next one. A healthy node responds within this time over a healthy link. The actual delay is
+	// longer if the operation is expected to be slow.
 	MinHedgeDelay = balance.Soon
-	// maxForwardAttempts is how many nodes may fail to do a use, and how many may refuse it because they have
-	// more to do than was known.
+	// maxForwardAttempts limits the attempts for one operation in two ways. After this many failures,
+	// no further peer is tried. After this many busy responses, peers may no longer decline.
 	maxForwardAttempts = 4
-	// minForwardGain is how much sooner another device must be expected to end, so that a use is passed on.
+	// minForwardGain is the least saving in cost for which an operation is worth forwarding.
 	minForwardGain = time.Millisecond
-	// keyGenerationEstimate is how long a device may take to make an RSA key. Most do nothing else meanwhile.
+	// keyGenerationEstimate is how long a device may take to generate an RSA key. Most devices do
+	// nothing else in that time.
 	keyGenerationEstimate = time.Minute
 )
 
-// routeTarget is a device that can do a use.
+// A routeTarget is a device to which an operation can be routed.
 type routeTarget struct {
-	member  *fsm.Member // nil: this node's own device
-	work    balance.Work
-	tried   bool
-	wasBusy bool // once: it had more to do than other devices
-	// expectedDuration is how long the device was expected to take when it was asked.
-	expectedDuration time.Duration
+	member           *fsm.Member   // the device's owner; nil for this node's own device
+	work             balance.Work  // the kind of work that the operation is for this device
+	tried            bool          // an attempt was started; reset if the member declines it
+	wasBusy          bool          // the member has declined once, and may not decline again
+	expectedDuration time.Duration // the estimate made when the last attempt started
 }
 
-// operationRouter brings one use to the device that is expected to end it first.
+// An operationRouter holds the state of one call to [Keys.routeToFastest].
 type operationRouter struct {
-	keys          *Keys
-	auth          *authorisedOp
-	op            Operation
-	baseResult    OperationResult // as allowed here
-	request       ForwardRequest
-	publicKey     crypto.PublicKey
-	targets       []*routeTarget
-	attempts      int
-	inFlight      int // calls without a result yet
-	failures      int
-	busyResponses int
+	keys       *Keys
+	auth       *authorisedOp
+	op         Operation
+	baseResult OperationResult  // from the authorisation; a local attempt adds the output
+	request    ForwardRequest   // op in the form that is sent to peers
+	publicKey  crypto.PublicKey // for verifying the signatures that peers return
+	targets    []*routeTarget
+
+	attempts      int // attempts started
+	inFlight      int // attempts without an outcome yet
+	failures      int // attempts that failed
+	busyResponses int // attempts that a peer declined
 }
 
-// attemptOutcome is what one device answered.
+// An attemptOutcome is the outcome of trying one device.
 type attemptOutcome struct {
 	target  *routeTarget
 	result  OperationResult
 	err     error
 	elapsed time.Duration
-	final   bool // no other device would answer anything else
-	busy    bool
+	final   bool // there is no point in trying another device
+	busy    bool // the peer declined the operation; err is nil
 }
 
-// routeToFastest does a use in the device that is expected to end it first: this node's or another one's.
-// If a device is late or fails, the next one is asked. failure is why this node's device could not do
-// it; nil if it was not tried. It is also the answer if the input was too large for every device.
-// OperationResult.Node is the node whose answer is final, even if it refused.
-func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, a *authorisedOp, use Operation, used OperationResult, failure error) (OperationResult, error) {
-	s := &operationRouter{keys: k, auth: a, op: use.cloneInputs(), baseResult: used}
-	if err := s.prepareTargets(caller, failure); err != nil {
-		return s.emptyResult(), err
+// routeToFastest performs op in the device that is expected to complete it first, and falls back to
+// other devices if that one is slow or fails. baseResult is the result of the authorisation.
+//
+// If the caller has already tried this node's device, localErr is the error from that attempt, and
+// only peers are tried. Otherwise localErr is nil.
+//
+// The result's Node is the node whose response was final, even if that was an error. If every attempt
+// fails, the error wraps [local.ErrNotHere] and the error of each attempt. However, if the input was
+// too large for every device that was tried, it is just the local device's error.
+func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
+	baseResult OperationResult, localErr error) (OperationResult, error) {
+	r := &operationRouter{keys: k, auth: auth, op: op.cloneInputs(), baseResult: baseResult}
+	if err := r.prepareTargets(caller, localErr); err != nil {
+		return r.emptyResult(), err
 	}
-	tooLarge, failed := errors.Is(failure, hsm.ErrTooLarge) || failure == nil, []error(nil)
-	for o := range runHedged(ctx, s.nextCall) {
-		s.inFlight--
+
+	allTooLarge, peerErrs := errors.Is(localErr, hsm.ErrTooLarge) || localErr == nil, []error(nil)
+	for outcome := range runHedged(ctx, r.nextCall) {
+		r.inFlight--
 		switch {
-		case o.err == nil && !o.busy, o.final, ctx.Err() != nil:
-			if o.err == nil {
-				k.latencyDeviation.Add(o.elapsed - o.target.expectedDuration)
+		case outcome.err == nil && !outcome.busy, outcome.final, ctx.Err() != nil:
+			if outcome.err == nil {
+				k.latencyDeviation.Add(outcome.elapsed - outcome.target.expectedDuration)
 			}
-			return o.result, o.err
-		case o.busy:
-			o.target.tried, o.target.wasBusy = false, true
-			s.busyResponses++
+			return outcome.result, outcome.err
+		case outcome.busy:
+			// The peer remains a candidate, now with the load that it has just reported.
+			outcome.target.tried, outcome.target.wasBusy = false, true
+			r.busyResponses++
 			continue
 		}
-		s.failures++
-		tooLarge = tooLarge && errors.Is(o.err, hsm.ErrTooLarge)
-		if o.target.member == nil {
-			failure = o.err
+
+		r.failures++
+		allTooLarge = allTooLarge && errors.Is(outcome.err, hsm.ErrTooLarge)
+		if outcome.target.member == nil {
+			localErr = outcome.err
 			continue
 		}
-		failed = append(failed, fmt.Errorf("node %s: %w", o.target.member.Name, o.err))
+		peerErrs = append(peerErrs, fmt.Errorf("node %s: %w", outcome.target.member.Name, outcome.err))
 	}
-	if tooLarge && failure != nil {
-		return s.emptyResult(), failure
+
+	if allTooLarge && localErr != nil {
+		return r.emptyResult(), localErr
 	}
-	return s.emptyResult(), errors.Join(append([]error{fmt.Errorf("%w: here: %w", local.ErrNotHere, failure)}, failed...)...)
+	return r.emptyResult(), errors.Join(append([]error{fmt.Errorf("%w: here: %w", local.ErrNotHere, localErr)}, peerErrs...)...)
 }
 
-// emptyResult is the result if no node's answer is final.
-func (s *operationRouter) emptyResult() OperationResult {
-	return OperationResult{Version: s.baseResult.Version}
+// emptyResult returns a result that has only the key's version number.
+func (r *operationRouter) emptyResult() OperationResult {
+	return OperationResult{Version: r.baseResult.Version}
 }
 
-// prepareTargets finds the devices that can do the use. It returns an error if this node's device has
-// failed, and no other may be asked.
-func (s *operationRouter) prepareTargets(caller local.Caller, failure error) error {
-	k, a := s.keys, s.auth
-	if failure == nil {
-		s.targets = []*routeTarget{{work: a.workFor(s.op.Verb, s.op.Input, k.node.ID())}}
+// prepareTargets sets r.targets to the devices that may be tried, and builds the request for peers.
+// It also starts to poll the load of peers that are being avoided. localErr is as for
+// [Keys.routeToFastest]. If the local device has failed and a restriction of the key or a rekey rules
+// out all peers, prepareTargets returns an error that explains this.
+func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) error {
+	k, auth := r.keys, r.auth
+	if localErr == nil {
+		r.targets = []*routeTarget{{work: auth.workFor(r.op.Verb, r.op.Input, k.node.ID())}}
 	}
-	if caller.Kind != local.CallerSelf && isRestrictedToClients(a.key) {
+
+	// Peers would reject the operation, because they cannot verify who the caller is.
+	if caller.Kind != local.CallerSelf && isRestrictedToClients(auth.key) {
 		switch {
-		case failure == nil:
-			if a.trace != nil {
-				a.trace.QueuedUnforwardable = k.localDeviceLoad(s.targets[0].work).Wait > 0
+		case localErr == nil:
+			if auth.trace != nil {
+				auth.trace.QueuedUnforwardable = k.localDeviceLoad(r.targets[0].work).Wait > 0
 			}
 			return nil
-		case errors.Is(failure, hsm.ErrTooLarge):
+		case errors.Is(localErr, hsm.ErrTooLarge):
 			return fmt.Errorf("node: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device takes more",
-				failure, a.key.Name)
+				localErr, auth.key.Name)
 		}
 		return fmt.Errorf("%w: here: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device works",
-			local.ErrNotHere, failure, a.key.Name)
+			local.ErrNotHere, localErr, auth.key.Name)
 	}
-	s.request = ForwardRequest{Verb: uint32(s.op.Verb), StateIndex: a.view.Index()}
+
+	r.request = ForwardRequest{Verb: uint32(r.op.Verb), StateIndex: auth.view.Index()}
 	if caller.Kind != local.CallerSelf {
-		s.request.Caller = caller.Fingerprint
+		r.request.Caller = caller.Fingerprint
 	}
-	if s.op.Verb == fsm.Random {
-		s.request.RandomLen = len(s.op.Input)
+	if r.op.Verb == fsm.Random {
+		r.request.RandomLen = len(r.op.Input)
 	} else {
 		var err error
-		if s.publicKey, err = device.VersionPublicKey(a.version); err != nil {
+		if r.publicKey, err = device.VersionPublicKey(auth.version); err != nil {
 			return err
 		}
-		s.request.Key, s.request.Version = a.key.Name, a.version.N
-		s.request.Input, s.request.Additional = s.op.Input, s.op.Additional
-		s.request.Hash, s.request.Scheme = uint64(s.op.Hash), string(s.op.Scheme)
+		r.request.Key, r.request.Version = auth.key.Name, auth.version.N
+		r.request.Input, r.request.Additional = r.op.Input, r.op.Additional
+		r.request.Hash, r.request.Scheme = uint64(r.op.Hash), string(r.op.Scheme)
 	}
-	for _, m := range k.forwardCandidates(a) {
-		s.targets = append(s.targets, &routeTarget{member: m, work: a.workFor(s.op.Verb, s.op.Input, m.ID)})
-		if k.peerLoads.BeginAsking(m.ID) {
-			go k.pollDeviceLoad(m.ID, a.view.Index())
+
+	for _, peer := range k.forwardCandidates(auth) {
+		r.targets = append(r.targets, &routeTarget{member: peer, work: auth.workFor(r.op.Verb, r.op.Input, peer.ID)})
+		// A peer that was slow or busy receives no operations, so only a poll shows that it has
+		// recovered. BeginAsking reports whether such a poll is due.
+		if k.peerLoads.BeginAsking(peer.ID) {
+			go k.pollDeviceLoad(peer.ID, auth.view.Index())
 		}
 	}
-	if s.targets == nil && errors.Is(failure, hsm.ErrUnsupported) && a.isBlockedByRekey() {
-		return fmt.Errorf("%w: here: %w: %w, and the devices that can hold the key cannot load it yet", local.ErrNotHere, failure, device.ErrRekey)
+	if r.targets == nil && errors.Is(localErr, hsm.ErrUnsupported) && auth.isBlockedByRekey() {
+		return fmt.Errorf("%w: here: %w: %w, and the devices that can hold the key cannot load it yet",
+			local.ErrNotHere, localErr, device.ErrRekey)
 	}
 	return nil
 }
 
-// isBlockedByRekey reports whether a device can hold the version, and has the other one of a rekey's two DKEKs.
+// isBlockedByRekey reports whether a rekey is all that prevents some member's device from loading the
+// key version. That is so if the device supports the key, and has either the new or the former DKEK,
+// but the version is not wrapped under the one that the device has.
 func (a *authorisedOp) isBlockedByRekey() bool {
 	proven, ok := a.view.ProvenSharing()
 	return ok && a.key != nil && slices.ContainsFunc(slices.Collect(a.view.Members()), func(m *fsm.Member) bool {
@@ -166,189 +197,221 @@ func (a *authorisedOp) isBlockedByRekey() bool {
 	})
 }
 
-// nextCall returns the call that asks the next device.
-func (s *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
-	k := s.keys
-	best, load, after := s.pickTarget()
-	if best == nil {
+// nextCall picks the next device, marks it as tried, and returns the call that tries it. It returns
+// false if there is currently no device left to try.
+func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
+	k := r.keys
+	target, load, maxCost := r.pickTarget()
+	if target == nil {
 		return hedgedCall[attemptOutcome]{}, false
 	}
-	if route := s.auth.trace; route != nil && route.OnEstimate != nil && s.attempts == 0 {
-		route.OnEstimate(load.Expected())
+	if trace := r.auth.trace; trace != nil && trace.OnEstimate != nil && r.attempts == 0 {
+		trace.OnEstimate(load.Expected())
 	}
-	s.attempts++
-	s.inFlight++
-	best.tried = true
-	best.expectedDuration = load.Expected()
-	a := hedgedCall[attemptOutcome]{hedgeDelay: max(MinHedgeDelay, load.Timeout()) + 4*k.latencyDeviation.Usual()}
-	if best.member == nil {
-		a.run = s.localCall(best)
-		return a, true
+	r.attempts++
+	r.inFlight++
+	target.tried = true
+	target.expectedDuration = load.Expected()
+
+	// On a busy machine, all operations take longer than estimated. Allow for a multiple of the usual
+	// excess, so that they are not all performed twice.
+	call := hedgedCall[attemptOutcome]{hedgeDelay: max(MinHedgeDelay, load.Timeout()) + 4*k.latencyDeviation.Usual()}
+	if target.member == nil {
+		call.run = r.localCall(target)
+		return call, true
 	}
+
+	// Normally the peer may decline if its device costs more than the best alternative.
 	switch {
-	case best.wasBusy || s.busyResponses >= maxForwardAttempts:
-		after = 0 // it is asked to do the use, however long that takes
-	case !load.Known: // if it takes longer than it is waited for, it refuses, and says how long it takes
-		after = min(after, a.hedgeDelay)
+	case target.wasBusy || r.busyResponses >= maxForwardAttempts:
+		maxCost = 0 // the peer must accept the operation, however long it takes
+	case !load.Known:
+		// The peer's speed has not been measured. If it needs longer than the hedge delay, it is better
+		// that it declines and reports its speed than that the operation is performed twice.
+		maxCost = min(maxCost, call.hedgeDelay)
 	}
-	k.peerLoads.Sent(best.member.ID, load.Took)
-	a.run = s.remoteCall(best, after, a.hedgeDelay)
-	return a, true
+	k.peerLoads.Sent(target.member.ID, load.Took)
+	call.run = r.remoteCall(target, maxCost, call.hedgeDelay)
+	return call, true
 }
 
-// pickTarget returns the device that is to be asked next, how much it has to do, and the lowest cost of
-// the remaining ones. While another node is late, that is this node's own device.
-func (s *operationRouter) pickTarget() (best *routeTarget, load balance.Load, after time.Duration) {
-	k, own := s.keys, s.auth.workFor(s.op.Verb, s.op.Input, s.keys.node.ID())
-	here := k.localDeviceLoad(own)
-	fastest := k.peerLoads.Fastest(own, here.Takes)
-	if here.Takes == 0 {
-		here.Takes = fastest
+// pickTarget returns the device to try next and its load, or nil if none is left. It also returns the
+// cost of the runner-up, or 0 if there is none.
+//
+// Normally the cheapest untried device is picked. However, while a slow attempt is in flight, the
+// local device is picked if it is untried, and the runner-up's cost is reported as 0.
+func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load, runnerUpCost time.Duration) {
+	// A device without a recent measurement is assumed to be as fast as the fastest one, so that it
+	// receives work and is measured again. Takes is a device's time for one operation, or 0 if unknown.
+	k, localWork := r.keys, r.auth.workFor(r.op.Verb, r.op.Input, r.keys.node.ID())
+	localLoad := k.localDeviceLoad(localWork)
+	fastest := k.peerLoads.Fastest(localWork, localLoad.Takes)
+	if localLoad.Takes == 0 {
+		localLoad.Takes = fastest
 	}
-	for _, p := range s.targets {
-		if p.tried || p.member != nil && s.failures >= maxForwardAttempts {
+
+	for _, target := range r.targets {
+		if target.tried || target.member != nil && r.failures >= maxForwardAttempts {
 			continue
 		}
-		l := here
-		if p.member != nil {
-			l = k.peerLoads.Load(p.member.ID, p.work, fastest)
-			l.RoundTrip += minForwardGain
-		} else if s.inFlight > 0 {
-			return p, l, 0
+		load := localLoad
+		if target.member != nil {
+			load = k.peerLoads.Load(target.member.ID, target.work, fastest)
+			load.RoundTrip += minForwardGain
+		} else if r.inFlight > 0 {
+			return target, load, 0
 		}
-		switch cost := l.Cost(); {
-		case best == nil || cost+cost/16+minForwardGain < load.Cost(): // a smaller difference is left to chance
-			best, load, after = p, l, load.Cost()
-		case after == 0 || cost < after:
-			after = cost
+		switch cost := load.Cost(); {
+		case best == nil || cost+cost/16+minForwardGain < bestLoad.Cost():
+			best, bestLoad, runnerUpCost = target, load, bestLoad.Cost()
+		case runnerUpCost == 0 || cost < runnerUpCost:
+			runnerUpCost = cost
 		}
 	}
-	return best, load, after
+	return best, bestLoad, runnerUpCost
 }
 
-// localCall returns the call of this node's own device.
-func (s *operationRouter) localCall(p *routeTarget) func(context.Context) attemptOutcome {
+// localCall returns a function that tries this node's own device. The function returns as soon as
+// its context is done, although the device may continue to work on the operation.
+func (r *operationRouter) localCall(target *routeTarget) func(context.Context) attemptOutcome {
 	return func(ctx context.Context) attemptOutcome {
-		ended := make(chan attemptOutcome, 1)
+		done := make(chan attemptOutcome, 1)
 		go func() {
-			o, began := attemptOutcome{target: p, result: s.baseResult}, time.Now()
-			o.err = s.keys.queueAndOperateDetached(ctx, s.auth, &s.op, &o.result)
-			o.elapsed = time.Since(began)
-			o.final = o.err != nil && !canRetryOnOtherDevice(ctx, o.err)
-			ended <- o
+			outcome, start := attemptOutcome{target: target, result: r.baseResult}, time.Now()
+			outcome.err = r.keys.queueAndOperateDetached(ctx, r.auth, &r.op, &outcome.result)
+			outcome.elapsed = time.Since(start)
+			outcome.final = outcome.err != nil && !canRetryOnOtherDevice(ctx, outcome.err)
+			done <- outcome
 		}()
 		select {
-		case o := <-ended:
-			return o
+		case outcome := <-done:
+			return outcome
 		case <-ctx.Done():
-			return attemptOutcome{target: p, result: s.baseResult, err: ctx.Err(), final: true}
+			return attemptOutcome{target: target, result: r.baseResult, err: ctx.Err(), final: true}
 		}
 	}
 }
 
-// remoteCall returns the call of another node's device. The node refuses if its device would cost more than
-// within, unless that is zero.
-func (s *operationRouter) remoteCall(p *routeTarget, within, timeout time.Duration) func(context.Context) attemptOutcome {
+// remoteCall returns a function that forwards the operation to a peer. Unless maxCost is 0, the peer
+// may decline if its device would cost more than that.
+func (r *operationRouter) remoteCall(target *routeTarget,
+	maxCost, hedgeDelay time.Duration) func(context.Context) attemptOutcome {
 	return func(ctx context.Context) attemptOutcome {
-		began := time.Now()
-		answer, busy, err := s.keys.forwardOperation(ctx, p, s.request, within)
-		o := attemptOutcome{target: p, result: s.emptyResult(), err: err, busy: busy, elapsed: time.Since(began)}
-		if err != nil && o.elapsed >= timeout { // perhaps cancelled, because another node was much faster
-			s.keys.peerLoads.Late(p.member.ID, p.work, o.elapsed)
+		start := time.Now()
+		resp, busy, err := r.keys.forwardOperation(ctx, target, r.request, maxCost)
+		outcome := attemptOutcome{
+			target:  target,
+			result:  r.emptyResult(),
+			err:     err,
+			busy:    busy,
+			elapsed: time.Since(start),
 		}
+		if err != nil && outcome.elapsed >= hedgeDelay {
+			// The call failed slowly, or was cancelled because another device won the race. Raise the
+			// peer's estimate, so that later operations avoid it.
+			r.keys.peerLoads.Late(target.member.ID, target.work, outcome.elapsed)
+		}
+
 		if err != nil || busy {
-			var refused *fsm.Error
-			o.final = errors.As(err, &refused) || errors.Is(err, local.ErrForbidden)
+			// A refusal that is based on the peer's state is final. The next peer's state might be out
+			// of date, and still permit what has been revoked.
+			var stateErr *fsm.Error
+			outcome.final = errors.As(err, &stateErr) || errors.Is(err, local.ErrForbidden)
 		} else {
-			o.err, o.final = s.checkResponse(answer)
+			outcome.err, outcome.final = r.checkResponse(resp)
 		}
-		if o.err == nil && !busy {
-			o.result.Output, o.result.Age = answer.Output, time.Duration(answer.StateAgeMillis)*time.Millisecond
-			o.final = true
+		if outcome.err == nil && !busy {
+			outcome.result.Output, outcome.result.Age = resp.Output, time.Duration(resp.StateAgeMillis)*time.Millisecond
+			outcome.final = true
 		}
-		if o.final {
-			o.result.Node = p.member.ID
+		if outcome.final {
+			outcome.result.Node = target.member.ID
 		}
-		return o
+		return outcome
 	}
 }
 
-// checkResponse returns what is wrong with another node's answer, and whether that is final. No other device
-// would do a use that one finds wrong, unless the input is only too large for that device.
-func (s *operationRouter) checkResponse(answer ForwardResponse) (err error, final bool) {
-	if fault, ok := inputErrors[answer.InputError]; ok {
-		return &hsm.Error{Op: s.op.Verb.String(), Device: text.Printable(answer.DeviceSerial), Err: fault}, answer.InputError != inputErrorTooLarge
+// checkResponse returns an error if the peer's device rejected the input, or if the peer returned an
+// invalid signature. The final result reports that every other device would reject the input too.
+func (r *operationRouter) checkResponse(resp ForwardResponse) (err error, final bool) {
+	if inputErr, ok := inputErrors[resp.InputError]; ok {
+		return &hsm.Error{Op: r.op.Verb.String(), Device: text.Printable(resp.DeviceSerial), Err: inputErr}, resp.InputError != inputErrorTooLarge
 	}
-	if s.op.Verb == fsm.Sign && !device.VerifySignature(s.publicKey, s.op.Input, answer.Output, hsm.SignOptions{Scheme: s.op.Scheme, Hash: s.op.Hash}) {
+	if r.op.Verb == fsm.Sign && !device.VerifySignature(r.publicKey, r.op.Input, resp.Output, hsm.SignOptions{Scheme: r.op.Scheme, Hash: r.op.Hash}) {
 		return errors.New("its signature does not verify"), false
 	}
 	return nil, false
 }
 
-// isRestrictedToClients reports whether a key's policy names the clients that may use it. For such a key,
-// a member's word for who asks is not enough: any member could give it.
+// isRestrictedToClients reports whether the policy of key, which may be nil, lists the only clients
+// that may use it. Such a client's operations are not forwarded, because any member could falsely
+// claim to act for that client.
 func isRestrictedToClients(key *fsm.Key) bool { return key != nil && len(key.Policy.Clients) > 0 }
 
-// forwardCandidates returns the other nodes whose devices can do a use, in random order. The state may show
-// that a new device holds a key before it shows the state of that device.
-func (k *Keys) forwardCandidates(a *authorisedOp) []*fsm.Member {
-	proven, ok := a.view.ProvenSharing()
+// forwardCandidates returns the other members whose devices can perform the operation, in random
+// order. It returns nil if the cluster has no DKEK yet.
+func (k *Keys) forwardCandidates(auth *authorisedOp) []*fsm.Member {
+	proven, ok := auth.view.ProvenSharing()
 	if !ok {
 		return nil
 	}
-	var able []*fsm.Member
-	for m := range a.view.Members() {
+	var candidates []*fsm.Member
+	for m := range auth.view.Members() {
+		// The state can show that a new device holds a key before it has the device's own report.
 		switch {
 		case m.ID == k.node.ID():
-		case a.isHeldBy(m.ID), a.key != nil && m.Device.CanLoad(a.key.Type, a.version),
-			a.key == nil && m.Device != nil && (m.Device.KCV == proven.KCV || a.view.IsFormer(m.Device.KCV)):
-			able = append(able, m)
+		case auth.isHeldBy(m.ID), auth.key != nil && m.Device.CanLoad(auth.key.Type, auth.version),
+			auth.key == nil && m.Device != nil && (m.Device.KCV == proven.KCV || auth.view.IsFormer(m.Device.KCV)):
+			candidates = append(candidates, m)
 		}
 	}
-	rand.Shuffle(len(able), func(i, j int) { able[i], able[j] = able[j], able[i] })
-	return able
+	rand.Shuffle(len(candidates), func(i, j int) { candidates[i], candidates[j] = candidates[j], candidates[i] })
+	return candidates
 }
 
-// isHeldBy reports whether a node's device is known to hold the key.
+// isHeldBy reports whether the state records that the given node's device holds the key version.
 func (a *authorisedOp) isHeldBy(id dkek.NodeID) bool {
 	return a.version != nil && slices.Contains(a.view.Coverage(a.version.Key, a.version.N), id)
 }
 
-// workFor returns what a use means for a node's device.
+// workFor classifies the operation for the given node's device. Durations are measured separately for
+// each class.
 func (a *authorisedOp) workFor(verb fsm.Verbs, input []byte, id dkek.NodeID) balance.Work {
-	if a.key == nil {
+	if a.key == nil { // a request for random bytes
 		return balance.Work{Verb: verb}
 	}
-	w := balance.Work{Verb: verb, Type: a.key.Type, Load: !a.isHeldBy(id)}
+	work := balance.Work{Verb: verb, Type: a.key.Type, Load: !a.isHeldBy(id)}
 	if a.key.Type.Symmetric() && verb != fsm.MAC {
-		w.Size = balance.SizeOf(input)
+		// A card's time for AES-GCM grows with the length of the input.
+		work.Size = balance.SizeOf(input)
 	}
-	return w
+	return work
 }
 
-// localDeviceLoad returns how much this node's device has to do.
-func (k *Keys) localDeviceLoad(w balance.Work) balance.Load {
-	l := k.device.Queue().Load(w)
+// localDeviceLoad returns the load of this node's device, and its speed for the given kind of work.
+func (k *Keys) localDeviceLoad(work balance.Work) balance.Load {
+	load := k.device.Queue().Load(work)
 	if k.device.IsGenerating() {
-		l.Wait += keyGenerationEstimate
+		load.Wait += keyGenerationEstimate
 	}
-	return l
+	return load
 }
 
-// parallelism returns how many uses the devices of the cluster do at a time, as seen from this node, or only
-// this node's own device if here is set. A software device does as many as there are processors.
-func (k *Keys) parallelism(here bool) int {
+// parallelism estimates how many operations the cluster's devices can perform at a time. With
+// localOnly, it counts only this node's device. If this node has a software device, which does not
+// forward operations to balance load, the result is the number of usable processors.
+func (k *Keys) parallelism(localOnly bool) int {
 	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)
 	}
-	width := k.device.Queue().Load(balance.Work{}).Width
-	if here {
-		return width
+	total := k.device.Queue().Load(balance.Work{}).Width
+	if localOnly {
+		return total
 	}
 	for m := range k.node.View().Members() {
 		if m.ID != k.node.ID() {
-			width += k.peerLoads.Width(m.ID)
+			total += k.peerLoads.Width(m.ID)
 		}
 	}
-	return width
+	return total
 }
