@@ -98,7 +98,8 @@ func (k *Keys) ruleRequiringApproval(view *fsm.View, key *fsm.Key, version *fsm.
 func (op *Operation) approvalInput() *fsm.UseInput {
 	input := &fsm.UseInput{Digest: slices.Clone(op.Input), Scheme: string(op.Scheme)}
 	if op.Hash != 0 {
-		if input.Hash = api.HashName(op.Hash); input.Hash == "" {
+		input.Hash = api.HashName(op.Hash)
+		if input.Hash == "" { // the API has no name for this hash
 			input.Hash = op.Hash.String()
 		}
 	}
@@ -150,7 +151,8 @@ func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, auth *a
 	if err != nil {
 		return err
 	}
-	if *auth = *current; auth.rule == nil {
+	*auth = *current
+	if auth.rule == nil {
 		return nil
 	}
 	if ceremony == nil {
@@ -162,7 +164,8 @@ func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, auth *a
 	if err != nil {
 		return err
 	}
-	if approved.Use == nil || !approved.Use.Covers(requested) || requested.Material != auth.version.Material.Fingerprint() {
+	covered := approved.Use != nil && approved.Use.Covers(requested)
+	if !covered || requested.Material != auth.version.Material.Fingerprint() {
 		return &fsm.Error{
 			Code:    fsm.NotAllowed,
 			Message: fmt.Sprintf("ceremony %v permits something else", approved.Ceremony),
@@ -210,9 +213,13 @@ func (k *Keys) proposeKeyUsed(ctx context.Context, caller local.Caller, id fsm.C
 // ended or is still pending, it therefore has a quorum confirm the state.
 func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUse) (*fsm.View, *fsm.Ceremony, error) {
 	options := approvalOptionsFrom(ctx)
-	start, hadCeremony, viewConfirmed := time.Now(), false, false
+	start := time.Now()
 	incarnation := k.node.View().Incarnation()
-	var attachedTo fsm.CeremonyID // the last ceremony to which the message to be signed was attached
+	var (
+		hadCeremony   bool           // this call has opened a ceremony, or has waited for one
+		viewConfirmed bool           // this node has caught up with the latest state since the last wait
+		attachedTo    fsm.CeremonyID // the last ceremony to which the message to be signed was attached
+	)
 	membership, err := k.node.Membership()
 	if err != nil {
 		return nil, nil, err
@@ -224,14 +231,16 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 		if view.Incarnation() != incarnation {
 			// The cluster was restored or recovered. That voids the ceremony, and may have removed
 			// the rule from the state. Start over once the rule is back.
-			if err := k.awaitRuleRestored(WithApproval(ctx, ApprovalOptions{Wait: options.Wait - time.Since(start)}), requested.Name); err != nil {
+			waitCtx := WithApproval(ctx, ApprovalOptions{Wait: options.Wait - time.Since(start)})
+			if err := k.awaitRuleRestored(waitCtx, requested.Name); err != nil {
 				return nil, nil, err
 			}
-			incarnation, hadCeremony, viewConfirmed = view.Incarnation(), false, false
+			incarnation = view.Incarnation()
+			hadCeremony, viewConfirmed = false, false
 			continue
 		}
 
-		now := max(view.Time(), k.node.Now().UnixMilli())
+		now := k.currentLogTime(view)
 		ceremony, request := findKeyUseCeremony(view, requested, options.Reason, now)
 		if ceremony != nil && ceremony.Approved == 0 && ceremony.ID != attachedTo {
 			k.storeAndOfferAttachment(ctx, ceremony.ID, options.Attach)
@@ -244,15 +253,13 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 		case k.isRuleRemoved(view, requested.Name):
 			return view, nil, nil
 		case ceremony == nil && hadCeremony:
-			refusalErr = &fsm.Error{
-				Code: fsm.Expired,
-				Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals",
-					requested.Action, requested.Name),
-			}
+			refusalErr = keyUseEndedError(requested)
 		case ceremony == nil:
 			err := k.openKeyUseCeremony(ctx, options, requested)
-			if hadCeremony = !errors.Is(err, errRuleMissing); !hadCeremony {
+			if errors.Is(err, errRuleMissing) {
 				err = k.awaitRuleRestored(WithApproval(ctx, ApprovalOptions{Wait: waitLeft}), requested.Name)
+			} else {
+				hadCeremony = true
 			}
 			if err != nil {
 				return nil, nil, err
@@ -260,15 +267,12 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 			viewConfirmed = true // the calls above have read the latest state
 			continue
 		case ceremony.Outcome == fsm.OutcomeDenied:
-			refusalErr = &api.Error{
-				Code:    api.CodeNotAllowed,
-				Message: fmt.Sprintf("ceremony %v was denied %s", ceremony.ID, ceremony.Detail),
-				Hint:    "to ask again before it has expired, give another reason",
-			}
+			refusalErr = keyUseDeniedError(ceremony)
 		case ceremony.Approved != 0:
 			return view, ceremony, nil
 		case waitLeft <= 0:
-			refusalErr = k.approvalPendingError(view, ceremony, request, time.Duration(ceremony.Expires-now)*time.Millisecond)
+			expiresIn := time.Duration(ceremony.Expires-now) * time.Millisecond
+			refusalErr = k.approvalPendingError(view, ceremony, request, expiresIn)
 		}
 
 		if refusalErr != nil {
@@ -277,7 +281,8 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 			}
 			// Catch up with the latest state and decide again.
 			_, err := k.node.BatchedLatestView(ctx)
-			if viewConfirmed = err == nil; errors.Is(err, replog.ErrHostRestored) && waitLeft > 0 {
+			viewConfirmed = err == nil
+			if errors.Is(err, replog.ErrHostRestored) && waitLeft > 0 {
 				// The host program was restored from a backup. The restored state appears just before
 				// the new incarnation does, so wait for the next change instead of failing.
 				err = k.awaitStateChange(ctx, changed, waitLeft)
@@ -289,7 +294,7 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 		}
 
 		// The ceremony is pending. Wait until the state changes, the caller's wait is over, or the
-		// ceremony has expired, which it has one millisecond after ceremony.Expires.
+		// ceremony expires. It is still valid at ceremony.Expires, hence the extra millisecond.
 		hadCeremony, viewConfirmed = true, false
 		expiresIn := time.Duration(ceremony.Expires-now) * time.Millisecond
 		if err := k.awaitStateChange(ctx, changed, min(waitLeft, expiresIn+time.Millisecond)); err != nil {
@@ -331,53 +336,72 @@ func (k *Keys) isRuleRemoved(view *fsm.View, name string) bool {
 }
 
 // findKeyUseCeremony returns the ceremony that decides the requested action, and its decoded
-// request. It returns nil if there is none. In order of preference, the ceremony is one that
+// request. It returns nil if there is none. If several match, it returns the one with the highest
+// [keyUseRank], and among equals the oldest.
 //
-//  1. has already recorded the requested input,
-//  2. is approved for exactly this action,
-//  3. is approved for a set of inputs that covers this one,
-//  4. awaits approvals for exactly this action, or
-//  5. denied exactly this action when it was requested with the same reason.
-//
-// Among equals, the oldest wins. A ceremony is ignored if it has expired at now (in Unix
-// milliseconds), or was opened under another rule, operator set or incarnation.
+// A ceremony is ignored if it has expired at now (in Unix milliseconds), or was opened under another
+// rule, operator set or incarnation.
 func findKeyUseCeremony(view *fsm.View, requested *fsm.KeyUse, reason string,
 	now int64) (best *fsm.Ceremony, bestRequest *fsm.CeremonyRequest) {
 	cluster, _ := view.Cluster()
-	rule, bestRank := view.Rule(requested.Name).Ref(), 0
+	rule := view.Rule(requested.Name).Ref()
 	candidates := slices.AppendSeq(slices.Collect(view.OpenCeremonies()), view.DeniedUses())
 	if requested.Input != nil {
 		candidates = slices.AppendSeq(candidates, view.UsesOf(requested.Input.Sum()))
 	}
 	slices.SortFunc(candidates, func(a, b *fsm.Ceremony) int { return cmp.Compare(a.Opened, b.Opened) })
 
+	bestRank := rankNoMatch
 	for _, c := range candidates {
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
 		}
 		request, err := fsm.ParseCeremonyRequest(c.Open)
-		if err != nil || request.Use == nil || !request.Use.Covers(requested) || rule == nil || *request.Rule != *rule ||
-			request.Govern.Number != cluster.Operators.Number || request.Incarnation != cluster.Incarnation {
+		if err != nil || request.Use == nil || !request.Use.Covers(requested) {
 			continue
 		}
-		rank, isOpen := 0, c.Outcome == fsm.OutcomeOpen
-		switch {
-		case (isOpen || c.Outcome == fsm.OutcomeSuccess) && requested.Input != nil && slices.Contains(c.Used, requested.Input.Sum()):
-			rank = 5
-		case isOpen && c.Approved != 0 && request.Use.Equal(requested):
-			rank = 4
-		case isOpen && c.Approved != 0:
-			rank = 3
-		case isOpen && request.Use.Equal(requested):
-			rank = 2
-		case c.Outcome == fsm.OutcomeDenied && request.Use.Equal(requested) && request.Reason == reason:
-			rank = 1
+		sameRule := rule != nil && *request.Rule == *rule
+		sameOperators := request.Govern.Number == cluster.Operators.Number
+		if !sameRule || !sameOperators || request.Incarnation != cluster.Incarnation {
+			continue
 		}
-		if rank > bestRank {
+		if rank := rankKeyUseCeremony(c, request, requested, reason); rank > bestRank {
 			best, bestRequest, bestRank = c, request, rank
 		}
 	}
 	return best, bestRequest
+}
+
+// A keyUseRank orders the ceremonies that cover a requested action. A higher rank takes precedence.
+type keyUseRank int
+
+const (
+	rankNoMatch         keyUseRank = iota
+	rankDenied                     // denied for exactly this action, requested with the same reason
+	rankPending                    // awaits approvals for exactly this action
+	rankApprovedBroadly            // approved for more than this action, such as any 10 inputs
+	rankApprovedExactly            // approved for exactly this action
+	rankInputRecorded              // has already recorded this input, so the request is a retry
+)
+
+// rankKeyUseCeremony ranks the ceremony c, whose decoded request covers the requested action.
+func rankKeyUseCeremony(c *fsm.Ceremony, request *fsm.CeremonyRequest, requested *fsm.KeyUse,
+	reason string) keyUseRank {
+	isOpen := c.Outcome == fsm.OutcomeOpen
+	openOrUsedUp := isOpen || c.Outcome == fsm.OutcomeSuccess
+	switch {
+	case openOrUsedUp && requested.Input != nil && slices.Contains(c.Used, requested.Input.Sum()):
+		return rankInputRecorded
+	case isOpen && c.Approved != 0 && request.Use.Equal(requested):
+		return rankApprovedExactly
+	case isOpen && c.Approved != 0:
+		return rankApprovedBroadly
+	case isOpen && request.Use.Equal(requested):
+		return rankPending
+	case c.Outcome == fsm.OutcomeDenied && request.Use.Equal(requested) && request.Reason == reason:
+		return rankDenied
+	}
+	return rankNoMatch
 }
 
 // findRepeatedCeremony looks for an open ceremony that a request to approve several operations
@@ -388,7 +412,7 @@ func findKeyUseCeremony(view *fsm.View, requested *fsm.KeyUse, reason string,
 // requested, so findRepeatedCeremony returns an error.
 func (k *Keys) findRepeatedCeremony(view *fsm.View, requested *fsm.KeyUse,
 	options ApprovalOptions) (id fsm.CeremonyID, found bool, err error) {
-	now := max(view.Time(), k.node.Now().UnixMilli())
+	now := k.currentLogTime(view)
 	for c := range view.OpenCeremonies() {
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
@@ -406,7 +430,8 @@ func (k *Keys) findRepeatedCeremony(view *fsm.View, requested *fsm.KeyUse,
 		}
 		return id, false, &api.Error{
 			Code: api.CodeExists,
-			Message: fmt.Sprintf("ceremony %v, with the reason %q, is open for the same number of uses of key %s: %d of %d uses are left, until %s",
+			Message: fmt.Sprintf("ceremony %v, with the reason %q, is open for the same number of uses of key %s: "+
+				"%d of %d uses are left, until %s",
 				c.ID, request.Reason, requested.Name, requested.Uses()-len(c.Used), requested.Uses(),
 				local.FromLogTime(c.Expires).Format(time.RFC3339)),
 			Hint: fmt.Sprintf("to ask anew, let an operator end it first: nodectl ceremony deny %v", c.ID),
@@ -433,10 +458,13 @@ func (k *Keys) openKeyUseCeremony(ctx context.Context, options ApprovalOptions, 
 		if k.rules.IsRuleMissing(view, requested.Name) {
 			return errRuleMissing
 		}
-		if existing, _ := findKeyUseCeremony(view, requested, options.Reason, max(view.Time(), k.node.Now().UnixMilli())); existing != nil || k.isRuleRemoved(view, requested.Name) {
+		existing, _ := findKeyUseCeremony(view, requested, options.Reason, k.currentLogTime(view))
+		if existing != nil || k.isRuleRemoved(view, requested.Name) {
 			return errNoCeremonyNeeded
 		}
-		if request.Use, request.Rule = requested, view.Rule(requested.Name).Ref(); request.Rule == nil {
+		request.Use = requested
+		request.Rule = view.Rule(requested.Name).Ref()
+		if request.Rule == nil {
 			return &fsm.Error{
 				Code: fsm.NotAllowed,
 				Message: fmt.Sprintf("key %s needs approvals, and the log lacks its rule: see nodectl cluster status",
@@ -453,6 +481,23 @@ func (k *Keys) openKeyUseCeremony(ctx context.Context, options ApprovalOptions, 
 		return nil
 	}
 	return err
+}
+
+// keyUseEndedError returns the error for a ceremony that has ended while its caller was waiting.
+func keyUseEndedError(use *fsm.KeyUse) error {
+	return &fsm.Error{
+		Code:    fsm.Expired,
+		Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", use.Action, use.Name),
+	}
+}
+
+// keyUseDeniedError returns the error for a key operation whose ceremony was denied.
+func keyUseDeniedError(ceremony *fsm.Ceremony) error {
+	return &api.Error{
+		Code:    api.CodeNotAllowed,
+		Message: fmt.Sprintf("ceremony %v was denied %s", ceremony.ID, ceremony.Detail),
+		Hint:    "to ask again before it has expired, give another reason",
+	}
 }
 
 // approvalPendingError returns the error that tells a caller which approvals its ceremony awaits.

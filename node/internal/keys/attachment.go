@@ -91,7 +91,7 @@ func WithAttachment(ctx context.Context, message []byte) context.Context {
 // specific input. Only such a ceremony can have an attachment.
 func (k *Keys) openSigningInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
 	ceremony, ok := view.Ceremony(id)
-	now := max(view.Time(), k.node.Now().UnixMilli())
+	now := k.currentLogTime(view)
 	if !ok || ceremony.Outcome != fsm.OutcomeOpen || now > ceremony.Expires {
 		return nil, 0
 	}
@@ -116,7 +116,11 @@ func (k *Keys) storeAndOfferAttachment(ctx context.Context, id fsm.CeremonyID, k
 	if !k.isAttachmentMissing(id) {
 		return
 	}
-	if message := tobesigned.From(ctx); kinds.Permits(message) && k.verifyAndStoreAttachment(id, message) {
+	message := tobesigned.From(ctx)
+	if !kinds.Permits(message) {
+		return
+	}
+	if stored := k.verifyAndStoreAttachment(id, message); stored {
 		k.offerAttachment(ctx, id)
 	}
 }
@@ -130,7 +134,10 @@ func (k *Keys) verifyAndStoreAttachment(id fsm.CeremonyID, message []byte) bool 
 		return false
 	}
 	hash, err := api.HashNamed(input.Hash)
-	if err != nil || !tobesigned.HasDigest(message, hash, input.Digest) || !k.attachments.add(id, message) {
+	if err != nil || !tobesigned.HasDigest(message, hash, input.Digest) {
+		return false
+	}
+	if added := k.attachments.add(id, message); !added {
 		return false
 	}
 	k.node.Go(func(ctx context.Context) {
@@ -144,7 +151,11 @@ func (k *Keys) verifyAndStoreAttachment(id fsm.CeremonyID, message []byte) bool 
 // returns when the ceremony has closed or expired, or when ctx is done.
 func (k *Keys) offerAttachmentLoop(ctx context.Context, id fsm.CeremonyID) {
 	membership, err := k.node.Membership()
-	for nextOffer := time.Now().Add(attachmentOfferInterval); err == nil; {
+	if err != nil {
+		return
+	}
+	nextOffer := time.Now().Add(attachmentOfferInterval)
+	for {
 		changed := membership.State.Changed()
 		input, expiresIn := k.openSigningInput(k.node.View(), id)
 		if input == nil {
@@ -154,7 +165,9 @@ func (k *Keys) offerAttachmentLoop(ctx context.Context, id fsm.CeremonyID) {
 			k.offerAttachment(ctx, id)
 			nextOffer = time.Now().Add(attachmentOfferInterval)
 		}
-		err = k.awaitStateChange(ctx, changed, min(expiresIn, time.Until(nextOffer)))
+		if err := k.awaitStateChange(ctx, changed, min(expiresIn, time.Until(nextOffer))); err != nil {
+			return
+		}
 	}
 }
 
@@ -184,7 +197,11 @@ func (k *Keys) handleOfferAttachment(ctx context.Context, from *fsm.Member,
 // stored the response.
 func (k *Keys) fetchAndStoreAttachment(ctx context.Context, peer dkek.NodeID, id fsm.CeremonyID) (stored bool) {
 	var message []byte
-	return k.node.CallMember(ctx, peer, MethodFetchAttachment, AttachmentRequest{Ceremony: id}, &message) == nil && k.verifyAndStoreAttachment(id, message)
+	err := k.node.CallMember(ctx, peer, MethodFetchAttachment, AttachmentRequest{Ceremony: id}, &message)
+	if err != nil {
+		return false
+	}
+	return k.verifyAndStoreAttachment(id, message)
 }
 
 // handleFetchAttachment serves [MethodFetchAttachment]. If this node has no attachment, the response

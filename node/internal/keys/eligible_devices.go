@@ -37,7 +37,8 @@ func (k *Keys) chooseBlobKind(view *fsm.View, plan *versionPlan) error {
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, can live in %s: %s; %s",
+		Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, "+
+			"can live in %s: %s; %s",
 			copies, plan.key.Type, k.node.Name(), plan.blobKind, words.Count(len(eligible), "device"),
 			device.DescribeEligibility(view, plan.key.Type, plan.blobKind), hint),
 	}
@@ -46,7 +47,8 @@ func (k *Keys) chooseBlobKind(view *fsm.View, plan *versionPlan) error {
 // fewerCopiesCommand returns the nodectl command that lowers the required number of copies of the
 // planned version to copies. A key whose Policy.Copies is 0 follows the cluster's policy.
 func fewerCopiesCommand(view *fsm.View, plan *versionPlan, copies int) string {
-	switch _, keyExists := view.Key(plan.key.Name); {
+	_, keyExists := view.Key(plan.key.Name)
+	switch {
 	case keyExists && plan.key.Policy.Copies == 0:
 		return fmt.Sprintf("nodectl operator policy --copies %d", copies)
 	case keyExists:
@@ -64,16 +66,26 @@ func fewerCopiesCommand(view *fsm.View, plan *versionPlan, copies int) string {
 // members whose devices could generate the key. It returns err unchanged if there are none, if the
 // version is imported, or if this node's device is not the cause.
 func (k *Keys) suggestOtherDevices(plan *versionPlan, err error) error {
-	if plan.source != nil || k.device.CheckUsable() == nil && !device.IsDeviceError(err) && !k.device.HasFormerDKEK(k.node.View()) {
+	if plan.source != nil {
+		return err
+	}
+	deviceIsCause := k.device.CheckUsable() != nil || device.IsDeviceError(err) || k.device.HasFormerDKEK(k.node.View())
+	if !deviceIsCause {
 		return err
 	}
 
 	view := k.node.View()
 	proven, _ := view.ProvenSharing()
+	if proven == nil {
+		return err // the cluster has no DKEK
+	}
 	var names []string
 	for _, member := range local.SortedMembers(view) {
 		dev := member.Device
-		if member.ID != k.node.ID() && dev != nil && dev.State == string(hsm.Ready) && proven != nil && dev.KCV == proven.KCV && slices.Contains(dev.Types, plan.key.Type) {
+		if member.ID == k.node.ID() || dev == nil {
+			continue
+		}
+		if dev.State == string(hsm.Ready) && dev.KCV == proven.KCV && slices.Contains(dev.Types, plan.key.Type) {
 			names = append(names, member.Name)
 		}
 	}
@@ -101,7 +113,9 @@ func checkEnoughReprovisioned(view *fsm.View, plan *versionPlan, eligible []dkek
 		if !slices.Contains(eligible, member.ID) {
 			continue
 		}
-		if reprovisioned--; plan.source == nil && (isRestrictedToClients(&plan.key) || view.Rule(plan.key.Name).RequiresApproval()) {
+		reprovisioned--
+		unforwardable := isRestrictedToClients(&plan.key) || view.Rule(plan.key.Name).RequiresApproval()
+		if plan.source == nil && unforwardable {
 			return fmt.Errorf("%w, and this key is used only at the node that is asked: %s needs the new one first",
 				device.ErrRekey, member.Name)
 		}
@@ -120,5 +134,8 @@ func awaitsNewDKEK(view *fsm.View, id dkek.NodeID, version *fsm.Version) bool {
 		return false
 	}
 	member, ok := view.Member(id)
-	return ok && member.Device != nil && view.IsFormer(member.Device.KCV) && version.BlobUnder(member.Device.KCV) == nil
+	if !ok || member.Device == nil {
+		return false
+	}
+	return view.IsFormer(member.Device.KCV) && version.BlobUnder(member.Device.KCV) == nil
 }

@@ -17,24 +17,20 @@ import (
 // that was encrypted under that version.
 //
 // To prevent this loss, the function falls back to the newest enabled version that is retained. If the
-// caller requested a specific version, or there is no such fallback, it returns an error.
+// caller requested a specific version, or there is no such fallback, it returns an error, provided
+// that the node has detected the restore.
 func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested uint64) (uint64, error) {
 	membership, err := k.node.Membership()
 	if err != nil {
 		return 0, err
 	}
-	state, number := membership.State, cmp.Or(requested, key.Newest)
-	logView := state.Machine.State() // the state that results from the log alone
-	if !state.LagsBehind(view) || isVersionRetained(logView, key.ID, number) {
+	number := cmp.Or(requested, key.Newest)
+	logView := membership.State.Machine.State() // the state that results from the log alone
+	if !membership.State.LagsBehind(view) || isVersionRetained(logView, key.ID, number) {
 		return number, nil
 	}
 
-	fallback := key.Newest
-	for ; fallback > 0; fallback-- {
-		if version, ok := view.Version(key.ID, fallback); ok && version.State == fsm.Enabled && isVersionRetained(logView, key.ID, fallback) {
-			break
-		}
-	}
+	fallback := newestRetainedVersion(view, logView, key)
 	if requested == 0 && fallback > 0 {
 		return fallback, nil
 	}
@@ -49,8 +45,21 @@ func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested u
 	if fallback > 0 {
 		advice = fmt.Sprintf("use %s@%d instead", key.Name, fallback)
 	}
-	return 0, fmt.Errorf("node: %s@%d does not encrypt: the host was restored from a backup that lacks or deletes that version, "+
+	return 0, fmt.Errorf("node: %s@%d does not encrypt: "+
+		"the host was restored from a backup that lacks or deletes that version, "+
 		"and what it encrypts would be lost; %s: %w", key.Name, number, advice, restoredErr)
+}
+
+// newestRetainedVersion returns the number of the newest version of key that is enabled in view and
+// retained in logView, or 0 if there is none.
+func newestRetainedVersion(view, logView *fsm.View, key *fsm.Key) uint64 {
+	for number := key.Newest; number > 0; number-- {
+		version, ok := view.Version(key.ID, number)
+		if ok && version.State == fsm.Enabled && isVersionRetained(logView, key.ID, number) {
+			return number
+		}
+	}
+	return 0
 }
 
 // isVersionRetained reports whether view has the given key version, and has neither deleted it nor

@@ -33,8 +33,7 @@ const (
 	// releases do not support it.
 	MethodDeviceLoad = "key.load"
 
-	// forwardTimeout is the timeout of a forwarded operation. It is extended to twice the maximum
-	// cost in a [BalancedRequest] if that is longer.
+	// forwardTimeout is the base timeout of a forwarded operation. See [Keys.forwardTimeoutFor].
 	forwardTimeout = 10 * time.Second
 )
 
@@ -92,14 +91,21 @@ func isDeviceLimitation(err error) bool {
 	return errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, device.ErrRekey)
 }
 
+// forwardTimeoutFor returns the timeout of a forwarded operation that may cost up to maxCost. It is
+// longer than usual if the devices have so much work that the usual timeout would be too short.
+func (k *Keys) forwardTimeoutFor(maxCost time.Duration) time.Duration {
+	return max(k.node.ScaleTimeout(forwardTimeout), 2*maxCost)
+}
+
 // forwardOperation sends req to the target's node, and updates this node's estimate of the target's
 // load. Unless maxCost is 0, the node may decline if the operation would cost its device more than
 // that (see [balance.Load.Cost]). The busy result reports that it did so.
 func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req ForwardRequest,
 	maxCost time.Duration) (resp ForwardResponse, busy bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(forwardTimeout), 2*maxCost))
+	ctx, cancel := context.WithTimeout(ctx, k.forwardTimeoutFor(maxCost))
 	defer cancel()
-	start, peer := time.Now(), target.member.ID
+	start := time.Now()
+	peer := target.member.ID
 
 	if !k.legacyPeers.contains(peer) {
 		var balanced BalancedResponse
@@ -117,7 +123,8 @@ func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req Fo
 
 	// The peer runs an older release, which reports no load. Attribute the whole duration of the call
 	// to its device.
-	if err = k.node.CallMember(ctx, peer, MethodForward, req, &resp); err == nil {
+	err = k.node.CallMember(ctx, peer, MethodForward, req, &resp)
+	if err == nil {
 		elapsed := time.Since(start)
 		k.peerLoads.Answered(peer, target.work, balance.Load{Takes: elapsed}, elapsed, elapsed)
 	}
@@ -134,18 +141,20 @@ func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, req ForwardR
 		return ForwardResponse{}, err
 	}
 
-	caller, err := k.resolveForwardedCaller(from, req.Caller)
+	verb := fsm.Verbs(req.Verb)
 	var resp ForwardResponse
-	switch {
-	case err != nil:
-	case fsm.Verbs(req.Verb) == fsm.Random:
-		resp, err = k.performForwardedRandom(ctx, caller, req.RandomLen)
-	default:
-		resp, err = k.performForwardedKeyOp(ctx, from, caller, req)
+	caller, err := k.resolveForwardedCaller(from, req.Caller)
+	if err == nil {
+		if verb == fsm.Random {
+			resp, err = k.performForwardedRandom(ctx, caller, req.RandomLen)
+		} else {
+			resp, err = k.performForwardedKeyOp(ctx, from, caller, req)
+		}
 	}
 
 	// AuditResult returns err, or its own error if the audit record could not be written.
-	if _, err = k.AuditResult(ctx, caller, from, req.Key, req.Version, fsm.Verbs(req.Verb), OperationResult{Output: resp.Output}, err); err != nil {
+	_, err = k.AuditResult(ctx, caller, from, req.Key, req.Version, verb, OperationResult{Output: resp.Output}, err)
+	if err != nil {
 		resp = ForwardResponse{}
 	}
 
@@ -157,7 +166,7 @@ func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, req ForwardR
 		}
 	}
 	if isFinalResponse(resp, err) {
-		k.OperationLog.Record(ctx, caller, from, req.Key, req.Version, fsm.Verbs(req.Verb), opErr)
+		k.OperationLog.Record(ctx, caller, from, req.Key, req.Version, verb, opErr)
 	}
 
 	// An honest member forwards such an operation if its state is out of date, and the caller may
@@ -200,26 +209,26 @@ func (k *Keys) resolveForwardedCaller(from *fsm.Member, fingerprint dkek.Fingerp
 // performForwardedKeyOp authorises a forwarded key operation and performs it on this node.
 func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, caller local.Caller,
 	req ForwardRequest) (ForwardResponse, error) {
+	// A huge hash number is capped at a value that is still invalid. On a 32-bit platform, its
+	// conversion could otherwise truncate it to a valid one.
+	const invalidHash = 1 << 16
 	op := Operation{
 		Key:        req.Key,
 		Verb:       fsm.Verbs(req.Verb),
 		Input:      req.Input,
 		Additional: req.Additional,
-		Hash:       crypto.Hash(min(req.Hash, 1<<16)),
+		Hash:       crypto.Hash(min(req.Hash, invalidHash)),
 		Scheme:     hsm.Scheme(req.Scheme),
 	}
 
 	// The forwarding node has already counted the operation against the caller's limits, so only the
 	// caller's allowed hours are checked again.
 	auth, result, err := k.authoriseOrUsePublicKey(ctx, caller, &op, req.Version, k.checkAllowedHours)
-	if err == nil && auth != nil && caller.Fingerprint != from.Fingerprint && isRestrictedToClients(auth.key) {
-		err = fmt.Errorf("key %s names its clients: %w", auth.key.Name, errNotForwardable)
-	}
-	if err == nil && auth != nil && auth.rule != nil {
-		err = fmt.Errorf("key %s needs approvals: %w", auth.key.Name, errNotForwardable)
-	}
-	if err == nil && auth != nil {
-		err = k.queueAndOperateDetached(ctx, auth, &op, &result)
+	if err == nil && auth != nil { // without auth, op needed no device and is already complete
+		err = checkForwardable(auth, from, caller)
+		if err == nil {
+			err = k.queueAndOperateDetached(ctx, auth, &op, &result)
+		}
 	}
 
 	// result.Age counts from the last time a quorum confirmed the state, which can be ten seconds ago
@@ -230,6 +239,18 @@ func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, call
 	return ForwardResponse{Output: result.Output, StateAgeMillis: result.Age.Milliseconds()}, err
 }
 
+// checkForwardable returns an [errNotForwardable] if the key must not be used for an operation that
+// the member from has forwarded for caller.
+func checkForwardable(auth *authorisedOp, from *fsm.Member, caller local.Caller) error {
+	if caller.Fingerprint != from.Fingerprint && isRestrictedToClients(auth.key) {
+		return fmt.Errorf("key %s names its clients: %w", auth.key.Name, errNotForwardable)
+	}
+	if auth.rule != nil {
+		return fmt.Errorf("key %s needs approvals: %w", auth.key.Name, errNotForwardable)
+	}
+	return nil
+}
+
 // performForwardedRandom authorises a forwarded request for count random bytes, and generates them
 // in this node's device.
 func (k *Keys) performForwardedRandom(ctx context.Context, caller local.Caller,
@@ -238,13 +259,15 @@ func (k *Keys) performForwardedRandom(ctx context.Context, caller local.Caller,
 		return resp, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
 	}
 	view, _, err := k.node.RecentView(ctx)
-	if err == nil {
-		err = k.node.Authorise(view, caller, fsm.Random, "")
+	if err != nil {
+		return resp, err
 	}
-	if err == nil {
-		var result OperationResult
-		err = k.queueAndOperateDetached(ctx, &authorisedOp{view: view}, &Operation{Verb: fsm.Random, Input: make([]byte, count)}, &result)
-		resp.Output = result.Output
+	if err := k.node.Authorise(view, caller, fsm.Random, ""); err != nil {
+		return resp, err
 	}
-	return resp, err
+
+	op := Operation{Verb: fsm.Random, Input: make([]byte, count)}
+	var result OperationResult
+	err = k.queueAndOperateDetached(ctx, &authorisedOp{view: view}, &op, &result)
+	return ForwardResponse{Output: result.Output}, err
 }

@@ -64,16 +64,18 @@ func durationFromMicros(micros int64) time.Duration {
 func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member,
 	req BalancedRequest) (BalancedResponse, error) {
 	start := time.Now()
-	var resp BalancedResponse
-	var err error
-	work, isHardware := k.forwardedWork(req.Request), k.device.IsHardware()
-	if isHardware && req.MaxCostMicros > 0 {
-		resp.Busy = k.localDeviceLoad(work).Cost() > durationFromMicros(req.MaxCostMicros)
-	}
+	work := k.forwardedWork(req.Request)
+	isHardware := k.device.IsHardware()
+	maxCost := durationFromMicros(req.MaxCostMicros)
 
+	var resp BalancedResponse
+	if isHardware && maxCost > 0 {
+		resp.Busy = k.localDeviceLoad(work).Cost() > maxCost
+	}
 	if !resp.Busy {
-		ctx, cancel := context.WithTimeout(ctx, max(k.node.ScaleTimeout(forwardTimeout), 2*durationFromMicros(req.MaxCostMicros)))
+		ctx, cancel := context.WithTimeout(ctx, k.forwardTimeoutFor(maxCost))
 		defer cancel()
+		var err error
 		if resp.Response, err = k.handleForward(ctx, from, req.Request); err != nil {
 			return resp, err
 		}
@@ -85,7 +87,10 @@ func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member,
 	resp.OperationMicros = max(resp.ElapsedMicros, 1)
 	if isHardware {
 		load := k.localDeviceLoad(work)
-		resp.WaitMicros, resp.OverdueMicros, resp.OperationMicros, resp.Parallelism = load.Wait.Microseconds(), load.Overdue.Microseconds(), load.Takes.Microseconds(), load.Width
+		resp.WaitMicros = load.Wait.Microseconds()
+		resp.OverdueMicros = load.Overdue.Microseconds()
+		resp.OperationMicros = load.Takes.Microseconds()
+		resp.Parallelism = load.Width
 	}
 	return resp, nil
 }
@@ -119,8 +124,11 @@ func (k *Keys) handleDeviceLoad(ctx context.Context, _ *fsm.Member, req DeviceLo
 	if err := k.awaitStateIndex(ctx, req.StateIndex); err != nil {
 		return BalancedResponse{}, err
 	}
-	if _, _, err := k.node.RecentView(ctx); err != nil || !k.device.IsHardware() {
+	if _, _, err := k.node.RecentView(ctx); err != nil {
 		return BalancedResponse{}, err
+	}
+	if !k.device.IsHardware() {
+		return BalancedResponse{}, nil
 	}
 	load := k.localDeviceLoad(balance.Work{})
 	return BalancedResponse{

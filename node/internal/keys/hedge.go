@@ -25,14 +25,15 @@ type hedgedCall[T any] struct {
 func runHedged[T any](ctx context.Context, next func() (hedgedCall[T], bool)) iter.Seq[T] {
 	return func(yield func(T) bool) {
 		type completion struct {
-			of     int // the round in which the call was started
+			round  int // the round in which the call was started
 			result T
 		}
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		stopped := make(chan struct{}) // releases the goroutines whose results are no longer wanted
 		defer close(stopped)
-		completed, inFlight := make(chan completion), 0
+		completed := make(chan completion)
+		inFlight := 0
 
 		// Each round starts at most one call, and then waits until another call is due.
 		for round := 0; ; round++ {
@@ -40,8 +41,9 @@ func runHedged[T any](ctx context.Context, next func() (hedgedCall[T], bool)) it
 			if call, ok := next(); ok {
 				inFlight++
 				go func() {
+					result := call.run(ctx)
 					select {
-					case completed <- completion{round, call.run(ctx)}:
+					case completed <- completion{round, result}:
 					case <-stopped:
 					}
 				}()
@@ -59,7 +61,9 @@ func runHedged[T any](ctx context.Context, next func() (hedgedCall[T], bool)) it
 					if !yield(c.result) {
 						return
 					}
-					waiting = c.of != round && inFlight > 0 && hedgeDue != nil
+					// The result of an older call does not end the wait for this round's call.
+					roundCallRunning := hedgeDue != nil && c.round != round
+					waiting = roundCallRunning && inFlight > 0
 				case <-hedgeDue:
 					waiting = false
 				}

@@ -38,9 +38,18 @@ type HostLogKeys struct {
 	exemptions sync.Map
 }
 
+// isHostLogOperation reports whether caller is the host program, and verb is one of [hostLogVerbs].
+func isHostLogOperation(caller local.Caller, verb fsm.Verbs) bool {
+	return caller.Kind == local.CallerSelf && verb&hostLogVerbs != 0
+}
+
 // recordHostLogKey adds the key of op to the observed keys if op may be protecting the host's log.
 func (k *Keys) recordHostLogKey(caller local.Caller, op *Operation) {
-	if caller.Kind != local.CallerSelf || op.Verb&hostLogVerbs == 0 || len(k.HostLogKeys.configured) > 0 || !k.HostLogKeys.KeepStateCalled.Load() && !k.isHostBeforeLogStart(caller) {
+	if !isHostLogOperation(caller, op.Verb) || len(k.HostLogKeys.configured) > 0 {
+		return
+	}
+	logMayNeedKeys := k.HostLogKeys.KeepStateCalled.Load() || k.isHostBeforeLogStart(caller)
+	if !logMayNeedKeys {
 		return
 	}
 	// This runs for every such operation, and Load is cheaper than Store.
@@ -88,17 +97,23 @@ func (k *Keys) checkNotActiveLogKey(ctx context.Context, name string, number uin
 		return err
 	}
 	key, _, err := FindVersion(view, name)
-	if err == nil && number != 0 {
+	if err != nil {
+		return err
+	}
+	if number != 0 {
 		// Reject a version that does not exist yet. A rotation could create it, as the newest version,
 		// before the change is applied.
-		_, err = findVersionByNumber(view, key, number)
-	}
-	if err != nil || number != 0 && number != key.Newest {
-		return err
+		if _, err := findVersionByNumber(view, key, number); err != nil {
+			return err
+		}
+		if number != key.Newest {
+			return nil
+		}
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("the program around this node needs %s@%d for its log, and could neither write nor start without it: "+
+		Message: fmt.Sprintf("the program around this node needs %s@%d for its log, "+
+			"and could neither write nor start without it: "+
 			"rotate the key, let every member wrap its data keys again, and then disable or delete the older version",
 			name, key.Newest),
 	}
@@ -116,7 +131,7 @@ func (l *HostLogKeys) AddExemption(statement *fsm.RecoverStatement) {
 // operators change.
 func (k *Keys) hasLogKeyExemption(view *fsm.View, caller local.Caller, key *fsm.Key, version *fsm.Version,
 	verb fsm.Verbs) bool {
-	if caller.Kind != local.CallerSelf || verb&hostLogVerbs == 0 || !version.State.Live() {
+	if !isHostLogOperation(caller, verb) || !version.State.Live() {
 		return false
 	}
 	exemption, _ := k.HostLogKeys.exemptions.Load(key.Name)
@@ -132,7 +147,8 @@ func (k *Keys) hasLogKeyExemption(view *fsm.View, caller local.Caller, key *fsm.
 // its log has not started, the host may be locked out, so the error also points to the exemption.
 func (k *Keys) wrongStateError(caller local.Caller, message string) *fsm.Error {
 	if k.isHostBeforeLogStart(caller) {
-		message += ", and that cannot be dealt with before the program's log is attached: if the log needs this key, see Node.PlanLogKey"
+		message += ", and that cannot be dealt with before the program's log is attached: " +
+			"if the log needs this key, see Node.PlanLogKey"
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: message}
 }

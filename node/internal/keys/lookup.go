@@ -28,15 +28,17 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 	// serves as that refusal for a version that is not enabled, and is then ignored below.
 	var notEnabledErr error
 	err = k.node.DecideWithRecheck(ctx, k.node.View(), func(view *fsm.View) error {
-		may := func(other fsm.Verbs) bool { return k.node.Authorise(view, caller, other, name) == nil }
-		err := k.node.Authorise(view, caller, verb, name)
-		// An HMAC is verified by computing it, so the permission for MAC also serves for Verify.
-		if err != nil && !may(fsm.List) && (verb != fsm.Verify || !may(fsm.MAC)) {
+		err := k.authoriseLookup(view, caller, verb, name)
+		if err != nil {
 			return err
 		}
-		if key, version, err = FindVersion(view, ref); err != nil || version.State == fsm.Enabled {
-			versions = []*fsm.Version{version}
+		key, version, err = FindVersion(view, ref)
+		if err != nil {
 			return err
+		}
+		if version.State == fsm.Enabled {
+			versions = []*fsm.Version{version}
+			return nil
 		}
 		versions, _ = versionsToDisplay(view, key, version.N)
 		notEnabledErr = &fsm.Error{Code: fsm.WrongState, Message: ref + " is " + version.State.String()}
@@ -49,4 +51,21 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 	// If the version is pending deletion, this records that a client still wants it.
 	k.LastUses.LookedUp(caller, name, version)
 	return key, versions, nil
+}
+
+// authoriseLookup returns nil if caller may look up the named key in order to use it with verb.
+// Otherwise it returns the error that reports the missing permission for verb.
+func (k *Keys) authoriseLookup(view *fsm.View, caller local.Caller, verb fsm.Verbs, name string) error {
+	err := k.node.Authorise(view, caller, verb, name)
+	if err == nil {
+		return nil
+	}
+	if k.node.Authorise(view, caller, fsm.List, name) == nil {
+		return nil
+	}
+	// An HMAC is verified by computing it, so the permission for MAC also serves for Verify.
+	if verb == fsm.Verify && k.node.Authorise(view, caller, fsm.MAC, name) == nil {
+		return nil
+	}
+	return err
 }

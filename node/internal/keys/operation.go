@@ -59,7 +59,7 @@ type OperationResult struct {
 	Output  []byte
 	Valid   bool          // for Verify, whether the signature is valid
 	Age     time.Duration // how far out of date the state that authorised the operation may have been
-	Node    dkek.NodeID   // the node that performed the operation
+	Node    dkek.NodeID   // the node that performed or rejected the operation
 }
 
 // A RouteTrace lets a caller observe how an operation waits for a device.
@@ -113,7 +113,8 @@ func (k *Keys) performAndAudit(ctx context.Context, caller local.Caller, op Oper
 func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller, op Operation, number uint64,
 	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
 	result, err := k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
-	mismatch := errors.Is(err, hsm.ErrDecryption) || err == nil && op.Verb == fsm.Verify && !result.Valid
+	badSignature := err == nil && op.Verb == fsm.Verify && !result.Valid
+	mismatch := badSignature || errors.Is(err, hsm.ErrDecryption)
 	if number == 0 && mismatch && k.wasRotated(ctx, op.Key, result.Version) {
 		result, err = k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
 	}
@@ -125,13 +126,17 @@ func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller
 func (k *Keys) logResults(ctx context.Context, caller local.Caller, op *Operation, number uint64,
 	results []ItemResult) {
 	for len(results) > 0 {
-		first, count := results[0], 1
-		for first.Err == nil && count < len(results) && results[count].Err == nil && results[count].Node == first.Node {
-			count++
+		first := results[0]
+		count := 1
+		if first.Err == nil {
+			for count < len(results) && results[count].Err == nil && results[count].Node == first.Node {
+				count++
+			}
 		}
 		k.recordLastUse(caller, op, first.Version, first.Err)
 		if k.wasHandledLocally(first.OperationResult) {
-			k.OperationLog.add(ctx, k.OperationLog.newRow(caller, nil, op.Key, cmp.Or(first.Version, number), op.Verb, first.Err), count)
+			row := k.OperationLog.newRow(caller, nil, op.Key, cmp.Or(first.Version, number), op.Verb, first.Err)
+			k.OperationLog.add(ctx, row, count)
 		}
 		results = results[count:]
 	}
@@ -195,8 +200,11 @@ func (k *Keys) routeWithStartupRetry(ctx context.Context, caller local.Caller, a
 // local device.
 func (k *Keys) routeOnce(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	result OperationResult) (OperationResult, error) {
-	if !op.Here && k.device.IsHardware() && k.localDeviceLoad(auth.workFor(op.Verb, op.Input, k.node.ID())).Cost() > minForwardGain {
-		return k.routeToFastest(ctx, caller, auth, op, result, nil)
+	if !op.Here && k.device.IsHardware() {
+		work := auth.workFor(op.Verb, op.Input, k.node.ID())
+		if k.localDeviceLoad(work).Cost() > minForwardGain {
+			return k.routeToFastest(ctx, caller, auth, op, result, nil)
+		}
 	}
 	err := k.queueAndOperate(ctx, auth, &op, &result)
 	if err == nil || op.Here || !canRetryOnOtherDevice(ctx, err) {
@@ -232,7 +240,8 @@ func (k *Keys) authoriseOrUsePublicKey(ctx context.Context, caller local.Caller,
 		if view != recentView {
 			age = 0 // this is the recheck, with a state that a quorum has just confirmed
 		}
-		if auth, result, err = k.authoriseInView(view, age, caller, op, number); err != nil || auth == nil {
+		auth, result, err = k.authoriseInView(view, age, caller, op, number)
+		if err != nil || auth == nil {
 			return err
 		}
 		return checkLimits(ctx, caller, auth, op)
@@ -255,14 +264,19 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 	if err != nil {
 		return nil, result, err
 	}
-	defaultedToNewest := number == 0
-	number, result.Version = version.N, version.N
+	result.Version = version.N
 
 	// A program that embeds this node and needs the key to read its own log can be exempted from the
 	// version's state and from the key's rule. See [HostLogKeys].
 	exempt := k.hasLogKeyExemption(view, caller, key, version, op.Verb)
 	if version.State != fsm.Enabled && !exempt {
-		return nil, result, &notEnabledError{k.wrongStateError(caller, fmt.Sprintf("%s@%d is %s", key.Name, number, version.State)), key.Name, version, defaultedToNewest}
+		message := fmt.Sprintf("%s@%d is %s", key.Name, version.N, version.State)
+		return nil, result, &notEnabledError{
+			refusal:           k.wrongStateError(caller, message),
+			keyName:           key.Name,
+			version:           version,
+			defaultedToNewest: number == 0,
+		}
 	}
 	k.recordHostLogKey(caller, op)
 	if err := op.normalise(key); err != nil {
@@ -270,27 +284,31 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 	}
 	result.Age, result.Node = age, k.node.ID()
 
-	if op.Verb != fsm.Verify && (op.Verb != fsm.Encrypt || key.Type.Symmetric()) {
-		rule, err := k.ruleRequiringApproval(view, key, version, op.Verb)
+	needsOnlyPublicKey := op.Verb == fsm.Verify || (op.Verb == fsm.Encrypt && !key.Type.Symmetric())
+	if needsOnlyPublicKey {
+		publicKey, err := device.VersionPublicKey(version)
 		if err != nil {
 			return nil, result, err
 		}
-		if exempt {
-			rule, op.Here = nil, true // other nodes would not honour the exemption
-		} else if rule != nil && k.isHostBeforeLogStart(caller) {
-			// Approvals are collected through the log, so waiting for them would be futile.
-			return nil, result, k.wrongStateError(caller, fmt.Sprintf("key %s needs the approval of %s", key.Name, rule.Rule))
-		}
-		return &authorisedOp{view: view, key: key, version: version, rule: rule}, result, nil
+		computed, _, err := op.performWithPublicKey(publicKey)
+		result.Output, result.Valid = computed.Output, computed.Valid
+		return nil, result, err
 	}
 
-	publicKey, err := device.VersionPublicKey(version)
+	rule, err := k.ruleRequiringApproval(view, key, version, op.Verb)
 	if err != nil {
 		return nil, result, err
 	}
-	computed, _, err := op.performWithPublicKey(publicKey)
-	result.Output, result.Valid = computed.Output, computed.Valid
-	return nil, result, err
+	if exempt {
+		rule = nil
+		op.Here = true // other nodes would not honour the exemption
+	}
+	if rule != nil && k.isHostBeforeLogStart(caller) {
+		// Approvals are collected through the log, so waiting for them would be futile.
+		message := fmt.Sprintf("key %s needs the approval of %s", key.Name, rule.Rule)
+		return nil, result, k.wrongStateError(caller, message)
+	}
+	return &authorisedOp{view: view, key: key, version: version, rule: rule}, result, nil
 }
 
 // findAuthorisedVersion checks that caller has permission for op, and returns the key and the version
@@ -363,16 +381,19 @@ func (k *Keys) queueAndOperateDetached(ctx context.Context, auth *authorisedOp, 
 
 	detachedCtx, cancel := context.WithCancelCause(k.node.Context())
 	defer cancel(nil)
-	defer context.AfterFunc(ctx, func() {
+	stop := context.AfterFunc(ctx, func() {
 		// The cause DeadlineExceeded counts as a failure of the device. A device that is generating a
 		// key is expected to be slow, and is not blamed.
-		if wait.Sleep(detachedCtx, forwardTimeout) && !k.device.IsGenerating() {
+		timedOut := wait.Sleep(detachedCtx, forwardTimeout)
+		if timedOut && !k.device.IsGenerating() {
 			cancel(context.DeadlineExceeded)
 		}
 		cancel(nil)
-	})()
+	})
+	defer stop()
 
-	if err = k.loadAndOperate(detachedCtx, auth, op, result); detachedCtx.Err() == nil {
+	err = k.loadAndOperate(detachedCtx, auth, op, result)
+	if detachedCtx.Err() == nil {
 		turnEnd = k.classifyTurnEnd(detachedCtx, err)
 	}
 	return err
@@ -482,11 +503,15 @@ func (k *Keys) authoriseAndRouteRandom(ctx context.Context, caller local.Caller,
 	if err != nil {
 		return result, err
 	}
-	if err := k.node.DecideWithRecheck(ctx, view, func(view *fsm.View) error { return k.node.Authorise(view, caller, fsm.Random, "") }); err != nil {
+	err = k.node.DecideWithRecheck(ctx, view, func(view *fsm.View) error {
+		return k.node.Authorise(view, caller, fsm.Random, "")
+	})
+	if err != nil {
 		return result, err
 	}
 	result.Node = k.node.ID()
-	return k.routeWithStartupRetry(ctx, caller, &authorisedOp{view: view}, Operation{Verb: fsm.Random, Input: make([]byte, count)}, result)
+	op := Operation{Verb: fsm.Random, Input: make([]byte, count)}
+	return k.routeWithStartupRetry(ctx, caller, &authorisedOp{view: view}, op, result)
 }
 
 // randomFromLocalDevice reads count random bytes from this node's device. It fails if the device
@@ -535,8 +560,7 @@ func (k *Keys) recentViewFor(ctx context.Context, caller local.Caller) (*fsm.Vie
 
 	// The log has not started, so no other node can help. Wait for this node's own device, and use the
 	// copy of the state that the node has stored outside the log, however old it is.
-	for start := time.Now(); !k.device.IsStartupDone() && time.Since(start) < deviceStartupTimeout && wait.Sleep(ctx, local.ProposeRetryDelay); {
-	}
+	k.awaitDeviceStartup(ctx)
 	view := k.node.View()
 	if _, ok := view.Cluster(); !ok {
 		return nil, 0, fmt.Errorf("%w: no copy of the state was kept with the host's log: attach the log first",
@@ -548,3 +572,14 @@ func (k *Keys) recentViewFor(ctx context.Context, caller local.Caller) (*fsm.Vie
 // deviceStartupTimeout is how long an operation waits for the node to open its device, log in and list
 // the device's keys.
 const deviceStartupTimeout = 30 * time.Second
+
+// awaitDeviceStartup waits until this node's device has started, for at most [deviceStartupTimeout] or
+// until ctx is done.
+func (k *Keys) awaitDeviceStartup(ctx context.Context) {
+	start := time.Now()
+	for !k.device.IsStartupDone() && time.Since(start) < deviceStartupTimeout {
+		if !wait.Sleep(ctx, local.ProposeRetryDelay) {
+			return
+		}
+	}
+}

@@ -20,7 +20,8 @@ import (
 // involved or known. number is the requested key version, which is recorded if result has none.
 func (k *Keys) AuditResult(ctx context.Context, caller local.Caller, forwardedBy *fsm.Member, keyName string,
 	number uint64, verb fsm.Verbs, result OperationResult, opErr error) (OperationResult, error) {
-	if err := k.auditOrWipeResults(ctx, caller, forwardedBy, keyName, number, verb, []ItemResult{{result, opErr}}); err != nil {
+	results := []ItemResult{{result, opErr}}
+	if err := k.auditOrWipeResults(ctx, caller, forwardedBy, keyName, number, verb, results); err != nil {
 		return OperationResult{Version: result.Version, Node: result.Node}, err
 	}
 	return result, opErr

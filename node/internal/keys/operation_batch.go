@@ -68,27 +68,32 @@ func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
 	if err := k.node.AuditErr(); err != nil {
 		return nil, err
 	}
-	if b.Key = name; b.Partial && k.needsApprovals(caller, &b.Operation, number) {
+	b.Key = name
+	if b.Partial && k.needsApprovals(caller, &b.Operation, number) {
 		return nil, local.BadRequest("key %s needs approvals for each use: send one request for each item", name)
 	}
 
-	run, chunkSize := &batchRun{Batch: b, keys: k, caller: caller, version: number, startedAt: time.Now()}, len(b.Items)
-	if run.results = make([]ItemResult, chunkSize); chunkSize > 1 {
+	run := &batchRun{Batch: b, keys: k, caller: caller, version: number, startedAt: time.Now()}
+	run.results = make([]ItemResult, len(b.Items))
+	if len(b.Items) > 1 {
 		run.authCache = new(batchAuthCache)
 	}
+	chunkSize := len(b.Items)
 	if k.node.IsAuditing() {
 		chunkSize = auditChunkSize
 	}
 
 	// Perform and audit one chunk at a time. The first chunk includes the first item.
-	workers, performed := run.performFirstItem(ctx, trace), 1
-	for audited := 0; ; audited = performed {
+	workers := run.performFirstItem(ctx, trace)
+	performed, audited := 1, 0 // numbers of items
+	for {
 		performed = run.performItems(ctx, performed, min(audited+chunkSize, len(b.Items)), workers)
 		chunk := run.results[audited:performed]
 		k.logResults(ctx, caller, &b.Operation, number, chunk)
 		if err := k.auditOrWipeResults(ctx, caller, nil, name, number, b.Verb, chunk); err != nil {
 			return append(run.results[:audited], ItemResult{Err: err}), nil
 		}
+		audited = performed
 		if performed == len(b.Items) || run.stopped.Load() {
 			return run.results[:performed], nil
 		}
@@ -125,21 +130,25 @@ type batchRun struct {
 // performFirstItem performs the first item alone, and fixes the key version for the others. It returns
 // the number of goroutines that should perform them. Zero has the same effect as one.
 func (b *batchRun) performFirstItem(ctx context.Context, trace *RouteTrace) (workers int) {
-	k, remainingItems := b.keys, len(b.Items)-1
-	if !b.performItem(ctx, 0, trace) || remainingItems == 0 {
+	k := b.keys
+	proceed := b.performItem(ctx, 0, trace)
+	remainingItems := len(b.Items) - 1
+	if !proceed || remainingItems == 0 {
 		return 0
 	}
 	b.version = max(b.version, b.results[0].Version)
 
-	remainingWork, parallelism := time.Since(b.startedAt)*time.Duration(remainingItems), k.parallelism(b.Here)
+	remainingWork := time.Since(b.startedAt) * time.Duration(remainingItems)
+	parallelism := k.parallelism(b.Here)
 	trace.OnEstimate(remainingWork / time.Duration(parallelism))
 	switch {
 	case k.device.IsHardware():
 		// Keep an item queued behind each one in progress, so that the devices are never idle.
 		return 2 * parallelism
-	case !k.wasHandledLocally(b.results[0].OperationResult), b.Partial && limit.Applies(k.node.View(), b.caller):
-		// Each item is likely to wait for another node, which performs it or counts it against a limit.
-		return batch.Parallel
+	case !k.wasHandledLocally(b.results[0].OperationResult):
+		return batch.Parallel // each item is likely to wait for another node to perform it
+	case b.Partial && limit.Applies(k.node.View(), b.caller):
+		return batch.Parallel // each item may wait for another node to count it against a limit
 	}
 	return min(parallelism, int(remainingWork/minWorkPerWorker))
 }
@@ -156,15 +165,18 @@ func (b *batchRun) performItems(ctx context.Context, start, end, workers int) in
 // performItem performs item i and stores its result. If the batch must not proceed to further items,
 // it sets b.stopped and returns false.
 func (b *batchRun) performItem(ctx context.Context, i int, trace *RouteTrace) (proceed bool) {
-	op, result := b.Operation, &b.results[i]
+	op := b.Operation
 	op.Input, op.Additional = b.Items[i].Input, b.Items[i].Additional
 	if b.Partial {
 		ctx = limit.ForItem(ctx) // charge the caller's limits for this item alone
 	}
-	result.OperationResult, result.Err = b.keys.performWithRotationRetry(ctx, b.caller, op, b.version, trace, b.authCache)
+	result, err := b.keys.performWithRotationRetry(ctx, b.caller, op, b.version, trace, b.authCache)
+	b.results[i] = ItemResult{result, err}
 
-	if proceed = result.Err == nil; b.Partial {
-		proceed = (proceed || isItemError(result.Err)) && time.Since(b.startedAt) < partialBatchTimeout
+	if b.Partial {
+		proceed = (err == nil || isItemError(err)) && time.Since(b.startedAt) < partialBatchTimeout
+	} else {
+		proceed = err == nil
 	}
 	if !proceed {
 		b.stopped.Store(true)
@@ -195,9 +207,11 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 	if cache == nil {
 		return k.authoriseOrUsePublicKey(ctx, caller, op, number, k.checkAndChargeLimits)
 	}
-	if entry := cache.Load(); entry != nil && entry.auth.view == k.node.View() && time.Since(entry.checkedAt) < authCacheTTL {
+	entry := cache.Load()
+	if entry != nil && entry.auth.view == k.node.View() && time.Since(entry.checkedAt) < authCacheTTL {
+		err := op.normalise(entry.auth.key)
 		// Return a copy of the authorisation, because the caller modifies it.
-		return new(entry.auth), entry.baseResult, op.normalise(entry.auth.key)
+		return new(entry.auth), entry.baseResult, err
 	}
 
 	// An audit sink may have failed since the batch started.
@@ -206,12 +220,15 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 	}
 	start := time.Now()
 	auth, result, err := k.authoriseOrUsePublicKey(ctx, caller, op, number, k.checkAndChargeLimits)
+	if err != nil || auth == nil {
+		return auth, result, err
+	}
 
 	// Nothing is cached for a caller with limits, because they must count each item. Nor is anything
 	// cached for the program that embeds this node, whose exemption for a log key (see [HostLogKeys])
 	// can lapse at any time.
-	if err == nil && auth != nil && !limit.Applies(auth.view, caller) && caller.Kind != local.CallerSelf {
+	if !limit.Applies(auth.view, caller) && caller.Kind != local.CallerSelf {
 		cache.Store(&batchAuthEntry{*auth, result, start})
 	}
-	return auth, result, err
+	return auth, result, nil
 }

@@ -79,9 +79,7 @@ func (t *summaryTable) add(row summaryRow, delta summaryCount) {
 	}
 	total, exists := t.rows[row]
 	failed := row.errorCode != ""
-	switch {
-	case exists:
-	case failed && t.failureRows >= maxFailureRows, !failed && len(t.rows)-t.failureRows >= maxSuccessRows:
+	if !exists && t.isFull(failed) {
 		row = summaryRow{overflow: true}
 		if failed {
 			row.errorCode = codeSeveralErrors
@@ -96,8 +94,17 @@ func (t *summaryTable) add(row summaryRow, delta summaryCount) {
 		}
 	}
 	total.count += delta.count
-	total.firstMillis, total.lastMillis = min(total.firstMillis, delta.firstMillis), max(total.lastMillis, delta.lastMillis)
+	total.firstMillis = min(total.firstMillis, delta.firstMillis)
+	total.lastMillis = max(total.lastMillis, delta.lastMillis)
 	t.rows[row] = total
+}
+
+// isFull reports whether the table has no room for another row of failed or of successful operations.
+func (t *summaryTable) isFull(failed bool) bool {
+	if failed {
+		return t.failureRows >= maxFailureRows
+	}
+	return len(t.rows)-t.failureRows >= maxSuccessRows
 }
 
 // codeSeveralErrors is the error code of the overflow row for failures, whose causes may differ.
@@ -184,7 +191,8 @@ func (l *operationLog) Flush(final bool) {
 		shard := &l.shards[i]
 		shard.mu.Lock()
 		table := shard.table
-		shard.table, shard.closed = summaryTable{}, shard.closed || final
+		shard.table = summaryTable{}
+		shard.closed = shard.closed || final
 		shard.mu.Unlock()
 		for row, count := range table.rows {
 			merged.add(row, count)
@@ -205,10 +213,11 @@ func (l *operationLog) Flush(final bool) {
 
 // writeRow logs one line of a summary.
 func (l *operationLog) writeRow(row summaryRow, c summaryCount) {
-	l.node.Logger().LogAttrs(context.Background(), slog.LevelInfo, "key uses", append(row.logAttrs(),
+	attrs := append(row.logAttrs(),
 		slog.Uint64("count", c.count),
 		slog.Time("first", time.UnixMilli(c.firstMillis).UTC()),
-		slog.Time("last", time.UnixMilli(c.lastMillis).UTC()))...)
+		slog.Time("last", time.UnixMilli(c.lastMillis).UTC()))
+	l.node.Logger().LogAttrs(context.Background(), slog.LevelInfo, "key uses", attrs...)
 }
 
 // logAttrs returns the attributes with which the row is logged.
@@ -247,9 +256,9 @@ func (r summaryRow) logAttrs() []slog.Attr {
 // [errNotForwardable] counts as final although the member then tries another node. Otherwise a member
 // that lies about its caller might leave no trace.
 func isFinalResponse(resp ForwardResponse, err error) bool {
-	var stateErr *fsm.Error
-	if resp.InputError == inputErrorTooLarge {
-		return false // another kind of device may accept the input
+	if resp.InputError != "" {
+		return resp.InputError != inputErrorTooLarge // another kind of device may accept a large input
 	}
-	return err == nil || resp.InputError != "" || errors.As(err, &stateErr) || errors.Is(err, local.ErrForbidden)
+	var stateErr *fsm.Error
+	return err == nil || errors.As(err, &stateErr) || errors.Is(err, local.ErrForbidden)
 }

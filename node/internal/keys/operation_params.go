@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"crypto/rsa"
 	"fmt"
+	"math/bits"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -51,9 +52,10 @@ func (op *Operation) normalise(key *fsm.Key) error {
 	if err := op.ValidateSize(); err != nil {
 		return err
 	}
-	// op.Verb is a bit set, which must consist of exactly one supported verb.
-	if op.Verb&fsm.SupportedVerbs(key.Type) != op.Verb || op.Verb&(op.Verb-1) != 0 || op.Verb == 0 {
-		return local.BadRequest("a key of type %s cannot %s: it can %s", key.Type, op.Verb, fsm.SupportedVerbs(key.Type))
+	supported := fsm.SupportedVerbs(key.Type)
+	isSingleVerb := bits.OnesCount64(uint64(op.Verb)) == 1 // op.Verb is a bit set
+	if !isSingleVerb || op.Verb&supported == 0 {
+		return local.BadRequest("a key of type %s cannot %s: it can %s", key.Type, op.Verb, supported)
 	}
 
 	var err error
@@ -77,9 +79,7 @@ func (op *Operation) normalise(key *fsm.Key) error {
 	if op.Hash != 0 && !op.Hash.Available() {
 		return local.BadRequest("unknown hash")
 	}
-	family := key.Type.Family()
-	usesHash := family == hsm.FamilyRSA || family == hsm.FamilyEC && op.Verb != fsm.Derive
-	if usesHash && !(op.Verb == fsm.Decrypt && op.Scheme == hsm.PKCS1v15) && isLegacyHash(op.Hash) && !key.Legacy {
+	if op.involvesHash(key) && isLegacyHash(op.Hash) && !key.Legacy {
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
 			Message: fmt.Sprintf("SHA-1, MD5 and unnamed digests need the legacy permission, which key %s lacks",
@@ -87,6 +87,19 @@ func (op *Operation) normalise(key *fsm.Key) error {
 		}
 	}
 	return nil
+}
+
+// involvesHash reports whether op is an RSA or ECDSA signature operation, or uses OAEP. These are the
+// operations for which a legacy hash requires the legacy permission.
+func (op *Operation) involvesHash(key *fsm.Key) bool {
+	switch key.Type.Family() {
+	case hsm.FamilyRSA:
+		isPKCS1Decryption := op.Verb == fsm.Decrypt && op.Scheme == hsm.PKCS1v15
+		return !isPKCS1Decryption
+	case hsm.FamilyEC:
+		return op.Verb != fsm.Derive
+	}
+	return false
 }
 
 // normalisePeerKey converts the input of a key agreement, the peer's public key, to its standard
@@ -132,7 +145,8 @@ func (op *Operation) normaliseSignature(key *fsm.Key) error {
 			return local.BadRequest("an ECDSA key signs a digest: name its hash")
 		}
 	default: // RSA
-		if op.Scheme != hsm.PKCS1v15 && op.Scheme != hsm.PSS || op.Scheme == hsm.PSS && op.Hash == 0 {
+		valid := op.Scheme == hsm.PKCS1v15 || (op.Scheme == hsm.PSS && op.Hash != 0)
+		if !valid {
 			return local.BadRequest("an RSA key signs with scheme pkcs1v15, or pss and a hash")
 		}
 	}
@@ -157,14 +171,17 @@ func (op *Operation) normaliseEncryption(key *fsm.Key) error {
 	if op.Scheme == "" {
 		op.Scheme = hsm.OAEP
 	}
-	switch {
-	case op.Scheme == hsm.OAEP && op.Hash == 0:
-		op.Hash = crypto.SHA256
-	case op.Scheme == hsm.PKCS1v15 && op.Verb == fsm.Decrypt && op.Hash == 0 && len(op.Additional) == 0:
-	case op.Scheme != hsm.OAEP:
-		return local.BadRequest("an RSA key encrypts with scheme oaep; it also decrypts pkcs1v15, without a hash or label")
+	if op.Scheme == hsm.OAEP {
+		if op.Hash == 0 {
+			op.Hash = crypto.SHA256
+		}
+		return nil
 	}
-	return nil
+	isPKCS1Decryption := op.Verb == fsm.Decrypt && op.Scheme == hsm.PKCS1v15
+	if isPKCS1Decryption && op.Hash == 0 && len(op.Additional) == 0 {
+		return nil
+	}
+	return local.BadRequest("an RSA key encrypts with scheme oaep; it also decrypts pkcs1v15, without a hash or label")
 }
 
 // performWithPublicKey performs op if it needs no device, that is, if it verifies a signature or

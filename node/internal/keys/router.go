@@ -74,7 +74,7 @@ type attemptOutcome struct {
 	err     error
 	elapsed time.Duration
 	final   bool // there is no point in trying another device
-	busy    bool // the peer declined the operation; err is nil
+	busy    bool // the peer declined the operation, which is not an error
 }
 
 // routeToFastest performs op in the device that is expected to complete it first, and falls back to
@@ -86,6 +86,7 @@ type attemptOutcome struct {
 // The result's Node is the node whose response was final, even if that was an error. If every attempt
 // fails, the error wraps [local.ErrNotHere] and the error of each attempt. However, if the input was
 // too large for every device that was tried, it is just the local device's error.
+// Once ctx is done, the next outcome is returned as it is, whatever it may be.
 func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	baseResult OperationResult, localErr error) (OperationResult, error) {
 	r := &operationRouter{keys: k, auth: auth, op: op.cloneInputs(), baseResult: baseResult}
@@ -93,18 +94,21 @@ func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *au
 		return r.emptyResult(), err
 	}
 
-	allTooLarge, peerErrs := errors.Is(localErr, hsm.ErrTooLarge) || localErr == nil, []error(nil)
+	allTooLarge := localErr == nil || errors.Is(localErr, hsm.ErrTooLarge)
+	var peerErrs []error
 	for outcome := range runHedged(ctx, r.nextCall) {
 		r.inFlight--
-		switch {
-		case outcome.err == nil && !outcome.busy, outcome.final, ctx.Err() != nil:
+		succeeded := outcome.err == nil && !outcome.busy
+		if succeeded || outcome.final || ctx.Err() != nil {
 			if outcome.err == nil {
 				k.latencyDeviation.Add(outcome.elapsed - outcome.target.expectedDuration)
 			}
 			return outcome.result, outcome.err
-		case outcome.busy:
+		}
+		if outcome.busy {
 			// The peer remains a candidate, now with the load that it has just reported.
-			outcome.target.tried, outcome.target.wasBusy = false, true
+			outcome.target.tried = false
+			outcome.target.wasBusy = true
 			r.busyResponses++
 			continue
 		}
@@ -121,7 +125,8 @@ func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *au
 	if allTooLarge && localErr != nil {
 		return r.emptyResult(), localErr
 	}
-	return r.emptyResult(), errors.Join(append([]error{fmt.Errorf("%w: here: %w", local.ErrNotHere, localErr)}, peerErrs...)...)
+	errs := []error{fmt.Errorf("%w: here: %w", local.ErrNotHere, localErr)}
+	return r.emptyResult(), errors.Join(append(errs, peerErrs...)...)
 }
 
 // emptyResult returns a result that has only the key's version number.
@@ -148,11 +153,11 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 			}
 			return nil
 		case errors.Is(localErr, hsm.ErrTooLarge):
-			return fmt.Errorf("node: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device takes more",
-				localErr, auth.key.Name)
+			return fmt.Errorf("node: %w: key %s names its clients, so other nodes refuse forwarded uses of it: "+
+				"ask a node whose device takes more", localErr, auth.key.Name)
 		}
-		return fmt.Errorf("%w: here: %w: key %s names its clients, so other nodes refuse forwarded uses of it: ask a node whose device works",
-			local.ErrNotHere, localErr, auth.key.Name)
+		return fmt.Errorf("%w: here: %w: key %s names its clients, so other nodes refuse forwarded uses of it: "+
+			"ask a node whose device works", local.ErrNotHere, localErr, auth.key.Name)
 	}
 
 	r.request = ForwardRequest{Verb: uint32(r.op.Verb), StateIndex: auth.view.Index()}
@@ -191,10 +196,20 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 // but the version is not wrapped under the one that the device has.
 func (a *authorisedOp) isBlockedByRekey() bool {
 	proven, ok := a.view.ProvenSharing()
-	return ok && a.key != nil && slices.ContainsFunc(slices.Collect(a.view.Members()), func(m *fsm.Member) bool {
-		d := m.Device
-		return d.CanHold(a.key.Type, a.version.Material.BlobKind) && a.version.BlobUnder(d.KCV) == nil && (d.KCV == proven.KCV || a.view.IsFormer(d.KCV))
-	})
+	if !ok || a.key == nil {
+		return false
+	}
+	for m := range a.view.Members() {
+		dev := m.Device
+		if !dev.CanHold(a.key.Type, a.version.Material.BlobKind) {
+			continue
+		}
+		hasClusterDKEK := dev.KCV == proven.KCV || a.view.IsFormer(dev.KCV)
+		if hasClusterDKEK && a.version.BlobUnder(dev.KCV) == nil {
+			return true
+		}
+	}
+	return false
 }
 
 // nextCall picks the next device, marks it as tried, and returns the call that tries it. It returns
@@ -215,7 +230,9 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 
 	// On a busy machine, all operations take longer than estimated. Allow for a multiple of the usual
 	// excess, so that they are not all performed twice.
-	call := hedgedCall[attemptOutcome]{hedgeDelay: max(MinHedgeDelay, load.Timeout()) + 4*k.latencyDeviation.Usual()}
+	const excessFactor = 4
+	margin := excessFactor * k.latencyDeviation.Usual()
+	call := hedgedCall[attemptOutcome]{hedgeDelay: max(MinHedgeDelay, load.Timeout()) + margin}
 	if target.member == nil {
 		call.run = r.localCall(target)
 		return call, true
@@ -241,9 +258,11 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 // Normally the cheapest untried device is picked. However, while a slow attempt is in flight, the
 // local device is picked if it is untried, and the runner-up's cost is reported as 0.
 func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load, runnerUpCost time.Duration) {
+	k := r.keys
+
 	// A device without a recent measurement is assumed to be as fast as the fastest one, so that it
 	// receives work and is measured again. Takes is a device's time for one operation, or 0 if unknown.
-	k, localWork := r.keys, r.auth.workFor(r.op.Verb, r.op.Input, r.keys.node.ID())
+	localWork := r.auth.workFor(r.op.Verb, r.op.Input, k.node.ID())
 	localLoad := k.localDeviceLoad(localWork)
 	fastest := k.peerLoads.Fastest(localWork, localLoad.Takes)
 	if localLoad.Takes == 0 {
@@ -251,19 +270,27 @@ func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load
 	}
 
 	for _, target := range r.targets {
-		if target.tried || target.member != nil && r.failures >= maxForwardAttempts {
+		isPeer := target.member != nil
+		if target.tried || (isPeer && r.failures >= maxForwardAttempts) {
 			continue
 		}
+		if !isPeer && r.inFlight > 0 {
+			return target, localLoad, 0
+		}
 		load := localLoad
-		if target.member != nil {
+		if isPeer {
 			load = k.peerLoads.Load(target.member.ID, target.work, fastest)
 			load.RoundTrip += minForwardGain
-		} else if r.inFlight > 0 {
-			return target, load, 0
 		}
-		switch cost := load.Cost(); {
-		case best == nil || cost+cost/16+minForwardGain < bestLoad.Cost():
-			best, bestLoad, runnerUpCost = target, load, bestLoad.Cost()
+
+		// A small difference in cost does not count. The earlier target then wins, which is the local
+		// device or a random peer.
+		cost := load.Cost()
+		tolerance := cost/16 + minForwardGain
+		switch {
+		case best == nil || cost+tolerance < bestLoad.Cost():
+			runnerUpCost = bestLoad.Cost() // 0 for the first target
+			best, bestLoad = target, load
 		case runnerUpCost == 0 || cost < runnerUpCost:
 			runnerUpCost = cost
 		}
@@ -277,7 +304,8 @@ func (r *operationRouter) localCall(target *routeTarget) func(context.Context) a
 	return func(ctx context.Context) attemptOutcome {
 		done := make(chan attemptOutcome, 1)
 		go func() {
-			outcome, start := attemptOutcome{target: target, result: r.baseResult}, time.Now()
+			start := time.Now()
+			outcome := attemptOutcome{target: target, result: r.baseResult}
 			outcome.err = r.keys.queueAndOperateDetached(ctx, r.auth, &r.op, &outcome.result)
 			outcome.elapsed = time.Since(start)
 			outcome.final = outcome.err != nil && !canRetryOnOtherDevice(ctx, outcome.err)
@@ -312,17 +340,18 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 			r.keys.peerLoads.Late(target.member.ID, target.work, outcome.elapsed)
 		}
 
-		if err != nil || busy {
+		if err != nil {
 			// A refusal that is based on the peer's state is final. The next peer's state might be out
 			// of date, and still permit what has been revoked.
 			var stateErr *fsm.Error
 			outcome.final = errors.As(err, &stateErr) || errors.Is(err, local.ErrForbidden)
-		} else {
+		} else if !busy {
 			outcome.err, outcome.final = r.checkResponse(resp)
-		}
-		if outcome.err == nil && !busy {
-			outcome.result.Output, outcome.result.Age = resp.Output, time.Duration(resp.StateAgeMillis)*time.Millisecond
-			outcome.final = true
+			if outcome.err == nil {
+				outcome.result.Output = resp.Output
+				outcome.result.Age = time.Duration(resp.StateAgeMillis) * time.Millisecond
+				outcome.final = true
+			}
 		}
 		if outcome.final {
 			outcome.result.Node = target.member.ID
@@ -335,9 +364,11 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 // invalid signature. The final result reports that every other device would reject the input too.
 func (r *operationRouter) checkResponse(resp ForwardResponse) (err error, final bool) {
 	if inputErr, ok := inputErrors[resp.InputError]; ok {
-		return &hsm.Error{Op: r.op.Verb.String(), Device: text.Printable(resp.DeviceSerial), Err: inputErr}, resp.InputError != inputErrorTooLarge
+		err = &hsm.Error{Op: r.op.Verb.String(), Device: text.Printable(resp.DeviceSerial), Err: inputErr}
+		return err, resp.InputError != inputErrorTooLarge
 	}
-	if r.op.Verb == fsm.Sign && !device.VerifySignature(r.publicKey, r.op.Input, resp.Output, hsm.SignOptions{Scheme: r.op.Scheme, Hash: r.op.Hash}) {
+	options := hsm.SignOptions{Scheme: r.op.Scheme, Hash: r.op.Hash}
+	if r.op.Verb == fsm.Sign && !device.VerifySignature(r.publicKey, r.op.Input, resp.Output, options) {
 		return errors.New("its signature does not verify"), false
 	}
 	return nil, false
@@ -357,16 +388,27 @@ func (k *Keys) forwardCandidates(auth *authorisedOp) []*fsm.Member {
 	}
 	var candidates []*fsm.Member
 	for m := range auth.view.Members() {
-		// The state can show that a new device holds a key before it has the device's own report.
-		switch {
-		case m.ID == k.node.ID():
-		case auth.isHeldBy(m.ID), auth.key != nil && m.Device.CanLoad(auth.key.Type, auth.version),
-			auth.key == nil && m.Device != nil && (m.Device.KCV == proven.KCV || auth.view.IsFormer(m.Device.KCV)):
+		if m.ID != k.node.ID() && auth.canRunOn(m, proven.KCV) {
 			candidates = append(candidates, m)
 		}
 	}
 	rand.Shuffle(len(candidates), func(i, j int) { candidates[i], candidates[j] = candidates[j], candidates[i] })
 	return candidates
+}
+
+// canRunOn reports whether the state shows that a member's device can perform the operation.
+// currentKCV is the check value of the cluster's current DKEK.
+func (a *authorisedOp) canRunOn(m *fsm.Member, currentKCV dkek.KCV) bool {
+	// Check this first: the state can show that a new device holds a key before it has that device's
+	// own report, in m.Device.
+	if a.isHeldBy(m.ID) {
+		return true
+	}
+	if a.key != nil {
+		return m.Device.CanLoad(a.key.Type, a.version)
+	}
+	// Random bytes can come from any device that has the current or the former DKEK.
+	return m.Device != nil && (m.Device.KCV == currentKCV || a.view.IsFormer(m.Device.KCV))
 }
 
 // isHeldBy reports whether the state records that the given node's device holds the key version.

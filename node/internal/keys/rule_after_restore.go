@@ -25,9 +25,15 @@ const rulePollInterval = time.Second
 // returns the result of the last attempt.
 func (k *Keys) awaitRuleRestored(ctx context.Context, name string) error {
 	options := approvalOptionsFrom(ctx)
-	for start := time.Now(); ; {
+	start := time.Now()
+	for {
 		err := k.ensureRuleInLog(ctx, name)
-		if !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) || time.Since(start) >= options.Wait || k.awaitStateChange(ctx, nil, rulePollInterval) != nil {
+		retryable := errors.Is(err, &api.Error{Code: api.CodeNoQuorum})
+		if !retryable || time.Since(start) >= options.Wait {
+			return err
+		}
+		// With a nil channel, awaitStateChange simply sleeps.
+		if waitErr := k.awaitStateChange(ctx, nil, rulePollInterval); waitErr != nil {
 			return err
 		}
 	}
