@@ -21,7 +21,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// DeleteQuarantined deletes an object that was kept aside.
+// A node quarantines the objects in its device that the replicated state does not account for. Such
+// an object may belong to another program. It may also be a lost version: a key version that the
+// cluster created, but that a restore or recovery has since dropped from the state.
+//
+// This file lets an operator delete a quarantined object or adopt it. Adoption wraps the object
+// under the DKEK and imports the resulting blob (see import.go). It must not become a way around an
+// approval rule. Rules are bound to key names, so a version of a key that requires approvals can be
+// adopted only under that key's name.
+
+// DeleteQuarantined deletes the quarantined object in a slot of this node's device.
 func (k *Keys) DeleteQuarantined(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
 	if err := k.authoriseQuarantineAction(caller); err != nil {
 		return err
@@ -29,9 +38,14 @@ func (k *Keys) DeleteQuarantined(ctx context.Context, caller local.Caller, slot 
 	return k.device.DeleteQuarantined(ctx, slot)
 }
 
-// Adopt turns an object that was kept aside into a version of a key. ref is NAME or NAME@VERSION. An
-// object that was a version before a restore or a recovery returns to its key under its number, and
-// for that ref may be empty. This is an import: with the same checks, and the same record in the state.
+// Adopt turns the quarantined object in a slot into a key version, and returns the key. The object
+// is subject to the checks of an import, and the version is recorded as imported.
+//
+// ref specifies the target as NAME or NAME@VERSION. It may be empty for a lost version, which then
+// returns to its key under its original number.
+//
+// Adopt can return a key together with an error. The object has then been adopted, but its audit
+// record or its certificate may not be stored yet, and the call should be repeated.
 func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, ref string) (*fsm.Key, error) {
 	if err := k.authoriseQuarantineAction(caller); err != nil {
 		return nil, err
@@ -41,6 +55,7 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 	} else if key != nil {
 		return key, k.adoptCertificate(ctx, caller, slot)
 	}
+
 	object, blob, err := k.device.WrapQuarantined(ctx, slot)
 	if err != nil {
 		return nil, k.explainWrapFailure(slot, err)
@@ -49,6 +64,8 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 	if err != nil {
 		return nil, operr.Wrap(err, "adopt the object in slot %d", slot)
 	}
+
+	// The version is committed, so a failure to end the quarantine does not fail the adoption.
 	if err := k.device.FinishAdoption(ctx, object, version); err != nil {
 		k.node.Logger().Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
 	}
@@ -56,9 +73,10 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 	return key, k.adoptCertificate(ctx, caller, slot)
 }
 
-// adoptCertificate stores the certificate that another program keeps with an adopted object.
+// adoptCertificate stores in the cluster the certificate, if any, that the device has for the adopted
+// object in slot. It does nothing unless that object belongs to another program.
 func (k *Keys) adoptCertificate(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
-	ref, _ := k.device.Slots().ForeignCopyAt(slot)
+	ref, _ := k.device.Slots().ForeignCopyAt(slot) // zero if the slot has no such object
 	version, ok := k.node.View().Version(ref.Key, ref.N)
 	if !ok {
 		return nil
@@ -73,13 +91,17 @@ func (k *Keys) adoptCertificate(ctx context.Context, caller local.Caller, slot h
 	return nil
 }
 
-// importQuarantined returns the version that an object has become.
-func (k *Keys) importQuarantined(ctx context.Context, caller local.Caller, object hsm.Object, blob []byte, ref string) (*fsm.Version, error) {
+// importQuarantined imports blob, which is the wrapped form of object, and returns the resulting
+// version. If object is a lost version that has already been adopted, it returns the existing version.
+func (k *Keys) importQuarantined(
+	ctx context.Context, caller local.Caller, object hsm.Object, blob []byte, ref string,
+) (*fsm.Version, error) {
 	file, err := keyfile.Read(blob)
 	if err != nil {
 		return nil, err
 	}
-	file.Type, file.Public = object.Type, object.Public // a blob alone may not tell
+	file.Type, file.Public = object.Type, object.Public // a bare blob may not reveal these
+
 	view, err := k.latestViewForAdoption(ctx, object, ref)
 	if err != nil {
 		return nil, err
@@ -93,114 +115,149 @@ func (k *Keys) importQuarantined(ctx context.Context, caller local.Caller, objec
 			return version, err
 		}
 	}
-	from := newFileSource(file)
-	if from.underFormerDKEK = view.IsFormer(dkek.KCV(file.KCV)); from.underFormerDKEK { // it makes a rewrap due, for which all else then waits
+
+	source := newFileSource(file)
+	if source.underFormerDKEK = view.IsFormer(dkek.KCV(file.KCV)); source.underFormerDKEK {
+		// The import will make a rewrap under the current DKEK due, and other work has to wait for
+		// that rewrap. It cannot be done unless enough holders of the former DKEK are available.
 		k.node.RefreshReports(ctx, view)
 		if !survey.Reported(k.node, view).Former.Usable() {
-			return nil, &fsm.Error{Code: fsm.WrongState, Message: "the device has the former DKEK, and too few holders of that one answer to rewrap this key"}
+			return nil, &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: "the device has the former DKEK, and too few holders of that one answer to rewrap this key",
+			}
 		}
 	}
-	m, err := k.planImport(ctx, caller, spec, from)
+
+	plan, err := k.planImport(ctx, caller, spec, source)
 	if err != nil {
 		return nil, err
 	}
-	return k.createVersion(ctx, m)
+	return k.createVersion(ctx, plan)
 }
 
-// latestViewForAdoption returns the newest state. If a lost object may get another name, it refuses while that
-// state lacks a rule of the object's key that another member has pinned.
+// latestViewForAdoption returns the latest state, against which the adoption of object is checked.
+//
+// A restore can drop a key's approval rule from the state, and this node may not have pinned that
+// rule. So if ref might give a lost version a different name, the other members are queried. The call
+// fails if one of them has pinned a rule for the original key that the state is still missing.
 func (k *Keys) latestViewForAdoption(ctx context.Context, object hsm.Object, ref string) (*fsm.View, error) {
 	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return nil, err
 	}
 	lost, isLost := device.AsLostVersion(view, object)
-	was, whole := lost.KeyName()
-	if name, _, _ := strings.Cut(ref, "@"); !isLost || name == "" || whole && name == was {
+	labelName, isFullName := lost.KeyName() // a label holds only the end of a long name
+	if newName, _, _ := strings.Cut(ref, "@"); !isLost || newName == "" || isFullName && newName == labelName {
 		return view, nil
 	}
-	if k.rules.PeerReportsRuleMissing(ctx, view, was, !whole) {
-		return nil, approval.RuleNotRestoredError(was)
+	if k.rules.PeerReportsRuleMissing(ctx, view, labelName, !isFullName) {
+		return nil, approval.RuleNotRestoredError(labelName)
 	}
-	return k.node.LatestView(ctx) // a member may have put the rule back before it answered
+	return k.node.LatestView(ctx) // a member may have restored the rule just before it responded
 }
 
-// adoptionSpec decides which version of which key an object becomes.
+// adoptionSpec determines the name, version number and usage under which object is imported. It
+// returns an error if ref would separate the object from the approval rule of its original key.
 func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec ImportSpec, err error) {
 	spec.Type = object.Type
 	if spec.Name, spec.Version, err = SplitVersion(ref); err != nil {
 		return spec, err
 	}
+
+	// There are two sources for what the object used to be: its label, if it is a lost version, and
+	// the versions that this node has pinned along with the rules of their keys.
 	lost, isLost := device.AsLostVersion(view, object)
-	public, _ := device.MarshalPublicKey(object.Public) // nil for an AES key
-	owner, ruled := k.rules.FindVersionOwner(&fsm.Version{Request: lost.Request, Material: fsm.Material{Public: public}})
+	public, _ := device.MarshalPublicKey(object.Public) // nil for a symmetric key
+	pinnedName, isPinned := k.rules.FindVersionOwner(&fsm.Version{
+		Request:  lost.Request,
+		Material: fsm.Material{Public: public},
+	})
+
 	if ref == "" {
-		whole := false
-		if spec.Name, whole = lost.KeyName(); ruled {
-			spec.Name = owner
-		} else if !isLost || !whole {
+		isFullName := false
+		if spec.Name, isFullName = lost.KeyName(); isPinned {
+			spec.Name = pinnedName
+		} else if !isLost || !isFullName {
 			return spec, local.BadRequest("its label does not say which key it was: give it a name")
 		}
 	}
-	if isLost && !ruled { // this node may not have pinned the version
-		if names := slices.DeleteFunc(k.rules.KeysRequiringApproval(view), func(name string) bool { return !lost.MatchesKeyName(name) }); len(names) > 0 &&
-			!slices.Contains(names, spec.Name) {
+
+	if isLost && !isPinned { // the key may have a rule even if this node has not pinned the version
+		if names := slices.DeleteFunc(k.rules.KeysRequiringApproval(view), func(name string) bool {
+			return !lost.MatchesKeyName(name)
+		}); len(names) > 0 && !slices.Contains(names, spec.Name) {
 			return spec, ruleBoundNameError(names[0])
 		}
 	}
-	if ruled && owner != spec.Name {
-		return spec, ruleBoundNameError(owner)
+	if isPinned && pinnedName != spec.Name {
+		return spec, ruleBoundNameError(pinnedName)
 	}
+
 	if isLost && lost.MatchesKeyName(spec.Name) {
 		spec.isLostVersion, spec.Version = true, cmp.Or(spec.Version, lost.N)
-	} else if ruled && spec.Version == 0 {
-		return spec, local.BadRequest("it was a version of key %s, and its label does not say which: give it as %[1]s@VERSION", owner)
+	} else if isPinned && spec.Version == 0 {
+		return spec, local.BadRequest(
+			"it was a version of key %s, and its label does not say which: give it as %[1]s@VERSION", pinnedName)
 	} else {
-		spec.isLostVersion = ruled
+		spec.isLostVersion = isPinned
 	}
 	spec.KeepNumber = spec.Version != 0
+
 	if _, exists := view.Key(spec.Name); spec.isLostVersion && !exists {
-		spec.Usage, spec.Legacy = fsm.SupportedVerbs(spec.Type), spec.Type.Legacy() // what the key was for is lost
+		// The key's settings were lost with it, so permit everything that its type supports.
+		spec.Usage, spec.Legacy = fsm.SupportedVerbs(spec.Type), spec.Type.Legacy()
 	}
-	card, err := k.device.ReadInventory()
-	derives := func(o api.CardObject) bool { return o.Derives && o.Fingerprint == fsm.FingerprintOf(public).String() }
-	if card != nil && !spec.KeepNumber && slices.ContainsFunc(card.Objects, derives) {
-		spec.Usage = fsm.SupportedVerbs(spec.Type) // its owner may have data that only ECDH opens
+	inventory, err := k.device.ReadInventory()
+	allowsECDH := func(entry api.CardObject) bool {
+		return entry.Derives && entry.Fingerprint == fsm.FingerprintOf(public).String()
+	}
+	if inventory != nil && !spec.KeepNumber && slices.ContainsFunc(inventory.Objects, allowsECDH) {
+		spec.Usage = fsm.SupportedVerbs(spec.Type) // the owner may have data that only ECDH can decrypt
 	}
 	return spec, err
 }
 
-// findAdoptedLostVersion returns the version that a lost object is already, as after the adoption of its copy at another
-// node. It returns nil if there is none. It refuses any number but the object's own while that is free.
-func (k *Keys) findAdoptedLostVersion(ctx context.Context, view *fsm.View, object hsm.Object, lost device.LostVersion, spec ImportSpec) (*fsm.Version, error) {
+// findAdoptedLostVersion checks whether a lost version is already back in the state, as it is after
+// its copy was adopted on another node. If so, it waits for the audit record and returns the version.
+// It returns nil and no error if the object has yet to be imported under spec.Version.
+//
+// It returns an error if spec.Version differs from the object's original number although that number
+// is free, and if spec.Version denotes a different key or a destroyed version.
+func (k *Keys) findAdoptedLostVersion(
+	ctx context.Context, view *fsm.View, object hsm.Object, lost device.LostVersion, spec ImportSpec,
+) (*fsm.Version, error) {
 	key, _ := view.Key(spec.Name)
-	var holder *fsm.Version // of the object's own number
+	var occupant *fsm.Version // the version that now has the object's original number
 	if key != nil {
-		holder, _ = view.Version(key.ID, lost.N)
+		occupant, _ = view.Version(key.ID, lost.N)
 	}
-	if holder == nil && spec.Version != lost.N {
+	if occupant == nil && spec.Version != lost.N {
 		return nil, local.BadRequest("it was %s@%d, and keeps that number", spec.Name, lost.N)
 	}
-	if holder == nil {
+	if occupant == nil {
 		return nil, nil
 	}
 	version, ok := view.Version(key.ID, spec.Version)
 	if !ok {
 		return nil, nil
 	}
-	same := bytes.Equal(lost.Public, version.Material.Public)
-	if same && object.Type.Symmetric() {
+
+	isSameKey := bytes.Equal(lost.Public, version.Material.Public)
+	if isSameKey && object.Type.Symmetric() {
+		// Both public keys are empty. A symmetric key is identified by its MAC of a known message.
 		check, err := k.device.ComputeCheckValue(ctx, object.Slot, object.Type, fsm.KeyCheckMessage(version.Request))
 		if err != nil {
 			return nil, err
 		}
-		same = bytes.Equal(check, version.Material.Check)
+		isSameKey = bytes.Equal(check, version.Material.Check)
 	}
 	switch {
-	case !same:
+	case !isSameKey:
 		return nil, &fsm.Error{
-			Code:    fsm.Exists,
-			Message: fmt.Sprintf("%s@%d is another key by now: adopt this one under a free number, such as %[1]s@%[3]d", key.Name, version.N, key.Next()),
+			Code: fsm.Exists,
+			Message: fmt.Sprintf("%s@%d is another key by now: adopt this one under a free number, such as %[1]s@%[3]d",
+				key.Name, version.N, key.Next()),
 		}
 	case !version.State.Live():
 		return nil, duplicateKeyError(view, version)
@@ -208,25 +265,31 @@ func (k *Keys) findAdoptedLostVersion(ctx context.Context, view *fsm.View, objec
 	return version, k.node.AwaitAudit(ctx)
 }
 
-// findEarlierAdoption returns the key that ref names if the object in the slot is that key already, as after
-// an adoption whose answer was lost. It refuses an object that is another key.
+// findEarlierAdoption detects the retry of an adoption whose response was lost. Another program's
+// object stays in its slot after adoption, and the slot table records which version it is a copy of.
+//
+// If ref names that version or its key, findEarlierAdoption waits for the audit record and returns
+// the key. If ref names anything else, it returns an error, because a key is imported only once. If
+// the slot holds no such copy, it returns nil and no error.
 func (k *Keys) findEarlierAdoption(ctx context.Context, slot hsm.Slot, ref string) (*fsm.Key, error) {
 	if err := k.device.Slots().ScanIfNeeded(ctx); err != nil {
-		return nil, nil // WrapQuarantined says why
+		return nil, nil // the caller goes on to WrapQuarantined, which scans again and reports a failure
 	}
-	is, ok := k.device.Slots().ForeignCopyAt(slot)
+	original, ok := k.device.Slots().ForeignCopyAt(slot)
 	if !ok {
 		return nil, nil
 	}
 	view := k.node.View()
-	if key, ok := view.KeyByID(is.Key); ok && (ref == key.Name || ref == FormatVersionRef(key.Name, uint32(is.N))) {
+	if key, ok := view.KeyByID(original.Key); ok &&
+		(ref == key.Name || ref == FormatVersionRef(key.Name, uint32(original.N))) {
 		return key, k.node.AwaitAudit(ctx)
 	}
-	version, _ := view.Version(is.Key, is.N)
+	version, _ := view.Version(original.Key, original.N)
 	return nil, operr.Wrap(duplicateKeyError(view, version), "adopt the object in slot %d", slot)
 }
 
-// HasImportedVersion reports whether a version that ref may mean came from an import, as it does in an adoption.
+// HasImportedVersion reports whether ref denotes an imported or adopted version. If ref is a name
+// without a version number, it reports whether any version of that key was imported or adopted.
 func HasImportedVersion(view *fsm.View, ref string) bool {
 	key, version, err := FindVersion(view, ref)
 	if err != nil {
@@ -235,26 +298,34 @@ func HasImportedVersion(view *fsm.View, ref string) bool {
 	if ref != key.Name {
 		return version.Imported != nil
 	}
-	return slices.ContainsFunc(slices.Collect(view.Versions(key.ID)), func(v *fsm.Version) bool { return v.Imported != nil })
+	return slices.ContainsFunc(slices.Collect(view.Versions(key.ID)), func(v *fsm.Version) bool {
+		return v.Imported != nil
+	})
 }
 
-// explainWrapFailure adds to an error what can be done with an object that cannot be adopted, because it
-// does not leave its device under the cluster's DKEK.
+// explainWrapFailure adds context to an error from wrapping the object in slot. If the error means
+// that the device will not wrap the object under the cluster's DKEK, so that it cannot be adopted, the
+// result also tells the operator what to do instead.
 func (k *Keys) explainWrapFailure(slot hsm.Slot, err error) error {
 	if errors.Is(err, fsm.NotFound) {
 		return err
 	}
 	err = operr.Wrap(err, "adopt the object in slot %d", slot)
-	for _, never := range []error{hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrNoBackup, device.ErrForeignDKEK} {
-		if errors.Is(err, never) {
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s: such a key does not leave its device: "+
-				"leave it to the program that made it, or delete it: nodectl device aside delete %d --node %s",
-				api.Plain(err.Error()), slot, k.node.Name())}
+	for _, permanent := range []error{hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrNoBackup, device.ErrForeignDKEK} {
+		if errors.Is(err, permanent) {
+			return &fsm.Error{
+				Code: fsm.WrongState,
+				Message: fmt.Sprintf("%s: such a key does not leave its device: "+
+					"leave it to the program that made it, or delete it: nodectl device aside delete %d --node %s",
+					api.Plain(err.Error()), slot, k.node.Name()),
+			}
 		}
 	}
 	return err
 }
 
+// authoriseQuarantineAction checks that the node is ready, and that caller is an operator, the local
+// administrator on the Unix socket, or the host program.
 func (k *Keys) authoriseQuarantineAction(caller local.Caller) error {
 	if err := k.CheckReady(); err != nil {
 		return err
@@ -267,5 +338,8 @@ func (k *Keys) authoriseQuarantineAction(caller local.Caller) error {
 	if caller.Kind == local.CallerSocket || caller.Kind == local.CallerSelf {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator or this machine's administrator decides about objects that were kept aside"}
+	return &fsm.Error{
+		Code:    fsm.NotAllowed,
+		Message: "only an operator or this machine's administrator decides about objects that were kept aside",
+	}
 }

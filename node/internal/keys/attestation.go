@@ -10,39 +10,49 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// AddAttestation stores a statement with an imported version: NAME@VERSION, or a key's newest one.
+// An attestation is a statement, signed by a card, that a key pair was generated inside that card.
+// When the cluster generates a key, the generating node stores the attestation. The attestation of
+// an imported key has to be supplied separately.
+
+// AddAttestation stores the attestation of an imported version, without verifying its signature.
+// ref is NAME@VERSION, or NAME for the newest version.
 func (k *Keys) AddAttestation(
-	ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, a hsm.Attestation,
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, attestation hsm.Attestation,
 ) error {
 	if err := k.CheckReady(); err != nil {
 		return err
 	}
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyAttest, "attestations"); err != nil { // it reads the newest state
+	// AwaitKindSupport also brings the local state up to date for the lookup below.
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyAttest, "attestations"); err != nil {
 		return err
 	}
 	key, version, err := FindVersion(k.node.View(), ref)
 	if err != nil {
 		return err
 	}
-	body := fsm.NewKeyAttest(version, a)
+	body := fsm.NewKeyAttest(version, attestation)
 	if err := body.Validate(); err != nil {
 		return err
 	}
-	return k.proposeChange(ctx, caller, request, key.Name, func(string, uint64) fsm.Body { return body })
+	return k.proposeChange(ctx, caller, requestID, key.Name, func(string, uint64) fsm.Body { return body })
 }
 
-// ExplainNoAttestation explains why a version has no attestation. code is one of those of api.Attestation.Absent.
-func ExplainNoAttestation(view *fsm.View, v *fsm.Version) (code, reason string) {
-	serial := v.Material.Serial
+// ExplainNoAttestation explains why version has no attestation. It returns a machine-readable code
+// for the field Absent of api.Attestation, and a reason to show to the user.
+func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason string) {
+	// The serial number is that of the device that generated or imported the version. For an adopted
+	// version it is the importing device, whose kind does not explain a missing attestation.
+	serial := version.Material.Serial
 	kind := deviceKindBySerial(view, serial)
+
 	switch {
-	case len(v.Material.Public) == 0:
+	case len(version.Material.Public) == 0:
 		return "symmetric", "devices sign statements only for key pairs"
-	case !v.State.Live():
+	case !version.State.Live():
 		return "destroyed", "the version is destroyed, which also removes its statement"
-	case v.Foreign():
+	case version.Foreign():
 		return "imported", "the version was imported without a statement"
-	case kind != "" && !v.Adopted && !devicekind.Named(kind).Attests:
+	case kind != "" && !version.Adopted && !devicekind.Named(kind).Attests:
 		return "device", fmt.Sprintf("it was made in device %s, and devices of kind %s give no statement", serial, kind)
 	case view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyAttest):
 		return "upgrade", "the cluster stores no statements yet. If a card signed one, its node keeps it " +
@@ -52,16 +62,17 @@ func ExplainNoAttestation(view *fsm.View, v *fsm.Version) (code, reason string) 
 		"none, its reader may have cut the answer, or the key left the card under release 0.3.0 or older"
 }
 
-// deviceKindBySerial returns the kind of a present or former device, or "" if the state does not know it.
+// deviceKindBySerial returns the kind of the current or former device with the given serial number,
+// or "" if view has no record of that device.
 func deviceKindBySerial(view *fsm.View, serial string) string {
-	for m := range view.Members() {
-		if m.Device != nil && m.Device.Serial == serial {
-			return m.Device.Kind
+	for member := range view.Members() {
+		if member.Device != nil && member.Device.Serial == serial {
+			return member.Device.Kind
 		}
 	}
-	for d := range view.FormerDevices() {
-		if d.Serial == serial {
-			return d.Kind
+	for former := range view.FormerDevices() {
+		if former.Serial == serial {
+			return former.Kind
 		}
 	}
 	return ""

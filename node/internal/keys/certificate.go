@@ -13,8 +13,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// SetCertificate replaces the chain of NAME@VERSION, or of a key's newest version. An empty chain removes it.
-func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, der [][]byte) error {
+// SetCertificate replaces the X.509 certificate chain that the cluster stores for a version of a key
+// pair. ref is NAME@VERSION, or NAME for the newest version.
+//
+// der lists the DER-encoded certificates, starting with the one for the version's public key, each
+// followed by its issuer. An empty list removes the chain. SetCertificate does not check whether the
+// chain is trusted or has expired.
+func (k *Keys) SetCertificate(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, der [][]byte,
+) error {
 	if err := k.CheckReady(); err != nil {
 		return err
 	}
@@ -23,10 +30,16 @@ func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request 
 		return err
 	}
 	if len(der) > fsm.MaxChainCertificates || len(slices.Concat(der...)) > fsm.MaxChainBytes {
-		return &api.Error{Code: api.CodeTooLarge, Message: fmt.Sprintf("a chain has %d certificates and %d bytes at most", fsm.MaxChainCertificates, fsm.MaxChainBytes),
-			Hint: "leave out the root, and certificates that belong to other chains"}
+		return &api.Error{
+			Code: api.CodeTooLarge,
+			Message: fmt.Sprintf("a chain has %d certificates and %d bytes at most",
+				fsm.MaxChainCertificates, fsm.MaxChainBytes),
+			Hint: "leave out the root, and certificates that belong to other chains",
+		}
 	}
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyCertificate, "certificates"); err != nil { // it reads the newest state
+
+	// AwaitKindSupport also brings the local state up to date for the lookups below.
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyCertificate, "certificates"); err != nil {
 		return err
 	}
 	view := k.node.View()
@@ -44,32 +57,42 @@ func (k *Keys) SetCertificate(ctx context.Context, caller local.Caller, request 
 	if err != nil {
 		return local.BadRequest("%s@%d: %s", name, version.N, api.OneLine(err.Error()))
 	}
+
 	body := &fsm.KeyCertificate{Name: name, Version: version.N, Public: version.Material.Fingerprint()}
 	if len(chain) > 0 {
-		expires, notice := chain.Expiry()
-		body.Chain, body.Expires, body.Notice = der, max(0, expires.UnixMilli()), max(0, notice.UnixMilli())
+		// The state machine rejects negative times, so dates before 1970 are clamped.
+		expires, warnFrom := chain.Expiry()
+		body.Chain, body.Expires, body.Notice = der, max(0, expires.UnixMilli()), max(0, warnFrom.UnixMilli())
 		body.Subject = text.Clip(api.OneLine(chain[0].Subject.String()), fsm.MaxShortTextLen)
 	}
-	return k.proposeChange(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
+	return k.proposeChange(ctx, caller, requestID, name, func(string, uint64) fsm.Body { return body })
 }
 
-// storeImportedCertificate stores the certificate that came with an imported version, unless that has one or it is unfit.
-func (k *Keys) storeImportedCertificate(ctx context.Context, caller local.Caller, v *fsm.Version, certificate []byte) error {
+// storeImportedCertificate stores the certificate that came with an imported version. It does nothing
+// if the version already has a chain, or if the cluster's command version does not support
+// certificates. It also ignores a certificate that is empty, malformed, too large or for another key.
+func (k *Keys) storeImportedCertificate(
+	ctx context.Context, caller local.Caller, version *fsm.Version, certificate []byte,
+) error {
 	view := k.node.View()
-	key, ok := view.KeyByID(v.Key)
-	if !ok || view.Chain(v.Key, v.N) != nil || view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyCertificate) ||
-		!device.IsStorableCertificate(v.Material.Public, certificate) {
+	key, ok := view.KeyByID(version.Key)
+	if !ok || view.Chain(version.Key, version.N) != nil ||
+		view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyCertificate) ||
+		!device.IsStorableCertificate(version.Material.Public, certificate) {
 		return nil
 	}
-	return k.SetCertificate(ctx, caller, local.NewRequestID(), FormatVersionRef(key.Name, uint32(v.N)), [][]byte{certificate})
+	return k.SetCertificate(ctx, caller, local.NewRequestID(),
+		FormatVersionRef(key.Name, uint32(version.N)), [][]byte{certificate})
 }
 
-// CertificateChain returns a copy of a version's chain. If it has none, the error is a "not found".
+// CertificateChain returns a deep copy of the certificate chain of the given version of key, leaf
+// first. It returns a "not found" error if the version has no chain.
 func CertificateChain(view *fsm.View, key *fsm.Key, number uint64) ([][]byte, error) {
 	chain := view.Chain(key.ID, number)
 	if chain == nil {
 		return nil, local.NotFound("%s@%d has no certificate", key.Name, number)
 	}
+	// The outer slice is new, but the certificates in it are shared with the replicated state.
 	for i := range chain {
 		chain[i] = slices.Clone(chain[i])
 	}

@@ -12,52 +12,66 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// copiesTimeout bounds how long a committed creation waits for other devices, whose nodes may not
-// respond. The caller can ask again under the same request ID.
+// A key's policy can require that several devices hold a new version before its creation is
+// acknowledged. Once the version is committed, the other nodes load its wrapped key in the background.
+// The replicated state records which devices hold a version, and calls this the version's coverage.
+
+// copiesTimeout limits how long a creation waits for other devices, whose nodes may be down. After a
+// timeout, the caller can resume waiting by retrying with the same request ID.
 const copiesTimeout = 30 * time.Second
 
-// awaitCopies returns when as many devices hold the version as its policy wants.
-func (k *Keys) awaitCopies(ctx context.Context, m *versionPlan, version *fsm.Version) error {
+// awaitCopies waits until the required number of devices hold version, which was committed under the
+// request ID of plan. If that takes too long or ctx is done, it returns an [OutcomeUnknownError].
+func (k *Keys) awaitCopies(ctx context.Context, plan *versionPlan, version *fsm.Version) error {
 	ctx, cancel := context.WithTimeout(ctx, copiesTimeout)
 	defer cancel()
 	membership, err := k.node.Membership()
 	if err != nil {
 		return err
 	}
+
 	for {
-		changed := membership.State.Changed()
+		changed := membership.State.Changed() // before reading the state, so that no change is missed
 		view := k.node.View()
 		key, ok := view.KeyByID(version.Key)
-		if !ok || key.Name != m.key.Name {
-			return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.requestID)}
+		if !ok || key.Name != plan.key.Name {
+			// The caller has reused the ID of a request that concerned a different key.
+			return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", plan.requestID)}
 		}
+
+		// If one copy is enough, it is the one in the device that created the version.
 		want, have := device.RequiredCopies(view, key), len(view.Coverage(version.Key, version.N))
 		if have >= want || want <= 1 {
 			return nil
 		}
-		if now, ok := view.Version(version.Key, version.N); ok && !now.State.Live() {
-			return nil // it was made and then destroyed, so no device will load it
+		if current, ok := view.Version(version.Key, version.N); ok && !current.State.Live() {
+			return nil // the version has been destroyed in the meantime, so no device will load it
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			others := "and no other could hold it now"
+			detail := "and no other could hold it now"
 			if names := membersMissingCopy(view, key, version); len(names) > 0 {
-				others = "not yet " + strings.Join(names, ", ")
+				detail = "not yet " + strings.Join(names, ", ")
 			}
-			return &OutcomeUnknownError{m.requestID,
-				fmt.Errorf("the key is committed, and %d of %d devices hold it, %s: %w", have, want, others, context.Cause(ctx))}
+			return &OutcomeUnknownError{
+				plan.requestID,
+				fmt.Errorf("the key is committed, and %d of %d devices hold it, %s: %w",
+					have, want, detail, context.Cause(ctx)),
+			}
 		}
 	}
 }
 
-// membersMissingCopy names the members whose devices could hold a version and do not.
+// membersMissingCopy returns the sorted names of the members whose devices could hold version, but
+// are not recorded as holding it.
 func membersMissingCopy(view *fsm.View, key *fsm.Key, version *fsm.Version) []string {
 	var names []string
-	holders := view.Coverage(version.Key, version.N)
-	for _, m := range local.SortedMembers(view) {
-		if m.Device.CanHold(key.Type, version.Material.BlobKind) && !slices.Contains(holders, m.ID) {
-			names = append(names, m.Name)
+	coverage := view.Coverage(version.Key, version.N)
+	for _, member := range local.SortedMembers(view) {
+		if member.Device.CanHold(key.Type, version.Material.BlobKind) && !slices.Contains(coverage, member.ID) {
+			names = append(names, member.Name)
 		}
 	}
 	return names

@@ -16,21 +16,48 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// versionPlan is a version of a key that will be made.
+// Creating a key, rotating it and importing it all add one key version. Each of them first checks
+// its request and builds a versionPlan. createVersion then takes these steps:
+//
+//  1. It generates or unwraps the key as an object in this node's device, wraps the object, and proves
+//     that the resulting blob contains the key (see generate.go).
+//  2. It commits the blob through Raft, while the device syncs the object to permanent storage.
+//  3. It waits for the audit record, and for enough devices to hold the version.
+//
+// A proposal can time out and still be committed later. Callers therefore retry with the same request
+// ID, possibly on another node, and all attempts at one request yield at most one version.
+
+// A versionPlan describes a key version that is about to be generated or imported.
 type versionPlan struct {
-	caller       local.Caller
-	requestID    fsm.RequestID
-	key          fsm.Key       // what is known of it before it exists
-	number       uint64        // of the version, as far as known: for the label in the device
-	mayResume    bool          // an earlier try may have left an object, which becomes the key
-	blobKind     string        // of blob in which the key is wrapped
-	source       *importSource // where an imported key comes from; nil: it is not imported
+	caller    local.Caller
+	requestID fsm.RequestID
+
+	// key is the key that gets the version. For a new key, only some of the fields are set.
+	key fsm.Key
+
+	// number is the expected version number, which goes into the object's label in the device. The
+	// committed number differs if a concurrent rotation is committed first.
+	number uint64
+
+	// mayResume is set if an earlier attempt at this request may have left a generated object in the
+	// device. This attempt then continues with that object. The field is set by createVersion.
+	mayResume bool
+
+	// blobKind is the format in which the key is wrapped. It is set by chooseBlobKind.
+	blobKind string
+
+	// source is the origin of an imported version. It is nil for a generated one.
+	source *importSource
+
+	// buildCommand returns the command that adds the version with the given key material.
 	buildCommand func(fsm.Material) fsm.Body
 }
 
-// Create makes a key in this node's device. When it returns, the wrapped key was proven by
-// unwrapping it again, and is committed by a majority. The key is synced in this device, and as
-// many devices hold it as its policy wants.
+// Create generates a new key in this node's device. If it returns nil, the wrapped key has been proven
+// and committed by a quorum, the generating device has stored the key durably, and as many devices
+// hold the key as its policy requires.
+//
+// After an [OutcomeUnknownError], the caller should retry with the request ID from that error.
 func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error {
 	if err := k.CheckReady(); err != nil {
 		return err
@@ -46,47 +73,52 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	m, err := k.planCreate(ctx, caller, spec)
+
+	plan, err := k.planCreate(ctx, caller, spec)
 	if err == nil {
-		err = k.checkLostVersionConflict(ctx, k.node.View(), m, dkek.Hash{})
+		err = k.checkLostVersionConflict(ctx, k.node.View(), plan, dkek.Hash{}) // no public key yet
 	}
 	if err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	if _, err := k.createVersion(ctx, m); err != nil {
+	if _, err := k.createVersion(ctx, plan); err != nil {
 		return operr.Wrap(err, "create key %s", spec.Name)
 	}
 	return nil
 }
 
-// awaitKeyTypeSupport returns once all members read keys of a type. No device may get such a key earlier: an
-// older build would not open its file.
+// awaitKeyTypeSupport waits until the cluster's command version supports keyType. No device may get a
+// key of that type earlier, because an older build could not open a device file that contains one.
 func (k *Keys) awaitKeyTypeSupport(ctx context.Context, keyType hsm.KeyType) error {
-	since := fsm.KeyTypeSince(keyType)
-	if since <= 1 || fsm.SupportsKeyType(k.node.View(), keyType) {
+	minVersion := fsm.KeyTypeSince(keyType) // 0 for an unknown type, which later checks reject
+	if minVersion <= 1 || fsm.SupportsKeyType(k.node.View(), keyType) {
 		return nil
 	}
-	return k.node.AwaitCommandVersion(ctx, since, "keys of type "+string(keyType))
+	return k.node.AwaitCommandVersion(ctx, minVersion, "keys of type "+string(keyType))
 }
 
-// Rotate adds a version to a key, and returns its number.
-func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, request fsm.RequestID) (uint64, error) {
+// Rotate generates a new version of the named key, with the same guarantees as [Keys.Create], and
+// returns its number. If requestID is zero, a new ID is generated.
+func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, requestID fsm.RequestID) (uint64, error) {
 	if err := k.CheckReady(); err != nil {
 		return 0, err
 	}
-	if request == (fsm.RequestID{}) {
-		request = local.NewRequestID()
+	if requestID == (fsm.RequestID{}) {
+		requestID = local.NewRequestID()
 	}
-	return k.rotate(ctx, caller, name, request, false)
+	return k.rotate(ctx, caller, name, requestID, false /* scheduled */)
 }
 
-// rotate is Rotate. With scheduled it adds a version only while one is due.
-func (k *Keys) rotate(ctx context.Context, caller local.Caller, name string, request fsm.RequestID, scheduled bool) (uint64, error) {
-	view, err := k.node.LatestView(ctx) // the key may have been made elsewhere a moment ago
+// rotate implements [Keys.Rotate] and scheduled rotations. If scheduled is set and no rotation is due
+// in the latest state, it adds no version and returns the number of the newest one.
+func (k *Keys) rotate(
+	ctx context.Context, caller local.Caller, name string, requestID fsm.RequestID, scheduled bool,
+) (uint64, error) {
+	view, err := k.node.LatestView(ctx) // another node may have created the key a moment ago
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
-	// The right is checked first, so that a caller without it does not learn whether the key exists.
+	// Authorise before the lookup, so that an unauthorised caller cannot learn whether the key exists.
 	if err := k.node.Authorise(view, caller, fsm.Rotate, name); err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
@@ -94,40 +126,46 @@ func (k *Keys) rotate(ctx context.Context, caller local.Caller, name string, req
 	if err == nil && name != key.Name {
 		err = local.BadRequest("rotate wants a key's name, without a version")
 	}
-	_, repeated := view.VersionByRequest(request) // whatever its state is
-	if err == nil && !repeated && !view.TakesVersions(key) {
+
+	// The retry of a committed rotation succeeds even if the key has since been deleted.
+	_, isRetry := view.VersionByRequest(requestID)
+	if err == nil && !isRetry && !view.TakesVersions(key) {
 		err = newestDeletedError(view, key, newest)
 	}
 	if err == nil && scheduled && !k.isRotationDue(view, key) {
 		return key.Newest, nil
 	}
-	var next uint64
-	if err == nil && !repeated {
-		next, err = k.reserveLostNumbers(ctx, view, caller, key)
+	var number uint64
+	if err == nil && !isRetry {
+		number, err = k.reserveLostNumbers(ctx, view, caller, key)
 	}
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key")
 	}
-	m := &versionPlan{caller: caller, requestID: request, key: *key, number: next}
-	m.buildCommand = func(material fsm.Material) fsm.Body {
+
+	plan := &versionPlan{caller: caller, requestID: requestID, key: *key, number: number}
+	plan.buildCommand = func(material fsm.Material) fsm.Body {
 		if scheduled {
 			return &fsm.KeyRotateDue{Rotate: fsm.KeyRotate{Name: name, Material: material}}
 		}
 		return &fsm.KeyRotate{Name: name, Material: material}
 	}
-	version, err := k.createVersion(ctx, m)
+	version, err := k.createVersion(ctx, plan)
 	if err != nil {
 		return 0, operr.Wrap(err, "rotate key %s", name)
 	}
 	return version.N, nil
 }
 
-// newestDeletedError is the refusal of a new version of a key whose newest one is deleted.
+// newestDeletedError explains why a key for which [fsm.View.TakesVersions] is false cannot get a new
+// version. Either all its versions are deleted, or its newest version is deleted and the cluster's
+// command version is too old to add one after it.
 func newestDeletedError(view *fsm.View, key *fsm.Key, newest *fsm.Version) error {
 	if view.KeyDeleted(key) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
 	}
-	message := fmt.Sprintf("the newest version of key %s is %s, and to add one after it takes command version %d: nodectl cluster upgrade",
+	message := fmt.Sprintf(
+		"the newest version of key %s is %s, and to add one after it takes command version %d: nodectl cluster upgrade",
 		key.Name, newest.State, fsm.RotateAfterDeleteSince)
 	if newest.State == fsm.Pending {
 		message += fmt.Sprintf("; or call the deletion off first: nodectl key undelete %s@%d", key.Name, newest.N)
@@ -135,15 +173,16 @@ func newestDeletedError(view *fsm.View, key *fsm.Key, newest *fsm.Version) error
 	return &fsm.Error{Code: fsm.WrongState, Message: message}
 }
 
-// planCreate checks a new key before the device does any work for it.
+// planCreate returns the plan for a new key. It checks the caller's permissions and the spec first, so
+// that the device does no work for a request that is bound to be refused.
 func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (*versionPlan, error) {
-	given := spec.RequestID != fsm.RequestID{}
-	if !given {
+	hasCallerID := spec.RequestID != fsm.RequestID{}
+	if !hasCallerID {
 		spec.RequestID = local.NewRequestID()
 	}
 	body := spec.createCommand()
-	m := spec.firstVersionPlan(caller, &body)
-	m.buildCommand = func(material fsm.Material) fsm.Body {
+	plan := spec.firstVersionPlan(caller, &body)
+	plan.buildCommand = func(material fsm.Material) fsm.Body {
 		create := body
 		create.Material = material
 		return &create
@@ -156,35 +195,41 @@ func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (
 			err = k.node.Authorise(view, caller, fsm.Rotate, spec.Name)
 		}
 		if err == nil {
-			err = k.checkCanCreate(view, m, &body)
+			err = k.checkCanCreate(view, plan, &body)
 		}
 		return err
 	}
-	// Only the newest state shows what became of an earlier try. To read it takes a round trip to
-	// other members. So it is read only if this node knows of an earlier try, or would refuse the
-	// key, or has just started, or its host was put back. A key is made for one incarnation, and the
-	// next may have begun; and keys that an old state does not know cannot be evicted.
-	// If another node had an earlier try, the log answers that the key exists.
+
+	// Reading the latest state costs a round trip to other members, so the local state is used unless
+	// it may mislead. Only the latest state shows what became of an earlier attempt. After a start or a
+	// restore of the host, a new incarnation may have begun, and the device cannot evict keys that the
+	// local state does not know. An earlier attempt on another node is detected by the proposal.
 	var err error
-	unsure := given && k.device.Creations().WasAttempted(m.requestID) || !k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil
-	if !unsure {
+	needsLatest := hasCallerID && k.device.Creations().WasAttempted(plan.requestID) ||
+		!k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil
+	if !needsLatest {
 		err = check(k.node.AwaitLoadedView(ctx))
 	}
-	if unsure || given && err != nil || local.IsStateRefusal(err) {
+	if needsLatest || hasCallerID && err != nil || local.IsStateRefusal(err) {
 		err = check(k.node.LatestView(ctx))
 	}
-	return m, err
+	return plan, err
 }
 
-// createCommand returns the command that creates the key, without its material.
+// createCommand returns the command that creates the key, except for the key material. It sorts the
+// clients and labels, as the state machine requires.
 func (s *Spec) createCommand() fsm.KeyCreate {
 	usage := s.Usage
 	if usage == 0 {
 		usage = fsm.DefaultUsage(s.Type)
 	}
 	body := fsm.KeyCreate{
-		Name: s.Name, Type: s.Type, Usage: usage, Legacy: s.Legacy, RotateEvery: s.RotateEvery.Milliseconds(),
-		Policy: fsm.KeyPolicy{Copies: s.Copies, Clients: slices.Clone(s.Clients)},
+		Name:        s.Name,
+		Type:        s.Type,
+		Usage:       usage,
+		Legacy:      s.Legacy,
+		RotateEvery: s.RotateEvery.Milliseconds(),
+		Policy:      fsm.KeyPolicy{Copies: s.Copies, Clients: slices.Clone(s.Clients)},
 	}
 	slices.SortFunc(body.Policy.Clients, func(a, b dkek.Fingerprint) int { return slices.Compare(a[:], b[:]) })
 	for _, label := range slices.Sorted(maps.Keys(s.Labels)) {
@@ -193,15 +238,27 @@ func (s *Spec) createCommand() fsm.KeyCreate {
 	return body
 }
 
-// firstVersionPlan describes the new key of this Spec.
+// firstVersionPlan returns the plan for version 1 of the key that body creates. The caller must set
+// the plan's buildCommand.
 func (s *Spec) firstVersionPlan(caller local.Caller, body *fsm.KeyCreate) *versionPlan {
-	return &versionPlan{caller: caller, requestID: s.RequestID, number: 1, key: fsm.Key{
-		ID: fsm.KeyID(s.RequestID), Name: body.Name, Type: body.Type, Usage: body.Usage, Policy: body.Policy, Newest: 1,
-	}}
+	return &versionPlan{
+		caller:    caller,
+		requestID: s.RequestID,
+		number:    1,
+		key: fsm.Key{
+			ID:     fsm.KeyID(s.RequestID), // a key has the ID of the request that created it
+			Name:   body.Name,
+			Type:   body.Type,
+			Usage:  body.Usage,
+			Policy: body.Policy,
+			Newest: 1,
+		},
+	}
 }
 
-// checkCanCreate does the checks of the state that need no device.
-func (k *Keys) checkCanCreate(view *fsm.View, m *versionPlan, body *fsm.KeyCreate) error {
+// checkCanCreate checks the name, type and usage of a new key against view. The state machine repeats
+// these checks when it applies the command.
+func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCreate) error {
 	if err := fsm.ValidateKeyName(body.Name); err != nil {
 		return err
 	}
@@ -209,20 +266,27 @@ func (k *Keys) checkCanCreate(view *fsm.View, m *versionPlan, body *fsm.KeyCreat
 		return local.BadRequest("%v", err)
 	}
 	if body.Usage&^fsm.SupportedVerbs(body.Type) != 0 {
-		return local.BadRequest("usage of a key of type %s: one or more of %s", body.Type, fsm.SupportedVerbs(body.Type))
+		return local.BadRequest("usage of a key of type %s: one or more of %s",
+			body.Type, fsm.SupportedVerbs(body.Type))
 	}
+
 	cluster, ok := view.Cluster()
 	if !ok {
 		return local.ErrStateNotLoaded
 	}
 	if body.Type.Legacy() && (!body.Legacy || !slices.Contains(cluster.Policy.Legacy, body.Type)) {
 		return &fsm.Error{
-			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("a key of type %s needs the legacy permission, for the key and in the cluster's policy", body.Type),
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf(
+				"a key of type %s needs the legacy permission, for the key and in the cluster's policy", body.Type),
 		}
 	}
-	if old, ok := view.Key(body.Name); ok && old.ID != m.key.ID {
-		return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("there is a key %s already: names are not used again", body.Name)}
+	// An existing key with the same ID was created by an earlier attempt at this request.
+	if existing, ok := view.Key(body.Name); ok && existing.ID != plan.key.ID {
+		return &fsm.Error{
+			Code:    fsm.Exists,
+			Message: fmt.Sprintf("there is a key %s already: names are not used again", body.Name),
+		}
 	}
 	if err := view.CheckSpelling(body.Name); err != nil {
 		return err
@@ -230,13 +294,13 @@ func (k *Keys) checkCanCreate(view *fsm.View, m *versionPlan, body *fsm.KeyCreat
 	return nil
 }
 
-// createVersion makes one version: it is made in the device, proven, committed and synced, and enough
-// devices hold it.
-func (k *Keys) createVersion(ctx context.Context, m *versionPlan) (*fsm.Version, error) {
+// createVersion carries out plan, in the steps listed at the top of this file, and returns the
+// committed version. If the request has already been committed, it performs only the last step.
+func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Version, error) {
 	if err := k.node.DiskErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
 	}
-	if m.source == nil {
+	if plan.source == nil { // a cluster that is being rebuilt imports keys, but generates none
 		if err := k.node.DecideWithRecheck(ctx, k.node.View(), local.CheckNotRebuilding); err != nil {
 			return nil, err
 		}
@@ -244,58 +308,71 @@ func (k *Keys) createVersion(ctx context.Context, m *versionPlan) (*fsm.Version,
 	if err := k.checkProvenDKEK(ctx); err != nil {
 		return nil, err
 	}
-	waiting, stop := local.WithProposeTimeout(ctx)
-	err := k.device.Creations().Begin(waiting, m.requestID)
-	stop()
+
+	// Begin waits if another attempt at this request is still running on this node.
+	beginCtx, cancelBegin := local.WithProposeTimeout(ctx)
+	err := k.device.Creations().Begin(beginCtx, plan.requestID)
+	cancelBegin()
 	if err != nil {
-		return nil, &OutcomeUnknownError{m.requestID, err}
+		return nil, &OutcomeUnknownError{plan.requestID, err}
 	}
-	defer k.device.Creations().End(m.requestID)
-	if version, ok := k.node.View().VersionByRequest(m.requestID); ok { // a retry
-		return version, k.finishCreation(ctx, m, version)
+	defer k.device.Creations().End(plan.requestID)
+	if version, ok := k.node.View().VersionByRequest(plan.requestID); ok {
+		return version, k.finishCreation(ctx, plan, version)
 	}
+
 	if err := k.node.AuditErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
 	}
-	if err := k.node.FencedErr(); err != nil { // before the device has an object that it could not erase again
+	// A fenced node (one that a recovered cluster has left behind) must not erase anything, so it
+	// could not remove the object after its proposal had failed.
+	if err := k.node.FencedErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
 	}
-	m.mayResume = k.device.Creations().RecordAttempt(m.requestID, m.source != nil)
-	made, err := k.createProvenObject(ctx, m)
+	plan.mayResume = k.device.Creations().RecordAttempt(plan.requestID, plan.source != nil)
+	created, err := k.createProvenObject(ctx, plan)
 	if err != nil {
-		return nil, k.suggestOtherDevices(m, err)
+		return nil, k.suggestOtherDevices(plan, err)
 	}
-	bounded, cancel := local.WithProposeTimeout(ctx)
-	defer cancel()
-	synced := make(chan error, 1)
-	go func() { synced <- k.device.Sync(bounded) }()
-	version, err := k.commitVersion(bounded, m, made)
-	syncErr := <-synced
+
+	// Sync the device and commit the version concurrently.
+	commitCtx, cancelCommit := local.WithProposeTimeout(ctx)
+	defer cancelCommit()
+	syncResult := make(chan error, 1)
+	go func() { syncResult <- k.device.Sync(commitCtx) }()
+	version, err := k.commitVersion(commitCtx, plan, created)
+	syncErr := <-syncResult
 	if err != nil {
 		return nil, err
 	}
 	if syncErr != nil {
 		k.device.RequestProbe()
-		return nil, &OutcomeUnknownError{m.requestID, fmt.Errorf("the key is committed, but the device did not say that its own copy is durable: %w", syncErr)}
+		return nil, &OutcomeUnknownError{
+			plan.requestID,
+			fmt.Errorf("the key is committed, but the device did not say that its own copy is durable: %w", syncErr),
+		}
 	}
-	return version, k.finishCreation(ctx, m, version)
+	return version, k.finishCreation(ctx, plan, version)
 }
 
-// finishCreation returns when enough devices hold the version that the request made. It refuses a
-// version that is not what was asked for: a new key, or the key in the file.
-func (k *Keys) finishCreation(ctx context.Context, m *versionPlan, version *fsm.Version) error {
-	if !m.source.matchesVersion(version) {
-		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", m.requestID)}
+// finishCreation waits until a committed version can be acknowledged: the required audit sinks must
+// have its record, and enough devices must hold it. It also tries to commit the version's attestation.
+// Retries pass through it too, so they give the same guarantees as a first attempt.
+func (k *Keys) finishCreation(ctx context.Context, plan *versionPlan, version *fsm.Version) error {
+	// The caller may have reused the request ID, for example that of a creation for an import.
+	if !plan.source.matchesVersion(version) {
+		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", plan.requestID)}
 	}
-	if err := k.node.AwaitAudit(ctx); err != nil { // also for a request that is repeated
-		return &OutcomeUnknownError{m.requestID, err}
+	if err := k.node.AwaitAudit(ctx); err != nil {
+		return &OutcomeUnknownError{plan.requestID, err}
 	}
-	defer k.device.Attestations().Commit(ctx, version) // last, so that a failure takes no time from the copies
-	return k.awaitCopies(ctx, m, version)
+	// The attestation comes last, so that a failing commit does not use up the time for the copies.
+	defer k.device.Attestations().Commit(ctx, version)
+	return k.awaitCopies(ctx, plan, version)
 }
 
-// checkProvenDKEK returns an error if there is no proven DKEK. It looks in the newest state first, because
-// a create may have ended on another node a moment ago.
+// checkProvenDKEK returns an error if the cluster has no proven DKEK. Before it does so, it consults
+// the latest state, because the DKEK may have been created through another node a moment ago.
 func (k *Keys) checkProvenDKEK(ctx context.Context) error {
 	if _, ok := k.node.View().ProvenSharing(); ok {
 		return nil
@@ -310,73 +387,92 @@ func (k *Keys) checkProvenDKEK(ctx context.Context) error {
 	return nil
 }
 
-// commitVersion proposes what was made and decides what becomes of the object.
-func (k *Keys) commitVersion(ctx context.Context, m *versionPlan, made *uncommittedKey) (*fsm.Version, error) {
+// commitVersion proposes the new version and returns it once it is committed. It also releases the
+// slot of the created object, in a way that depends on the outcome:
+//
+//   - If the request is committed, [Keys.retainOrDiscardObject] decides.
+//   - If the proposal has definitely failed, the object is deleted.
+//   - If the outcome is unknown, the object stays in the device as an orphan. A retry can continue
+//     with it. Otherwise the device's background reconciler finds out whether it became a key.
+func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *uncommittedKey) (*fsm.Version, error) {
 	slots := k.device.Slots()
-	k.device.Creations().SetCommitting(m.requestID, true)
-	defer k.device.Creations().SetCommitting(m.requestID, false)
-	_, err := k.node.Propose(ctx, k.node.NewCommand(m.caller, m.requestID, m.buildCommand(made.material)))
+	// Stop the reconciler from loading a second copy of the key as soon as it is committed.
+	k.device.Creations().SetCommitting(plan.requestID, true)
+	defer k.device.Creations().SetCommitting(plan.requestID, false)
+
+	_, err := k.node.Propose(ctx, k.node.NewCommand(plan.caller, plan.requestID, plan.buildCommand(created.material)))
 	view := k.node.View()
-	var refused *fsm.Error
-	if errors.As(err, &refused) { // the leader may know of a key that this node does not have yet
-		if newest, readErr := k.node.LatestView(ctx); readErr == nil {
-			view = newest
+	var refusal *fsm.Error
+	if errors.As(err, &refusal) { // the leader may know of a version that this node does not have yet
+		if latest, readErr := k.node.LatestView(ctx); readErr == nil {
+			view = latest
 		}
 	}
-	version, committed := view.VersionByRequest(m.requestID)
+
+	version, committed := view.VersionByRequest(plan.requestID)
 	switch {
 	case committed:
-		// This also happens after a refusal: this or another try of the same request, perhaps at
-		// another node, came first.
-		k.retainOrDiscardObject(ctx, m, made, version)
-		k.device.Creations().MarkResolved(m.requestID)
+		// This can be true even after a refusal, if another attempt at the same request, perhaps on
+		// another node, was committed first.
+		k.retainOrDiscardObject(ctx, plan, created, version)
+		k.device.Creations().MarkResolved(plan.requestID)
 		return version, nil
 	case err == nil:
 		err = fmt.Errorf("committed, but not in this node's state: %w", replog.ErrOutcomeUnknown)
 		fallthrough
 	case !local.IsKnownNotAppended(err):
-		slots.ReleaseOrphan(made.slot, made.tag, made.object)
-		k.device.Creations().SetCommitting(m.requestID, false)
+		slots.ReleaseOrphan(created.slot, created.tag, created.object)
+		k.device.Creations().SetCommitting(plan.requestID, false)
 		k.device.Reconciler().WakeUp()
-		return nil, &OutcomeUnknownError{m.requestID, err}
-	case refused != nil && view.IsFormer(made.material.KCV) && !m.source.isUnderFormerDKEK():
+		return nil, &OutcomeUnknownError{plan.requestID, err}
+	case refusal != nil && view.IsFormer(created.material.KCV) && !plan.source.isUnderFormerDKEK():
 		err = fmt.Errorf("%w, and the key was made under the former one", device.ErrRekey)
-	case refused != nil && made.material.Incarnation < view.Incarnation():
-		err = replog.WrapNotAppended(fmt.Errorf("a new incarnation has begun: %s", refused.Message))
+	case refusal != nil && created.material.Incarnation < view.Incarnation():
+		err = replog.WrapNotAppended(fmt.Errorf("a new incarnation has begun: %s", refusal.Message))
 	}
-	k.discardObject(ctx, m, made)
+	k.discardObject(ctx, plan, created)
 	return nil, err
 }
 
-// discardObject deletes an object that this try has not made a key.
-func (k *Keys) discardObject(ctx context.Context, m *versionPlan, made *uncommittedKey) {
-	k.device.Slots().DeleteAndRelease(ctx, made.slot)
-	if made.object.Attestation != nil && !m.mayResume { // an earlier try may yet be committed
-		k.device.Attestations().Remove(made.material.Public)
+// discardObject deletes an object that this attempt did not commit, along with its saved attestation.
+// If the object may stem from an earlier attempt, the attestation is retained, because the proposal
+// of that attempt may still be committed.
+func (k *Keys) discardObject(ctx context.Context, plan *versionPlan, created *uncommittedKey) {
+	k.device.Slots().DeleteAndRelease(ctx, created.slot)
+	if created.object.Attestation != nil && !plan.mayResume {
+		k.device.Attestations().Remove(created.material.Public)
 	}
 }
 
-// retainOrDiscardObject makes the new object the key's residence, if it is the key that was
-// committed.
-func (k *Keys) retainOrDiscardObject(ctx context.Context, m *versionPlan, made *uncommittedKey, version *fsm.Version) {
+// retainOrDiscardObject registers the created object as this device's copy of the committed version.
+// It deletes the object instead if another attempt committed a different key, or if the object's label
+// has the wrong version number.
+func (k *Keys) retainOrDiscardObject(
+	ctx context.Context, plan *versionPlan, created *uncommittedKey, version *fsm.Version,
+) {
 	slots := k.device.Slots()
-	same := slices.Equal(made.material.Public, version.Material.Public) && slices.Equal(made.material.Check, version.Material.Check)
-	if !same {
-		k.discardObject(ctx, m, made)
+	isSameKey := slices.Equal(created.material.Public, version.Material.Public) &&
+		slices.Equal(created.material.Check, version.Material.Check)
+	if !isSameKey {
+		k.discardObject(ctx, plan, created)
 		return
 	}
-	if key, ok := k.node.View().KeyByID(version.Key); ok && (version.N != m.number || m.mayResume && made.object.Label != device.KeyLabel(key.Name, m.number)) {
-		// Another rotation came first. After a restore, only the label says which version an object is.
-		slots.DeleteAndRelease(ctx, made.slot)
-		if residence, err := slots.AcquireKey(ctx, key, version, true); err == nil {
-			slots.ReleaseKey(residence)
+
+	if key, ok := k.node.View().KeyByID(version.Key); ok && (version.N != plan.number ||
+		plan.mayResume && created.object.Label != device.KeyLabel(key.Name, plan.number)) {
+		// Another rotation took the number in the label. If a restore loses this version, the label is
+		// the only record of its number, so reload the key from its blob to get the correct label.
+		slots.DeleteAndRelease(ctx, created.slot)
+		if loaded, err := slots.AcquireKey(ctx, key, version, true /* evict */); err == nil {
+			slots.ReleaseKey(loaded)
 		}
 		k.device.Reconciler().WakeUp()
 		return
 	}
-	residence, err := slots.RegisterKey(made.slot, version, made.tag)
+
+	loaded, err := slots.RegisterKey(created.slot, version, created.tag)
 	if err == nil {
-		slots.ReleaseKey(residence)
+		slots.ReleaseKey(loaded)
 		k.device.Reconciler().RecordHeld(version.Ref())
 	}
 }

@@ -17,43 +17,73 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// ExportTerms returns the function that writes into an export's Open which key is let out, and to
-// whom.
-func (k *Keys) ExportTerms(ctx context.Context, to local.Caller, ref string) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
+// An export hands one key version, still wrapped under the DKEK, to one recipient. The file can be
+// loaded into a SmartCard-HSM that has the same DKEK. Destroying the version later does not affect
+// that copy, so operators must approve the export in a ceremony.
+//
+// ExportTerms describes the export in the ceremony request. Once the ceremony is approved, the
+// recipient calls Export to fetch the file, and may do so repeatedly until the ceremony expires.
+
+// ExportTerms returns a function that completes the request for an export ceremony. The function
+// records the recipient, the version that ref denotes, and the key's approval rule. It fails if the
+// version is destroyed or no SmartCard-HSM could load it.
+//
+// ref is NAME@VERSION, or NAME for the newest version.
+func (k *Keys) ExportTerms(
+	ctx context.Context, recipient local.Caller, ref string,
+) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an export of a key"); err != nil { // exports came with imports
+	// Exports require the same command version as imports.
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an export of a key"); err != nil {
 		return nil, err
 	}
 	name, _, err := SplitVersion(ref)
 	if err == nil {
-		err = k.awaitRuleRestored(ctx, name)
+		err = k.awaitRuleRestored(ctx, name) // a restore may have dropped the key's rule from the state
 	}
 	if err != nil {
 		return nil, err
 	}
-	return func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+
+	return func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		key, version, err := FindVersion(view, ref)
 		switch {
 		case err != nil:
 			return err
 		case !keyblob.TypeOf(key.Type.Family()).OfVendor():
-			return local.BadRequest("key %s is of type %s, which no SmartCard-HSM supports, so nothing could read its file", key.Name, key.Type)
+			return local.BadRequest(
+				"key %s is of type %s, which no SmartCard-HSM supports, so nothing could read its file",
+				key.Name, key.Type)
 		case version.Material.BlobKind != hsm.BlobSmartCardHSM:
-			return local.BadRequest("%s@%d is wrapped as %q, not as a SmartCard-HSM does it, so nothing could read its file",
+			return local.BadRequest(
+				"%s@%d is wrapped as %q, not as a SmartCard-HSM does it, so nothing could read its file",
 				key.Name, version.N, version.Material.BlobKind)
 		case !version.State.Live():
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is %s", key.Name, version.N, version.State)}
+			return &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: fmt.Sprintf("%s@%d is %s", key.Name, version.N, version.State),
+			}
 		}
-		o.Export = &fsm.KeyExport{Key: key.ID, Name: key.Name, N: version.N, Type: key.Type, Blob: sha256.Sum256(version.Material.Blob), To: to.Fingerprint}
-		o.Rule = view.Rule(key.Name).Ref()
+		request.Export = &fsm.KeyExport{
+			Key:  key.ID,
+			Name: key.Name,
+			N:    version.N,
+			Type: key.Type,
+			Blob: sha256.Sum256(version.Material.Blob),
+			To:   recipient.Fingerprint,
+		}
+		request.Rule = view.Rule(key.Name).Ref()
 		return nil
 	}, nil
 }
 
-// Export returns the file of an approved export, in the form that sc-hsm-tool --unwrap-key reads.
-// Each time, it first commits that the file is handed out.
+// Export returns the file for the approved export ceremony with the given ID, in the format that
+// "sc-hsm-tool --unwrap-key" reads. The caller must be the ceremony's recipient.
+//
+// Each call commits a record of the export before it returns the file. The audit log may therefore
+// show an export whose file was not delivered, but no file is delivered without a record.
 func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyID) ([]byte, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
@@ -65,26 +95,34 @@ func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyI
 	if err := requireOperatorOrHost(view, caller, "exports"); err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
-	a, version, err := k.verifyExportApproval(view, caller, id)
+	verified, version, err := k.verifyExportApproval(view, caller, id)
 	if err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
-	file, err := k.buildExportFile(ctx, view, a.Request.Export, version)
+
+	file, err := k.buildExportFile(ctx, view, verified.Request.Export, version)
 	if err == nil {
 		err = k.commitExport(ctx, id, caller)
 	}
 	if err == nil {
-		err = k.node.Failpoint(ctx, "export committed")
+		err = k.node.Failpoint(ctx, "export committed") // tests can pause or crash the node here
 	}
 	if err != nil {
-		return nil, operr.Wrap(err, "export key %s", a.Request.Export.Name)
+		return nil, operr.Wrap(err, "export key %s", verified.Request.Export.Name)
 	}
 	return file, nil
 }
 
-// verifyExportApproval does all checks of an export, with this node's own pins, its own clock and the exact
-// bytes that operators signed.
-func (k *Keys) verifyExportApproval(view *fsm.View, caller local.Caller, id fsm.CeremonyID) (*approval.VerifiedCeremony, *fsm.Version, error) {
+// verifyExportApproval verifies that a ceremony permits an export to caller, and returns the ceremony
+// and the version to export.
+//
+// A malicious leader can forge view. The signatures are therefore verified over the exact bytes of the
+// request, against the operators and the rule that this node has pinned. The expiry is checked against
+// this node's clock as well as the log time.
+func (k *Keys) verifyExportApproval(
+	view *fsm.View, caller local.Caller, id fsm.CeremonyID,
+) (*approval.VerifiedCeremony, *fsm.Version, error) {
+	// These checks trust view, and serve only to give precise errors for common mistakes.
 	if row, ok := view.Ceremony(id); !ok {
 		return nil, nil, local.CeremonyNotFound(id)
 	} else if row.Kind != fsm.CeremonyKeyExport {
@@ -95,77 +133,100 @@ func (k *Keys) verifyExportApproval(view *fsm.View, caller local.Caller, id fsm.
 			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed", id, len(row.Approvals)),
 		}
 	}
-	a, err := k.pinnedOperators.VerifyCurrentApproval(view, id)
+
+	verified, err := k.pinnedOperators.VerifyCurrentApproval(view, id)
 	if err != nil {
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: err.Error()}
 	}
-	switch outcome := a.Row.Outcome; {
-	case a.Request.Kind != fsm.CeremonyKeyExport || a.Request.Export == nil:
+	switch outcome := verified.Row.Outcome; {
+	case verified.Request.Kind != fsm.CeremonyKeyExport || verified.Request.Export == nil:
 		return nil, nil, local.BadRequest("ceremony %v exports no key", id)
-	case a.Request.Export.To != caller.Fingerprint:
-		to, _ := local.LookupCaller(view, a.Request.Export.To)
-		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)", id, to.Name, a.Request.Export.To)}
-	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess:
-		return nil, nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is closed: %s", id, outcome)}
+	case verified.Request.Export.To != caller.Fingerprint:
+		recipient, _ := local.LookupCaller(view, verified.Request.Export.To)
+		return nil, nil, &fsm.Error{
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)",
+				id, recipient.Name, verified.Request.Export.To),
+		}
+	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess: // success: it was fetched before
+		return nil, nil, &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: fmt.Sprintf("ceremony %v is closed: %s", id, outcome),
+		}
 	}
-	version, err := view.Exported(a.Request.Export)
+
+	version, err := view.Exported(verified.Request.Export)
 	if err != nil {
 		return nil, nil, err
 	}
-	key, _ := view.Key(a.Request.Export.Name) // Exported has found it
+	key, _ := view.Key(verified.Request.Export.Name) // Exported has checked that the key exists
 	rule, err := k.rules.RuleFor(view, key, version)
 	if err == nil {
-		_, err = k.rules.VerifyApproval(view, rule, a.Row) // which also refuses a ceremony that has expired
+		_, err = k.rules.VerifyApproval(view, rule, verified.Row) // also rejects an expired ceremony
 	}
-	return a, version, err
+	return verified, version, err
 }
 
-// buildExportFile puts the file together. A key pair signs the certificate request in the file, which
-// this node's device must do: the private half never leaves a device unwrapped.
-func (k *Keys) buildExportFile(ctx context.Context, view *fsm.View, e *fsm.KeyExport, version *fsm.Version) ([]byte, error) {
-	key, ok := view.KeyByID(e.Key)
+// buildExportFile returns the export file for version.
+//
+// OpenSC finds the public key of a key pair in a certificate or certificate request in the file. If
+// the version has no usable certificate, the key must sign a request. The private key is not available
+// outside a device, so a key pair is loaded into this node's device.
+func (k *Keys) buildExportFile(
+	ctx context.Context, view *fsm.View, export *fsm.KeyExport, version *fsm.Version,
+) ([]byte, error) {
+	key, ok := view.KeyByID(export.Key)
 	if !ok {
-		return nil, local.NotFound("key %s is gone", e.Name)
+		return nil, local.NotFound("key %s is gone", export.Name)
 	}
 	public, err := device.VersionPublicKey(version)
 	if err != nil {
 		return nil, err
 	}
-	file := keyfile.Key{Blob: version.Material.Blob, Type: key.Type, Public: public, Label: text.Clip(fmt.Sprintf("%s@%d", key.Name, version.N), hsm.MaxLabel)}
+	file := keyfile.Key{
+		Blob:   version.Material.Blob,
+		Type:   key.Type,
+		Public: public,
+		Label:  text.Clip(fmt.Sprintf("%s@%d", key.Name, version.N), hsm.MaxLabel),
+	}
 	if key.Type.Symmetric() {
-		return keyfile.Write(file, nil)
+		return keyfile.Write(file, nil) // there is no request to sign
 	}
 	if chain := view.Chain(key.ID, version.N); chain != nil {
 		file.Certificate = chain[0]
 	}
+
 	d := k.device
-	held, err := d.Slots().AcquireKey(ctx, key, version, true)
+	loaded, err := d.Slots().AcquireKey(ctx, key, version, true /* evict */)
 	if err != nil {
 		return nil, fmt.Errorf("the key must sign its certificate request in this node's device: %w", err)
 	}
-	defer d.Slots().ReleaseKey(held)
+	defer d.Slots().ReleaseKey(loaded)
 	options := hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256}
 	if key.Type.Family() == hsm.FamilyRSA {
 		options.Scheme = hsm.PKCS1v15
 	}
 	return keyfile.Write(file, func(digest []byte) ([]byte, error) {
-		return d.SignCSR(ctx, held, digest, options)
+		return d.SignCSR(ctx, loaded, digest, options)
 	})
 }
 
-// commitExport records in the cluster who gets the file, before the file leaves. It does this by
-// closing the ceremony, each time that the file is handed out.
+// commitExport records in the cluster that the file is being handed to caller. It does so by closing
+// the ceremony as a success, which the state machine accepts and audits once for each fetch.
 func (k *Keys) commitExport(ctx context.Context, id fsm.CeremonyID, caller local.Caller) error {
-	n := k.node
-	signed, err := fsm.SignStatement(n.CurrentKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
-		Cluster: n.ClusterID(), Ceremony: id, Node: n.ID(), Outcome: fsm.OutcomeSuccess,
-		Detail: text.Clip(fmt.Sprintf("handed to %s by %s", caller.Name, n.Name()), fsm.MaxReasonLen),
+	node := k.node
+	signed, err := fsm.SignStatement(node.CurrentKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
+		Cluster:  node.ClusterID(),
+		Ceremony: id,
+		Node:     node.ID(),
+		Outcome:  fsm.OutcomeSuccess,
+		Detail:   text.Clip(fmt.Sprintf("handed to %s by %s", caller.Name, node.Name()), fsm.MaxReasonLen),
 	})
 	if err != nil {
 		return err
 	}
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err = n.ProposeAsSelf(ctx, &fsm.CeremonyClose{Signed: signed})
+	_, err = node.ProposeAsSelf(ctx, &fsm.CeremonyClose{Signed: signed})
 	return err
 }

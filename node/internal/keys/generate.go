@@ -14,47 +14,68 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// uncommittedKey is an object in the device whose backup is proven. It becomes a key when it is
-// committed.
+// This file does the device's part of creating a key version. The cluster stores a version only as a
+// blob (the key wrapped under the DKEK), so a faulty blob would lose the key together with the device.
+// The blob is therefore proven before it is committed, usually by unwrapping it into a spare slot and
+// testing that copy.
+//
+// A slot that has been allocated must be released on every path, in one of these ways:
+//
+//   - ReleaseEmpty, if the slot is still empty.
+//   - DeleteAndRelease, to delete the object in it.
+//   - ReleaseOrphan, to keep an object for which a proposal may still be committed.
+//
+// If the device's Generate or Unwrap method fails, it releases the slot itself.
+
+// An uncommittedKey is an object in the device whose blob has been proven, but not yet committed.
 type uncommittedKey struct {
 	slot     hsm.Slot
-	tag      device.ObjectTag
+	tag      device.ObjectTag // stored with the object; identifies the request that created it
 	object   hsm.Object
-	material fsm.Material
+	material fsm.Material // what the replicated state will store, including the blob
 }
 
-// createProvenObject makes a key in one slot, or unwraps a given one, and proves its backup in another
-// slot. After an error, it leaves nothing new in the device.
-func (k *Keys) createProvenObject(ctx context.Context, m *versionPlan) (*uncommittedKey, error) {
+// createProvenObject creates the object that plan describes, wraps it, and proves the blob. The object
+// is generated, unwrapped from the plan's import source, or taken over from an earlier attempt at the
+// same request.
+//
+// On success, the caller must release the object's slot. On failure, createProvenObject deletes any
+// object that it created.
+func (k *Keys) createProvenObject(ctx context.Context, plan *versionPlan) (*uncommittedKey, error) {
 	d := k.device
-	if err := k.prepareDevice(ctx, m); err != nil {
+	if err := k.prepareDevice(ctx, plan); err != nil {
 		return nil, err
 	}
-	slot, spare, resumed, err := k.acquireSlotPair(ctx, m)
+	slot, spare, resumed, err := k.acquireSlotPair(ctx, plan)
 	if err != nil {
 		return nil, err
 	}
-	made := &uncommittedKey{slot: slot}
+
+	created := &uncommittedKey{slot: slot}
 	if resumed != nil {
-		made.tag, made.object = resumed.Tag, resumed.Object
+		created.tag, created.object = resumed.Tag, resumed.Object
 	} else {
-		made.tag = d.NewTag(k.node.View(), m.requestID)
-		attributes := hsm.Attributes{Label: device.KeyLabel(m.key.Name, m.number), Tag: made.tag.Bytes(), Type: m.key.Type}
-		if m.source != nil {
-			attributes.Expected = m.source.file.Public
-			made.object, err = d.Unwrap(ctx, slot, m.source.file.Blob, attributes)
+		created.tag = d.NewTag(k.node.View(), plan.requestID)
+		attributes := hsm.Attributes{
+			Label: device.KeyLabel(plan.key.Name, plan.number),
+			Tag:   created.tag.Bytes(),
+			Type:  plan.key.Type,
+		}
+		if plan.source != nil {
+			attributes.Expected = plan.source.file.Public
+			created.object, err = d.Unwrap(ctx, slot, plan.source.file.Blob, attributes)
 		} else {
-			made.object, err = d.Generate(ctx, slot, m.key.Type, attributes)
+			created.object, err = d.Generate(ctx, slot, plan.key.Type, attributes)
 		}
 		if err != nil {
 			d.Slots().ReleaseEmpty(spare)
-			if m.source != nil {
-				return nil, m.source.explainUnwrapError(err)
+			if plan.source != nil {
+				return nil, plan.source.explainUnwrapError(err)
 			}
 			return nil, fmt.Errorf("generate: %w", err)
 		}
-		if err = m.source.checkMatchesObject(made.object, m.key.Type); err == nil {
-			err = k.computeAndCheckImportMAC(ctx, m, slot)
+		if err = plan.source.checkMatchesObject(created.object, plan.key.Type); err == nil {
+			err = k.computeAndCheckImportMAC(ctx, plan, slot)
 		}
 		if err != nil {
 			d.Slots().ReleaseEmpty(spare)
@@ -62,43 +83,50 @@ func (k *Keys) createProvenObject(ctx context.Context, m *versionPlan) (*uncommi
 			return nil, err
 		}
 	}
-	err = k.wrapAndProve(ctx, m, made, spare)
-	if statement := made.object.Attestation; err == nil && statement != nil {
-		if err = d.Attestations().Save(made.material.Public, *statement); err != nil {
+
+	err = k.wrapAndProve(ctx, plan, created, spare)
+	// A card attests a key only when it generates it, so persist the attestation before the commit.
+	if attestation := created.object.Attestation; err == nil && attestation != nil {
+		if err = d.Attestations().Save(created.material.Public, *attestation); err != nil {
 			err = replog.WrapNotAppended(err)
 		}
 	}
 	if err != nil {
 		if resumed != nil {
-			d.Slots().ReleaseOrphan(slot, made.tag, made.object)
+			d.Slots().ReleaseOrphan(slot, created.tag, created.object)
 		} else {
 			d.Slots().DeleteAndRelease(ctx, slot)
 		}
 		return nil, err
 	}
-	return made, nil
+	return created, nil
 }
 
-// prepareDevice checks that the device can make this key, that the cluster knows the device, and that
-// enough devices could hold the key.
-func (k *Keys) prepareDevice(ctx context.Context, m *versionPlan) error {
+// prepareDevice checks that this node's device can create the planned version, and that enough devices
+// could hold it. It also sets plan.blobKind, reports the device to the cluster if necessary, and
+// ensures that the device's slots have been scanned.
+func (k *Keys) prepareDevice(ctx context.Context, plan *versionPlan) error {
 	d, view := k.device, k.node.View()
 	if err := d.CheckUsableIn(view); err != nil {
-		if _, lookErr := d.Probe(ctx); lookErr != nil || d.CheckUsable() != nil {
+		// That result is based on the last probe, and the device may have recovered since then.
+		if _, probeErr := d.Probe(ctx); probeErr != nil || d.CheckUsable() != nil {
+			// If the device is being provisioned during a rekey, report that as the cause.
 			return cmp.Or(d.RekeyProvisionErr(view), err)
 		}
 	}
-	if d.HasFormerDKEK(view) && !m.source.isUnderFormerDKEK() {
+	if d.HasFormerDKEK(view) && !plan.source.isUnderFormerDKEK() {
 		return fmt.Errorf("%w, and device %s makes no keys until it has the new one", device.ErrRekey, d.Serial())
 	}
-	if err := d.CheckKeyType(m.key.Type, m.source != nil); err != nil {
+	if err := d.CheckKeyType(plan.key.Type, plan.source != nil); err != nil {
 		return err
 	}
-	if m.source != nil {
-		if err := d.CheckBlobKind(m.key.Type, m.source.file.Kind); err != nil {
+	if plan.source != nil {
+		if err := d.CheckBlobKind(plan.key.Type, plan.source.file.Kind); err != nil {
 			return err
 		}
 	}
+
+	// The state machine accepts key material only from the device that the node has reported.
 	if !d.IsReported() {
 		if err := d.ReportIfChanged(ctx); err != nil {
 			return fmt.Errorf("report the device: %w", err)
@@ -107,33 +135,40 @@ func (k *Keys) prepareDevice(ctx context.Context, m *versionPlan) error {
 			return device.ErrNotReported
 		}
 	}
-	if err := k.chooseBlobKind(k.node.View(), m); err != nil {
+
+	if err := k.chooseBlobKind(k.node.View(), plan); err != nil {
 		return err
 	}
 	return d.Slots().ScanIfNeeded(ctx)
 }
 
-// acquireSlotPair takes a slot for the key and one for its proof. If they are not free, one creation at
-// a time waits for both: otherwise many creations could hold one slot each and wait for ever. A
-// retry continues with the object that its first try left.
-func (k *Keys) acquireSlotPair(ctx context.Context, m *versionPlan) (slot, spare hsm.Slot, resumed *device.SlotContent, err error) {
+// acquireSlotPair allocates a slot for the key and a spare slot for proving its blob, evicting other
+// keys if necessary. If resumed is not nil, slot contains the object that an earlier attempt at the
+// request left behind, and resumed describes it. Otherwise both slots are empty.
+func (k *Keys) acquireSlotPair(
+	ctx context.Context, plan *versionPlan,
+) (slot, spare hsm.Slot, resumed *device.SlotContent, err error) {
 	slots := k.device.Slots()
-	if slot, spare, ok := slots.TryAllocatePair(m.requestID); ok {
+	if slot, spare, ok := slots.TryAllocatePair(plan.requestID); ok {
 		return slot, spare, nil, nil
 	}
+
+	// Only one creation at a time may wait for slots. Otherwise concurrent creations could each hold
+	// one slot and deadlock while waiting for a second.
 	if err := k.slotPairLock.Take(ctx); err != nil {
 		return 0, 0, nil, err
 	}
 	defer k.slotPairLock.Give()
-	if m.mayResume {
-		slot, resumed = slots.ClaimOrphan(m.requestID)
+
+	if plan.mayResume {
+		slot, resumed = slots.ClaimOrphan(plan.requestID)
 	}
 	if resumed == nil {
-		if slot, err = slots.Allocate(ctx, true, 0); err != nil {
+		if slot, err = slots.Allocate(ctx, true /* evict */, 0 /* slots already held */); err != nil {
 			return 0, 0, nil, device.TranslateFullError(k.device, err)
 		}
 	}
-	if spare, err = slots.Allocate(ctx, true, 1); err != nil {
+	if spare, err = slots.Allocate(ctx, true /* evict */, 1 /* slots already held */); err != nil {
 		if resumed != nil {
 			slots.ReleaseOrphan(slot, resumed.Tag, resumed.Object)
 		} else {
@@ -144,55 +179,69 @@ func (k *Keys) acquireSlotPair(ctx context.Context, m *versionPlan) (slot, spare
 	return slot, spare, resumed, nil
 }
 
-// wrapAndProve wraps the key and proves what it wrapped. Most devices must unwrap it into the spare slot for
-// that, and use the copy. Then wrapAndProve deletes the copy.
-func (k *Keys) wrapAndProve(ctx context.Context, m *versionPlan, made *uncommittedKey, spare hsm.Slot) error {
+// wrapAndProve wraps the created object, sets created.material, and proves that the blob contains the
+// same key as the object. It releases the spare slot whether or not it succeeds.
+func (k *Keys) wrapAndProve(ctx context.Context, plan *versionPlan, created *uncommittedKey, spare hsm.Slot) error {
 	d := k.device
-	blob, err := d.Wrap(ctx, made.slot, m.blobKind)
+	blob, err := d.Wrap(ctx, created.slot, plan.blobKind)
 	if err == nil && len(blob) > fsm.MaxBlobBytes {
 		err = fmt.Errorf("the wrapped key has %d bytes: %d at most", len(blob), fsm.MaxBlobBytes)
 	}
 	if err == nil {
-		err = k.fillMaterial(ctx, m, made, blob)
+		err = k.fillMaterial(ctx, plan, created, blob)
 	}
 	if err != nil {
 		d.Slots().ReleaseEmpty(spare)
 		return fmt.Errorf("wrap: %w", err)
 	}
-	if known, err := d.ProveBlob(ctx, blob, m.key.Type, made.object.Public); known {
+
+	// For some key types, a software device can compute the public key directly from the blob.
+	if supported, err := d.ProveBlob(ctx, blob, plan.key.Type, created.object.Public); supported {
 		d.Slots().ReleaseEmpty(spare)
 		return err
 	}
-	attributes := hsm.Attributes{Label: device.KeyLabel(m.key.Name, m.number), Tag: made.tag.Bytes(), Type: m.key.Type}
-	attributes.Expected = made.object.Public
+
+	// Otherwise, unwrap the blob into the spare slot and test that copy.
+	attributes := hsm.Attributes{
+		Label: device.KeyLabel(plan.key.Name, plan.number),
+		Tag:   created.tag.Bytes(),
+		Type:  plan.key.Type,
+	}
+	attributes.Expected = created.object.Public
 	_, err = d.Unwrap(ctx, spare, blob, attributes)
 	if err != nil {
 		return fmt.Errorf("unwrap again: %w", err)
 	}
 	defer d.Slots().DeleteAndRelease(ctx, spare)
-	public, err := device.ParsePublicKey(made.material.Public)
+	public, err := device.ParsePublicKey(created.material.Public)
 	if err != nil {
 		return err
 	}
-	version := &fsm.Version{N: m.number, Request: m.requestID, Material: made.material}
-	return d.ProveKey(ctx, spare, &m.key, version, public)
+	version := &fsm.Version{N: plan.number, Request: plan.requestID, Material: created.material}
+	return d.ProveKey(ctx, spare, &plan.key, version, public)
 }
 
-// fillMaterial fills in what the cluster keeps of the key.
-func (k *Keys) fillMaterial(ctx context.Context, m *versionPlan, made *uncommittedKey, blob []byte) (err error) {
+// fillMaterial sets created.material. Besides the blob and its origin, the material has a value that
+// identifies the key: the public key of a key pair, or a symmetric key's MAC of a known message.
+func (k *Keys) fillMaterial(ctx context.Context, plan *versionPlan, created *uncommittedKey, blob []byte) (err error) {
 	d := k.device
 	health := d.Health()
-	made.material = fsm.Material{
-		Blob: blob, BlobKind: m.blobKind, KCV: keyblob.KCVOf(blob),
-		Maker: k.node.ID(), Serial: health.Info.Serial, Incarnation: made.tag.Incarnation,
+	created.material = fsm.Material{
+		Blob:        blob,
+		BlobKind:    plan.blobKind,
+		KCV:         keyblob.KCVOf(blob),
+		Maker:       k.node.ID(),
+		Serial:      health.Info.Serial,
+		Incarnation: created.tag.Incarnation,
 	}
-	if m.key.Type.Symmetric() {
-		made.material.Check, err = d.ComputeCheckValue(ctx, made.slot, m.key.Type, fsm.KeyCheckMessage(m.requestID))
+	if plan.key.Type.Symmetric() {
+		created.material.Check, err = d.ComputeCheckValue(
+			ctx, created.slot, plan.key.Type, fsm.KeyCheckMessage(plan.requestID))
 		return err
 	}
-	if made.object.Public == nil {
+	if created.object.Public == nil {
 		return errors.New("the device gave no public key")
 	}
-	made.material.Public, err = keytype.MarshalPublic(made.object.Public)
+	created.material.Public, err = keytype.MarshalPublic(created.object.Public)
 	return err
 }

@@ -20,41 +20,77 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// ImportSpec says which key is imported, and as what.
+// An import creates a key version from a blob, which is a key wrapped under the cluster's DKEK. This
+// node's device unwraps the blob. From there on, the key is treated like a generated one: it is
+// wrapped again, proven and committed (see create.go). Adoptions of quarantined objects and imports of
+// plaintext keys also use the code in this file.
+//
+// What a file claims about its key is not authenticated. It is used to refuse an import early, and is
+// compared with the key after unwrapping.
+//
+// A key that the cluster has or once had is refused. Otherwise an old file could bring back a
+// destroyed key, or give a key a second name to which its approval rule does not apply.
+
+// ImportSpec describes an import.
 type ImportSpec struct {
-	Spec            // for a first version; for a further one only Name, Type and RequestID
-	File     []byte // of sc-hsm-tool --wrap-key, or a bare blob, wrapped under the cluster's DKEK
-	Version  uint64 // 0 or 1 makes a new key, another number is the next version of Name
-	Disabled bool   // nobody can use it before it is enabled
-	// KeepNumber lets Version be any number that is free, also for a new key. Rotations then go on
-	// above Reserved.
-	KeepNumber    bool
-	Reserved      uint64
-	Older         bool // see fsm.KeyImport
-	Weak          string
-	isLostVersion bool // it is a lost version of this key
+	// Spec describes the key. Type may be empty if the file specifies it. If the import adds a version
+	// to an existing key, only Name, Type and RequestID may be set.
+	Spec
+
+	// File is the output of "sc-hsm-tool --wrap-key", or a bare blob.
+	File []byte
+
+	// Version is the number of the imported version. Unless KeepNumber is set, 0 or 1 creates a new
+	// key, and any other value must be the next version number of an existing key.
+	Version uint64
+
+	// Disabled imports the version in the disabled state.
+	Disabled bool
+
+	// KeepNumber allows Version to be any unused number. The key is created if it does not exist.
+	KeepNumber bool
+
+	// Reserved makes later rotations skip the version numbers up to and including it. It requires
+	// KeepNumber.
+	Reserved uint64
+
+	// Older records that an earlier DKEK once wrapped the key. See [fsm.KeyImport].
+	Older bool
+
+	// Weak records why the key can be guessed. It is empty if no weakness is known.
+	Weak string
+
+	// isLostVersion is set when adopting an object that was a version of this same key until a restore
+	// or recovery dropped it from the state.
+	isLostVersion bool
 }
 
-// importSource is where an imported key comes from.
+// An importSource is the origin of an imported key. A nil *importSource stands for a generated key.
 type importSource struct {
-	file            *keyfile.Key
-	hash            dkek.Hash // see fsm.Imported.Source
-	importMAC       []byte    // of a symmetric key, once it is in the device: see fsm.Imported
-	wasPlaintext    bool      // it came in the clear, so an operator knows it
-	underFormerDKEK bool      // it is adopted in a device that has the former DKEK
+	file *keyfile.Key
+	hash dkek.Hash // identifies what was imported; becomes fsm.Imported.Source
+
+	// importMAC identifies a symmetric key, and becomes fsm.Imported.Mark. It is set by
+	// computeAndCheckImportMAC, once the key is in the device.
+	importMAC []byte
+
+	wasPlaintext    bool // the key arrived unwrapped, so an operator knows it
+	underFormerDKEK bool // the key is being adopted from a device that still has the former DKEK
 }
 
-// isUnderFormerDKEK is false for nil, which is a new key.
+// isUnderFormerDKEK reports whether the key is imported under the former DKEK. s may be nil.
 func (s *importSource) isUnderFormerDKEK() bool { return s != nil && s.underFormerDKEK }
 
-// newFileSource returns the source of a key that was handed in wrapped.
+// newFileSource returns the source for a key that arrived already wrapped.
 func newFileSource(file *keyfile.Key) *importSource {
 	return &importSource{file: file, hash: sha256.Sum256(file.Blob)}
 }
 
-// ImportKey imports a key that was made elsewhere and wrapped under the cluster's DKEK. This
-// node's device unwraps it and wraps it again. Then it is proven, committed and loaded by other
-// devices like a new key. ImportKey returns the number of the version.
+// ImportKey imports the wrapped key in spec.File, with the same guarantees as [Keys.Create], and
+// returns the number of the new version. The caller must be an operator or the host program.
+//
+// If the file contains a certificate, ImportKey tries to store that too. A failure to do so is logged,
+// but does not fail the import.
 func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSpec) (uint64, error) {
 	if err := k.CheckReady(); err != nil {
 		return 0, err
@@ -63,39 +99,43 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 	if err != nil {
 		return 0, operr.Wrap(local.BadRequest("%v", err), "import key")
 	}
-	m, err := k.planImport(ctx, caller, spec, newFileSource(file))
+	plan, err := k.planImport(ctx, caller, spec, newFileSource(file))
 	if err != nil {
 		return 0, operr.Wrap(err, "import key")
 	}
-	version, err := k.createVersion(ctx, m)
+	version, err := k.createVersion(ctx, plan)
 	if err != nil {
 		return 0, operr.Wrap(err, "import key %s", spec.Name)
 	}
-	if err := k.storeImportedCertificate(ctx, caller, version, file.Certificate); err != nil { // the answer shows it
+	if err := k.storeImportedCertificate(ctx, caller, version, file.Certificate); err != nil {
 		k.node.Logger().Warn("keys: the certificate of an imported key is not stored", "key", spec.Name, "reason", err)
 	}
 	return version.N, nil
 }
 
-// planImport checks an import before the device does any work for it. It does not read spec.File.
-func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportSpec, from *importSource) (m *versionPlan, err error) {
+// planImport performs the checks that are possible before the key is unwrapped, and returns the plan
+// for the import. It takes the key from source, and ignores spec.File.
+func (k *Keys) planImport(
+	ctx context.Context, caller local.Caller, spec ImportSpec, source *importSource,
+) (plan *versionPlan, err error) {
 	if spec.RotateEvery != 0 {
 		return nil, local.BadRequest("an import takes no schedule: set it afterwards")
 	}
-	file := from.file
+	file := source.file
 	if spec.Type, err = resolveImportType(file, spec.Type); err != nil {
 		return nil, err
 	}
 	if spec.RequestID == (fsm.RequestID{}) {
 		spec.RequestID = local.NewRequestID()
 	}
-	view, err := k.node.LatestView(ctx) // which has the version before this one
+	view, err := k.node.LatestView(ctx) // another node may just have imported the preceding version
 	if err != nil {
 		return nil, err
 	}
 	if err := requireOperatorOrHost(view, caller, "imports"); err != nil {
 		return nil, err
 	}
+
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
 		return nil, err
 	}
@@ -115,66 +155,83 @@ func (k *Keys) planImport(ctx context.Context, caller local.Caller, spec ImportS
 			return nil, err
 		}
 	}
-	if m, err = k.planImportTarget(view, caller, spec); err != nil {
+
+	if plan, err = k.planImportTarget(view, caller, spec); err != nil {
 		return nil, err
 	}
-	m.source = from
-	if _, repeated := view.VersionByRequest(spec.RequestID); repeated {
-		return m, nil // whatever its state is
+	plan.source = source
+	if _, isRetry := view.VersionByRequest(spec.RequestID); isRetry {
+		// The request has been committed. The checks below would reject its own version as a duplicate.
+		return plan, nil
 	}
-	if err := checkImportable(view, from); err != nil {
+
+	if err := checkImportable(view, source); err != nil {
 		return nil, err
 	}
-	public, _ := device.MarshalPublicKey(file.Public) // nil if the file does not say it
-	if owner, ok := k.rules.FindVersionOwner(&fsm.Version{Material: fsm.Material{Public: public, Blob: file.Blob}}); ok && owner != spec.Name {
-		return nil, ruleBoundNameError(owner)
+	// A restore may have dropped this key from the state. If it required approvals, this node may
+	// still have pinned it, and it must not come back under a different name.
+	public, _ := device.MarshalPublicKey(file.Public) // nil if the file has no public key
+	if pinnedName, ok := k.rules.FindVersionOwner(&fsm.Version{
+		Material: fsm.Material{Public: public, Blob: file.Blob},
+	}); ok && pinnedName != spec.Name {
+		return nil, ruleBoundNameError(pinnedName)
 	}
 	if !spec.isLostVersion {
-		if err := k.checkLostVersionConflict(ctx, view, m, sha256.Sum256(public)); err != nil {
+		if err := k.checkLostVersionConflict(ctx, view, plan, sha256.Sum256(public)); err != nil {
 			return nil, err
 		}
 	}
-	return m, k.checkAESSizeKnown(view, file)
+	return plan, k.checkAESSizeKnown(view, file)
 }
 
+// ruleBoundNameError returns the error for an attempt to give a different name to a version of the
+// named key, which has an approval rule.
 func ruleBoundNameError(name string) error {
 	return &fsm.Error{
-		Code:    fsm.NotAllowed,
-		Message: fmt.Sprintf("this is a version of key %s, which needs approvals: it comes back under that name only", name),
+		Code: fsm.NotAllowed,
+		Message: fmt.Sprintf("this is a version of key %s, which needs approvals: it comes back under that name only",
+			name),
 	}
 }
 
-// resolveImportType returns the key's type: what the file says, or what the caller has given.
-func resolveImportType(file *keyfile.Key, given hsm.KeyType) (hsm.KeyType, error) {
+// resolveImportType returns the type of the key in file. A bare blob may reveal only the family of its
+// key, such as RSA, in which case the caller must request a type. It is an error if the requested type
+// contradicts the file.
+func resolveImportType(file *keyfile.Key, requested hsm.KeyType) (hsm.KeyType, error) {
 	switch {
-	case given == "" && file.Type == "":
+	case requested == "" && file.Type == "":
 		return "", local.BadRequest("the file does not say which type of key of %s it holds: give it", file.Family)
-	case given == "":
+	case requested == "":
 		return file.Type, nil
-	case given.Family() != file.Family || file.Type != "" && given != file.Type:
-		what := string(file.Type)
-		if what == "" {
-			what = string(file.Family)
+	case requested.Family() != file.Family || file.Type != "" && requested != file.Type:
+		actual := string(file.Type)
+		if actual == "" {
+			actual = string(file.Family)
 		}
-		return "", local.BadRequest("the file holds a key of %s, not of type %.40s", what, given)
+		return "", local.BadRequest("the file holds a key of %s, not of type %.40s", actual, requested)
 	}
-	return given, nil
+	return requested, nil
 }
 
-// requireOperatorOrHost requires that the caller is an operator, or the program that embeds this node, which
-// may use every key anyway. The right to create keys is not enough for an import: a client that
-// has a blob, for example from a backup, could use that key under a name of its own.
-func requireOperatorOrHost(view *fsm.View, caller local.Caller, what string) error {
+// requireOperatorOrHost returns an error unless caller is an operator or the host program. action is
+// the verb for the error message, "imports" or "exports".
+//
+// Permission to create keys is not enough for an import. A client that obtained a blob, for example
+// from a backup, could otherwise use that key under a name of its own. The host program gains nothing
+// that way, because its permissions already cover all names.
+func requireOperatorOrHost(view *fsm.View, caller local.Caller, action string) error {
 	if caller.Kind == local.CallerSelf {
 		return nil
 	}
 	if _, ok := view.Operator(caller.Fingerprint); ok && caller.Kind == local.CallerOperator {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator " + what + " keys"}
+	return &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator " + action + " keys"}
 }
 
-// planImportTarget describes the key or version that the import makes.
+// planImportTarget returns the plan for the version that spec asks for: one with a freely chosen
+// number, the next version of an existing key, or the first version of a new key. The caller must set
+// the plan's source before its buildCommand is called.
 func (k *Keys) planImportTarget(view *fsm.View, caller local.Caller, spec ImportSpec) (*versionPlan, error) {
 	switch {
 	case spec.KeepNumber:
@@ -184,164 +241,224 @@ func (k *Keys) planImportTarget(view *fsm.View, caller local.Caller, spec Import
 	case spec.Version > 1:
 		return k.planImportAsNext(view, caller, spec)
 	}
+
 	body := spec.createCommand()
-	m := spec.firstVersionPlan(caller, &body)
-	m.buildCommand = func(material fsm.Material) fsm.Body {
+	plan := spec.firstVersionPlan(caller, &body)
+	plan.buildCommand = func(material fsm.Material) fsm.Body {
 		return &fsm.KeyImport{
-			Name: body.Name, Type: body.Type, Usage: body.Usage, Labels: body.Labels, Policy: body.Policy, Legacy: body.Legacy,
-			Material: material, Version: 1, Import: m.source.importRecord(material), Disabled: spec.Disabled, Former: m.source.underFormerDKEK,
-			Older: spec.Older, Weak: spec.Weak,
+			Name:     body.Name,
+			Type:     body.Type,
+			Usage:    body.Usage,
+			Labels:   body.Labels,
+			Policy:   body.Policy,
+			Legacy:   body.Legacy,
+			Material: material,
+			Version:  1,
+			Import:   plan.source.importRecord(material),
+			Disabled: spec.Disabled,
+			Former:   plan.source.underFormerDKEK,
+			Older:    spec.Older,
+			Weak:     spec.Weak,
 		}
 	}
-	return m, k.checkCanCreate(view, m, &body)
+	return plan, k.checkCanCreate(view, plan, &body)
 }
 
-// planImportAtNumber describes an import that makes a version under a given number, and its key if there is none.
+// planImportAtNumber plans an import under the number spec.Version, which must be unused. The import
+// creates the key if it does not exist.
 func (k *Keys) planImportAtNumber(view *fsm.View, caller local.Caller, spec ImportSpec) (*versionPlan, error) {
 	body := spec.createCommand()
-	m := spec.firstVersionPlan(caller, &body)
-	m.number = spec.Version
+	plan := spec.firstVersionPlan(caller, &body)
+	plan.number = spec.Version
 	key, exists := view.Key(spec.Name)
 	if exists {
-		m.key, body.Usage = *key, spec.Usage
-	} else if err := k.checkCanCreate(view, m, &body); err != nil {
+		// Undo the default usage that createCommand filled in: an existing key accepts no settings.
+		plan.key, body.Usage = *key, spec.Usage
+	} else if err := k.checkCanCreate(view, plan, &body); err != nil {
 		return nil, err
 	}
-	at := fsm.KeyImportAt{Reserved: spec.Reserved, Adopted: spec.isLostVersion, Import: fsm.KeyImport{
-		Name: body.Name, Type: body.Type, Usage: body.Usage, Labels: body.Labels, Policy: body.Policy, Legacy: body.Legacy,
-		Version: spec.Version, Disabled: spec.Disabled,
-		Older: spec.Older, Weak: spec.Weak,
-	}}
-	m.buildCommand = func(material fsm.Material) fsm.Body {
-		whole := at
-		whole.Import.Material, whole.Import.Import, whole.Import.Former = material, m.source.importRecord(material), m.source.underFormerDKEK
-		return &whole
+
+	template := fsm.KeyImportAt{
+		Reserved: spec.Reserved,
+		Adopted:  spec.isLostVersion,
+		Import: fsm.KeyImport{
+			Name:     body.Name,
+			Type:     body.Type,
+			Usage:    body.Usage,
+			Labels:   body.Labels,
+			Policy:   body.Policy,
+			Legacy:   body.Legacy,
+			Version:  spec.Version,
+			Disabled: spec.Disabled,
+			Older:    spec.Older,
+			Weak:     spec.Weak,
+		},
 	}
-	if _, repeated := view.VersionByRequest(spec.RequestID); repeated {
-		return m, nil
+	plan.buildCommand = func(material fsm.Material) fsm.Body {
+		command := template
+		command.Import.Material, command.Import.Import, command.Import.Former =
+			material, plan.source.importRecord(material), plan.source.underFormerDKEK
+		return &command
 	}
-	return m, view.FreeNumber(&at)
+	if _, isRetry := view.VersionByRequest(spec.RequestID); isRetry {
+		return plan, nil // an earlier attempt at this request has taken the number
+	}
+	return plan, view.FreeNumber(&template)
 }
 
-// planImportAsNext describes an import that makes the next version of a key.
+// planImportAsNext plans an import as the next version of an existing key.
 func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec ImportSpec) (*versionPlan, error) {
 	key, newest, err := FindVersion(view, spec.Name)
 	if err != nil {
 		return nil, err
 	}
-	_, repeated := view.VersionByRequest(spec.RequestID)
+	_, isRetry := view.VersionByRequest(spec.RequestID)
 	switch {
 	case spec.Name != key.Name:
 		return nil, local.BadRequest("give the name of the key without a version, and the version separately")
 	case spec.Usage != 0 || len(spec.Labels) > 0 || spec.Copies != 0 || len(spec.Clients) > 0 || spec.Legacy:
-		return nil, local.BadRequest("usage, labels, copies, clients and legacy are set for a whole key: a further version has those of %s", key.Name)
+		return nil, local.BadRequest(
+			"usage, labels, copies, clients and legacy are set for a whole key: a further version has those of %s",
+			key.Name)
 	case spec.Type != key.Type:
 		return nil, local.BadRequest("key %s is of type %s, the file's of type %s", key.Name, key.Type, spec.Type)
-	case !repeated && spec.Version != key.Next():
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the next version of key %s is %d, not %d", key.Name, key.Next(), spec.Version)}
-	case !repeated && !view.TakesVersions(key):
+	case !isRetry && spec.Version != key.Next():
+		return nil, &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: fmt.Sprintf("the next version of key %s is %d, not %d", key.Name, key.Next(), spec.Version),
+		}
+	case !isRetry && !view.TakesVersions(key):
 		return nil, newestDeletedError(view, key, newest)
-	case !repeated && !newest.Foreign():
+	case !isRetry && !newest.Foreign():
+		// The cluster generated the newest version. One operator must not be able to supersede it
+		// with a key that is known outside the cluster.
 		return nil, &fsm.Error{
 			Code: fsm.WrongState,
-			Message: fmt.Sprintf("%s@%d was made in this cluster, and an import cannot replace it: import the key under a name of its own",
+			Message: fmt.Sprintf(
+				"%s@%d was made in this cluster, and an import cannot replace it: import the key under a name of its own",
 				key.Name, newest.N),
 		}
 	}
-	m := &versionPlan{caller: caller, requestID: spec.RequestID, key: *key, number: spec.Version}
-	m.buildCommand = func(material fsm.Material) fsm.Body {
+
+	plan := &versionPlan{caller: caller, requestID: spec.RequestID, key: *key, number: spec.Version}
+	plan.buildCommand = func(material fsm.Material) fsm.Body {
 		return &fsm.KeyImport{
-			Name: key.Name, Type: key.Type, Material: material, Version: spec.Version, Import: m.source.importRecord(material), Disabled: spec.Disabled,
-			Former: m.source.underFormerDKEK, Older: spec.Older, Weak: spec.Weak,
+			Name:     key.Name,
+			Type:     key.Type,
+			Material: material,
+			Version:  spec.Version,
+			Import:   plan.source.importRecord(material),
+			Disabled: spec.Disabled,
+			Former:   plan.source.underFormerDKEK,
+			Older:    spec.Older,
+			Weak:     spec.Weak,
 		}
 	}
-	return m, nil
+	return plan, nil
 }
 
-// checkImportable refuses an import that the state would refuse after the device's work.
-func checkImportable(view *fsm.View, from *importSource) error {
-	file := from.file
+// checkImportable checks that the source is wrapped under the right DKEK, and is not recognisable as a
+// key that the cluster has or had.
+func checkImportable(view *fsm.View, source *importSource) error {
+	file := source.file
 	proven, ok := view.ProvenSharing()
 	if !ok {
 		return local.NoDKEKError(view)
 	}
-	if from.wasPlaintext && view.IsFormer(dkek.KCV(file.KCV)) {
-		return &fsm.Error{Code: fsm.Conflict, Message: "the DKEK was replaced meanwhile: import the key again, at a node that has the new one"}
+	if source.wasPlaintext && view.IsFormer(dkek.KCV(file.KCV)) {
+		// This node wrapped the key itself, under a DKEK that a rekey has replaced.
+		return &fsm.Error{
+			Code:    fsm.Conflict,
+			Message: "the DKEK was replaced meanwhile: import the key again, at a node that has the new one",
+		}
 	}
-	if kcv := dkek.KCV(file.KCV); kcv != proven.KCV && !from.underFormerDKEK {
-		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("the key is wrapped under a DKEK with check value %v, the cluster's is %v: "+
-			"only a device that has the other DKEK unwraps it", kcv, proven.KCV)}
+	if kcv := dkek.KCV(file.KCV); kcv != proven.KCV && !source.underFormerDKEK {
+		return &fsm.Error{
+			Code: fsm.Conflict,
+			Message: fmt.Sprintf("the key is wrapped under a DKEK with check value %v, the cluster's is %v: "+
+				"only a device that has the other DKEK unwraps it", kcv, proven.KCV),
+		}
 	}
-	known, ok := findVersionByFile(view, file)
+	duplicate, ok := findVersionByFile(view, file)
 	if !ok {
 		return nil
 	}
-	return duplicateKeyError(view, known)
+	return duplicateKeyError(view, duplicate)
 }
 
-// checkAESSizeKnown refuses a bare blob of an AES key if this device cannot tell whether the key has 192
-// or 256 bits, as no card can, and another member's device can. Under the wrong type, no software
-// device could load the key again. What a member reports of its device may be old or made up, so
-// a file that says its type is believed.
+// checkAESSizeKnown guards against importing an AES key under the wrong size, after which no software
+// device could load it. A bare blob does not show whether its key has 192 or 256 bits, and a card
+// cannot tell either. So if this node's device is hardware and another member's device can tell, the
+// import is refused with the advice to use that member.
+//
+// A file that specifies its type is trusted. That leaves operators a way to import the key if the
+// other member's report about its device is stale or false.
 func (k *Keys) checkAESSizeKnown(view *fsm.View, file *keyfile.Key) error {
 	d := k.device
 	if file.Type != "" || file.Family != hsm.FamilyAES || !d.IsHardware() {
 		return nil
 	}
-	var able []string
+	var capable []string
 	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil && devicekind.Named(m.Device.Kind).TellsAESSize && m.Device.KCV == dkek.KCV(file.KCV) {
-			able = append(able, m.Name)
+			capable = append(capable, m.Name)
 		}
 	}
-	if len(able) == 0 {
+	if len(capable) == 0 {
 		return nil
 	}
-	return local.BadRequest("device %s cannot tell aes-192 from aes-256 in a bare blob, the devices of %s can: import it there; "+
-		"or if they are not available, and you are certain of the type, import it with nodectl key import --trust-type", d.Serial(), strings.Join(able, ", "))
+	return local.BadRequest(
+		"device %s cannot tell aes-192 from aes-256 in a bare blob, the devices of %s can: import it there; "+
+			"or if they are not available, and you are certain of the type, import it with nodectl key import --trust-type",
+		d.Serial(), strings.Join(capable, ", "))
 }
 
-func duplicateKeyError(view *fsm.View, known *fsm.Version) error {
-	name := known.Key.String()
-	if key, ok := view.KeyByID(known.Key); ok {
+// duplicateKeyError returns the error for an attempt to import the same key as an existing version.
+func duplicateKeyError(view *fsm.View, existing *fsm.Version) error {
+	name := existing.Key.String()
+	if key, ok := view.KeyByID(existing.Key); ok {
 		name = key.Name
 	}
 	return &fsm.Error{
 		Code: fsm.Exists,
-		Message: fmt.Sprintf("this key is %s@%d, which is %s: a key is imported once, and one that was destroyed stays destroyed",
-			name, known.N, known.State),
+		Message: fmt.Sprintf(
+			"this key is %s@%d, which is %s: a key is imported once, and one that was destroyed stays destroyed",
+			name, existing.N, existing.State),
 	}
 }
 
-// findVersionByFile finds the version that is the key in the file, as far as this shows before the key is
-// unwrapped: by its public half, or by an identical blob. It also finds the bytes of a key that came in the
-// clear, under another type: they would be a key that an operator knows, without the approvals of a private import.
+// findVersionByFile returns a version that is the same key as the one in file, as far as that can be
+// determined without unwrapping it. It compares public keys if the file has one, and blobs otherwise.
 func findVersionByFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
-	if wrapped := keyblob.ShortKeyHash(file.Blob); wrapped != nil {
-		for version := range view.ImportedWith(wrapped) {
-			if bytes.Equal(version.Imported.Wrapped, wrapped) {
+	// A PKCS #11 blob does not authenticate its key type. An operator who imported a plaintext key
+	// could relabel its blob as another type, and so obtain a second key whose bytes they know,
+	// without the approvals for a plaintext import. The hash of the ciphertext reveals this.
+	if ciphertextHash := keyblob.ShortKeyHash(file.Blob); ciphertextHash != nil {
+		for version := range view.ImportedWith(ciphertextHash) {
+			if bytes.Equal(version.Imported.Wrapped, ciphertextHash) {
 				return version, true
 			}
 		}
 	}
+
 	if der, err := device.MarshalPublicKey(file.Public); err == nil && der != nil {
 		return view.KnownKey(der)
 	}
-	same := func(v *fsm.Version) bool { return bytes.Equal(v.BlobUnder(dkek.KCV(file.KCV)), file.Blob) }
-	return view.FindVersion(same, file.Blob)
+	hasSameBlob := func(v *fsm.Version) bool { return bytes.Equal(v.BlobUnder(dkek.KCV(file.KCV)), file.Blob) }
+	return view.FindVersion(hasSameBlob, file.Blob)
 }
 
-// importRecord returns what the cluster keeps of the source.
+// importRecord returns the description of the source that is stored with the imported version.
 func (s *importSource) importRecord(material fsm.Material) fsm.Imported {
-	kept := fsm.Imported{Source: s.hash, Mark: s.importMAC}
+	record := fsm.Imported{Source: s.hash, Mark: s.importMAC}
 	if s.wasPlaintext {
-		kept.Wrapped = keyblob.ShortKeyHash(material.Blob)
+		record.Wrapped = keyblob.ShortKeyHash(material.Blob) // for findVersionByFile
 	}
-	return kept
+	return record
 }
 
-// matchesVersion reports whether a version comes from this source. For nil, it reports whether the version
-// is a new key, not an imported one.
+// matchesVersion reports whether version was imported from s. If s is nil, it reports whether version
+// was generated rather than imported.
 func (s *importSource) matchesVersion(version *fsm.Version) bool {
 	if s == nil || version.Imported == nil {
 		return s == nil && version.Imported == nil
@@ -349,7 +466,8 @@ func (s *importSource) matchesVersion(version *fsm.Version) bool {
 	return version.Imported.Source == s.hash
 }
 
-// explainUnwrapError turns a device's refusal of the blob into an error for the caller of the import.
+// explainUnwrapError converts the device's error from unwrapping the source into an error for the
+// caller. A bad blob and a wrong DKEK are reported as faults of the request, not of the device.
 func (s *importSource) explainUnwrapError(err error) error {
 	switch {
 	case errors.Is(err, hsm.ErrBadBlob):
@@ -360,42 +478,50 @@ func (s *importSource) explainUnwrapError(err error) error {
 	return fmt.Errorf("unwrap: %w", err)
 }
 
-// checkMatchesObject compares the unwrapped key with what its file says. It does nothing for a key that is not
-// imported.
-func (s *importSource) checkMatchesObject(object hsm.Object, want hsm.KeyType) error {
+// checkMatchesObject checks that the unwrapped object has the expected type and, if the file specifies
+// a public key, that public key. It returns nil if s is nil.
+func (s *importSource) checkMatchesObject(object hsm.Object, wantType hsm.KeyType) error {
 	if s == nil {
 		return nil
 	}
 	if expected, ok := s.file.Public.(interface{ Equal(crypto.PublicKey) bool }); ok && !expected.Equal(object.Public) {
 		return local.BadRequest("the certificate in the file is for another key than the blob")
 	}
-	if object.Type != want {
-		return local.BadRequest("the file's key is of type %s, not %s", object.Type, want)
+	if object.Type != wantType {
+		return local.BadRequest("the file's key is of type %s, not %s", object.Type, wantType)
 	}
 	return nil
 }
 
-// computeAndCheckImportMAC refuses a symmetric key that the cluster has or had, even if it is wrapped in another
-// blob. Such a key has no public half. So an imported version is recognised by its mark, and a generated one by
-// its check value, at the cost of one MAC each. Both stay when the version is destroyed. It sets the source's mark.
-func (k *Keys) computeAndCheckImportMAC(ctx context.Context, m *versionPlan, slot hsm.Slot) (err error) {
-	if m.source == nil || !m.key.Type.Symmetric() {
+// computeAndCheckImportMAC sets plan.source.importMAC for the symmetric key that was unwrapped into
+// slot, and returns an error if the cluster has or had the same key. It does nothing for a key pair or
+// a generated key.
+//
+// A symmetric key has no public key, and may have been wrapped into a different blob. It is therefore
+// recognised by MACs, which the state retains even for destroyed versions. A version that the plan's
+// own request created does not count as a duplicate.
+func (k *Keys) computeAndCheckImportMAC(ctx context.Context, plan *versionPlan, slot hsm.Slot) (err error) {
+	if plan.source == nil || !plan.key.Type.Symmetric() {
 		return nil
 	}
-	if m.source.importMAC, err = k.device.ComputeCheckValue(ctx, slot, m.key.Type, fsm.ImportCheckMessage()); err != nil {
+
+	// All imported versions store the MAC of the same message, so one MAC covers them all.
+	if plan.source.importMAC, err = k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.ImportCheckMessage()); err != nil {
 		return fmt.Errorf("compare with the imported keys: %w", err)
 	}
 	view := k.node.View()
-	for version := range view.ImportedWith(m.source.importMAC) {
-		if version.Request != m.requestID && bytes.Equal(version.Imported.Mark, m.source.importMAC) {
+	for version := range view.ImportedWith(plan.source.importMAC) {
+		if version.Request != plan.requestID && bytes.Equal(version.Imported.Mark, plan.source.importMAC) {
 			return duplicateKeyError(view, version)
 		}
 	}
+
+	// Each generated symmetric version stores the MAC of a message of its own, and so costs one MAC.
 	for version := range view.GeneratedVersions() {
-		if len(version.Material.Check) == 0 || version.Request == m.requestID {
+		if len(version.Material.Check) == 0 || version.Request == plan.requestID {
 			continue
 		}
-		check, err := k.device.ComputeCheckValue(ctx, slot, m.key.Type, fsm.KeyCheckMessage(version.Request))
+		check, err := k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.KeyCheckMessage(version.Request))
 		if err != nil {
 			return fmt.Errorf("compare with %v@%d: %w", version.Key, version.N, err)
 		}

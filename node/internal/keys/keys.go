@@ -25,56 +25,80 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// Keys makes keys and uses them. It uses a slot only while it has pinned or taken it.
+// Keys creates, manages and uses the cluster's keys on behalf of one node. It uses a slot of the
+// node's device only while it has allocated that slot, or has acquired the key in it.
+//
+// A sealed node has no Keys. See [Keys.CheckReady].
 type Keys struct {
-	node             *local.Node
-	device           *device.Device
-	pinnedOperators  *approval.PinnedOperators
-	rules            *approval.PinnedRules
-	openCeremony     CeremonyOpener
-	OperationLog     operationLog
-	LastUses         *lastuse.Tracker
-	HostLogKeys      HostLogKeys
-	Limits           *limit.Limits
-	peerLoads        *balance.Others
-	latencyDeviation balance.Deviation // of uses from the time that they were expected to take
-	legacyPeers      legacyPeerSet
-	lostSkips        lostSkipCache
-	attachments      attachmentStore
-	slotPairLock     wait.Lock // one creation at a time waits for its two slots
+	node   *local.Node
+	device *device.Device
+
+	// pinnedOperators and rules are the operators and the approval rules that this node has verified
+	// and stored on its own disk. Unlike the replicated state, a malicious leader cannot forge them.
+	pinnedOperators *approval.PinnedOperators
+	rules           *approval.PinnedRules
+
+	openCeremony CeremonyOpener   // opens a ceremony in order to collect approvals
+	OperationLog operationLog     // counts key operations, and writes the counts to the node's log
+	LastUses     *lastuse.Tracker // records when keys were last used
+	HostLogKeys  HostLogKeys      // the keys that the host program needs for its own log
+	Limits       *limit.Limits    // enforces the rate limits of clients
+
+	// The next three fields serve to choose the device that performs a key operation.
+	peerLoads        *balance.Others   // the estimated load of the other nodes' devices
+	latencyDeviation balance.Deviation // how much longer than expected operations usually take
+	legacyPeers      legacyPeerSet     // members that do not support MethodBalancedForward
+
+	lostSkips    lostSkipCache   // members that need not be queried for lost versions
+	attachments  attachmentStore // the messages to be signed, for approvers to inspect
+	slotPairLock wait.Lock       // held by the one creation that is waiting for its two slots
 }
 
-// Config has what the keys need from the rest of the node.
+// Config holds the dependencies and settings of [Keys].
 type Config struct {
 	Device          *device.Device
 	PinnedOperators *approval.PinnedOperators
 	Rules           *approval.PinnedRules
 	OpenCeremony    CeremonyOpener
-	HostLogKeys     []string             // the keys that the program around this node has named for its log
-	ErrorCode       func(error) api.Code // the code with which callers are told of an error, for the log of uses
+
+	// HostLogKeys names the keys that the host program has declared necessary for its own log.
+	HostLogKeys []string
+
+	// ErrorCode returns the API code under which an error is reported to callers. The operation log
+	// records this code for a failed operation.
+	ErrorCode func(error) api.Code
 }
 
-// New returns the keys of a node.
-func New(n *local.Node, config Config) *Keys {
+// New returns the Keys of a node. Call [Keys.Start] once the node is a member of a cluster.
+func New(node *local.Node, config Config) *Keys {
 	return &Keys{
-		node: n, device: config.Device, pinnedOperators: config.PinnedOperators, rules: config.Rules, openCeremony: config.OpenCeremony, HostLogKeys: HostLogKeys{configured: config.HostLogKeys},
-		peerLoads: balance.NewOthers(), OperationLog: operationLog{node: n, errorCode: config.ErrorCode}, Limits: limit.Open(n), slotPairLock: wait.NewLock(),
-		LastUses: lastuse.Open(n),
+		node:            node,
+		device:          config.Device,
+		pinnedOperators: config.PinnedOperators,
+		rules:           config.Rules,
+		openCeremony:    config.OpenCeremony,
+		HostLogKeys:     HostLogKeys{configured: config.HostLogKeys},
+		peerLoads:       balance.NewOthers(),
+		OperationLog:    operationLog{node: node, errorCode: config.ErrorCode},
+		Limits:          limit.Open(node),
+		slotPairLock:    wait.NewLock(),
+		LastUses:        lastuse.Open(node),
 	}
 }
 
-// Rules returns the rules of keys that this node has pinned.
+// Rules returns the approval rules that this node has pinned.
 func (k *Keys) Rules() *approval.PinnedRules { return k.rules }
 
-// Start registers the calls that other members make, and starts the background work of rules, limits and the count of uses.
-func (k *Keys) Start(m *local.Membership) {
-	k.rules.Start(m)
+// Start registers the handlers for calls from other members, and starts the background work, which
+// runs until the node is closed.
+func (k *Keys) Start(membership *local.Membership) {
+	k.rules.Start(membership)
 	local.Handle(k.node, MethodForward, k.handleForward)
 	local.Handle(k.node, MethodBalancedForward, k.handleBalancedForward)
 	local.Handle(k.node, MethodLostVersions, k.handleLostVersions)
 	local.Handle(k.node, MethodFetchAttachment, k.handleFetchAttachment)
 	local.Handle(k.node, MethodOfferAttachment, k.handleOfferAttachment)
-	k.Limits.Start(m)
+	k.Limits.Start(membership)
 	k.LastUses.Start()
 	local.Handle(k.node, MethodDeviceLoad, k.handleDeviceLoad)
 	k.node.Go(k.node.ConfirmStateLoop)
@@ -84,62 +108,80 @@ func (k *Keys) Start(m *local.Membership) {
 
 // Spec describes a new key.
 type Spec struct {
-	Name      string
-	Type      hsm.KeyType
-	Usage     fsm.Verbs // 0: the usual one of the type
-	Labels    map[string]string
-	Copies    int                // 0: as the cluster's policy says
-	Clients   []dkek.Fingerprint // if there are any, only they may use it
-	Legacy    bool
-	RequestID fsm.RequestID // zero: a new one is drawn
+	Name   string
+	Type   hsm.KeyType
+	Usage  fsm.Verbs // permitted operations; zero selects fsm.DefaultUsage
+	Labels map[string]string
 
-	RotateEvery time.Duration // 0: it has no schedule
+	// Copies is the number of devices that must hold a new version before it is acknowledged. Zero
+	// selects the number in the cluster's policy.
+	Copies int
+
+	// Clients, if not empty, restricts the use of the key to the callers with these fingerprints.
+	Clients []dkek.Fingerprint
+
+	// Legacy permits legacy hashes, such as SHA-1. A key of a legacy type requires it.
+	Legacy bool
+
+	// RequestID makes the creation idempotent. If it is zero, a new ID is generated.
+	RequestID fsm.RequestID
+
+	// RotateEvery is the interval of automatic rotation, or zero for none.
+	RotateEvery time.Duration
 }
 
-// Details is a key as the state shows it.
+// Details describes a key and its versions for display. The settings are as in [Spec], with the
+// defaults filled in.
 type Details struct {
 	ID              fsm.KeyID
 	Name            string
 	Type            hsm.KeyType
 	Usage           fsm.Verbs
 	Labels          map[string]string
-	Copies          int // devices that must hold a version before it is acknowledged
+	Copies          int
 	Clients         []dkek.Fingerprint
 	Legacy          bool
-	Created         time.Time // by the log's time
-	Newest          uint64
-	Versions        []VersionDetails // the oldest first
-	OmittedVersions int              // old destroyed versions that Versions lacks
+	Created         time.Time        // log time of the creation
+	Newest          uint64           // number of the newest version
+	Versions        []VersionDetails // in ascending order of their numbers
+	OmittedVersions int              // how many old, destroyed versions are left out of Versions
 }
 
-// VersionDetails is one version of a key.
+// VersionDetails describes one version of a key for display.
 type VersionDetails struct {
-	Number      uint64 // from 1
+	Number      uint64 // 1 or higher
 	State       fsm.VersionState
-	Public      []byte // DER SubjectPublicKeyInfo; nil for AES
-	Created     time.Time
-	DeleteAfter time.Time     // zero unless its deletion is pending
-	HeldBy      []dkek.NodeID // nodes whose devices hold it
-	BlobKind    string        // how it is wrapped, which never changes
-	Homes       []dkek.NodeID // nodes whose devices could hold it; none once it is destroyed
-	LaterHomes  []dkek.NodeID // nodes that are homes once their devices have the new DKEK
-	Awaiting    []dkek.NodeID // nodes whose devices have yet to confirm its destruction
-	Except      []dkek.NodeID // nodes that never will, by an operator's decision
-	KCV         dkek.KCV      // of the DKEK that wraps its blob
-	Imported    dkek.Hash     // of the blob that an import was given; else zero
-	Weak        string        // why it can be guessed; empty: not known to be weak
-	Mark        string        // with which it was disabled
-	Older       bool          // than the DKEK: see [fsm.View.IsOlder]
+	Public      []byte        // DER SubjectPublicKeyInfo; nil for a symmetric key
+	Created     time.Time     // log time of the creation
+	DeleteAfter time.Time     // earliest time of destruction; zero unless a deletion is pending
+	HeldBy      []dkek.NodeID // nodes whose devices hold the version
+	BlobKind    string        // format of the wrapped key, which is fixed at creation
+
+	// Homes lists the eligible devices: the nodes whose devices could hold the version. It is empty
+	// for a destroyed version.
+	Homes []dkek.NodeID
+
+	// LaterHomes lists the nodes that will be eligible once their devices have the new DKEK after a
+	// rekey.
+	LaterHomes []dkek.NodeID
+
+	Awaiting []dkek.NodeID // nodes that have yet to confirm the version's destruction
+	Except   []dkek.NodeID // nodes whose confirmation an operator has waived
+	KCV      dkek.KCV      // check value of the DKEK that wraps the version
+	Imported dkek.Hash     // the fsm.Imported.Source of an imported version; otherwise zero
+	Weak     string        // why the key can be guessed; empty if no weakness is known
+	Mark     string        // the tag with which the version was disabled; see fsm.KeyMarkedState
+	Older    bool          // an earlier DKEK wraps it, or may once have; see fsm.View.IsOlder
 }
 
-// RequestID makes a change harmless to repeat.
+// RequestID identifies a change, so that a retry does not apply the change twice.
 type RequestID = fsm.RequestID
 
-// OutcomeUnknownError says that a key may have been made, or that it may not be as durable yet as
-// it should be. Repeat the same request under the same ID until it is answered. If nobody repeats
-// it, the key is completed or given up.
+// An OutcomeUnknownError reports that a key version may or may not have been created, or that it
+// exists but may not be as durable as required yet. The caller should retry with the same request ID
+// until the result is definite. Without a retry, the nodes complete or abort the creation themselves.
 type OutcomeUnknownError struct {
-	Request RequestID
+	Request RequestID // the ID with which to retry
 	Cause   error
 }
 
@@ -147,21 +189,22 @@ func (e *OutcomeUnknownError) Error() string {
 	return fmt.Sprintf("node: outcome unknown, retry with request ID %s: %v", e.Request, e.Cause)
 }
 
-// Unwrap makes it an [ErrOutcomeUnknown].
+// Unwrap returns [replog.ErrOutcomeUnknown] and the cause, so that [errors.Is] matches both.
 func (e *OutcomeUnknownError) Unwrap() []error { return []error{replog.ErrOutcomeUnknown, e.Cause} }
 
-// SplitVersion reads NAME or NAME@VERSION; version 0 is the newest.
+// SplitVersion parses a key reference of the form NAME or NAME@VERSION. It returns version 0 if ref
+// specifies no version. It does not validate the name.
 func SplitVersion(ref string) (name string, version uint64, err error) {
-	name, number, pinned := strings.Cut(ref, "@")
-	if !pinned {
+	name, digits, hasVersion := strings.Cut(ref, "@")
+	if !hasVersion {
 		return name, 0, nil
 	}
-	for _, c := range []byte(number) {
-		if c < '0' || c > '9' || len(number) > 9 {
-			number = ""
+	for _, c := range []byte(digits) {
+		if c < '0' || c > '9' || len(digits) > 9 {
+			digits = ""
 		}
 	}
-	for _, c := range []byte(number) {
+	for _, c := range []byte(digits) {
 		version = version*10 + uint64(c-'0')
 	}
 	if version == 0 {
@@ -170,7 +213,8 @@ func SplitVersion(ref string) (name string, version uint64, err error) {
 	return name, version, nil
 }
 
-// FindVersion looks up a key and one of its versions.
+// FindVersion returns the key and the version in view that ref denotes. ref is NAME@VERSION, or NAME
+// for the newest version. FindVersion checks no permissions.
 func FindVersion(view *fsm.View, ref string) (*fsm.Key, *fsm.Version, error) {
 	name, number, err := SplitVersion(ref)
 	if err != nil {
@@ -190,6 +234,7 @@ func FindVersion(view *fsm.View, ref string) (*fsm.Key, *fsm.Version, error) {
 	return key, version, err
 }
 
+// findVersionByNumber returns the given version of key, or a "not found" error.
 func findVersionByNumber(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Version, error) {
 	if version, ok := view.Version(key.ID, number); ok {
 		return version, nil
@@ -197,13 +242,14 @@ func findVersionByNumber(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Vers
 	return nil, local.NotFound("key %s has no version %d: the newest is %d", key.Name, number, key.Newest)
 }
 
-// versionsToDisplay returns the versions of a key, the oldest first, and how many it leaves out: of a key with more than
-// [fsm.MaxVersionsPerKey] the oldest destroyed ones, but never the newest version or the one that was asked for.
-func versionsToDisplay(view *fsm.View, key *fsm.Key, asked uint64) (shown []*fsm.Version, omitted int) {
+// versionsToDisplay returns the versions of key in ascending order, and the number of versions that
+// it omits. To get down to [fsm.MaxVersionsPerKey], it omits destroyed versions, starting with the
+// oldest. It does not omit the newest version or the one with the requested number.
+func versionsToDisplay(view *fsm.View, key *fsm.Key, requested uint64) (shown []*fsm.Version, omitted int) {
 	shown = slices.Collect(view.Versions(key.ID))
 	excess := len(shown) - fsm.MaxVersionsPerKey
 	shown = slices.DeleteFunc(shown, func(v *fsm.Version) bool {
-		if omitted >= excess || v.State.Live() || v.N == asked || v.N == key.Newest {
+		if omitted >= excess || v.State.Live() || v.N == requested || v.N == key.Newest {
 			return false
 		}
 		omitted++
@@ -212,54 +258,77 @@ func versionsToDisplay(view *fsm.View, key *fsm.Key, asked uint64) (shown []*fsm
 	return shown, omitted
 }
 
-// Describe reads a key and its versions from a state, with version asked among them if it exists. refuses says which
-// devices have refused a version.
-func Describe(view *fsm.View, key *fsm.Key, asked uint64, refuses func(dkek.NodeID, fsm.VersionRef) bool) Details {
-	info := Details{
-		ID: key.ID, Name: key.Name, Type: key.Type, Usage: key.Usage, Labels: make(map[string]string, len(key.Labels)),
-		Copies: device.RequiredCopies(view, key), Clients: slices.Clone(key.Policy.Clients), Legacy: key.Legacy,
-		Created: time.UnixMilli(key.Created), Newest: key.Newest,
+// Describe returns the details of key as of view. If the key has very many versions, old destroyed
+// ones are omitted, except for the one with the requested number, which may be 0 for none.
+//
+// deviceRefuses reports whether a node's device has refused to load a version. Such a node is not
+// listed in [VersionDetails.Homes].
+func Describe(
+	view *fsm.View, key *fsm.Key, requested uint64, deviceRefuses func(dkek.NodeID, fsm.VersionRef) bool,
+) Details {
+	details := Details{
+		ID:      key.ID,
+		Name:    key.Name,
+		Type:    key.Type,
+		Usage:   key.Usage,
+		Labels:  make(map[string]string, len(key.Labels)),
+		Copies:  device.RequiredCopies(view, key),
+		Clients: slices.Clone(key.Policy.Clients),
+		Legacy:  key.Legacy,
+		Created: time.UnixMilli(key.Created),
+		Newest:  key.Newest,
 	}
-	for _, l := range key.Labels {
-		info.Labels[l.Key] = l.Value
+	for _, label := range key.Labels {
+		details.Labels[label.Key] = label.Value
 	}
-	homes := make(map[string][]dkek.NodeID) // by kind of blob, mostly one
+
+	// Eligibility depends on the blob kind, which is usually the same for all versions of a key.
+	eligibleByKind := make(map[string][]dkek.NodeID)
 	var versions []*fsm.Version
-	versions, info.OmittedVersions = versionsToDisplay(view, key, asked)
+	versions, details.OmittedVersions = versionsToDisplay(view, key, requested)
 	for _, v := range versions {
-		version := VersionDetails{
-			Number: v.N, State: v.State, Public: slices.Clone(v.Material.Public), Created: time.UnixMilli(v.Created),
-			HeldBy: slices.Clone(view.Coverage(v.Key, v.N)), KCV: v.Material.KCV, BlobKind: v.Material.BlobKind, Weak: v.Weak, Mark: v.Mark,
-			Older: view.IsOlder(v),
+		entry := VersionDetails{
+			Number:   v.N,
+			State:    v.State,
+			Public:   slices.Clone(v.Material.Public),
+			Created:  time.UnixMilli(v.Created),
+			HeldBy:   slices.Clone(view.Coverage(v.Key, v.N)),
+			KCV:      v.Material.KCV,
+			BlobKind: v.Material.BlobKind,
+			Weak:     v.Weak,
+			Mark:     v.Mark,
+			Older:    view.IsOlder(v),
 		}
 		if v.State.Live() {
 			kind := v.Material.BlobKind
-			if _, known := homes[kind]; !known {
-				homes[kind] = device.EligibleMembers(view, key.Type, kind)
+			if _, cached := eligibleByKind[kind]; !cached {
+				eligibleByKind[kind] = device.EligibleMembers(view, key.Type, kind)
 			}
-			for _, id := range homes[kind] {
+			for _, id := range eligibleByKind[kind] {
 				if awaitsNewDKEK(view, id, v) {
-					version.LaterHomes = append(version.LaterHomes, id)
-				} else if !refuses(id, v.Ref()) {
-					version.Homes = append(version.Homes, id)
+					entry.LaterHomes = append(entry.LaterHomes, id)
+				} else if !deviceRefuses(id, v.Ref()) {
+					entry.Homes = append(entry.Homes, id)
 				}
 			}
 		}
 		if v.Imported != nil {
-			version.Imported = v.Imported.Source
+			entry.Imported = v.Imported.Source
 		}
 		if v.State == fsm.Pending {
-			version.DeleteAfter = time.UnixMilli(v.DeleteAfter)
+			entry.DeleteAfter = time.UnixMilli(v.DeleteAfter)
 		}
-		if stone, ok := view.Tombstone(v.Key, v.N); ok {
-			version.Awaiting, version.Except = slices.Clone(stone.Awaiting), slices.Clone(stone.Except)
+		if tombstone, ok := view.Tombstone(v.Key, v.N); ok {
+			entry.Awaiting, entry.Except = slices.Clone(tombstone.Awaiting), slices.Clone(tombstone.Except)
 		}
-		info.Versions = append(info.Versions, version)
+		details.Versions = append(details.Versions, entry)
 	}
-	return info
+	return details
 }
 
-// CheckReady returns why the node cannot work with keys at all, or nil.
+// CheckReady returns an error if the node cannot work with keys at all, because it is sealed, is
+// closed, has been removed from its cluster, or has not joined one. It may be called on a nil
+// receiver, which stands for a sealed node.
 func (k *Keys) CheckReady() error {
 	if k == nil {
 		return local.ErrSealed
@@ -267,18 +336,20 @@ func (k *Keys) CheckReady() error {
 	if k.node.Context().Err() != nil {
 		return replog.ErrClosed
 	}
-	if err := k.node.Err(); errors.Is(err, replog.ErrRemoved) { // its state would call its own program a stranger
+	// The state of a removed node no longer lists it as a member. Without this check, its host
+	// program would be rejected as an unknown caller, which would hide the real cause.
+	if err := k.node.Err(); errors.Is(err, replog.ErrRemoved) {
 		return err
 	}
 	_, err := k.node.Membership()
 	return err
 }
 
-// FormatVersionRef returns NAME@VERSION.
+// FormatVersionRef returns a key reference of the form NAME@VERSION.
 func FormatVersionRef(name string, version uint32) string { return fmt.Sprintf("%s@%d", name, version) }
 
-// Find returns a key and one of its versions by NAME or NAME@VERSION. If this node's state lacks
-// it, Find asks for the newest state.
+// Find is like [FindVersion], but searches this node's current state. That state may be stale, so
+// before Find reports that the key or version does not exist, it searches the latest state as well.
 func (k *Keys) Find(ctx context.Context, ref string) (key *fsm.Key, version *fsm.Version, err error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, nil, err

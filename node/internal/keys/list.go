@@ -10,19 +10,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Filter selects keys.
+// A Filter selects the keys to list. A key must meet all the criteria that are not zero.
 type Filter struct {
-	Prefix string // of the names
-	After  string // the last name of the previous page
-	Limit  int    // of a page: see local.ResolvePageLimit
-	Label  string // NAME or NAME=VALUE
-	Older  bool   // only keys with a version that is older than the DKEK
-	// Client, unless it is zero, selects the keys whose policy names this fingerprint.
+	Prefix string // the key's name must begin with Prefix
+	After  string // the key's name must sort after After, the last name of the previous page
+	Limit  int    // the maximum number of keys on a page; 0 selects the default
+	Label  string // the key must have this label, written as NAME or NAME=VALUE
+
+	// Older selects keys with a version that an earlier DKEK wraps, or may once have wrapped. See
+	// [fsm.View.IsOlder].
+	Older bool
+
+	// Client selects keys whose policy lists the client with this fingerprint.
 	Client dkek.Fingerprint
 }
 
-// Get returns the key and the version that NAME or NAME@VERSION means in a state. It checks rights
-// first, so that a caller without them does not learn whether the key exists.
+// Get returns the key and the version in view that ref denotes. ref is NAME@VERSION, or NAME for the
+// newest version. Get checks the caller's permission first, so that an unauthorised caller cannot
+// learn whether the key exists.
 func (k *Keys) Get(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *fsm.Version, error) {
 	name, _, err := SplitVersion(ref)
 	if err != nil {
@@ -33,48 +38,59 @@ func (k *Keys) Get(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *
 	}
 	key, version, err := FindVersion(view, ref)
 	if client, ok := view.Client(caller.Fingerprint); err == nil && ok && client.Role == fsm.RoleUser {
+		// If the version is pending deletion, the lookup may be the only sign that the client still
+		// needs it, because an agent that sees that state does not attempt the operation.
 		k.LastUses.LookedUp(caller, key.Name, version)
 	}
 	return key, version, err
 }
 
-// List returns a page of [Keys.Visible], and the After of the next page, which is empty at the end.
-// unconfirmed says why no majority has confirmed the state, or is nil. An empty page of such a state is
-// refused, since it would say that there are no such keys.
-func (k *Keys) List(view *fsm.View, unconfirmed error, caller local.Caller, filter Filter) (page []*fsm.Key, next string, err error) {
+// List returns one page of the keys that [Keys.Visible] yields. next is the value of filter.After for
+// the following page, or "" if this page is the last.
+//
+// unconfirmedErr is the reason why no quorum has confirmed that view is current, or nil if one has. A
+// stale view may be missing keys, so if unconfirmedErr is not nil, List returns an error instead of an
+// empty page.
+func (k *Keys) List(
+	view *fsm.View, unconfirmedErr error, caller local.Caller, filter Filter,
+) (page []*fsm.Key, next string, err error) {
 	limit, err := local.ResolvePageLimit(filter.Limit)
 	if err != nil {
 		return nil, "", err
 	}
 	if caller.Kind == local.CallerSocket {
+		// The local administrator has no access to keys. Return that error rather than an empty page.
 		return nil, "", k.node.Authorise(view, caller, fsm.List, "")
 	}
+
 	for key := range k.Visible(view, caller, filter) {
 		if len(page) == limit {
 			return page, page[limit-1].Name, nil
 		}
 		page = append(page, key)
 	}
-	if len(page) == 0 && unconfirmed != nil {
-		return nil, "", local.UnconfirmedError(local.NotFound("there are no such keys"), unconfirmed)
+	if len(page) == 0 && unconfirmedErr != nil {
+		return nil, "", local.UnconfirmedError(local.NotFound("there are no such keys"), unconfirmedErr)
 	}
 	return page, "", nil
 }
 
-// Visible yields the keys of a state that a filter selects and a caller may see, sorted by name. It
-// ignores the filter's limit.
+// Visible yields the keys in view that match filter and that caller may list, sorted by name. It
+// ignores filter.Limit.
 func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.Seq[*fsm.Key] {
 	return func(yield func(*fsm.Key) bool) {
 		for _, prefix := range visiblePrefixes(view, caller, filter.Prefix) {
-			keys := view.Keys(prefix, filter.After)
-			if name, value, exact := strings.Cut(filter.Label, "="); exact {
-				keys = view.KeysWith(fsm.Label{Key: name, Value: value}, prefix, filter.After)
+			// Use an index of the state if the filter allows it.
+			candidates := view.Keys(prefix, filter.After)
+			if name, value, hasValue := strings.Cut(filter.Label, "="); hasValue {
+				candidates = view.KeysWith(fsm.Label{Key: name, Value: value}, prefix, filter.After)
 			}
 			if filter.Client != (dkek.Fingerprint{}) {
-				keys = view.KeysNaming(filter.Client, prefix, filter.After)
+				candidates = view.KeysNaming(filter.Client, prefix, filter.After)
 			}
-			for key := range keys {
-				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil && filter.matches(view, key) && !yield(key) {
+			for key := range candidates {
+				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil &&
+					filter.matches(view, key) && !yield(key) {
 					return
 				}
 			}
@@ -82,61 +98,73 @@ func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.
 	}
 }
 
-// visiblePrefixes returns the prefixes of all names that the caller can see, limited to names that
-// begin with prefix. They are sorted, and none is within another. So the list of a user with
-// few keys need not go through all keys.
+// visiblePrefixes returns name prefixes that together cover the keys that begin with prefix and that
+// caller may list. This saves a scan of all keys for a client that has access to only a few. The
+// prefixes may also cover other keys, so each key must still be authorised.
+//
+// The result is sorted and no element is a prefix of another, so scanning the prefixes in turn yields
+// each key once, in the order of the names.
 func visiblePrefixes(view *fsm.View, caller local.Caller, prefix string) []string {
 	client, ok := view.Client(caller.Fingerprint)
 	if !ok || caller.Kind != local.CallerClient || client.Role == fsm.RoleAuditor {
-		return []string{prefix}
+		return []string{prefix} // the caller is not confined to particular prefixes
 	}
 	return clientVisiblePrefixes(view, client, prefix)
 }
 
+// clientVisiblePrefixes implements [visiblePrefixes] for a client that is not an auditor.
 func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (outermost []string) {
 	if client.Role == fsm.RoleUser && client.Verbs&fsm.List == 0 {
 		return nil
 	}
-	var all []string
+	var narrower []string // the granted prefixes that begin with prefix
 	granted := client.Prefixes
 	if client.Role == fsm.RoleApprover {
+		// An approver may list the keys whose approval rules name it.
 		for rule := range view.NewestRules() {
 			if rule.Names(client.Fingerprint) {
 				granted = append(granted, rule.Name)
 			}
 		}
 	}
-	for _, own := range granted {
+	for _, p := range granted {
 		switch {
-		case strings.HasPrefix(own, prefix):
-			all = append(all, own)
-		case strings.HasPrefix(prefix, own):
-			return []string{prefix}
+		case strings.HasPrefix(p, prefix):
+			narrower = append(narrower, p)
+		case strings.HasPrefix(prefix, p):
+			return []string{prefix} // p covers everything that was requested
 		}
 	}
-	slices.Sort(all)
-	for _, own := range all {
-		if n := len(outermost); n == 0 || !strings.HasPrefix(own, outermost[n-1]) {
-			outermost = append(outermost, own)
+
+	// Drop the prefixes that a shorter one covers. Sorting places them directly after that one.
+	slices.Sort(narrower)
+	for _, p := range narrower {
+		if n := len(outermost); n == 0 || !strings.HasPrefix(p, outermost[n-1]) {
+			outermost = append(outermost, p)
 		}
 	}
 	return outermost
 }
 
+// matches reports whether key meets the criteria f.Label and f.Older. [Keys.Visible] applies the other
+// criteria when it selects the candidates.
 func (f Filter) matches(view *fsm.View, key *fsm.Key) bool {
-	if has := matchesLabel(key, f.Label); !has || !f.Older {
-		return has
+	if hasLabel := matchesLabel(key, f.Label); !hasLabel || !f.Older {
+		return hasLabel
 	}
-	for v := range view.Versions(key.ID) {
-		if view.IsOlder(v) {
+	for version := range view.Versions(key.ID) {
+		if view.IsOlder(version) {
 			return true
 		}
 	}
 	return false
 }
 
-// matchesLabel reports whether a key has a label NAME, or NAME=VALUE. Every key has the empty one.
-func matchesLabel(key *fsm.Key, want string) bool {
-	name, value, exact := strings.Cut(want, "=")
-	return want == "" || slices.ContainsFunc(key.Labels, func(l fsm.Label) bool { return l.Key == name && (!exact || l.Value == value) })
+// matchesLabel reports whether key has a label that matches selector, which is NAME=VALUE, or NAME
+// for any value. An empty selector matches every key.
+func matchesLabel(key *fsm.Key, selector string) bool {
+	name, value, hasValue := strings.Cut(selector, "=")
+	return selector == "" || slices.ContainsFunc(key.Labels, func(label fsm.Label) bool {
+		return label.Key == name && (!hasValue || label.Value == value)
+	})
 }

@@ -12,168 +12,217 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A restore or recovery starts a new incarnation of the cluster, whose state may be missing the most
+// recently created key versions. Devices may still hold these lost versions as quarantined objects,
+// labelled NAME@VERSION, and an operator can adopt them (see adopt.go).
+//
+// Stored ciphertexts refer to a version by name and number, so these should not be given to a
+// different key. Before a node creates a version, it therefore queries all members for lost versions
+// of the key. This is best effort: versions held only by members that do not respond are missed.
+
 const (
-	// MethodLostVersions asks a member which versions of a key its device has kept from an earlier incarnation.
+	// MethodLostVersions is the peer call that lists the lost versions of a key in a member's device.
 	MethodLostVersions = "key.lost"
-	// lostQueryTimeout is how long a new version waits for the answers. A member that is silent for so
-	// long, or has no lost version of any key, is not asked during lostSkipTTL: it would delay every new
-	// version. The pause ends, since an object is not listed while it is being adopted.
+
+	// lostQueryTimeout is how long a node waits for the responses to MethodLostVersions.
 	lostQueryTimeout = 2 * time.Second
-	lostSkipTTL      = 5 * time.Second
+
+	// lostSkipTTL is how long a member is not queried again after it timed out or reported no lost
+	// versions at all. Querying it every time would delay each new version. Even a report of none has
+	// to expire, because a device does not list an object while that object is being adopted.
+	lostSkipTTL = 5 * time.Second
 )
 
+// lostVersionsRequest is the request of [MethodLostVersions].
 type lostVersionsRequest struct {
-	Name        string `cbor:"1,keyasint"`
-	Incarnation uint64 `cbor:"2,keyasint"`
-	Index       uint64 `cbor:"3,keyasint"` // of the asking node's state
+	Name        string `cbor:"1,keyasint"` // name of the key
+	Incarnation uint64 `cbor:"2,keyasint"` // incarnation of the requester's state
+	Index       uint64 `cbor:"3,keyasint"` // log index of the requester's state
 }
 
+// lostVersionsResponse is the response of [MethodLostVersions].
 type lostVersionsResponse struct {
 	Versions []lostVersion `cbor:"1,keyasint,omitempty"`
-	// NoneForAnyKey says that the device has no lost version of any key.
+
+	// NoneForAnyKey is set if the device has no lost versions at all, of this or any other key.
 	NoneForAnyKey bool `cbor:"2,keyasint,omitempty"`
 }
 
+// A lostVersion describes a lost version in one member's device.
 type lostVersion struct {
-	Number     uint64 `cbor:"1,keyasint"`
-	Public     []byte `cbor:"2,keyasint,omitempty"`
-	memberName string // the member that has it
+	Number     uint64 `cbor:"1,keyasint"`           // version number, from the object's label
+	Public     []byte `cbor:"2,keyasint,omitempty"` // DER public key; empty for a symmetric key
+	memberName string // the member that reported it; set by the requester
 }
 
-// lostSkipCache says which members need not be asked for lost versions.
+// A lostSkipCache records which members need not be queried for lost versions at the moment. The zero
+// value is an empty cache. It is safe for concurrent use.
 type lostSkipCache struct {
 	mu       sync.Mutex
 	byMember map[dkek.NodeID]lostSkipEntry
 }
 
+// A lostSkipEntry exempts a member from queries until the entry expires or its scope changes.
 type lostSkipEntry struct {
 	scope     lostSkipScope
 	expiresAt time.Time
 }
 
-// lostSkipScope is what an answer is about.
+// A lostSkipScope holds the circumstances under which a member was queried. In a new incarnation, or
+// with a different device, the member may have other lost versions.
 type lostSkipScope struct {
 	incarnation uint64
-	serial      string
+	serial      string // serial number of the member's device, or "" if it has reported none
 }
 
-func (l *lostSkipCache) shouldSkip(id dkek.NodeID, of lostSkipScope) bool {
+// shouldSkip reports whether the member has an unexpired entry with the given scope.
+func (l *lostSkipCache) shouldSkip(id dkek.NodeID, scope lostSkipScope) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	skip := l.byMember[id]
-	return skip.scope == of && time.Now().Before(skip.expiresAt)
+	entry := l.byMember[id]
+	return entry.scope == scope && time.Now().Before(entry.expiresAt)
 }
 
-func (l *lostSkipCache) add(id dkek.NodeID, skip lostSkipEntry) {
+// add stores the entry for a member, replacing any previous one.
+func (l *lostSkipCache) add(id dkek.NodeID, entry lostSkipEntry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.byMember == nil {
 		l.byMember = map[dkek.NodeID]lostSkipEntry{}
 	}
-	l.byMember[id] = skip
+	l.byMember[id] = entry
 }
 
-func (k *Keys) handleLostVersions(ctx context.Context, _ *fsm.Member, q lostVersionsRequest) (lostVersionsResponse, error) {
+// handleLostVersions serves [MethodLostVersions] from this node's device.
+func (k *Keys) handleLostVersions(
+	ctx context.Context, _ *fsm.Member, request lostVersionsRequest,
+) (lostVersionsResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(lostQueryTimeout))
 	defer cancel()
-	if err := k.node.WaitApplied(ctx, q.Index); err != nil {
+
+	// Whether a version is lost depends on the state, so catch up with the requester first.
+	if err := k.node.WaitApplied(ctx, request.Index); err != nil {
 		return lostVersionsResponse{}, err
 	}
 	view := k.node.View()
-	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation != q.Incarnation {
+	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation != request.Incarnation {
 		return lostVersionsResponse{}, &fsm.Error{Code: fsm.Conflict, Message: "this node is in another incarnation"}
 	}
+
 	if k.device.CheckUsable() != nil {
-		_, _ = k.device.Probe(ctx) // just after a start; Open says what is wrong
+		// Just after a start, the device may not have been probed yet. If it remains unusable,
+		// ScanIfNeeded returns the reason.
+		_, _ = k.device.Probe(ctx)
 	}
 	if err := k.device.Slots().ScanIfNeeded(ctx); err != nil {
 		return lostVersionsResponse{}, err
 	}
+
 	all := k.device.Slots().LostVersions(view)
-	answer := lostVersionsResponse{NoneForAnyKey: len(all) == 0}
+	response := lostVersionsResponse{NoneForAnyKey: len(all) == 0}
 	for _, lost := range all {
-		if lost.MatchesKeyName(q.Name) {
-			answer.Versions = append(answer.Versions, lostVersion{Number: lost.N, Public: lost.Public})
+		if lost.MatchesKeyName(request.Name) {
+			response.Versions = append(response.Versions, lostVersion{Number: lost.N, Public: lost.Public})
 		}
 	}
-	return answer, nil
+	return response, nil
 }
 
-// queryLostVersions returns the versions of a key that a restore or a recovery has lost, as far as the
-// devices of the members that answer have kept them.
+// queryLostVersions queries the members, including this node, for lost versions of the named key. A
+// version appears once for each device that holds it. Members that fail to respond are ignored, so a
+// caller must check ctx.Err before it relies on an empty result.
 func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
 	cluster, ok := view.Cluster()
-	if !ok || cluster.Incarnation == 1 {
+	if !ok || cluster.Incarnation == 1 { // there has been no restore or recovery
 		return nil
 	}
-	q := lostVersionsRequest{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
-	answers := local.QueryMembers(ctx, k.node, view, lostQueryTimeout, func(bounded context.Context, m *fsm.Member) (answer lostVersionsResponse) {
-		of := lostSkipScope{incarnation: cluster.Incarnation}
-		if m.Device != nil {
-			of.serial = m.Device.Serial
-		}
-		if k.lostSkips.shouldSkip(m.ID, of) {
-			return answer
-		}
-		var err error
-		if m.ID == k.node.ID() {
-			answer, err = k.handleLostVersions(bounded, nil, q)
-		} else {
-			err = k.node.CallMember(bounded, m.ID, MethodLostVersions, q, &answer)
-		}
-		if err == nil && answer.NoneForAnyKey || err != nil && bounded.Err() != nil && ctx.Err() == nil {
-			k.lostSkips.add(m.ID, lostSkipEntry{of, time.Now().Add(lostSkipTTL)})
-		}
-		return answer
-	})
-	for _, a := range answers {
-		for _, v := range a.Result.Versions {
-			if v.memberName = a.Member.Name; v.Number <= fsm.MaxKeyVersionNumber {
-				versions = append(versions, v)
+
+	request := lostVersionsRequest{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
+	results := local.QueryMembers(ctx, k.node, view, lostQueryTimeout,
+		func(queryCtx context.Context, member *fsm.Member) (response lostVersionsResponse) {
+			scope := lostSkipScope{incarnation: cluster.Incarnation}
+			if member.Device != nil {
+				scope.serial = member.Device.Serial
+			}
+			if k.lostSkips.shouldSkip(member.ID, scope) {
+				return response
+			}
+			var err error
+			if member.ID == k.node.ID() {
+				response, err = k.handleLostVersions(queryCtx, nil, request)
+			} else {
+				err = k.node.CallMember(queryCtx, member.ID, MethodLostVersions, request, &response)
+			}
+			if err == nil && response.NoneForAnyKey || err != nil && queryCtx.Err() != nil && ctx.Err() == nil {
+				k.lostSkips.add(member.ID, lostSkipEntry{scope, time.Now().Add(lostSkipTTL)})
+			}
+			return response
+		})
+
+	for _, result := range results {
+		for _, lost := range result.Result.Versions {
+			if lost.memberName = result.Member.Name; lost.Number <= fsm.MaxKeyVersionNumber {
+				versions = append(versions, lost)
 			}
 		}
 	}
 	return versions
 }
 
-// checkLostVersionConflict refuses to give a lost key's name, or a lost version's number, to another key. public is
-// the SHA-256 of the new version's public key, if it is known.
-func (k *Keys) checkLostVersionConflict(ctx context.Context, view *fsm.View, m *versionPlan, public dkek.Hash) error {
-	if _, repeated := view.VersionByRequest(m.requestID); repeated {
+// checkLostVersionConflict returns an error if the planned version would take the name of a lost key,
+// or the number of a lost version of an existing key. There is no conflict if the planned version is
+// itself the lost one, or if its request has already been committed.
+//
+// publicHash is the SHA-256 of the planned version's public key. If that key is not known, pass a
+// value that is the hash of no public key, such as zero.
+func (k *Keys) checkLostVersionConflict(
+	ctx context.Context, view *fsm.View, plan *versionPlan, publicHash dkek.Hash,
+) error {
+	if _, isRetry := view.VersionByRequest(plan.requestID); isRetry {
 		return nil
 	}
-	_, exists := view.Key(m.key.Name)
-	var other *lostVersion
-	for _, v := range k.queryLostVersions(ctx, view, m.key.Name) {
-		if v.Number == m.number && len(v.Public) > 0 && sha256.Sum256(v.Public) == public {
-			return nil // it is the lost version
+
+	_, keyExists := view.Key(plan.key.Name)
+	var conflict *lostVersion
+	for _, lost := range k.queryLostVersions(ctx, view, plan.key.Name) {
+		if lost.Number == plan.number && len(lost.Public) > 0 && sha256.Sum256(lost.Public) == publicHash {
+			return nil // the lost version itself is being imported
 		}
-		if !exists || v.Number == m.number {
-			other = &v
+		if !keyExists || lost.Number == plan.number {
+			conflict = &lost
 		}
 	}
-	if other == nil {
+	if conflict == nil {
 		return ctx.Err()
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, which the device of %s keeps aside: "+
-		"adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s", m.key.Name, other.Number, other.memberName)}
+	return &fsm.Error{
+		Code: fsm.WrongState,
+		Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, which the device of %s keeps aside: "+
+			"adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s",
+			plan.key.Name, conflict.Number, conflict.memberName),
+	}
 }
 
-// reserveLostNumbers keeps a rotation from taking the number of a lost version. It returns the number that
-// the rotation gets.
-func (k *Keys) reserveLostNumbers(ctx context.Context, view *fsm.View, caller local.Caller, key *fsm.Key) (uint64, error) {
+// reserveLostNumbers returns the version number that the next rotation of key is expected to get. If
+// a lost version has the key's next number or a higher one, it first commits a [fsm.KeyReserve]
+// command, which makes rotations skip the numbers of the lost versions.
+func (k *Keys) reserveLostNumbers(
+	ctx context.Context, view *fsm.View, caller local.Caller, key *fsm.Key,
+) (uint64, error) {
 	var highest uint64
-	for _, v := range k.queryLostVersions(ctx, view, key.Name) {
-		highest = max(highest, v.Number)
+	for _, lost := range k.queryLostVersions(ctx, view, key.Name) {
+		highest = max(highest, lost.Number)
 	}
 	if highest < key.Next() {
 		return key.Next(), ctx.Err()
 	}
+
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside"); err != nil {
 		return 0, err
 	}
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err := k.node.Propose(ctx, k.node.NewCommand(caller, local.NewRequestID(), &fsm.KeyReserve{Name: key.Name, Through: highest}))
+	_, err := k.node.Propose(ctx,
+		k.node.NewCommand(caller, local.NewRequestID(), &fsm.KeyReserve{Name: key.Name, Through: highest}))
 	return highest + 1, err
 }

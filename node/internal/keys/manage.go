@@ -15,46 +15,62 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// SetDisabled enables or disables the key or version that ref names.
-func (k *Keys) SetDisabled(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, disable bool) error {
-	return k.proposeChange(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+// This file has the changes to keys that involve only the replicated state, and no device. The state
+// machine checks the caller's permissions when it applies the command. Each method takes a request ID
+// that makes retries idempotent. If that ID is zero, a new one is generated.
+
+// SetDisabled disables key versions, or enables them if disable is false. ref is NAME@VERSION, or NAME
+// for all versions of the key.
+func (k *Keys) SetDisabled(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, disable bool,
+) error {
+	return k.proposeChange(ctx, caller, requestID, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyState{Name: name, Version: version, Disable: disable}
 	})
 }
 
-// SetDisabledWithMark is SetDisabled with a mark: see [fsm.KeyMarkedState].
-func (k *Keys) SetDisabledWithMark(ctx context.Context, caller local.Caller, request fsm.RequestID, ref, mark string, disable bool) error {
+// SetDisabledWithMark is like [Keys.SetDisabled], but disabling tags the versions with mark, and
+// enabling affects only the versions that still have that mark. A program can thus undo its own change
+// without enabling a version that somebody else has disabled. See [fsm.KeyMarkedState].
+func (k *Keys) SetDisabledWithMark(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref, mark string, disable bool,
+) error {
 	if err := k.CheckReady(); err != nil {
 		return err
 	}
 	if err := k.awaitMarkSupport(ctx); err != nil {
 		return err
 	}
-	return k.proposeChange(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+	return k.proposeChange(ctx, caller, requestID, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyMarkedState{Change: fsm.KeyState{Name: name, Version: version, Disable: disable}, Mark: mark}
 	})
 }
 
-// awaitMarkSupport waits for the command version of marks. While a member cannot read that, it refuses at
-// once, so that the caller still has the time to disable without a mark.
+// awaitMarkSupport waits until the cluster's command version supports marks. If a member's build is
+// too old for that version, it fails without waiting, so that the caller still has time to disable the
+// key without a mark.
 func (k *Keys) awaitMarkSupport(ctx context.Context) error {
 	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	since := fsm.MinCommandVersion(fsm.KindKeyMarkedState)
-	if cluster, ok := view.Cluster(); ok && cluster.Version >= since {
+	minVersion := fsm.MinCommandVersion(fsm.KindKeyMarkedState)
+	if cluster, ok := view.Cluster(); ok && cluster.Version >= minVersion {
 		return nil
 	}
-	for m := range view.Members() {
-		if m.ReadsTo < since {
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("marks take command version %d: upgrade the members that status names", since)}
+	for member := range view.Members() {
+		if member.ReadsTo < minVersion { // ReadsTo is the highest command version that it supports
+			return &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: fmt.Sprintf("marks take command version %d: upgrade the members that status names", minVersion),
+			}
 		}
 	}
 	return k.node.AwaitKindSupport(ctx, fsm.KindKeyMarkedState, "marks")
 }
 
-// innerKeyChange returns the change in a KeyMarkedState or KeyReasoned, whose guards are the same, and any other body as it is.
+// innerKeyChange returns the command that a [fsm.KeyMarkedState] or [fsm.KeyReasoned] wraps, so that
+// the same checks can be applied with and without the wrapper. It returns any other body unchanged.
 func innerKeyChange(body fsm.Body) fsm.Body {
 	switch b := body.(type) {
 	case *fsm.KeyMarkedState:
@@ -65,10 +81,13 @@ func innerKeyChange(body fsm.Body) fsm.Body {
 	return body
 }
 
-// withReason adds the caller's reason to a command that enables or deletes, if the cluster can record it.
+// withReason wraps a [fsm.KeyDelete], or a [fsm.KeyState] that enables versions, so that its audit
+// record includes the reason from the [ApprovalOptions] in ctx. It returns body unchanged for other
+// commands, if there is no reason, or if the cluster's command version cannot record one.
 func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	reason := approvalOptionsFrom(ctx).Reason
-	if cluster, ok := k.node.View().Cluster(); !ok || reason == "" || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyReasoned) {
+	if cluster, ok := k.node.View().Cluster(); !ok || reason == "" ||
+		cluster.Version < fsm.MinCommandVersion(fsm.KindKeyReasoned) {
 		return body
 	}
 	reasoned := &fsm.KeyReasoned{Reason: text.Clip(api.OneLine(reason), fsm.MaxReasonLen)}
@@ -80,8 +99,14 @@ func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	return reasoned
 }
 
-// ScheduleDeletion schedules the destruction of the key or versions that ref names. If after is 0, the policy's wait applies.
-func (k *Keys) ScheduleDeletion(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, after time.Duration) error {
+// ScheduleDeletion schedules key versions for destruction after a waiting period. If after is zero,
+// the waiting period in the cluster's policy applies.
+//
+// ref is NAME@VERSION, NAME for all versions, or a name with version ranges, such as "db@1-3,7".
+func (k *Keys) ScheduleDeletion(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, after time.Duration,
+) error {
+	// The command counts in milliseconds, so a shorter period would be mistaken for zero.
 	if after < 0 || after > 0 && after < time.Millisecond {
 		return local.BadRequest("delete after %v: want a millisecond or more, or 0 for the policy's wait", after)
 	}
@@ -89,45 +114,55 @@ func (k *Keys) ScheduleDeletion(ctx context.Context, caller local.Caller, reques
 	if err != nil {
 		return err
 	}
-	return k.proposeChange(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+	return k.proposeChange(ctx, caller, requestID, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyDelete{Name: name, Version: version, After: after.Milliseconds(), Ranges: ranges}
 	})
 }
 
-// CancelDeletion cancels a destruction that Remove has scheduled.
-func (k *Keys) CancelDeletion(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string) error {
+// CancelDeletion cancels a pending deletion. ref is as in [Keys.ScheduleDeletion].
+func (k *Keys) CancelDeletion(ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string) error {
 	ref, ranges, err := k.parseVersionRanges(ctx, ref)
 	if err != nil {
 		return err
 	}
-	return k.proposeChange(ctx, caller, request, ref, func(name string, version uint64) fsm.Body {
+	return k.proposeChange(ctx, caller, requestID, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyUndelete{Name: name, Version: version, Ranges: ranges}
 	})
 }
 
-// parseVersionRanges is fsm.CutVersionRanges that refuses malformed ranges, and all below their command version.
+// parseVersionRanges splits a reference such as "db@1-3,7" into the key's name and the ranges. It
+// validates the ranges, and waits until the cluster's command version supports them. If ref has no
+// ranges, it is returned unchanged.
 func (k *Keys) parseVersionRanges(ctx context.Context, ref string) (string, fsm.VersionRanges, error) {
 	ref, ranges := fsm.CutVersionRanges(ref)
 	if err := k.CheckReady(); err != nil || ranges == "" {
 		return ref, "", err
 	}
+	// Check only the syntax. The state machine compares the ranges with the key's versions.
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
 		return "", "", err
 	}
 	return ref, ranges, k.node.AwaitCommandVersion(ctx, fsm.VersionRangesSince, "ranges of versions")
 }
 
-// SetLabels replaces the labels of a key.
-func (k *Keys) SetLabels(ctx context.Context, caller local.Caller, request fsm.RequestID, name string, labels map[string]string) error {
+// SetLabels replaces all labels of the named key.
+func (k *Keys) SetLabels(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, labels map[string]string,
+) error {
 	body := &fsm.KeyLabels{Name: name}
 	for _, label := range slices.Sorted(maps.Keys(labels)) {
 		body.Labels = append(body.Labels, fsm.Label{Key: label, Value: labels[label]})
 	}
-	return k.proposeChange(ctx, caller, request, name, func(string, uint64) fsm.Body { return body })
+	return k.proposeChange(ctx, caller, requestID, name, func(string, uint64) fsm.Body { return body })
 }
 
-// proposeChange proposes a change that needs no device.
-func (k *Keys) proposeChange(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, body func(name string, version uint64) fsm.Body) error {
+// proposeChange proposes the command that buildBody returns for the name and version number in ref.
+// The number is 0 if ref has none. If the key's approval rule or dual control requires approvals for
+// the command, proposeChange requests them first.
+func (k *Keys) proposeChange(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string,
+	buildBody func(name string, version uint64) fsm.Body,
+) error {
 	if err := k.CheckReady(); err != nil {
 		return err
 	}
@@ -136,9 +171,11 @@ func (k *Keys) proposeChange(ctx context.Context, caller local.Caller, request f
 		return err
 	}
 	if caller.Kind == local.CallerSocket {
+		// The local administrator has no access to keys, so Authorise returns an error.
 		return k.node.Authorise(k.node.View(), caller, fsm.Manage, name)
 	}
-	command := k.node.NewCommand(caller, request, body(name, version))
+
+	command := k.node.NewCommand(caller, requestID, buildBody(name, version))
 	if err := k.CheckChange(ctx, command.Body); err != nil {
 		return err
 	}
@@ -154,44 +191,54 @@ func (k *Keys) proposeChange(ctx context.Context, caller local.Caller, request f
 	})
 }
 
-// CheckChange has the guards of a change of a key that the state cannot have: the program around this
-// node may need the key for its log, and after a restore the log may lack the key's rule. It returns nil
-// for every other command.
+// CheckChange applies two checks that the state machine cannot, because they depend on what nodes know
+// locally. It returns nil for a command that does not enable, disable or delete key versions.
+//
+//   - The newest version of a key that the host program needs for its own log must not be disabled or
+//     deleted, since the program could then neither write nor start.
+//   - A key must not be enabled or deleted while the state is missing its approval rule after a
+//     restore, since the state machine would then require no approvals.
 func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
-	name := fsm.RuleKeyName(body)
-	needsRule := name != ""
+	name := fsm.RuleKeyName(body) // empty unless the command enables or deletes
+	subjectToRule := name != ""
 	var version uint64
-	var stops bool
+	var mayStopNewest bool // the command may make the newest version unusable
 	switch b := innerKeyChange(body).(type) {
 	case *fsm.KeyState:
-		name, version, stops = b.Name, b.Version, b.Disable
+		name, version, mayStopNewest = b.Name, b.Version, b.Disable
 	case *fsm.KeyDelete:
-		name, version, stops = b.Name, b.Version, b.Ranges == "" // no range has the newest version
+		name, version, mayStopNewest = b.Name, b.Version, b.Ranges == "" // ranges cannot include the newest
 	}
-	if !stops && !needsRule {
+	if !mayStopNewest && !subjectToRule {
 		return nil
 	}
+
 	err := k.CheckReady()
-	if err == nil && stops {
+	if err == nil && mayStopNewest {
 		err = k.checkNotActiveLogKey(ctx, name, version)
 	}
-	if err == nil && needsRule {
+	if err == nil && subjectToRule {
 		err = k.awaitRuleRestored(ctx, name)
 	}
 	return err
 }
 
-// DestroyExcept declares a version destroyed although some devices have not confirmed it, at an
-// operator's request.
-func (k *Keys) DestroyExcept(ctx context.Context, caller local.Caller, request fsm.RequestID, ref string, nodes []dkek.NodeID, reason string) error {
+// DestroyExcept lets an operator waive the confirmations of the given nodes that a version has been
+// erased from their devices. ref is NAME@VERSION, or NAME for the newest version. See
+// [fsm.DestroyExcept].
+func (k *Keys) DestroyExcept(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, nodes []dkek.NodeID, reason string,
+) error {
 	key, version, err := k.Find(ctx, ref)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err = k.node.Propose(ctx, k.node.NewCommand(caller, request, &fsm.DestroyExcept{
-		Items: []fsm.VersionRef{{Key: key.ID, N: version.N}}, Nodes: nodes, Reason: reason,
+	_, err = k.node.Propose(ctx, k.node.NewCommand(caller, requestID, &fsm.DestroyExcept{
+		Items:  []fsm.VersionRef{{Key: key.ID, N: version.N}},
+		Nodes:  nodes,
+		Reason: reason,
 	}))
 	return err
 }

@@ -11,98 +11,130 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// ProposeWithPermit calls propose for a command, after it has asked for the approvals that dual control demands,
-// if any. The state checks and uses them up.
+// Under dual control, some changes, such as adding a client or deleting a key early, need the approval
+// of several operators. An fsm.Permit describes one such change, and the operators approve it in a
+// permit ceremony. The state machine checks the approved permit and consumes it when it applies the
+// change. The code in this file opens the ceremony and waits for the approvals.
+
+// ProposeWithPermit calls propose, which must propose command. If the command needs a permit, it
+// obtains one with [Keys.AwaitPermit] first. It calls propose a second time if the first call reveals
+// that a permit is needed after all.
 func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propose func() error) error {
-	lacks := func(view *fsm.View) *fsm.Permit {
-		command.Time = k.node.Now().UnixMilli()
+	missingPermit := func(view *fsm.View) *fsm.Permit {
+		command.Time = k.node.Now().UnixMilli() // MissingPermit does a dry run, which needs a time
 		return fsm.MissingPermit(view, command)
 	}
-	if lacks(k.node.View()) == nil {
-		if err := propose(); !errors.Is(err, fsm.Unapproved) { // otherwise this node's state was behind
+	if missingPermit(k.node.View()) == nil {
+		if err := propose(); !errors.Is(err, fsm.Unapproved) {
 			return err
 		}
+		// The command does need approvals, which a stale local state may not have shown.
 	}
-	if err := k.AwaitPermit(ctx, lacks); err != nil {
+
+	if err := k.AwaitPermit(ctx, missingPermit); err != nil {
 		return err
 	}
-	if err := k.CheckChange(ctx, command.Body); err != nil { // the log may have come to need a key during the wait
+	// Check again: during the wait, the host program may have come to need the key for its log.
+	if err := k.CheckChange(ctx, command.Body); err != nil {
 		return err
 	}
 	return propose()
 }
 
-// AwaitPermit returns nil as soon as lacks returns nil for the state. Until then it keeps a ceremony open for
-// what is lacking, and waits for the approvals as long as the context's Asking says.
-func (k *Keys) AwaitPermit(ctx context.Context, lacks func(*fsm.View) *fsm.Permit) error {
-	asking, began, opened := approvalOptionsFrom(ctx), time.Now(), false
-	m, err := k.node.Membership()
+// AwaitPermit waits until a change needs no further approval. missingPermit must return the permit
+// that the change still needs in the given state, or nil if it needs none.
+//
+// AwaitPermit opens a ceremony for the permit, unless one is already open. It returns an error if the
+// ceremony is denied or ends without approval. It waits no longer than the [ApprovalOptions] in ctx
+// specify, and then returns an error with the code [api.CodeUnapproved]. The ceremony stays open in
+// that case, so the caller can retry once it is approved.
+func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *fsm.Permit) error {
+	options, start, hadCeremony := approvalOptionsFrom(ctx), time.Now(), false
+	membership, err := k.node.Membership()
 	if err != nil {
 		return err
 	}
+	// Bring the local state up to date, since it may be missing the ceremony or its approvals.
 	if _, err := k.node.BatchedLatestView(ctx); err != nil {
 		return err
 	}
+
 	for {
-		changed := m.State.Changed()
+		changed := membership.State.Changed() // before reading the state, so that no change is missed
 		view := k.node.View()
-		asked := lacks(view)
-		if asked == nil {
+		permit := missingPermit(view)
+		if permit == nil {
 			return nil
 		}
+
 		now := max(view.Time(), k.node.Now().UnixMilli())
-		row := findPermitCeremony(view, asked, asking.Reason, now)
+		ceremony := findPermitCeremony(view, permit, options.Reason, now)
 		switch {
-		case row == nil && opened:
-			return &fsm.Error{Code: fsm.Expired, Message: fmt.Sprintf("the request to %s has ended without its approvals", asked)}
-		case row == nil:
-			if err := k.openPermitCeremony(ctx, asking, asked); err != nil {
+		case ceremony == nil && hadCeremony:
+			return &fsm.Error{
+				Code:    fsm.Expired,
+				Message: fmt.Sprintf("the request to %s has ended without its approvals", permit),
+			}
+		case ceremony == nil:
+			if err := k.openPermitCeremony(ctx, options, permit); err != nil {
 				return err
 			}
-			opened = true
+			hadCeremony = true
 			continue
-		case row.Outcome == fsm.OutcomeDenied:
-			return &api.Error{Code: api.CodeNotAllowed, Message: fmt.Sprintf("ceremony %v was denied %s", row.ID, row.Detail),
-				Hint: "to ask again before it has expired, give another reason"}
+		case ceremony.Outcome == fsm.OutcomeDenied:
+			return &api.Error{
+				Code:    api.CodeNotAllowed,
+				Message: fmt.Sprintf("ceremony %v was denied %s", ceremony.ID, ceremony.Detail),
+				Hint:    "to ask again before it has expired, give another reason",
+			}
 		}
-		opened = true
-		remaining, left := asking.Wait-time.Since(began), time.Duration(row.Expires-now)*time.Millisecond
-		if remaining <= 0 {
-			return permitPendingError(view, row, asked, left)
+		hadCeremony = true
+
+		waitLeft, untilExpiry := options.Wait-time.Since(start), time.Duration(ceremony.Expires-now)*time.Millisecond
+		if waitLeft <= 0 {
+			return permitPendingError(view, ceremony, permit, untilExpiry)
 		}
-		if err := k.awaitStateChange(ctx, changed, min(remaining, left+time.Millisecond)); err != nil {
-			return fmt.Errorf("node: ceremony %v still waits for approvals: %w", row.ID, err)
+		// The extra millisecond ensures that the ceremony counts as expired after the wait.
+		if err := k.awaitStateChange(ctx, changed, min(waitLeft, untilExpiry+time.Millisecond)); err != nil {
+			return fmt.Errorf("node: ceremony %v still waits for approvals: %w", ceremony.ID, err)
 		}
 	}
 }
 
-// findPermitCeremony returns the open ceremony for what is asked for, else one that denied it for the same reason.
-func findPermitCeremony(view *fsm.View, asked *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
+// findPermitCeremony returns an open ceremony that covers permit. If there is none, it returns one
+// that was requested with the same reason and denied under the current operator set, so that a retry
+// does not put the same request to the operators again. Otherwise it returns nil.
+//
+// It ignores ceremonies that have expired at the time now, in Unix milliseconds.
+func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
 	cluster, _ := view.Cluster()
 	for c := range view.CeremoniesButUses() {
 		if c.Kind != fsm.CeremonyPermit || now > c.Expires {
 			continue
 		}
-		switch o, err := fsm.ParseCeremonyRequest(c.Open); {
-		case err != nil || !o.Permit.Covers(asked):
+		switch request, err := fsm.ParseCeremonyRequest(c.Open); {
+		case err != nil || !request.Permit.Covers(permit):
 		case c.Outcome == fsm.OutcomeOpen:
 			return c
-		case c.Outcome == fsm.OutcomeDenied && o.Reason == reason && o.Govern.Number == cluster.Operators.Number:
+		case c.Outcome == fsm.OutcomeDenied && request.Reason == reason &&
+			request.Govern.Number == cluster.Operators.Number:
 			denied = c
 		}
 	}
 	return denied
 }
 
-// openPermitCeremony opens the ceremony for what is asked for, unless another node has just done so.
-func (k *Keys) openPermitCeremony(ctx context.Context, asking ApprovalOptions, asked *fsm.Permit) error {
+// openPermitCeremony opens a ceremony for permit. If another node has just opened one, it instead
+// brings the local state up to date, so that the caller finds that ceremony.
+func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, permit *fsm.Permit) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil { // as after the restore of an older backup
+	// After the restore of an older backup, the command version may be too low for permits.
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
 		return err
 	}
-	err := k.openCeremony(ctx, asking, func(_ context.Context, _ *fsm.View, o *fsm.CeremonyRequest) error {
-		o.Kind, o.Permit, o.Purpose = fsm.CeremonyPermit, asked, fmt.Sprintf("%.200s", asked)
+	err := k.openCeremony(ctx, options, func(_ context.Context, _ *fsm.View, request *fsm.CeremonyRequest) error {
+		request.Kind, request.Permit, request.Purpose = fsm.CeremonyPermit, permit, fmt.Sprintf("%.200s", permit)
 		return nil
 	})
 	if errors.Is(err, fsm.Exists) {
@@ -111,15 +143,22 @@ func (k *Keys) openPermitCeremony(ctx context.Context, asking ApprovalOptions, a
 	return err
 }
 
-// permitPendingError is the answer while a change waits for approvals.
-func permitPendingError(view *fsm.View, row *fsm.Ceremony, asked *fsm.Permit, left time.Duration) error {
+// permitPendingError returns the error that tells the caller which ceremony the change is waiting for,
+// and how many approvals it has so far.
+func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Permit, untilExpiry time.Duration) error {
 	cluster, _ := view.Cluster()
 	needed := cluster.Operators.Approvals
 	return &api.Error{
 		Code: api.CodeUnapproved,
-		Message: fmt.Sprintf("dual control: operators must approve the request to %s: ceremony %v has %d of %d approvals",
-			asked, row.ID, len(row.Approvals), needed),
-		Hint:    fmt.Sprintf("operators run nodectl ceremony approve %v; then send the same request again", row.ID),
-		Pending: &api.Pending{Ceremony: row.ID.String(), Approvals: len(row.Approvals), Needed: needed, SecondsLeft: int64(left / time.Second)},
+		Message: fmt.Sprintf(
+			"dual control: operators must approve the request to %s: ceremony %v has %d of %d approvals",
+			permit, ceremony.ID, len(ceremony.Approvals), needed),
+		Hint: fmt.Sprintf("operators run nodectl ceremony approve %v; then send the same request again", ceremony.ID),
+		Pending: &api.Pending{
+			Ceremony:    ceremony.ID.String(),
+			Approvals:   len(ceremony.Approvals),
+			Needed:      needed,
+			SecondsLeft: int64(untilExpiry / time.Second),
+		},
 	}
 }

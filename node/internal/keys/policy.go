@@ -9,8 +9,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// PolicyTerms returns the function that writes into an Open which clients and copies a key is to have.
-func (k *Keys) PolicyTerms(ctx context.Context, name string, edit fsm.KeyPolicyEdit) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
+// A key's policy specifies which clients may use the key, and how many devices must hold each new
+// version. Changing it takes a ceremony, whose request shows the approvers the old and the new policy.
+
+// PolicyTerms returns a function that completes the ceremony request for changing the policy of the
+// named key. That function applies edit to the policy in the state that it is given, and records the
+// old policy, the new policy and the key's approval rule in the request.
+func (k *Keys) PolicyTerms(
+	ctx context.Context, name string, edit fsm.KeyPolicyEdit,
+) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
@@ -20,34 +27,44 @@ func (k *Keys) PolicyTerms(ctx context.Context, name string, edit fsm.KeyPolicyE
 	if err := k.node.AwaitCommandVersion(ctx, fsm.KeyPolicyChangeSince, "changes of a key's clients and copies"); err != nil {
 		return nil, err
 	}
+	// A restore may have dropped the key's approval rule from the state.
 	if err := k.awaitRuleRestored(ctx, name); err != nil {
 		return nil, err
 	}
-	return func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+
+	return func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		key, _, err := FindVersion(view, name)
 		if err != nil {
 			return err
 		}
-		after, err := edit.Apply(key.Policy)
+		newPolicy, err := edit.Apply(key.Policy)
 		if err != nil {
 			return err
 		}
-		o.KeyPolicy, o.Rule = &fsm.KeyPolicyChange{Key: key.ID, Name: name, Before: key.Policy, After: after}, view.Rule(name).Ref()
-		return k.checkPolicyChange(view, key, after)
+		request.KeyPolicy, request.Rule =
+			&fsm.KeyPolicyChange{Key: key.ID, Name: name, Before: key.Policy, After: newPolicy}, view.Rule(name).Ref()
+		return k.checkPolicyChange(view, key, newPolicy)
 	}, nil
 }
 
-// checkPolicyChange refuses a policy with which the key could not be rotated, or a host could not read its log.
-func (k *Keys) checkPolicyChange(view *fsm.View, key *fsm.Key, after fsm.KeyPolicy) error {
-	next := *key
-	next.Policy = after
-	if copies := device.RequiredCopies(view, &next); copies > device.RequiredCopies(view, key) && len(device.MembersThatCanGenerate(view, key.Type, copies)) == 0 {
-		return local.BadRequest("fewer than %d devices can hold a key of type %s, so key %s could not be rotated: add a node first",
+// checkPolicyChange rejects two harmful changes. One raises the number of copies beyond what the
+// devices can hold, so that the key could no longer be rotated. The other takes a member's access to
+// the key away, although this node's host program may need that key for its own log.
+func (k *Keys) checkPolicyChange(view *fsm.View, key *fsm.Key, newPolicy fsm.KeyPolicy) error {
+	updated := *key
+	updated.Policy = newPolicy
+	if copies := device.RequiredCopies(view, &updated); copies > device.RequiredCopies(view, key) &&
+		len(device.MembersThatCanGenerate(view, key.Type, copies)) == 0 {
+		return local.BadRequest(
+			"fewer than %d devices can hold a key of type %s, so key %s could not be rotated: add a node first",
 			copies, key.Type, key.Name)
 	}
-	for _, m := range local.SortedMembers(view) {
-		if view.Admits(key.Policy, m.Fingerprint) && !view.Admits(after, m.Fingerprint) {
-			return k.HostLogKeys.checkNotNeeded(key.Name, fmt.Sprintf("the program of %s could not start again, unless the key names %v", m.Name, m.Fingerprint))
+
+	for _, member := range local.SortedMembers(view) {
+		if view.Admits(key.Policy, member.Fingerprint) && !view.Admits(newPolicy, member.Fingerprint) {
+			// The outcome depends only on the key, so the first member that loses access decides.
+			return k.HostLogKeys.checkNotNeeded(key.Name, fmt.Sprintf(
+				"the program of %s could not start again, unless the key names %v", member.Name, member.Fingerprint))
 		}
 	}
 	return nil

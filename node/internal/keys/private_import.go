@@ -15,157 +15,229 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// PrivateImportRequest asks for the import of private keys that are not wrapped under the DKEK.
+// A private import brings in keys that an operator has in plaintext, rather than wrapped under the
+// DKEK. It takes a ceremony, which package ceremony runs with the help of this file:
+//
+//  1. PlanPrivateImport checks the request, and chooses the recipient: the node that gets the keys.
+//  2. On the recipient, CheckImportApprovals verifies that the ceremony has the approvals it needs.
+//  3. The recipient wraps each key under the DKEK, and ImportWrapped imports the blob.
+
+// A PrivateImportRequest describes plaintext keys that are to become versions of one named key. It
+// contains no key material.
 type PrivateImportRequest struct {
-	Spec      // for further versions of a key only Name and Type
-	Keys      []fsm.ImportedKey
-	Recipient dkek.NodeID // that gets them; zero: one is chosen
+	// Spec describes the key. If the key already exists, its settings, such as Usage, must be zero.
+	// RequestID is also the ID of the ceremony.
+	Spec
+
+	// Keys has the version number and a hash of each key to import.
+	Keys []fsm.ImportedKey
+
+	// Recipient is the node that is to receive the keys. If it is zero, a node is chosen.
+	Recipient dkek.NodeID
 }
 
-// PlanPrivateImport refuses what could not be imported, before any key or share is sent. It returns the
-// node that will get the keys, and the terms of the ceremony.
-func (k *Keys) PlanPrivateImport(ctx context.Context, caller local.Caller, q PrivateImportRequest) (*fsm.Member, *fsm.ImportTerms, error) {
+// PlanPrivateImport returns the recipient and the ceremony terms for a private import. It rejects an
+// import that is bound to fail, before any key or share of the DKEK is sent. The caller must be an
+// operator or the host program.
+func (k *Keys) PlanPrivateImport(
+	ctx context.Context, caller local.Caller, request PrivateImportRequest,
+) (*fsm.Member, *fsm.ImportTerms, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, nil, err
 	}
-	if err := k.node.AwaitCommandVersion(ctx, fsm.PrivateImportSince, "the import of private keys"); err != nil { // it reads the newest state
+	// AwaitCommandVersion also brings the local state up to date for the checks below.
+	if err := k.node.AwaitCommandVersion(ctx, fsm.PrivateImportSince, "the import of private keys"); err != nil {
 		return nil, nil, err
 	}
 	if err := requireOperatorOrHost(k.node.View(), caller, "imports"); err != nil {
 		return nil, nil, err
 	}
-	if err := k.node.AwaitKeyNameSupport(ctx, q.Name); err != nil {
+	if err := k.node.AwaitKeyNameSupport(ctx, request.Name); err != nil {
 		return nil, nil, err
 	}
-	if err := fsm.ValidateKeyName(q.Name); err != nil {
+	if err := fsm.ValidateKeyName(request.Name); err != nil {
 		return nil, nil, err
 	}
-	if len(q.Keys) == 0 || len(q.Keys) > fsm.MaxImportKeys {
-		return nil, nil, local.BadRequest("%d keys in one import: want 1 to %d", len(q.Keys), fsm.MaxImportKeys)
+	if len(request.Keys) == 0 || len(request.Keys) > fsm.MaxImportKeys {
+		return nil, nil, local.BadRequest("%d keys in one import: want 1 to %d", len(request.Keys), fsm.MaxImportKeys)
 	}
-	if err := k.awaitRuleRestored(ctx, q.Name); err != nil {
+	// A restore may have dropped the key's approval rule from the state.
+	if err := k.awaitRuleRestored(ctx, request.Name); err != nil {
 		return nil, nil, err
 	}
 	view := k.node.View()
 	if _, ok := view.ProvenSharing(); !ok {
 		return nil, nil, local.NoDKEKError(view)
 	}
-	body := q.createCommand()
-	terms := &fsm.ImportTerms{Name: q.Name, Type: q.Type, Labels: body.Labels, Policy: body.Policy, Legacy: q.Legacy, Keys: q.Keys, By: caller.Fingerprint}
-	terms.Usage = q.Usage
-	if _, exists := view.Key(q.Name); !exists {
-		terms.Usage = body.Usage
+
+	body := request.createCommand()
+	terms := &fsm.ImportTerms{
+		Name:   request.Name,
+		Type:   request.Type,
+		Labels: body.Labels,
+		Policy: body.Policy,
+		Legacy: request.Legacy,
+		Keys:   request.Keys,
+		By:     caller.Fingerprint,
 	}
-	if _, repeated := view.Ceremony(fsm.CeremonyID(q.RequestID)); !repeated {
+	terms.Usage = request.Usage
+	if _, exists := view.Key(request.Name); !exists {
+		terms.Usage = body.Usage // only a new key gets the default usage
+	}
+
+	// On a retry, the ceremony may already have imported keys, which would now look like duplicates.
+	if _, isRetry := view.Ceremony(fsm.CeremonyID(request.RequestID)); !isRetry {
 		if err := k.checkImportTerms(ctx, view, caller, terms); err != nil {
 			return nil, nil, err
 		}
 	}
-	to, err := k.chooseImportRecipient(view, q)
-	return to, terms, err
+	recipient, err := k.chooseImportRecipient(view, request)
+	return recipient, terms, err
 }
 
-// checkImportTerms does the checks of each version that need no key.
-func (k *Keys) checkImportTerms(ctx context.Context, view *fsm.View, caller local.Caller, terms *fsm.ImportTerms) error {
+// checkImportTerms checks each version in terms as far as is possible without the key material. The
+// key must not be recognisable as one that the cluster has or had, and its number must be available.
+func (k *Keys) checkImportTerms(
+	ctx context.Context, view *fsm.View, caller local.Caller, terms *fsm.ImportTerms,
+) error {
+	// Source is a hash that identifies a key. For a key pair, it is the public key's fingerprint.
 	sources := map[dkek.Hash]bool{}
 	for _, key := range terms.Keys {
 		sources[key.Source] = true
-		for known := range view.ImportedWith(key.Source[:]) {
-			if known.Imported.Source == key.Source || dkek.Hash(known.Material.Fingerprint()) == key.Source {
-				return duplicateKeyError(view, known)
+		for existing := range view.ImportedWith(key.Source[:]) {
+			if existing.Imported.Source == key.Source || dkek.Hash(existing.Material.Fingerprint()) == key.Source {
+				return duplicateKeyError(view, existing)
 			}
 		}
 	}
-	for known := range view.GeneratedVersions() {
-		if sources[dkek.Hash(known.Material.Fingerprint())] {
-			return duplicateKeyError(view, known)
+	for existing := range view.GeneratedVersions() {
+		if sources[dkek.Hash(existing.Material.Fingerprint())] {
+			return duplicateKeyError(view, existing)
 		}
 	}
+
 	for _, key := range terms.Keys {
-		m, err := k.planImportAtNumber(view, caller, importSpecFromTerms(terms, key, true))
+		plan, err := k.planImportAtNumber(view, caller, importSpecFromTerms(terms, key, true /* withSettings */))
 		if err != nil {
 			return err
 		}
-		if err := k.checkLostVersionConflict(ctx, view, m, key.Source); err != nil {
+		if err := k.checkLostVersionConflict(ctx, view, plan, key.Source); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// importSpecFromTerms describes one version of an import, with the settings of its key or without.
-func importSpecFromTerms(terms *fsm.ImportTerms, key fsm.ImportedKey, settings bool) ImportSpec {
-	spec := ImportSpec{Spec: Spec{Name: terms.Name, Type: terms.Type, RequestID: local.NewRequestID()}, Version: key.Version, KeepNumber: true}
-	if settings {
-		spec.Usage, spec.Copies, spec.Clients, spec.Legacy = terms.Usage, terms.Policy.Copies, terms.Policy.Clients, terms.Legacy
+// importSpecFromTerms returns the spec for importing one of the versions in terms, with a new request
+// ID. If withSettings is true, it includes the settings of the whole key, such as usage and labels,
+// which only the import that creates the key may carry.
+func importSpecFromTerms(terms *fsm.ImportTerms, key fsm.ImportedKey, withSettings bool) ImportSpec {
+	spec := ImportSpec{
+		Spec:       Spec{Name: terms.Name, Type: terms.Type, RequestID: local.NewRequestID()},
+		Version:    key.Version,
+		KeepNumber: true,
+	}
+	if withSettings {
+		spec.Usage, spec.Copies, spec.Clients, spec.Legacy =
+			terms.Usage, terms.Policy.Copies, terms.Policy.Clients, terms.Legacy
 		spec.Labels = map[string]string{}
-		for _, l := range terms.Labels {
-			spec.Labels[l.Key] = l.Value
+		for _, label := range terms.Labels {
+			spec.Labels[label.Key] = label.Value
 		}
 	}
 	return spec
 }
 
-// chooseImportRecipient chooses the member that gets the keys. One with a software device comes first, since its host has the DKEK anyway.
-func (k *Keys) chooseImportRecipient(view *fsm.View, q PrivateImportRequest) (*fsm.Member, error) {
-	able := k.readyMembers(view, func(d *fsm.Device) bool { return d.CanHold(q.Type, device.BlobKindForPlaintext(d.BlobKinds)) })
-	if q.Recipient != (dkek.NodeID{}) {
-		able = slices.DeleteFunc(able, func(m *fsm.Member) bool { return m.ID != q.Recipient })
+// chooseImportRecipient returns the member that is to receive the keys. If the request names one, it
+// checks that this member can import them.
+//
+// Otherwise it prefers a member with a software device, whose host has the DKEK anyway. With any other
+// device, the DKEK has to be reconstructed in the host's memory to wrap the keys. Among equally
+// suitable members, it prefers this node.
+func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportRequest) (*fsm.Member, error) {
+	candidates := k.readyMembers(view, func(d *fsm.Device) bool {
+		return d.CanHold(request.Type, device.BlobKindForPlaintext(d.BlobKinds))
+	})
+	if request.Recipient != (dkek.NodeID{}) {
+		candidates = slices.DeleteFunc(candidates, func(m *fsm.Member) bool { return m.ID != request.Recipient })
 	}
-	if !slices.ContainsFunc(local.SortedMembers(view), func(m *fsm.Member) bool { return m.Device == nil || slices.Contains(m.Device.Types, q.Type) }) {
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", q.Type)}
+	if !slices.ContainsFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
+		return m.Device == nil || slices.Contains(m.Device.Types, request.Type)
+	}) {
+		return nil, &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", request.Type),
+		}
 	}
-	if len(able) == 0 && len(view.MembersWithFormerDKEK()) > 0 {
+	if len(candidates) == 0 && len(view.MembersWithFormerDKEK()) > 0 {
 		return nil, fmt.Errorf("%w, and no device that could import this key has the new one yet", device.ErrRekey)
 	}
-	if len(able) == 0 {
-		who := "no node can"
-		if q.Recipient != (dkek.NodeID{}) {
-			who = local.MemberName(view, q.Recipient) + " cannot"
+	if len(candidates) == 0 {
+		subject := "no node can"
+		if request.Recipient != (dkek.NodeID{}) {
+			subject = local.MemberName(view, request.Recipient) + " cannot"
 		}
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"%s import a key of type %s: that takes a node that answers, with a device that has the DKEK and this type, and is no YubiHSM", who, q.Type)}
+			"%s import a key of type %s: that takes a node that answers, with a device that has the DKEK and this type, and is no YubiHSM",
+			subject, request.Type)}
 	}
-	rank := func(m *fsm.Member) (rank int) {
+
+	preference := func(m *fsm.Member) (score int) {
 		if devicekind.Named(m.Device.Kind).Software {
-			rank += 2
+			score += 2 // outweighs being this node
 		}
 		if m.ID == k.node.ID() {
-			rank++
+			score++
 		}
-		return rank
+		return score
 	}
-	return slices.MaxFunc(able, func(a, b *fsm.Member) int { return rank(a) - rank(b) }), nil
+	return slices.MaxFunc(candidates, func(a, b *fsm.Member) int { return preference(a) - preference(b) }), nil
 }
 
-// CheckImportApprovals checks the approvals of an import by the rule and the setting that this node has pinned.
-func (k *Keys) CheckImportApprovals(view *fsm.View, row *fsm.Ceremony, terms *fsm.ImportTerms) error {
+// CheckImportApprovals verifies that an import ceremony has the approvals that the key's rule
+// requires. If the terms claim that the import needs no approvals ([fsm.ImportTerms.Alone]), it
+// verifies that claim instead. Because a malicious leader can forge view, it uses the rule and the
+// dual control setting that this node has pinned.
+func (k *Keys) CheckImportApprovals(view *fsm.View, ceremony *fsm.Ceremony, terms *fsm.ImportTerms) error {
+	// The versions do not exist yet, so the rule is looked up by name alone.
 	rule, err := k.rules.RuleFor(view, &fsm.Key{Name: terms.Name}, new(fsm.Version))
 	switch {
 	case err != nil:
 	case !terms.Alone:
-		_, err = k.rules.VerifyApproval(view, rule, row)
+		_, err = k.rules.VerifyApproval(view, rule, ceremony)
 	case rule.RequiresApproval() || k.pinnedOperators.DualControl():
-		err = &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("an import of key %s needs approvals, by what this node has pinned", terms.Name)}
+		err = &fsm.Error{
+			Code:    fsm.NotAllowed,
+			Message: fmt.Sprintf("an import of key %s needs approvals, by what this node has pinned", terms.Name),
+		}
 	}
 	return err
 }
 
-// ImportWrapped imports one key of a ceremony, which this node has wrapped. If the key is in the state already,
-// it needs no blob, and waits for what an acknowledgement promises.
-func (k *Keys) ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fsm.ImportedKey, blob []byte, public crypto.PublicKey) error {
+// ImportWrapped imports one of the versions in terms, on behalf of the ceremony's requester and with
+// the same guarantees as [Keys.Create]. blob is the key as this node has wrapped it, and public is its
+// public key, or nil for a symmetric key.
+//
+// If the version has already been committed, ImportWrapped ignores blob and public, and only waits
+// until those guarantees hold.
+func (k *Keys) ImportWrapped(
+	ctx context.Context, terms *fsm.ImportTerms, key fsm.ImportedKey, blob []byte, public crypto.PublicKey,
+) error {
 	view, err := k.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	row, exists := view.Key(terms.Name)
+	existingKey, keyExists := view.Key(terms.Name)
 	if view.HasImported(terms.Name, key) {
-		version, _ := view.Version(row.ID, key.Version)
+		version, _ := view.Version(existingKey.ID, key.Version)
 		if err := k.device.Sync(ctx); err != nil {
 			return err
 		}
-		return k.finishCreation(ctx, &versionPlan{requestID: version.Request, key: *row, source: &importSource{hash: key.Source}}, version)
+		return k.finishCreation(ctx,
+			&versionPlan{requestID: version.Request, key: *existingKey, source: &importSource{hash: key.Source}},
+			version)
 	}
+
 	caller, err := local.LookupCaller(view, terms.By)
 	if err != nil {
 		return err
@@ -174,18 +246,22 @@ func (k *Keys) ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fs
 	if err != nil {
 		return local.BadRequest("%v", err)
 	}
-	file.Type, file.Public = terms.Type, public // this node has seen the key
-	m, err := k.planImport(ctx, caller, importSpecFromTerms(terms, key, !exists), &importSource{file: file, hash: key.Source, wasPlaintext: true})
+	// A bare blob may not reveal these, but this node has seen the plaintext key.
+	file.Type, file.Public = terms.Type, public
+	plan, err := k.planImport(ctx, caller, importSpecFromTerms(terms, key, !keyExists),
+		&importSource{file: file, hash: key.Source, wasPlaintext: true})
 	if err == nil {
-		_, err = k.createVersion(ctx, m)
+		_, err = k.createVersion(ctx, plan)
 	}
 	return err
 }
 
-// readyMembers returns the members that answer, and whose devices have the DKEK and fit, in the order of their names.
-func (k *Keys) readyMembers(view *fsm.View, fits func(*fsm.Device) bool) []*fsm.Member {
+// readyMembers returns the members that can take part in a commit, and whose devices are ready, have
+// the current DKEK and satisfy isSuitable. The result is sorted by name.
+func (k *Keys) readyMembers(view *fsm.View, isSuitable func(*fsm.Device) bool) []*fsm.Member {
 	proven, ok := view.ProvenSharing()
 	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
-		return !ok || m.Device == nil || m.Device.State != string(hsm.Ready) || m.Device.KCV != proven.KCV || !fits(m.Device) || !k.node.CanParticipate(m.ID)
+		return !ok || m.Device == nil || m.Device.State != string(hsm.Ready) || m.Device.KCV != proven.KCV ||
+			!isSuitable(m.Device) || !k.node.CanParticipate(m.ID)
 	})
 }

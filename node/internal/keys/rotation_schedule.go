@@ -8,82 +8,107 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A key can have a schedule for automatic rotation, and the replicated state records when its next
+// rotation is due. The Raft leader is not in charge of these rotations, because its device may not
+// support the key's type. Instead, the members whose devices can hold the key take turns. Each computes
+// from the clock whose turn it is, so they exchange no messages about it.
+
 const (
-	// rotationCheckInterval is how often a node looks for keys that are due.
+	// rotationCheckInterval is how often a node checks for rotations that are due.
 	rotationCheckInterval = 15 * time.Second
-	// rotationTurnDuration is how long one member is responsible for a key that is due. Then the next one tries.
+
+	// rotationTurnDuration is how long one member is responsible for a due rotation before the next
+	// member takes over.
 	rotationTurnDuration = 5 * time.Minute
-	// RotationGracePeriod is how long after its time a rotation is a warning.
+
+	// RotationGracePeriod is how long a rotation may be overdue before it is reported as a warning.
 	RotationGracePeriod = 6 * rotationTurnDuration
 )
 
-// SetRotationSchedule sets how long after each new version a key is rotated. 0 ends that.
-func (k *Keys) SetRotationSchedule(ctx context.Context, caller local.Caller, request fsm.RequestID, name string, every time.Duration) error {
+// SetRotationSchedule makes the cluster rotate the named key whenever its newest version is older than
+// interval. An interval of zero removes the schedule.
+func (k *Keys) SetRotationSchedule(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, interval time.Duration,
+) error {
 	if err := k.CheckReady(); err != nil {
 		return err
 	}
-	if err := k.checkRotationSchedule(ctx, every); err != nil {
+	if err := k.checkRotationSchedule(ctx, interval); err != nil {
 		return err
 	}
-	return k.proposeChange(ctx, caller, request, name, func(string, uint64) fsm.Body { return &fsm.KeySchedule{Name: name, Every: every.Milliseconds()} })
+	return k.proposeChange(ctx, caller, requestID, name, func(string, uint64) fsm.Body {
+		return &fsm.KeySchedule{Name: name, Every: interval.Milliseconds()}
+	})
 }
 
-// checkRotationSchedule checks a period, and that the cluster has schedules.
-func (k *Keys) checkRotationSchedule(ctx context.Context, every time.Duration) error {
-	period := every.Milliseconds()
-	if period == 0 {
-		period = int64(every) // less than a millisecond is too short, and does not end a schedule
+// checkRotationSchedule validates a rotation interval, and waits until the cluster's command version
+// supports schedules.
+func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration) error {
+	millis := interval.Milliseconds()
+	if millis == 0 {
+		// An interval below a millisecond must be rejected as too short, not taken for "no schedule".
+		millis = int64(interval)
 	}
-	if err := fsm.ValidateRotationInterval(period); err != nil {
+	if err := fsm.ValidateRotationInterval(millis); err != nil {
 		return err
 	}
 	return k.node.AwaitKindSupport(ctx, fsm.KindKeySchedule, "rotation on a schedule")
 }
 
-// startRotationScheduler rotates the keys that are due, as far as it is this node's turn. It tries each once in a turn.
+// startRotationScheduler starts the background loop that performs the due rotations for which it is
+// this node's turn. After a failure, the node leaves that key alone for the duration of one turn.
 func (k *Keys) startRotationScheduler() {
-	tried := map[fsm.KeyID]time.Time{}
+	failedAt := map[fsm.KeyID]time.Time{}
 	k.node.StartChangeLoop(nil, rotationCheckInterval, func(ctx context.Context) {
-		for id, at := range tried {
-			if time.Since(at) >= rotationTurnDuration {
-				delete(tried, id)
+		for id, t := range failedAt {
+			if time.Since(t) >= rotationTurnDuration {
+				delete(failedAt, id)
 			}
 		}
 		view := k.node.View()
-		for key, s := range view.DueRotations(k.currentLogTime(view)) {
+		for key, schedule := range view.DueRotations(k.currentLogTime(view)) {
 			if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
 				return
 			}
-			if _, failed := tried[key.ID]; failed || !k.hasRotationTurn(view, key, s) || !view.MayRotate(key) {
+			if _, failed := failedAt[key.ID]; failed || !k.hasRotationTurn(view, key, schedule) || !view.MayRotate(key) {
 				continue
 			}
-			if _, err := k.rotate(ctx, k.node.SelfCaller(), key.Name, local.NewRequestID(), true); err != nil && ctx.Err() == nil && k.isRotationDue(k.node.View(), key) {
-				tried[key.ID] = time.Now()
-				k.node.Logger().Warn("keys: a scheduled rotation failed and is tried again", "key", key.Name, "reason", err)
+			if _, err := k.rotate(ctx, k.node.SelfCaller(), key.Name, local.NewRequestID(), true); err != nil &&
+				ctx.Err() == nil && k.isRotationDue(k.node.View(), key) {
+				failedAt[key.ID] = time.Now()
+				k.node.Logger().Warn("keys: a scheduled rotation failed and is tried again",
+					"key", key.Name, "reason", err)
 			}
 		}
 	})
 }
 
-// currentLogTime returns the time that the log would give to a command now.
+// currentLogTime estimates the log time that a command would get now, in Unix milliseconds. It is this
+// node's clock, but no earlier than the time in view, because log time does not go back.
 func (k *Keys) currentLogTime(view *fsm.View) int64 {
 	return max(view.Time(), k.node.Now().UnixMilli())
 }
 
+// isRotationDue reports whether key has a schedule whose next rotation time has been reached.
 func (k *Keys) isRotationDue(view *fsm.View, key *fsm.Key) bool {
-	s, ok := view.Schedule(key.ID)
-	return ok && s.Due <= k.currentLogTime(view)
+	schedule, ok := view.Schedule(key.ID)
+	return ok && schedule.Due <= k.currentLogTime(view)
 }
 
-// hasRotationTurn reports whether this node is the one to rotate a key now. The members whose devices can hold its newest
-// version take turns, so that the new version lives where that one does. If two of them disagree about whose
-// turn it is, the state takes one version only.
-func (k *Keys) hasRotationTurn(view *fsm.View, key *fsm.Key, s *fsm.Schedule) bool {
+// hasRotationTurn reports whether it is this node's turn to rotate key. The turn passes among the
+// ready members whose devices can hold the key's newest version, so that the new version is generated
+// on one of the same devices.
+//
+// Members can disagree about whose turn it is. That is harmless, because the state machine accepts
+// only the first version that is proposed for a due rotation.
+func (k *Keys) hasRotationTurn(view *fsm.View, key *fsm.Key, schedule *fsm.Schedule) bool {
 	newest, ok := view.Version(key.ID, key.Newest)
 	if !ok {
 		return false
 	}
-	able := k.readyMembers(view, func(d *fsm.Device) bool { return d.CanHold(key.Type, newest.Material.BlobKind) })
-	turn := int64(key.ID[0]) + max(0, k.currentLogTime(view)-s.Due)/rotationTurnDuration.Milliseconds()
-	return len(able) > 0 && able[turn%int64(len(able))].ID == k.node.ID()
+	candidates := k.readyMembers(view, func(d *fsm.Device) bool {
+		return d.CanHold(key.Type, newest.Material.BlobKind)
+	})
+	turn := int64(key.ID[0]) + max(0, k.currentLogTime(view)-schedule.Due)/rotationTurnDuration.Milliseconds()
+	return len(candidates) > 0 && candidates[turn%int64(len(candidates))].ID == k.node.ID()
 }

@@ -10,63 +10,89 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// RuleRequest says which rule a key is to have.
+// An approval rule specifies who must approve the operations with a key. This file prepares two kinds
+// of ceremony: one that changes a key's rule, and one that approves a number of operations in advance.
+//
+// A restore can drop a rule from the replicated state. Nodes pin rules on their own disks and put the
+// missing ones back. Until that has happened, neither kind of ceremony is prepared for the key.
+
+// A RuleRequest describes the approval rule that a key is to have.
 type RuleRequest struct {
-	Key               string
-	Approvals         int      // 0 removes the rule
-	Approvers         []string // names of operators, and of clients that are approvers; none are all operators
+	Key       string // name of the key
+	Approvals int    // number of approvals required; 0 removes the requirement
+
+	// Approvers names the operators, and the clients with the approver role, who may approve. An empty
+	// list selects all current operators.
+	Approvers []string
+
+	// ExcludesRequester prevents the requester's own approval from counting.
 	ExcludesRequester bool
 }
 
-// RuleTerms returns the function that writes into an Open which rule a key is to have.
-func (k *Keys) RuleTerms(ctx context.Context, q RuleRequest) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
+// RuleTerms returns a function that completes the ceremony request for changing a key's rule. That
+// function records the new rule, and a reference to the rule that it replaces.
+func (k *Keys) RuleTerms(
+	ctx context.Context, change RuleRequest,
+) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
-	if err := k.HostLogKeys.checkRuleAllowed(q.Key); err != nil && q.Approvals > 0 {
+	// Approvals depend on the host program's log, so a key that this log needs must not require any.
+	if err := k.HostLogKeys.checkRuleAllowed(change.Key); err != nil && change.Approvals > 0 {
 		return nil, err
 	}
+
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
 		return nil, err
 	}
-	if err := k.node.AwaitKeyNameSupport(ctx, q.Key); err != nil {
+	if err := k.node.AwaitKeyNameSupport(ctx, change.Key); err != nil {
 		return nil, err
 	}
-	if q.ExcludesRequester {
+	if change.ExcludesRequester {
 		if err := k.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "rules that exclude the one who asks"); err != nil {
 			return nil, err
 		}
 	}
-	if err := k.awaitRuleRestored(ctx, q.Key); err != nil {
+
+	if err := k.awaitRuleRestored(ctx, change.Key); err != nil {
 		return nil, err
 	}
-	if err := k.rules.RestoreIfMissing(ctx, k.node.View(), q.Key); err != nil { // also a rule that demands nothing: the new one follows it
+	// awaitRuleRestored ignores a rule that requires no approvals. Such a rule has to be restored too,
+	// because the rules of a key form a chain, and the new rule must follow the pinned one.
+	if err := k.rules.RestoreIfMissing(ctx, k.node.View(), change.Key); err != nil {
 		return nil, err
 	}
-	return func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
-		rule, err := q.resolveRule(view)
-		o.Change, o.Rule = &fsm.RuleChange{Name: q.Key, Rule: rule}, view.Rule(q.Key).Ref()
+
+	return func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
+		rule, err := change.resolveRule(view)
+		request.Change, request.Rule = &fsm.RuleChange{Name: change.Key, Rule: rule}, view.Rule(change.Key).Ref()
 		return err
 	}, nil
 }
 
-// resolveRule finds the approvers' keys in a state. A name that an operator and a client share is the operator's.
-func (q RuleRequest) resolveRule(view *fsm.View) (fsm.KeyRule, error) {
+// resolveRule returns the requested rule, with the approvers' names resolved to their public keys in
+// view. If an operator and a client have the same name, the name denotes the operator.
+func (r RuleRequest) resolveRule(view *fsm.View) (fsm.KeyRule, error) {
 	cluster, _ := view.Cluster()
 	operators, clients := cluster.Operators.Operators, slices.Collect(view.Clients())
-	rule := fsm.KeyRule{Approvals: q.Approvals, ExcludesAsker: q.ExcludesRequester}
-	for _, name := range q.Approvers {
+	rule := fsm.KeyRule{Approvals: r.Approvals, ExcludesAsker: r.ExcludesRequester}
+	for _, name := range r.Approvers {
 		if i := slices.IndexFunc(operators, func(o fsm.Operator) bool { return o.Name == name }); i >= 0 {
 			rule.Approvers = append(rule.Approvers, operators[i])
-		} else if i := slices.IndexFunc(clients, func(c *fsm.Client) bool { return c.Name == name && c.Role == fsm.RoleApprover }); i >= 0 {
+		} else if i := slices.IndexFunc(clients, func(c *fsm.Client) bool {
+			return c.Name == name && c.Role == fsm.RoleApprover
+		}); i >= 0 {
 			rule.Clients = append(rule.Clients, fsm.Operator{Name: name, Public: clients[i].Public})
 		} else {
-			return rule, local.NotFound("no operator is called %s, and no client with the role approver", local.QuoteInput(name))
+			return rule, local.NotFound("no operator is called %s, and no client with the role approver",
+				local.QuoteInput(name))
 		}
 	}
-	if len(q.Approvers) == 0 && q.Approvals != 0 {
+	if len(r.Approvers) == 0 && r.Approvals != 0 {
 		rule.Approvers = slices.Clone(operators)
 	}
+
+	// The state machine requires both lists to be sorted by fingerprint.
 	for _, list := range [][]fsm.Operator{rule.Approvers, rule.Clients} {
 		slices.SortFunc(list, func(a, b fsm.Operator) int {
 			x, y := a.Fingerprint(), b.Fingerprint()
@@ -76,26 +102,35 @@ func (q RuleRequest) resolveRule(view *fsm.View) (fsm.KeyRule, error) {
 	return rule, nil
 }
 
-// OperationsRequest asks for the approval of several uses of a key.
+// An OperationsRequest asks for the advance approval of a number of operations with one key version.
+// The approvers do not see the inputs, which the requester chooses later.
 type OperationsRequest struct {
-	Ceremony fsm.CeremonyID // that a new ceremony gets
-	Key      string         // NAME or NAME@VERSION
-	Verb     fsm.Verbs
-	Count    int
+	Ceremony fsm.CeremonyID // the ID for the ceremony, if a new one is opened
+	Key      string         // NAME@VERSION, or NAME for the newest version
+	Verb     fsm.Verbs      // one of Sign, Decrypt, Derive and MAC
+	Count    int            // the number of operations
 	Options  ApprovalOptions
 }
 
-// RequestOperationApproval returns the ceremony that permits a caller several uses: an open one of the state that asks
-// for the same, or else a new one. open opens that one, and returns its terms.
-func (k *Keys) RequestOperationApproval(ctx context.Context, view *fsm.View, caller local.Caller, q OperationsRequest,
-	open func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error)) (fsm.CeremonyID, error) {
-	fill, err := k.operationsTerms(caller, q.Key, q.Verb, q.Count)
+// RequestOperationApproval returns the ID of a ceremony in which the requested operations can be
+// approved for caller. It does not wait for the approvals.
+//
+// If view has an open ceremony for the same request, that one is reused. Otherwise open is called. It
+// must open a ceremony whose request is completed by fill, or find the existing ceremony with the ID
+// request.Ceremony, and return that ceremony's request.
+func (k *Keys) RequestOperationApproval(
+	ctx context.Context, view *fsm.View, caller local.Caller, request OperationsRequest,
+	open func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error),
+) (fsm.CeremonyID, error) {
+	fill, err := k.operationsTerms(caller, request.Key, request.Verb, request.Count)
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}
-	var asked fsm.CeremonyRequest
-	if _, repeated := view.Ceremony(q.Ceremony); !repeated && fill(ctx, view, &asked) == nil {
-		id, found, err := k.findRepeatedCeremony(view, asked.Use, q.Options)
+
+	// Look for the same request under a different ID. If fill fails here, open gets the error too.
+	var draft fsm.CeremonyRequest
+	if _, isRetry := view.Ceremony(request.Ceremony); !isRetry && fill(ctx, view, &draft) == nil {
+		id, found, err := k.findRepeatedCeremony(view, draft.Use, request.Options)
 		if err != nil {
 			return fsm.CeremonyID{}, err
 		}
@@ -103,31 +138,38 @@ func (k *Keys) RequestOperationApproval(ctx context.Context, view *fsm.View, cal
 			return id, k.node.AwaitAudit(ctx)
 		}
 	}
-	terms, err := open(fill)
+
+	opened, err := open(fill)
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}
-	if terms.Use == nil || terms.Use.By != caller.Fingerprint { // a user may not read other ceremonies
+	// The caller chose the ID, and must not get to read somebody else's ceremony by reusing its ID.
+	if opened.Use == nil || opened.Use.By != caller.Fingerprint {
 		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.Exists, Message: "another ceremony has this request ID"}
 	}
-	return terms.Ceremony, nil
+	return opened.Ceremony, nil
 }
 
-// operationsTerms returns the function that writes into an Open that a caller may use a key with count
-// inputs of its own choice.
-func (k *Keys) operationsTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
+// operationsTerms returns a function that completes the ceremony request for count operations by
+// caller, with inputs of the caller's choice. That function fails if the caller has no permission for
+// the operation, or if the key requires no approvals.
+func (k *Keys) operationsTerms(
+	caller local.Caller, ref string, verb fsm.Verbs, count int,
+) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
 	action, ok := ruleActionByVerb[verb]
 	if !ok || count < 1 || count > fsm.MaxKeyUsesPerApproval {
-		return nil, local.BadRequest("approvals are for 1 to %d uses of one kind: sign, decrypt, derive or mac", fsm.MaxKeyUsesPerApproval)
+		return nil, local.BadRequest("approvals are for 1 to %d uses of one kind: sign, decrypt, derive or mac",
+			fsm.MaxKeyUsesPerApproval)
 	}
 	name, number, err := SplitVersion(ref)
 	if err != nil {
 		return nil, err
 	}
-	return func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+
+	return func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		key, version, err := k.findAuthorisedVersion(view, caller, &Operation{Key: name, Verb: verb}, number)
 		if err != nil {
 			return err
@@ -138,8 +180,8 @@ func (k *Keys) operationsTerms(caller local.Caller, ref string, verb fsm.Verbs, 
 		if !view.Rule(name).RequiresApproval() {
 			return &fsm.Error{Code: fsm.WrongState, Message: "key " + name + " needs no approvals"}
 		}
-		o.Use, o.Rule = k.newKeyUse(caller, key, version, action), view.Rule(name).Ref()
-		o.Use.Count = count
+		request.Use, request.Rule = k.newKeyUse(caller, key, version, action), view.Rule(name).Ref()
+		request.Use.Count = count
 		return nil
 	}, nil
 }
