@@ -50,9 +50,11 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 	if err := k.authoriseQuarantineAction(caller); err != nil {
 		return nil, err
 	}
-	if key, err := k.findEarlierAdoption(ctx, slot, ref); err != nil {
+	key, err := k.findEarlierAdoption(ctx, slot, ref)
+	if err != nil {
 		return key, err
-	} else if key != nil {
+	}
+	if key != nil {
 		return key, k.adoptCertificate(ctx, caller, slot)
 	}
 
@@ -69,7 +71,7 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 	if err := k.device.FinishAdoption(ctx, object, version); err != nil {
 		k.node.Logger().Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
 	}
-	key, _ := k.node.View().KeyByID(version.Key)
+	key, _ = k.node.View().KeyByID(version.Key)
 	return key, k.adoptCertificate(ctx, caller, slot)
 }
 
@@ -111,13 +113,15 @@ func (k *Keys) importQuarantined(
 		return nil, err
 	}
 	if lost, ok := device.AsLostVersion(view, object); ok && spec.isLostVersion {
-		if version, err := k.findAdoptedLostVersion(ctx, view, object, lost, spec); version != nil || err != nil {
+		version, err := k.findAdoptedLostVersion(ctx, view, object, lost, spec)
+		if version != nil || err != nil {
 			return version, err
 		}
 	}
 
 	source := newFileSource(file)
-	if source.underFormerDKEK = view.IsFormer(dkek.KCV(file.KCV)); source.underFormerDKEK {
+	source.underFormerDKEK = view.IsFormer(dkek.KCV(file.KCV))
+	if source.underFormerDKEK {
 		// The import will make a rewrap under the current DKEK due, and other work has to wait for
 		// that rewrap. It cannot be done unless enough holders of the former DKEK are available.
 		k.node.RefreshReports(ctx, view)
@@ -148,10 +152,13 @@ func (k *Keys) latestViewForAdoption(ctx context.Context, object hsm.Object, ref
 	}
 	lost, isLost := device.AsLostVersion(view, object)
 	labelName, isFullName := lost.KeyName() // a label holds only the end of a long name
-	if newName, _, _ := strings.Cut(ref, "@"); !isLost || newName == "" || isFullName && newName == labelName {
+	newName, _, _ := strings.Cut(ref, "@")
+	keepsName := newName == "" || (isFullName && newName == labelName)
+	if !isLost || keepsName {
 		return view, nil
 	}
-	if k.rules.PeerReportsRuleMissing(ctx, view, labelName, !isFullName) {
+	matchSuffix := !isFullName
+	if k.rules.PeerReportsRuleMissing(ctx, view, labelName, matchSuffix) {
 		return nil, approval.RuleNotRestoredError(labelName)
 	}
 	return k.node.LatestView(ctx) // a member may have restored the rule just before it responded
@@ -174,48 +181,83 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 		Material: fsm.Material{Public: public},
 	})
 
+	// Choose the name, and check that it does not evade a rule.
 	if ref == "" {
-		isFullName := false
-		if spec.Name, isFullName = lost.KeyName(); isPinned {
+		labelName, isFullName := lost.KeyName()
+		switch {
+		case isPinned:
 			spec.Name = pinnedName
-		} else if !isLost || !isFullName {
+		case isLost && isFullName:
+			spec.Name = labelName
+		default:
 			return spec, local.BadRequest("its label does not say which key it was: give it a name")
-		}
-	}
-
-	if isLost && !isPinned { // the key may have a rule even if this node has not pinned the version
-		if names := slices.DeleteFunc(k.rules.KeysRequiringApproval(view), func(name string) bool {
-			return !lost.MatchesKeyName(name)
-		}); len(names) > 0 && !slices.Contains(names, spec.Name) {
-			return spec, ruleBoundNameError(names[0])
 		}
 	}
 	if isPinned && pinnedName != spec.Name {
 		return spec, ruleBoundNameError(pinnedName)
 	}
+	if isLost && !isPinned { // the key may have a rule even if this node has not pinned the version
+		if err := k.checkLabelAllowsName(view, lost, spec.Name); err != nil {
+			return spec, err
+		}
+	}
 
-	if isLost && lost.MatchesKeyName(spec.Name) {
-		spec.isLostVersion, spec.Version = true, cmp.Or(spec.Version, lost.N)
-	} else if isPinned && spec.Version == 0 {
+	// An object that returns to its original key needs a version number.
+	switch {
+	case isLost && lost.MatchesKeyName(spec.Name):
+		spec.isLostVersion = true
+		spec.Version = cmp.Or(spec.Version, lost.N)
+	case isPinned && spec.Version == 0:
 		return spec, local.BadRequest(
 			"it was a version of key %s, and its label does not say which: give it as %[1]s@VERSION", pinnedName)
-	} else {
-		spec.isLostVersion = isPinned
+	case isPinned:
+		spec.isLostVersion = true
 	}
 	spec.KeepNumber = spec.Version != 0
 
-	if _, exists := view.Key(spec.Name); spec.isLostVersion && !exists {
-		// The key's settings were lost with it, so permit everything that its type supports.
-		spec.Usage, spec.Legacy = fsm.SupportedVerbs(spec.Type), spec.Type.Legacy()
+	err = k.widenAdoptedUsage(view, &spec, public)
+	return spec, err
+}
+
+// checkLabelAllowsName checks that a lost version may be adopted under newName. If its label matches
+// keys that require approvals, newName must be one of them. Several keys can match, because a label
+// holds only the end of a long name.
+func (k *Keys) checkLabelAllowsName(view *fsm.View, lost device.LostVersion, newName string) error {
+	var matching []string
+	for _, name := range k.rules.KeysRequiringApproval(view) {
+		if lost.MatchesKeyName(name) {
+			matching = append(matching, name)
+		}
 	}
+	if len(matching) > 0 && !slices.Contains(matching, newName) {
+		return ruleBoundNameError(matching[0])
+	}
+	return nil
+}
+
+// widenAdoptedUsage changes spec to permit all operations that the key's type supports, if the default
+// usage might forbid something that the key has been used for. public is the DER encoding of the
+// object's public key, if it has one.
+func (k *Keys) widenAdoptedUsage(view *fsm.View, spec *ImportSpec, public []byte) error {
+	if _, exists := view.Key(spec.Name); spec.isLostVersion && !exists {
+		// The whole key was lost, and with it the record of its usage.
+		spec.Usage = fsm.SupportedVerbs(spec.Type)
+		spec.Legacy = spec.Type.Legacy()
+	}
+
+	// If the cluster was set up from a card with existing keys, the node has an inventory of that
+	// card. The owner of a key that allows ECDH may have data that only ECDH can decrypt.
 	inventory, err := k.device.ReadInventory()
+	if err != nil {
+		return err
+	}
 	allowsECDH := func(entry api.CardObject) bool {
 		return entry.Derives && entry.Fingerprint == fsm.FingerprintOf(public).String()
 	}
 	if inventory != nil && !spec.KeepNumber && slices.ContainsFunc(inventory.Objects, allowsECDH) {
-		spec.Usage = fsm.SupportedVerbs(spec.Type) // the owner may have data that only ECDH can decrypt
+		spec.Usage = fsm.SupportedVerbs(spec.Type)
 	}
-	return spec, err
+	return nil
 }
 
 // findAdoptedLostVersion checks whether a lost version is already back in the state, as it is after
@@ -280,8 +322,8 @@ func (k *Keys) findEarlierAdoption(ctx context.Context, slot hsm.Slot, ref strin
 		return nil, nil
 	}
 	view := k.node.View()
-	if key, ok := view.KeyByID(original.Key); ok &&
-		(ref == key.Name || ref == FormatVersionRef(key.Name, uint32(original.N))) {
+	key, ok := view.KeyByID(original.Key)
+	if ok && (ref == key.Name || ref == FormatVersionRef(key.Name, uint32(original.N))) {
 		return key, k.node.AwaitAudit(ctx)
 	}
 	version, _ := view.Version(original.Key, original.N)

@@ -62,7 +62,9 @@ func (k *Keys) SetCertificate(
 	if len(chain) > 0 {
 		// The state machine rejects negative times, so dates before 1970 are clamped.
 		expires, warnFrom := chain.Expiry()
-		body.Chain, body.Expires, body.Notice = der, max(0, expires.UnixMilli()), max(0, warnFrom.UnixMilli())
+		body.Expires = max(0, expires.UnixMilli())
+		body.Notice = max(0, warnFrom.UnixMilli())
+		body.Chain = der
 		body.Subject = text.Clip(api.OneLine(chain[0].Subject.String()), fsm.MaxShortTextLen)
 	}
 	return k.proposeChange(ctx, caller, requestID, name, func(string, uint64) fsm.Body { return body })
@@ -76,13 +78,15 @@ func (k *Keys) storeImportedCertificate(
 ) error {
 	view := k.node.View()
 	key, ok := view.KeyByID(version.Key)
-	if !ok || view.Chain(version.Key, version.N) != nil ||
-		view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyCertificate) ||
-		!device.IsStorableCertificate(version.Material.Public, certificate) {
+	if !ok || view.Chain(version.Key, version.N) != nil {
 		return nil
 	}
-	return k.SetCertificate(ctx, caller, local.NewRequestID(),
-		FormatVersionRef(key.Name, uint32(version.N)), [][]byte{certificate})
+	isSupported := view.CommandVersion() >= fsm.MinCommandVersion(fsm.KindKeyCertificate)
+	if !isSupported || !device.IsStorableCertificate(version.Material.Public, certificate) {
+		return nil
+	}
+	ref := FormatVersionRef(key.Name, uint32(version.N))
+	return k.SetCertificate(ctx, caller, local.NewRequestID(), ref, [][]byte{certificate})
 }
 
 // CertificateChain returns a deep copy of the certificate chain of the given version of key, leaf

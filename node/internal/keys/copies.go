@@ -56,8 +56,8 @@ func (k *Keys) awaitCopies(ctx context.Context, plan *versionPlan, version *fsm.
 				detail = "not yet " + strings.Join(names, ", ")
 			}
 			return &OutcomeUnknownError{
-				plan.requestID,
-				fmt.Errorf("the key is committed, and %d of %d devices hold it, %s: %w",
+				Request: plan.requestID,
+				Cause: fmt.Errorf("the key is committed, and %d of %d devices hold it, %s: %w",
 					have, want, detail, context.Cause(ctx)),
 			}
 		}

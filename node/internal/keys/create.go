@@ -75,10 +75,11 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	}
 
 	plan, err := k.planCreate(ctx, caller, spec)
-	if err == nil {
-		err = k.checkLostVersionConflict(ctx, k.node.View(), plan, dkek.Hash{}) // no public key yet
-	}
 	if err != nil {
+		return operr.Wrap(err, "create key")
+	}
+	// The hash is zero because the new key has no public key yet.
+	if err := k.checkLostVersionConflict(ctx, k.node.View(), plan, dkek.Hash{}); err != nil {
 		return operr.Wrap(err, "create key")
 	}
 	if _, err := k.createVersion(ctx, plan); err != nil {
@@ -123,24 +124,28 @@ func (k *Keys) rotate(
 		return 0, operr.Wrap(err, "rotate key")
 	}
 	key, newest, err := FindVersion(view, name)
-	if err == nil && name != key.Name {
-		err = local.BadRequest("rotate wants a key's name, without a version")
+	if err != nil {
+		return 0, operr.Wrap(err, "rotate key")
+	}
+	if name != key.Name {
+		return 0, operr.Wrap(local.BadRequest("rotate wants a key's name, without a version"), "rotate key")
 	}
 
-	// The retry of a committed rotation succeeds even if the key has since been deleted.
+	// The retry of a committed rotation needs no new number, and succeeds even if the key has since
+	// been deleted.
 	_, isRetry := view.VersionByRequest(requestID)
-	if err == nil && !isRetry && !view.TakesVersions(key) {
-		err = newestDeletedError(view, key, newest)
+	if !isRetry && !view.TakesVersions(key) {
+		return 0, operr.Wrap(newestDeletedError(view, key, newest), "rotate key")
 	}
-	if err == nil && scheduled && !k.isRotationDue(view, key) {
+	if scheduled && !k.isRotationDue(view, key) {
 		return key.Newest, nil
 	}
 	var number uint64
-	if err == nil && !isRetry {
+	if !isRetry {
 		number, err = k.reserveLostNumbers(ctx, view, caller, key)
-	}
-	if err != nil {
-		return 0, operr.Wrap(err, "rotate key")
+		if err != nil {
+			return 0, operr.Wrap(err, "rotate key")
+		}
 	}
 
 	plan := &versionPlan{caller: caller, requestID: requestID, key: *key, number: number}
@@ -187,31 +192,41 @@ func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (
 		create.Material = material
 		return &create
 	}
-	check := func(view *fsm.View, err error) error {
-		if err == nil {
-			err = k.node.Authorise(view, caller, fsm.Create, spec.Name)
+
+	// check validates the request against the state that readView returns.
+	check := func(readView func(context.Context) (*fsm.View, error)) error {
+		view, err := readView(ctx)
+		if err != nil {
+			return err
 		}
-		if err == nil && spec.RotateEvery != 0 {
-			err = k.node.Authorise(view, caller, fsm.Rotate, spec.Name)
+		if err := k.node.Authorise(view, caller, fsm.Create, spec.Name); err != nil {
+			return err
 		}
-		if err == nil {
-			err = k.checkCanCreate(view, plan, &body)
+		if spec.RotateEvery != 0 {
+			if err := k.node.Authorise(view, caller, fsm.Rotate, spec.Name); err != nil {
+				return err
+			}
 		}
-		return err
+		return k.checkCanCreate(view, plan, &body)
 	}
 
-	// Reading the latest state costs a round trip to other members, so the local state is used unless
-	// it may mislead. Only the latest state shows what became of an earlier attempt. After a start or a
-	// restore of the host, a new incarnation may have begun, and the device cannot evict keys that the
-	// local state does not know. An earlier attempt on another node is detected by the proposal.
-	var err error
-	needsLatest := hasCallerID && k.device.Creations().WasAttempted(plan.requestID) ||
-		!k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil
-	if !needsLatest {
-		err = check(k.node.AwaitLoadedView(ctx))
+	// Reading the latest state costs a round trip to other members. It is needed in these cases:
+	//
+	//   - This node has attempted the request before, and only the latest state shows the outcome.
+	//     (An attempt on another node is detected later, when the version is proposed.)
+	//   - The node has just started, or its host program was restored from a backup. The local state
+	//     may then belong to an old incarnation, and a key made for that one would be refused. The
+	//     state may also be missing keys that are in the device, which could then not be evicted.
+	wasAttempted := hasCallerID && k.device.Creations().WasAttempted(plan.requestID)
+	if wasAttempted || !k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil {
+		return plan, check(k.node.LatestView)
 	}
-	if needsLatest || hasCallerID && err != nil || local.IsStateRefusal(err) {
-		err = check(k.node.LatestView(ctx))
+
+	// Otherwise try the local state first. Check again if a stale state may have caused the failure,
+	// or if the request may be a retry.
+	err := check(k.node.AwaitLoadedView)
+	if err != nil && (hasCallerID || local.IsStateRefusal(err)) {
+		err = check(k.node.LatestView)
 	}
 	return plan, err
 }
@@ -274,7 +289,8 @@ func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCr
 	if !ok {
 		return local.ErrStateNotLoaded
 	}
-	if body.Type.Legacy() && (!body.Legacy || !slices.Contains(cluster.Policy.Legacy, body.Type)) {
+	legacyAllowed := body.Legacy && slices.Contains(cluster.Policy.Legacy, body.Type)
+	if body.Type.Legacy() && !legacyAllowed {
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
 			Message: fmt.Sprintf(
@@ -314,7 +330,7 @@ func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Versi
 	err := k.device.Creations().Begin(beginCtx, plan.requestID)
 	cancelBegin()
 	if err != nil {
-		return nil, &OutcomeUnknownError{plan.requestID, err}
+		return nil, &OutcomeUnknownError{Request: plan.requestID, Cause: err}
 	}
 	defer k.device.Creations().End(plan.requestID)
 	if version, ok := k.node.View().VersionByRequest(plan.requestID); ok {
@@ -348,8 +364,9 @@ func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Versi
 	if syncErr != nil {
 		k.device.RequestProbe()
 		return nil, &OutcomeUnknownError{
-			plan.requestID,
-			fmt.Errorf("the key is committed, but the device did not say that its own copy is durable: %w", syncErr),
+			Request: plan.requestID,
+			Cause: fmt.Errorf(
+				"the key is committed, but the device did not say that its own copy is durable: %w", syncErr),
 		}
 	}
 	return version, k.finishCreation(ctx, plan, version)
@@ -364,7 +381,7 @@ func (k *Keys) finishCreation(ctx context.Context, plan *versionPlan, version *f
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", plan.requestID)}
 	}
 	if err := k.node.AwaitAudit(ctx); err != nil {
-		return &OutcomeUnknownError{plan.requestID, err}
+		return &OutcomeUnknownError{Request: plan.requestID, Cause: err}
 	}
 	// The attestation comes last, so that a failing commit does not use up the time for the copies.
 	defer k.device.Attestations().Commit(ctx, version)
@@ -395,12 +412,12 @@ func (k *Keys) checkProvenDKEK(ctx context.Context) error {
 //   - If the outcome is unknown, the object stays in the device as an orphan. A retry can continue
 //     with it. Otherwise the device's background reconciler finds out whether it became a key.
 func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *uncommittedKey) (*fsm.Version, error) {
-	slots := k.device.Slots()
 	// Stop the reconciler from loading a second copy of the key as soon as it is committed.
 	k.device.Creations().SetCommitting(plan.requestID, true)
 	defer k.device.Creations().SetCommitting(plan.requestID, false)
 
-	_, err := k.node.Propose(ctx, k.node.NewCommand(plan.caller, plan.requestID, plan.buildCommand(created.material)))
+	command := k.node.NewCommand(plan.caller, plan.requestID, plan.buildCommand(created.material))
+	_, err := k.node.Propose(ctx, command)
 	view := k.node.View()
 	var refusal *fsm.Error
 	if errors.As(err, &refusal) { // the leader may know of a version that this node does not have yet
@@ -409,26 +426,32 @@ func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *un
 		}
 	}
 
-	version, committed := view.VersionByRequest(plan.requestID)
-	switch {
-	case committed:
-		// This can be true even after a refusal, if another attempt at the same request, perhaps on
-		// another node, was committed first.
+	// The request can be committed even though this proposal was refused, if another attempt, perhaps
+	// on another node, came first.
+	if version, committed := view.VersionByRequest(plan.requestID); committed {
 		k.retainOrDiscardObject(ctx, plan, created, version)
 		k.device.Creations().MarkResolved(plan.requestID)
 		return version, nil
-	case err == nil:
+	}
+
+	if err == nil {
 		err = fmt.Errorf("committed, but not in this node's state: %w", replog.ErrOutcomeUnknown)
-		fallthrough
-	case !local.IsKnownNotAppended(err):
-		slots.ReleaseOrphan(created.slot, created.tag, created.object)
-		k.device.Creations().SetCommitting(plan.requestID, false)
+	}
+	if !local.IsKnownNotAppended(err) { // the outcome is unknown
+		k.device.Slots().ReleaseOrphan(created.slot, created.tag, created.object)
+		k.device.Creations().SetCommitting(plan.requestID, false) // before the reconciler wakes up
 		k.device.Reconciler().WakeUp()
-		return nil, &OutcomeUnknownError{plan.requestID, err}
-	case refusal != nil && view.IsFormer(created.material.KCV) && !plan.source.isUnderFormerDKEK():
-		err = fmt.Errorf("%w, and the key was made under the former one", device.ErrRekey)
-	case refusal != nil && created.material.Incarnation < view.Incarnation():
-		err = replog.WrapNotAppended(fmt.Errorf("a new incarnation has begun: %s", refusal.Message))
+		return nil, &OutcomeUnknownError{Request: plan.requestID, Cause: err}
+	}
+
+	// If a rekey or a recovery has overtaken the creation, report that instead of the refusal.
+	if refusal != nil {
+		switch {
+		case view.IsFormer(created.material.KCV) && !plan.source.isUnderFormerDKEK():
+			err = fmt.Errorf("%w, and the key was made under the former one", device.ErrRekey)
+		case created.material.Incarnation < view.Incarnation():
+			err = replog.WrapNotAppended(fmt.Errorf("a new incarnation has begun: %s", refusal.Message))
+		}
 	}
 	k.discardObject(ctx, plan, created)
 	return nil, err
@@ -458,8 +481,7 @@ func (k *Keys) retainOrDiscardObject(
 		return
 	}
 
-	if key, ok := k.node.View().KeyByID(version.Key); ok && (version.N != plan.number ||
-		plan.mayResume && created.object.Label != device.KeyLabel(key.Name, plan.number)) {
+	if key, ok := k.node.View().KeyByID(version.Key); ok && created.isMislabelled(plan, key, version) {
 		// Another rotation took the number in the label. If a restore loses this version, the label is
 		// the only record of its number, so reload the key from its blob to get the correct label.
 		slots.DeleteAndRelease(ctx, created.slot)
@@ -475,4 +497,14 @@ func (k *Keys) retainOrDiscardObject(
 		slots.ReleaseKey(loaded)
 		k.device.Reconciler().RecordHeld(version.Ref())
 	}
+}
+
+// isMislabelled reports whether the object's label may not show the number under which version was
+// committed. A resumed object has the label from an earlier attempt, which may have expected another
+// number than plan does.
+func (u *uncommittedKey) isMislabelled(plan *versionPlan, key *fsm.Key, version *fsm.Version) bool {
+	if version.N != plan.number {
+		return true
+	}
+	return plan.mayResume && u.object.Label != device.KeyLabel(key.Name, plan.number)
 }

@@ -122,31 +122,23 @@ func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyI
 func (k *Keys) verifyExportApproval(
 	view *fsm.View, caller local.Caller, id fsm.CeremonyID,
 ) (*approval.VerifiedCeremony, *fsm.Version, error) {
-	// These checks trust view, and serve only to give precise errors for common mistakes.
-	if row, ok := view.Ceremony(id); !ok {
-		return nil, nil, local.CeremonyNotFound(id)
-	} else if row.Kind != fsm.CeremonyKeyExport {
-		return nil, nil, local.BadRequest("ceremony %v is a %s and exports no key", id, row.Kind)
-	} else if row.Approved == 0 && row.Outcome == fsm.OutcomeOpen {
-		return nil, nil, &fsm.Error{
-			Code:    fsm.WrongState,
-			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed", id, len(row.Approvals)),
-		}
+	if err := precheckExportCeremony(view, id); err != nil {
+		return nil, nil, err
 	}
-
 	verified, err := k.pinnedOperators.VerifyCurrentApproval(view, id)
 	if err != nil {
 		return nil, nil, &fsm.Error{Code: fsm.NotAllowed, Message: err.Error()}
 	}
+
+	export := verified.Request.Export
 	switch outcome := verified.Row.Outcome; {
-	case verified.Request.Kind != fsm.CeremonyKeyExport || verified.Request.Export == nil:
+	case verified.Request.Kind != fsm.CeremonyKeyExport || export == nil:
 		return nil, nil, local.BadRequest("ceremony %v exports no key", id)
-	case verified.Request.Export.To != caller.Fingerprint:
-		recipient, _ := local.LookupCaller(view, verified.Request.Export.To)
+	case export.To != caller.Fingerprint:
+		recipient, _ := local.LookupCaller(view, export.To)
 		return nil, nil, &fsm.Error{
-			Code: fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)",
-				id, recipient.Name, verified.Request.Export.To),
+			Code:    fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)", id, recipient.Name, export.To),
 		}
 	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess: // success: it was fetched before
 		return nil, nil, &fsm.Error{
@@ -155,16 +147,35 @@ func (k *Keys) verifyExportApproval(
 		}
 	}
 
-	version, err := view.Exported(verified.Request.Export)
+	version, err := view.Exported(export)
 	if err != nil {
 		return nil, nil, err
 	}
-	key, _ := view.Key(verified.Request.Export.Name) // Exported has checked that the key exists
+	key, _ := view.Key(export.Name) // Exported has checked that the key exists
 	rule, err := k.rules.RuleFor(view, key, version)
 	if err == nil {
 		_, err = k.rules.VerifyApproval(view, rule, verified.Row) // also rejects an expired ceremony
 	}
 	return verified, version, err
+}
+
+// precheckExportCeremony returns a precise error for common mistakes: the ceremony does not exist, is
+// of another kind, or still needs approvals. It trusts view, so passing it does not permit an export.
+func precheckExportCeremony(view *fsm.View, id fsm.CeremonyID) error {
+	row, ok := view.Ceremony(id)
+	switch {
+	case !ok:
+		return local.CeremonyNotFound(id)
+	case row.Kind != fsm.CeremonyKeyExport:
+		return local.BadRequest("ceremony %v is a %s and exports no key", id, row.Kind)
+	case row.Approved == 0 && row.Outcome == fsm.OutcomeOpen: // Approved is the log index of the approval
+		return &fsm.Error{
+			Code: fsm.WrongState,
+			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed",
+				id, len(row.Approvals)),
+		}
+	}
+	return nil
 }
 
 // buildExportFile returns the export file for version.

@@ -24,10 +24,11 @@ import (
 //   - ReleaseEmpty, if the slot is still empty.
 //   - DeleteAndRelease, to delete the object in it.
 //   - ReleaseOrphan, to keep an object for which a proposal may still be committed.
+//   - RegisterKey, once the object has become a committed version.
 //
 // If the device's Generate or Unwrap method fails, it releases the slot itself.
 
-// An uncommittedKey is an object in the device whose blob has been proven, but not yet committed.
+// An uncommittedKey is an object in the device that is to become a key version.
 type uncommittedKey struct {
 	slot     hsm.Slot
 	tag      device.ObjectTag // stored with the object; identifies the request that created it
@@ -51,35 +52,12 @@ func (k *Keys) createProvenObject(ctx context.Context, plan *versionPlan) (*unco
 		return nil, err
 	}
 
-	created := &uncommittedKey{slot: slot}
+	var created *uncommittedKey
 	if resumed != nil {
-		created.tag, created.object = resumed.Tag, resumed.Object
+		created = &uncommittedKey{slot: slot, tag: resumed.Tag, object: resumed.Object}
 	} else {
-		created.tag = d.NewTag(k.node.View(), plan.requestID)
-		attributes := hsm.Attributes{
-			Label: device.KeyLabel(plan.key.Name, plan.number),
-			Tag:   created.tag.Bytes(),
-			Type:  plan.key.Type,
-		}
-		if plan.source != nil {
-			attributes.Expected = plan.source.file.Public
-			created.object, err = d.Unwrap(ctx, slot, plan.source.file.Blob, attributes)
-		} else {
-			created.object, err = d.Generate(ctx, slot, plan.key.Type, attributes)
-		}
+		created, err = k.generateOrUnwrap(ctx, plan, slot, spare)
 		if err != nil {
-			d.Slots().ReleaseEmpty(spare)
-			if plan.source != nil {
-				return nil, plan.source.explainUnwrapError(err)
-			}
-			return nil, fmt.Errorf("generate: %w", err)
-		}
-		if err = plan.source.checkMatchesObject(created.object, plan.key.Type); err == nil {
-			err = k.computeAndCheckImportMAC(ctx, plan, slot)
-		}
-		if err != nil {
-			d.Slots().ReleaseEmpty(spare)
-			d.Slots().DeleteAndRelease(ctx, slot)
 			return nil, err
 		}
 	}
@@ -100,6 +78,45 @@ func (k *Keys) createProvenObject(ctx context.Context, plan *versionPlan) (*unco
 		return nil, err
 	}
 	return created, nil
+}
+
+// generateOrUnwrap creates a new object in slot, by generating a key or by unwrapping and checking the
+// plan's import source. The result has no material yet. On failure, both slot and spare are released.
+func (k *Keys) generateOrUnwrap(ctx context.Context, plan *versionPlan, slot, spare hsm.Slot) (*uncommittedKey, error) {
+	d := k.device
+	tag := d.NewTag(k.node.View(), plan.requestID)
+	attributes := plan.objectAttributes(tag)
+
+	if plan.source == nil {
+		object, err := d.Generate(ctx, slot, plan.key.Type, attributes)
+		if err != nil {
+			d.Slots().ReleaseEmpty(spare)
+			return nil, fmt.Errorf("generate: %w", err)
+		}
+		return &uncommittedKey{slot: slot, tag: tag, object: object}, nil
+	}
+
+	attributes.Expected = plan.source.file.Public
+	object, err := d.Unwrap(ctx, slot, plan.source.file.Blob, attributes)
+	if err != nil {
+		d.Slots().ReleaseEmpty(spare)
+		return nil, plan.source.explainUnwrapError(err)
+	}
+	err = plan.source.checkMatchesObject(object, plan.key.Type)
+	if err == nil {
+		err = k.computeAndCheckImportMAC(ctx, plan, slot)
+	}
+	if err != nil {
+		d.Slots().ReleaseEmpty(spare)
+		d.Slots().DeleteAndRelease(ctx, slot)
+		return nil, err
+	}
+	return &uncommittedKey{slot: slot, tag: tag, object: object}, nil
+}
+
+// objectAttributes returns the attributes with which the planned version is stored in a device.
+func (p *versionPlan) objectAttributes(tag device.ObjectTag) hsm.Attributes {
+	return hsm.Attributes{Label: device.KeyLabel(p.key.Name, p.number), Tag: tag.Bytes(), Type: p.key.Type}
 }
 
 // prepareDevice checks that this node's device can create the planned version, and that enough devices
@@ -202,11 +219,7 @@ func (k *Keys) wrapAndProve(ctx context.Context, plan *versionPlan, created *unc
 	}
 
 	// Otherwise, unwrap the blob into the spare slot and test that copy.
-	attributes := hsm.Attributes{
-		Label: device.KeyLabel(plan.key.Name, plan.number),
-		Tag:   created.tag.Bytes(),
-		Type:  plan.key.Type,
-	}
+	attributes := plan.objectAttributes(created.tag)
 	attributes.Expected = created.object.Public
 	_, err = d.Unwrap(ctx, spare, blob, attributes)
 	if err != nil {

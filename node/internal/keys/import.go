@@ -135,25 +135,8 @@ func (k *Keys) planImport(
 	if err := requireOperatorOrHost(view, caller, "imports"); err != nil {
 		return nil, err
 	}
-
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
+	if err := k.awaitImportSupport(ctx, spec); err != nil {
 		return nil, err
-	}
-	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
-		return nil, err
-	}
-	if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
-		return nil, err
-	}
-	if spec.KeepNumber {
-		if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
-			return nil, err
-		}
-	}
-	if spec.Older || spec.Weak != "" {
-		if err := k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "an import of a version as older or weak"); err != nil {
-			return nil, err
-		}
 	}
 
 	if plan, err = k.planImportTarget(view, caller, spec); err != nil {
@@ -171,9 +154,8 @@ func (k *Keys) planImport(
 	// A restore may have dropped this key from the state. If it required approvals, this node may
 	// still have pinned it, and it must not come back under a different name.
 	public, _ := device.MarshalPublicKey(file.Public) // nil if the file has no public key
-	if pinnedName, ok := k.rules.FindVersionOwner(&fsm.Version{
-		Material: fsm.Material{Public: public, Blob: file.Blob},
-	}); ok && pinnedName != spec.Name {
+	candidate := &fsm.Version{Material: fsm.Material{Public: public, Blob: file.Blob}}
+	if pinnedName, ok := k.rules.FindVersionOwner(candidate); ok && pinnedName != spec.Name {
 		return nil, ruleBoundNameError(pinnedName)
 	}
 	if !spec.isLostVersion {
@@ -182,6 +164,29 @@ func (k *Keys) planImport(
 		}
 	}
 	return plan, k.checkAESSizeKnown(view, file)
+}
+
+// awaitImportSupport waits until the cluster's command version supports imports, and each of the
+// features that spec uses.
+func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
+		return err
+	}
+	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
+		return err
+	}
+	if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
+		return err
+	}
+	if spec.KeepNumber {
+		if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
+			return err
+		}
+	}
+	if spec.Older || spec.Weak != "" {
+		return k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "an import of a version as older or weak")
+	}
+	return nil
 }
 
 // ruleBoundNameError returns the error for an attempt to give a different name to a version of the
@@ -203,7 +208,7 @@ func resolveImportType(file *keyfile.Key, requested hsm.KeyType) (hsm.KeyType, e
 		return "", local.BadRequest("the file does not say which type of key of %s it holds: give it", file.Family)
 	case requested == "":
 		return file.Type, nil
-	case requested.Family() != file.Family || file.Type != "" && requested != file.Type:
+	case requested.Family() != file.Family || (file.Type != "" && requested != file.Type):
 		actual := string(file.Type)
 		if actual == "" {
 			actual = string(file.Family)
@@ -272,8 +277,9 @@ func (k *Keys) planImportAtNumber(view *fsm.View, caller local.Caller, spec Impo
 	plan.number = spec.Version
 	key, exists := view.Key(spec.Name)
 	if exists {
+		plan.key = *key
 		// Undo the default usage that createCommand filled in: an existing key accepts no settings.
-		plan.key, body.Usage = *key, spec.Usage
+		body.Usage = spec.Usage
 	} else if err := k.checkCanCreate(view, plan, &body); err != nil {
 		return nil, err
 	}
@@ -296,8 +302,9 @@ func (k *Keys) planImportAtNumber(view *fsm.View, caller local.Caller, spec Impo
 	}
 	plan.buildCommand = func(material fsm.Material) fsm.Body {
 		command := template
-		command.Import.Material, command.Import.Import, command.Import.Former =
-			material, plan.source.importRecord(material), plan.source.underFormerDKEK
+		command.Import.Material = material
+		command.Import.Import = plan.source.importRecord(material)
+		command.Import.Former = plan.source.underFormerDKEK
 		return &command
 	}
 	if _, isRetry := view.VersionByRequest(spec.RequestID); isRetry {
@@ -313,10 +320,12 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 		return nil, err
 	}
 	_, isRetry := view.VersionByRequest(spec.RequestID)
+	hasPolicy := spec.Copies != 0 || len(spec.Clients) > 0
+	hasKeySettings := spec.Usage != 0 || len(spec.Labels) > 0 || hasPolicy || spec.Legacy
 	switch {
 	case spec.Name != key.Name:
 		return nil, local.BadRequest("give the name of the key without a version, and the version separately")
-	case spec.Usage != 0 || len(spec.Labels) > 0 || spec.Copies != 0 || len(spec.Clients) > 0 || spec.Legacy:
+	case hasKeySettings:
 		return nil, local.BadRequest(
 			"usage, labels, copies, clients and legacy are set for a whole key: a further version has those of %s",
 			key.Name)
@@ -334,9 +343,8 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 		// with a key that is known outside the cluster.
 		return nil, &fsm.Error{
 			Code: fsm.WrongState,
-			Message: fmt.Sprintf(
-				"%s@%d was made in this cluster, and an import cannot replace it: import the key under a name of its own",
-				key.Name, newest.N),
+			Message: fmt.Sprintf("%s@%d was made in this cluster, and an import cannot replace it: "+
+				"import the key under a name of its own", key.Name, newest.N),
 		}
 	}
 
@@ -409,7 +417,8 @@ func (k *Keys) checkAESSizeKnown(view *fsm.View, file *keyfile.Key) error {
 	}
 	return local.BadRequest(
 		"device %s cannot tell aes-192 from aes-256 in a bare blob, the devices of %s can: import it there; "+
-			"or if they are not available, and you are certain of the type, import it with nodectl key import --trust-type",
+			"or if they are not available, and you are certain of the type, "+
+			"import it with nodectl key import --trust-type",
 		d.Serial(), strings.Join(capable, ", "))
 }
 
@@ -460,10 +469,10 @@ func (s *importSource) importRecord(material fsm.Material) fsm.Imported {
 // matchesVersion reports whether version was imported from s. If s is nil, it reports whether version
 // was generated rather than imported.
 func (s *importSource) matchesVersion(version *fsm.Version) bool {
-	if s == nil || version.Imported == nil {
-		return s == nil && version.Imported == nil
+	if s == nil {
+		return version.Imported == nil
 	}
-	return version.Imported.Source == s.hash
+	return version.Imported != nil && version.Imported.Source == s.hash
 }
 
 // explainUnwrapError converts the device's error from unwrapping the source into an error for the
@@ -479,11 +488,8 @@ func (s *importSource) explainUnwrapError(err error) error {
 }
 
 // checkMatchesObject checks that the unwrapped object has the expected type and, if the file specifies
-// a public key, that public key. It returns nil if s is nil.
+// a public key, that public key.
 func (s *importSource) checkMatchesObject(object hsm.Object, wantType hsm.KeyType) error {
-	if s == nil {
-		return nil
-	}
 	if expected, ok := s.file.Public.(interface{ Equal(crypto.PublicKey) bool }); ok && !expected.Equal(object.Public) {
 		return local.BadRequest("the certificate in the file is for another key than the blob")
 	}
@@ -494,19 +500,19 @@ func (s *importSource) checkMatchesObject(object hsm.Object, wantType hsm.KeyTyp
 }
 
 // computeAndCheckImportMAC sets plan.source.importMAC for the symmetric key that was unwrapped into
-// slot, and returns an error if the cluster has or had the same key. It does nothing for a key pair or
-// a generated key.
+// slot, and returns an error if the cluster has or had the same key. It does nothing for a key pair.
 //
 // A symmetric key has no public key, and may have been wrapped into a different blob. It is therefore
 // recognised by MACs, which the state retains even for destroyed versions. A version that the plan's
 // own request created does not count as a duplicate.
 func (k *Keys) computeAndCheckImportMAC(ctx context.Context, plan *versionPlan, slot hsm.Slot) (err error) {
-	if plan.source == nil || !plan.key.Type.Symmetric() {
+	if !plan.key.Type.Symmetric() {
 		return nil
 	}
 
 	// All imported versions store the MAC of the same message, so one MAC covers them all.
-	if plan.source.importMAC, err = k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.ImportCheckMessage()); err != nil {
+	plan.source.importMAC, err = k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.ImportCheckMessage())
+	if err != nil {
 		return fmt.Errorf("compare with the imported keys: %w", err)
 	}
 	view := k.node.View()

@@ -1,5 +1,3 @@
-// Package keys makes, imports, changes and uses keys in this node's device. If this device cannot
-// use a key, another node's does.
 package keys
 
 import (
@@ -7,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -192,6 +191,9 @@ func (e *OutcomeUnknownError) Error() string {
 // Unwrap returns [replog.ErrOutcomeUnknown] and the cause, so that [errors.Is] matches both.
 func (e *OutcomeUnknownError) Unwrap() []error { return []error{replog.ErrOutcomeUnknown, e.Cause} }
 
+// maxVersionDigits is the number of decimal digits in [fsm.MaxKeyVersionNumber].
+const maxVersionDigits = 9
+
 // SplitVersion parses a key reference of the form NAME or NAME@VERSION. It returns version 0 if ref
 // specifies no version. It does not validate the name.
 func SplitVersion(ref string) (name string, version uint64, err error) {
@@ -199,15 +201,8 @@ func SplitVersion(ref string) (name string, version uint64, err error) {
 	if !hasVersion {
 		return name, 0, nil
 	}
-	for _, c := range []byte(digits) {
-		if c < '0' || c > '9' || len(digits) > 9 {
-			digits = ""
-		}
-	}
-	for _, c := range []byte(digits) {
-		version = version*10 + uint64(c-'0')
-	}
-	if version == 0 {
+	version, err = strconv.ParseUint(digits, 10, 64)
+	if err != nil || version == 0 || len(digits) > maxVersionDigits {
 		return "", 0, local.BadRequest("key %.140q: want NAME or NAME@VERSION", ref)
 	}
 	return name, version, nil
@@ -249,7 +244,8 @@ func versionsToDisplay(view *fsm.View, key *fsm.Key, requested uint64) (shown []
 	shown = slices.Collect(view.Versions(key.ID))
 	excess := len(shown) - fsm.MaxVersionsPerKey
 	shown = slices.DeleteFunc(shown, func(v *fsm.Version) bool {
-		if omitted >= excess || v.State.Live() || v.N == requested || v.N == key.Newest {
+		mustShow := v.State.Live() || v.N == requested || v.N == key.Newest
+		if mustShow || omitted >= excess {
 			return false
 		}
 		omitted++
@@ -282,23 +278,13 @@ func Describe(
 		details.Labels[label.Key] = label.Value
 	}
 
+	versions, omitted := versionsToDisplay(view, key, requested)
+	details.OmittedVersions = omitted
+
 	// Eligibility depends on the blob kind, which is usually the same for all versions of a key.
 	eligibleByKind := make(map[string][]dkek.NodeID)
-	var versions []*fsm.Version
-	versions, details.OmittedVersions = versionsToDisplay(view, key, requested)
 	for _, v := range versions {
-		entry := VersionDetails{
-			Number:   v.N,
-			State:    v.State,
-			Public:   slices.Clone(v.Material.Public),
-			Created:  time.UnixMilli(v.Created),
-			HeldBy:   slices.Clone(view.Coverage(v.Key, v.N)),
-			KCV:      v.Material.KCV,
-			BlobKind: v.Material.BlobKind,
-			Weak:     v.Weak,
-			Mark:     v.Mark,
-			Older:    view.IsOlder(v),
-		}
+		entry := describeVersion(view, v)
 		if v.State.Live() {
 			kind := v.Material.BlobKind
 			if _, cached := eligibleByKind[kind]; !cached {
@@ -312,16 +298,34 @@ func Describe(
 				}
 			}
 		}
-		if v.Imported != nil {
-			entry.Imported = v.Imported.Source
-		}
-		if v.State == fsm.Pending {
-			entry.DeleteAfter = time.UnixMilli(v.DeleteAfter)
-		}
-		if tombstone, ok := view.Tombstone(v.Key, v.N); ok {
-			entry.Awaiting, entry.Except = slices.Clone(tombstone.Awaiting), slices.Clone(tombstone.Except)
-		}
 		details.Versions = append(details.Versions, entry)
+	}
+	return details
+}
+
+// describeVersion returns the details of v, except for Homes and LaterHomes.
+func describeVersion(view *fsm.View, v *fsm.Version) VersionDetails {
+	details := VersionDetails{
+		Number:   v.N,
+		State:    v.State,
+		Public:   slices.Clone(v.Material.Public),
+		Created:  time.UnixMilli(v.Created),
+		HeldBy:   slices.Clone(view.Coverage(v.Key, v.N)),
+		KCV:      v.Material.KCV,
+		BlobKind: v.Material.BlobKind,
+		Weak:     v.Weak,
+		Mark:     v.Mark,
+		Older:    view.IsOlder(v),
+	}
+	if v.Imported != nil {
+		details.Imported = v.Imported.Source
+	}
+	if v.State == fsm.Pending {
+		details.DeleteAfter = time.UnixMilli(v.DeleteAfter)
+	}
+	if tombstone, ok := view.Tombstone(v.Key, v.N); ok {
+		details.Awaiting = slices.Clone(tombstone.Awaiting)
+		details.Except = slices.Clone(tombstone.Except)
 	}
 	return details
 }

@@ -89,8 +89,10 @@ func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.
 				candidates = view.KeysNaming(filter.Client, prefix, filter.After)
 			}
 			for key := range candidates {
-				if k.node.Authorise(view, caller, fsm.List, key.Name) == nil &&
-					filter.matches(view, key) && !yield(key) {
+				if k.node.Authorise(view, caller, fsm.List, key.Name) != nil || !filter.matches(view, key) {
+					continue
+				}
+				if !yield(key) {
 					return
 				}
 			}
@@ -117,7 +119,6 @@ func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (o
 	if client.Role == fsm.RoleUser && client.Verbs&fsm.List == 0 {
 		return nil
 	}
-	var narrower []string // the granted prefixes that begin with prefix
 	granted := client.Prefixes
 	if client.Role == fsm.RoleApprover {
 		// An approver may list the keys whose approval rules name it.
@@ -127,6 +128,8 @@ func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (o
 			}
 		}
 	}
+
+	var narrower []string // the granted prefixes that begin with prefix
 	for _, p := range granted {
 		switch {
 		case strings.HasPrefix(p, prefix):
@@ -149,8 +152,11 @@ func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (o
 // matches reports whether key meets the criteria f.Label and f.Older. [Keys.Visible] applies the other
 // criteria when it selects the candidates.
 func (f Filter) matches(view *fsm.View, key *fsm.Key) bool {
-	if hasLabel := matchesLabel(key, f.Label); !hasLabel || !f.Older {
-		return hasLabel
+	if !matchesLabel(key, f.Label) {
+		return false
+	}
+	if !f.Older {
+		return true
 	}
 	for version := range view.Versions(key.ID) {
 		if view.IsOlder(version) {
@@ -163,8 +169,11 @@ func (f Filter) matches(view *fsm.View, key *fsm.Key) bool {
 // matchesLabel reports whether key has a label that matches selector, which is NAME=VALUE, or NAME
 // for any value. An empty selector matches every key.
 func matchesLabel(key *fsm.Key, selector string) bool {
+	if selector == "" {
+		return true
+	}
 	name, value, hasValue := strings.Cut(selector, "=")
-	return selector == "" || slices.ContainsFunc(key.Labels, func(label fsm.Label) bool {
+	return slices.ContainsFunc(key.Labels, func(label fsm.Label) bool {
 		return label.Key == name && (!hasValue || label.Value == value)
 	})
 }

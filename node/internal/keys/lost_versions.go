@@ -138,32 +138,37 @@ func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name strin
 	}
 
 	request := lostVersionsRequest{Name: name, Incarnation: cluster.Incarnation, Index: view.Index()}
-	results := local.QueryMembers(ctx, k.node, view, lostQueryTimeout,
-		func(queryCtx context.Context, member *fsm.Member) (response lostVersionsResponse) {
-			scope := lostSkipScope{incarnation: cluster.Incarnation}
-			if member.Device != nil {
-				scope.serial = member.Device.Serial
-			}
-			if k.lostSkips.shouldSkip(member.ID, scope) {
-				return response
-			}
-			var err error
-			if member.ID == k.node.ID() {
-				response, err = k.handleLostVersions(queryCtx, nil, request)
-			} else {
-				err = k.node.CallMember(queryCtx, member.ID, MethodLostVersions, request, &response)
-			}
-			if err == nil && response.NoneForAnyKey || err != nil && queryCtx.Err() != nil && ctx.Err() == nil {
-				k.lostSkips.add(member.ID, lostSkipEntry{scope, time.Now().Add(lostSkipTTL)})
-			}
+	query := func(queryCtx context.Context, member *fsm.Member) (response lostVersionsResponse) {
+		scope := lostSkipScope{incarnation: cluster.Incarnation}
+		if member.Device != nil {
+			scope.serial = member.Device.Serial
+		}
+		if k.lostSkips.shouldSkip(member.ID, scope) {
 			return response
-		})
+		}
 
-	for _, result := range results {
-		for _, lost := range result.Result.Versions {
-			if lost.memberName = result.Member.Name; lost.Number <= fsm.MaxKeyVersionNumber {
-				versions = append(versions, lost)
+		var err error
+		if member.ID == k.node.ID() {
+			response, err = k.handleLostVersions(queryCtx, nil, request)
+		} else {
+			err = k.node.CallMember(queryCtx, member.ID, MethodLostVersions, request, &response)
+		}
+
+		hasNone := err == nil && response.NoneForAnyKey
+		timedOut := err != nil && queryCtx.Err() != nil && ctx.Err() == nil // not cancelled by the caller
+		if hasNone || timedOut {
+			k.lostSkips.add(member.ID, lostSkipEntry{scope: scope, expiresAt: time.Now().Add(lostSkipTTL)})
+		}
+		return response
+	}
+
+	for _, reply := range local.QueryMembers(ctx, k.node, view, lostQueryTimeout, query) {
+		for _, lost := range reply.Result.Versions {
+			if lost.Number > fsm.MaxKeyVersionNumber {
+				continue // no version can have had this number
 			}
+			lost.memberName = reply.Member.Name
+			versions = append(versions, lost)
 		}
 	}
 	return versions
@@ -217,12 +222,13 @@ func (k *Keys) reserveLostNumbers(
 		return key.Next(), ctx.Err()
 	}
 
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside"); err != nil {
+	err := k.node.AwaitKindSupport(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside")
+	if err != nil {
 		return 0, err
 	}
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err := k.node.Propose(ctx,
-		k.node.NewCommand(caller, local.NewRequestID(), &fsm.KeyReserve{Name: key.Name, Through: highest}))
+	reserve := &fsm.KeyReserve{Name: key.Name, Through: highest}
+	_, err = k.node.Propose(ctx, k.node.NewCommand(caller, local.NewRequestID(), reserve))
 	return highest + 1, err
 }

@@ -16,8 +16,8 @@ import (
 )
 
 // This file has the changes to keys that involve only the replicated state, and no device. The state
-// machine checks the caller's permissions when it applies the command. Each method takes a request ID
-// that makes retries idempotent. If that ID is zero, a new one is generated.
+// machine checks the caller's permissions when it applies the command. A change has a request ID,
+// which makes retries idempotent. If the caller passes a zero ID, a new one is generated.
 
 // SetDisabled disables key versions, or enables them if disable is false. ref is NAME@VERSION, or NAME
 // for all versions of the key.
@@ -61,8 +61,9 @@ func (k *Keys) awaitMarkSupport(ctx context.Context) error {
 	for member := range view.Members() {
 		if member.ReadsTo < minVersion { // ReadsTo is the highest command version that it supports
 			return &fsm.Error{
-				Code:    fsm.WrongState,
-				Message: fmt.Sprintf("marks take command version %d: upgrade the members that status names", minVersion),
+				Code: fsm.WrongState,
+				Message: fmt.Sprintf("marks take command version %d: upgrade the members that status names",
+					minVersion),
 			}
 		}
 	}
@@ -86,17 +87,22 @@ func innerKeyChange(body fsm.Body) fsm.Body {
 // commands, if there is no reason, or if the cluster's command version cannot record one.
 func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	reason := approvalOptionsFrom(ctx).Reason
-	if cluster, ok := k.node.View().Cluster(); !ok || reason == "" ||
-		cluster.Version < fsm.MinCommandVersion(fsm.KindKeyReasoned) {
+	cluster, ok := k.node.View().Cluster()
+	isSupported := ok && cluster.Version >= fsm.MinCommandVersion(fsm.KindKeyReasoned)
+	if reason == "" || !isSupported {
 		return body
 	}
-	reasoned := &fsm.KeyReasoned{Reason: text.Clip(api.OneLine(reason), fsm.MaxReasonLen)}
-	if state, ok := body.(*fsm.KeyState); ok && !state.Disable {
-		reasoned.State = state
-	} else if reasoned.Delete, ok = body.(*fsm.KeyDelete); !ok {
-		return body
+
+	reason = text.Clip(api.OneLine(reason), fsm.MaxReasonLen)
+	switch b := body.(type) {
+	case *fsm.KeyState:
+		if !b.Disable {
+			return &fsm.KeyReasoned{Reason: reason, State: b}
+		}
+	case *fsm.KeyDelete:
+		return &fsm.KeyReasoned{Reason: reason, Delete: b}
 	}
-	return reasoned
+	return body
 }
 
 // ScheduleDeletion schedules key versions for destruction after a waiting period. If after is zero,
@@ -107,7 +113,7 @@ func (k *Keys) ScheduleDeletion(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, after time.Duration,
 ) error {
 	// The command counts in milliseconds, so a shorter period would be mistaken for zero.
-	if after < 0 || after > 0 && after < time.Millisecond {
+	if after != 0 && after < time.Millisecond {
 		return local.BadRequest("delete after %v: want a millisecond or more, or 0 for the policy's wait", after)
 	}
 	ref, ranges, err := k.parseVersionRanges(ctx, ref)
@@ -135,8 +141,11 @@ func (k *Keys) CancelDeletion(ctx context.Context, caller local.Caller, requestI
 // ranges, it is returned unchanged.
 func (k *Keys) parseVersionRanges(ctx context.Context, ref string) (string, fsm.VersionRanges, error) {
 	ref, ranges := fsm.CutVersionRanges(ref)
-	if err := k.CheckReady(); err != nil || ranges == "" {
+	if err := k.CheckReady(); err != nil {
 		return ref, "", err
+	}
+	if ranges == "" {
+		return ref, "", nil
 	}
 	// Check only the syntax. The state machine compares the ranges with the key's versions.
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
@@ -194,8 +203,8 @@ func (k *Keys) proposeChange(
 // CheckChange applies two checks that the state machine cannot, because they depend on what nodes know
 // locally. It returns nil for a command that does not enable, disable or delete key versions.
 //
-//   - The newest version of a key that the host program needs for its own log must not be disabled or
-//     deleted, since the program could then neither write nor start.
+//   - If the host program has declared a key necessary for its own log, the key's newest version must
+//     not be disabled or deleted, since the program could then neither write nor start.
 //   - A key must not be enabled or deleted while the state is missing its approval rule after a
 //     restore, since the state machine would then require no approvals.
 func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
@@ -205,22 +214,28 @@ func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 	var mayStopNewest bool // the command may make the newest version unusable
 	switch b := innerKeyChange(body).(type) {
 	case *fsm.KeyState:
-		name, version, mayStopNewest = b.Name, b.Version, b.Disable
+		name, version = b.Name, b.Version
+		mayStopNewest = b.Disable
 	case *fsm.KeyDelete:
-		name, version, mayStopNewest = b.Name, b.Version, b.Ranges == "" // ranges cannot include the newest
+		name, version = b.Name, b.Version
+		mayStopNewest = b.Ranges == "" // version ranges cannot include the newest version
 	}
 	if !mayStopNewest && !subjectToRule {
 		return nil
 	}
 
-	err := k.CheckReady()
-	if err == nil && mayStopNewest {
-		err = k.checkNotActiveLogKey(ctx, name, version)
+	if err := k.CheckReady(); err != nil {
+		return err
 	}
-	if err == nil && subjectToRule {
-		err = k.awaitRuleRestored(ctx, name)
+	if mayStopNewest {
+		if err := k.checkNotActiveLogKey(ctx, name, version); err != nil {
+			return err
+		}
 	}
-	return err
+	if subjectToRule {
+		return k.awaitRuleRestored(ctx, name)
+	}
+	return nil
 }
 
 // DestroyExcept lets an operator waive the confirmations of the given nodes that a version has been

@@ -49,7 +49,8 @@ func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propo
 // specify, and then returns an error with the code [api.CodeUnapproved]. The ceremony stays open in
 // that case, so the caller can retry once it is approved.
 func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *fsm.Permit) error {
-	options, start, hadCeremony := approvalOptionsFrom(ctx), time.Now(), false
+	options := approvalOptionsFrom(ctx)
+	start := time.Now()
 	membership, err := k.node.Membership()
 	if err != nil {
 		return err
@@ -59,6 +60,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 		return err
 	}
 
+	hadCeremony := false // this call has opened or found a ceremony
 	for {
 		changed := membership.State.Changed() // before reading the state, so that no change is missed
 		view := k.node.View()
@@ -67,7 +69,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 			return nil
 		}
 
-		now := max(view.Time(), k.node.Now().UnixMilli())
+		now := k.currentLogTime(view)
 		ceremony := findPermitCeremony(view, permit, options.Reason, now)
 		switch {
 		case ceremony == nil && hadCeremony:
@@ -90,7 +92,8 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 		}
 		hadCeremony = true
 
-		waitLeft, untilExpiry := options.Wait-time.Since(start), time.Duration(ceremony.Expires-now)*time.Millisecond
+		waitLeft := options.Wait - time.Since(start)
+		untilExpiry := time.Duration(ceremony.Expires-now) * time.Millisecond
 		if waitLeft <= 0 {
 			return permitPendingError(view, ceremony, permit, untilExpiry)
 		}
@@ -112,12 +115,18 @@ func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now i
 		if c.Kind != fsm.CeremonyPermit || now > c.Expires {
 			continue
 		}
-		switch request, err := fsm.ParseCeremonyRequest(c.Open); {
-		case err != nil || !request.Permit.Covers(permit):
-		case c.Outcome == fsm.OutcomeOpen:
+		request, err := fsm.ParseCeremonyRequest(c.Open)
+		if err != nil || !request.Permit.Covers(permit) {
+			continue
+		}
+		if c.Outcome == fsm.OutcomeOpen {
 			return c
-		case c.Outcome == fsm.OutcomeDenied && request.Reason == reason &&
-			request.Govern.Number == cluster.Operators.Number:
+		}
+		if c.Outcome != fsm.OutcomeDenied || request.Reason != reason {
+			continue
+		}
+		// Govern identifies the operator set under which the ceremony was opened.
+		if request.Govern.Number == cluster.Operators.Number {
 			denied = c
 		}
 	}
@@ -134,7 +143,9 @@ func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, 
 		return err
 	}
 	err := k.openCeremony(ctx, options, func(_ context.Context, _ *fsm.View, request *fsm.CeremonyRequest) error {
-		request.Kind, request.Permit, request.Purpose = fsm.CeremonyPermit, permit, fmt.Sprintf("%.200s", permit)
+		request.Kind = fsm.CeremonyPermit
+		request.Permit = permit
+		request.Purpose = fmt.Sprintf("%.200s", permit)
 		return nil
 	})
 	if errors.Is(err, fsm.Exists) {

@@ -24,7 +24,8 @@ func (k *Keys) PolicyTerms(
 	if err := fsm.ValidateKeyName(name); err != nil {
 		return nil, err
 	}
-	if err := k.node.AwaitCommandVersion(ctx, fsm.KeyPolicyChangeSince, "changes of a key's clients and copies"); err != nil {
+	err := k.node.AwaitCommandVersion(ctx, fsm.KeyPolicyChangeSince, "changes of a key's clients and copies")
+	if err != nil {
 		return nil, err
 	}
 	// A restore may have dropped the key's approval rule from the state.
@@ -41,8 +42,8 @@ func (k *Keys) PolicyTerms(
 		if err != nil {
 			return err
 		}
-		request.KeyPolicy, request.Rule =
-			&fsm.KeyPolicyChange{Key: key.ID, Name: name, Before: key.Policy, After: newPolicy}, view.Rule(name).Ref()
+		request.KeyPolicy = &fsm.KeyPolicyChange{Key: key.ID, Name: name, Before: key.Policy, After: newPolicy}
+		request.Rule = view.Rule(name).Ref()
 		return k.checkPolicyChange(view, key, newPolicy)
 	}, nil
 }
@@ -53,8 +54,9 @@ func (k *Keys) PolicyTerms(
 func (k *Keys) checkPolicyChange(view *fsm.View, key *fsm.Key, newPolicy fsm.KeyPolicy) error {
 	updated := *key
 	updated.Policy = newPolicy
-	if copies := device.RequiredCopies(view, &updated); copies > device.RequiredCopies(view, key) &&
-		len(device.MembersThatCanGenerate(view, key.Type, copies)) == 0 {
+	copies := device.RequiredCopies(view, &updated)
+	raisesCopies := copies > device.RequiredCopies(view, key)
+	if raisesCopies && len(device.MembersThatCanGenerate(view, key.Type, copies)) == 0 {
 		return local.BadRequest(
 			"fewer than %d devices can hold a key of type %s, so key %s could not be rotated: add a node first",
 			copies, key.Type, key.Name)

@@ -74,13 +74,13 @@ func (k *Keys) PlanPrivateImport(
 	terms := &fsm.ImportTerms{
 		Name:   request.Name,
 		Type:   request.Type,
+		Usage:  request.Usage,
 		Labels: body.Labels,
 		Policy: body.Policy,
 		Legacy: request.Legacy,
 		Keys:   request.Keys,
 		By:     caller.Fingerprint,
 	}
-	terms.Usage = request.Usage
 	if _, exists := view.Key(request.Name); !exists {
 		terms.Usage = body.Usage // only a new key gets the default usage
 	}
@@ -138,8 +138,10 @@ func importSpecFromTerms(terms *fsm.ImportTerms, key fsm.ImportedKey, withSettin
 		KeepNumber: true,
 	}
 	if withSettings {
-		spec.Usage, spec.Copies, spec.Clients, spec.Legacy =
-			terms.Usage, terms.Policy.Copies, terms.Policy.Clients, terms.Legacy
+		spec.Usage = terms.Usage
+		spec.Copies = terms.Policy.Copies
+		spec.Clients = terms.Policy.Clients
+		spec.Legacy = terms.Legacy
 		spec.Labels = map[string]string{}
 		for _, label := range terms.Labels {
 			spec.Labels[label.Key] = label.Value
@@ -161,9 +163,12 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 	if request.Recipient != (dkek.NodeID{}) {
 		candidates = slices.DeleteFunc(candidates, func(m *fsm.Member) bool { return m.ID != request.Recipient })
 	}
-	if !slices.ContainsFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
+
+	// A member that has not reported its device yet might turn out to support the type.
+	maySupportType := func(m *fsm.Member) bool {
 		return m.Device == nil || slices.Contains(m.Device.Types, request.Type)
-	}) {
+	}
+	if !slices.ContainsFunc(local.SortedMembers(view), maySupportType) {
 		return nil, &fsm.Error{
 			Code:    fsm.WrongState,
 			Message: fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", request.Type),
@@ -177,9 +182,11 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 		if request.Recipient != (dkek.NodeID{}) {
 			subject = local.MemberName(view, request.Recipient) + " cannot"
 		}
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"%s import a key of type %s: that takes a node that answers, with a device that has the DKEK and this type, and is no YubiHSM",
-			subject, request.Type)}
+		return nil, &fsm.Error{
+			Code: fsm.WrongState,
+			Message: fmt.Sprintf("%s import a key of type %s: that takes a node that answers, "+
+				"with a device that has the DKEK and this type, and is no YubiHSM", subject, request.Type),
+		}
 	}
 
 	preference := func(m *fsm.Member) (score int) {
@@ -201,17 +208,20 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 func (k *Keys) CheckImportApprovals(view *fsm.View, ceremony *fsm.Ceremony, terms *fsm.ImportTerms) error {
 	// The versions do not exist yet, so the rule is looked up by name alone.
 	rule, err := k.rules.RuleFor(view, &fsm.Key{Name: terms.Name}, new(fsm.Version))
-	switch {
-	case err != nil:
-	case !terms.Alone:
-		_, err = k.rules.VerifyApproval(view, rule, ceremony)
-	case rule.RequiresApproval() || k.pinnedOperators.DualControl():
-		err = &fsm.Error{
+	if err != nil {
+		return err
+	}
+	if !terms.Alone {
+		_, err := k.rules.VerifyApproval(view, rule, ceremony)
+		return err
+	}
+	if rule.RequiresApproval() || k.pinnedOperators.DualControl() {
+		return &fsm.Error{
 			Code:    fsm.NotAllowed,
 			Message: fmt.Sprintf("an import of key %s needs approvals, by what this node has pinned", terms.Name),
 		}
 	}
-	return err
+	return nil
 }
 
 // ImportWrapped imports one of the versions in terms, on behalf of the ceremony's requester and with
@@ -233,9 +243,8 @@ func (k *Keys) ImportWrapped(
 		if err := k.device.Sync(ctx); err != nil {
 			return err
 		}
-		return k.finishCreation(ctx,
-			&versionPlan{requestID: version.Request, key: *existingKey, source: &importSource{hash: key.Source}},
-			version)
+		plan := &versionPlan{requestID: version.Request, key: *existingKey, source: &importSource{hash: key.Source}}
+		return k.finishCreation(ctx, plan, version)
 	}
 
 	caller, err := local.LookupCaller(view, terms.By)
@@ -248,20 +257,27 @@ func (k *Keys) ImportWrapped(
 	}
 	// A bare blob may not reveal these, but this node has seen the plaintext key.
 	file.Type, file.Public = terms.Type, public
-	plan, err := k.planImport(ctx, caller, importSpecFromTerms(terms, key, !keyExists),
-		&importSource{file: file, hash: key.Source, wasPlaintext: true})
-	if err == nil {
-		_, err = k.createVersion(ctx, plan)
+
+	spec := importSpecFromTerms(terms, key, !keyExists)
+	source := &importSource{file: file, hash: key.Source, wasPlaintext: true}
+	plan, err := k.planImport(ctx, caller, spec, source)
+	if err != nil {
+		return err
 	}
+	_, err = k.createVersion(ctx, plan)
 	return err
 }
 
 // readyMembers returns the members that can take part in a commit, and whose devices are ready, have
 // the current DKEK and satisfy isSuitable. The result is sorted by name.
 func (k *Keys) readyMembers(view *fsm.View, isSuitable func(*fsm.Device) bool) []*fsm.Member {
-	proven, ok := view.ProvenSharing()
-	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
-		return !ok || m.Device == nil || m.Device.State != string(hsm.Ready) || m.Device.KCV != proven.KCV ||
-			!isSuitable(m.Device) || !k.node.CanParticipate(m.ID)
-	})
+	proven, hasDKEK := view.ProvenSharing()
+	isReady := func(m *fsm.Member) bool {
+		if !hasDKEK || m.Device == nil {
+			return false
+		}
+		deviceReady := m.Device.State == string(hsm.Ready) && m.Device.KCV == proven.KCV
+		return deviceReady && isSuitable(m.Device) && k.node.CanParticipate(m.ID)
+	}
+	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool { return !isReady(m) })
 }

@@ -25,8 +25,8 @@ const (
 	RotationGracePeriod = 6 * rotationTurnDuration
 )
 
-// SetRotationSchedule makes the cluster rotate the named key whenever its newest version is older than
-// interval. An interval of zero removes the schedule.
+// SetRotationSchedule schedules the named key for automatic rotation, which is due when its newest
+// version reaches the age interval. An interval of zero removes the schedule.
 func (k *Keys) SetRotationSchedule(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, interval time.Duration,
 ) error {
@@ -65,22 +65,33 @@ func (k *Keys) startRotationScheduler() {
 				delete(failedAt, id)
 			}
 		}
-		view := k.node.View()
-		for key, schedule := range view.DueRotations(k.currentLogTime(view)) {
-			if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
-				return
-			}
-			if _, failed := failedAt[key.ID]; failed || !k.hasRotationTurn(view, key, schedule) || !view.MayRotate(key) {
-				continue
-			}
-			if _, err := k.rotate(ctx, k.node.SelfCaller(), key.Name, local.NewRequestID(), true); err != nil &&
-				ctx.Err() == nil && k.isRotationDue(k.node.View(), key) {
-				failedAt[key.ID] = time.Now()
-				k.node.Logger().Warn("keys: a scheduled rotation failed and is tried again",
-					"key", key.Name, "reason", err)
-			}
-		}
+		k.rotateDueKeys(ctx, failedAt)
 	})
+}
+
+// rotateDueKeys performs the due rotations for which it is this node's turn. It skips the keys in
+// failedAt, and adds those whose rotation fails.
+func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Time) {
+	view := k.node.View()
+	for key, schedule := range view.DueRotations(k.currentLogTime(view)) {
+		if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
+			return
+		}
+		if _, failed := failedAt[key.ID]; failed {
+			continue
+		}
+		if !k.hasRotationTurn(view, key, schedule) || !view.MayRotate(key) {
+			continue
+		}
+
+		_, err := k.rotate(ctx, k.node.SelfCaller(), key.Name, local.NewRequestID(), true /* scheduled */)
+		// An error does not count if the node is closing, or if the rotation is no longer due, for
+		// example because another member has performed it.
+		if err != nil && ctx.Err() == nil && k.isRotationDue(k.node.View(), key) {
+			failedAt[key.ID] = time.Now()
+			k.node.Logger().Warn("keys: a scheduled rotation failed and is tried again", "key", key.Name, "reason", err)
+		}
+	}
 }
 
 // currentLogTime estimates the log time that a command would get now, in Unix milliseconds. It is this
@@ -109,6 +120,12 @@ func (k *Keys) hasRotationTurn(view *fsm.View, key *fsm.Key, schedule *fsm.Sched
 	candidates := k.readyMembers(view, func(d *fsm.Device) bool {
 		return d.CanHold(key.Type, newest.Material.BlobKind)
 	})
-	turn := int64(key.ID[0]) + max(0, k.currentLogTime(view)-schedule.Due)/rotationTurnDuration.Milliseconds()
-	return len(candidates) > 0 && candidates[turn%int64(len(candidates))].ID == k.node.ID()
+	if len(candidates) == 0 {
+		return false
+	}
+
+	// Starting at an offset from the key's ID spreads the first turns of different keys over the members.
+	overdueMillis := max(0, k.currentLogTime(view)-schedule.Due)
+	turn := int64(key.ID[0]) + overdueMillis/rotationTurnDuration.Milliseconds()
+	return candidates[turn%int64(len(candidates))].ID == k.node.ID()
 }

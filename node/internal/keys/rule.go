@@ -14,7 +14,8 @@ import (
 // of ceremony: one that changes a key's rule, and one that approves a number of operations in advance.
 //
 // A restore can drop a rule from the replicated state. Nodes pin rules on their own disks and put the
-// missing ones back. Until that has happened, neither kind of ceremony is prepared for the key.
+// missing ones back. While a node knows that a key's rule is missing, it prepares neither kind of
+// ceremony for that key.
 
 // A RuleRequest describes the approval rule that a key is to have.
 type RuleRequest struct {
@@ -49,7 +50,8 @@ func (k *Keys) RuleTerms(
 		return nil, err
 	}
 	if change.ExcludesRequester {
-		if err := k.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "rules that exclude the one who asks"); err != nil {
+		err := k.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "rules that exclude the one who asks")
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -65,7 +67,8 @@ func (k *Keys) RuleTerms(
 
 	return func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		rule, err := change.resolveRule(view)
-		request.Change, request.Rule = &fsm.RuleChange{Name: change.Key, Rule: rule}, view.Rule(change.Key).Ref()
+		request.Change = &fsm.RuleChange{Name: change.Key, Rule: rule}
+		request.Rule = view.Rule(change.Key).Ref()
 		return err
 	}, nil
 }
@@ -74,19 +77,21 @@ func (k *Keys) RuleTerms(
 // view. If an operator and a client have the same name, the name denotes the operator.
 func (r RuleRequest) resolveRule(view *fsm.View) (fsm.KeyRule, error) {
 	cluster, _ := view.Cluster()
-	operators, clients := cluster.Operators.Operators, slices.Collect(view.Clients())
+	operators := cluster.Operators.Operators
+	clients := slices.Collect(view.Clients())
+
 	rule := fsm.KeyRule{Approvals: r.Approvals, ExcludesAsker: r.ExcludesRequester}
 	for _, name := range r.Approvers {
 		if i := slices.IndexFunc(operators, func(o fsm.Operator) bool { return o.Name == name }); i >= 0 {
 			rule.Approvers = append(rule.Approvers, operators[i])
-		} else if i := slices.IndexFunc(clients, func(c *fsm.Client) bool {
-			return c.Name == name && c.Role == fsm.RoleApprover
-		}); i >= 0 {
-			rule.Clients = append(rule.Clients, fsm.Operator{Name: name, Public: clients[i].Public})
-		} else {
+			continue
+		}
+		i := slices.IndexFunc(clients, func(c *fsm.Client) bool { return c.Name == name && c.Role == fsm.RoleApprover })
+		if i < 0 {
 			return rule, local.NotFound("no operator is called %s, and no client with the role approver",
 				local.QuoteInput(name))
 		}
+		rule.Clients = append(rule.Clients, fsm.Operator{Name: name, Public: clients[i].Public})
 	}
 	if len(r.Approvers) == 0 && r.Approvals != 0 {
 		rule.Approvers = slices.Clone(operators)
@@ -127,15 +132,17 @@ func (k *Keys) RequestOperationApproval(
 		return fsm.CeremonyID{}, err
 	}
 
-	// Look for the same request under a different ID. If fill fails here, open gets the error too.
-	var draft fsm.CeremonyRequest
-	if _, isRetry := view.Ceremony(request.Ceremony); !isRetry && fill(ctx, view, &draft) == nil {
-		id, found, err := k.findRepeatedCeremony(view, draft.Use, request.Options)
-		if err != nil {
-			return fsm.CeremonyID{}, err
-		}
-		if found {
-			return id, k.node.AwaitAudit(ctx)
+	// Unless the ID belongs to an existing ceremony, look for the same request under a different ID.
+	if _, isRetry := view.Ceremony(request.Ceremony); !isRetry {
+		var draft fsm.CeremonyRequest
+		if err := fill(ctx, view, &draft); err == nil { // open calls fill again, and reports a failure
+			id, found, err := k.findRepeatedCeremony(view, draft.Use, request.Options)
+			if err != nil {
+				return fsm.CeremonyID{}, err
+			}
+			if found {
+				return id, k.node.AwaitAudit(ctx)
+			}
 		}
 	}
 
@@ -180,8 +187,9 @@ func (k *Keys) operationsTerms(
 		if !view.Rule(name).RequiresApproval() {
 			return &fsm.Error{Code: fsm.WrongState, Message: "key " + name + " needs no approvals"}
 		}
-		request.Use, request.Rule = k.newKeyUse(caller, key, version, action), view.Rule(name).Ref()
+		request.Use = k.newKeyUse(caller, key, version, action)
 		request.Use.Count = count
+		request.Rule = view.Rule(name).Ref()
 		return nil
 	}, nil
 }
