@@ -19,44 +19,58 @@ import (
 )
 
 const (
+	// attestationDir is the subdirectory of the node's data directory that holds the statements.
 	attestationDir = "attestations"
-	// statementFilePrefix begins the name of a statement's file. The fingerprint of the public key follows.
+
+	// statementFilePrefix is followed by the hexadecimal fingerprint of a public key to form the name
+	// of the file with that key's statement.
 	statementFilePrefix = attestationDir + "/key-"
-	// cardChainFileID is the card's file with its certificates.
+
+	// cardChainFileID identifies the file inside a card that holds the card's own certificate chain.
 	cardChainFileID = "2F02"
-	// unsignedRequestHolder is the holder in the requests that the driver and key export write. No card has signed them.
+
+	// unsignedRequestHolder is the holder name in the certificate requests that this program's card
+	// driver and key export write. They have the format of a statement, but no card has signed them.
 	unsignedRequestHolder = "UTKCUST00001"
-	// cardReadTimeout limits the reading of all statements in a card.
+
+	// cardReadTimeout limits the time spent reading all statements from a card.
 	cardReadTimeout = 2 * time.Minute
 )
 
-// AttestationStore keeps what this node's devices have signed when they made keys, which they never sign again. Each
-// statement is first written to a file, and from there it is committed as soon as the cluster takes it. The file stays
-// until the version is destroyed, because a restore can go back to a state without the statement.
+// An AttestationStore preserves the attestations of the keys that this node's devices have generated.
+//
+// When a card generates a key pair, it signs a statement, in the form of a certificate request, which
+// attests that the key originated in the card. The card never signs that statement again, so it must
+// not be lost. The store first writes each statement to a file, and commits it to the replicated
+// state as soon as the cluster accepts it. The file is retained until the key version is destroyed,
+// because a restore can return the cluster to a state without the statement.
 type AttestationStore struct {
 	node   *local.Node
 	device *Device
-	wakeCh chan struct{} // of reconcile
+	wakeCh chan struct{} // wakes the background task, [AttestationStore.reconcile]
 
-	cardReadLock     wait.Lock
-	lastReadSerial   string            // serial of the device that was read; under rescuing
-	unsavedCardFiles map[string][]byte // its files, while the disk fails; under rescuing
-	commitLock       wait.Lock         // so that a creation and reconcile do not both propose a statement
+	cardReadLock     wait.Lock         // guards the following two fields
+	lastReadSerial   string            // serial number of the last card that saveFromCard has read
+	unsavedCardFiles map[string][]byte // files read from that card, until they are saved to disk
 
-	mu      sync.Mutex
-	files   map[string]bool // the names of the statements' files
-	touched touchedSet      // versions to compare with the files
+	// commitLock keeps a key creation and the background task from proposing the same statement.
+	commitLock wait.Lock
 
-	// Only reconcile uses these.
-	loaded  bool                    // the folder was listed
-	basis   string                  // see attestationBasis
-	pending map[fsm.VersionRef]bool // versions that have a file, and are not settled yet
+	mu      sync.Mutex      // guards the following two fields
+	files   map[string]bool // names of the statement files on disk
+	touched touchedSet      // versions that the background task has to examine
+
+	// These fields are owned by the background task.
+	loaded  bool                    // whether loadDir has succeeded
+	basis   string                  // result of attestationBasis in the last run
+	pending map[fsm.VersionRef]bool // versions whose statement may have to be committed or removed
 }
 
-// errStatementUnreadable is a failure that concerns only one statement.
+// errStatementUnreadable is returned if the file of one statement cannot be read. Other statements
+// can still be processed.
 var errStatementUnreadable = errors.New("cannot read the attestation of a key")
 
-// statementFile is the content of a statement's file.
+// statementFile is the JSON encoding of an [hsm.Attestation] on disk.
 type statementFile struct {
 	Format    string `json:"format"`
 	Statement []byte `json:"statement"`
@@ -65,20 +79,27 @@ type statementFile struct {
 
 func newAttestationStore(d *Device) *AttestationStore {
 	return &AttestationStore{
-		node: d.node, device: d, wakeCh: make(chan struct{}, 1), files: map[string]bool{},
-		cardReadLock: wait.NewLock(), commitLock: wait.NewLock(), pending: map[fsm.VersionRef]bool{},
+		node:         d.node,
+		device:       d,
+		wakeCh:       make(chan struct{}, 1),
+		files:        map[string]bool{},
+		cardReadLock: wait.NewLock(),
+		commitLock:   wait.NewLock(),
+		pending:      map[fsm.VersionRef]bool{},
 	}
 }
 
-// Attestations keeps what the device has signed about the keys that it made.
+// Attestations returns the device's attestation store.
 func (d *Device) Attestations() *AttestationStore { return d.attestations }
 
+// statementFileName returns the name of the file for the statement about a DER-encoded public key.
 func statementFileName(public []byte) string {
 	fingerprint := fsm.FingerprintOf(public)
 	return fmt.Sprintf("%s%x", statementFilePrefix, fingerprint[:])
 }
 
-// Save makes the statement about a public key durable on this node.
+// Save writes the statement about a DER-encoded public key to the node's disk. See also
+// [AttestationStore.Commit].
 func (a *AttestationStore) Save(public []byte, statement hsm.Attestation) error {
 	content, err := json.Marshal(statementFile(statement))
 	if err == nil {
@@ -91,20 +112,24 @@ func (a *AttestationStore) Save(public []byte, statement hsm.Attestation) error 
 	return nil
 }
 
+// recordFile records that a statement file exists.
 func (a *AttestationStore) recordFile(name string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.files[name] = true
 }
 
+// hasStatement reports whether a statement file is recorded for a public key. It does not access
+// the disk.
 func (a *AttestationStore) hasStatement(public []byte) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	// The length check avoids hashing the key on a node that has no statements.
 	return len(a.files) > 0 && a.files[statementFileName(public)]
 }
 
-// Remove removes the statement about a key that is destroyed, or was certainly not committed.
-// A file that cannot be removed does no harm.
+// Remove deletes the statement about a key that is destroyed or is known not to have been committed.
+// It ignores a failure, because a leftover file does no harm.
 func (a *AttestationStore) Remove(public []byte) {
 	if name := statementFileName(public); a.node.Files().Remove(name) == nil {
 		a.mu.Lock()
@@ -113,7 +138,8 @@ func (a *AttestationStore) Remove(public []byte) {
 	}
 }
 
-// readStatement returns the statement about a public key, or nil if its file is missing or damaged.
+// readStatement returns the saved statement about a public key. It returns nil and no error if the
+// file is missing or cannot be decoded, since retrying would not help.
 func (a *AttestationStore) readStatement(public []byte) (*hsm.Attestation, error) {
 	content, err := a.node.Files().Read(statementFileName(public))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -129,22 +155,26 @@ func (a *AttestationStore) readStatement(public []byte) (*hsm.Attestation, error
 	return new(hsm.Attestation(file)), nil
 }
 
-func (a *AttestationStore) warnUnusableFile(file string, reason error) {
-	a.node.Logger().Warn("device: a file with an attestation cannot be used", "file", file, "reason", reason)
+func (a *AttestationStore) warnUnusableFile(name string, err error) {
+	a.node.Logger().Warn("device: a file with an attestation cannot be used", "file", name, "reason", err)
 }
 
-// saveFromCard saves the statements that are only in the device, because an older build had it make the keys. It reads each
-// device once. A failure of the disk is an error, but one of the device is not: keys must stay usable, and a faulty
-// device must stay erasable.
+// saveFromCard saves the statements that exist only in the card, whose serial number is given. Older
+// releases left statements there, and they would be lost with their keys. It is therefore called
+// before a key is deleted or the card is erased. The card is read once, not on every call.
+//
+// It returns an error if the statements cannot be written to disk, or if ctx is done. A failure of
+// the card is only logged, because keys must remain usable and a faulty card must remain erasable.
 func (a *AttestationStore) saveFromCard(ctx context.Context, serial string) error {
-	card, attests := a.device.rawDevice.(hsm.Attester)
-	if !attests {
+	card, ok := a.device.rawDevice.(hsm.Attester)
+	if !ok {
 		return nil
 	}
 	if err := a.cardReadLock.Take(ctx); err != nil {
 		return err
 	}
 	defer a.cardReadLock.Give()
+
 	if a.lastReadSerial != serial {
 		if a.unsavedCardFiles = a.readCardFiles(ctx, card, serial); ctx.Err() != nil {
 			return context.Cause(ctx)
@@ -157,16 +187,21 @@ func (a *AttestationStore) saveFromCard(ctx context.Context, serial string) erro
 	return nil
 }
 
-// readCardFiles returns the files that a card gives in two tries. A card that is gone is read again at the next rescue.
+// readCardFiles returns as many of a card's attestation files as it can read in two attempts, by file
+// ID. It records the card as read, unless the card was unavailable or ctx is done. The caller must
+// hold a.cardReadLock.
 func (a *AttestationStore) readCardFiles(ctx context.Context, card hsm.Attester, serial string) map[string][]byte {
-	bounded, cancel := context.WithTimeout(ctx, cardReadTimeout)
+	readCtx, cancel := context.WithTimeout(ctx, cardReadTimeout)
 	defer cancel()
+
+	// A failed attempt can still return some of the files.
 	all := map[string][]byte{}
-	files, err := card.Attestations(bounded)
+	files, err := card.Attestations(readCtx)
 	if maps.Copy(all, files); err != nil {
-		files, err = card.Attestations(bounded)
+		files, err = card.Attestations(readCtx)
 		maps.Copy(all, files)
 	}
+
 	if err != nil && ctx.Err() == nil {
 		a.node.Logger().Warn("device: not all of its attestations can be read", "reason", RedactPINPath(err))
 	}
@@ -176,30 +211,36 @@ func (a *AttestationStore) readCardFiles(ctx context.Context, card hsm.Attester,
 	return all
 }
 
-// saveCardFiles saves those statements among a card's files that have no file of their own yet.
+// saveCardFiles saves the statements among a card's files, except those that are already on disk.
+// files maps the ID of each file to its content.
 func (a *AttestationStore) saveCardFiles(files map[string][]byte) error {
 	for id, content := range files {
 		request, err := cvc.ParseRequest(content)
 		if id == cardChainFileID || err != nil || request.Holder == unsignedRequestHolder {
-			continue
+			continue // not a statement
 		}
 		public, err := MarshalPublicKey(request.Public)
 		if err != nil {
-			continue // no version has such a key
+			continue // the cluster cannot have a key that it cannot encode
 		}
 		if saved, _ := a.readStatement(public); saved != nil {
 			continue
 		}
+
 		statement := hsm.Attestation{Format: hsm.AttestationCVC, Statement: content, Chain: files[cardChainFileID]}
 		if err := a.Save(public, statement); err != nil {
 			return err
 		}
+		// The statement's version is not known here, so the background task has to search for it.
 		a.touch(touchedSet{all: true})
 	}
 	return nil
 }
 
-// loadDir lists the folder. Release 0.3.0 wrote all files of a card into one file there, which stays as it is.
+// loadDir records the statement files that exist in attestationDir.
+//
+// Release 0.3.0 wrote all files of a card into a single JSON file in that directory. loadDir saves
+// the statements from such a file individually, and leaves the file itself in place.
 func (a *AttestationStore) loadDir() error {
 	names, err := a.node.Files().List(attestationDir)
 	if err != nil {
@@ -210,14 +251,15 @@ func (a *AttestationStore) loadDir() error {
 			a.recordFile(name)
 			continue
 		}
-		var files map[string][]byte
+
+		var cardFiles map[string][]byte
 		content, err := a.node.Files().Read(name)
 		if err == nil {
-			err = json.Unmarshal(content, &files)
+			err = json.Unmarshal(content, &cardFiles)
 		}
 		if err != nil {
 			a.warnUnusableFile(name, err)
-		} else if err := a.saveCardFiles(files); err != nil {
+		} else if err := a.saveCardFiles(cardFiles); err != nil {
 			return err
 		}
 	}

@@ -14,39 +14,51 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Commit stores the saved statement of a new version in the cluster. If that fails, the reconciler does it later.
+// An attestation is a statement, signed by a card, that a key was generated in that card. The
+// [AttestationStore] saves each statement to a file. This file commits the saved statements to the
+// replicated state: immediately after a key is created, and otherwise in a background task. That task
+// covers failed proposals, clusters that accept attestations only after an upgrade, and statements
+// that a restore has removed from the state.
+
+// Commit commits the saved statement of a new version, if there is one. If that fails, the background
+// task retries it.
 func (a *AttestationStore) Commit(ctx context.Context, v *fsm.Version) {
 	if a.commitOrRemove(ctx, v) != nil {
 		a.touch(touchedSet{refs: map[fsm.VersionRef]bool{v.Ref(): true}})
 	}
 }
 
-// touch has reconcile compare these versions with the files.
-func (a *AttestationStore) touch(t touchedSet) {
+// touch schedules the given versions to be examined by the background task. It does nothing if the
+// store has no statements.
+func (a *AttestationStore) touch(versions touchedSet) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.files) == 0 {
 		return
 	}
-	a.touched.all = a.touched.all || t.all
-	for ref := range t.refs {
+	a.touched.all = a.touched.all || versions.all
+	for ref := range versions.refs {
 		a.touched.add(ref)
 	}
 	wakeTask(a.wakeCh)
 }
 
-// attestationBasis returns what decides for many versions at once whether a state takes their statements.
+// attestationBasis summarises the parts of view that affect, for many versions at once, whether the
+// cluster accepts a statement: the incarnation, the support for attestations, and which member has
+// which device. The result is only compared for equality. If it changes, all versions are examined.
 func attestationBasis(view *fsm.View) string {
 	basis := fmt.Sprint(view.Incarnation(), view.CommandVersion() >= fsm.MinCommandVersion(fsm.KindKeyAttest))
-	for m := range view.Members() {
-		if m.Device != nil {
-			basis += fmt.Sprint(" ", m.ID, m.Device.Serial)
+	for member := range view.Members() {
+		if member.Device != nil {
+			basis += fmt.Sprint(" ", member.ID, member.Device.Serial)
 		}
 	}
 	return basis
 }
 
-// reconcile is the part of the reconciler that commits saved statements.
+// reconcile is the store's background task, which the [Reconciler] runs. It saves the statements that
+// exist only in the card, commits those that the cluster is missing, and removes those of destroyed
+// versions. It returns a zero duration, which selects the default interval until the next run.
 func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error) {
 	if !a.loaded {
 		if err := a.loadDir(); err != nil {
@@ -54,20 +66,24 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 		}
 		a.loaded = true
 	}
-	var unread error // it does not delay the statements that are saved
-	if h := a.device.Health(); h != nil && h.Err == nil {
-		unread = a.saveFromCard(ctx, h.Info.Serial)
+
+	// A failure here must not hold up the statements that are already saved, so it is returned last.
+	var saveErr error
+	if health := a.device.Health(); health != nil && health.Err == nil {
+		saveErr = a.saveFromCard(ctx, health.Info.Serial)
 	}
+
 	a.mu.Lock()
-	due, none := a.touched, len(a.files) == 0
+	touched, isEmpty := a.touched, len(a.files) == 0
 	a.touched = touchedSet{}
 	a.mu.Unlock()
-	if none {
-		return 0, unread
+	if isEmpty {
+		return 0, saveErr
 	}
+
 	view := a.node.View()
-	versions, basis := lookupVersionSeq(view, maps.Keys(due.refs)), attestationBasis(view)
-	if due.all || basis != a.basis {
+	versions, basis := lookupVersionSeq(view, maps.Keys(touched.refs)), attestationBasis(view)
+	if touched.all || basis != a.basis {
 		versions = view.AllVersions(fsm.VersionRef{})
 	}
 	for v := range versions {
@@ -76,66 +92,77 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 		}
 	}
 	a.basis = basis
-	settleErr := a.processPending(ctx, view)
-	return 0, cmp.Or(settleErr, unread)
+
+	processErr := a.processPending(ctx, view)
+	return 0, cmp.Or(processErr, saveErr)
 }
 
-// processPending leaves those versions pending that it cannot settle. It goes on after an unreadable file, but stops
-// at a failed commit, because each further one could wait as long.
-func (a *AttestationStore) processPending(ctx context.Context, view *fsm.View) (failure error) {
+// processPending calls commitOrRemove for the pending versions. Those that fail remain pending.
+//
+// It continues after an unreadable file. It stops at any other error, such as a failed proposal,
+// because each further proposal could take just as long to fail.
+func (a *AttestationStore) processPending(ctx context.Context, view *fsm.View) (readErr error) {
 	unreadable := map[fsm.VersionRef]bool{}
 	for v := range lookupVersionSeq(view, maps.Keys(a.pending)) {
 		switch err := a.commitOrRemove(ctx, v); {
 		case errors.Is(err, errStatementUnreadable):
-			unreadable[v.Ref()], failure = true, err
+			unreadable[v.Ref()], readErr = true, err
 		case err != nil:
 			return err
 		default:
 			delete(a.pending, v.Ref())
 		}
 	}
+	// This also drops the pending versions that no longer exist.
 	a.pending = unreadable
-	return failure
+	return readErr
 }
 
-// commitOrRemove commits the saved statement of a version if the state takes it, or removes that of a destroyed version.
+// commitOrRemove commits the saved statement of a live version, or removes that of a destroyed one.
+// It returns nil if there is nothing to do: there is no usable statement, the cluster already has
+// it, or the cluster would not accept it from this node.
 func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) error {
-	public, own := v.Material.Public, v.Material.Maker == a.node.ID()
+	public, createdHere := v.Material.Public, v.Material.Maker == a.node.ID()
 	if !a.hasStatement(public) {
 		return nil
 	}
 	if !v.State.Live() {
-		if own || v.Imported != nil { // another member can create, and then destroy, a version with any public key
+		// A malicious member could claim to have generated a version with any public key, and then
+		// destroy it. That must not remove the statement of the genuine key.
+		if createdHere || v.Imported != nil {
 			a.Remove(public)
 		}
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
 	if err := a.commitLock.Take(ctx); err != nil {
 		return err
 	}
 	defer a.commitLock.Give()
+
 	view := a.node.View()
 	if !view.TakesAttestation(v, a.node.ID()) {
 		return nil
 	}
 	statement, err := a.readStatement(public)
-	if statement == nil || (!own || v.Imported != nil) && isSignedByAnotherCard(statement) {
+	if statement == nil || (!createdHere || v.Imported != nil) && isSignedByAnotherCard(statement) {
 		return err
 	}
-	body := fsm.NewKeyAttest(v, *statement)
-	if refusal := body.Validate(); refusal != nil {
-		a.warnUnusableFile(statementFileName(public), refusal)
-	} else if !body.IsStoredIn(view) {
-		_, err = a.node.ProposeAsSelf(ctx, body)
+	command := fsm.NewKeyAttest(v, *statement)
+	if validateErr := command.Validate(); validateErr != nil {
+		a.warnUnusableFile(statementFileName(public), validateErr)
+	} else if !command.IsStoredIn(view) {
+		_, err = a.node.ProposeAsSelf(ctx, command)
 	}
 	return err
 }
 
-// isSignedByAnotherCard reports whether a statement names another signer than its chain. Other programs copy a key's
-// statement into every card that they unwrap the key in.
-func isSignedByAnotherCard(a *hsm.Attestation) bool {
-	_, err := cvc.CheckStatement(a.Statement, a.Chain)
+// isSignedByAnotherCard reports whether a statement does not name the card of its certificate chain
+// as its signer. This happens because other programs copy a key's statement into every card into
+// which they unwrap the key.
+func isSignedByAnotherCard(attestation *hsm.Attestation) bool {
+	_, err := cvc.CheckStatement(attestation.Statement, attestation.Chain)
 	return errors.Is(err, cvc.ErrNotAttested)
 }

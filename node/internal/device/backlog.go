@@ -12,44 +12,70 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// backlogState says why a version is in the backlog.
+// A backlogState describes what a version in the backlog is waiting for. The numeric order of the
+// states is not their priority, which [loader.nextToLoad] defines.
 type backlogState uint8
 
 const (
-	backlogNeedsCopies backlogState = iota // its maker waits for more devices to hold it: room is made for it
-	backlogUnproven                        // an object of it is in the device, and only needs a proof
-	backlogNormal                          // it is loaded if there is room
-	backlogDeferred                        // the same, when no more keys are made: see loadDeferral
-	backlogCommitting                      // this node's creation of it is about to end
-	backlogAttempted                       // it was not loaded in this run, and nothing is wrong with it
-	backlogFailed                          // it could not be loaded or proven
-	backlogClash                           // another key excludes it, and nothing may be evicted for it
+	// backlogNeedsCopies is for a new version that fewer devices hold than its policy requires. Its
+	// creator is waiting, so another key may be evicted to make room for it.
+	backlogNeedsCopies backlogState = iota
+	// backlogUnproven is for a version that was found in the device and only has to be proven.
+	backlogUnproven
+	// backlogNormal is for a version that is loaded if the device has room.
+	backlogNormal
+	// backlogDeferred is like backlogNormal, but the version first waits for a burst of key creations
+	// to end. See [loadDeferral].
+	backlogDeferred
+	// backlogCommitting is for a version that this node has just created. The key is already in the
+	// device and is about to be registered, so it must not be loaded a second time.
+	backlogCommitting
+	// backlogAttempted is for a version that the loader has tried in its current run, without
+	// loading it or recording a failure. It waits for the next run.
+	backlogAttempted
+	// backlogFailed is for a version that recently failed to load or to be proven.
+	backlogFailed
+	// backlogClash is for a version that the device cannot hold together with one of its other keys,
+	// which the loader may not evict.
+	backlogClash
+
 	numBacklogStates
 )
 
-// backlog has the live versions that the device could hold, and does not hold proven.
+// A backlog is the work list of the [loader], the background task that loads keys into the device.
+// It contains the live (not destroyed) key versions that the device could hold, but that have not
+// yet been loaded and proven to work there.
+//
+// The backlog has one sorted queue for each combination of state and key type. The loader can thus
+// skip a whole class of versions, such as the keys that are too large for the device's remaining
+// memory, without visiting each of them.
+//
+// A backlog is not safe for concurrent use.
 type backlog struct {
 	queues    []backlogQueue
-	positions map[fsm.VersionRef]backlogPosition
-	counts    [numBacklogStates]int
+	positions map[fsm.VersionRef]backlogPosition // where each version is queued
+	counts    [numBacklogStates]int              // number of versions in each state
 }
 
+// A backlogClass identifies one queue of the backlog.
 type backlogClass struct {
 	state   backlogState
 	keyType hsm.KeyType
 }
 
-// backlogQueue has the versions of one class.
+// A backlogQueue holds the versions of one class, ordered by [backlogItem.less].
 type backlogQueue struct {
 	backlogClass
 	items *btree.BTreeG[backlogItem]
 }
 
+// A backlogItem is a version in a queue.
 type backlogItem struct {
-	sortKey int64 // the lowest comes first
+	sortKey int64 // lowest first; [loader.reconcileVersion] derives it from a time
 	ref     fsm.VersionRef
 }
 
+// less orders items by sort key, then by key ID, and then by descending version number.
 func (a backlogItem) less(b backlogItem) bool {
 	if a.sortKey != b.sortKey {
 		return a.sortKey < b.sortKey
@@ -57,8 +83,10 @@ func (a backlogItem) less(b backlogItem) bool {
 	return cmp.Or(bytes.Compare(a.ref.Key[:], b.ref.Key[:]), cmp.Compare(b.ref.N, a.ref.N)) < 0
 }
 
+// A backlogPosition locates a version in the backlog. It contains no pointer, so that the garbage
+// collector need not scan backlog.positions, which can be very large.
 type backlogPosition struct {
-	queueIndex int // an index, so that the garbage collector need not read the places
+	queueIndex int // index into backlog.queues
 	sortKey    int64
 }
 
@@ -66,59 +94,64 @@ func newBacklog() backlog {
 	return backlog{positions: make(map[fsm.VersionRef]backlogPosition)}
 }
 
-// put adds a version, or moves it.
-func (b *backlog) put(ref fsm.VersionRef, c backlogClass, order int64) {
+// put adds a version to the queue of the given class. If the version is already in the backlog, put
+// moves it.
+func (b *backlog) put(ref fsm.VersionRef, class backlogClass, sortKey int64) {
 	b.remove(ref)
-	q := slices.IndexFunc(b.queues, func(q backlogQueue) bool { return q.backlogClass == c })
-	if q < 0 {
-		q = len(b.queues)
-		b.queues = append(b.queues, backlogQueue{c, btree.NewG(32, backlogItem.less)})
+	i := slices.IndexFunc(b.queues, func(q backlogQueue) bool { return q.backlogClass == class })
+	if i < 0 {
+		i = len(b.queues)
+		b.queues = append(b.queues, backlogQueue{class, btree.NewG(32, backlogItem.less)})
 	}
-	b.queues[q].items.ReplaceOrInsert(backlogItem{order, ref})
-	b.positions[ref] = backlogPosition{q, order}
-	b.counts[c.state]++
+	b.queues[i].items.ReplaceOrInsert(backlogItem{sortKey, ref})
+	b.positions[ref] = backlogPosition{i, sortKey}
+	b.counts[class.state]++
 }
 
+// remove removes a version from the backlog, if it is present.
 func (b *backlog) remove(ref fsm.VersionRef) {
-	p, ok := b.positions[ref]
+	pos, ok := b.positions[ref]
 	if !ok {
 		return
 	}
-	b.queues[p.queueIndex].items.Delete(backlogItem{p.sortKey, ref})
-	b.counts[b.queues[p.queueIndex].state]--
+	b.queues[pos.queueIndex].items.Delete(backlogItem{pos.sortKey, ref})
+	b.counts[b.queues[pos.queueIndex].state]--
 	if delete(b.positions, ref); len(b.positions) == 0 {
-		b.positions = make(map[fsm.VersionRef]backlogPosition) // a map keeps the memory of its largest size
+		// A map does not shrink, so replace it to release its memory.
+		b.positions = make(map[fsm.VersionRef]backlogPosition)
 	}
 }
 
-// hasInState reports whether a version is there with this rank.
-func (b *backlog) hasInState(ref fsm.VersionRef, r backlogState) bool {
-	p, ok := b.positions[ref]
-	return ok && b.queues[p.queueIndex].state == r
+// hasInState reports whether a version is in the backlog and has the given state.
+func (b *backlog) hasInState(ref fsm.VersionRef, state backlogState) bool {
+	pos, ok := b.positions[ref]
+	return ok && b.queues[pos.queueIndex].state == state
 }
 
-// firstMatching returns the version that comes first among the classes that wants accepts.
-func (b *backlog) firstMatching(wants func(backlogClass) bool) (first backlogItem, of backlogClass, ok bool) {
+// firstMatching returns the lowest item among the queues whose class satisfies match, and the class
+// of that item. It returns false if there is no such item.
+func (b *backlog) firstMatching(match func(backlogClass) bool) (first backlogItem, class backlogClass, found bool) {
 	for _, q := range b.queues {
-		if item, any := q.items.Min(); any && (!ok || item.less(first)) && wants(q.backlogClass) {
-			first, of, ok = item, q.backlogClass, true
+		if item, ok := q.items.Min(); ok && (!found || item.less(first)) && match(q.backlogClass) {
+			first, class, found = item, q.backlogClass, true
 		}
 	}
-	return first, of, ok
+	return first, class, found
 }
 
-// versionsUpTo yields the versions of a rank whose order is not above last. The backlog must not be changed meanwhile.
-func (b *backlog) versionsUpTo(r backlogState, last int64) iter.Seq[fsm.VersionRef] {
+// versionsUpTo returns an iterator over the versions in the given state whose sort key is at most
+// maxSortKey. The backlog must not be modified during the iteration.
+func (b *backlog) versionsUpTo(state backlogState, maxSortKey int64) iter.Seq[fsm.VersionRef] {
 	return func(yield func(fsm.VersionRef) bool) {
-		goesOn := true
+		more := true // false once yield has stopped the iteration
 		for _, q := range b.queues {
-			if q.state == r && goesOn {
+			if q.state == state && more {
 				q.items.Ascend(func(item backlogItem) bool {
-					if item.sortKey > last {
+					if item.sortKey > maxSortKey {
 						return false
 					}
-					goesOn = yield(item.ref)
-					return goesOn
+					more = yield(item.ref)
+					return more
 				})
 			}
 		}

@@ -12,25 +12,37 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
+// This file keeps the [backlog] up to date. The backlog lists the key versions that the [loader], a
+// background task, has yet to load into the device.
+//
+// A cluster can have too many versions to compare them all with the device after every change. The
+// replicated state and the [SlotTable], which tracks the device's contents, therefore each record
+// which versions have changed, and the loader normally compares only those.
+
 const (
-	// fullCompareInterval is how often all versions are compared with the device although only some have changed.
+	// fullCompareInterval is how often all versions are compared with the device in any case.
 	fullCompareInterval = 6 * time.Hour
-	// maxTouched bounds the versions of a touched.
+
+	// maxTouched is the number of versions that a touchedSet can list individually.
 	maxTouched = 1 << 16
-	// newKeyEvictionWindow is how long after its creation a key may have others evicted, so that as many
-	// devices hold it as its policy wants.
+
+	// newKeyEvictionWindow is how long after the creation of a version the loader may evict another
+	// key for it, so that the version reaches the number of copies that its policy requires.
 	newKeyEvictionWindow = 10 * time.Minute
 )
 
-// touchedSet are the versions that have entered or left the table of slots.
+// A touchedSet is a set of key versions that have changed and must be examined again. The zero
+// value is an empty set.
 type touchedSet struct {
 	refs map[fsm.VersionRef]bool
-	all  bool // any may have
+	all  bool // any version may have changed, whatever refs contains
 }
 
+// add adds a version to the set. A full set degrades to "all", which bounds its memory.
 func (t *touchedSet) add(ref fsm.VersionRef) {
 	switch {
 	case t.all:
+		// The version is already included.
 	case len(t.refs) >= maxTouched:
 		*t = touchedSet{all: true}
 	case t.refs == nil:
@@ -40,37 +52,39 @@ func (t *touchedSet) add(ref fsm.VersionRef) {
 	}
 }
 
-// touchLocked tells the reconciler that the presence of a version may have changed. With mu held.
+// touchLocked notifies the loader that a version may have entered or left the device. The caller
+// must hold s.mu.
 func (s *SlotTable) touchLocked(ref fsm.VersionRef) {
 	s.touched.add(ref)
 	wakeTask(s.device.reconciler.wakeLoader)
 }
 
-// drainTouched returns what was touched since the last call.
-func (s *SlotTable) drainTouched() (t touchedSet) {
+// drainTouched returns the versions that were touched since the previous call.
+func (s *SlotTable) drainTouched() (touched touchedSet) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	t, s.touched = s.touched, touchedSet{}
-	return t
+	touched, s.touched = s.touched, touchedSet{}
+	return touched
 }
 
-// keyPresence says how far a version is in the device.
+// A keyPresence describes whether a key version is in the device.
 type keyPresence uint8
 
 const (
-	presenceAbsent   keyPresence = iota
-	presenceUnproven             // found by its tag
-	presenceLoading              // it is being loaded or proven
-	presenceProven
+	presenceAbsent   keyPresence = iota // not in the device
+	presenceUnproven                    // found in the device, but not yet proven to work
+	presenceLoading                     // being loaded or proven
+	presenceProven                      // in the device and ready for use
 )
 
+// presenceOf returns the presence of a version according to the table. It does not query the device.
 func (s *SlotTable) presenceOf(ref fsm.VersionRef) keyPresence {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.loaded.get(ref) != nil {
 		return presenceProven
 	}
-	if _, found := s.unproven[ref]; found {
+	if _, ok := s.unproven[ref]; ok {
 		return presenceUnproven
 	}
 	if s.pendingLoads[ref] != nil {
@@ -79,67 +93,85 @@ func (s *SlotTable) presenceOf(ref fsm.VersionRef) keyPresence {
 	return presenceAbsent
 }
 
-// countProven counts the versions that are proven.
+// countProven returns the number of proven versions in the device.
 func (s *SlotTable) countProven() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.loaded.count()
 }
 
-// backlogBasis is what the backlog and this node's coverage depend on for all versions at once.
+// A backlogBasis holds the inputs that affect all versions at once. If any of them changes, the
+// backlog is rebuilt.
 type backlogBasis struct {
+	// memberAdded is the log index at which this node joined, and memberEmptied the one at which its
+	// device was last wiped or replaced. These and the cluster's incarnation determine whether the
+	// node's earlier reports of the keys in its device still count.
 	incarnation, memberAdded, memberEmptied uint64
-	defaultCopies                           int
-	kcv                                     dkek.KCV // of the device
-	eraseCount                              uint64   // of the device
+
+	defaultCopies int      // copies required for a key that does not specify a number
+	kcv           dkek.KCV // check value of the device's DKEK
+	eraseCount    uint64   // number of attempts to erase the device
 }
 
-func (l *loader) currentBasis(view *fsm.View) (b backlogBasis) {
-	b.kcv, b.eraseCount = l.device.kcv(), l.device.eraseCount.Load()
+// currentBasis returns the basis for view and the current condition of the device.
+func (l *loader) currentBasis(view *fsm.View) (basis backlogBasis) {
+	basis.kcv, basis.eraseCount = l.device.kcv(), l.device.eraseCount.Load()
 	if cluster, ok := view.Cluster(); ok {
-		b.incarnation, b.defaultCopies = cluster.Incarnation, cluster.Policy.CopiesOrDefault()
+		basis.incarnation, basis.defaultCopies = cluster.Incarnation, cluster.Policy.CopiesOrDefault()
 	}
 	if self, ok := view.Member(l.node.ID()); ok {
-		b.memberAdded, b.memberEmptied = self.Added, self.Emptied
+		basis.memberAdded, basis.memberEmptied = self.Added, self.Emptied
 	}
-	return b
+	return basis
 }
 
-// updateBacklog brings the backlog up to date with the changes of the state and of the slots, and returns that state.
-// It compares all versions only if it does not know which have changed.
+// updateBacklog applies the changes in the replicated state and in the slot table to the backlog.
+// It returns the view of the state that the backlog now reflects.
 func (l *loader) updateBacklog() *fsm.View {
 	slots := l.device.slots
+
+	// changed maps each changed version to whether it was newly created. If complete is false, other
+	// versions may have changed too. This call consumes the changes, so pass them on to the
+	// attestation store, which needs them as well.
 	changed, complete := l.membership.State.ChangedVersions()
 	l.device.attestations.touch(touchedSet{refs: changed, all: !complete})
 	touched := slots.drainTouched()
-	view := l.node.View()
-	made := 0
+	view := l.node.View() // read last, so that it includes all of these changes
+
+	created := 0
 	for _, isNew := range changed {
 		if isNew {
-			made++
+			created++
 		}
 	}
-	if made > 0 {
-		l.deferral.recordCreated(made, l.backlog.counts[backlogDeferred] > 0)
+	if created > 0 {
+		l.deferral.recordCreated(created, l.backlog.counts[backlogDeferred] > 0)
 	}
-	if now := l.currentBasis(view); !complete || touched.all || now != l.basis || time.Since(l.lastFullCompare) >= fullCompareInterval {
-		if now.eraseCount != l.basis.eraseCount { // what failed or did not fit before is tried again
+
+	if basis := l.currentBasis(view); !complete || touched.all || basis != l.basis ||
+		time.Since(l.lastFullCompare) >= fullCompareInterval {
+		if basis.eraseCount != l.basis.eraseCount {
+			// The device was erased, so keys that failed or did not fit deserve another attempt.
 			clear(l.failed)
 			clear(l.full)
 			l.publishRefused()
 		}
-		l.basis = now
+		l.basis = basis
 		l.rebuildBacklog(view, changed)
 		return view
 	}
+
+	// A changed version may identify an object in the device that so far belonged to no known key.
+	// Recognise such objects first, so that their keys are not loaded a second time.
 	if len(changed) > 0 {
 		slots.reclassifyTagged(view)
 		if len(matchVersionsAmong(lookupVersionSeq(view, maps.Keys(changed)), slots.untaggedObjects())) > 0 {
 			slots.reclassifyUntagged(view)
 		}
 	}
+
 	for ref := range touched.refs {
-		if _, both := changed[ref]; !both {
+		if _, alsoChanged := changed[ref]; !alsoChanged {
 			l.reconcileRef(view, ref, false)
 		}
 	}
@@ -149,7 +181,8 @@ func (l *loader) updateBacklog() *fsm.View {
 	return view
 }
 
-// lookupVersionSeq yields those of these versions that a state has.
+// lookupVersionSeq returns an iterator over the versions that refs identify. It skips those that do
+// not exist in view.
 func lookupVersionSeq(view *fsm.View, refs iter.Seq[fsm.VersionRef]) iter.Seq[*fsm.Version] {
 	return func(yield func(*fsm.Version) bool) {
 		for ref := range refs {
@@ -160,14 +193,19 @@ func lookupVersionSeq(view *fsm.View, refs iter.Seq[fsm.VersionRef]) iter.Seq[*f
 	}
 }
 
-// rebuildBacklog makes a new backlog. markStartedEmpty has the versions that were made just now.
+// rebuildBacklog replaces the backlog by comparing every version in view with the device. isNew is
+// true for the versions that were created since the last update.
 func (l *loader) rebuildBacklog(view *fsm.View, isNew map[fsm.VersionRef]bool) {
 	l.device.slots.reclassifyAll(view)
-	former := l.backlog
-	l.backlog, l.lastFullCompare, l.capabilities, l.wasFull = newBacklog(), time.Now(), l.device.token.Capabilities(), false
+
+	previous := l.backlog
+	l.backlog, l.lastFullCompare, l.capabilities, l.wasFull =
+		newBacklog(), time.Now(), l.device.token.Capabilities(), false
 	for v := range view.AllVersions(fsm.VersionRef{}) {
-		l.reconcileVersion(view, v, isNew[v.Ref()] || former.hasInState(v.Ref(), backlogDeferred))
+		l.reconcileVersion(view, v, isNew[v.Ref()] || previous.hasInState(v.Ref(), backlogDeferred))
 	}
+
+	// Discard the failures of versions that no longer exist.
 	for ref := range l.failed {
 		if _, ok := view.Version(ref.Key, ref.N); !ok {
 			l.clearFailure(ref)
@@ -175,21 +213,27 @@ func (l *loader) rebuildBacklog(view *fsm.View, isNew map[fsm.VersionRef]bool) {
 	}
 }
 
-// requeueUpTo compares the versions of a rank whose order is not above last.
-func (l *loader) requeueUpTo(view *fsm.View, r backlogState, last int64) {
-	for _, ref := range slices.Collect(l.backlog.versionsUpTo(r, last)) {
+// requeueUpTo reconciles the versions in the given state whose sort key is at most maxSortKey.
+func (l *loader) requeueUpTo(view *fsm.View, state backlogState, maxSortKey int64) {
+	// Collect the versions first, because reconcileRef modifies the backlog.
+	for _, ref := range slices.Collect(l.backlog.versionsUpTo(state, maxSortKey)) {
 		l.reconcileRef(view, ref, false)
 	}
 }
 
-// requeueWaiting compares the versions that have waited for the next run, or for the end of a pause.
+// requeueWaiting reconciles the versions that were waiting for the loader's next run, and the
+// failed versions whose retry delay has elapsed.
 func (l *loader) requeueWaiting(view *fsm.View) {
 	l.requeueUpTo(view, backlogCommitting, math.MaxInt64)
 	l.requeueUpTo(view, backlogAttempted, math.MaxInt64)
+
+	// In these two states, the sort key is the time of the failure, measured from l.startedAt.
 	l.requeueUpTo(view, backlogFailed, int64(time.Since(l.startedAt)-failedLoadRetryDelay))
 	l.requeueUpTo(view, backlogClash, int64(time.Since(l.startedAt)-failedLoadRetryDelay))
 }
 
+// reconcileRef looks up a version and reconciles it, or removes it from the backlog if it does not
+// exist. isNew reports whether the version was created since the last update.
 func (l *loader) reconcileRef(view *fsm.View, ref fsm.VersionRef, isNew bool) {
 	if v, ok := view.Version(ref.Key, ref.N); ok {
 		l.reconcileVersion(view, v, isNew || l.backlog.hasInState(ref, backlogDeferred))
@@ -198,72 +242,82 @@ func (l *loader) reconcileRef(view *fsm.View, ref fsm.VersionRef, isNew bool) {
 	}
 }
 
-// reconcileVersion compares one version with the device, and gives it its place in the backlog. late says that it
-// is among the keys that are being made.
-func (l *loader) reconcileVersion(view *fsm.View, v *fsm.Version, late bool) {
+// reconcileVersion compares one version with the device, and adds it to the backlog, moves it or
+// removes it. It also schedules the deletion of a destroyed version, and a correction of the
+// coverage, which is the cluster's record of the devices that hold the version.
+//
+// mayDefer reports whether the version is new or already deferred. Loading such a version can wait
+// until a burst of key creations is over.
+func (l *loader) reconcileVersion(view *fsm.View, v *fsm.Version, mayDefer bool) {
 	ref := v.Ref()
-	is := l.device.slots.presenceOf(ref)
+	presence := l.device.slots.presenceOf(ref)
 	switch {
-	case !v.State.Live() && (is == presenceProven || is == presenceUnproven):
+	case !v.State.Live() && (presence == presenceProven || presence == presenceUnproven):
 		l.device.slots.markDestroyed(ref)
 		wakeTask(l.wakeDeleter)
-	case v.State.Live() && (is == presenceProven || is == presenceAbsent): // otherwise the proof decides
-		l.coverage.recordIfDifferent(view, l.node.ID(), ref, is == presenceProven)
+	case v.State.Live() && (presence == presenceProven || presence == presenceAbsent):
+		// The coverage of an unproven or loading version is left as it is until the proof is done.
+		l.coverage.recordIfDifferent(view, l.node.ID(), ref, presence == presenceProven)
 	}
-	if !v.State.Live() || is == presenceProven {
+
+	if !v.State.Live() || presence == presenceProven {
 		l.backlog.remove(ref)
 		l.clearFailure(ref)
 		return
 	}
 	key, ok := view.KeyByID(v.Key)
-	if !ok || !l.capabilities.CanHold(key.Type, v.Material.BlobKind) || is != presenceUnproven && v.BlobUnder(l.basis.kcv) == nil {
+	if !ok || !l.capabilities.CanHold(key.Type, v.Material.BlobKind) ||
+		presence != presenceUnproven && v.BlobUnder(l.basis.kcv) == nil {
 		l.backlog.remove(ref)
 		return
 	}
-	c, order := backlogClass{backlogNormal, key.Type}, -v.Created // the newest first
-	switch f, failed := l.failed[ref]; {
+
+	class, sortKey := backlogClass{backlogNormal, key.Type}, -v.Created // newest first
+	switch failure, hasFailed := l.failed[ref]; {
 	case l.device.creations.isCommitting(v.Request):
-		c.state = backlogCommitting
-	case failed && time.Since(f.at) < failedLoadRetryDelay:
-		c.state, order = f.backlogState(), int64(f.at.Sub(l.startedAt))
+		class.state = backlogCommitting
+	case hasFailed && time.Since(failure.at) < failedLoadRetryDelay:
+		class.state, sortKey = failure.backlogState(), int64(failure.at.Sub(l.startedAt))
 	case l.backlog.hasInState(ref, backlogAttempted) && l.running:
-		c.state = backlogAttempted
+		class.state = backlogAttempted
 	case l.needsCopiesUrgently(view, key, v):
-		c.state = backlogNeedsCopies
-	case is == presenceUnproven:
-		c.state = backlogUnproven
-	case late && v.Material.Maker != l.node.ID() && !l.mayBlockRekey(view):
-		c.state = backlogDeferred
+		class.state = backlogNeedsCopies
+	case presence == presenceUnproven:
+		class.state = backlogUnproven
+	case mayDefer && v.Material.Maker != l.node.ID() && !l.mayBlockRekey(view):
+		class.state = backlogDeferred
 	}
-	l.backlog.put(ref, c, order)
+	l.backlog.put(ref, class, sortKey)
 }
 
-// mayBlockRekey reports whether a rekey may wait until this device has loaded all keys. If new keys were then left for
-// later, it would wait for as long as keys are made.
+// mayBlockRekey reports whether a rekey may be waiting for this device to load all keys. New keys
+// must not be deferred then, or the rekey would stall for as long as keys are being created.
 func (l *loader) mayBlockRekey(view *fsm.View) bool {
-	_, replacing := view.FormerSharing()
-	return replacing && l.device.IsHardware()
+	_, rekeying := view.FormerSharing()
+	return rekeying && l.device.IsHardware()
 }
 
-// needsCopiesUrgently reports whether a new key may not be acknowledged yet because too few devices hold it.
-// Only for such a key does a full device evict another one, and only once. Apart from that, use
-// decides which keys the device holds.
+// needsCopiesUrgently reports whether v is a new version whose creator may still be waiting for
+// more devices to hold it. The loader evicts other keys only for such a version, and only once.
+// Otherwise, the key operations that clients request determine which keys a full device holds.
 func (l *loader) needsCopiesUrgently(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
-	copies := RequiredCopies(view, key)
-	if copies < 2 || view.Time()-v.Created > newKeyEvictionWindow.Milliseconds() || len(view.Coverage(v.Key, v.N)) >= copies {
+	required := RequiredCopies(view, key)
+	if required < 2 || view.Time()-v.Created > newKeyEvictionWindow.Milliseconds() ||
+		len(view.Coverage(v.Key, v.N)) >= required {
 		return false
 	}
 	return !l.roomMadeFor[v.Ref()]
 }
 
-// CountLiveVersions counts the live versions, and those of them that a device with this DKEK cannot load.
-func CountLiveVersions(view *fsm.View, c hsm.Capabilities, kcv dkek.KCV) (all, unable int) {
+// CountLiveVersions returns the number of versions that are not destroyed, and how many of them
+// cannot be loaded by a device with the given capabilities and DKEK check value.
+func CountLiveVersions(view *fsm.View, capabilities hsm.Capabilities, kcv dkek.KCV) (total, unloadable int) {
 	for class, count := range view.Census() {
 		if class.State.Live() {
-			if all += count; !c.CanHold(class.Type, class.BlobKind) || !class.Under(kcv) {
-				unable += count
+			if total += count; !capabilities.CanHold(class.Type, class.BlobKind) || !class.Under(kcv) {
+				unloadable += count
 			}
 		}
 	}
-	return all, unable
+	return total, unloadable
 }

@@ -15,48 +15,62 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// coverageBatchDelay is how long a change of the device's keys waits, so that more changes go into the
-// same command. It waits up to maxCoverageBatchDelay while only keys are loaded that nobody waits for.
+// The coverage of a key version is the replicated record of which nodes have it in their devices.
+// Each node maintains its own part of that record by proposing [fsm.Cover] commands. Every command
+// costs a Raft commit, so the node collects changes and proposes them in batches.
+
+// coverageBatchDelay is how long the node waits for further changes before it proposes a batch.
+// While the device is only loading deferred keys, for which nobody is waiting, the node extends the
+// wait up to maxCoverageBatchDelay.
 const coverageBatchDelay, maxCoverageBatchDelay = 20 * time.Millisecond, 200 * time.Millisecond
 
-// coverageChanges are the changes of the device's keys that are not in the state yet.
+// coverageChanges collects the changes to this node's coverage that have yet to be proposed. It is
+// safe for concurrent use.
 type coverageChanges struct {
-	mu                sync.Mutex
-	pending           map[fsm.VersionRef]bool // true: the device holds it now
-	wakeCh            chan struct{}
-	onlyDeferredLoads atomic.Bool // the loader runs, and has loaded only versions of backlogDeferred
+	mu      sync.Mutex              // guards pending
+	pending map[fsm.VersionRef]bool // whether the device now holds the version
+	wakeCh  chan struct{}           // wakes coverageLoop
+
+	// onlyDeferredLoads is true while the [loader] is running and has so far, in this run, loaded
+	// only versions in the state backlogDeferred.
+	onlyDeferredLoads atomic.Bool
 }
 
 func newCoverageChanges() *coverageChanges {
 	return &coverageChanges{pending: make(map[fsm.VersionRef]bool), wakeCh: make(chan struct{}, 1)}
 }
 
-func (h *coverageChanges) record(ref fsm.VersionRef, held bool) {
-	h.mu.Lock()
-	h.pending[ref] = held
-	h.mu.Unlock()
+// record queues a report of whether the device holds a version. It replaces any pending report for
+// the same version.
+func (c *coverageChanges) record(ref fsm.VersionRef, held bool) {
+	c.mu.Lock()
+	c.pending[ref] = held
+	c.mu.Unlock()
 	select {
-	case h.wakeCh <- struct{}{}:
+	case c.wakeCh <- struct{}{}:
 	default:
 	}
 }
 
-// recordIfDifferent notes a version if the state and the device disagree about it.
-func (h *coverageChanges) recordIfDifferent(view *fsm.View, self dkek.NodeID, ref fsm.VersionRef, held bool) {
+// recordIfDifferent is like record, but does nothing if view already agrees with held for the node
+// self.
+func (c *coverageChanges) recordIfDifferent(view *fsm.View, self dkek.NodeID, ref fsm.VersionRef, held bool) {
 	if slices.Contains(view.Coverage(ref.Key, ref.N), self) != held {
-		h.record(ref, held)
+		c.record(ref, held)
 	}
 }
 
-// popBatch takes changes that the state does not show yet, at most this many.
-func (h *coverageChanges) popBatch(view *fsm.View, self dkek.NodeID, most int) (add, drop []fsm.VersionRef) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for ref, held := range h.pending {
-		if len(add)+len(drop) == most {
+// popBatch removes up to limit pending changes, and returns them as the versions to add to and to
+// drop from the coverage of the node self. It discards changes that view already reflects, and
+// those of unknown or destroyed versions.
+func (c *coverageChanges) popBatch(view *fsm.View, self dkek.NodeID, limit int) (add, drop []fsm.VersionRef) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for ref, held := range c.pending {
+		if len(add)+len(drop) == limit {
 			break
 		}
-		delete(h.pending, ref)
+		delete(c.pending, ref)
 		version, ok := view.Version(ref.Key, ref.N)
 		if !ok || !version.State.Live() || slices.Contains(view.Coverage(ref.Key, ref.N), self) == held {
 			continue
@@ -70,11 +84,14 @@ func (h *coverageChanges) popBatch(view *fsm.View, self dkek.NodeID, most int) (
 	return add, drop
 }
 
-// RecordHeld and gone note that the device holds a version, proven, or does not hold it any more.
-func (r *Reconciler) RecordHeld(ref fsm.VersionRef)    { r.coverage.record(ref, true) }
+// RecordHeld queues a report to the cluster that the device holds a version and has proven it.
+func (r *Reconciler) RecordHeld(ref fsm.VersionRef) { r.coverage.record(ref, true) }
+
+// recordNotHeld queues a report to the cluster that the device no longer holds a version.
 func (r *Reconciler) recordNotHeld(ref fsm.VersionRef) { r.coverage.record(ref, false) }
 
-// coverageLoop tells the cluster which keys the device holds.
+// coverageLoop proposes the queued changes in batches, and retries failed proposals. It runs until
+// the node stops.
 func (r *Reconciler) coverageLoop(ctx context.Context) {
 	for {
 		select {
@@ -82,6 +99,8 @@ func (r *Reconciler) coverageLoop(ctx context.Context) {
 			return
 		case <-r.coverage.wakeCh:
 		}
+
+		// Sleep in short steps, so that the long wait ends as soon as a more urgent key is loaded.
 		for range maxCoverageBatchDelay / coverageBatchDelay {
 			if !wait.Sleep(ctx, coverageBatchDelay) {
 				return
@@ -90,6 +109,7 @@ func (r *Reconciler) coverageLoop(ctx context.Context) {
 				break
 			}
 		}
+
 		for {
 			add, drop := r.coverage.popBatch(r.node.View(), r.node.ID(), fsm.MaxBatchItems)
 			if len(add)+len(drop) == 0 {
@@ -99,16 +119,21 @@ func (r *Reconciler) coverageLoop(ctx context.Context) {
 				if ctx.Err() != nil || !wait.Sleep(ctx, time.Second) || r.node.Err() != nil {
 					return
 				}
-				r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds", "reason", err)
+				r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds",
+					"reason", err)
 				r.requeueCoverage(add, drop)
 			}
 			if len(add)+len(drop) < fsm.MaxBatchItems && r.coverage.onlyDeferredLoads.Load() {
-				break // what was noted meanwhile has woken the outer loop
+				// Let another batch accumulate. Any change recorded in the meantime has signalled
+				// wakeCh, so none is missed.
+				break
 			}
 		}
 	}
 }
 
+// proposeCoverage proposes one batch of changes. The command refers to the device by its serial
+// number, so proposeCoverage first reports the device if the cluster does not know it yet.
 func (r *Reconciler) proposeCoverage(ctx context.Context, add, drop []fsm.VersionRef) error {
 	d := r.device
 	if !d.IsReported() {
@@ -125,30 +150,36 @@ func (r *Reconciler) proposeCoverage(ctx context.Context, add, drop []fsm.Versio
 	return err
 }
 
-// requeueCoverage notes versions again that could not be reported, as the device holds them by then. The others
-// are noted after their proof.
+// requeueCoverage queues the versions of a failed proposal again. The device may have changed since
+// then, so it looks up their current presence. It skips versions that are unproven or being loaded,
+// because those are queued when their proof is done.
 func (r *Reconciler) requeueCoverage(refs ...[]fsm.VersionRef) {
 	for _, ref := range slices.Concat(refs...) {
-		if is := r.device.slots.presenceOf(ref); is == presenceProven || is == presenceAbsent {
-			r.coverage.record(ref, is == presenceProven)
+		if presence := r.device.slots.presenceOf(ref); presence == presenceProven || presence == presenceAbsent {
+			r.coverage.record(ref, presence == presenceProven)
 		}
 	}
 }
 
-// resetCoverageIfBlank tells the cluster that a device without a DKEK holds no key, if the state says
-// otherwise.
+// resetCoverageIfBlank clears this node's coverage if its device has no DKEK, for example after a
+// wipe, but the replicated state still lists keys for it. A failure is only logged, because the
+// loader calls it again on its next run.
 func (r *Reconciler) resetCoverageIfBlank(ctx context.Context) {
 	d := r.device
-	h := d.health.Load()
-	if h == nil || !errors.Is(h.Err, ErrDeviceBlank) || h.Info.State == hsm.Ready || !d.IsReported() {
+	health := d.health.Load()
+	// A device is marked with ErrDeviceBlank just before it is erased. As long as its last known
+	// state is Ready, the erasure may have failed and left the keys in place.
+	if health == nil || !errors.Is(health.Err, ErrDeviceBlank) || health.Info.State == hsm.Ready || !d.IsReported() {
 		return
 	}
 	if r.node.View().VersionsPerNode()[r.node.ID()] == 0 {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	if _, err := r.node.ProposeAsSelf(ctx, &fsm.CoverReset{Node: r.node.ID(), Serial: h.Info.Serial}); err != nil && ctx.Err() == nil {
+	if _, err := r.node.ProposeAsSelf(ctx, &fsm.CoverReset{Node: r.node.ID(), Serial: health.Info.Serial}); err != nil &&
+		ctx.Err() == nil {
 		r.node.Logger().Info("upkeep: the cluster could not be told yet that the device is blank", "reason", err)
 	}
 }

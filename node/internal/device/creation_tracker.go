@@ -8,24 +8,41 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// CreationTracker are the keys that this process makes in the device: their objects are no orphans.
+// A CreationTracker records the requests for which this process is creating a key in the device, or
+// has tried to. It is safe for concurrent use.
+//
+// A key is generated or imported in the device first, and committed to the replicated state
+// afterwards. In between, its object looks like an orphan: an object that a failed creation has left
+// behind. The tracker keeps the [Reconciler] from cleaning up such an object. It also serialises
+// the attempts of a client that retries with the same request ID.
+//
+// An attempt calls Begin, then RecordAttempt before it creates the object, SetCommitting around the
+// proposal, MarkResolved if the request is committed, and finally End.
 type CreationTracker struct {
-	mu         sync.Mutex
-	active     map[fsm.RequestID]*inFlightCreation
-	unresolved map[fsm.RequestID]bool // begun by this process, and not committed as far as it knows; true: by an import
+	mu sync.Mutex // guards the maps and their values
+
+	// active holds the attempts that are between Begin and End.
+	active map[fsm.RequestID]*inFlightCreation
+
+	// unresolved holds the requests that were passed to RecordAttempt, but not yet to MarkResolved.
+	// The value is true if any of the request's attempts was an import.
+	unresolved map[fsm.RequestID]bool
 }
 
 func newCreationTracker() *CreationTracker {
-	return &CreationTracker{active: make(map[fsm.RequestID]*inFlightCreation), unresolved: make(map[fsm.RequestID]bool)}
+	return &CreationTracker{
+		active:     make(map[fsm.RequestID]*inFlightCreation),
+		unresolved: make(map[fsm.RequestID]bool),
+	}
 }
 
-// inFlightCreation is the creation of a key, while it is under way.
+// An inFlightCreation is a running attempt to create a key.
 type inFlightCreation struct {
-	done       chan struct{} // closed when it has ended
-	committing bool          // the state may have the key before the slot table does
+	done       chan struct{} // closed by End
+	committing bool          // see SetCommitting
 }
 
-// isInFlight tells whether this process is making a key for the request.
+// isInFlight reports whether an attempt for the request is running.
 func (c *CreationTracker) isInFlight(request fsm.RequestID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -33,18 +50,19 @@ func (c *CreationTracker) isInFlight(request fsm.RequestID) bool {
 	return ok
 }
 
-// WasAttempted reports whether this process has tried to make a key for the request, and does not know yet
-// that it was committed.
+// WasAttempted reports whether an attempt for the request is running, or an earlier attempt by this
+// process ended without seeing the request committed.
 func (c *CreationTracker) WasAttempted(request fsm.RequestID) bool {
 	return c.isInFlight(request) || c.hasUnresolvedAttempt(request)
 }
 
-// Begin begins a creation. If the same request is under way already, because its caller hung up
-// and asked again, Begin waits until that creation has ended.
+// Begin starts an attempt for the request. If another attempt is still running, for example because
+// the client disconnected and retried, Begin waits until that attempt ends or ctx is done. If Begin
+// returns nil, the caller must call [CreationTracker.End].
 func (c *CreationTracker) Begin(ctx context.Context, request fsm.RequestID) error {
 	for {
 		c.mu.Lock()
-		first, busy := c.active[request]
+		running, busy := c.active[request]
 		if !busy {
 			c.active[request] = &inFlightCreation{done: make(chan struct{})}
 		}
@@ -52,47 +70,59 @@ func (c *CreationTracker) Begin(ctx context.Context, request fsm.RequestID) erro
 		if !busy {
 			return nil
 		}
+
 		select {
-		case <-first.done:
+		case <-running.done:
 		case <-ctx.Done():
 			return fmt.Errorf("the same request is still under way: %w", context.Cause(ctx))
 		}
 	}
 }
 
-// SetCommitting says whether a creation's object is about to become the residence of its key. If it is,
-// the reconciler does not load the key from its blob as well.
-func (c *CreationTracker) SetCommitting(request fsm.RequestID, arriving bool) {
+// SetCommitting records whether the running attempt is committing its key. During that time, the key
+// can appear in the replicated state before its object is registered in the [SlotTable]. The flag
+// keeps the reconciler from loading a second copy of the key into the device.
+//
+// SetCommitting must be called between Begin and End.
+func (c *CreationTracker) SetCommitting(request fsm.RequestID, committing bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.active[request].committing = arriving
+	c.active[request].committing = committing
 }
 
+// isCommitting reports whether a running attempt for the request is committing its key.
 func (c *CreationTracker) isCommitting(request fsm.RequestID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	f := c.active[request]
-	return f != nil && f.committing
+	creation := c.active[request]
+	return creation != nil && creation.committing
 }
 
-// RecordAttempt and Settled record which objects without a committed key this process itself made. Begun
-// reports whether the object of an earlier try may become the key: this process has made a new key
-// for it, and not imported one.
-func (c *CreationTracker) RecordAttempt(request fsm.RequestID, imports bool) (continues bool) {
+// RecordAttempt records that this process is about to create an object for the request, either by
+// importing a key or by generating one.
+//
+// It reports whether the attempt may reuse an object that an earlier attempt left in the device.
+// That requires an earlier attempt by this process, and that none of the attempts is an import.
+// Otherwise an import could end up with a different key than the one supplied, or a key from outside
+// could pass for a newly generated one.
+func (c *CreationTracker) RecordAttempt(request fsm.RequestID, isImport bool) (mayReuse bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	imported, again := c.unresolved[request]
-	c.unresolved[request] = imported || imports
-	return again && !imported && !imports
+	wasImport, isRetry := c.unresolved[request]
+	c.unresolved[request] = wasImport || isImport
+	return isRetry && !wasImport && !isImport
 }
 
-// MarkResolved forgets a request that Begun has noted.
+// MarkResolved discards the record that RecordAttempt made. It is called once the request is known to
+// be committed.
 func (c *CreationTracker) MarkResolved(request fsm.RequestID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.unresolved, request)
 }
 
+// hasUnresolvedAttempt reports whether the request was passed to RecordAttempt, but not yet to
+// MarkResolved.
 func (c *CreationTracker) hasUnresolvedAttempt(request fsm.RequestID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -100,7 +130,7 @@ func (c *CreationTracker) hasUnresolvedAttempt(request fsm.RequestID) bool {
 	return ok
 }
 
-// End says that the running attempt at a request has ended, and wakes those that wait for it.
+// End ends the running attempt for the request, and wakes any calls to Begin that are waiting for it.
 func (c *CreationTracker) End(request fsm.RequestID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -11,71 +11,101 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// proposeDueDestroys commits the Destroy of versions whose waiting time is over. Only the leader does
-// this.
+// A key version is destroyed in three steps:
+//
+//  1. A request to delete the version makes it pending for a waiting period, during which the
+//     deletion can be cancelled.
+//  2. When the period is over, the leader proposes an [fsm.Destroy]. That removes the wrapped key
+//     from the replicated state, and leaves a tombstone that lists the members with a device.
+//  3. Each of those members deletes the version from its device, and proposes an
+//     [fsm.DestroyConfirm].
+//
+// This file implements the last two steps as background tasks of the [Reconciler]. A task returns
+// how soon it needs to run again, or 0 for the default interval.
+
+// proposeDueDestroys proposes a Destroy of the versions whose waiting period is over. It does nothing
+// unless this node is the leader. On success, it returns the time until the next version is due.
 func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, error) {
 	if !r.membership.Log.IsLeader() {
 		return 0, nil
 	}
+
 	now := r.node.Now().UnixMilli()
 	var due []fsm.VersionRef
-	next := time.Duration(0)
+	untilNext := time.Duration(0)
 	view := r.node.View()
-	for v := range view.PendingVersions() {
+	for v := range view.PendingVersions() { // earliest deadline first
 		if key, ok := view.KeyByID(v.Key); ok && r.rules.IsRuleMissing(view, key.Name) {
-			continue // the log did not know the rule when it accepted this deletion
+			// This node has pinned an approval rule for the key that the state is missing, so the
+			// deletion may have been accepted without the approvals that the rule requires.
+			continue
 		}
 		if v.DeleteAfter > now {
-			next = time.Duration(v.DeleteAfter-now) * time.Millisecond
+			untilNext = time.Duration(v.DeleteAfter-now) * time.Millisecond
 			break
 		}
 		due = append(due, v.Ref())
 	}
+
 	for batch := range slices.Chunk(due, fsm.MaxBatchItems/2) {
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		_, err := r.node.LatestView(proposing) // which fails if the host was put back
+		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		// This read fails if the host program was restored from a backup. The restored state could
+		// contain deletions that were cancelled after the backup.
+		_, err := r.node.LatestView(proposeCtx)
 		if err == nil {
-			_, err = r.node.ProposeAsSelf(proposing, &fsm.Destroy{Items: batch})
+			_, err = r.node.ProposeAsSelf(proposeCtx, &fsm.Destroy{Items: batch})
 		}
 		cancel()
 		if err != nil {
-			return time.Second, err // taken back meanwhile, or no quorum
+			// Typically, a deletion was cancelled in the meantime or there is no quorum.
+			return time.Second, err
 		}
 	}
-	return next, nil
+	return untilNext, nil
 }
 
-// deleteDestroyed deletes the destroyed versions that this device still has to confirm, and
-// confirms those that a later enumeration does not show. It also deletes destroyed versions that
-// are in the device although it has confirmed them: a node that starts goes through earlier
-// states again, in which they are live, and may load them.
+// deleteDestroyed deletes destroyed versions from the device. It then confirms each version whose
+// tombstone is waiting for this node, provided that the device no longer lists it.
+//
+// A version can be in the device even though the node has already confirmed its deletion. When a
+// node replays its log at startup, it passes through states in which the version is still live, and
+// may load it. deleteDestroyed deletes such versions too.
 func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error) {
 	d, view := r.device, r.node.View()
-	named := make(map[fsm.RequestID]bool)
-	refs := make(map[fsm.RequestID]fsm.VersionRef)
-	index := uint64(0)
-	for stone := range view.TombstonesAwaiting(r.node.ID()) {
-		if version, ok := view.Version(stone.Key, stone.N); ok {
-			named[version.Request], refs[version.Request] = true, version.Ref()
-			index = max(index, stone.Index)
+
+	// Objects in the device are identified by the ID of the request that created their version.
+	toDelete := make(map[fsm.RequestID]bool)
+	toConfirm := make(map[fsm.RequestID]fsm.VersionRef)
+	destroyIndex := uint64(0) // a log index at or after the Destroy of every version in toDelete
+	for tombstone := range view.TombstonesAwaiting(r.node.ID()) {
+		if version, ok := view.Version(tombstone.Key, tombstone.N); ok {
+			toDelete[version.Request], toConfirm[version.Request] = true, version.Ref()
+			destroyIndex = max(destroyIndex, tombstone.Index)
 		}
 	}
 	for _, version := range d.slots.collectDestroyed(view) {
-		named[version.Request] = true
-		index = view.Index() // which is past its Destroy
+		toDelete[version.Request] = true
+		destroyIndex = view.Index()
 	}
-	if len(named) == 0 {
+	if len(toDelete) == 0 {
 		return 0, nil
 	}
-	if h := d.health.Load(); d.CheckUsable() != nil && (h == nil || h.Info.State != hsm.Blank) {
-		return 0, nil // the device can neither delete nor list
+
+	// An unusable device can neither delete nor list objects. A blank one is the exception: it is
+	// known to hold nothing, so the deletions can be confirmed.
+	if health := d.health.Load(); d.CheckUsable() != nil && (health == nil || health.Info.State != hsm.Blank) {
+		return 0, nil
 	}
 	if err := r.checkMayDelete(ctx); err != nil {
 		return 0, err
 	}
-	if err := r.membership.Log.SyncAppliedIndex(index); err != nil {
+	// Persist that the Destroy was applied, so that the node cannot delete a key and then restart
+	// from a log without the Destroy.
+	if err := r.membership.Log.SyncAppliedIndex(destroyIndex); err != nil {
 		return 0, err
 	}
+	// Some cards overwrite the tag that holds the request ID. Such objects must be identified first,
+	// or a deletion would be confirmed while the key is still in the device.
 	if d.CheckUsable() == nil {
 		if err := d.slots.ScanIfNeeded(ctx); err != nil {
 			return time.Second, err
@@ -84,58 +114,64 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 			return time.Second, nil
 		}
 	}
-	left, err := d.deleteByRequests(ctx, named)
-	if left == nil {
-		return time.Second, err
+
+	remaining, err := d.deleteByRequests(ctx, toDelete)
+	if remaining == nil {
+		return time.Second, err // it is unknown what the device still holds
 	}
-	var confirmed []fsm.VersionRef
-	for request, ref := range refs {
-		if !left[request] {
-			confirmed = append(confirmed, ref)
+	var deleted []fsm.VersionRef
+	for request, ref := range toConfirm {
+		if !remaining[request] {
+			deleted = append(deleted, ref)
 		}
 	}
-	errs := []error{err, r.proposeDestroyConfirm(ctx, confirmed)}
-	if len(left) > 0 {
-		return 100 * time.Millisecond, errors.Join(errs...) // still in use
+	errs := []error{err, r.proposeDestroyConfirm(ctx, deleted)}
+	if len(remaining) > 0 {
+		// Usually a key operation was still using the key, so retry soon.
+		return 100 * time.Millisecond, errors.Join(errs...)
 	}
 	return 0, errors.Join(errs...)
 }
 
-// markDestroyed notes that the device holds a version that is destroyed.
+// markDestroyed records that the device holds a destroyed version, for collectDestroyed to return.
 func (s *SlotTable) markDestroyed(ref fsm.VersionRef) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.destroyed[ref] = true
 }
 
-// collectDestroyed returns the destroyed versions of which the device holds an object: those that were given to doom, and spares.
+// collectDestroyed returns the destroyed versions that are known to be in the device: those passed to
+// markDestroyed, and those of which the device has a spare (a second copy). A version may be listed
+// more than once. It also discards the marks of versions that have left the device.
 func (s *SlotTable) collectDestroyed(view *fsm.View) (versions []*fsm.Version) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	add := func(ref fsm.VersionRef) {
+	addIfDestroyed := func(ref fsm.VersionRef) {
 		if version, ok := view.Version(ref.Key, ref.N); ok && !version.State.Live() {
 			versions = append(versions, version)
 		}
 	}
 	for ref := range s.destroyed {
-		if _, found := s.unproven[ref]; found || s.loaded.get(ref) != nil {
-			add(ref)
+		if _, isUnproven := s.unproven[ref]; isUnproven || s.loaded.get(ref) != nil {
+			addIfDestroyed(ref)
 		} else {
 			delete(s.destroyed, ref)
 		}
 	}
-	for _, c := range s.otherSlots {
-		if c.state == slotSpare {
-			add(c.ref)
+	for _, content := range s.otherSlots {
+		if content.state == slotSpare {
+			addIfDestroyed(content.ref)
 		}
 	}
 	return versions
 }
 
+// proposeDestroyConfirm confirms to the cluster that the device does not hold the given versions.
 func (r *Reconciler) proposeDestroyConfirm(ctx context.Context, refs []fsm.VersionRef) error {
 	for batch := range slices.Chunk(refs, fsm.MaxBatchItems) {
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		_, err := r.node.ProposeAsSelf(proposing, &fsm.DestroyConfirm{Node: r.node.ID(), Serial: r.device.Serial(), Items: batch})
+		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.ProposeAsSelf(proposeCtx,
+			&fsm.DestroyConfirm{Node: r.node.ID(), Serial: r.device.Serial(), Items: batch})
 		cancel()
 		if err != nil {
 			return err

@@ -8,56 +8,68 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// A rival is an object that lost against another one of the same request. This happens if a node
-// dies while it makes a key: its caller asks the next node, with the same request ID, and only
-// one of the two objects becomes the key. A request never makes a second key. So the row that
-// names the winner is as good as an Abort of the rival, and the state refuses an Abort of a
-// request that has a key.
+// If a node fails while it is creating a key, the client retries on another node with the same
+// request ID. Both devices may then hold an object that is tagged with that ID, but only one of the
+// objects becomes the key. The other is called a duplicate.
+//
+// The object of a failed creation is normally deleted after its request has been aborted, but the
+// replicated state refuses to abort a request that has created a key. A duplicate needs no Abort:
+// a request creates at most one key, so the committed version shows that the duplicate will never
+// become one.
 
-// classifyDuplicateLocked classifies an object that is not the key of its request. A rival must meet the same
-// conditions as an orphan that may be aborted. With mu held.
-func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, c SlotContent) SlotContent {
-	if c.Tag == (ObjectTag{}) {
-		c.state, c.reason = slotQuarantined, reasonForeign
-		return c
+// classifyDuplicateLocked classifies an object that is known not to be the key that it was taken for,
+// and returns the updated content of its slot. The caller must hold s.mu.
+//
+// The object counts as a duplicate, which may be deleted, only if this node can have created it in
+// the cluster's current incarnation. Otherwise it is quarantined.
+func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, content SlotContent) SlotContent {
+	if content.Tag == (ObjectTag{}) {
+		content.state, content.reason = slotQuarantined, reasonForeign
+		return content
 	}
-	if c = s.classifyOrphanLocked(view, c); c.state == slotOrphan {
-		c.state = slotDuplicate
+	// The conditions are the same as for an orphan, an object whose request has no key at all.
+	if content = s.classifyOrphanLocked(view, content); content.state == slotOrphan {
+		content.state = slotDuplicate
 	}
-	return c
+	return content
 }
 
-// releaseAsDuplicate ends an operation whose slot holds a rival: an object that failed the proof for this
-// version, which is the key of its request.
+// releaseAsDuplicate releases a slot that the caller has claimed, after a proof has shown that the
+// object in it is not the key of version. The object becomes a duplicate or is quarantined.
 func (s *SlotTable) releaseAsDuplicate(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {
 	view := s.device.node.View()
 	s.mu.Lock()
 	if s.checkClaimLocked(slot) {
-		s.setLocked(slot, s.classifyDuplicateLocked(view,
-			SlotContent{state: slotQuarantined, Tag: tag, ref: version.Ref(), Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}}}))
+		s.setLocked(slot, s.classifyDuplicateLocked(view, SlotContent{
+			state:  slotQuarantined,
+			Tag:    tag,
+			ref:    version.Ref(),
+			Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}},
+		}))
 	}
 	s.mu.Unlock()
 	s.device.reconciler.WakeUp()
 }
 
-// claimDuplicate takes the slot of a rival, if it still holds that rival.
-func (s *SlotTable) claimDuplicate(o taggedSlot) bool {
+// claimDuplicate acquires exclusive ownership of a duplicate's slot. It returns false if the slot no
+// longer holds that duplicate.
+func (s *SlotTable) claimDuplicate(dup taggedSlot) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := s.otherSlots[o.slot]
-	if c == nil || c.state != slotDuplicate || c.Tag != o.tag {
+	content := s.otherSlots[dup.slot]
+	if content == nil || content.state != slotDuplicate || content.Tag != dup.tag {
 		return false
 	}
-	s.setLocked(o.slot, SlotContent{state: slotClaimed, Tag: o.tag})
+	s.setLocked(dup.slot, SlotContent{state: slotClaimed, Tag: dup.tag})
 	return true
 }
 
-// deleteDuplicates deletes rivals. The newest state must have named the winner. In addition, a
-// proof must show that the rival is not the winner, or the winner must be destroyed.
+// deleteDuplicates checks the duplicates in the device against the latest state, and deletes them. It
+// skips those whose request this process is still working on.
 func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 	slots := r.device.slots
-	rivals := slots.slotsInState(slotDuplicate)
-	if len(rivals) == 0 {
+	duplicates := slots.slotsInState(slotDuplicate)
+	if len(duplicates) == 0 {
 		return nil
 	}
 	if err := r.checkMayDelete(ctx); err != nil {
@@ -67,53 +79,67 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var errs []error
-	for _, o := range rivals {
-		if !r.device.creations.isInFlight(o.tag.request) && slots.claimDuplicate(o) {
-			errs = append(errs, r.deleteDuplicate(ctx, view, o))
+	for _, dup := range duplicates {
+		if !r.device.creations.isInFlight(dup.tag.request) && slots.claimDuplicate(dup) {
+			errs = append(errs, r.deleteDuplicate(ctx, view, dup))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// deleteDuplicate deletes one rival. The caller has taken its slot.
-func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, o taggedSlot) error {
+// deleteDuplicate deletes one duplicate, provided that the version of its request is destroyed or a
+// proof in the device shows that the object is a different key. The caller must have claimed the
+// slot, and deleteDuplicate releases it.
+//
+// If in doubt, it releases the slot as unknown, so that the next scan of the device classifies the
+// object again.
+func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup taggedSlot) error {
 	d := r.device
-	version, ok := view.VersionByRequest(o.tag.request)
+	version, ok := view.VersionByRequest(dup.tag.request)
 	var key *fsm.Key
 	if ok {
 		key, ok = view.KeyByID(version.Key)
 	}
 	if !ok {
-		d.slots.releaseUnknown(o.slot) // the next enumeration says what it is
+		d.slots.releaseUnknown(dup.slot)
 		return nil
 	}
-	if r.isNewerThanLog(o.tag) {
-		d.slots.releaseQuarantined(o.slot, o.tag, reasonNewerThanLog)
+	if r.isNewerThanLog(dup.tag) {
+		// The log was restored from an old copy, and the object may have been a key in the lost part.
+		d.slots.releaseQuarantined(dup.slot, dup.tag, reasonNewerThanLog)
 		return nil
 	}
-	if !version.State.Live() { // a request's objects are all deleted with its key
+
+	if !version.State.Live() {
+		// All objects of a destroyed version's request are deleted, so no proof is needed. Persist
+		// that the Destroy was applied, so that the node cannot restart from a log without it.
 		if err := r.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
-			d.slots.releaseUnknown(o.slot)
+			d.slots.releaseUnknown(dup.slot)
 			return err
 		}
-		r.node.Logger().Info("upkeep: deleting an object of a key that was destroyed", "slot", o.slot, "key", key.Name, "version", version.N)
-		d.slots.DeleteAndRelease(ctx, o.slot)
+		r.node.Logger().Info("upkeep: deleting an object of a key that was destroyed",
+			"slot", dup.slot, "key", key.Name, "version", version.N)
+		d.slots.DeleteAndRelease(ctx, dup.slot)
 		return nil
 	}
+
 	public, err := VersionPublicKey(version)
 	if err == nil {
-		err = d.ProveKey(ctx, o.slot, key, version, public)
+		err = d.ProveKey(ctx, dup.slot, key, version, public)
 	}
 	switch {
 	case errors.Is(err, ErrWrongKey):
-		d.slots.DeleteAndRelease(ctx, o.slot)
-		r.node.Logger().Info("upkeep: deleted an object, because another one became the key of its request", "slot", o.slot, "request", o.tag.request)
+		d.slots.DeleteAndRelease(ctx, dup.slot)
+		r.node.Logger().Info("upkeep: deleted an object, because another one became the key of its request",
+			"slot", dup.slot, "request", dup.tag.request)
 		return nil
 	case err != nil:
-		d.slots.releaseUnknown(o.slot)
+		d.slots.releaseUnknown(dup.slot)
 		return err
 	}
-	d.slots.releaseUnknown(o.slot)
+	// The proof succeeded, so the object is the key after all.
+	d.slots.releaseUnknown(dup.slot)
 	return nil
 }

@@ -11,29 +11,39 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// EligibleMembers returns the members whose devices can hold such a key, in the order of their names.
-func EligibleMembers(view *fsm.View, keyType hsm.KeyType, kind string) []dkek.NodeID {
-	var homes []dkek.NodeID
+// The members of a cluster can have different kinds of device, and not every device can hold every
+// key. A device is eligible for a key if it supports both the key's type and its blob kind, which
+// is the format in which the key is wrapped. The functions in this file decide that from what each
+// member has reported about its device in the replicated state.
+
+// EligibleMembers returns the members whose devices are eligible for a key of the given type and blob
+// kind, sorted by name.
+func EligibleMembers(view *fsm.View, keyType hsm.KeyType, blobKind string) []dkek.NodeID {
+	var eligible []dkek.NodeID
 	for _, m := range local.SortedMembers(view) {
-		if m.Device.CanHold(keyType, kind) {
-			homes = append(homes, m.ID)
+		if m.Device.CanHold(keyType, blobKind) { // false for a nil Device
+			eligible = append(eligible, m.ID)
 		}
 	}
-	return homes
+	return eligible
 }
 
-// CountEligibleDevices counts the devices of EligibleMembers. A device that several members have counts once.
-func CountEligibleDevices(view *fsm.View, keyType hsm.KeyType, kind string) (count int) {
-	for _, id := range EligibleMembers(view, keyType, kind) {
+// CountEligibleDevices returns the number of devices that are eligible for a key of the given type
+// and blob kind. A device that several members share, such as a partition of a network HSM, counts
+// once.
+func CountEligibleDevices(view *fsm.View, keyType hsm.KeyType, blobKind string) (count int) {
+	for _, id := range EligibleMembers(view, keyType, blobKind) {
 		m, _ := view.Member(id)
-		if all := membersWithDevice(view, m.Device.Kind, m.Device.Serial); len(all) == 0 || all[0].ID == id {
+		// Count a device for the first member that has it. The list can be empty if the device is
+		// unplugged or has no unique serial number.
+		if owners := membersWithDevice(view, m.Device.Kind, m.Device.Serial); len(owners) == 0 || owners[0].ID == id {
 			count++
 		}
 	}
 	return count
 }
 
-// MemberNames returns the names of nodes, as [local.MemberName] does.
+// MemberNames returns the [local.MemberName] of each node.
 func MemberNames(view *fsm.View, nodes []dkek.NodeID) []string {
 	names := make([]string, 0, len(nodes))
 	for _, id := range nodes {
@@ -42,20 +52,22 @@ func MemberNames(view *fsm.View, nodes []dkek.NodeID) []string {
 	return names
 }
 
-// BestBlobKind returns the kind of blob that gives a key the most homes, and these homes. In a tie it
-// is the first kind.
-func BestBlobKind(view *fsm.View, keyType hsm.KeyType, kinds []string) (best string, homes []dkek.NodeID) {
-	for _, kind := range kinds {
-		if found := EligibleMembers(view, keyType, kind); best == "" || len(found) > len(homes) {
-			best, homes = kind, found
+// BestBlobKind returns the one of blobKinds that makes the most members eligible for a key of the
+// given type, together with those members. In a tie, the earlier kind wins. If blobKinds is empty,
+// so are the results.
+func BestBlobKind(view *fsm.View, keyType hsm.KeyType, blobKinds []string) (best string, eligible []dkek.NodeID) {
+	for _, kind := range blobKinds {
+		if members := EligibleMembers(view, keyType, kind); best == "" || len(members) > len(eligible) {
+			best, eligible = kind, members
 		}
 	}
-	return best, homes
+	return best, eligible
 }
 
-// BlobKindForPlaintext returns the first of a device's kinds of blob that a host with the DKEK can write, or "".
-func BlobKindForPlaintext(kinds []string) string {
-	for _, kind := range kinds {
+// BlobKindForPlaintext returns the first of blobKinds that software can produce from a plaintext key
+// and the DKEK, as is needed to import such a key. It returns "" if there is none.
+func BlobKindForPlaintext(blobKinds []string) string {
+	for _, kind := range blobKinds {
 		if kind == hsm.BlobSmartCardHSM || kind == hsm.BlobPKCS11 {
 			return kind
 		}
@@ -63,47 +75,53 @@ func BlobKindForPlaintext(kinds []string) string {
 	return ""
 }
 
-// membersSupportingType names the members whose devices make keys of a type.
+// membersSupportingType returns the names of the members whose devices can generate and wrap keys of
+// the given type.
 func membersSupportingType(view *fsm.View, keyType hsm.KeyType) []string {
 	return MembersThatCanGenerate(view, keyType, 1)
 }
 
-// MembersThatCanGenerate names the members whose devices can make keys of a type that at least this number of
-// devices can hold.
-func MembersThatCanGenerate(view *fsm.View, keyType hsm.KeyType, copies int) []string {
+// MembersThatCanGenerate returns the names of the members whose devices can generate a key of the
+// given type, and can wrap it so that at least minEligible members are eligible for it.
+func MembersThatCanGenerate(view *fsm.View, keyType hsm.KeyType, minEligible int) []string {
 	var names []string
 	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil || !slices.Contains(m.Device.Types, keyType) {
 			continue
 		}
-		if _, homes := BestBlobKind(view, keyType, m.Device.BlobKinds); len(homes) >= copies {
+		if _, eligible := BestBlobKind(view, keyType, m.Device.BlobKinds); len(eligible) >= minEligible {
 			names = append(names, m.Name)
 		}
 	}
 	return names
 }
 
-// DescribeEligibility lists the members whose devices can hold such a key, and the other members with the
-// reason why theirs cannot.
-func DescribeEligibility(view *fsm.View, keyType hsm.KeyType, kind string) string {
-	able, unable := "of "+strings.Join(MemberNames(view, EligibleMembers(view, keyType, kind)), ", "), []string(nil)
+// DescribeEligibility returns a phrase for an error message that lists the members whose devices
+// are eligible for a key of the given type and blob kind, and explains why the others are not. For
+// example:
+//
+//	of node-a, node-b, not of node-c (has reported none)
+func DescribeEligibility(view *fsm.View, keyType hsm.KeyType, blobKind string) string {
+	eligible, ineligible :=
+		"of "+strings.Join(MemberNames(view, EligibleMembers(view, keyType, blobKind)), ", "), []string(nil)
 	for _, m := range local.SortedMembers(view) {
 		switch {
 		case m.Device == nil:
-			unable = append(unable, m.Name+" (has reported none)")
+			ineligible = append(ineligible, m.Name+" (has reported none)")
 		case !slices.Contains(m.Device.Types, keyType):
-			unable = append(unable, fmt.Sprintf("%s (no %s)", m.Name, keyType))
-		case !slices.Contains(m.Device.BlobKinds, kind):
-			unable = append(unable, fmt.Sprintf("%s (reads %q)", m.Name, m.Device.BlobKinds))
+			ineligible = append(ineligible, fmt.Sprintf("%s (no %s)", m.Name, keyType))
+		case !slices.Contains(m.Device.BlobKinds, blobKind):
+			ineligible = append(ineligible, fmt.Sprintf("%s (reads %q)", m.Name, m.Device.BlobKinds))
 		}
 	}
-	if len(unable) == 0 {
-		return able
+	if len(ineligible) == 0 {
+		return eligible
 	}
-	return able + ", not of " + strings.Join(unable, ", ")
+	return eligible + ", not of " + strings.Join(ineligible, ", ")
 }
 
-// RequiredCopies returns how many devices should hold each version of a key.
+// RequiredCopies returns how many devices must hold each version of a key. The key's own policy takes
+// precedence over the cluster's.
 func RequiredCopies(view *fsm.View, key *fsm.Key) int {
 	if key.Policy.Copies > 0 {
 		return key.Policy.Copies

@@ -13,14 +13,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
 
-// ListContents lists what a device would lose by an initialisation. It calls login only if the device
-// shows its objects to nobody else.
+// ListContents returns the objects that a device would lose if it were initialised. It calls login
+// only if the device cannot be listed without one. A device that is not initialised has no objects.
 func ListContents(ctx context.Context, device hsm.Device, login func() error) ([]hsm.Object, error) {
 	if peeker, ok := device.(hsm.Peeker); ok {
 		if objects, err := peeker.Peek(ctx); !errors.Is(err, hsm.ErrUnsupported) {
 			return objects, err
 		}
 	}
+
 	objects, err := device.List(ctx)
 	if errors.Is(err, hsm.ErrNotLoggedIn) {
 		if err := login(); err != nil {
@@ -29,29 +30,38 @@ func ListContents(ctx context.Context, device hsm.Device, login func() error) ([
 		objects, err = device.List(ctx)
 	}
 	if errors.Is(err, hsm.ErrNotInitialised) {
-		return nil, nil // blank
+		return nil, nil
 	}
 	return objects, err
 }
 
-// listContents is Contents for the node's own device. Only a device with a DKEK can have keys of a
-// cluster, whose tags are certain only after a login.
+// listContents is like [ListContents] for the node's own device, whose current state is info.
 func (d *Device) listContents(ctx context.Context, info hsm.Info) ([]hsm.Object, error) {
 	switch {
 	case info.State != hsm.Blank && info.State != hsm.SharesMissing:
+		// The device may hold a cluster's keys. They are recognised by their tags, which can be read
+		// reliably only after a login.
 		return d.listObjects(ctx)
-	case devicekind.Named(info.Kind).Software: // nobody else has access to it
+	case devicekind.Named(info.Kind).Software:
+		// Without a DKEK, the device holds none of a cluster's keys, and no other program has access
+		// to a software device.
 		return nil, nil
 	}
 	return ListContents(ctx, d.rawDevice, func() error { return d.Login(ctx) })
 }
 
-// CheckSafeToErase returns an error if something would be lost with the content of the device: the only
-// copy of a key, or an object of another program. Every object in the device must be a key whose blob
-// is committed, so that it comes back, or one that was destroyed or aborted. See also [Device.CheckMayLoseDKEK].
-// It also refuses a device that could not be filled again.
+// CheckSafeToErase returns an error if the device must not be erased, or if that cannot be
+// determined. The error is an [approval.AbortError], which aborts a ceremony, in these cases:
+//
+//   - The device holds the only copy of an object. The cluster's keys are safe to erase if their
+//     wrapped keys are committed, and so are the node's objects of destroyed keys and aborted
+//     requests.
+//   - The device could not be given a DKEK again afterwards.
+//   - A rekey still needs the DKEK in the device. See [Device.CheckMayLoseDKEK].
 func (d *Device) CheckSafeToErase(ctx context.Context) error {
+	// The object of a failed key creation would count as an only copy until it is cleaned up.
 	d.awaitOrphanSweep(ctx)
+
 	info, err := d.token.Info(ctx)
 	if err != nil {
 		return err
@@ -63,8 +73,10 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 	}
 	if err != nil {
 		return fmt.Errorf("node: the keys in device %s cannot be listed, so it is not initialised: "+
-			"repair it, or if nothing on it is needed, use another one (for a software device, stop the node and delete the file): %w", info.Serial, err)
+			"repair it, or if nothing on it is needed, use another one (for a software device, stop the node and delete the file): %w",
+			info.Serial, err)
 	}
+
 	if weakness := d.token.CurrentWeakness(ctx); strings.HasPrefix(weakness, devicekind.TakesNoDKEK) {
 		return &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s is not erased, and must be replaced with another model: %s", info.Serial, weakness)}
@@ -72,24 +84,33 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 	if err := d.CheckMayLoseDKEK(ctx, info); err != nil || len(objects) == 0 {
 		return err
 	}
+
 	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	if aside := d.findOnlyCopies(ctx, view, objects); len(aside) > 0 {
-		d.slots.markUnexpectedObjects(aside)
-		return &approval.AbortError{Detail: fmt.Sprintf("device %s holds in slot %d an object that is nowhere else (%s %q), so it is not initialised: %s",
-			info.Serial, aside[0].Slot, cmp.Or(aside[0].Type, "unknown type"), aside[0].Label, d.onlyCopiesHint(info, aside))}
+	if onlyCopies := d.findOnlyCopies(ctx, view, objects); len(onlyCopies) > 0 {
+		// Another program may have added these objects since the last scan. The slot table must learn
+		// of them, or the command in the hint would not list them.
+		d.slots.markUnexpectedObjects(onlyCopies)
+		return &approval.AbortError{Detail: fmt.Sprintf(
+			"device %s holds in slot %d an object that is nowhere else (%s %q), so it is not initialised: %s",
+			info.Serial, onlyCopies[0].Slot, cmp.Or(onlyCopies[0].Type, "unknown type"), onlyCopies[0].Label,
+			d.onlyCopiesHint(info, onlyCopies))}
 	}
 	return nil
 }
 
-// onlyCopiesHint says what to do about objects that prevent an initialisation.
-func (d *Device) onlyCopiesHint(info hsm.Info, aside []QuarantinedObject) string {
-	decide := "adopt or delete what nodectl device aside --node " + d.node.Name() + " lists"
-	foreign := slices.ContainsFunc(aside, func(o QuarantinedObject) bool { return o.Why == reasonForeign })
-	if devicekind.Named(info.Kind).SharedWithOthers && hsm.NeedsSOPIN(d.rawDevice) && foreign {
-		return "to keep what other programs have there, add initialised=yes to the device's URI and restart its node; otherwise " + decide
+// onlyCopiesHint returns advice for the operator on the objects that prevent the device from being
+// erased.
+func (d *Device) onlyCopiesHint(info hsm.Info, onlyCopies []QuarantinedObject) string {
+	adoptOrDelete := "adopt or delete what nodectl device aside --node " + d.node.Name() + " lists"
+	hasForeign := slices.ContainsFunc(onlyCopies, func(o QuarantinedObject) bool { return o.Why == reasonForeign })
+	// Some kinds of device can be shared with other programs if the node does not initialise them. A
+	// device that is already configured that way needs no SO-PIN.
+	if devicekind.Named(info.Kind).SharedWithOthers && hsm.NeedsSOPIN(d.rawDevice) && hasForeign {
+		return "to keep what other programs have there, add initialised=yes to the device's URI and restart its node; otherwise " +
+			adoptOrDelete
 	}
-	return decide + ", or wipe the device by hand"
+	return adoptOrDelete + ", or wipe the device by hand"
 }

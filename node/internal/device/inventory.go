@@ -19,135 +19,180 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// A new cluster can be set up around a card that another program has already filled with keys. The
+// cluster imports the card's DKEK and adopts the keys, without erasing the card. In preparation, the
+// node takes an inventory: a list of the card's objects that shows which of them can be adopted.
+
 const (
-	// inventoryFile has an api.CardInventory as JSON. It is not changed once the node is in a cluster, so that all
-	// operators draft the same plan from it at any time.
+	// inventoryFile is the file in the data directory that holds the [api.CardInventory] as JSON. It
+	// does not change once the node is in a cluster, so that all operators derive the same setup plan
+	// from it, whenever they read it.
 	inventoryFile = "inventory"
-	// minFreeBytesToAdopt is an estimate of the room for the two copies of a key that its adoption makes.
+
+	// minFreeBytesToAdopt estimates the memory that a card needs for the two copies of a key that an
+	// adoption creates.
 	minFreeBytesToAdopt = 8 << 10
 )
 
-// ReadInventory returns what TakeInventory has found, or nil.
-func (d *Device) ReadInventory() (card *api.CardInventory, err error) {
+// ReadInventory returns the inventory that [Device.TakeInventory] saved, or nil if there is none.
+func (d *Device) ReadInventory() (inventory *api.CardInventory, err error) {
 	content, err := d.node.Files().Read(inventoryFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	} else if err == nil {
-		err = json.Unmarshal(content, &card)
+		err = json.Unmarshal(content, &inventory)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("node: the file %q, which only cluster setup needs, cannot be read: %w", inventoryFile, err)
+		return nil, fmt.Errorf("node: the file %q, which only cluster setup needs, cannot be read: %w",
+			inventoryFile, err)
 	}
-	return card, nil
+	return inventory, nil
 }
 
-// RemoveInventory undoes TakeInventory.
+// RemoveInventory removes the saved inventory.
 func (d *Device) RemoveInventory() error { return d.node.Files().Remove(inventoryFile) }
 
-// TakeInventory finds out which keys of a card can be adopted, and writes that down. It changes nothing in the card.
+// TakeInventory determines which of the card's keys can be adopted, and saves the result. It does not
+// modify any object in the card.
+//
+// Examining a full card can take longer than one request is allowed to. If ctx ends while a key is
+// being examined, the next call resumes at that key.
 func (d *Device) TakeInventory(ctx context.Context) error {
-	h, err := d.Probe(ctx)
+	health, err := d.Probe(ctx)
 	if err != nil {
 		return err
-	} else if h.Err != nil {
-		return local.BadRequest("no key can leave device %s: %s", h.Info.Serial, api.Plain(h.Err.Error()))
+	} else if health.Err != nil {
+		return local.BadRequest("no key can leave device %s: %s", health.Info.Serial, api.Plain(health.Err.Error()))
 	}
+
 	objects, err := d.listObjects(ctx)
-	keys := len(slices.DeleteFunc(slices.Clone(objects), func(o hsm.Object) bool { return int(o.Slot) > h.Info.Slots }))
+	// A card lists certificates and data that belong to no key under numbers above its last key slot.
+	keyCount := len(slices.DeleteFunc(slices.Clone(objects),
+		func(o hsm.Object) bool { return int(o.Slot) > health.Info.Slots }))
 	switch {
 	case err != nil:
 		return err
 	case !d.IsHardware() || !hasOnlyForeignObjects(objects):
-		return local.BadRequest("device %s is no card, is empty, or has keys of a cluster", h.Info.Serial)
-	case keys+2 > h.Info.Slots || h.Info.FreeBytes >= 0 && h.Info.FreeBytes < minFreeBytesToAdopt:
-		return local.BadRequest("card %s needs room for two more keys: see docs/tasks/existing-card.md", h.Info.Serial)
+		return local.BadRequest("device %s is no card, is empty, or has keys of a cluster", health.Info.Serial)
+	case keyCount+2 > health.Info.Slots || health.Info.FreeBytes >= 0 && health.Info.FreeBytes < minFreeBytesToAdopt:
+		return local.BadRequest("card %s needs room for two more keys: see docs/tasks/existing-card.md",
+			health.Info.Serial)
 	}
-	card := &api.CardInventory{Serial: h.Info.Serial, KCV: dkek.KCV(h.DKEK.KCV).String()}
-	before := cmp.Or(d.partialInventory.Swap(nil), card)
-	for i, o := range objects {
-		entry := api.CardObject{Slot: uint32(o.Slot), Label: text.Printable(o.Label), Type: string(o.Type)}
-		if before.Serial == card.Serial && i < len(before.Objects) && before.Objects[i].Slot == entry.Slot {
-			entry = before.Objects[i]
-		} else if int(o.Slot) > h.Info.Slots {
-			entry.Obstacle = "it belongs to no key"
-		} else if entry.Obstacle, err = d.examineForAdoption(ctx, o, &entry); err != nil {
-			if ctx.Err() != nil { // a full card may take longer than one request
-				d.partialInventory.Store(card)
-			}
-			return fmt.Errorf("node: examine the key in slot %d: %w", o.Slot, err)
+
+	inventory := &api.CardInventory{Serial: health.Info.Serial, KCV: dkek.KCV(health.DKEK.KCV).String()}
+	partial := cmp.Or(d.partialInventory.Swap(nil), inventory)
+	for i, object := range objects {
+		entry := api.CardObject{
+			Slot:  uint32(object.Slot),
+			Label: text.Printable(object.Label),
+			Type:  string(object.Type),
 		}
-		card.Objects = append(card.Objects, entry)
+		if partial.Serial == inventory.Serial && i < len(partial.Objects) && partial.Objects[i].Slot == entry.Slot {
+			entry = partial.Objects[i]
+		} else if int(object.Slot) > health.Info.Slots {
+			entry.Obstacle = "it belongs to no key"
+		} else if entry.Obstacle, err = d.examineForAdoption(ctx, object, &entry); err != nil {
+			if ctx.Err() != nil {
+				d.partialInventory.Store(inventory)
+			}
+			return fmt.Errorf("node: examine the key in slot %d: %w", object.Slot, err)
+		}
+		inventory.Objects = append(inventory.Objects, entry)
 	}
-	content, _ := json.Marshal(card) // it has only texts and numbers
+
+	content, _ := json.Marshal(inventory) // cannot fail for strings, numbers and booleans
 	return d.node.Files().Write(inventoryFile, content)
 }
 
-// examineForAdoption returns why a key cannot be adopted, or completes its entry.
-func (d *Device) examineForAdoption(ctx context.Context, o hsm.Object, entry *api.CardObject) (obstacle string, _ error) {
-	details, err := d.InspectKey(ctx, o.Slot)
+// examineForAdoption tests whether a key in the card can be adopted. If not, it returns the
+// obstacle as a text for the operator. Otherwise it fills in the Derives, Fingerprint and
+// Certificate fields of entry. An error means that the test could not be completed.
+func (d *Device) examineForAdoption(
+	ctx context.Context, object hsm.Object, entry *api.CardObject,
+) (obstacle string, _ error) {
+	details, err := d.InspectKey(ctx, object.Slot)
 	switch {
 	case err != nil:
 		return "", err
-	case o.Type.Family() == "" || o.Public == nil && !o.Type.Symmetric():
+	case object.Type.Family() == "" || object.Public == nil && !object.Type.Symmetric():
 		return "its type is unknown or not supported, such as a Brainpool curve", nil
 	case details.Counted:
 		return "it has a use counter, which its copies would lack", nil
-	case o.Type.Legacy():
+	case object.Type.Legacy():
 		return "its type is weak, and needs the legacy permission", nil
-	case !d.Capabilities().Supports(o.Type):
+	case !d.Capabilities().Supports(object.Type):
 		return "the card's enrolment lacks its type", nil
 	}
-	blob, err := d.Wrap(ctx, o.Slot, "")
+
+	// The key must be able to leave the card, wrapped under the card's DKEK.
+	blob, err := d.Wrap(ctx, object.Slot, "") // in the card's default format
 	if isOperationRefused(err) || err == nil && keyblob.KCVOf(blob) != d.kcv() {
 		return "the card does not wrap it under its DKEK, or the reader cuts the answer", nil
 	} else if err != nil {
 		return "", err
 	}
-	identity := objectPublicKeyDER(o)
-	if o.Type.Symmetric() {
-		identity, err = d.ComputeCheckValue(ctx, o.Slot, o.Type, fsm.ImportCheckMessage())
+
+	// Nodes prove each copy of a key by a MAC or a signature, so the key must permit that operation.
+	// The identity of a key is its public key, or for a symmetric key, the MAC.
+	identity := objectPublicKeyDER(object)
+	if object.Type.Symmetric() {
+		identity, err = d.ComputeCheckValue(ctx, object.Slot, object.Type, fsm.ImportCheckMessage())
 	} else {
-		err = d.proveSignature(ctx, o.Slot, o.Public)
+		err = d.proveSignature(ctx, object.Slot, object.Public)
 	}
 	if isOperationRefused(err) {
 		return "nodes cannot check it: it may not sign, or its certificate is for another key", nil
 	}
-	const ecdh = 0x80 // in a card's list of algorithms; an empty list allows all
+
+	// The header of the wrapped key lists the algorithms that the key may be used with. An empty list
+	// allows all of them.
+	const algorithmECDH = 0x80 // the card's identifier for ECDH
 	header, _ := keyblob.ParseHeader(blob)
-	allowsECDH := len(header.Algorithms) == 0 || slices.Contains(header.Algorithms, ecdh)
-	entry.Derives = allowsECDH && o.Type.Family() == hsm.FamilyEC
+	allowsECDH := len(header.Algorithms) == 0 || slices.Contains(header.Algorithms, algorithmECDH)
+	entry.Derives = allowsECDH && object.Type.Family() == hsm.FamilyEC
 	entry.Fingerprint = fsm.FingerprintOf(identity).String()
 	entry.Certificate = IsStorableCertificate(identity, details.Certificate)
 	return "", err
 }
 
+// isOperationRefused reports whether err shows that an operation does not work with a particular key,
+// as opposed to a failure of the card.
 func isOperationRefused(err error) bool {
 	return errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, ErrWrongKey)
 }
 
-// InspectKey returns what another program has stored with a key.
+// InspectKey returns the details, such as a certificate, that another program has stored with the key
+// in a slot.
 func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (hsm.KeyDetails, error) {
 	return hsm.InspectKey(ctx, d.rawDevice, slot)
 }
 
-// IsStorableCertificate reports whether a cluster would store a certificate for a public key.
+// IsStorableCertificate reports whether certificate is a certificate for the given public key, and is
+// small enough for the replicated state. Both arguments are DER-encoded.
 func IsStorableCertificate(public, certificate []byte) bool {
 	_, err := certs.Parse(public, [][]byte{certificate})
 	return err == nil && len(certificate) <= fsm.MaxChainBytes
 }
 
-// hasOnlyForeignObjects reports whether there are objects, and no node has made any of them.
+// hasOnlyForeignObjects reports whether there is at least one object, and none carries the tag with
+// which nodes mark the objects that they create.
 func hasOnlyForeignObjects(objects []hsm.Object) bool {
 	return len(objects) > 0 && len(filterUntagged(objects)) == len(objects)
 }
 
-// IsPreservedByImport reports whether the import of a DKEK leaves the device alone, because it has that DKEK and objects
-// of other programs. If it cannot tell, CheckSafeToErase still protects those.
+// IsPreservedByImport reports whether a ceremony that imports the DKEK with the given check value
+// must leave the device as it is, instead of initialising it. That is the case if the device
+// already has that DKEK and its keys are to be adopted: it has an inventory, or holds only other
+// programs' objects.
+//
+// It returns false if the device cannot be queried. [Device.CheckSafeToErase] then still protects the
+// objects.
 func (d *Device) IsPreservedByImport(ctx context.Context, imported dkek.KCV) bool {
 	if imported == (dkek.KCV{}) || !d.HasDKEK(ctx, imported) {
 		return false
 	}
-	if card, _ := d.ReadInventory(); card != nil && card.Serial == d.Serial() { // listing a full card takes long
+	// Try the inventory first, because listing a full card is slow.
+	if inventory, _ := d.ReadInventory(); inventory != nil && inventory.Serial == d.Serial() {
 		return true
 	}
 	objects, err := d.listObjects(ctx)

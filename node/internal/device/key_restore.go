@@ -14,14 +14,22 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
-// isSafeToErase reports whether a device's object can be wiped without losing a key. original is the
-// version whose key an object without a tag is, or nil. If that one was destroyed, the object may be
-// its owner's only copy.
-func isSafeToErase(view *fsm.View, object hsm.Object, original *fsm.Version) bool {
-	tag, ours := parseTag(object.Tag)
-	if !ours {
-		return original != nil && original.State.Live() && hasBackup(view, original)
+// The replicated state holds a backup of every live (not destroyed) key version: its blob, which is
+// the key wrapped under the DKEK. The functions in this file check that keys can be restored from
+// those backups. Ceremonies use them before they erase a device, and after they have loaded a DKEK
+// into one.
+
+// isSafeToErase reports whether an object can be erased from the device without losing a key. For an
+// object without a tag ([ObjectTag]), match is the version that has the same key, or nil.
+func isSafeToErase(view *fsm.View, object hsm.Object, match *fsm.Version) bool {
+	tag, tagged := parseTag(object.Tag)
+	if !tagged {
+		// The object may belong to another program. If the cluster has destroyed its own version of
+		// the key, the object may be that program's only copy.
+		return match != nil && match.State.Live() && hasBackup(view, match)
 	}
+
+	// A node created the object, and the tag names the request for which it did so.
 	if _, aborted := view.Aborted(tag.request); aborted {
 		return true
 	}
@@ -32,14 +40,15 @@ func isSafeToErase(view *fsm.View, object hsm.Object, original *fsm.Version) boo
 	return !version.State.Live() || hasBackup(view, version)
 }
 
-// hasBackup reports whether a version can be loaded from the log.
+// hasBackup reports whether a version has a blob under the cluster's current or former DKEK.
 func hasBackup(view *fsm.View, version *fsm.Version) bool {
-	proven, ok := view.ProvenSharing()
-	return ok && len(version.Material.Blob) > 0 && (version.Material.KCV == proven.KCV || view.IsFormer(version.Material.KCV))
+	current, ok := view.ProvenSharing()
+	return ok && len(version.Material.Blob) > 0 &&
+		(version.Material.KCV == current.KCV || view.IsFormer(version.Material.KCV))
 }
 
-// HasDKEK reports whether this node's device has the whole DKEK with this check value. It is
-// false if the device does not answer.
+// HasDKEK queries the device, and reports whether it has a complete DKEK with the given check
+// value. It returns false if the query fails.
 func (d *Device) HasDKEK(ctx context.Context, kcv dkek.KCV) bool {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {
@@ -49,22 +58,25 @@ func (d *Device) HasDKEK(ctx context.Context, kcv dkek.KCV) bool {
 	return err == nil && status.Shares > 0 && status.Missing == 0 && dkek.KCV(status.KCV) == kcv
 }
 
-// CheckNotLocked returns why the node cannot log in to its device, or nil. It is nil for a device that is
-// not ready.
+// CheckNotLocked returns an error if the device is ready, but a problem with its PIN keeps the node
+// from logging in. It ignores all other failures.
 func (d *Device) CheckNotLocked(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {
 		return nil
 	}
+	// DKEKStatus logs in if the device requires it.
 	if _, err := d.DKEKStatus(ctx); err != nil && IsPINError(err) {
 		return err
 	}
 	return nil
 }
 
-// ProveAnyKey loads one key into this node's device and uses it, as will happen to every key after the
-// ceremony. If a key does not come back, a member may have made it up, so another one is tried.
-// Without keys there is nothing to try.
+// ProveAnyKey checks that a newly provisioned device can restore the cluster's keys, by loading and
+// proving one of them. It returns nil if the cluster has no key that the device could load.
+//
+// A key that the device rejects proves nothing, because a malicious member may have committed an
+// invalid blob. ProveAnyKey then tries the next key. If all are rejected, it returns the last error.
 func (d *Device) ProveAnyKey(ctx context.Context) error {
 	if _, err := d.Probe(ctx); err != nil {
 		return err
@@ -79,26 +91,31 @@ func (d *Device) ProveAnyKey(ctx context.Context) error {
 	return err
 }
 
-// LoadAndProve proves a key in this node's own device. It loads the key first if it is not
-// there.
+// LoadAndProve ensures that a version is loaded and proven in the node's own device. It may evict
+// other keys to make room.
 func (d *Device) LoadAndProve(ctx context.Context, view *fsm.View, version *fsm.Version) error {
 	key, ok := view.KeyByID(version.Key)
 	if !ok {
 		return fmt.Errorf("node: version %d of key %v has no key", version.N, version.Key)
 	}
-	held, err := d.slots.AcquireKey(ctx, key, version, true)
+	loaded, err := d.slots.AcquireKey(ctx, key, version, true) // eviction is allowed
 	if err == nil {
-		d.slots.ReleaseKey(held)
+		d.slots.ReleaseKey(loaded)
 	}
 	return err
 }
 
-// ShuffledLoadableVersions returns the live versions that a device with this DKEK can load. The order is random: a member that proposes a
-// key chooses its ID, and so its place in the order of the state.
-func ShuffledLoadableVersions(view *fsm.View, c hsm.Capabilities, kcv dkek.KCV) (refs []fsm.VersionRef) {
-	_, unable := CountLiveVersions(view, c, kcv)
+// ShuffledLoadableVersions returns the live versions that a device with the given capabilities and
+// DKEK check value can load.
+//
+// The order is random. The state orders versions by key ID, which the proposing member chooses, so a
+// malicious member could otherwise arrange for its own keys to be tested first.
+func ShuffledLoadableVersions(view *fsm.View, capabilities hsm.Capabilities, kcv dkek.KCV) (refs []fsm.VersionRef) {
+	// Usually all versions are loadable, which saves looking up the key of each.
+	_, unloadable := CountLiveVersions(view, capabilities, kcv)
 	for version := range view.AllVersions(fsm.VersionRef{}) {
-		if version.State.Live() && (unable == 0 || canHoldVersion(view, c, version) && version.BlobUnder(kcv) != nil) {
+		if version.State.Live() &&
+			(unloadable == 0 || canHoldVersion(view, capabilities, version) && version.BlobUnder(kcv) != nil) {
 			refs = append(refs, version.Ref())
 		}
 	}
@@ -106,17 +123,22 @@ func ShuffledLoadableVersions(view *fsm.View, c hsm.Capabilities, kcv dkek.KCV) 
 	return refs
 }
 
-func canHoldVersion(view *fsm.View, c hsm.Capabilities, version *fsm.Version) bool {
+// canHoldVersion reports whether a device with the given capabilities supports the key type and the
+// blob format of a version.
+func canHoldVersion(view *fsm.View, capabilities hsm.Capabilities, version *fsm.Version) bool {
 	key, ok := view.KeyByID(version.Key)
-	return ok && c.CanHold(key.Type, version.Material.BlobKind)
+	return ok && capabilities.CanHold(key.Type, version.Material.BlobKind)
 }
 
-// UnsupportedKeyTypes names the types and wrappings of the live versions under a DKEK that a device cannot hold.
-func UnsupportedKeyTypes(view *fsm.View, c hsm.Capabilities, kcv dkek.KCV) (names []string) {
+// UnsupportedKeyTypes returns the sorted names of the key types that a device with the given
+// capabilities cannot hold, among the live versions wrapped under the DKEK with check value kcv. If
+// the device supports a type but not its blob format, the name includes the format.
+func UnsupportedKeyTypes(view *fsm.View, capabilities hsm.Capabilities, kcv dkek.KCV) (names []string) {
 	for class := range view.Census() {
 		switch {
-		case !class.Under(kcv) || c.CanHold(class.Type, class.BlobKind):
-		case c.Supports(class.Type):
+		case !class.Under(kcv) || capabilities.CanHold(class.Type, class.BlobKind):
+			// These versions are irrelevant or supported.
+		case capabilities.Supports(class.Type):
 			names = append(names, string(class.Type)+" wrapped as "+class.BlobKind)
 		default:
 			names = append(names, string(class.Type))
@@ -126,41 +148,48 @@ func UnsupportedKeyTypes(view *fsm.View, c hsm.Capabilities, kcv dkek.KCV) (name
 	return slices.Compact(names)
 }
 
-// LookupVersions yields those of these versions that a state has.
+// LookupVersions returns an iterator over the versions that refs identify. It skips those that do not
+// exist in view.
 func LookupVersions(view *fsm.View, refs []fsm.VersionRef) iter.Seq[*fsm.Version] {
 	return lookupVersionSeq(view, slices.Values(refs))
 }
 
-// IsKeyRejected reports whether an error is about the key, and not a failure of the device: the blob
-// does not give the key that it should, or the device does not support it.
+// IsKeyRejected reports whether err is caused by a particular key, as opposed to a failure of the
+// device: the blob does not unwrap to the expected key, or the device does not support the key.
 func IsKeyRejected(err error) bool {
-	return errors.Is(err, hsm.ErrWrongDKEK) || errors.Is(err, hsm.ErrBadBlob) || errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, ErrWrongKey)
+	return errors.Is(err, hsm.ErrWrongDKEK) || errors.Is(err, hsm.ErrBadBlob) ||
+		errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, ErrWrongKey)
 }
 
-// FilterHoldable narrows versions down to those that this node's own device can hold, with those that
-// it has proven first. It does this only if the device has the DKEK, and so can tell which keys
-// are good. Otherwise, or if none is left, it returns versions and false.
-func (d *Device) FilterHoldable(ctx context.Context, view *fsm.View, kcv dkek.KCV, versions []fsm.VersionRef) ([]fsm.VersionRef, bool) {
+// FilterHoldable returns the versions that the node's own device can hold, starting with those that
+// it has already proven, and true. The caller can then use the device to find out which of them are
+// genuine keys under the DKEK with check value kcv.
+//
+// If the device does not have that DKEK, or can hold none of the versions, FilterHoldable returns
+// versions unchanged, and false.
+func (d *Device) FilterHoldable(
+	ctx context.Context, view *fsm.View, kcv dkek.KCV, versions []fsm.VersionRef,
+) ([]fsm.VersionRef, bool) {
 	if !d.HasDKEK(ctx, kcv) {
 		return versions, false
 	}
-	var good, others []fsm.VersionRef
+	var proven, others []fsm.VersionRef
 	capabilities := d.token.Capabilities()
 	for _, ref := range versions {
 		if d.slots.loaded.get(ref) != nil {
-			good = append(good, ref)
+			proven = append(proven, ref)
 		} else if version, ok := view.Version(ref.Key, ref.N); ok && canHoldVersion(view, capabilities, version) {
 			others = append(others, ref)
 		}
 	}
-	if known := append(good, others...); len(known) > 0 {
-		return known, true
+	if holdable := append(proven, others...); len(holdable) > 0 {
+		return holdable, true
 	}
 	return versions, false
 }
 
-// ProbeIsSoftware reports whether this node's own device is software. It is false if the device does
-// not answer.
+// ProbeIsSoftware queries the device, and reports whether it is a software device. It returns false
+// if the query fails.
 func (d *Device) ProbeIsSoftware(ctx context.Context) bool {
 	info, err := d.token.Info(ctx)
 	return err == nil && devicekind.Named(info.Kind).Software

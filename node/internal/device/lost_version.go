@@ -8,26 +8,33 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// LostVersion is an object that was a version of a key in an earlier incarnation, and that the state lacks.
-// Its label says which version: see [Label].
+// A LostVersion is a key version that still exists in a device, but is missing from the replicated
+// state. This happens when a cluster is restored from a backup that predates the version. An operator
+// can then have the cluster adopt the object under its old name and number.
+//
+// The name and number are recovered from the object's label, which [KeyLabel] formats as NAME@NUMBER.
+// A label that would exceed [hsm.MaxLabel] bytes loses its beginning, so the name may be incomplete.
 type LostVersion struct {
-	Request fsm.RequestID // that made the version
-	Label   string
-	N       uint64
-	Public  []byte // DER; nil for an AES key
+	Request fsm.RequestID // the request that created the version
+	Label   string        // the object's label in the device
+	N       uint64        // the version number
+	Public  []byte        // the DER-encoded public key; nil for a symmetric key
 }
 
-// AsLostVersion returns what an object was. It returns false if no custodian made it before the state's
-// incarnation, or if the state has its version.
+// AsLostVersion reports whether an object is a lost version, and if so describes it. That requires
+// that a node created the object in an earlier incarnation of the cluster, that view has no version
+// for the object's request, and that the label ends in a valid version number.
 func AsLostVersion(view *fsm.View, object hsm.Object) (LostVersion, bool) {
-	tag, ours := parseTag(object.Tag)
+	// A node tags each object that it creates with the request ID and the incarnation.
+	tag, tagged := parseTag(object.Tag)
 	cluster, ok := view.Cluster()
-	if !ours || !ok || tag.Incarnation >= cluster.Incarnation {
+	if !tagged || !ok || tag.Incarnation >= cluster.Incarnation {
 		return LostVersion{}, false
 	}
 	if _, ok := view.VersionByRequest(tag.request); ok {
 		return LostVersion{}, false
 	}
+
 	_, number, _ := strings.Cut(object.Label, "@")
 	n, err := strconv.ParseUint(number, 10, 64)
 	if err != nil || n == 0 || n > fsm.MaxKeyVersionNumber {
@@ -36,29 +43,34 @@ func AsLostVersion(view *fsm.View, object hsm.Object) (LostVersion, bool) {
 	return LostVersion{Request: tag.request, Label: object.Label, N: n, Public: objectPublicKeyDER(object)}, true
 }
 
-// MatchesKeyName reports whether the label is that of a version of this key. Of a long name, it has only the end.
+// MatchesKeyName reports whether l could be a version of the key with the given name. If the label
+// was truncated, it matches every name with the same ending.
 func (l LostVersion) MatchesKeyName(name string) bool { return KeyLabel(name, l.N) == l.Label }
 
-// KeyName returns the name of the key, or false if the label may lack its beginning.
+// KeyName returns the key name in the label, and whether the name is known to be complete. A label of
+// the maximum length may have been truncated.
 func (l LostVersion) KeyName() (string, bool) {
 	name, _, _ := strings.Cut(l.Label, "@")
 	return name, len(l.Label) < hsm.MaxLabel
 }
 
-// LostVersions returns the lost versions that the device holds. The table must be open.
-func (s *SlotTable) LostVersions(view *fsm.View) (list []LostVersion) {
-	var objects []hsm.Object
+// LostVersions returns the lost versions in the device, in no particular order. It does not query the
+// device, so the caller must first call [SlotTable.ScanIfNeeded].
+func (s *SlotTable) LostVersions(view *fsm.View) (versions []LostVersion) {
+	// The candidates are the objects that the table could not attribute to a key.
+	var candidates []hsm.Object
 	s.mu.Lock()
-	for _, c := range s.otherSlots {
-		if c.state == slotQuarantined || c.state == slotOrphan {
-			objects = append(objects, c.Object)
+	for _, content := range s.otherSlots {
+		if content.state == slotQuarantined || content.state == slotOrphan {
+			candidates = append(candidates, content.Object)
 		}
 	}
 	s.mu.Unlock()
-	for _, object := range objects {
+
+	for _, object := range candidates {
 		if lost, ok := AsLostVersion(view, object); ok {
-			list = append(list, lost)
+			versions = append(versions, lost)
 		}
 	}
-	return list
+	return versions
 }

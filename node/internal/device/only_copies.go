@@ -16,29 +16,43 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// classifyCertificate describes the certificate that is stored with a key object. version is the object's key in the
-// cluster, or nil. The use is slotQuarantined if the certificate is quarantined, and slotForeignCopy if the cluster has its renewal:
-// it is then named before an erasure, but does not block it. The use is 0 if there is no certificate, if the cluster
-// has the same one, or if version is not live, in which case the key object itself is quarantined or will be deleted.
+// An "only copy" is an object in the device of which the cluster has no backup, so that erasing or
+// discarding the device would lose it. Such objects are quarantined. This file has two parts:
+//
+//   - It classifies the X.509 certificates that other programs have stored with keys in a card. Such
+//     a certificate can be an only copy even if its key is not.
+//   - It reports the names of the device's only copies to the cluster.
+
+// classifyCertificate describes and classifies the certificate that is stored with a key object.
+// version is the cluster's version of that key, or nil. The returned state is one of:
+//
+//   - slotQuarantined, if the cluster does not have the certificate, which is thus an only copy.
+//   - slotForeignCopy, if the cluster has a renewal of it. Operators are shown such a certificate
+//     before the device is erased, but it does not block the erasure.
+//   - 0, if there is nothing to protect: the key has no certificate, or the cluster has the same one.
+//     The state is also 0 if version is nil or destroyed, because the key object itself is then
+//     quarantined or about to be deleted.
 func classifyCertificate(view *fsm.View, key hsm.Object, version *fsm.Version) (QuarantinedObject, slotState) {
 	if key.Certificate == nil || version == nil || !version.State.Live() {
 		return QuarantinedObject{}, 0
 	}
-	saved, ok := view.Certificate(version.Key, version.N)
-	if ok && bytes.Equal(saved.Leaf, key.Certificate.DER) {
+	stored, hasStored := view.Certificate(version.Key, version.N)
+	if hasStored && bytes.Equal(stored.Leaf, key.Certificate.DER) {
 		return QuarantinedObject{}, 0
 	}
-	o := QuarantinedObject{Slot: key.Certificate.Slot, Type: "certificate", Label: text.Printable(key.Label)}
-	if ok && isRenewalOf(saved.Leaf, key.Certificate.DER) {
-		o.Why = "it is a previous certificate of " + versionName(view, version)
-		return o, slotForeignCopy
+
+	cert := QuarantinedObject{Slot: key.Certificate.Slot, Type: "certificate", Label: text.Printable(key.Label)}
+	if hasStored && isRenewalOf(stored.Leaf, key.Certificate.DER) {
+		cert.Why = "it is a previous certificate of " + versionName(view, version)
+		return cert, slotForeignCopy
 	}
-	o.Why = fmt.Sprintf("it is stored with %s, for which the cluster has another certificate or none: "+
+	cert.Why = fmt.Sprintf("it is stored with %s, for which the cluster has another certificate or none: "+
 		"save it with nodectl key certificate set, or delete it", versionName(view, version))
-	return o, slotQuarantined
+	return cert, slotQuarantined
 }
 
-// isRenewalOf reports whether next has the subject, key and issuer of previous, starts no earlier and expires later.
+// isRenewalOf reports whether the certificate nextDER renews previousDER: it has the same subject,
+// key and issuer, becomes valid no earlier, and expires later.
 func isRenewalOf(nextDER, previousDER []byte) bool {
 	next, nextErr := certs.ParseCertificate(nextDER)
 	previous, previousErr := certs.ParseCertificate(previousDER)
@@ -49,18 +63,20 @@ func isRenewalOf(nextDER, previousDER []byte) bool {
 	return isLater && certs.SameHolder(next, previous) && bytes.Equal(next.RawIssuer, previous.RawIssuer)
 }
 
-// certificateLocked is classifyCertificate for the key in a slot, as last listed. The caller must hold s.mu.
-func (s *SlotTable) certificateLocked(slot hsm.Slot) (QuarantinedObject, slotState) {
-	key, ok := s.certifiedKeys[slot]
-	if !ok || s.isEmptyLocked(slot) {
+// certificateLocked applies classifyCertificate to the key in keySlot, as the last scan of the device
+// found it. The caller must hold s.mu.
+func (s *SlotTable) certificateLocked(keySlot hsm.Slot) (QuarantinedObject, slotState) {
+	key, ok := s.certifiedKeys[keySlot]
+	if !ok || s.isEmptyLocked(keySlot) {
 		return QuarantinedObject{}, 0
 	}
-	view, ref := s.device.node.View(), s.contentLocked(slot).ref
+	view, ref := s.device.node.View(), s.contentLocked(keySlot).ref
 	version, _ := view.Version(ref.Key, ref.N)
 	return classifyCertificate(view, key, version)
 }
 
-// certificateAt is certificateLocked for a slot that may be that of a key or of its certificate.
+// certificateAt is like certificateLocked, but acquires s.mu, and accepts the slot of either the
+// key or its certificate.
 func (s *SlotTable) certificateAt(slot hsm.Slot) (QuarantinedObject, slotState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -72,69 +88,82 @@ func (s *SlotTable) certificateAt(slot hsm.Slot) (QuarantinedObject, slotState) 
 	return QuarantinedObject{}, 0
 }
 
-// recordCertificatesLocked records which of the listed keys have a certificate. The caller must hold s.mu.
-func (s *SlotTable) recordCertificatesLocked(listed []hsm.Object) {
+// recordCertificatesLocked records which keys in a listing of the device have a certificate,
+// replacing the previous records. The caller must hold s.mu.
+func (s *SlotTable) recordCertificatesLocked(objects []hsm.Object) {
 	s.certifiedKeys = make(map[hsm.Slot]hsm.Object)
-	for _, o := range listed {
-		if o.Certificate != nil {
-			s.certifiedKeys[o.Slot] = o
+	for _, object := range objects {
+		if object.Certificate != nil {
+			s.certifiedKeys[object.Slot] = object
 		}
 	}
 }
 
-// occupiesSlot reports whether a slot is that of an object, or of the certificate that is stored with it.
-func occupiesSlot(o hsm.Object, slot hsm.Slot) bool {
-	return o.Slot == slot || (o.Certificate != nil && o.Certificate.Slot == slot)
+// occupiesSlot reports whether slot is the slot of the object, or of the certificate stored with it.
+func occupiesSlot(object hsm.Object, slot hsm.Slot) bool {
+	return object.Slot == slot || (object.Certificate != nil && object.Certificate.Slot == slot)
 }
 
-// dropCertificateRecord is called after the deletion of a slot, which may be that of a key or of its certificate.
+// dropCertificateRecord removes the record of a certificate after it, or its key, was deleted from
+// the given slot.
 func (s *SlotTable) dropCertificateRecord(deleted hsm.Slot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	maps.DeleteFunc(s.certifiedKeys, func(_ hsm.Slot, key hsm.Object) bool { return occupiesSlot(key, deleted) })
 }
 
-// onlyCopiesList is the value of [fsm.Device.OnlyCopies] for a device with a certain serial and DKEK.
+// An onlyCopiesList names the only copies in a device. It applies only while the device has the same
+// serial number and DKEK check value.
 type onlyCopiesList struct {
 	serial string
 	kcv    dkek.KCV
-	names  string
+	names  string // the text for [fsm.Device.OnlyCopies]
 }
 
-// reportOnlyCopies records the names of the quarantined objects in the replicated state. The advice about a removed
-// device needs them when neither the device nor its node can be queried any more.
+// reportOnlyCopies is the reconciler task that records the names of the quarantined objects in the
+// replicated state. After a device has been removed, neither it nor its node can be queried, but
+// operators still need to know what would be lost with it.
+//
+// The returned duration is how soon the task needs to run again, or 0 for the default interval.
 func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error) {
 	d := r.device
 	if r.node.StateMayBeIncomplete() || d.slots.hasUnexaminedSymmetricKey() {
-		return time.Second, nil // copies of the cluster's keys would look like only copies
+		return time.Second, nil // copies of the cluster's keys could be mistaken for only copies
 	}
-	if d.onlyCopiesList.Load() == nil { // the device may have been listed before the log was replayed
+	if d.onlyCopiesList.Load() == nil {
+		// This is the first report, and the device may have been scanned before the log was replayed.
 		d.slots.reclassifyAll(r.node.View())
 	}
-	if err := d.probeLock.Take(ctx); err != nil { // otherwise the objects could be those of the previous device
+
+	// Exclude probes while reading. If a probe noticed a new device in between, the objects of one
+	// device could be reported under the serial number of the other.
+	if err := d.probeLock.Take(ctx); err != nil {
 		return 0, err
 	}
-	health, objects := d.health.Load(), d.slots.Summary()
-	isComplete := objects.Slots > 0 && objects.Undetermined == 0 && d.slots.isFullyKnown()
+	health, summary := d.health.Load(), d.slots.Summary()
+	isComplete := summary.Slots > 0 && summary.Undetermined == 0 && d.slots.isFullyKnown()
 	d.probeLock.Give()
 	if !isComplete {
-		return 0, nil // listing the slots wakes the reconciler
+		return 0, nil // the next scan of the device wakes this task
 	}
-	var list []api.AsideObject
-	for _, o := range objects.Quarantined {
-		list = append(list, api.AsideObject{Type: string(o.Type), Label: o.Label})
+
+	var quarantined []api.AsideObject
+	for _, object := range summary.Quarantined {
+		quarantined = append(quarantined, api.AsideObject{Type: string(object.Type), Label: object.Label})
 	}
-	names := hints.NameObjects(list, fsm.MaxOnlyCopiesLen)
+	names := hints.NameObjects(quarantined, fsm.MaxOnlyCopiesLen)
 	d.onlyCopiesList.Store(&onlyCopiesList{health.Info.Serial, dkek.KCV(health.DKEK.KCV), names})
+
 	view := r.node.View()
-	if m, ok := view.Member(r.node.ID()); !ok || m.Device == nil ||
-		m.Device.OnlyCopies == d.onlyCopiesFor(view, m.Device, m.Device) {
+	if self, ok := view.Member(r.node.ID()); !ok || self.Device == nil ||
+		self.Device.OnlyCopies == d.onlyCopiesFor(view, self.Device, self.Device) {
 		return 0, nil
 	}
 	return 0, d.ReportIfChanged(ctx)
 }
 
-// hasUnexaminedSymmetricKey reports whether identifySymmetricKeys has yet to examine a key.
+// hasUnexaminedSymmetricKey reports whether the device holds a symmetric key without a tag that
+// [SlotTable.identifySymmetricKeys] has yet to compare with the cluster's keys.
 func (s *SlotTable) hasUnexaminedSymmetricKey() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -146,17 +175,21 @@ func (s *SlotTable) hasUnexaminedSymmetricKey() bool {
 	return false
 }
 
-// onlyCopiesFor returns the value of OnlyCopies for a new report of the device. last is the previous report, or nil.
-// Its value is retained until the objects have been listed, since the device may be missing or locked.
-func (d *Device) onlyCopiesFor(view *fsm.View, row, last *fsm.Device) string {
+// onlyCopiesFor returns the value of the OnlyCopies field for next, a new report of the device to the
+// cluster. previous is the last report, or nil.
+//
+// If the device has not been scanned, for example because it is unplugged or locked, the previous
+// value is retained, provided that it refers to the same device and DKEK.
+func (d *Device) onlyCopiesFor(view *fsm.View, next, previous *fsm.Device) string {
+	// The field was introduced in the same command version as the DeviceKeep command.
 	if view.CommandVersion() < fsm.MinCommandVersion(fsm.KindDeviceKeep) {
 		return ""
 	}
-	if list := d.onlyCopiesList.Load(); list != nil && list.serial == row.Serial && list.kcv == row.KCV {
+	if list := d.onlyCopiesList.Load(); list != nil && list.serial == next.Serial && list.kcv == next.KCV {
 		return list.names
 	}
-	if last != nil && last.Serial == row.Serial && last.KCV == row.KCV {
-		return last.OnlyCopies
+	if previous != nil && previous.Serial == next.Serial && previous.KCV == next.KCV {
+		return previous.OnlyCopies
 	}
 	return ""
 }

@@ -12,43 +12,57 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// taggedSlot is an object of this node that is no key, as far as the node knows.
+// A node creates a key in its device first, and commits it to the replicated state afterwards. If
+// the node crashes in between, or the outcome of the proposal is unknown, the device is left with an
+// orphan: an object whose tag ([ObjectTag]) names a request for which the state has no key.
+//
+// An orphan cannot simply be deleted, because its proposal may still be committed. The node
+// therefore proposes an [fsm.Abort] of the request. Of the creation and the Abort, whichever is
+// committed first takes effect. If that is the Abort, the node deletes the object and confirms the
+// deletion to the cluster.
+
+// A taggedSlot identifies an orphan, or a duplicate: an object whose request was retried and made
+// another object its key.
 type taggedSlot struct {
 	slot hsm.Slot
 	tag  ObjectTag
 }
 
-// reasonNewerThanLog is the reason for keeping aside an object that isNewerThanLog reports.
+// reasonNewerThanLog is the reason shown for an object that is quarantined because of
+// [Reconciler.isNewerThanLog].
 const reasonNewerThanLog = "the state is older than this object: the cluster or this node was restored from an old copy"
 
-// sweepOrphans finds out what became of objects without a key, and deletes those that an applied Abort
-// names. If a key and its Abort compete, the one that is committed first wins.
+// sweepOrphans is the reconciler task that cleans up after failed key creations. It aborts the
+// requests of orphans, and deletes duplicates and the objects of aborted requests.
 func (r *Reconciler) sweepOrphans(ctx context.Context) (time.Duration, error) {
 	d := r.device
 	if d.CheckUsable() != nil {
 		return 0, nil
 	}
+
 	var errs []error
 	if orphans := d.slots.slotsInState(slotOrphan); len(orphans) > 0 {
-		// Without a quorum, an orphan may be a key that this node does not know yet.
 		if err := r.checkMayDelete(ctx); err != nil {
 			return 0, err
 		}
+		// In a stale view, a committed key could look like an orphan.
 		view, err := r.node.LatestView(ctx)
 		if err != nil {
 			return 0, err
 		}
-		for _, o := range orphans {
-			errs = append(errs, r.resolveOrphan(ctx, view, o))
+		for _, orphan := range orphans {
+			errs = append(errs, r.resolveOrphan(ctx, view, orphan))
 		}
 	}
 	errs = append(errs, r.deleteDuplicates(ctx), r.deleteAborted(ctx))
 	return 0, errors.Join(errs...)
 }
 
-// awaitOrphanSweep gives the sweep a moment for the orphans that are left. Until their requests are aborted, they look like
-// the only copies of keys.
+// awaitOrphanSweep waits briefly for sweepOrphans to resolve the remaining orphans. Until its
+// request is aborted, an orphan looks like the only copy of a key, and so prevents the device from
+// being erased.
 func (d *Device) awaitOrphanSweep(ctx context.Context) {
+	// The task may first have to sit out a pause of up to maxTaskDelay.
 	ctx, cancel := context.WithTimeout(ctx, 2*maxTaskDelay)
 	defer cancel()
 	for len(d.slots.slotsInState(slotOrphan)) > 0 && wait.Sleep(ctx, minTaskDelay) {
@@ -56,9 +70,12 @@ func (d *Device) awaitOrphanSweep(ctx context.Context) {
 	}
 }
 
-// checkMayDelete makes one linearizable read after the start. Before that, nothing is deleted that the log
-// has to decide on. Nor is it after the host was put back, until operators have signed a plan,
-// or on a fenced node.
+// checkMayDelete returns an error if the node's state cannot be trusted to justify a deletion from
+// the device. That is the case if:
+//
+//   - the node is fenced, which means that a recovered cluster runs without it;
+//   - its host program was restored from a backup, and operators have yet to approve that; or
+//   - it cannot confirm its state by a linearizable read, which is needed once after each start.
 func (r *Reconciler) checkMayDelete(ctx context.Context) error {
 	if err := r.node.FencedErr(); err != nil {
 		return err
@@ -76,103 +93,133 @@ func (r *Reconciler) checkMayDelete(ctx context.Context) error {
 	return nil
 }
 
-// isNewerThanLog reports whether an object is younger than the log with which this node started, and
-// was not made by this process. That log is then an old copy: a node makes objects only at states
-// that are in its log. The object may have become a key in the part that is missing. The state
-// cannot tell, because new commands take it past the object's index.
+// isNewerThanLog reports whether an earlier process created the tagged object at a log index beyond
+// the end of the log with which this process started.
+//
+// A node tags objects only with indexes that are in its log, so the log must have been restored from
+// an old copy. The object may have become a key in the part that was lost, and must not be deleted.
+// A comparison with the current index would miss this, because new commands advance that index past
+// the one in the tag.
 func (r *Reconciler) isNewerThanLog(tag ObjectTag) bool {
 	return tag.index > r.membership.Log.LastIndexAtOpen() && !r.device.creations.hasUnresolvedAttempt(tag.request)
 }
 
-// resolveOrphan aborts the request of one orphan, unless the request has made a key after all.
-func (r *Reconciler) resolveOrphan(ctx context.Context, view *fsm.View, o taggedSlot) error {
+// resolveOrphan proposes an Abort of the orphan's request, unless the request is still running or is
+// already decided. If the state may have lost the orphan's key, it quarantines the object instead.
+func (r *Reconciler) resolveOrphan(ctx context.Context, view *fsm.View, orphan taggedSlot) error {
 	slots := r.device.slots
-	if r.device.creations.isInFlight(o.tag.request) {
+	if r.device.creations.isInFlight(orphan.tag.request) {
 		return nil
 	}
-	if _, ok := view.VersionByRequest(o.tag.request); ok {
+	if _, committed := view.VersionByRequest(orphan.tag.request); committed {
 		slots.reclassifyAll(view)
 		return nil
 	}
-	if _, ok := view.Aborted(o.tag.request); ok {
+	if _, aborted := view.Aborted(orphan.tag.request); aborted {
 		return nil
 	}
-	if r.isNewerThanLog(o.tag) {
-		slots.quarantineOrphan(o, reasonNewerThanLog)
+	if r.isNewerThanLog(orphan.tag) {
+		slots.quarantineOrphan(orphan, reasonNewerThanLog)
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	_, err := r.node.ProposeAsSelf(ctx, &fsm.Abort{Request: o.tag.request, Incarnation: o.tag.Incarnation, Index: o.tag.index, Node: r.node.ID()})
-	var refused *fsm.Error
+	_, err := r.node.ProposeAsSelf(ctx, &fsm.Abort{
+		Request:     orphan.tag.request,
+		Incarnation: orphan.tag.Incarnation,
+		Index:       orphan.tag.index,
+		Node:        r.node.ID(),
+	})
+	var refusal *fsm.Error
 	switch {
 	case errors.Is(err, fsm.Exists):
-		return nil // recognised when this node's state knows the key
+		// The creation was committed first. The object is reclassified once the local state has the
+		// key.
+		return nil
 	case errors.Is(err, fsm.WrongState):
-		return nil // aborted for another node's object of this request: ours follows
-	case errors.As(err, &refused) && refused.Code == fsm.Conflict:
-		slots.quarantineOrphan(o, refused.Message)
+		// Another node has aborted the same request for an object of its own. A later sweep succeeds
+		// once that node has confirmed its deletion.
+		return nil
+	case errors.As(err, &refusal) && refusal.Code == fsm.Conflict:
+		// The object is from another incarnation, or is newer than the state.
+		slots.quarantineOrphan(orphan, refusal.Message)
 		return nil
 	}
 	return err
 }
 
-// deleteAborted deletes the objects of this node's aborted requests, and confirms
-// each after an enumeration that does not show it.
+// deleteAborted deletes the objects of the requests that this node has aborted. For each request of
+// which the device then lists no object, it proposes an [fsm.AbortConfirm].
 func (r *Reconciler) deleteAborted(ctx context.Context) error {
-	var own []*fsm.Aborted
-	for a := range r.node.View().Aborts() {
-		if a.Node == r.node.ID() && !r.device.creations.isInFlight(a.Request) {
-			own = append(own, a)
+	var aborts []*fsm.Aborted
+	for abort := range r.node.View().Aborts() {
+		if abort.Node == r.node.ID() && !r.device.creations.isInFlight(abort.Request) {
+			aborts = append(aborts, abort)
 		}
 	}
-	if len(own) == 0 {
+	if len(aborts) == 0 {
 		return nil
 	}
 	if err := r.checkMayDelete(ctx); err != nil {
 		return err
 	}
-	named := make(map[fsm.RequestID]bool, len(own))
-	for _, a := range own {
-		if err := r.membership.Log.SyncAppliedIndex(a.Index); err != nil {
+
+	requests := make(map[fsm.RequestID]bool, len(aborts))
+	for _, abort := range aborts {
+		// Persist that the Abort was applied, so that the node cannot delete the object and then
+		// restart from a log without the Abort.
+		if err := r.membership.Log.SyncAppliedIndex(abort.Index); err != nil {
 			return err
 		}
-		named[a.Request] = true
+		requests[abort.Request] = true
 	}
-	left, err := r.device.deleteByRequests(ctx, named)
+	remaining, err := r.device.deleteByRequests(ctx, requests)
 	if err != nil {
 		return err
 	}
+
 	var errs []error
-	for _, a := range own {
-		if left[a.Request] {
+	for _, abort := range aborts {
+		if remaining[abort.Request] {
 			continue
 		}
-		confirming, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		_, err := r.node.ProposeAsSelf(confirming, &fsm.AbortConfirm{Request: a.Request, Node: r.node.ID()})
+		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.ProposeAsSelf(proposeCtx, &fsm.AbortConfirm{Request: abort.Request, Node: r.node.ID()})
 		cancel()
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
 }
 
-// deleteByRequests deletes the objects of these requests, which an applied Abort or Destroy names, and
-// lists the device again. left has the requests of which an object is still there. Only the
-// device's own list counts, not the table of slots, except that the table knows the keys of objects
-// without a tag.
-func (d *Device) deleteByRequests(ctx context.Context, named map[fsm.RequestID]bool) (left map[fsm.RequestID]bool, err error) {
-	began := d.slots.currentChangeSeq()
+// deleteByRequests deletes the objects that the given requests created. The node must have applied
+// an Abort of each request, or a Destroy of its key version. Objects that are in use are skipped.
+//
+// Afterwards it lists the device again, and returns the requests that still have an object. The map
+// is nil if that could not be determined. A non-nil map can come with an error from a failed
+// deletion.
+//
+// The result is confirmed to the cluster, so it rests on the device's own listing and not on the
+// [SlotTable]. The table serves only to identify objects that have no tag.
+func (d *Device) deleteByRequests(
+	ctx context.Context, requests map[fsm.RequestID]bool,
+) (remaining map[fsm.RequestID]bool, err error) {
+	listSeq := d.slots.currentChangeSeq()
 	view := d.node.View()
-	_, all := d.slots.slotsForRequests(view, named)
-	listed, blank, err := d.listForRequests(ctx, named, all)
+	// An object without a tag cannot be searched for, so it takes a full listing to find it.
+	_, listAll := d.slots.slotsForRequests(view, requests)
+	objects, isBlank, err := d.listForRequests(ctx, requests, listAll)
 	if err != nil {
 		return nil, err
 	}
+
+	// Listing can be slow, so read the state and the table again.
 	view = d.node.View()
-	untagged, _ := d.slots.slotsForRequests(view, named)
+	requestBySlot, _ := d.slots.slotsForRequests(view, requests)
 	var errs []error
-	for _, object := range listed {
-		if _, is := matchRequest(view, object, named, untagged); !is || !d.slots.claimForDeletion(object.Slot, began) {
+	for _, object := range objects {
+		if _, ok := matchRequest(view, object, requests, requestBySlot); !ok ||
+			!d.slots.claimForDeletion(object.Slot, listSeq) {
 			continue
 		}
 		if err := d.deleteObject(ctx, object.Slot); err != nil {
@@ -182,93 +229,111 @@ func (d *Device) deleteByRequests(ctx context.Context, named map[fsm.RequestID]b
 		}
 		d.slots.ReleaseEmpty(object.Slot)
 	}
-	if err := d.Sync(ctx); err != nil && !blank {
+
+	// Make the deletions durable before checking what is left.
+	if err := d.Sync(ctx); err != nil && !isBlank {
 		return nil, errors.Join(append(errs, err)...)
 	}
-	if listed, _, err = d.listForRequests(ctx, named, all); err != nil {
+	if objects, _, err = d.listForRequests(ctx, requests, listAll); err != nil {
 		return nil, errors.Join(append(errs, err)...)
 	}
-	left = make(map[fsm.RequestID]bool)
-	for _, object := range listed {
-		if request, is := matchRequest(view, object, named, untagged); is {
-			left[request] = true
+	remaining = make(map[fsm.RequestID]bool)
+	for _, object := range objects {
+		if request, ok := matchRequest(view, object, requests, requestBySlot); ok {
+			remaining[request] = true
 		}
 	}
-	return left, errors.Join(errs...)
+	return remaining, errors.Join(errs...)
 }
 
-// matchRequest reports to which of these requests an object belongs, if to any. If the request made a
-// key, an object with another public key is not that key and does not count. untagged has the
-// requests of objects without a tag.
-func matchRequest(view *fsm.View, object hsm.Object, named map[fsm.RequestID]bool, untagged map[hsm.Slot]fsm.RequestID) (request fsm.RequestID, is bool) {
-	tag, ours := parseTag(object.Tag)
-	if request, is = tag.request, named[tag.request]; !ours {
-		request, is = untagged[object.Slot]
+// matchRequest reports whether an object belongs to one of the given requests, and to which. An
+// object without a tag is looked up in requestBySlot. If the request has created a key version, an
+// object with a different public key does not match.
+func matchRequest(
+	view *fsm.View, object hsm.Object, requests map[fsm.RequestID]bool, requestBySlot map[hsm.Slot]fsm.RequestID,
+) (request fsm.RequestID, ok bool) {
+	tag, tagged := parseTag(object.Tag)
+	if request, ok = tag.request, requests[tag.request]; !tagged {
+		request, ok = requestBySlot[object.Slot]
 	}
-	if !is {
+	if !ok {
 		return request, false
 	}
-	version, ok := view.VersionByRequest(request)
-	return request, !ok || publicKeyMayMatch(object, version)
+	version, committed := view.VersionByRequest(request)
+	return request, !committed || publicKeyMayMatch(object, version)
 }
 
-// listForRequests lists the objects in the device: with all every one, otherwise at least those whose tags name one of
-// these requests. A blank device has none.
-func (d *Device) listForRequests(ctx context.Context, requests map[fsm.RequestID]bool, all bool) (objects []hsm.Object, blank bool, err error) {
+// listForRequests lists at least the objects whose tags name one of the given requests. If listAll
+// is set, or the device cannot search by tag, it lists every object. For a blank device, it returns
+// no objects and sets isBlank.
+func (d *Device) listForRequests(
+	ctx context.Context, requests map[fsm.RequestID]bool, listAll bool,
+) (objects []hsm.Object, isBlank bool, err error) {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State == hsm.Blank {
 		return nil, err == nil, err
 	}
-	if all {
+	if listAll {
 		objects, err = d.listObjects(ctx)
 		return objects, false, err
 	}
-	objects, err = d.searchObjects(ctx, func(device hsm.Searcher) (objects []hsm.Object, err error) {
+	objects, err = d.searchObjects(ctx, func(device hsm.Searcher) (matches []hsm.Object, err error) {
 		for request := range requests {
-			found, err := device.Find(ctx, request)
+			found, err := device.Find(ctx, request) // a tag begins with the request ID
 			if err != nil {
 				return nil, err
 			}
-			objects = append(objects, found...)
+			matches = append(matches, found...)
 		}
-		return objects, nil
+		return matches, nil
 	})
 	return objects, false, err
 }
 
-// slotsInState returns the objects with this use: slotOrphan or slotDuplicate.
-func (s *SlotTable) slotsInState(use slotState) []taggedSlot {
+// slotsInState returns the slots in the given state, which is slotOrphan or slotDuplicate.
+func (s *SlotTable) slotsInState(state slotState) []taggedSlot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var list []taggedSlot
-	for slot, c := range s.otherSlots {
-		if c.state == use {
-			list = append(list, taggedSlot{slot, c.Tag})
+	var slots []taggedSlot
+	for slot, content := range s.otherSlots {
+		if content.state == state {
+			slots = append(slots, taggedSlot{slot, content.Tag})
 		}
 	}
-	return list
+	return slots
 }
 
-func (s *SlotTable) quarantineOrphan(o taggedSlot, why string) {
+// quarantineOrphan quarantines an orphan, unless its slot has changed in the meantime. The quarantine
+// is provisional: the object is classified again if a key for its request appears in the state.
+func (s *SlotTable) quarantineOrphan(orphan taggedSlot, reason string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if c := s.otherSlots[o.slot]; c != nil && c.state == slotOrphan && c.Tag == o.tag {
-		s.setLocked(o.slot, SlotContent{state: slotQuarantined, Tag: o.tag, Object: c.Object, reason: why, provisional: true})
+	if c := s.otherSlots[orphan.slot]; c != nil && c.state == slotOrphan && c.Tag == orphan.tag {
+		s.setLocked(orphan.slot, SlotContent{
+			state:       slotQuarantined,
+			Tag:         orphan.tag,
+			Object:      c.Object,
+			reason:      reason,
+			provisional: true,
+		})
 		s.device.RequestProbe()
 	}
 }
 
-// currentChangeSeq counts the changes of what the slots hold.
+// currentChangeSeq returns a counter that increases whenever the content of a slot changes.
 func (s *SlotTable) currentChangeSeq() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.changeSeq
 }
 
-// claimForDeletion takes a slot whose object is to be deleted, if no operation owns it. The object is from
-// an enumeration that began when changes had the value began. If the slot has changed since, it
-// holds another object and is left alone.
-func (s *SlotTable) claimForDeletion(slot hsm.Slot, began uint64) bool {
+// claimForDeletion tries to acquire exclusive ownership of a slot whose object is to be deleted. If
+// it returns true, the caller must release the slot.
+//
+// The caller found the object in a listing of the device, and listSeq is the value that
+// currentChangeSeq had before that listing. A slot that has changed since then may hold a different
+// object, so it is not claimed. Neither is a slot that another operation owns or is using.
+func (s *SlotTable) claimForDeletion(slot hsm.Slot, listSeq uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.contentLocked(slot)
@@ -276,13 +341,15 @@ func (s *SlotTable) claimForDeletion(slot hsm.Slot, began uint64) bool {
 	case !s.valid:
 		return false
 	case c == nil:
+		// The listing shows an object in a slot that the table considers empty. Have it scanned
+		// again.
 		s.markUnknownLocked(slot)
 		return false
-	case c.state == slotClaimed || c.changeSeq > began:
+	case c.state == slotClaimed || c.changeSeq > listSeq:
 		return false
 	case c.state == slotLoaded:
-		r := s.loaded.get(c.ref)
-		return r != nil && s.withdrawIfIdleLocked(r)
+		key := s.loaded.get(c.ref)
+		return key != nil && s.withdrawIfIdleLocked(key)
 	}
 	s.dropUnprovenAtLocked(slot)
 	s.setLocked(slot, SlotContent{state: slotClaimed})

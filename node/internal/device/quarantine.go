@@ -11,23 +11,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// After a cluster is restored from a backup, its devices can hold keys that were created after the
+// backup and that the replicated state therefore does not know. Such keys are quarantined, and may
+// exist nowhere else. Members report them to each other, so that the cluster can tell when the
+// removal of a device would lose the last copy.
+
+// errContentUnknown is returned if the node cannot tell yet which keys are quarantined.
 var errContentUnknown = errors.New("node: the content of the device is not known")
 
-// QuarantinedKeys returns the keys in the device that a custodian created and that the state does not have. It reads the
-// table of slots, which is cheap. With inspect, it lists the device if that table is closed, as it is for a device
-// whose DKEK the state does not have. It returns an error if it cannot determine the content.
+// QuarantinedKeys returns the keys in the device that a node created, but that are missing from the
+// replicated state. Objects of other programs are not included. It returns an error if it cannot
+// determine the contents of the device.
+//
+// If inspect is false, it only reads the [SlotTable], which is cheap. If inspect is true, it first
+// scans the device if the table is out of date. A device with a DKEK that is unknown to the cluster
+// has no valid table, and is then listed directly.
 func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Quarantine, err error) {
 	if d.node.StateMayBeIncomplete() {
-		return q, errContentUnknown // every key would appear to be missing from the state
+		// The node is still catching up, so committed keys could appear to be missing.
+		return q, errContentUnknown
 	}
 	view := d.node.View()
-	if h := d.Health(); h != nil && errors.Is(h.Err, ErrDeviceBlank) {
+	if health := d.Health(); health != nil && errors.Is(health.Err, ErrDeviceBlank) {
 		return q, nil
 	}
+
 	if inspect && errors.Is(d.slots.ScanIfNeeded(ctx), ErrForeignDKEK) {
 		objects, err := d.listObjects(ctx)
 		for _, object := range objects {
-			if tag, ours := parseTag(object.Tag); ours {
+			if tag, tagged := parseTag(object.Tag); tagged {
 				addQuarantined(&q, view, tag, object)
 			}
 		}
@@ -36,15 +48,18 @@ func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Qu
 	return d.slots.quarantinedKeys(view)
 }
 
+// quarantinedKeys implements [Device.QuarantinedKeys] from the table, without querying the device.
 func (s *SlotTable) quarantinedKeys(view *fsm.View) (q safety.Quarantine, _ error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.valid {
 		return q, errContentUnknown
 	}
-	for _, c := range s.otherSlots { // this map does not have the cluster's keys
-		if c.state == slotQuarantined && c.Tag != (ObjectTag{}) {
-			addQuarantined(&q, view, c.Tag, c.Object)
+	// otherSlots excludes the cluster's keys, so this loop is short even for a large device.
+	for _, content := range s.otherSlots {
+		// An object with a zero tag was not created by a node.
+		if content.state == slotQuarantined && content.Tag != (ObjectTag{}) {
+			addQuarantined(&q, view, content.Tag, content.Object)
 		}
 		if q.Truncated {
 			break
@@ -53,12 +68,14 @@ func (s *SlotTable) quarantinedKeys(view *fsm.View) (q safety.Quarantine, _ erro
 	return q, nil
 }
 
-// addQuarantined adds a custodian's object to q, unless the state has its version or has aborted its request.
+// addQuarantined adds an object to q, unless view shows that the request in its tag was committed or
+// aborted. If q is full, it sets q.Truncated instead.
 func addQuarantined(q *safety.Quarantine, view *fsm.View, tag ObjectTag, object hsm.Object) {
 	_, committed := view.VersionByRequest(tag.request)
 	_, aborted := view.Aborted(tag.request)
 	switch {
 	case committed || aborted:
+		// The state accounts for the object.
 	case len(q.Keys) == survey.MaxQuarantined:
 		q.Truncated = true
 	default:

@@ -12,52 +12,71 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// An object in the device is quarantined ("kept aside" in messages) if the cluster cannot account for
+// it, for example because another program created it. The node leaves such an object untouched. This
+// file implements what an operator can do with it: delete it, or wrap it so that the cluster can
+// adopt it as a key.
+
+// reasonForeign is the reason shown for a quarantined object that has no valid [ObjectTag], the mark
+// that a node puts on the objects it creates.
 const reasonForeign = "it was not made by a custodian"
 
 func notQuarantinedError(slot hsm.Slot) error {
 	return local.NotFound("slot %d holds nothing that was kept aside", slot)
 }
 
-// findOnlyCopies returns the objects and certificates that would be lost if the device were initialised. A
-// device without this cluster's DKEK has no table of slots. There, these are the objects that are
-// kept aside.
-func (d *Device) findOnlyCopies(ctx context.Context, view *fsm.View, objects []hsm.Object) (aside []QuarantinedObject) {
-	known := d.matchListedObjects(ctx, view, objects)
-	for _, o := range objects {
-		version := known[o.Slot]
-		if tag, ours := parseTag(o.Tag); ours && o.Certificate != nil {
+// findOnlyCopies returns those of the listed objects, and of the certificates stored with them, that
+// would be lost if the device were erased. It may compute MACs in the device to identify symmetric
+// keys.
+//
+// It does not use the [SlotTable], so it also works for a device without the cluster's DKEK, for
+// which the table is not valid. In such a device, the result serves as the list of quarantined
+// objects.
+func (d *Device) findOnlyCopies(
+	ctx context.Context, view *fsm.View, objects []hsm.Object,
+) (onlyCopies []QuarantinedObject) {
+	untaggedVersions := d.matchListedObjects(ctx, view, objects)
+	for _, object := range objects {
+		// A certificate can be an only copy even if its key has a backup.
+		version := untaggedVersions[object.Slot]
+		if tag, tagged := parseTag(object.Tag); tagged && object.Certificate != nil {
 			version, _ = view.VersionByRequest(tag.request)
 		}
-		if certificate, use := classifyCertificate(view, o, version); use == slotQuarantined {
-			aside = append(aside, certificate)
+		if cert, state := classifyCertificate(view, object, version); state == slotQuarantined {
+			onlyCopies = append(onlyCopies, cert)
 		}
-		if isSafeToErase(view, o, known[o.Slot]) {
+
+		if isSafeToErase(view, object, untaggedVersions[object.Slot]) {
 			continue
 		}
-		tag, ours := parseTag(o.Tag)
-		why := "the cluster has no backup of it"
-		if original := known[o.Slot]; original != nil {
-			why = reasonDestroyed(view, original)
-		} else if !ours {
-			why = reasonForeign
+		tag, tagged := parseTag(object.Tag)
+		reason := "the cluster has no backup of it"
+		if match := untaggedVersions[object.Slot]; match != nil {
+			reason = reasonDestroyed(view, match)
+		} else if !tagged {
+			reason = reasonForeign
 		}
-		aside = append(aside, QuarantinedObject{o.Slot, o.Type, text.Printable(o.Label), tag.Incarnation, why})
+		onlyCopies = append(onlyCopies,
+			QuarantinedObject{object.Slot, object.Type, text.Printable(object.Label), tag.Incarnation, reason})
 	}
-	return aside
+	return onlyCopies
 }
 
-// deleteFromUnusableDevice deletes an only copy in a device that cannot be used: otherwise that device
-// could not be initialised. unusable is why it cannot be used.
-func (d *Device) deleteFromUnusableDevice(ctx context.Context, slot hsm.Slot, unusable error) error {
+// deleteFromUnusableDevice deletes a quarantined object from a device that could not be scanned into
+// the slot table, for example because it has a foreign DKEK. Without this, the object would prevent
+// the device from ever being initialised. If the device cannot even be listed, it returns scanErr,
+// the error of the scan.
+func (d *Device) deleteFromUnusableDevice(ctx context.Context, slot hsm.Slot, scanErr error) error {
 	objects, err := d.listObjects(ctx)
 	if err != nil {
-		return unusable
+		return scanErr
 	}
 	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	if !slices.ContainsFunc(d.findOnlyCopies(ctx, view, objects), func(o QuarantinedObject) bool { return o.Slot == slot }) {
+	if !slices.ContainsFunc(d.findOnlyCopies(ctx, view, objects),
+		func(o QuarantinedObject) bool { return o.Slot == slot }) {
 		return notQuarantinedError(slot)
 	}
 	if err := d.deleteObject(ctx, slot); err != nil {
@@ -66,41 +85,50 @@ func (d *Device) deleteFromUnusableDevice(ctx context.Context, slot hsm.Slot, un
 	return nil
 }
 
-// claimQuarantined takes the slot of an object that is kept aside, or that is a copy of a key, if copies
-// is set. It refuses if the slot holds no such object any more, or if the state may still lack the
-// object's key.
-func (s *SlotTable) claimQuarantined(slot hsm.Slot, copies bool) (aside SlotContent, err error) {
+// claimQuarantined acquires exclusive ownership of the slot of a quarantined object, and returns the
+// slot's content. The caller must release the slot. If allowForeignCopy is set, the object may also
+// be another program's copy of one of the cluster's keys.
+func (s *SlotTable) claimQuarantined(slot hsm.Slot, allowForeignCopy bool) (content SlotContent, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.otherSlots[slot]
-	if c == nil || c.state != slotQuarantined && !(copies && c.state == slotForeignCopy) {
+	if c == nil || c.state != slotQuarantined && !(allowForeignCopy && c.state == slotForeignCopy) {
 		return SlotContent{}, notQuarantinedError(slot)
 	}
+	// A provisional quarantine means that the state had no key for the object. If the node is still
+	// catching up with the log, that key may yet appear.
 	if c.provisional && s.device.node.StateMayBeIncomplete() {
-		return SlotContent{}, fmt.Errorf("node: it is not known yet whether the object in slot %d belongs to a key: %w", slot, s.device.node.NotCaughtUpError())
+		return SlotContent{}, fmt.Errorf("node: it is not known yet whether the object in slot %d belongs to a key: %w",
+			slot, s.device.node.NotCaughtUpError())
 	}
 	s.setLocked(slot, SlotContent{state: slotClaimed})
 	return *c, nil
 }
 
-// DeleteQuarantined deletes an object that was kept aside, or another program's copy of a key. The caller
-// has checked that it may.
+// DeleteQuarantined deletes a quarantined object or certificate, a superseded certificate, or another
+// program's copy of a key. It refuses to delete a key that is stored with a quarantined certificate,
+// because the certificate would be deleted with it. The caller must have authorised the deletion.
 func (d *Device) DeleteQuarantined(ctx context.Context, slot hsm.Slot) error {
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return d.deleteFromUnusableDevice(ctx, slot, err)
 	}
-	defer d.reconciler.WakeUp() // to report that the object is gone
-	if c, use := d.slots.certificateAt(slot); use != 0 && c.Slot == slot {
-		// A key's certificate has no entry in the table of slots, so there is nothing to claim.
+	defer d.reconciler.WakeUp() // to report to the cluster that the object is gone
+
+	// The slot may be that of a certificate, or that of a key which is stored with one. The state is
+	// zero if there is no certificate to consider.
+	if cert, certState := d.slots.certificateAt(slot); certState != 0 && cert.Slot == slot {
+		// A key's certificate has no entry in the slot table, so there is nothing to claim.
 		if err := d.deleteObject(ctx, slot); err != nil {
 			return operr.Wrap(err, "delete the certificate in slot %d", slot)
 		}
 		return nil
-	} else if use == slotQuarantined {
+	} else if certState == slotQuarantined {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"deleting slot %d would also delete the certificate %q in slot %d: %s", slot, c.Label, c.Slot, c.Why)}
+			"deleting slot %d would also delete the certificate %q in slot %d: %s",
+			slot, cert.Label, cert.Slot, cert.Why)}
 	}
-	if _, err := d.slots.claimQuarantined(slot, true); err != nil {
+
+	if _, err := d.slots.claimQuarantined(slot, true); err != nil { // a foreign copy is allowed
 		return err
 	}
 	if err := d.deleteObject(ctx, slot); err != nil {
@@ -111,12 +139,13 @@ func (d *Device) DeleteQuarantined(ctx context.Context, slot hsm.Slot) error {
 	return d.Sync(ctx)
 }
 
-// WrapQuarantined wraps an object that was kept aside. The object stays in the device.
+// WrapQuarantined returns the description of a quarantined object, and its key wrapped under the
+// device's DKEK. The object stays in the device and remains quarantined.
 func (d *Device) WrapQuarantined(ctx context.Context, slot hsm.Slot) (object hsm.Object, blob []byte, err error) {
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return object, nil, err
 	}
-	if c, use := d.slots.certificateAt(slot); use != 0 && c.Slot == slot {
+	if cert, certState := d.slots.certificateAt(slot); certState != 0 && cert.Slot == slot {
 		return object, nil, local.BadRequest("slot %d is a certificate: use nodectl key certificate set", slot)
 	}
 	objects, err := d.listObjects(ctx)
@@ -127,11 +156,15 @@ func (d *Device) WrapQuarantined(ctx context.Context, slot hsm.Slot) (object hsm
 	if i < 0 {
 		return object, nil, notQuarantinedError(slot)
 	}
-	aside, err := d.slots.claimQuarantined(slot, false) // otherwise it could become a key before it is wrapped
+
+	// Without the claim, the slot could be emptied and reused for another key before it is wrapped.
+	content, err := d.slots.claimQuarantined(slot, false) // a foreign copy is not allowed
 	if err != nil {
 		return object, nil, err
 	}
-	blob, err = withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, "") })
-	d.slots.releaseWithContent(slot, aside)
+	blob, err = withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+		return device.Wrap(ctx, slot, "") // in the device's default format
+	})
+	d.slots.releaseWithContent(slot, content)
 	return objects[i], blob, err
 }

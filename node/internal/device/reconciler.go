@@ -14,128 +14,175 @@ import (
 )
 
 const (
-	// reconcileInterval is the longest time between two runs of each part of the reconciler.
+	// reconcileInterval is how long an idle task waits at most before it runs again.
 	reconcileInterval = 30 * time.Second
-	// reconcileRetryDelay is the longest time until a part that failed runs again. Most failures are for
-	// want of a leader, and there soon is one.
+
+	// reconcileRetryDelay is how long a failed task waits at most before it runs again. It is short
+	// because most failures are caused by a missing leader, and an election does not take long.
 	reconcileRetryDelay = 2 * time.Second
-	// minTaskDelay is the shortest pause between two runs. After a long run, the pause is
-	// taskDelayFactor times as long as the run, up to maxTaskDelay: many changes then share one run.
+
+	// After each run, a task pauses for taskDelayFactor times the duration of the run, so that a
+	// burst of changes is handled in a few runs. The pause is at least minTaskDelay. It is at most
+	// maxTaskDelay, so that one long run does not hold up the next.
 	minTaskDelay    = 20 * time.Millisecond
 	taskDelayFactor = 20
-	// maxTaskDelay is the longest such pause, so that the next run soon follows one that had much
-	// to do.
-	maxTaskDelay = time.Second
+	maxTaskDelay    = time.Second
 )
 
-// Reconciler makes the device agree with the log. It loads the keys that the device should hold,
-// tells the cluster which keys it holds, and deletes what an applied Destroy or Abort names,
-// spare copies, and objects that lost against another of their request. It deletes nothing else.
+// A Reconciler keeps the contents of the node's device consistent with the replicated state. It
+// loads the keys that the device should hold, and reports to the cluster which keys it does hold.
+//
+// The work is divided into background tasks, which [Reconciler.Start] lists. Each task has its own
+// goroutine, and runs when the state changes, when it is woken, and periodically.
+//
+// The reconciler deletes an object from the device only in these cases:
+//
+//   - The node has applied a Destroy of the object's key version, or an Abort of the request that
+//     created the object.
+//   - The object is a spare: a second copy of a key that the device holds.
+//   - The object is a duplicate: its request was retried, and another object became the key.
+//   - In loading a key, it evicts another key to make room, or cleans up after a failure.
 type Reconciler struct {
-	node               *local.Node
-	device             *Device
-	membership         *local.Membership     // from Start on
-	rules              *approval.PinnedRules // from Start on
-	survey             *survey.Survey        // from Start on
-	wakeMu             sync.Mutex            // nothing else is locked under it
-	wakeChans          []chan struct{}       // of the parts
-	coverage           *coverageChanges
+	node   *local.Node
+	device *Device
+
+	// These fields are set by Start.
+	membership *local.Membership
+	rules      *approval.PinnedRules
+	survey     *survey.Survey
+
+	wakeMu    sync.Mutex      // guards wakeChans; no other lock is acquired while it is held
+	wakeChans []chan struct{} // the wake channel of each task
+
+	// coverage holds the changes to the device's keys that have yet to be reported to the cluster.
+	coverage *coverageChanges
+
+	// The loader publishes these values, so that status requests need not wait for it.
 	progress           atomic.Pointer[LoadProgress]
-	progressEraseCount atomic.Uint64 // the device's count of erasures when progress was computed
-	refused            atomic.Pointer[[]fsm.VersionRef]
-	stateConfirmed     atomic.Bool // a linearizable read was answered since the start
+	progressEraseCount atomic.Uint64                    // Device.eraseCount to which progress applies
+	refused            atomic.Pointer[[]fsm.VersionRef] // see RefusedVersions
 
-	wakeLoader, wakeDeleter chan struct{} // wake these parts
+	// stateConfirmed is set once checkMayDelete has completed a linearizable read.
+	stateConfirmed atomic.Bool
 
-	loader            loader        // used by reconcile only
-	lastCleanWeakScan weakScanScope // used by markWeakKeys only: the last search that found nothing
+	// wakeLoader wakes the task that loads keys, and wakeDeleter the one that deletes destroyed keys.
+	wakeLoader, wakeDeleter chan struct{}
+
+	loader            loader        // owned by the task that loads keys
+	lastCleanWeakScan weakScanScope // owned by markWeakKeys: its last scan that found no weak key
 }
 
 func newReconciler(d *Device) *Reconciler {
-	r := &Reconciler{node: d.node, device: d, coverage: newCoverageChanges(), wakeLoader: make(chan struct{}, 1), wakeDeleter: make(chan struct{}, 1)}
+	r := &Reconciler{
+		node:        d.node,
+		device:      d,
+		coverage:    newCoverageChanges(),
+		wakeLoader:  make(chan struct{}, 1),
+		wakeDeleter: make(chan struct{}, 1),
+	}
 	r.loader = newLoader(r)
 	r.progress.Store(&LoadProgress{})
 	r.refused.Store(new([]fsm.VersionRef))
 	return r
 }
 
-// Start begins the work. rules say which keys must not be destroyed without approvals.
+// Start starts the background tasks, which run until the node stops. The reconciler consults rules
+// before it destroys a key that may require approvals, and s before it drops the keys that are
+// wrapped under a former DKEK.
 func (r *Reconciler) Start(m *local.Membership, rules *approval.PinnedRules, s *survey.Survey) {
 	r.membership, r.rules, r.survey = m, rules, s
-	r.startTask("reconcile", r.loader.reconcile, r.wakeLoader, fsm.TableKeys, fsm.TableVersions, fsm.TableSharings, fsm.TableCoverage, fsm.TableMembers)
+
+	r.startTask("reconcile", r.loader.reconcile, r.wakeLoader,
+		fsm.TableKeys, fsm.TableVersions, fsm.TableSharings, fsm.TableCoverage, fsm.TableMembers)
 	r.startTask("sweep", r.sweepOrphans, make(chan struct{}, 1), fsm.TableAborts)
 	r.startTask("destroy", r.proposeDueDestroys, make(chan struct{}, 1), fsm.TableVersions)
 	r.startTask("tombstones", r.deleteDestroyed, r.wakeDeleter, fsm.TableTombstones)
-	r.startTask("weak keys", r.markWeakKeys, make(chan struct{}, 1), fsm.TableKeys, fsm.TableVersions, fsm.TableMembers, fsm.TableCluster)
-	r.startTask("former blobs", r.proposeDropFormerBlobs, make(chan struct{}, 1), fsm.TableMembers, fsm.TableCluster, fsm.TableCeremonies)
-	r.startTask("attestations", r.device.attestations.reconcile, r.device.attestations.wakeCh, fsm.TableMembers, fsm.TableCluster)
+	r.startTask("weak keys", r.markWeakKeys, make(chan struct{}, 1),
+		fsm.TableKeys, fsm.TableVersions, fsm.TableMembers, fsm.TableCluster)
+	r.startTask("former blobs", r.proposeDropFormerBlobs, make(chan struct{}, 1),
+		fsm.TableMembers, fsm.TableCluster, fsm.TableCeremonies)
+	r.startTask("attestations", r.device.attestations.reconcile, r.device.attestations.wakeCh,
+		fsm.TableMembers, fsm.TableCluster)
 	r.startTask("only copies", r.reportOnlyCopies, make(chan struct{}, 1), fsm.TableCertificates, fsm.TableCluster)
 	r.node.Go(r.coverageLoop)
 }
 
-// startTask calls look whenever something may have changed, or wakes gets a value.
-// A call that fails is tried again.
-func (r *Reconciler) startTask(name string, look func(context.Context) (time.Duration, error), wakes chan struct{}, tables ...fsm.Table) {
+// startTask starts a goroutine that calls run immediately, and again whenever one of the given
+// tables of the replicated state changes or wakeCh receives a value. The name is used for logging.
+//
+// The duration that run returns is how soon it needs to be called again in the absence of such an
+// event. Zero means reconcileInterval. If run fails, the error is logged and the call is retried.
+func (r *Reconciler) startTask(
+	name string, run func(context.Context) (time.Duration, error), wakeCh chan struct{}, tables ...fsm.Table,
+) {
 	changed := r.membership.State.Watch(tables...)
 	r.wakeMu.Lock()
-	r.wakeChans = append(r.wakeChans, wakes)
+	r.wakeChans = append(r.wakeChans, wakeCh)
 	r.wakeMu.Unlock()
+
 	r.node.Go(func(ctx context.Context) {
 		timer := time.NewTimer(wait.AtOnce)
 		defer timer.Stop()
-		var notBefore time.Time // the end of the pause, which needs a timer only if there is work before it
+		// The pause after a run is enforced only when the next event arrives, so that an idle task
+		// needs no extra timer for it.
+		var pauseEnd time.Time
 		for {
 			select {
 			case <-ctx.Done():
 				return
 			case <-timer.C:
 			case <-changed:
-			case <-wakes:
+			case <-wakeCh:
 			}
-			if left := time.Until(notBefore); left > 0 && !wait.Sleep(ctx, left) {
+			if remaining := time.Until(pauseEnd); remaining > 0 && !wait.Sleep(ctx, remaining) {
 				return
 			}
-			select { // this run also sees what has changed during the pause
+			// This run covers the changes made during the pause, so discard their notification.
+			select {
 			case <-changed:
 			default:
 			}
-			began := time.Now()
-			again, err := look(ctx)
+
+			start := time.Now()
+			delay, err := run(ctx)
 			if err != nil && ctx.Err() == nil {
 				r.node.Logger().Info("upkeep: not done yet", "part", name, "reason", err)
 			}
-			pause := min(max(minTaskDelay, taskDelayFactor*time.Since(began)), maxTaskDelay)
-			notBefore = time.Now().Add(pause)
-			if again <= 0 || again > reconcileInterval {
-				again = reconcileInterval
+
+			pause := min(max(minTaskDelay, taskDelayFactor*time.Since(start)), maxTaskDelay)
+			pauseEnd = time.Now().Add(pause)
+			if delay <= 0 || delay > reconcileInterval {
+				delay = reconcileInterval
 			}
 			if err != nil {
-				again = min(again, reconcileRetryDelay)
+				delay = min(delay, reconcileRetryDelay)
 			}
-			timer.Reset(pause + again)
+			timer.Reset(pause + delay)
 		}
 	})
 }
 
-// wakeTask makes the part that waits for this channel run again.
-func wakeTask(part chan struct{}) {
+// wakeTask schedules a run of the task that listens on wakeCh. It does not block.
+func wakeTask(wakeCh chan struct{}) {
 	select {
-	case part <- struct{}{}:
+	case wakeCh <- struct{}{}:
 	default:
 	}
 }
 
-// WakeUp makes every part of the reconciler run again. It may be called with any other lock held.
+// WakeUp schedules a run of every task. It may be called with any other lock held, and does nothing
+// if r is nil.
 func (r *Reconciler) WakeUp() {
 	if r == nil {
 		return
 	}
 	r.wakeMu.Lock()
 	defer r.wakeMu.Unlock()
-	for _, part := range r.wakeChans {
-		wakeTask(part)
+	for _, wakeCh := range r.wakeChans {
+		wakeTask(wakeCh)
 	}
 }
 
-// RefusedVersions returns versions that the device refused when they were last loaded. Do not change the list.
+// RefusedVersions returns up to maxReportedRefusals key versions that the device rejected when the
+// reconciler last tried to load them. The caller must not modify the slice.
 func (r *Reconciler) RefusedVersions() []fsm.VersionRef { return *r.refused.Load() }

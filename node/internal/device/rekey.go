@@ -14,115 +14,148 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// While the DKEK is being replaced, a device has the one in force or the former one. Both serve. Each loads the
-// versions that have a blob under its own DKEK, and only the first makes keys.
+// A rekey replaces the cluster's DKEK. While it is in progress, each device has either the current or
+// the former DKEK, and both kinds of device serve key operations. A device can load the key versions
+// that have a blob (a wrapped key) under its own DKEK. Only devices with the current DKEK generate
+// keys.
+//
+// The rekey includes a rewrap, which gives every version a blob under the current DKEK and checks
+// that blob. Until the rewrap is complete, [fsm.View.RewrapDue] is true.
 
-// ErrRekey: this device cannot make or load a key now, because the DKEK is being replaced.
+// ErrRekey is returned if the device cannot create or load a key because a rekey is in progress.
 var ErrRekey = errors.New("node: the DKEK is being replaced")
 
-// kcv returns the check value of the device's DKEK, as last seen.
+// kcv returns the last known check value of the device's DKEK, or zero before the first probe.
 func (d *Device) kcv() dkek.KCV {
-	if h := d.health.Load(); h != nil {
-		return dkek.KCV(h.DKEK.KCV)
+	if health := d.health.Load(); health != nil {
+		return dkek.KCV(health.DKEK.KCV)
 	}
 	return dkek.KCV{}
 }
 
-// HasFormerDKEK reports whether the device has the former DKEK of a state, as last seen.
+// HasFormerDKEK reports whether the device, when last probed, had the DKEK that view shows as former.
 func (d *Device) HasFormerDKEK(view *fsm.View) bool { return view.IsFormer(d.kcv()) }
 
-// blobFor returns a version as it is wrapped under the device's DKEK.
+// blobFor returns the blob of a version that is wrapped under the device's DKEK.
 func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
-	if h := d.health.Load(); h != nil && errors.Is(h.Err, ErrDeviceBlank) { // its last check value may be outdated
-		return nil, cmp.Or(d.RekeyProvisionErr(d.node.View()), h.Err)
+	// If the device has just been erased, d.kcv may still return the check value of its old DKEK.
+	if health := d.health.Load(); health != nil && errors.Is(health.Err, ErrDeviceBlank) {
+		return nil, cmp.Or(d.RekeyProvisionErr(d.node.View()), health.Err)
 	}
 	if blob := version.BlobUnder(d.kcv()); blob != nil {
 		return blob, nil
 	}
-	if now, ok := d.node.View().Version(version.Key, version.N); ok && now.BlobUnder(d.kcv()) != nil { // it was rewrapped meanwhile
-		return now.BlobUnder(d.kcv()), nil
+	// The version may have been rewrapped since the caller looked it up.
+	if latest, ok := d.node.View().Version(version.Key, version.N); ok && latest.BlobUnder(d.kcv()) != nil {
+		return latest.BlobUnder(d.kcv()), nil
 	}
+
 	if err := d.CheckUsable(); err != nil {
 		return nil, err
 	}
-	return nil, fmt.Errorf("%w, and %s@%d is not wrapped under the one in device %s", ErrRekey, key.Name, version.N, d.Serial())
+	return nil, fmt.Errorf("%w, and %s@%d is not wrapped under the one in device %s",
+		ErrRekey, key.Name, version.N, d.Serial())
 }
 
-// isEvictable reports whether a version may be evicted. After the restore of a backup from before the rewrap, a device with the new
-// DKEK holds keys that have no blob under it. It may have their last usable copy.
+// isEvictable reports whether a version can be evicted from the device without the risk of losing it.
+//
+// That is in doubt only while a rewrap is due. For example, after the restore of a backup that
+// predates the rewrap, a device with the current DKEK holds keys that have no blob under that DKEK.
+// The device may then have their last usable copy.
 func (d *Device) isEvictable(ref fsm.VersionRef) bool {
 	view := d.node.View()
 	if !view.RewrapDue() {
 		return true
 	}
 	v, ok := view.Version(ref.Key, ref.N)
-	return !ok || !v.State.Live() || v.BlobUnder(d.kcv()) != nil && (d.HasFormerDKEK(view) || v.Former == nil) // a new blob is not checked yet
+	// A version with a former blob has been rewrapped, but its new blob may not be checked yet.
+	// Only a device with the former DKEK, which loads the former blob, can rely on loading it
+	// again.
+	return !ok || !v.State.Live() || v.BlobUnder(d.kcv()) != nil && (d.HasFormerDKEK(view) || v.Former == nil)
 }
 
-// CanRekeyInPlace reports whether the device has the former DKEK, and takes the new one without being erased.
+// CanRekeyInPlace reports whether the device has the former DKEK and can switch to the current one
+// without being erased. Only a software device can.
 func (d *Device) CanRekeyInPlace(ctx context.Context) bool {
-	_, changes := d.rawDevice.(hsm.DKEKChanger)
-	former, ok := d.node.View().FormerSharing()
-	return ok && changes && d.ProbeIsSoftware(ctx) && d.HasDKEK(ctx, former.KCV)
+	_, canChange := d.rawDevice.(hsm.DKEKChanger)
+	former, rekeying := d.node.View().FormerSharing()
+	return rekeying && canChange && d.ProbeIsSoftware(ctx) && d.HasDKEK(ctx, former.KCV)
 }
 
-// ChangeDKEK gives a device another DKEK if [Device.CanRekeyInPlace]. Its keys stay in use.
+// ChangeDKEK replaces the device's DKEK with next. The keys in the device remain usable throughout.
+// The caller must have checked [Device.CanRekeyInPlace].
 func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
-	if err := d.probeLock.Take(ctx); err != nil { // Look would take it for another device, and close the slots
+	// A concurrent probe would mistake the new check value for a different device, and invalidate the
+	// slot table. For the same reason, the stored health is updated below.
+	if err := d.probeLock.Take(ctx); err != nil {
 		return err
 	}
 	defer d.probeLock.Give()
 	defer d.reconciler.WakeUp()
 	defer d.RequestProbe()
-	// A load that meets the change waits for it, and then takes the other blob.
+
+	// Concurrent calls to unwrapVersion wait for the change, and then select the blob for the new
+	// DKEK.
 	d.dkekChangeMu.Lock()
 	defer d.dkekChangeMu.Unlock()
+
 	_, err := withLogin(ctx, d, func(hsm.Device) (struct{}, error) {
 		return struct{}{}, d.rawDevice.(hsm.DKEKChanger).ChangeDKEK(ctx, next)
 	})
-	if last := d.health.Load(); err == nil && last != nil {
-		h := *last
-		h.DKEK.KCV = hsm.KCV(dkek.KCVOf(next))
-		d.health.Store(&h)
+	if health := d.health.Load(); err == nil && health != nil {
+		updated := *health
+		updated.DKEK.KCV = hsm.KCV(dkek.KCVOf(next))
+		d.health.Store(&updated)
 	}
 	return err
 }
 
-// unwrapVersion unwraps a version into a slot.
-func (d *Device) unwrapVersion(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, attributes hsm.Attributes) (hsm.Object, error) {
+// unwrapVersion unwraps a version into a slot, using the blob that matches the device's DKEK.
+func (d *Device) unwrapVersion(
+	ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, attributes hsm.Attributes,
+) (hsm.Object, error) {
 	d.dkekChangeMu.RLock()
 	defer d.dkekChangeMu.RUnlock()
 	blob, err := d.blobFor(key, version)
 	if err != nil {
-		return hsm.Object{}, &hsm.Error{Op: "unwrap", Device: d.Serial(), Err: err} // nothing was changed
+		// An hsm.Error tells the caller that the slot was not modified.
+		return hsm.Object{}, &hsm.Error{Op: "unwrap", Device: d.Serial(), Err: err}
 	}
-	return withLogin(ctx, d, func(device hsm.Device) (hsm.Object, error) { return device.Unwrap(ctx, slot, blob, attributes) })
+	return withLogin(ctx, d, func(device hsm.Device) (hsm.Object, error) {
+		return device.Unwrap(ctx, slot, blob, attributes)
+	})
 }
 
-// CheckMayLoseDKEK returns an error if the device must keep the DKEK that it has. While a rewrap is due, what it holds may
-// have no good blob under the DKEK that it would get.
+// CheckMayLoseDKEK returns an [approval.AbortError] if a rekey in progress requires the device, which
+// info describes, to retain its DKEK. Any other error means that the check could not be completed.
 func (d *Device) CheckMayLoseDKEK(ctx context.Context, info hsm.Info) error {
 	if info.State != hsm.Ready {
-		return nil
+		return nil // the device has no complete DKEK
 	}
 	view, err := d.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	former, replaced := view.FormerSharing()
-	if !replaced {
+	former, rekeying := view.FormerSharing()
+	if !rekeying {
 		return nil
 	}
 	status, err := d.DKEKStatus(ctx)
 	if err != nil {
 		return err
 	}
-	proven, _ := view.ProvenSharing()
+
+	current, _ := view.ProvenSharing()
 	switch kcv := dkek.KCV(status.KCV); {
-	case view.RewrapDue() && (kcv == former.KCV || kcv == proven.KCV):
-		return &approval.AbortError{Detail: fmt.Sprintf("device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
+	case view.RewrapDue() && (kcv == former.KCV || kcv == current.KCV):
+		// The keys in the device may not have a working blob under the DKEK that it would receive.
+		return &approval.AbortError{Detail: fmt.Sprintf(
+			"device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
 	case kcv == former.KCV && !d.CanRekeyInPlace(ctx):
-		// A provision needs the host's log, and that may need a key. So this holds for a wipe too.
+		// Erasing the device may leave some keys unavailable until it is provisioned again. If the
+		// nodes run on a host program's log, that could be a deadlock: provisioning needs the log,
+		// and the host program may need one of those keys to run it. This applies to a plain wipe
+		// too.
 		facts := survey.Reported(d.node, view)
 		if outage := facts.Outage(d.node.ID()); facts.Hosted && outage != "" {
 			return &approval.AbortError{Detail: outage + ": " + facts.OutageRemedy()}
@@ -131,11 +164,14 @@ func (d *Device) CheckMayLoseDKEK(ctx context.Context, info hsm.Info) error {
 	return nil
 }
 
-// CheckCanReprovision returns what would keep the device from getting a new DKEK. It changes nothing.
+// CheckCanReprovision returns an error if the device would have to be erased to receive a new DKEK,
+// and its PINs or its contents prevent that. It does not erase anything.
 func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
-	if _, changes := d.rawDevice.(hsm.DKEKChanger); err != nil || info.State != hsm.Ready || changes && devicekind.Named(info.Kind).Software {
-		return nil // a device that is gone or blank is replaced as at any other time
+	// A missing or blank device is replaced in the usual way, and is no obstacle to a rekey.
+	if _, canChange := d.rawDevice.(hsm.DKEKChanger); err != nil || info.State != hsm.Ready ||
+		canChange && devicekind.Named(info.Kind).Software {
+		return nil
 	}
 	if err := d.CheckInitPINs(ctx); err != nil {
 		return err

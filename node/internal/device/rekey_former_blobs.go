@@ -9,43 +9,60 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// proposeDropFormerBlobs commits the removal of the former blobs when no device needs them. Only the leader does this. It waits for
-// provisions: the last device must show that a new blob comes back.
+// proposeDropFormerBlobs is the reconciler task that cleans up after a rekey. It proposes commands
+// only on the leader. The returned duration is how soon it needs to run again, or 0 for the default
+// interval.
+//
+// During a rekey, a key version has two blobs (wrapped keys): one under the current DKEK, and a
+// former blob under the DKEK that is being replaced. This task removes the former blobs from the
+// replicated state. That cannot be undone, so it waits until:
+//
+//   - all keys are rewrapped, and no member's device has the former DKEK;
+//   - enough shares of the current DKEK are available, since otherwise the former blobs may be the
+//     only ones that can still be unwrapped; and
+//   - no approved provision is running, since the last device has yet to show that it can load a
+//     new blob.
 func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration, error) {
-	verified := false
-	for after := (fsm.VersionRef{}); ; {
+	sharesVerified := false
+	// Each iteration checks the conditions again and drops one batch. cursor is the last version
+	// visited.
+	for cursor := (fsm.VersionRef{}); ; {
 		view := r.node.View()
 		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
 			return 0, nil
 		}
-		// Without enough shares of the DKEK in force, the former blobs may be the only ones that can still be opened.
+		// Present describes the shares of the current DKEK.
 		if !r.membership.Log.IsLeader() || !survey.Reported(r.node, view).Present.Usable() {
 			return reconcileRetryDelay, nil
 		}
-		for c := range view.OpenCeremonies() {
-			if c.Kind == fsm.CeremonyProvision && c.Approved != 0 {
+		for ceremony := range view.OpenCeremonies() {
+			if ceremony.Kind == fsm.CeremonyProvision && ceremony.Approved != 0 {
 				return 0, nil
 			}
 		}
-		if !verified { // the reports may be a day old, and the drop cannot be undone
-			if verified = r.survey.Verified(ctx, view).Present.Usable(); !verified {
+		if !sharesVerified {
+			// The holders' reports can be a day old, so have them read their shares now.
+			if sharesVerified = r.survey.Verified(ctx, view).Present.Usable(); !sharesVerified {
 				return reconcileRetryDelay, nil
 			}
-			continue // the state may have changed meanwhile
+			continue // the state may have changed in the meantime
 		}
+
 		var batch []fsm.VersionRef
-		for v := range view.AllVersions(after) {
-			if after = v.Ref(); v.Former != nil {
-				if batch = append(batch, after); len(batch) == fsm.MaxBatchItems {
+		for v := range view.AllVersions(cursor) {
+			if cursor = v.Ref(); v.Former != nil {
+				if batch = append(batch, cursor); len(batch) == fsm.MaxBatchItems {
 					break
 				}
 			}
 		}
 		if len(batch) == 0 {
+			// The remaining former blobs lie before the cursor. The next run starts from the
+			// beginning.
 			return reconcileRetryDelay, nil
 		}
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		_, err := r.node.ProposeAsSelf(proposing, &fsm.DropFormer{Items: batch})
+		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.ProposeAsSelf(proposeCtx, &fsm.DropFormer{Items: batch})
 		cancel()
 		if err != nil {
 			return time.Second, err

@@ -9,8 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// CheckReadyForSetup returns what would keep the device of a node that is in no cluster from being provisioned.
-// It changes nothing.
+// CheckReadyForSetup returns an error if the device of a node that is not yet in a cluster could
+// not be provisioned. The device must respond and support at least one key type. Unless its
+// existing keys are to be adopted, it must also be empty, and the PINs for initialising it must be
+// available.
+//
+// CheckReadyForSetup does not change the contents of the device.
 func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 	info, err := d.Info(ctx)
 	if err != nil {
@@ -19,16 +23,23 @@ func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 	if len(d.Capabilities().Types) == 0 {
 		return d.CannotGenerateError()
 	}
-	if card, err := d.ReadInventory(); err != nil || card != nil && card.Serial == info.Serial {
-		return err // it is not initialised
+
+	// An inventory of this device means that the cluster will adopt its keys. The device will then
+	// not be initialised, so the remaining checks do not apply.
+	if inventory, err := d.ReadInventory(); err != nil || inventory != nil && inventory.Serial == info.Serial {
+		return err
 	}
+
 	err = d.CheckInitPINs(ctx)
-	if unfit, ok := errors.AsType[*UnusablePINError](err); ok {
-		return fmt.Errorf("device %s cannot be initialised: %w: %s", info.Serial, unfit, unfit.Hint())
+	if pinErr, ok := errors.AsType[*UnusablePINError](err); ok {
+		return fmt.Errorf("device %s cannot be initialised: %w: %s", info.Serial, pinErr, pinErr.Hint())
 	} else if err != nil {
 		return err
 	}
-	// Only a cluster's state could show that the objects on a device have a backup.
+
+	// CheckSafeToErase fails with ErrNoCluster if it needs the replicated state, for example to find
+	// out whether the objects in the device have a backup. There is no state yet, so in that case the
+	// device is acceptable only if it is empty.
 	if err := d.CheckSafeToErase(ctx); !errors.Is(err, local.ErrNoCluster) {
 		return err
 	}

@@ -7,56 +7,69 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// deleteSpares deletes second objects of keys, such as an interrupted proof leaves behind. Each is
-// proven first: an object that is not the key may not be deleted here.
+// A spare is a second copy of a key version in the same device. One is left behind, for example, if
+// a node is interrupted while it proves a new key by unwrapping it into another slot. Spares waste
+// room, so the reconciler deletes them.
+
+// deleteSpares deletes the spares of the versions that have a proven copy in the device.
 func (r *Reconciler) deleteSpares(ctx context.Context) error {
 	var errs []error
-	for _, c := range r.device.slots.claimSpares() { // each slot is taken and must be released
-		errs = append(errs, r.deleteSpare(ctx, c))
+	// Continue after an error, because every claimed slot must be released.
+	for _, spare := range r.device.slots.claimSpares() {
+		errs = append(errs, r.deleteSpare(ctx, spare))
 	}
 	return errors.Join(errs...)
 }
 
-// deleteSpare deletes one spare. The caller has taken its slot.
-func (r *Reconciler) deleteSpare(ctx context.Context, c SlotContent) error {
+// deleteSpare deletes one spare. The caller must have claimed its slot, and deleteSpare releases it.
+//
+// So far, the object has only been matched to its version by metadata. It could be a different key,
+// of which there is no backup, so it is deleted only after a proof that it is the version's key. If
+// no proof is possible, the slot is released as unknown, and the next scan of the device classifies
+// the object again.
+func (r *Reconciler) deleteSpare(ctx context.Context, spare SlotContent) error {
 	d := r.device
 	view := r.node.View()
-	version, ok := view.Version(c.ref.Key, c.ref.N)
+	version, ok := view.Version(spare.ref.Key, spare.ref.N)
 	var key *fsm.Key
 	if ok {
-		key, ok = view.KeyByID(c.ref.Key)
+		key, ok = view.KeyByID(spare.ref.Key)
 	}
 	if !ok || !version.State.Live() {
-		d.slots.releaseUnknown(c.Object.Slot)
+		// The spares of a destroyed version are left to deleteDestroyed.
+		d.slots.releaseUnknown(spare.Object.Slot)
 		return nil
 	}
+
 	public, err := VersionPublicKey(version)
 	if err == nil {
-		err = d.ProveKey(ctx, c.Object.Slot, key, version, public)
+		err = d.ProveKey(ctx, spare.Object.Slot, key, version, public)
 	}
 	switch {
 	case err == nil:
 		r.node.Logger().Info("upkeep: deleting a second copy of a key from one of the node's own slots",
-			"slot", c.Object.Slot, "key", key.Name, "version", version.N)
-		d.slots.DeleteAndRelease(ctx, c.Object.Slot)
+			"slot", spare.Object.Slot, "key", key.Name, "version", version.N)
+		d.slots.DeleteAndRelease(ctx, spare.Object.Slot)
 		return nil
 	case errors.Is(err, ErrWrongKey):
-		d.slots.releaseAsDuplicate(version, c.Object.Slot, c.Tag)
+		// The object is a different key, such as one from another attempt at the same request.
+		d.slots.releaseAsDuplicate(version, spare.Object.Slot, spare.Tag)
 		return nil
 	}
-	d.slots.releaseUnknown(c.Object.Slot)
+	d.slots.releaseUnknown(spare.Object.Slot)
 	return err
 }
 
-// claimSpares takes the slots of the spares whose key has a proven residence.
+// claimSpares acquires exclusive ownership of the slots of all spares whose version has a proven copy
+// in the device, and returns their contents. The caller must release each slot.
 func (s *SlotTable) claimSpares() []SlotContent {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var spares []SlotContent
-	for slot, c := range s.otherSlots {
-		if c.state == slotSpare && s.loaded.get(c.ref) != nil {
-			spares = append(spares, *c)
-			s.setLocked(slot, SlotContent{state: slotClaimed, Tag: c.Tag})
+	for slot, content := range s.otherSlots {
+		if content.state == slotSpare && s.loaded.get(content.ref) != nil {
+			spares = append(spares, *content)
+			s.setLocked(slot, SlotContent{state: slotClaimed, Tag: content.Tag})
 		}
 	}
 	return spares

@@ -11,99 +11,116 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// A node writes a tag into every object that it makes. An object without a tag can still hold a key of the cluster:
-// some cards overwrite the description of a key, which contains the tag, and the source object of an imported or
-// adopted key stays in its device. This file matches such objects to key versions: by the public key, or for a symmetric
-// key by a MAC. The version that matches is called the object's original.
+// A node writes a tag ([ObjectTag]) into every object that it creates in its device. An object
+// without a tag can nevertheless hold one of the cluster's keys, for two reasons:
+//
+//   - Some cards overwrite the description of a key, which contains the tag.
+//   - When the cluster adopts another program's key, that program's object stays in the device.
+//
+// This file matches untagged objects to key versions. A key pair is identified by its public key. A
+// symmetric key has none, so the device has to compute a MAC with it, which is compared with a MAC
+// that the version records.
 
-// untaggedObject identifies the key in an object that has no tag.
+// An untaggedObject holds what is needed to identify the key in an object that has no tag.
 type untaggedObject struct {
-	slot      hsm.Slot
-	changeSeq uint64 // SlotContent.changeSeq when the object was listed; it differs once the slot has changed
-	public    []byte // DER; nil for a symmetric key
-	importMAC []byte // of a symmetric key, as in fsm.Imported; nil: not computed yet; empty: the device failed to compute it
+	slot hsm.Slot
+
+	// changeSeq is the slot's SlotContent.changeSeq at the time when this value was read from the
+	// slot table. A different value in the table means that the slot has changed since.
+	changeSeq uint64
+
+	// public is the DER encoding of the public key, or nil if the object has none.
+	public []byte
+
+	// importMAC is a symmetric key's MAC of [fsm.ImportCheckMessage]. It is nil if it has not been
+	// computed yet, and empty but not nil if the device failed to compute it.
+	importMAC []byte
 }
 
 // filterUntagged returns the objects that have no valid tag.
-func filterUntagged(objects []hsm.Object) (list []untaggedObject) {
-	for _, o := range objects {
-		if _, ours := parseTag(o.Tag); !ours {
-			list = append(list, untaggedObject{slot: o.Slot, public: objectPublicKeyDER(o)})
+func filterUntagged(objects []hsm.Object) (untagged []untaggedObject) {
+	for _, object := range objects {
+		if _, tagged := parseTag(object.Tag); !tagged {
+			untagged = append(untagged, untaggedObject{slot: object.Slot, public: objectPublicKeyDER(object)})
 		}
 	}
-	return list
+	return untagged
 }
 
-// objectPublicKeyDER returns an object's public key in DER, or nil if it has none that can be encoded.
-func objectPublicKeyDER(o hsm.Object) []byte {
-	der, err := MarshalPublicKey(o.Public)
+// objectPublicKeyDER returns the DER encoding of an object's public key, or nil if the object has no
+// public key that can be encoded.
+func objectPublicKeyDER(object hsm.Object) []byte {
+	der, err := MarshalPublicKey(object.Public)
 	if err != nil {
 		return nil
 	}
 	return der
 }
 
-// matchVersions returns the original of each object that has one, by slot. If several versions have the same key, a live
-// one is chosen.
+// matchVersions returns, by slot, the version that has the same key as each object. Objects without a
+// match are omitted. If several versions match, a live one is preferred to a destroyed one.
 func matchVersions(view *fsm.View, objects []untaggedObject) map[hsm.Slot]*fsm.Version {
 	return matchVersionsAmong(view.AllVersions(fsm.VersionRef{}), objects)
 }
 
-// matchVersionsAmong is originals for some versions.
+// matchVersionsAmong is like matchVersions, but considers only the given versions.
 func matchVersionsAmong(versions iter.Seq[*fsm.Version], objects []untaggedObject) map[hsm.Slot]*fsm.Version {
-	slots := make(map[string][]hsm.Slot)
-	for _, o := range objects {
-		if id := string(o.public) + string(o.importMAC); id != "" {
-			slots[id] = append(slots[id], o.slot)
+	// A key has either a public key or an import MAC, so the concatenation is whichever one it has.
+	slotsByID := make(map[string][]hsm.Slot)
+	for _, object := range objects {
+		if id := string(object.public) + string(object.importMAC); id != "" {
+			slotsByID[id] = append(slotsByID[id], object.slot)
 		}
 	}
-	found := make(map[hsm.Slot]*fsm.Version)
-	if len(slots) == 0 {
-		return found
+	matches := make(map[hsm.Slot]*fsm.Version)
+	if len(slotsByID) == 0 {
+		return matches
 	}
+
 	for version := range versions {
 		id := string(version.Material.Public)
 		if version.Imported != nil {
-			id += string(version.Imported.Mark)
+			id += string(version.Imported.Mark) // the import MAC
 		}
-		for _, slot := range slots[id] {
-			if old := found[slot]; old == nil || !old.State.Live() {
-				found[slot] = version
+		for _, slot := range slotsByID[id] {
+			if previous := matches[slot]; previous == nil || !previous.State.Live() {
+				matches[slot] = version
 			}
 		}
 	}
-	return found
+	return matches
 }
 
-// classifyUntaggedLocked decides what an object without a tag is, given its original or nil:
-//   - this node's own object, if the cluster made the key and the slot is one that this node reserved;
-//   - otherwise another program's copy, if the original is live. An imported key is always a copy, even in a
-//     reserved slot, because its owner may have put it there;
-//   - otherwise an object that is kept aside.
+// classifyUntaggedLocked classifies an untagged object, given its matching version or nil, and
+// returns the updated content of its slot. The caller must hold s.mu.
 //
-// The caller holds mu.
-func (s *SlotTable) classifyUntaggedLocked(view *fsm.View, c SlotContent, original *fsm.Version) SlotContent {
+// The object is this node's own if the cluster generated the key and the node has reserved the slot.
+// An imported key does not qualify even in a reserved slot, because its owner may have put it there.
+// Any other object is another program's copy if its version is live, and is otherwise quarantined.
+func (s *SlotTable) classifyUntaggedLocked(view *fsm.View, c SlotContent, match *fsm.Version) SlotContent {
 	c.state, c.reason = slotQuarantined, reasonForeign
-	if original == nil {
+	if match == nil {
 		return c
 	}
-	c.ref = original.Ref()
+	c.ref = match.Ref()
 	switch {
-	case original.Imported == nil && s.reserved.contains(c.Object.Slot):
+	case match.Imported == nil && s.reserved.contains(c.Object.Slot):
 		return s.classifyKeyLocked(c)
-	case original.State.Live():
-		c.state, c.reason = slotForeignCopy, "it is "+versionName(view, original)
+	case match.State.Live():
+		c.state, c.reason = slotForeignCopy, "it is "+versionName(view, match)
 	default:
-		c.reason = reasonDestroyed(view, original)
+		c.reason = reasonDestroyed(view, match)
 	}
 	return c
 }
 
+// reasonDestroyed returns the reason shown for a quarantined object that matches a destroyed version.
 func reasonDestroyed(view *fsm.View, version *fsm.Version) string {
 	return "it is " + versionName(view, version) + ", which was destroyed"
 }
 
-// versionName returns NAME@VERSION, with the key's ID instead of the name if the state no longer has the key.
+// versionName formats a version as NAME@NUMBER. If view does not contain the key, the key's ID takes
+// the place of the name.
 func versionName(view *fsm.View, version *fsm.Version) string {
 	if key, ok := view.KeyByID(version.Key); ok {
 		return fmt.Sprintf("%s@%d", key.Name, version.N)
@@ -111,166 +128,196 @@ func versionName(view *fsm.View, version *fsm.Version) string {
 	return fmt.Sprintf("%v@%d", version.Key, version.N)
 }
 
-// isUntagged reports whether the slot has an object without a tag that is kept aside or is another program's copy.
+// isUntagged reports whether the slot holds an untagged object that is quarantined or is another
+// program's copy. It is false for an untagged object that was recognised as this node's own.
 func (c *SlotContent) isUntagged() bool {
 	return (c.state == slotQuarantined || c.state == slotForeignCopy) && c.Tag == ObjectTag{}
 }
 
-// untaggedObjects returns the objects for which isUntagged is true. It leaves out slots that an operation has taken, and
-// objects that were recognised as this node's own.
-func (s *SlotTable) untaggedObjects() (list []untaggedObject) {
+// untaggedObjects returns the objects in the table for which [SlotContent.isUntagged] is true.
+func (s *SlotTable) untaggedObjects() (objects []untaggedObject) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for slot, c := range s.otherSlots {
 		if c.isUntagged() {
-			list = append(list, untaggedObject{slot, c.changeSeq, objectPublicKeyDER(c.Object), c.importMAC})
+			objects = append(objects, untaggedObject{slot, c.changeSeq, objectPublicKeyDER(c.Object), c.importMAC})
 		}
 	}
-	return list
+	return objects
 }
 
-// reclassifyUntagged classifies the objects without a tag by a newer state, in which their keys may have been added or
-// destroyed. It skips slots that change in the meantime.
+// reclassifyUntagged classifies the untagged objects again, because their keys may have been added or
+// destroyed in view.
 func (s *SlotTable) reclassifyUntagged(view *fsm.View) {
-	list := s.untaggedObjects()
-	known := matchVersions(view, list)
-	if len(known) == 0 {
+	// Matching visits every version, so it runs without the lock.
+	objects := s.untaggedObjects()
+	matches := matchVersions(view, objects)
+	if len(matches) == 0 {
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, o := range list {
-		if c := s.otherSlots[o.slot]; known[o.slot] != nil && c != nil && c.changeSeq == o.changeSeq {
-			s.reclassifySlotLocked(view, o.slot, *c, known[o.slot])
+	for _, object := range objects {
+		if c := s.otherSlots[object.slot]; matches[object.slot] != nil && c != nil && c.changeSeq == object.changeSeq {
+			s.reclassifySlotLocked(view, object.slot, *c, matches[object.slot])
 		}
 	}
 }
 
-// reclassifySlotLocked stores the result of classifyUntaggedLocked and wakes the reconciler, if the result is new. The caller holds mu.
-func (s *SlotTable) reclassifySlotLocked(view *fsm.View, slot hsm.Slot, c SlotContent, original *fsm.Version) {
-	if next := s.classifyUntaggedLocked(view, c, original); next.state != c.state || next.reason != c.reason {
+// reclassifySlotLocked classifies one untagged object again. If the result differs from c, it updates
+// the table and wakes the reconciler. The caller must hold s.mu.
+func (s *SlotTable) reclassifySlotLocked(view *fsm.View, slot hsm.Slot, c SlotContent, match *fsm.Version) {
+	if next := s.classifyUntaggedLocked(view, c, match); next.state != c.state || next.reason != c.reason {
 		s.setLocked(slot, next)
 		s.device.reconciler.WakeUp()
 	}
 }
 
-// identifySymmetricKeys finds the originals of symmetric objects without a tag. Each object is examined once. That costs one MAC, and
-// in a slot that this node reserved up to one more for each symmetric version. An object with which the device cannot compute
-// a MAC has no original. later is true if the call must be repeated: the node lacks the cluster's state, the device is
-// gone or refuses the login, or ctx has ended.
-func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (later bool) {
-	for _, o := range s.untaggedObjects() {
-		if o.public != nil || o.importMAC != nil {
-			continue
+// identifySymmetricKeys matches and classifies the untagged symmetric keys that have not been
+// examined yet. Each costs one MAC in the device, and in a slot that this node has reserved, up to
+// one more for every symmetric version. A key with which the device refuses to compute a MAC
+// matches nothing.
+//
+// It returns true if it could not finish and must be called again: the node is still catching up
+// with the log, the device is unavailable or rejects the login, or ctx is done.
+func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
+	for _, object := range s.untaggedObjects() {
+		if object.public != nil || object.importMAC != nil {
+			continue // a key pair, or already examined
 		}
+
 		s.mu.Lock()
-		c, own := s.otherSlots[o.slot], s.reserved.contains(o.slot)
-		var keyType hsm.KeyType
-		if c != nil && c.changeSeq == o.changeSeq {
+		c, isReserved := s.otherSlots[object.slot], s.reserved.contains(object.slot)
+		var keyType hsm.KeyType // stays empty if the slot has changed
+		if c != nil && c.changeSeq == object.changeSeq {
 			keyType = c.Object.Type
 		}
 		s.mu.Unlock()
 		if !keyType.Symmetric() {
 			continue
 		}
+
+		// Each object is examined only once, so the state must be complete by then.
 		if s.device.node.StateMayBeIncomplete() {
 			return true
 		}
 		view := s.device.node.View()
-		importMAC, original, err := s.device.matchSymmetricKey(ctx, view, o.slot, keyType, own)
+		importMAC, match, err := s.device.matchSymmetricKey(ctx, view, object.slot, keyType, isReserved)
 		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || err != nil && IsPINError(err) {
 			return true
 		}
 		if err != nil {
-			importMAC, original = []byte{}, nil
+			importMAC, match = []byte{}, nil // a non-nil MAC marks the object as examined
 		}
+
 		s.mu.Lock()
-		if c := s.otherSlots[o.slot]; c != nil && c.changeSeq == o.changeSeq {
+		if c := s.otherSlots[object.slot]; c != nil && c.changeSeq == object.changeSeq {
 			c.importMAC = importMAC
-			s.reclassifySlotLocked(view, o.slot, *c, original)
+			s.reclassifySlotLocked(view, object.slot, *c, match)
 		}
 		s.mu.Unlock()
 	}
 	return false
 }
 
-// matchSymmetricKey returns the import MAC of the symmetric key in a slot, and its original or nil. The import MAC identifies imported
-// versions only. With thorough, the versions that the cluster made are compared too, at the cost of one MAC each.
-func (d *Device) matchSymmetricKey(ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType,
-	thorough bool) (importMAC []byte, original *fsm.Version, err error) {
+// matchSymmetricKey returns the import MAC of the symmetric key in a slot, and the matching version
+// or nil.
+//
+// All imported versions record a MAC of the same message, so one MAC suffices to find a match among
+// them. A version that the cluster generated only records a MAC of a message of its own. Those
+// versions cost one MAC each, and are compared only if includeGenerated is set.
+func (d *Device) matchSymmetricKey(
+	ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType, includeGenerated bool,
+) (importMAC []byte, match *fsm.Version, err error) {
 	if importMAC, err = d.ComputeCheckValue(ctx, slot, keyType, fsm.ImportCheckMessage()); err != nil {
 		return nil, nil, err
 	}
-	if original = matchVersions(view, []untaggedObject{{slot: slot, importMAC: importMAC}})[slot]; original != nil || !thorough {
-		return importMAC, original, nil
+	if match = matchVersions(view, []untaggedObject{{slot: slot, importMAC: importMAC}})[slot]; match != nil ||
+		!includeGenerated {
+		return importMAC, match, nil
 	}
+
 	for version := range view.AllVersions(fsm.VersionRef{}) {
 		if len(version.Material.Check) == 0 {
-			continue
+			continue // not a symmetric key
 		}
-		check, err := d.ComputeCheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(version.Request))
+		mac, err := d.ComputeCheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(version.Request))
 		if err != nil {
 			return nil, nil, err
 		}
-		if bytes.Equal(check, version.Material.Check) {
+		if bytes.Equal(mac, version.Material.Check) {
 			return importMAC, version, nil
 		}
 	}
 	return importMAC, nil, nil
 }
 
-// matchListedObjects is originals for objects that were listed directly from the device, so it works while the table of slots
-// is closed. A symmetric object with which the device cannot compute a MAC has no original.
-func (d *Device) matchListedObjects(ctx context.Context, view *fsm.View, objects []hsm.Object) map[hsm.Slot]*fsm.Version {
-	known := matchVersions(view, filterUntagged(objects))
-	for _, o := range objects {
-		if _, ours := parseTag(o.Tag); ours || !o.Type.Symmetric() {
+// matchListedObjects is like matchVersions for the untagged objects in a listing of the device, so it
+// works without a valid slot table. It compares symmetric keys with all versions. A key with which
+// the device cannot compute a MAC matches nothing.
+func (d *Device) matchListedObjects(
+	ctx context.Context, view *fsm.View, objects []hsm.Object,
+) map[hsm.Slot]*fsm.Version {
+	matches := matchVersions(view, filterUntagged(objects))
+	for _, object := range objects {
+		if _, tagged := parseTag(object.Tag); tagged || !object.Type.Symmetric() {
 			continue
 		}
-		if _, original, err := d.matchSymmetricKey(ctx, view, o.Slot, o.Type, true); err == nil && original != nil {
-			known[o.Slot] = original
+		if _, match, err := d.matchSymmetricKey(ctx, view, object.Slot, object.Type, true); err == nil && match != nil {
+			matches[object.Slot] = match
 		}
 	}
-	return known
+	return matches
 }
 
-// slotsForRequests returns the slots whose keys were made by one of these requests, with the request of each. It reads the table of
-// slots and not the tags, so it also finds objects whose tags were overwritten. untagged says that one had none when it was listed.
-func (s *SlotTable) slotsForRequests(view *fsm.View, named map[fsm.RequestID]bool) (slots map[hsm.Slot]fsm.RequestID, untagged bool) {
+// slotsForRequests finds this node's copies of the versions that the given requests created, and
+// returns the request for each of their slots. It relies on the table and not on tags, so it also
+// finds objects whose tag was overwritten. anyUntagged reports whether the table has no tag for one
+// of the slots.
+func (s *SlotTable) slotsForRequests(
+	view *fsm.View, requests map[fsm.RequestID]bool,
+) (requestBySlot map[hsm.Slot]fsm.RequestID, anyUntagged bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	slots = make(map[hsm.Slot]fsm.RequestID)
-	for request := range named {
+
+	requestBySlot = make(map[hsm.Slot]fsm.RequestID)
+	for request := range requests {
 		version, ok := view.VersionByRequest(request)
 		if !ok {
 			continue
 		}
-		if r := s.loaded.get(version.Ref()); r != nil {
-			slots[r.Slot] = request
+		if key := s.loaded.get(version.Ref()); key != nil {
+			requestBySlot[key.Slot] = request
 		}
 		if slot, ok := s.unproven[version.Ref()]; ok {
-			slots[slot] = request
+			requestBySlot[slot] = request
 		}
 	}
+	// Add the spares, which are second copies of a version.
 	for slot, c := range s.otherSlots {
-		if version, ok := view.Version(c.ref.Key, c.ref.N); c.state == slotSpare && ok && named[version.Request] {
-			slots[slot] = version.Request
+		if version, ok := view.Version(c.ref.Key, c.ref.N); c.state == slotSpare && ok && requests[version.Request] {
+			requestBySlot[slot] = version.Request
 		}
 	}
-	for slot := range slots {
-		untagged = untagged || s.contentLocked(slot).Tag == ObjectTag{}
+
+	for slot := range requestBySlot {
+		anyUntagged = anyUntagged || s.contentLocked(slot).Tag == ObjectTag{}
 	}
-	return slots, untagged
+	return requestBySlot, anyUntagged
 }
 
-// FinishAdoption is called when the key of an object that was kept aside has become a key of the cluster. Another program's
-// object stays and counts as a copy, because that program finds it by its label and ID. An object that a node made is
-// deleted.
+// FinishAdoption ends the quarantine of an object whose key the cluster has adopted as version.
+//
+// If a node created the object, it is deleted, because the adoption has made a new copy of the key.
+// Another program's object stays, since that program may still look it up by its label or ID. It
+// counts as that program's copy of the version from now on.
 func (d *Device) FinishAdoption(ctx context.Context, object hsm.Object, version *fsm.Version) error {
-	if _, ours := parseTag(object.Tag); ours {
+	if _, tagged := parseTag(object.Tag); tagged {
 		return d.DeleteQuarantined(ctx, object.Slot)
 	}
-	c, err := d.slots.claimQuarantined(object.Slot, false)
+
+	c, err := d.slots.claimQuarantined(object.Slot, false) // it must not be a foreign copy already
 	if err != nil {
 		return err
 	}
@@ -279,11 +326,11 @@ func (d *Device) FinishAdoption(ctx context.Context, object hsm.Object, version 
 		c.importMAC = version.Imported.Mark
 	}
 	d.slots.releaseWithContent(object.Slot, c)
-	d.reconciler.WakeUp() // to report that the object is no longer an only copy
+	d.reconciler.WakeUp() // to report to the cluster that the object is no longer the key's only copy
 	return nil
 }
 
-// ForeignCopyAt returns the original of the object in a slot, if that object is another program's copy of a key.
+// ForeignCopyAt reports whether a slot holds another program's copy of a key version, and of which.
 func (s *SlotTable) ForeignCopyAt(slot hsm.Slot) (fsm.VersionRef, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

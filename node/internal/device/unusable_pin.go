@@ -9,95 +9,114 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// UnusablePINError is a PIN with which a device could not be initialised.
+// An UnusablePINError reports that a device cannot be initialised until an operator supplies or
+// corrects its user PIN or its SO-PIN.
+//
+// Initialising a device normally takes the SO-PIN and sets a new user PIN. The exception is a
+// PKCS #11 token that its owner has initialised: it needs no SO-PIN, and keeps the user PIN that it
+// has.
 type UnusablePINError struct {
-	kind     PINKind // UserPINKind: the PIN that the device would be given
-	keepsPIN bool    // the device has this PIN already, and keeps it
-	err      error
+	kind     PINKind // which of the two PINs is unusable
+	keepsPIN bool    // the device keeps its existing user PIN
+	err      error   // the cause
 }
 
-// CheckInitPINs checks the PINs with which a device would be initialised, and sends none: a wrong
-// SO-PIN costs a try for the life of the device. It returns an [UnusablePINError] if a person must
-// correct one. Only sending the SO-PIN would show whether it is the right one.
-func (r *RejectedPINs) CheckInitPINs(ctx context.Context, device hsm.Device, pin, soPIN hsm.Source) error {
-	next, err := pin(ctx)
-	defer next.Wipe()
+// CheckInitPINs checks the PINs with which device would be initialised, and returns an
+// [UnusablePINError] if one is missing, is malformed, was rejected before or has too few tries left.
+//
+// It sends neither PIN to the device, because a wrong SO-PIN permanently uses up one of the device's
+// tries. A nil result therefore does not mean that the PINs are correct.
+func (r *RejectedPINs) CheckInitPINs(ctx context.Context, device hsm.Device, pinSource, soPINSource hsm.Source) error {
+	pin, err := pinSource(ctx)
+	defer pin.Wipe()
 	if err == nil {
-		err = hsm.CheckPIN(device, next)
+		err = hsm.CheckPIN(device, pin)
 	}
-	kept := !hsm.NeedsSOPIN(device)
+	keepsPIN := !hsm.NeedsSOPIN(device)
 	if err != nil {
-		return &UnusablePINError{UserPINKind, kept, err}
+		return &UnusablePINError{UserPINKind, keepsPIN, err}
 	}
-	if kept {
-		if _, err = r.checkMaySend(ctx, device, UserPINKind, next); IsPINError(err) {
-			return &UnusablePINError{UserPINKind, kept, err}
+	if keepsPIN {
+		// The device will verify the user PIN instead of an SO-PIN.
+		if _, err = r.checkMaySend(ctx, device, UserPINKind, pin); IsPINError(err) {
+			return &UnusablePINError{UserPINKind, keepsPIN, err}
 		}
 		return err
 	}
-	so, err := soPIN(ctx)
-	defer so.Wipe()
+
+	soPIN, err := soPINSource(ctx)
+	defer soPIN.Wipe()
 	if err == nil {
-		err = hsm.CheckSOPIN(device, so)
+		err = hsm.CheckSOPIN(device, soPIN)
 	}
 	if err != nil {
-		return &UnusablePINError{SOPINKind, kept, err}
+		return &UnusablePINError{SOPINKind, keepsPIN, err}
 	}
-	if _, err = r.checkMaySend(ctx, device, SOPINKind, so); IsPINError(err) {
-		return &UnusablePINError{SOPINKind, kept, err}
+	if _, err = r.checkMaySend(ctx, device, SOPINKind, soPIN); IsPINError(err) {
+		return &UnusablePINError{SOPINKind, keepsPIN, err}
 	}
 	return err
 }
 
-func (u *UnusablePINError) Unwrap() error { return u.err }
+// Unwrap returns the cause of the error.
+func (e *UnusablePINError) Unwrap() error { return e.err }
 
-func (u *UnusablePINError) Error() string {
+// Error describes the problem as a clause in which "it" refers to the device. Callers prefix it with
+// the name of the device.
+func (e *UnusablePINError) Error() string {
 	name := "new PIN"
 	switch {
-	case u.kind == SOPINKind:
+	case e.kind == SOPINKind:
 		name = "SO-PIN"
-	case u.keepsPIN:
+	case e.keepsPIN:
 		name = "PIN"
 	}
-	var again soPINNeededError
+
+	var neededErr soPINNeededError
 	switch {
-	case errors.As(u.err, &again):
-		return "it rejected the SO-PIN that was entered (" + again.rejection + ")"
-	case errors.Is(u.err, ErrNoPIN), errors.Is(u.err, ErrNoSOPIN):
+	case errors.As(e.err, &neededErr):
+		return "it rejected the SO-PIN that was entered (" + neededErr.rejection + ")"
+	case errors.Is(e.err, ErrNoPIN), errors.Is(e.err, ErrNoSOPIN):
 		return "its " + name + " is needed"
-	case errors.Is(u.err, hsm.ErrBadPINFormat):
-		return "its " + name + " does not fit: " + strings.TrimPrefix(u.err.Error(), hsm.ErrBadPINFormat.Error()+": ")
-	case errors.Is(u.err, hsm.ErrDefaultPIN):
+	case errors.Is(e.err, hsm.ErrBadPINFormat):
+		return "its " + name + " does not fit: " + strings.TrimPrefix(e.err.Error(), hsm.ErrBadPINFormat.Error()+": ")
+	case errors.Is(e.err, hsm.ErrDefaultPIN):
 		return "its " + name + " is the one in the manuals, which everybody knows"
-	case errors.Is(u.err, ErrPINRejected):
+	case errors.Is(e.err, ErrPINRejected):
 		return "it rejected this " + name + " before"
-	case u.hasTooFewTries():
+	case e.hasTooFewTries():
 		return "its " + name + " has too few tries left"
 	}
-	// The error of the source may quote its path. Somebody may have put the PIN itself there, and
-	// this text goes into the log of the cluster.
-	text := "its " + name + " cannot be read"
-	var cause syscall.Errno
-	if errors.As(u.err, &cause) {
-		text += ": " + cause.Error()
+
+	// The PIN's source failed. Its error may quote a file path, and an operator may have configured
+	// the PIN itself in place of that path. This message can end up in the replicated log, so it
+	// includes only the system error.
+	message := "its " + name + " cannot be read"
+	var errno syscall.Errno
+	if errors.As(e.err, &errno) {
+		message += ": " + errno.Error()
 	}
-	return text
+	return message
 }
 
-func (u *UnusablePINError) hasTooFewTries() bool {
-	return errors.Is(u.err, ErrPINLastTry) || errors.Is(u.err, hsm.ErrPINBlocked)
+// hasTooFewTries reports whether the PIN is blocked, or would be after one more wrong attempt.
+func (e *UnusablePINError) hasTooFewTries() bool {
+	return errors.Is(e.err, ErrPINLastTry) || errors.Is(e.err, hsm.ErrPINBlocked)
 }
 
-// Hint says what to do about the PIN of a node's own device.
-func (u *UnusablePINError) Hint() string {
+// Hint returns advice on how to fix the problem. It applies to a node's own device, not to a scratch
+// device.
+func (e *UnusablePINError) Hint() string {
 	switch {
-	case u.keepsPIN:
+	case e.keepsPIN:
 		return "put the PIN that its owner has set where the pin-source of its URI points"
-	case u.kind == UserPINKind:
+	case e.kind == UserPINKind:
 		return "put a new PIN where the pin-source of its URI points"
-	case u.hasTooFewTries():
+
+	// The remaining cases concern the SO-PIN.
+	case e.hasTooFewTries():
 		return "take another device"
-	case errors.Is(u.err, hsm.ErrDefaultPIN):
+	case errors.Is(e.err, hsm.ErrDefaultPIN):
 		return "a blank device takes another one: on that node, nodectl device enter so-pin; " +
 			"for any other device, stop the node, then nodectl device pin change --so --device URI"
 	}

@@ -10,48 +10,64 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// weakScanScope is what a search for weak keys was about.
+// Some card firmware generates guessable keys of certain types. The driver lists those types in
+// [hsm.Capabilities.HeldOnly]: the card may hold such keys, but must not generate them. Older
+// releases did not know that, so a cluster may contain weak keys, which operators have to replace.
+
+// A weakScanScope identifies what a scan for weak keys has covered. A scan that found none need not
+// be repeated until the scope changes.
 type weakScanScope struct {
-	incarnation      uint64
-	serial, firmware string
+	incarnation      uint64 // of the cluster; a restore can bring back unmarked keys
+	serial, firmware string // of the device
 }
 
-// markWeakKeys marks the keys that were made in this node's device, of types that it must not make: an
-// older build had it make them. The marks stay in the state when the device is replaced.
+// markWeakKeys is the reconciler task that finds the weak keys that this node's device has generated,
+// and marks them in the replicated state. The marks remain when the device is replaced.
+//
+// The returned duration is how soon the task needs to run again, or 0 for the default interval.
 func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 	d, view := r.device, r.node.View()
 	cluster, ok := view.Cluster()
-	if h := d.health.Load(); !ok || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyWeak) || h == nil || !d.IsReported() {
+	// The cluster must support the KeyWeak command, and must know this device as the node's.
+	if health := d.health.Load(); !ok || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyWeak) ||
+		health == nil || !d.IsReported() {
 		return 0, nil
 	}
 	capabilities, info := d.token.Capabilities(), d.health.Load().Info
-	search := weakScanScope{cluster.Incarnation, info.Serial, info.Firmware}
-	if len(capabilities.HeldOnly) == 0 || search == r.lastCleanWeakScan {
+	scope := weakScanScope{cluster.Incarnation, info.Serial, info.Firmware}
+	if len(capabilities.HeldOnly) == 0 || scope == r.lastCleanWeakScan {
 		return 0, nil
 	}
-	complete := !r.node.StateMayBeIncomplete()
+
+	// Read the view after the flag, so that the view is complete if the flag says so.
+	isCaughtUp := !r.node.StateMayBeIncomplete()
 	view = r.node.View()
 	var weak []fsm.VersionRef
 	for version := range view.AllVersions(fsm.VersionRef{}) {
-		if version.Weak != "" || version.Imported != nil || !version.State.Live() || version.Material.Serial != info.Serial {
+		if version.Weak != "" || version.Imported != nil || !version.State.Live() ||
+			version.Material.Serial != info.Serial {
 			continue
 		}
 		if key, ok := view.KeyByID(version.Key); ok && slices.Contains(capabilities.HeldOnly, key.Type) {
 			weak = append(weak, version.Ref())
 		}
 	}
-	if complete && len(weak) == 0 {
-		r.lastCleanWeakScan = search // this build makes none
+	if isCaughtUp && len(weak) == 0 {
+		r.lastCleanWeakScan = scope // this release generates no weak keys, so none will appear later
 	}
-	reason := fmt.Sprintf("it was made in %s %.64s with firmware %.32s, whose keys of this type can be guessed", info.Kind, info.Serial, info.Firmware)
+
+	reason := fmt.Sprintf("it was made in %s %.64s with firmware %.32s, whose keys of this type can be guessed",
+		info.Kind, info.Serial, info.Firmware)
 	for batch := range slices.Chunk(weak, fsm.MaxBatchItems) {
-		proposing, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		_, err := r.node.ProposeAsSelf(proposing, &fsm.KeyWeak{Node: r.node.ID(), Serial: info.Serial, Items: batch, Reason: reason})
+		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+		_, err := r.node.ProposeAsSelf(proposeCtx,
+			&fsm.KeyWeak{Node: r.node.ID(), Serial: info.Serial, Items: batch, Reason: reason})
 		cancel()
 		if err != nil {
 			return time.Second, err
 		}
-		r.node.Logger().Error("upkeep: keys that can be guessed must be replaced: nodectl cluster status names them", "versions", len(batch), "reason", reason)
+		r.node.Logger().Error("upkeep: keys that can be guessed must be replaced: nodectl cluster status names them",
+			"versions", len(batch), "reason", reason)
 	}
 	return 0, nil
 }

@@ -10,39 +10,53 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// Wipe erases the device, unless a key would be lost or the device could not be filled again.
-// After that, the device waits for a provision.
-func (d *Device) Wipe(ctx context.Context, serial string, canRefill func(context.Context) error) error {
+// Wipe erases the device's keys and its DKEK. The device must be provisioned before it can be used
+// again. Wiping a blank device does nothing.
+//
+// serial is the serial number of the device that the operator intends to wipe. Wipe refuses if the
+// node has a different device, if another member uses the same device, or if a key would be lost. It
+// also calls checkCanReprovision, which must return an error if the cluster could not provision the
+// device again.
+func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision func(context.Context) error) error {
 	info, err := d.token.Info(ctx)
 	if err != nil {
 		return err
 	}
 	if info.Serial != serial {
-		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("the device here has serial %.64s, not %.64s: nothing was erased", info.Serial, serial)}
+		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf(
+			"the device here has serial %.64s, not %.64s: nothing was erased", info.Serial, serial)}
 	}
+	// The keys of a device that cannot wrap keys have no backup, and a wipe would not make it usable.
 	if !d.token.Capabilities().Wraps() {
 		return d.CannotGenerateError()
 	}
 	if info.State == hsm.Blank {
 		return nil
 	}
-	if shared := CheckNotShared(d.node.View(), d.node.ID(), dkek.NodeID{}, info.Kind, info.Serial); shared != nil {
-		shared.Message = "nothing was erased: " + shared.Message
-		return shared
+
+	// The zero node ID means that no member is being replaced, so all other members count.
+	if sharedErr := CheckNotShared(d.node.View(), d.node.ID(), dkek.NodeID{}, info.Kind, info.Serial); sharedErr != nil {
+		sharedErr.Message = "nothing was erased: " + sharedErr.Message
+		return sharedErr
 	}
-	if err := canRefill(ctx); err != nil {
+	if err := checkCanReprovision(ctx); err != nil {
 		return err
 	}
 	if err := d.CheckSafeToErase(ctx); err != nil {
 		return err
 	}
+
+	// A device is erased by initialising it. It then waits for a DKEK share, which it is not given.
 	if err := d.Initialise(ctx, text.Clip("keycustodian "+d.node.Name(), 32), 1, func() {}); err != nil {
 		d.node.Logger().Error("the wipe of the device failed", "serial", serial, "reason", RedactPINPath(err))
 		return err
 	}
 	d.node.Logger().Warn("the device is wiped", "serial", serial)
+
+	// Report the new state before returning, so that the operator's next command does not find the
+	// device listed as ready. If this fails, probeLoop retries it in the background.
 	if _, err := d.Probe(ctx); err == nil {
-		_ = d.ReportIfChanged(ctx) // the next command must not take the device for ready; watch repeats a report that fails
+		_ = d.ReportIfChanged(ctx)
 	}
 	return nil
 }
