@@ -131,11 +131,13 @@ func (a *AttestationStore) hasStatement(public []byte) bool {
 // Remove deletes the statement about a key that is destroyed or is known not to have been committed.
 // It ignores a failure, because a leftover file does no harm.
 func (a *AttestationStore) Remove(public []byte) {
-	if name := statementFileName(public); a.node.Files().Remove(name) == nil {
-		a.mu.Lock()
-		defer a.mu.Unlock()
-		delete(a.files, name)
+	name := statementFileName(public)
+	if err := a.node.Files().Remove(name); err != nil {
+		return
 	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	delete(a.files, name)
 }
 
 // readStatement returns the saved statement about a public key. It returns nil and no error if the
@@ -144,7 +146,8 @@ func (a *AttestationStore) readStatement(public []byte) (*hsm.Attestation, error
 	content, err := a.node.Files().Read(statementFileName(public))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return nil, fmt.Errorf("%w: %w", errStatementUnreadable, err)
 	}
 	var file statementFile
@@ -176,7 +179,8 @@ func (a *AttestationStore) saveFromCard(ctx context.Context, serial string) erro
 	defer a.cardReadLock.Give()
 
 	if a.lastReadSerial != serial {
-		if a.unsavedCardFiles = a.readCardFiles(ctx, card, serial); ctx.Err() != nil {
+		a.unsavedCardFiles = a.readCardFiles(ctx, card, serial)
+		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
 	}
@@ -197,7 +201,8 @@ func (a *AttestationStore) readCardFiles(ctx context.Context, card hsm.Attester,
 	// A failed attempt can still return some of the files.
 	all := map[string][]byte{}
 	files, err := card.Attestations(readCtx)
-	if maps.Copy(all, files); err != nil {
+	maps.Copy(all, files)
+	if err != nil {
 		files, err = card.Attestations(readCtx)
 		maps.Copy(all, files)
 	}
@@ -259,7 +264,9 @@ func (a *AttestationStore) loadDir() error {
 		}
 		if err != nil {
 			a.warnUnusableFile(name, err)
-		} else if err := a.saveCardFiles(cardFiles); err != nil {
+			continue
+		}
+		if err := a.saveCardFiles(cardFiles); err != nil {
 			return err
 		}
 	}

@@ -1,7 +1,6 @@
 package device
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,7 +22,7 @@ import (
 // Commit commits the saved statement of a new version, if there is one. If that fails, the background
 // task retries it.
 func (a *AttestationStore) Commit(ctx context.Context, v *fsm.Version) {
-	if a.commitOrRemove(ctx, v) != nil {
+	if err := a.commitOrRemove(ctx, v); err != nil {
 		a.touch(touchedSet{refs: map[fsm.VersionRef]bool{v.Ref(): true}})
 	}
 }
@@ -74,15 +73,17 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 	}
 
 	a.mu.Lock()
-	touched, isEmpty := a.touched, len(a.files) == 0
+	touched := a.touched
 	a.touched = touchedSet{}
+	isEmpty := len(a.files) == 0
 	a.mu.Unlock()
 	if isEmpty {
 		return 0, saveErr
 	}
 
 	view := a.node.View()
-	versions, basis := lookupVersionSeq(view, maps.Keys(touched.refs)), attestationBasis(view)
+	versions := lookupVersionSeq(view, maps.Keys(touched.refs))
+	basis := attestationBasis(view)
 	if touched.all || basis != a.basis {
 		versions = view.AllVersions(fsm.VersionRef{})
 	}
@@ -93,8 +94,10 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 	}
 	a.basis = basis
 
-	processErr := a.processPending(ctx, view)
-	return 0, cmp.Or(processErr, saveErr)
+	if err := a.processPending(ctx, view); err != nil {
+		return 0, err
+	}
+	return 0, saveErr
 }
 
 // processPending calls commitOrRemove for the pending versions. Those that fail remain pending.
@@ -104,9 +107,11 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 func (a *AttestationStore) processPending(ctx context.Context, view *fsm.View) (readErr error) {
 	unreadable := map[fsm.VersionRef]bool{}
 	for v := range lookupVersionSeq(view, maps.Keys(a.pending)) {
-		switch err := a.commitOrRemove(ctx, v); {
+		err := a.commitOrRemove(ctx, v)
+		switch {
 		case errors.Is(err, errStatementUnreadable):
-			unreadable[v.Ref()], readErr = true, err
+			unreadable[v.Ref()] = true
+			readErr = err
 		case err != nil:
 			return err
 		default:
@@ -122,7 +127,8 @@ func (a *AttestationStore) processPending(ctx context.Context, view *fsm.View) (
 // It returns nil if there is nothing to do: there is no usable statement, the cluster already has
 // it, or the cluster would not accept it from this node.
 func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) error {
-	public, createdHere := v.Material.Public, v.Material.Maker == a.node.ID()
+	public := v.Material.Public
+	createdHere := v.Material.Maker == a.node.ID() // generated or imported by this node
 	if !a.hasStatement(public) {
 		return nil
 	}
@@ -147,15 +153,26 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 		return nil
 	}
 	statement, err := a.readStatement(public)
-	if statement == nil || (!createdHere || v.Imported != nil) && isSignedByAnotherCard(statement) {
+	if err != nil {
 		return err
 	}
-	command := fsm.NewKeyAttest(v, *statement)
-	if validateErr := command.Validate(); validateErr != nil {
-		a.warnUnusableFile(statementFileName(public), validateErr)
-	} else if !command.IsStoredIn(view) {
-		_, err = a.node.ProposeAsSelf(ctx, command)
+	if statement == nil {
+		return nil
 	}
+	generatedHere := createdHere && v.Imported == nil
+	if !generatedHere && isSignedByAnotherCard(statement) {
+		return nil
+	}
+
+	command := fsm.NewKeyAttest(v, *statement)
+	if err := command.Validate(); err != nil {
+		a.warnUnusableFile(statementFileName(public), err)
+		return nil // retrying would not help
+	}
+	if command.IsStoredIn(view) {
+		return nil
+	}
+	_, err = a.node.ProposeAsSelf(ctx, command)
 	return err
 }
 

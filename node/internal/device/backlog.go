@@ -2,7 +2,6 @@ package device
 
 import (
 	"bytes"
-	"cmp"
 	"iter"
 	"slices"
 
@@ -11,6 +10,21 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 )
+
+// A backlog is the work list of the [loader], the background task that loads keys into the device.
+// It contains the live (not destroyed) key versions that the device could hold, but that have not
+// yet been loaded and proven to work there.
+//
+// The backlog has one sorted queue for each combination of state and key type. The loader can thus
+// skip a whole class of versions, such as the keys that are too large for the device's remaining
+// memory, without visiting each of them.
+//
+// A backlog is not safe for concurrent use.
+type backlog struct {
+	queues    []backlogQueue
+	positions map[fsm.VersionRef]backlogPosition // where each version is queued
+	counts    [numBacklogStates]int              // number of versions in each state
+}
 
 // A backlogState describes what a version in the backlog is waiting for. The numeric order of the
 // states is not their priority, which [loader.nextToLoad] defines.
@@ -42,21 +56,6 @@ const (
 	numBacklogStates
 )
 
-// A backlog is the work list of the [loader], the background task that loads keys into the device.
-// It contains the live (not destroyed) key versions that the device could hold, but that have not
-// yet been loaded and proven to work there.
-//
-// The backlog has one sorted queue for each combination of state and key type. The loader can thus
-// skip a whole class of versions, such as the keys that are too large for the device's remaining
-// memory, without visiting each of them.
-//
-// A backlog is not safe for concurrent use.
-type backlog struct {
-	queues    []backlogQueue
-	positions map[fsm.VersionRef]backlogPosition // where each version is queued
-	counts    [numBacklogStates]int              // number of versions in each state
-}
-
 // A backlogClass identifies one queue of the backlog.
 type backlogClass struct {
 	state   backlogState
@@ -80,7 +79,10 @@ func (a backlogItem) less(b backlogItem) bool {
 	if a.sortKey != b.sortKey {
 		return a.sortKey < b.sortKey
 	}
-	return cmp.Or(bytes.Compare(a.ref.Key[:], b.ref.Key[:]), cmp.Compare(b.ref.N, a.ref.N)) < 0
+	if order := bytes.Compare(a.ref.Key[:], b.ref.Key[:]); order != 0 {
+		return order < 0
+	}
+	return a.ref.N > b.ref.N
 }
 
 // A backlogPosition locates a version in the backlog. It contains no pointer, so that the garbage
@@ -100,8 +102,9 @@ func (b *backlog) put(ref fsm.VersionRef, class backlogClass, sortKey int64) {
 	b.remove(ref)
 	i := slices.IndexFunc(b.queues, func(q backlogQueue) bool { return q.backlogClass == class })
 	if i < 0 {
+		const degree = 32 // of the B-tree; it affects only performance
 		i = len(b.queues)
-		b.queues = append(b.queues, backlogQueue{class, btree.NewG(32, backlogItem.less)})
+		b.queues = append(b.queues, backlogQueue{class, btree.NewG(degree, backlogItem.less)})
 	}
 	b.queues[i].items.ReplaceOrInsert(backlogItem{sortKey, ref})
 	b.positions[ref] = backlogPosition{i, sortKey}
@@ -116,7 +119,8 @@ func (b *backlog) remove(ref fsm.VersionRef) {
 	}
 	b.queues[pos.queueIndex].items.Delete(backlogItem{pos.sortKey, ref})
 	b.counts[b.queues[pos.queueIndex].state]--
-	if delete(b.positions, ref); len(b.positions) == 0 {
+	delete(b.positions, ref)
+	if len(b.positions) == 0 {
 		// A map does not shrink, so replace it to release its memory.
 		b.positions = make(map[fsm.VersionRef]backlogPosition)
 	}
@@ -132,7 +136,12 @@ func (b *backlog) hasInState(ref fsm.VersionRef, state backlogState) bool {
 // of that item. It returns false if there is no such item.
 func (b *backlog) firstMatching(match func(backlogClass) bool) (first backlogItem, class backlogClass, found bool) {
 	for _, q := range b.queues {
-		if item, ok := q.items.Min(); ok && (!found || item.less(first)) && match(q.backlogClass) {
+		item, ok := q.items.Min()
+		if !ok {
+			continue
+		}
+		isLowest := !found || item.less(first)
+		if isLowest && match(q.backlogClass) {
 			first, class, found = item, q.backlogClass, true
 		}
 	}
@@ -145,14 +154,18 @@ func (b *backlog) versionsUpTo(state backlogState, maxSortKey int64) iter.Seq[fs
 	return func(yield func(fsm.VersionRef) bool) {
 		more := true // false once yield has stopped the iteration
 		for _, q := range b.queues {
-			if q.state == state && more {
-				q.items.Ascend(func(item backlogItem) bool {
-					if item.sortKey > maxSortKey {
-						return false
-					}
-					more = yield(item.ref)
-					return more
-				})
+			if q.state != state {
+				continue
+			}
+			q.items.Ascend(func(item backlogItem) bool {
+				if item.sortKey > maxSortKey {
+					return false
+				}
+				more = yield(item.ref)
+				return more
+			})
+			if !more {
+				return
 			}
 		}
 	}

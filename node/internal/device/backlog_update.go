@@ -60,10 +60,11 @@ func (s *SlotTable) touchLocked(ref fsm.VersionRef) {
 }
 
 // drainTouched returns the versions that were touched since the previous call.
-func (s *SlotTable) drainTouched() (touched touchedSet) {
+func (s *SlotTable) drainTouched() touchedSet {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	touched, s.touched = s.touched, touchedSet{}
+	touched := s.touched
+	s.touched = touchedSet{}
 	return touched
 }
 
@@ -115,9 +116,11 @@ type backlogBasis struct {
 
 // currentBasis returns the basis for view and the current condition of the device.
 func (l *loader) currentBasis(view *fsm.View) (basis backlogBasis) {
-	basis.kcv, basis.eraseCount = l.device.kcv(), l.device.eraseCount.Load()
+	basis.kcv = l.device.kcv()
+	basis.eraseCount = l.device.eraseCount.Load()
 	if cluster, ok := view.Cluster(); ok {
-		basis.incarnation, basis.defaultCopies = cluster.Incarnation, cluster.Policy.CopiesOrDefault()
+		basis.incarnation = cluster.Incarnation
+		basis.defaultCopies = cluster.Policy.CopiesOrDefault()
 	}
 	if self, ok := view.Member(l.node.ID()); ok {
 		basis.memberAdded, basis.memberEmptied = self.Added, self.Emptied
@@ -148,8 +151,9 @@ func (l *loader) updateBacklog() *fsm.View {
 		l.deferral.recordCreated(created, l.backlog.counts[backlogDeferred] > 0)
 	}
 
-	if basis := l.currentBasis(view); !complete || touched.all || basis != l.basis ||
-		time.Since(l.lastFullCompare) >= fullCompareInterval {
+	basis := l.currentBasis(view)
+	anyMayHaveChanged := !complete || touched.all || basis != l.basis
+	if anyMayHaveChanged || time.Since(l.lastFullCompare) >= fullCompareInterval {
 		if basis.eraseCount != l.basis.eraseCount {
 			// The device was erased, so keys that failed or did not fit deserve another attempt.
 			clear(l.failed)
@@ -165,7 +169,9 @@ func (l *loader) updateBacklog() *fsm.View {
 	// Recognise such objects first, so that their keys are not loaded a second time.
 	if len(changed) > 0 {
 		slots.reclassifyTagged(view)
-		if len(matchVersionsAmong(lookupVersionSeq(view, maps.Keys(changed)), slots.untaggedObjects())) > 0 {
+		// reclassifyUntagged visits every version, so call it only if a changed version matches.
+		changedVersions := lookupVersionSeq(view, maps.Keys(changed))
+		if matches := matchVersionsAmong(changedVersions, slots.untaggedObjects()); len(matches) > 0 {
 			slots.reclassifyUntagged(view)
 		}
 	}
@@ -199,10 +205,13 @@ func (l *loader) rebuildBacklog(view *fsm.View, isNew map[fsm.VersionRef]bool) {
 	l.device.slots.reclassifyAll(view)
 
 	previous := l.backlog
-	l.backlog, l.lastFullCompare, l.capabilities, l.wasFull =
-		newBacklog(), time.Now(), l.device.token.Capabilities(), false
+	l.backlog = newBacklog()
+	l.lastFullCompare = time.Now()
+	l.capabilities = l.device.token.Capabilities()
+	l.wasFull = false
 	for v := range view.AllVersions(fsm.VersionRef{}) {
-		l.reconcileVersion(view, v, isNew[v.Ref()] || previous.hasInState(v.Ref(), backlogDeferred))
+		mayDefer := isNew[v.Ref()] || previous.hasInState(v.Ref(), backlogDeferred)
+		l.reconcileVersion(view, v, mayDefer)
 	}
 
 	// Discard the failures of versions that no longer exist.
@@ -266,18 +275,25 @@ func (l *loader) reconcileVersion(view *fsm.View, v *fsm.Version, mayDefer bool)
 		return
 	}
 	key, ok := view.KeyByID(v.Key)
-	if !ok || !l.capabilities.CanHold(key.Type, v.Material.BlobKind) ||
-		presence != presenceUnproven && v.BlobUnder(l.basis.kcv) == nil {
+	if !ok || !l.capabilities.CanHold(key.Type, v.Material.BlobKind) {
+		l.backlog.remove(ref)
+		return
+	}
+	if presence != presenceUnproven && v.BlobUnder(l.basis.kcv) == nil {
+		// The version would have to be unwrapped, but it is not wrapped under the device's DKEK.
 		l.backlog.remove(ref)
 		return
 	}
 
-	class, sortKey := backlogClass{backlogNormal, key.Type}, -v.Created // newest first
-	switch failure, hasFailed := l.failed[ref]; {
+	class := backlogClass{state: backlogNormal, keyType: key.Type}
+	sortKey := -v.Created // newest first
+	failure, hasFailed := l.failed[ref]
+	switch {
 	case l.device.creations.isCommitting(v.Request):
 		class.state = backlogCommitting
 	case hasFailed && time.Since(failure.at) < failedLoadRetryDelay:
-		class.state, sortKey = failure.backlogState(), int64(failure.at.Sub(l.startedAt))
+		class.state = failure.backlogState()
+		sortKey = int64(failure.at.Sub(l.startedAt)) // oldest failure first
 	case l.backlog.hasInState(ref, backlogAttempted) && l.running:
 		class.state = backlogAttempted
 	case l.needsCopiesUrgently(view, key, v):
@@ -302,8 +318,11 @@ func (l *loader) mayBlockRekey(view *fsm.View) bool {
 // Otherwise, the key operations that clients request determine which keys a full device holds.
 func (l *loader) needsCopiesUrgently(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
 	required := RequiredCopies(view, key)
-	if required < 2 || view.Time()-v.Created > newKeyEvictionWindow.Milliseconds() ||
-		len(view.Coverage(v.Key, v.N)) >= required {
+	if required < 2 {
+		return false // the copy in the creating device is enough
+	}
+	isRecent := view.Time()-v.Created <= newKeyEvictionWindow.Milliseconds()
+	if !isRecent || len(view.Coverage(v.Key, v.N)) >= required {
 		return false
 	}
 	return !l.roomMadeFor[v.Ref()]
@@ -313,10 +332,12 @@ func (l *loader) needsCopiesUrgently(view *fsm.View, key *fsm.Key, v *fsm.Versio
 // cannot be loaded by a device with the given capabilities and DKEK check value.
 func CountLiveVersions(view *fsm.View, capabilities hsm.Capabilities, kcv dkek.KCV) (total, unloadable int) {
 	for class, count := range view.Census() {
-		if class.State.Live() {
-			if total += count; !capabilities.CanHold(class.Type, class.BlobKind) || !class.Under(kcv) {
-				unloadable += count
-			}
+		if !class.State.Live() {
+			continue
+		}
+		total += count
+		if !capabilities.CanHold(class.Type, class.BlobKind) || !class.Under(kcv) {
+			unloadable += count
 		}
 	}
 	return total, unloadable

@@ -19,10 +19,14 @@ import (
 // Each node maintains its own part of that record by proposing [fsm.Cover] commands. Every command
 // costs a Raft commit, so the node collects changes and proposes them in batches.
 
-// coverageBatchDelay is how long the node waits for further changes before it proposes a batch.
-// While the device is only loading deferred keys, for which nobody is waiting, the node extends the
-// wait up to maxCoverageBatchDelay.
-const coverageBatchDelay, maxCoverageBatchDelay = 20 * time.Millisecond, 200 * time.Millisecond
+const (
+	// coverageBatchDelay is how long the node waits for further changes before it proposes a batch.
+	coverageBatchDelay = 20 * time.Millisecond
+
+	// maxCoverageBatchDelay is the longer wait that applies while the device is only loading
+	// deferred keys: new keys from other nodes, for which nobody is waiting.
+	maxCoverageBatchDelay = 200 * time.Millisecond
+)
 
 // coverageChanges collects the changes to this node's coverage that have yet to be proposed. It is
 // safe for concurrent use.
@@ -46,16 +50,13 @@ func (c *coverageChanges) record(ref fsm.VersionRef, held bool) {
 	c.mu.Lock()
 	c.pending[ref] = held
 	c.mu.Unlock()
-	select {
-	case c.wakeCh <- struct{}{}:
-	default:
-	}
+	wakeTask(c.wakeCh)
 }
 
 // recordIfDifferent is like record, but does nothing if view already agrees with held for the node
 // self.
 func (c *coverageChanges) recordIfDifferent(view *fsm.View, self dkek.NodeID, ref fsm.VersionRef, held bool) {
-	if slices.Contains(view.Coverage(ref.Key, ref.N), self) != held {
+	if covered := slices.Contains(view.Coverage(ref.Key, ref.N), self); covered != held {
 		c.record(ref, held)
 	}
 }
@@ -72,7 +73,10 @@ func (c *coverageChanges) popBatch(view *fsm.View, self dkek.NodeID, limit int) 
 		}
 		delete(c.pending, ref)
 		version, ok := view.Version(ref.Key, ref.N)
-		if !ok || !version.State.Live() || slices.Contains(view.Coverage(ref.Key, ref.N), self) == held {
+		if !ok || !version.State.Live() {
+			continue
+		}
+		if covered := slices.Contains(view.Coverage(ref.Key, ref.N), self); covered == held {
 			continue
 		}
 		if held {
@@ -116,7 +120,11 @@ func (r *Reconciler) coverageLoop(ctx context.Context) {
 				break
 			}
 			if err := r.proposeCoverage(ctx, add, drop); err != nil {
-				if ctx.Err() != nil || !wait.Sleep(ctx, time.Second) || r.node.Err() != nil {
+				if ctx.Err() != nil {
+					return
+				}
+				// Back off before the retry, and give up if the node stops in the meantime.
+				if !wait.Sleep(ctx, time.Second) || r.node.Err() != nil {
 					return
 				}
 				r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds",
@@ -167,9 +175,12 @@ func (r *Reconciler) requeueCoverage(refs ...[]fsm.VersionRef) {
 func (r *Reconciler) resetCoverageIfBlank(ctx context.Context) {
 	d := r.device
 	health := d.health.Load()
+	if health == nil || !errors.Is(health.Err, ErrDeviceBlank) {
+		return
+	}
 	// A device is marked with ErrDeviceBlank just before it is erased. As long as its last known
 	// state is Ready, the erasure may have failed and left the keys in place.
-	if health == nil || !errors.Is(health.Err, ErrDeviceBlank) || health.Info.State == hsm.Ready || !d.IsReported() {
+	if health.Info.State == hsm.Ready || !d.IsReported() {
 		return
 	}
 	if r.node.View().VersionsPerNode()[r.node.ID()] == 0 {
@@ -178,8 +189,8 @@ func (r *Reconciler) resetCoverageIfBlank(ctx context.Context) {
 
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	if _, err := r.node.ProposeAsSelf(ctx, &fsm.CoverReset{Node: r.node.ID(), Serial: health.Info.Serial}); err != nil &&
-		ctx.Err() == nil {
+	_, err := r.node.ProposeAsSelf(ctx, &fsm.CoverReset{Node: r.node.ID(), Serial: health.Info.Serial})
+	if err != nil && ctx.Err() == nil {
 		r.node.Logger().Info("upkeep: the cluster could not be told yet that the device is blank", "reason", err)
 	}
 }

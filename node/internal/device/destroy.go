@@ -71,7 +71,8 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 // node replays its log at startup, it passes through states in which the version is still live, and
 // may load it. deleteDestroyed deletes such versions too.
 func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error) {
-	d, view := r.device, r.node.View()
+	d := r.device
+	view := r.node.View()
 
 	// Objects in the device are identified by the ID of the request that created their version.
 	toDelete := make(map[fsm.RequestID]bool)
@@ -79,7 +80,8 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	destroyIndex := uint64(0) // a log index at or after the Destroy of every version in toDelete
 	for tombstone := range view.TombstonesAwaiting(r.node.ID()) {
 		if version, ok := view.Version(tombstone.Key, tombstone.N); ok {
-			toDelete[version.Request], toConfirm[version.Request] = true, version.Ref()
+			toDelete[version.Request] = true
+			toConfirm[version.Request] = version.Ref()
 			destroyIndex = max(destroyIndex, tombstone.Index)
 		}
 	}
@@ -93,7 +95,9 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 
 	// An unusable device can neither delete nor list objects. A blank one is the exception: it is
 	// known to hold nothing, so the deletions can be confirmed.
-	if health := d.health.Load(); d.CheckUsable() != nil && (health == nil || health.Info.State != hsm.Blank) {
+	health := d.health.Load()
+	isBlank := health != nil && health.Info.State == hsm.Blank
+	if d.CheckUsable() != nil && !isBlank {
 		return 0, nil
 	}
 	if err := r.checkMayDelete(ctx); err != nil {
@@ -110,14 +114,14 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 		if err := d.slots.ScanIfNeeded(ctx); err != nil {
 			return time.Second, err
 		}
-		if d.slots.identifySymmetricKeys(ctx) {
+		if retry := d.slots.identifySymmetricKeys(ctx); retry {
 			return time.Second, nil
 		}
 	}
 
-	remaining, err := d.deleteByRequests(ctx, toDelete)
+	remaining, deleteErr := d.deleteByRequests(ctx, toDelete)
 	if remaining == nil {
-		return time.Second, err // it is unknown what the device still holds
+		return time.Second, deleteErr // it is unknown what the device still holds
 	}
 	var deleted []fsm.VersionRef
 	for request, ref := range toConfirm {
@@ -125,12 +129,12 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 			deleted = append(deleted, ref)
 		}
 	}
-	errs := []error{err, r.proposeDestroyConfirm(ctx, deleted)}
+	confirmErr := r.proposeDestroyConfirm(ctx, deleted)
 	if len(remaining) > 0 {
 		// Usually a key operation was still using the key, so retry soon.
-		return 100 * time.Millisecond, errors.Join(errs...)
+		return 100 * time.Millisecond, errors.Join(deleteErr, confirmErr)
 	}
-	return 0, errors.Join(errs...)
+	return 0, errors.Join(deleteErr, confirmErr)
 }
 
 // markDestroyed records that the device holds a destroyed version, for collectDestroyed to return.

@@ -28,7 +28,8 @@ func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, content SlotContent)
 		return content
 	}
 	// The conditions are the same as for an orphan, an object whose request has no key at all.
-	if content = s.classifyOrphanLocked(view, content); content.state == slotOrphan {
+	content = s.classifyOrphanLocked(view, content)
+	if content.state == slotOrphan {
 		content.state = slotDuplicate
 	}
 	return content
@@ -82,8 +83,12 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 
 	var errs []error
 	for _, dup := range duplicates {
-		if !r.device.creations.isInFlight(dup.tag.request) && slots.claimDuplicate(dup) {
-			errs = append(errs, r.deleteDuplicate(ctx, view, dup))
+		if r.device.creations.isInFlight(dup.tag.request) {
+			continue
+		}
+		if slots.claimDuplicate(dup) {
+			err := r.deleteDuplicate(ctx, view, dup)
+			errs = append(errs, err)
 		}
 	}
 	return errors.Join(errs...)

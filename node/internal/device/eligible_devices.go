@@ -102,8 +102,10 @@ func MembersThatCanGenerate(view *fsm.View, keyType hsm.KeyType, minEligible int
 //
 //	of node-a, node-b, not of node-c (has reported none)
 func DescribeEligibility(view *fsm.View, keyType hsm.KeyType, blobKind string) string {
-	eligible, ineligible :=
-		"of "+strings.Join(MemberNames(view, EligibleMembers(view, keyType, blobKind)), ", "), []string(nil)
+	eligibleNames := MemberNames(view, EligibleMembers(view, keyType, blobKind))
+	phrase := "of " + strings.Join(eligibleNames, ", ")
+
+	var ineligible []string
 	for _, m := range local.SortedMembers(view) {
 		switch {
 		case m.Device == nil:
@@ -115,9 +117,9 @@ func DescribeEligibility(view *fsm.View, keyType hsm.KeyType, blobKind string) s
 		}
 	}
 	if len(ineligible) == 0 {
-		return eligible
+		return phrase
 	}
-	return eligible + ", not of " + strings.Join(ineligible, ", ")
+	return phrase + ", not of " + strings.Join(ineligible, ", ")
 }
 
 // RequiredCopies returns how many devices must hold each version of a key. The key's own policy takes

@@ -73,16 +73,19 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 	}
 	if err != nil {
 		return fmt.Errorf("node: the keys in device %s cannot be listed, so it is not initialised: "+
-			"repair it, or if nothing on it is needed, use another one (for a software device, stop the node and delete the file): %w",
-			info.Serial, err)
+			"repair it, or if nothing on it is needed, use another one "+
+			"(for a software device, stop the node and delete the file): %w", info.Serial, err)
 	}
 
 	if weakness := d.token.CurrentWeakness(ctx); strings.HasPrefix(weakness, devicekind.TakesNoDKEK) {
 		return &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s is not erased, and must be replaced with another model: %s", info.Serial, weakness)}
 	}
-	if err := d.CheckMayLoseDKEK(ctx, info); err != nil || len(objects) == 0 {
+	if err := d.CheckMayLoseDKEK(ctx, info); err != nil {
 		return err
+	}
+	if len(objects) == 0 {
+		return nil
 	}
 
 	view, err := d.node.LatestView(ctx)
@@ -93,9 +96,10 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 		// Another program may have added these objects since the last scan. The slot table must learn
 		// of them, or the command in the hint would not list them.
 		d.slots.markUnexpectedObjects(onlyCopies)
+		first := onlyCopies[0]
 		return &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s holds in slot %d an object that is nowhere else (%s %q), so it is not initialised: %s",
-			info.Serial, onlyCopies[0].Slot, cmp.Or(onlyCopies[0].Type, "unknown type"), onlyCopies[0].Label,
+			info.Serial, first.Slot, cmp.Or(first.Type, "unknown type"), first.Label,
 			d.onlyCopiesHint(info, onlyCopies))}
 	}
 	return nil
@@ -109,8 +113,8 @@ func (d *Device) onlyCopiesHint(info hsm.Info, onlyCopies []QuarantinedObject) s
 	// Some kinds of device can be shared with other programs if the node does not initialise them. A
 	// device that is already configured that way needs no SO-PIN.
 	if devicekind.Named(info.Kind).SharedWithOthers && hsm.NeedsSOPIN(d.rawDevice) && hasForeign {
-		return "to keep what other programs have there, add initialised=yes to the device's URI and restart its node; otherwise " +
-			adoptOrDelete
+		return "to keep what other programs have there, " +
+			"add initialised=yes to the device's URI and restart its node; otherwise " + adoptOrDelete
 	}
 	return adoptOrDelete + ", or wipe the device by hand"
 }

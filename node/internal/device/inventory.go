@@ -1,7 +1,6 @@
 package device
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -39,7 +38,8 @@ func (d *Device) ReadInventory() (inventory *api.CardInventory, err error) {
 	content, err := d.node.Files().Read(inventoryFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
-	} else if err == nil {
+	}
+	if err == nil {
 		err = json.Unmarshal(content, &inventory)
 	}
 	if err != nil {
@@ -61,47 +61,72 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 	health, err := d.Probe(ctx)
 	if err != nil {
 		return err
-	} else if health.Err != nil {
+	}
+	if health.Err != nil {
 		return local.BadRequest("no key can leave device %s: %s", health.Info.Serial, api.Plain(health.Err.Error()))
 	}
 
 	objects, err := d.listObjects(ctx)
-	// A card lists certificates and data that belong to no key under numbers above its last key slot.
-	keyCount := len(slices.DeleteFunc(slices.Clone(objects),
-		func(o hsm.Object) bool { return int(o.Slot) > health.Info.Slots }))
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case !d.IsHardware() || !hasOnlyForeignObjects(objects):
+	}
+	if !d.IsHardware() || !hasOnlyForeignObjects(objects) {
 		return local.BadRequest("device %s is no card, is empty, or has keys of a cluster", health.Info.Serial)
-	case keyCount+2 > health.Info.Slots || health.Info.FreeBytes >= 0 && health.Info.FreeBytes < minFreeBytesToAdopt:
+	}
+	if !hasRoomToAdopt(health.Info, objects) {
 		return local.BadRequest("card %s needs room for two more keys: see docs/tasks/existing-card.md",
 			health.Info.Serial)
 	}
 
 	inventory := &api.CardInventory{Serial: health.Info.Serial, KCV: dkek.KCV(health.DKEK.KCV).String()}
-	partial := cmp.Or(d.partialInventory.Swap(nil), inventory)
+	var examined []api.CardObject // the entries that an interrupted call completed for the same card
+	if partial := d.partialInventory.Swap(nil); partial != nil && partial.Serial == inventory.Serial {
+		examined = partial.Objects
+	}
 	for i, object := range objects {
 		entry := api.CardObject{
 			Slot:  uint32(object.Slot),
 			Label: text.Printable(object.Label),
 			Type:  string(object.Type),
 		}
-		if partial.Serial == inventory.Serial && i < len(partial.Objects) && partial.Objects[i].Slot == entry.Slot {
-			entry = partial.Objects[i]
-		} else if int(object.Slot) > health.Info.Slots {
+		switch {
+		case i < len(examined) && examined[i].Slot == entry.Slot:
+			entry = examined[i]
+		case !isCardKeySlot(health.Info, object.Slot):
 			entry.Obstacle = "it belongs to no key"
-		} else if entry.Obstacle, err = d.examineForAdoption(ctx, object, &entry); err != nil {
-			if ctx.Err() != nil {
-				d.partialInventory.Store(inventory)
+		default:
+			obstacle, err := d.examineForAdoption(ctx, object, &entry)
+			if err != nil {
+				if ctx.Err() != nil {
+					d.partialInventory.Store(inventory)
+				}
+				return fmt.Errorf("node: examine the key in slot %d: %w", object.Slot, err)
 			}
-			return fmt.Errorf("node: examine the key in slot %d: %w", object.Slot, err)
+			entry.Obstacle = obstacle
 		}
 		inventory.Objects = append(inventory.Objects, entry)
 	}
 
 	content, _ := json.Marshal(inventory) // cannot fail for strings, numbers and booleans
 	return d.node.Files().Write(inventoryFile, content)
+}
+
+// isCardKeySlot reports whether slot is one of a card's key slots. The card lists certificates and
+// data that belong to no key under higher numbers.
+func isCardKeySlot(info hsm.Info, slot hsm.Slot) bool { return int(slot) <= info.Slots }
+
+// hasRoomToAdopt reports whether a card that holds the given objects has enough slots and memory
+// for the two copies of a key that an adoption creates.
+func hasRoomToAdopt(info hsm.Info, objects []hsm.Object) bool {
+	freeSlots := info.Slots
+	for _, object := range objects {
+		if isCardKeySlot(info, object.Slot) {
+			freeSlots--
+		}
+	}
+	// FreeBytes is negative if the card does not report its free memory.
+	hasMemory := info.FreeBytes < 0 || info.FreeBytes >= minFreeBytesToAdopt
+	return freeSlots >= 2 && hasMemory
 }
 
 // examineForAdoption tests whether a key in the card can be adopted. If not, it returns the
@@ -114,7 +139,7 @@ func (d *Device) examineForAdoption(
 	switch {
 	case err != nil:
 		return "", err
-	case object.Type.Family() == "" || object.Public == nil && !object.Type.Symmetric():
+	case object.Type.Family() == "" || (object.Public == nil && !object.Type.Symmetric()):
 		return "its type is unknown or not supported, such as a Brainpool curve", nil
 	case details.Counted:
 		return "it has a use counter, which its copies would lack", nil
@@ -126,9 +151,10 @@ func (d *Device) examineForAdoption(
 
 	// The key must be able to leave the card, wrapped under the card's DKEK.
 	blob, err := d.Wrap(ctx, object.Slot, "") // in the card's default format
-	if isOperationRefused(err) || err == nil && keyblob.KCVOf(blob) != d.kcv() {
+	if isOperationRefused(err) || (err == nil && keyblob.KCVOf(blob) != d.kcv()) {
 		return "the card does not wrap it under its DKEK, or the reader cuts the answer", nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return "", err
 	}
 

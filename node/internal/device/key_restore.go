@@ -43,8 +43,10 @@ func isSafeToErase(view *fsm.View, object hsm.Object, match *fsm.Version) bool {
 // hasBackup reports whether a version has a blob under the cluster's current or former DKEK.
 func hasBackup(view *fsm.View, version *fsm.Version) bool {
 	current, ok := view.ProvenSharing()
-	return ok && len(version.Material.Blob) > 0 &&
-		(version.Material.KCV == current.KCV || view.IsFormer(version.Material.KCV))
+	if !ok || len(version.Material.Blob) == 0 {
+		return false
+	}
+	return version.Material.KCV == current.KCV || view.IsFormer(version.Material.KCV)
 }
 
 // HasDKEK queries the device, and reports whether it has a complete DKEK with the given check
@@ -55,7 +57,11 @@ func (d *Device) HasDKEK(ctx context.Context, kcv dkek.KCV) bool {
 		return false
 	}
 	status, err := d.DKEKStatus(ctx)
-	return err == nil && status.Shares > 0 && status.Missing == 0 && dkek.KCV(status.KCV) == kcv
+	if err != nil {
+		return false
+	}
+	isComplete := status.Shares > 0 && status.Missing == 0
+	return isComplete && dkek.KCV(status.KCV) == kcv
 }
 
 // CheckNotLocked returns an error if the device is ready, but a problem with its PIN keeps the node
@@ -66,7 +72,7 @@ func (d *Device) CheckNotLocked(ctx context.Context) error {
 		return nil
 	}
 	// DKEKStatus logs in if the device requires it.
-	if _, err := d.DKEKStatus(ctx); err != nil && IsPINError(err) {
+	if _, err := d.DKEKStatus(ctx); IsPINError(err) {
 		return err
 	}
 	return nil
@@ -81,10 +87,12 @@ func (d *Device) ProveAnyKey(ctx context.Context) error {
 	if _, err := d.Probe(ctx); err != nil {
 		return err
 	}
-	view, capabilities := d.node.View(), d.token.Capabilities()
+	view := d.node.View()
+	candidates := ShuffledLoadableVersions(view, d.token.Capabilities(), d.kcv())
 	var err error
-	for version := range LookupVersions(view, ShuffledLoadableVersions(view, capabilities, d.kcv())) {
-		if err = d.LoadAndProve(ctx, view, version); !IsKeyRejected(err) {
+	for version := range LookupVersions(view, candidates) {
+		err = d.LoadAndProve(ctx, view, version)
+		if !IsKeyRejected(err) {
 			return err
 		}
 	}
@@ -114,8 +122,10 @@ func ShuffledLoadableVersions(view *fsm.View, capabilities hsm.Capabilities, kcv
 	// Usually all versions are loadable, which saves looking up the key of each.
 	_, unloadable := CountLiveVersions(view, capabilities, kcv)
 	for version := range view.AllVersions(fsm.VersionRef{}) {
-		if version.State.Live() &&
-			(unloadable == 0 || canHoldVersion(view, capabilities, version) && version.BlobUnder(kcv) != nil) {
+		if !version.State.Live() {
+			continue
+		}
+		if unloadable == 0 || (canHoldVersion(view, capabilities, version) && version.BlobUnder(kcv) != nil) {
 			refs = append(refs, version.Ref())
 		}
 	}

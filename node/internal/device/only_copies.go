@@ -70,7 +70,8 @@ func (s *SlotTable) certificateLocked(keySlot hsm.Slot) (QuarantinedObject, slot
 	if !ok || s.isEmptyLocked(keySlot) {
 		return QuarantinedObject{}, 0
 	}
-	view, ref := s.device.node.View(), s.contentLocked(keySlot).ref
+	view := s.device.node.View()
+	ref := s.contentLocked(keySlot).ref
 	version, _ := view.Version(ref.Key, ref.N)
 	return classifyCertificate(view, key, version)
 }
@@ -140,7 +141,8 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 	if err := d.probeLock.Take(ctx); err != nil {
 		return 0, err
 	}
-	health, summary := d.health.Load(), d.slots.Summary()
+	health := d.health.Load()
+	summary := d.slots.Summary() // the zero value if the device has not been scanned
 	isComplete := summary.Slots > 0 && summary.Undetermined == 0 && d.slots.isFullyKnown()
 	d.probeLock.Give()
 	if !isComplete {
@@ -152,12 +154,15 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 		quarantined = append(quarantined, api.AsideObject{Type: string(object.Type), Label: object.Label})
 	}
 	names := hints.NameObjects(quarantined, fsm.MaxOnlyCopiesLen)
-	d.onlyCopiesList.Store(&onlyCopiesList{health.Info.Serial, dkek.KCV(health.DKEK.KCV), names})
+	d.onlyCopiesList.Store(&onlyCopiesList{serial: health.Info.Serial, kcv: dkek.KCV(health.DKEK.KCV), names: names})
 
 	view := r.node.View()
-	if self, ok := view.Member(r.node.ID()); !ok || self.Device == nil ||
-		self.Device.OnlyCopies == d.onlyCopiesFor(view, self.Device, self.Device) {
+	self, ok := view.Member(r.node.ID())
+	if !ok || self.Device == nil {
 		return 0, nil
+	}
+	if reported := self.Device; reported.OnlyCopies == d.onlyCopiesFor(view, reported, reported) {
+		return 0, nil // a new report would carry the same names
 	}
 	return 0, d.ReportIfChanged(ctx)
 }

@@ -51,10 +51,13 @@ func (r *Reconciler) sweepOrphans(ctx context.Context) (time.Duration, error) {
 			return 0, err
 		}
 		for _, orphan := range orphans {
-			errs = append(errs, r.resolveOrphan(ctx, view, orphan))
+			err := r.resolveOrphan(ctx, view, orphan)
+			errs = append(errs, err)
 		}
 	}
-	errs = append(errs, r.deleteDuplicates(ctx), r.deleteAborted(ctx))
+	duplicatesErr := r.deleteDuplicates(ctx)
+	abortedErr := r.deleteAborted(ctx)
+	errs = append(errs, duplicatesErr, abortedErr)
 	return 0, errors.Join(errs...)
 }
 
@@ -218,8 +221,10 @@ func (d *Device) deleteByRequests(
 	requestBySlot, _ := d.slots.slotsForRequests(view, requests)
 	var errs []error
 	for _, object := range objects {
-		if _, ok := matchRequest(view, object, requests, requestBySlot); !ok ||
-			!d.slots.claimForDeletion(object.Slot, listSeq) {
+		if _, ok := matchRequest(view, object, requests, requestBySlot); !ok {
+			continue
+		}
+		if !d.slots.claimForDeletion(object.Slot, listSeq) {
 			continue
 		}
 		if err := d.deleteObject(ctx, object.Slot); err != nil {
@@ -253,7 +258,9 @@ func matchRequest(
 	view *fsm.View, object hsm.Object, requests map[fsm.RequestID]bool, requestBySlot map[hsm.Slot]fsm.RequestID,
 ) (request fsm.RequestID, ok bool) {
 	tag, tagged := parseTag(object.Tag)
-	if request, ok = tag.request, requests[tag.request]; !tagged {
+	if tagged {
+		request, ok = tag.request, requests[tag.request]
+	} else {
 		request, ok = requestBySlot[object.Slot]
 	}
 	if !ok {
@@ -270,8 +277,11 @@ func (d *Device) listForRequests(
 	ctx context.Context, requests map[fsm.RequestID]bool, listAll bool,
 ) (objects []hsm.Object, isBlank bool, err error) {
 	info, err := d.token.Info(ctx)
-	if err != nil || info.State == hsm.Blank {
-		return nil, err == nil, err
+	if err != nil {
+		return nil, false, err
+	}
+	if info.State == hsm.Blank {
+		return nil, true, nil
 	}
 	if listAll {
 		objects, err = d.listObjects(ctx)
@@ -349,7 +359,10 @@ func (s *SlotTable) claimForDeletion(slot hsm.Slot, listSeq uint64) bool {
 		return false
 	case c.state == slotLoaded:
 		key := s.loaded.get(c.ref)
-		return key != nil && s.withdrawIfIdleLocked(key)
+		if key == nil {
+			return false
+		}
+		return s.withdrawIfIdleLocked(key) // claims the slot unless the key is in use
 	}
 	s.dropUnprovenAtLocked(slot)
 	s.setLocked(slot, SlotContent{state: slotClaimed})

@@ -35,8 +35,11 @@ func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Qu
 	if health := d.Health(); health != nil && errors.Is(health.Err, ErrDeviceBlank) {
 		return q, nil
 	}
+	if !inspect {
+		return d.slots.quarantinedKeys(view)
+	}
 
-	if inspect && errors.Is(d.slots.ScanIfNeeded(ctx), ErrForeignDKEK) {
+	if scanErr := d.slots.ScanIfNeeded(ctx); errors.Is(scanErr, ErrForeignDKEK) {
 		objects, err := d.listObjects(ctx)
 		for _, object := range objects {
 			if tag, tagged := parseTag(object.Tag); tagged {
@@ -45,6 +48,7 @@ func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Qu
 		}
 		return q, err
 	}
+	// Any other failure of the scan matters only if the table is invalid, which this call detects.
 	return d.slots.quarantinedKeys(view)
 }
 

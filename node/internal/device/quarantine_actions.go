@@ -56,8 +56,13 @@ func (d *Device) findOnlyCopies(
 		} else if !tagged {
 			reason = reasonForeign
 		}
-		onlyCopies = append(onlyCopies,
-			QuarantinedObject{object.Slot, object.Type, text.Printable(object.Label), tag.Incarnation, reason})
+		onlyCopies = append(onlyCopies, QuarantinedObject{
+			Slot:        object.Slot,
+			Type:        object.Type,
+			Label:       text.Printable(object.Label),
+			Incarnation: tag.Incarnation,
+			Why:         reason,
+		})
 	}
 	return onlyCopies
 }
@@ -75,8 +80,8 @@ func (d *Device) deleteFromUnusableDevice(ctx context.Context, slot hsm.Slot, sc
 	if err != nil {
 		return err
 	}
-	if !slices.ContainsFunc(d.findOnlyCopies(ctx, view, objects),
-		func(o QuarantinedObject) bool { return o.Slot == slot }) {
+	onlyCopies := d.findOnlyCopies(ctx, view, objects)
+	if !slices.ContainsFunc(onlyCopies, func(o QuarantinedObject) bool { return o.Slot == slot }) {
 		return notQuarantinedError(slot)
 	}
 	if err := d.deleteObject(ctx, slot); err != nil {
@@ -92,7 +97,11 @@ func (s *SlotTable) claimQuarantined(slot hsm.Slot, allowForeignCopy bool) (cont
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.otherSlots[slot]
-	if c == nil || c.state != slotQuarantined && !(allowForeignCopy && c.state == slotForeignCopy) {
+	if c == nil {
+		return SlotContent{}, notQuarantinedError(slot)
+	}
+	claimable := c.state == slotQuarantined || (allowForeignCopy && c.state == slotForeignCopy)
+	if !claimable {
 		return SlotContent{}, notQuarantinedError(slot)
 	}
 	// A provisional quarantine means that the state had no key for the object. If the node is still
@@ -116,13 +125,15 @@ func (d *Device) DeleteQuarantined(ctx context.Context, slot hsm.Slot) error {
 
 	// The slot may be that of a certificate, or that of a key which is stored with one. The state is
 	// zero if there is no certificate to consider.
-	if cert, certState := d.slots.certificateAt(slot); certState != 0 && cert.Slot == slot {
+	cert, certState := d.slots.certificateAt(slot)
+	if certState != 0 && cert.Slot == slot {
 		// A key's certificate has no entry in the slot table, so there is nothing to claim.
 		if err := d.deleteObject(ctx, slot); err != nil {
 			return operr.Wrap(err, "delete the certificate in slot %d", slot)
 		}
 		return nil
-	} else if certState == slotQuarantined {
+	}
+	if certState == slotQuarantined {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"deleting slot %d would also delete the certificate %q in slot %d: %s",
 			slot, cert.Label, cert.Slot, cert.Why)}

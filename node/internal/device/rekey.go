@@ -1,7 +1,6 @@
 package device
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,7 +39,10 @@ func (d *Device) HasFormerDKEK(view *fsm.View) bool { return view.IsFormer(d.kcv
 func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
 	// If the device has just been erased, d.kcv may still return the check value of its old DKEK.
 	if health := d.health.Load(); health != nil && errors.Is(health.Err, ErrDeviceBlank) {
-		return nil, cmp.Or(d.RekeyProvisionErr(d.node.View()), health.Err)
+		if err := d.RekeyProvisionErr(d.node.View()); err != nil {
+			return nil, err
+		}
+		return nil, health.Err
 	}
 	if blob := version.BlobUnder(d.kcv()); blob != nil {
 		return blob, nil
@@ -68,10 +70,16 @@ func (d *Device) isEvictable(ref fsm.VersionRef) bool {
 		return true
 	}
 	v, ok := view.Version(ref.Key, ref.N)
+	if !ok || !v.State.Live() {
+		return true
+	}
+	if v.BlobUnder(d.kcv()) == nil {
+		return false
+	}
 	// A version with a former blob has been rewrapped, but its new blob may not be checked yet.
 	// Only a device with the former DKEK, which loads the former blob, can rely on loading it
 	// again.
-	return !ok || !v.State.Live() || v.BlobUnder(d.kcv()) != nil && (d.HasFormerDKEK(view) || v.Former == nil)
+	return d.HasFormerDKEK(view) || v.Former == nil
 }
 
 // CanRekeyInPlace reports whether the device has the former DKEK and can switch to the current one
@@ -79,7 +87,10 @@ func (d *Device) isEvictable(ref fsm.VersionRef) bool {
 func (d *Device) CanRekeyInPlace(ctx context.Context) bool {
 	_, canChange := d.rawDevice.(hsm.DKEKChanger)
 	former, rekeying := d.node.View().FormerSharing()
-	return rekeying && canChange && d.ProbeIsSoftware(ctx) && d.HasDKEK(ctx, former.KCV)
+	if !rekeying || !canChange {
+		return false
+	}
+	return d.ProbeIsSoftware(ctx) && d.HasDKEK(ctx, former.KCV)
 }
 
 // ChangeDKEK replaces the device's DKEK with next. The keys in the device remain usable throughout.
@@ -168,10 +179,12 @@ func (d *Device) CheckMayLoseDKEK(ctx context.Context, info hsm.Info) error {
 // and its PINs or its contents prevent that. It does not erase anything.
 func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
-	// A missing or blank device is replaced in the usual way, and is no obstacle to a rekey.
-	if _, canChange := d.rawDevice.(hsm.DKEKChanger); err != nil || info.State != hsm.Ready ||
-		canChange && devicekind.Named(info.Kind).Software {
+	if err != nil || info.State != hsm.Ready {
+		// A missing or blank device is replaced in the usual way, and is no obstacle to a rekey.
 		return nil
+	}
+	if _, canChange := d.rawDevice.(hsm.DKEKChanger); canChange && devicekind.Named(info.Kind).Software {
+		return nil // the device changes its DKEK without being erased
 	}
 	if err := d.CheckInitPINs(ctx); err != nil {
 		return err

@@ -24,9 +24,9 @@ import (
 //     new blob.
 func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration, error) {
 	sharesVerified := false
-	// Each iteration checks the conditions again and drops one batch. cursor is the last version
-	// visited.
-	for cursor := (fsm.VersionRef{}); ; {
+	var cursor fsm.VersionRef // the last version visited
+	// The conditions are checked again before each batch.
+	for {
 		view := r.node.View()
 		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
 			return 0, nil
@@ -42,18 +42,21 @@ func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration,
 		}
 		if !sharesVerified {
 			// The holders' reports can be a day old, so have them read their shares now.
-			if sharesVerified = r.survey.Verified(ctx, view).Present.Usable(); !sharesVerified {
+			if !r.survey.Verified(ctx, view).Present.Usable() {
 				return reconcileRetryDelay, nil
 			}
+			sharesVerified = true
 			continue // the state may have changed in the meantime
 		}
 
 		var batch []fsm.VersionRef
 		for v := range view.AllVersions(cursor) {
-			if cursor = v.Ref(); v.Former != nil {
-				if batch = append(batch, cursor); len(batch) == fsm.MaxBatchItems {
-					break
-				}
+			cursor = v.Ref()
+			if v.Former != nil {
+				batch = append(batch, v.Ref())
+			}
+			if len(batch) == fsm.MaxBatchItems {
+				break
 			}
 		}
 		if len(batch) == 0 {

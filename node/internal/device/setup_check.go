@@ -26,14 +26,19 @@ func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 
 	// An inventory of this device means that the cluster will adopt its keys. The device will then
 	// not be initialised, so the remaining checks do not apply.
-	if inventory, err := d.ReadInventory(); err != nil || inventory != nil && inventory.Serial == info.Serial {
+	inventory, err := d.ReadInventory()
+	if err != nil {
 		return err
+	}
+	if inventory != nil && inventory.Serial == info.Serial {
+		return nil
 	}
 
 	err = d.CheckInitPINs(ctx)
 	if pinErr, ok := errors.AsType[*UnusablePINError](err); ok {
 		return fmt.Errorf("device %s cannot be initialised: %w: %s", info.Serial, pinErr, pinErr.Hint())
-	} else if err != nil {
+	}
+	if err != nil {
 		return err
 	}
 

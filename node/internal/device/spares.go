@@ -16,7 +16,8 @@ func (r *Reconciler) deleteSpares(ctx context.Context) error {
 	var errs []error
 	// Continue after an error, because every claimed slot must be released.
 	for _, spare := range r.device.slots.claimSpares() {
-		errs = append(errs, r.deleteSpare(ctx, spare))
+		err := r.deleteSpare(ctx, spare)
+		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
 }

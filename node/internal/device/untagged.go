@@ -159,16 +159,27 @@ func (s *SlotTable) reclassifyUntagged(view *fsm.View) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, object := range objects {
-		if c := s.otherSlots[object.slot]; matches[object.slot] != nil && c != nil && c.changeSeq == object.changeSeq {
-			s.reclassifySlotLocked(view, object.slot, *c, matches[object.slot])
+		match := matches[object.slot]
+		if c := s.contentIfUnchangedLocked(object); c != nil && match != nil {
+			s.reclassifySlotLocked(view, object.slot, *c, match)
 		}
 	}
+}
+
+// contentIfUnchangedLocked returns the table's entry for an object, or nil if the object's slot has
+// changed since the object was read from the table. The caller must hold s.mu.
+func (s *SlotTable) contentIfUnchangedLocked(object untaggedObject) *SlotContent {
+	if c := s.otherSlots[object.slot]; c != nil && c.changeSeq == object.changeSeq {
+		return c
+	}
+	return nil
 }
 
 // reclassifySlotLocked classifies one untagged object again. If the result differs from c, it updates
 // the table and wakes the reconciler. The caller must hold s.mu.
 func (s *SlotTable) reclassifySlotLocked(view *fsm.View, slot hsm.Slot, c SlotContent, match *fsm.Version) {
-	if next := s.classifyUntaggedLocked(view, c, match); next.state != c.state || next.reason != c.reason {
+	next := s.classifyUntaggedLocked(view, c, match)
+	if next.state != c.state || next.reason != c.reason {
 		s.setLocked(slot, next)
 		s.device.reconciler.WakeUp()
 	}
@@ -188,9 +199,9 @@ func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
 		}
 
 		s.mu.Lock()
-		c, isReserved := s.otherSlots[object.slot], s.reserved.contains(object.slot)
+		isReserved := s.reserved.contains(object.slot)
 		var keyType hsm.KeyType // stays empty if the slot has changed
-		if c != nil && c.changeSeq == object.changeSeq {
+		if c := s.contentIfUnchangedLocked(object); c != nil {
 			keyType = c.Object.Type
 		}
 		s.mu.Unlock()
@@ -204,7 +215,7 @@ func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
 		}
 		view := s.device.node.View()
 		importMAC, match, err := s.device.matchSymmetricKey(ctx, view, object.slot, keyType, isReserved)
-		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || err != nil && IsPINError(err) {
+		if ctx.Err() != nil || errors.Is(err, hsm.ErrGone) || IsPINError(err) {
 			return true
 		}
 		if err != nil {
@@ -212,7 +223,7 @@ func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
 		}
 
 		s.mu.Lock()
-		if c := s.otherSlots[object.slot]; c != nil && c.changeSeq == object.changeSeq {
+		if c := s.contentIfUnchangedLocked(object); c != nil {
 			c.importMAC = importMAC
 			s.reclassifySlotLocked(view, object.slot, *c, match)
 		}
@@ -233,8 +244,9 @@ func (d *Device) matchSymmetricKey(
 	if importMAC, err = d.ComputeCheckValue(ctx, slot, keyType, fsm.ImportCheckMessage()); err != nil {
 		return nil, nil, err
 	}
-	if match = matchVersions(view, []untaggedObject{{slot: slot, importMAC: importMAC}})[slot]; match != nil ||
-		!includeGenerated {
+	matches := matchVersions(view, []untaggedObject{{slot: slot, importMAC: importMAC}})
+	match = matches[slot]
+	if match != nil || !includeGenerated {
 		return importMAC, match, nil
 	}
 
@@ -264,7 +276,9 @@ func (d *Device) matchListedObjects(
 		if _, tagged := parseTag(object.Tag); tagged || !object.Type.Symmetric() {
 			continue
 		}
-		if _, match, err := d.matchSymmetricKey(ctx, view, object.Slot, object.Type, true); err == nil && match != nil {
+		const includeGenerated = true
+		_, match, err := d.matchSymmetricKey(ctx, view, object.Slot, object.Type, includeGenerated)
+		if err == nil && match != nil {
 			matches[object.Slot] = match
 		}
 	}
@@ -296,15 +310,20 @@ func (s *SlotTable) slotsForRequests(
 	}
 	// Add the spares, which are second copies of a version.
 	for slot, c := range s.otherSlots {
-		if version, ok := view.Version(c.ref.Key, c.ref.N); c.state == slotSpare && ok && requests[version.Request] {
+		if c.state != slotSpare {
+			continue
+		}
+		if version, ok := view.Version(c.ref.Key, c.ref.N); ok && requests[version.Request] {
 			requestBySlot[slot] = version.Request
 		}
 	}
 
 	for slot := range requestBySlot {
-		anyUntagged = anyUntagged || s.contentLocked(slot).Tag == ObjectTag{}
+		if s.contentLocked(slot).Tag == (ObjectTag{}) {
+			return requestBySlot, true
+		}
 	}
-	return requestBySlot, anyUntagged
+	return requestBySlot, false
 }
 
 // FinishAdoption ends the quarantine of an object whose key the cluster has adopted as version.
@@ -321,7 +340,9 @@ func (d *Device) FinishAdoption(ctx context.Context, object hsm.Object, version 
 	if err != nil {
 		return err
 	}
-	c.state, c.ref, c.reason = slotForeignCopy, version.Ref(), "it is "+versionName(d.node.View(), version)
+	c.state = slotForeignCopy
+	c.ref = version.Ref()
+	c.reason = "it is " + versionName(d.node.View(), version)
 	if version.Imported != nil {
 		c.importMAC = version.Imported.Mark
 	}

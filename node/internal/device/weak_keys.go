@@ -26,26 +26,29 @@ type weakScanScope struct {
 //
 // The returned duration is how soon the task needs to run again, or 0 for the default interval.
 func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
-	d, view := r.device, r.node.View()
-	cluster, ok := view.Cluster()
-	// The cluster must support the KeyWeak command, and must know this device as the node's.
-	if health := d.health.Load(); !ok || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyWeak) ||
-		health == nil || !d.IsReported() {
-		return 0, nil
+	d := r.device
+	cluster, ok := r.node.View().Cluster()
+	if !ok || cluster.Version < fsm.MinCommandVersion(fsm.KindKeyWeak) {
+		return 0, nil // the cluster does not support the KeyWeak command yet
 	}
-	capabilities, info := d.token.Capabilities(), d.health.Load().Info
-	scope := weakScanScope{cluster.Incarnation, info.Serial, info.Firmware}
+	if d.health.Load() == nil || !d.IsReported() {
+		return 0, nil // the device has not been probed, or the cluster does not know it yet
+	}
+	capabilities := d.token.Capabilities()
+	info := d.health.Load().Info
+	scope := weakScanScope{incarnation: cluster.Incarnation, serial: info.Serial, firmware: info.Firmware}
 	if len(capabilities.HeldOnly) == 0 || scope == r.lastCleanWeakScan {
 		return 0, nil
 	}
 
 	// Read the view after the flag, so that the view is complete if the flag says so.
 	isCaughtUp := !r.node.StateMayBeIncomplete()
-	view = r.node.View()
+	view := r.node.View()
 	var weak []fsm.VersionRef
 	for version := range view.AllVersions(fsm.VersionRef{}) {
-		if version.Weak != "" || version.Imported != nil || !version.State.Live() ||
-			version.Material.Serial != info.Serial {
+		generatedHere := version.Imported == nil && version.Material.Serial == info.Serial
+		alreadyMarked := version.Weak != ""
+		if !generatedHere || alreadyMarked || !version.State.Live() {
 			continue
 		}
 		if key, ok := view.KeyByID(version.Key); ok && slices.Contains(capabilities.HeldOnly, key.Type) {

@@ -35,7 +35,8 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 	}
 
 	// The zero node ID means that no member is being replaced, so all other members count.
-	if sharedErr := CheckNotShared(d.node.View(), d.node.ID(), dkek.NodeID{}, info.Kind, info.Serial); sharedErr != nil {
+	sharedErr := CheckNotShared(d.node.View(), d.node.ID(), dkek.NodeID{}, info.Kind, info.Serial)
+	if sharedErr != nil {
 		sharedErr.Message = "nothing was erased: " + sharedErr.Message
 		return sharedErr
 	}
@@ -47,7 +48,13 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 	}
 
 	// A device is erased by initialising it. It then waits for a DKEK share, which it is not given.
-	if err := d.Initialise(ctx, text.Clip("keycustodian "+d.node.Name(), 32), 1, func() {}); err != nil {
+	const (
+		maxLabelLen = 32 // bytes; see hsm.InitOptions
+		shares      = 1  // the smallest number that a device accepts
+	)
+	label := text.Clip("keycustodian "+d.node.Name(), maxLabelLen)
+	onStart := func() {} // a wipe need not know when the erasure begins
+	if err := d.Initialise(ctx, label, shares, onStart); err != nil {
 		d.node.Logger().Error("the wipe of the device failed", "serial", serial, "reason", RedactPINPath(err))
 		return err
 	}
