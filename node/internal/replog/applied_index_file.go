@@ -13,44 +13,51 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// appliedIndexMagic begins a mark file; its last byte is the format.
+// appliedIndexMagic is the prefix of an [AppliedIndexFile]. Its last byte is the format version.
 const appliedIndexMagic = "KCMARK\x00\x01"
 
-// appliedIndexFileSize is the length of a mark file: magic, incarnation, index, SHA-256.
+// appliedIndexFileSize is the size of an [AppliedIndexFile]. The file consists of the magic prefix,
+// the incarnation and the index as big-endian integers, and the SHA-256 hash of those three.
 const appliedIndexFileSize = len(appliedIndexMagic) + 8 + 8 + sha256.Size
 
-// Position is a place in the history of a cluster. A higher incarnation comes
-// after every index of a lower one.
+// A Position is a point in a cluster's history: a log index within an incarnation. The incarnation
+// increases each time the cluster is recovered, or restored from a backup.
 type Position struct {
 	Incarnation, Index uint64
 }
 
-// Before reports whether p comes earlier in the history than q.
+// Before reports whether p is earlier than q. Positions are ordered by incarnation, then by index.
 func (p Position) Before(q Position) bool {
 	return p.Incarnation < q.Incarnation || p.Incarnation == q.Incarnation && p.Index < q.Index
 }
 
-// AppliedIndexFile is the furthest position that this node has applied. It is kept apart from the log, in
-// the file "mark"; messages and the manual call it the node's mark. If the log does not reach it, the
-// log was lost or replaced by an older one. The node could then act a second time, or against what it
-// already did. Safe for concurrent use.
+// An AppliedIndexFile records the furthest position that this node has applied. The file is named
+// "mark", and that is also what messages and the manual call it.
+//
+// Its purpose is to detect that the log was lost or replaced with an older copy. A node that ran on
+// such a log could repeat or contradict an action that it has already taken. The file is therefore
+// stored outside the log's directory, and compared with the log at startup.
+//
+// [AppliedIndexFile.Advance] updates the position in memory, and [AppliedIndexFile.Sync] writes it
+// to disk. An AppliedIndexFile is safe for concurrent use.
 type AppliedIndexFile struct {
-	path string // "" keeps it in memory
+	path string // if empty, the position is held in memory only
 
-	writeMu   sync.Mutex // held while writing, so that concurrent callers of Sync share a write
-	persisted Position
+	writeMu   sync.Mutex // guards persisted, and is held while the file is written
+	persisted Position   // the position in the file
 
-	latestMu sync.Mutex
-	latest   Position // applied; not yet on disk if it is after written
+	latestMu sync.Mutex // guards latest; separate, so that Advance does not wait for the disk
+	latest   Position   // the furthest position applied, which may be ahead of persisted
 }
 
-// createAppliedIndexFile writes the mark of a node that has applied nothing.
+// createAppliedIndexFile creates the file for a node that has not applied any entries.
 func createAppliedIndexFile(path string) (*AppliedIndexFile, error) {
-	a := &AppliedIndexFile{path: path}
-	return a, a.persist(Position{})
+	f := &AppliedIndexFile{path: path}
+	return f, f.persist(Position{})
 }
 
-// readAppliedIndexFile reads the mark. A missing file is an error that wraps fs.ErrNotExist.
+// readAppliedIndexFile loads the file at path. If it does not exist, the error wraps
+// [fs.ErrNotExist].
 func readAppliedIndexFile(path string) (*AppliedIndexFile, error) {
 	content, err := os.ReadFile(path)
 	if err != nil {
@@ -63,7 +70,7 @@ func readAppliedIndexFile(path string) (*AppliedIndexFile, error) {
 	return &AppliedIndexFile{path: path, persisted: p, latest: p}, nil
 }
 
-// ParsePosition reads the content of a mark file.
+// ParsePosition decodes the output of [EncodePosition], and verifies its checksum.
 func ParsePosition(content []byte) (Position, error) {
 	if len(content) != appliedIndexFileSize || !bytes.HasPrefix(content, []byte(appliedIndexMagic)) {
 		return Position{}, errors.New("not a mark file of this version, or damaged")
@@ -72,11 +79,11 @@ func ParsePosition(content []byte) (Position, error) {
 	if want := sha256.Sum256(body); !bytes.Equal(sum, want[:]) {
 		return Position{}, errors.New("damaged: its checksum does not agree")
 	}
-	numbers := body[len(appliedIndexMagic):]
-	return Position{binary.BigEndian.Uint64(numbers), binary.BigEndian.Uint64(numbers[8:])}, nil
+	fields := body[len(appliedIndexMagic):]
+	return Position{binary.BigEndian.Uint64(fields), binary.BigEndian.Uint64(fields[8:])}, nil
 }
 
-// EncodePosition returns the content of a mark file.
+// EncodePosition encodes p in the format of an [AppliedIndexFile].
 func EncodePosition(p Position) []byte {
 	content := []byte(appliedIndexMagic)
 	content = binary.BigEndian.AppendUint64(content, p.Incarnation)
@@ -85,57 +92,63 @@ func EncodePosition(p Position) []byte {
 	return append(content, sum[:]...)
 }
 
-// Advance remembers that the state contains this position, without writing.
-func (a *AppliedIndexFile) Advance(p Position) {
-	a.latestMu.Lock()
-	defer a.latestMu.Unlock()
-	if a.latest.Before(p) {
-		a.latest = p
+// Advance records in memory that the node has applied the log up to p. It does nothing if a later
+// position is already recorded.
+func (f *AppliedIndexFile) Advance(p Position) {
+	f.latestMu.Lock()
+	defer f.latestMu.Unlock()
+	if f.latest.Before(p) {
+		f.latest = p
 	}
 }
 
-// Latest returns the furthest position that was noted. It may not be on disk yet.
-func (a *AppliedIndexFile) Latest() Position {
-	a.latestMu.Lock()
-	defer a.latestMu.Unlock()
-	return a.latest
+// Latest returns the furthest position recorded, which may not be on disk yet.
+func (f *AppliedIndexFile) Latest() Position {
+	f.latestMu.Lock()
+	defer f.latestMu.Unlock()
+	return f.latest
 }
 
-// Sync returns when the noted position is on disk.
-func (a *AppliedIndexFile) Sync() error {
-	want := a.Latest()
-	a.writeMu.Lock()
-	defer a.writeMu.Unlock()
-	if !a.persisted.Before(want) {
-		return nil // another caller's write included this position
+// Sync ensures that the position that was the latest at the time of the call is on disk. Concurrent
+// calls can share one write.
+func (f *AppliedIndexFile) Sync() error {
+	want := f.Latest()
+	f.writeMu.Lock()
+	defer f.writeMu.Unlock()
+	if !f.persisted.Before(want) {
+		return nil // an earlier write already covers this position
 	}
-	return a.persist(a.Latest())
+	// Read the position again, so that the write also covers the callers that are now waiting.
+	return f.persist(f.Latest())
 }
 
-func (a *AppliedIndexFile) persist(p Position) error {
-	if a.path != "" {
-		if err := secret.WriteFile(a.path, EncodePosition(p)); err != nil {
+// persist atomically replaces the file with one that records p. The caller must hold f.writeMu,
+// unless f is not shared yet.
+func (f *AppliedIndexFile) persist(p Position) error {
+	if f.path != "" {
+		if err := secret.WriteFile(f.path, EncodePosition(p)); err != nil {
 			return fmt.Errorf("node: write mark: %w", err)
 		}
 	}
-	a.persisted = p
+	f.persisted = p
 	return nil
 }
 
-// checkLogNotBehind fails where the log's last index does not reach the mark.
-func (a *AppliedIndexFile) checkLogNotBehind(last uint64) error {
-	if last < a.persisted.Index {
-		return &BehindMarkError{Mark: a.persisted.Index, Incarnation: a.persisted.Incarnation, Last: last}
+// checkLogNotBehind returns a [BehindMarkError] if a log that ends at lastIndex does not reach the
+// index in the file. It must be called before f is shared.
+func (f *AppliedIndexFile) checkLogNotBehind(lastIndex uint64) error {
+	if lastIndex < f.persisted.Index {
+		return &BehindMarkError{Mark: f.persisted.Index, Incarnation: f.persisted.Incarnation, Last: lastIndex}
 	}
 	return nil
 }
 
-// BehindMarkError refuses a start: this node has applied more than its log and
-// snapshots now hold.
+// A BehindMarkError prevents a node from starting because, according to its [AppliedIndexFile], it
+// has applied entries that are no longer in its log or snapshot.
 type BehindMarkError struct {
-	Mark        uint64 // the index that this node has applied
-	Incarnation uint64 // of the cluster, at the mark
-	Last        uint64 // the last index that its log or snapshot holds
+	Mark        uint64 // the applied index recorded in the file
+	Incarnation uint64 // the incarnation recorded in the file
+	Last        uint64 // the last index in the log or snapshot
 }
 
 func (e *BehindMarkError) Error() string {
@@ -146,21 +159,27 @@ func (e *BehindMarkError) Error() string {
 		"and where no log is left, from a backup (nodectl cluster restore)", e.Mark, e.Incarnation, e.Last)
 }
 
-// OpenAppliedIndexFile opens the mark of a data folder, and creates it in one that is new.
-// A folder with a log but no mark was tampered with or half restored.
-func OpenAppliedIndexFile(path string, hasState bool, last uint64) (*AppliedIndexFile, error) {
+// OpenAppliedIndexFile opens the file at path, and returns a [BehindMarkError] if it records an
+// index beyond lastIndex, the last index in the node's log or snapshot. If path is empty, the result
+// is held in memory only.
+//
+// hasState indicates whether the node has used its log before. If it has not, a missing file is
+// created. If it has, a missing file is an error, because the data directory must have been tampered
+// with or only partly restored.
+func OpenAppliedIndexFile(path string, hasState bool, lastIndex uint64) (*AppliedIndexFile, error) {
 	if path == "" {
 		return &AppliedIndexFile{}, nil
 	}
-	a, err := readAppliedIndexFile(path)
+	f, err := readAppliedIndexFile(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && !hasState:
 		return createAppliedIndexFile(path)
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, fmt.Errorf("node: start refused: the log holds entries up to %d, but its mark %s is missing: "+
-			"put the file back, or remove this node from the cluster and join with an empty data folder", last, path)
+			"put the file back, or remove this node from the cluster and join with an empty data folder",
+			lastIndex, path)
 	case err != nil:
 		return nil, err
 	}
-	return a, a.checkLogNotBehind(last)
+	return f, f.checkLogNotBehind(lastIndex)
 }

@@ -9,37 +9,41 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// maxBatchDelay is the longest time for which a command waits for others. It matters only where a
-// commit takes longer than that, because members are far from each other.
+// maxBatchDelay is the longest time for which a command is queued before it is submitted to Raft. The
+// limit matters only if commits take longer than this, for example because members are far apart.
 const maxBatchDelay = 5 * time.Millisecond
 
-// commandBatcher lets commands that are proposed at the same time share Raft's batches. All of a batch
-// costs one write and sync of each log, and one message to each member. Raft itself gathers only
-// what arrives while it writes its own log, which is one command or a few.
+// A commandBatcher groups concurrent proposals so that Raft commits them in batches. A whole batch
+// costs only one write and sync of each member's log, and one message to each follower. On its own,
+// Raft batches only the few commands that arrive while the leader is writing to its log.
 //
-// So while commands are being committed, others wait for that, or for maxBatchDelay. A command that is
-// alone never waits.
+// If no command is in flight, a new command is submitted at once. Otherwise it is queued. The queue
+// is submitted when all in-flight commands have completed, or after maxBatchDelay at the latest.
+//
+// F is the type of Raft's future for a command. It is a parameter so that tests can use their own.
 type commandBatcher[F raft.Future] struct {
-	apply   func(command []byte) F
-	drained wait.Signal // Raft has answered all commands that it had
+	apply   func(command []byte) F // submits a command to Raft, without waiting for the commit
+	drained wait.Signal            // fires when all in-flight commands have completed
 
-	mu         sync.Mutex
-	inFlight   int // commands that Raft has
-	queue      []*queuedCommand[F]
-	flushTimer *time.Timer // flushes waiting; nil if it is empty
+	mu         sync.Mutex          // guards the fields below
+	inFlight   int                 // number of commands that are submitted but not yet complete
+	queue      []*queuedCommand[F] // commands that are waiting to be submitted
+	flushTimer *time.Timer         // flushes queue after maxBatchDelay; nil if queue is empty
 }
 
-// queuedCommand is a command that Raft does not have yet.
+// A queuedCommand is a command that has not been submitted to Raft yet.
 type queuedCommand[F raft.Future] struct {
 	command   []byte
-	submitted chan struct{} // closed when future is set
+	submitted chan struct{} // closed once future is set
 	future    F
 }
 
-// submitAndWait gives the command to Raft, and returns when Raft has answered.
+// submitAndWait submits command to Raft, possibly as part of a batch, and returns its future once
+// that has completed.
 func (b *commandBatcher[F]) submitAndWait(command []byte) F {
 	future := b.submit(command)
-	future.Error()
+	future.Error() // blocks until the future completes; the caller examines the result
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.inFlight--; b.inFlight == 0 {
@@ -49,14 +53,15 @@ func (b *commandBatcher[F]) submitAndWait(command []byte) F {
 	return future
 }
 
-// hasInFlight reports whether commands are being committed.
+// hasInFlight reports whether any command has been submitted and has not yet completed.
 func (b *commandBatcher[F]) hasInFlight() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.inFlight > 0
 }
 
-// submit returns when Raft has the command.
+// submit submits command to Raft and returns its future. If other commands are in flight, it queues
+// the command and blocks until the queue is flushed.
 func (b *commandBatcher[F]) submit(command []byte) F {
 	b.mu.Lock()
 	if b.inFlight == 0 {
@@ -64,8 +69,9 @@ func (b *commandBatcher[F]) submit(command []byte) F {
 		b.mu.Unlock()
 		return b.apply(command)
 	}
-	w := &queuedCommand[F]{command: command, submitted: make(chan struct{})}
-	b.queue = append(b.queue, w)
+
+	queued := &queuedCommand[F]{command: command, submitted: make(chan struct{})}
+	b.queue = append(b.queue, queued)
 	if b.flushTimer == nil {
 		b.flushTimer = time.AfterFunc(maxBatchDelay, func() {
 			b.mu.Lock()
@@ -74,21 +80,24 @@ func (b *commandBatcher[F]) submit(command []byte) F {
 		})
 	}
 	b.mu.Unlock()
-	<-w.submitted
-	return w.future
+
+	<-queued.submitted
+	return queued.future
 }
 
-// flushLocked gives Raft all commands that wait. With mu held. It is one goroutine that gives them, so
-// that Raft finds them together: its channel has room for a whole batch.
+// flushLocked submits all queued commands to Raft. The caller must hold b.mu.
+//
+// The commands are submitted from this one goroutine, and not by their proposers, so that they arrive
+// in quick succession. Raft's channel buffers a full batch, so Raft can then pick them up together.
 func (b *commandBatcher[F]) flushLocked() {
 	if b.flushTimer != nil {
 		b.flushTimer.Stop()
 		b.flushTimer = nil
 	}
 	b.inFlight += len(b.queue)
-	for _, w := range b.queue {
-		w.future = b.apply(w.command)
-		close(w.submitted)
+	for _, queued := range b.queue {
+		queued.future = b.apply(queued.command)
+		close(queued.submitted)
 	}
 	b.queue = nil
 }

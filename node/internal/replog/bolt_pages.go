@@ -12,96 +12,127 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// The layout of a page in bbolt's file format 2: a header, then elements of a fixed size, then the
-// keys and values. Each element says where its key and value are, counted from its own start.
+// This file validates the structure of the log's bbolt file before bbolt opens it for use.
+//
+// bbolt trusts the pages of its file. Given a damaged page, it may read unmapped memory, follow a
+// cycle of pages forever, or panic on a goroutine of its own, where the panic cannot be recovered.
+// Checking the pages first turns such a crash into an error that tells the operator what to do.
+//
+// A bbolt file is an array of fixed-size pages, which form one B+ tree for each bucket. In the log's
+// file, the root bucket contains only buckets, and those contain only ordinary values. A page
+// consists of a header, an array of fixed-size elements, and then the elements' keys and values. If
+// that does not fit, the page extends over the pages that follow it, called overflow pages.
+//
+// In version 2 of the format, the structures have these little-endian fields (sizes in bytes):
+//
+//	page header:    page ID (8), flags (2), element count (2), overflow page count (4)
+//	branch element: key offset (4), key size (4), child page ID (8)
+//	leaf element:   flags (4), key offset (4), key size (4), value size (4)
+//	bucket header:  root page ID (8), sequence (8)
+//
+// A key offset is relative to the start of its element, and a value directly follows its key.
+
 const (
-	pageHeaderSize  = 16 // id 8, flags 2, count 2, number of overflow pages 4
-	pageElementSize = 16 // branch: pos 4, key 4, page 8; leaf: flags 4, pos 4, key 4, value 4
+	pageHeaderSize  = 16
+	pageElementSize = 16 // the same for branch and leaf elements
 	branchPageFlag  = 1
 	leafPageFlag    = 2
 
-	bucketHeaderSize = 16 // root page 8 (0: the bucket's only page follows), sequence 8
-	firstDataPage    = 2  // after the two meta pages
+	bucketHeaderSize = 16
+	firstDataPage    = 2 // pages 0 and 1 are bbolt's meta pages
 )
 
-// pageChecker checks the pages of a bbolt file. From a damaged page, bbolt may read memory that is
-// not there, or follow pages in circles. It does so on a goroutine of its own, whose panic nobody
-// can catch. A file that passes this check can be opened by bbolt.
+// A pageChecker walks the B+ trees of a bbolt file, and validates each page that it reaches.
 type pageChecker struct {
 	file      io.ReaderAt
-	pageSize  int64  // of a page
-	pageCount uint64 // number of pages in use
-	visited   map[uint64]bool
+	pageSize  int64           // in bytes
+	pageCount uint64          // number of pages that bbolt has allocated
+	visited   map[uint64]bool // IDs of the pages read so far, including overflow pages
 }
 
-// checkBoltPages reads every page that the log's file should have, and fails with a *DamagedLogError
-// at the first damaged one.
+// checkBoltPages validates every page that is reachable from the root of the bbolt file at path. It
+// returns a [DamagedLogError] for the first damaged page.
 func checkBoltPages(path string) (err error) {
 	defer func() {
-		if cause := recover(); cause != nil { // from bbolt, over the two meta pages
-			err = &DamagedLogError{Path: path, Cause: fmt.Errorf("%v", cause)}
+		// bbolt is used here to read the meta pages, and may panic if they are damaged.
+		if r := recover(); r != nil {
+			err = &DamagedLogError{Path: path, Cause: fmt.Errorf("%v", r)}
 		}
 	}()
+
 	file, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	opened := func(string, int, os.FileMode) (*os.File, error) { return file, nil }
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: storeLockTimeout, OpenFile: opened})
+
+	// Let bbolt use the same file descriptor, so that its lock can be released below.
+	useOpenFile := func(string, int, os.FileMode) (*os.File, error) { return file, nil }
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: storeLockTimeout, OpenFile: useOpenFile})
 	if err != nil {
 		return err
 	}
 	defer db.Close()
-	// bbolt only closes the file. A child process that is just starting has a copy, which would keep the lock.
+	// In read-only mode, bbolt relies on closing the file to release the lock. But a child process
+	// that has forked and not yet called exec has a copy of the descriptor, which would hold the lock.
 	defer syscall.Flock(int(file.Fd()), syscall.LOCK_UN)
+
 	return db.View(func(tx *bbolt.Tx) error {
-		size := int64(db.Info().PageSize)
-		reader := &pageChecker{file: file, pageSize: size, pageCount: uint64(tx.Size() / size), visited: make(map[uint64]bool)}
-		if err := reader.walkBucket(uint64(tx.Cursor().Bucket().Root()), reader.checkRootElement); err != nil {
+		pageSize := int64(db.Info().PageSize)
+		checker := &pageChecker{
+			file:      file,
+			pageSize:  pageSize,
+			pageCount: uint64(tx.Size() / pageSize),
+			visited:   make(map[uint64]bool),
+		}
+		if err := checker.walkBucket(uint64(tx.Cursor().Bucket().Root()), checker.checkRootElement); err != nil {
 			return &DamagedLogError{Path: path, Cause: err}
 		}
 		return nil
 	})
 }
 
-// boltElement is one key in a page. In a branch it has the page with the keys from this one on, in a
-// leaf the key's value.
+// A boltElement is a decoded element of a branch or leaf page.
 type boltElement struct {
-	key, value []byte
-	isBucket   bool
-	childPage  uint64
+	key, value []byte // value is empty in a branch
+	isBucket   bool   // in a leaf: whether value describes a nested bucket
+	childPage  uint64 // in a branch: the page that holds the keys from key up to the next element's
 }
 
-// keyRange is the range of keys that a page may have: from low on, and below high. nil is no limit.
+// A keyRange is the half-open interval [low, high) in which the keys of a page must lie. A nil bound
+// means that there is no limit on that side.
 type keyRange struct{ low, high []byte }
 
-// walkBucket reads a bucket's pages, and calls leaf for each element of its leaves.
-func (r *pageChecker) walkBucket(root uint64, leaf func(boltElement) error) error {
-	return r.walkTree(root, keyRange{}, leaf)
+// walkBucket validates the pages of the bucket with the given root page, and calls visit for each
+// leaf element.
+func (c *pageChecker) walkBucket(rootPage uint64, visit func(boltElement) error) error {
+	return c.walkTree(rootPage, keyRange{}, visit)
 }
 
-// checkRootElement reads an element of the root's leaves, which must be a bucket.
-func (r *pageChecker) checkRootElement(e boltElement) error {
+// checkRootElement checks that an element of the root bucket is itself a bucket, and validates that
+// bucket's pages.
+func (c *pageChecker) checkRootElement(e boltElement) error {
 	if !e.isBucket || len(e.value) < bucketHeaderSize {
 		return fmt.Errorf("the bucket %q is none", e.key)
 	}
-	root := binary.LittleEndian.Uint64(e.value)
-	if root != 0 {
-		return r.walkBucket(root, checkNotBucket)
+	rootPage := binary.LittleEndian.Uint64(e.value)
+	if rootPage != 0 {
+		return c.walkBucket(rootPage, checkNotBucket)
 	}
-	content := e.value[bucketHeaderSize:]
-	if len(content) < pageHeaderSize || binary.LittleEndian.Uint16(content[8:]) != leafPageFlag {
+
+	// A root page of 0 denotes an inline bucket, whose single leaf page follows the bucket header.
+	page := e.value[bucketHeaderSize:]
+	if len(page) < pageHeaderSize || binary.LittleEndian.Uint16(page[8:]) != leafPageFlag {
 		return fmt.Errorf("the bucket %q is none", e.key)
 	}
-	elements, err := parsePage(content, keyRange{})
+	elements, err := parsePage(page, keyRange{})
 	if err != nil {
 		return fmt.Errorf("the bucket %q: %w", e.key, err)
 	}
 	return forEachElement(elements, checkNotBucket)
 }
 
-// checkNotBucket checks an element of a bucket's leaves, which must not be a bucket.
+// checkNotBucket returns an error if e is a bucket. Only the root bucket may contain buckets.
 func checkNotBucket(e boltElement) error {
 	if e.isBucket {
 		return fmt.Errorf("the key %x is a bucket", e.key)
@@ -109,92 +140,99 @@ func checkNotBucket(e boltElement) error {
 	return nil
 }
 
-func forEachElement(elements []boltElement, do func(boltElement) error) error {
+// forEachElement calls visit for each element, and stops at the first error.
+func forEachElement(elements []boltElement, visit func(boltElement) error) error {
 	for _, e := range elements {
-		if err := do(e); err != nil {
+		if err := visit(e); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// walkTree reads a page and all pages below it. It ends, because page fails for a page that it has
-// read before.
-func (r *pageChecker) walkTree(id uint64, within keyRange, leaf func(boltElement) error) error {
-	content, err := r.readPage(id)
+// walkTree validates page id and its descendants, whose keys must lie within bounds, and calls visit
+// for each leaf element. It terminates even if the pages form a cycle, because readPage rejects a
+// page that has been read before.
+func (c *pageChecker) walkTree(id uint64, bounds keyRange, visit func(boltElement) error) error {
+	page, err := c.readPage(id)
 	if err != nil {
 		return fmt.Errorf("page %d: %w", id, err)
 	}
-	elements, err := parsePage(content, within)
+	elements, err := parsePage(page, bounds)
 	if err != nil {
 		return fmt.Errorf("page %d: %w", id, err)
 	}
-	if binary.LittleEndian.Uint16(content[8:]) == leafPageFlag {
-		return forEachElement(elements, leaf)
+	if binary.LittleEndian.Uint16(page[8:]) == leafPageFlag {
+		return forEachElement(elements, visit)
 	}
+
 	for i, e := range elements {
-		below := keyRange{low: e.key, high: within.high}
+		childBounds := keyRange{low: e.key, high: bounds.high}
 		if i+1 < len(elements) {
-			below.high = elements[i+1].key
+			childBounds.high = elements[i+1].key
 		}
-		if err := r.walkTree(e.childPage, below, leaf); err != nil {
+		if err := c.walkTree(e.childPage, childBounds, visit); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// readPage reads a page and its overflow pages.
-func (r *pageChecker) readPage(id uint64) ([]byte, error) {
-	if id < firstDataPage || id >= r.pageCount {
-		return nil, fmt.Errorf("it is not a data page of this file, which has %d pages", r.pageCount)
+// readPage returns the content of page id and its overflow pages, and marks them as visited. It
+// fails if any of them is outside the file or has been visited before.
+func (c *pageChecker) readPage(id uint64) ([]byte, error) {
+	if id < firstDataPage || id >= c.pageCount {
+		return nil, fmt.Errorf("it is not a data page of this file, which has %d pages", c.pageCount)
 	}
-	head := make([]byte, pageHeaderSize)
-	if _, err := r.file.ReadAt(head, int64(id)*r.pageSize); err != nil {
+	header := make([]byte, pageHeaderSize)
+	if _, err := c.file.ReadAt(header, int64(id)*c.pageSize); err != nil {
 		return nil, err
 	}
-	if own := binary.LittleEndian.Uint64(head); own != id {
-		return nil, fmt.Errorf("its header says that it is page %d", own)
+	if headerID := binary.LittleEndian.Uint64(header); headerID != id {
+		return nil, fmt.Errorf("its header says that it is page %d", headerID)
 	}
-	more := uint64(binary.LittleEndian.Uint32(head[12:]))
-	if more >= r.pageCount-id {
-		return nil, fmt.Errorf("it claims %d overflow pages, but the file has %d pages in all", more, r.pageCount)
+
+	overflow := uint64(binary.LittleEndian.Uint32(header[12:]))
+	if overflow >= c.pageCount-id {
+		return nil, fmt.Errorf("it claims %d overflow pages, but the file has %d pages in all", overflow, c.pageCount)
 	}
-	for i := id; i <= id+more; i++ {
-		if r.visited[i] {
+	for i := id; i <= id+overflow; i++ {
+		if c.visited[i] {
 			return nil, errors.New("it is used in two places")
 		}
-		r.visited[i] = true
+		c.visited[i] = true
 	}
-	content := make([]byte, int64(more+1)*r.pageSize)
-	_, err := r.file.ReadAt(content, int64(id)*r.pageSize)
-	return content, err
+
+	page := make([]byte, int64(overflow+1)*c.pageSize)
+	_, err := c.file.ReadAt(page, int64(id)*c.pageSize)
+	return page, err
 }
 
-// parsePage returns a page's elements. It fails unless their keys ascend and are in the given
-// range.
-func parsePage(content []byte, within keyRange) ([]boltElement, error) {
-	flags, count := binary.LittleEndian.Uint16(content[8:]), int(binary.LittleEndian.Uint16(content[10:]))
+// parsePage decodes the elements of a branch or leaf page, which must be at least pageHeaderSize
+// bytes long. It fails unless the keys are in strictly ascending order and lie within bounds.
+func parsePage(page []byte, bounds keyRange) ([]boltElement, error) {
+	flags, count := binary.LittleEndian.Uint16(page[8:]), int(binary.LittleEndian.Uint16(page[10:]))
 	if flags != branchPageFlag && flags != leafPageFlag {
 		return nil, fmt.Errorf("it is neither branch nor leaf (flags %#x)", flags)
 	}
 	if flags == branchPageFlag && count == 0 {
 		return nil, errors.New("it is a branch without keys")
 	}
-	if pageHeaderSize+count*pageElementSize > len(content) {
+	if pageHeaderSize+count*pageElementSize > len(page) {
 		return nil, fmt.Errorf("it has no room for %d keys", count)
 	}
+
 	elements := make([]boltElement, count)
 	for i := range elements {
-		e, err := parseElement(content[pageHeaderSize+i*pageElementSize:], flags)
+		e, err := parseElement(page[pageHeaderSize+i*pageElementSize:], flags)
 		if err != nil {
 			return nil, fmt.Errorf("key %d: %w", i, err)
 		}
-		least, enough := within.low, 0
+		low, minComparison := bounds.low, 0
 		if i > 0 {
-			least, enough = elements[i-1].key, 1
+			low, minComparison = elements[i-1].key, 1
 		}
-		if bytes.Compare(e.key, least) < enough || within.high != nil && bytes.Compare(e.key, within.high) >= 0 {
+		if bytes.Compare(e.key, low) < minComparison || bounds.high != nil && bytes.Compare(e.key, bounds.high) >= 0 {
 			return nil, fmt.Errorf("key %d, %x, is out of order", i, e.key)
 		}
 		elements[i] = e
@@ -202,25 +240,29 @@ func parsePage(content []byte, within keyRange) ([]boltElement, error) {
 	return elements, nil
 }
 
-// parseElement reads the element at the start of content, which goes on to the page's end.
-func parseElement(content []byte, flags uint16) (e boltElement, err error) {
-	word := func(i int) int64 { return int64(binary.LittleEndian.Uint32(content[4*i:])) }
-	var pos, key, value int64
-	if flags == branchPageFlag {
-		pos, key, e.childPage = word(0), word(1), binary.LittleEndian.Uint64(content[8:])
+// parseElement decodes the element at the start of data, which must extend to the end of the page.
+// pageFlags determines whether it is a branch or a leaf element.
+func parseElement(data []byte, pageFlags uint16) (e boltElement, err error) {
+	// field returns the element's i'th 4-byte field. Sums of the results cannot overflow an int64.
+	field := func(i int) int64 { return int64(binary.LittleEndian.Uint32(data[4*i:])) }
+
+	var keyStart, keySize, valueSize int64
+	if pageFlags == branchPageFlag {
+		keyStart, keySize, e.childPage = field(0), field(1), binary.LittleEndian.Uint64(data[8:])
 	} else {
-		pos, key, value = word(1), word(2), word(3)
-		switch word(0) {
-		case 0:
+		keyStart, keySize, valueSize = field(1), field(2), field(3)
+		switch field(0) {
+		case 0: // an ordinary value
 		case 1:
 			e.isBucket = true
 		default:
-			return boltElement{}, fmt.Errorf("unknown flags %#x", word(0))
+			return boltElement{}, fmt.Errorf("unknown flags %#x", field(0))
 		}
 	}
-	if pos+key+value > int64(len(content)) {
+
+	if keyStart+keySize+valueSize > int64(len(data)) {
 		return boltElement{}, errors.New("it ends beyond its page")
 	}
-	e.key, e.value = content[pos:pos+key], content[pos+key:pos+key+value]
+	e.key, e.value = data[keyStart:keyStart+keySize], data[keyStart+keySize:keyStart+keySize+valueSize]
 	return e, nil
 }

@@ -2,9 +2,20 @@ package replog
 
 import "github.com/hashicorp/raft"
 
-// appliedIndexIfLeader returns an index up to which this node's log of that term is committed, or 0 if it does not lead in that
-// term. The index is read first: in a later term it may stand for other entries.
+// This file lets followers learn of a commit without delay.
+//
+// A Raft leader sends its commit index along with the next entry or, if there is none, when a timer
+// expires after 50 to 100 ms. A command that was proposed at a follower would take that much longer
+// to be applied there. So once the leader has no more commands in flight, it sends each follower a
+// commit notice: an AppendEntries request with no entries and the new commit index. Raft's timer
+// could have sent the same request, so followers need no special support for it.
+
+// appliedIndexIfLeader returns this node's applied index, up to which the log is certainly committed,
+// if the node is the leader in the given term. It returns 0 if it is not, or if it has not yet applied
+// the entries of earlier terms.
 func (l *Raft) appliedIndexIfLeader(term uint64) uint64 {
+	// Read the index before checking the term. If a later term began between a check and the read,
+	// the index could refer to another leader's entries.
 	index := l.AppliedIndex()
 	if l.leaderTerm.Load() == nil || !l.HasLeaderRole() || l.raft.CurrentTerm() != term {
 		return 0
@@ -12,40 +23,51 @@ func (l *Raft) appliedIndexIfLeader(term uint64) uint64 {
 	return index
 }
 
-// newCommitNotice returns the request that Raft's timer would send after one that the member has accepted. It returns nil
-// if that would tell the member nothing new.
-func newCommitNotice(accepted *raft.AppendEntriesRequest, committed uint64) *raft.AppendEntriesRequest {
+// newCommitNotice returns a commit notice for a follower that has accepted the given request. It
+// returns nil if the notice would not advance the commit index beyond the one in that request.
+//
+// The two logs are known to match only up to the end of the accepted request. The notice therefore
+// names that entry as its previous entry, and commits nothing beyond it.
+func newCommitNotice(accepted *raft.AppendEntriesRequest, commitIndex uint64) *raft.AppendEntriesRequest {
 	notice := *accepted
 	if n := len(accepted.Entries); n > 0 {
 		notice.PrevLogEntry, notice.PrevLogTerm = accepted.Entries[n-1].Index, accepted.Entries[n-1].Term
 	}
-	notice.Entries, notice.LeaderCommitIndex = nil, min(committed, notice.PrevLogEntry)
+	notice.Entries, notice.LeaderCommitIndex = nil, min(commitIndex, notice.PrevLogEntry)
 	if notice.LeaderCommitIndex <= accepted.LeaderCommitIndex {
 		return nil
 	}
 	return &notice
 }
 
-// commitNoticeLoop tells a member of commits, until its pipeline is closed or broken. Raft would do so only with the next
-// entry, or after 50 to 100 ms. While more commands are being committed, that next entry is soon enough.
+// commitNoticeLoop sends commit notices through p, Raft's replication pipeline to one follower, until
+// the pipeline is closed or a send fails. It checks whether a notice is due each time the leader's
+// in-flight commands have all completed, and each time the follower accepts a request.
 func (l *Raft) commitNoticeLoop(p *trackingPipeline) {
 	for {
-		drained, answered := l.batcher.drained.Next(), p.acceptedChanged.Next()
+		// Subscribe before checking, so that no event is missed.
+		drained, accepted := l.batcher.drained.Next(), p.acceptedChanged.Next()
+
+		// While commands are in flight, their entries carry the commit index soon enough.
 		if !l.batcher.hasInFlight() && l.sendCommitNotice(p) != nil {
-			return // Raft's next request fails too
+			return // Raft will notice the broken pipeline when it sends its next request
 		}
+
 		select {
 		case <-drained:
-		case <-answered:
+		case <-accepted:
 		case <-p.closed:
 			return
 		}
 	}
 }
 
-// sendCommitNotice sends nothing while a request is unanswered: the pipeline has room for two, and entries come first.
+// sendCommitNotice sends a commit notice through p, if it would tell the follower something new.
+//
+// It sends nothing until the follower has accepted the last request. The pipeline holds only two
+// outstanding requests, and a notice should not take the place of new entries.
 func (l *Raft) sendCommitNotice(p *trackingPipeline) error {
-	p.sendLock <- struct{}{}
+	p.sendLock <- struct{}{} // acquire the lock, which is a channel
 	defer p.sendLock.Give()
 	if p.lastSent == nil || p.lastSent != p.lastAccepted.Load() {
 		return nil
@@ -55,6 +77,7 @@ func (l *Raft) sendCommitNotice(p *trackingPipeline) error {
 		return nil
 	}
 	p.lastSent = notice
+	// Bypass p.AppendEntries, which would acquire sendLock again.
 	_, err := p.AppendPipeline.AppendEntries(notice, &raft.AppendEntriesResponse{})
 	return err
 }

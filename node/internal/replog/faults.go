@@ -17,6 +17,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 )
 
+// This file lets end-to-end tests inject faults into the log of a node that runs as a separate
+// process. It is compiled only with the build tag "faults". There are two mechanisms.
+//
+// A failpoint ([fault.Reach]) is a named point in the code at which a test can have the process
+// killed or paused.
+//
+// A torn write is a write that the test causes to go wrong. The test names a target, such as "log",
+// and [atomicfile.TearNow] returns that request once, at the next write to the target. The request's
+// How field is one of:
+//
+//   - "fail": the write returns an error, although some or all of it may have reached the disk.
+//   - "cut": the process dies in the middle of the write.
+//   - "lost": the process dies just before the write is durable, as in a power failure.
+
+// installFaultHooks wraps c.Machine and the stores so that tests can inject faults.
 func (c *RaftConfig) installFaultHooks(stores *raftStores) {
 	c.Machine = failpointMachine{c.Machine}
 	c.applySnapshotEnv()
@@ -24,22 +39,22 @@ func (c *RaftConfig) installFaultHooks(stores *raftStores) {
 	stores.monitored.LogStore = failpointLogStore{stores.monitored.LogStore}
 }
 
-// snapshotAfterEnv names a variable with the number of log entries after which a snapshot is due. The
-// default is thousands, and a test would have to wait for them.
+// snapshotAfterEnv is the environment variable that sets the number of log entries after which a
+// snapshot is due. By default, a test would have to write thousands of entries to cause a snapshot.
 const snapshotAfterEnv = "KEYCUSTODIAN_SNAPSHOT_AFTER"
 
+// applySnapshotEnv overrides the snapshot schedule if snapshotAfterEnv is set to a number.
 func (c *RaftConfig) applySnapshotEnv() {
-	if after, err := strconv.ParseUint(os.Getenv(snapshotAfterEnv), 10, 64); err == nil {
-		c.SnapshotAfter, c.SnapshotInterval = after, time.Second
+	if entries, err := strconv.ParseUint(os.Getenv(snapshotAfterEnv), 10, 64); err == nil {
+		c.SnapshotAfter, c.SnapshotInterval = entries, time.Second
 	}
 }
 
-// installTornWriteHooks lets a test interrupt Raft's writes (atomicfile.TearNow). The names are "log" for new entries,
-// "range" for deleted ones, "term" and "vote" for the other values in the log's file, and
-// "snapshots".
+// installTornWriteHooks wraps the stores so that a test can tear their writes. The targets are "log"
+// for storing entries, "range" for deleting entries, "term", "vote" and "snapshots".
 func (s *raftStores) installTornWriteHooks() {
 	if s.logPath == "" {
-		return
+		return // the stores are in memory
 	}
 	file := &tornBoltFile{path: s.logPath}
 	s.monitored.LogStore = tornLogStore{s.monitored.LogStore, file}
@@ -47,93 +62,102 @@ func (s *raftStores) installTornWriteHooks() {
 	s.snapshots.SnapshotStore = tornSnapshotStore{s.snapshots.SnapshotStore}
 }
 
-// tornLogStore carries out a test's orders for the log's file. On "cut" and "lost" the process dies and
-// leaves a copy of the file from before its last write, "log.db.before". From these two files a
-// test makes every file that a power cut could have left. On "fail" the write reports an error,
-// whether or not it was done.
+// A tornLogStore is a [raft.LogStore] whose writes a test can tear.
 type tornLogStore struct {
 	raft.LogStore
 	file *tornBoltFile
 }
 
-func (l tornLogStore) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
+func (s tornLogStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log{entry}) }
 
-func (l tornLogStore) StoreLogs(entries []*raft.Log) error {
-	return l.file.write("log", func() error { return l.LogStore.StoreLogs(entries) })
+func (s tornLogStore) StoreLogs(entries []*raft.Log) error {
+	return s.file.write("log", func() error { return s.LogStore.StoreLogs(entries) })
 }
 
-func (l tornLogStore) DeleteRange(first, last uint64) error {
-	return l.file.write("range", func() error { return l.LogStore.DeleteRange(first, last) })
+func (s tornLogStore) DeleteRange(first, last uint64) error {
+	return s.file.write("range", func() error { return s.LogStore.DeleteRange(first, last) })
 }
 
-// tornStableStore does the same for the term, which is written first, and for the vote.
+// A tornStableStore is a [raft.StableStore] whose writes a test can tear. Raft's term is written
+// with SetUint64, and its vote with Set.
 type tornStableStore struct {
 	raft.StableStore
 	file *tornBoltFile
 }
 
-func (v tornStableStore) Set(key, value []byte) error {
-	return v.file.write("vote", func() error { return v.StableStore.Set(key, value) })
+func (s tornStableStore) Set(key, value []byte) error {
+	return s.file.write("vote", func() error { return s.StableStore.Set(key, value) })
 }
 
-func (v tornStableStore) SetUint64(key []byte, value uint64) error {
-	return v.file.write("term", func() error { return v.StableStore.SetUint64(key, value) })
+func (s tornStableStore) SetUint64(key []byte, value uint64) error {
+	return s.file.write("term", func() error { return s.StableStore.SetUint64(key, value) })
 }
 
-// tornBoltFile is the file that tornLogStore and tornStableStore write to. They write one at a time, so that the
-// two copies of the file differ by one write.
+// A tornBoltFile is the bbolt file that a [tornLogStore] and a [tornStableStore] share.
+//
+// A bbolt transaction cannot be interrupted from the outside. For "cut" and "lost", the process
+// therefore copies the file to "log.db.before", completes the write, and then dies. By combining
+// pages from the two files, the test constructs a file that a power failure could have left.
 type tornBoltFile struct {
 	path string
-	mu   sync.Mutex
+	mu   sync.Mutex // serialises writes, so that the file and its copy differ by a single write
 }
 
-func (b *tornBoltFile) write(what string, write func() error) error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	order := atomicfile.TearNow(what)
+// write calls doWrite, and injects a fault if a test has requested one for target.
+func (f *tornBoltFile) write(target string, doWrite func() error) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	tear := atomicfile.TearNow(target)
 	switch {
-	case order == nil:
-		return write()
-	case order.How == "fail" && order.Random.IntN(2) == 0:
+	case tear == nil:
+		return doWrite()
+	case tear.How == "fail" && tear.Random.IntN(2) == 0:
 		return atomicfile.ErrTorn
-	case order.How == "fail":
-		write()
+	case tear.How == "fail":
+		doWrite() // a write that is reported as failed may nevertheless have taken effect
 		return atomicfile.ErrTorn
 	}
-	before, err := os.ReadFile(b.path)
+
+	// The request is "cut" or "lost".
+	before, err := os.ReadFile(f.path)
 	if err == nil {
-		err = os.WriteFile(b.path+".before", before, 0o600)
+		err = os.WriteFile(f.path+".before", before, 0o600)
 	}
 	if err == nil {
-		write()
+		doWrite()
 	}
 	atomicfile.Die()
-	return nil
+	return nil // not reached
 }
 
-// tornSnapshotStore interrupts the next snapshot.
+// A tornSnapshotStore is a [raft.SnapshotStore] whose writes a test can tear.
 type tornSnapshotStore struct{ raft.SnapshotStore }
 
-func (s tornSnapshotStore) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
-	membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
-	sink, err := s.SnapshotStore.Create(version, index, term, members, membersIndex, transport)
+func (s tornSnapshotStore) Create(
+	version raft.SnapshotVersion, index, term uint64,
+	configuration raft.Configuration, configurationIndex uint64, transport raft.Transport,
+) (raft.SnapshotSink, error) {
+	sink, err := s.SnapshotStore.Create(version, index, term, configuration, configurationIndex, transport)
 	if err != nil {
 		return nil, err
 	}
 	return &tornSnapshotSink{SnapshotSink: sink}, nil
 }
 
+// A tornSnapshotSink is the sink of a [tornSnapshotStore].
 type tornSnapshotSink struct {
 	raft.SnapshotSink
-	crashOnClose *atomicfile.Torn // the process dies in Close
+	crashOnClose *atomicfile.Torn // the "lost" request that Close must carry out, or nil
 }
 
+// Write writes p, unless a test has requested a fault. For "fail" and "cut", it writes a random
+// prefix of p, and then returns an error or kills the process. It defers "lost" until Close.
 func (s *tornSnapshotSink) Write(p []byte) (int, error) {
-	if order := atomicfile.TearNow("snapshots"); order != nil && order.How == "lost" {
-		s.crashOnClose = order
-	} else if order != nil {
-		n, err := s.SnapshotSink.Write(p[:order.Random.IntN(len(p)+1)])
-		if order.How == "cut" {
+	if tear := atomicfile.TearNow("snapshots"); tear != nil && tear.How == "lost" {
+		s.crashOnClose = tear
+	} else if tear != nil {
+		n, err := s.SnapshotSink.Write(p[:tear.Random.IntN(len(p)+1)])
+		if tear.How == "cut" {
 			atomicfile.Die()
 		}
 		if err == nil {
@@ -144,6 +168,8 @@ func (s *tornSnapshotSink) Write(p []byte) (int, error) {
 	return s.SnapshotSink.Write(p)
 }
 
+// Close completes the snapshot. After a "lost" request, it kills the process, at random either
+// before or after the snapshot is complete.
 func (s *tornSnapshotSink) Close() error {
 	if s.crashOnClose != nil {
 		if s.crashOnClose.Random.IntN(2) == 0 {
@@ -154,7 +180,8 @@ func (s *tornSnapshotSink) Close() error {
 	return s.SnapshotSink.Close()
 }
 
-// failpointLogStore lets a test kill the process when an entry is on this node's disk.
+// A failpointLogStore reaches a failpoint such as "appended KeyCreate" for each command, after it
+// has tried to store the command.
 type failpointLogStore struct{ raft.LogStore }
 
 func (s failpointLogStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log{entry}) }
@@ -169,20 +196,20 @@ func (s failpointLogStore) StoreLogs(entries []*raft.Log) error {
 	return err
 }
 
-// failpointMachine lets a test kill the process when an entry is in this node's state.
+// A failpointMachine reaches a failpoint such as "applied KeyCreate" after it has applied a command.
 type failpointMachine struct{ Machine }
 
 func (m failpointMachine) Apply(index uint64, command []byte) (any, error) {
-	result, fatal := m.Machine.Apply(index, command)
+	result, err := m.Machine.Apply(index, command)
 	fault.Reach("applied " + commandName(command))
-	return result, fatal
+	return result, err
 }
 
-// commandName returns the name of the command's type in fsm, such as "KeyCreate".
+// commandName returns the name of an encoded command's type in package fsm, such as "KeyCreate".
 func commandName(command []byte) string {
-	c, err := fsm.Decode(command)
+	decoded, err := fsm.Decode(command)
 	if err != nil {
 		return "what cannot be read"
 	}
-	return strings.TrimPrefix(fmt.Sprintf("%T", c.Body), "*fsm.")
+	return strings.TrimPrefix(fmt.Sprintf("%T", decoded.Body), "*fsm.")
 }

@@ -2,5 +2,6 @@
 
 package replog
 
-// installFaultHooks does nothing in a build without the tag "faults".
+// installFaultHooks does nothing in a normal build. With the build tag "faults", it lets tests inject
+// crashes and disk errors; see faults.go.
 func (c *RaftConfig) installFaultHooks(*raftStores) {}

@@ -11,171 +11,192 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// fsmAdapter stands between Raft and the machine. It knows which entries the
-// state contains; Raft only knows which it has handed out.
+// An fsmAdapter implements [raft.BatchingFSM] on top of a [Machine].
+//
+// It also tracks which entries the state includes. Raft's own applied index is unsuitable for that,
+// because it advances as soon as Raft has queued an entry for the state machine. Finally, the
+// adapter stops the log if the Machine returns a fatal error or this node is removed from the
+// cluster.
 type fsmAdapter struct {
 	selfID      raft.ServerID
 	machine     Machine
 	appliedFile *AppliedIndexFile
-	alignLog    func(index, term uint64) error // makes the log continue from a snapshot
-	fail        func(error)
+	alignLog    func(index, term uint64) error // makes the log continue from a restored snapshot
+	fail        func(error)                    // stops the log permanently
 
-	appliedIndex   atomic.Uint64 // last command or configuration that the state contains
-	configIndex    atomic.Uint64 // index of the last committed configuration
-	appliedBytes   atomic.Int64  // of the commands that were applied so far
-	restoreCount   atomic.Uint64 // snapshots restored so far
-	wasMember      atomic.Bool   // a committed configuration has named this node
-	appliedChanged wait.Signal   // applied grew
-	// abortSnapshots ends the writing or restoring of a snapshot, which can take longer than Close may.
+	appliedIndex   atomic.Uint64 // index of the last command or configuration that the state includes
+	configIndex    atomic.Uint64 // index of the last configuration that was applied or restored
+	appliedBytes   atomic.Int64  // total size of the commands applied since the log was opened
+	restoreCount   atomic.Uint64 // number of snapshots restored since the log was opened
+	wasMember      atomic.Bool   // whether an applied or restored configuration has included this node
+	appliedChanged wait.Signal   // fires when appliedIndex may have increased
+
+	// abortSnapshots makes the writing or restoring of a snapshot fail with ErrClosed. [Raft.Close]
+	// sets it when its context is done, since a large snapshot could otherwise delay the shutdown.
 	abortSnapshots atomic.Bool
 
-	// Used only by Raft's state goroutine, and before it starts.
-	stopErr    error // why nothing more is applied
-	restoreErr error // of the last Restore, which Raft only logs
+	// These fields are used only during startup and by Raft's state machine goroutine, and so need
+	// no lock.
+	stopErr    error // the Machine's fatal error; once it is set, no more entries are applied
+	restoreErr error // the result of the last Restore, saved because Raft only logs it
 }
 
-// ApplyBatch implements raft.BatchingFSM. Raft gives it commands and
-// configurations, in order, and no other kind of entry.
-func (m *fsmAdapter) ApplyBatch(entries []*raft.Log) []any {
+// ApplyBatch implements [raft.BatchingFSM]. Raft passes it commands and configurations in log order,
+// but not its internal entries, such as no-ops and barriers.
+func (a *fsmAdapter) ApplyBatch(entries []*raft.Log) []any {
 	results := make([]any, len(entries))
 	for i, entry := range entries {
-		if m.stopErr != nil {
-			results[i] = NotAppliedResult{m.stopErr}
+		if a.stopErr != nil {
+			results[i] = NotAppliedResult{a.stopErr}
 			continue
 		}
-		results[i] = m.applyEntry(entry)
+		results[i] = a.applyEntry(entry)
 	}
-	m.appliedChanged.Fire()
+	a.appliedChanged.Fire()
 	return results
 }
 
-// NotAppliedResult is the answer for an entry that is committed but that this node
-// did not apply.
+// A NotAppliedResult takes the place of the [Machine]'s result for an entry that is committed, but
+// that this node did not apply because of a fatal error.
 type NotAppliedResult struct{ Cause error }
 
-func (m *fsmAdapter) applyEntry(entry *raft.Log) any {
+// applyEntry applies one entry and advances the applied index. It returns the Machine's result for a
+// command, and nil for a configuration. If the Machine fails, it returns a [NotAppliedResult] and
+// leaves the index unchanged.
+func (a *fsmAdapter) applyEntry(entry *raft.Log) any {
 	var result any
 	switch entry.Type {
 	case raft.LogCommand:
-		m.appliedBytes.Add(int64(len(entry.Data)))
-		var fatal error
-		if result, fatal = m.machine.Apply(entry.Index, entry.Data); fatal != nil {
-			m.stopApplying(fmt.Errorf("node: apply entry %d: %w", entry.Index, fatal))
-			return NotAppliedResult{m.stopErr}
+		a.appliedBytes.Add(int64(len(entry.Data)))
+		var err error
+		if result, err = a.machine.Apply(entry.Index, entry.Data); err != nil {
+			a.stopApplying(fmt.Errorf("node: apply entry %d: %w", entry.Index, err))
+			return NotAppliedResult{a.stopErr}
 		}
 	case raft.LogConfiguration:
-		m.configIndex.Store(entry.Index)
-		m.failIfRemoved(raft.DecodeConfiguration(entry.Data))
+		a.configIndex.Store(entry.Index)
+		a.failIfRemoved(raft.DecodeConfiguration(entry.Data))
 	}
-	// Noted before applied shows the entry: SyncAppliedIndex of an entry that a caller has seen must
-	// include it.
-	m.appliedFile.Advance(Position{m.machine.Incarnation(), entry.Index})
-	m.appliedIndex.Store(entry.Index)
+
+	// The order matters. As soon as appliedIndex shows the entry, a caller may call SyncAppliedIndex
+	// for it, and the position that is then written to disk must include the entry.
+	a.appliedFile.Advance(Position{a.machine.Incarnation(), entry.Index})
+	a.appliedIndex.Store(entry.Index)
 	return result
 }
 
-// failIfRemoved notices when this node is removed. A joining node is also sent configurations from before
-// it was a member, which do not count.
-func (m *fsmAdapter) failIfRemoved(configuration raft.Configuration) {
+// failIfRemoved stops the log if this node is absent from configuration but was present in an
+// earlier one. Absence alone is not enough, because a node that joins also applies the
+// configurations from before it was added. If the node is present, failIfRemoved sets a.wasMember.
+func (a *fsmAdapter) failIfRemoved(configuration raft.Configuration) {
 	for _, server := range configuration.Servers {
-		if server.ID == m.selfID {
-			m.wasMember.Store(true)
+		if server.ID == a.selfID {
+			a.wasMember.Store(true)
 			return
 		}
 	}
-	if m.wasMember.Load() {
-		m.fail(fmt.Errorf("node: %w", ErrRemoved))
+	if a.wasMember.Load() {
+		a.fail(fmt.Errorf("node: %w", ErrRemoved))
 	}
 }
 
-func (m *fsmAdapter) stopApplying(cause error) {
-	m.stopErr = cause
-	m.fail(cause)
+// stopApplying stops the log, and prevents any further entries from being applied.
+func (a *fsmAdapter) stopApplying(err error) {
+	a.stopErr = err
+	a.fail(err)
 }
 
-// Apply implements raft.FSM; Raft calls ApplyBatch instead.
-func (m *fsmAdapter) Apply(entry *raft.Log) any { return m.ApplyBatch([]*raft.Log{entry})[0] }
+// Apply implements [raft.FSM]. In practice, Raft calls ApplyBatch instead.
+func (a *fsmAdapter) Apply(entry *raft.Log) any { return a.ApplyBatch([]*raft.Log{entry})[0] }
 
-// Snapshot implements raft.FSM. A stopped state is behind Raft's applied index: its snapshot would
-// lack entries that Raft believes to be in it.
-func (m *fsmAdapter) Snapshot() (raft.FSMSnapshot, error) {
-	if m.stopErr != nil {
-		return nil, m.stopErr
+// Snapshot implements [raft.FSM].
+func (a *fsmAdapter) Snapshot() (raft.FSMSnapshot, error) {
+	if a.stopErr != nil {
+		// Entries have been skipped, but Raft would label the snapshot as if it included them.
+		return nil, a.stopErr
 	}
-	snapshot, err := m.machine.Snapshot()
+	snapshot, err := a.machine.Snapshot()
 	if err != nil {
 		return nil, err
 	}
 	if snapshot == nil {
-		return nil, errors.New("node: snapshot: none given") // Raft would panic
+		return nil, errors.New("node: snapshot: none given") // Persist would panic
 	}
-	return fsmSnapshot{abortableSnapshot{snapshot, &m.abortSnapshots}}, nil
+	return fsmSnapshot{abortableSnapshot{snapshot, &a.abortSnapshots}}, nil
 }
 
-// Restore implements raft.FSM.
-func (m *fsmAdapter) Restore(content io.ReadCloser) error {
+// Restore implements [raft.FSM]. Raft calls it at startup if there is a snapshot on disk, and after
+// it has received a snapshot from the leader.
+func (a *fsmAdapter) Restore(content io.ReadCloser) error {
 	meta, err := snapshotMetaFromReader(content)
 	if err == nil {
-		err = m.stopErr
+		err = a.stopErr
 	}
 	if err == nil {
-		err = m.machine.Restore(readerFunc(func(into []byte) (int, error) {
-			if m.abortSnapshots.Load() {
+		err = a.machine.Restore(readerFunc(func(p []byte) (int, error) {
+			if a.abortSnapshots.Load() {
 				return 0, ErrClosed
 			}
-			return content.Read(into)
+			return content.Read(p)
 		}))
 	}
-	if err == nil { // last: a snapshot that does not verify must not cost the log
-		err = m.alignLog(meta.Index, meta.Term)
+	// Aligning the log may discard entries, so it must wait until the Machine has accepted the
+	// snapshot.
+	if err == nil {
+		err = a.alignLog(meta.Index, meta.Term)
 	}
-	m.restoreErr = err
+	a.restoreErr = err
 	if err != nil {
 		return err
 	}
-	m.restoreCount.Add(1)
-	m.configIndex.Store(meta.ConfigurationIndex)
-	m.appliedFile.Advance(Position{m.machine.Incarnation(), meta.Index})
-	// Not meta.Index: that may be an entry of Raft's own, which never reaches a state. A follower
-	// that is asked for this index would wait until something else is written.
-	m.appliedIndex.Store(max(m.machine.AppliedIndex(), meta.ConfigurationIndex))
-	m.failIfRemoved(meta.Configuration)
-	m.appliedChanged.Fire()
+
+	a.restoreCount.Add(1)
+	a.configIndex.Store(meta.ConfigurationIndex)
+	a.appliedFile.Advance(Position{a.machine.Incarnation(), meta.Index})
+	// Do not use meta.Index here. The snapshot may end with one of Raft's internal entries, which
+	// never reach a state machine. If this node, as leader, gave that index to a follower for a read,
+	// the follower would wait until some later command was applied.
+	a.appliedIndex.Store(max(a.machine.AppliedIndex(), meta.ConfigurationIndex))
+	a.failIfRemoved(meta.Configuration)
+	a.appliedChanged.Fire()
 	return nil
 }
 
-// fsmSnapshot writes a snapshot while later entries are applied. Raft
-// cancels the sink where Persist fails, and closes it where it does not.
+// An fsmSnapshot implements [raft.FSMSnapshot] for a snapshot of a [Machine].
 type fsmSnapshot struct{ content io.WriterTo }
 
-func (p fsmSnapshot) Persist(sink raft.SnapshotSink) error {
-	if spaceChecked, ok := sink.(*spaceCheckedSink); ok {
-		if err := spaceChecked.checkSpaceFor(p.content); err != nil {
+// Persist writes the snapshot to sink, after checking that there is enough disk space if the sink
+// supports that. The caller closes the sink if Persist succeeds, and cancels it otherwise.
+func (s fsmSnapshot) Persist(sink raft.SnapshotSink) error {
+	if checkedSink, ok := sink.(*spaceCheckedSink); ok {
+		if err := checkedSink.checkSpaceFor(s.content); err != nil {
 			return err
 		}
 	}
-	_, err := p.content.WriteTo(sink)
+	_, err := s.content.WriteTo(sink)
 	return err
 }
 
+// Release does nothing, because the snapshot holds no resources other than memory.
 func (fsmSnapshot) Release() {}
 
-// abortableSnapshot is a snapshot whose writing fails once aborted is set.
+// An abortableSnapshot wraps a snapshot so that writing it fails with [ErrClosed] once aborted is
+// set.
 type abortableSnapshot struct {
 	content io.WriterTo
 	aborted *atomic.Bool
 }
 
 func (s abortableSnapshot) WriteTo(w io.Writer) (int64, error) {
-	return s.content.WriteTo(writerFunc(func(piece []byte) (int, error) {
+	return s.content.WriteTo(writerFunc(func(p []byte) (int, error) {
 		if s.aborted.Load() {
 			return 0, ErrClosed
 		}
-		return w.Write(piece)
+		return w.Write(p)
 	}))
 }
 
-// writerFunc is a function as an io.Writer.
+// writerFunc adapts a function to the [io.Writer] interface.
 type writerFunc func([]byte) (int, error)
 
-func (f writerFunc) Write(piece []byte) (int, error) { return f(piece) }
+func (f writerFunc) Write(p []byte) (int, error) { return f(p) }

@@ -1,7 +1,31 @@
-// Package replog is the replicated log: an ordered list of commands that a majority of the members
-// holds, applied on each of them to a [Machine]. [OpenRaft] starts a node's own Raft group;
-// package hostlog uses the log of a program around the node instead. This package does not know
-// what a command means.
+// Package replog provides the replicated log: an ordered list of commands that a majority of a
+// cluster's members has stored, and that each member applies to its own state machine. The package
+// treats commands as opaque bytes, and leaves it to its callers to decide who is a member.
+//
+// Start with [Log], the interface through which a node proposes commands and performs linearizable
+// reads, and [Machine], the state machine. [OpenRaft] returns a Log that runs a Raft group of the
+// node's own, based on hashicorp/raft. A node that is embedded in a host program can instead share
+// that program's log, through package hostlog. [OfflineLog] reads and replaces the Raft files of a
+// node that is not running.
+//
+// In this package, "Raft" on its own usually means the hashicorp/raft library. Much of the code
+// wraps that library's stores and transport, in order to detect disk failures and to work around
+// its known faults. DESIGN.md describes each workaround.
+//
+// The package maintains these invariants:
+//
+//   - A failed proposal is reported as [ErrNotAppended] only if the command is certainly not in the
+//     log. If there is any doubt, the error is [ErrOutcomeUnknown].
+//   - After [Log.ReadBarrier] succeeds, the local state includes every command that any member
+//     acknowledged before the call.
+//   - A [Raft] does not start if its stores belong to another node or cluster, or if they end before
+//     the index that the node has recorded in its [AppliedIndexFile].
+//   - A Raft verifies the checksum of each entry that it reads from disk, so that a damaged entry is
+//     neither applied nor sent to other members.
+//
+// After a fatal error, such as a damaged entry or the node's removal from the cluster, the log
+// stops permanently, and [Log.Err] returns the cause. Failing to store entries, for example on a
+// full disk, is normally not fatal: [Log.DiskErr] reports the failure until a write succeeds again.
 package replog
 
 import (
@@ -11,153 +35,206 @@ import (
 	"time"
 )
 
-// Log is the only interface between package node and replication: an ordered list of commands that
-// a majority holds, applied to the state on every member. [Raft] implements it with a Raft group
-// of the node's own, package hostlog with the log of a host.
+// A Log is one member's access to the replicated log. It orders commands and applies them to the
+// member's [Machine], which the comments below call the local state. [Raft] implements Log with a
+// Raft group of the node's own. Package hostlog implements it with the log of a host program.
 //
-// All methods may be called concurrently. A method that waits ends with its context. A context
-// without a deadline gets the log's own.
+// All methods are safe for concurrent use. A method that takes a context stops waiting when the
+// context is done. The methods that propose or read apply a default timeout if the context has no
+// deadline.
 type Log interface {
-	// Propose appends the command and returns when it is applied on this member, which need not be
-	// the leader. A command carries a request ID that the state remembers, so repeating the same
-	// bytes is harmless. An error is one of three: [ErrNotAppended], which also wraps the reason
-	// (the command may be tried again), [ErrOutcomeUnknown] (try again with the same bytes), or
-	// the reason for which Stamp refused the command.
+	// Propose appends a command, and waits until it has been applied to the local state. If this
+	// member is not the leader, the command is forwarded. Each command contains a request ID that
+	// the state remembers, so it is safe to retry with the same bytes.
+	//
+	// The error indicates what became of the command:
+	//
+	//   - [ErrNotAppended]: it is not in the log, and may be retried.
+	//   - [ErrOutcomeUnknown]: it may be in the log, so a retry must use the same bytes.
+	//   - [RefusedError]: the leader rejected it as invalid.
+	//
+	// The log of a host program can also fail with [ErrHostRestored].
 	Propose(ctx context.Context, command []byte) (AppliedCommand, error)
-	// ProposeAsLeader is Propose on the leader itself, as for a command that another member forwards.
-	// On any other member it fails with ErrNotAppended and [NotLeaderError].
+
+	// ProposeAsLeader is like Propose, but never forwards the command. The leader uses it for
+	// commands that other members have forwarded. On any other member, it returns an error that
+	// wraps [ErrNotAppended] and a [NotLeaderError].
 	ProposeAsLeader(ctx context.Context, command []byte) (AppliedCommand, error)
 
-	// ReadBarrier returns when the local state contains everything that was acknowledged anywhere
-	// before the call. Reading the state afterwards is a linearizable read. It returns the index
-	// that was waited for.
+	// ReadBarrier waits until the local state includes every command that any member acknowledged
+	// before the call. A subsequent read of the state is therefore linearizable. ReadBarrier returns
+	// the index that it waited for.
 	ReadBarrier(ctx context.Context) (uint64, error)
-	// ReadIndex is the leader's part of ReadBarrier. It returns the index that a reader's state
-	// must reach.
-	ReadIndex(ctx context.Context, asker ReadRequester) (uint64, error)
 
-	// Leader returns the leader, as far as this member knows.
+	// ReadIndex is the leader's side of ReadBarrier. It returns the index that the requester's state
+	// must reach.
+	ReadIndex(ctx context.Context, requester ReadRequester) (uint64, error)
+
+	// Leader returns the current leader, and reports whether this member knows of one.
 	Leader() (Peer, bool)
-	// AwaitLeader reports whether a leader is known. It waits for one as Propose does: not at all if there
-	// has been none for longer than an election takes.
+
+	// AwaitLeader waits briefly for a leader, and reports whether one is known. Like Propose, it does
+	// not wait if there has already been no leader for longer than an election should take.
 	AwaitLeader(ctx context.Context) bool
-	// IsLeader reports whether this member leads and has finished taking over.
+
+	// IsLeader reports whether this member is the leader and has finished taking over, so that it is
+	// ready to accept commands.
 	IsLeader() bool
-	// LeaderChanged returns a channel that is closed when the result of Leader or IsLeader may
-	// have changed.
+
+	// LeaderChanged returns a channel that is closed when the result of Leader or IsLeader may have
+	// changed.
 	LeaderChanged() <-chan struct{}
 
-	// AppliedIndex returns the index of the last entry that the local state contains.
+	// AppliedIndex returns the index of the last entry that the local state includes.
 	AppliedIndex() uint64
-	// AppliedChanged returns a channel that is closed when AppliedIndex next grows.
+
+	// AppliedChanged returns a channel that is closed when AppliedIndex may have increased.
 	AppliedChanged() <-chan struct{}
-	// WaitApplied returns when the local state contains the entry with an index that Propose or
-	// ReadIndex returned. It fails with [ErrDisk] if the entry cannot arrive because this node's
-	// disk takes none.
+
+	// WaitApplied waits until the local state includes the entry at index, which must be an index
+	// returned by Propose or ReadIndex. It fails with [ErrDisk] if this member is missing the entry
+	// and is unable to store it.
 	WaitApplied(ctx context.Context, index uint64) error
-	// SyncAppliedIndex returns when the mark on disk says that this node has applied the entry. That comes
-	// before the node acts on a Release, Destroy or Abort.
+
+	// SyncAppliedIndex durably records in the [AppliedIndexFile] that the entry at index has been
+	// applied, and fails if it has not. A node calls it before it takes an irreversible action on the
+	// strength of that entry, such as releasing a share or deleting a key from its device.
 	SyncAppliedIndex(index uint64) error
 
-	// Started returns a channel that is closed when the log is available: a host may start its log
-	// after the node was opened.
+	// Started returns a channel that is closed once the log is available. A host program may start
+	// its log after the node has been opened.
 	Started() <-chan struct{}
-	// LastIndexAtOpen returns the index at which this node's copy of the log ended when it was opened.
-	// Anything that this node did before was based on a state up to that index.
+
+	// LastIndexAtOpen returns the last index that this member's copy of the log had when it was
+	// opened. Whatever the node did in earlier runs was based on entries up to that index.
 	LastIndexAtOpen() uint64
 
-	// LastContact returns when this member last knew of a majority, or zero if it has not since it
-	// was opened. CurrentAsOf returns the time up to which the state has everything that this member
-	// heard of.
+	// LastContact returns the last time at which this member was in contact with a majority, either
+	// as the leader or through the leader. It returns the zero time if there has been no such contact
+	// since the log was opened.
 	LastContact() time.Time
+
+	// CurrentAsOf returns the time up to which the local state can be considered current. It is the
+	// same as LastContact, except that it stops advancing while this member cannot store what the
+	// leader sends.
 	CurrentAsOf() time.Time
-	// DiskErr says why this member cannot take part in changes now, or nil.
+
+	// DiskErr returns an error that wraps [ErrDisk] if a disk failure currently prevents this member
+	// from taking part in changes. Otherwise it returns nil.
 	DiskErr() error
-	// SnapshotWriteErr says which large file cannot be written and why, while the log itself works, or
-	// nil.
+
+	// SnapshotWriteErr returns the reason why this member cannot write a snapshot of its own state,
+	// or nil. Such a failure does not in itself prevent the member from taking part in changes.
 	SnapshotWriteErr() error
 
+	// Stats returns the log's current status and counters.
 	Stats() Stats
-	// Err says why the log has stopped permanently, or nil.
+
+	// Err returns the reason why the log has stopped permanently, or nil if it is still running.
 	Err() error
-	// Close ends replication on this member. It hands leadership over if that is quick, and then
-	// closes Raft, the transport and the stores, in this order.
+
+	// Close stops replication on this member. If a [Raft] is the leader, it first makes a brief
+	// attempt to transfer leadership.
 	Close(ctx context.Context) error
 }
 
-// Machine is the state that the log is applied to. The log calls Apply, Snapshot
-// and Restore from one goroutine.
+// A Machine is the state machine to which a [Log] applies commands. The log does not call Apply,
+// Snapshot and Restore concurrently.
 type Machine interface {
-	// Apply applies the committed command at this index. A fatal error (a kind
-	// that this binary does not know) stops the log: nothing after it is applied.
-	Apply(index uint64, command []byte) (result any, fatal error)
-	// Snapshot returns the current state without delay. The snapshot is written while later
-	// commands are applied, and may be written more than once.
+	// Apply applies the committed command at index, and returns the result for the proposer. It
+	// returns an error only if the state machine cannot continue, for example because this program
+	// does not know the kind of command. The log then stops, and applies no further entries.
+	Apply(index uint64, command []byte) (result any, fatalErr error)
+
+	// Snapshot captures the current state, and must return quickly. The snapshot is written while
+	// later commands are being applied, and may be written more than once.
 	Snapshot() (io.WriterTo, error)
-	// CheckSnapshotCluster refuses a snapshot of another cluster. It reads only the beginning of the snapshot.
+
+	// CheckSnapshotCluster returns an error if the snapshot in r belongs to another cluster. It reads
+	// only the beginning of the snapshot.
 	CheckSnapshotCluster(r io.Reader) error
-	// Restore replaces the state by that of a snapshot, or fails and leaves the state unchanged.
+
+	// Restore replaces the state with the snapshot in r. If it fails, the state is unchanged.
 	Restore(r io.Reader) error
-	// Incarnation returns the cluster's incarnation according to the state.
+
+	// Incarnation returns the cluster's incarnation as recorded in the state. The incarnation
+	// increases each time the cluster is recovered, or restored from a backup.
 	Incarnation() uint64
-	// AppliedIndex returns the index of the last command in the state, also after a Restore.
+
+	// AppliedIndex returns the index of the last command that the state includes, whether the command
+	// was passed to Apply or was part of a restored snapshot.
 	AppliedIndex() uint64
 }
 
-// PeerClient are the requests that the log sends to other members. There, the method of the same
-// name answers. If the command was certainly not appended (no connection, for example), the error
-// wraps [ErrNotAppended]. Any other error of ProposeHere counts as ErrOutcomeUnknown, unless the
-// other member refused the command. An error that the other member itself returned for ReadIndex
-// is an remoteError.
+// A PeerClient sends requests to the [Log] of another member.
 type PeerClient interface {
+	// ForwardProposal calls [Log.ProposeAsLeader] on the leader. If the command was certainly not
+	// appended, for example because there was no connection, the error must wrap [ErrNotAppended].
+	// The log treats any other error as [ErrOutcomeUnknown], except for a [RefusedError] and
+	// [ErrHostRestored].
 	ForwardProposal(ctx context.Context, leader Peer, command []byte) (AppliedCommand, error)
-	ReadIndex(ctx context.Context, leader Peer, term uint64) (uint64, error) // term: see [ReadRequester]
+
+	// ReadIndex calls [Log.ReadIndex] on the leader. term is this member's current term, or 0 if it
+	// is unknown; see [ReadRequester]. An error that the leader itself returned must be wrapped with
+	// [MarkRemoteError].
+	ReadIndex(ctx context.Context, leader Peer, term uint64) (uint64, error)
+
+	// AppliedIndex calls [Log.AppliedIndex] on peer.
 	AppliedIndex(ctx context.Context, peer Peer) (uint64, error)
 }
 
-// remoteError is an error that another member returned, which shows that it can be reached.
+// A remoteError is an error that another member returned. Unlike a network error, it shows that
+// the member is reachable.
 type remoteError struct{ error }
 
 func (e *remoteError) Unwrap() error { return e.error }
 
-// MarkRemoteError marks an error as one that the other member itself returned.
+// MarkRemoteError wraps err to indicate that it is another member's response, and not a failure to
+// reach that member.
 func MarkRemoteError(err error) error { return &remoteError{err} }
 
-// Peer names a member of the log.
+// A Peer identifies a member of the log.
 type Peer struct {
-	ID   string // the node ID
-	Addr string // host:port at which it can be reached
+	ID   string // node ID
+	Addr string // host:port at which the member can be reached
 }
 
-// AppliedCommand is a command that was committed and applied.
+// An AppliedCommand describes a command that has been committed and applied.
 type AppliedCommand struct {
-	Index  uint64 // its place in the log
-	Result any    // what the state's Apply returned
+	Index  uint64 // the command's index in the log
+	Result any    // the result of [Machine.Apply]
 }
 
-// The log's errors, for errors.Is.
+// Errors returned by a [Log]. They are usually wrapped, so test for them with [errors.Is].
 var (
-	// ErrNotAppended: the command was certainly not appended. The error also wraps the reason.
+	// ErrNotAppended means that a proposed command is certainly not in the log. The returned error
+	// also wraps the reason.
 	ErrNotAppended = errors.New("not appended")
-	// ErrOutcomeUnknown: the command may have been appended, or may still be.
+
+	// ErrOutcomeUnknown means that a proposed command may have been appended, or may yet be.
 	ErrOutcomeUnknown = errors.New("outcome unknown: repeat the same request")
-	// ErrNoLeader: no leader is known, so no majority of members is in reach.
+
+	// ErrNoLeader means that no leader is known, or that the known leader cannot be reached.
 	ErrNoLeader = errors.New("no leader: a majority of the members is not in reach")
-	// ErrRemoved: this node is no longer a member.
+
+	// ErrRemoved means that this node is no longer a member of the cluster.
 	ErrRemoved = errors.New("this node was removed from the cluster and does not come back under its ID. It can join as a new node: " +
 		"stop it, move its data folder away, start it with an empty data folder, and give it a token: " +
 		"nodectl cluster token at another node, then nodectl cluster join at this one")
-	// ErrClosed: the node was closed.
+
+	// ErrClosed means that the node has been closed.
 	ErrClosed = errors.New("the node is closed")
-	// ErrInitialised: a cluster was already created or joined in this data folder.
+
+	// ErrInitialised means that the node has already created or joined a cluster.
 	ErrInitialised = errors.New("this data folder already belongs to a cluster")
-	// ErrTooLarge: a command is longer than 64 KiB.
+
+	// ErrTooLarge means that a command exceeds [MaxCommandSize].
 	ErrTooLarge = errors.New("command too large")
 )
 
-// NotLeaderError says that this member does not lead, and who does.
+// A NotLeaderError is returned by a member that receives a request which only the leader can serve.
 type NotLeaderError struct {
-	Leader Peer // zero if not known
+	Leader Peer // the current leader; zero if none is known
 }
 
 func (e *NotLeaderError) Error() string {
@@ -167,13 +244,15 @@ func (e *NotLeaderError) Error() string {
 	return "this node does not lead: node " + e.Leader.ID + " at " + e.Leader.Addr + " does"
 }
 
-// Is makes the error an [ErrNoLeader] if no leader is known.
+// Is makes the error match [ErrNotLeader], and also [ErrNoLeader] if no leader is known.
 func (e *NotLeaderError) Is(target error) bool {
 	return target == ErrNotLeader || target == ErrNoLeader && e.Leader == (Peer{})
 }
 
-// ErrNotLeader matches every NotLeaderError, also one that another member sent.
+// ErrNotLeader matches every [NotLeaderError], including one that was received from another member.
 var ErrNotLeader = errors.New("this node does not lead")
 
-// ErrHostRestored stands for a [HostRestoredError] in answers to other members and in the API.
+// ErrHostRestored means that the host program's log was rolled back, for example to a backup, so
+// that the node refuses changes. It matches a hostlog.HostRestoredError, including one that was
+// received from another member.
 var ErrHostRestored = errors.New("the host's log was put back")

@@ -15,33 +15,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/fault"
 )
 
-// OfflineLog is the log of a node that does not run.
+// An OfflineLog gives access to the Raft stores (log, term, vote and snapshots) of a node that is
+// not running. It is used to recover a cluster that has lost its quorum, and to restore a backup.
+//
+// [OfflineLog.Replay] and [OfflineLog.Inspect] read the stores without modifying them.
+// [OfflineLog.Replace] replaces them with new stores that consist of a single snapshot.
 type OfflineLog struct {
-	ID, Cluster string        // as RaftConfig has them
-	Dir         string        // likewise
-	Memory      *MemoryStores // with Dir ""
+	ID, Cluster string        // the node ID and the cluster ID, in hexadecimal
+	Dir         string        // the directory of the stores; empty if they are in memory
+	Memory      *MemoryStores // the stores, if Dir is empty
 	Logger      *slog.Logger
 }
 
-// ErrLogMissing: there are no stores, or they are empty.
+// ErrLogMissing means that the stores of an [OfflineLog] do not exist or are empty.
 var ErrLogMissing = errors.New("it is gone")
 
-// keyCurrentTerm is Raft's own key for its term in the stable store.
+// keyCurrentTerm is the key under which Raft records its current term in the stable store.
 const keyCurrentTerm = "CurrentTerm"
 
-// LogEnd is where a node's log ends. A log with a later end contains every committed entry that a log
-// with an earlier end contains.
+// A LogEnd is the term and index of the last entry in a node's log or snapshot.
 type LogEnd struct {
 	Term  uint64 `cbor:"1,keyasint"`
 	Index uint64 `cbor:"2,keyasint"`
 }
 
-// Before reports whether a log that ends at e is less up to date than one that ends at o, as Raft compares logs.
-func (e LogEnd) Before(o LogEnd) bool {
-	return e.Term < o.Term || e.Term == o.Term && e.Index < o.Index
+// Before reports whether a log that ends at e is less up to date than one that ends at other. As in a
+// Raft election, logs are compared by term, then by index.
+func (e LogEnd) Before(other LogEnd) bool {
+	return e.Term < other.Term || e.Term == other.Term && e.Index < other.Index
 }
 
-// openReadOnly opens the stores for reading, and creates none.
+// openReadOnly opens the stores for reading. It returns [ErrLogMissing] if they do not exist or are
+// empty.
 func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 	if l.Dir != "" {
 		if _, err := os.Stat(l.Dir); err != nil {
@@ -52,8 +57,8 @@ func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 	if err != nil {
 		return nil, err
 	}
-	has, err := stores.hasState()
-	if err == nil && !has {
+	hasState, err := stores.hasState()
+	if err == nil && !hasState {
 		err = ErrLogMissing
 	}
 	if err != nil {
@@ -62,52 +67,64 @@ func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 	return stores, nil
 }
 
-// Replay applies everything that the stores hold, with the same refusals as a start, and calls
-// configure with each configuration of the members. It returns where the log ends, and the highest
-// term that this node has seen.
-func (l *OfflineLog) Replay(machine Machine, configure func(raft.Configuration)) (end LogEnd, term uint64, err error) {
+// Replay restores the newest snapshot into machine, and applies all the entries that follow it,
+// whether or not they were committed. It calls onConfiguration with each Raft configuration that it
+// encounters, in order. It returns the end of the log, and the highest term that the node has seen.
+//
+// Like [OpenRaft], Replay rejects stores that are damaged, that belong to another node or cluster, or
+// that end before the position in the [AppliedIndexFile].
+func (l *OfflineLog) Replay(
+	machine Machine, onConfiguration func(raft.Configuration),
+) (end LogEnd, currentTerm uint64, err error) {
 	stores, err := l.openReadOnly()
 	if err != nil {
 		return end, 0, err
 	}
 	defer func() { err = errors.Join(err, stores.close()) }()
-	owner := &RaftConfig{ID: l.ID, ClusterID: l.Cluster, Dir: l.Dir, Machine: machine}
-	if err := owner.checkOrRecordOwner(stores, true); err != nil {
+
+	config := &RaftConfig{ID: l.ID, ClusterID: l.Cluster, Dir: l.Dir, Machine: machine}
+	if err := config.checkOrRecordOwner(stores, true); err != nil {
 		return end, 0, err
 	}
-	last, _, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
+	lastIndex, _, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 	if err != nil {
 		return end, 0, err
 	}
-	if _, err := OpenAppliedIndexFile(owner.appliedIndexPath(), true, last); err != nil {
+	if _, err := OpenAppliedIndexFile(config.appliedIndexPath(), true, lastIndex); err != nil {
 		return end, 0, err
 	}
-	if term, err = stores.stable.GetUint64([]byte(keyCurrentTerm)); err != nil {
+
+	if currentTerm, err = stores.stable.GetUint64([]byte(keyCurrentTerm)); err != nil {
 		return end, 0, fmt.Errorf("node: replay: the term: %w", err)
 	}
-	if end, err = restoreNewestSnapshot(stores.snapshots, machine, configure); err != nil {
-		return end, term, err
+	if end, err = restoreNewestSnapshot(stores.snapshots, machine, onConfiguration); err != nil {
+		return end, currentTerm, err
 	}
-	for index := end.Index + 1; index <= last; index++ {
+
+	for index := end.Index + 1; index <= lastIndex; index++ {
 		var entry raft.Log
 		if err := stores.log.GetLog(index, &entry); err != nil {
-			return end, term, fmt.Errorf("node: replay: entry %d: %w", index, err)
+			return end, currentTerm, fmt.Errorf("node: replay: entry %d: %w", index, err)
 		}
 		switch entry.Type {
 		case raft.LogCommand:
 			if _, err := machine.Apply(index, entry.Data); err != nil {
-				return end, term, fmt.Errorf("node: replay: entry %d: %w", index, err)
+				return end, currentTerm, fmt.Errorf("node: replay: entry %d: %w", index, err)
 			}
 		case raft.LogConfiguration:
-			configure(raft.DecodeConfiguration(entry.Data))
+			onConfiguration(raft.DecodeConfiguration(entry.Data))
 		}
 		end = LogEnd{entry.Term, index}
 	}
-	return end, term, nil
+	return end, currentTerm, nil
 }
 
-// restoreNewestSnapshot restores the newest snapshot, if there is one.
-func restoreNewestSnapshot(snapshots raft.SnapshotStore, machine Machine, configure func(raft.Configuration)) (LogEnd, error) {
+// restoreNewestSnapshot restores the newest snapshot into machine, passes its configuration to
+// onConfiguration, and returns its term and index. If there is no snapshot, it returns the zero
+// LogEnd.
+func restoreNewestSnapshot(
+	snapshots raft.SnapshotStore, machine Machine, onConfiguration func(raft.Configuration),
+) (LogEnd, error) {
 	list, err := snapshots.List()
 	if err != nil || len(list) == 0 {
 		return LogEnd{}, err
@@ -120,24 +137,29 @@ func restoreNewestSnapshot(snapshots raft.SnapshotStore, machine Machine, config
 	if err := machine.Restore(content); err != nil {
 		return LogEnd{}, err
 	}
-	configure(meta.Configuration)
+	onConfiguration(meta.Configuration)
 	return LogEnd{meta.Term, meta.Index}, nil
 }
 
-// Inspect returns how far the stores reach, as far as they can be read. If there is a snapshot, it
-// calls snapshot with the newest one. The stores stay unchanged.
-func (l *OfflineLog) Inspect(snapshot func(io.Reader) error) (end LogEnd, err error) {
+// Inspect returns the highest term and the highest index in the stores, without replaying them. The
+// term includes Raft's current term, so it may be later than that of the last entry. If there is a
+// snapshot, Inspect calls readSnapshot with the content of the newest one.
+//
+// If an error occurs, end holds whatever had been determined up to that point.
+func (l *OfflineLog) Inspect(readSnapshot func(io.Reader) error) (end LogEnd, err error) {
 	stores, err := l.openReadOnly()
 	if err != nil {
 		return end, err
 	}
 	defer func() { err = errors.Join(err, stores.close()) }()
+
 	if end.Term, err = stores.stable.GetUint64([]byte(keyCurrentTerm)); err != nil {
 		return end, err
 	}
 	if end.Index, err = stores.log.LastIndex(); err != nil {
 		return end, err
 	}
+
 	list, err := stores.snapshots.List()
 	if err != nil || len(list) == 0 {
 		return end, err
@@ -148,129 +170,156 @@ func (l *OfflineLog) Inspect(snapshot func(io.Reader) error) (end LogEnd, err er
 		return end, err
 	}
 	defer content.Close()
-	return end, snapshot(content)
+	return end, readSnapshot(content)
 }
 
-// ReadAppliedIndex returns the position in this node's mark, which stays when the log is lost. A missing file
-// is an error that wraps fs.ErrNotExist.
+// ReadAppliedIndex returns the position in the node's [AppliedIndexFile]. That file is outside l.Dir,
+// so it can be read even if the stores are lost. If it does not exist, the error wraps
+// [os.ErrNotExist]. For stores in memory, the result is the zero Position.
 func (l *OfflineLog) ReadAppliedIndex() (Position, error) {
 	path := (&RaftConfig{Dir: l.Dir}).appliedIndexPath()
 	if path == "" {
 		return Position{}, nil
 	}
-	m, err := readAppliedIndexFile(path)
+	file, err := readAppliedIndexFile(path)
 	if err != nil {
 		return Position{}, err
 	}
-	return m.persisted, nil
+	return file.persisted, nil
 }
 
-// WriteAppliedIndex sets the mark, so that the node begins at this position.
+// WriteAppliedIndex overwrites the node's [AppliedIndexFile] with p, even if p is earlier than the
+// position that the file records. For stores in memory, it does nothing.
 func (l *OfflineLog) WriteAppliedIndex(p Position) error {
 	return (&AppliedIndexFile{path: (&RaftConfig{Dir: l.Dir}).appliedIndexPath()}).persist(p)
 }
 
-// InitialSnapshot is what the new log begins with when it replaces another one.
+// An InitialSnapshot is the snapshot with which [OfflineLog.Replace] begins a new log.
 type InitialSnapshot struct {
-	Position Position
-	Term     uint64
-	Members  raft.Configuration
-	State    io.WriterTo // in the format of the machine's snapshots
+	Position Position           // the new incarnation, and the snapshot's index
+	Term     uint64             // the snapshot's term, which also becomes Raft's current term
+	Members  raft.Configuration // the members of the new Raft group
+	State    io.WriterTo        // the state, in the format of [Machine.Snapshot]
 }
 
-// Replace makes new stores that begin with a snapshot, and keeps the former ones next to them. If
-// a crash interrupts it, RecoverInterruptedReplace completes it or removes what it has built.
-func (l *OfflineLog) Replace(b InitialSnapshot) error {
-	fresh, building := new(MemoryStores), ""
+// Replace replaces the stores with new ones that contain the given snapshot and no entries. It does
+// not update the [AppliedIndexFile].
+//
+// On disk, the new stores are built in DIR.new, where DIR is l.Dir, and then moved into place. The
+// old stores are preserved as DIR-before-INCARNATION. If a crash interrupts the move,
+// [RecoverInterruptedReplace] completes it or rolls it back.
+func (l *OfflineLog) Replace(snapshot InitialSnapshot) error {
+	newMemory, buildDir := new(MemoryStores), ""
 	if l.Dir != "" {
-		building = l.Dir + ".new"
-		if err := os.RemoveAll(building); err != nil {
+		buildDir = l.Dir + ".new"
+		// An earlier attempt may have left this directory behind.
+		if err := os.RemoveAll(buildDir); err != nil {
 			return err
 		}
 	}
-	if err := l.buildStores(building, fresh, b); err != nil {
-		if building != "" {
-			err = errors.Join(err, os.RemoveAll(building)) // it may have filled the disk
+	if err := l.buildStores(buildDir, newMemory, snapshot); err != nil {
+		if buildDir != "" {
+			err = errors.Join(err, os.RemoveAll(buildDir)) // it may have filled the disk
 		}
 		return err
 	}
+
 	if l.Dir == "" {
-		*l.Memory = *fresh
-	} else if err := swapDirectories(building, l.Dir, fmt.Sprintf("%s-before-%d", l.Dir, b.Position.Incarnation)); err != nil {
+		*l.Memory = *newMemory
+	} else if err := swapDirectories(
+		buildDir, l.Dir, fmt.Sprintf("%s-before-%d", l.Dir, snapshot.Position.Incarnation),
+	); err != nil {
 		return err
 	}
-	fault.Reach("stores laid")
+	fault.Reach("stores laid") // a failpoint, at which tests can crash the process
 	return nil
 }
 
-// buildStores writes the new stores.
-func (l *OfflineLog) buildStores(folder string, memory *MemoryStores, b InitialSnapshot) (err error) {
-	stores, err := openStores(folder, memory, NewRaftLogger(l.Logger))
+// buildStores creates stores that belong to this node and contain the given snapshot. It creates
+// them in dir or, if dir is empty, in memory.
+func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot InitialSnapshot) (err error) {
+	stores, err := openStores(dir, memory, NewRaftLogger(l.Logger))
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, stores.close()) }()
+
 	if err := stores.stable.Set([]byte(keyOwner), []byte(l.ID+" "+l.Cluster)); err != nil {
 		return err
 	}
-	if err := stores.stable.SetUint64([]byte(keyCurrentTerm), b.Term); err != nil {
+	if err := stores.stable.SetUint64([]byte(keyCurrentTerm), snapshot.Term); err != nil {
 		return err
 	}
-	_, addresses := raft.NewInmemTransport("") // it writes addresses unchanged
-	sink, err := stores.snapshots.Create(raft.SnapshotVersionMax, b.Position.Index, b.Term, b.Members, b.Position.Index, addresses)
+
+	// Create requires a transport only to encode addresses, which this one leaves unchanged.
+	_, transport := raft.NewInmemTransport("")
+	sink, err := stores.snapshots.Create(raft.SnapshotVersionMax, snapshot.Position.Index, snapshot.Term,
+		snapshot.Members, snapshot.Position.Index, transport)
 	if err != nil {
 		return err
 	}
-	if err := (fsmSnapshot{b.State}).Persist(sink); err != nil {
+	if err := (fsmSnapshot{snapshot.State}).Persist(sink); err != nil {
 		return errors.Join(err, sink.Cancel())
 	}
 	return sink.Close()
 }
 
-// swapDirectories replaces the folder by the one that was built, and keeps the former one under
-// another name. RecoverInterruptedReplace repairs what a crash leaves in between.
-func swapDirectories(built, folder, former string) error {
+// swapDirectories replaces dir with buildDir. It performs up to three renames, each of which is made
+// durable before the next:
+//
+//  1. buildDir becomes dir+".next", which marks the new stores as complete.
+//  2. dir, if it exists, becomes archiveDir. If that name is taken, a timestamp is appended to it.
+//  3. dir+".next" becomes dir.
+//
+// [RecoverInterruptedReplace] handles a crash between these steps.
+func swapDirectories(buildDir, dir, archiveDir string) error {
 	fault.Reach("stores built")
-	if err := os.Rename(built, folder+".next"); err != nil {
+	if err := os.Rename(buildDir, dir+".next"); err != nil {
 		return err
 	}
-	parent := filepath.Dir(folder)
+	parent := filepath.Dir(dir)
 	if err := atomicfile.SyncFolder(parent); err != nil {
 		return err
 	}
-	if _, err := os.Stat(folder); err == nil {
-		if _, taken := os.Stat(former); taken == nil {
-			former += "-" + time.Now().UTC().Format("20060102T150405.000000000")
+
+	if _, err := os.Stat(dir); err == nil {
+		if _, statErr := os.Stat(archiveDir); statErr == nil {
+			archiveDir += "-" + time.Now().UTC().Format("20060102T150405.000000000")
 		}
-		if err := os.Rename(folder, former); err != nil {
+		if err := os.Rename(dir, archiveDir); err != nil {
 			return err
 		}
 		if err := atomicfile.SyncFolder(parent); err != nil {
 			return err
 		}
 	}
+
 	fault.Reach("stores moved")
-	if err := os.Rename(folder+".next", folder); err != nil {
+	if err := os.Rename(dir+".next", dir); err != nil {
 		return err
 	}
 	return atomicfile.SyncFolder(parent)
 }
 
-// RecoverInterruptedReplace completes a Replace that a crash interrupted between its last two renames, and
-// removes what it had built if the crash came earlier.
-func RecoverInterruptedReplace(folder string) error {
-	if folder == "" {
+// RecoverInterruptedReplace cleans up after a crash that occurred while [OfflineLog.Replace] was
+// moving new stores to dir. If the old stores are still in place, it deletes the new ones. Otherwise
+// it completes the move. It must be called before the stores are opened.
+//
+// If the crash occurred before the move began, the directory dir+".new" remains until the next call
+// to Replace.
+func RecoverInterruptedReplace(dir string) error {
+	if dir == "" {
+		return nil // the stores are in memory
+	}
+	nextDir := dir + ".next"
+	if _, err := os.Stat(nextDir); errors.Is(err, os.ErrNotExist) {
 		return nil
 	}
-	next := folder + ".next"
-	if _, err := os.Stat(next); errors.Is(err, os.ErrNotExist) {
-		return nil
+	if _, err := os.Stat(dir); err == nil {
+		return os.RemoveAll(nextDir)
 	}
-	if _, err := os.Stat(folder); err == nil {
-		return os.RemoveAll(next)
-	}
-	if err := os.Rename(next, folder); err != nil {
+	if err := os.Rename(nextDir, dir); err != nil {
 		return err
 	}
-	return atomicfile.SyncFolder(filepath.Dir(folder))
+	return atomicfile.SyncFolder(filepath.Dir(dir))
 }

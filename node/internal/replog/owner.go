@@ -7,38 +7,45 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// keyOwner is the stable store's key for its owner: node ID, space, cluster ID, in hex.
+// This file prevents a node from starting with Raft stores that were copied from another node or
+// cluster. The node would take the vote in those stores for its own, and their entries for commands
+// that its own cluster had agreed on.
+
+// keyOwner is the key under which Raft's stable store records the owner of the stores. The value is
+// the node ID and the cluster ID, in hexadecimal and separated by a space.
 const keyOwner = "Owner"
 
-// ForeignLogError refuses a log or a snapshot of another node or cluster: it was put into this
-// data folder from another one.
+// A ForeignLogError prevents a node from using a log or snapshot that belongs to another node or
+// cluster.
 type ForeignLogError struct {
-	Path  string // of the folder
-	Owner string // the owner that is written in it
-	Self  string // this node
+	Path  string // the directory of the stores, or a description such as "a snapshot"
+	Owner string // a description of the owner recorded in the log or snapshot
+	Self  string // a description of this node
 }
 
 func (e *ForeignLogError) Error() string {
 	return fmt.Sprintf("node: start refused: %s belongs to %s, and this is %s: it came from another data folder; "+
-		"put this node's own back, or remove this node from the cluster and join with an empty data folder", e.Path, e.Owner, e.Self)
+		"put this node's own back, or remove this node from the cluster and join with an empty data folder",
+		e.Path, e.Owner, e.Self)
 }
 
-// checkOrRecordOwner writes the owner into new stores, and refuses stores that belong to another node or
-// cluster. Their votes were not this node's, and their entries would be taken for what this
-// cluster agreed on.
+// checkOrRecordOwner returns a [ForeignLogError] unless the stores belong to this node and cluster.
+// hasState is the result of [raftStores.hasState]. If the stores have neither state nor an owner,
+// they are new, and this node is recorded as their owner.
 func (c *RaftConfig) checkOrRecordOwner(stores *raftStores, hasState bool) error {
 	self := c.ID + " " + c.ClusterID
 	owner, err := stores.stable.Get([]byte(keyOwner))
-	missing := err != nil && err.Error() == "not found" // the stores' own words
+	// Raft's stores have no common error value for a missing key. Raft itself also compares the text.
+	hasNoOwner := err != nil && err.Error() == "not found"
 	switch {
-	case err != nil && !missing:
+	case err != nil && !hasNoOwner:
 		return fmt.Errorf("node: open log: %w", err)
-	case missing && !hasState:
+	case hasNoOwner && !hasState:
 		if err := stores.stable.Set([]byte(keyOwner), []byte(self)); err != nil {
 			return fmt.Errorf("node: open log: %w: %w", ErrDisk, err)
 		}
 		return nil
-	case missing:
+	case hasNoOwner:
 		return &ForeignLogError{Path: c.Dir, Owner: "an owner that is not named in it", Self: describeOwner(self)}
 	case string(owner) != self:
 		return &ForeignLogError{Path: c.Dir, Owner: describeOwner(string(owner)), Self: describeOwner(self)}
@@ -46,8 +53,9 @@ func (c *RaftConfig) checkOrRecordOwner(stores *raftStores, hasState bool) error
 	return c.checkSnapshotCluster(stores.snapshots)
 }
 
-// checkSnapshotCluster checks which cluster the newest snapshot belongs to. This comes before the log is
-// made to agree with it.
+// checkSnapshotCluster returns an error if the newest snapshot belongs to another cluster. It must
+// run before [reconcileLogWithSnapshot], which would delete log entries that conflict with such a
+// snapshot.
 func (c *RaftConfig) checkSnapshotCluster(snapshots *snapshotStore) error {
 	list, err := snapshots.List()
 	if err != nil || len(list) == 0 {
@@ -61,6 +69,8 @@ func (c *RaftConfig) checkSnapshotCluster(snapshots *snapshotStore) error {
 	return c.Machine.CheckSnapshotCluster(content)
 }
 
+// describeOwner formats a value of keyOwner for an error message. The value may be damaged, so its
+// length is limited. A valid ID has 32 digits.
 func describeOwner(owner string) string {
 	var node, cluster string
 	if n, _ := fmt.Sscan(owner, &node, &cluster); n == 0 {
@@ -69,10 +79,12 @@ func describeOwner(owner string) string {
 	return fmt.Sprintf("node %.32s of cluster %.32s", node, cluster)
 }
 
+// hasState reports whether Raft has used the stores before, that is, whether they contain a term, a
+// log entry or a snapshot.
 func (s *raftStores) hasState() (bool, error) {
-	has, err := raft.HasExistingState(s.log, s.stable, s.snapshots)
+	exists, err := raft.HasExistingState(s.log, s.stable, s.snapshots)
 	if err != nil {
 		return false, fmt.Errorf("node: open log: %w", err)
 	}
-	return has, nil
+	return exists, nil
 }

@@ -11,25 +11,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/throttle"
 )
 
-// NewRaftLogger lets Raft write to a slog.Logger.
+// NewRaftLogger returns an [hclog.Logger], as required by hashicorp/raft, that forwards its records
+// to logger. Repeated warnings and errors are rate-limited.
 func NewRaftLogger(logger *slog.Logger) hclog.Logger {
-	// The root writes nothing itself (level off); the sink below gets every record
-	// and slog's own level decides.
+	// The level Off only disables hclog's own output. The sink still receives every record, and
+	// filters by the level of the slog logger.
 	root := hclog.NewInterceptLogger(&hclog.LoggerOptions{Name: "raft", Level: hclog.Off})
 	root.RegisterSink(&slogSink{logger: logger, warnLimiter: throttle.Log{Every: repeatWarningInterval}})
 	return root
 }
 
-// repeatWarningInterval is how often the same complaint about the same member is logged: Raft makes
-// several a second for as long as a member is away.
+// repeatWarningInterval is the minimum interval between two warnings or errors with the same message
+// about the same member. Raft emits several per second for as long as a member is unreachable.
 const repeatWarningInterval = time.Minute
 
+// A slogSink forwards hclog records to a [slog.Logger].
 type slogSink struct {
 	logger      *slog.Logger
-	warnLimiter throttle.Log
+	warnLimiter throttle.Log // suppresses repeated warnings and errors
 }
 
-// peerFromLogArgs names the member that a record of Raft's is about, or returns "".
+// peerFromLogArgs returns the member that a record is about, given the record's alternating keys and
+// values. It returns "" if it finds none.
 func peerFromLogArgs(args []any) string {
 	for i := 0; i+1 < len(args); i += 2 {
 		if args[i] == "peer" || args[i] == "server-id" {
@@ -39,16 +42,18 @@ func peerFromLogArgs(args []any) string {
 	return ""
 }
 
-// Accept implements hclog.SinkAdapter.
+// Accept implements [hclog.SinkAdapter]. It adds the name of the hclog logger as the attribute
+// "part". If repetitions of the record were suppressed, it adds their number as "omitted".
 func (s *slogSink) Accept(name string, level hclog.Level, message string, args ...any) {
-	to := slogLevel(level)
-	if !s.logger.Enabled(context.Background(), to) {
+	outLevel := slogLevel(level)
+	if !s.logger.Enabled(context.Background(), outLevel) {
 		return
 	}
-	attrs := make([]any, 0, len(args)+4)
+
+	attrs := make([]any, 0, len(args)+4) // with room for the two added key-value pairs
 	if level >= hclog.Warn {
-		due, omitted := s.warnLimiter.Due(message + peerFromLogArgs(args))
-		if !due {
+		shouldLog, omitted := s.warnLimiter.Due(message + peerFromLogArgs(args))
+		if !shouldLog {
 			return
 		}
 		if omitted > 0 {
@@ -56,15 +61,18 @@ func (s *slogSink) Accept(name string, level hclog.Level, message string, args .
 		}
 	}
 	attrs = append(attrs, "part", name)
+
 	for _, arg := range args {
+		// An hclog.Format is a format string followed by its operands, which slog would not expand.
 		if format, ok := arg.(hclog.Format); ok && len(format) > 0 {
 			arg = fmt.Sprintf(fmt.Sprint(format[0]), format[1:]...)
 		}
 		attrs = append(attrs, arg)
 	}
-	s.logger.Log(context.Background(), to, message, attrs...)
+	s.logger.Log(context.Background(), outLevel, message, attrs...)
 }
 
+// slogLevel converts an hclog level to the corresponding slog level.
 func slogLevel(level hclog.Level) slog.Level {
 	switch level {
 	case hclog.Error:
@@ -76,5 +84,6 @@ func slogLevel(level hclog.Level) slog.Level {
 	case hclog.Debug:
 		return slog.LevelDebug
 	}
+	// slog has no trace level. Its named levels are 4 apart, so this is one step below debug.
 	return slog.LevelDebug - 4
 }

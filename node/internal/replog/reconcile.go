@@ -7,19 +7,25 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// reconcileLogWithSnapshot makes the log and the newest snapshot agree before Raft reads them. It returns the
-// last index that the two hold.
+// reconcileLogWithSnapshot makes the log consistent with the newest snapshot before Raft starts. It
+// returns the last index that the two cover together. If it deleted entries, dropped describes them
+// for a log message. path is the log's file, and is used only in errors.
 //
-// Everything in the snapshot is committed. If the log has another term at the snapshot's last
-// index, it differs from the cluster's log there and in all later entries. Raft would never
-// notice, and the leader would send a snapshot again and again. So such a log is dropped. Term and
-// vote stay: they are promises.
+// A snapshot contains only committed entries, so it takes precedence over the log:
 //
-// Old entries that end before the snapshot's last index are left over on a follower that was sent
-// the snapshot. They are dropped too. Entries after the snapshot were acknowledged and stay. A gap
-// among them is damage, and refuses the start.
-func reconcileLogWithSnapshot(path string, log raft.LogStore, snapshots raft.SnapshotStore) (last uint64, dropped string, err error) {
-	var snapshot raft.SnapshotMeta
+//   - If the log's entry at the snapshot's last index has a different term, the log has diverged
+//     from the cluster's at that entry or earlier, and all of it is deleted. Raft would not notice
+//     the conflict, and the leader would send a snapshot again and again. The node's current term
+//     and vote are unaffected, since they are promises to other members.
+//   - If the log has no entry at that index, any earlier entries are deleted. They are left over
+//     from before a leader sent the snapshot.
+//
+// Unless the log has diverged, the entries after the snapshot are retained, because the node has
+// acknowledged them. If one of them is missing or damaged, the error is a [DamagedLogError].
+func reconcileLogWithSnapshot(
+	path string, log raft.LogStore, snapshots raft.SnapshotStore,
+) (last uint64, dropped string, err error) {
+	var snapshot raft.SnapshotMeta // zero if there is no snapshot
 	list, err := snapshots.List()
 	if err != nil {
 		return 0, "", fmt.Errorf("node: list snapshots: %w", err)
@@ -27,6 +33,7 @@ func reconcileLogWithSnapshot(path string, log raft.LogStore, snapshots raft.Sna
 	if len(list) > 0 {
 		snapshot = *list[0]
 	}
+
 	first, err := log.FirstIndex()
 	if err != nil {
 		return 0, "", fmt.Errorf("node: read log: %w", err)
@@ -36,20 +43,20 @@ func reconcileLogWithSnapshot(path string, log raft.LogStore, snapshots raft.Sna
 		return 0, "", fmt.Errorf("node: read log: %w", err)
 	}
 	if last == 0 {
-		return snapshot.Index, "", nil
+		return snapshot.Index, "", nil // the log is empty
 	}
 
-	at, found, err := readEntry(log, snapshot.Index)
+	entry, found, err := readEntry(log, snapshot.Index)
 	if err != nil {
 		return 0, "", err
 	}
 	switch {
-	case found && at.Term != snapshot.Term:
+	case found && entry.Term != snapshot.Term:
 		if err := log.DeleteRange(first, last); err != nil {
 			return 0, "", fmt.Errorf("node: drop a log that differs from its snapshot: %w", err)
 		}
 		return snapshot.Index, fmt.Sprintf("entries %d to %d: entry %d is of term %d, but of term %d in the snapshot",
-			first, last, at.Index, at.Term, snapshot.Term), nil
+			first, last, entry.Index, entry.Term, snapshot.Term), nil
 	case !found && first <= snapshot.Index:
 		if err := log.DeleteRange(first, snapshot.Index); err != nil {
 			return 0, "", fmt.Errorf("node: drop entries that a snapshot replaced: %w", err)
@@ -59,6 +66,9 @@ func reconcileLogWithSnapshot(path string, log raft.LogStore, snapshots raft.Sna
 	if last <= snapshot.Index {
 		return snapshot.Index, dropped, nil
 	}
+
+	// Check that the log continues from the snapshot without a gap. Reading an entry also verifies
+	// its checksum.
 	for index := snapshot.Index + 1; index <= last; index++ {
 		if _, found, err := readEntry(log, index); err != nil {
 			return 0, "", err
@@ -70,7 +80,8 @@ func reconcileLogWithSnapshot(path string, log raft.LogStore, snapshots raft.Sna
 	return last, dropped, nil
 }
 
-// readEntry reads one entry; index 0 is never found.
+// readEntry returns the entry at index, and reports whether the log has one. Indexes start at 1, so
+// index 0 is never found.
 func readEntry(log raft.LogStore, index uint64) (entry raft.Log, found bool, err error) {
 	if index == 0 {
 		return entry, false, nil
@@ -79,9 +90,9 @@ func readEntry(log raft.LogStore, index uint64) (entry raft.Log, found bool, err
 	if errors.Is(err, raft.ErrLogNotFound) {
 		return entry, false, nil
 	}
-	var damaged *DamagedLogError
-	if errors.As(err, &damaged) {
-		return entry, false, err
+	var damagedErr *DamagedLogError
+	if errors.As(err, &damagedErr) {
+		return entry, false, err // its message already names the entry
 	}
 	if err != nil {
 		return entry, false, fmt.Errorf("node: read entry %d: %w", index, err)

@@ -9,24 +9,39 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// ErrRestoreAbandoned stops a node that has carried out a restore, when the others have a leader on the former log.
+// ErrRestoreAbandoned stops a node that was restored from a backup, when it finds that the other
+// members have a leader and are continuing with the log from before the restore.
 var ErrRestoreAbandoned = errors.New("a backup was restored on this node, but a majority of the members runs without that restore: " +
 	"to keep their state, replace this node (nodectl node replace); to restore anyway, stop them and make a new plan on this node")
 
+// errRestorePending explains why a node that was restored from a backup has no leader yet.
 var errRestorePending = errors.New("the restore takes effect when a majority of the voters has carried it out and runs")
 
-// restoreGuard keeps a restored log apart from the former logs until it has had a leader. Its term is far above theirs, so
-// their members would vote for it and then lose their entries, even those who have refused the restore.
+// A restoreGuard is a Raft transport that prevents the restore of a backup from taking effect until
+// a majority of the voters has carried it out.
+//
+// A restore is carried out on each member separately. It replaces the member's log with a snapshot
+// whose term is far higher than any term in the old logs. Under Raft's rules, the members that still
+// have their old logs would elect a restored member and then lose their entries, even if they had
+// refused the restore.
+//
+// A restore is therefore considered pending until the log has an entry after that snapshot, which
+// shows that a restored member was elected. While it is pending, this node requests votes only from
+// other restored members, and rejects requests that have a lower term than the restore.
 type restoreGuard struct {
 	raftTransport
-	log        *Raft
-	restoreEnd func() LogEnd // of a log that had nothing but a restore when it was opened; otherwise zero
+	log *Raft
+
+	// restoreEnd returns the term and index of the restore's snapshot, if the log ended with a
+	// restore when it was opened. Otherwise it returns the zero LogEnd.
+	restoreEnd func() LogEnd
 }
 
-// newRestoreGuard returns the guard of a log that has not started yet.
+// newRestoreGuard wraps the transport of l, which must not have started Raft yet.
 func newRestoreGuard(l *Raft) (*restoreGuard, error) {
 	snapshots, err := l.stores.snapshots.List()
-	// Raft loads the snapshot before it uses the transport.
+	// EndsWithRestore examines the state machine, which is still empty, so the call is deferred until
+	// the result is needed. Raft loads the snapshot before it uses the transport.
 	return &restoreGuard{l.config.Transport, l, sync.OnceValue(func() LogEnd {
 		if len(snapshots) == 0 || l.config.EndsWithRestore == nil || !l.config.EndsWithRestore(l.lastIndexAtOpen) {
 			return LogEnd{}
@@ -35,50 +50,62 @@ func newRestoreGuard(l *Raft) (*restoreGuard, error) {
 	})}, err
 }
 
-// isPending reports whether the log still ends with a restore.
+// isPending reports whether the log ended with a restore when it was opened, and has not advanced
+// since.
 func (g *restoreGuard) isPending() bool {
 	if g.restoreEnd() == (LogEnd{}) {
 		return false
 	}
-	last, _ := g.log.stores.log.LastIndex() // 0 after an error
-	return max(last, g.log.machine.appliedIndex.Load()) <= g.restoreEnd().Index
+	// If the log cannot be read, lastIndex is 0, and the applied index decides. The applied index
+	// also covers the case in which a leader has sent a later snapshot instead of entries.
+	lastIndex, _ := g.log.stores.log.LastIndex()
+	return max(lastIndex, g.log.machine.appliedIndex.Load()) <= g.restoreEnd().Index
 }
 
-// IsRestorePending reports whether the state is that of a restore which has not taken effect yet.
+// IsRestorePending reports whether this node's state comes from the restore of a backup that has not
+// yet taken effect in the cluster.
 func (l *Raft) IsRestorePending() bool { return l.restoreGuard.isPending() }
 
-// checkVoterRestored returns an error if a member's vote must not be requested.
+// checkVoterRestored returns nil if this node may request the given member's vote. While a restore
+// is pending, it queries the member, and returns an error if the query fails or the member still has
+// its old log.
 func (g *restoreGuard) checkVoterRestored(id raft.ServerID, addr raft.ServerAddress) error {
 	if !g.isPending() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), g.log.config.LeaderWaitTimeout)
 	defer cancel()
-	end, err := g.log.config.FetchLogEnd(ctx, Peer{ID: string(id), Addr: string(addr)})
-	if err == nil && end.Term < g.restoreEnd().Term {
+	voterEnd, err := g.log.config.FetchLogEnd(ctx, Peer{ID: string(id), Addr: string(addr)})
+	if err == nil && voterEnd.Term < g.restoreEnd().Term {
 		return fmt.Errorf("that member has its former log: %w", errRestorePending)
 	}
 	return err
 }
 
-// RequestVote implements raft.Transport.
-func (g *restoreGuard) RequestVote(id raft.ServerID, addr raft.ServerAddress, request *raft.RequestVoteRequest, response *raft.RequestVoteResponse) error {
+// RequestVote implements [raft.Transport].
+func (g *restoreGuard) RequestVote(
+	id raft.ServerID, addr raft.ServerAddress, request *raft.RequestVoteRequest, response *raft.RequestVoteResponse,
+) error {
 	if err := g.checkVoterRestored(id, addr); err != nil {
 		return err
 	}
 	return g.raftTransport.RequestVote(id, addr, request, response)
 }
 
-// RequestPreVote implements raft.WithPreVote.
-func (g *restoreGuard) RequestPreVote(id raft.ServerID, addr raft.ServerAddress,
-	request *raft.RequestPreVoteRequest, response *raft.RequestPreVoteResponse) error {
+// RequestPreVote implements [raft.WithPreVote].
+func (g *restoreGuard) RequestPreVote(
+	id raft.ServerID, addr raft.ServerAddress,
+	request *raft.RequestPreVoteRequest, response *raft.RequestPreVoteResponse,
+) error {
 	if err := g.checkVoterRestored(id, addr); err != nil {
 		return err
 	}
 	return g.raftTransport.RequestPreVote(id, addr, request, response)
 }
 
-// SetHeartbeatHandler implements raft.Transport.
+// SetHeartbeatHandler implements [raft.Transport]. It filters incoming heartbeats, which bypass the
+// transport's request channel. [trackingTransport.forwardRequests] filters the requests on that
+// channel.
 func (g *restoreGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 	g.raftTransport.SetHeartbeatHandler(func(rpc raft.RPC) {
 		if !g.refuseIfPreRestore(rpc) {
@@ -87,10 +114,14 @@ func (g *restoreGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 	})
 }
 
-// refuseIfPreRestore answers a request from a former log with an error, and reports whether it did. Raft's own answer would have the
-// restore's term, which the sender would adopt.
+// refuseIfPreRestore responds to rpc with an error if a restore is pending and the request has a
+// lower term than the restore. It reports whether it did so, in which case rpc must not be passed to
+// Raft. Raft's own rejection would contain the restore's term, which the sender would adopt.
+//
+// If such a request comes from a leader, a majority is running without the restore, so
+// refuseIfPreRestore also stops the log with [ErrRestoreAbandoned].
 func (g *restoreGuard) refuseIfPreRestore(rpc raft.RPC) bool {
-	var term uint64
+	var term uint64 // remains 0 for a request that carries no term
 	var fromLeader bool
 	switch request := rpc.Command.(type) {
 	case *raft.RequestPreVoteRequest:
@@ -105,6 +136,7 @@ func (g *restoreGuard) refuseIfPreRestore(rpc raft.RPC) bool {
 	if term >= g.restoreEnd().Term || !g.isPending() {
 		return false
 	}
+
 	if fromLeader {
 		g.log.fail(fmt.Errorf("node: %w", ErrRestoreAbandoned))
 	}

@@ -6,22 +6,27 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// snapshotAlignedLog makes the log continue from the newest restored snapshot. Raft asks only the log whether
-// it has the snapshot's last entry, and how far it reaches. If the log begins right after the
-// snapshot (after a recovery, or when a leader sent the snapshot), the log's own answers would be
-// wrong.
+// A snapshotAlignedLog is a [raft.LogStore] that continues seamlessly from the most recently restored
+// snapshot.
+//
+// When a member takes a snapshot itself, the snapshot's last entry is also in its log. That need not
+// be so for a snapshot that the leader sent or that a recovery created: the log may end before that
+// entry, begin after it, or have a conflicting entry at its index. In several places, Raft
+// nevertheless consults only the log. This type works around the consequences.
 type snapshotAlignedLog struct {
 	*tailRepairLog
-	boundary atomic.Pointer[snapshotBoundary] // nil before the first restore
+	boundary atomic.Pointer[snapshotBoundary] // nil until a snapshot has been restored
 }
 
-// snapshotBoundary is the last entry that a snapshot holds.
+// A snapshotBoundary identifies the last entry that a snapshot includes.
 type snapshotBoundary struct{ index, term uint64 }
 
-// alignWithSnapshot makes the log continue from a snapshot that ends with this entry. If the log does not have
-// this entry, everything up to it is dropped: those entries differ from what was committed, or end
-// too early, and no member must be sent them followed by the snapshot's end. Entries after it are
-// replaced by the leader's as usual.
+// alignWithSnapshot records that a snapshot ending at the given index and term has been restored.
+//
+// Unless the log contains that same entry, all entries up to index are discarded. They either
+// conflict with what was committed or stop short of the snapshot, so they must never be sent to
+// another member as if they led up to it. Later entries remain, and the leader overwrites them in
+// the usual way if they conflict with its own.
 func (s *snapshotAlignedLog) alignWithSnapshot(index, term uint64) error {
 	entry, found, err := readEntry(s.LogStore, index)
 	if err != nil {
@@ -34,8 +39,11 @@ func (s *snapshotAlignedLog) alignWithSnapshot(index, term uint64) error {
 	return nil
 }
 
-// LastIndex implements raft.LogStore. Raft subtracts the index of its newest snapshot from it. If
-// the log ended just before that, the result would wrap around, and a snapshot be due at every check.
+// LastIndex implements [raft.LogStore]. The result is at least the index of the restored snapshot.
+//
+// Raft decides whether a snapshot is due by subtracting its newest snapshot's index from this one.
+// If the log ended just before the snapshot, the unsigned difference would wrap around, and Raft
+// would take a new snapshot at every check.
 func (s *snapshotAlignedLog) LastIndex() (uint64, error) {
 	last, err := s.tailRepairLog.LastIndex()
 	if end := s.boundary.Load(); end != nil && err == nil {
@@ -44,27 +52,28 @@ func (s *snapshotAlignedLog) LastIndex() (uint64, error) {
 	return last, err
 }
 
-// correctAppendEntries returns another member's request in the form that this node's Raft must get, because
-// Raft judges two things wrongly.
-//
-// First, Raft takes over the leader's commit index as far as its own log reaches, even if the
-// request shows only an earlier part of the two logs to be the same. So it could apply an entry of
-// its own that was never committed.
-//
-// Second, Raft looks in its log for the entry that comes before the request's entries. If that is
-// the last entry of a snapshot, the log may lack it, or may have had another entry at that index.
-// The leader would then send the snapshot again and again. The last entry of a snapshot was
-// committed, so there is nothing to compare.
+// correctAppendEntries adjusts an incoming AppendEntries request to work around two faults in the way
+// Raft handles it. Other requests are returned unchanged.
 func (s *snapshotAlignedLog) correctAppendEntries(rpc raft.RPC) raft.RPC {
 	request, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if !ok {
 		return rpc
 	}
-	own := *request // a copy: in one process, sender and receiver share the request
-	own.LeaderCommitIndex = committedMatchIndex(request)
+	corrected := *request // with an in-memory transport, the sender shares the original
+
+	// Raft adopts the leader's commit index up to the end of its own log, even if the request shows
+	// only that a shorter prefix of the two logs matches. It could then apply a local entry that was
+	// never committed. Limit the commit index to the prefix that is known to match.
+	corrected.LeaderCommitIndex = committedMatchIndex(request)
+
+	// Raft checks the entry that precedes the new ones against its log. If that entry is the last one
+	// in the snapshot, the log may not have it or may have had a conflicting entry there. Raft would
+	// reject the request, and the leader would send the snapshot again and again. The snapshot has
+	// just been found to match, so set the previous index to 0, which makes Raft skip the check.
 	if end := s.boundary.Load(); end != nil && request.PrevLogEntry == end.index && request.PrevLogTerm == end.term {
-		own.PrevLogEntry, own.PrevLogTerm = 0, 0
+		corrected.PrevLogEntry, corrected.PrevLogTerm = 0, 0
 	}
-	rpc.Command = &own
+
+	rpc.Command = &corrected
 	return rpc
 }

@@ -17,87 +17,113 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// tmpSnapshotSuffix is the end of the name of a snapshot's folder until the snapshot is complete.
+// tmpSnapshotSuffix is appended to the name of a snapshot's directory until the snapshot is complete.
+// Raft ignores directories with this suffix.
 const tmpSnapshotSuffix = ".tmp"
 
-// fileSnapshotStore is Raft's store of snapshots on a disk, except for how it writes them: after a
-// write that fails, Raft's own store keeps the open file and its folder, and so the space that they
-// take.
+// A fileSnapshotStore is a [raft.FileSnapshotStore] with its own implementation of Create. After a
+// failed write, Raft's implementation can leave the file open and its directory in place, so that a
+// snapshot that has filled the disk continues to occupy the space.
+//
+// The format is Raft's. Each snapshot is a directory named TERM-INDEX-TIMESTAMP, which contains the
+// state in state.bin and the metadata in meta.json.
 type fileSnapshotStore struct {
 	*raft.FileSnapshotStore
-	dir string
+	dir string // the parent of the snapshots' directories
 }
 
-// fileSnapshotMeta is what meta.json holds, as Raft reads it.
+// fileSnapshotMeta is the content of meta.json. It mirrors an unexported type in package raft.
 type fileSnapshotMeta struct {
 	raft.SnapshotMeta
-	CRC []byte
+	CRC []byte // CRC-64 (ECMA) of state.bin
 }
 
-// Create implements raft.SnapshotStore.
-func (f *fileSnapshotStore) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
-	membersIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
+// Create implements [raft.SnapshotStore].
+func (f *fileSnapshotStore) Create(
+	version raft.SnapshotVersion, index, term uint64,
+	configuration raft.Configuration, configurationIndex uint64, _ raft.Transport,
+) (raft.SnapshotSink, error) {
 	if version != raft.SnapshotVersionMax {
-		return nil, fmt.Errorf("node: write a snapshot of version %d: only %d is known", version, raft.SnapshotVersionMax)
+		return nil, fmt.Errorf("node: write a snapshot of version %d: only %d is known",
+			version, raft.SnapshotVersionMax)
 	}
-	at, err := f.nextTimestamp(index, term)
+	timestamp, err := f.nextTimestamp(index, term)
 	if err != nil {
 		return nil, err
 	}
-	id := fmt.Sprintf("%d-%d-%d", term, index, at)
-	s := &fileSnapshotSink{store: f, dir: filepath.Join(f.dir, id+tmpSnapshotSuffix), crc: crc64.New(crc64.MakeTable(crc64.ECMA))}
-	s.meta.SnapshotMeta = raft.SnapshotMeta{Version: version, ID: id, Index: index, Term: term, Configuration: members, ConfigurationIndex: membersIndex}
-	err = os.MkdirAll(s.dir, 0o700)
+	id := fmt.Sprintf("%d-%d-%d", term, index, timestamp)
+
+	sink := &fileSnapshotSink{
+		store: f,
+		dir:   filepath.Join(f.dir, id+tmpSnapshotSuffix),
+		crc:   crc64.New(crc64.MakeTable(crc64.ECMA)),
+	}
+	sink.meta.SnapshotMeta = raft.SnapshotMeta{
+		Version:            version,
+		ID:                 id,
+		Index:              index,
+		Term:               term,
+		Configuration:      configuration,
+		ConfigurationIndex: configurationIndex,
+	}
+
+	err = os.MkdirAll(sink.dir, 0o700)
 	if err == nil {
-		s.file, err = os.OpenFile(filepath.Join(s.dir, "state.bin"), os.O_CREATE|os.O_WRONLY|os.O_EXCL, 0o600)
+		sink.file, err = os.OpenFile(filepath.Join(sink.dir, "state.bin"), os.O_CREATE|os.O_WRONLY|os.O_EXCL, 0o600)
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("node: write a snapshot: %w", err), os.RemoveAll(s.dir))
+		return nil, errors.Join(fmt.Errorf("node: write a snapshot: %w", err), os.RemoveAll(sink.dir))
 	}
-	s.buffered = bufio.NewWriterSize(s.file, 64<<10)
-	return s, nil
+	sink.buffered = bufio.NewWriterSize(sink.file, 64<<10)
+	return sink, nil
 }
 
-// nextTimestamp returns the time for the name of a new snapshot, in milliseconds. Of two snapshots that
-// end with the same entry, Raft keeps the one with the later time. That must be the new one, even
-// if the clock was set back.
+// nextTimestamp returns the timestamp for the ID of a new snapshot, in Unix milliseconds.
+//
+// If two snapshots have the same term and index, Raft retains the one with the later timestamp and
+// deletes the other. The new snapshot must win even if the clock has been set back, so the result is
+// later than the timestamp of such an existing snapshot.
 func (f *fileSnapshotStore) nextTimestamp(index, term uint64) (int64, error) {
-	at := time.Now().UnixMilli()
+	timestamp := time.Now().UnixMilli()
 	list, err := f.List()
 	if err != nil {
 		return 0, fmt.Errorf("node: write a snapshot: %w", err)
 	}
-	for _, other := range list {
-		var last int64
-		if _, err := fmt.Sscanf(other.ID, fmt.Sprintf("%d-%d-%%d", term, index), &last); err == nil {
-			at = max(at, last+1)
+	for _, snapshot := range list {
+		// The format matches only an ID with the same term and index.
+		var existing int64
+		if _, err := fmt.Sscanf(snapshot.ID, fmt.Sprintf("%d-%d-%%d", term, index), &existing); err == nil {
+			timestamp = max(timestamp, existing+1)
 		}
 	}
-	return at, nil
+	return timestamp, nil
 }
 
-// fileSnapshotSink is a snapshot that is being written. It ends with Close or Cancel.
+// A fileSnapshotSink is a [raft.SnapshotSink] that writes one snapshot of a [fileSnapshotStore]. The
+// caller must call Close or Cancel. After either of them, further calls to both do nothing.
 type fileSnapshotSink struct {
 	store    *fileSnapshotStore
-	dir      string // the snapshot's folder, which is renamed when it is complete
-	file     *os.File
-	buffered *bufio.Writer
-	crc      hash.Hash64
+	dir      string        // the current path of the snapshot's directory, which commit renames
+	file     *os.File      // state.bin
+	buffered *bufio.Writer // writes to file
+	crc      hash.Hash64   // checksum of the bytes written so far
 	meta     fileSnapshotMeta
-	closed   bool
+	closed   bool // whether the snapshot has been completed or cancelled
 }
 
-// ID implements raft.SnapshotSink.
+// ID implements [raft.SnapshotSink].
 func (s *fileSnapshotSink) ID() string { return s.meta.ID }
 
-func (s *fileSnapshotSink) Write(content []byte) (int, error) {
-	n, err := s.buffered.Write(content)
-	s.crc.Write(content[:n])
+// Write appends p to the snapshot's state.
+func (s *fileSnapshotSink) Write(p []byte) (int, error) {
+	n, err := s.buffered.Write(p)
+	s.crc.Write(p[:n])
 	s.meta.Size += int64(n)
 	return n, err
 }
 
-// Close completes the snapshot, so that the next start finds it, or removes all of it.
+// Close makes the snapshot durable and then deletes older snapshots. If the snapshot cannot be
+// completed, Close removes it.
 func (s *fileSnapshotSink) Close() error {
 	if s.closed {
 		return nil
@@ -109,33 +135,38 @@ func (s *fileSnapshotSink) Close() error {
 	return s.store.ReapSnapshots()
 }
 
+// commit syncs and closes state.bin, writes meta.json, and renames the directory to its final name,
+// which makes the snapshot visible to Raft.
 func (s *fileSnapshotSink) commit() error {
 	if err := errors.Join(s.buffered.Flush(), s.file.Sync(), s.file.Close()); err != nil {
 		return err
 	}
+
 	s.meta.CRC = s.crc.Sum(nil)
-	meta, err := json.Marshal(&s.meta)
+	metaJSON, err := json.Marshal(&s.meta)
 	if err != nil {
 		return err
 	}
-	if err := secret.WriteFile(filepath.Join(s.dir, "meta.json"), meta); err != nil {
+	if err := secret.WriteFile(filepath.Join(s.dir, "meta.json"), metaJSON); err != nil {
 		return err
 	}
-	whole := filepath.Join(s.store.dir, s.meta.ID)
-	if err := os.Rename(s.dir, whole); err != nil {
+
+	finalDir := filepath.Join(s.store.dir, s.meta.ID)
+	if err := os.Rename(s.dir, finalDir); err != nil {
 		return err
 	}
-	s.dir = whole
+	s.dir = finalDir // so that Cancel removes the right directory if the sync fails
 	return atomicfile.SyncFolder(s.store.dir)
 }
 
-// Cancel removes the snapshot and frees all space that it has taken.
+// Cancel removes the unfinished snapshot and frees its disk space.
 func (s *fileSnapshotSink) Cancel() error {
 	if s.closed {
 		return nil
 	}
 	s.closed = true
-	s.file.Close() // fails if finish has already closed it
+	// A deleted file occupies space for as long as it is open.
+	s.file.Close() // fails harmlessly if commit has already closed it
 	if err := os.RemoveAll(s.dir); err != nil {
 		return fmt.Errorf("node: remove an unfinished snapshot: %w", err)
 	}

@@ -5,38 +5,52 @@ import (
 	"time"
 )
 
+// This file decides when to take a snapshot. Raft's own rule considers only the number of new
+// entries, so it would rewrite even a very large state every few thousand entries. That rule is
+// disabled in favour of one that also considers sizes.
+
 const (
-	// snapshotEntryThreshold and snapshotByteThreshold are how far the log grows at least before a snapshot is due: one is enough.
+	// A snapshot is not due until the log has grown by snapshotEntryThreshold entries, or by
+	// snapshotByteThreshold bytes of commands.
 	snapshotEntryThreshold = 8192
 	snapshotByteThreshold  = 8 << 20
-	// maxSnapshotAmplification is how many bytes of snapshots are written at most for each byte of commands. A smaller
-	// one would make a start slower, which applies all commands after the snapshot.
+
+	// maxSnapshotAmplification limits the bytes of snapshots that are written per byte of commands.
+	// A snapshot is not due until the new commands amount to the size of the previous snapshot
+	// divided by this factor. A lower value would save writes but slow down startup, which applies
+	// all the commands that follow the snapshot.
 	maxSnapshotAmplification = 32
 )
 
-// isSnapshotDue reports whether the log has grown enough since the last snapshot, which had this size.
-func (c *RaftConfig) isSnapshotDue(entries uint64, bytes, size int64) bool {
+// isSnapshotDue reports whether to take a snapshot, given that the log has grown by newEntries
+// entries and newBytes bytes of commands since a snapshot of lastSize bytes. If c.SnapshotAfter is
+// set, only the number of entries matters.
+func (c *RaftConfig) isSnapshotDue(newEntries uint64, newBytes, lastSize int64) bool {
 	if c.SnapshotAfter != 0 {
-		return entries >= c.SnapshotAfter
+		return newEntries >= c.SnapshotAfter
 	}
-	return (entries >= snapshotEntryThreshold || bytes >= snapshotByteThreshold) && bytes*maxSnapshotAmplification >= size
+	return (newEntries >= snapshotEntryThreshold || newBytes >= snapshotByteThreshold) &&
+		newBytes*maxSnapshotAmplification >= lastSize
 }
 
-// snapshotLoop writes the snapshots that are due. Raft's own rule knows only the number of entries.
+// snapshotLoop periodically takes a snapshot if one is due. It runs until the log is closed.
 func (l *Raft) snapshotLoop() {
-	var before int64 // bytes of commands that were applied at the last snapshot
+	var bytesAtLastSnapshot int64 // the value of appliedBytes when this loop last took a snapshot
 	for {
-		timer := time.NewTimer(l.config.SnapshotInterval + rand.N(l.config.SnapshotInterval)) // not all members at once
+		// The jitter makes it unlikely that all members write their snapshots at the same moment.
+		timer := time.NewTimer(l.config.SnapshotInterval + rand.N(l.config.SnapshotInterval))
 		select {
 		case <-l.stopLoops:
 			timer.Stop()
 			return
 		case <-timer.C:
 		}
-		last, bytes := l.stores.snapshots.newestInfo(), l.machine.appliedBytes.Load()
-		entries := max(l.raft.LastIndex(), last.index) - last.index
-		if l.config.isSnapshotDue(entries, bytes-before, last.size) && l.TakeSnapshot() == nil { // Raft logs a failure
-			before = bytes
+
+		last, appliedBytes := l.stores.snapshots.newestInfo(), l.machine.appliedBytes.Load()
+		newEntries := max(l.raft.LastIndex(), last.index) - last.index
+		// Raft logs the error if the snapshot fails.
+		if l.config.isSnapshotDue(newEntries, appliedBytes-bytesAtLastSnapshot, last.size) && l.TakeSnapshot() == nil {
+			bytesAtLastSnapshot = appliedBytes
 		}
 	}
 }

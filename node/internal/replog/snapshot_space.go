@@ -13,65 +13,84 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// snapshotSpaceGuard keeps snapshots from filling the disk. All members have the same state and write
-// its snapshot at about the same time, so that all disks could be full at once.
+// This file prevents snapshots from filling the disk. All members have the same state and snapshot
+// it at about the same time, so all their disks could otherwise fill up at once. A snapshot must
+// therefore leave a reserve of free space for the node's other files, as defined by
+// [datadir.CheckSpace]. The space is checked before the snapshot is written, and again periodically
+// during the write.
+//
+// There are two kinds of snapshot, whose failures have different consequences. If a member cannot
+// write a snapshot of its own state, it continues to work, and its log grows. If it cannot write an
+// incoming snapshot, which the leader sends to a member that is far behind, it cannot catch up.
+
+// A snapshotSpaceGuard is the part of a [snapshotStore] that measures disk space and records failed
+// snapshots.
 type snapshotSpaceGuard struct {
-	statDisk    func() *api.Disk // the snapshots' disk; nil: there is always space
-	incoming    atomic.Pointer[raft.InstallSnapshotRequest]
-	failure     atomic.Pointer[snapshotFailure]
-	writeFailed *wait.Signal // fires when a snapshot is not written
+	statDisk    func() *api.Disk                            // measures the disk; if nil, space is unlimited
+	incoming    atomic.Pointer[raft.InstallSnapshotRequest] // the most recent request from a leader, or nil
+	failure     atomic.Pointer[snapshotFailure]             // nil until a snapshot fails, and after a success
+	writeFailed *wait.Signal                                // if not nil, fires when a snapshot fails
 }
 
-// snapshotFailure says why the last snapshot was not written.
+// A snapshotFailure describes a series of consecutive failures to write the same kind of snapshot.
 type snapshotFailure struct {
-	since         time.Time
-	err           error
-	incomingIndex uint64 // the snapshot's last entry if a leader sent it; 0 for a snapshot of this node's own
+	since         time.Time // when the first of them occurred
+	err           error     // the most recent error
+	incomingIndex uint64    // the last index of an incoming snapshot; 0 for this member's own snapshot
 }
 
-// recordIncoming notes the size of a snapshot that a leader sends, which Raft does not pass on to Create.
-func (r *snapshotSpaceGuard) recordIncoming(rpc raft.RPC) {
+// recordIncoming saves rpc's request if it is an InstallSnapshot request. The request contains the
+// size of the snapshot, which Raft does not pass to [snapshotStore.Create].
+func (g *snapshotSpaceGuard) recordIncoming(rpc raft.RPC) {
 	if request, ok := rpc.Command.(*raft.InstallSnapshotRequest); ok {
-		r.incoming.Store(request)
+		g.incoming.Store(request)
 	}
 }
 
-// recordResult remembers why a snapshot was not written; nil: it was written.
-func (r *snapshotSpaceGuard) recordResult(err error, sent uint64) error {
+// recordResult records the outcome of writing a snapshot, and returns err unchanged. incomingIndex
+// is as in [snapshotFailure].
+func (g *snapshotSpaceGuard) recordResult(err error, incomingIndex uint64) error {
 	if err == nil {
-		r.failure.Store(nil)
+		g.failure.Store(nil)
 		return nil
 	}
+
 	since := time.Now()
-	if last := r.failure.Load(); last != nil && last.incomingIndex > 0 == (sent > 0) {
-		since = last.since
+	if previous := g.failure.Load(); previous != nil && previous.incomingIndex > 0 == (incomingIndex > 0) {
+		since = previous.since
 	}
-	r.failure.Store(&snapshotFailure{since, err, sent})
-	if r.writeFailed != nil {
-		r.writeFailed.Fire()
+	g.failure.Store(&snapshotFailure{since, err, incomingIndex})
+	if g.writeFailed != nil {
+		g.writeFailed.Fire()
 	}
 	return err
 }
 
-func (r *snapshotSpaceGuard) diskSpace() *api.Disk {
-	if r.statDisk == nil {
+// diskSpace returns the size and free space of the snapshots' disk. It returns nil if they are
+// unknown, in which case every space check passes.
+func (g *snapshotSpaceGuard) diskSpace() *api.Disk {
+	if g.statDisk == nil {
 		return nil
 	}
-	return r.statDisk()
+	return g.statDisk()
 }
 
-// Create implements raft.SnapshotStore. The size of a snapshot is known here only if a leader
-// sends it; fits checks the others.
-func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
-	membersIndex uint64, transport raft.Transport) (raft.SnapshotSink, error) {
+// Create implements [raft.SnapshotStore]. It fails if there is not enough space for an incoming
+// snapshot. The size of this member's own snapshot is not known yet, and is checked later by
+// [spaceCheckedSink.checkSpaceFor].
+func (s *snapshotStore) Create(
+	version raft.SnapshotVersion, index, term uint64,
+	configuration raft.Configuration, configurationIndex uint64, transport raft.Transport,
+) (raft.SnapshotSink, error) {
 	sink := &spaceCheckedSink{store: s, index: index, description: "a snapshot of the state"}
 	var err error
-	if coming := s.incoming.Load(); coming != nil && coming.LastLogIndex == index && coming.LastLogTerm == term {
-		sink.description, sink.incomingIndex, sink.totalSize = "the snapshot that the leader sends", index, coming.Size
+	if request := s.incoming.Load(); request != nil && request.LastLogIndex == index && request.LastLogTerm == term {
+		sink.description, sink.incomingIndex, sink.totalSize = "the snapshot that the leader sends", index, request.Size
 		err = datadir.CheckSpace(s.diskSpace(), sink.description, sink.totalSize)
 	}
 	if err == nil {
-		sink.SnapshotSink, err = s.SnapshotStore.Create(version, index, term, members, membersIndex, transport)
+		sink.SnapshotSink, err = s.SnapshotStore.Create(
+			version, index, term, configuration, configurationIndex, transport)
 	}
 	if err != nil {
 		return nil, sink.recordFailure(err)
@@ -79,29 +98,32 @@ func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64,
 	return sink, nil
 }
 
-// hasAmpleSpace reports whether there is space for a snapshot twice as large as the last one.
+// hasAmpleSpace reports whether disk has space for a snapshot twice the size of the newest one, in
+// addition to the largest reserve. It returns true if disk is nil, and otherwise false if there is no
+// snapshot to compare with.
 func (s *snapshotStore) hasAmpleSpace(disk *api.Disk) bool {
 	size := s.newestInfo().size
 	return disk == nil || size > 0 && disk.Free >= 2*size+datadir.MaxReserve
 }
 
-// bytesPerSpaceCheck is the number of bytes of a snapshot that are written between two checks of the disk.
+// bytesPerSpaceCheck is how much of a snapshot is written between two checks of the free space.
 const bytesPerSpaceCheck = 1 << 20
 
-// spaceCheckedSink stops writing a snapshot before it takes the space that other files need.
+// A spaceCheckedSink is a [raft.SnapshotSink] that fails instead of using up the disk's reserve. It
+// records its outcome in the store.
 type spaceCheckedSink struct {
 	raft.SnapshotSink
 	store              *snapshotStore
-	index              uint64
-	description        string
-	incomingIndex      uint64
-	totalSize          int64 // of the whole snapshot; 0: not known
-	written            int64
-	writtenAtLastCheck int64 // the value of written at the last check of the disk
+	index              uint64 // index of the last entry that the snapshot includes
+	description        string // names the snapshot in error messages
+	incomingIndex      uint64 // equal to index for an incoming snapshot; 0 for this member's own
+	totalSize          int64  // expected size of the whole snapshot in bytes; 0 if unknown
+	written            int64  // number of bytes written so far
+	writtenAtLastCheck int64  // value of written when Write last checked the free space
 }
 
-// checkSpaceFor refuses content for which there is no space. Counting its size is as much work as writing
-// it, so that is done only if the space may not be enough.
+// checkSpaceFor returns an error if there is not enough disk space for content. Measuring content
+// requires encoding all of it, so the check is skipped if space is ample.
 func (s *spaceCheckedSink) checkSpaceFor(content io.WriterTo) error {
 	disk := s.store.diskSpace()
 	if s.store.hasAmpleSpace(disk) {
@@ -118,25 +140,32 @@ func (s *spaceCheckedSink) checkSpaceFor(content io.WriterTo) error {
 	return nil
 }
 
-// countingWriter counts what is written to it.
+// A countingWriter counts the bytes that are written to it, and discards them.
 type countingWriter int64
 
-func (c *countingWriter) Write(content []byte) (int, error) {
-	*c += countingWriter(len(content))
-	return len(content), nil
+func (c *countingWriter) Write(p []byte) (int, error) {
+	*c += countingWriter(len(p))
+	return len(p), nil
 }
 
-func (s *spaceCheckedSink) Write(content []byte) (int, error) {
+// Write appends p to the snapshot. It rechecks the free space periodically, because the snapshot may
+// be larger than expected, and other files may grow in the meantime.
+func (s *spaceCheckedSink) Write(p []byte) (int, error) {
 	if s.written-s.writtenAtLastCheck >= bytesPerSpaceCheck {
 		s.writtenAtLastCheck = s.written
 		if disk := s.store.diskSpace(); disk != nil {
-			before := &api.Disk{Size: disk.Size, Free: disk.Free + s.written}
-			if err := datadir.CheckSpace(before, s.description, max(s.totalSize, s.written+int64(len(content)))); err != nil {
+			// CheckSpace takes the size of the whole snapshot, so count the part that is already
+			// written as free space.
+			withoutSnapshot := &api.Disk{Size: disk.Size, Free: disk.Free + s.written}
+			if err := datadir.CheckSpace(
+				withoutSnapshot, s.description, max(s.totalSize, s.written+int64(len(p))),
+			); err != nil {
 				return 0, s.recordFailure(err)
 			}
 		}
 	}
-	n, err := s.SnapshotSink.Write(content)
+
+	n, err := s.SnapshotSink.Write(p)
 	s.written += int64(n)
 	if err != nil {
 		return n, s.recordFailure(err)
@@ -144,15 +173,18 @@ func (s *spaceCheckedSink) Write(content []byte) (int, error) {
 	return n, nil
 }
 
-// recordFailure notes why the snapshot is not written. If a write found the disk full, the error says how
-// much space there was and how much is needed.
+// recordFailure converts err to an error that names the snapshot, records that error in the store,
+// and returns it. If the disk is full, the error states how much space was available and how much is
+// needed.
 func (s *spaceCheckedSink) recordFailure(err error) error {
 	if disk := s.store.diskSpace(); datadir.IsFull(err) && disk != nil {
+		// The space that was available is what the snapshot used before the disk filled up.
 		err = datadir.OutOfSpace(err, disk, s.description, s.written, max(s.totalSize, s.written))
 	}
 	return s.store.recordResult(datadir.NotWritten(s.description, err), s.incomingIndex)
 }
 
+// Close completes the snapshot, and records the outcome in the store.
 func (s *spaceCheckedSink) Close() error {
 	if err := s.SnapshotSink.Close(); err != nil {
 		return s.recordFailure(err)
@@ -161,22 +193,24 @@ func (s *spaceCheckedSink) Close() error {
 	return s.store.recordResult(nil, s.incomingIndex)
 }
 
-// incomingSnapshotFailure says why this member cannot write the snapshot that it needs to catch up, and
-// since when, or nil.
+// incomingSnapshotFailure returns the recorded failure, with its error wrapped in [ErrDisk], if it
+// concerns an incoming snapshot that this member still needs in order to catch up. Otherwise it
+// returns nil.
 func (l *Raft) incomingSnapshotFailure() *snapshotFailure {
-	if t := l.stores.snapshots.failure.Load(); t != nil && l.raft.LastIndex() < t.incomingIndex {
-		return &snapshotFailure{t.since, fmt.Errorf("%w: %w", ErrDisk, t.err), t.incomingIndex}
+	if failure := l.stores.snapshots.failure.Load(); failure != nil && l.raft.LastIndex() < failure.incomingIndex {
+		return &snapshotFailure{failure.since, fmt.Errorf("%w: %w", ErrDisk, failure.err), failure.incomingIndex}
 	}
 	return nil
 }
 
-// SnapshotWriteErr implements Log. It reports only on snapshots of this member's own state.
+// SnapshotWriteErr implements [Log]. It covers only snapshots of this member's own state.
+// [Raft.DiskErr] reports the failure of an incoming snapshot.
 func (l *Raft) SnapshotWriteErr() error {
-	if t := l.stores.snapshots.failure.Load(); t != nil && t.incomingIndex == 0 {
-		return t.err
+	if failure := l.stores.snapshots.failure.Load(); failure != nil && failure.incomingIndex == 0 {
+		return failure.err
 	}
 	return nil
 }
 
-// TakeSnapshot makes Raft write a snapshot now.
+// TakeSnapshot makes Raft take a snapshot now, and waits until it has been written.
 func (l *Raft) TakeSnapshot() error { return l.raft.Snapshot().Error() }

@@ -17,27 +17,34 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
-// snapshotStore shows Raft only the newest snapshot. With an older one to fall back on, Raft would
-// silently start from it and stop at the gap between it and the log. It also tells fsmAdapter
-// which index is restored, and begins no snapshot for which there is no space.
+// A snapshotStore wraps a [raft.SnapshotStore], on disk or in memory, and changes it in three ways:
+//
+//   - List returns only the newest snapshot. If Raft could not restore that one, it would otherwise
+//     fall back to an older one, and then panic at the gap between that snapshot and the log.
+//   - Open attaches the snapshot's metadata to the reader. [fsmAdapter.Restore] needs the metadata,
+//     but Raft passes it only the reader.
+//   - Create refuses to fill the disk; see [snapshotSpaceGuard].
 type snapshotStore struct {
 	raft.SnapshotStore
 	snapshotSpaceGuard
-	newest atomic.Pointer[snapshotInfo]
+	newest atomic.Pointer[snapshotInfo] // nil until a snapshot has been opened or written
 
-	verifiedMeta *raft.SnapshotMeta // the snapshot whose checksum openSnapshotStore has compared, or nil
-	verifiedPath string
-	starting     atomic.Bool // that was just now, so Open need not read it all again
+	// Raft's file store reads the whole snapshot to verify its checksum each time it is opened, and
+	// startup opens the newest snapshot several times. These fields let Open skip the repeated checks.
+	verifiedMeta *raft.SnapshotMeta // the snapshot that openSnapshotStore verified, or nil
+	verifiedPath string             // the state file of that snapshot
+	starting     atomic.Bool        // true during OpenRaft, while the verification is still recent
 }
 
-// snapshotInfo is the last entry of a snapshot, and its bytes.
+// snapshotInfo summarises a snapshot.
 type snapshotInfo struct {
-	index uint64
-	size  int64
+	index uint64 // index of the last entry that the snapshot includes
+	size  int64  // in bytes
 }
 
-// newestInfo describes the snapshot that was last written, or else found at the start; zero if there is none. Unlike List it does not read
-// the folder, where Raft would warn of the snapshot that is being written.
+// newestInfo describes the snapshot that was written last or, failing that, the one found at startup.
+// It returns the zero value if there is none. Unlike List, it does not scan the directory, which
+// would make Raft log a warning about any snapshot that is still being written.
 func (s *snapshotStore) newestInfo() snapshotInfo {
 	if newest := s.newest.Load(); newest != nil {
 		return *newest
@@ -45,14 +52,16 @@ func (s *snapshotStore) newestInfo() snapshotInfo {
 	return snapshotInfo{}
 }
 
+// List implements [raft.SnapshotStore]. It returns at most one snapshot, the newest.
 func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
-	list, err := s.SnapshotStore.List()
+	list, err := s.SnapshotStore.List() // sorted from newest to oldest
 	if len(list) > 1 {
 		list = list[:1]
 	}
 	return list, err
 }
 
+// Open implements [raft.SnapshotStore]. The reader that it returns is a [snapshotReader].
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	if s.starting.Load() && s.verifiedMeta != nil && s.verifiedMeta.ID == id {
 		if file, err := os.Open(s.verifiedPath); err == nil {
@@ -63,41 +72,47 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	if err != nil {
 		return nil, nil, err
 	}
+	// If no snapshot has been opened or written yet, this is the one that was found at startup.
 	s.newest.CompareAndSwap(nil, &snapshotInfo{meta.Index, meta.Size})
 	return meta, &snapshotReader{content, *meta}, nil
 }
 
-// snapshotReader is the content of a snapshot, together with its place in the log.
+// A snapshotReader reads the content of a snapshot, and carries the snapshot's metadata.
 type snapshotReader struct {
 	io.ReadCloser
 	meta raft.SnapshotMeta
 }
 
-// snapshotMetaFromReader finds the description of a snapshot, which Raft wraps in readers that count.
-func snapshotMetaFromReader(content io.ReadCloser) (raft.SnapshotMeta, error) {
+// snapshotMetaFromReader returns the metadata of a snapshot that was opened by [snapshotStore.Open].
+// It looks through the wrappers that Raft adds to the reader in order to report progress.
+func snapshotMetaFromReader(r io.ReadCloser) (raft.SnapshotMeta, error) {
 	for {
-		if open, ok := content.(*snapshotReader); ok {
-			return open.meta, nil
+		if snapshot, ok := r.(*snapshotReader); ok {
+			return snapshot.meta, nil
 		}
-		wrapper, ok := content.(raft.ReadCloserWrapper)
+		wrapper, ok := r.(raft.ReadCloserWrapper)
 		if !ok {
 			return raft.SnapshotMeta{}, errors.New("node: restore: a snapshot that is not from this store")
 		}
-		content = wrapper.WrappedReadCloser()
+		r = wrapper.WrappedReadCloser()
 	}
 }
 
-// openSnapshotStore opens dir/snapshots after a check of what is there: Raft skips a snapshot that it
-// cannot read, and so would start from a state that is too old.
+// openSnapshotStore opens the snapshots in dir/snapshots. Unless readOnly is set, it deletes any
+// snapshot whose writing was interrupted.
+//
+// It returns a [DamagedLogError] if a snapshot has invalid metadata, or if the newest snapshot fails
+// its checksum. Raft would skip a snapshot whose metadata it cannot read, and start from a state
+// that is too old.
 func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapshotStore, error) {
-	folder := filepath.Join(dir, "snapshots")
-	entries, err := os.ReadDir(folder)
+	snapshotsDir := filepath.Join(dir, "snapshots")
+	entries, err := os.ReadDir(snapshotsDir)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
 	}
 	for _, entry := range entries {
-		path := filepath.Join(folder, entry.Name())
-		if strings.HasSuffix(entry.Name(), tmpSnapshotSuffix) { // writing it was interrupted
+		path := filepath.Join(snapshotsDir, entry.Name())
+		if strings.HasSuffix(entry.Name(), tmpSnapshotSuffix) {
 			if readOnly {
 				continue
 			}
@@ -112,12 +127,15 @@ func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapsho
 			}
 		}
 	}
-	files, err := raft.NewFileSnapshotStoreWithLogger(dir, 1, logger) // nothing reads an older one
+
+	// Retain a single snapshot, since older ones are never used.
+	fileStore, err := raft.NewFileSnapshotStoreWithLogger(dir, 1, logger)
 	if err != nil {
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
 	}
-	store := &snapshotStore{SnapshotStore: &fileSnapshotStore{files, folder}}
+	store := &snapshotStore{SnapshotStore: &fileSnapshotStore{fileStore, snapshotsDir}}
 	store.statDisk = func() *api.Disk { return datadir.DiskOf(dir) }
+
 	list, err := store.List()
 	if err != nil {
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
@@ -125,14 +143,15 @@ func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapsho
 	if len(list) == 0 {
 		return store, nil
 	}
-	_, content, err := store.Open(list[0].ID) // reads it all and compares its checksum
+	_, content, err := store.Open(list[0].ID) // opening a snapshot verifies its checksum
 	if err != nil {
-		return nil, &DamagedLogError{Path: filepath.Join(folder, list[0].ID), Cause: err}
+		return nil, &DamagedLogError{Path: filepath.Join(snapshotsDir, list[0].ID), Cause: err}
 	}
-	store.verifiedMeta, store.verifiedPath = list[0], filepath.Join(folder, list[0].ID, "state.bin")
+	store.verifiedMeta, store.verifiedPath = list[0], filepath.Join(snapshotsDir, list[0].ID, "state.bin")
 	return store, content.Close()
 }
 
+// validateMetaFile reads a snapshot's meta.json from path, and validates it.
 func validateMetaFile(path string) error {
 	content, err := os.ReadFile(path)
 	if err != nil {
@@ -141,6 +160,8 @@ func validateMetaFile(path string) error {
 	return validateMetaJSON(content)
 }
 
+// validateMetaJSON checks that content is snapshot metadata with a non-zero index, and that its
+// version is not too new for Raft.
 func validateMetaJSON(content []byte) error {
 	var meta raft.SnapshotMeta
 	if err := json.Unmarshal(content, &meta); err != nil {

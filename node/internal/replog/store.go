@@ -17,29 +17,36 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
-// raftStores is everything that Raft stores: the log, its vote and term, and snapshots.
+// raftStores holds everything that Raft persists: the log, the current term and vote, and snapshots.
+//
+// The log is a stack of [raft.LogStore] layers. From top to bottom, they are:
+//
+//   - a [cachedLog], which caches recent entries;
+//   - a [monitoredLog], which records failed writes;
+//   - a [ChecksummedLog], which detects damaged entries;
+//   - a bbolt file, or a store in memory.
 type raftStores struct {
-	log         raft.LogStore // the layers below with a cache on top
-	monitored   *monitoredLog
-	checksummed *ChecksummedLog
-	stable      *voteStore
+	log         raft.LogStore   // the top of the stack
+	monitored   *monitoredLog   // a layer of log
+	checksummed *ChecksummedLog // a layer of log
+	stable      *voteStore      // the term, the vote and the owner; shares the log's file
 	snapshots   *snapshotStore
-	logPath     string // of the log's file; "" in memory
-	close       func() error
+	logPath     string       // the log's file; empty if the stores are in memory
+	close       func() error // closes the log's file, if one is open
 }
 
-// openStores opens the stores in dir, which it creates with mode 0700:
+// openStores opens the stores in dir, and creates them if necessary. If dir is empty, it uses the
+// stores in memory instead, or new ones if memory is nil. The directory contains:
 //
-//	dir/log.db                 log, term and vote (bbolt)
-//	dir/snapshots/T-I-M/       meta.json and state.bin of the snapshot at term T, index I
+//	log.db                      a bbolt file with the log, the term and the vote
+//	snapshots/TERM-INDEX-TIME/  a snapshot, consisting of meta.json and state.bin
 func openStores(dir string, memory *MemoryStores, logger hclog.Logger) (*raftStores, error) {
 	if dir != "" {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return nil, fmt.Errorf("node: open log: %w", err)
 		}
-		// Former versions made snapshots and their folder readable for other users, with the modes
-		// 0644 and 0755. The folder above keeps these users out, whatever mode it was created
-		// with.
+		// The directory may already exist with a more permissive mode. It must keep other users out,
+		// because earlier releases wrote world-readable snapshots into it.
 		if err := os.Chmod(dir, 0o700); err != nil {
 			return nil, fmt.Errorf("node: open log: %w", err)
 		}
@@ -47,8 +54,8 @@ func openStores(dir string, memory *MemoryStores, logger hclog.Logger) (*raftSto
 	return openStoresWithMode(dir, memory, logger, false)
 }
 
-// openStoresReadOnly opens the stores in dir for reading only. No file in dir changes, since the caller
-// may find a reason to refuse them. A missing log counts as empty.
+// openStoresReadOnly is like [openStores], but does not modify or delete any existing file, since the
+// caller may yet find a reason to reject the stores. It treats a missing log file as an empty log.
 func openStoresReadOnly(dir string, memory *MemoryStores, logger hclog.Logger) (*raftStores, error) {
 	stores, err := openStoresWithMode(dir, memory, logger, true)
 	if err == nil {
@@ -57,12 +64,14 @@ func openStoresReadOnly(dir string, memory *MemoryStores, logger hclog.Logger) (
 	return stores, err
 }
 
-// noDeleteLog is a log that is only read. reconcileLogWithSnapshot returns which entries count, so the entries that
-// it drops need not be deleted.
+// A noDeleteLog is a [raft.LogStore] that ignores deletions, so that [reconcileLogWithSnapshot] can
+// run on read-only stores. That function returns the last valid index, so its caller does not depend
+// on the invalid entries being gone.
 type noDeleteLog struct{ raft.LogStore }
 
 func (noDeleteLog) DeleteRange(uint64, uint64) error { return nil }
 
+// openStoresWithMode is the common part of [openStores] and [openStoresReadOnly].
 func openStoresWithMode(dir string, memory *MemoryStores, logger hclog.Logger, readOnly bool) (*raftStores, error) {
 	if dir == "" {
 		if memory == nil {
@@ -73,14 +82,17 @@ func openStoresWithMode(dir string, memory *MemoryStores, logger hclog.Logger, r
 		snapshots.statDisk = memory.DiskSpace
 		return newRaftStores(memory.Log, snapshots, "", func() error { return nil })
 	}
+
 	path := filepath.Join(dir, "log.db")
 	if info, err := os.Stat(path); readOnly && (errors.Is(err, os.ErrNotExist) || err == nil && info.Size() == 0) {
+		// bbolt would have to initialise the file, so substitute an empty log in memory.
 		snapshots, err := openSnapshotStore(dir, logger, readOnly)
 		if err != nil {
 			return nil, err
 		}
 		return newRaftStores(new(MemoryStores).Init().Log, snapshots, path, func() error { return nil })
 	}
+
 	bolt, err := openBoltStore(path, readOnly)
 	if err != nil {
 		return nil, err
@@ -93,27 +105,38 @@ func openStoresWithMode(dir string, memory *MemoryStores, logger hclog.Logger, r
 	return newRaftStores(bolt, snapshots, path, bolt.Close)
 }
 
-// newRaftStores adds to a store what a log needs: a checksum for each entry, a check whether writes
-// succeed, and a cache. Stores in memory have the same layers, so that tests use what a disk uses.
-func newRaftStores(store logAndStableStore, snapshots *snapshotStore, path string, close func() error) (*raftStores, error) {
-	summed := &ChecksummedLog{LogStore: store, path: path}
-	disk := &monitoredLog{LogStore: summed}
-	snapshots.writeFailed = &disk.writeFailed
-	// Followers mostly need the newest entries.
-	cache, err := raft.NewLogCache(512, disk)
+// newRaftStores stacks the layers of the log on top of store. A store in memory gets the same layers
+// as one on disk, so that tests exercise them. If newRaftStores fails, it calls closeStore.
+func newRaftStores(
+	store logAndStableStore, snapshots *snapshotStore, path string, closeStore func() error,
+) (*raftStores, error) {
+	checksummed := &ChecksummedLog{LogStore: store, path: path}
+	monitored := &monitoredLog{LogStore: checksummed}
+	// Share one signal, so that a waiter wakes up whether an entry or a snapshot cannot be written.
+	snapshots.writeFailed = &monitored.writeFailed
+
+	// Cache the newest entries, which are the ones that followers usually need.
+	cache, err := raft.NewLogCache(512, monitored)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("node: open log: %w", err), close())
+		return nil, errors.Join(fmt.Errorf("node: open log: %w", err), closeStore())
 	}
 	return &raftStores{
-		log: &cachedLog{cache, disk}, monitored: disk, checksummed: summed, stable: &voteStore{StableStore: store}, snapshots: snapshots, logPath: path, close: close,
+		log:         &cachedLog{cache, monitored},
+		monitored:   monitored,
+		checksummed: checksummed,
+		stable:      &voteStore{StableStore: store},
+		snapshots:   snapshots,
+		logPath:     path,
+		close:       closeStore,
 	}, nil
 }
 
-// cachedLog is Raft's cache, but returns the store's own errors: the cache keeps only their text,
-// in which errors.Is finds nothing.
+// A cachedLog is a [raft.LogCache] that preserves the errors of failed writes. LogCache flattens such
+// an error to text, in which [errors.Is] cannot find [ErrDisk] or the cause. A cachedLog returns the
+// error that the layer below has recorded instead.
 type cachedLog struct {
 	*raft.LogCache
-	monitored *monitoredLog
+	monitored *monitoredLog // the layer below the cache
 }
 
 func (c *cachedLog) StoreLog(entry *raft.Log) error { return c.StoreLogs([]*raft.Log{entry}) }
@@ -126,26 +149,31 @@ func (c *cachedLog) StoreLogs(entries []*raft.Log) error {
 	return err
 }
 
-// openBoltStore opens the log's file. Without these options, an append to an old file would write the
-// whole list of free pages, and a second process would wait for ever.
+// openBoltStore validates and opens the bbolt file at path. Unless readOnly is set, it creates the
+// file if necessary. If the file is damaged, the error is a [DamagedLogError].
 func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err error) {
 	defer func() {
-		// bbolt panics over some kinds of damage instead of returning an error.
-		if cause := recover(); cause != nil {
+		// For some kinds of damage, bbolt panics instead of returning an error.
+		if r := recover(); r != nil {
 			if store != nil {
 				store.Close()
 			}
-			store, err = nil, &DamagedLogError{Path: path, Cause: fmt.Errorf("%v", cause)}
+			store, err = nil, &DamagedLogError{Path: path, Cause: fmt.Errorf("%v", r)}
 		}
 	}()
-	info, missing := os.Stat(path)
-	if missing == nil && info.Size() > 0 {
+
+	info, statErr := os.Stat(path)
+	if statErr == nil && info.Size() > 0 {
 		if err := checkBoltPages(path); err != nil {
 			return nil, wrapBoltOpenError(path, err)
 		}
 	}
+
 	options := *bbolt.DefaultOptions
+	// By default, bbolt waits forever if another process has locked the file.
 	options.Timeout = storeLockTimeout
+	// By default, every transaction rewrites the list of free pages, which is long in a file that
+	// has been compacted.
 	options.NoFreelistSync = true
 	options.FreelistType = bbolt.FreelistMapType
 	options.ReadOnly = readOnly
@@ -153,14 +181,18 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 	if err != nil {
 		return nil, wrapBoltOpenError(path, err)
 	}
+
 	if readOnly {
-		if _, err := store.FirstIndex(); err != nil { // panics if nothing was ever written
+		// A read-only store does not create its buckets, and panics on use if they are missing.
+		// Provoke that panic here, where it is recovered.
+		if _, err := store.FirstIndex(); err != nil {
 			store.Close()
 			return nil, wrapBoltOpenError(path, err)
 		}
 		return store, nil
 	}
-	if missing != nil { // a new file survives a power cut only if its folder is synced
+	if statErr != nil {
+		// The file has just been created. It survives a power failure only if its directory is synced.
 		if err := atomicfile.SyncFolder(filepath.Dir(path)); err != nil {
 			store.Close()
 			return nil, err
@@ -169,29 +201,34 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 	return store, nil
 }
 
+// wrapBoltOpenError translates an error from opening the bbolt file at path into one that explains
+// the problem to an operator.
 func wrapBoltOpenError(path string, err error) error {
-	var damaged *DamagedLogError
+	var damagedErr *DamagedLogError
 	switch {
-	case errors.As(err, &damaged):
+	case errors.As(err, &damagedErr):
 		return err
-	case errors.Is(err, bbolterrors.ErrTimeout):
+	case errors.Is(err, bbolterrors.ErrTimeout): // another process holds the file's lock
 		return fmt.Errorf("node: open log %s: %w", path, datadir.ErrInUse)
-	case errors.Is(err, bbolterrors.ErrInvalid), errors.Is(err, bbolterrors.ErrChecksum), errors.Is(err, bbolterrors.ErrVersionMismatch):
+	case errors.Is(err, bbolterrors.ErrInvalid),
+		errors.Is(err, bbolterrors.ErrChecksum),
+		errors.Is(err, bbolterrors.ErrVersionMismatch):
 		return &DamagedLogError{Path: path, Cause: err}
-	case errors.Is(err, syscall.ENODEV), errors.Is(err, syscall.EINVAL): // from mmap
+	case errors.Is(err, syscall.ENODEV), errors.Is(err, syscall.EINVAL): // returned by mmap
 		return fmt.Errorf("node: open log %s: %w (%w)", path, ErrMmapUnsupported, err)
 	}
 	return fmt.Errorf("node: open log: %w", err)
 }
 
-// ErrMmapUnsupported means that the log's file cannot be mapped into memory, as on some network and FUSE
-// file systems.
-var ErrMmapUnsupported = errors.New("the file system of the data folder cannot map files into memory, which the log needs")
+// ErrMmapUnsupported means that the log's file cannot be mapped into memory, as is the case on some
+// network and FUSE file systems.
+var ErrMmapUnsupported = errors.New(
+	"the file system of the data folder cannot map files into memory, which the log needs")
 
-// DamagedLogError refuses a start or stops the log: part of the log or of a snapshot cannot be
-// read, or is not what was written.
+// A DamagedLogError reports that part of the log or of a snapshot cannot be read, or differs from
+// what was written. It prevents a node from starting, or stops a log that is already running.
 type DamagedLogError struct {
-	Path  string
+	Path  string // the damaged file or directory
 	Cause error
 }
 

@@ -11,42 +11,49 @@ import (
 	bbolterrors "go.etcd.io/bbolt/errors"
 )
 
-// entryChecksumSize is the number of bytes of a SHA-256 that are stored with an entry, in the field that
-// Raft leaves to its users.
+// entryChecksumSize is the size of an entry's checksum, which is a truncated SHA-256 hash.
 const entryChecksumSize = 16
 
-// ChecksummedLog stores a checksum with every entry. bbolt has none for its content: an entry in which
-// the disk flipped a bit would be applied here, and a leader would send it to others.
+// A ChecksummedLog is a [raft.LogStore] that stores a checksum with each entry, and verifies it when
+// the entry is read. bbolt has no checksums for the data that it stores. Without this layer, a node
+// would apply an entry that its disk had corrupted and, as leader, replicate it to other members.
+//
+// The checksum is stored in the entry's Extensions field, which Raft reserves for its users. It is
+// removed again on reading, so Raft never sees it.
 type ChecksummedLog struct {
 	raft.LogStore
-	path string
-	fail func(error) // stops the log permanently; nil before it runs
+	path string      // the log's file, for error messages
+	fail func(error) // stops the log permanently; nil until Raft is about to start
 }
 
-// entryChecksum is the checksum over everything that members must agree on.
+// entryChecksum returns the checksum of the fields that must be the same on all members: the entry's
+// index, term, type and data.
 func entryChecksum(entry *raft.Log) []byte {
-	head := binary.BigEndian.AppendUint64(nil, entry.Index)
-	head = binary.BigEndian.AppendUint64(head, entry.Term)
-	sum := sha256.New()
-	sum.Write(append(head, byte(entry.Type)))
-	sum.Write(entry.Data)
-	return sum.Sum(nil)[:entryChecksumSize]
+	header := binary.BigEndian.AppendUint64(nil, entry.Index)
+	header = binary.BigEndian.AppendUint64(header, entry.Term)
+	h := sha256.New()
+	h.Write(append(header, byte(entry.Type)))
+	h.Write(entry.Data)
+	return h.Sum(nil)[:entryChecksumSize]
 }
 
+// StoreLog implements [raft.LogStore].
 func (c *ChecksummedLog) StoreLog(entry *raft.Log) error { return c.StoreLogs([]*raft.Log{entry}) }
 
-// StoreLogs stores copies of the entries, each with its checksum in Extensions.
+// StoreLogs implements [raft.LogStore]. It adds the checksums to copies of the entries, and leaves
+// the originals unchanged.
 func (c *ChecksummedLog) StoreLogs(entries []*raft.Log) error {
-	summed := make([]*raft.Log, len(entries))
+	checksummed := make([]*raft.Log, len(entries))
 	for i, entry := range entries {
-		one := *entry
-		one.Extensions = entryChecksum(entry)
-		summed[i] = &one
+		clone := *entry
+		clone.Extensions = entryChecksum(entry)
+		checksummed[i] = &clone
 	}
-	return c.LogStore.StoreLogs(summed)
+	return c.LogStore.StoreLogs(checksummed)
 }
 
-// GetLog fails with a *DamagedLogError where the entry is not what was stored.
+// GetLog implements [raft.LogStore]. If the stored entry cannot be decoded, has the wrong index or
+// fails its checksum, GetLog returns a [DamagedLogError], and stops the log if it is running.
 func (c *ChecksummedLog) GetLog(index uint64, entry *raft.Log) error {
 	err := c.LogStore.GetLog(index, entry)
 	switch {
@@ -55,13 +62,16 @@ func (c *ChecksummedLog) GetLog(index uint64, entry *raft.Log) error {
 		return nil
 	case err == nil:
 		err = errors.New("its checksum does not agree")
-	case errors.Is(err, raft.ErrLogNotFound), errors.Is(err, bbolterrors.ErrDatabaseNotOpen), errors.Is(err, bbolterrors.ErrInvalidMapping):
-		return err
+	case errors.Is(err, raft.ErrLogNotFound),
+		errors.Is(err, bbolterrors.ErrDatabaseNotOpen),
+		errors.Is(err, bbolterrors.ErrInvalidMapping):
+		return err // these errors do not indicate that the entry is damaged
 	}
+
 	*entry = raft.Log{}
-	damaged := &DamagedLogError{Path: c.path, Cause: fmt.Errorf("entry %d: %w", index, err)}
+	damagedErr := &DamagedLogError{Path: c.path, Cause: fmt.Errorf("entry %d: %w", index, err)}
 	if c.fail != nil {
-		c.fail(damaged)
+		c.fail(damagedErr)
 	}
-	return damaged
+	return damagedErr
 }

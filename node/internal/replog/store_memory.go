@@ -6,20 +6,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// MemoryStores are Raft's stores in memory.
+// MemoryStores holds Raft's stores in memory instead of on disk, for tests. A test can simulate a
+// restart by opening a log again with the same MemoryStores. The zero value represents an empty disk.
 type MemoryStores struct {
 	Log       logAndStableStore
 	Snapshots raft.SnapshotStore
-	DiskSpace func() *api.Disk // the space for snapshots; nil: there is always enough
+
+	// DiskSpace returns the size and free space of the simulated disk, which are checked when a
+	// snapshot is written. If DiskSpace is nil, space is unlimited.
+	DiskSpace func() *api.Disk
 }
 
-// logAndStableStore is one store for the log and for the other values that Raft keeps, such as its vote.
+// A logAndStableStore stores both Raft's log entries and its other persistent values, such as the
+// current term and vote.
 type logAndStableStore interface {
 	raft.LogStore
 	raft.StableStore
 }
 
-// Init returns the stores as they were left, or empty ones.
+// Init creates empty stores in m if m.Log is nil, and otherwise leaves m unchanged. It returns m.
 func (m *MemoryStores) Init() *MemoryStores {
 	if m.Log == nil {
 		m.Log, m.Snapshots = raft.NewInmemStore(), raft.NewInmemSnapshotStore()

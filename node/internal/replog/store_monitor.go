@@ -12,85 +12,95 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// ErrDisk: this node cannot write its log, because its disk is full or fails. The node goes on
-// with the state that it has, accepts no change, and recovers automatically once it can write
-// again.
+// ErrDisk means that this node cannot write its log because its disk is full or failing. While it
+// cannot store entries, the node continues with the state that it has, and rejects changes. It
+// normally recovers by itself once a write succeeds.
 var ErrDisk = errors.New("the log cannot be written on this node's disk")
 
-// diskFailure says why the last write failed, and since when writes have failed.
+// A diskFailure describes a series of consecutive failed writes to the log.
 type diskFailure struct {
-	since time.Time
-	err   error
+	since time.Time // when the first of them failed
+	err   error     // the most recent error, wrapped in ErrDisk
 }
 
-// monitoredLog remembers whether the last write of the log failed. Raft itself retries for ever and
-// reports nothing: the node would look healthy, and a caller that asked it for a change would wait
-// for entries that it cannot store.
+// A monitoredLog is a [raft.LogStore] that records whether the last write failed.
+//
+// When a follower cannot store entries, Raft merely logs the error, and the leader retries
+// indefinitely. Without this record, the node would appear healthy, and a caller that proposed a
+// change through it would wait for an entry that the node cannot store.
 type monitoredLog struct {
 	raft.LogStore
-	failure     atomic.Pointer[diskFailure] // nil: the last write succeeded
+	failure     atomic.Pointer[diskFailure] // nil if the last write succeeded
 	writeFailed wait.Signal                 // fires when a write fails
-	fail        func(error)                 // stops the log permanently; nil before it runs
+	fail        func(error)                 // stops the log permanently; nil until Raft is about to start
 }
 
-func (w *monitoredLog) StoreLog(entry *raft.Log) error {
-	return w.recordResult(w.LogStore.StoreLog(entry))
+// StoreLog implements [raft.LogStore].
+func (m *monitoredLog) StoreLog(entry *raft.Log) error {
+	return m.recordResult(m.LogStore.StoreLog(entry))
 }
 
-func (w *monitoredLog) StoreLogs(entries []*raft.Log) error {
-	return w.recordResult(w.LogStore.StoreLogs(entries))
+// StoreLogs implements [raft.LogStore].
+func (m *monitoredLog) StoreLogs(entries []*raft.Log) error {
+	return m.recordResult(m.LogStore.StoreLogs(entries))
 }
 
-// GetLog implements raft.LogStore. It reports a lost mapping too, since Raft may have to read
-// before it writes again.
-func (w *monitoredLog) GetLog(index uint64, entry *raft.Log) error {
-	err := w.LogStore.GetLog(index, entry)
+// GetLog implements [raft.LogStore]. If bbolt has lost the memory mapping of its file, GetLog records
+// the error as if a write had failed. A follower may have to read an entry before each write, and
+// would then never get as far as the write that reveals the problem.
+func (m *monitoredLog) GetLog(index uint64, entry *raft.Log) error {
+	err := m.LogStore.GetLog(index, entry)
 	if errors.Is(err, bbolterrors.ErrInvalidMapping) {
-		return w.recordResult(err)
+		return m.recordResult(err)
 	}
-	return err // compared by Raft
+	return err // not wrapped, because Raft compares it with ==
 }
 
-func (w *monitoredLog) recordResult(err error) error {
+// recordResult records the outcome of a write, and returns err unchanged. It stops the log if err
+// follows another failure and shows that bbolt has lost its memory mapping.
+func (m *monitoredLog) recordResult(err error) error {
 	if err == nil {
-		w.failure.Store(nil)
+		m.failure.Store(nil)
 		return nil
 	}
+
 	since := time.Now()
-	if last := w.failure.Load(); last != nil {
-		since = last.since
-		if errors.Is(err, bbolterrors.ErrInvalidMapping) && w.fail != nil {
-			// bbolt could not map the grown file, and does not try again: only a restart helps.
-			// The first error says more about the cause.
-			w.fail(last.err)
+	if previous := m.failure.Load(); previous != nil {
+		since = previous.since
+		if errors.Is(err, bbolterrors.ErrInvalidMapping) && m.fail != nil {
+			// bbolt failed to remap its file after the file grew. It does not retry, so only a
+			// restart can help. Report the previous error, which explains why the mapping failed.
+			m.fail(previous.err)
 			return err
 		}
 	}
-	w.failure.Store(&diskFailure{since, fmt.Errorf("%w: %w", ErrDisk, err)})
-	w.writeFailed.Fire()
+	m.failure.Store(&diskFailure{since, fmt.Errorf("%w: %w", ErrDisk, err)})
+	m.writeFailed.Fire()
 	return err
 }
 
-// DiskErr says why the log cannot be written now, or nil.
+// DiskErr implements [Log]. It returns an error if the last write to the log failed, or if this
+// member could not store a snapshot from the leader that it needs in order to catch up.
 func (l *Raft) DiskErr() error {
 	if failure := l.stores.monitored.failure.Load(); failure != nil {
 		return failure.err
 	}
-	if missing := l.incomingSnapshotFailure(); missing != nil {
-		return missing.err
+	if failure := l.incomingSnapshotFailure(); failure != nil {
+		return failure.err
 	}
 	return nil
 }
 
-// CurrentAsOf returns the time up to which the state has everything that this node heard of. It also
-// hears of entries that it cannot write, and so cannot apply.
+// CurrentAsOf implements [Log]. It returns [Raft.LastContact], or the time at which writes began to
+// fail if that is earlier. A member that cannot write still receives the leader's heartbeats, but
+// its state falls behind.
 func (l *Raft) CurrentAsOf() time.Time {
-	last := l.LastContact()
-	if failure := l.stores.monitored.failure.Load(); failure != nil && failure.since.Before(last) {
-		last = failure.since
+	asOf := l.LastContact()
+	if failure := l.stores.monitored.failure.Load(); failure != nil && failure.since.Before(asOf) {
+		asOf = failure.since
 	}
-	if missing := l.incomingSnapshotFailure(); missing != nil && missing.since.Before(last) {
-		last = missing.since
+	if failure := l.incomingSnapshotFailure(); failure != nil && failure.since.Before(asOf) {
+		asOf = failure.since
 	}
-	return last
+	return asOf
 }

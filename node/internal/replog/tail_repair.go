@@ -9,36 +9,52 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// tailRepairLog makes the log end where Raft believes that it ends, even after a failed write.
+// A tailRepairLog is a [raft.LogStore] whose content matches Raft's view of the log even after a
+// write has failed.
 //
-// If a follower's last entries differ from the leader's, Raft deletes them, stores the leader's,
-// and only then notes the new end. If it cannot store them, it looks for the deleted entries,
-// finds none, and refuses everything that it is sent from then on. So deleted entries stay in
-// memory until others are stored in their place, and are put back before anything reads them. If
-// that fails too, Raft gets the error and tries again.
+// When a follower's last entries conflict with the leader's, Raft truncates the log, stores the
+// leader's entries, and only then updates its cached last index. If the second step fails, Raft
+// still believes that it has the truncated entries. It fails to read them, and rejects everything
+// that the leader sends from then on.
+//
+// A tailRepairLog therefore holds truncated entries in memory until the next successful write. If
+// Raft tries to read one of them before that, they are written back first. If that fails too, Raft
+// receives the error, and the leader's next request causes another attempt.
+//
+// The type also handles deletions at the start of the log: compaction, and the discarding of entries
+// that a restored snapshot has made obsolete.
 type tailRepairLog struct {
 	raft.LogStore
+
+	// monitored is the layer of LogStore that records failed writes. It does not watch deletions, so
+	// a failed deletion that prevents a write is reported to it explicitly.
 	monitored *monitoredLog
-	// firstNeeded, if set, returns the first entry that a compaction must leave.
+
+	// firstNeededIndex, if not nil, returns the index of the first entry that compaction must retain,
+	// because a member that is catching up still needs it.
 	firstNeededIndex func() uint64
 
-	mu                 sync.Mutex    // held while writing
-	raftLastIndex      uint64        // the log's last entry, as Raft believes
-	truncated          []*raft.Log   // entries up to end that the store lacks, in order
-	hasTruncated       atomic.Bool   // deleted is not empty
-	lastWriteUncertain bool          // the last write failed, but may have been done all the same
-	discardThrough     atomic.Uint64 // a snapshot has replaced the entries up to here, but they are not deleted yet; 0: none
+	// mu is held while the store is modified, and guards the fields below. The atomic fields may be
+	// read without it.
+	mu                 sync.Mutex
+	raftLastIndex      uint64        // index of the last entry in the log, as far as Raft knows
+	truncated          []*raft.Log   // deleted entries that Raft still counts as present, in order
+	hasTruncated       atomic.Bool   // whether truncated is non-empty
+	lastWriteUncertain bool          // whether the last write failed, and so may or may not have taken effect
+	discardThrough     atomic.Uint64 // entries up to this index are obsolete but not yet deleted; 0 if none
 }
 
+// newTailRepairLog returns a tailRepairLog that wraps stores.log.
 func newTailRepairLog(stores *raftStores) (*tailRepairLog, error) {
-	end, err := stores.log.LastIndex()
+	lastIndex, err := stores.log.LastIndex()
 	if err != nil {
 		return nil, fmt.Errorf("node: read log: %w", err)
 	}
-	return &tailRepairLog{LogStore: stores.log, monitored: stores.monitored, raftLastIndex: end}, nil
+	return &tailRepairLog{LogStore: stores.log, monitored: stores.monitored, raftLastIndex: lastIndex}, nil
 }
 
-// GetLog implements raft.LogStore.
+// GetLog implements [raft.LogStore]. If the entry has been truncated, GetLog first writes the
+// truncated entries back.
 func (t *tailRepairLog) GetLog(index uint64, entry *raft.Log) error {
 	if index <= t.discardThrough.Load() {
 		return raft.ErrLogNotFound
@@ -48,10 +64,10 @@ func (t *tailRepairLog) GetLog(index uint64, entry *raft.Log) error {
 			return err
 		}
 	}
-	return t.LogStore.GetLog(index, entry) // compared by Raft
+	return t.LogStore.GetLog(index, entry) // the error is not wrapped, because Raft compares it with ==
 }
 
-// restoreTruncated stores the deleted entries again, if the one with this index is among them.
+// restoreTruncated writes the truncated entries back to the store, unless index precedes all of them.
 func (t *tailRepairLog) restoreTruncated(index uint64) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -64,26 +80,33 @@ func (t *tailRepairLog) restoreTruncated(index uint64) error {
 	return nil
 }
 
+// StoreLog implements [raft.LogStore].
 func (t *tailRepairLog) StoreLog(entry *raft.Log) error { return t.StoreLogs([]*raft.Log{entry}) }
 
-// StoreLogs implements raft.LogStore.
+// StoreLogs implements [raft.LogStore].
 func (t *tailRepairLog) StoreLogs(entries []*raft.Log) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	all := entries
-	if len(t.truncated) > 0 && t.truncated[0].Index < entries[0].Index { // the new entries follow some of the deleted ones
-		kept := min(entries[0].Index-t.truncated[0].Index, uint64(len(t.truncated)))
-		all = append(t.truncated[:kept:kept], entries...)
+	tail := entries
+	if len(t.truncated) > 0 && t.truncated[0].Index < entries[0].Index {
+		// Raft is appending after entries that it does not know to be truncated. Write those back
+		// too, or the log would have a gap.
+		n := min(entries[0].Index-t.truncated[0].Index, uint64(len(t.truncated)))
+		tail = append(t.truncated[:n:n], entries...)
 	}
-	return t.writeTailLocked(all)
+	return t.writeTailLocked(tail)
 }
 
-// writeTailLocked writes the entries as the end of the log. The caller holds mu.
+// writeTailLocked writes entries so that they form the end of the log. If it succeeds, the store
+// matches Raft's view again, and t.truncated is cleared. The caller must hold t.mu.
 func (t *tailRepairLog) writeTailLocked(entries []*raft.Log) error {
 	if err := t.deleteDiscardedLocked(); err != nil {
 		return t.monitored.recordResult(err)
 	}
+
 	if t.lastWriteUncertain {
+		// The failed write may have left entries in the store that Raft does not know about. They
+		// must not remain after the new ones.
 		last, err := t.LogStore.LastIndex()
 		if err == nil && last >= entries[0].Index {
 			err = t.LogStore.DeleteRange(entries[0].Index, last)
@@ -92,6 +115,7 @@ func (t *tailRepairLog) writeTailLocked(entries []*raft.Log) error {
 			return t.monitored.recordResult(err)
 		}
 	}
+
 	err := t.LogStore.StoreLogs(entries)
 	if t.lastWriteUncertain = err != nil; err == nil {
 		t.raftLastIndex = entries[len(entries)-1].Index
@@ -100,47 +124,55 @@ func (t *tailRepairLog) writeTailLocked(entries []*raft.Log) error {
 	return err
 }
 
-// setTruncatedLocked records which entries the store lacks. The caller holds mu.
+// setTruncatedLocked sets t.truncated and updates t.hasTruncated. The caller must hold t.mu.
 func (t *tailRepairLog) setTruncatedLocked(entries []*raft.Log) {
 	t.truncated = entries
 	t.hasTruncated.Store(len(entries) > 0)
 }
 
-// DeleteRange implements raft.LogStore. Raft deletes either the log's last entries, or its first
-// ones, which are in a snapshot.
+// DeleteRange implements [raft.LogStore]. Raft calls it either to compact the start of the log after
+// a snapshot, or to truncate conflicting entries at the end.
 func (t *tailRepairLog) DeleteRange(first, last uint64) error {
+	// If the range overlaps an earlier truncation, undo that first, so that the store has the whole
+	// range.
 	if t.hasTruncated.Load() {
 		if err := t.restoreTruncated(last); err != nil {
 			return err
 		}
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if last < t.raftLastIndex {
 		return t.compactLocked(first, last)
 	}
-	var deleted []*raft.Log
+
+	// This is a truncation. Save the entries, in case they have to be written back.
+	var saved []*raft.Log
 	for index := first; index <= last; index++ {
 		entry := new(raft.Log)
 		if err := t.LogStore.GetLog(index, entry); err != nil {
 			return err
 		}
-		deleted = append(deleted, entry)
+		saved = append(saved, entry)
 	}
 	err := t.LogStore.DeleteRange(first, last)
 	if err != nil {
 		t.lastWriteUncertain = true
 		t.monitored.recordResult(err)
 	}
-	t.setTruncatedLocked(deleted)
+	// Even a deletion that failed may have taken effect.
+	t.setTruncatedLocked(saved)
 	return err
 }
 
-// compactBatchSize is how many entries one transaction of a compaction deletes. A large state leaves tens of
-// thousands, and no entry is stored during a transaction.
+// compactBatchSize is the maximum number of entries that compaction deletes in one transaction. With
+// a large state, snapshots are rare and each makes tens of thousands of entries obsolete. Deleting
+// them in a single transaction would block the storing of new entries for too long.
 const compactBatchSize = 512
 
-// compactLocked deletes the first entries of the log. The caller holds mu, which is released between the steps.
+// compactLocked deletes the entries from first to last at the start of the log, except for those that
+// another member still needs. The caller must hold t.mu, which is released between batches.
 func (t *tailRepairLog) compactLocked(first, last uint64) error {
 	if t.firstNeededIndex != nil {
 		if last = min(last, t.firstNeededIndex()-1); last < first {
@@ -151,16 +183,19 @@ func (t *tailRepairLog) compactLocked(first, last uint64) error {
 		if err := t.LogStore.DeleteRange(first, first+compactBatchSize-1); err != nil {
 			return err
 		}
+		// Give a waiting writer the chance to acquire the lock.
 		t.mu.Unlock()
-		runtime.Gosched() // a writer that waits takes its turn
+		runtime.Gosched()
 		t.mu.Lock()
 	}
 	return t.LogStore.DeleteRange(first, last)
 }
 
-// discardPrefix deletes all entries up to the one that a snapshot ends with. Nothing reads them any
-// more, so a failed deletion can be repeated later. That must be before anything is stored:
-// otherwise the new entries would seem to follow the old ones.
+// discardPrefix discards all entries up to and including index, which a restored snapshot has made
+// obsolete. GetLog stops returning them at once, even if they cannot be deleted from the store.
+//
+// If the deletion fails, each subsequent write retries it, and fails unless it succeeds. Otherwise
+// the new entries would appear to follow on from the obsolete ones.
 func (t *tailRepairLog) discardPrefix(index uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -168,16 +203,17 @@ func (t *tailRepairLog) discardPrefix(index uint64) {
 		t.setTruncatedLocked(t.truncated[1:])
 	}
 	t.discardThrough.Store(index)
-	_ = t.deleteDiscardedLocked() // if it fails, the next write repeats it or returns the error
+	_ = t.deleteDiscardedLocked() // retried by writeTailLocked
 }
 
-// deleteDiscardedLocked deletes the entries that a snapshot has replaced. The caller holds mu.
+// deleteDiscardedLocked deletes the entries that discardPrefix has marked as obsolete, if there are
+// any. The caller must hold t.mu.
 func (t *tailRepairLog) deleteDiscardedLocked() error {
-	end := t.discardThrough.Load()
-	if end == 0 {
+	through := t.discardThrough.Load()
+	if through == 0 {
 		return nil
 	}
-	first, err := t.LogStore.FirstIndex()
+	first, err := t.LogStore.FirstIndex() // 0 if the log is empty
 	if err != nil {
 		return err
 	}
@@ -185,8 +221,8 @@ func (t *tailRepairLog) deleteDiscardedLocked() error {
 	if err != nil {
 		return err
 	}
-	if first > 0 && first <= end {
-		if err := t.LogStore.DeleteRange(first, min(end, last)); err != nil {
+	if first > 0 && first <= through {
+		if err := t.LogStore.DeleteRange(first, min(through, last)); err != nil {
 			return err
 		}
 	}
