@@ -28,7 +28,10 @@ type Position struct {
 
 // Before reports whether p is earlier than q. Positions are ordered by incarnation, then by index.
 func (p Position) Before(q Position) bool {
-	return p.Incarnation < q.Incarnation || p.Incarnation == q.Incarnation && p.Index < q.Index
+	if p.Incarnation != q.Incarnation {
+		return p.Incarnation < q.Incarnation
+	}
+	return p.Index < q.Index
 }
 
 // An AppliedIndexFile records the furthest position that this node has applied. The file is named
@@ -80,7 +83,7 @@ func ParsePosition(content []byte) (Position, error) {
 		return Position{}, errors.New("damaged: its checksum does not agree")
 	}
 	fields := body[len(appliedIndexMagic):]
-	return Position{binary.BigEndian.Uint64(fields), binary.BigEndian.Uint64(fields[8:])}, nil
+	return Position{Incarnation: binary.BigEndian.Uint64(fields), Index: binary.BigEndian.Uint64(fields[8:])}, nil
 }
 
 // EncodePosition encodes p in the format of an [AppliedIndexFile].
@@ -152,7 +155,8 @@ type BehindMarkError struct {
 }
 
 func (e *BehindMarkError) Error() string {
-	return fmt.Sprintf("node: start refused: this node has applied entry %d (incarnation %d), but its log and snapshots end at entry %d: "+
+	return fmt.Sprintf("node: start refused: this node has applied entry %d (incarnation %d), "+
+		"but its log and snapshots end at entry %d: "+
 		"they were lost or replaced by older ones; this node does not come back under its ID: "+
 		"remove it from the cluster (nodectl cluster remove) and join with an empty data folder; "+
 		"where too few others are left for that, go on at one of them (nodectl cluster recover), "+

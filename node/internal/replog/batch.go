@@ -46,7 +46,8 @@ func (b *commandBatcher[F]) submitAndWait(command []byte) F {
 
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.inFlight--; b.inFlight == 0 {
+	b.inFlight--
+	if b.inFlight == 0 {
 		b.flushLocked()
 		b.drained.Fire()
 	}

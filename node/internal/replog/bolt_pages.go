@@ -37,10 +37,29 @@ const (
 	pageElementSize = 16 // the same for branch and leaf elements
 	branchPageFlag  = 1
 	leafPageFlag    = 2
+	bucketLeafFlag  = 1 // in the flags of a leaf element: the value is a nested bucket
 
 	bucketHeaderSize = 16
 	firstDataPage    = 2 // pages 0 and 1 are bbolt's meta pages
 )
+
+// A boltPageHeader is the decoded header of a page.
+type boltPageHeader struct {
+	id       uint64
+	flags    uint16
+	count    int    // number of elements
+	overflow uint64 // number of overflow pages
+}
+
+// parsePageHeader decodes the header of page, which must be at least pageHeaderSize bytes long.
+func parsePageHeader(page []byte) boltPageHeader {
+	return boltPageHeader{
+		id:       binary.LittleEndian.Uint64(page),
+		flags:    binary.LittleEndian.Uint16(page[8:]),
+		count:    int(binary.LittleEndian.Uint16(page[10:])),
+		overflow: uint64(binary.LittleEndian.Uint32(page[12:])),
+	}
+}
 
 // A pageChecker walks the B+ trees of a bbolt file, and validates each page that it reaches.
 type pageChecker struct {
@@ -85,7 +104,8 @@ func checkBoltPages(path string) (err error) {
 			pageCount: uint64(tx.Size() / pageSize),
 			visited:   make(map[uint64]bool),
 		}
-		if err := checker.walkBucket(uint64(tx.Cursor().Bucket().Root()), checker.checkRootElement); err != nil {
+		rootPage := uint64(tx.Cursor().Bucket().Root())
+		if err := checker.walkBucket(rootPage, checker.checkRootElement); err != nil {
 			return &DamagedLogError{Path: path, Cause: err}
 		}
 		return nil
@@ -102,6 +122,11 @@ type boltElement struct {
 // A keyRange is the half-open interval [low, high) in which the keys of a page must lie. A nil bound
 // means that there is no limit on that side.
 type keyRange struct{ low, high []byte }
+
+// contains reports whether key lies within r.
+func (r keyRange) contains(key []byte) bool {
+	return bytes.Compare(key, r.low) >= 0 && (r.high == nil || bytes.Compare(key, r.high) < 0)
+}
 
 // walkBucket validates the pages of the bucket with the given root page, and calls visit for each
 // leaf element.
@@ -122,7 +147,7 @@ func (c *pageChecker) checkRootElement(e boltElement) error {
 
 	// A root page of 0 denotes an inline bucket, whose single leaf page follows the bucket header.
 	page := e.value[bucketHeaderSize:]
-	if len(page) < pageHeaderSize || binary.LittleEndian.Uint16(page[8:]) != leafPageFlag {
+	if len(page) < pageHeaderSize || parsePageHeader(page).flags != leafPageFlag {
 		return fmt.Errorf("the bucket %q is none", e.key)
 	}
 	elements, err := parsePage(page, keyRange{})
@@ -162,7 +187,7 @@ func (c *pageChecker) walkTree(id uint64, bounds keyRange, visit func(boltElemen
 	if err != nil {
 		return fmt.Errorf("page %d: %w", id, err)
 	}
-	if binary.LittleEndian.Uint16(page[8:]) == leafPageFlag {
+	if parsePageHeader(page).flags == leafPageFlag {
 		return forEachElement(elements, visit)
 	}
 
@@ -184,55 +209,54 @@ func (c *pageChecker) readPage(id uint64) ([]byte, error) {
 	if id < firstDataPage || id >= c.pageCount {
 		return nil, fmt.Errorf("it is not a data page of this file, which has %d pages", c.pageCount)
 	}
-	header := make([]byte, pageHeaderSize)
-	if _, err := c.file.ReadAt(header, int64(id)*c.pageSize); err != nil {
+	offset := int64(id) * c.pageSize
+	rawHeader := make([]byte, pageHeaderSize)
+	if _, err := c.file.ReadAt(rawHeader, offset); err != nil {
 		return nil, err
 	}
-	if headerID := binary.LittleEndian.Uint64(header); headerID != id {
-		return nil, fmt.Errorf("its header says that it is page %d", headerID)
+	header := parsePageHeader(rawHeader)
+	if header.id != id {
+		return nil, fmt.Errorf("its header says that it is page %d", header.id)
+	}
+	if header.overflow >= c.pageCount-id {
+		return nil, fmt.Errorf("it claims %d overflow pages, but the file has %d pages in all",
+			header.overflow, c.pageCount)
 	}
 
-	overflow := uint64(binary.LittleEndian.Uint32(header[12:]))
-	if overflow >= c.pageCount-id {
-		return nil, fmt.Errorf("it claims %d overflow pages, but the file has %d pages in all", overflow, c.pageCount)
-	}
-	for i := id; i <= id+overflow; i++ {
+	for i := id; i <= id+header.overflow; i++ {
 		if c.visited[i] {
 			return nil, errors.New("it is used in two places")
 		}
 		c.visited[i] = true
 	}
 
-	page := make([]byte, int64(overflow+1)*c.pageSize)
-	_, err := c.file.ReadAt(page, int64(id)*c.pageSize)
+	page := make([]byte, int64(header.overflow+1)*c.pageSize)
+	_, err := c.file.ReadAt(page, offset)
 	return page, err
 }
 
 // parsePage decodes the elements of a branch or leaf page, which must be at least pageHeaderSize
 // bytes long. It fails unless the keys are in strictly ascending order and lie within bounds.
 func parsePage(page []byte, bounds keyRange) ([]boltElement, error) {
-	flags, count := binary.LittleEndian.Uint16(page[8:]), int(binary.LittleEndian.Uint16(page[10:]))
-	if flags != branchPageFlag && flags != leafPageFlag {
-		return nil, fmt.Errorf("it is neither branch nor leaf (flags %#x)", flags)
+	header := parsePageHeader(page)
+	if header.flags != branchPageFlag && header.flags != leafPageFlag {
+		return nil, fmt.Errorf("it is neither branch nor leaf (flags %#x)", header.flags)
 	}
-	if flags == branchPageFlag && count == 0 {
+	if header.flags == branchPageFlag && header.count == 0 {
 		return nil, errors.New("it is a branch without keys")
 	}
-	if pageHeaderSize+count*pageElementSize > len(page) {
-		return nil, fmt.Errorf("it has no room for %d keys", count)
+	if pageHeaderSize+header.count*pageElementSize > len(page) {
+		return nil, fmt.Errorf("it has no room for %d keys", header.count)
 	}
 
-	elements := make([]boltElement, count)
+	elements := make([]boltElement, header.count)
 	for i := range elements {
-		e, err := parseElement(page[pageHeaderSize+i*pageElementSize:], flags)
+		e, err := parseElement(page[pageHeaderSize+i*pageElementSize:], header.flags)
 		if err != nil {
 			return nil, fmt.Errorf("key %d: %w", i, err)
 		}
-		low, minComparison := bounds.low, 0
-		if i > 0 {
-			low, minComparison = elements[i-1].key, 1
-		}
-		if bytes.Compare(e.key, low) < minComparison || bounds.high != nil && bytes.Compare(e.key, bounds.high) >= 0 {
+		isAscending := i == 0 || bytes.Compare(e.key, elements[i-1].key) > 0
+		if !isAscending || !bounds.contains(e.key) {
 			return nil, fmt.Errorf("key %d, %x, is out of order", i, e.key)
 		}
 		elements[i] = e
@@ -248,21 +272,23 @@ func parseElement(data []byte, pageFlags uint16) (e boltElement, err error) {
 
 	var keyStart, keySize, valueSize int64
 	if pageFlags == branchPageFlag {
-		keyStart, keySize, e.childPage = field(0), field(1), binary.LittleEndian.Uint64(data[8:])
+		keyStart, keySize = field(0), field(1)
+		e.childPage = binary.LittleEndian.Uint64(data[8:])
 	} else {
-		keyStart, keySize, valueSize = field(1), field(2), field(3)
-		switch field(0) {
-		case 0: // an ordinary value
-		case 1:
-			e.isBucket = true
-		default:
-			return boltElement{}, fmt.Errorf("unknown flags %#x", field(0))
+		flags := field(0)
+		if flags != 0 && flags != bucketLeafFlag {
+			return boltElement{}, fmt.Errorf("unknown flags %#x", flags)
 		}
+		e.isBucket = flags == bucketLeafFlag
+		keyStart, keySize, valueSize = field(1), field(2), field(3)
 	}
 
-	if keyStart+keySize+valueSize > int64(len(data)) {
+	keyEnd := keyStart + keySize
+	valueEnd := keyEnd + valueSize
+	if valueEnd > int64(len(data)) {
 		return boltElement{}, errors.New("it ends beyond its page")
 	}
-	e.key, e.value = data[keyStart:keyStart+keySize], data[keyStart+keySize:keyStart+keySize+valueSize]
+	e.key = data[keyStart:keyEnd]
+	e.value = data[keyEnd:valueEnd]
 	return e, nil
 }

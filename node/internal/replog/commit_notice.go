@@ -31,9 +31,11 @@ func (l *Raft) appliedIndexIfLeader(term uint64) uint64 {
 func newCommitNotice(accepted *raft.AppendEntriesRequest, commitIndex uint64) *raft.AppendEntriesRequest {
 	notice := *accepted
 	if n := len(accepted.Entries); n > 0 {
-		notice.PrevLogEntry, notice.PrevLogTerm = accepted.Entries[n-1].Index, accepted.Entries[n-1].Term
+		last := accepted.Entries[n-1]
+		notice.PrevLogEntry, notice.PrevLogTerm = last.Index, last.Term
 	}
-	notice.Entries, notice.LeaderCommitIndex = nil, min(commitIndex, notice.PrevLogEntry)
+	notice.Entries = nil
+	notice.LeaderCommitIndex = min(commitIndex, notice.PrevLogEntry)
 	if notice.LeaderCommitIndex <= accepted.LeaderCommitIndex {
 		return nil
 	}
@@ -46,11 +48,14 @@ func newCommitNotice(accepted *raft.AppendEntriesRequest, commitIndex uint64) *r
 func (l *Raft) commitNoticeLoop(p *trackingPipeline) {
 	for {
 		// Subscribe before checking, so that no event is missed.
-		drained, accepted := l.batcher.drained.Next(), p.acceptedChanged.Next()
+		drained := l.batcher.drained.Next()
+		accepted := p.acceptedChanged.Next()
 
 		// While commands are in flight, their entries carry the commit index soon enough.
-		if !l.batcher.hasInFlight() && l.sendCommitNotice(p) != nil {
-			return // Raft will notice the broken pipeline when it sends its next request
+		if !l.batcher.hasInFlight() {
+			if err := l.sendCommitNotice(p); err != nil {
+				return // Raft will notice the broken pipeline when it sends its next request
+			}
 		}
 
 		select {

@@ -46,7 +46,8 @@ const snapshotAfterEnv = "KEYCUSTODIAN_SNAPSHOT_AFTER"
 // applySnapshotEnv overrides the snapshot schedule if snapshotAfterEnv is set to a number.
 func (c *RaftConfig) applySnapshotEnv() {
 	if entries, err := strconv.ParseUint(os.Getenv(snapshotAfterEnv), 10, 64); err == nil {
-		c.SnapshotAfter, c.SnapshotInterval = entries, time.Second
+		c.SnapshotAfter = entries
+		c.SnapshotInterval = time.Second
 	}
 }
 
@@ -153,19 +154,24 @@ type tornSnapshotSink struct {
 // Write writes p, unless a test has requested a fault. For "fail" and "cut", it writes a random
 // prefix of p, and then returns an error or kills the process. It defers "lost" until Close.
 func (s *tornSnapshotSink) Write(p []byte) (int, error) {
-	if tear := atomicfile.TearNow("snapshots"); tear != nil && tear.How == "lost" {
-		s.crashOnClose = tear
-	} else if tear != nil {
-		n, err := s.SnapshotSink.Write(p[:tear.Random.IntN(len(p)+1)])
-		if tear.How == "cut" {
-			atomicfile.Die()
-		}
-		if err == nil {
-			err = atomicfile.ErrTorn
-		}
-		return n, err
+	tear := atomicfile.TearNow("snapshots")
+	if tear == nil {
+		return s.SnapshotSink.Write(p)
 	}
-	return s.SnapshotSink.Write(p)
+	if tear.How == "lost" {
+		s.crashOnClose = tear
+		return s.SnapshotSink.Write(p)
+	}
+
+	prefix := p[:tear.Random.IntN(len(p)+1)]
+	n, err := s.SnapshotSink.Write(prefix)
+	if tear.How == "cut" {
+		atomicfile.Die()
+	}
+	if err == nil {
+		err = atomicfile.ErrTorn
+	}
+	return n, err
 }
 
 // Close completes the snapshot. After a "lost" request, it kills the process, at random either

@@ -47,7 +47,7 @@ func (a *fsmAdapter) ApplyBatch(entries []*raft.Log) []any {
 	results := make([]any, len(entries))
 	for i, entry := range entries {
 		if a.stopErr != nil {
-			results[i] = NotAppliedResult{a.stopErr}
+			results[i] = NotAppliedResult{Cause: a.stopErr}
 			continue
 		}
 		results[i] = a.applyEntry(entry)
@@ -71,7 +71,7 @@ func (a *fsmAdapter) applyEntry(entry *raft.Log) any {
 		var err error
 		if result, err = a.machine.Apply(entry.Index, entry.Data); err != nil {
 			a.stopApplying(fmt.Errorf("node: apply entry %d: %w", entry.Index, err))
-			return NotAppliedResult{a.stopErr}
+			return NotAppliedResult{Cause: a.stopErr}
 		}
 	case raft.LogConfiguration:
 		a.configIndex.Store(entry.Index)
@@ -80,7 +80,7 @@ func (a *fsmAdapter) applyEntry(entry *raft.Log) any {
 
 	// The order matters. As soon as appliedIndex shows the entry, a caller may call SyncAppliedIndex
 	// for it, and the position that is then written to disk must include the entry.
-	a.appliedFile.Advance(Position{a.machine.Incarnation(), entry.Index})
+	a.appliedFile.Advance(Position{Incarnation: a.machine.Incarnation(), Index: entry.Index})
 	a.appliedIndex.Store(entry.Index)
 	return result
 }
@@ -122,29 +122,13 @@ func (a *fsmAdapter) Snapshot() (raft.FSMSnapshot, error) {
 	if snapshot == nil {
 		return nil, errors.New("node: snapshot: none given") // Persist would panic
 	}
-	return fsmSnapshot{abortableSnapshot{snapshot, &a.abortSnapshots}}, nil
+	return fsmSnapshot{content: abortableSnapshot{content: snapshot, aborted: &a.abortSnapshots}}, nil
 }
 
 // Restore implements [raft.FSM]. Raft calls it at startup if there is a snapshot on disk, and after
 // it has received a snapshot from the leader.
 func (a *fsmAdapter) Restore(content io.ReadCloser) error {
-	meta, err := snapshotMetaFromReader(content)
-	if err == nil {
-		err = a.stopErr
-	}
-	if err == nil {
-		err = a.machine.Restore(readerFunc(func(p []byte) (int, error) {
-			if a.abortSnapshots.Load() {
-				return 0, ErrClosed
-			}
-			return content.Read(p)
-		}))
-	}
-	// Aligning the log may discard entries, so it must wait until the Machine has accepted the
-	// snapshot.
-	if err == nil {
-		err = a.alignLog(meta.Index, meta.Term)
-	}
+	meta, err := a.restoreMachineAndLog(content)
 	a.restoreErr = err
 	if err != nil {
 		return err
@@ -152,7 +136,7 @@ func (a *fsmAdapter) Restore(content io.ReadCloser) error {
 
 	a.restoreCount.Add(1)
 	a.configIndex.Store(meta.ConfigurationIndex)
-	a.appliedFile.Advance(Position{a.machine.Incarnation(), meta.Index})
+	a.appliedFile.Advance(Position{Incarnation: a.machine.Incarnation(), Index: meta.Index})
 	// Do not use meta.Index here. The snapshot may end with one of Raft's internal entries, which
 	// never reach a state machine. If this node, as leader, gave that index to a follower for a read,
 	// the follower would wait until some later command was applied.
@@ -160,6 +144,31 @@ func (a *fsmAdapter) Restore(content io.ReadCloser) error {
 	a.failIfRemoved(meta.Configuration)
 	a.appliedChanged.Fire()
 	return nil
+}
+
+// restoreMachineAndLog restores the Machine from a snapshot, and makes the log continue from that
+// snapshot. It returns the snapshot's metadata.
+func (a *fsmAdapter) restoreMachineAndLog(content io.ReadCloser) (raft.SnapshotMeta, error) {
+	meta, err := snapshotMetaFromReader(content)
+	if err != nil {
+		return meta, err
+	}
+	if a.stopErr != nil {
+		return meta, a.stopErr
+	}
+
+	abortable := readerFunc(func(p []byte) (int, error) {
+		if a.abortSnapshots.Load() {
+			return 0, ErrClosed
+		}
+		return content.Read(p)
+	})
+	if err := a.machine.Restore(abortable); err != nil {
+		return meta, err
+	}
+	// Aligning the log may discard entries, so it must wait until the Machine has accepted the
+	// snapshot.
+	return meta, a.alignLog(meta.Index, meta.Term)
 }
 
 // An fsmSnapshot implements [raft.FSMSnapshot] for a snapshot of a [Machine].

@@ -42,7 +42,10 @@ type LogEnd struct {
 // Before reports whether a log that ends at e is less up to date than one that ends at other. As in a
 // Raft election, logs are compared by term, then by index.
 func (e LogEnd) Before(other LogEnd) bool {
-	return e.Term < other.Term || e.Term == other.Term && e.Index < other.Index
+	if e.Term != other.Term {
+		return e.Term < other.Term
+	}
+	return e.Index < other.Index
 }
 
 // openReadOnly opens the stores for reading. It returns [ErrLogMissing] if they do not exist or are
@@ -62,7 +65,8 @@ func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 		err = ErrLogMissing
 	}
 	if err != nil {
-		return nil, errors.Join(err, stores.close())
+		closeErr := stores.close()
+		return nil, errors.Join(err, closeErr)
 	}
 	return stores, nil
 }
@@ -83,14 +87,15 @@ func (l *OfflineLog) Replay(
 	defer func() { err = errors.Join(err, stores.close()) }()
 
 	config := &RaftConfig{ID: l.ID, ClusterID: l.Cluster, Dir: l.Dir, Machine: machine}
-	if err := config.checkOrRecordOwner(stores, true); err != nil {
+	const hasState = true // openReadOnly has rejected empty stores
+	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
 		return end, 0, err
 	}
 	lastIndex, _, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 	if err != nil {
 		return end, 0, err
 	}
-	if _, err := OpenAppliedIndexFile(config.appliedIndexPath(), true, lastIndex); err != nil {
+	if _, err := OpenAppliedIndexFile(l.appliedIndexPath(), hasState, lastIndex); err != nil {
 		return end, 0, err
 	}
 
@@ -114,7 +119,7 @@ func (l *OfflineLog) Replay(
 		case raft.LogConfiguration:
 			onConfiguration(raft.DecodeConfiguration(entry.Data))
 		}
-		end = LogEnd{entry.Term, index}
+		end = LogEnd{Term: entry.Term, Index: index}
 	}
 	return end, currentTerm, nil
 }
@@ -138,7 +143,7 @@ func restoreNewestSnapshot(
 		return LogEnd{}, err
 	}
 	onConfiguration(meta.Configuration)
-	return LogEnd{meta.Term, meta.Index}, nil
+	return LogEnd{Term: meta.Term, Index: meta.Index}, nil
 }
 
 // Inspect returns the highest term and the highest index in the stores, without replaying them. The
@@ -164,8 +169,9 @@ func (l *OfflineLog) Inspect(readSnapshot func(io.Reader) error) (end LogEnd, er
 	if err != nil || len(list) == 0 {
 		return end, err
 	}
-	end = LogEnd{max(end.Term, list[0].Term), max(end.Index, list[0].Index)}
-	_, content, err := stores.snapshots.Open(list[0].ID)
+	newest := list[0]
+	end = LogEnd{Term: max(end.Term, newest.Term), Index: max(end.Index, newest.Index)}
+	_, content, err := stores.snapshots.Open(newest.ID)
 	if err != nil {
 		return end, err
 	}
@@ -177,7 +183,7 @@ func (l *OfflineLog) Inspect(readSnapshot func(io.Reader) error) (end LogEnd, er
 // so it can be read even if the stores are lost. If it does not exist, the error wraps
 // [os.ErrNotExist]. For stores in memory, the result is the zero Position.
 func (l *OfflineLog) ReadAppliedIndex() (Position, error) {
-	path := (&RaftConfig{Dir: l.Dir}).appliedIndexPath()
+	path := l.appliedIndexPath()
 	if path == "" {
 		return Position{}, nil
 	}
@@ -191,7 +197,14 @@ func (l *OfflineLog) ReadAppliedIndex() (Position, error) {
 // WriteAppliedIndex overwrites the node's [AppliedIndexFile] with p, even if p is earlier than the
 // position that the file records. For stores in memory, it does nothing.
 func (l *OfflineLog) WriteAppliedIndex(p Position) error {
-	return (&AppliedIndexFile{path: (&RaftConfig{Dir: l.Dir}).appliedIndexPath()}).persist(p)
+	file := &AppliedIndexFile{path: l.appliedIndexPath()}
+	return file.persist(p)
+}
+
+// appliedIndexPath returns the path of the node's [AppliedIndexFile], or "" for stores in memory.
+func (l *OfflineLog) appliedIndexPath() string {
+	config := RaftConfig{Dir: l.Dir}
+	return config.appliedIndexPath()
 }
 
 // An InitialSnapshot is the snapshot with which [OfflineLog.Replace] begins a new log.
@@ -209,34 +222,36 @@ type InitialSnapshot struct {
 // old stores are preserved as DIR-before-INCARNATION. If a crash interrupts the move,
 // [RecoverInterruptedReplace] completes it or rolls it back.
 func (l *OfflineLog) Replace(snapshot InitialSnapshot) error {
-	newMemory, buildDir := new(MemoryStores), ""
-	if l.Dir != "" {
-		buildDir = l.Dir + ".new"
-		// An earlier attempt may have left this directory behind.
-		if err := os.RemoveAll(buildDir); err != nil {
+	if l.Dir == "" {
+		memory := new(MemoryStores)
+		if err := l.buildStores("", memory, snapshot); err != nil {
 			return err
 		}
-	}
-	if err := l.buildStores(buildDir, newMemory, snapshot); err != nil {
-		if buildDir != "" {
-			err = errors.Join(err, os.RemoveAll(buildDir)) // it may have filled the disk
-		}
-		return err
-	}
-
-	if l.Dir == "" {
-		*l.Memory = *newMemory
-	} else if err := swapDirectories(
-		buildDir, l.Dir, fmt.Sprintf("%s-before-%d", l.Dir, snapshot.Position.Incarnation),
-	); err != nil {
+		*l.Memory = *memory
+	} else if err := l.replaceOnDisk(snapshot); err != nil {
 		return err
 	}
 	fault.Reach("stores laid") // a failpoint, at which tests can crash the process
 	return nil
 }
 
+// replaceOnDisk implements Replace for stores on disk.
+func (l *OfflineLog) replaceOnDisk(snapshot InitialSnapshot) error {
+	buildDir := l.Dir + ".new"
+	// An earlier attempt may have left this directory behind.
+	if err := os.RemoveAll(buildDir); err != nil {
+		return err
+	}
+	if err := l.buildStores(buildDir, nil, snapshot); err != nil {
+		removeErr := os.RemoveAll(buildDir) // it may have filled the disk
+		return errors.Join(err, removeErr)
+	}
+	archiveDir := fmt.Sprintf("%s-before-%d", l.Dir, snapshot.Position.Incarnation)
+	return swapDirectories(buildDir, l.Dir, archiveDir)
+}
+
 // buildStores creates stores that belong to this node and contain the given snapshot. It creates
-// them in dir or, if dir is empty, in memory.
+// them in dir or, if dir is "", in memory.
 func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot InitialSnapshot) (err error) {
 	stores, err := openStores(dir, memory, NewRaftLogger(l.Logger))
 	if err != nil {
@@ -253,13 +268,16 @@ func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot Init
 
 	// Create requires a transport only to encode addresses, which this one leaves unchanged.
 	_, transport := raft.NewInmemTransport("")
-	sink, err := stores.snapshots.Create(raft.SnapshotVersionMax, snapshot.Position.Index, snapshot.Term,
-		snapshot.Members, snapshot.Position.Index, transport)
+	index := snapshot.Position.Index // also serves as the index of the configuration
+	sink, err := stores.snapshots.Create(
+		raft.SnapshotVersionMax, index, snapshot.Term, snapshot.Members, index, transport)
 	if err != nil {
 		return err
 	}
-	if err := (fsmSnapshot{snapshot.State}).Persist(sink); err != nil {
-		return errors.Join(err, sink.Cancel())
+	state := fsmSnapshot{content: snapshot.State}
+	if err := state.Persist(sink); err != nil {
+		cancelErr := sink.Cancel()
+		return errors.Join(err, cancelErr)
 	}
 	return sink.Close()
 }
@@ -274,7 +292,8 @@ func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot Init
 // [RecoverInterruptedReplace] handles a crash between these steps.
 func swapDirectories(buildDir, dir, archiveDir string) error {
 	fault.Reach("stores built")
-	if err := os.Rename(buildDir, dir+".next"); err != nil {
+	nextDir := dir + ".next"
+	if err := os.Rename(buildDir, nextDir); err != nil {
 		return err
 	}
 	parent := filepath.Dir(dir)
@@ -295,7 +314,7 @@ func swapDirectories(buildDir, dir, archiveDir string) error {
 	}
 
 	fault.Reach("stores moved")
-	if err := os.Rename(dir+".next", dir); err != nil {
+	if err := os.Rename(nextDir, dir); err != nil {
 		return err
 	}
 	return atomicfile.SyncFolder(parent)

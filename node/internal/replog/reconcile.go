@@ -55,8 +55,9 @@ func reconcileLogWithSnapshot(
 		if err := log.DeleteRange(first, last); err != nil {
 			return 0, "", fmt.Errorf("node: drop a log that differs from its snapshot: %w", err)
 		}
-		return snapshot.Index, fmt.Sprintf("entries %d to %d: entry %d is of term %d, but of term %d in the snapshot",
-			first, last, entry.Index, entry.Term, snapshot.Term), nil
+		dropped = fmt.Sprintf("entries %d to %d: entry %d is of term %d, but of term %d in the snapshot",
+			first, last, entry.Index, entry.Term, snapshot.Term)
+		return snapshot.Index, dropped, nil
 	case !found && first <= snapshot.Index:
 		if err := log.DeleteRange(first, snapshot.Index); err != nil {
 			return 0, "", fmt.Errorf("node: drop entries that a snapshot replaced: %w", err)
@@ -66,18 +67,27 @@ func reconcileLogWithSnapshot(
 	if last <= snapshot.Index {
 		return snapshot.Index, dropped, nil
 	}
-
-	// Check that the log continues from the snapshot without a gap. Reading an entry also verifies
-	// its checksum.
-	for index := snapshot.Index + 1; index <= last; index++ {
-		if _, found, err := readEntry(log, index); err != nil {
-			return 0, "", err
-		} else if !found {
-			return 0, "", &DamagedLogError{Path: path, Cause: fmt.Errorf(
-				"entry %d is missing (the newest snapshot ends at %d, the log at %d)", index, snapshot.Index, last)}
-		}
+	if err := checkNoGapAfterSnapshot(path, log, snapshot.Index, last); err != nil {
+		return 0, "", err
 	}
 	return last, dropped, nil
+}
+
+// checkNoGapAfterSnapshot returns an error unless the log has every entry that follows snapshotIndex,
+// up to and including last. Reading the entries also verifies their checksums.
+func checkNoGapAfterSnapshot(path string, log raft.LogStore, snapshotIndex, last uint64) error {
+	for index := snapshotIndex + 1; index <= last; index++ {
+		_, found, err := readEntry(log, index)
+		if err != nil {
+			return err
+		}
+		if !found {
+			cause := fmt.Errorf("entry %d is missing (the newest snapshot ends at %d, the log at %d)",
+				index, snapshotIndex, last)
+			return &DamagedLogError{Path: path, Cause: cause}
+		}
+	}
+	return nil
 }
 
 // readEntry returns the entry at index, and reports whether the log has one. Indexes start at 1, so

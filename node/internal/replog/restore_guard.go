@@ -11,11 +11,14 @@ import (
 
 // ErrRestoreAbandoned stops a node that was restored from a backup, when it finds that the other
 // members have a leader and are continuing with the log from before the restore.
-var ErrRestoreAbandoned = errors.New("a backup was restored on this node, but a majority of the members runs without that restore: " +
-	"to keep their state, replace this node (nodectl node replace); to restore anyway, stop them and make a new plan on this node")
+var ErrRestoreAbandoned = errors.New("a backup was restored on this node, " +
+	"but a majority of the members runs without that restore: " +
+	"to keep their state, replace this node (nodectl node replace); " +
+	"to restore anyway, stop them and make a new plan on this node")
 
 // errRestorePending explains why a node that was restored from a backup has no leader yet.
-var errRestorePending = errors.New("the restore takes effect when a majority of the voters has carried it out and runs")
+var errRestorePending = errors.New(
+	"the restore takes effect when a majority of the voters has carried it out and runs")
 
 // A restoreGuard is a Raft transport that prevents the restore of a backup from taking effect until
 // a majority of the voters has carried it out.
@@ -42,12 +45,13 @@ func newRestoreGuard(l *Raft) (*restoreGuard, error) {
 	snapshots, err := l.stores.snapshots.List()
 	// EndsWithRestore examines the state machine, which is still empty, so the call is deferred until
 	// the result is needed. Raft loads the snapshot before it uses the transport.
-	return &restoreGuard{l.config.Transport, l, sync.OnceValue(func() LogEnd {
+	restoreEnd := sync.OnceValue(func() LogEnd {
 		if len(snapshots) == 0 || l.config.EndsWithRestore == nil || !l.config.EndsWithRestore(l.lastIndexAtOpen) {
 			return LogEnd{}
 		}
-		return LogEnd{snapshots[0].Term, snapshots[0].Index}
-	})}, err
+		return LogEnd{Term: snapshots[0].Term, Index: snapshots[0].Index}
+	})
+	return &restoreGuard{raftTransport: l.config.Transport, log: l, restoreEnd: restoreEnd}, err
 }
 
 // isPending reports whether the log ended with a restore when it was opened, and has not advanced

@@ -21,6 +21,9 @@ import (
 // Raft ignores directories with this suffix.
 const tmpSnapshotSuffix = ".tmp"
 
+// snapshotFileBufferSize is the size of the buffer through which a snapshot's state is written.
+const snapshotFileBufferSize = 64 << 10
+
 // A fileSnapshotStore is a [raft.FileSnapshotStore] with its own implementation of Create. After a
 // failed write, Raft's implementation can leave the file open and its directory in place, so that a
 // snapshot that has filled the disk continues to occupy the space.
@@ -72,9 +75,10 @@ func (f *fileSnapshotStore) Create(
 		sink.file, err = os.OpenFile(filepath.Join(sink.dir, "state.bin"), os.O_CREATE|os.O_WRONLY|os.O_EXCL, 0o600)
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("node: write a snapshot: %w", err), os.RemoveAll(sink.dir))
+		removeErr := os.RemoveAll(sink.dir)
+		return nil, errors.Join(fmt.Errorf("node: write a snapshot: %w", err), removeErr)
 	}
-	sink.buffered = bufio.NewWriterSize(sink.file, 64<<10)
+	sink.buffered = bufio.NewWriterSize(sink.file, snapshotFileBufferSize)
 	return sink, nil
 }
 
@@ -89,10 +93,11 @@ func (f *fileSnapshotStore) nextTimestamp(index, term uint64) (int64, error) {
 	if err != nil {
 		return 0, fmt.Errorf("node: write a snapshot: %w", err)
 	}
+	// This format matches only an ID with the same term and index, and extracts its timestamp.
+	idFormat := fmt.Sprintf("%d-%d-%%d", term, index)
 	for _, snapshot := range list {
-		// The format matches only an ID with the same term and index.
 		var existing int64
-		if _, err := fmt.Sscanf(snapshot.ID, fmt.Sprintf("%d-%d-%%d", term, index), &existing); err == nil {
+		if _, err := fmt.Sscanf(snapshot.ID, idFormat, &existing); err == nil {
 			timestamp = max(timestamp, existing+1)
 		}
 	}
@@ -129,7 +134,8 @@ func (s *fileSnapshotSink) Close() error {
 		return nil
 	}
 	if err := s.commit(); err != nil {
-		return errors.Join(fmt.Errorf("node: write a snapshot: %w", err), s.Cancel())
+		cancelErr := s.Cancel()
+		return errors.Join(fmt.Errorf("node: write a snapshot: %w", err), cancelErr)
 	}
 	s.closed = true
 	return s.store.ReapSnapshots()
@@ -138,7 +144,10 @@ func (s *fileSnapshotSink) Close() error {
 // commit syncs and closes state.bin, writes meta.json, and renames the directory to its final name,
 // which makes the snapshot visible to Raft.
 func (s *fileSnapshotSink) commit() error {
-	if err := errors.Join(s.buffered.Flush(), s.file.Sync(), s.file.Close()); err != nil {
+	flushErr := s.buffered.Flush()
+	syncErr := s.file.Sync()
+	closeErr := s.file.Close()
+	if err := errors.Join(flushErr, syncErr, closeErr); err != nil {
 		return err
 	}
 

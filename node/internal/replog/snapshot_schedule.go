@@ -29,8 +29,8 @@ func (c *RaftConfig) isSnapshotDue(newEntries uint64, newBytes, lastSize int64) 
 	if c.SnapshotAfter != 0 {
 		return newEntries >= c.SnapshotAfter
 	}
-	return (newEntries >= snapshotEntryThreshold || newBytes >= snapshotByteThreshold) &&
-		newBytes*maxSnapshotAmplification >= lastSize
+	reachedThreshold := newEntries >= snapshotEntryThreshold || newBytes >= snapshotByteThreshold
+	return reachedThreshold && newBytes*maxSnapshotAmplification >= lastSize
 }
 
 // snapshotLoop periodically takes a snapshot if one is due. It runs until the log is closed.
@@ -46,10 +46,14 @@ func (l *Raft) snapshotLoop() {
 		case <-timer.C:
 		}
 
-		last, appliedBytes := l.stores.snapshots.newestInfo(), l.machine.appliedBytes.Load()
-		newEntries := max(l.raft.LastIndex(), last.index) - last.index
-		// Raft logs the error if the snapshot fails.
-		if l.config.isSnapshotDue(newEntries, appliedBytes-bytesAtLastSnapshot, last.size) && l.TakeSnapshot() == nil {
+		last := l.stores.snapshots.newestInfo()
+		appliedBytes := l.machine.appliedBytes.Load()
+		newEntries := max(l.raft.LastIndex(), last.index) - last.index // max prevents an underflow
+		if !l.config.isSnapshotDue(newEntries, appliedBytes-bytesAtLastSnapshot, last.size) {
+			continue
+		}
+		// If the snapshot fails, Raft logs the error, and the next iteration tries again.
+		if err := l.TakeSnapshot(); err == nil {
 			bytesAtLastSnapshot = appliedBytes
 		}
 	}

@@ -56,10 +56,13 @@ func (g *snapshotSpaceGuard) recordResult(err error, incomingIndex uint64) error
 	}
 
 	since := time.Now()
-	if previous := g.failure.Load(); previous != nil && previous.incomingIndex > 0 == (incomingIndex > 0) {
-		since = previous.since
+	if previous := g.failure.Load(); previous != nil {
+		wasIncoming, isIncoming := previous.incomingIndex > 0, incomingIndex > 0
+		if wasIncoming == isIncoming {
+			since = previous.since
+		}
 	}
-	g.failure.Store(&snapshotFailure{since, err, incomingIndex})
+	g.failure.Store(&snapshotFailure{since: since, err: err, incomingIndex: incomingIndex})
 	if g.writeFailed != nil {
 		g.writeFailed.Fire()
 	}
@@ -83,15 +86,19 @@ func (s *snapshotStore) Create(
 	configuration raft.Configuration, configurationIndex uint64, transport raft.Transport,
 ) (raft.SnapshotSink, error) {
 	sink := &spaceCheckedSink{store: s, index: index, description: "a snapshot of the state"}
-	var err error
+
+	// Raft does not say which kind of snapshot this is, so compare it with the leader's last request.
 	if request := s.incoming.Load(); request != nil && request.LastLogIndex == index && request.LastLogTerm == term {
-		sink.description, sink.incomingIndex, sink.totalSize = "the snapshot that the leader sends", index, request.Size
-		err = datadir.CheckSpace(s.diskSpace(), sink.description, sink.totalSize)
+		sink.description = "the snapshot that the leader sends"
+		sink.incomingIndex = index
+		sink.totalSize = request.Size
+		if err := datadir.CheckSpace(s.diskSpace(), sink.description, sink.totalSize); err != nil {
+			return nil, sink.recordFailure(err)
+		}
 	}
-	if err == nil {
-		sink.SnapshotSink, err = s.SnapshotStore.Create(
-			version, index, term, configuration, configurationIndex, transport)
-	}
+
+	var err error
+	sink.SnapshotSink, err = s.SnapshotStore.Create(version, index, term, configuration, configurationIndex, transport)
 	if err != nil {
 		return nil, sink.recordFailure(err)
 	}
@@ -103,7 +110,7 @@ func (s *snapshotStore) Create(
 // snapshot to compare with.
 func (s *snapshotStore) hasAmpleSpace(disk *api.Disk) bool {
 	size := s.newestInfo().size
-	return disk == nil || size > 0 && disk.Free >= 2*size+datadir.MaxReserve
+	return disk == nil || (size > 0 && disk.Free >= 2*size+datadir.MaxReserve)
 }
 
 // bytesPerSpaceCheck is how much of a snapshot is written between two checks of the free space.
@@ -153,15 +160,8 @@ func (c *countingWriter) Write(p []byte) (int, error) {
 func (s *spaceCheckedSink) Write(p []byte) (int, error) {
 	if s.written-s.writtenAtLastCheck >= bytesPerSpaceCheck {
 		s.writtenAtLastCheck = s.written
-		if disk := s.store.diskSpace(); disk != nil {
-			// CheckSpace takes the size of the whole snapshot, so count the part that is already
-			// written as free space.
-			withoutSnapshot := &api.Disk{Size: disk.Size, Free: disk.Free + s.written}
-			if err := datadir.CheckSpace(
-				withoutSnapshot, s.description, max(s.totalSize, s.written+int64(len(p))),
-			); err != nil {
-				return 0, s.recordFailure(err)
-			}
+		if err := s.recheckSpace(int64(len(p))); err != nil {
+			return 0, s.recordFailure(err)
 		}
 	}
 
@@ -171,6 +171,19 @@ func (s *spaceCheckedSink) Write(p []byte) (int, error) {
 		return n, s.recordFailure(err)
 	}
 	return n, nil
+}
+
+// recheckSpace returns an error if the disk no longer has space for the snapshot, to which another n
+// bytes are about to be written.
+func (s *spaceCheckedSink) recheckSpace(n int64) error {
+	disk := s.store.diskSpace()
+	if disk == nil {
+		return nil
+	}
+	// CheckSpace takes the size of the whole snapshot, so count the part that is already written as
+	// free space.
+	withoutSnapshot := &api.Disk{Size: disk.Size, Free: disk.Free + s.written}
+	return datadir.CheckSpace(withoutSnapshot, s.description, max(s.totalSize, s.written+n))
 }
 
 // recordFailure converts err to an error that names the snapshot, records that error in the store,
@@ -189,7 +202,7 @@ func (s *spaceCheckedSink) Close() error {
 	if err := s.SnapshotSink.Close(); err != nil {
 		return s.recordFailure(err)
 	}
-	s.store.newest.Store(&snapshotInfo{s.index, s.written})
+	s.store.newest.Store(&snapshotInfo{index: s.index, size: s.written})
 	return s.store.recordResult(nil, s.incomingIndex)
 }
 
@@ -197,10 +210,13 @@ func (s *spaceCheckedSink) Close() error {
 // concerns an incoming snapshot that this member still needs in order to catch up. Otherwise it
 // returns nil.
 func (l *Raft) incomingSnapshotFailure() *snapshotFailure {
-	if failure := l.stores.snapshots.failure.Load(); failure != nil && l.raft.LastIndex() < failure.incomingIndex {
-		return &snapshotFailure{failure.since, fmt.Errorf("%w: %w", ErrDisk, failure.err), failure.incomingIndex}
+	failure := l.stores.snapshots.failure.Load()
+	if failure == nil || l.raft.LastIndex() >= failure.incomingIndex {
+		return nil
 	}
-	return nil
+	wrapped := *failure
+	wrapped.err = fmt.Errorf("%w: %w", ErrDisk, failure.err)
+	return &wrapped
 }
 
 // SnapshotWriteErr implements [Log]. It covers only snapshots of this member's own state.

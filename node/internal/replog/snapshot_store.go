@@ -73,7 +73,7 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 		return nil, nil, err
 	}
 	// If no snapshot has been opened or written yet, this is the one that was found at startup.
-	s.newest.CompareAndSwap(nil, &snapshotInfo{meta.Index, meta.Size})
+	s.newest.CompareAndSwap(nil, &snapshotInfo{index: meta.Index, size: meta.Size})
 	return meta, &snapshotReader{content, *meta}, nil
 }
 
@@ -106,26 +106,8 @@ func snapshotMetaFromReader(r io.ReadCloser) (raft.SnapshotMeta, error) {
 // that is too old.
 func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapshotStore, error) {
 	snapshotsDir := filepath.Join(dir, "snapshots")
-	entries, err := os.ReadDir(snapshotsDir)
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return nil, fmt.Errorf("node: open snapshots: %w", err)
-	}
-	for _, entry := range entries {
-		path := filepath.Join(snapshotsDir, entry.Name())
-		if strings.HasSuffix(entry.Name(), tmpSnapshotSuffix) {
-			if readOnly {
-				continue
-			}
-			if err := os.RemoveAll(path); err != nil {
-				return nil, fmt.Errorf("node: open snapshots: %w", err)
-			}
-			continue
-		}
-		if entry.IsDir() {
-			if err := validateMetaFile(filepath.Join(path, "meta.json")); err != nil {
-				return nil, &DamagedLogError{Path: path, Cause: err}
-			}
-		}
+	if err := cleanAndValidateSnapshots(snapshotsDir, readOnly); err != nil {
+		return nil, err
 	}
 
 	// Retain a single snapshot, since older ones are never used.
@@ -143,12 +125,40 @@ func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapsho
 	if len(list) == 0 {
 		return store, nil
 	}
-	_, content, err := store.Open(list[0].ID) // opening a snapshot verifies its checksum
+
+	newest := list[0]
+	newestDir := filepath.Join(snapshotsDir, newest.ID)
+	_, content, err := store.Open(newest.ID) // opening a snapshot verifies its checksum
 	if err != nil {
-		return nil, &DamagedLogError{Path: filepath.Join(snapshotsDir, list[0].ID), Cause: err}
+		return nil, &DamagedLogError{Path: newestDir, Cause: err}
 	}
-	store.verifiedMeta, store.verifiedPath = list[0], filepath.Join(snapshotsDir, list[0].ID, "state.bin")
+	store.verifiedMeta = newest
+	store.verifiedPath = filepath.Join(newestDir, "state.bin")
 	return store, content.Close()
+}
+
+// cleanAndValidateSnapshots validates the metadata of each complete snapshot in snapshotsDir, which
+// need not exist. It deletes incomplete snapshots, unless readOnly is set.
+func cleanAndValidateSnapshots(snapshotsDir string, readOnly bool) error {
+	entries, err := os.ReadDir(snapshotsDir)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return fmt.Errorf("node: open snapshots: %w", err)
+	}
+	for _, entry := range entries {
+		path := filepath.Join(snapshotsDir, entry.Name())
+		isIncomplete := strings.HasSuffix(entry.Name(), tmpSnapshotSuffix)
+		switch {
+		case isIncomplete && !readOnly:
+			if err := os.RemoveAll(path); err != nil {
+				return fmt.Errorf("node: open snapshots: %w", err)
+			}
+		case !isIncomplete && entry.IsDir():
+			if err := validateMetaFile(filepath.Join(path, "meta.json")); err != nil {
+				return &DamagedLogError{Path: path, Cause: err}
+			}
+		}
+	}
+	return nil
 }
 
 // validateMetaFile reads a snapshot's meta.json from path, and validates it.

@@ -35,8 +35,8 @@ type raftStores struct {
 	close       func() error // closes the log's file, if one is open
 }
 
-// openStores opens the stores in dir, and creates them if necessary. If dir is empty, it uses the
-// stores in memory instead, or new ones if memory is nil. The directory contains:
+// openStores opens the stores in dir, and creates them if necessary. If dir is "", it uses the
+// given MemoryStores instead, or new ones if memory is nil. The directory contains:
 //
 //	log.db                      a bbolt file with the log, the term and the vote
 //	snapshots/TERM-INDEX-TIME/  a snapshot, consisting of meta.json and state.bin
@@ -51,13 +51,13 @@ func openStores(dir string, memory *MemoryStores, logger hclog.Logger) (*raftSto
 			return nil, fmt.Errorf("node: open log: %w", err)
 		}
 	}
-	return openStoresWithMode(dir, memory, logger, false)
+	return openStoresWithMode(dir, memory, logger, false /* readOnly */)
 }
 
 // openStoresReadOnly is like [openStores], but does not modify or delete any existing file, since the
 // caller may yet find a reason to reject the stores. It treats a missing log file as an empty log.
 func openStoresReadOnly(dir string, memory *MemoryStores, logger hclog.Logger) (*raftStores, error) {
-	stores, err := openStoresWithMode(dir, memory, logger, true)
+	stores, err := openStoresWithMode(dir, memory, logger, true /* readOnly */)
 	if err == nil {
 		stores.log = noDeleteLog{stores.log}
 	}
@@ -73,6 +73,7 @@ func (noDeleteLog) DeleteRange(uint64, uint64) error { return nil }
 
 // openStoresWithMode is the common part of [openStores] and [openStoresReadOnly].
 func openStoresWithMode(dir string, memory *MemoryStores, logger hclog.Logger, readOnly bool) (*raftStores, error) {
+	noClose := func() error { return nil }
 	if dir == "" {
 		if memory == nil {
 			memory = new(MemoryStores)
@@ -80,17 +81,20 @@ func openStoresWithMode(dir string, memory *MemoryStores, logger hclog.Logger, r
 		memory.Init()
 		snapshots := &snapshotStore{SnapshotStore: memory.Snapshots}
 		snapshots.statDisk = memory.DiskSpace
-		return newRaftStores(memory.Log, snapshots, "", func() error { return nil })
+		return newRaftStores(memory.Log, snapshots, "", noClose)
 	}
 
 	path := filepath.Join(dir, "log.db")
-	if info, err := os.Stat(path); readOnly && (errors.Is(err, os.ErrNotExist) || err == nil && info.Size() == 0) {
+	info, statErr := os.Stat(path)
+	isMissingOrEmpty := errors.Is(statErr, os.ErrNotExist) || (statErr == nil && info.Size() == 0)
+	if readOnly && isMissingOrEmpty {
 		// bbolt would have to initialise the file, so substitute an empty log in memory.
 		snapshots, err := openSnapshotStore(dir, logger, readOnly)
 		if err != nil {
 			return nil, err
 		}
-		return newRaftStores(new(MemoryStores).Init().Log, snapshots, path, func() error { return nil })
+		emptyLog := new(MemoryStores).Init().Log
+		return newRaftStores(emptyLog, snapshots, path, noClose)
 	}
 
 	bolt, err := openBoltStore(path, readOnly)
@@ -105,6 +109,10 @@ func openStoresWithMode(dir string, memory *MemoryStores, logger hclog.Logger, r
 	return newRaftStores(bolt, snapshots, path, bolt.Close)
 }
 
+// logCacheEntries is the number of recently stored entries that are cached. They are the ones that a
+// leader usually has to send to its followers.
+const logCacheEntries = 512
+
 // newRaftStores stacks the layers of the log on top of store. A store in memory gets the same layers
 // as one on disk, so that tests exercise them. If newRaftStores fails, it calls closeStore.
 func newRaftStores(
@@ -115,10 +123,10 @@ func newRaftStores(
 	// Share one signal, so that a waiter wakes up whether an entry or a snapshot cannot be written.
 	snapshots.writeFailed = &monitored.writeFailed
 
-	// Cache the newest entries, which are the ones that followers usually need.
-	cache, err := raft.NewLogCache(512, monitored)
+	cache, err := raft.NewLogCache(logCacheEntries, monitored)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("node: open log: %w", err), closeStore())
+		closeErr := closeStore()
+		return nil, errors.Join(fmt.Errorf("node: open log: %w", err), closeErr)
 	}
 	return &raftStores{
 		log:         &cachedLog{cache, monitored},
@@ -233,7 +241,8 @@ type DamagedLogError struct {
 }
 
 func (e *DamagedLogError) Error() string {
-	return fmt.Sprintf("node: %s is damaged: %v; remove this node from the cluster and join with an empty data folder; "+
+	return fmt.Sprintf("node: %s is damaged: %v; "+
+		"remove this node from the cluster and join with an empty data folder; "+
 		"where no member has a log that is whole, go on from a backup (nodectl cluster restore)", e.Path, e.Cause)
 }
 

@@ -57,19 +57,24 @@ func (c *ChecksummedLog) StoreLogs(entries []*raft.Log) error {
 func (c *ChecksummedLog) GetLog(index uint64, entry *raft.Log) error {
 	err := c.LogStore.GetLog(index, entry)
 	switch {
-	case err == nil && entry.Index == index && bytes.Equal(entry.Extensions, entryChecksum(entry)):
-		entry.Extensions = nil
-		return nil
-	case err == nil:
-		err = errors.New("its checksum does not agree")
 	case errors.Is(err, raft.ErrLogNotFound),
 		errors.Is(err, bbolterrors.ErrDatabaseNotOpen),
 		errors.Is(err, bbolterrors.ErrInvalidMapping):
 		return err // these errors do not indicate that the entry is damaged
+	case err != nil:
+		return c.failDamagedEntry(index, entry, err)
+	case entry.Index != index || !bytes.Equal(entry.Extensions, entryChecksum(entry)):
+		return c.failDamagedEntry(index, entry, errors.New("its checksum does not agree"))
 	}
+	entry.Extensions = nil
+	return nil
+}
 
+// failDamagedEntry clears the damaged entry that was read from index, stops the log if it is running,
+// and returns a [DamagedLogError].
+func (c *ChecksummedLog) failDamagedEntry(index uint64, entry *raft.Log, cause error) error {
 	*entry = raft.Log{}
-	damagedErr := &DamagedLogError{Path: c.path, Cause: fmt.Errorf("entry %d: %w", index, err)}
+	damagedErr := &DamagedLogError{Path: c.path, Cause: fmt.Errorf("entry %d: %w", index, cause)}
 	if c.fail != nil {
 		c.fail(damagedErr)
 	}

@@ -74,7 +74,7 @@ func (m *monitoredLog) recordResult(err error) error {
 			return err
 		}
 	}
-	m.failure.Store(&diskFailure{since, fmt.Errorf("%w: %w", ErrDisk, err)})
+	m.failure.Store(&diskFailure{since: since, err: fmt.Errorf("%w: %w", ErrDisk, err)})
 	m.writeFailed.Fire()
 	return err
 }

@@ -3,6 +3,7 @@ package replog
 import (
 	"fmt"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -92,7 +93,7 @@ func (t *tailRepairLog) StoreLogs(entries []*raft.Log) error {
 		// Raft is appending after entries that it does not know to be truncated. Write those back
 		// too, or the log would have a gap.
 		n := min(entries[0].Index-t.truncated[0].Index, uint64(len(t.truncated)))
-		tail = append(t.truncated[:n:n], entries...)
+		tail = slices.Concat(t.truncated[:n], entries)
 	}
 	return t.writeTailLocked(tail)
 }
@@ -117,11 +118,13 @@ func (t *tailRepairLog) writeTailLocked(entries []*raft.Log) error {
 	}
 
 	err := t.LogStore.StoreLogs(entries)
-	if t.lastWriteUncertain = err != nil; err == nil {
-		t.raftLastIndex = entries[len(entries)-1].Index
-		t.setTruncatedLocked(nil)
+	t.lastWriteUncertain = err != nil
+	if err != nil {
+		return err
 	}
-	return err
+	t.raftLastIndex = entries[len(entries)-1].Index
+	t.setTruncatedLocked(nil)
+	return nil
 }
 
 // setTruncatedLocked sets t.truncated and updates t.hasTruncated. The caller must hold t.mu.
@@ -175,7 +178,8 @@ const compactBatchSize = 512
 // another member still needs. The caller must hold t.mu, which is released between batches.
 func (t *tailRepairLog) compactLocked(first, last uint64) error {
 	if t.firstNeededIndex != nil {
-		if last = min(last, t.firstNeededIndex()-1); last < first {
+		last = min(last, t.firstNeededIndex()-1)
+		if last < first {
 			return nil
 		}
 	}

@@ -53,7 +53,7 @@ var brokenBuilds = []brokenBuild{
 	{
 		name: "a node skips an entry", file: "replog/fsm.go",
 		lines:   "\tcase raft.LogCommand:\n",
-		then:    "\tcase raft.LogCommand:\n\t\tif entry.Index > 500 && entry.Index%64 == uint64(m.id[0]) {\n\t\t\tbreak\n\t\t}\n",
+		then:    "\tcase raft.LogCommand:\n\t\tif entry.Index > 500 && entry.Index%64 == uint64(a.selfID[0]) {\n\t\t\tbreak\n\t\t}\n",
 		happens: "^killed$", says: "the state at log index .* differs",
 	},
 }
