@@ -10,56 +10,68 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// succeedIfHoldersAvailable ends a create, a reshare or the drill of a staged sharing with success. That may
-// bring the sharing into force, and every holder then erases its share of the former one. A
-// holder may have been lost since its report, so the ceremony waits until enough holders
-// answer.
-func (r *runner) succeedIfHoldersAvailable(ctx context.Context, view *fsm.View, next *fsm.SharingRow, detail string) error {
-	if missing := r.manager.holdersBlockingActivation(ctx, view, next); len(missing) > 0 {
-		r.setActivity("waiting for " + strings.Join(missing, ", ") + " to answer with its new share: without it fewer nodes could be lost than before")
+// This file decides whether it is safe to activate a new sharing, that is, to make it the current one.
+//
+// A new sharing is staged once every holder has stored its share. The success of the create or
+// reshare that dealt it, or of a later drill, can then activate it, after which the holders erase
+// the shares that it replaces. A holder may have failed since it stored its share, so the holders
+// are queried once more just before the ceremony is closed. A holder is available if it responds
+// and can read its share.
+
+// succeedIfHoldersAvailable closes the ceremony as a success, with the given detail, if enough
+// holders of the staged sharing are available. Otherwise it returns nil and leaves the ceremony
+// open, so that the next step checks again.
+func (r *runner) succeedIfHoldersAvailable(
+	ctx context.Context, view *fsm.View, staged *fsm.SharingRow, detail string,
+) error {
+	if blocking := r.manager.holdersBlockingActivation(ctx, view, staged); len(blocking) > 0 {
+		r.setActivity("waiting for " + strings.Join(blocking, ", ") +
+			" to answer with its new share: without it fewer nodes could be lost than before")
 		return nil
 	}
 	return r.closeCeremony(ctx, fsm.OutcomeSuccess, detail)
 }
 
-// holdersBlockingActivation names the holders that do not answer with their share of the next sharing, and so
-// keep it from coming into force. It names none if at least as many holders can still be lost
-// with the next sharing as with the one in force.
-func (c *Manager) holdersBlockingActivation(ctx context.Context, view *fsm.View, next *fsm.SharingRow) []string {
-	able := c.queryAvailableHolders(ctx, next)
-	if len(able) == len(next.Plan.Holders) {
+// holdersBlockingActivation returns nil if the staged sharing may be activated, and otherwise the
+// names of its unavailable holders.
+//
+// Activation is allowed if all holders are available. It is also allowed if a threshold of them are,
+// and the cluster could then survive the loss of at least as many further holders as it can now.
+func (m *Manager) holdersBlockingActivation(ctx context.Context, view *fsm.View, staged *fsm.SharingRow) []string {
+	available := m.queryAvailableHolders(ctx, staged)
+	if len(available) == len(staged.Plan.Holders) {
 		return nil
 	}
-	if present, ok := view.ProvenSharing(); ok {
-		spare := len(able) - next.Plan.Threshold
-		if spare >= 0 && spare >= len(c.queryAvailableHolders(ctx, present))-present.Plan.Threshold {
+	if current, ok := view.ProvenSharing(); ok {
+		stagedMargin := len(available) - staged.Plan.Threshold
+		if stagedMargin >= 0 && stagedMargin >= len(m.queryAvailableHolders(ctx, current))-current.Plan.Threshold {
 			return nil
 		}
 	}
-	return c.holderNamesExcept(view, next, able)
+	return m.holderNamesExcept(view, staged, available)
 }
 
-// holderNamesExcept names the holders of a sharing that are not in able.
-func (c *Manager) holderNamesExcept(view *fsm.View, s *fsm.SharingRow, able []dkek.Holder) []string {
+// holderNamesExcept returns the sorted names of the holders of a sharing that are not in excluded.
+func (m *Manager) holderNamesExcept(view *fsm.View, sharing *fsm.SharingRow, excluded []dkek.Holder) []string {
 	var names []string
-	for _, h := range s.Plan.Holders {
-		if !slices.Contains(able, h) {
-			names = append(names, c.memberNameOrID(view, h.Node))
+	for _, holder := range sharing.Plan.Holders {
+		if !slices.Contains(excluded, holder) {
+			names = append(names, m.memberNameOrID(view, holder.Node))
 		}
 	}
 	slices.Sort(names)
 	return names
 }
 
-// checkAllHoldersAvailable refuses the drill of a staged sharing if one of its holders cannot give its
-// share: the drill must prove all shares.
-func (c *Manager) checkAllHoldersAvailable(ctx context.Context, view *fsm.View, staged *fsm.SharingRow) error {
-	missing := c.holderNamesExcept(view, staged, c.queryAvailableHolders(ctx, staged))
-	if len(missing) == 0 {
+// checkAllHoldersAvailable returns an error if any holder of a staged sharing is unavailable. It is
+// called before a drill of that sharing is opened, because such a drill tests every holder's share.
+func (m *Manager) checkAllHoldersAvailable(ctx context.Context, view *fsm.View, staged *fsm.SharingRow) error {
+	unavailable := m.holderNamesExcept(view, staged, m.queryAvailableHolders(ctx, staged))
+	if len(unavailable) == 0 {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 		"a drill of epoch %d needs the shares of all its holders, and these cannot give theirs: %s: "+
 			"bring them back, or reshare among others (nodectl dkek reshare). To prove the shares in force: nodectl dkek drill --in-force",
-		staged.Plan.Epoch, strings.Join(missing, ", "))}
+		staged.Plan.Epoch, strings.Join(unavailable, ", "))}
 }

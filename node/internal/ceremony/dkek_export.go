@@ -15,65 +15,90 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
 
-// OpenDKEKExport is Node.OpenExport.
-func (c *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, error) {
-	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an export of the DKEK"); err != nil {
+// This file implements the export of the DKEK to share files, from which a SmartCard-HSM can load it.
+//
+// The ceremony request names a quorum: as many holders as the sharing's threshold. After the approval,
+// a user calls [Manager.ExportShare] on each of them, saves the returned file, and confirms this with
+// [Manager.RecordFileWritten]. Each file contains one holder's partial in encrypted form, and the XOR
+// of the partials is the DKEK. No share passes from one node to another.
+
+// OpenDKEKExport opens an export of the DKEK. options.Holders is the quorum that writes the files. If
+// it is empty, the quorum consists of the first holders that are members and can read their shares.
+func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, error) {
+	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an export of the DKEK"); err != nil {
 		return nil, err
 	}
-	return c.Open(ctx, fsm.CeremonyExport, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+	return m.Open(ctx, fsm.CeremonyExport, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()
 		if !ok {
 			return local.NoDKEKError(view)
 		}
-		t := source.Plan.Threshold
-		o.Source, o.Quorum = source.Ref(), sortedNodeIDs(options.Holders)
-		if len(o.Quorum) == 0 {
-			for _, h := range c.queryAvailableHolders(ctx, source) {
-				if _, ok := view.Member(h.Node); ok && len(o.Quorum) < t {
-					o.Quorum = append(o.Quorum, h.Node)
+		threshold := source.Plan.Threshold
+		req.Source, req.Quorum = source.Ref(), sortedNodeIDs(options.Holders)
+		if len(req.Quorum) == 0 {
+			for _, holder := range m.queryAvailableHolders(ctx, source) {
+				if _, ok := view.Member(holder.Node); ok && len(req.Quorum) < threshold {
+					req.Quorum = append(req.Quorum, holder.Node)
 				}
 			}
-			if len(o.Quorum) < t {
-				return local.TooFewSharesError(len(o.Quorum), t)
+			if len(req.Quorum) < threshold {
+				return local.TooFewSharesError(len(req.Quorum), threshold)
 			}
 		}
-		if len(o.Quorum) != t {
+		if len(req.Quorum) != threshold {
 			return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("%s named, and it takes %d: name just as many",
-				words.Count(len(o.Quorum), "holder is", "holders are"), t)}
+				words.Count(len(req.Quorum), "holder is", "holders are"), threshold)}
 		}
 		return nil
 	})
 }
 
-// ExportShare is Node.ExportShare.
-func (c *Manager) ExportShare(
+// ExportShare returns the ID of the open export and the contents of this node's share file, which
+// is its partial encrypted under key. The key is derived from a password that the node never sees
+// (see [keyblob.NewShareKey]). The caller must wipe it.
+//
+// The release is recorded before the file is produced, and the audit trail records that caller has
+// fetched the file. ExportShare can be called again until a file is recorded with
+// [Manager.RecordFileWritten].
+func (m *Manager) ExportShare(
 	ctx context.Context, caller local.Caller, key *hsm.Secret,
 ) (fsm.CeremonyID, []byte, error) {
 	if key.Len() != keyblob.ShareKeySize {
-		return fsm.CeremonyID{}, nil, &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("a share key has %d bytes", keyblob.ShareKeySize)}
+		return fsm.CeremonyID{}, nil, &fsm.Error{
+			Code:    fsm.BadRequest,
+			Message: fmt.Sprintf("a share key has %d bytes", keyblob.ShareKeySize),
+		}
 	}
-	view, err := c.node.LatestView(ctx)
+	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return fsm.CeremonyID{}, nil, err
 	}
-	a, err := c.authoriseShareExport(view)
+	verified, err := m.authoriseShareExport(view)
 	if err != nil {
 		return fsm.CeremonyID{}, nil, err
 	}
-	id := a.Request.Ceremony
-	bundle, sharing, err := c.unsealShareToRelease(view, a, fsm.ReleaseExport)
+	id := verified.Request.Ceremony
+	ownShare, sharing, err := m.unsealShareToRelease(view, verified, fsm.ReleaseExport)
 	if err != nil {
 		return id, nil, err
 	}
-	defer bundle.Wipe()
-	note := share.Release{
-		Ceremony: id, Open: a.RequestHash, Recipient: c.node.CurrentKey().Holder(c.node.ID()), Purpose: fsm.ReleaseExport,
-		Epoch: a.Request.Source.Epoch, Attempt: a.Request.Source.Attempt, Time: c.node.Now().UnixMilli(),
+	defer ownShare.Wipe()
+
+	// The file is not sent to another node, so this node records itself as the recipient.
+	release := share.Release{
+		Ceremony:  id,
+		Open:      verified.RequestHash,
+		Recipient: m.node.CurrentKey().Holder(m.node.ID()),
+		Purpose:   fsm.ReleaseExport,
+		Epoch:     verified.Request.Source.Epoch,
+		Attempt:   verified.Request.Source.Attempt,
+		Time:      m.node.Now().UnixMilli(),
 	}
-	if err := c.commitAndJournalRelease(ctx, a, note); err != nil {
+	if err := m.commitAndJournalRelease(ctx, verified, release); err != nil {
 		return id, nil, err
 	}
-	partial, err := dkek.ComputePartial(sharing, a.Request.Quorum, bundle)
+
+	partial, err := dkek.ComputePartial(sharing, verified.Request.Quorum, ownShare)
 	if err != nil {
 		return id, nil, err
 	}
@@ -82,71 +107,89 @@ func (c *Manager) ExportShare(
 	if err != nil {
 		return id, nil, err
 	}
-	c.node.Logger().Info("ceremony: share released into a file", "ceremony", id)
-	file, err = c.auditFileFetch(ctx, caller, "share.fetch", c.node.Name(), id, file)
+	m.node.Logger().Info("ceremony: share released into a file", "ceremony", id)
+	file, err = m.auditFileFetch(ctx, caller, "share.fetch", m.node.Name(), id, file)
 	return id, file, err
 }
 
-// authoriseShareExport checks whether this node may write a share file now. It relies on the node's own
-// pins and clock, and on the exact bytes that operators signed.
-func (c *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremony, error) {
-	n := c.node
+// authoriseShareExport finds the open export in which this node takes part, and checks that the
+// node may now produce its share file. It verifies the approvals against this node's pinned
+// operators, and checks the expiry against this node's clock as well as the log time.
+func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremony, error) {
+	node := m.node
 	for row := range view.OpenCeremonies() {
-		if row.Kind != fsm.CeremonyExport || !slices.Contains(row.Holders, n.ID()) {
+		if row.Kind != fsm.CeremonyExport || !slices.Contains(row.Holders, node.ID()) {
 			continue
 		}
 		if row.Approved == 0 {
 			return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("export %v waits for approvals", row.ID)}
 		}
-		a, err := c.pinnedOperators.VerifyCurrentApproval(view, row.ID)
+		verified, err := m.pinnedOperators.VerifyCurrentApproval(view, row.ID)
 		if err != nil {
 			return nil, err
 		}
-		switch own := n.Now().UnixMilli(); {
-		case a.Request.Kind != fsm.CeremonyExport || !slices.Contains(a.Request.Quorum, n.ID()):
+
+		// A malicious leader can forge row, so the kind and the quorum are checked again in the
+		// request that the operators signed.
+		switch localTime := node.Now().UnixMilli(); {
+		case verified.Request.Kind != fsm.CeremonyExport || !slices.Contains(verified.Request.Quorum, node.ID()):
 			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the operators approved no file of this node's"}
-		case max(view.Time(), own) > a.Request.Expires:
-			return nil, n.ExpiredError(view, "ceremony "+row.ID.String(), a.Request.Expires)
-		case row.Written()[n.ID()]:
+		case max(view.Time(), localTime) > verified.Request.Expires:
+			return nil, node.ExpiredError(view, "ceremony "+row.ID.String(), verified.Request.Expires)
+		case row.Written()[node.ID()]:
 			return nil, &fsm.Error{
-				Code:    fsm.Exists,
-				Message: fmt.Sprintf("%s has recorded its file in this export already, with SHA-256 %v: keep that one", n.Name(), row.FileOf(n.ID())),
+				Code: fsm.Exists,
+				Message: fmt.Sprintf("%s has recorded its file in this export already, with SHA-256 %v: keep that one",
+					node.Name(), row.FileOf(node.ID())),
 			}
 		}
-		return a, nil
+		return verified, nil
 	}
-	return nil, &fsm.Error{Code: fsm.NotFound, Message: "no export is open that " + n.Name() + " has a part in: an operator opens one: nodectl dkek export"}
+	return nil, &fsm.Error{
+		Code:    fsm.NotFound,
+		Message: "no export is open that " + node.Name() + " has a part in: an operator opens one: nodectl dkek export",
+	}
 }
 
-// RecordFileWritten records a file of an export, or a person's of an escrow.
-func (c *Manager) RecordFileWritten(ctx context.Context, id fsm.CeremonyID, person string, file dkek.Hash) error {
-	view, err := c.node.LatestView(ctx)
+// RecordFileWritten commits the SHA-256 of a file from this node, once the file has been saved. In
+// an escrow, person names the file's owner. In an export, person is "". The call is idempotent.
+func (m *Manager) RecordFileWritten(ctx context.Context, id fsm.CeremonyID, person string, fileHash dkek.Hash) error {
+	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	if row, ok := view.Ceremony(id); ok && row.FileBy(c.node.ID(), person) == file && file != (dkek.Hash{}) {
-		return c.node.AwaitAudit(ctx)
+	// If the file is already recorded, the ceremony may have closed, and the state would reject a
+	// second record. A caller that retries would then discard the very file that counts. So succeed
+	// as soon as the audit sinks have the first record.
+	if row, ok := view.Ceremony(id); ok && row.FileBy(m.node.ID(), person) == fileHash && fileHash != (dkek.Hash{}) {
+		return m.node.AwaitAudit(ctx)
 	}
-	signed, err := fsm.SignStatement(c.node.CurrentKey().Signer, fsm.DomainFile, &fsm.FileStatement{
-		Cluster: c.node.ClusterID(), Ceremony: id, Node: c.node.ID(), FileHash: file, Person: person,
+
+	signed, err := fsm.SignStatement(m.node.CurrentKey().Signer, fsm.DomainFile, &fsm.FileStatement{
+		Cluster:  m.node.ClusterID(),
+		Ceremony: id,
+		Node:     m.node.ID(),
+		FileHash: fileHash,
+		Person:   person,
 	})
 	if err != nil {
 		return err
 	}
-	if err := c.node.Failpoint(ctx, "file written"); err != nil {
+	if err := m.node.Failpoint(ctx, "file written"); err != nil {
 		return err
 	}
-	_, err = c.node.ProposeAsSelf(ctx, &fsm.FileWritten{Signed: signed})
+	_, err = m.node.ProposeAsSelf(ctx, &fsm.FileWritten{Signed: signed})
 	return err
 }
 
-// stepDKEKExport waits for the holders' files. The leader closes when all are written.
-func (r *runner) stepDKEKExport(ctx context.Context, _ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+// stepDKEKExport is the [stepFunc] of an approved export. It waits until every holder in the quorum
+// has recorded its file. The leader then closes the ceremony.
+func (r *runner) stepDKEKExport(ctx context.Context, _ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 	written := row.Written()
 	switch {
-	case slices.Contains(open.Quorum, r.node.ID()) && !written[r.node.ID()]:
+	case slices.Contains(req.Quorum, r.node.ID()) && !written[r.node.ID()]:
 		r.setActivity("waiting for its file: on this node, nodectl dkek export FILE")
-	case len(written) < len(open.Quorum):
+	case len(written) < len(req.Quorum):
 		r.setActivity("waiting for the other holders' files")
 	case r.node.IsLeader():
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")

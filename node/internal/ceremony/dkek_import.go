@@ -14,21 +14,31 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// ImportPart is how many share files are typed in at a node.
+// This file implements the two ceremonies that read the DKEK from share files. An import is a
+// create that brings an existing DKEK into a new cluster. A reshare from files restores the shares
+// of a cluster that has too few of them left.
+//
+// Each share file contains a value of the same size as the DKEK, and the XOR of all values is the
+// DKEK. The ceremony request states how many files are entered at which nodes, and those nodes are
+// the dealers. After the approval, a user calls [Manager.EnterShares] on each dealer, which deals
+// the XOR of its values. From there, the ceremony continues like any other create or reshare.
+
+// An ImportPart states how many share files are to be entered at one node.
 type ImportPart struct {
 	Node  dkek.NodeID
-	Files int
+	Files int // from 1 to fsm.MaxShareFiles
 }
 
-// OpenDKEKImport is Node.OpenImport.
-func (c *Manager) OpenDKEKImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options) (*Info, error) {
-	if err := validateImportParts(c.node.View(), parts); err != nil {
+// OpenDKEKImport opens a create that imports the DKEK from share files. kcv is the check value that
+// the DKEK must have. It may be zero if it is unknown, but a missing file then goes unnoticed.
+func (m *Manager) OpenDKEKImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options) (*Info, error) {
+	if err := validateImportParts(m.node.View(), parts); err != nil {
 		return nil, err
 	}
-	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil { // it brought share files
+	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil { // it brought share files
 		return nil, err
 	}
-	return c.Open(ctx, fsm.CeremonyCreate, options, func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+	return m.Open(ctx, fsm.CeremonyCreate, options, func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		if _, ok := view.ProvenSharing(); ok {
 			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already: another one is imported into a new cluster"}
 		}
@@ -40,31 +50,34 @@ func (c *Manager) OpenDKEKImport(ctx context.Context, parts []ImportPart, kcv dk
 		if plan.Threshold == 1 {
 			plan.Origin = dkek.Single
 		}
-		o.Plan = plan
-		return setShareFileDealers(view, o, parts)
+		req.Plan = plan
+		return setShareFileDealers(view, req, parts)
 	})
 }
 
-// importedKCVSince is the command version from which all members read PrepareRequest.ImportedKCV.
+// importedKCVSince is the first command version at which all members can decode
+// [PrepareRequest.ImportedKCV].
 const importedKCVSince = 12
 
-// importedKCV returns the check value that the import of a DKEK names, and zero for any other ceremony.
-func importedKCV(o *fsm.CeremonyRequest) dkek.KCV {
-	if o.Kind != fsm.CeremonyCreate || len(o.Files) == 0 {
+// importedKCV returns the check value that req specifies for an imported DKEK. It returns zero if
+// req is not an import of a DKEK, or specifies no check value.
+func importedKCV(req *fsm.CeremonyRequest) dkek.KCV {
+	if req.Kind != fsm.CeremonyCreate || len(req.Files) == 0 {
 		return dkek.KCV{}
 	}
-	return o.Plan.KCV
+	return req.Plan.KCV
 }
 
-// OpenReshareFromFiles is Node.OpenReshareFrom.
-func (c *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, options Options) (*Info, error) {
-	if err := validateImportParts(c.node.View(), parts); err != nil {
+// OpenReshareFromFiles opens a reshare that deals from share files instead of the holders' shares.
+// The files must yield the cluster's current DKEK.
+func (m *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, options Options) (*Info, error) {
+	if err := validateImportParts(m.node.View(), parts); err != nil {
 		return nil, err
 	}
-	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil { // it brought share files
+	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil { // it brought share files
 		return nil, err
 	}
-	return c.Open(ctx, fsm.CeremonyReshare, options, func(_ context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+	return m.Open(ctx, fsm.CeremonyReshare, options, func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()
 		if !ok {
 			return local.NoDKEKError(view)
@@ -73,12 +86,13 @@ func (c *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, 
 		if err != nil {
 			return err
 		}
-		o.Plan, o.Source = plan, source.Ref()
-		return setShareFileDealers(view, o, parts)
+		req.Plan, req.Source = plan, source.Ref()
+		return setShareFileDealers(view, req, parts)
 	})
 }
 
-// validateImportParts refuses parts that no state accepts, before any member prepares for the ceremony.
+// validateImportParts checks the form of parts, so that a malformed request fails before any member
+// has generated a key for the ceremony. view only supplies the names for error messages.
 func validateImportParts(view *fsm.View, parts []ImportPart) error {
 	if len(parts) == 0 {
 		return local.BadRequest("at: name the nodes at which share files are typed in")
@@ -94,26 +108,31 @@ func validateImportParts(view *fsm.View, parts []ImportPart) error {
 	return nil
 }
 
-// setShareFileDealers sets the plan's dealers: the nodes at which shares are typed in.
-func setShareFileDealers(view *fsm.View, o *fsm.CeremonyRequest, parts []ImportPart) error {
+// setShareFileDealers makes the nodes in parts the dealers of req.Plan, in order of ID, and lists
+// their numbers of files in req.Files in the same order.
+func setShareFileDealers(view *fsm.View, req *fsm.CeremonyRequest, parts []ImportPart) error {
 	parts = slices.SortedFunc(slices.Values(parts), func(a, b ImportPart) int { return bytes.Compare(a.Node[:], b.Node[:]) })
 	for _, part := range parts {
-		m, ok := view.Member(part.Node)
+		member, ok := view.Member(part.Node)
 		if !ok {
 			return &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf("node %v, at which shares are to be typed in, is not a member", part.Node)}
 		}
-		o.Plan.Dealers, o.Files = append(o.Plan.Dealers, m.Holder()), append(o.Files, part.Files)
+		req.Plan.Dealers, req.Files = append(req.Plan.Dealers, member.Holder()), append(req.Files, part.Files)
 	}
 	return nil
 }
 
-// EnterShares is Node.EnterShares.
-func (c *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
-	view, err := c.node.LatestView(ctx)
+// EnterShares deals the decrypted contents of this node's share files in the open import or reshare
+// from files, and returns the ID of that ceremony. There must be exactly as many shares as the
+// operators approved for this node. The caller must wipe them.
+//
+// The resulting sub-shares are stored only in memory. The runner commits the dealing asynchronously.
+func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
+	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}
-	row, open, err := c.findShareFileCeremony(view)
+	row, req, err := m.findShareFileCeremony(view)
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}
@@ -123,18 +142,18 @@ func (c *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 	if row.Approved == 0 {
 		return refuse(fsm.WrongState, "ceremony %v waits for approvals: enter the shares when operators have approved it", row.ID)
 	}
-	a, err := c.pinnedOperators.VerifyCurrentApproval(view, row.ID)
+	verified, err := m.pinnedOperators.VerifyCurrentApproval(view, row.ID)
 	if err != nil {
 		return row.ID, err
 	}
-	if own := c.node.Now().UnixMilli(); max(view.Time(), own) > open.Expires {
-		return row.ID, c.node.ExpiredError(view, "ceremony "+row.ID.String(), open.Expires)
+	if localTime := m.node.Now().UnixMilli(); max(view.Time(), localTime) > req.Expires {
+		return row.ID, m.node.ExpiredError(view, "ceremony "+row.ID.String(), req.Expires)
 	}
-	if want := open.Files[open.Plan.DealerIndex(c.node.ID())]; len(shares) != want {
+	if want := req.Files[req.Plan.DealerIndex(m.node.ID())]; len(shares) != want {
 		return refuse(fsm.BadRequest, "%s for %s, and %s approved: give all of this node's at once",
-			words.Count(len(shares), "share"), c.node.Name(), words.Count(want, "was", "were"))
+			words.Count(len(shares), "share"), m.node.Name(), words.Count(want, "was", "were"))
 	}
-	whole, err := dkek.CombineXORShares(shares)
+	combined, err := dkek.CombineXORShares(shares)
 	if errors.Is(err, dkek.Duplicate) {
 		return refuse(fsm.BadRequest, "the same share twice: give each share file once")
 	}
@@ -144,55 +163,61 @@ func (c *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 	if err != nil {
 		return refuse(fsm.BadRequest, "a share has %d bytes", dkek.Size)
 	}
-	defer whole.Wipe()
-	if plan := open.Plan; len(plan.Dealers) == 1 && plan.KCV != (dkek.KCV{}) && dkek.KCVOf(whole) != plan.KCV {
-		return refuse(fsm.Conflict, "check value %v, and %v was approved: a share is missing, or is of another DKEK", dkek.KCVOf(whole), plan.KCV)
+	defer combined.Wipe()
+	if plan := req.Plan; len(plan.Dealers) == 1 && plan.KCV != (dkek.KCV{}) && dkek.KCVOf(combined) != plan.KCV {
+		return refuse(fsm.Conflict, "check value %v, and %v was approved: a share is missing, or is of another DKEK", dkek.KCVOf(combined), plan.KCV)
 	}
-	if err := c.dealEnteredSecret(view, a, whole); err != nil {
+	if err := m.dealEnteredSecret(view, verified, combined); err != nil {
 		return row.ID, err
 	}
-	c.ensureRunner(row.ID).wake()
+	m.ensureRunner(row.ID).wake()
 	return row.ID, nil
 }
 
-// findShareFileCeremony finds the open import, or reshare from share files, that takes shares at this
-// node.
-func (c *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.CeremonyRequest, error) {
+// findShareFileCeremony returns the open ceremony in which this node deals from share files, and its
+// request. It does not verify the approvals.
+func (m *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.CeremonyRequest, error) {
 	for row := range view.OpenCeremonies() {
-		open, err := fsm.ParseCeremonyRequest(row.Open)
-		if err == nil && len(open.Files) > 0 && open.Plan.DealerIndex(c.node.ID()) >= 0 {
-			return row, open, nil
+		req, err := fsm.ParseCeremonyRequest(row.Open)
+		if err == nil && len(req.Files) > 0 && req.Plan.DealerIndex(m.node.ID()) >= 0 {
+			return row, req, nil
 		}
 	}
-	what, command := "import", "import"
-	if _, ok := view.ProvenSharing(); ok {
-		what, command = "reshare from share files", "reshare"
+
+	description, command := "import", "import"
+	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
+		description, command = "reshare from share files", "reshare"
 	}
 	return nil, nil, &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(
-		"no open %s takes shares at %s: an operator must open one: nodectl dkek %s --at %[2]s", what, c.node.Name(), command)}
+		"no open %s takes shares at %s: an operator must open one: nodectl dkek %s --at %[2]s",
+		description, m.node.Name(), command)}
 }
 
-// dealEnteredSecret deals what was typed in, once.
-func (c *Manager) dealEnteredSecret(view *fsm.View, a *approval.VerifiedCeremony, s *dkek.Secret) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	row, ok := view.Sharing(a.Request.Plan.Epoch, a.Request.Plan.Attempt)
-	if !ok || hasDealingFrom(row, c.node.ID()) || c.dealtSubShares[a.Request.Ceremony] != nil {
-		return &fsm.Error{Code: fsm.Exists, Message: c.node.Name() + " has got its shares for this ceremony already"}
+// dealEnteredSecret splits the XOR of the entered shares into sub-shares, and stores them for the
+// runner. It returns an error if this node has already dealt in the ceremony: a dealing cannot be
+// replaced.
+func (m *Manager) dealEnteredSecret(view *fsm.View, verified *approval.VerifiedCeremony, secret *dkek.Secret) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	sharing, ok := view.Sharing(verified.Request.Plan.Epoch, verified.Request.Plan.Attempt)
+	if !ok || hasDealingFrom(sharing, m.node.ID()) || m.dealtSubShares[verified.Request.Ceremony] != nil {
+		return &fsm.Error{Code: fsm.Exists, Message: m.node.Name() + " has got its shares for this ceremony already"}
 	}
-	dealt, err := dkek.Deal(a.Request.Plan, c.node.ID(), s)
+	subShares, err := dkek.Deal(verified.Request.Plan, m.node.ID(), secret)
 	if err != nil {
 		return err
 	}
-	c.dealtSubShares[a.Request.Ceremony] = dealt
+	m.dealtSubShares[verified.Request.Ceremony] = subShares
 	return nil
 }
 
-// needsShareFiles reports whether this node is a dealer that waits for shares to be typed in.
-func (r *runner) needsShareFiles(open *fsm.CeremonyRequest, sharing *fsm.SharingRow) bool {
-	return len(open.Files) > 0 && !hasDealingFrom(sharing, r.node.ID()) && r.manager.subSharesFor(r.id) == nil
+// needsShareFiles reports whether this node, which must be a dealer, is still waiting for its share
+// files to be entered.
+func (r *runner) needsShareFiles(req *fsm.CeremonyRequest, sharing *fsm.SharingRow) bool {
+	return len(req.Files) > 0 && !hasDealingFrom(sharing, r.node.ID()) && r.manager.subSharesFor(r.id) == nil
 }
 
+// hasDealingFrom reports whether the dealer's dealing is recorded in sharing.
 func hasDealingFrom(sharing *fsm.SharingRow, dealer dkek.NodeID) bool {
 	return slices.ContainsFunc(sharing.Dealings, func(d dkek.Dealing) bool { return d.Dealer == dealer })
 }

@@ -11,32 +11,43 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// CheckEnoughShares returns an error if too few holders can give their share of the sharing in force now.
-func (c *Manager) CheckEnoughShares(ctx context.Context, view *fsm.View) error {
-	proven, ok := view.ProvenSharing()
+// A drill is a ceremony that tests the shares of the DKEK and a sample of the wrapped keys in a
+// scratch device. This file has the helpers for opening and withdrawing one. The exported helpers
+// serve package drill, which schedules drills. [runner.runDrill] carries a drill out.
+
+// CheckEnoughShares queries the holders of the current sharing, and returns an error if fewer than
+// its threshold respond and can read their shares. It also returns an error if there is no DKEK yet.
+func (m *Manager) CheckEnoughShares(ctx context.Context, view *fsm.View) error {
+	current, ok := view.ProvenSharing()
 	if !ok {
 		return local.NoDKEKError(view)
 	}
-	if refused := c.checkSharesAvailable(ctx, proven); refused != nil {
-		return fmt.Errorf("node: %s", refused.Message)
+	if err := m.checkSharesAvailable(ctx, current); err != nil {
+		return fmt.Errorf("node: %s", err.Message)
 	}
 	return nil
 }
 
-// CloseAsFailed ends a ceremony that this node has opened, as failed.
-func (c *Manager) CloseAsFailed(ctx context.Context, id fsm.CeremonyID, detail string) error {
-	return c.ensureRunner(id).closeCeremony(ctx, fsm.OutcomeFailed, detail)
+// CloseAsFailed closes a ceremony with the outcome "failed" and the given explanation. The
+// replicated state accepts this only from certain nodes, such as the one that opened the ceremony:
+// see [fsm.Ceremony.MayGiveUp].
+func (m *Manager) CloseAsFailed(ctx context.Context, id fsm.CeremonyID, detail string) error {
+	return m.ensureRunner(id).closeCeremony(ctx, fsm.OutcomeFailed, detail)
 }
 
-// checkNoUnapprovedDrill refuses a drill at a node where another one waits for approvals, and says how to go
-// on. The state would refuse it too, but only advises to wait. at is zero for this node.
-func (c *Manager) checkNoUnapprovedDrill(view *fsm.View, at dkek.NodeID) error {
-	at = cmp.Or(at, c.node.ID())
+// checkNoUnapprovedDrill returns an error if a drill at the target node is already waiting for
+// approvals. A zero target means this node.
+//
+// The replicated state would reject a second drill too, but its error advises waiting for the first,
+// which makes no progress until the operators approve it.
+func (m *Manager) checkNoUnapprovedDrill(view *fsm.View, target dkek.NodeID) error {
+	target = cmp.Or(target, m.node.ID())
 	for row := range view.OpenCeremonies() {
-		if row.Kind == fsm.CeremonyDrill && row.Approved == 0 && slices.Contains(row.Recipients, at) {
+		if row.Kind == fsm.CeremonyDrill && row.Approved == 0 && slices.Contains(row.Recipients, target) {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 				"a drill at %s waits for approvals already: approve that one (nodectl ceremony approve %v), "+
-					"end it (nodectl ceremony deny %[2]v), or drill at another node (--node)", c.memberNameOrID(view, at), row.ID)}
+					"end it (nodectl ceremony deny %[2]v), or drill at another node (--node)",
+				m.memberNameOrID(view, target), row.ID)}
 		}
 	}
 	return nil

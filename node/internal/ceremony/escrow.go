@@ -17,86 +17,99 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// MethodEscrow asks a dealer for what it has dealt to a person, encrypted to that person.
+// This file implements the escrow, a ceremony that deals shares of the DKEK to people. Each person
+// receives a file that is encrypted to their own public key. After the approval:
+//
+//  1. The dealers, a threshold of the current holders, each split their partial into one sub-share
+//     for each person, and commit their dealing (the public commitments to those sub-shares).
+//  2. A user requests a person's file from its writer, the node that the ceremony assigns to that
+//     person. In [Manager.BuildEscrowFile], the writer fetches the person's encrypted sub-share from
+//     every dealer. It cannot decrypt them.
+//  3. Once the file is saved, [Manager.RecordFileWritten] commits its hash.
+//  4. When all files are recorded, the leader closes the ceremony.
+
+// MethodEscrow is the call that requests a person's encrypted sub-share from a dealer.
 const MethodEscrow = "share.escrow"
 
-// OpenEscrow is Node.OpenEscrow.
-func (c *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options Options) (*Info, error) {
+// OpenEscrow opens an escrow after which any options.Threshold of the people can reconstruct the
+// DKEK. A person whose Writer is zero is assigned to this node if it is a holder, and otherwise to
+// the first dealer.
+func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options Options) (*Info, error) {
 	if len(people) > dkek.MaxHolders {
 		return nil, local.BadRequest("%d people: %d at most", len(people), dkek.MaxHolders)
 	}
-	for _, p := range people {
-		if err := escrow.CheckRecipient(p.Who()); err != nil {
+	for _, person := range people {
+		if err := escrow.CheckRecipient(person.Who()); err != nil {
 			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
 		}
 	}
-	if err := c.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an escrow of the DKEK"); err != nil {
+	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an escrow of the DKEK"); err != nil {
 		return nil, err
 	}
-	return c.Open(ctx, fsm.CeremonyEscrow, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+	return m.Open(ctx, fsm.CeremonyEscrow, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()
 		if !ok {
 			return local.NoDKEKError(view)
 		}
-		o.Source = source.Ref()
+		req.Source = source.Ref()
 		plan := dkek.Plan{
-			Cluster: o.Cluster, Epoch: source.Plan.Epoch, Attempt: source.Plan.Attempt, Threshold: options.Threshold,
+			Cluster: req.Cluster, Epoch: source.Plan.Epoch, Attempt: source.Plan.Attempt, Threshold: options.Threshold,
 			Origin: source.Plan.Origin, Previous: source.Hash, KCV: source.KCV,
 		}
 		var err error
-		if plan.Dealers, err = selectDealers(view, o, source, c.queryAvailableHolders(ctx, source)); err != nil {
+		if plan.Dealers, err = selectDealers(view, req, source, m.queryAvailableHolders(ctx, source)); err != nil {
 			return err
 		}
 		people := slices.Clone(people)
 		for i := range people {
 			switch {
 			case people[i].Writer != dkek.NodeID{}:
-			case source.Plan.HolderIndex(c.node.ID()) >= 0:
-				people[i].Writer = c.node.ID()
+			case source.Plan.HolderIndex(m.node.ID()) >= 0:
+				people[i].Writer = m.node.ID()
 			default:
 				people[i].Writer = plan.Dealers[0].Node
 			}
 		}
 		slices.SortFunc(people, func(a, b fsm.EscrowPerson) int {
-			x, y := a.Who().Holder(o.Ceremony).Node, b.Who().Holder(o.Ceremony).Node
-			return bytes.Compare(x[:], y[:])
+			idA, idB := a.Who().Holder(req.Ceremony).Node, b.Who().Holder(req.Ceremony).Node
+			return bytes.Compare(idA[:], idB[:])
 		})
-		for _, p := range people {
-			plan.Holders = append(plan.Holders, p.Who().Holder(o.Ceremony))
+		for _, person := range people {
+			plan.Holders = append(plan.Holders, person.Who().Holder(req.Ceremony))
 		}
-		o.Escrow = &fsm.Escrow{Plan: plan, People: people}
-		if err := plan.Escrows(o.Ceremony, o.Escrow.Whose()); err != nil {
+		req.Escrow = &fsm.Escrow{Plan: plan, People: people}
+		if err := plan.Escrows(req.Ceremony, req.Escrow.Whose()); err != nil {
 			return &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
 		}
 		return nil
 	})
 }
 
-// stepEscrow deals to the people, and waits for their files. The leader closes when all are
-// written.
-func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
-	me := r.node.ID()
-	var here, missing []string
-	for _, p := range open.Escrow.People {
-		if row.FileFor(p.Name) != (dkek.Hash{}) {
+// stepEscrow is the [stepFunc] of an approved escrow. It deals if this node is a dealer, and then
+// waits for the files to be recorded. When they all are, the leader closes the ceremony.
+func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
+	self := r.node.ID()
+	var pendingHere, pending []string
+	for _, person := range req.Escrow.People {
+		if row.FileFor(person.Name) != (dkek.Hash{}) {
 			continue
 		}
-		if missing = append(missing, p.Name); p.Writer == me {
-			here = append(here, p.Name)
+		if pending = append(pending, person.Name); person.Writer == self {
+			pendingHere = append(pendingHere, person.Name)
 		}
 	}
-	if open.Escrow.Plan.DealerIndex(me) >= 0 && len(missing) > 0 {
+	if req.Escrow.Plan.DealerIndex(self) >= 0 && len(pending) > 0 {
 		if err := r.dealToPeople(ctx, view, row); err != nil {
 			return err
 		}
 	}
-	sharing := row.Escrowed(open)
+	sharing := row.Escrowed(req)
 	switch {
 	case sharing == nil:
 		r.setActivity("waiting for the dealers")
-	case len(here) > 0:
-		r.setActivity("waiting for the files of " + strings.Join(here, ", ") + ": on this node, nodectl dkek escrow FOLDER")
-	case len(missing) > 0:
+	case len(pendingHere) > 0:
+		r.setActivity("waiting for the files of " + strings.Join(pendingHere, ", ") + ": on this node, nodectl dkek escrow FOLDER")
+	case len(pending) > 0:
 		r.setActivity("waiting for the other nodes' files")
 	case r.node.IsLeader():
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess,
@@ -105,82 +118,100 @@ func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremo
 	return nil
 }
 
-// dealToPeople deals this node's partial once and commits the public half. What it dealt
-// is in its memory only, until all files are written.
+// dealToPeople generates this node's sub-shares for the people if necessary, and commits its dealing.
+// It does nothing if that is already done. The sub-shares must stay in memory until all files are
+// written, so it returns [ErrLost] if a dealing is recorded but the matching sub-shares are gone.
 func (r *runner) dealToPeople(ctx context.Context, view *fsm.View, row *fsm.Ceremony) error {
-	recorded, ok := row.DealtBy(r.node.ID())
-	dealt := r.manager.subSharesFor(r.id)
+	dealing, isRecorded := row.DealtBy(r.node.ID())
+	subShares := r.manager.subSharesFor(r.id)
 	switch {
-	case ok && (dealt == nil || !sameDealing(recorded, dealt.Dealing())):
+	case isRecorded && (subShares == nil || !sameDealing(dealing, subShares.Dealing())):
 		return ErrLost
-	case ok:
+	case isRecorded:
 		return nil
 	}
-	a, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
+	verified, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
 	if err != nil {
 		return err
 	}
-	if dealt == nil {
-		for _, p := range a.Request.Escrow.People {
-			if err := escrow.CheckRecipient(p.Who()); err != nil {
+	if subShares == nil {
+		for _, person := range verified.Request.Escrow.People {
+			if err := escrow.CheckRecipient(person.Who()); err != nil {
 				return &approval.AbortError{Detail: err.Error()}
 			}
 		}
 		r.setActivity("dealing")
-		if _, err := r.generateSubShares(a); err != nil {
+		if _, err := r.generateSubShares(verified); err != nil {
 			return err
 		}
 	}
-	return r.commitDealing(ctx, a)
+	return r.commitDealing(ctx, verified)
 }
 
-// EscrowRequest is what a node that writes a person's file asks a dealer.
+// An EscrowRequest is the body of a [MethodEscrow] call, which a writer makes to a dealer.
 type EscrowRequest struct {
 	Ceremony     fsm.CeremonyID `cbor:"1,keyasint"`
-	AppliedIndex uint64         `cbor:"2,keyasint"` // applied at the asking node: the dealer may lag
-	Person       string         `cbor:"3,keyasint"`
+	AppliedIndex uint64         `cbor:"2,keyasint"` // the writer's log index, which a lagging dealer waits for
+	Person       string         `cbor:"3,keyasint"` // the name of the person whose sub-share is requested
 }
 
-// HandleEscrow encrypts what this node has dealt to a person, for the node that writes
-// the person's file. The order is that of every release: check, commit, record, and only
-// then encrypt. The answer is Sealed to the person and to no node.
-func (c *Manager) HandleEscrow(ctx context.Context, from *fsm.Member, q EscrowRequest) (ShareResponse, error) {
-	c.waitAppliedBestEffort(ctx, q.AppliedIndex)
-	a, sharing, person, err := c.AuthoriseEscrowFile(c.node.View(), from.ID, q.Ceremony, q.Person)
+// HandleEscrow handles a [MethodEscrow] call from a writer. It returns the sub-share that this node
+// dealt to the person, encrypted to the person's key and signed by this node. As in
+// [Manager.releaseToNode], the request is authorised and the release recorded before anything is
+// encrypted.
+func (m *Manager) HandleEscrow(ctx context.Context, from *fsm.Member, req EscrowRequest) (ShareResponse, error) {
+	m.waitAppliedBestEffort(ctx, req.AppliedIndex)
+	verified, sharing, person, err := m.AuthoriseEscrowFile(m.node.View(), from.ID, req.Ceremony, req.Person)
 	if err != nil {
-		return ShareResponse{}, c.logRefusal(from, q.Ceremony, err)
+		return ShareResponse{}, m.logRefusal(from, req.Ceremony, err)
 	}
-	dealt, err := c.committedEscrowSubShares(a, sharing)
+	subShares, err := m.committedEscrowSubShares(verified, sharing)
 	if err != nil {
-		return ShareResponse{}, c.logRefusal(from, q.Ceremony, err)
+		return ShareResponse{}, m.logRefusal(from, req.Ceremony, err)
 	}
-	note := share.Release{
-		Ceremony: q.Ceremony, Open: a.RequestHash, Recipient: from.Holder(), Purpose: fsm.ReleaseEscrow,
-		Epoch: a.Request.Source.Epoch, Attempt: a.Request.Source.Attempt, Time: c.node.Now().UnixMilli(),
+
+	release := share.Release{
+		Ceremony:  req.Ceremony,
+		Open:      verified.RequestHash,
+		Recipient: from.Holder(),
+		Purpose:   fsm.ReleaseEscrow,
+		Epoch:     verified.Request.Source.Epoch,
+		Attempt:   verified.Request.Source.Attempt,
+		Time:      m.node.Now().UnixMilli(),
 	}
-	if err := c.commitAndJournalRelease(ctx, a, note); err != nil {
+	if err := m.commitAndJournalRelease(ctx, verified, release); err != nil {
 		return ShareResponse{}, err
 	}
-	ciphertext, err := escrow.Seal(person.Who(), q.Ceremony, dealt)
+
+	ciphertext, err := escrow.Seal(person.Who(), req.Ceremony, subShares)
 	if err != nil {
 		return ShareResponse{}, err
 	}
-	transcript, err := a.EscrowTranscript(c.node.ID(), from.ID, sharing, person)
+	transcript, err := verified.EscrowTranscript(m.node.ID(), from.ID, sharing, person)
 	if err != nil {
 		return ShareResponse{}, err
 	}
-	signature, err := fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(transcript, ciphertext))
-	c.node.Logger().Info("ceremony: share released for a person", "ceremony", q.Ceremony, "to", from.Name, "person", person.Name)
+	signature, err := fsm.SignMessage(
+		m.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(transcript, ciphertext))
+	m.node.Logger().Info("ceremony: share released for a person",
+		"ceremony", req.Ceremony, "to", from.Name, "person", person.Name)
 	return ShareResponse{Sealed: ciphertext, Signature: signature}, err
 }
 
-// AuthoriseEscrowFile checks whether a node may write a person's file. The writing node and each dealer
-// call it. It relies on the node's own pins and clock, and on the exact bytes that operators
-// signed.
-func (c *Manager) AuthoriseEscrowFile(view *fsm.View, writer dkek.NodeID, id fsm.CeremonyID, name string) (*approval.VerifiedCeremony, *dkek.Sharing, fsm.EscrowPerson, error) {
-	refuse := func(code fsm.Code, format string, args ...any) (*approval.VerifiedCeremony, *dkek.Sharing, fsm.EscrowPerson, error) {
+// AuthoriseEscrowFile checks that the node writer may now build the file of the named person. It
+// returns the verified ceremony, the sharing that the escrow has dealt, and the person.
+//
+// Both the writer and each dealer perform this check. It verifies the approvals against this node's
+// pinned operators, and checks the expiry against this node's clock as well as the log time.
+func (m *Manager) AuthoriseEscrowFile(
+	view *fsm.View, writer dkek.NodeID, id fsm.CeremonyID, name string,
+) (*approval.VerifiedCeremony, *dkek.Sharing, fsm.EscrowPerson, error) {
+	refuse := func(
+		code fsm.Code, format string, args ...any,
+	) (*approval.VerifiedCeremony, *dkek.Sharing, fsm.EscrowPerson, error) {
 		return nil, nil, fsm.EscrowPerson{}, &fsm.Error{Code: code, Message: fmt.Sprintf(format, args...)}
 	}
+
 	row, ok := view.Ceremony(id)
 	switch {
 	case !ok:
@@ -190,55 +221,66 @@ func (c *Manager) AuthoriseEscrowFile(view *fsm.View, writer dkek.NodeID, id fsm
 	case row.Approved == 0:
 		return refuse(fsm.WrongState, "escrow %v waits for approvals", id)
 	}
-	a, err := c.pinnedOperators.VerifyCurrentApproval(view, id)
+
+	verified, err := m.pinnedOperators.VerifyCurrentApproval(view, id)
 	if err != nil {
 		return nil, nil, fsm.EscrowPerson{}, err
 	}
-	if a.Request.Kind != fsm.CeremonyEscrow {
-		return refuse(fsm.NotAllowed, "ceremony %v is a %s, not an escrow", id, a.Request.Kind)
+	if verified.Request.Kind != fsm.CeremonyEscrow {
+		return refuse(fsm.NotAllowed, "ceremony %v is a %s, not an escrow", id, verified.Request.Kind)
 	}
-	person, ok := a.Request.Escrow.Person(name)
+	person, ok := verified.Request.Escrow.Person(name)
 	if !ok || person.Writer != writer {
-		return refuse(fsm.NotAllowed, "the operators approved no file for %.80q at node %s", name, c.memberNameOrID(view, writer))
+		return refuse(fsm.NotAllowed,
+			"the operators approved no file for %.80q at node %s", name, m.memberNameOrID(view, writer))
 	}
-	if max(view.Time(), c.node.Now().UnixMilli()) > a.Request.Expires {
-		return nil, nil, person, c.node.ExpiredError(view, "ceremony "+id.String(), a.Request.Expires)
+	if max(view.Time(), m.node.Now().UnixMilli()) > verified.Request.Expires {
+		return nil, nil, person, m.node.ExpiredError(view, "ceremony "+id.String(), verified.Request.Expires)
 	}
-	if had := a.Row.FileFor(name); had != (dkek.Hash{}) {
-		return refuse(fsm.Exists, "the file of %s is recorded already, with SHA-256 %v: keep that one", name, had)
+
+	if fileHash := verified.Row.FileFor(name); fileHash != (dkek.Hash{}) {
+		return refuse(fsm.Exists, "the file of %s is recorded already, with SHA-256 %v: keep that one", name, fileHash)
 	}
-	sharing := a.Row.Escrowed(a.Request)
+	sharing := verified.Row.Escrowed(verified.Request)
 	if sharing == nil {
 		return refuse(fsm.WrongState, "the dealers of escrow %v have not all dealt yet: try again in a moment", id)
 	}
-	return a, sharing, person, nil
+	return verified, sharing, person, nil
 }
 
-// committedEscrowSubShares returns what this node dealt, if it is what the log has recorded of it.
-func (c *Manager) committedEscrowSubShares(a *approval.VerifiedCeremony, sharing *dkek.Sharing) (*dkek.SubShares, error) {
-	i := sharing.Plan.DealerIndex(c.node.ID())
+// committedEscrowSubShares returns the sub-shares that this node dealt in an escrow. It returns an
+// error if this node is not a dealer, and [ErrLost] if the sub-shares that match its dealing in
+// sharing are not in memory.
+func (m *Manager) committedEscrowSubShares(
+	verified *approval.VerifiedCeremony, sharing *dkek.Sharing,
+) (*dkek.SubShares, error) {
+	i := sharing.Plan.DealerIndex(m.node.ID())
 	if i < 0 {
 		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "this node deals nothing in this escrow"}
 	}
-	dealt := c.subSharesFor(a.Request.Ceremony)
-	if dealt == nil || !sameDealing(sharing.Dealings[i], dealt.Dealing()) {
+	subShares := m.subSharesFor(verified.Request.Ceremony)
+	if subShares == nil || !sameDealing(sharing.Dealings[i], subShares.Dealing()) {
 		return nil, ErrLost
 	}
-	return dealt, nil
+	return subShares, nil
 }
 
-// BuildEscrowFile is Node.EscrowFile.
-func (c *Manager) BuildEscrowFile(
+// BuildEscrowFile returns the contents of the named person's escrow file, and records in the audit
+// trail that caller has fetched it. This node must be the person's writer. Until a file is recorded
+// with [Manager.RecordFileWritten], each call returns a different encryption of the same share.
+func (m *Manager) BuildEscrowFile(
 	ctx context.Context, caller local.Caller, id fsm.CeremonyID, name string,
 ) ([]byte, error) {
-	if err := c.node.FencedErr(); err != nil { // a writer that is not a dealer proposes nothing that would be refused
+	// A fenced node, one that a recovery has declared lost, must not hand out shares. A fenced dealer
+	// fails when it proposes its release, but a writer that is not a dealer proposes nothing here.
+	if err := m.node.FencedErr(); err != nil {
 		return nil, err
 	}
-	view, err := c.node.LatestView(ctx)
+	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return nil, err
 	}
-	a, sharing, person, err := c.AuthoriseEscrowFile(view, c.node.ID(), id, name)
+	verified, sharing, person, err := m.AuthoriseEscrowFile(view, m.node.ID(), id, name)
 	if err != nil {
 		return nil, err
 	}
@@ -246,41 +288,54 @@ func (c *Manager) BuildEscrowFile(
 	if !ok {
 		return nil, local.ErrNoCluster
 	}
+
 	file := &escrow.File{
-		ClusterName: cluster.Name, Ceremony: id, Time: a.Row.Time, People: a.Request.Escrow.Whose(), PersonName: name, Sharing: sharing,
+		ClusterName: cluster.Name,
+		Ceremony:    id,
+		Time:        verified.Row.Time,
+		People:      verified.Request.Escrow.Whose(),
+		PersonName:  name,
+		Sharing:     sharing,
 	}
 	for _, dealer := range sharing.Plan.Dealers {
-		ciphertext, err := c.requestEscrowSubShare(ctx, view, a, sharing, person, dealer)
+		ciphertext, err := m.requestEscrowSubShare(ctx, view, verified, sharing, person, dealer)
 		if err != nil {
-			return nil, fmt.Errorf("node: escrow: what %s deals to %s: %w", c.memberNameOrID(view, dealer.Node), name, err)
+			return nil, fmt.Errorf(
+				"node: escrow: what %s deals to %s: %w", m.memberNameOrID(view, dealer.Node), name, err)
 		}
 		file.Ciphertexts = append(file.Ciphertexts, ciphertext)
-		if err := c.node.Failpoint(ctx, "part fetched"); err != nil {
+		if err := m.node.Failpoint(ctx, "part fetched"); err != nil {
 			return nil, err
 		}
 	}
+
 	content, err := file.Encode()
 	if err != nil {
 		return nil, err
 	}
-	return c.auditFileFetch(ctx, caller, "escrow.fetch", name, id, content)
+	return m.auditFileFetch(ctx, caller, "escrow.fetch", name, id, content)
 }
 
-// requestEscrowSubShare asks one dealer for what it encrypts to a person.
-func (c *Manager) requestEscrowSubShare(ctx context.Context, view *fsm.View, a *approval.VerifiedCeremony, sharing *dkek.Sharing,
-	person fsm.EscrowPerson, dealer dkek.Holder) ([]byte, error) {
-	q := EscrowRequest{Ceremony: a.Request.Ceremony, AppliedIndex: view.Index(), Person: person.Name}
-	if dealer.Node == c.node.ID() {
-		self, ok := view.Member(c.node.ID())
+// requestEscrowSubShare obtains a person's encrypted sub-share from one dealer, which may be this
+// node.
+func (m *Manager) requestEscrowSubShare(
+	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony,
+	sharing *dkek.Sharing, person fsm.EscrowPerson, dealer dkek.Holder,
+) ([]byte, error) {
+	req := EscrowRequest{Ceremony: verified.Request.Ceremony, AppliedIndex: view.Index(), Person: person.Name}
+	if dealer.Node == m.node.ID() {
+		// The sub-share leaves this node in the file, so its release must be recorded like any other.
+		self, ok := view.Member(m.node.ID())
 		if !ok {
 			return nil, errors.New("node: this node is no member")
 		}
-		answer, err := c.HandleEscrow(ctx, self, q)
-		return answer.Sealed, err
+		resp, err := m.HandleEscrow(ctx, self, req)
+		return resp.Sealed, err
 	}
-	transcript, err := a.EscrowTranscript(dealer.Node, c.node.ID(), sharing, person)
+
+	transcript, err := verified.EscrowTranscript(dealer.Node, m.node.ID(), sharing, person)
 	if err != nil {
 		return nil, err
 	}
-	return c.requestAndVerifyShare(ctx, view, MethodEscrow, q, dealer, transcript)
+	return m.requestAndVerifyShare(ctx, view, MethodEscrow, req, dealer, transcript)
 }

@@ -8,21 +8,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// auditFileFetch records who receives an escrow file or a share file, and returns the file once every required audit sink
-// has the record. The replicated record of a release names only nodes, and is not repeated for a second request.
-func (c *Manager) auditFileFetch(
+// auditFileFetch records that caller is fetching a file that contains a share of the DKEK. It
+// returns the file unchanged once every required audit sink has the record. Otherwise it returns an
+// error and no file, so that a file cannot be handed out unaudited by mistake.
+//
+// action is "escrow.fetch" for a person's escrow file, or "share.fetch" for a share file of an
+// export. owner is the name of the person or node whose share the file contains.
+//
+// The release of the share is already recorded in the replicated state. That record is not enough,
+// because it names only nodes, and is not repeated if the file is fetched a second time.
+func (m *Manager) auditFileFetch(
 	ctx context.Context, caller local.Caller, action, owner string, id fsm.CeremonyID, file []byte,
 ) ([]byte, error) {
-	if err := c.node.AuditErr(); err != nil {
+	if err := m.node.AuditErr(); err != nil {
 		return nil, err
 	}
-	if c.node.IsAuditing() {
+	if m.node.IsAuditing() {
 		fetch := &local.FetchedFile{Action: action, Owner: owner, Ceremony: id, SHA256: sha256.Sum256(file)}
-		if err := c.node.RecordOperations(ctx, local.AuditedOperation{Caller: caller, FetchedFile: fetch}); err != nil {
+		if err := m.node.RecordOperations(ctx, local.AuditedOperation{Caller: caller, FetchedFile: fetch}); err != nil {
 			return nil, err
 		}
 	}
-	c.node.Logger().Info("ceremony: file fetched", "action", action, "ceremony", id, "owner", owner,
+	m.node.Logger().Info("ceremony: file fetched", "action", action, "ceremony", id, "owner", owner,
 		"caller", caller.Kind.String(), "name", caller.Name, "fingerprint", caller.Fingerprint)
 	return file, nil
 }

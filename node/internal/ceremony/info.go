@@ -12,25 +12,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Get is Node.Ceremony.
-func (c *Manager) Get(ctx context.Context, id fsm.CeremonyID) (info *Info, err error) {
-	err = c.node.DecideWithRecheck(ctx, c.node.View(), func(view *fsm.View) (err error) {
+// Get returns the ceremony with the given ID. If this node's replicated state does not contain it, Get
+// looks again in the latest state, since the ceremony may just have been opened through another node.
+func (m *Manager) Get(ctx context.Context, id fsm.CeremonyID) (info *Info, err error) {
+	err = m.node.DecideWithRecheck(ctx, m.node.View(), func(view *fsm.View) (err error) {
 		row, ok := view.Ceremony(id)
 		if !ok {
 			return local.CeremonyNotFound(id)
 		}
-		info, err = c.buildInfo(view, row)
+		info, err = m.buildInfo(view, row)
 		return err
 	})
 	return info, err
 }
 
-// List is Node.Ceremonies.
-func (c *Manager) List() []*Info {
-	view := c.node.View()
+// List returns the open and closed ceremonies in this node's replicated state, newest first. It
+// omits any whose request cannot be parsed.
+func (m *Manager) List() []*Info {
+	view := m.node.View()
 	var list []*Info
 	for row := range view.Ceremonies() {
-		if info, err := c.buildInfo(view, row); err == nil {
+		if info, err := m.buildInfo(view, row); err == nil {
 			list = append(list, info)
 		}
 	}
@@ -38,36 +40,38 @@ func (c *Manager) List() []*Info {
 	return list
 }
 
-// Approve hands in an operator's approval in a caller's name. The state verifies the signature, so the
-// caller need not be that operator. A zero request ID is replaced by a new one.
-func (c *Manager) Approve(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, approval fsm.Approval) error {
-	_, err := c.node.Propose(ctx, c.node.NewCommand(caller, request, &fsm.CeremonyApprove{Ceremony: id, Approval: approval}))
+// Approve commits a signed approval of a ceremony on behalf of caller. The replicated state
+// verifies the signature, so caller need not be the signer. requestID identifies retries of the
+// same call. If it is zero, a new one is generated.
+func (m *Manager) Approve(ctx context.Context, caller local.Caller, requestID fsm.RequestID, id fsm.CeremonyID, approval fsm.Approval) error {
+	_, err := m.node.Propose(ctx, m.node.NewCommand(caller, requestID, &fsm.CeremonyApprove{Ceremony: id, Approval: approval}))
 	return err
 }
 
-// Deny is [Manager.Approve] for a denial.
-func (c *Manager) Deny(ctx context.Context, caller local.Caller, request fsm.RequestID, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
-	_, err := c.node.Propose(ctx, c.node.NewCommand(caller, request, &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason}))
+// Deny is like [Manager.Approve], but commits a signed denial and the reason for it.
+func (m *Manager) Deny(ctx context.Context, caller local.Caller, requestID fsm.RequestID, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
+	_, err := m.node.Propose(ctx, m.node.NewCommand(caller, requestID, &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason}))
 	return err
 }
 
-func (c *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
-	open, err := fsm.ParseCeremonyRequest(row.Open)
+// buildInfo combines the replicated record of a ceremony with the status of this node's runner.
+func (m *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
+	req, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
 	}
-	info := &Info{Ceremony: *row, Terms: open, Index: view.Index()}
+	info := &Info{Ceremony: *row, Terms: req, Index: view.Index()}
 	if !row.Cited {
 		// This node knows the k of an earlier operator set only if it has pinned that set.
-		if set, ok := c.pinnedOperators.Lookup(open.Govern); ok {
-			info.Needed = view.Needed(row, open, set)
+		if operators, ok := m.pinnedOperators.Lookup(req.Govern); ok {
+			info.Needed = view.Needed(row, req, operators)
 		}
 	}
-	info.Steps, info.Warnings = c.listSteps(view, row, open), c.survey.Warnings(view, row, open)
+	info.Steps, info.Warnings = m.listSteps(view, row, req), m.survey.Warnings(view, row, req)
 	if successor := view.Successor(row.ID); successor != nil {
 		info.Successor = successor.ID
 	}
-	if r := c.findRunner(row.ID); r != nil {
+	if r := m.findRunner(row.ID); r != nil {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		info.Doing = r.activity
@@ -78,14 +82,16 @@ func (c *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 	return info, nil
 }
 
-// errorReportDelay is how long the steps of a ceremony have failed before others are told.
+// errorReportDelay is how long a runner must have been failing before [Manager.StepErrors] reports it.
 const errorReportDelay = 5 * time.Second
 
-// StepErrors returns why this node cannot do its part of ceremonies.
-func (c *Manager) StepErrors() map[fsm.CeremonyID]error {
-	c.mu.Lock()
-	runners := slices.Collect(maps.Values(c.runners))
-	c.mu.Unlock()
+// StepErrors returns the latest error of each ceremony in which this node's steps have been failing
+// for longer than errorReportDelay.
+func (m *Manager) StepErrors() map[fsm.CeremonyID]error {
+	m.mu.Lock()
+	runners := slices.Collect(maps.Values(m.runners))
+	m.mu.Unlock()
+
 	errs := make(map[fsm.CeremonyID]error)
 	for _, r := range runners {
 		r.mu.Lock()
@@ -97,46 +103,61 @@ func (c *Manager) StepErrors() map[fsm.CeremonyID]error {
 	return errs
 }
 
-func (c *Manager) findRunner(id fsm.CeremonyID) *runner {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.runners[id]
+// findRunner returns the runner of a ceremony, or nil if there is none.
+func (m *Manager) findRunner(id fsm.CeremonyID) *runner {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.runners[id]
 }
 
-// describeUnfinishedSteps says what an expired ceremony was waiting for.
-func (c *Manager) describeUnfinishedSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) string {
+// describeUnfinishedSteps describes what an expired ceremony was waiting for, as in "it waited for
+// node-a to deal". It returns "" if the ceremony was approved and has no unfinished steps.
+func (m *Manager) describeUnfinishedSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) string {
 	if row.Approved == 0 {
 		return "it was not approved"
 	}
-	var waited []string
-	for _, s := range c.listSteps(view, row, open) {
-		if !s.Done {
-			waited = append(waited, s.Name+" to "+s.What)
+	var unfinished []string
+	for _, step := range m.listSteps(view, row, req) {
+		if !step.Done {
+			unfinished = append(unfinished, step.Name+" to "+step.What)
 		}
 	}
-	if len(waited) == 0 {
+	if len(unfinished) == 0 {
 		return ""
 	}
-	return "it waited for " + strings.Join(waited, ", ")
+	return "it waited for " + strings.Join(unfinished, ", ")
 }
 
-// Info is a ceremony as this node sees it.
+// Info describes a ceremony as this node sees it. Its fields mirror those of the public type
+// node.CeremonyInfo.
 type Info struct {
-	fsm.Ceremony
-	Terms     *fsm.CeremonyRequest // Open, parsed
-	Needed    int                  // approvals that it takes; 0 for a cited reshare
-	Steps     []Step
-	Doing     string         // what this node is doing
-	Trouble   string         // why its last attempt failed
-	Successor fsm.CeremonyID // the reshare that followed a provision; zero: none yet
-	Index     uint64         // applied index of this answer
-	Warnings  []string       // for its approvers
+	fsm.Ceremony // the record in the replicated state
+
+	// Terms is the parsed ceremony request. Ceremony.Open holds its signed encoding.
+	Terms *fsm.CeremonyRequest
+	// Needed is the total number of approvals required. It is 0 if the ceremony needs none of its
+	// own, or if this node has not pinned the operator set that the request names.
+	Needed int
+	// Steps lists the tasks of all participating nodes.
+	Steps []Step
+	// Doing is this node's most recent activity in the ceremony, as text for display.
+	Doing string
+	// Trouble is the error of this node's most recent step, or "" if there was none.
+	Trouble string
+	// Successor is the reshare that followed this provision, or zero if there is none.
+	Successor fsm.CeremonyID
+	// Index is the log index of the state from which this information was read.
+	Index uint64
+	// Warnings lists what the approvers should know before they sign.
+	Warnings []string
 }
 
-// Step is one thing that one node does in a ceremony.
+// A Step is a task that one node has to perform in a ceremony.
 type Step struct {
 	Node dkek.NodeID
-	Name string // of the node
-	What string // "deal", "hold", "prove", "import", "rewrap", "check", "write", "write NAME" of a person
-	Done bool
+	Name string // the node's name, or its ID if it is not a member
+	// What names the task: "deal", "hold" (store a new share), "prove", "import", "rewrap", "check",
+	// "write" (a share file), or "write NAME" (the escrow file of the person NAME).
+	What string
+	Done bool // the replicated state records the task as complete
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// kindSpec says what a node does in one kind of ceremony. Every field is optional.
+// A kindSpec describes what a node does in one kind of ceremony. Every field is optional.
 type kindSpec struct {
 	// step does this node's next step. Without it the ceremony ends by its last approval, or when it is used.
 	step stepFunc
@@ -25,66 +25,113 @@ type kindSpec struct {
 	mayEndDrill, clientRequest bool
 }
 
+// A stepFunc performs this node's next step in an open ceremony. It is called repeatedly, and
+// returns nil both after making progress and while it waits for others. [runner.step] describes how
+// errors are handled.
 type stepFunc func(*runner, context.Context, *fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) error
 
-// destinationKind is the part of a node that takes shares or keys in a ceremony.
+// A destinationKind identifies where a recipient puts the secrets that it receives in a ceremony.
 type destinationKind int
 
 const (
-	intoOwnDevice     destinationKind = iota + 1 // the node's device is initialised with the DKEK
-	intoScratchDevice                            // a scratch device verifies the shares
-	intoKeySlots                                 // the node's device gets keys, and no shares
-	intoHostMemory                               // the host combines the shares in memory
+	intoOwnDevice     destinationKind = iota + 1 // the DKEK is loaded into the node's own device
+	intoScratchDevice                            // the DKEK is loaded into a scratch device, to test the shares
+	intoKeySlots                                 // imported keys are loaded into the node's own device
+	intoHostMemory                               // the DKEK is combined in the memory of the node's process
 )
 
-// kindSpecs has a row for each kind of ceremony. It is set in init because the functions in it read it.
+// kindSpecs holds the specification of each kind of ceremony. It is assigned in init to avoid an
+// initialisation cycle, because the step functions refer back to it.
 var kindSpecs map[fsm.CeremonyKind]kindSpec
 
 func init() {
 	kindSpecs = map[fsm.CeremonyKind]kindSpec{
 		fsm.CeremonyCreate: {
-			step: onceApproved((*runner).stepCreateOrReshare), destination: intoOwnDevice,
-			listSteps: sharingSteps, progress: sharingProgress, openCommand: "dkek create",
+			step:        onceApproved((*runner).stepCreateOrReshare),
+			destination: intoOwnDevice,
+			listSteps:   sharingSteps,
+			progress:    sharingProgress,
+			openCommand: "dkek create",
 		},
 		fsm.CeremonyProvision: {
-			step: onceApproved((*runner).stepProvisionOrDrill), destination: intoOwnDevice, singleRecipient: true,
-			listSteps: provisionSteps, progress: provisionProgress, openCommand: "device replace --node NODE --reason TEXT",
-			mayEndDrill: true, // by the reshare that follows it
+			step:            onceApproved((*runner).stepProvisionOrDrill),
+			destination:     intoOwnDevice,
+			singleRecipient: true,
+			listSteps:       provisionSteps,
+			progress:        provisionProgress,
+			openCommand:     "device replace --node NODE --reason TEXT",
+			mayEndDrill:     true, // a reshare may follow the provision
 		},
 		fsm.CeremonyReshare: {
-			step: onceApproved((*runner).stepCreateOrReshare), destination: intoScratchDevice, mayEndDrill: true,
-			listSteps: sharingSteps, progress: sharingProgress, openCommand: "dkek reshare",
+			step:        onceApproved((*runner).stepCreateOrReshare),
+			destination: intoScratchDevice,
+			mayEndDrill: true, // the new sharing replaces the one that the drill tests
+			listSteps:   sharingSteps,
+			progress:    sharingProgress,
+			openCommand: "dkek reshare",
 		},
-		fsm.CeremonyOperatorChange: {mayEndDrill: true},
+		fsm.CeremonyOperatorChange: {
+			mayEndDrill: true, // an operator change voids all other open ceremonies
+		},
 		fsm.CeremonyDrill: {
-			step: onceApproved((*runner).stepProvisionOrDrill), destination: intoScratchDevice, singleRecipient: true,
-			listSteps: provisionSteps, progress: provisionProgress, openCommand: "dkek drill --node NODE",
+			step:            onceApproved((*runner).stepProvisionOrDrill),
+			destination:     intoScratchDevice,
+			singleRecipient: true,
+			listSteps:       provisionSteps,
+			progress:        provisionProgress,
+			openCommand:     "dkek drill --node NODE",
 		},
-		fsm.CeremonyEscrow: {step: onceApproved((*runner).stepEscrow), listSteps: escrowSteps, progress: escrowProgress},
-		fsm.CeremonyExport: {step: onceApproved((*runner).stepDKEKExport), listSteps: dkekExportSteps, progress: dkekExportProgress},
+		fsm.CeremonyEscrow: {
+			step:      onceApproved((*runner).stepEscrow),
+			listSteps: escrowSteps,
+			progress:  escrowProgress,
+		},
+		fsm.CeremonyExport: {
+			step:      onceApproved((*runner).stepDKEKExport),
+			listSteps: dkekExportSteps,
+			progress:  dkekExportProgress,
+		},
 		fsm.CeremonyKeyImport: {
-			step: (*runner).stepKeyImport, destination: intoKeySlots, singleRecipient: true,
-			listSteps: keyImportSteps, progress: keyImportProgress, openCommand: "key import --node NODE",
+			step:            (*runner).stepKeyImport, // waits for the approvals itself
+			destination:     intoKeySlots,
+			singleRecipient: true,
+			listSteps:       keyImportSteps,
+			progress:        keyImportProgress,
+			openCommand:     "key import --node NODE",
 		},
-		fsm.CeremonyKeyExport: {progress: fixedProgress("waiting to be fetched")},
-		fsm.CeremonyKeyUse:    {progress: keyOperationProgress, clientRequest: true},
-		fsm.CeremonyKeyRule:   {},
-		fsm.CeremonyPermit:    {progress: fixedProgress("waiting for the request to be repeated"), clientRequest: true},
+		fsm.CeremonyKeyExport: {
+			progress: fixedProgress("waiting to be fetched"),
+		},
+		fsm.CeremonyKeyUse: {
+			progress:      keyOperationProgress,
+			clientRequest: true,
+		},
+		fsm.CeremonyKeyRule: {}, // takes effect with its final approval
+		fsm.CeremonyPermit: {
+			progress:      fixedProgress("waiting for the request to be repeated"),
+			clientRequest: true,
+		},
 		fsm.CeremonyRewrap: {
-			step: onceApproved((*runner).stepRewrap), destination: intoHostMemory,
-			listSteps: rewrapSteps, progress: rewrapProgress, openCommand: "dkek rekey",
+			step:        onceApproved((*runner).stepRewrap),
+			destination: intoHostMemory,
+			listSteps:   rewrapSteps,
+			progress:    rewrapProgress,
+			openCommand: "dkek rekey",
 		},
-		fsm.CeremonyKeyPolicy: {},
+		fsm.CeremonyKeyPolicy: {}, // takes effect with its final approval
 	}
 }
 
-// ProvisionsDevices reports whether a kind of ceremony puts the DKEK into its recipients' own devices.
+// ProvisionsDevices reports whether a kind of ceremony loads the DKEK into its recipients' own
+// devices.
 func ProvisionsDevices(kind fsm.CeremonyKind) bool {
 	return kindSpecs[kind].destination == intoOwnDevice
 }
 
-// MayEndDrill reports whether the success of a kind of ceremony can void an open drill.
+// MayEndDrill reports whether the success of a kind of ceremony can void an open drill. No drill is
+// scheduled while such a ceremony is open.
 func MayEndDrill(kind fsm.CeremonyKind) bool { return kindSpecs[kind].mayEndDrill }
 
-// IsClientRequest reports whether clients can open a kind of ceremony. Such kinds have limits of their own.
+// IsClientRequest reports whether a client's request can open a kind of ceremony. Such ceremonies
+// have their own quotas, and do not count towards [fsm.MaxOpenCeremonies].
 func IsClientRequest(kind fsm.CeremonyKind) bool { return kindSpecs[kind].clientRequest }

@@ -1,5 +1,35 @@
-// Package ceremony moves shares: a ceremony is opened, approved by operators, carried out by the
-// nodes that it names, and closed. Nothing secret leaves this node before commitAndJournalRelease.
+// Package ceremony opens ceremonies and carries out this node's part in them.
+//
+// A ceremony is a sensitive action that needs signed approvals, usually from the operators. Most of
+// the code here serves the ceremonies that move shares of the DKEK (device key encryption key):
+//
+//   - A create generates or imports the DKEK, and deals its shares to the holders.
+//   - A reshare replaces all shares. In a rekey, it replaces the DKEK itself.
+//   - A provision loads the DKEK into one node's device.
+//   - A drill tests shares and wrapped keys in a scratch device, which is erased afterwards.
+//   - An export writes the DKEK to share files, and an escrow deals shares of it to people.
+//   - A rewrap wraps the keys under the new DKEK after a rekey.
+//
+// The replicated state (package fsm) records each ceremony's request, approvals and progress. A
+// malicious Raft leader can forge that state, so it only tells a node when to act. Whether the node
+// may act is decided by signatures that the node verifies itself.
+//
+// Start with [Manager]. [Manager.Open] builds and commits a ceremony request. Every node then starts
+// a [runner] for the ceremony, which repeatedly reads the state and performs the node's next step.
+// [kindSpecs] lists the step function for each kind of ceremony. [Manager.releaseToNode] handles
+// another node's request for a share. DESIGN.md describes the protocols in full.
+//
+// The package maintains these invariants:
+//
+//   - Before a share leaves this node, the node verifies the approvals against its pinned operators,
+//     commits a record of the release, and writes that record to its own disk.
+//   - A share that is sent to another node is encrypted to a key that the approved request names.
+//   - A recipient's decryption key and a dealer's sub-shares are stored only in memory. If a restart
+//     destroys one that is still needed, the node closes the ceremony as lost. It never does so
+//     because another node claims to have lost something.
+//   - Before it loads shares into an HSM, the node checks that the approved request names that HSM.
+//   - A node closes a ceremony that activates a new sharing only while enough holders confirm that
+//     they can read their new shares.
 package ceremony
 
 import (
@@ -27,150 +57,182 @@ const (
 	defaultCeremonyTTL = time.Hour
 )
 
-// Manager opens ceremonies, runs this node's part of each, and checks requests for its
-// shares.
+// A Manager opens ceremonies, runs this node's part of each, and handles other nodes' requests for
+// its shares. It is safe for concurrent use.
+//
+// The Manager also holds two secrets for a ceremony, which must not be written to disk:
+// the key with which this node decrypts what it receives, and the
+// sub-shares that it has dealt. Both are wiped at the latest when the ceremony's [runner] exits.
 type Manager struct {
 	node            *local.Node
-	pinnedOperators *approval.PinnedOperators
-	shares          *share.Store
-	device          *device.Device
-	scratch         *ScratchManager
-	survey          *survey.Survey
+	pinnedOperators *approval.PinnedOperators // verifies approvals
+	shares          *share.Store              // this node's shares of the DKEK
+	device          *device.Device            // this node's own HSM
+	scratch         *ScratchManager           // provides the device in which shares are tested
+	survey          *survey.Survey            // what members report about their shares and devices
 
-	keyImporter  KeyImporter
-	persistState func() error // see SetPersistState
+	keyImporter  KeyImporter  // see [Manager.SetKeyImporter]
+	persistState func() error // see [Manager.SetPersistState]
 
-	mu             sync.Mutex
+	mu             sync.Mutex // protects the following fields
 	recipientKeys  map[fsm.CeremonyID]*preparedRecipient
 	dealtSubShares map[fsm.CeremonyID]*dkek.SubShares
 	runners        map[fsm.CeremonyID]*runner
 }
 
-// preparedRecipient opens the shares that this node gets in one ceremony. It is in memory only.
+// A preparedRecipient holds the key with which this node decrypts the shares or keys that it
+// receives in one ceremony. It is created before the ceremony is opened, because the request that
+// the operators approve contains the public key.
 type preparedRecipient struct {
 	key       *dkek.RecipientKey
-	entry     fsm.Signed
-	signedAs  dkek.Holder // as entry names this node
+	entry     fsm.Signed  // the signed [fsm.RecipientStatement] that announces the public key
+	signedAs  dkek.Holder // this node's ID, and the fingerprint of the node key that signed entry
 	createdAt time.Time
 
-	encryptedImportKeys []byte // the keys of an import, still encrypted to this key
+	// encryptedImportKeys holds the private keys of a key import, encrypted to key. It is nil until
+	// they arrive, and in other kinds of ceremony.
+	encryptedImportKeys []byte
 }
 
-func New(n *local.Node, pins *approval.PinnedOperators, shares *share.Store, device *device.Device, scratch *ScratchManager, survey *survey.Survey) *Manager {
+// New returns a Manager. It runs no ceremonies until [Manager.Start] is called.
+func New(
+	node *local.Node, pinnedOperators *approval.PinnedOperators, shares *share.Store,
+	device *device.Device, scratch *ScratchManager, survey *survey.Survey,
+) *Manager {
 	return &Manager{
-		node: n, pinnedOperators: pins, shares: shares, device: device, scratch: scratch, survey: survey,
-		recipientKeys:  make(map[fsm.CeremonyID]*preparedRecipient),
-		dealtSubShares: make(map[fsm.CeremonyID]*dkek.SubShares),
-		runners:        make(map[fsm.CeremonyID]*runner),
+		node:            node,
+		pinnedOperators: pinnedOperators,
+		shares:          shares,
+		device:          device,
+		scratch:         scratch,
+		survey:          survey,
+		recipientKeys:   make(map[fsm.CeremonyID]*preparedRecipient),
+		dealtSubShares:  make(map[fsm.CeremonyID]*dkek.SubShares),
+		runners:         make(map[fsm.CeremonyID]*runner),
 	}
 }
 
-// Start registers the calls that other members make, and follows the open ceremonies until the node ends.
-func (c *Manager) Start(m *local.Membership) {
-	local.Handle(c.node, MethodPrepare, c.handlePrepare)
-	local.Handle(c.node, MethodShareState, c.handleShareState)
-	local.Handle(c.node, MethodDeal, c.handleDeal)
-	local.Handle(c.node, MethodRelease, c.HandleRelease)
-	local.Handle(c.node, MethodEscrow, c.HandleEscrow)
-	local.Handle(c.node, MethodImportKeys, c.handleImportKeys)
-	local.Handle(c.node, MethodReleaseFormer, c.handleReleaseFormer)
-	local.Handle(c.node, MethodRekeyCheck, c.handleRekeyCheck)
-	c.injectMisbehaviour()
-	changed := m.State.Watch(fsm.TableCeremonies, fsm.TableSharings, fsm.TableGoverns, fsm.TableMembers)
-	c.node.Go(func(ctx context.Context) { c.watchCeremonies(ctx, changed) })
+// Start registers the handlers for calls from other members, and starts a goroutine that runs the
+// open ceremonies until the node shuts down.
+func (m *Manager) Start(membership *local.Membership) {
+	local.Handle(m.node, MethodPrepare, m.handlePrepare)
+	local.Handle(m.node, MethodShareState, m.handleShareState)
+	local.Handle(m.node, MethodDeal, m.handleDeal)
+	local.Handle(m.node, MethodRelease, m.HandleRelease)
+	local.Handle(m.node, MethodEscrow, m.HandleEscrow)
+	local.Handle(m.node, MethodImportKeys, m.handleImportKeys)
+	local.Handle(m.node, MethodReleaseFormer, m.handleReleaseFormer)
+	local.Handle(m.node, MethodRekeyCheck, m.handleRekeyCheck)
+	m.injectMisbehaviour() // does nothing unless built with the test tag "faults"
+
+	// TableGoverns holds the changes of operators and policy.
+	changed := membership.State.Watch(fsm.TableCeremonies, fsm.TableSharings, fsm.TableGoverns, fsm.TableMembers)
+	m.node.Go(func(ctx context.Context) { m.watchCeremonies(ctx, changed) })
 }
 
-// watchCeremonies gives every open ceremony a runner and wakes it at every change.
-func (c *Manager) watchCeremonies(ctx context.Context, changed <-chan struct{}) {
+// watchCeremonies wakes the runner of each ceremony that may have work left whenever changed is
+// signalled, and starts the runners that are missing. When ctx is done, it wipes all secrets and
+// returns.
+func (m *Manager) watchCeremonies(ctx context.Context, changed <-chan struct{}) {
 	for {
 		select {
 		case <-ctx.Done():
-			c.wipeAllSecrets()
+			m.wipeAllSecrets()
 			return
 		case <-changed:
 		}
-		view := c.node.View()
+
+		view := m.node.View()
 		for row := range view.OpenCeremonies() {
-			c.ensureRunner(row.ID).wake()
+			m.ensureRunner(row.ID).wake()
 		}
+		// A closed provision still needs a runner if the reshare that it announced has yet to be
+		// opened. CeremoniesButUses skips the key-use ceremonies, of which there can be very many.
 		for row := range view.CeremoniesButUses() {
-			if c.isSuccessorDue(view, row) {
-				c.ensureRunner(row.ID).wake()
+			if m.isSuccessorDue(view, row) {
+				m.ensureRunner(row.ID).wake()
 			}
 		}
-		c.wipeStalePreparedKeys(view)
+		m.wipeStalePreparedKeys(view)
 	}
 }
 
-// ensureRunner returns the ceremony's runner, and starts one where there is none.
-func (c *Manager) ensureRunner(id fsm.CeremonyID) *runner {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	r := c.runners[id]
+// ensureRunner returns the runner of a ceremony, and starts one if there is none.
+func (m *Manager) ensureRunner(id fsm.CeremonyID) *runner {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	r := m.runners[id]
 	if r == nil {
-		r = &runner{manager: c, node: c.node, id: id, wakeCh: make(chan struct{}, 1)}
-		c.runners[id] = r
-		c.node.Go(r.run)
+		r = &runner{manager: m, node: m.node, id: id, wakeCh: make(chan struct{}, 1)}
+		m.runners[id] = r
+		m.node.Go(r.run)
 	}
 	return r
 }
 
-// removeRunnerAndWipe forgets everything of a ceremony that has ended.
-func (c *Manager) removeRunnerAndWipe(id fsm.CeremonyID) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	delete(c.runners, id)
-	c.wipeSecretsLocked(id)
+// removeRunnerAndWipe unregisters a runner that is exiting, and wipes the secrets of its ceremony.
+func (m *Manager) removeRunnerAndWipe(id fsm.CeremonyID) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	delete(m.runners, id)
+	m.wipeSecretsLocked(id)
 }
 
-func (c *Manager) wipeSecretsLocked(id fsm.CeremonyID) {
-	if k := c.recipientKeys[id]; k != nil {
-		k.key.Wipe()
-		delete(c.recipientKeys, id)
+// wipeSecretsLocked wipes and removes the recipient key and the dealt sub-shares of a ceremony.
+// The caller must hold m.mu.
+func (m *Manager) wipeSecretsLocked(id fsm.CeremonyID) {
+	if prepared := m.recipientKeys[id]; prepared != nil {
+		prepared.key.Wipe()
+		delete(m.recipientKeys, id)
 	}
-	if d := c.dealtSubShares[id]; d != nil {
-		d.Wipe()
-		delete(c.dealtSubShares, id)
-	}
-}
-
-func (c *Manager) wipeAllSecrets() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for id := range c.recipientKeys {
-		c.wipeSecretsLocked(id)
-	}
-	for id := range c.dealtSubShares {
-		c.wipeSecretsLocked(id)
+	if subShares := m.dealtSubShares[id]; subShares != nil {
+		subShares.Wipe()
+		delete(m.dealtSubShares, id)
 	}
 }
 
-// wipeStalePreparedKeys drops keys that were made for a ceremony that nobody opened.
-func (c *Manager) wipeStalePreparedKeys(view *fsm.View) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for id, k := range c.recipientKeys {
-		if _, opened := view.Ceremony(id); !opened && c.node.Now().Sub(k.createdAt) > preparedKeyTTL {
-			c.wipeSecretsLocked(id)
+// wipeAllSecrets wipes the recipient keys and the dealt sub-shares of all ceremonies.
+func (m *Manager) wipeAllSecrets() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for id := range m.recipientKeys {
+		m.wipeSecretsLocked(id)
+	}
+	for id := range m.dealtSubShares {
+		m.wipeSecretsLocked(id)
+	}
+}
+
+// wipeStalePreparedKeys wipes the recipient keys that are older than preparedKeyTTL and whose
+// ceremony is not in view. Such a key is left over when an attempt to open a ceremony fails.
+func (m *Manager) wipeStalePreparedKeys(view *fsm.View) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for id, prepared := range m.recipientKeys {
+		if _, exists := view.Ceremony(id); !exists && m.node.Now().Sub(prepared.createdAt) > preparedKeyTTL {
+			m.wipeSecretsLocked(id)
 		}
 	}
 }
 
-func (c *Manager) recipientKeyFor(id fsm.CeremonyID) *dkek.RecipientKey {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if k := c.recipientKeys[id]; k != nil {
-		return k.key
+// recipientKeyFor returns this node's decryption key for a ceremony, or nil if it has none.
+func (m *Manager) recipientKeyFor(id fsm.CeremonyID) *dkek.RecipientKey {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if prepared := m.recipientKeys[id]; prepared != nil {
+		return prepared.key
 	}
 	return nil
 }
 
-func (c *Manager) subSharesFor(id fsm.CeremonyID) *dkek.SubShares {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.dealtSubShares[id]
+// subSharesFor returns the sub-shares that this node has dealt in a ceremony, or nil if it has none.
+func (m *Manager) subSharesFor(id fsm.CeremonyID) *dkek.SubShares {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.dealtSubShares[id]
 }
 
-// ErrLost: a ceremony needs a key or a dealt secret that was in memory only, and the process
-// was restarted.
-var ErrLost = errors.New("node: a node of this ceremony was restarted and has lost its key for it: open the ceremony again")
+// ErrLost is returned when a ceremony needs a recipient key or sub-shares that are no longer in
+// memory, typically because the process was restarted. A new ceremony must then be opened.
+var ErrLost = errors.New(
+	"node: a node of this ceremony was restarted and has lost its key for it: open the ceremony again")

@@ -20,40 +20,72 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// Options say what a ceremony is to do. Every field has a default.
-type Options struct {
-	ID        fsm.CeremonyID // zero draws one; if a ceremony has it already, that one is returned unchanged
-	Purpose   string
-	Reason    string
-	Expires   time.Duration  // 0 is defaultCeremonyTTL
-	Holders   []dkek.NodeID  // of the shares that are dealt; none: all members
-	Threshold int            // 0 is the least that the policy allows
-	Node      dkek.NodeID    // whose device is provisioned or drilled, or gets keys; zero: this node
-	Successor bool           // at provision: the reshare to Holders follows
-	Replaces  dkek.NodeID    // at provision: the holder that the successor drops
-	Sharing   fsm.SharingRef // at drill: the staged sharing to prove; zero: the one in force
-	Sample    int            // at drill: how many keys are restored and proven; 0 is 10
-	NewDKEK   bool           // at provision: the DKEK in force, also while keys are wrapped only under the former one
-	IfChanged bool           // at govern and key rule: local.ErrUnchanged instead of a ceremony that changes nothing
+// This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. Each
+// OpenX method passes it a fill function, which sets the fields of the ceremony request that are
+// specific to its kind. An open ceremony then waits for approvals, and is carried out by a [runner]
+// on each node.
 
-	AcceptOutage, AllowCollection bool // the fields of fsm.CeremonyRequest
+// Options holds the settings of a ceremony to be opened. Every field is optional.
+//
+// It is converted from the public type node.CeremonyOptions, so the two must have the same fields.
+type Options struct {
+	// ID makes the call idempotent: if a ceremony with this ID exists, it is returned unchanged. If
+	// ID is zero, a random one is generated.
+	ID fsm.CeremonyID
+
+	Purpose string        // a short description for the approvers
+	Reason  string        // the requester's explanation for the approvers
+	Expires time.Duration // the ceremony's lifetime; 0 means defaultCeremonyTTL
+
+	// Holders lists the holders of the new sharing, by default all members except Replaces. In an
+	// export of the DKEK, it lists the holders that write the files.
+	Holders []dkek.NodeID
+	// Threshold is the number of new shares that are needed to obtain the DKEK. For a sharing among
+	// nodes, 0 means the lowest number that the policy allows.
+	Threshold int
+
+	// Node is the recipient in a provision, drill or key import. Zero means this node.
+	Node dkek.NodeID
+	// Successor, in a provision, adds a subsequent reshare to Holders, which the same approvals cover.
+	Successor bool
+	// Replaces, in a provision, is the holder that the subsequent reshare drops. It implies Successor.
+	Replaces dkek.NodeID
+
+	// Sharing, in a drill, is the sharing to test. Zero means the current one.
+	Sharing fsm.SharingRef
+	// Sample, in a drill, is the number of keys to test. 0 means defaultDrillSampleSize.
+	Sample int
+
+	// NewDKEK, in a provision during a rekey, loads the new DKEK even if the keys have yet to be
+	// rewrapped under it.
+	NewDKEK bool
+	// IfChanged, in a change of the operators, the policy or a key's approval rule, makes the call
+	// return [local.ErrUnchanged] instead of opening a ceremony that would change nothing.
+	IfChanged bool
+
+	// AcceptOutage permits a rekey to erase the last device that serves a key. AllowCollection permits
+	// operators to download the files of an escrow through the API. Both are copied into the request.
+	AcceptOutage, AllowCollection bool
 }
 
+// defaultDrillSampleSize is the number of keys that a drill tests if [Options.Sample] is 0.
 const defaultDrillSampleSize = 10
 
-// OpenCreate is Node.OpenCreate.
-func (c *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error) {
-	return c.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+// OpenCreate opens the ceremony that generates the cluster's first DKEK, deals its shares, and
+// loads it into every holder's device.
+func (m *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error) {
+	return m.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		if _, ok := view.ProvenSharing(); ok {
 			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl dkek rekey"}
 		}
 		var err error
-		o.Plan, err = planGeneratedDKEK(view, options)
+		req.Plan, err = planGeneratedDKEK(view, options)
 		return err
 	})
 }
 
-// planGeneratedDKEK is the plan of a DKEK that all holders draw.
+// planGeneratedDKEK returns the dealing plan for a new DKEK, to which every holder contributes a
+// random secret.
 func planGeneratedDKEK(view *fsm.View, options Options) (*dkek.Plan, error) {
 	plan, err := newDealingPlan(view, options)
 	if err != nil {
@@ -66,64 +98,69 @@ func planGeneratedDKEK(view *fsm.View, options Options) (*dkek.Plan, error) {
 	return plan, nil
 }
 
-// OpenReshare is Node.OpenReshare.
-func (c *Manager) OpenReshare(ctx context.Context, options Options) (*Info, error) {
-	return c.OpenReshareWithParent(ctx, options, nil)
+// OpenReshare opens a ceremony that replaces all shares with new shares of the same DKEK.
+func (m *Manager) OpenReshare(ctx context.Context, options Options) (*Info, error) {
+	return m.OpenReshareWithParent(ctx, options, nil)
 }
 
-// OpenReshareWithParent opens a reshare. If cites is not nil, the reshare relies on the approvals of
-// that provision, and expires with it.
-func (c *Manager) OpenReshareWithParent(ctx context.Context, options Options, cites *fsm.Cite) (*Info, error) {
-	return c.Open(ctx, fsm.CeremonyReshare, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
-		if err := c.planReshare(ctx, view, o, options); err != nil {
+// OpenReshareWithParent is like [Manager.OpenReshare]. If parent is not nil, it refers to the
+// provision that announced this reshare. The reshare then inherits that provision's approvals and
+// expiry.
+func (m *Manager) OpenReshareWithParent(ctx context.Context, options Options, parent *fsm.Cite) (*Info, error) {
+	return m.Open(ctx, fsm.CeremonyReshare, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+		if err := m.planReshare(ctx, view, req, options); err != nil {
 			return err
 		}
-		o.Cites = cites
-		if cites != nil {
-			if cited, ok := view.Ceremony(cites.Ceremony); ok {
-				o.Expires = cited.Expires
+		req.Cites = parent
+		if parent != nil {
+			if provision, ok := view.Ceremony(parent.Ceremony); ok {
+				req.Expires = provision.Expires
 			}
 		}
 		return nil
 	})
 }
 
-// planReshare gives an Open the plan and the source of a reshare by the holders.
-func (c *Manager) planReshare(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest, options Options) (err error) {
+// planReshare sets req.Plan and req.Source for a reshare that is dealt by holders of the current
+// sharing.
+func (m *Manager) planReshare(
+	ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, options Options,
+) (err error) {
 	source, ok := view.ProvenSharing()
 	if !ok {
 		return local.NoDKEKError(view)
 	}
-	if o.Plan, err = planNextSharing(view, source, source.Plan.Origin, options); err != nil {
+	if req.Plan, err = planNextSharing(view, source, source.Plan.Origin, options); err != nil {
 		return err
 	}
-	o.Source = source.Ref()
-	o.Plan.Dealers, err = selectDealers(view, o, source, c.queryAvailableHolders(ctx, source))
+	req.Source = source.Ref()
+	req.Plan.Dealers, err = selectDealers(view, req, source, m.queryAvailableHolders(ctx, source))
 	return err
 }
 
-// OpenProvision is Node.OpenProvision.
-func (c *Manager) OpenProvision(ctx context.Context, options Options) (*Info, error) {
-	return c.Open(ctx, fsm.CeremonyProvision, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+// OpenProvision opens a ceremony that loads the DKEK into the device of options.Node. It returns an
+// error if too few holders can supply their shares.
+func (m *Manager) OpenProvision(ctx context.Context, options Options) (*Info, error) {
+	return m.Open(ctx, fsm.CeremonyProvision, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()
 		if !ok {
 			return local.NoDKEKError(view)
 		}
 		alone := !options.Successor && options.Replaces == dkek.NodeID{}
 		if former, ok := view.FormerSharing(); ok && alone && !options.NewDKEK && view.NeedsFormer() {
-			if source = former; c.checkSharesAvailable(ctx, former) != nil { // the keys come back only under that one
+			if source = former; m.checkSharesAvailable(ctx, former) != nil { // the keys come back only under that one
 				return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
 					"bring them back; or give the device the new DKEK, with which it loads those keys only after their rewrap: " +
 					"nodectl device replace --new-dkek --node NODE --reason TEXT"}
 			}
 		}
-		if refused := c.checkSharesAvailable(ctx, source); refused != nil {
+		if refused := m.checkSharesAvailable(ctx, source); refused != nil {
 			return refused
 		}
-		if err := c.checkProvisionOutage(ctx, view, cmp.Or(options.Node, c.node.ID()), o); err != nil {
+		if err := m.checkProvisionOutage(ctx, view, cmp.Or(options.Node, m.node.ID()), req); err != nil {
 			return err
 		}
-		o.Source = source.Ref()
+		req.Source = source.Ref()
 		if alone {
 			return nil
 		}
@@ -131,87 +168,98 @@ func (c *Manager) OpenProvision(ctx context.Context, options Options) (*Info, er
 		if err != nil {
 			return err
 		}
-		o.Successor = &fsm.Successor{Holders: holders, Threshold: threshold, Replaced: options.Replaces}
+		req.Successor = &fsm.Successor{Holders: holders, Threshold: threshold, Replaced: options.Replaces}
 		return nil
 	})
 }
 
-// OpenDrill is Node.OpenDrill.
-func (c *Manager) OpenDrill(ctx context.Context, options Options) (*Info, error) {
+// OpenDrill opens a ceremony that tests a sharing and a sample of the keys in the scratch device of
+// options.Node.
+func (m *Manager) OpenDrill(ctx context.Context, options Options) (*Info, error) {
 	if options.Sample < 0 || options.Sample > fsm.MaxDrillSample {
 		return nil, local.BadRequest("sample: want 1 to %d, or 0 for %d", fsm.MaxDrillSample, defaultDrillSampleSize)
 	}
-	return c.Open(ctx, fsm.CeremonyDrill, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
-		if err := c.checkNoUnapprovedDrill(view, options.Node); err != nil {
+	return m.Open(ctx, fsm.CeremonyDrill, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+		if err := m.checkNoUnapprovedDrill(view, options.Node); err != nil {
 			return err
 		}
-		o.Source = options.Sharing
-		if o.Source == (fsm.SharingRef{}) {
-			proven, ok := view.ProvenSharing()
+		req.Source = options.Sharing
+		if req.Source == (fsm.SharingRef{}) {
+			current, ok := view.ProvenSharing()
 			if !ok {
 				return local.NoDKEKError(view)
 			}
-			o.Source = proven.Ref()
+			req.Source = current.Ref()
 		}
-		if s, ok := view.Sharing(o.Source.Epoch, o.Source.Attempt); ok && s.Status == fsm.SharingStaged {
-			if err := c.checkAllHoldersAvailable(ctx, view, s); err != nil {
+		if s, ok := view.Sharing(req.Source.Epoch, req.Source.Attempt); ok && s.Status == fsm.SharingStaged {
+			if err := m.checkAllHoldersAvailable(ctx, view, s); err != nil {
 				return err
 			}
 		} else if view.NeedsFormer() {
 			return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, so a drill cannot show that they come back: nodectl dkek rekey"}
 		} else if ok && survey.Stored(view).Lost() != "" { // it may wait for holders that are only away
-			if refused := c.checkSharesAvailable(ctx, s); refused != nil {
+			if refused := m.checkSharesAvailable(ctx, s); refused != nil {
 				return refused
 			}
 		}
-		if o.Sample = options.Sample; o.Sample == 0 {
-			o.Sample = defaultDrillSampleSize
+		if req.Sample = options.Sample; req.Sample == 0 {
+			req.Sample = defaultDrillSampleSize
 		}
 		return nil
 	})
 }
 
-// OpenOperatorChange is Node.OpenGovern.
-func (c *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
+// OpenOperatorChange opens a ceremony that replaces the operators, the number of required approvals
+// and the policy with those in proposal. The existing operators approve it.
+func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
 	if proposal.Policy.DualControl {
-		if err := c.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
+		if err := m.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
 			return nil, err
 		}
 	}
 	if proposal.Policy.RequireAudit {
-		if err := c.node.AwaitCommandVersion(ctx, fsm.RequireAuditSince, "required auditing"); err != nil {
+		if err := m.node.AwaitCommandVersion(ctx, fsm.RequireAuditSince, "required auditing"); err != nil {
 			return nil, err
 		}
 	}
-	return c.Open(ctx, fsm.CeremonyOperatorChange, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
+	return m.Open(ctx, fsm.CeremonyOperatorChange, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		if proposal.Policy.RequireAudit && !view.RequiresAudit() {
-			if err := c.survey.Peers.CheckRequiredSinks(ctx, view); err != nil {
+			if err := m.survey.Peers.CheckRequiredSinks(ctx, view); err != nil {
 				return err
 			}
 		}
 		proposal.Operators = approval.NormaliseOperators(proposal.Operators)
-		o.Proposal = &proposal
+		req.Proposal = &proposal
 		return nil
 	})
 }
 
-// Open builds an Open from the newest state, collects the recipients'
-// entries, signs and commits it.
-func (c *Manager) Open(ctx context.Context, kind fsm.CeremonyKind, options Options, fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*Info, error) {
-	return c.openWithRecipients(ctx, kind, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
-		return nil, fill(ctx, view, o)
-	})
+// Open opens a ceremony of the given kind. It builds a request from the latest replicated state,
+// calls fill to set the kind-specific fields, collects a signed entry from each recipient, and
+// signs and commits the request.
+//
+// If fill fails because a reshare has superseded the sharing in its view, Open may call it again
+// with a newer view and a new request.
+func (m *Manager) Open(
+	ctx context.Context, kind fsm.CeremonyKind, options Options,
+	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error,
+) (*Info, error) {
+	return m.openWithRecipients(ctx, kind, options,
+		func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
+			return nil, fill(ctx, view, req)
+		})
 }
 
-// openWithRecipients is Open with a fill that may return the recipients, if they do not follow from the Open and the options.
-func (c *Manager) openWithRecipients(ctx context.Context, kind fsm.CeremonyKind, options Options,
+// openWithRecipients is like [Manager.Open], but fill also returns the recipients if they cannot be
+// derived from the request and the options, as in a rewrap.
+func (m *Manager) openWithRecipients(ctx context.Context, kind fsm.CeremonyKind, options Options,
 	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) ([]dkek.NodeID, error)) (*Info, error) {
 	if options.AcceptOutage || options.AllowCollection {
-		if err := c.node.AwaitCommandVersion(ctx, fsm.RequestFlagsSince, "a permission as a signed field"); err != nil {
+		if err := m.node.AwaitCommandVersion(ctx, fsm.RequestFlagsSince, "a permission as a signed field"); err != nil {
 			return nil, err
 		}
 	}
-	view, err := c.node.LatestView(ctx)
+	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -219,115 +267,134 @@ func (c *Manager) openWithRecipients(ctx context.Context, kind fsm.CeremonyKind,
 	if !ok {
 		return nil, local.ErrNoCluster
 	}
-	if _, opened := view.Ceremony(options.ID); opened {
-		if err := c.node.AwaitAudit(ctx); err != nil {
+	if _, exists := view.Ceremony(options.ID); exists {
+		if err := m.node.AwaitAudit(ctx); err != nil {
 			return nil, err
 		}
-		return c.Get(ctx, options.ID)
+		return m.Get(ctx, options.ID)
 	}
 	if options.Expires == 0 {
 		options.Expires = defaultCeremonyTTL
 	}
-	own := c.node.CurrentKey()
-	o := &fsm.CeremonyRequest{
+	nodeKey := m.node.CurrentKey()
+	req := &fsm.CeremonyRequest{
 		Format: fsm.CeremonyRequestFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Kind: kind,
-		Purpose: options.Purpose, Reason: options.Reason, Opener: own.Holder(c.node.ID()),
-		Expires: c.node.ComputeExpiry(view, options.Expires, fsm.MaxCeremonyTTL), Govern: cluster.Operators.Ref(),
+		Purpose: options.Purpose, Reason: options.Reason, Opener: nodeKey.Holder(m.node.ID()),
+		Expires: m.node.ComputeExpiry(view, options.Expires, fsm.MaxCeremonyTTL), Govern: cluster.Operators.Ref(),
 		// A marker never sets these: the older programs that send only a marker cannot read them.
 		AcceptOutage: options.AcceptOutage, AllowCollection: options.AllowCollection,
 	}
-	if o.Ceremony = options.ID; o.Ceremony == (fsm.CeremonyID{}) {
-		rand.Read(o.Ceremony[:])
+	if req.Ceremony = options.ID; req.Ceremony == (fsm.CeremonyID{}) {
+		rand.Read(req.Ceremony[:])
 	}
-	if err := c.node.Failpoint(ctx, "viewed"); err != nil {
+	if err := m.node.Failpoint(ctx, "viewed"); err != nil {
 		return nil, err
 	}
-	ids, err := fill(ctx, view, o)
+	recipients, err := fill(ctx, view, req)
 	if err != nil && kindSpecs[kind].step != nil { // the other kinds ask no holder
-		if _, again := c.latestViewIfSuperseded(ctx, view); again {
-			return c.openWithRecipients(ctx, kind, options, fill)
+		if _, superseded := m.latestViewIfSuperseded(ctx, view); superseded {
+			return m.openWithRecipients(ctx, kind, options, fill)
 		}
 	}
 	if errors.Is(err, local.ErrTooFewShares) {
-		return nil, fmt.Errorf("%w: %s", err, c.shareShortageAdvice(ctx))
+		return nil, fmt.Errorf("%w: %s", err, m.shareShortageAdvice(ctx))
 	}
 	if err != nil {
 		return nil, err
 	}
-	if options.IfChanged && survey.ChangesNothing(view, o) {
+	if options.IfChanged && survey.ChangesNothing(view, req) {
 		return nil, local.ErrUnchanged
 	}
-	if o.Recipients, err = c.prepareRecipients(ctx, options, o, ids); err != nil {
+	if req.Recipients, err = m.prepareRecipients(ctx, options, req, recipients); err != nil {
 		return nil, err
 	}
-	if err := refuseLostDevices(view, o); err != nil {
+	if err := refuseLostDevices(view, req); err != nil {
 		return nil, err
 	}
-	body, err := fsm.SignCeremonyRequest(own.Signer, o)
+	body, err := fsm.SignCeremonyRequest(nodeKey.Signer, req)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.node.Failpoint(ctx, "prepared"); err != nil {
+	if err := m.node.Failpoint(ctx, "prepared"); err != nil {
 		return nil, err
 	}
-	if _, err := c.node.ProposeAsSelf(ctx, body); err != nil {
-		return nil, c.explainConflict(ctx, view, o, err)
+	if _, err := m.node.ProposeAsSelf(ctx, body); err != nil {
+		return nil, m.explainConflict(ctx, view, req, err)
 	}
-	if err := c.node.Failpoint(ctx, "opened"); err != nil {
+	if err := m.node.Failpoint(ctx, "opened"); err != nil {
 		return nil, err
 	}
-	if survey.Concerns(view, o) {
-		c.survey.Refresh(ctx, view)
+	if survey.Concerns(view, req) {
+		m.survey.Refresh(ctx, view)
 	}
-	return c.Get(ctx, o.Ceremony)
+	return m.Get(ctx, req.Ceremony)
 }
 
-// prepareRecipients returns the entries of the nodes that will receive shares.
-func (c *Manager) prepareRecipients(ctx context.Context, options Options, o *fsm.CeremonyRequest, ids []dkek.NodeID) ([]fsm.Signed, error) {
-	kind := kindSpecs[o.Kind]
-	q := PrepareRequest{
-		Ceremony: o.Ceremony, Incarnation: o.Incarnation, Epoch: o.Source.Epoch, Attempt: o.Source.Attempt,
-		Scratch: kind.destination == intoScratchDevice, KeyImport: kind.destination == intoKeySlots, InHostMemory: kind.destination == intoHostMemory,
+// prepareRecipients returns a signed entry from each node that will receive secrets in the
+// ceremony. An entry names the node's encryption key and device.
+//
+// The recipients are the new holders if req has a dealing plan, and options.Node if the kind has a
+// single recipient. Otherwise they are the nodes in recipients, which may be empty.
+func (m *Manager) prepareRecipients(
+	ctx context.Context, options Options, req *fsm.CeremonyRequest, recipients []dkek.NodeID,
+) ([]fsm.Signed, error) {
+	spec := kindSpecs[req.Kind]
+	prepare := PrepareRequest{
+		Ceremony:     req.Ceremony,
+		Incarnation:  req.Incarnation,
+		Epoch:        req.Source.Epoch,
+		Attempt:      req.Source.Attempt,
+		Scratch:      spec.destination == intoScratchDevice,
+		KeyImport:    spec.destination == intoKeySlots,
+		InHostMemory: spec.destination == intoHostMemory,
 	}
 	switch {
-	case o.Plan != nil:
-		q.Epoch, q.Attempt = o.Plan.Epoch, o.Plan.Attempt
-		for _, h := range o.Plan.Holders {
-			ids = append(ids, h.Node)
+	case req.Plan != nil:
+		prepare.Epoch, prepare.Attempt = req.Plan.Epoch, req.Plan.Attempt
+		for _, holder := range req.Plan.Holders {
+			recipients = append(recipients, holder.Node)
 		}
-	case kind.singleRecipient:
-		ids = []dkek.NodeID{cmp.Or(options.Node, c.node.ID())}
+	case spec.singleRecipient:
+		recipients = []dkek.NodeID{cmp.Or(options.Node, m.node.ID())}
 	}
-	if kcv := importedKCV(o); kcv != (dkek.KCV{}) && c.node.View().CommandVersion() >= importedKCVSince {
-		q.ImportedKCV = kcv[:]
+	if kcv := importedKCV(req); kcv != (dkek.KCV{}) && m.node.View().CommandVersion() >= importedKCVSince {
+		prepare.ImportedKCV = kcv[:]
 	}
-	if !q.Scratch && !q.KeyImport && !q.InHostMemory {
-		if err := device.CheckRecipientsNotShared(c.node.View(), ids, o); err != nil {
+
+	// A recipient's own device is erased to load the DKEK, so no other member may be using it.
+	if !prepare.Scratch && !prepare.KeyImport && !prepare.InHostMemory {
+		if err := device.CheckRecipientsNotShared(m.node.View(), recipients, req); err != nil {
 			return nil, err
 		}
 	}
-	entries, err := c.requestEntries(ctx, q, ids)
-	if err != nil || o.Kind != fsm.CeremonyDrill {
+	entries, err := m.requestEntries(ctx, prepare, recipients)
+	if err != nil || req.Kind != fsm.CeremonyDrill {
 		return entries, err
 	}
+
+	// A node without a scratch device still provides an entry, since it can take part in a reshare.
+	// It cannot run a drill.
 	var entry fsm.RecipientStatement
 	if err := entries[0].DecodeUnverified(&entry); err != nil {
 		return nil, err
 	}
 	if entry.DeviceKind == fsm.NoDevice {
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s has no scratch device that can be used, its log says why: "+
-			"configure one there (scratch), or name a node that has one", c.memberNameOrID(c.node.View(), ids[0]))}
+		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+			"%s has no scratch device that can be used, its log says why: "+
+				"configure one there (scratch), or name a node that has one",
+			m.memberNameOrID(m.node.View(), recipients[0]))}
 	}
 	return entries, nil
 }
 
-// resolveHoldersAndThreshold returns the holders and the threshold that the options ask for.
+// resolveHoldersAndThreshold returns the holders and the threshold of a new sharing, with the
+// defaults that [Options] describes. The holders are sorted by node ID, as a dealing plan requires.
 func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder, int, error) {
 	cluster, _ := view.Cluster()
 	var holders []dkek.Holder
-	for m := range view.Members() { // ascending by ID, as a plan wants them
-		if len(options.Holders) == 0 && m.ID != options.Replaces || slices.Contains(options.Holders, m.ID) {
-			holders = append(holders, m.Holder())
+	for member := range view.Members() { // ascending by ID, as a plan wants them
+		if len(options.Holders) == 0 && member.ID != options.Replaces || slices.Contains(options.Holders, member.ID) {
+			holders = append(holders, member.Holder())
 		}
 	}
 	if len(options.Holders) > 0 && len(holders) != len(options.Holders) {
@@ -343,8 +410,14 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 	return holders, threshold, nil
 }
 
-// newDealingPlan numbers a new sharing: the next attempt of the epoch if no holder can have kept a
-// share of that epoch permanently, else the next epoch. See drop in package share.
+// newDealingPlan returns a dealing plan with the holders, threshold, epoch and attempt of a new
+// sharing. The caller sets the other fields.
+//
+// A node stores at most one share for each epoch, so the plan normally starts a new epoch. It makes
+// another attempt at the latest epoch only if every holder is sure to erase its share of that
+// epoch. That is so if all attempts were dropped before every holder had acknowledged its share.
+// After that point, a holder may have reported on the sharing, and then retains its share even if
+// the sharing is dropped.
 func newDealingPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
 	cluster, _ := view.Cluster()
 	holders, threshold, err := resolveHoldersAndThreshold(view, options)
@@ -352,20 +425,21 @@ func newDealingPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
 		return nil, err
 	}
 	plan := &dkek.Plan{Cluster: cluster.ID, Epoch: cluster.Epoch + 1, Attempt: 1, Threshold: threshold, Holders: holders}
-	known, kept := false, false
-	for s := range view.Sharings() {
-		if s.Plan.Epoch == cluster.Epoch {
-			known = known || s.Plan.Attempt == cluster.Attempt
-			kept = kept || s.Status != fsm.SharingDropped || len(s.Acked) == len(s.Plan.Holders)
+	lastAttemptKnown, sharesMayRemain := false, false
+	for sharing := range view.Sharings() {
+		if sharing.Plan.Epoch == cluster.Epoch {
+			lastAttemptKnown = lastAttemptKnown || sharing.Plan.Attempt == cluster.Attempt
+			sharesMayRemain = sharesMayRemain || sharing.Status != fsm.SharingDropped || len(sharing.Acked) == len(sharing.Plan.Holders)
 		}
 	}
-	if known && !kept {
+	if lastAttemptKnown && !sharesMayRemain {
 		plan.Epoch, plan.Attempt = cluster.Epoch, cluster.Attempt+1
 	}
 	return plan, nil
 }
 
-// planNextSharing is the plan, without dealers, of a sharing that replaces another one.
+// planNextSharing returns the dealing plan of a sharing that replaces source and has the same DKEK.
+// The caller sets the dealers.
 func planNextSharing(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin, options Options) (*dkek.Plan, error) {
 	plan, err := newDealingPlan(view, options)
 	if err != nil {
@@ -378,77 +452,81 @@ func planNextSharing(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin,
 	return plan, nil
 }
 
-// suspectDealersRemark is added to the purpose of an Open, to warn the operators who approve it.
+// suspectDealersRemark is appended to the purpose of a ceremony request to warn its approvers.
 var suspectDealersRemark = marker.Remark("these dealers gave a wrong check value before, and no others are in reach")
 
-// selectDealers picks t of the holders that can give their share. It avoids any t holders whose
-// dealings gave a wrong check value before. If there are no others, it takes those that did so
-// least often, since one member may have made the wrong value up, and says so in the Open.
-// Dealers are named with their current keys.
-func selectDealers(view *fsm.View, o *fsm.CeremonyRequest, source *fsm.SharingRow, holders []dkek.Holder) ([]dkek.Holder, error) {
-	t := source.Plan.Threshold
-	var able []dkek.Holder
-	for _, h := range holders {
-		if m, ok := view.Member(h.Node); ok {
-			able = append(able, m.Holder())
+// selectDealers chooses the dealers of a reshare or escrow: as many of the available holders as the
+// threshold of source. They are identified by their current node keys, which may differ from those in
+// source.
+//
+// It avoids a combination of dealers whose reshare has produced a wrong check value before. If every
+// combination has, it chooses the one that failed least often, and appends a warning to req.Purpose.
+// It does not give up, because a single member may have reported the wrong value falsely.
+func selectDealers(view *fsm.View, req *fsm.CeremonyRequest, source *fsm.SharingRow, available []dkek.Holder) ([]dkek.Holder, error) {
+	threshold := source.Plan.Threshold
+	var candidates []dkek.Holder
+	for _, holder := range available {
+		if member, ok := view.Member(holder.Node); ok {
+			candidates = append(candidates, member.Holder())
 		}
 	}
-	if len(able) < t {
-		return nil, local.TooFewSharesError(len(able), t)
+	if len(candidates) < threshold {
+		return nil, local.TooFewSharesError(len(candidates), threshold)
 	}
-	var pick []dkek.Holder
-	wrong, least := suspectDealerSets(view, source), 0
-	visitCombinations(able, t, func(quorum []dkek.Holder) bool {
-		times := 0
-		for _, w := range wrong {
-			if slices.EqualFunc(w, quorum, sameNode) {
-				times++
+	var best []dkek.Holder
+	suspectSets, fewestFailures := suspectDealerSets(view, source), 0
+	visitCombinations(candidates, threshold, func(dealers []dkek.Holder) bool {
+		failures := 0
+		for _, suspects := range suspectSets {
+			if slices.EqualFunc(suspects, dealers, sameNode) {
+				failures++
 			}
 		}
-		if pick == nil || times < least {
-			pick, least = slices.Clone(quorum), times
+		if best == nil || failures < fewestFailures {
+			best, fewestFailures = slices.Clone(dealers), failures
 		}
-		return least == 0
+		return fewestFailures == 0
 	})
-	if least > 0 {
-		o.Purpose = text.Clip(o.Purpose, fsm.MaxShortTextLen-len(suspectDealersRemark)) + suspectDealersRemark
+	if fewestFailures > 0 {
+		req.Purpose = text.Clip(req.Purpose, fsm.MaxShortTextLen-len(suspectDealersRemark)) + suspectDealersRemark
 	}
-	return pick, nil
+	return best, nil
 }
 
-// suspectDealerSets returns the dealers of each reshare that ended with a wrong check value after
-// shares had moved. Reshares that nobody approved do not count: any member can claim a wrong
-// value in them.
-func suspectDealerSets(view *fsm.View, source *fsm.SharingRow) (wrong [][]dkek.Holder) {
-	for c := range view.CeremoniesButUses() {
-		if c.Kind != fsm.CeremonyReshare || c.Outcome != fsm.OutcomeFailed || !causes.IsWrongKCV(c.Detail) {
+// suspectDealerSets returns the dealers of each reshare of source that failed with a wrong check
+// value. A set of dealers appears once for each such failure.
+func suspectDealerSets(view *fsm.View, source *fsm.SharingRow) (sets [][]dkek.Holder) {
+	for row := range view.CeremoniesButUses() {
+		if row.Kind != fsm.CeremonyReshare || row.Outcome != fsm.OutcomeFailed || !causes.IsWrongKCV(row.Detail) {
 			continue
 		}
-		if c.Approved == 0 || len(c.Releases) == 0 {
+		if row.Approved == 0 || len(row.Releases) == 0 {
 			continue
 		}
-		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Plan != nil && len(o.Files) == 0 && !o.Plan.IsRekey() && o.Source == source.Ref() {
-			wrong = append(wrong, o.Plan.Dealers)
+		if req, err := fsm.ParseCeremonyRequest(row.Open); err == nil && req.Plan != nil && len(req.Files) == 0 && !req.Plan.IsRekey() && req.Source == source.Ref() {
+			sets = append(sets, req.Plan.Dealers)
 		}
 	}
-	return wrong
+	return sets
 }
 
 func sameNode(a, b dkek.Holder) bool { return a.Node == b.Node }
 
-// visitCombinations calls will with the subsets of t holders, in order, until it returns true.
-func visitCombinations(from []dkek.Holder, t int, will func([]dkek.Holder) bool) bool {
-	var rec func(picked []dkek.Holder, next int) bool
-	rec = func(picked []dkek.Holder, next int) bool {
-		if len(picked) == t {
-			return will(picked)
+// visitCombinations calls visit with each subset of holders that has the given size, in
+// lexicographic order of position, until visit returns true. It reports whether that happened. The
+// slice that is passed to visit is reused between calls.
+func visitCombinations(holders []dkek.Holder, size int, visit func([]dkek.Holder) bool) bool {
+	var extend func(chosen []dkek.Holder, next int) bool
+	extend = func(chosen []dkek.Holder, next int) bool {
+		if len(chosen) == size {
+			return visit(chosen)
 		}
-		for i := next; i <= len(from)-(t-len(picked)); i++ {
-			if rec(append(picked, from[i]), i+1) {
+		for i := next; i <= len(holders)-(size-len(chosen)); i++ {
+			if extend(append(chosen, holders[i]), i+1) {
 				return true
 			}
 		}
 		return false
 	}
-	return rec(make([]dkek.Holder, 0, t), 0)
+	return extend(make([]dkek.Holder, 0, size), 0)
 }

@@ -9,22 +9,34 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 )
 
-// checkProvisionOutage refuses to open the refill of the last device that serves a key, unless the Open accepts that.
-func (c *Manager) checkProvisionOutage(ctx context.Context, view *fsm.View, target dkek.NodeID, open *fsm.CeremonyRequest) error {
-	if _, replacing := view.FormerSharing(); !replacing || view.RewrapDue() { // no device is erased before the rewrap
+// After a rekey, each device that has the former DKEK must be provisioned with the new one, which
+// usually erases the device. If no other device can serve one of its keys, that key is unusable in
+// the meantime. This file prevents such an outage, unless the operators accept it in the ceremony
+// request. The check is made when the provision is opened, and again before the device is erased,
+// because another device may fail in between.
+
+// checkProvisionOutage returns an error if provisioning the target node's device would cause an
+// outage that req does not accept. It is called when the provision is opened.
+func (m *Manager) checkProvisionOutage(
+	ctx context.Context, view *fsm.View, target dkek.NodeID, req *fsm.CeremonyRequest,
+) error {
+	// Until the keys have been rewrapped under the new DKEK, another check refuses to erase the
+	// device.
+	if _, rekeying := view.FormerSharing(); !rekeying || view.RewrapDue() {
 		return nil
 	}
-	c.node.RefreshReports(ctx, view)
-	facts := c.survey.Facts(view)
-	return checkOutageAccepted(facts, facts.RefillOutage(target), open)
+	m.node.RefreshReports(ctx, view)
+	facts := m.survey.Facts(view)
+	return checkOutageAccepted(facts, facts.RefillOutage(target), req)
 }
 
-// checkOutageBeforeErase returns an error while this node's device has the former DKEK and is the last one that serves a key,
-// unless the operators have signed that outage. The ceremony stays open, and goes on when another device serves.
-func (r *runner) checkOutageBeforeErase(ctx context.Context, open *fsm.CeremonyRequest) error {
-	former, replacing := r.node.View().FormerSharing()
-	seen := r.manager.device.HasFormerDKEK(r.node.View()) && !r.ownDevice.initialiseStarted // a device that fails to answer once must not pass
-	if !replacing || !seen && !r.manager.device.HasDKEK(ctx, former.KCV) {
+// checkOutageBeforeErase returns an error if this node's device has the former DKEK, and erasing it
+// now would cause an outage that req does not accept. The error does not abort the ceremony, which
+// continues once another device serves the keys.
+func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRequest) error {
+	former, rekeying := r.node.View().FormerSharing()
+	hadFormerDKEK := r.manager.device.HasFormerDKEK(r.node.View()) && !r.ownDevice.initialiseStarted // a device that fails to answer once must not pass
+	if !rekeying || !hadFormerDKEK && !r.manager.device.HasDKEK(ctx, former.KCV) {
 		return nil
 	}
 	view, err := r.node.LatestView(ctx)
@@ -33,15 +45,20 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, open *fsm.CeremonyR
 	}
 	r.node.RefreshReports(ctx, view)
 	facts := r.manager.survey.Facts(view)
-	err = checkOutageAccepted(facts, facts.OutageNow(r.node.ID()), open)
-	if refused, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
-		refused.Message += ", after nodectl ceremony deny " + r.id.String() // otherwise that command only waits for this ceremony
+	err = checkOutageAccepted(facts, facts.OutageNow(r.node.ID()), req)
+	if outageErr, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
+		outageErr.Message += ", after nodectl ceremony deny " + r.id.String() // otherwise that command only waits for this ceremony
 	}
 	return err
 }
 
-func checkOutageAccepted(facts safety.Facts, outage string, open *fsm.CeremonyRequest) error {
-	if outage == "" || facts.OutageAcceptable() && open.AcceptsOutage() {
+// checkOutageAccepted returns an error if there is an outage that is not accepted. outage describes
+// the outage, and is "" if there is none.
+//
+// If the nodes use a host program's Raft log (facts.Hosted), req cannot accept an outage: the
+// provision needs that log, and the log may need one of the keys.
+func checkOutageAccepted(facts safety.Facts, outage string, req *fsm.CeremonyRequest) error {
+	if outage == "" || facts.OutageAcceptable() && req.AcceptsOutage() {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: outage + ": " + facts.OutageRemedy()}

@@ -8,144 +8,177 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// addStepFunc adds one node's task to the steps of a ceremony.
-type addStepFunc func(id dkek.NodeID, what string, done bool)
+// This file derives two descriptions of a ceremony's progress from the replicated state: a list of
+// each node's tasks (see [Step]), and a summary that names the current phase. [kindSpecs] assigns
+// the functions that compute them to the kinds of ceremony.
+//
+// In both, a report is a recipient's signed statement of the check value that it obtained from a
+// quorum of shares. A recipient commits it when it has finished its work.
 
-// listSteps lists what each node has to do, and whether it has done it.
-func (c *Manager) listSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) (steps []Step) {
-	if list := kindSpecs[open.Kind].listSteps; list != nil {
-		list(view, row, open, func(id dkek.NodeID, what string, done bool) {
-			steps = append(steps, Step{Node: id, Name: c.memberNameOrID(view, id), What: what, Done: done})
+// An addStepFunc adds one node's task to a list of steps. Its arguments become the fields of a [Step].
+type addStepFunc func(id dkek.NodeID, task string, done bool)
+
+// listSteps returns the tasks that the nodes have to perform in a ceremony, and whether each is done.
+func (m *Manager) listSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) (steps []Step) {
+	if list := kindSpecs[req.Kind].listSteps; list != nil {
+		list(view, row, req, func(id dkek.NodeID, task string, done bool) {
+			steps = append(steps, Step{Node: id, Name: m.memberNameOrID(view, id), What: task, Done: done})
 		})
 	}
 	return steps
 }
 
-// progressUnderWay is the step of a ceremony about whose progress nothing is recorded.
+// progressUnderWay is the phase that is shown if the state has no details of a ceremony's progress.
 const progressUnderWay = "under way"
 
-// Progress says how far an approved ceremony is, by what is recorded.
-func Progress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	if progress := kindSpecs[open.Kind].progress; progress != nil {
-		return progress(view, row, open)
+// Progress summarises how far an approved ceremony has got. req is the parsed request of row.
+func Progress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
+	if progress := kindSpecs[req.Kind].progress; progress != nil {
+		return progress(view, row, req)
 	}
 	return &api.Progress{Step: progressUnderWay}
 }
 
-func fixedProgress(step string) func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress {
-	return func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress { return &api.Progress{Step: step} }
+// fixedProgress returns a progress function that always reports the given phase.
+func fixedProgress(phase string) func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress {
+	return func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress {
+		return &api.Progress{Step: phase}
+	}
 }
 
-// DealtSharing returns the sharing that a create or reshare deals, or nil.
-func DealtSharing(view *fsm.View, open *fsm.CeremonyRequest) *fsm.SharingRow {
-	if open.Plan == nil {
+// DealtSharing returns the new sharing that a create or reshare deals. It returns nil for other
+// kinds of ceremony, and if view no longer contains the sharing.
+func DealtSharing(view *fsm.View, req *fsm.CeremonyRequest) *fsm.SharingRow {
+	if req.Plan == nil {
 		return nil
 	}
-	s, _ := view.Sharing(open.Plan.Epoch, open.Plan.Attempt)
-	return s
+	sharing, _ := view.Sharing(req.Plan.Epoch, req.Plan.Attempt)
+	return sharing
 }
 
-func sharingSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
-	sharing := DealtSharing(view, open)
+// sharingSteps lists the tasks of a create or reshare. Each dealer deals, and then each holder
+// stores its share and proves a quorum of the new shares in a device.
+func sharingSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
+	sharing := DealtSharing(view, req)
 	if sharing == nil {
 		return
 	}
-	for _, d := range open.Plan.Dealers {
-		dealt := slices.ContainsFunc(sharing.Dealings, func(x dkek.Dealing) bool { return x.Dealer == d.Node })
-		add(d.Node, "deal", dealt)
+	for _, dealer := range req.Plan.Dealers {
+		dealt := slices.ContainsFunc(sharing.Dealings, func(x dkek.Dealing) bool { return x.Dealer == dealer.Node })
+		add(dealer.Node, "deal", dealt)
 	}
-	for _, h := range open.Plan.Holders {
-		add(h.Node, "hold", slices.Contains(sharing.Acked, h.Node))
+	for _, holder := range req.Plan.Holders {
+		add(holder.Node, "hold", slices.Contains(sharing.Acked, holder.Node))
 	}
-	for _, h := range open.Plan.Holders {
-		if assignedProofQuorum(open.Plan, h.Node) != nil {
-			add(h.Node, "prove", hasReportFrom(row.Reports, h.Node))
+	for _, holder := range req.Plan.Holders {
+		if assignedProofQuorum(req.Plan, holder.Node) != nil {
+			add(holder.Node, "prove", hasReportFrom(row.Reports, holder.Node))
 		}
 	}
 }
 
-func sharingProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	switch s := DealtSharing(view, open); {
-	case s == nil:
+// sharingProgress summarises a create or reshare.
+func sharingProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
+	switch sharing := DealtSharing(view, req); {
+	case sharing == nil:
 		return &api.Progress{Step: progressUnderWay}
-	case len(s.Dealings) < len(s.Plan.Dealers):
-		return &api.Progress{Step: "dealing", Done: len(s.Dealings), Total: len(s.Plan.Dealers)}
-	case len(s.Acked) < len(s.Plan.Holders):
-		return &api.Progress{Step: "storing shares", Done: len(s.Acked), Total: len(s.Plan.Holders)}
+	case len(sharing.Dealings) < len(sharing.Plan.Dealers):
+		return &api.Progress{Step: "dealing", Done: len(sharing.Dealings), Total: len(sharing.Plan.Dealers)}
+	case len(sharing.Acked) < len(sharing.Plan.Holders):
+		return &api.Progress{Step: "storing shares", Done: len(sharing.Acked), Total: len(sharing.Plan.Holders)}
 	}
-	return &api.Progress{Step: "proving in devices", Done: len(row.Reports), Total: len(open.Recipients)}
+	return &api.Progress{Step: "proving in devices", Done: len(row.Reports), Total: len(req.Recipients)}
 }
 
+// provisionSteps lists the task of the single recipient in a provision or drill.
 func provisionSteps(_ *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest, add addStepFunc) {
 	for _, id := range row.Recipients {
 		add(id, "prove", hasReportFrom(row.Reports, id))
 	}
 }
 
-func provisionProgress(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	source, ok := view.Sharing(open.Source.Epoch, open.Source.Attempt)
+// provisionProgress summarises a provision or drill.
+func provisionProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
+	source, ok := view.Sharing(req.Source.Epoch, req.Source.Attempt)
 	if !ok {
 		return &api.Progress{Step: progressUnderWay}
 	}
-	if done := len(row.Releases); done < source.Plan.Threshold {
-		return &api.Progress{Step: "gathering shares", Done: done, Total: source.Plan.Threshold}
+	// The recipient's own share, if it has one, is used without a release and is not counted here.
+	if released := len(row.Releases); released < source.Plan.Threshold {
+		return &api.Progress{Step: "gathering shares", Done: released, Total: source.Plan.Threshold}
 	}
+
+	// A drill of a staged sharing (one that is not current yet) reports on several quorums. If the
+	// sharing has become current meanwhile, such a drill is recognised by its several reports.
 	total := 1
-	if source.Status == fsm.SharingStaged || len(row.Reports) > 1 { // a drill of new shares, which may put them in force
+	if source.Status == fsm.SharingStaged || len(row.Reports) > 1 {
 		total = len(dkek.ProofQuorums(&source.Plan))
 	}
 	return &api.Progress{Step: "proving in the device", Done: len(row.Reports), Total: total}
 }
 
-func escrowSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
-	for _, d := range open.Escrow.Plan.Dealers {
-		_, dealt := row.DealtBy(d.Node)
-		add(d.Node, "deal", dealt)
+// escrowSteps lists the tasks of an escrow. Each dealer deals, and then each person's file is
+// written by the node that is assigned to that person.
+func escrowSteps(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
+	for _, dealer := range req.Escrow.Plan.Dealers {
+		_, hasDealt := row.DealtBy(dealer.Node)
+		add(dealer.Node, "deal", hasDealt)
 	}
-	for _, p := range open.Escrow.People {
-		add(p.Writer, "write "+p.Name, row.FileFor(p.Name) != dkek.Hash{})
+	for _, person := range req.Escrow.People {
+		add(person.Writer, "write "+person.Name, row.FileFor(person.Name) != dkek.Hash{})
 	}
 }
 
-func escrowProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	if dealers := len(open.Escrow.Plan.Dealers); len(row.Dealings) < dealers {
+// escrowProgress summarises an escrow.
+func escrowProgress(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
+	if dealers := len(req.Escrow.Plan.Dealers); len(row.Dealings) < dealers {
 		return &api.Progress{Step: "dealing", Done: len(row.Dealings), Total: dealers}
 	}
-	return &api.Progress{Step: "writing people's files", Done: len(row.Files), Total: len(open.Escrow.People)}
+	return &api.Progress{Step: "writing people's files", Done: len(row.Files), Total: len(req.Escrow.People)}
 }
 
-func dkekExportSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
-	for _, id := range open.Quorum {
+// dkekExportSteps lists the tasks of an export of the DKEK. Each holder in the quorum writes a share
+// file.
+func dkekExportSteps(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
+	for _, id := range req.Quorum {
 		add(id, "write", row.Written()[id])
 	}
 }
 
-func dkekExportProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	return &api.Progress{Step: "writing share files", Done: len(row.Files), Total: len(open.Quorum)}
+// dkekExportProgress summarises an export of the DKEK.
+func dkekExportProgress(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
+	return &api.Progress{Step: "writing share files", Done: len(row.Files), Total: len(req.Quorum)}
 }
 
-func keyImportSteps(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
-	add(row.Recipients[0], "import", len(view.ImportsLeft(open.Import)) == 0)
+// keyImportSteps lists the task of the single recipient in a key import.
+func keyImportSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
+	add(row.Recipients[0], "import", len(view.ImportsLeft(req.Import)) == 0)
 }
 
-func keyImportProgress(view *fsm.View, _ *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	total := len(open.Import.Keys)
-	return &api.Progress{Step: "importing keys", Done: total - len(view.ImportsLeft(open.Import)), Total: total}
+// keyImportProgress summarises a key import.
+func keyImportProgress(view *fsm.View, _ *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
+	total := len(req.Import.Keys)
+	return &api.Progress{Step: "importing keys", Done: total - len(view.ImportsLeft(req.Import)), Total: total}
 }
 
-func keyOperationProgress(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) *api.Progress {
-	return &api.Progress{Step: "waiting to be used", Done: len(row.Used), Total: open.Use.Uses()}
+// keyOperationProgress reports how many of the key operations that a ceremony permits have been used
+// up.
+func keyOperationProgress(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
+	return &api.Progress{Step: "waiting to be used", Done: len(row.Used), Total: req.Use.Uses()}
 }
 
-func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc) {
-	add(open.Rewrap.Writer, "rewrap", hasReportFrom(row.Reports, open.Rewrap.Writer))
+// rewrapSteps lists the tasks of a rewrap. The writer wraps the keys under the new DKEK, and the
+// other recipient, if there is one, checks the results.
+func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
+	add(req.Rewrap.Writer, "rewrap", hasReportFrom(row.Reports, req.Rewrap.Writer))
 	for _, id := range row.Recipients {
-		if id != open.Rewrap.Writer {
+		if id != req.Rewrap.Writer {
 			add(id, "check", hasReportFrom(row.Reports, id))
 		}
 	}
 }
 
+// rewrapProgress summarises a rewrap.
 func rewrapProgress(view *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest) *api.Progress {
 	counts := view.RekeyCounts()
 	switch {

@@ -14,32 +14,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// stepProvisionOrDrill runs a provision or a drill: the one recipient gathers t shares, combines them in a
-// device, and closes.
-func (r *runner) stepProvisionOrDrill(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+// This file carries out provisions and drills. In both, a single recipient gathers the shares of a
+// quorum (as many holders as the threshold) and combines them in a device. It then commits a
+// report, a signed statement of the check value that it obtained, and closes the ceremony. A
+// provision loads the DKEK into the recipient's own device. A drill only tests the shares and some
+// keys, in a scratch device that is erased afterwards.
+
+// stepProvisionOrDrill is the [stepFunc] of an approved provision or drill.
+func (r *runner) stepProvisionOrDrill(ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 	if !slices.Contains(row.Recipients, r.node.ID()) {
 		r.setActivity("waiting for the recipient")
 		return nil
 	}
-	state, ok := view.Sharing(open.Source.Epoch, open.Source.Attempt)
-	if !ok || state.Hash != open.Source.Hash {
+	sharingRow, ok := view.Sharing(req.Source.Epoch, req.Source.Attempt)
+	if !ok || sharingRow.Hash != req.Source.Hash {
 		return &approval.AbortError{Detail: "the sharing that it names is gone"}
 	}
-	a, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
+	verified, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
 	if err != nil {
 		return err
 	}
 	if row.Kind == fsm.CeremonyDrill {
-		return r.runDrill(ctx, view, a, row, state)
+		return r.runDrill(ctx, view, verified, row, sharingRow)
 	}
 	if !r.hasReported(row) {
-		return r.provisionOwnDevice(ctx, view, a, row, state)
+		return r.provisionOwnDevice(ctx, view, verified, row, sharingRow)
 	}
 	r.wipeSecrets()
 	return r.closeCeremony(ctx, fsm.OutcomeSuccess, r.describeRejectedShares())
 }
 
-// describeRejectedShares names the holders whose shares were refused.
+// describeRejectedShares lists the holders that sent an invalid share, for the detail of the
+// ceremony's outcome. It returns "" if there are none.
 func (r *runner) describeRejectedShares() string {
 	if len(r.rejectedShares) == 0 {
 		return ""
@@ -47,19 +53,19 @@ func (r *runner) describeRejectedShares() string {
 	return "refused: " + strings.Join(r.rejectedShares, "; ")
 }
 
-// provisionOwnDevice puts the DKEK into this node's device. If it is there already, an earlier
-// process stopped after it had imported the last share.
-func (r *runner) provisionOwnDevice(ctx context.Context, view *fsm.View, a *approval.VerifiedCeremony, row *fsm.Ceremony, state *fsm.SharingRow) error {
-	sharing, kcv := state.Sharing(), a.Request.Source.KCV
+// provisionOwnDevice loads the DKEK into this node's device, checks that the device can restore a
+// key, and commits a report.
+func (r *runner) provisionOwnDevice(ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, row *fsm.Ceremony, sharingRow *fsm.SharingRow) error {
+	sharing, kcv := sharingRow.Sharing(), verified.Request.Source.KCV
 	var quorum []dkek.NodeID
 	var err error
-	if r.isAlreadyProvisioned(ctx, row, a.Request) {
+	if r.isAlreadyProvisioned(ctx, row, verified.Request) {
 		quorum, err = r.manager.loadProvisionQuorum(r.id, &sharing.Plan)
-	} else if err = r.checkMayProvision(ctx, a.Request); err != nil {
+	} else if err = r.checkMayProvision(ctx, verified.Request); err != nil {
 		return err
-	} else if quorum, err = r.gatherShares(ctx, view, a, &sharing, nil); err == nil {
+	} else if quorum, err = r.gatherShares(ctx, view, verified, &sharing, nil); err == nil {
 		if err = r.node.Failpoint(ctx, "gathered"); err == nil {
-			kcv, err = r.loadDKEKIntoDevice(ctx, a.Request, quorum)
+			kcv, err = r.loadDKEKIntoDevice(ctx, verified.Request, quorum)
 		}
 	}
 	if err != nil {
@@ -76,21 +82,26 @@ func (r *runner) provisionOwnDevice(ctx context.Context, view *fsm.View, a *appr
 	if err := r.manager.device.ReportIfChanged(ctx); err != nil { // otherwise a key import or a rekey would take the device for blank
 		return err
 	}
-	return r.commitReport(ctx, state, quorum, kcv, info, false)
+	return r.commitReport(ctx, sharingRow, quorum, kcv, info, false)
 }
 
-// provisionRecordFile says, as deterministic CBOR, whose shares last filled this node's device. A
-// report needs this, even if the process that filled the device is gone. Releases do not show
-// it: one may have been refused, and the node's own share needs none.
+// provisionRecordFile is the name of the file in the node's data directory that holds a
+// [provisionRecord], as deterministic CBOR.
 const provisionRecordFile = "filling"
 
+// A provisionRecord states whose shares were most recently loaded into this node's device.
+//
+// The node's report must name that quorum, even if the node restarts between loading and reporting.
+// The releases in the replicated state do not identify it: a released share may have been rejected,
+// and the node's own share is used without a release.
 type provisionRecord struct {
 	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
-	Quorum   []dkek.NodeID  `cbor:"2,keyasint"` // ascending
+	Quorum   []dkek.NodeID  `cbor:"2,keyasint"` // sorted by ID
 }
 
-// saveProvisionRecord records whose shares will fill the device. The device is blank or has the former DKEK
-// at this time, so a DKEK from elsewhere is not taken for theirs.
+// saveProvisionRecord persists the quorum whose shares are about to be loaded into the device. It
+// must be called while the device is blank or has the former DKEK, so that a DKEK from another
+// source is not attributed to the quorum.
 func (r *runner) saveProvisionRecord(quorum []dkek.NodeID) error {
 	content, err := local.WireEncoder.Marshal(provisionRecord{Ceremony: r.id, Quorum: quorum})
 	if err == nil {
@@ -102,79 +113,83 @@ func (r *runner) saveProvisionRecord(quorum []dkek.NodeID) error {
 	return nil
 }
 
-// loadProvisionQuorum returns the quorum that filled the device in this ceremony before a restart. A
-// device that got the DKEK in another way proves nothing about these shares.
-func (c *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID, error) {
-	content, err := c.node.Files().Read(provisionRecordFile)
-	var f provisionRecord
+// loadProvisionQuorum returns the quorum that [runner.saveProvisionRecord] persisted in the given
+// ceremony. If there is no valid record for that ceremony, it returns an [approval.AbortError]: the
+// device may have got its DKEK in another way, and then proves nothing about the shares.
+func (m *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID, error) {
+	content, err := m.node.Files().Read(provisionRecordFile)
+	var record provisionRecord
 	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &f)
+		err = local.WireDecoder.Unmarshal(content, &record)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		c.node.Logger().Warn("ceremony: the record of whose shares filled the device cannot be read", "file", provisionRecordFile, "reason", err)
+		m.node.Logger().Warn("ceremony: the record of whose shares filled the device cannot be read",
+			"file", provisionRecordFile, "reason", err)
 	}
-	if err != nil || f.Ceremony != id || len(f.Quorum) != plan.Threshold {
+	if err != nil || record.Ceremony != id || len(record.Quorum) != plan.Threshold {
 		return nil, &approval.AbortError{Detail: "the device has the DKEK, and not from shares of this ceremony: " +
 			"reshare if the holders are to change, or wipe the device to have it filled again"}
 	}
-	return f.Quorum, nil
+	return record.Quorum, nil
 }
 
-// runDrill proves a sharing and a sample of keys in a scratch device: the sharing in force by one
-// quorum, a staged one by all of its proof quorums. For a staged sharing each device must also
-// restore a key before it is reported, since the shares may have been typed in. Other keys that
-// are not restored are only named in the outcome then, but end a drill of the sharing in force
-// as failed.
-func (r *runner) runDrill(ctx context.Context, view *fsm.View, a *approval.VerifiedCeremony, row *fsm.Ceremony, state *fsm.SharingRow) error {
-	sharing := state.Sharing()
-	quorums, staged := [][]dkek.NodeID{nil}, state.Status == fsm.SharingStaged
+// runDrill performs the tests of a drill, unless an earlier step has completed them, and closes the
+// ceremony. The success of a drill can make a staged sharing current, so such a drill stays open
+// until enough holders are available.
+func (r *runner) runDrill(ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, row *fsm.Ceremony, sharingRow *fsm.SharingRow) error {
+	sharing := sharingRow.Sharing()
+	quorums, staged := [][]dkek.NodeID{nil}, sharingRow.Status == fsm.SharingStaged
 	if staged {
 		quorums = dkek.ProofQuorums(&sharing.Plan)
 	}
 	if r.drillResult != nil && staged {
-		return r.succeedIfHoldersAvailable(ctx, view, state, *r.drillResult)
+		return r.succeedIfHoldersAvailable(ctx, view, sharingRow, *r.drillResult)
 	}
 	if r.drillResult != nil {
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, *r.drillResult)
 	}
-	var text string
-	for i, wanted := range quorums {
-		if err := r.manager.scratch.checkMayProvision(ctx, a.Request); err != nil {
+	var summary string
+	for i, required := range quorums {
+		if err := r.manager.scratch.checkMayProvision(ctx, verified.Request); err != nil {
 			return err
 		}
-		quorum, err := r.gatherShares(ctx, view, a, &sharing, wanted)
+		quorum, err := r.gatherShares(ctx, view, verified, &sharing, required)
 		if err != nil {
 			return err
 		}
 		if err := r.node.Failpoint(ctx, "gathered"); err != nil {
 			return err
 		}
-		var trials []keyTest
+		var tests []keyTest
 		if staged {
-			trials = append(trials, restoreAnyKey)
+			tests = append(tests, restoreAnyKey)
 		}
 		if i == 0 { // the first report may already complete the proof
-			retire, err := r.retirementKeyTests(view, state)
+			retirementTests, err := r.retirementKeyTests(view, sharingRow)
 			if err != nil {
 				return err
 			}
-			trials = append(trials, retire...)
+			tests = append(tests, retirementTests...)
 		}
 		if i == len(quorums)-1 {
-			trials = append(trials, sampleKeyTest(max(1, a.Request.Sample), !staged))
+			tests = append(tests, sampleKeyTest(max(1, verified.Request.Sample), !staged))
 		}
-		if text, err = r.proveInScratchDevice(ctx, a.Request, state, quorum, trials...); err != nil {
+		if summary, err = r.proveInScratchDevice(ctx, verified.Request, sharingRow, quorum, tests...); err != nil {
 			return err
 		}
 	}
 	r.wipeSecrets()
-	r.drillResult = &text
-	return r.runDrill(ctx, view, a, row, state)
+	r.drillResult = &summary
+	return r.runDrill(ctx, view, verified, row, sharingRow)
 }
 
-// stepAfterClose does what follows from a ceremony that has ended: the leader opens the reshare that a
-// provision named.
-func (r *runner) stepAfterClose(ctx context.Context, view *fsm.View, row *fsm.Ceremony) (over bool, err error) {
+// stepAfterClose is the step for a closed ceremony of any kind. It wipes the ceremony's secrets,
+// and reports whether the runner can exit.
+//
+// A provision may have announced a successor, a reshare that its approvals also cover. The leader
+// opens that reshare. The runners on the other nodes stay until it has, in case they become the
+// leader.
+func (r *runner) stepAfterClose(ctx context.Context, view *fsm.View, row *fsm.Ceremony) (done bool, err error) {
 	r.wipeSecrets()
 	if !r.manager.isSuccessorDue(view, row) {
 		return true, nil
@@ -182,31 +197,31 @@ func (r *runner) stepAfterClose(ctx context.Context, view *fsm.View, row *fsm.Ce
 	if !r.node.IsLeader() {
 		return false, nil
 	}
-	open, err := fsm.ParseCeremonyRequest(row.Open)
+
+	req, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
-		return true, nil
+		return true, nil // unreachable: isSuccessorDue has parsed the same bytes
 	}
-	options := Options{
-		Purpose: "successor of a provision", Threshold: open.Successor.Threshold,
-	}
-	for _, h := range open.Successor.Holders {
-		options.Holders = append(options.Holders, h.Node)
+	options := Options{Purpose: "successor of a provision", Threshold: req.Successor.Threshold}
+	for _, holder := range req.Successor.Holders {
+		options.Holders = append(options.Holders, holder.Node)
 	}
 	_, err = r.manager.OpenReshareWithParent(ctx, options, &fsm.Cite{Ceremony: row.ID, Hash: row.Hash})
 	return false, err
 }
 
-// isSuccessorDue reports whether a provision succeeded, and the reshare that it named is not open
-// yet.
-func (c *Manager) isSuccessorDue(view *fsm.View, row *fsm.Ceremony) bool {
-	if row.Kind != fsm.CeremonyProvision || row.Outcome != fsm.OutcomeSuccess || max(view.Time(), c.node.Now().UnixMilli()) >= row.Expires {
+// isSuccessorDue reports whether row is a successful provision whose successor has not been opened
+// yet, and still can be. That requires that the provision has not expired, that the successor's
+// holders are all still members, and that the sharing that the provision used is the current one.
+func (m *Manager) isSuccessorDue(view *fsm.View, row *fsm.Ceremony) bool {
+	if row.Kind != fsm.CeremonyProvision || row.Outcome != fsm.OutcomeSuccess || max(view.Time(), m.node.Now().UnixMilli()) >= row.Expires {
 		return false
 	}
-	open, err := fsm.ParseCeremonyRequest(row.Open)
-	if err != nil || open.Successor == nil || !local.AllHoldersAreMembers(view, open.Successor.Holders) {
+	req, err := fsm.ParseCeremonyRequest(row.Open)
+	if err != nil || req.Successor == nil || !local.AllHoldersAreMembers(view, req.Successor.Holders) {
 		return false
 	}
-	if proven, ok := view.ProvenSharing(); !ok || proven.Ref() != open.Source {
+	if current, ok := view.ProvenSharing(); !ok || current.Ref() != req.Source {
 		return false
 	}
 	return view.Successor(row.ID) == nil

@@ -16,43 +16,64 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
 
+// This file implements two calls between members, both of which are used to open a ceremony.
+//
+// With [MethodPrepare], the opener obtains an entry from each recipient, that is, from each node
+// that is to receive shares or keys. An entry is a signed [fsm.RecipientStatement]. It names a new
+// encryption key and the device that the recipient will use. The entries become part of the
+// ceremony request, so the operators approve exactly where the secrets go. A recipient refuses to
+// provide an entry if it can already tell that the ceremony would fail.
+//
+// With [MethodShareState], a node finds out which holders could supply their shares at the moment.
+
 const (
-	// MethodPrepare asks a recipient for its signed key for one ceremony.
+	// MethodPrepare is the call that requests a recipient's entry for one ceremony.
 	MethodPrepare = "ceremony.prepare"
-	// MethodShareState asks a holder whether it can read its share.
+	// MethodShareState is the call that queries whether a holder can read its share.
 	MethodShareState = "share.state"
 )
 
-// PrepareRequest asks a recipient for its entry in an Open.
+// A PrepareRequest is the body of a [MethodPrepare] call.
 type PrepareRequest struct {
-	Ceremony     fsm.CeremonyID `cbor:"1,keyasint"`
-	Incarnation  uint64         `cbor:"2,keyasint"`
-	Epoch        uint64         `cbor:"3,keyasint"`
-	Attempt      uint64         `cbor:"4,keyasint"`
-	Scratch      bool           `cbor:"5,keyasint,omitempty"` // a scratch device, not the node's own
-	KeyImport    bool           `cbor:"6,keyasint,omitempty"` // the node's own device, which gets keys and no shares
-	InHostMemory bool           `cbor:"7,keyasint,omitempty"` // no device: the host puts the DKEK together
-	ImportedKCV  []byte         `cbor:"8,keyasint,omitempty"` // the KCV of a DKEK that is imported; since version 12
+	Ceremony    fsm.CeremonyID `cbor:"1,keyasint"`
+	Incarnation uint64         `cbor:"2,keyasint"`
+
+	// Epoch and Attempt identify the new sharing in a create or reshare. In other ceremonies, they
+	// identify the sharing whose shares are released.
+	Epoch   uint64 `cbor:"3,keyasint"`
+	Attempt uint64 `cbor:"4,keyasint"`
+
+	// The opener sets at most one of the next three fields. If it sets none, the recipient is to
+	// load the DKEK into its own device.
+	Scratch      bool `cbor:"5,keyasint,omitempty"` // the DKEK goes into a scratch device
+	KeyImport    bool `cbor:"6,keyasint,omitempty"` // keys go into the recipient's own device
+	InHostMemory bool `cbor:"7,keyasint,omitempty"` // the DKEK is combined in memory, without a device
+
+	// ImportedKCV is the check value of the DKEK that the ceremony imports, if there is one and its
+	// check value is known. It is sent since command version 12.
+	ImportedKCV []byte `cbor:"8,keyasint,omitempty"`
 }
 
 type prepareResponse struct {
-	Entry fsm.Signed `cbor:"1,keyasint"` // an fsm.RecipientStatement
+	Entry fsm.Signed `cbor:"1,keyasint"` // an [fsm.RecipientStatement]
 }
 
-// handlePrepare makes a key pair for one ceremony and signs its public half with the node's own
-// key. A repeated request gets the same answer.
-func (c *Manager) handlePrepare(ctx context.Context, _ *fsm.Member, q PrepareRequest) (prepareResponse, error) {
-	entry, err := c.prepareEntry(ctx, q)
+// handlePrepare handles a [MethodPrepare] call.
+func (m *Manager) handlePrepare(ctx context.Context, _ *fsm.Member, req PrepareRequest) (prepareResponse, error) {
+	entry, err := m.prepareEntry(ctx, req)
 	return prepareResponse{entry}, err
 }
 
-func (c *Manager) prepareEntry(ctx context.Context, q PrepareRequest) (fsm.Signed, error) {
-	own := c.node.CurrentKey()
+// prepareEntry generates and stores a recipient key for a ceremony, and returns the entry that
+// announces it, signed with the node key. A repeated request for the same ceremony gets the same
+// entry, unless the node key has been rotated in between.
+func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Signed, error) {
+	nodeKey := m.node.CurrentKey()
 	statement := fsm.RecipientStatement{
-		Cluster: c.node.ClusterID(), Incarnation: q.Incarnation, Ceremony: q.Ceremony, Epoch: q.Epoch, Attempt: q.Attempt,
-		Node: own.Holder(c.node.ID()), Public: own.SPKI,
+		Cluster: m.node.ClusterID(), Incarnation: req.Incarnation, Ceremony: req.Ceremony, Epoch: req.Epoch, Attempt: req.Attempt,
+		Node: nodeKey.Holder(m.node.ID()), Public: nodeKey.SPKI,
 	}
-	target, err := c.selectTargetDevice(ctx, q)
+	target, err := m.selectTargetDevice(ctx, req)
 	if err != nil {
 		return fsm.Signed{}, err
 	}
@@ -60,16 +81,16 @@ func (c *Manager) prepareEntry(ctx context.Context, q PrepareRequest) (fsm.Signe
 	if len(target.Certificate) <= fsm.MaxDeviceCertBytes {
 		statement.Certificate = target.Certificate
 	}
-	c.wipeStalePreparedKeys(c.node.View())
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if k := c.recipientKeys[q.Ceremony]; k != nil && k.signedAs == own.Holder(c.node.ID()) {
-		return k.entry, nil
+	m.wipeStalePreparedKeys(m.node.View())
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if existing := m.recipientKeys[req.Ceremony]; existing != nil && existing.signedAs == nodeKey.Holder(m.node.ID()) {
+		return existing.entry, nil
 	}
-	if _, exists := c.node.View().Ceremony(q.Ceremony); exists {
+	if _, exists := m.node.View().Ceremony(req.Ceremony); exists {
 		return fsm.Signed{}, &fsm.Error{Code: fsm.Exists, Message: "this ceremony is open already"}
 	}
-	if len(c.recipientKeys) >= maxRecipientKeys {
+	if len(m.recipientKeys) >= maxRecipientKeys {
 		return fsm.Signed{}, &fsm.Error{Code: fsm.TooMany, Message: "too many ceremonies are being prepared: try again in ten minutes"}
 	}
 	key, err := dkek.NewRecipientKey(dkek.HybridSuite())
@@ -77,135 +98,148 @@ func (c *Manager) prepareEntry(ctx context.Context, q PrepareRequest) (fsm.Signe
 		return fsm.Signed{}, err
 	}
 	statement.Key = key.Public()
-	entry, err := fsm.SignStatement(own.Signer, fsm.DomainRecipient, &statement)
+	entry, err := fsm.SignStatement(nodeKey.Signer, fsm.DomainRecipient, &statement)
 	if err != nil {
 		key.Wipe()
 		return fsm.Signed{}, err
 	}
-	if k := c.recipientKeys[q.Ceremony]; k != nil { // signed before this node's key was rotated, and never opened
-		k.key.Wipe()
+	if existing := m.recipientKeys[req.Ceremony]; existing != nil { // signed before this node's key was rotated, and never opened
+		existing.key.Wipe()
 	}
-	c.recipientKeys[q.Ceremony] = &preparedRecipient{key: key, entry: entry, signedAs: own.Holder(c.node.ID()), createdAt: c.node.Now()}
+	m.recipientKeys[req.Ceremony] = &preparedRecipient{key: key, entry: entry, signedAs: nodeKey.Holder(m.node.ID()), createdAt: m.node.Now()}
 	return entry, nil
 }
 
-// selectTargetDevice is the device that this node would fill: a scratch device, or its own if that needs
-// shares and can take them. For an import it is its own.
-func (c *Manager) selectTargetDevice(ctx context.Context, q PrepareRequest) (hsm.Info, error) {
-	if q.InHostMemory {
+// selectTargetDevice returns the device that this node's entry is to name. If the ceremony would load
+// the DKEK into the node's own device, it also checks that the device needs the DKEK and can take it.
+func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (hsm.Info, error) {
+	if req.InHostMemory {
 		return hostDeviceInfo, nil
 	}
-	if q.Scratch {
-		info, err := c.scratch.identifyDevice(ctx)
+	if req.Scratch {
+		info, err := m.scratch.identifyDevice(ctx)
 		if errors.Is(err, errScratchBusy) {
 			err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
 		}
 		return info, err
 	}
-	info, err := c.device.Info(ctx)
+
+	info, err := m.device.Info(ctx)
 	if err != nil {
-		name := c.node.Name()
-		return info, &fsm.Error{Code: fsm.WrongState,
-			Message: fmt.Sprintf("the device of %s does not answer: %s: repair or replace it, and see nodectl device info --node %s",
-				name, api.Plain(err.Error()), name)}
+		name := m.node.Name()
+		return info, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+			"the device of %s does not answer: %s: repair or replace it, and see nodectl device info --node %s",
+			name, api.Plain(err.Error()), name)}
 	}
-	if q.KeyImport {
+	if req.KeyImport {
 		return info, nil
 	}
-	if len(c.device.Capabilities().Types) == 0 {
-		return info, c.device.CannotGenerateError()
+
+	if len(m.device.Capabilities().Types) == 0 { // the device supports no key types
+		return info, m.device.CannotGenerateError()
 	}
-	if err := c.checkDeviceNeedsDKEK(ctx); err != nil {
+	if err := m.checkDeviceNeedsDKEK(ctx); err != nil {
 		return info, err
 	}
-	if len(q.ImportedKCV) == len(dkek.KCV{}) && c.device.IsPreservedByImport(ctx, dkek.KCV(q.ImportedKCV)) {
+	// Two kinds of device are not erased: one that already has the imported DKEK and other programs'
+	// objects, and one that can switch from the former DKEK to the new one in place.
+	if len(req.ImportedKCV) == len(dkek.KCV{}) && m.device.IsPreservedByImport(ctx, dkek.KCV(req.ImportedKCV)) {
 		return info, nil
 	}
-	if c.device.CanRekeyInPlace(ctx) {
-		return info, deviceRefusalError(ctx, c.device.CheckMayLoseDKEK(ctx, info))
+	if m.device.CanRekeyInPlace(ctx) {
+		return info, deviceRefusalError(ctx, m.device.CheckMayLoseDKEK(ctx, info))
 	}
-	if err := c.checkCanInitialise(ctx); err != nil {
+	if err := m.checkCanInitialise(ctx); err != nil {
 		return info, err
 	}
-	return info, deviceRefusalError(ctx, c.device.CheckSafeToErase(ctx))
+	return info, deviceRefusalError(ctx, m.device.CheckSafeToErase(ctx))
 }
 
-// deviceRefusalError refuses a device if err says that something in it would be lost, so that nobody approves a ceremony
-// which must fail. If the device does not answer now, its runner checks it later.
+// deviceRefusalError converts the result of a device check into the error, if any, with which the
+// node refuses to provide an entry.
+//
+// The node refuses if the check shows that the ceremony would be aborted, or if there is a problem
+// with the PIN, so that the operators do not approve a ceremony that cannot succeed. Other errors
+// may be transient, and are ignored unless ctx is done. The runner repeats the check before it
+// changes the device.
 func deviceRefusalError(ctx context.Context, err error) error {
-	var holds *approval.AbortError
+	var abortErr *approval.AbortError
 	switch {
-	case errors.As(err, &holds):
-		return &fsm.Error{Code: fsm.WrongState, Message: holds.Detail}
+	case errors.As(err, &abortErr):
+		return &fsm.Error{Code: fsm.WrongState, Message: abortErr.Detail}
 	case device.IsPINError(err):
 		return &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
 	}
 	return ctx.Err()
 }
 
-// checkDeviceNeedsDKEK refuses shares for a device that has the cluster's DKEK already: each share that is
-// sent is a risk, and here it would gain nothing. It also refuses a device to which nobody can
-// log in: it may have the DKEK and every key, and is not initialised as nobody can see what it
-// holds. An open provision whose device was filled meanwhile is not checked here: its runner
-// goes on by itself.
-func (c *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
-	proven, ok := c.node.View().ProvenSharing()
+// checkDeviceNeedsDKEK returns an error if this node's device already has the cluster's DKEK,
+// because sending shares to it would be a risk without benefit. It also returns an error if the
+// node cannot log in to the device, which may then hold the DKEK and every key, and must not be
+// erased unseen.
+//
+// The check applies only before a ceremony is opened. A provision that is already open and finds the
+// DKEK in the device is handled by [runner.provisionOwnDevice].
+func (m *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
+	current, ok := m.node.View().ProvenSharing()
 	if !ok {
 		return nil
 	}
-	if err := c.device.CheckNotLocked(ctx); err != nil {
+	if err := m.device.CheckNotLocked(ctx); err != nil {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"the device of %s is locked, and may hold all that it held: on that node, nodectl device enter pin, or device pin unblock; "+
 				"only where PIN and SO-PIN are lost: stop the node, "+
 				"erase the device by hand (delete a software device's file, reset a token with its own tool), start, and replace again (%.200s)",
-			c.node.Name(), api.Plain(err.Error()))}
+			m.node.Name(), api.Plain(err.Error()))}
 	}
-	if !c.device.HasDKEK(ctx, proven.KCV) {
+	if !m.device.HasDKEK(ctx, current.KCV) {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 		"the device of %s has the DKEK already: there is nothing to do; to start it afresh, wipe it first: "+
-			"nodectl device wipe --node %[1]s; to drop a lost node's share: nodectl dkek reshare", c.node.Name())}
+			"nodectl device wipe --node %[1]s; to drop a lost node's share: nodectl dkek reshare", m.node.Name())}
 }
 
-// requestEntries asks every recipient for its entry, in the order given.
-func (c *Manager) requestEntries(ctx context.Context, q PrepareRequest, recipients []dkek.NodeID) ([]fsm.Signed, error) {
+// requestEntries obtains an entry from each recipient, and returns the entries in the same order. It
+// stops at the first recipient that provides none.
+func (m *Manager) requestEntries(ctx context.Context, req PrepareRequest, recipients []dkek.NodeID) ([]fsm.Signed, error) {
 	var entries []fsm.Signed
 	for _, id := range recipients {
-		var answer prepareResponse
+		var resp prepareResponse
 		var err error
-		if id == c.node.ID() {
-			answer.Entry, err = c.prepareEntry(ctx, q)
+		if id == m.node.ID() {
+			resp.Entry, err = m.prepareEntry(ctx, req)
 		} else {
-			err = c.callMember(ctx, id, MethodPrepare, q, &answer)
+			err = m.callMember(ctx, id, MethodPrepare, req, &resp)
 		}
-		name := c.memberNameOrID(c.node.View(), id)
-		if err != nil && ctx.Err() == nil && id != c.node.ID() && !local.IsPeerResponse(err) {
-			err = local.NoResponseError(c.node.View(), id, false, err)
+		name := m.memberNameOrID(m.node.View(), id)
+		if err != nil && ctx.Err() == nil && id != m.node.ID() && !local.IsPeerResponse(err) {
+			err = local.NoResponseError(m.node.View(), id, false, err)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("node: open ceremony: %s cannot take part: %w", name, err)
 		}
-		entries = append(entries, answer.Entry)
+		entries = append(entries, resp.Entry)
 	}
 	return entries, nil
 }
 
-// callMember calls another node, and waits for PeerCallTimeout at most. It does not ask an absent member,
-// which could answer but not record what it does.
-func (c *Manager) callMember(ctx context.Context, id dkek.NodeID, method string, question, answer any) error {
-	if m, ok := c.node.View().Member(id); ok && c.node.IsAbsentFromHostLog(m) {
-		return &fsm.Error{
-			Code:    fsm.WrongState,
-			Message: fmt.Sprintf("the host's log has no server of %s: name the other members, or wait until it is back", m.Name),
-		}
+// callMember calls another member, with a timeout based on [PeerCallTimeout].
+//
+// Embedded nodes may use the Raft log of their host program. callMember refuses to call a member
+// whose server is missing from that log, because such a member could respond, but could not record
+// what it does.
+func (m *Manager) callMember(ctx context.Context, id dkek.NodeID, method string, req, resp any) error {
+	if member, ok := m.node.View().Member(id); ok && m.node.IsAbsentFromHostLog(member) {
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+			"the host's log has no server of %s: name the other members, or wait until it is back", member.Name)}
 	}
-	ctx, cancel := context.WithTimeout(ctx, c.node.ScaleTimeout(PeerCallTimeout))
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(PeerCallTimeout))
 	defer cancel()
-	return c.node.CallMember(ctx, id, method, question, answer)
+	return m.node.CallMember(ctx, id, method, req, resp)
 }
 
-// shareStateRequest asks a holder whether it can give its share now.
+// A shareStateRequest is the body of a [MethodShareState] call. It identifies a sharing.
 type shareStateRequest struct {
 	Epoch       uint64    `cbor:"1,keyasint"`
 	Attempt     uint64    `cbor:"2,keyasint"`
@@ -213,90 +247,98 @@ type shareStateRequest struct {
 }
 
 type shareStateResponse struct {
-	Readable bool `cbor:"1,keyasint"`
+	Readable bool `cbor:"1,keyasint"` // the holder has just unsealed its share of that sharing
 }
 
-// handleShareState unseals the share to check that it can be read.
-func (c *Manager) handleShareState(_ context.Context, _ *fsm.Member, q shareStateRequest) (shareStateResponse, error) {
-	return shareStateResponse{Readable: c.canUnsealShare(q)}, nil
+// handleShareState handles a [MethodShareState] call.
+func (m *Manager) handleShareState(
+	_ context.Context, _ *fsm.Member, req shareStateRequest,
+) (shareStateResponse, error) {
+	return shareStateResponse{Readable: m.canUnsealShare(req)}, nil
 }
 
-func (c *Manager) canUnsealShare(q shareStateRequest) bool {
-	bundle, _, err := c.shares.Unseal(share.Name{Epoch: q.Epoch, Attempt: q.Attempt}, q.SharingHash)
+// canUnsealShare reports whether this node can read and decrypt its share of the requested sharing.
+func (m *Manager) canUnsealShare(req shareStateRequest) bool {
+	ownShare, _, err := m.shares.Unseal(share.Name{Epoch: req.Epoch, Attempt: req.Attempt}, req.SharingHash)
 	if err != nil {
 		return false
 	}
-	bundle.Wipe()
+	ownShare.Wipe()
 	return true
 }
 
-// IsShareReadable asks a holder whether it can read its share of a sharing now.
-func (c *Manager) IsShareReadable(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error) {
-	q := shareStateRequest{sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Hash}
-	if holder == c.node.ID() {
-		return c.canUnsealShare(q), nil
+// IsShareReadable queries whether a holder, which may be this node, can read its share of a sharing.
+// It returns an error if the call to the holder fails.
+func (m *Manager) IsShareReadable(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error) {
+	req := shareStateRequest{sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Hash}
+	if holder == m.node.ID() {
+		return m.canUnsealShare(req), nil
 	}
-	var answer shareStateResponse
-	err := c.callMember(ctx, holder, MethodShareState, q, &answer)
-	return answer.Readable, err
+	var resp shareStateResponse
+	err := m.callMember(ctx, holder, MethodShareState, req, &resp)
+	return resp.Readable, err
 }
 
-// queryAvailableHolders returns the holders of a sharing that can give their share now.
-func (c *Manager) queryAvailableHolders(ctx context.Context, sharing *fsm.SharingRow) []dkek.Holder {
-	good := make([]bool, len(sharing.Plan.Holders))
+// queryAvailableHolders queries all holders of a sharing concurrently. It returns those that are
+// available, meaning that they respond and can read their shares, in the order of the dealing plan.
+func (m *Manager) queryAvailableHolders(ctx context.Context, sharing *fsm.SharingRow) []dkek.Holder {
+	isAvailable := make([]bool, len(sharing.Plan.Holders))
 	done := make(chan struct{})
-	for i, h := range sharing.Plan.Holders {
+	for i, holder := range sharing.Plan.Holders {
 		go func() {
 			defer func() { done <- struct{}{} }()
-			readable, err := c.IsShareReadable(ctx, sharing, h.Node)
-			good[i] = err == nil && readable
+			readable, err := m.IsShareReadable(ctx, sharing, holder.Node)
+			isAvailable[i] = err == nil && readable
 		}()
 	}
 	for range sharing.Plan.Holders {
 		<-done
 	}
-	var holders []dkek.Holder
-	for i, h := range sharing.Plan.Holders {
-		if good[i] {
-			holders = append(holders, h)
+
+	var available []dkek.Holder
+	for i, holder := range sharing.Plan.Holders {
+		if isAvailable[i] {
+			available = append(available, holder)
 		}
 	}
-	return holders
+	return available
 }
 
-// checkSharesAvailable returns an error if fewer holders can give their share than it takes to fill a
-// device.
-func (c *Manager) checkSharesAvailable(ctx context.Context, sharing *fsm.SharingRow) *fsm.Error {
-	able, t := len(c.queryAvailableHolders(ctx, sharing)), sharing.Plan.Threshold
-	if able >= t {
+// checkSharesAvailable returns an error if fewer holders of a sharing are available than its
+// threshold.
+func (m *Manager) checkSharesAvailable(ctx context.Context, sharing *fsm.SharingRow) *fsm.Error {
+	available, threshold := len(m.queryAvailableHolders(ctx, sharing)), sharing.Plan.Threshold
+	if available >= threshold {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s reached that can give a share, and it takes %d: %s",
-		words.Count(able, "holder was", "holders were"), t, c.shareShortageAdvice(ctx))}
+		words.Count(available, "holder was", "holders were"), threshold, m.shareShortageAdvice(ctx))}
 }
 
-// shareShortageAdvice says what to do after too few holders could give their share.
-func (c *Manager) shareShortageAdvice(ctx context.Context) string {
-	if facts := c.survey.Verified(ctx, c.node.View()); facts.Shortage() != "" {
+// shareShortageAdvice returns advice for the operator after too few holders were available. It
+// queries the members again, since the advice depends on whether the shares are lost or only
+// unreachable.
+func (m *Manager) shareShortageAdvice(ctx context.Context) string {
+	if facts := m.survey.Verified(ctx, m.node.View()); facts.Shortage() != "" {
 		return facts.Advice()
 	}
 	return "try again when more holders answer"
 }
 
-// CheckCanReprovision refuses to erase this node's device if too few holders can give their share to fill
-// it again. Other devices do not help: none gives out the DKEK, and a blob is useless without
-// it.
-func (c *Manager) CheckCanReprovision(ctx context.Context) error {
-	var refused *fsm.Error
-	err := c.retryIfSuperseded(ctx, c.node.View(), func(view *fsm.View) bool {
-		if proven, ok := view.ProvenSharing(); ok {
-			refused = c.checkSharesAvailable(ctx, proven)
+// CheckCanReprovision returns an error if too few holders are available to load the DKEK into this
+// node's device again. It is called before the device is wiped. Other devices that have the DKEK are
+// no substitute for the shares, because a device does not export its DKEK.
+func (m *Manager) CheckCanReprovision(ctx context.Context) error {
+	var shortageErr *fsm.Error
+	err := m.retryIfSuperseded(ctx, m.node.View(), func(view *fsm.View) bool {
+		if current, ok := view.ProvenSharing(); ok {
+			shortageErr = m.checkSharesAvailable(ctx, current)
 		}
-		return refused == nil
+		return shortageErr == nil
 	})
-	if refused != nil {
-		refused.Message = "nothing was erased, as nobody could fill the device again: " + refused.Message
-		return refused
+	if shortageErr != nil {
+		shortageErr.Message = "nothing was erased, as nobody could fill the device again: " + shortageErr.Message
+		return shortageErr
 	}
 	return err
 }

@@ -17,27 +17,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// runner does this node's part of one ceremony, step by step: it looks at the
-// committed state, does what is next, and looks again.
+// A runner performs this node's part of one ceremony, in its own goroutine. Every node has a runner
+// for each open ceremony, even if it has no role in it, because any node may have to close the
+// ceremony when it expires.
+//
+// The runner works in steps. Each step reads the replicated state, does what this node has to do
+// next, and commits the result. A step that fails is retried until the ceremony is closed. Because
+// progress is read from the state, a runner can resume after a restart, provided that it needs no
+// secret that was only in memory (see [ErrLost]).
 type runner struct {
 	manager *Manager
 	node    *local.Node
 	id      fsm.CeremonyID
-	wakeCh  chan struct{} // buffered 1
+	wakeCh  chan struct{} // requests a step; has a buffer of 1
 
-	gathered       *gatheredShares // the releases received so far, still sealed
-	gatheredFormer *gatheredShares // the same for the former DKEK, in a rewrap
-	rejectedShares []string        // who sent what is not its share, and why it was refused
-	ownDevice      ownDeviceState  // what was done with this node's device
-	drillResult    *string         // what a drill found, when that is reported
+	// These fields carry results from one step to the next. Only the runner's goroutine uses them.
+	gathered       *gatheredShares // the shares received so far, or nil
+	gatheredFormer *gatheredShares // likewise for the former DKEK, in a rewrap
+	rejectedShares []string        // "holder: reason" for each invalid share that was received
+	ownDevice      ownDeviceState
+	drillResult    *string // the summary of a drill; nil until all its reports are committed
 	keyImport      keyImportState
 
-	mu           sync.Mutex
-	activity     string    // for people
-	lastErr      error     // why the last step failed
-	failingSince time.Time // when the steps began to fail
+	mu           sync.Mutex // protects the following fields
+	activity     string     // what the runner is doing or waiting for, for display
+	lastErr      error      // the error of the last step, or nil
+	failingSince time.Time  // when the current series of failures began, if lastErr is not nil
 }
 
+// wake requests a step without waiting for the next tick. It does not block.
 func (r *runner) wake() {
 	select {
 	case r.wakeCh <- struct{}{}:
@@ -45,13 +53,15 @@ func (r *runner) wake() {
 	}
 }
 
-// run ends when the ceremony does. A step that fails is tried again until the ceremony expires.
+// run performs a step whenever the runner is woken, and otherwise once per stepInterval. It returns
+// when no work is left or ctx is done, and then wipes the ceremony's secrets.
 func (r *runner) run(ctx context.Context) {
 	ticker := time.NewTicker(stepInterval)
 	defer ticker.Stop()
 	defer r.manager.removeRunnerAndWipe(r.id)
 	defer r.wipeSecrets()
-	var notBefore time.Time // of the next attempt, after a step failed
+
+	var retryAt time.Time // the earliest time for the next step after a failure
 	for {
 		select {
 		case <-ctx.Done():
@@ -59,22 +69,26 @@ func (r *runner) run(ctx context.Context) {
 		case <-r.wakeCh:
 		case <-ticker.C:
 		}
-		if time.Now().Before(notBefore) {
+		if time.Now().Before(retryAt) {
 			continue
 		}
-		old := r.node.StateMayBeIncomplete() // asked before the step, so that a false is true for its state
-		over, err := r.step(ctx)
-		if over || ctx.Err() != nil {
+
+		// Check this before the step. Afterwards the node may have caught up, although the step saw
+		// an old state.
+		stateMayBeOld := r.node.StateMayBeIncomplete()
+		done, err := r.step(ctx)
+		if done || ctx.Err() != nil {
 			return
 		}
-		r.recordStepError(err, old)
+		r.recordStepError(err, stateMayBeOld)
 		if err != nil {
-			notBefore = time.Now().Add(stepInterval)
+			retryAt = time.Now().Add(stepInterval)
 		}
 	}
 }
 
-// wipeSecrets wipes what the ceremony left in memory.
+// wipeSecrets wipes the ceremony's secrets from memory: the gathered shares, the recipient key and
+// the dealt sub-shares.
 func (r *runner) wipeSecrets() {
 	r.gathered.wipe()
 	r.gatheredFormer.wipe()
@@ -84,32 +98,40 @@ func (r *runner) wipeSecrets() {
 	r.manager.wipeSecretsLocked(r.id)
 }
 
-// recordStepError keeps the error of a step for people, and logs it if it is new. old says that the state may be
-// from before the start: the ceremony may have ended since, so the error means nothing.
-func (r *runner) recordStepError(err error, old bool) {
-	if old {
+// recordStepError stores the result of a step for display, and logs err if it differs from the
+// previous error.
+//
+// If stateMayBeOld is true, err is treated as nil. A node that replays its log after a start sees
+// ceremonies as open that were closed long ago, and their steps are expected to fail.
+func (r *runner) recordStepError(err error, stateMayBeOld bool) {
+	if stateMayBeOld {
 		err = nil
 	}
 	r.mu.Lock()
-	changed := err != nil && (r.lastErr == nil || r.lastErr.Error() != err.Error())
+	isNew := err != nil && (r.lastErr == nil || r.lastErr.Error() != err.Error())
 	if r.lastErr == nil {
 		r.failingSince = time.Now()
 	}
 	r.lastErr = err
 	r.mu.Unlock()
-	if changed {
+	if isNew {
 		r.node.Logger().Warn("ceremony: a step failed and is tried again", "ceremony", r.id, "reason", err)
 	}
 }
 
-func (r *runner) setActivity(doing string) {
+// setActivity sets the text that [Info.Doing] shows.
+func (r *runner) setActivity(activity string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.activity = doing
+	r.activity = activity
 }
 
-// step does this node's next step. over says that there is nothing left to do.
-func (r *runner) step(ctx context.Context) (over bool, err error) {
+// step performs this node's next step in the ceremony, and reports whether the runner can exit.
+//
+// If the kind's [stepFunc] returns an [approval.AbortError] or [ErrLost], step closes the ceremony
+// as failed or lost, provided that this node's role allows it to. Any other error is returned, and
+// leads to a retry.
+func (r *runner) step(ctx context.Context) (done bool, err error) {
 	view := r.node.View()
 	row, ok := view.Ceremony(r.id)
 	if !ok {
@@ -118,54 +140,59 @@ func (r *runner) step(ctx context.Context) (over bool, err error) {
 	if row.Outcome != fsm.OutcomeOpen {
 		return r.stepAfterClose(ctx, view, row)
 	}
-	open, err := fsm.ParseCeremonyRequest(row.Open)
+	req, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return false, err
 	}
-	if late := r.node.Now().UnixMilli() - row.Expires; late > 0 {
+	if overdueMillis := r.node.Now().UnixMilli() - row.Expires; overdueMillis > 0 {
 		// The leader closes it. The others do so later, in case the leader hangs.
-		if !r.node.IsLeader() && late < followerCloseDelay.Milliseconds() {
+		if !r.node.IsLeader() && overdueMillis < followerCloseDelay.Milliseconds() {
 			return false, nil
 		}
 		// A node that is cut off cannot close the ceremony, so forget first. Then ask for the
 		// clocks: one may have been set a moment ago.
 		r.wipeSecrets()
 		r.node.RefreshReports(ctx, view)
-		return false, r.closeCeremony(ctx, fsm.OutcomeExpired, cmp.Or(r.node.ClockWarnings(), r.manager.describeUnfinishedSteps(view, row, open)))
+		return false, r.closeCeremony(ctx, fsm.OutcomeExpired, cmp.Or(r.node.ClockWarnings(), r.manager.describeUnfinishedSteps(view, row, req)))
 	}
-	if run := kindSpecs[open.Kind].step; run != nil { // the Open is signed, and the kind in the row is not
-		err = run(r, ctx, view, row, open)
+	if stepKind := kindSpecs[req.Kind].step; stepKind != nil { // the Open is signed, and the kind in the row is not
+		err = stepKind(r, ctx, view, row, req)
 	}
-	var failed *approval.AbortError
+	var abortErr *approval.AbortError
 	switch {
-	case errors.As(err, &failed) && row.MayGiveUp(r.node.ID()):
-		return false, r.closeCeremony(ctx, fsm.OutcomeFailed, failed.Detail)
+	case errors.As(err, &abortErr) && row.MayGiveUp(r.node.ID()):
+		return false, r.closeCeremony(ctx, fsm.OutcomeFailed, abortErr.Detail)
 	case errors.Is(err, ErrLost) && row.MayGiveUp(r.node.ID()):
 		return false, r.closeCeremony(ctx, fsm.OutcomeLost, "at "+r.node.Name())
 	}
-	if now, ok := r.node.View().Ceremony(r.id); ok && now.Outcome != fsm.OutcomeOpen {
+	if latest, ok := r.node.View().Ceremony(r.id); ok && latest.Outcome != fsm.OutcomeOpen {
 		return false, nil // it ended meanwhile
 	}
 	return false, err
 }
 
-// onceApproved returns a step that waits for the approvals, and ends the ceremony if this node's recipient key is gone.
+// onceApproved returns a [stepFunc] that calls next once the ceremony is approved.
+//
+// It also detects that this node is a recipient and has lost a recipient key that it still needs. It
+// does so even before the approval, so that the operators do not approve a ceremony that cannot
+// succeed.
 func onceApproved(next stepFunc) stepFunc {
-	return func(r *runner, ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+	return func(r *runner, ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 		keyGone := slices.Contains(row.Recipients, r.node.ID()) && r.manager.recipientKeyFor(r.id) == nil
 		switch {
-		case keyGone && !r.hasReported(row) && !r.isAlreadyProvisioned(ctx, row, open):
+		case keyGone && !r.hasReported(row) && !r.isAlreadyProvisioned(ctx, row, req):
 			return r.confirmKeyLost(ctx)
 		case row.Approved == 0:
 			r.setActivity("waiting for approvals")
 			return nil
 		}
-		return next(r, ctx, view, row, open)
+		return next(r, ctx, view, row, req)
 	}
 }
 
-// confirmKeyLost ends the ceremony because this node's recipient key is gone, unless this node has done
-// its part: after a start the state may lag behind.
+// confirmKeyLost is called when this node's recipient key is gone. It returns [ErrLost], unless the
+// latest state shows that the key is no longer needed. After a restart, the local state may not yet
+// contain a report that the node had already committed.
 func (r *runner) confirmKeyLost(ctx context.Context) error {
 	view, err := r.node.LatestView(ctx)
 	if err != nil {
@@ -177,20 +204,26 @@ func (r *runner) confirmKeyLost(ctx context.Context) error {
 	return ErrLost
 }
 
-// hasReported reports whether this node has done its part, and needs its recipient key no longer.
+// hasReported reports whether this node has committed a report in the ceremony, that is, a signed
+// statement of the check value that it obtained from a quorum of shares.
 func (r *runner) hasReported(row *fsm.Ceremony) bool { return hasReportFrom(row.Reports, r.node.ID()) }
 
-// isAlreadyProvisioned reports whether the device to be provisioned has the DKEK already: an earlier process
-// stopped after it had imported the last share.
-func (r *runner) isAlreadyProvisioned(ctx context.Context, row *fsm.Ceremony, open *fsm.CeremonyRequest) bool {
-	return row.Kind == fsm.CeremonyProvision && r.manager.device.HasDKEK(ctx, open.Source.KCV)
+// isAlreadyProvisioned reports whether the ceremony is a provision and this node's device already
+// has its DKEK. That is the case if, for example, the node crashed after loading the DKEK but
+// before reporting.
+func (r *runner) isAlreadyProvisioned(ctx context.Context, row *fsm.Ceremony, req *fsm.CeremonyRequest) bool {
+	return row.Kind == fsm.CeremonyProvision && r.manager.device.HasDKEK(ctx, req.Source.KCV)
 }
 
-// closeCeremony commits how the ceremony ended, under this node's own signature.
+// closeCeremony signs and commits the outcome of the ceremony. It truncates detail if it is too long.
 func (r *runner) closeCeremony(ctx context.Context, outcome fsm.Outcome, detail string) error {
 	detail = text.Clip(detail, fsm.MaxReasonLen)
 	signed, err := fsm.SignStatement(r.node.CurrentKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
-		Cluster: r.node.ClusterID(), Ceremony: r.id, Node: r.node.ID(), Outcome: outcome, Detail: detail,
+		Cluster:  r.node.ClusterID(),
+		Ceremony: r.id,
+		Node:     r.node.ID(),
+		Outcome:  outcome,
+		Detail:   detail,
 	})
 	if err != nil {
 		return err
@@ -199,25 +232,32 @@ func (r *runner) closeCeremony(ctx context.Context, outcome fsm.Outcome, detail 
 	return err
 }
 
-// stepCreateOrReshare is a create or a reshare: deal, collect, acknowledge, prove.
-func (r *runner) stepCreateOrReshare(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
-	sharing, ok := view.Sharing(open.Plan.Epoch, open.Plan.Attempt)
+// stepCreateOrReshare is the [stepFunc] of an approved create or reshare. The ceremony has four
+// phases:
+//
+//  1. Each dealer splits a secret into sub-shares, and commits its dealing.
+//  2. Each holder collects its sub-shares, stores them as its share, and acknowledges that. When all
+//     holders have done so, the sharing is staged.
+//  3. Each holder proves a quorum of the new shares in a device, and commits a report.
+//  4. The leader closes the ceremony.
+func (r *runner) stepCreateOrReshare(ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
+	sharing, ok := view.Sharing(req.Plan.Epoch, req.Plan.Attempt)
 	if !ok {
 		return &approval.AbortError{Detail: "its sharing is forgotten"}
 	}
 	if err := r.checkDeviceBeforeDeal(ctx, view, row); err != nil {
 		return err
 	}
-	if open.Plan.DealerIndex(r.node.ID()) >= 0 {
-		if r.needsShareFiles(open, sharing) {
-			r.setActivity(fmt.Sprintf("waiting for share files: on this node, nodectl %s FILE...", openCommandFor(open, r.node.Name())))
+	if req.Plan.DealerIndex(r.node.ID()) >= 0 {
+		if r.needsShareFiles(req, sharing) {
+			r.setActivity(fmt.Sprintf("waiting for share files: on this node, nodectl %s FILE...", openCommandFor(req, r.node.Name())))
 			return nil
 		}
 		if err := r.dealToHolders(ctx, view, sharing); err != nil {
 			return err
 		}
 	}
-	if open.Plan.HolderIndex(r.node.ID()) >= 0 && !slices.Contains(sharing.Acked, r.node.ID()) {
+	if req.Plan.HolderIndex(r.node.ID()) >= 0 && !slices.Contains(sharing.Acked, r.node.ID()) {
 		if !sharing.Dealt() {
 			r.setActivity("waiting for the dealers")
 			return nil
@@ -229,13 +269,13 @@ func (r *runner) stepCreateOrReshare(ctx context.Context, view *fsm.View, row *f
 		return nil
 	}
 	r.manager.wipeSubShares(r.id)
-	if quorum := assignedProofQuorum(open.Plan, r.node.ID()); quorum != nil && !r.hasReported(row) && hasProofDevice(open, r.node.ID()) {
-		return r.proveQuorum(ctx, view, row, open, quorum)
+	if quorum := assignedProofQuorum(req.Plan, r.node.ID()); quorum != nil && !r.hasReported(row) && hasProofDevice(req, r.node.ID()) {
+		return r.proveQuorum(ctx, view, row, req, quorum)
 	}
 	if r.hasReported(row) {
 		r.wipeSecrets() // this node has done its part, and the others may take until the expiry
 	}
-	if !allProversReported(row, open) {
+	if !allProversReported(row, req) {
 		r.setActivity("waiting for the other devices")
 		return nil
 	}
@@ -243,79 +283,88 @@ func (r *runner) stepCreateOrReshare(ctx context.Context, view *fsm.View, row *f
 		r.setActivity("waiting for the leader to end it")
 		return nil
 	}
-	if without := r.manager.holdersWithoutProofDevice(view, open); len(without) > 0 {
+	if names := r.manager.holdersWithoutProofDevice(view, req); len(names) > 0 {
 		return r.closeCeremony(ctx, fsm.OutcomeUnproven,
-			"no scratch device at "+strings.Join(without, ", ")+": the shares of before stay until a drill at each has proven the new ones")
+			"no scratch device at "+strings.Join(names, ", ")+": the shares of before stay until a drill at each has proven the new ones")
 	}
 	return r.succeedIfHoldersAvailable(ctx, view, sharing, "")
 }
 
-// checkDeviceBeforeDeal checks this node's device once, before the node deals in a create. If the device cannot
-// be used, the node deals nothing, and so no dealer gives anything to anybody.
+// checkDeviceBeforeDeal checks, in a create, that the DKEK can be loaded into this recipient's
+// device. It does nothing in a reshare, or once the check has passed. A dealer whose device fails
+// the check does not deal, and no holder requests a sub-share until all dealers have dealt.
 func (r *runner) checkDeviceBeforeDeal(ctx context.Context, view *fsm.View, row *fsm.Ceremony) error {
 	if r.ownDevice.checkedBeforeDeal || row.Kind != fsm.CeremonyCreate || !slices.Contains(row.Recipients, r.node.ID()) || r.hasReported(row) {
 		return nil
 	}
-	a, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
+	verified, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
 	if err == nil {
-		err = r.checkMayProvision(ctx, a.Request)
+		err = r.checkMayProvision(ctx, verified.Request)
 	}
 	r.ownDevice.checkedBeforeDeal = err == nil
 	return err
 }
 
-// allProversReported reports whether all nodes that prove a new sharing have done so.
-func allProversReported(row *fsm.Ceremony, open *fsm.CeremonyRequest) bool {
-	for _, h := range open.Plan.Holders {
-		if assignedProofQuorum(open.Plan, h.Node) != nil && !hasReportFrom(row.Reports, h.Node) && hasProofDevice(open, h.Node) { // proves checks signatures
+// allProversReported reports whether every holder of the new sharing has committed a report, apart
+// from those that have no device in which to prove it.
+func allProversReported(row *fsm.Ceremony, req *fsm.CeremonyRequest) bool {
+	for _, holder := range req.Plan.Holders {
+		if assignedProofQuorum(req.Plan, holder.Node) != nil && !hasReportFrom(row.Reports, holder.Node) && hasProofDevice(req, holder.Node) { // proves checks signatures
 			return false
 		}
 	}
 	return true
 }
 
-// hasProofDevice tells whether a recipient has a device to prove its quorum in.
-func hasProofDevice(open *fsm.CeremonyRequest, id dkek.NodeID) bool {
-	entry, err := open.Recipient(id)
+// hasProofDevice reports whether the node is a recipient whose entry in req names a device. In a
+// reshare, a holder without a scratch device names none.
+func hasProofDevice(req *fsm.CeremonyRequest, id dkek.NodeID) bool {
+	entry, err := req.Recipient(id)
 	return err == nil && entry.DeviceKind != fsm.NoDevice
 }
 
-// holdersWithoutProofDevice names the holders that have no such device.
-func (c *Manager) holdersWithoutProofDevice(view *fsm.View, open *fsm.CeremonyRequest) (names []string) {
-	for _, h := range open.Plan.Holders {
-		if !hasProofDevice(open, h.Node) {
-			names = append(names, c.memberNameOrID(view, h.Node))
+// holdersWithoutProofDevice returns the sorted names of the new holders that have no device in
+// which to prove the sharing.
+func (m *Manager) holdersWithoutProofDevice(view *fsm.View, req *fsm.CeremonyRequest) (names []string) {
+	for _, holder := range req.Plan.Holders {
+		if !hasProofDevice(req, holder.Node) {
+			names = append(names, m.memberNameOrID(view, holder.Node))
 		}
 	}
 	slices.Sort(names)
 	return names
 }
 
-// assignedProofQuorum is the quorum that a holder proves; nil for others. Every holder proves one, since
-// it erases an old share only after it has seen the check value itself.
+// assignedProofQuorum returns the quorum of new shares that a holder must prove, or nil if id is
+// not a holder. Every holder proves one, because it erases its old share only after it has obtained
+// the check value itself.
 //
-// A dealer that dealt inconsistently may report a value that it has not seen, so the proofs of
-// the others must show the fault. If there are enough holders, each quorum is proven by two.
-// With the least threshold and an odd number of holders, one proof is missing for that. Then
-// the second prover of the first quorum proves another one, which contains the last holder of
-// the first quorum and that of the last quorum: these two quorums are proven only once.
+// A dealer that dealt inconsistently may also lie in its report, so the reports of the other
+// holders alone must expose it. The [dkek.ProofQuorums] are therefore assigned round-robin, which
+// gives each of them at least two provers.
+//
+// The exception is an odd number of holders with the lowest threshold, which leaves the last quorum
+// with a single prover. The second prover of the first quorum then proves an extra quorum instead.
+// It contains the last holders of the first and the last quorum, and so can stand in for either.
+// With holders A to E and a threshold of 3, they prove ABC, ABD, ABE, ACE and ABD in that order,
+// where ACE is the extra quorum.
 func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 	quorums := dkek.ProofQuorums(plan)
-	at, n, t := plan.HolderIndex(id), len(plan.Holders), plan.Threshold
+	index, n, t := plan.HolderIndex(id), len(plan.Holders), plan.Threshold
 	switch {
-	case at < 0:
+	case index < 0:
 		return nil
-	case at == len(quorums) && n == 2*len(quorums)-1:
-		quorum := slices.Clone(quorums[0][:t-2])
-		return append(quorum, plan.Holders[t-1].Node, plan.Holders[n-1].Node)
+	case index == len(quorums) && n == 2*len(quorums)-1:
+		extra := slices.Clone(quorums[0][:t-2])
+		return append(extra, plan.Holders[t-1].Node, plan.Holders[n-1].Node)
 	}
-	return quorums[at%len(quorums)]
+	return quorums[index%len(quorums)]
 }
 
-// hasReportFrom tells whether a node's device has reported.
+// hasReportFrom reports whether reports contains one by the given node. It does not verify signatures.
 func hasReportFrom(reports []fsm.Signed, id dkek.NodeID) bool {
-	return slices.ContainsFunc(reports, func(s fsm.Signed) bool {
+	return slices.ContainsFunc(reports, func(signed fsm.Signed) bool {
 		var report fsm.ReportStatement
-		return s.DecodeUnverified(&report) == nil && report.Node == id
+		return signed.DecodeUnverified(&report) == nil && report.Node == id
 	})
 }

@@ -7,42 +7,55 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// retryIfSuperseded runs a check that asks holders about their shares. If it fails and a reshare has ended meanwhile, it is
-// repeated with the new state. The error is that of a crash point.
-func (c *Manager) retryIfSuperseded(ctx context.Context, view *fsm.View, passes func(*fsm.View) bool) error {
-	for again := true; again; view, again = c.latestViewIfSuperseded(ctx, view) {
-		if err := c.node.Failpoint(ctx, "viewed"); err != nil || passes(view) {
+// This file handles a race between a reshare and any operation that queries the holders about their
+// shares. The operation reads the current sharing from a view of the replicated state. If a reshare
+// supersedes that sharing in the meantime, the holders erase their shares of it, and then
+// truthfully report that they have none. This must not be mistaken for a loss of shares.
+
+// retryIfSuperseded calls check with view. As long as check returns false and the current sharing
+// of its view turns out to have been superseded, check is called again with the latest view.
+//
+// check must pass its own result to the caller by other means. retryIfSuperseded returns an error
+// only if a test injects one at the failpoint.
+func (m *Manager) retryIfSuperseded(ctx context.Context, view *fsm.View, check func(*fsm.View) bool) error {
+	for again := true; again; view, again = m.latestViewIfSuperseded(ctx, view) {
+		if err := m.node.Failpoint(ctx, "viewed"); err != nil || check(view) {
 			return err
 		}
 	}
 	return nil
 }
 
-// latestViewIfSuperseded returns the newest state if other shares have come into force since a view. Holders then erase the shares
-// that the view has in force, so their answers about those mean nothing.
-func (c *Manager) latestViewIfSuperseded(ctx context.Context, view *fsm.View) (*fsm.View, bool) {
-	then, ok := view.ProvenSharing()
+// latestViewIfSuperseded reports whether the sharing that is current in view has since been
+// replaced, and if so returns the latest view. It reports false if view has no current sharing, or
+// if the latest state cannot be read.
+func (m *Manager) latestViewIfSuperseded(ctx context.Context, view *fsm.View) (*fsm.View, bool) {
+	before, ok := view.ProvenSharing()
 	if !ok {
 		return nil, false
 	}
-	current, err := c.node.LatestView(ctx)
+	latest, err := m.node.LatestView(ctx)
 	if err != nil {
 		return nil, false
 	}
-	now, ok := current.ProvenSharing()
-	return current, ok && now.Ref() != then.Ref()
+	after, ok := latest.ProvenSharing()
+	return latest, ok && after.Ref() != before.Ref()
 }
 
-// explainConflict adds advice to the refusal of an Open whose source was superseded after the view. Such an Open cannot
-// be repeated here, since a recipient signs only one entry for the ID of a ceremony.
-func (c *Manager) explainConflict(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest, err error) error {
-	refused, ok := errors.AsType[*fsm.Error](err)
-	if !ok || refused.Code != fsm.Conflict || o.Source == (fsm.SharingRef{}) {
+// explainConflict annotates err, the error from committing the ceremony request req, which was
+// built from view. If err is a conflict, req names a source sharing, and the current sharing has
+// changed since view, the result advises opening the ceremony again. Otherwise the result is err.
+//
+// The request cannot be retried automatically. Its recipients have signed statements that name the
+// ceremony's ID and the sharing, and a recipient signs only one such statement for each ID.
+func (m *Manager) explainConflict(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, err error) error {
+	stateErr, ok := errors.AsType[*fsm.Error](err)
+	if !ok || stateErr.Code != fsm.Conflict || req.Source == (fsm.SharingRef{}) {
 		return err
 	}
-	if _, ok := c.latestViewIfSuperseded(ctx, view); !ok {
+	if _, superseded := m.latestViewIfSuperseded(ctx, view); !superseded {
 		return err
 	}
 	const advice = "; meanwhile other shares came into force: open it again"
-	return &fsm.Error{Code: refused.Code, Message: refused.Message + advice}
+	return &fsm.Error{Code: stateErr.Code, Message: stateErr.Message + advice}
 }

@@ -14,41 +14,46 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// checkDeviceApproved refuses a device that is not the one in this node's entry of an approved Open: it
-// was plugged in since. The error names the device by what. Certificates are compared if both
-// have one.
-func checkDeviceApproved(n *local.Node, open *fsm.CeremonyRequest, what string, info hsm.Info) error {
-	entry, err := open.Recipient(n.ID())
+// This file checks a device before it receives the DKEK. The operators approve one particular
+// device for each recipient, which the recipient's entry in the ceremony request names. By the time
+// they have done so, the device may have been swapped, or its PINs may have become unavailable.
+
+// checkDeviceApproved returns an [approval.AbortError] if the device that info describes is not the
+// one that req names for this node. It compares the kind and the serial, and the certificates if
+// both sides have one. noun is what the error message calls the device, such as "device".
+func checkDeviceApproved(node *local.Node, req *fsm.CeremonyRequest, noun string, info hsm.Info) error {
+	entry, err := req.Recipient(node.ID())
 	if err != nil {
 		return err
 	}
-	here := info.Kind + " " + info.Serial
+	actual := info.Kind + " " + info.Serial
 	switch {
 	case entry.DeviceKind != info.Kind || entry.DeviceSerial != info.Serial:
 	case len(entry.Certificate) > 0 && len(info.Certificate) > 0 && !bytes.Equal(entry.Certificate, info.Certificate):
-		here += " with another certificate"
+		actual += " with another certificate"
 	default:
 		return nil
 	}
 	return &approval.AbortError{Detail: fmt.Sprintf("shares were approved for the %s %s %s of %s, and the one here is %s: "+
 		"put the right one in, and have it approved: nodectl %s",
-		what, entry.DeviceKind, entry.DeviceSerial, n.Name(), here, openCommandFor(open, n.Name()))}
+		noun, entry.DeviceKind, entry.DeviceSerial, node.Name(), actual, openCommandFor(req, node.Name()))}
 }
 
-// openCommandFor returns the nodectl command that opens such a ceremony for a node.
-func openCommandFor(open *fsm.CeremonyRequest, name string) string {
+// openCommandFor returns the nodectl subcommand that opens a ceremony like req for the named node.
+// It is used in hints.
+func openCommandFor(req *fsm.CeremonyRequest, nodeName string) string {
 	switch {
-	case open.Plan != nil && open.Plan.IsRekey():
+	case req.Plan != nil && req.Plan.IsRekey():
 		return "dkek rekey"
-	case open.Kind == fsm.CeremonyCreate && len(open.Files) > 0:
+	case req.Kind == fsm.CeremonyCreate && len(req.Files) > 0:
 		return "dkek import"
 	}
-	return strings.Replace(kindSpecs[open.Kind].openCommand, "NODE", name, 1)
+	return strings.Replace(kindSpecs[req.Kind].openCommand, "NODE", nodeName, 1)
 }
 
-// checkTargetDevice refuses to fill this node's own device if it is not the approved one, or if it has
-// also become another member's.
-func (r *runner) checkTargetDevice(ctx context.Context, open *fsm.CeremonyRequest) error {
+// checkTargetDevice returns an [approval.AbortError] if this node's own device is not the approved
+// one, or if another member uses the same device and would lose its contents.
+func (r *runner) checkTargetDevice(ctx context.Context, req *fsm.CeremonyRequest) error {
 	info, err := r.manager.device.Info(ctx)
 	if err != nil {
 		return err
@@ -56,32 +61,34 @@ func (r *runner) checkTargetDevice(ctx context.Context, open *fsm.CeremonyReques
 	if r.ownDevice.initialiseStarted {
 		info.Certificate = nil
 	}
-	if err := checkDeviceApproved(r.node, open, "device", info); err != nil {
+	if err := checkDeviceApproved(r.node, req, "device", info); err != nil {
 		return err
 	}
-	if shared := device.CheckNotShared(r.node.View(), r.node.ID(), device.ReplacedMember(open), info.Kind, info.Serial); shared != nil {
+	if shared := device.CheckNotShared(r.node.View(), r.node.ID(), device.ReplacedMember(req), info.Kind, info.Serial); shared != nil {
 		return &approval.AbortError{Detail: shared.Message}
 	}
 	return nil
 }
 
-// checkMayProvision checks this node's device before shares are asked for, and refuses one that could not
-// be filled: each share that is sent is a risk. Once shares are here only the device itself is
-// compared, since a PIN can still be corrected.
-func (r *runner) checkMayProvision(ctx context.Context, open *fsm.CeremonyRequest) error {
-	if err := r.checkTargetDevice(ctx, open); err != nil || r.gathered != nil {
+// checkMayProvision returns an error if the DKEK may not or cannot be loaded into this node's own
+// device. It is called before shares are requested, since every share that is sent is a risk.
+//
+// Once gathering has begun, only [runner.checkTargetDevice] applies. Aborting for a missing PIN
+// would then waste the shares that were sent, whereas the PIN can still be corrected.
+func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest) error {
+	if err := r.checkTargetDevice(ctx, req); err != nil || r.gathered != nil {
 		return err
 	}
-	if r.manager.device.IsPreservedByImport(ctx, importedKCV(open)) {
+	if r.manager.device.IsPreservedByImport(ctx, importedKCV(req)) {
 		return nil
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
 		return r.manager.device.CheckMayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: r.manager.device.Serial()})
 	}
 	err := r.manager.checkCanInitialise(ctx)
-	var refused *fsm.Error
-	if errors.As(err, &refused) {
-		return &approval.AbortError{Detail: refused.Message}
+	var refusal *fsm.Error
+	if errors.As(err, &refusal) {
+		return &approval.AbortError{Detail: refusal.Message}
 	}
 	if err != nil {
 		return err
@@ -89,22 +96,23 @@ func (r *runner) checkMayProvision(ctx context.Context, open *fsm.CeremonyReques
 	if err := r.manager.device.CheckSafeToErase(ctx); err != nil {
 		return err
 	}
-	return r.checkOutageBeforeErase(ctx, open)
+	return r.checkOutageBeforeErase(ctx, req)
 }
 
-// checkCanInitialise refuses, with an *fsm.Error, a device that could not be initialised because a PIN is
-// missing or unfit.
-func (c *Manager) checkCanInitialise(ctx context.Context) error {
-	info, err := c.device.Info(ctx)
+// checkCanInitialise checks the PINs with which this node's device would be initialised, without
+// sending them to the device. If one is missing or unusable, it returns an [*fsm.Error] that
+// explains how to correct it. Other errors are returned unchanged.
+func (m *Manager) checkCanInitialise(ctx context.Context) error {
+	info, err := m.device.Info(ctx)
 	if err != nil {
 		return err
 	}
-	err = c.device.CheckInitPINs(ctx)
-	var unfit *device.UnusablePINError
-	if !errors.As(err, &unfit) || ctx.Err() != nil {
+	err = m.device.CheckInitPINs(ctx)
+	var pinErr *device.UnusablePINError
+	if !errors.As(err, &pinErr) || ctx.Err() != nil { // a PIN also seems unusable if reading it was cancelled
 		return err
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 		"the device %s %s of %s could not be initialised, so no share is asked for: %v: %s; then try again",
-		info.Kind, info.Serial, c.node.Name(), unfit, unfit.Hint())}
+		info.Kind, info.Serial, m.node.Name(), pinErr, pinErr.Hint())}
 }
