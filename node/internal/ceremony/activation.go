@@ -42,9 +42,12 @@ func (m *Manager) holdersBlockingActivation(ctx context.Context, view *fsm.View,
 	if len(available) == len(staged.Plan.Holders) {
 		return nil
 	}
-	if current, ok := view.ProvenSharing(); ok {
-		stagedMargin := len(available) - staged.Plan.Threshold
-		if stagedMargin >= 0 && stagedMargin >= len(m.queryAvailableHolders(ctx, current))-current.Plan.Threshold {
+
+	// The margin of a sharing is the number of available holders beyond its threshold.
+	stagedMargin := len(available) - staged.Plan.Threshold
+	if current, ok := view.ProvenSharing(); ok && stagedMargin >= 0 {
+		currentMargin := len(m.queryAvailableHolders(ctx, current)) - current.Plan.Threshold
+		if stagedMargin >= currentMargin {
 			return nil
 		}
 	}
@@ -72,6 +75,7 @@ func (m *Manager) checkAllHoldersAvailable(ctx context.Context, view *fsm.View, 
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 		"a drill of epoch %d needs the shares of all its holders, and these cannot give theirs: %s: "+
-			"bring them back, or reshare among others (nodectl dkek reshare). To prove the shares in force: nodectl dkek drill --in-force",
+			"bring them back, or reshare among others (nodectl dkek reshare). "+
+			"To prove the shares in force: nodectl dkek drill --in-force",
 		staged.Plan.Epoch, strings.Join(unavailable, ", "))}
 }

@@ -28,16 +28,19 @@ func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, e
 	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an export of the DKEK"); err != nil {
 		return nil, err
 	}
-	return m.Open(ctx, fsm.CeremonyExport, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+
+	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()
 		if !ok {
 			return local.NoDKEKError(view)
 		}
 		threshold := source.Plan.Threshold
-		req.Source, req.Quorum = source.Ref(), sortedNodeIDs(options.Holders)
+		req.Source = source.Ref()
+		req.Quorum = sortedNodeIDs(options.Holders)
+
 		if len(req.Quorum) == 0 {
 			for _, holder := range m.queryAvailableHolders(ctx, source) {
-				if _, ok := view.Member(holder.Node); ok && len(req.Quorum) < threshold {
+				if _, isMember := view.Member(holder.Node); isMember && len(req.Quorum) < threshold {
 					req.Quorum = append(req.Quorum, holder.Node)
 				}
 			}
@@ -46,11 +49,13 @@ func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, e
 			}
 		}
 		if len(req.Quorum) != threshold {
-			return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("%s named, and it takes %d: name just as many",
+			return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf(
+				"%s named, and it takes %d: name just as many",
 				words.Count(len(req.Quorum), "holder is", "holders are"), threshold)}
 		}
 		return nil
-	})
+	}
+	return m.Open(ctx, fsm.CeremonyExport, options, fill)
 }
 
 // ExportShare returns the ID of the open export and the contents of this node's share file, which

@@ -31,28 +31,37 @@ type ImportPart struct {
 
 // OpenDKEKImport opens a create that imports the DKEK from share files. kcv is the check value that
 // the DKEK must have. It may be zero if it is unknown, but a missing file then goes unnoticed.
-func (m *Manager) OpenDKEKImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options) (*Info, error) {
+func (m *Manager) OpenDKEKImport(
+	ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options,
+) (*Info, error) {
 	if err := validateImportParts(m.node.View(), parts); err != nil {
 		return nil, err
 	}
-	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil { // it brought share files
+	// Share files need the command version that introduced KindFileWritten.
+	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil {
 		return nil, err
 	}
-	return m.Open(ctx, fsm.CeremonyCreate, options, func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		if _, ok := view.ProvenSharing(); ok {
-			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already: another one is imported into a new cluster"}
+
+	fill := func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
+			return &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: "there is a DKEK already: another one is imported into a new cluster",
+			}
 		}
 		plan, err := newDealingPlan(view, options)
 		if err != nil {
 			return err
 		}
-		plan.Origin, plan.KCV = dkek.Imported, kcv
+		plan.KCV = kcv
+		plan.Origin = dkek.Imported
 		if plan.Threshold == 1 {
-			plan.Origin = dkek.Single
+			plan.Origin = dkek.Single // each holder alone has the whole DKEK
 		}
 		req.Plan = plan
 		return setShareFileDealers(view, req, parts)
-	})
+	}
+	return m.Open(ctx, fsm.CeremonyCreate, options, fill)
 }
 
 // importedKCVSince is the first command version at which all members can decode
@@ -74,21 +83,26 @@ func (m *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, 
 	if err := validateImportParts(m.node.View(), parts); err != nil {
 		return nil, err
 	}
-	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil { // it brought share files
+	// Share files need the command version that introduced KindFileWritten.
+	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil {
 		return nil, err
 	}
-	return m.Open(ctx, fsm.CeremonyReshare, options, func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+
+	fill := func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()
 		if !ok {
 			return local.NoDKEKError(view)
 		}
+		// Typed adjusts the origin to record that the DKEK exists outside the cluster.
 		plan, err := planNextSharing(view, source, source.Plan.Origin.Typed(), options)
 		if err != nil {
 			return err
 		}
-		req.Plan, req.Source = plan, source.Ref()
+		req.Plan = plan
+		req.Source = source.Ref()
 		return setShareFileDealers(view, req, parts)
-	})
+	}
+	return m.Open(ctx, fsm.CeremonyReshare, options, fill)
 }
 
 // validateImportParts checks the form of parts, so that a malformed request fails before any member
@@ -111,13 +125,19 @@ func validateImportParts(view *fsm.View, parts []ImportPart) error {
 // setShareFileDealers makes the nodes in parts the dealers of req.Plan, in order of ID, and lists
 // their numbers of files in req.Files in the same order.
 func setShareFileDealers(view *fsm.View, req *fsm.CeremonyRequest, parts []ImportPart) error {
-	parts = slices.SortedFunc(slices.Values(parts), func(a, b ImportPart) int { return bytes.Compare(a.Node[:], b.Node[:]) })
+	parts = slices.SortedFunc(slices.Values(parts), func(a, b ImportPart) int {
+		return bytes.Compare(a.Node[:], b.Node[:])
+	})
 	for _, part := range parts {
 		member, ok := view.Member(part.Node)
 		if !ok {
-			return &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf("node %v, at which shares are to be typed in, is not a member", part.Node)}
+			return &fsm.Error{
+				Code:    fsm.NotFound,
+				Message: fmt.Sprintf("node %v, at which shares are to be typed in, is not a member", part.Node),
+			}
 		}
-		req.Plan.Dealers, req.Files = append(req.Plan.Dealers, member.Holder()), append(req.Files, part.Files)
+		req.Plan.Dealers = append(req.Plan.Dealers, member.Holder())
+		req.Files = append(req.Files, part.Files)
 	}
 	return nil
 }
@@ -139,8 +159,10 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 	refuse := func(code fsm.Code, format string, args ...any) (fsm.CeremonyID, error) {
 		return row.ID, &fsm.Error{Code: code, Message: fmt.Sprintf(format, args...)}
 	}
+
 	if row.Approved == 0 {
-		return refuse(fsm.WrongState, "ceremony %v waits for approvals: enter the shares when operators have approved it", row.ID)
+		return refuse(fsm.WrongState,
+			"ceremony %v waits for approvals: enter the shares when operators have approved it", row.ID)
 	}
 	verified, err := m.pinnedOperators.VerifyCurrentApproval(view, row.ID)
 	if err != nil {
@@ -153,6 +175,7 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 		return refuse(fsm.BadRequest, "%s for %s, and %s approved: give all of this node's at once",
 			words.Count(len(shares), "share"), m.node.Name(), words.Count(want, "was", "were"))
 	}
+
 	combined, err := dkek.CombineXORShares(shares)
 	if errors.Is(err, dkek.Duplicate) {
 		return refuse(fsm.BadRequest, "the same share twice: give each share file once")
@@ -164,9 +187,15 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 		return refuse(fsm.BadRequest, "a share has %d bytes", dkek.Size)
 	}
 	defer combined.Wipe()
-	if plan := req.Plan; len(plan.Dealers) == 1 && plan.KCV != (dkek.KCV{}) && dkek.KCVOf(combined) != plan.KCV {
-		return refuse(fsm.Conflict, "check value %v, and %v was approved: a share is missing, or is of another DKEK", dkek.KCVOf(combined), plan.KCV)
+
+	// If this node is the only dealer, combined is the whole DKEK, and a wrong file can be detected
+	// now. With several dealers, that is not possible until the new shares are tested in devices.
+	canCheckKCV := len(req.Plan.Dealers) == 1 && req.Plan.KCV != (dkek.KCV{})
+	if canCheckKCV && dkek.KCVOf(combined) != req.Plan.KCV {
+		return refuse(fsm.Conflict, "check value %v, and %v was approved: a share is missing, or is of another DKEK",
+			dkek.KCVOf(combined), req.Plan.KCV)
 	}
+
 	if err := m.dealEnteredSecret(view, verified, combined); err != nil {
 		return row.ID, err
 	}

@@ -39,6 +39,7 @@ func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, opt
 		return nil, local.BadRequest("%d people: %d at most", len(people), dkek.MaxHolders)
 	}
 	for _, person := range people {
+		// Who converts to a dkek.Person. CheckRecipient validates the person's public key.
 		if err := escrow.CheckRecipient(person.Who()); err != nil {
 			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
 		}
@@ -46,74 +47,101 @@ func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, opt
 	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an escrow of the DKEK"); err != nil {
 		return nil, err
 	}
-	return m.Open(ctx, fsm.CeremonyEscrow, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		source, ok := view.ProvenSharing()
-		if !ok {
-			return local.NoDKEKError(view)
+
+	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+		return m.planEscrow(ctx, view, req, people, options.Threshold)
+	}
+	return m.Open(ctx, fsm.CeremonyEscrow, options, fill)
+}
+
+// planEscrow selects the dealers and the default writers of an escrow, and sets req.Source and
+// req.Escrow. It does not modify people.
+func (m *Manager) planEscrow(
+	ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, people []fsm.EscrowPerson, threshold int,
+) error {
+	source, ok := view.ProvenSharing()
+	if !ok {
+		return local.NoDKEKError(view)
+	}
+	req.Source = source.Ref()
+	dealers, err := selectDealers(view, req, source, m.queryAvailableHolders(ctx, source))
+	if err != nil {
+		return err
+	}
+	plan := dkek.Plan{
+		Cluster:   req.Cluster,
+		Epoch:     source.Plan.Epoch,
+		Attempt:   source.Plan.Attempt,
+		Threshold: threshold,
+		Origin:    source.Plan.Origin,
+		Dealers:   dealers,
+		Previous:  source.Hash,
+		KCV:       source.KCV,
+	}
+
+	defaultWriter := m.node.ID()
+	if source.Plan.HolderIndex(defaultWriter) < 0 {
+		defaultWriter = dealers[0].Node
+	}
+	people = slices.Clone(people)
+	for i := range people {
+		if people[i].Writer == (dkek.NodeID{}) {
+			people[i].Writer = defaultWriter
 		}
-		req.Source = source.Ref()
-		plan := dkek.Plan{
-			Cluster: req.Cluster, Epoch: source.Plan.Epoch, Attempt: source.Plan.Attempt, Threshold: options.Threshold,
-			Origin: source.Plan.Origin, Previous: source.Hash, KCV: source.KCV,
-		}
-		var err error
-		if plan.Dealers, err = selectDealers(view, req, source, m.queryAvailableHolders(ctx, source)); err != nil {
-			return err
-		}
-		people := slices.Clone(people)
-		for i := range people {
-			switch {
-			case people[i].Writer != dkek.NodeID{}:
-			case source.Plan.HolderIndex(m.node.ID()) >= 0:
-				people[i].Writer = m.node.ID()
-			default:
-				people[i].Writer = plan.Dealers[0].Node
-			}
-		}
-		slices.SortFunc(people, func(a, b fsm.EscrowPerson) int {
-			idA, idB := a.Who().Holder(req.Ceremony).Node, b.Who().Holder(req.Ceremony).Node
-			return bytes.Compare(idA[:], idB[:])
-		})
-		for _, person := range people {
-			plan.Holders = append(plan.Holders, person.Who().Holder(req.Ceremony))
-		}
-		req.Escrow = &fsm.Escrow{Plan: plan, People: people}
-		if err := plan.Escrows(req.Ceremony, req.Escrow.Whose()); err != nil {
-			return &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
-		}
-		return nil
+	}
+
+	// The people are the holders of the plan, under IDs that are derived for this ceremony. A plan
+	// must list its holders in order of ID.
+	slices.SortFunc(people, func(a, b fsm.EscrowPerson) int {
+		idA, idB := a.Who().Holder(req.Ceremony).Node, b.Who().Holder(req.Ceremony).Node
+		return bytes.Compare(idA[:], idB[:])
 	})
+	for _, person := range people {
+		plan.Holders = append(plan.Holders, person.Who().Holder(req.Ceremony))
+	}
+	req.Escrow = &fsm.Escrow{Plan: plan, People: people}
+
+	// Escrows validates the plan against the list of people, which Whose returns.
+	if err := plan.Escrows(req.Ceremony, req.Escrow.Whose()); err != nil {
+		return &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
+	}
+	return nil
 }
 
 // stepEscrow is the [stepFunc] of an approved escrow. It deals if this node is a dealer, and then
 // waits for the files to be recorded. When they all are, the leader closes the ceremony.
 func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 	self := r.node.ID()
-	var pendingHere, pending []string
+	var pending []string     // the people whose files are not recorded yet
+	var pendingHere []string // those of them for whom this node is the writer
 	for _, person := range req.Escrow.People {
 		if row.FileFor(person.Name) != (dkek.Hash{}) {
 			continue
 		}
-		if pending = append(pending, person.Name); person.Writer == self {
+		pending = append(pending, person.Name)
+		if person.Writer == self {
 			pendingHere = append(pendingHere, person.Name)
 		}
 	}
+
 	if req.Escrow.Plan.DealerIndex(self) >= 0 && len(pending) > 0 {
 		if err := r.dealToPeople(ctx, view, row); err != nil {
 			return err
 		}
 	}
-	sharing := row.Escrowed(req)
+
+	sharing := row.Escrowed(req) // nil until all dealings are recorded
 	switch {
 	case sharing == nil:
 		r.setActivity("waiting for the dealers")
 	case len(pendingHere) > 0:
-		r.setActivity("waiting for the files of " + strings.Join(pendingHere, ", ") + ": on this node, nodectl dkek escrow FOLDER")
+		r.setActivity("waiting for the files of " + strings.Join(pendingHere, ", ") +
+			": on this node, nodectl dkek escrow FOLDER")
 	case len(pending) > 0:
 		r.setActivity("waiting for the other nodes' files")
 	case r.node.IsLeader():
-		return r.closeCeremony(ctx, fsm.OutcomeSuccess,
-			fmt.Sprintf("sharing %v, any %d of %d people", sharing.Hash(), sharing.Plan.Threshold, len(sharing.Plan.Holders)))
+		return r.closeCeremony(ctx, fsm.OutcomeSuccess, fmt.Sprintf(
+			"sharing %v, any %d of %d people", sharing.Hash(), sharing.Plan.Threshold, len(sharing.Plan.Holders)))
 	}
 	return nil
 }
@@ -124,17 +152,19 @@ func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremo
 func (r *runner) dealToPeople(ctx context.Context, view *fsm.View, row *fsm.Ceremony) error {
 	dealing, isRecorded := row.DealtBy(r.node.ID())
 	subShares := r.manager.subSharesFor(r.id)
-	switch {
-	case isRecorded && (subShares == nil || !sameDealing(dealing, subShares.Dealing())):
-		return ErrLost
-	case isRecorded:
+	if isRecorded {
+		if subShares == nil || !sameDealing(dealing, subShares.Dealing()) {
+			return ErrLost
+		}
 		return nil
 	}
+
 	verified, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
 	if err != nil {
 		return err
 	}
 	if subShares == nil {
+		// The replicated state checks only the syntax of the people's public keys.
 		for _, person := range verified.Request.Escrow.People {
 			if err := escrow.CheckRecipient(person.Who()); err != nil {
 				return &approval.AbortError{Detail: err.Error()}

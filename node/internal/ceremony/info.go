@@ -43,14 +43,21 @@ func (m *Manager) List() []*Info {
 // Approve commits a signed approval of a ceremony on behalf of caller. The replicated state
 // verifies the signature, so caller need not be the signer. requestID identifies retries of the
 // same call. If it is zero, a new one is generated.
-func (m *Manager) Approve(ctx context.Context, caller local.Caller, requestID fsm.RequestID, id fsm.CeremonyID, approval fsm.Approval) error {
-	_, err := m.node.Propose(ctx, m.node.NewCommand(caller, requestID, &fsm.CeremonyApprove{Ceremony: id, Approval: approval}))
+func (m *Manager) Approve(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, id fsm.CeremonyID, approval fsm.Approval,
+) error {
+	body := &fsm.CeremonyApprove{Ceremony: id, Approval: approval}
+	_, err := m.node.Propose(ctx, m.node.NewCommand(caller, requestID, body))
 	return err
 }
 
 // Deny is like [Manager.Approve], but commits a signed denial and the reason for it.
-func (m *Manager) Deny(ctx context.Context, caller local.Caller, requestID fsm.RequestID, id fsm.CeremonyID, denial fsm.Approval, reason string) error {
-	_, err := m.node.Propose(ctx, m.node.NewCommand(caller, requestID, &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason}))
+func (m *Manager) Deny(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, id fsm.CeremonyID,
+	denial fsm.Approval, reason string,
+) error {
+	body := &fsm.CeremonyDeny{Ceremony: id, Denial: denial, Reason: reason}
+	_, err := m.node.Propose(ctx, m.node.NewCommand(caller, requestID, body))
 	return err
 }
 
@@ -61,16 +68,22 @@ func (m *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 		return nil, err
 	}
 	info := &Info{Ceremony: *row, Terms: req, Index: view.Index()}
+
+	// Cited means that the ceremony inherited its approval from a provision, and needs none of its
+	// own.
 	if !row.Cited {
-		// This node knows the k of an earlier operator set only if it has pinned that set.
+		// Govern identifies the operator set that approves the request. It may be an old one, which
+		// this node knows only if it has pinned it.
 		if operators, ok := m.pinnedOperators.Lookup(req.Govern); ok {
 			info.Needed = view.Needed(row, req, operators)
 		}
 	}
-	info.Steps, info.Warnings = m.listSteps(view, row, req), m.survey.Warnings(view, row, req)
+	info.Steps = m.listSteps(view, row, req)
+	info.Warnings = m.survey.Warnings(view, row, req)
 	if successor := view.Successor(row.ID); successor != nil {
 		info.Successor = successor.ID
 	}
+
 	if r := m.findRunner(row.ID); r != nil {
 		r.mu.Lock()
 		defer r.mu.Unlock()

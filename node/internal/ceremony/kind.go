@@ -9,20 +9,29 @@ import (
 
 // A kindSpec describes what a node does in one kind of ceremony. Every field is optional.
 type kindSpec struct {
-	// step does this node's next step. Without it the ceremony ends by its last approval, or when it is used.
+	// step performs this node's next step. It is nil if the nodes have no work to do, because the
+	// ceremony ends with its final approval, or when the permission that it grants is used.
 	step stepFunc
-	// destination is where the recipients put what they get.
+
+	// destination is where the recipients put the secrets that they receive. It is zero if the
+	// ceremony has no recipients.
 	destination destinationKind
-	// singleRecipient says that the one recipient is Options.Node.
+
+	// singleRecipient is true if the only recipient is the node that [Options.Node] selects.
 	singleRecipient bool
-	// listSteps lists what each node has to do, and whether it has done it.
-	listSteps func(view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest, add addStepFunc)
-	// progress says how far an approved ceremony is, by what is recorded.
+
+	// listSteps calls add for each task that a node has to perform.
+	listSteps func(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc)
+
+	// progress summarises how far an approved ceremony has got, according to the replicated state.
 	progress func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress
-	// openCommand is the nodectl command that opens the ceremony, for a recipient's messages. NODE stands for its name.
+
+	// openCommand is the nodectl subcommand that opens the ceremony, for use in hints.
+	// [openCommandFor] replaces the word NODE with the recipient's name.
 	openCommand string
-	// mayEndDrill and clientRequest: see [MayEndDrill] and [IsClientRequest].
-	mayEndDrill, clientRequest bool
+
+	mayEndDrill   bool // see [MayEndDrill]
+	clientRequest bool // see [IsClientRequest]
 }
 
 // A stepFunc performs this node's next step in an open ceremony. It is called repeatedly, and

@@ -1,35 +1,3 @@
-// Package ceremony opens ceremonies and carries out this node's part in them.
-//
-// A ceremony is a sensitive action that needs signed approvals, usually from the operators. Most of
-// the code here serves the ceremonies that move shares of the DKEK (device key encryption key):
-//
-//   - A create generates or imports the DKEK, and deals its shares to the holders.
-//   - A reshare replaces all shares. In a rekey, it replaces the DKEK itself.
-//   - A provision loads the DKEK into one node's device.
-//   - A drill tests shares and wrapped keys in a scratch device, which is erased afterwards.
-//   - An export writes the DKEK to share files, and an escrow deals shares of it to people.
-//   - A rewrap wraps the keys under the new DKEK after a rekey.
-//
-// The replicated state (package fsm) records each ceremony's request, approvals and progress. A
-// malicious Raft leader can forge that state, so it only tells a node when to act. Whether the node
-// may act is decided by signatures that the node verifies itself.
-//
-// Start with [Manager]. [Manager.Open] builds and commits a ceremony request. Every node then starts
-// a [runner] for the ceremony, which repeatedly reads the state and performs the node's next step.
-// [kindSpecs] lists the step function for each kind of ceremony. [Manager.releaseToNode] handles
-// another node's request for a share. DESIGN.md describes the protocols in full.
-//
-// The package maintains these invariants:
-//
-//   - Before a share leaves this node, the node verifies the approvals against its pinned operators,
-//     commits a record of the release, and writes that record to its own disk.
-//   - A share that is sent to another node is encrypted to a key that the approved request names.
-//   - A recipient's decryption key and a dealer's sub-shares are stored only in memory. If a restart
-//     destroys one that is still needed, the node closes the ceremony as lost. It never does so
-//     because another node claims to have lost something.
-//   - Before it loads shares into an HSM, the node checks that the approved request names that HSM.
-//   - A node closes a ceremony that activates a new sharing only while enough holders confirm that
-//     they can read their new shares.
 package ceremony
 
 import (
@@ -48,21 +16,38 @@ import (
 )
 
 const (
-	stepInterval       = time.Second      // between two checks of an open ceremony, and after a step that failed
-	PeerCallTimeout    = 10 * time.Second // limit of one call to one node
-	catchUpTimeout     = 2 * time.Second  // how long a holder waits for its state to reach the recipient's
-	preparedKeyTTL     = 10 * time.Minute // how long a recipient's entry waits for its Open
-	maxRecipientKeys   = 64               // how many entries may wait for their Open
-	followerCloseDelay = 30 * time.Second // how long the others leave an expired ceremony to the leader
+	// PeerCallTimeout limits one call to another node.
+	PeerCallTimeout = 10 * time.Second
+
+	// stepInterval is how often a runner steps if nothing wakes it, and also the minimum delay
+	// after a step that failed.
+	stepInterval = time.Second
+
+	// catchUpTimeout is how long a holder waits for its replicated state to catch up with that of
+	// the node that requests its share.
+	catchUpTimeout = 2 * time.Second
+
+	// preparedKeyTTL is how long a recipient key is retained if its ceremony is not opened.
+	preparedKeyTTL = 10 * time.Minute
+
+	// maxRecipientKeys limits the number of recipient keys in memory, including those of open
+	// ceremonies.
+	maxRecipientKeys = 64
+
+	// followerCloseDelay is how long a follower waits for the leader to close an expired ceremony
+	// before it does so itself.
+	followerCloseDelay = 30 * time.Second
+
+	// defaultCeremonyTTL is the lifetime of a ceremony if [Options.Expires] is zero.
 	defaultCeremonyTTL = time.Hour
 )
 
 // A Manager opens ceremonies, runs this node's part of each, and handles other nodes' requests for
 // its shares. It is safe for concurrent use.
 //
-// The Manager also holds two secrets for a ceremony, which must not be written to disk:
-// the key with which this node decrypts what it receives, and the
-// sub-shares that it has dealt. Both are wiped at the latest when the ceremony's [runner] exits.
+// The Manager also holds two secrets for a ceremony, which must not be written to disk: the key
+// with which this node decrypts what it receives, and the sub-shares that it has dealt. Both are
+// wiped at the latest when the ceremony's [runner] exits.
 type Manager struct {
 	node            *local.Node
 	pinnedOperators *approval.PinnedOperators // verifies approvals

@@ -74,14 +74,18 @@ const defaultDrillSampleSize = 10
 // OpenCreate opens the ceremony that generates the cluster's first DKEK, deals its shares, and
 // loads it into every holder's device.
 func (m *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error) {
-	return m.Open(ctx, fsm.CeremonyCreate, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		if _, ok := view.ProvenSharing(); ok {
-			return &fsm.Error{Code: fsm.WrongState, Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl dkek rekey"}
+	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
+			return &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl dkek rekey",
+			}
 		}
 		var err error
 		req.Plan, err = planGeneratedDKEK(view, options)
 		return err
-	})
+	}
+	return m.Open(ctx, fsm.CeremonyCreate, options, fill)
 }
 
 // planGeneratedDKEK returns the dealing plan for a new DKEK, to which every holder contributes a
@@ -91,9 +95,10 @@ func planGeneratedDKEK(view *fsm.View, options Options) (*dkek.Plan, error) {
 	if err != nil {
 		return nil, err
 	}
-	plan.Origin, plan.Dealers = dkek.Dealt, plan.Holders
+	plan.Dealers = plan.Holders
+	plan.Origin = dkek.Dealt
 	if plan.Threshold == 1 {
-		plan.Origin = dkek.Single
+		plan.Origin = dkek.Single // each holder alone has the whole DKEK
 	}
 	return plan, nil
 }
@@ -107,7 +112,7 @@ func (m *Manager) OpenReshare(ctx context.Context, options Options) (*Info, erro
 // provision that announced this reshare. The reshare then inherits that provision's approvals and
 // expiry.
 func (m *Manager) OpenReshareWithParent(ctx context.Context, options Options, parent *fsm.Cite) (*Info, error) {
-	return m.Open(ctx, fsm.CeremonyReshare, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		if err := m.planReshare(ctx, view, req, options); err != nil {
 			return err
 		}
@@ -118,7 +123,8 @@ func (m *Manager) OpenReshareWithParent(ctx context.Context, options Options, pa
 			}
 		}
 		return nil
-	})
+	}
+	return m.Open(ctx, fsm.CeremonyReshare, options, fill)
 }
 
 // planReshare sets req.Plan and req.Source for a reshare that is dealt by holders of the current
@@ -141,36 +147,53 @@ func (m *Manager) planReshare(
 // OpenProvision opens a ceremony that loads the DKEK into the device of options.Node. It returns an
 // error if too few holders can supply their shares.
 func (m *Manager) OpenProvision(ctx context.Context, options Options) (*Info, error) {
-	return m.Open(ctx, fsm.CeremonyProvision, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		source, ok := view.ProvenSharing()
-		if !ok {
-			return local.NoDKEKError(view)
-		}
-		alone := !options.Successor && options.Replaces == dkek.NodeID{}
-		if former, ok := view.FormerSharing(); ok && alone && !options.NewDKEK && view.NeedsFormer() {
-			if source = former; m.checkSharesAvailable(ctx, former) != nil { // the keys come back only under that one
-				return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
-					"bring them back; or give the device the new DKEK, with which it loads those keys only after their rewrap: " +
-					"nodectl device replace --new-dkek --node NODE --reason TEXT"}
+	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+		return m.planProvision(ctx, view, req, options)
+	}
+	return m.Open(ctx, fsm.CeremonyProvision, options, fill)
+}
+
+// planProvision checks that a provision is possible, and sets req.Source and req.Successor.
+func (m *Manager) planProvision(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, options Options) error {
+	source, ok := view.ProvenSharing()
+	if !ok {
+		return local.NoDKEKError(view)
+	}
+	hasSuccessor := options.Successor || options.Replaces != (dkek.NodeID{})
+
+	// During a rekey, the keys can be restored only under the former DKEK until they have been
+	// rewrapped. So the device gets that DKEK, unless the options call for the new one.
+	wantsNewDKEK := options.NewDKEK || hasSuccessor
+	if former, rekeying := view.FormerSharing(); rekeying && !wantsNewDKEK && view.NeedsFormer() {
+		source = former
+		if m.checkSharesAvailable(ctx, former) != nil {
+			return &fsm.Error{
+				Code: fsm.WrongState,
+				Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
+					"bring them back; or give the device the new DKEK, " +
+					"with which it loads those keys only after their rewrap: " +
+					"nodectl device replace --new-dkek --node NODE --reason TEXT",
 			}
 		}
-		if refused := m.checkSharesAvailable(ctx, source); refused != nil {
-			return refused
-		}
-		if err := m.checkProvisionOutage(ctx, view, cmp.Or(options.Node, m.node.ID()), req); err != nil {
-			return err
-		}
-		req.Source = source.Ref()
-		if alone {
-			return nil
-		}
-		holders, threshold, err := resolveHoldersAndThreshold(view, options)
-		if err != nil {
-			return err
-		}
-		req.Successor = &fsm.Successor{Holders: holders, Threshold: threshold, Replaced: options.Replaces}
+	}
+
+	if err := m.checkSharesAvailable(ctx, source); err != nil {
+		return err
+	}
+	if err := m.checkProvisionOutage(ctx, view, cmp.Or(options.Node, m.node.ID()), req); err != nil {
+		return err
+	}
+	req.Source = source.Ref()
+	if !hasSuccessor {
 		return nil
-	})
+	}
+
+	holders, threshold, err := resolveHoldersAndThreshold(view, options)
+	if err != nil {
+		return err
+	}
+	req.Successor = &fsm.Successor{Holders: holders, Threshold: threshold, Replaced: options.Replaces}
+	return nil
 }
 
 // OpenDrill opens a ceremony that tests a sharing and a sample of the keys in the scratch device of
@@ -179,7 +202,8 @@ func (m *Manager) OpenDrill(ctx context.Context, options Options) (*Info, error)
 	if options.Sample < 0 || options.Sample > fsm.MaxDrillSample {
 		return nil, local.BadRequest("sample: want 1 to %d, or 0 for %d", fsm.MaxDrillSample, defaultDrillSampleSize)
 	}
-	return m.Open(ctx, fsm.CeremonyDrill, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+
+	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		if err := m.checkNoUnapprovedDrill(view, options.Node); err != nil {
 			return err
 		}
@@ -191,22 +215,37 @@ func (m *Manager) OpenDrill(ctx context.Context, options Options) (*Info, error)
 			}
 			req.Source = current.Ref()
 		}
-		if s, ok := view.Sharing(req.Source.Epoch, req.Source.Attempt); ok && s.Status == fsm.SharingStaged {
-			if err := m.checkAllHoldersAvailable(ctx, view, s); err != nil {
-				return err
-			}
-		} else if view.NeedsFormer() {
-			return &fsm.Error{Code: fsm.WrongState, Message: "the keys are not rewrapped yet, so a drill cannot show that they come back: nodectl dkek rekey"}
-		} else if ok && survey.Stored(view).Lost() != "" { // it may wait for holders that are only away
-			if refused := m.checkSharesAvailable(ctx, s); refused != nil {
-				return refused
-			}
+		if err := m.checkDrillCanSucceed(ctx, view, req.Source); err != nil {
+			return err
 		}
-		if req.Sample = options.Sample; req.Sample == 0 {
-			req.Sample = defaultDrillSampleSize
-		}
+		req.Sample = cmp.Or(options.Sample, defaultDrillSampleSize)
 		return nil
-	})
+	}
+	return m.Open(ctx, fsm.CeremonyDrill, options, fill)
+}
+
+// checkDrillCanSucceed returns an error if a drill of the given sharing is not worth opening. It
+// leaves the rejection of an unknown sharing to the replicated state.
+func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, source fsm.SharingRef) error {
+	sharing, ok := view.Sharing(source.Epoch, source.Attempt)
+	if ok && sharing.Status == fsm.SharingStaged {
+		return m.checkAllHoldersAvailable(ctx, view, sharing)
+	}
+	if view.NeedsFormer() {
+		return &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: "the keys are not rewrapped yet, so a drill cannot show that they come back: nodectl dkek rekey",
+		}
+	}
+
+	// A drill can wait for holders that are merely unreachable. So the holders are queried only if
+	// the state shows that too few shares are left even when all members respond.
+	if ok && survey.Stored(view).Lost() != "" {
+		if err := m.checkSharesAvailable(ctx, sharing); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // OpenOperatorChange opens a ceremony that replaces the operators, the number of required approvals
@@ -222,7 +261,10 @@ func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal,
 			return nil, err
 		}
 	}
-	return m.Open(ctx, fsm.CeremonyOperatorChange, options, func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+
+	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
+		// Once auditing is required, a member without a required audit sink refuses audited
+		// operations.
 		if proposal.Policy.RequireAudit && !view.RequiresAudit() {
 			if err := m.survey.Peers.CheckRequiredSinks(ctx, view); err != nil {
 				return err
@@ -231,7 +273,8 @@ func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal,
 		proposal.Operators = approval.NormaliseOperators(proposal.Operators)
 		req.Proposal = &proposal
 		return nil
-	})
+	}
+	return m.Open(ctx, fsm.CeremonyOperatorChange, options, fill)
 }
 
 // Open opens a ceremony of the given kind. It builds a request from the latest replicated state,
@@ -252,8 +295,10 @@ func (m *Manager) Open(
 
 // openWithRecipients is like [Manager.Open], but fill also returns the recipients if they cannot be
 // derived from the request and the options, as in a rewrap.
-func (m *Manager) openWithRecipients(ctx context.Context, kind fsm.CeremonyKind, options Options,
-	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) ([]dkek.NodeID, error)) (*Info, error) {
+func (m *Manager) openWithRecipients(
+	ctx context.Context, kind fsm.CeremonyKind, options Options,
+	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) ([]dkek.NodeID, error),
+) (*Info, error) {
 	if options.AcceptOutage || options.AllowCollection {
 		if err := m.node.AwaitCommandVersion(ctx, fsm.RequestFlagsSince, "a permission as a signed field"); err != nil {
 			return nil, err
@@ -268,30 +313,42 @@ func (m *Manager) openWithRecipients(ctx context.Context, kind fsm.CeremonyKind,
 		return nil, local.ErrNoCluster
 	}
 	if _, exists := view.Ceremony(options.ID); exists {
+		// This call is a retry. The first one may have failed before the audit sinks had its record.
 		if err := m.node.AwaitAudit(ctx); err != nil {
 			return nil, err
 		}
 		return m.Get(ctx, options.ID)
 	}
-	if options.Expires == 0 {
-		options.Expires = defaultCeremonyTTL
-	}
+
 	nodeKey := m.node.CurrentKey()
 	req := &fsm.CeremonyRequest{
-		Format: fsm.CeremonyRequestFormat, Cluster: cluster.ID, Incarnation: cluster.Incarnation, Kind: kind,
-		Purpose: options.Purpose, Reason: options.Reason, Opener: nodeKey.Holder(m.node.ID()),
-		Expires: m.node.ComputeExpiry(view, options.Expires, fsm.MaxCeremonyTTL), Govern: cluster.Operators.Ref(),
-		// A marker never sets these: the older programs that send only a marker cannot read them.
-		AcceptOutage: options.AcceptOutage, AllowCollection: options.AllowCollection,
+		Format:      fsm.CeremonyRequestFormat,
+		Cluster:     cluster.ID,
+		Incarnation: cluster.Incarnation,
+		Ceremony:    options.ID,
+		Kind:        kind,
+		Purpose:     options.Purpose,
+		Reason:      options.Reason,
+		Opener:      nodeKey.Holder(m.node.ID()),
+		Expires:     m.node.ComputeExpiry(view, cmp.Or(options.Expires, defaultCeremonyTTL), fsm.MaxCeremonyTTL),
+		Govern:      cluster.Operators.Ref(), // the operator set that is to approve the request
+
+		// Older clients grant these permissions with a fixed phrase in the reason. The phrase must
+		// not set the fields, because those clients could then not parse the request.
+		AcceptOutage:    options.AcceptOutage,
+		AllowCollection: options.AllowCollection,
 	}
-	if req.Ceremony = options.ID; req.Ceremony == (fsm.CeremonyID{}) {
+	if req.Ceremony == (fsm.CeremonyID{}) {
 		rand.Read(req.Ceremony[:])
 	}
 	if err := m.node.Failpoint(ctx, "viewed"); err != nil {
 		return nil, err
 	}
+
 	recipients, err := fill(ctx, view, req)
-	if err != nil && kindSpecs[kind].step != nil { // the other kinds ask no holder
+	if err != nil && kindSpecs[kind].step != nil {
+		// Kinds with a step function may query the holders, who erase their shares when a reshare
+		// completes. If one has completed since view was read, the error may be spurious.
 		if _, superseded := m.latestViewIfSuperseded(ctx, view); superseded {
 			return m.openWithRecipients(ctx, kind, options, fill)
 		}
@@ -305,29 +362,41 @@ func (m *Manager) openWithRecipients(ctx context.Context, kind fsm.CeremonyKind,
 	if options.IfChanged && survey.ChangesNothing(view, req) {
 		return nil, local.ErrUnchanged
 	}
+
 	if req.Recipients, err = m.prepareRecipients(ctx, options, req, recipients); err != nil {
 		return nil, err
 	}
 	if err := refuseLostDevices(view, req); err != nil {
 		return nil, err
 	}
-	body, err := fsm.SignCeremonyRequest(nodeKey.Signer, req)
-	if err != nil {
+	if err := m.commitCeremonyRequest(ctx, view, nodeKey, req); err != nil {
 		return nil, err
 	}
-	if err := m.node.Failpoint(ctx, "prepared"); err != nil {
-		return nil, err
-	}
-	if _, err := m.node.ProposeAsSelf(ctx, body); err != nil {
-		return nil, m.explainConflict(ctx, view, req, err)
-	}
-	if err := m.node.Failpoint(ctx, "opened"); err != nil {
-		return nil, err
-	}
+
+	// If the ceremony can have warnings for its approvers, base them on fresh reports from the
+	// members.
 	if survey.Concerns(view, req) {
 		m.survey.Refresh(ctx, view)
 	}
 	return m.Get(ctx, req.Ceremony)
+}
+
+// commitCeremonyRequest signs and commits req, which was built from view. nodeKey is the key that
+// req names as the opener's.
+func (m *Manager) commitCeremonyRequest(
+	ctx context.Context, view *fsm.View, nodeKey *local.NodeKey, req *fsm.CeremonyRequest,
+) error {
+	body, err := fsm.SignCeremonyRequest(nodeKey.Signer, req)
+	if err != nil {
+		return err
+	}
+	if err := m.node.Failpoint(ctx, "prepared"); err != nil {
+		return err
+	}
+	if _, err := m.node.ProposeAsSelf(ctx, body); err != nil {
+		return m.explainConflict(ctx, view, req, err)
+	}
+	return m.node.Failpoint(ctx, "opened")
 }
 
 // prepareRecipients returns a signed entry from each node that will receive secrets in the
@@ -392,17 +461,25 @@ func (m *Manager) prepareRecipients(
 func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder, int, error) {
 	cluster, _ := view.Cluster()
 	var holders []dkek.Holder
-	for member := range view.Members() { // ascending by ID, as a plan wants them
-		if len(options.Holders) == 0 && member.ID != options.Replaces || slices.Contains(options.Holders, member.ID) {
+	for member := range view.Members() {
+		includedByDefault := len(options.Holders) == 0 && member.ID != options.Replaces
+		if includedByDefault || slices.Contains(options.Holders, member.ID) {
 			holders = append(holders, member.Holder())
 		}
 	}
 	if len(options.Holders) > 0 && len(holders) != len(options.Holders) {
-		return nil, 0, &fsm.Error{Code: fsm.NotFound, Message: "a holder is named that is not a member, or one is named twice"}
+		return nil, 0, &fsm.Error{
+			Code:    fsm.NotFound,
+			Message: "a holder is named that is not a member, or one is named twice",
+		}
 	}
 	if len(holders) > dkek.MaxHolders {
-		return nil, 0, &fsm.Error{Code: fsm.TooMany, Message: fmt.Sprintf("%d holders: at most %d: name them", len(holders), dkek.MaxHolders)}
+		return nil, 0, &fsm.Error{
+			Code:    fsm.TooMany,
+			Message: fmt.Sprintf("%d holders: at most %d: name them", len(holders), dkek.MaxHolders),
+		}
 	}
+
 	threshold := options.Threshold
 	if threshold == 0 {
 		threshold = cluster.Policy.LeastThreshold(len(holders))
@@ -419,17 +496,29 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 // After that point, a holder may have reported on the sharing, and then retains its share even if
 // the sharing is dropped.
 func newDealingPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
-	cluster, _ := view.Cluster()
+	cluster, _ := view.Cluster() // has the highest epoch and attempt so far
 	holders, threshold, err := resolveHoldersAndThreshold(view, options)
 	if err != nil {
 		return nil, err
 	}
-	plan := &dkek.Plan{Cluster: cluster.ID, Epoch: cluster.Epoch + 1, Attempt: 1, Threshold: threshold, Holders: holders}
+	plan := &dkek.Plan{
+		Cluster:   cluster.ID,
+		Epoch:     cluster.Epoch + 1,
+		Attempt:   1,
+		Threshold: threshold,
+		Holders:   holders,
+	}
+
 	lastAttemptKnown, sharesMayRemain := false, false
 	for sharing := range view.Sharings() {
-		if sharing.Plan.Epoch == cluster.Epoch {
-			lastAttemptKnown = lastAttemptKnown || sharing.Plan.Attempt == cluster.Attempt
-			sharesMayRemain = sharesMayRemain || sharing.Status != fsm.SharingDropped || len(sharing.Acked) == len(sharing.Plan.Holders)
+		if sharing.Plan.Epoch != cluster.Epoch {
+			continue
+		}
+		if sharing.Plan.Attempt == cluster.Attempt {
+			lastAttemptKnown = true
+		}
+		if sharing.Status != fsm.SharingDropped || len(sharing.Acked) == len(sharing.Plan.Holders) {
+			sharesMayRemain = true
 		}
 	}
 	if lastAttemptKnown && !sharesMayRemain {
@@ -445,9 +534,12 @@ func planNextSharing(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin,
 	if err != nil {
 		return nil, err
 	}
-	plan.Origin, plan.Previous, plan.KCV, plan.Former = origin, source.Hash, source.KCV, source.Plan.Former
+	plan.Previous = source.Hash
+	plan.KCV = source.KCV
+	plan.Former = source.Plan.Former // the DKEK that this one replaced in a rekey, if any
+	plan.Origin = origin
 	if plan.Threshold == 1 {
-		plan.Origin = dkek.Single
+		plan.Origin = dkek.Single // each holder alone has the whole DKEK
 	}
 	return plan, nil
 }
@@ -462,7 +554,9 @@ var suspectDealersRemark = marker.Remark("these dealers gave a wrong check value
 // It avoids a combination of dealers whose reshare has produced a wrong check value before. If every
 // combination has, it chooses the one that failed least often, and appends a warning to req.Purpose.
 // It does not give up, because a single member may have reported the wrong value falsely.
-func selectDealers(view *fsm.View, req *fsm.CeremonyRequest, source *fsm.SharingRow, available []dkek.Holder) ([]dkek.Holder, error) {
+func selectDealers(
+	view *fsm.View, req *fsm.CeremonyRequest, source *fsm.SharingRow, available []dkek.Holder,
+) ([]dkek.Holder, error) {
 	threshold := source.Plan.Threshold
 	var candidates []dkek.Holder
 	for _, holder := range available {
@@ -473,8 +567,10 @@ func selectDealers(view *fsm.View, req *fsm.CeremonyRequest, source *fsm.Sharing
 	if len(candidates) < threshold {
 		return nil, local.TooFewSharesError(len(candidates), threshold)
 	}
+
+	suspectSets := suspectDealerSets(view, source)
 	var best []dkek.Holder
-	suspectSets, fewestFailures := suspectDealerSets(view, source), 0
+	fewestFailures := 0
 	visitCombinations(candidates, threshold, func(dealers []dkek.Holder) bool {
 		failures := 0
 		for _, suspects := range suspectSets {
@@ -485,7 +581,7 @@ func selectDealers(view *fsm.View, req *fsm.CeremonyRequest, source *fsm.Sharing
 		if best == nil || failures < fewestFailures {
 			best, fewestFailures = slices.Clone(dealers), failures
 		}
-		return fewestFailures == 0
+		return fewestFailures == 0 // stop at the first combination that has never failed
 	})
 	if fewestFailures > 0 {
 		req.Purpose = text.Clip(req.Purpose, fsm.MaxShortTextLen-len(suspectDealersRemark)) + suspectDealersRemark
@@ -496,16 +592,25 @@ func selectDealers(view *fsm.View, req *fsm.CeremonyRequest, source *fsm.Sharing
 // suspectDealerSets returns the dealers of each reshare of source that failed with a wrong check
 // value. A set of dealers appears once for each such failure.
 func suspectDealerSets(view *fsm.View, source *fsm.SharingRow) (sets [][]dkek.Holder) {
-	for row := range view.CeremoniesButUses() {
+	for row := range view.CeremoniesButUses() { // all ceremonies except those for key operations
 		if row.Kind != fsm.CeremonyReshare || row.Outcome != fsm.OutcomeFailed || !causes.IsWrongKCV(row.Detail) {
 			continue
 		}
+		// Any member can open a reshare and close it with a false claim of a wrong value. So a
+		// failure counts only if the reshare was approved and shares were released.
 		if row.Approved == 0 || len(row.Releases) == 0 {
 			continue
 		}
-		if req, err := fsm.ParseCeremonyRequest(row.Open); err == nil && req.Plan != nil && len(req.Files) == 0 && !req.Plan.IsRekey() && req.Source == source.Ref() {
-			sets = append(sets, req.Plan.Dealers)
+		req, err := fsm.ParseCeremonyRequest(row.Open)
+		if err != nil || req.Plan == nil || req.Source != source.Ref() {
+			continue
 		}
+		// In a reshare from share files or a rekey, the dealers do not deal from their shares of
+		// source.
+		if len(req.Files) > 0 || req.Plan.IsRekey() {
+			continue
+		}
+		sets = append(sets, req.Plan.Dealers)
 	}
 	return sets
 }
@@ -516,12 +621,14 @@ func sameNode(a, b dkek.Holder) bool { return a.Node == b.Node }
 // lexicographic order of position, until visit returns true. It reports whether that happened. The
 // slice that is passed to visit is reused between calls.
 func visitCombinations(holders []dkek.Holder, size int, visit func([]dkek.Holder) bool) bool {
+	// extend visits the subsets that consist of chosen and elements of holders[next:].
 	var extend func(chosen []dkek.Holder, next int) bool
 	extend = func(chosen []dkek.Holder, next int) bool {
 		if len(chosen) == size {
 			return visit(chosen)
 		}
-		for i := next; i <= len(holders)-(size-len(chosen)); i++ {
+		missing := size - len(chosen)
+		for i := next; i <= len(holders)-missing; i++ {
 			if extend(append(chosen, holders[i]), i+1) {
 				return true
 			}

@@ -35,10 +35,17 @@ func (m *Manager) checkProvisionOutage(
 // continues once another device serves the keys.
 func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRequest) error {
 	former, rekeying := r.node.View().FormerSharing()
-	hadFormerDKEK := r.manager.device.HasFormerDKEK(r.node.View()) && !r.ownDevice.initialiseStarted // a device that fails to answer once must not pass
-	if !rekeying || !hadFormerDKEK && !r.manager.device.HasDKEK(ctx, former.KCV) {
+	if !rekeying {
 		return nil
 	}
+	// HasDKEK is false if the device fails to respond, which must not bypass the check. So the cached
+	// result of the last probe counts too, unless this runner may have erased the device since.
+	hadFormerDKEK := r.manager.device.HasFormerDKEK(r.node.View()) && !r.ownDevice.initialiseStarted
+	hasFormerDKEK := hadFormerDKEK || r.manager.device.HasDKEK(ctx, former.KCV)
+	if !hasFormerDKEK {
+		return nil
+	}
+
 	view, err := r.node.LatestView(ctx)
 	if err != nil {
 		return err
@@ -47,7 +54,9 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	facts := r.manager.survey.Facts(view)
 	err = checkOutageAccepted(facts, facts.OutageNow(r.node.ID()), req)
 	if outageErr, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
-		outageErr.Message += ", after nodectl ceremony deny " + r.id.String() // otherwise that command only waits for this ceremony
+		// Where an outage can be accepted, the message ends with the command that accepts it. That
+		// command would only wait for this ceremony, so the operator has to deny the ceremony first.
+		outageErr.Message += ", after nodectl ceremony deny " + r.id.String()
 	}
 	return err
 }
@@ -58,7 +67,7 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 // If the nodes use a host program's Raft log (facts.Hosted), req cannot accept an outage: the
 // provision needs that log, and the log may need one of the keys.
 func checkOutageAccepted(facts safety.Facts, outage string, req *fsm.CeremonyRequest) error {
-	if outage == "" || facts.OutageAcceptable() && req.AcceptsOutage() {
+	if outage == "" || (facts.OutageAcceptable() && req.AcceptsOutage()) {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: outage + ": " + facts.OutageRemedy()}

@@ -64,8 +64,7 @@ func sharingSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, a
 		return
 	}
 	for _, dealer := range req.Plan.Dealers {
-		dealt := slices.ContainsFunc(sharing.Dealings, func(x dkek.Dealing) bool { return x.Dealer == dealer.Node })
-		add(dealer.Node, "deal", dealt)
+		add(dealer.Node, "deal", hasDealingFrom(sharing, dealer.Node))
 	}
 	for _, holder := range req.Plan.Holders {
 		add(holder.Node, "hold", slices.Contains(sharing.Acked, holder.Node))
@@ -125,7 +124,8 @@ func escrowSteps(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add a
 		add(dealer.Node, "deal", hasDealt)
 	}
 	for _, person := range req.Escrow.People {
-		add(person.Writer, "write "+person.Name, row.FileFor(person.Name) != dkek.Hash{})
+		isWritten := row.FileFor(person.Name) != dkek.Hash{}
+		add(person.Writer, "write "+person.Name, isWritten)
 	}
 }
 
@@ -181,12 +181,12 @@ func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add a
 // rewrapProgress summarises a rewrap.
 func rewrapProgress(view *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest) *api.Progress {
 	counts := view.RekeyCounts()
+	rewrapped := counts.FormerBlobs // key versions with blobs under both the new and an earlier DKEK
 	switch {
-	case len(row.Reports) > 0:
+	case len(row.Reports) > 0: // the writer has finished
 		return &api.Progress{Step: "checking the keys"}
-	case counts.FormerBlobs == 0:
+	case rewrapped == 0:
 		return &api.Progress{Step: "gathering shares"}
 	}
-	done := counts.FormerBlobs
-	return &api.Progress{Step: "rewrapping keys", Done: done, Total: done + counts.NotRewrapped}
+	return &api.Progress{Step: "rewrapping keys", Done: rewrapped, Total: rewrapped + counts.NotRewrapped}
 }

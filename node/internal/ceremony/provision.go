@@ -21,7 +21,9 @@ import (
 // keys, in a scratch device that is erased afterwards.
 
 // stepProvisionOrDrill is the [stepFunc] of an approved provision or drill.
-func (r *runner) stepProvisionOrDrill(ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
+func (r *runner) stepProvisionOrDrill(
+	ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest,
+) error {
 	if !slices.Contains(row.Recipients, r.node.ID()) {
 		r.setActivity("waiting for the recipient")
 		return nil
@@ -34,8 +36,9 @@ func (r *runner) stepProvisionOrDrill(ctx context.Context, view *fsm.View, row *
 	if err != nil {
 		return err
 	}
+
 	if row.Kind == fsm.CeremonyDrill {
-		return r.runDrill(ctx, view, verified, row, sharingRow)
+		return r.runDrill(ctx, view, verified, sharingRow)
 	}
 	if !r.hasReported(row) {
 		return r.provisionOwnDevice(ctx, view, verified, row, sharingRow)
@@ -55,22 +58,27 @@ func (r *runner) describeRejectedShares() string {
 
 // provisionOwnDevice loads the DKEK into this node's device, checks that the device can restore a
 // key, and commits a report.
-func (r *runner) provisionOwnDevice(ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, row *fsm.Ceremony, sharingRow *fsm.SharingRow) error {
-	sharing, kcv := sharingRow.Sharing(), verified.Request.Source.KCV
-	var quorum []dkek.NodeID
-	var err error
+func (r *runner) provisionOwnDevice(
+	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony,
+	row *fsm.Ceremony, sharingRow *fsm.SharingRow,
+) error {
+	sharing := sharingRow.Sharing()
+	var (
+		quorum []dkek.NodeID
+		kcv    dkek.KCV
+		err    error
+	)
 	if r.isAlreadyProvisioned(ctx, row, verified.Request) {
+		// An earlier step may have loaded the DKEK and then failed or crashed before it could report.
+		kcv = verified.Request.Source.KCV
 		quorum, err = r.manager.loadProvisionQuorum(r.id, &sharing.Plan)
-	} else if err = r.checkMayProvision(ctx, verified.Request); err != nil {
-		return err
-	} else if quorum, err = r.gatherShares(ctx, view, verified, &sharing, nil); err == nil {
-		if err = r.node.Failpoint(ctx, "gathered"); err == nil {
-			kcv, err = r.loadDKEKIntoDevice(ctx, verified.Request, quorum)
-		}
+	} else {
+		quorum, kcv, err = r.gatherAndLoadDKEK(ctx, view, verified, &sharing)
 	}
 	if err != nil {
 		return err
 	}
+
 	info, err := r.manager.device.Info(ctx)
 	if err != nil {
 		return err
@@ -79,10 +87,31 @@ func (r *runner) provisionOwnDevice(ctx context.Context, view *fsm.View, verifie
 	if err := r.manager.device.ProveAnyKey(ctx); err != nil {
 		return fmt.Errorf("node: the device gave the right check value and no key comes back in it: %w", err)
 	}
-	if err := r.manager.device.ReportIfChanged(ctx); err != nil { // otherwise a key import or a rekey would take the device for blank
+	// Update the device's status in the replicated state. Otherwise a key import or a rekey that
+	// follows at once would treat the device as blank.
+	if err := r.manager.device.ReportIfChanged(ctx); err != nil {
 		return err
 	}
 	return r.commitReport(ctx, sharingRow, quorum, kcv, info, false)
+}
+
+// gatherAndLoadDKEK checks this node's device, gathers any quorum of sharing, and loads the DKEK
+// into the device. It returns the quorum and the resulting check value.
+func (r *runner) gatherAndLoadDKEK(
+	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharing *dkek.Sharing,
+) ([]dkek.NodeID, dkek.KCV, error) {
+	if err := r.checkMayProvision(ctx, verified.Request); err != nil {
+		return nil, dkek.KCV{}, err
+	}
+	quorum, err := r.gatherShares(ctx, view, verified, sharing, nil)
+	if err != nil {
+		return nil, dkek.KCV{}, err
+	}
+	if err := r.node.Failpoint(ctx, "gathered"); err != nil {
+		return nil, dkek.KCV{}, err
+	}
+	kcv, err := r.loadDKEKIntoDevice(ctx, verified.Request, quorum)
+	return quorum, kcv, err
 }
 
 // provisionRecordFile is the name of the file in the node's data directory that holds a
@@ -136,51 +165,78 @@ func (m *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dke
 // runDrill performs the tests of a drill, unless an earlier step has completed them, and closes the
 // ceremony. The success of a drill can make a staged sharing current, so such a drill stays open
 // until enough holders are available.
-func (r *runner) runDrill(ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, row *fsm.Ceremony, sharingRow *fsm.SharingRow) error {
-	sharing := sharingRow.Sharing()
-	quorums, staged := [][]dkek.NodeID{nil}, sharingRow.Status == fsm.SharingStaged
-	if staged {
-		quorums = dkek.ProofQuorums(&sharing.Plan)
-	}
-	if r.drillResult != nil && staged {
-		return r.succeedIfHoldersAvailable(ctx, view, sharingRow, *r.drillResult)
-	}
-	if r.drillResult != nil {
-		return r.closeCeremony(ctx, fsm.OutcomeSuccess, *r.drillResult)
-	}
-	var summary string
-	for i, required := range quorums {
-		if err := r.manager.scratch.checkMayProvision(ctx, verified.Request); err != nil {
-			return err
-		}
-		quorum, err := r.gatherShares(ctx, view, verified, &sharing, required)
+func (r *runner) runDrill(
+	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharingRow *fsm.SharingRow,
+) error {
+	if r.drillResult == nil {
+		summary, err := r.proveDrillQuorums(ctx, view, verified, sharingRow)
 		if err != nil {
 			return err
 		}
-		if err := r.node.Failpoint(ctx, "gathered"); err != nil {
-			return err
+		r.wipeSecrets()
+		r.drillResult = &summary
+	}
+	if sharingRow.Status == fsm.SharingStaged {
+		return r.succeedIfHoldersAvailable(ctx, view, sharingRow, *r.drillResult)
+	}
+	return r.closeCeremony(ctx, fsm.OutcomeSuccess, *r.drillResult)
+}
+
+// proveDrillQuorums tests a sharing and a sample of the keys in the scratch device, and commits a
+// report for each quorum that it tests. It returns a summary of the sample's results.
+//
+// The current sharing is tested with any one quorum, and the drill fails if a key in the sample
+// cannot be restored. A staged sharing, which is not current yet, is tested with all of its
+// [dkek.ProofQuorums]. Keys of the sample that cannot be restored are then only listed in the
+// summary, so that a key that one member has fabricated cannot block the sharing.
+func (r *runner) proveDrillQuorums(
+	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharingRow *fsm.SharingRow,
+) (summary string, err error) {
+	sharing := sharingRow.Sharing()
+	staged := sharingRow.Status == fsm.SharingStaged
+	quorums := [][]dkek.NodeID{nil} // nil stands for any quorum
+	if staged {
+		quorums = dkek.ProofQuorums(&sharing.Plan)
+	}
+
+	for i, required := range quorums {
+		if err := r.manager.scratch.checkMayProvision(ctx, verified.Request); err != nil {
+			return "", err
 		}
+		quorum, err := r.gatherShares(ctx, view, verified, &sharing, required)
+		if err != nil {
+			return "", err
+		}
+		if err := r.node.Failpoint(ctx, "gathered"); err != nil {
+			return "", err
+		}
+
 		var tests []keyTest
 		if staged {
+			// The sharing may have been dealt from share files, for which a matching check value is
+			// not enough.
 			tests = append(tests, restoreAnyKey)
 		}
-		if i == 0 { // the first report may already complete the proof
+		if i == 0 {
+			// If the sharing retires the former DKEK, the tests for that must precede the first
+			// report, which may already complete the sharing's proof.
 			retirementTests, err := r.retirementKeyTests(view, sharingRow)
 			if err != nil {
-				return err
+				return "", err
 			}
 			tests = append(tests, retirementTests...)
 		}
 		if i == len(quorums)-1 {
-			tests = append(tests, sampleKeyTest(max(1, verified.Request.Sample), !staged))
+			requireAll := !staged
+			tests = append(tests, sampleKeyTest(max(1, verified.Request.Sample), requireAll))
 		}
-		if summary, err = r.proveInScratchDevice(ctx, verified.Request, sharingRow, quorum, tests...); err != nil {
-			return err
+
+		summary, err = r.proveInScratchDevice(ctx, verified.Request, sharingRow, quorum, tests...)
+		if err != nil {
+			return "", err
 		}
 	}
-	r.wipeSecrets()
-	r.drillResult = &summary
-	return r.runDrill(ctx, view, verified, row, sharingRow)
+	return summary, nil
 }
 
 // stepAfterClose is the step for a closed ceremony of any kind. It wipes the ceremony's secrets,
@@ -214,7 +270,10 @@ func (r *runner) stepAfterClose(ctx context.Context, view *fsm.View, row *fsm.Ce
 // yet, and still can be. That requires that the provision has not expired, that the successor's
 // holders are all still members, and that the sharing that the provision used is the current one.
 func (m *Manager) isSuccessorDue(view *fsm.View, row *fsm.Ceremony) bool {
-	if row.Kind != fsm.CeremonyProvision || row.Outcome != fsm.OutcomeSuccess || max(view.Time(), m.node.Now().UnixMilli()) >= row.Expires {
+	if row.Kind != fsm.CeremonyProvision || row.Outcome != fsm.OutcomeSuccess {
+		return false
+	}
+	if max(view.Time(), m.node.Now().UnixMilli()) >= row.Expires {
 		return false
 	}
 	req, err := fsm.ParseCeremonyRequest(row.Open)

@@ -69,30 +69,42 @@ func (m *Manager) handlePrepare(ctx context.Context, _ *fsm.Member, req PrepareR
 // entry, unless the node key has been rotated in between.
 func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Signed, error) {
 	nodeKey := m.node.CurrentKey()
+	self := nodeKey.Holder(m.node.ID())
 	statement := fsm.RecipientStatement{
-		Cluster: m.node.ClusterID(), Incarnation: req.Incarnation, Ceremony: req.Ceremony, Epoch: req.Epoch, Attempt: req.Attempt,
-		Node: nodeKey.Holder(m.node.ID()), Public: nodeKey.SPKI,
+		Cluster:     m.node.ClusterID(),
+		Incarnation: req.Incarnation,
+		Ceremony:    req.Ceremony,
+		Epoch:       req.Epoch,
+		Attempt:     req.Attempt,
+		Node:        self,
+		Public:      nodeKey.SPKI,
 	}
 	target, err := m.selectTargetDevice(ctx, req)
 	if err != nil {
 		return fsm.Signed{}, err
 	}
 	statement.DeviceKind, statement.DeviceSerial = target.Kind, target.Serial
-	if len(target.Certificate) <= fsm.MaxDeviceCertBytes {
+	if len(target.Certificate) <= fsm.MaxDeviceCertBytes { // a larger one would invalidate the entry
 		statement.Certificate = target.Certificate
 	}
+
 	m.wipeStalePreparedKeys(m.node.View())
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if existing := m.recipientKeys[req.Ceremony]; existing != nil && existing.signedAs == nodeKey.Holder(m.node.ID()) {
+	existing := m.recipientKeys[req.Ceremony]
+	if existing != nil && existing.signedAs == self {
 		return existing.entry, nil
 	}
 	if _, exists := m.node.View().Ceremony(req.Ceremony); exists {
 		return fsm.Signed{}, &fsm.Error{Code: fsm.Exists, Message: "this ceremony is open already"}
 	}
 	if len(m.recipientKeys) >= maxRecipientKeys {
-		return fsm.Signed{}, &fsm.Error{Code: fsm.TooMany, Message: "too many ceremonies are being prepared: try again in ten minutes"}
+		return fsm.Signed{}, &fsm.Error{
+			Code:    fsm.TooMany,
+			Message: "too many ceremonies are being prepared: try again in ten minutes",
+		}
 	}
+
 	key, err := dkek.NewRecipientKey(dkek.HybridSuite())
 	if err != nil {
 		return fsm.Signed{}, err
@@ -103,10 +115,16 @@ func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Sig
 		key.Wipe()
 		return fsm.Signed{}, err
 	}
-	if existing := m.recipientKeys[req.Ceremony]; existing != nil { // signed before this node's key was rotated, and never opened
+	if existing != nil {
+		// The existing entry was signed with a previous node key, and its ceremony was not opened.
 		existing.key.Wipe()
 	}
-	m.recipientKeys[req.Ceremony] = &preparedRecipient{key: key, entry: entry, signedAs: nodeKey.Holder(m.node.ID()), createdAt: m.node.Now()}
+	m.recipientKeys[req.Ceremony] = &preparedRecipient{
+		key:       key,
+		entry:     entry,
+		signedAs:  self,
+		createdAt: m.node.Now(),
+	}
 	return entry, nil
 }
 
@@ -187,9 +205,11 @@ func (m *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
 	}
 	if err := m.device.CheckNotLocked(ctx); err != nil {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the device of %s is locked, and may hold all that it held: on that node, nodectl device enter pin, or device pin unblock; "+
+			"the device of %s is locked, and may hold all that it held: "+
+				"on that node, nodectl device enter pin, or device pin unblock; "+
 				"only where PIN and SO-PIN are lost: stop the node, "+
-				"erase the device by hand (delete a software device's file, reset a token with its own tool), start, and replace again (%.200s)",
+				"erase the device by hand (delete a software device's file, reset a token with its own tool), "+
+				"start, and replace again (%.200s)",
 			m.node.Name(), api.Plain(err.Error()))}
 	}
 	if !m.device.HasDKEK(ctx, current.KCV) {
@@ -202,21 +222,26 @@ func (m *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
 
 // requestEntries obtains an entry from each recipient, and returns the entries in the same order. It
 // stops at the first recipient that provides none.
-func (m *Manager) requestEntries(ctx context.Context, req PrepareRequest, recipients []dkek.NodeID) ([]fsm.Signed, error) {
+func (m *Manager) requestEntries(
+	ctx context.Context, req PrepareRequest, recipients []dkek.NodeID,
+) ([]fsm.Signed, error) {
 	var entries []fsm.Signed
 	for _, id := range recipients {
 		var resp prepareResponse
 		var err error
-		if id == m.node.ID() {
+		isSelf := id == m.node.ID()
+		if isSelf {
 			resp.Entry, err = m.prepareEntry(ctx, req)
 		} else {
 			err = m.callMember(ctx, id, MethodPrepare, req, &resp)
 		}
-		name := m.memberNameOrID(m.node.View(), id)
-		if err != nil && ctx.Err() == nil && id != m.node.ID() && !local.IsPeerResponse(err) {
-			err = local.NoResponseError(m.node.View(), id, false, err)
-		}
 		if err != nil {
+			name := m.memberNameOrID(m.node.View(), id)
+			if ctx.Err() == nil && !isSelf && !local.IsPeerResponse(err) {
+				// The recipient is unreachable. The argument false omits the warning that the call
+				// may have taken effect, since an unused entry is harmless.
+				err = local.NoResponseError(m.node.View(), id, false, err)
+			}
 			return nil, fmt.Errorf("node: open ceremony: %s cannot take part: %w", name, err)
 		}
 		entries = append(entries, resp.Entry)
@@ -307,11 +332,13 @@ func (m *Manager) queryAvailableHolders(ctx context.Context, sharing *fsm.Sharin
 // checkSharesAvailable returns an error if fewer holders of a sharing are available than its
 // threshold.
 func (m *Manager) checkSharesAvailable(ctx context.Context, sharing *fsm.SharingRow) *fsm.Error {
-	available, threshold := len(m.queryAvailableHolders(ctx, sharing)), sharing.Plan.Threshold
+	available := len(m.queryAvailableHolders(ctx, sharing))
+	threshold := sharing.Plan.Threshold
 	if available >= threshold {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s reached that can give a share, and it takes %d: %s",
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"%s reached that can give a share, and it takes %d: %s",
 		words.Count(available, "holder was", "holders were"), threshold, m.shareShortageAdvice(ctx))}
 }
 

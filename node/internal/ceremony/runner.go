@@ -144,18 +144,18 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 	if err != nil {
 		return false, err
 	}
+
 	if overdueMillis := r.node.Now().UnixMilli() - row.Expires; overdueMillis > 0 {
-		// The leader closes it. The others do so later, in case the leader hangs.
+		// The leader closes an expired ceremony. Followers do so after a delay, in case the leader
+		// hangs.
 		if !r.node.IsLeader() && overdueMillis < followerCloseDelay.Milliseconds() {
 			return false, nil
 		}
-		// A node that is cut off cannot close the ceremony, so forget first. Then ask for the
-		// clocks: one may have been set a moment ago.
-		r.wipeSecrets()
-		r.node.RefreshReports(ctx, view)
-		return false, r.closeCeremony(ctx, fsm.OutcomeExpired, cmp.Or(r.node.ClockWarnings(), r.manager.describeUnfinishedSteps(view, row, req)))
+		return false, r.closeAsExpired(ctx, view, row, req)
 	}
-	if stepKind := kindSpecs[req.Kind].step; stepKind != nil { // the Open is signed, and the kind in the row is not
+
+	// Take the kind from the request, which is signed, and not from the row.
+	if stepKind := kindSpecs[req.Kind].step; stepKind != nil {
 		err = stepKind(r, ctx, view, row, req)
 	}
 	var abortErr *approval.AbortError
@@ -166,9 +166,23 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 		return false, r.closeCeremony(ctx, fsm.OutcomeLost, "at "+r.node.Name())
 	}
 	if latest, ok := r.node.View().Ceremony(r.id); ok && latest.Outcome != fsm.OutcomeOpen {
-		return false, nil // it ended meanwhile
+		return false, nil // the ceremony was closed during the step, so an error no longer matters
 	}
 	return false, err
+}
+
+// closeAsExpired wipes the secrets of a ceremony that has expired by this node's clock, and closes it.
+func (r *runner) closeAsExpired(
+	ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest,
+) error {
+	// Wipe first, because a node that is cut off from the cluster cannot close the ceremony.
+	r.wipeSecrets()
+
+	// A wrong clock is the best explanation, if there is one. Query the members again, since a
+	// clock may have been set a moment ago.
+	r.node.RefreshReports(ctx, view)
+	detail := cmp.Or(r.node.ClockWarnings(), r.manager.describeUnfinishedSteps(view, row, req))
+	return r.closeCeremony(ctx, fsm.OutcomeExpired, detail)
 }
 
 // onceApproved returns a [stepFunc] that calls next once the ceremony is approved.
@@ -240,7 +254,10 @@ func (r *runner) closeCeremony(ctx context.Context, outcome fsm.Outcome, detail 
 //     holders have done so, the sharing is staged.
 //  3. Each holder proves a quorum of the new shares in a device, and commits a report.
 //  4. The leader closes the ceremony.
-func (r *runner) stepCreateOrReshare(ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
+func (r *runner) stepCreateOrReshare(
+	ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest,
+) error {
+	self := r.node.ID()
 	sharing, ok := view.Sharing(req.Plan.Epoch, req.Plan.Attempt)
 	if !ok {
 		return &approval.AbortError{Detail: "its sharing is forgotten"}
@@ -248,16 +265,21 @@ func (r *runner) stepCreateOrReshare(ctx context.Context, view *fsm.View, row *f
 	if err := r.checkDeviceBeforeDeal(ctx, view, row); err != nil {
 		return err
 	}
-	if req.Plan.DealerIndex(r.node.ID()) >= 0 {
+
+	// Phase 1: deal.
+	if req.Plan.DealerIndex(self) >= 0 {
 		if r.needsShareFiles(req, sharing) {
-			r.setActivity(fmt.Sprintf("waiting for share files: on this node, nodectl %s FILE...", openCommandFor(req, r.node.Name())))
+			r.setActivity(fmt.Sprintf(
+				"waiting for share files: on this node, nodectl %s FILE...", openCommandFor(req, r.node.Name())))
 			return nil
 		}
 		if err := r.dealToHolders(ctx, view, sharing); err != nil {
 			return err
 		}
 	}
-	if req.Plan.HolderIndex(r.node.ID()) >= 0 && !slices.Contains(sharing.Acked, r.node.ID()) {
+
+	// Phase 2: collect.
+	if req.Plan.HolderIndex(self) >= 0 && !slices.Contains(sharing.Acked, self) {
 		if !sharing.Dealt() {
 			r.setActivity("waiting for the dealers")
 			return nil
@@ -268,24 +290,27 @@ func (r *runner) stepCreateOrReshare(ctx context.Context, view *fsm.View, row *f
 		r.setActivity("waiting for the holders")
 		return nil
 	}
-	r.manager.wipeSubShares(r.id)
-	if quorum := assignedProofQuorum(req.Plan, r.node.ID()); quorum != nil && !r.hasReported(row) && hasProofDevice(req, r.node.ID()) {
-		return r.proveQuorum(ctx, view, row, req, quorum)
-	}
+	r.manager.wipeSubShares(r.id) // every holder has its share
+
+	// Phase 3: prove.
 	if r.hasReported(row) {
-		r.wipeSecrets() // this node has done its part, and the others may take until the expiry
+		r.wipeSecrets() // do not retain them while waiting for the others, which may take until the expiry
+	} else if quorum := assignedProofQuorum(req.Plan, self); quorum != nil && hasProofDevice(req, self) {
+		return r.proveQuorum(ctx, view, row, req, quorum)
 	}
 	if !allProversReported(row, req) {
 		r.setActivity("waiting for the other devices")
 		return nil
 	}
+
+	// Phase 4: close.
 	if !r.node.IsLeader() {
 		r.setActivity("waiting for the leader to end it")
 		return nil
 	}
 	if names := r.manager.holdersWithoutProofDevice(view, req); len(names) > 0 {
-		return r.closeCeremony(ctx, fsm.OutcomeUnproven,
-			"no scratch device at "+strings.Join(names, ", ")+": the shares of before stay until a drill at each has proven the new ones")
+		return r.closeCeremony(ctx, fsm.OutcomeUnproven, "no scratch device at "+strings.Join(names, ", ")+
+			": the shares of before stay until a drill at each has proven the new ones")
 	}
 	return r.succeedIfHoldersAvailable(ctx, view, sharing, "")
 }
@@ -294,22 +319,28 @@ func (r *runner) stepCreateOrReshare(ctx context.Context, view *fsm.View, row *f
 // device. It does nothing in a reshare, or once the check has passed. A dealer whose device fails
 // the check does not deal, and no holder requests a sub-share until all dealers have dealt.
 func (r *runner) checkDeviceBeforeDeal(ctx context.Context, view *fsm.View, row *fsm.Ceremony) error {
-	if r.ownDevice.checkedBeforeDeal || row.Kind != fsm.CeremonyCreate || !slices.Contains(row.Recipients, r.node.ID()) || r.hasReported(row) {
+	loadsOwnDevice := row.Kind == fsm.CeremonyCreate && slices.Contains(row.Recipients, r.node.ID())
+	if !loadsOwnDevice || r.ownDevice.checkedBeforeDeal || r.hasReported(row) {
 		return nil
 	}
 	verified, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
-	if err == nil {
-		err = r.checkMayProvision(ctx, verified.Request)
+	if err != nil {
+		return err
 	}
-	r.ownDevice.checkedBeforeDeal = err == nil
-	return err
+	if err := r.checkMayProvision(ctx, verified.Request); err != nil {
+		return err
+	}
+	r.ownDevice.checkedBeforeDeal = true
+	return nil
 }
 
 // allProversReported reports whether every holder of the new sharing has committed a report, apart
 // from those that have no device in which to prove it.
 func allProversReported(row *fsm.Ceremony, req *fsm.CeremonyRequest) bool {
 	for _, holder := range req.Plan.Holders {
-		if assignedProofQuorum(req.Plan, holder.Node) != nil && !hasReportFrom(row.Reports, holder.Node) && hasProofDevice(req, holder.Node) { // proves checks signatures
+		reportMissing := assignedProofQuorum(req.Plan, holder.Node) != nil && !hasReportFrom(row.Reports, holder.Node)
+		// hasProofDevice comes last because it verifies signatures, which is slow.
+		if reportMissing && hasProofDevice(req, holder.Node) {
 			return false
 		}
 	}
@@ -350,11 +381,13 @@ func (m *Manager) holdersWithoutProofDevice(view *fsm.View, req *fsm.CeremonyReq
 // where ACE is the extra quorum.
 func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 	quorums := dkek.ProofQuorums(plan)
-	index, n, t := plan.HolderIndex(id), len(plan.Holders), plan.Threshold
-	switch {
-	case index < 0:
+	index := plan.HolderIndex(id)
+	if index < 0 {
 		return nil
-	case index == len(quorums) && n == 2*len(quorums)-1:
+	}
+	n, t := len(plan.Holders), plan.Threshold
+	oneProverShort := n == 2*len(quorums)-1
+	if oneProverShort && index == len(quorums) {
 		extra := slices.Clone(quorums[0][:t-2])
 		return append(extra, plan.Holders[t-1].Node, plan.Holders[n-1].Node)
 	}

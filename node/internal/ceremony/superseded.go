@@ -18,12 +18,19 @@ import (
 // check must pass its own result to the caller by other means. retryIfSuperseded returns an error
 // only if a test injects one at the failpoint.
 func (m *Manager) retryIfSuperseded(ctx context.Context, view *fsm.View, check func(*fsm.View) bool) error {
-	for again := true; again; view, again = m.latestViewIfSuperseded(ctx, view) {
-		if err := m.node.Failpoint(ctx, "viewed"); err != nil || check(view) {
+	for {
+		if err := m.node.Failpoint(ctx, "viewed"); err != nil {
 			return err
 		}
+		if check(view) {
+			return nil
+		}
+		latest, superseded := m.latestViewIfSuperseded(ctx, view)
+		if !superseded {
+			return nil
+		}
+		view = latest
 	}
-	return nil
 }
 
 // latestViewIfSuperseded reports whether the sharing that is current in view has since been

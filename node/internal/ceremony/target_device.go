@@ -26,16 +26,20 @@ func checkDeviceApproved(node *local.Node, req *fsm.CeremonyRequest, noun string
 	if err != nil {
 		return err
 	}
-	actual := info.Kind + " " + info.Serial
-	switch {
-	case entry.DeviceKind != info.Kind || entry.DeviceSerial != info.Serial:
-	case len(entry.Certificate) > 0 && len(info.Certificate) > 0 && !bytes.Equal(entry.Certificate, info.Certificate):
-		actual += " with another certificate"
-	default:
+	sameIdentity := entry.DeviceKind == info.Kind && entry.DeviceSerial == info.Serial
+	haveCertificates := len(entry.Certificate) > 0 && len(info.Certificate) > 0
+	certificatesDiffer := haveCertificates && !bytes.Equal(entry.Certificate, info.Certificate)
+	if sameIdentity && !certificatesDiffer {
 		return nil
 	}
-	return &approval.AbortError{Detail: fmt.Sprintf("shares were approved for the %s %s %s of %s, and the one here is %s: "+
-		"put the right one in, and have it approved: nodectl %s",
+
+	actual := info.Kind + " " + info.Serial
+	if sameIdentity {
+		actual += " with another certificate"
+	}
+	return &approval.AbortError{Detail: fmt.Sprintf(
+		"shares were approved for the %s %s %s of %s, and the one here is %s: "+
+			"put the right one in, and have it approved: nodectl %s",
 		noun, entry.DeviceKind, entry.DeviceSerial, node.Name(), actual, openCommandFor(req, node.Name()))}
 }
 
@@ -59,13 +63,17 @@ func (r *runner) checkTargetDevice(ctx context.Context, req *fsm.CeremonyRequest
 		return err
 	}
 	if r.ownDevice.initialiseStarted {
+		// Some firmware generates a new certificate when it is initialised, so stop comparing it.
 		info.Certificate = nil
 	}
 	if err := checkDeviceApproved(r.node, req, "device", info); err != nil {
 		return err
 	}
-	if shared := device.CheckNotShared(r.node.View(), r.node.ID(), device.ReplacedMember(req), info.Kind, info.Serial); shared != nil {
-		return &approval.AbortError{Detail: shared.Message}
+
+	// A member that the ceremony replaces is allowed to have had the same device.
+	replaced := device.ReplacedMember(req)
+	if err := device.CheckNotShared(r.node.View(), r.node.ID(), replaced, info.Kind, info.Serial); err != nil {
+		return &approval.AbortError{Detail: err.Message}
 	}
 	return nil
 }
@@ -76,15 +84,22 @@ func (r *runner) checkTargetDevice(ctx context.Context, req *fsm.CeremonyRequest
 // Once gathering has begun, only [runner.checkTargetDevice] applies. Aborting for a missing PIN
 // would then waste the shares that were sent, whereas the PIN can still be corrected.
 func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest) error {
-	if err := r.checkTargetDevice(ctx, req); err != nil || r.gathered != nil {
+	if err := r.checkTargetDevice(ctx, req); err != nil {
 		return err
 	}
+	if r.gathered != nil {
+		return nil
+	}
+
+	// Two kinds of device are not erased: one that already has the imported DKEK and other
+	// programs' objects, and one that can switch from the former DKEK to the new one in place.
 	if r.manager.device.IsPreservedByImport(ctx, importedKCV(req)) {
 		return nil
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
 		return r.manager.device.CheckMayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: r.manager.device.Serial()})
 	}
+
 	err := r.manager.checkCanInitialise(ctx)
 	var refusal *fsm.Error
 	if errors.As(err, &refusal) {

@@ -46,8 +46,8 @@ var brokenBuilds = []brokenBuild{
 	},
 	{
 		name: "a share is released without a release on record", file: "ceremony/release.go",
-		lines:   "\t_, err := c.node.Do(ctx, &fsm.Release{\n",
-		then:    "\treturn c.node.View().Index(), nil\n\t_, err := c.node.Do(ctx, &fsm.Release{\n",
+		lines:   "\t_, err := m.node.ProposeAsSelf(ctx, &fsm.Release{\n",
+		then:    "\treturn m.node.View().Index(), nil\n\t_, err := m.node.ProposeAsSelf(ctx, &fsm.Release{\n",
 		happens: "^card burnt and replaced$", says: "shares were released, and the record has",
 	},
 	{
