@@ -8,35 +8,43 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// AbortError ends a ceremony: trying again would not help.
-type AbortError struct{ Detail string }
+// An AbortError is a permanent failure in a step of a ceremony. A node normally retries a failed step
+// until the ceremony expires. After an AbortError it closes the ceremony as failed instead, if its role
+// in the ceremony allows that (see [fsm.Ceremony.MayGiveUp]).
+type AbortError struct {
+	Detail string // the explanation for operators, which is recorded with the ceremony's outcome
+}
 
-func (f *AbortError) Error() string { return "node: ceremony: " + f.Detail }
+func (e *AbortError) Error() string { return "node: ceremony: " + e.Detail }
 
-// HasRotationChain reports whether a node's key changed from one to the other by rotations that were each
-// signed with the key before. It relies on these signatures, not on the state. For changes that
-// were trimmed (fsm.MaxMemberChanges) it returns false.
+// HasRotationChain reports whether the node key with the fingerprint to is the same as the key from, or
+// has replaced it through a chain of rotations by the member id.
+//
+// Each rotation must be signed with the key that it replaces, so a malicious leader cannot forge a
+// chain. The result is false if part of the chain has been evicted from the membership history, which
+// retains [fsm.MaxMemberChanges] entries.
 func HasRotationChain(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
-	publics := map[dkek.Fingerprint][]byte{}
-	for c := range view.MemberChanges(0) {
+	publicKeys := map[dkek.Fingerprint][]byte{} // the member's keys that the history has shown so far
+	for change := range view.MemberChanges(0) {
 		if from == to {
 			break
 		}
-		if c.Node != id {
+		if change.Node != id {
 			continue
 		}
-		if c.Action == fsm.MemberChangeRotate && c.Signed != nil {
-			s, err := fsm.VerifyRotation(publics[from], *c.Signed)
-			if err == nil && s.Old == from && s.Node == id && bytes.Equal(s.Public, c.Public) {
-				from = fsm.FingerprintOf(s.Public)
+		if change.Action == fsm.MemberChangeRotate && change.Signed != nil {
+			rotation, err := fsm.VerifyRotation(publicKeys[from], *change.Signed)
+			if err == nil && rotation.Old == from && rotation.Node == id && bytes.Equal(rotation.Public, change.Public) {
+				from = fsm.FingerprintOf(rotation.Public)
 			}
 		}
-		publics[c.Fingerprint] = c.Public
+		publicKeys[change.Fingerprint] = change.Public
 	}
 	return from == to
 }
 
-// HashWithDomain returns SHA-256 of the domain, a zero byte and the content.
+// HashWithDomain returns the SHA-256 hash of domain, a zero byte and content. The domain separates the
+// hashes that are computed for different purposes.
 func HashWithDomain(domain string, content []byte) dkek.Hash {
 	return sha256.Sum256(append([]byte(domain+"\x00"), content...))
 }

@@ -6,25 +6,35 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// DualControl reports whether this node has pinned that setting. It is pinned when a state has it, and stays
-// until the pinned operators have signed a policy without it.
+// Under dual control, one operator cannot grant access or take certain other actions alone. Such an
+// action needs a permit: a ceremony that describes the action, and that enough operators have approved.
+
+// DualControl reports whether this node has pinned the dual control setting, that is, stored it on its
+// own disk. The node pins the setting when it sees it enabled in the replicated state. It unpins it only
+// when the pinned operators have signed a policy without it, so a malicious leader cannot turn it off.
 func (p *PinnedOperators) DualControl() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.dualControl
 }
 
-// VerifyPermit checks that the pinned operators have approved a ceremony of this incarnation, and returns its Open.
+// VerifyPermit verifies that the current pinned operators have approved the ceremony in row, and returns
+// its parsed request. It rejects a ceremony from another incarnation, since a recovery or restore voids
+// earlier approvals. It checks neither what the request permits nor whether it has expired.
 func (p *PinnedOperators) VerifyPermit(view *fsm.View, row *fsm.Ceremony) (*fsm.CeremonyRequest, error) {
+	// row.Open is the encoded request, exactly as the operators signed it.
 	if err := fsm.VerifyApprovals(p.Current(), row.Open, row.Approvals); err != nil {
 		return nil, err
 	}
-	o, err := fsm.ParseCeremonyRequest(row.Open)
+	request, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
 	}
-	if cluster, ok := view.Cluster(); !ok || o.Incarnation != cluster.Incarnation {
-		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v is from before a recovery", o.Ceremony)}
+	if cluster, ok := view.Cluster(); !ok || request.Incarnation != cluster.Incarnation {
+		return nil, &fsm.Error{
+			Code:    fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v is from before a recovery", request.Ceremony),
+		}
 	}
-	return o, nil
+	return request, nil
 }

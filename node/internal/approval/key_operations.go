@@ -11,63 +11,91 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// usedInputsDir has a file EXPIRY-HASH for each approval of a number of uses that this node has acted
-// on. It has the [fsm.UseInput.Sum] of each input.
+// If a key has an approval rule, operations with it need an approved ceremony. Such a ceremony permits
+// either one specific input, or a number of inputs that the requester chooses. The replicated state
+// counts the inputs, but a malicious leader could reset that count. Each node therefore verifies the
+// approvals itself, and also counts on its own disk the inputs that it has processed.
+
+// usedInputsDir is the directory that holds these counts. It has one file for each ceremony, which
+// contains the concatenated hashes ([fsm.UseInput.Sum]) of the inputs.
+//
+// A file is named EXPIRY-HASH, after the ceremony's expiry time in Unix milliseconds and the hash of its
+// request. The time is padded with zeros, so that the names sort by expiry.
 const usedInputsDir = "approved"
 
-// VerifyApproval checks that a ceremony about a key is approved as the key's rule demands, by operators
-// that this node has pinned, and has not expired by this node's own clock. rule is that of [PinnedRules.RuleFor].
-func (r *PinnedRules) VerifyApproval(view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony) (*fsm.CeremonyRequest, error) {
-	_ = r.operators.verifyAndPin(view) // operators that cannot be pinned approve nothing
-	o, err := fsm.VerifyRuleApprovals(r.operators.Current(), rule, row.Open, row.Approvals)
+// VerifyApproval verifies that a ceremony about a key has the approvals that rule and the pinned
+// operators require, and returns its parsed request. rule must come from [PinnedRules.RuleFor].
+//
+// The ceremony must belong to the current incarnation, and must not have expired according to either
+// the log time or this node's clock. The caller must check what the request permits.
+func (r *PinnedRules) VerifyApproval(
+	view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony,
+) (*fsm.CeremonyRequest, error) {
+	// Pin any new operators first. If that fails, a request that names them is rejected below.
+	_ = r.operators.verifyAndPin(view)
+
+	// row.Open is the encoded request, exactly as the approvers signed it.
+	request, err := fsm.VerifyRuleApprovals(r.operators.Current(), rule, row.Open, row.Approvals)
 	if err != nil {
 		return nil, err
 	}
-	if cluster, ok := view.Cluster(); !ok || o.Incarnation != cluster.Incarnation {
-		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("ceremony %v is from before a recovery", o.Ceremony)}
+	if cluster, ok := view.Cluster(); !ok || request.Incarnation != cluster.Incarnation {
+		return nil, &fsm.Error{
+			Code:    fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v is from before a recovery", request.Ceremony),
+		}
 	}
-	if max(view.Time(), r.node.Now().UnixMilli()) > o.Expires {
-		return nil, r.node.ExpiredError(view, "ceremony "+o.Ceremony.String(), o.Expires)
+	if max(view.Time(), r.node.Now().UnixMilli()) > request.Expires {
+		return nil, r.node.ExpiredError(view, "ceremony "+request.Ceremony.String(), request.Expires)
 	}
-	return o, nil
+	return request, nil
 }
 
-// RecordOperation records on this node's disk that an approval is used for an input. It refuses more inputs
-// than the approval permits, whatever the log has counted.
-func (r *PinnedRules) RecordOperation(o *fsm.CeremonyRequest, hash dkek.Hash, input *fsm.UseInput) error {
-	if o.Use.Input != nil {
-		return nil // it permits one input only
+// RecordOperation records on disk that this node is about to process input under an approved request.
+// It returns an error if the node has already processed as many different inputs as the request permits.
+// A repeated input is not counted again. request.Use must not be nil.
+func (r *PinnedRules) RecordOperation(request *fsm.CeremonyRequest, requestHash dkek.Hash, input *fsm.UseInput) error {
+	if request.Use.Input != nil {
+		return nil // the request permits one specific input, so there is nothing to count
 	}
 	r.usedInputsMu.Lock()
 	defer r.usedInputsMu.Unlock()
-	name, sum := fmt.Sprintf("%s/%016d-%v", usedInputsDir, o.Expires, hash), input.Sum()
-	content, err := r.node.Files().Read(name)
+
+	file, inputHash := fmt.Sprintf("%s/%016d-%v", usedInputsDir, request.Expires, requestHash), input.Sum()
+	recorded, err := r.node.Files().Read(file)
 	if errors.Is(err, fs.ErrNotExist) {
+		// This is the ceremony's first input. Remove old files before adding a new one.
 		err = r.pruneUsedInputs()
 	}
 	if err != nil {
 		return err
 	}
-	for used := range slices.Chunk(content, len(sum)) {
-		if bytes.Equal(used, sum[:]) {
+
+	for hash := range slices.Chunk(recorded, len(inputHash)) {
+		if bytes.Equal(hash, inputHash[:]) {
 			return nil
 		}
 	}
-	if len(content) >= o.Use.Count*len(sum) {
-		return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("this node has done all %d uses that ceremony %v permits", o.Use.Count, o.Ceremony)}
+	if len(recorded) >= request.Use.Count*len(inputHash) {
+		return &fsm.Error{
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf("this node has done all %d uses that ceremony %v permits",
+				request.Use.Count, request.Ceremony),
+		}
 	}
-	return r.node.Files().Write(name, slices.Concat(content, sum[:]))
+	return r.node.Files().Write(file, slices.Concat(recorded, inputHash[:]))
 }
 
-// pruneUsedInputs deletes the files of approvals that expired long ago.
+// pruneUsedInputs deletes the files of ceremonies that expired more than [fsm.MaxCeremonyTTL] ago. The
+// caller must hold r.usedInputsMu.
 func (r *PinnedRules) pruneUsedInputs() error {
-	names, err := r.node.Files().List(usedInputsDir)
+	files, err := r.node.Files().List(usedInputsDir) // sorted by name, and therefore by expiry
 	if err != nil {
 		return err
 	}
-	old, _ := slices.BinarySearch(names, fmt.Sprintf("%s/%016d", usedInputsDir, r.node.Now().Add(-fsm.MaxCeremonyTTL).UnixMilli()))
-	for _, name := range names[:old] {
-		if err := r.node.Files().Remove(name); err != nil {
+	numExpired, _ := slices.BinarySearch(files, fmt.Sprintf("%s/%016d", usedInputsDir, r.node.Now().Add(-fsm.MaxCeremonyTTL).UnixMilli()))
+	for _, file := range files[:numExpired] {
+		if err := r.node.Files().Remove(file); err != nil {
 			return err
 		}
 	}

@@ -13,48 +13,68 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// logKeySigners returns who may let the program use a key without the log: the approvers of its rule, or
-// else the operators. state identifies the key, its rule and the operators.
-func (r *PinnedRules) logKeySigners(view *fsm.View, name string) (signers fsm.OperatorSet, state dkek.Hash, err error) {
+// A host program that embeds a node can supply the Raft log, and can protect that log with one of the
+// cluster's keys. If this log key is disabled or has an approval rule, the program cannot start: it
+// needs the key to open the log, but enabling the key or approving its use requires the log.
+//
+// To break the deadlock, people sign a statement offline that exempts the key for a limited time. The
+// statement is an [fsm.RecoverStatement] with LogKey set, and error messages call it a plan. This file
+// creates and checks such statements. Package recovery verifies the signatures.
+
+// logKeySigners returns who must sign an exemption for the named key. If the key's pinned rule requires
+// approvals, they are its active approvers. Otherwise they are the pinned operators.
+//
+// stateHash identifies the key, the pinned operators, and the rule if it requires approvals. A statement
+// contains this hash, and so becomes invalid when any of them changes.
+func (r *PinnedRules) logKeySigners(
+	view *fsm.View, name string,
+) (signers fsm.OperatorSet, stateHash dkek.Hash, err error) {
 	key, ok := view.Key(name)
 	if !ok {
-		return signers, state, local.NotFound("this node's copy of the state has no key %s", local.QuoteInput(name))
+		return signers, stateHash, local.NotFound("this node's copy of the state has no key %s", local.QuoteInput(name))
 	}
 	version, _ := view.Version(key.ID, key.Newest)
-	rule, err := r.RuleFor(view, key, version)
+	record, err := r.RuleFor(view, key, version)
 	if err != nil {
-		return signers, state, err
+		return signers, stateHash, err
 	}
+
 	signers = r.operators.Current()
-	operators, ruled := signers.Digest(), dkek.Hash{}
-	if rule.RequiresApproval() {
-		present := view.ApproversAt(rule.Rule, signers, view.Now(r.node.Now()))
-		signers.Approvals, signers.Operators, ruled = rule.Rule.Approvals, present, rule.Ref().Hash
+	operatorsHash, ruleHash := signers.Digest(), dkek.Hash{}
+	if record.RequiresApproval() {
+		approvers := view.ApproversAt(record.Rule, signers, view.Now(r.node.Now()))
+		signers.Approvals, signers.Operators, ruleHash = record.Rule.Approvals, approvers, record.Ref().Hash
 	}
-	return signers, sha256.Sum256(slices.Concat(key.ID[:], operators[:], ruled[:])), nil
+	return signers, sha256.Sum256(slices.Concat(key.ID[:], operatorsHash[:], ruleHash[:])), nil
 }
 
-// NewLogKeyStatement returns what has to be signed so that the program may use a key for its log, and by whom.
-func (r *PinnedRules) NewLogKeyStatement(view *fsm.View, name, reason string) (*fsm.RecoverStatement, fsm.KeyRule, error) {
-	signers, state, err := r.logKeySigners(view, name)
+// NewLogKeyStatement returns an unsigned statement that exempts the named key, and a rule that describes
+// who must sign it.
+func (r *PinnedRules) NewLogKeyStatement(
+	view *fsm.View, name, reason string,
+) (*fsm.RecoverStatement, fsm.KeyRule, error) {
+	signers, stateHash, err := r.logKeySigners(view, name)
 	if err != nil {
 		return nil, fsm.KeyRule{}, err
 	}
-	return &fsm.RecoverStatement{Cluster: signers.Cluster, Node: r.node.ID(), Reason: reason, State: state, Time: r.node.Now().UnixMilli(), LogKey: name},
+	return &fsm.RecoverStatement{Cluster: signers.Cluster, Node: r.node.ID(), Reason: reason, State: stateHash, Time: r.node.Now().UnixMilli(), LogKey: name},
 		fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, nil
 }
 
-// CheckLogKeyStatement returns those who must have signed a statement with a LogKey. It fails if the statement has
-// expired, or is of another key, rule or operator set.
+// CheckLogKeyStatement checks that statement is still valid, and returns who must have signed it. It
+// does not verify any signature.
+//
+// A statement is invalid if the key, its rule or the operators have changed, or if its time differs
+// from this node's clock by more than [fsm.MaxCeremonyTTL].
 func (r *PinnedRules) CheckLogKeyStatement(view *fsm.View, statement *fsm.RecoverStatement) (fsm.OperatorSet, error) {
 	if statement.LogKey == "" {
 		return fsm.OperatorSet{}, errors.New("the plan is not about a key of the log")
 	}
-	signers, state, err := r.logKeySigners(view, statement.LogKey)
+	signers, stateHash, err := r.logKeySigners(view, statement.LogKey)
 	if err != nil {
 		return signers, err
 	}
-	if state != statement.State {
+	if stateHash != statement.State {
 		return signers, errors.New("the key, its rule or the operators are not those of the plan: make a new plan")
 	}
 	if age := r.node.Now().Sub(time.UnixMilli(statement.Time)); age.Abs() > fsm.MaxCeremonyTTL {

@@ -8,16 +8,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
-// NormaliseOperators returns a caller's list of operators as the state takes it: each key in its standard form, in
-// the order of their fingerprints.
-func NormaliseOperators(given []fsm.Operator) []fsm.Operator {
-	operators := slices.Clone(given)
-	for i := range operators {
-		operators[i].Public = publickey.Standard(operators[i].Public)
+// NormaliseOperators returns a copy of a user-supplied list of operators in the form that the state
+// machine requires. Each public key is converted to its standard encoding (see [publickey.Standard]),
+// and the list is sorted by the keys' fingerprints. Invalid keys are left for the state machine to
+// reject.
+func NormaliseOperators(operators []fsm.Operator) []fsm.Operator {
+	normalised := slices.Clone(operators)
+	for i := range normalised {
+		normalised[i].Public = publickey.Standard(normalised[i].Public)
 	}
-	slices.SortFunc(operators, func(a, b fsm.Operator) int {
+	slices.SortFunc(normalised, func(a, b fsm.Operator) int {
 		x, y := a.Fingerprint(), b.Fingerprint()
 		return bytes.Compare(x[:], y[:])
 	})
-	return operators
+	return normalised
 }

@@ -1,5 +1,24 @@
-// Package approval keeps the operators and the rules of keys that this node believes, whatever the
-// log says, and checks whether enough people have approved a ceremony.
+// Package approval verifies that the right people have approved a ceremony, without trusting the
+// replicated state.
+//
+// The state machine checks approvals too, but a malicious Raft leader can send a node a forged state
+// with other operators, or without a key's approval rule. Each node therefore pins the operators and the
+// rules: it verifies their signatures and stores them on its own disk. Before it releases a share or
+// uses a key that has a rule, it verifies the approvals against these pinned copies.
+//
+// Start with [PinnedOperators], whose method [PinnedOperators.VerifyCurrentApproval] authorises the
+// ceremonies that move shares. [PinnedRules] does the same for the approval rules of individual keys.
+//
+// The package maintains these invariants:
+//
+//   - The first pinned operator set comes from the creation of the cluster or from a join token. Each
+//     later set was signed by enough operators of the set before it.
+//   - Once dual control is pinned, only a policy that the pinned operators have signed turns it off.
+//   - A pinned rule is replaced only by a rule that has the approvals which the pinned rule requires.
+//     It stays pinned even if it disappears from the replicated state.
+//   - A rule that requires approval is bound to the key's versions as well as to its name, so that it
+//     cannot be bypassed by presenting a version under another name.
+//   - Operators and rules are written to disk before they take effect.
 package approval
 
 import (
@@ -15,53 +34,63 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// The file "pins": magic (8) and, sealed in a box of purpose "pins" with magic
-// and node ID as context, the deterministic CBOR of a operatorsRecord.
+// The pinned operators are stored in the data directory, in the file OperatorsFile. It consists of
+// operatorsFileMagic followed by the deterministic CBOR encoding of an operatorsRecord, which is sealed
+// (encrypted and authenticated) with a key derived from the node's seal secret and operatorsBoxPurpose.
 const (
 	OperatorsFile       = "pins"
 	operatorsFileMagic  = "KCPINS1\n"
 	operatorsBoxPurpose = "pins"
 )
 
-// operatorsRecord is the chain of operator sets that this node has verified, the one
-// in force last. It grows by one link for each govern ceremony.
+// operatorsRecord is the plaintext of [OperatorsFile].
 type operatorsRecord struct {
-	Sets        []fsm.OperatorSet `cbor:"1,keyasint"`
-	DualControl bool              `cbor:"2,keyasint,omitempty"` // see [PinnedOperators.DualControl]
+	// Sets is the chain of operator sets that this node has verified, with the current set last. Each
+	// approved change of the operators or the policy appends one.
+	Sets []fsm.OperatorSet `cbor:"1,keyasint"`
+	// DualControl is the value of [PinnedOperators.DualControl].
+	DualControl bool `cbor:"2,keyasint,omitempty"`
 }
 
-// Hooks are the other records of a running node that the pins depend on. A node that does not run needs none.
+// Hooks connects [PinnedOperators] to other records on the node's disk. The zero value is sufficient for
+// reading the operators of a node that is not running.
 type Hooks struct {
-	// CitedByOther reports whether a share went to another ceremony than by on the approvals of the same
-	// provision.
-	CitedByOther func(provision, by fsm.CeremonyID) bool
-	// BeforeChange, if set, is called with a state whose later operators were verified, before they
-	// are pinned. It must not call the Pins.
+	// CitedByOther reports whether this node has released a share on the approvals of provision to any
+	// ceremony except reshare. Those approvals must not authorise more than one reshare.
+	CitedByOther func(provision, reshare fsm.CeremonyID) bool
+
+	// BeforeChange, if not nil, is called with a view whose new operator sets have been verified, just
+	// before they are pinned. It must not call methods of PinnedOperators, whose mutex is held.
 	BeforeChange func(*fsm.View)
 }
 
-// PinnedOperators keeps the operators that this node believes. The replicated state names operators too, but
-// a lying leader could have written that. So pins change only by what the operators pinned before
-// have signed.
+// PinnedOperators holds the operators that this node trusts. It is safe for concurrent use.
+//
+// The replicated state also lists the operators, but a malicious leader could have written that list.
+// The node therefore pins its first operator set when it creates or joins the cluster, and accepts each
+// later set only if enough operators of the previous set have signed it. It retains the earlier sets, so
+// that it can still verify old approvals.
 type PinnedOperators struct {
 	node  *local.Node
 	hooks Hooks
-	box   *secret.Box
+	box   *secret.Box // seals the file; replaced by Reseal while mu is held
 
-	mu          sync.Mutex // the file and sets
-	sets        []fsm.OperatorSet
-	dualControl bool
-	syncErr     error // why the newest govern record was not followed
+	mu          sync.Mutex        // guards the file and the following fields
+	sets        []fsm.OperatorSet // oldest first; empty until the node creates or joins a cluster
+	dualControl bool              // see DualControl
+	syncErr     error             // the result of the last call to verifyAndPin
 }
 
-// LoadPinnedOperators reads the pins; there are none before init or join.
-func LoadPinnedOperators(n *local.Node, records Hooks) (*PinnedOperators, error) {
-	box, err := n.DeriveBox(operatorsBoxPurpose)
+// LoadPinnedOperators reads the pinned operators from the node's data directory. A missing file is not
+// an error, since a node has none until it creates or joins a cluster.
+func LoadPinnedOperators(node *local.Node, hooks Hooks) (*PinnedOperators, error) {
+	box, err := node.DeriveBox(operatorsBoxPurpose)
 	if err != nil {
 		return nil, err
 	}
-	p := &PinnedOperators{node: n, hooks: records, box: box}
-	content, err := n.Files().Read(OperatorsFile)
+	p := &PinnedOperators{node: node, hooks: hooks, box: box}
+
+	content, err := node.Files().Read(OperatorsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, nil
 	}
@@ -75,40 +104,44 @@ func LoadPinnedOperators(n *local.Node, records Hooks) (*PinnedOperators, error)
 	return p, nil
 }
 
-// CheckInitialised returns an error if a node that is in a cluster has no pins. Init and join write them
-// before the node enters the cluster. Without them it would believe no operator, and release no
-// share.
+// CheckInitialised returns an error if no operators are pinned. It is meant for a node that belongs to a
+// cluster. Such a node wrote the file before it entered the cluster, so the file must have been lost.
+// Without it, the node would trust no operator and release no share.
 func (p *PinnedOperators) CheckInitialised() error {
-	if p.Current().Number == 0 {
+	if p.Current().Number == 0 { // sets are numbered from 1
 		return fmt.Errorf("node: pins: the file %q is missing, so this node cannot tell who may approve: "+
 			"put it back, or remove this node and join again with an empty data folder", OperatorsFile)
 	}
 	return nil
 }
 
+// sealContext returns the additional data that is authenticated with the file's contents. It binds the
+// file to its format and to this node.
 func (p *PinnedOperators) sealContext() []byte {
 	id := p.node.ID()
 	return append([]byte(operatorsFileMagic), id[:]...)
 }
 
+// unsealAndParse decrypts the contents of the file and returns its operator sets. It also sets
+// p.dualControl.
 func (p *PinnedOperators) unsealAndParse(content []byte) ([]fsm.OperatorSet, error) {
 	if len(content) < len(operatorsFileMagic) || string(content[:len(operatorsFileMagic)]) != operatorsFileMagic {
 		return nil, errors.New("not a pins file of this version")
 	}
-	plain, err := p.box.Open(content[len(operatorsFileMagic):], p.sealContext())
+	plaintext, err := p.box.Open(content[len(operatorsFileMagic):], p.sealContext())
 	if err != nil {
 		return nil, err
 	}
 	var record operatorsRecord
-	p.dualControl = local.WireDecoder.Unmarshal(plain, &record) == nil && record.DualControl
-	return parseOperatorSets(plain)
+	p.dualControl = local.WireDecoder.Unmarshal(plaintext, &record) == nil && record.DualControl
+	return parseOperatorSets(plaintext)
 }
 
-// parseOperatorSets reads a chain of operator sets: at least one, each valid, numbered
-// without a gap, all of one cluster.
-func parseOperatorSets(plain []byte) ([]fsm.OperatorSet, error) {
+// parseOperatorSets decodes an operatorsRecord and returns its operator sets. There must be at least
+// one, and they must be valid, consecutively numbered, and all of the same cluster.
+func parseOperatorSets(plaintext []byte) ([]fsm.OperatorSet, error) {
 	var record operatorsRecord
-	if err := local.WireDecoder.Unmarshal(plain, &record); err != nil {
+	if err := local.WireDecoder.Unmarshal(plaintext, &record); err != nil {
 		return nil, err
 	}
 	for i, set := range record.Sets {
@@ -125,24 +158,27 @@ func parseOperatorSets(plain []byte) ([]fsm.OperatorSet, error) {
 	return record.Sets, nil
 }
 
-// saveInitialLocked writes sets to disk, and then makes them what this node believes.
+// saveInitialLocked is like saveLocked, with dual control off. If the cluster uses dual control,
+// verifyAndPin pins that setting once the node has the replicated state.
 func (p *PinnedOperators) saveInitialLocked(sets []fsm.OperatorSet) error {
 	return p.saveLocked(sets, false)
 }
 
+// saveLocked writes sets and dualControl to disk and, if that succeeds, stores them in p. The caller
+// must hold p.mu.
 func (p *PinnedOperators) saveLocked(sets []fsm.OperatorSet, dualControl bool) error {
-	plain, err := local.WireEncoder.Marshal(operatorsRecord{Sets: sets, DualControl: dualControl})
+	plaintext, err := local.WireEncoder.Marshal(operatorsRecord{Sets: sets, DualControl: dualControl})
 	if err != nil {
 		return err
 	}
-	if err := p.node.Files().Write(OperatorsFile, append([]byte(operatorsFileMagic), p.box.Seal(plain, p.sealContext())...)); err != nil {
+	if err := p.node.Files().Write(OperatorsFile, append([]byte(operatorsFileMagic), p.box.Seal(plaintext, p.sealContext())...)); err != nil {
 		return fmt.Errorf("node: pins: %w", err)
 	}
 	p.sets, p.dualControl = sets, dualControl
 	return nil
 }
 
-// PinInitial pins the first operators of a cluster that this node initialises.
+// PinInitial pins the first operator set of a cluster that this node is creating.
 func (p *PinnedOperators) PinInitial(set fsm.OperatorSet) error {
 	if err := set.Validate(); err != nil {
 		return err
@@ -152,10 +188,14 @@ func (p *PinnedOperators) PinInitial(set fsm.OperatorSet) error {
 	return p.saveInitialLocked([]fsm.OperatorSet{set})
 }
 
-// PinFromJoinToken pins the operators that an operator's join token names. The chain comes from a member,
-// which is not believed. One of its links must have the token's number and digest, which
-// determine the whole set. Each later set must be signed by the operators of the one before.
-func (p *PinnedOperators) PinFromJoinToken(cluster dkek.ClusterID, chain []fsm.OperatorSetRecord, govern uint64, digest dkek.Hash) error {
+// PinFromJoinToken pins the operators of a cluster that this node is joining.
+//
+// The join token comes from an operator and is trusted. It identifies one operator set by tokenNumber
+// and tokenDigest. chain comes from a member and is not trusted. It must contain that set, and each
+// later set must be signed by the operators of its predecessor. Earlier sets are ignored.
+func (p *PinnedOperators) PinFromJoinToken(
+	cluster dkek.ClusterID, chain []fsm.OperatorSetRecord, tokenNumber uint64, tokenDigest dkek.Hash,
+) error {
 	var sets []fsm.OperatorSet
 	for i := range chain {
 		record := &chain[i]
@@ -165,7 +205,7 @@ func (p *PinnedOperators) PinFromJoinToken(cluster dkek.ClusterID, chain []fsm.O
 				return fmt.Errorf("node: pins: operator set %d is not what set %d signed: %w", record.Number, record.Number-1, err)
 			}
 			sets = append(sets, next)
-		} else if set := record.Set; set.Number == govern && set.Cluster == cluster && set.Digest() == digest {
+		} else if set := record.Set; set.Number == tokenNumber && set.Cluster == cluster && set.Digest() == tokenDigest {
 			if err := set.Validate(); err != nil {
 				return fmt.Errorf("node: pins: %w", err)
 			}
@@ -174,15 +214,16 @@ func (p *PinnedOperators) PinFromJoinToken(cluster dkek.ClusterID, chain []fsm.O
 	}
 	if len(sets) == 0 {
 		return fmt.Errorf("node: pins: the member did not show the operators that the token names (number %d, digest %v): "+
-			"ask an operator for a new token, and distrust that member", govern, digest)
+			"ask an operator for a new token, and distrust that member", tokenNumber, tokenDigest)
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.saveInitialLocked(sets)
 }
 
-// Current returns the operator set that this node believes. Before init or join it has no operators,
-// so that nothing is approved.
+// Current returns the newest pinned operator set. If none is pinned, it returns the zero set, which has
+// no operators and approves nothing.
 func (p *PinnedOperators) Current() fsm.OperatorSet {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -192,7 +233,7 @@ func (p *PinnedOperators) Current() fsm.OperatorSet {
 	return p.sets[len(p.sets)-1]
 }
 
-// oldestSetNumber returns the number of the oldest set that is pinned.
+// oldestSetNumber returns the number of the oldest pinned operator set, or 0 if there is none.
 func (p *PinnedOperators) oldestSetNumber() uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -202,7 +243,8 @@ func (p *PinnedOperators) oldestSetNumber() uint64 {
 	return p.sets[0].Number
 }
 
-// Lookup returns the set with this reference, if this node has verified it.
+// Lookup returns the operator set that ref identifies, and reports whether this node has pinned it. The
+// set need not be the current one.
 func (p *PinnedOperators) Lookup(ref fsm.OperatorSetRef) (fsm.OperatorSet, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -214,17 +256,18 @@ func (p *PinnedOperators) Lookup(ref fsm.OperatorSetRef) (fsm.OperatorSet, bool)
 	return fsm.OperatorSet{}, false
 }
 
-// SyncErr says why this node does not believe the operators that the log names, or
-// nil.
+// SyncErr returns the error, if any, from the most recent attempt to verify and pin the operator sets
+// in the replicated state.
 func (p *PinnedOperators) SyncErr() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.syncErr
 }
 
-// Start follows the govern records that were committed.
-func (p *PinnedOperators) Start(m *local.Membership) {
-	changed := m.State.Watch(fsm.TableGoverns)
+// Start starts a goroutine that verifies and pins each new operator set when it is committed. The
+// goroutine runs until the node stops.
+func (p *PinnedOperators) Start(membership *local.Membership) {
+	changed := membership.State.Watch(fsm.TableGoverns) // the table of operator sets
 	p.node.Go(func(ctx context.Context) {
 		for {
 			select {
@@ -236,24 +279,29 @@ func (p *PinnedOperators) Start(m *local.Membership) {
 				return
 			}
 			if err := p.verifyAndPin(p.node.View()); err != nil {
-				p.node.Logger().Error("pins: the log names operators that this node does not believe: it releases no share for them", "reason", err)
+				p.node.Logger().Error(
+					"pins: the log names operators that this node does not believe: it releases no share for them",
+					"reason", err)
 			}
 		}
 	})
 }
 
-// Sync pins the operator sets of a state now, and not a moment after it was applied. Err says if
-// one is not believed.
+// Sync verifies and pins the new operator sets in view, without waiting for the goroutine of Start to do
+// so. [PinnedOperators.SyncErr] reports a failure.
 func (p *PinnedOperators) Sync(view *fsm.View) { _ = p.verifyAndPin(view) }
 
-// verifyAndPin verifies every later link from the set that is pinned.
+// verifyAndPin verifies the operator sets in view that follow the current one, and pins them together
+// with the dual control setting. If any of the sets is invalid, it changes nothing. It records its
+// result in p.syncErr.
 func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	defer func() { p.syncErr = err }()
 	if len(p.sets) == 0 {
-		return nil
+		return nil // there is no trusted set to start from
 	}
+
 	sets, dualControl := p.sets, p.dualControl
 	for record := range view.OperatorChanges(sets[len(sets)-1].Number + 1) {
 		next, err := fsm.VerifyOperatorChange(sets[len(sets)-1], record)
@@ -261,12 +309,16 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 			return fmt.Errorf("node: pins: operator set %d: %w", record.Number, err)
 		}
 		sets = append(sets[:len(sets):len(sets)], next)
-		o, _ := fsm.ParseCeremonyRequest(record.Open) // VerifyOperatorChange has parsed it
-		dualControl = o.Proposal.Policy.DualControl
+		// Take the policy from the signed request, which VerifyOperatorChange has parsed successfully.
+		request, _ := fsm.ParseCeremonyRequest(record.Open)
+		dualControl = request.Proposal.Policy.DualControl
 	}
+	// Nobody signs the policy with which a cluster is created, so an unsigned state is allowed to turn
+	// dual control on. It cannot turn it off.
 	if cluster, ok := view.Cluster(); ok && cluster.Policy.DualControl && cluster.Operators.Number == sets[len(sets)-1].Number {
-		dualControl = true // nobody has signed the policy of the first set
+		dualControl = true
 	}
+
 	if len(sets) == len(p.sets) && dualControl == p.dualControl {
 		return nil
 	}
@@ -276,24 +328,25 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 	return p.saveLocked(sets, dualControl)
 }
 
-// ResealOperatorsFile seals the file of pins again, under the next secret.
-func ResealOperatorsFile(r *local.Resealer) error {
-	return r.ResealFile(OperatorsFile, operatorsBoxPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
+// ResealOperatorsFile re-encrypts [OperatorsFile] when the node's seal secret is changed. It is
+// idempotent. If the operators are loaded, use [PinnedOperators.Reseal] instead.
+func ResealOperatorsFile(resealer *local.Resealer) error {
+	return resealer.ResealFile(OperatorsFile, operatorsBoxPurpose, func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
 		if len(content) < len(operatorsFileMagic) {
 			return nil, local.ErrNeitherSecretOpens
 		}
 		magic := content[:len(operatorsFileMagic):len(operatorsFileMagic)]
-		sealed, err := local.ResealData(content[len(operatorsFileMagic):], append(magic, r.NodeID[:]...), former, next)
-		if sealed == nil {
-			return nil, err
+		resealed, err := local.ResealData(content[len(operatorsFileMagic):], append(magic, resealer.NodeID[:]...), oldBox, newBox)
+		if resealed == nil {
+			return nil, err // err is nil if the file is already sealed under the new secret
 		}
-		return append(magic, sealed...), nil
+		return append(magic, resealed...), nil
 	})
 }
 
-// Reseal seals the pins under the next secret.
-func (p *PinnedOperators) Reseal(with *local.Resealer) error {
+// Reseal re-encrypts [OperatorsFile] under the node's new seal secret, and uses that secret from then on.
+func (p *PinnedOperators) Reseal(resealer *local.Resealer) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return with.ResealAndSwapBox(operatorsBoxPurpose, &p.box, ResealOperatorsFile)
+	return resealer.ResealAndSwapBox(operatorsBoxPurpose, &p.box, ResealOperatorsFile)
 }

@@ -22,25 +22,32 @@ import (
 )
 
 const (
-	// rulesDir has a file for each key that has had a rule: see parsePinnedRule.
+	// rulesDir is the directory that has a file for each key with a pinned rule. See ruleFileName and
+	// parsePinnedRule.
 	rulesDir = "rules"
-	// ruleSyncInterval is how often rules that could not be pinned or put back are tried again.
+
+	// ruleSyncInterval is how often the node retries rules that it could not pin, or could not reinstate
+	// in the replicated state. It is also the timeout for reinstating the rules of one key.
 	ruleSyncInterval = 2 * time.Second
 )
 
-// pinnedRule is what this node has verified about one key. It is immutable.
+// A pinnedRule holds what this node has verified about one key: its rules and its versions. The exported
+// fields are stored on disk. A pinnedRule is immutable once it has been added to a [PinnedRules].
 type pinnedRule struct {
+	// Chain lists all the rules that the key has had, oldest first. Chain[i] is rule number i+1.
 	Chain []fsm.RuleRecord `cbor:"1,keyasint"`
-	// VersionHashes identify the key's versions, whatever name the log gives them: see versionHashes.
+	// VersionHashes identifies the key's versions, under whatever name they appear. See versionHashes.
 	VersionHashes []dkek.Hash `cbor:"2,keyasint,omitempty"`
 
-	hashSet map[dkek.Hash]bool // the same
-	// syncedIncarnation is the incarnation whose versions were all added, or 0 after a start. A restore can bring back
-	// any version that was destroyed before the rule was pinned.
+	// hashSet contains the elements of VersionHashes.
+	hashSet map[dkek.Hash]bool
+	// syncedIncarnation is the incarnation in which all the key's versions were last scanned, or 0 if
+	// they have not been scanned since the node started. Each incarnation needs a new scan, because a
+	// restore can bring back a version that was destroyed before the rule was pinned.
 	syncedIncarnation uint64
 }
 
-// addHashes notes hashes, each once. It is for a pinnedRule that nobody else has yet.
+// addHashes adds those hashes that p does not have yet. p must not be shared with other goroutines.
 func (p *pinnedRule) addHashes(hashes []dkek.Hash) {
 	if p.hashSet == nil {
 		p.hashSet = make(map[dkek.Hash]bool, len(hashes))
@@ -52,13 +59,15 @@ func (p *pinnedRule) addHashes(hashes []dkek.Hash) {
 	}
 }
 
-// ruleDecoder reads the file of a rule, whose list of hashes grows with each rotation.
+// ruleDecoder returns the CBOR decoder for rule files. It lifts the usual limit on the length of arrays,
+// because VersionHashes grows with each rotation of the key.
 var ruleDecoder = sync.OnceValues(func() (cbor.DecMode, error) {
 	options := local.WireDecoder.DecOptions()
 	options.MaxArrayElements = math.MaxInt32
 	return options.DecMode()
 })
 
+// latest returns the key's newest rule, or nil if p is nil or has no rules.
 func (p *pinnedRule) latest() *fsm.RuleRecord {
 	if p == nil || len(p.Chain) == 0 {
 		return nil
@@ -66,84 +75,103 @@ func (p *pinnedRule) latest() *fsm.RuleRecord {
 	return &p.Chain[len(p.Chain)-1]
 }
 
-// PinnedRules keeps the rules of keys that this node believes. A lying leader can take a rule out of the
-// state, or put its key there under another name. So a pinned rule changes only as it demands
-// itself, and is bound to the key's versions as well as to its name.
+// PinnedRules holds the approval rules that this node enforces. An approval rule specifies who must
+// approve the operations with a key. PinnedRules is safe for concurrent use.
+//
+// The rules are also in the replicated state, but a malicious leader could remove a rule from there, or
+// present the key under another name that has no rule. The node therefore pins each rule: it verifies
+// the rule's signatures and stores it on its own disk, together with hashes of the key's versions. It
+// accepts a change to the rule only with the approvals that the pinned rule requires.
 type PinnedRules struct {
 	operators *PinnedOperators
 	node      *local.Node
-	anyPinned atomic.Bool // a rule is pinned
+	anyPinned atomic.Bool // whether byName is non-empty; lets RuleFor skip all locking if no key has a rule
 
-	pinMu sync.Mutex // held while a rule is verified and written; only its holder changes byName and ownerByHash
+	// pinMu is held while a rule is verified and written to disk. byName and ownerByHash change only
+	// while both pinMu and mu are held, so either mutex is enough for reading them.
+	pinMu sync.Mutex
 
-	mu          sync.RWMutex // the maps
-	byName      map[string]*pinnedRule
-	ownerByHash map[dkek.Hash]string // names of keys whose rules demand approvals
-	syncErrs    map[string]error     // by name
-	// namesByLowerCase has the names of byName, by their lower case.
+	mu          sync.RWMutex           // guards the following maps
+	byName      map[string]*pinnedRule // by key name
+	ownerByHash map[dkek.Hash]string   // version hash to key name, for keys whose rule requires approval
+	syncErrs    map[string]error       // by key name; see SyncErrs
+	// namesByLowerCase groups the names in byName by their lower-case form.
 	namesByLowerCase map[string][]string
 
-	usedInputsMu sync.Mutex // the files of uses
+	usedInputsMu sync.Mutex // guards the files in usedInputsDir
 }
 
-// LoadPinnedRules reads the rules that this node has pinned.
-func LoadPinnedRules(pins *PinnedOperators) (*PinnedRules, error) {
-	r := &PinnedRules{operators: pins, node: pins.node, byName: map[string]*pinnedRule{}, ownerByHash: map[dkek.Hash]string{}, syncErrs: map[string]error{}}
+// LoadPinnedRules reads the pinned rules from the data directory of the node that operators belongs to.
+func LoadPinnedRules(operators *PinnedOperators) (*PinnedRules, error) {
+	r := &PinnedRules{
+		operators:   operators,
+		node:        operators.node,
+		byName:      map[string]*pinnedRule{},
+		ownerByHash: map[dkek.Hash]string{},
+		syncErrs:    map[string]error{},
+	}
 	r.namesByLowerCase = map[string][]string{}
-	names, err := r.node.Files().List(rulesDir)
+
+	files, err := r.node.Files().List(rulesDir)
 	if err != nil {
 		return nil, fmt.Errorf("node: rules: %w", err)
 	}
-	for _, name := range names {
-		content, err := r.node.Files().Read(name)
+	for _, file := range files {
+		content, err := r.node.Files().Read(file)
 		if err != nil {
 			return nil, fmt.Errorf("node: rules: %w", err)
 		}
 		pinned, err := parsePinnedRule(content)
 		if err != nil {
 			return nil, fmt.Errorf("node: rules: the file %q is damaged, so this node cannot tell which key needs approvals: "+
-				"copy it from a member that you trust, or delete it to believe the log: %w", name, err)
+				"copy it from a member that you trust, or delete it to believe the log: %w", file, err)
 		}
 		r.addToIndexes(pinned)
 	}
 	return r, nil
 }
 
-func ruleFileName(name string) string {
-	return fmt.Sprintf("%s/%x", rulesDir, sha256.Sum256([]byte(name)))
+// ruleFileName returns the path of a key's rule file, relative to the data directory.
+func ruleFileName(keyName string) string {
+	return fmt.Sprintf("%s/%x", rulesDir, sha256.Sum256([]byte(keyName)))
 }
 
-// parsePinnedRule reads a file of rulesDir: the CBOR of a pinnedRule, and its SHA-256.
+// parsePinnedRule parses a rule file, which consists of the CBOR encoding of a pinnedRule followed by
+// the SHA-256 checksum of that encoding.
 func parsePinnedRule(content []byte) (*pinnedRule, error) {
-	end := len(content) - sha256.Size
-	if end < 0 || sha256.Sum256(content[:end]) != [sha256.Size]byte(content[end:]) {
+	checksumStart := len(content) - sha256.Size
+	if checksumStart < 0 || sha256.Sum256(content[:checksumStart]) != [sha256.Size]byte(content[checksumStart:]) {
 		return nil, errors.New("its checksum differs")
 	}
-	var read pinnedRule
+	var decoded pinnedRule
 	decoder, err := ruleDecoder()
 	if err == nil {
-		err = decoder.Unmarshal(content[:end], &read)
+		err = decoder.Unmarshal(content[:checksumStart], &decoded)
 	}
 	if err != nil {
 		return nil, err
 	}
-	pinned := pinnedRule{Chain: read.Chain}
-	pinned.addHashes(read.VersionHashes)
+
+	pinned := pinnedRule{Chain: decoded.Chain}
+	pinned.addHashes(decoded.VersionHashes) // also builds hashSet
 	if pinned.latest() == nil {
 		return nil, errors.New("it has no rule")
 	}
 	return &pinned, nil
 }
 
+// save writes pinned to its rule file.
 func (r *PinnedRules) save(pinned *pinnedRule) error {
 	content, err := local.WireEncoder.Marshal(pinned)
 	if err != nil {
 		return err
 	}
-	sum := sha256.Sum256(content)
-	return r.node.Files().Write(ruleFileName(pinned.latest().Name), append(content, sum[:]...))
+	checksum := sha256.Sum256(content)
+	return r.node.Files().Write(ruleFileName(pinned.latest().Name), append(content, checksum[:]...))
 }
 
+// addToIndexes puts pinned into effect, replacing what was pinned for its key before. The caller must
+// hold r.pinMu, unless r is still being loaded.
 func (r *PinnedRules) addToIndexes(pinned *pinnedRule) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -162,38 +190,46 @@ func (r *PinnedRules) addToIndexes(pinned *pinnedRule) {
 	r.anyPinned.Store(true)
 }
 
-// versionHashes returns hashes of everything by which a device could come to use a version: the IDs by
-// which it is found in a slot, its wrapped forms, and its public key or check.
+// versionHashes returns a hash of each field through which a forged state could make a device use v:
+//
+//   - the key ID and the ID of the creating request, by which a loaded key is found in the device,
+//   - the public key, or the check value of a symmetric key, and
+//   - the blob, and the blob under the former DKEK if there is one.
+//
+// Two versions that have any of these hashes in common are treated as belonging to the same key.
 func versionHashes(v *fsm.Version) []dkek.Hash {
 	hashes := make([]dkek.Hash, 0, 4)
-	var former []byte
+	var formerBlob []byte
 	if v.Former != nil {
-		former = v.Former.Blob
+		formerBlob = v.Former.Blob
 	}
-	for _, part := range [][]byte{v.Key[:], v.Request[:], canonicalPublicKey(v.Material.Public), v.Material.Check, v.Material.Blob, former} {
-		if len(part) > 0 {
-			hashes = append(hashes, sha256.Sum256(part))
+	for _, field := range [][]byte{v.Key[:], v.Request[:], canonicalPublicKey(v.Material.Public), v.Material.Check, v.Material.Blob, formerBlob} {
+		if len(field) > 0 {
+			hashes = append(hashes, sha256.Sum256(field))
 		}
 	}
 	return hashes
 }
 
-// hasUnverifiedBlob reports whether only the writer of a rewrap vouches for a version's blob.
+// hasUnverifiedBlob reports whether v's blob comes from a rewrap that has not completed. In a rewrap,
+// one member wraps the keys under a new DKEK, and a second member verifies the new blobs afterwards.
 func hasUnverifiedBlob(view *fsm.View, v *fsm.Version) bool {
 	return v.Former != nil && view.RewrapDue()
 }
 
-// hashesToPin leaves out an unchecked blob. It may be that of another key, which its hash would lock for ever.
+// hashesToPin is like versionHashes, but omits an unverified blob. A malicious member could have put the
+// blob of another key there. Pinning its hash would then block that other key.
 func hashesToPin(view *fsm.View, v *fsm.Version) []dkek.Hash {
 	if hasUnverifiedBlob(view, v) {
-		without := *v
-		without.Material.Blob = nil
-		return versionHashes(&without)
+		withoutBlob := *v
+		withoutBlob.Material.Blob = nil
+		return versionHashes(&withoutBlob)
 	}
 	return versionHashes(v)
 }
 
-// canonicalPublicKey returns the one encoding of a public key: a forged state may have another that parses.
+// canonicalPublicKey returns the canonical encoding of a DER SubjectPublicKeyInfo, or spki itself if it
+// cannot be parsed. A forged state could otherwise disguise a key by encoding it differently.
 func canonicalPublicKey(spki []byte) []byte {
 	if public, err := x509.ParsePKIXPublicKey(spki); err == nil {
 		if encoded, err := x509.MarshalPKIXPublicKey(public); err == nil {
@@ -203,8 +239,11 @@ func canonicalPublicKey(spki []byte) []byte {
 	return spki
 }
 
-// RuleFor returns the rule that this node believes for a version of a key, or nil if the key never had
-// one. It returns an error if the state says something about the key that this node does not believe.
+// RuleFor returns the rule that this node enforces for a version of a key, or nil if the key has never
+// had one. It first pins any new rules and versions of the key in view.
+//
+// An error means that the version must not be used. Either the pinning failed, or the version or a
+// different capitalisation of the name belongs to another key that requires approval.
 func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version) (*fsm.RuleRecord, error) {
 	if view.Count(fsm.TableRules) == 0 && !r.anyPinned.Load() {
 		return nil, nil
@@ -213,15 +252,17 @@ func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version
 	if err != nil {
 		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: err.Error()}
 	}
+
 	hashes := versionHashes(version)
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	for _, hash := range hashes {
-		if name, ok := r.ownerByHash[hash]; ok && name != key.Name {
+		if owner, ok := r.ownerByHash[hash]; ok && owner != key.Name {
 			return nil, &fsm.Error{
 				Code: fsm.NotAllowed,
-				Message: fmt.Sprintf("%s@%d is a version of key %s, which needs approvals: this node uses it under that name only",
-					key.Name, version.N, name),
+				Message: fmt.Sprintf(
+					"%s@%d is a version of key %s, which needs approvals: this node uses it under that name only",
+					key.Name, version.N, owner),
 			}
 		}
 	}
@@ -231,8 +272,9 @@ func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version
 	return pinned.latest(), nil
 }
 
-// checkCaseConflictLocked refuses a key while another spelling of its name needs approvals. The state has such a key only after
-// a restore, or from a lying leader. The caller holds r.mu.
+// checkCaseConflictLocked returns an error if name differs only in case from the name of another key
+// whose pinned rule requires approval. Such a pair can result only from a restore or from a malicious
+// leader. The caller must hold r.mu.
 func (r *PinnedRules) checkCaseConflictLocked(name string) error {
 	for _, other := range r.namesByLowerCase[strings.ToLower(name)] {
 		if other != name && r.byName[other].latest().RequiresApproval() {
@@ -243,7 +285,8 @@ func (r *PinnedRules) checkCaseConflictLocked(name string) error {
 	return nil
 }
 
-// verifyAndPin pins the rules and the versions of a key that a state has and this node lacks.
+// verifyAndPin verifies and pins the new rules and versions that view has for the named key. It returns
+// what is pinned for the key afterwards, which is nil if the key has never had a rule.
 func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, error) {
 	r.mu.RLock()
 	pinned := r.byName[name]
@@ -251,24 +294,28 @@ func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, er
 	if !needsPinning(pinned, view, name) {
 		return pinned, nil
 	}
-	_ = r.operators.verifyAndPin(view) // if the operators of a rule cannot be pinned, operatorSetFor says so
+
+	// A new rule may have been approved by new operators. If they cannot be pinned, operatorSetFor fails.
+	_ = r.operators.verifyAndPin(view)
+
 	r.pinMu.Lock()
 	defer r.pinMu.Unlock()
 	if pinned = r.byName[name]; !needsPinning(pinned, view, name) {
-		return pinned, nil
+		return pinned, nil // another goroutine has done the work
 	}
-	next, err := r.extendLocked(pinned, view, name)
-	if err == nil && next.hasMoreThan(pinned) {
-		err = r.save(next)
+	extended, err := r.extendLocked(pinned, view, name)
+	if err == nil && extended.hasMoreThan(pinned) {
+		err = r.save(extended)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("the rule of key %s cannot be pinned, so this node does not use the key: %w", name, err)
 	}
-	r.addToIndexes(next)
-	return next, nil
+	r.addToIndexes(extended)
+	return extended, nil
 }
 
-// needsPinning reports whether a state may have rules or versions of a key that are not pinned.
+// needsPinning reports whether view may have rules or versions of the named key that are not in pinned,
+// which may be nil. It runs for each key operation, so it avoids scanning all versions where it can.
 func needsPinning(pinned *pinnedRule, view *fsm.View, name string) bool {
 	rule := view.Rule(name)
 	if pinned == nil {
@@ -284,69 +331,78 @@ func needsPinning(pinned *pinnedRule, view *fsm.View, name string) bool {
 	if pinned.syncedIncarnation != view.Incarnation() {
 		return true
 	}
-	proven, _ := view.ProvenSharing()
-	if rekeyed := proven != nil && proven.Plan.Former != nil; key.Reserved > 0 || rekeyed {
-		rewraps := rekeyed && (view.RewrapDue() || view.RekeyCounts().FormerBlobs > 0)
+
+	current, _ := view.ProvenSharing()
+	if wasRekeyed := current != nil && current.Plan.Former != nil; key.Reserved > 0 || wasRekeyed {
+		rekeyUnderWay := wasRekeyed && (view.RewrapDue() || view.RekeyCounts().FormerBlobs > 0)
 		for v := range view.Versions(key.ID) {
-			if v.Imported != nil && !pinned.hashSet[sha256.Sum256(v.Request[:])] { // it has filled a gap
+			if v.Imported != nil && !pinned.hashSet[sha256.Sum256(v.Request[:])] {
 				return true
 			}
-			if v.Born != (dkek.KCV{}) && v.State.Live() && !hasUnverifiedBlob(view, v) && !pinned.hashSet[sha256.Sum256(v.Material.Blob)] { // it was rewrapped
+			if v.Born != (dkek.KCV{}) && v.State.Live() && !hasUnverifiedBlob(view, v) && !pinned.hashSet[sha256.Sum256(v.Material.Blob)] {
 				return true
 			}
-			if key.Reserved == 0 && !rewraps && v.State.Live() {
-				break // a node that has missed the whole rewrap lacks the first one too
+			if key.Reserved == 0 && !rekeyUnderWay && v.State.Live() {
+				break
 			}
 		}
 	}
-	newest, ok := view.Version(key.ID, key.Newest) // after a restore, its number may be that of another one
+
+	// Compare hashes and not numbers. After a restore, a number can denote a different version.
+	newest, ok := view.Version(key.ID, key.Newest)
 	return ok && !pinned.hasAllHashes(hashesToPin(view, newest))
 }
 
-// hasMoreThan reports whether p has more rules or versions than before, from which it was advanced.
-func (p *pinnedRule) hasMoreThan(before *pinnedRule) bool {
-	return before == nil || len(p.Chain) > len(before.Chain) || len(p.VersionHashes) > len(before.VersionHashes)
+// hasMoreThan reports whether p has more rules or versions than original, of which p is an extended
+// copy. original may be nil.
+func (p *pinnedRule) hasMoreThan(original *pinnedRule) bool {
+	return original == nil || len(p.Chain) > len(original.Chain) || len(p.VersionHashes) > len(original.VersionHashes)
 }
 
 func (p *pinnedRule) hasAllHashes(hashes []dkek.Hash) bool {
 	return !slices.ContainsFunc(hashes, func(hash dkek.Hash) bool { return !p.hashSet[hash] })
 }
 
-// extendLocked returns pinned with the later rules of a state, each verified, and with its versions.
+// extendLocked returns a copy of pinned, which may be nil, with the named key's new rules and versions
+// from view added. It verifies each new rule against its predecessor. The caller must hold r.pinMu.
 func (r *PinnedRules) extendLocked(pinned *pinnedRule, view *fsm.View, name string) (*pinnedRule, error) {
-	next := &pinnedRule{syncedIncarnation: view.Incarnation()}
+	extended := &pinnedRule{syncedIncarnation: view.Incarnation()}
 	if pinned != nil {
-		next.Chain = slices.Clone(pinned.Chain)
-		next.addHashes(pinned.VersionHashes)
+		extended.Chain = slices.Clone(pinned.Chain)
+		extended.addHashes(pinned.VersionHashes)
 	}
-	for record := range view.Rules(name, uint64(len(next.Chain))+1) {
-		set, err := r.operatorSetFor(view, record.Open)
+
+	for record := range view.Rules(name, uint64(len(extended.Chain))+1) {
+		// record.Open is the signed ceremony request that set the rule.
+		operators, err := r.operatorSetFor(view, record.Open)
 		if err != nil {
 			return nil, err
 		}
-		verified, err := fsm.VerifyRuleChange(set, next.latest(), record.Open, record.Approvals)
+		verified, err := fsm.VerifyRuleChange(operators, extended.latest(), record.Open, record.Approvals)
 		if err != nil {
 			return nil, err
 		}
 		if verified.Name != name {
 			return nil, fmt.Errorf("rule %d was approved for key %.128s", record.Number, verified.Name)
 		}
-		next.Chain = append(next.Chain, *verified)
+		extended.Chain = append(extended.Chain, *verified)
 	}
-	if next.latest() == nil {
+	if extended.latest() == nil {
 		return nil, errors.New("its first rule is missing")
 	}
+
+	// Do not let this key take over a version that another key's rule protects.
 	hashes := keyHashesToPin(view, name)
-	next.addHashes(hashes)
+	extended.addHashes(hashes)
 	for _, hash := range hashes {
-		if owner, taken := r.ownerByHash[hash]; taken && owner != name && next.hasMoreThan(pinned) {
+		if owner, ok := r.ownerByHash[hash]; ok && owner != name && extended.hasMoreThan(pinned) {
 			return nil, fmt.Errorf("it has a version of key %s", owner)
 		}
 	}
-	return next, nil
+	return extended, nil
 }
 
-// keyHashesToPin returns the hashes to pin of all versions of a key.
+// keyHashesToPin returns the hashesToPin of all versions of the named key.
 func keyHashesToPin(view *fsm.View, name string) (hashes []dkek.Hash) {
 	if key, ok := view.Key(name); ok {
 		for v := range view.Versions(key.ID) {
@@ -356,37 +412,46 @@ func keyHashesToPin(view *fsm.View, name string) (hashes []dkek.Hash) {
 	return hashes
 }
 
-// operatorSetFor returns the operator set that an Open names. This node has pinned none from before its
-// join: for those it believes the state.
-func (r *PinnedRules) operatorSetFor(view *fsm.View, open []byte) (fsm.OperatorSet, error) {
-	o, err := fsm.ParseCeremonyRequest(open)
+// operatorSetFor returns the operator set under which an encoded ceremony request was approved.
+//
+// The set must be pinned, unless it is older than the oldest pinned set. A node cannot verify the sets
+// from before its join token, so it takes those from the replicated state.
+func (r *PinnedRules) operatorSetFor(view *fsm.View, rawRequest []byte) (fsm.OperatorSet, error) {
+	request, err := fsm.ParseCeremonyRequest(rawRequest)
 	if err != nil {
 		return fsm.OperatorSet{}, err
 	}
-	if set, ok := r.operators.Lookup(o.Govern); ok {
+	if set, ok := r.operators.Lookup(request.Govern); ok { // Govern identifies the operator set
 		return set, nil
 	}
-	if o.Govern.Number < r.operators.oldestSetNumber() && o.Cluster == r.node.ClusterID() {
-		for record := range view.OperatorChanges(o.Govern.Number) {
-			return record.Set, nil // VerifyRuleChange compares it with the Open
+	if request.Govern.Number < r.operators.oldestSetNumber() && request.Cluster == r.node.ClusterID() {
+		// Return the first record. [fsm.VerifyRuleChange] checks that it is the set that request names.
+		for record := range view.OperatorChanges(request.Govern.Number) {
+			return record.Set, nil
 		}
 	}
-	return fsm.OperatorSet{}, fmt.Errorf("this node does not believe operator set %d, which approved it", o.Govern.Number)
+	return fsm.OperatorSet{}, fmt.Errorf("this node does not believe operator set %d, which approved it",
+		request.Govern.Number)
 }
 
-// Start pins the rules that are committed, and puts back those that a restored state lacks.
-func (r *PinnedRules) Start(m *local.Membership) {
+// Start registers the peer calls of this package, and starts a goroutine that keeps the pinned rules and
+// the replicated state in step until the node stops. The goroutine pins new rules and versions, and
+// reinstates pinned rules that a restore has removed from the state.
+func (r *PinnedRules) Start(membership *local.Membership) {
 	local.Handle(r.node, MethodRulePinned, r.handleRulePinned)
 	local.Handle(r.node, MethodRuleMissing, r.handleRuleMissing)
-	r.node.StartChangeLoop(m.State.Watch(fsm.TableRules, fsm.TableVersions), ruleSyncInterval, func(ctx context.Context) {
-		met, view := r.node.ConfirmedSinceStart(), r.node.View()
+	r.node.StartChangeLoop(membership.State.Watch(fsm.TableRules, fsm.TableVersions), ruleSyncInterval, func(ctx context.Context) {
+		// Until a quorum has confirmed the state, a rule may be missing only because this node is still
+		// catching up after its start.
+		caughtUp, view := r.node.ConfirmedSinceStart(), r.node.View()
 		if view.Count(fsm.TableRules) == 0 && !r.anyPinned.Load() {
 			return
 		}
+
 		errs := map[string]error{}
 		for _, name := range r.keysWithRules(view) {
 			pinned, err := r.verifyAndPin(view, name)
-			if err == nil && met {
+			if err == nil && caughtUp {
 				err = r.restoreToLog(ctx, pinned)
 			}
 			if err != nil {
@@ -399,7 +464,8 @@ func (r *PinnedRules) Start(m *local.Membership) {
 	})
 }
 
-// keysWithRules returns the keys that have had a rule, by the state or by this node.
+// keysWithRules returns the sorted names of the keys that have a rule, either in view or pinned. It
+// includes rules that require no approval.
 func (r *PinnedRules) keysWithRules(view *fsm.View) []string {
 	r.mu.RLock()
 	names := slices.Collect(maps.Keys(r.byName))
@@ -411,41 +477,45 @@ func (r *PinnedRules) keysWithRules(view *fsm.View) []string {
 	return slices.Compact(names)
 }
 
-// restoreToLog proposes the pinned rules of a key that the state lacks. It returns an error while the
-// state has another newest rule.
+// restoreToLog proposes those rules in pinned that are missing from the replicated state, as they are
+// after a restore from an older backup. It does nothing if the state is up to date or ahead.
 func (r *PinnedRules) restoreToLog(ctx context.Context, pinned *pinnedRule) error {
-	want := pinned.latest()
-	have := r.node.View().Rule(want.Name).Ref()
-	if have != nil && (have.Number > want.Number || *have == *want.Ref()) {
+	newest := pinned.latest()
+	inState := r.node.View().Rule(newest.Name).Ref() // nil if the state has no rule for the key
+	if inState != nil && (inState.Number > newest.Number || *inState == *newest.Ref()) {
 		return nil
 	}
-	differs := fmt.Errorf("the log lacks rule %d of key %s (%s), which this node has pinned and keeps to", want.Number, want.Name, want.Rule)
-	var from uint64
-	if have != nil {
-		from = have.Number
+
+	missingErr := fmt.Errorf("the log lacks rule %d of key %s (%s), which this node has pinned and keeps to",
+		newest.Number, newest.Name, newest.Rule)
+	var numInState uint64
+	if inState != nil {
+		numInState = inState.Number
 	}
-	if from == want.Number {
-		return differs
+	if numInState == newest.Number {
+		return missingErr // the state has a different rule under this number, which cannot be replaced
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(ruleSyncInterval))
 	defer cancel()
-	if err := r.cancelPendingDeletions(ctx, want); err != nil {
-		return fmt.Errorf("%w: %w", differs, err)
+	if err := r.cancelPendingDeletions(ctx, newest); err != nil {
+		return fmt.Errorf("%w: %w", missingErr, err)
 	}
-	for _, record := range pinned.Chain[from:] {
+	for _, record := range pinned.Chain[numInState:] {
 		if _, err := r.node.ProposeAsSelf(ctx, &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}); err != nil {
-			return fmt.Errorf("%w: %w", differs, err)
+			return fmt.Errorf("%w: %w", missingErr, err)
 		}
 	}
 	return nil
 }
 
-// SyncErrs says which rules of the log this node does not believe, and which of its own the log lacks.
-func (r *PinnedRules) SyncErrs() (list []error) {
+// SyncErrs returns an error for each key whose rules the goroutine of Start could not pin or reinstate
+// in its most recent pass. The errors are sorted by key name.
+func (r *PinnedRules) SyncErrs() (errs []error) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	for _, name := range slices.Sorted(maps.Keys(r.syncErrs)) {
-		list = append(list, r.syncErrs[name])
+		errs = append(errs, r.syncErrs[name])
 	}
-	return list
+	return errs
 }

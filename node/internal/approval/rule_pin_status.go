@@ -9,52 +9,74 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A member enforces a key's approval rule against a malicious leader only after it has pinned the rule,
+// that is, verified it and stored it on its own disk (see [PinnedRules]). The call in this file lets
+// operators find out which members have done so.
+
 const (
-	// MethodRulePinned asks a member whether it has pinned a rule.
+	// MethodRulePinned is the peer call that asks a member whether it has pinned a rule. Its request is
+	// a [RulePinnedRequest], and its response is a bool.
 	MethodRulePinned = "rule.pinned"
+
+	// ruleQueryTimeout limits the calls [MethodRulePinned] and [MethodRuleMissing].
 	ruleQueryTimeout = 2 * time.Second
 )
 
-// RulePinnedRequest names a key's rule and its versions.
+// RulePinnedRequest is the request of [MethodRulePinned].
 type RulePinnedRequest struct {
-	Name          string      `cbor:"1,keyasint"`
-	Rule          fsm.RuleRef `cbor:"2,keyasint"`
+	// Name is the name of the key.
+	Name string `cbor:"1,keyasint"`
+	// Rule identifies the rule that should be the newest one pinned for the key.
+	Rule fsm.RuleRef `cbor:"2,keyasint"`
+	// VersionHashes identifies the key versions to which the rule should be bound. See [versionHashes].
 	VersionHashes []dkek.Hash `cbor:"3,keyasint,omitempty"`
-	// Index is that of the asking node's state. The member waits until its own has reached it.
+	// Index is the caller's applied log index. The member waits until it has applied that index too.
 	Index uint64 `cbor:"4,keyasint"`
 }
 
-// QueryPinStatus asks each member whether it has pinned a rule of a state, with all versions of its key.
-// It returns the names of those that say so, and of the others.
-func (r *PinnedRules) QueryPinStatus(ctx context.Context, view *fsm.View, rule *fsm.RuleRecord) (yes, no []string) {
-	q := RulePinnedRequest{Name: rule.Name, Rule: *rule.Ref(), VersionHashes: keyHashesToPin(view, rule.Name), Index: view.Index()}
-	answers := local.QueryMembers(ctx, r.node, view, ruleQueryTimeout, func(ctx context.Context, m *fsm.Member) bool {
-		if m.ID == r.node.ID() {
-			return r.pinAndConfirm(q)
+// QueryPinStatus asks all members, including this node, whether they have pinned rule together with all
+// the versions that its key has in view. It returns the names of the members that confirm this, and the
+// names of the others, which include those that do not respond.
+func (r *PinnedRules) QueryPinStatus(
+	ctx context.Context, view *fsm.View, rule *fsm.RuleRecord,
+) (confirmed, unconfirmed []string) {
+	request := RulePinnedRequest{
+		Name:          rule.Name,
+		Rule:          *rule.Ref(),
+		VersionHashes: keyHashesToPin(view, rule.Name),
+		Index:         view.Index(),
+	}
+	responses := local.QueryMembers(ctx, r.node, view, ruleQueryTimeout, func(ctx context.Context, member *fsm.Member) bool {
+		if member.ID == r.node.ID() {
+			return r.pinAndConfirm(request)
 		}
-		var pinned bool
-		return r.node.CallMember(ctx, m.ID, MethodRulePinned, q, &pinned) == nil && pinned
+		var isPinned bool
+		return r.node.CallMember(ctx, member.ID, MethodRulePinned, request, &isPinned) == nil && isPinned
 	})
-	for _, a := range answers {
-		if a.Result {
-			yes = append(yes, a.Member.Name)
+
+	for _, response := range responses {
+		if response.Result {
+			confirmed = append(confirmed, response.Member.Name)
 		} else {
-			no = append(no, a.Member.Name)
+			unconfirmed = append(unconfirmed, response.Member.Name)
 		}
 	}
-	return yes, no
+	return confirmed, unconfirmed
 }
 
-func (r *PinnedRules) handleRulePinned(ctx context.Context, _ *fsm.Member, q RulePinnedRequest) (bool, error) {
+// handleRulePinned serves [MethodRulePinned].
+func (r *PinnedRules) handleRulePinned(ctx context.Context, _ *fsm.Member, request RulePinnedRequest) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(ruleQueryTimeout))
 	defer cancel()
-	if err := r.node.WaitApplied(ctx, q.Index); err != nil {
+	if err := r.node.WaitApplied(ctx, request.Index); err != nil {
 		return false, err
 	}
-	return r.pinAndConfirm(q), nil
+	return r.pinAndConfirm(request), nil
 }
 
-func (r *PinnedRules) pinAndConfirm(q RulePinnedRequest) bool {
-	pinned, err := r.verifyAndPin(r.node.View(), q.Name)
-	return err == nil && pinned != nil && *pinned.latest().Ref() == q.Rule && pinned.hasAllHashes(q.VersionHashes)
+// pinAndConfirm pins any new rules and versions of the key from this node's replicated state. It then
+// reports whether the newest pinned rule is the requested one, and is bound to all requested versions.
+func (r *PinnedRules) pinAndConfirm(request RulePinnedRequest) bool {
+	pinned, err := r.verifyAndPin(r.node.View(), request.Name)
+	return err == nil && pinned != nil && *pinned.latest().Ref() == request.Rule && pinned.hasAllHashes(request.VersionHashes)
 }

@@ -12,19 +12,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// MethodRuleMissing asks a member whether the log lacks a rule that it has pinned.
+// If the cluster is restored from a backup that is older than a key's approval rule, the replicated
+// state loses that rule. The members that have pinned the rule on their own disks (see [PinnedRules])
+// still enforce it, and propose it again with its original signatures. Until that has succeeded, the
+// state machine would allow actions on the key that the rule forbids. This file detects that situation,
+// so that callers can repair it or wait.
+
+// MethodRuleMissing is the peer call that asks a member for the result of [PinnedRules.IsRuleMissing].
+// Its request is a [RuleMissingRequest], and its response is a bool.
 const MethodRuleMissing = "rule.lacks"
 
-// RuleMissingRequest names a key.
+// RuleMissingRequest is the request of [MethodRuleMissing].
 type RuleMissingRequest struct {
+	// Name is the name of the key.
 	Name string `cbor:"1,keyasint"`
-	// Index is that of the asking node's state. The member waits until its own has reached it.
+	// Index is the caller's applied log index. The member waits until it has applied that index too.
 	Index uint64 `cbor:"2,keyasint"`
-	// MatchSuffix says that Name may be only the end of the key's name, as in the label of an object.
+	// MatchSuffix extends the query to all keys whose names end in Name. It is used if Name comes from
+	// the label of an object in a device, which may have room for only the end of the name.
 	MatchSuffix bool `cbor:"3,keyasint,omitempty"`
 }
 
-// missingFromView returns what this node has pinned for a key, if a state lacks its newest rule.
+// missingFromView returns the pinned rules of the named key if view does not contain the newest of them.
+// It returns nil if view does, or if nothing is pinned for the key.
 func (r *PinnedRules) missingFromView(view *fsm.View, name string) *pinnedRule {
 	r.mu.RLock()
 	pinned := r.byName[name]
@@ -32,37 +42,46 @@ func (r *PinnedRules) missingFromView(view *fsm.View, name string) *pinnedRule {
 	if pinned == nil {
 		return nil
 	}
-	want := pinned.latest()
-	for have := range view.Rules(name, want.Number) {
-		if *have.Ref() == *want.Ref() {
+	newest := pinned.latest()
+	for record := range view.Rules(name, newest.Number) {
+		if *record.Ref() == *newest.Ref() {
 			return nil
 		}
 	}
 	return pinned
 }
 
-// IsRuleMissing reports whether this node has pinned a rule for a key that demands approvals, and that a
-// state lacks. That state cannot judge what may be done with the key.
+// IsRuleMissing reports whether the newest rule that this node has pinned for the named key requires
+// approval, but is missing from view. In that case view cannot be used to authorise actions on the key.
 func (r *PinnedRules) IsRuleMissing(view *fsm.View, name string) bool {
-	return r.missingFromView(view, name).latest().RequiresApproval()
+	return r.missingFromView(view, name).latest().RequiresApproval() // both methods accept a nil receiver
 }
 
-// predatesIncarnation reports whether a rule is of an earlier incarnation than a state, which lacks it
-// because of a restore. Other rules are missing only if a leader lied.
+// predatesIncarnation reports whether rule was approved in an earlier incarnation than that of view. A
+// restore explains why such a rule is missing. If a rule of the current incarnation is missing from an
+// up-to-date view, a leader has forged the state.
 func predatesIncarnation(view *fsm.View, rule *fsm.RuleRecord) bool {
 	cluster, ok := view.Cluster()
-	o, err := fsm.ParseCeremonyRequest(rule.Open)
-	return ok && err == nil && o.Incarnation < cluster.Incarnation
+	request, err := fsm.ParseCeremonyRequest(rule.Open)
+	return ok && err == nil && request.Incarnation < cluster.Incarnation
 }
 
-// RuleNotRestoredError is the answer while a rule is not in the log again after a restore. Callers try again.
+// RuleNotRestoredError returns the error for an action on a key whose rule has yet to be reinstated
+// after a restore. Its code, [api.CodeNoQuorum], tells callers to retry.
 func RuleNotRestoredError(name string) error {
-	return &api.Error{Code: api.CodeNoQuorum, Message: fmt.Sprintf("key %s has a rule that the log lacks since a restore, and that is not put back yet", name),
-		Hint: "try again; if the backup was of an older build, every member has to run first: see nodectl cluster status"}
+	return &api.Error{
+		Code:    api.CodeNoQuorum,
+		Message: fmt.Sprintf("key %s has a rule that the log lacks since a restore, and that is not put back yet", name),
+		Hint:    "try again; if the backup was of an older build, every member has to run first: see nodectl cluster status",
+	}
 }
 
-// RestoreIfMissing returns nil if the log has the rule that this node has pinned for a key. If a restore has
-// taken the rule out, Complete puts it back. view must not be older than the call.
+// RestoreIfMissing ensures that the replicated state has the newest rule that this node has pinned for
+// the named key, if any. If a restore has removed the rule, it proposes the rule again, and returns
+// [RuleNotRestoredError] if the rule is still missing afterwards. If the rule is missing for any other
+// reason, the error has the code [fsm.NotAllowed].
+//
+// view must be up to date, since a stale view could lack a rule merely because it is stale.
 func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name string) error {
 	pinned := r.missingFromView(view, name)
 	if pinned == nil {
@@ -70,12 +89,15 @@ func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name
 	}
 	if !predatesIncarnation(view, pinned.latest()) {
 		return &fsm.Error{
-			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("the log lacks the rule of key %s that this node has pinned: see nodectl cluster status", name),
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf(
+				"the log lacks the rule of key %s that this node has pinned: see nodectl cluster status", name),
 		}
 	}
+
 	if r.restoreToLog(ctx, pinned) != nil {
-		_, _ = r.node.LatestView(ctx) // another member may have been faster
+		// Another member may have reinstated the rule first. Catch up with the log before checking.
+		_, _ = r.node.LatestView(ctx)
 	}
 	if r.missingFromView(r.node.View(), name) != nil {
 		return RuleNotRestoredError(name)
@@ -83,47 +105,52 @@ func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name
 	return nil
 }
 
-// PeerReportsRuleMissing reports whether a member that answers has pinned a rule for a key that demands
-// approvals, and that the log lacks. This node may have been away when the rule was set. With end, it
-// asks about every key whose name ends in name.
-func (r *PinnedRules) PeerReportsRuleMissing(ctx context.Context, view *fsm.View, name string, end bool) bool {
+// PeerReportsRuleMissing reports whether [PinnedRules.IsRuleMissing] is true for the named key on any
+// other member that responds. This node cannot tell by itself, because it may have been offline when the
+// rule was set. For matchSuffix, see [RuleMissingRequest.MatchSuffix].
+func (r *PinnedRules) PeerReportsRuleMissing(ctx context.Context, view *fsm.View, name string, matchSuffix bool) bool {
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation == 1 {
-		return false
+		return false // there has been no recovery or restore
 	}
-	q := RuleMissingRequest{name, view.Index(), end}
-	answers := local.QueryMembers(ctx, r.node, view, ruleQueryTimeout, func(ctx context.Context, m *fsm.Member) bool {
-		var guards bool
-		return m.ID != r.node.ID() && r.node.CallMember(ctx, m.ID, MethodRuleMissing, q, &guards) == nil && guards
+	request := RuleMissingRequest{name, view.Index(), matchSuffix}
+	responses := local.QueryMembers(ctx, r.node, view, ruleQueryTimeout, func(ctx context.Context, member *fsm.Member) bool {
+		var isMissing bool
+		return member.ID != r.node.ID() && r.node.CallMember(ctx, member.ID, MethodRuleMissing, request, &isMissing) == nil && isMissing
 	})
-	return slices.ContainsFunc(answers, func(a local.MemberResult[bool]) bool { return a.Result })
+	return slices.ContainsFunc(responses, func(response local.MemberResult[bool]) bool { return response.Result })
 }
 
-func (r *PinnedRules) handleRuleMissing(ctx context.Context, _ *fsm.Member, q RuleMissingRequest) (bool, error) {
+// handleRuleMissing serves [MethodRuleMissing].
+func (r *PinnedRules) handleRuleMissing(ctx context.Context, _ *fsm.Member, request RuleMissingRequest) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(ruleQueryTimeout))
 	defer cancel()
-	if err := r.node.WaitApplied(ctx, q.Index); err != nil {
+	if err := r.node.WaitApplied(ctx, request.Index); err != nil {
 		return false, err
 	}
+
 	view := r.node.View()
-	if !q.MatchSuffix {
-		return r.IsRuleMissing(view, q.Name), nil
+	if !request.MatchSuffix {
+		return r.IsRuleMissing(view, request.Name), nil
 	}
-	return slices.ContainsFunc(r.keysWithRules(view), func(name string) bool { return strings.HasSuffix(name, q.Name) && r.IsRuleMissing(view, name) }), nil
+	return slices.ContainsFunc(r.keysWithRules(view), func(name string) bool {
+		return strings.HasSuffix(name, request.Name) && r.IsRuleMissing(view, name)
+	}), nil
 }
 
-// cancelPendingDeletions takes back the pending deletions of a key whose rule the log lacks since a restore.
-// The approvers of that rule have not approved them.
+// cancelPendingDeletions cancels the scheduled deletions of a key's versions, if a restore has removed
+// the key's rule and that rule requires approval. The restored state can contain deletions that the
+// rule's approvers never agreed to.
 func (r *PinnedRules) cancelPendingDeletions(ctx context.Context, rule *fsm.RuleRecord) error {
 	view := r.node.View()
 	key, ok := view.Key(rule.Name)
 	if !ok || !r.IsRuleMissing(view, rule.Name) || !predatesIncarnation(view, rule) {
 		return nil
 	}
-	for v := range view.Versions(key.ID) {
-		if v.State != fsm.Pending {
+	for version := range view.Versions(key.ID) {
+		if version.State != fsm.Pending {
 			continue
 		}
-		if _, err := r.node.ProposeAsSelf(ctx, &fsm.KeyUndelete{Name: key.Name, Version: v.N}); err != nil && !errors.Is(err, fsm.WrongState) {
+		if _, err := r.node.ProposeAsSelf(ctx, &fsm.KeyUndelete{Name: key.Name, Version: version.N}); err != nil && !errors.Is(err, fsm.WrongState) {
 			return err
 		}
 	}

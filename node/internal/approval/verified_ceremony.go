@@ -9,148 +9,195 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// VerifiedCeremony is a ceremony whose approvals this node has checked itself: against
-// its own pins, over the exact bytes. Nothing else in the log is believed.
+// A VerifiedCeremony is a ceremony whose approvals this node has verified itself, against its pinned
+// operators and over the exact bytes of the ceremony request. A malicious Raft leader could mark any
+// ceremony as approved in the replicated state, so that mark alone must not cause a share to move.
 type VerifiedCeremony struct {
-	Row           *fsm.Ceremony
-	Request       *fsm.CeremonyRequest
-	RequestHash   dkek.Hash
-	approvalsHash dkek.Hash // digest of the approvals on which it rests
+	Row         *fsm.Ceremony        // the ceremony in the replicated state; its outcome and progress are unverified
+	Request     *fsm.CeremonyRequest // parsed from Row.Open, the bytes that the operators signed
+	RequestHash dkek.Hash            // the hash of those bytes
+
+	// approvalsHash identifies the approvals that were verified. If the ceremony inherits the approvals
+	// of a parent, it is the parent's value.
+	approvalsHash dkek.Hash
 }
 
-// VerifyCurrentApproval checks that the operators approved a ceremony that is under way: in
-// this cluster and incarnation, under the operators in force.
+// VerifyCurrentApproval verifies that a ceremony is authorised now. In addition to the checks of
+// [PinnedOperators.VerifyPastApproval], it requires that:
+//
+//   - the member that opened the ceremony has signed the request,
+//   - the parent ceremony, if there is one, has succeeded, and
+//   - the request belongs to the current incarnation and to the newest pinned operator set.
+//
+// It does not check whether the ceremony is still open or has expired.
 func (p *PinnedOperators) VerifyCurrentApproval(view *fsm.View, id fsm.CeremonyID) (*VerifiedCeremony, error) {
-	a, err := p.VerifyPastApproval(view, id)
+	verified, err := p.VerifyPastApproval(view, id)
 	if err != nil {
 		return nil, err
 	}
-	if err := p.verifyOpener(view, a.Request, a.Row); err != nil {
+	if err := p.verifyOpener(view, verified.Request, verified.Row); err != nil {
 		return nil, err
 	}
-	if cites := a.Request.Cites; cites != nil {
-		if row, ok := view.Ceremony(cites.Ceremony); !ok || row.Outcome != fsm.OutcomeSuccess {
-			return nil, fmt.Errorf("node: ceremony %v: provision %v, which it follows, has not succeeded", id, cites.Ceremony)
+	if parent := verified.Request.Cites; parent != nil {
+		if row, ok := view.Ceremony(parent.Ceremony); !ok || row.Outcome != fsm.OutcomeSuccess {
+			return nil, fmt.Errorf("node: ceremony %v: provision %v, which it follows, has not succeeded",
+				id, parent.Ceremony)
 		}
 	}
+
 	cluster, ok := view.Cluster()
-	if pinned := p.Current(); !ok || a.Request.Incarnation != cluster.Incarnation || a.Request.Govern != pinned.Ref() {
-		return nil, fmt.Errorf("node: ceremony %v: opened under operator set %d in incarnation %d, and set %d is pinned here",
-			id, a.Request.Govern.Number, a.Request.Incarnation, pinned.Number)
+	if pinned := p.Current(); !ok || verified.Request.Incarnation != cluster.Incarnation || verified.Request.Govern != pinned.Ref() {
+		return nil, fmt.Errorf(
+			"node: ceremony %v: opened under operator set %d in incarnation %d, and set %d is pinned here",
+			id, verified.Request.Govern.Number, verified.Request.Incarnation, pinned.Number)
 	}
-	return a, nil
+	return verified, nil
 }
 
-// VerifyPastApproval checks that the operators of the time approved a ceremony, which
-// may have ended since.
+// VerifyPastApproval verifies that a ceremony of this cluster was approved by the operator set that its
+// request names. This node must have pinned that set, but the set may have been replaced since, and the
+// ceremony may have ended.
+//
+// A reshare can inherit the approvals of a parent ceremony instead of having its own. See
+// [PinnedOperators.verifyParentProvision].
 func (p *PinnedOperators) VerifyPastApproval(view *fsm.View, id fsm.CeremonyID) (*VerifiedCeremony, error) {
 	row, ok := view.Ceremony(id)
 	if !ok {
 		return nil, fmt.Errorf("node: ceremony %v is not known here", id)
 	}
-	open, err := fsm.ParseCeremonyRequest(row.Open)
+	request, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
 	}
-	if open.Ceremony != id || open.Cluster != p.node.ClusterID() {
-		return nil, fmt.Errorf("node: ceremony %v: its Open is of ceremony %v, cluster %v", id, open.Ceremony, open.Cluster)
+	if request.Ceremony != id || request.Cluster != p.node.ClusterID() {
+		return nil, fmt.Errorf("node: ceremony %v: its Open is of ceremony %v, cluster %v",
+			id, request.Ceremony, request.Cluster)
 	}
-	a := &VerifiedCeremony{Row: row, Request: open, RequestHash: fsm.HashCeremonyRequest(row.Open)}
-	if open.Cites != nil {
-		return a, p.verifyParentProvision(view, a)
+
+	verified := &VerifiedCeremony{Row: row, Request: request, RequestHash: fsm.HashCeremonyRequest(row.Open)}
+	if request.Cites != nil { // the request has a parent ceremony
+		return verified, p.verifyParentProvision(view, verified)
 	}
-	set, ok := p.Lookup(open.Govern)
+
+	operators, ok := p.Lookup(request.Govern) // Govern identifies the operator set
 	if !ok {
-		return nil, fmt.Errorf("node: ceremony %v: this node does not believe operator set %d that it names", id, open.Govern.Number)
+		return nil, fmt.Errorf("node: ceremony %v: this node does not believe operator set %d that it names",
+			id, request.Govern.Number)
 	}
 	approvals := row.Approvals
-	if open.Export != nil || open.Import != nil { // the approvers of its rule need not be operators: see [PinnedRules.VerifyApproval]
-		approvals = slices.DeleteFunc(slices.Clone(approvals), func(a fsm.Approval) bool { _, ok := set.Find(a.Operator); return !ok })
+	if request.Export != nil || request.Import != nil {
+		// The export or import of a key may also be signed by approvers of the key's rule who are not
+		// operators. Ignore them here. [PinnedRules.VerifyApproval] checks the rule.
+		approvals = slices.DeleteFunc(slices.Clone(approvals), func(approval fsm.Approval) bool {
+			_, isOperator := operators.Find(approval.Operator)
+			return !isOperator
+		})
 	}
-	if len(approvals) > set.Approvals {
-		approvals = approvals[:set.Approvals] // so that a later check uses the same ones
+	// Use only as many approvals as are required, so that approvalsHash does not change if more arrive.
+	if len(approvals) > operators.Approvals {
+		approvals = approvals[:operators.Approvals]
 	}
-	if err := fsm.VerifyApprovals(set, row.Open, approvals); err != nil {
+	if err := fsm.VerifyApprovals(operators, row.Open, approvals); err != nil {
 		return nil, err
 	}
-	a.approvalsHash, err = hashApprovals(a.RequestHash, approvals)
-	return a, err
+	verified.approvalsHash, err = hashApprovals(verified.RequestHash, approvals)
+	return verified, err
 }
 
-// verifyOpener checks the opener's own signature, under the key that the Open
-// names.
-func (p *PinnedOperators) verifyOpener(view *fsm.View, open *fsm.CeremonyRequest, row *fsm.Ceremony) error {
-	member, ok := view.Member(open.Opener.Node)
-	if !ok || fsm.FingerprintOf(member.Public) != open.Opener.Fingerprint {
-		return fmt.Errorf("node: ceremony %v: its opener %v is not a member with this key", open.Ceremony, open.Opener.Node)
+// verifyOpener verifies the signature of the member that opened a ceremony. That member must still have
+// the node key that request names.
+func (p *PinnedOperators) verifyOpener(view *fsm.View, request *fsm.CeremonyRequest, row *fsm.Ceremony) error {
+	member, ok := view.Member(request.Opener.Node)
+	if !ok || fsm.FingerprintOf(member.Public) != request.Opener.Fingerprint {
+		return fmt.Errorf("node: ceremony %v: its opener %v is not a member with this key",
+			request.Ceremony, request.Opener.Node)
 	}
 	return fsm.VerifyMessage(member.Public, fsm.DomainOpen, row.Open, row.Signature)
 }
 
-// verifyParentProvision checks a reshare that rests on the approvals of the provision that it cites. The
-// provision must name exactly this successor. How the provision ended is checked only while
-// shares move, and not for approvals of the past.
-func (p *PinnedOperators) verifyParentProvision(view *fsm.View, a *VerifiedCeremony) error {
-	o := a.Request
-	refuse := func(why string) error {
-		return fmt.Errorf("node: ceremony %v: not covered by provision %v: %s", o.Ceremony, o.Cites.Ceremony, why)
+// verifyParentProvision verifies a ceremony that inherits the approvals of its parent, and sets
+// child.approvalsHash.
+//
+// When operators approve the provisioning of a device, the request can announce a successor: a reshare
+// that follows, typically to make the provisioned node a holder. Nobody signs the request of that
+// reshare except its opener, so it must match the announcement.
+//
+// Whether the provision succeeded matters only while shares are moving, and is checked by
+// [PinnedOperators.VerifyCurrentApproval].
+func (p *PinnedOperators) verifyParentProvision(view *fsm.View, child *VerifiedCeremony) error {
+	reshare := child.Request
+	refuse := func(reason string) error {
+		return fmt.Errorf("node: ceremony %v: not covered by provision %v: %s",
+			reshare.Ceremony, reshare.Cites.Ceremony, reason)
 	}
-	if o.Kind != fsm.CeremonyReshare || o.Plan == nil || o.Cites.Ceremony == o.Ceremony {
+	if reshare.Kind != fsm.CeremonyReshare || reshare.Plan == nil || reshare.Cites.Ceremony == reshare.Ceremony {
 		return refuse("only a reshare follows a provision")
 	}
-	if row, ok := view.Ceremony(o.Cites.Ceremony); !ok || row.Kind != fsm.CeremonyProvision {
+	if row, ok := view.Ceremony(reshare.Cites.Ceremony); !ok || row.Kind != fsm.CeremonyProvision {
 		return refuse("there is no such provision")
 	}
-	provision, err := p.VerifyPastApproval(view, o.Cites.Ceremony)
+	parent, err := p.VerifyPastApproval(view, reshare.Cites.Ceremony)
 	if err != nil {
 		return err
 	}
-	cited := provision.Request
-	switch s := cited.Successor; {
-	case cited.Kind != fsm.CeremonyProvision || cited.Cites != nil || provision.RequestHash != o.Cites.Hash:
+
+	provision := parent.Request
+	switch successor := provision.Successor; {
+	case provision.Kind != fsm.CeremonyProvision || provision.Cites != nil || parent.RequestHash != reshare.Cites.Hash:
 		return refuse("it is another one")
-	case s == nil || !slices.Equal(s.Holders, o.Plan.Holders) || s.Threshold != o.Plan.Threshold || cited.Source != o.Source:
+	case successor == nil || !slices.Equal(successor.Holders, reshare.Plan.Holders) || successor.Threshold != reshare.Plan.Threshold || provision.Source != reshare.Source:
 		return refuse("it names another successor, or none")
-	case cited.Govern != o.Govern || cited.Incarnation != o.Incarnation:
+	case provision.Govern != reshare.Govern || provision.Incarnation != reshare.Incarnation:
 		return refuse("it was approved by other operators or before a recovery")
-	case o.Expires > cited.Expires:
+	case reshare.Expires > provision.Expires:
 		return refuse("it covers its successor until its own expiry only")
-	case p.hooks.CitedByOther(o.Cites.Ceremony, o.Ceremony):
+	case p.hooks.CitedByOther(reshare.Cites.Ceremony, reshare.Ceremony):
 		return refuse("another reshare has already followed it")
 	}
-	a.approvalsHash = provision.approvalsHash
+	child.approvalsHash = parent.approvalsHash
 	return nil
 }
 
-// hashApprovals binds approvals, in their order, to what they approve.
-func hashApprovals(open dkek.Hash, approvals []fsm.Approval) (dkek.Hash, error) {
+// hashApprovals returns a hash that covers a ceremony request and its approvals, in the given order.
+func hashApprovals(requestHash dkek.Hash, approvals []fsm.Approval) (dkek.Hash, error) {
 	encoded, err := local.WireEncoder.Marshal(struct {
 		Open      dkek.Hash      `cbor:"1,keyasint"`
 		Approvals []fsm.Approval `cbor:"2,keyasint"`
-	}{open, approvals})
+	}{requestHash, approvals})
 	return HashWithDomain("keycustodian v1 approvals", encoded), err
 }
 
-// EscrowTranscript returns what a dealer signs together with a person's ciphertext.
-func (a *VerifiedCeremony) EscrowTranscript(dealer, writer dkek.NodeID, sharing *dkek.Sharing, person fsm.EscrowPerson) ([]byte, error) {
-	hash, holder := sharing.Hash(), person.Who().Holder(a.Request.Ceremony).Node
-	return a.ReleaseTranscript(fsm.ReleaseEscrow, dealer, writer, HashWithDomain("keycustodian v1 escrow", append(hash[:], holder[:]...)))
+// EscrowTranscript is like [VerifiedCeremony.ReleaseTranscript], but for an escrow, in which the DKEK is
+// dealt to people instead of nodes. dealer signs the transcript together with the sub-share that it has
+// encrypted to person. writer is the node that collects the sub-shares into the person's file.
+func (c *VerifiedCeremony) EscrowTranscript(
+	dealer, writer dkek.NodeID, sharing *dkek.Sharing, person fsm.EscrowPerson,
+) ([]byte, error) {
+	sharingHash, personID := sharing.Hash(), person.Who().Holder(c.Request.Ceremony).Node
+	return c.ReleaseTranscript(fsm.ReleaseEscrow, dealer, writer, HashWithDomain("keycustodian v1 escrow", append(sharingHash[:], personID[:]...)))
 }
 
-// DealingPlan returns the plan by which secrets are dealt: to new holders, or at an escrow to people.
-func (a *VerifiedCeremony) DealingPlan() *dkek.Plan { return DealingPlanOf(a.Request) }
+// DealingPlan returns [DealingPlanOf] the ceremony's request.
+func (c *VerifiedCeremony) DealingPlan() *dkek.Plan { return DealingPlanOf(c.Request) }
 
-// DealingPlanOf returns the plan by which secrets are dealt in the ceremony of an Open, or nil.
-func DealingPlanOf(open *fsm.CeremonyRequest) *dkek.Plan {
-	if open.Escrow != nil {
-		return &open.Escrow.Plan
+// DealingPlanOf returns the plan by which a ceremony deals shares: to people in an escrow, and otherwise
+// to the new holders. It returns nil if the ceremony deals none.
+func DealingPlanOf(request *fsm.CeremonyRequest) *dkek.Plan {
+	if request.Escrow != nil {
+		return &request.Escrow.Plan
 	}
-	return open.Plan
+	return request.Plan
 }
 
-// ReleaseTranscript returns the context with which a share is sealed. It has everything that identifies
-// this release. Each side builds it from what it has checked itself.
-func (a *VerifiedCeremony) ReleaseTranscript(purpose fsm.ReleasePurpose, holder, recipient dkek.NodeID, about dkek.Hash) ([]byte, error) {
+// ReleaseTranscript returns the bytes that identify one release of a share from holder to recipient. The
+// holder binds them into the encryption and the signature, so that its response is useless for any other
+// release. They are not transmitted: each side builds them from what it has verified itself.
+//
+// subjectHash is the hash of the sharing that the share belongs to. For a dealer's sub-share, it is the
+// hash of the dealing plan.
+func (c *VerifiedCeremony) ReleaseTranscript(
+	purpose fsm.ReleasePurpose, holder, recipient dkek.NodeID, subjectHash dkek.Hash,
+) ([]byte, error) {
 	return local.WireEncoder.Marshal(struct {
 		Format      string             `cbor:"1,keyasint"`
 		Cluster     dkek.ClusterID     `cbor:"2,keyasint"`
@@ -161,6 +208,6 @@ func (a *VerifiedCeremony) ReleaseTranscript(purpose fsm.ReleasePurpose, holder,
 		Purpose     fsm.ReleasePurpose `cbor:"7,keyasint"`
 		Holder      dkek.NodeID        `cbor:"8,keyasint"`
 		Recipient   dkek.NodeID        `cbor:"9,keyasint"`
-		Sharing     dkek.Hash          `cbor:"10,keyasint"` // the plan's, for a sub-share
-	}{"keycustodian v1 release", a.Request.Cluster, a.Request.Incarnation, a.Request.Ceremony, a.RequestHash, a.approvalsHash, purpose, holder, recipient, about})
+		Sharing     dkek.Hash          `cbor:"10,keyasint"`
+	}{"keycustodian v1 release", c.Request.Cluster, c.Request.Incarnation, c.Request.Ceremony, c.RequestHash, c.approvalsHash, purpose, holder, recipient, subjectHash})
 }

@@ -19,101 +19,110 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// A node of this build lies on demand, for tests:
+// This file is compiled only with the build tag "faults". It lets end-to-end tests turn a node into a
+// malicious member, in order to check that the honest members detect it.
+
+// misbehaviourEnv is the environment variable that names a control file. The file is read at each
+// opportunity to misbehave, and its entire content selects one of the following.
 //
-//	KEYCUSTODIAN_LIE=FILE
+// When the node releases its share:
 //
-// names a file. While the file has the name of a lie, the node tells that lie:
+//   - "a changed bit": it flips a bit of the encrypted share.
+//   - "another epoch": it labels the share with the next epoch.
+//   - "nothing": it sends an empty share.
+//   - "no signature": it sends an invalid signature.
+//   - "an old release": it replays the share that it sent in an earlier ceremony, signed anew.
+//   - "an old release as it was": it replays that response unchanged, as an eavesdropper could.
 //
-//	a changed bit, another epoch,   as a holder, answers this instead of its share
-//	nothing, no signature
-//	an old release,                 as a holder, answers what it answered in an earlier ceremony:
-//	an old release as it was        signed for this one, or unchanged, as an observer recorded it
-//	another sub-share               as a dealer, hands out what does not match its commitments
-//	an old sub-share                as a dealer, hands out one of an earlier create
-//	points of no polynomial         as a dealer of a create, commits to points that are on no
-//	                                polynomial, and reports the check value that others found
-//	another check value             in a create, reports first, and a value that no device found
-//	another secret                  as a dealer of a reshare, deals what is not its share,
-//	                                and still reports the right check value
-//	another part for a person       as a dealer of an escrow, encrypts what does not match its
-//	                                commitments
+// When the node is a dealer, which publishes a commitment (a hash) of each sub-share that it deals:
+//
+//   - "another sub-share": it sends a sub-share that does not match its commitment.
+//   - "an old sub-share": it replays the sub-share that it sent in an earlier ceremony, signed anew.
+//   - "points of no polynomial": in a create, it commits to inconsistent sub-shares, and then reports
+//     the check value that other nodes have found.
+//   - "another check value": in a create, it tries to be the first to report, with an invented value.
+//   - "another secret": in a reshare, it deals a random secret instead of its partial, and still
+//     reports the correct check value.
+//   - "another part for a person": in an escrow, it encrypts a sub-share that does not match its
+//     commitment.
 const misbehaviourEnv = "KEYCUSTODIAN_LIE"
 
-// currentMisbehaviour returns the lie to tell now; "" for none.
+// currentMisbehaviour returns the content of the control file, or "" if there is none.
 func currentMisbehaviour() string {
 	file := os.Getenv(misbehaviourEnv)
 	if file == "" {
 		return ""
 	}
-	name, err := os.ReadFile(file)
+	content, err := os.ReadFile(file)
 	if err != nil {
 		return ""
 	}
-	return string(name)
+	return string(content)
 }
 
-// injectMisbehaviour makes this node lie to nodes that ask for shares, and about its dealing.
-func (c *Manager) injectMisbehaviour() {
-	var old replayCache
-	local.Handle(c.node, MethodDeal, func(ctx context.Context, from *fsm.Member, q ShareRequest) (answer ShareResponse, err error) {
-		lie := currentMisbehaviour()
-		if lie != "another sub-share" {
-			answer, err = c.handleDeal(ctx, from, q)
+// injectMisbehaviour replaces the handlers that send shares with ones that obey the control file, and
+// installs a failpoint hook that does the same for the node's own steps in a ceremony.
+func (m *Manager) injectMisbehaviour() {
+	var cache replayCache
+	local.Handle(m.node, MethodDeal, func(ctx context.Context, from *fsm.Member, request ShareRequest) (response ShareResponse, err error) {
+		misbehaviour := currentMisbehaviour()
+		if misbehaviour != "another sub-share" {
+			response, err = m.handleDeal(ctx, from, request)
 		} else {
-			answer, err = c.releaseToNode(ctx, from, q, fsm.ReleaseDeal, func(a *approval.VerifiedCeremony, key dkek.PublicKey, info []byte) (dkek.SealedShare, error) {
-				other, err := dkek.Deal(a.Request.Plan, c.node.ID(), nil)
+			response, err = m.releaseToNode(ctx, from, request, fsm.ReleaseDeal, func(verified *approval.VerifiedCeremony, key dkek.PublicKey, transcript []byte) (dkek.SealedShare, error) {
+				forged, err := dkek.Deal(verified.Request.Plan, m.node.ID(), nil)
 				if err != nil {
 					return dkek.SealedShare{}, err
 				}
-				defer other.Wipe()
-				return other.SealFor(from.ID, key, info)
+				defer forged.Wipe()
+				return forged.SealFor(from.ID, key, transcript)
 			})
 		}
 		if err == nil {
-			err = c.tamperWithResponse(lie, fsm.ReleaseDeal, from, q, &answer, &old)
+			err = m.tamperWithResponse(misbehaviour, fsm.ReleaseDeal, from, request, &response, &cache)
 		}
-		return answer, err
+		return response, err
 	})
-	local.Handle(c.node, MethodRelease, func(ctx context.Context, from *fsm.Member, q ShareRequest) (ShareResponse, error) {
-		answer, err := c.HandleRelease(ctx, from, q)
+	local.Handle(m.node, MethodRelease, func(ctx context.Context, from *fsm.Member, request ShareRequest) (ShareResponse, error) {
+		response, err := m.HandleRelease(ctx, from, request)
 		if err == nil {
-			err = c.tamperWithResponse(currentMisbehaviour(), fsm.ReleaseGather, from, q, &answer, &old)
+			err = m.tamperWithResponse(currentMisbehaviour(), fsm.ReleaseGather, from, request, &response, &cache)
 		}
-		return answer, err
+		return response, err
 	})
-	local.Handle(c.node, MethodEscrow, func(ctx context.Context, from *fsm.Member, q EscrowRequest) (ShareResponse, error) {
-		answer, err := c.HandleEscrow(ctx, from, q)
+	local.Handle(m.node, MethodEscrow, func(ctx context.Context, from *fsm.Member, request EscrowRequest) (ShareResponse, error) {
+		response, err := m.HandleEscrow(ctx, from, request)
 		if err != nil || currentMisbehaviour() != "another part for a person" {
-			return answer, err
+			return response, err
 		}
-		return c.forgeEscrowResponse(from, q)
+		return m.forgeEscrowResponse(from, request)
 	})
-	reached := func(ctx context.Context, point string) error {
-		switch currentMisbehaviour() + ", " + point {
+	hook := func(ctx context.Context, failpoint string) error {
+		switch currentMisbehaviour() + ", " + failpoint {
 		case "another secret, dealt":
-			return c.dealRandomSecret()
+			return m.dealRandomSecret()
 		case "points of no polynomial, dealt":
-			return c.dealInconsistentShares()
+			return m.dealInconsistentShares()
 		case "another check value, acknowledged":
-			return c.reportInventedKCV(ctx)
+			return m.reportInventedKCV(ctx)
 		case "another secret, gathered", "points of no polynomial, gathered":
-			return c.reportCopiedKCV(ctx)
+			return m.reportCopiedKCV(ctx)
 		case "another check value, gathered":
 			return errSkipCombine
 		}
 		return nil
 	}
-	c.node.SetFailpointHook(reached)
+	m.node.SetFailpointHook(hook)
 }
 
-// errSkipCombine stops a lying node before its device shows it the true check value.
+// errSkipCombine interrupts the step of a malicious node before it loads the gathered shares into a
+// device. The honest code would otherwise go on to find and report the true check value.
 var errSkipCombine = errors.New("node: it reports what no device has found")
 
-// replayCache are answers that were released, as an observer could have kept them.
+// replayCache stores the responses that this node has sent, as an eavesdropper could have done.
 type replayCache struct {
 	mu      sync.Mutex
-	entries []replayEntry
+	entries []replayEntry // oldest first
 }
 
 type replayEntry struct {
@@ -123,165 +132,186 @@ type replayEntry struct {
 	response  ShareResponse
 }
 
-// recordAndFindPrevious keeps an answer, and returns the newest one to the same recipient in an
-// earlier ceremony.
-func (r *replayCache) recordAndFindPrevious(now replayEntry) (before ShareResponse, ok bool) {
-	now.response = ShareResponse{slices.Clone(now.response.Sealed), slices.Clone(now.response.Signature)}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, k := range r.entries {
-		if k.recipient == now.recipient && k.purpose == now.purpose && k.ceremony != now.ceremony {
-			before, ok = k.response, true
+// recordAndFindPrevious stores a copy of entry. It returns the most recent response, if any, that had
+// the same recipient and purpose but belonged to a different ceremony.
+func (c *replayCache) recordAndFindPrevious(entry replayEntry) (previous ShareResponse, found bool) {
+	entry.response = ShareResponse{slices.Clone(entry.response.Sealed), slices.Clone(entry.response.Signature)}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, old := range c.entries {
+		if old.recipient == entry.recipient && old.purpose == entry.purpose && old.ceremony != entry.ceremony {
+			previous, found = old.response, true
 		}
 	}
-	r.entries = append(r.entries, now)
-	return before, ok
+	c.entries = append(c.entries, entry)
+	return previous, found
 }
 
-// tamperWithResponse changes what a holder or dealer answers, and signs that.
-func (c *Manager) tamperWithResponse(lie string, purpose fsm.ReleasePurpose, from *fsm.Member, q ShareRequest, answer *ShareResponse, old *replayCache) error {
-	before, ok := old.recordAndFindPrevious(replayEntry{q.Ceremony, purpose, from.ID, *answer})
-	if (lie == "an old sub-share") != (purpose == fsm.ReleaseDeal) {
+// tamperWithResponse records response in cache, and then modifies it as misbehaviour specifies. Unless
+// the misbehaviour concerns the signature, it signs the result, so that the recipient has to detect
+// the change by other means.
+func (m *Manager) tamperWithResponse(
+	misbehaviour string, purpose fsm.ReleasePurpose, from *fsm.Member, request ShareRequest,
+	response *ShareResponse, cache *replayCache,
+) error {
+	previous, found := cache.recordAndFindPrevious(replayEntry{request.Ceremony, purpose, from.ID, *response})
+	if (misbehaviour == "an old sub-share") != (purpose == fsm.ReleaseDeal) {
 		return nil
 	}
-	switch lie {
+
+	switch misbehaviour {
 	case "an old sub-share", "an old release", "an old release as it was":
-		if !ok {
+		if !found {
 			return errors.New("node: nothing was released before")
 		}
-		if lie == "an old release as it was" {
-			*answer = before
+		if misbehaviour == "an old release as it was" {
+			*response = previous
 			return nil
 		}
-		s, err := dkek.ParseSealedShare(before.Sealed)
+		replayed, err := dkek.ParseSealedShare(previous.Sealed)
 		if err != nil {
 			return err
 		}
-		now, err := dkek.ParseSealedShare(answer.Sealed)
+		genuine, err := dkek.ParseSealedShare(response.Sealed)
 		if err != nil {
 			return err
 		}
-		s.Epoch, s.Attempt = now.Epoch, now.Attempt // the fields that are not encrypted can be made to match
-		if answer.Sealed, err = s.Encode(); err != nil {
+		// These fields are not encrypted, so an attacker can make them match the current ceremony.
+		replayed.Epoch, replayed.Attempt = genuine.Epoch, genuine.Attempt
+		if response.Sealed, err = replayed.Encode(); err != nil {
 			return err
 		}
 	case "a changed bit":
-		answer.Sealed[len(answer.Sealed)-1] ^= 1
+		response.Sealed[len(response.Sealed)-1] ^= 1
 	case "another epoch":
-		s, err := dkek.ParseSealedShare(answer.Sealed)
+		sealed, err := dkek.ParseSealedShare(response.Sealed)
 		if err != nil {
 			return err
 		}
-		s.Epoch++
-		if answer.Sealed, err = s.Encode(); err != nil {
+		sealed.Epoch++
+		if response.Sealed, err = sealed.Encode(); err != nil {
 			return err
 		}
 	case "nothing":
-		answer.Sealed = nil
+		response.Sealed = nil
 	case "no signature":
-		answer.Signature[0] ^= 1
+		response.Signature[0] ^= 1
 		return nil
 	default:
 		return nil
 	}
-	a, err := c.pinnedOperators.VerifyCurrentApproval(c.node.View(), q.Ceremony)
+
+	verified, err := m.pinnedOperators.VerifyCurrentApproval(m.node.View(), request.Ceremony)
 	if err != nil {
 		return err
 	}
-	about, err := c.ReleaseSubjectHash(c.node.View(), a, purpose)
+	subjectHash, err := m.ReleaseSubjectHash(m.node.View(), verified, purpose)
 	if err != nil {
 		return err
 	}
-	info, err := a.ReleaseTranscript(purpose, c.node.ID(), from.ID, about)
+	transcript, err := verified.ReleaseTranscript(purpose, m.node.ID(), from.ID, subjectHash)
 	if err != nil {
 		return err
 	}
-	answer.Signature, err = fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(info, answer.Sealed))
+	response.Signature, err = fsm.SignMessage(
+		m.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(transcript, response.Sealed))
 	return err
 }
 
-// forgeEscrowResponse encrypts to a person, and signs, what this node has not committed to.
-func (c *Manager) forgeEscrowResponse(from *fsm.Member, q EscrowRequest) (answer ShareResponse, err error) {
-	a, sharing, person, err := c.AuthoriseEscrowFile(c.node.View(), from.ID, q.Ceremony, q.Person)
+// forgeEscrowResponse returns a correctly signed response that contains a sub-share of a random
+// secret, encrypted to the requested person. It does not match this node's commitments.
+func (m *Manager) forgeEscrowResponse(from *fsm.Member, request EscrowRequest) (response ShareResponse, err error) {
+	verified, sharing, person, err := m.AuthoriseEscrowFile(m.node.View(), from.ID, request.Ceremony, request.Person)
 	if err != nil {
-		return answer, err
+		return response, err
 	}
-	other, err := dkek.Deal(&sharing.Plan, c.node.ID(), secret.Random(dkek.Size))
+	forged, err := dkek.Deal(&sharing.Plan, m.node.ID(), secret.Random(dkek.Size))
 	if err != nil {
-		return answer, err
+		return response, err
 	}
-	defer other.Wipe()
-	if answer.Sealed, err = escrow.Seal(person.Who(), q.Ceremony, other); err != nil {
-		return answer, err
+	defer forged.Wipe()
+	if response.Sealed, err = escrow.Seal(person.Who(), request.Ceremony, forged); err != nil {
+		return response, err
 	}
-	transcript, err := a.EscrowTranscript(c.node.ID(), from.ID, sharing, person)
+
+	transcript, err := verified.EscrowTranscript(m.node.ID(), from.ID, sharing, person)
 	if err != nil {
-		return answer, err
+		return response, err
 	}
-	answer.Signature, err = fsm.SignMessage(c.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(transcript, answer.Sealed))
-	return answer, err
+	response.Signature, err = fsm.SignMessage(
+		m.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(transcript, response.Sealed))
+	return response, err
 }
 
-// forEachDealing calls do for each open ceremony of a kind in which this node deals.
-func (c *Manager) forEachDealing(kind fsm.CeremonyKind, do func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error) error {
+// forEachDealing calls fn for each open ceremony of the given kind in which this node is a dealer, and
+// joins the errors.
+func (m *Manager) forEachDealing(
+	kind fsm.CeremonyKind, fn func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error,
+) error {
 	var errs []error
-	for row := range c.node.View().OpenCeremonies() {
-		open, err := fsm.ParseCeremonyRequest(row.Open)
-		if err == nil && row.Kind == kind && open.Plan.DealerIndex(c.node.ID()) >= 0 {
-			errs = append(errs, do(row, open))
+	for row := range m.node.View().OpenCeremonies() {
+		request, err := fsm.ParseCeremonyRequest(row.Open)
+		if err == nil && row.Kind == kind && request.Plan.DealerIndex(m.node.ID()) >= 0 {
+			errs = append(errs, fn(row, request))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// dealRandomSecret deals a random secret instead of what was dealt.
-func (c *Manager) dealRandomSecret() error {
-	return c.forEachDealing(fsm.CeremonyReshare, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
-		wrong, err := dkek.Deal(open.Plan, c.node.ID(), secret.Random(dkek.Size))
-		return c.replaceDealing(row, wrong, err)
+// dealRandomSecret replaces this node's sub-shares in a reshare with those of a random secret.
+func (m *Manager) dealRandomSecret() error {
+	return m.forEachDealing(fsm.CeremonyReshare, func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
+		forged, err := dkek.Deal(request.Plan, m.node.ID(), secret.Random(dkek.Size))
+		return m.replaceDealing(row, forged, err)
 	})
 }
 
-// dealInconsistentShares deals points that lie on a polynomial, except for the point of one other holder.
-func (c *Manager) dealInconsistentShares() error {
-	return c.forEachDealing(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
-		bent, err := dkek.Deal(open.Plan, c.node.ID(), nil)
+// dealInconsistentShares replaces this node's sub-shares in a create with new ones, of which one does
+// not lie on the same Shamir polynomial as the rest. That one belongs to another holder.
+func (m *Manager) dealInconsistentShares() error {
+	return m.forEachDealing(fsm.CeremonyCreate, func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
+		forged, err := dkek.Deal(request.Plan, m.node.ID(), nil)
 		if err != nil {
 			return err
 		}
-		others := slices.DeleteFunc(slices.Clone(open.Plan.Holders), func(h dkek.Holder) bool { return h.Node == c.node.ID() })
-		bent.CorruptSubShare(others[len(others)-1].Node)
-		return c.replaceDealing(row, bent, nil)
+		others := slices.DeleteFunc(slices.Clone(request.Plan.Holders), func(h dkek.Holder) bool {
+			return h.Node == m.node.ID()
+		})
+		forged.CorruptSubShare(others[len(others)-1].Node)
+		return m.replaceDealing(row, forged, nil)
 	})
 }
 
-func (c *Manager) replaceDealing(row *fsm.Ceremony, wrong *dkek.SubShares, err error) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+// replaceDealing makes forged the sub-shares that this node deals in a ceremony.
+func (m *Manager) replaceDealing(row *fsm.Ceremony, forged *dkek.SubShares, err error) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	if err == nil {
-		c.dealtSubShares[row.ID] = wrong
+		m.dealtSubShares[row.ID] = forged
 	}
 	return err
 }
 
-// reportCopiedKCV reports a check value that no device of this node has found: the known one, or
-// one that another node has found.
-func (c *Manager) reportCopiedKCV(ctx context.Context) error {
-	report := func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
-		sharing, ok := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
-		if !ok || sharing.KCV == (dkek.KCV{}) || hasReportFrom(row.Reports, c.node.ID()) {
-			return errSkipCombine
+// reportCopiedKCV reports the check value from the replicated state as if this node's device had
+// computed it. In a reshare, that value is known in advance. In a create, it is known once another
+// node has reported it.
+func (m *Manager) reportCopiedKCV(ctx context.Context) error {
+	report := func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
+		sharing, ok := m.node.View().Sharing(request.Plan.Epoch, request.Plan.Attempt)
+		if !ok || sharing.KCV == (dkek.KCV{}) || hasReportFrom(row.Reports, m.node.ID()) {
+			return errSkipCombine // there is no value to copy yet, or it has been reported already
 		}
-		return errors.Join(c.proposeFalseReport(ctx, row, open, sharing.KCV), errSkipCombine)
+		return errors.Join(m.proposeFalseReport(ctx, row, request, sharing.KCV), errSkipCombine)
 	}
-	return errors.Join(c.forEachDealing(fsm.CeremonyReshare, report), c.forEachDealing(fsm.CeremonyCreate, report))
+	return errors.Join(m.forEachDealing(fsm.CeremonyReshare, report), m.forEachDealing(fsm.CeremonyCreate, report))
 }
 
-// reportInventedKCV reports an invented check value as soon as it can.
-func (c *Manager) reportInventedKCV(ctx context.Context) error {
-	return c.forEachDealing(fsm.CeremonyCreate, func(row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
+// reportInventedKCV reports an arbitrary check value in a create. It does so as soon as the sharing is
+// staged, which is when the state machine begins to accept reports.
+func (m *Manager) reportInventedKCV(ctx context.Context) error {
+	return m.forEachDealing(fsm.CeremonyCreate, func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
 		for {
-			sharing, ok := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
+			sharing, ok := m.node.View().Sharing(request.Plan.Epoch, request.Plan.Attempt)
 			if ok && sharing.Status == fsm.SharingStaged {
 				break
 			}
@@ -289,23 +319,34 @@ func (c *Manager) reportInventedKCV(ctx context.Context) error {
 				return ctx.Err()
 			}
 		}
-		err := c.proposeFalseReport(ctx, row, open, dkek.KCV{1, 2, 3})
-		if errors.Is(err, fsm.Conflict) { // another node was faster
+		err := m.proposeFalseReport(ctx, row, request, dkek.KCV{1, 2, 3})
+		if errors.Is(err, fsm.Conflict) { // an honest node has reported the true value first
 			return &approval.AbortError{Detail: wrongKCVPrefix + err.Error()}
 		}
 		return err
 	})
 }
 
-func (c *Manager) proposeFalseReport(ctx context.Context, row *fsm.Ceremony, open *fsm.CeremonyRequest, kcv dkek.KCV) error {
-	sharing, _ := c.node.View().Sharing(open.Plan.Epoch, open.Plan.Attempt)
-	signed, err := fsm.SignStatement(c.node.CurrentKey().Signer, fsm.DomainReport, &fsm.ReportStatement{
-		Cluster: c.node.ClusterID(), Ceremony: row.ID, SharingHash: sharing.Hash, Node: c.node.ID(), Quorum: sortedNodeIDs(assignedProofQuorum(open.Plan, c.node.ID())), KCV: kcv,
-		DeviceKind: "soft", DeviceSerial: "none", Scratch: true,
+// proposeFalseReport signs and commits a report which claims that this node loaded its assigned shares
+// into a scratch device and obtained kcv.
+func (m *Manager) proposeFalseReport(
+	ctx context.Context, row *fsm.Ceremony, request *fsm.CeremonyRequest, kcv dkek.KCV,
+) error {
+	sharing, _ := m.node.View().Sharing(request.Plan.Epoch, request.Plan.Attempt)
+	signed, err := fsm.SignStatement(m.node.CurrentKey().Signer, fsm.DomainReport, &fsm.ReportStatement{
+		Cluster:      m.node.ClusterID(),
+		Ceremony:     row.ID,
+		SharingHash:  sharing.Hash,
+		Node:         m.node.ID(),
+		Quorum:       sortedNodeIDs(assignedProofQuorum(request.Plan, m.node.ID())),
+		KCV:          kcv,
+		DeviceKind:   "soft",
+		DeviceSerial: "none",
+		Scratch:      true,
 	})
 	if err != nil {
 		return err
 	}
-	_, err = c.node.ProposeAsSelf(ctx, &fsm.DeviceProof{Signed: signed})
+	_, err = m.node.ProposeAsSelf(ctx, &fsm.DeviceProof{Signed: signed})
 	return err
 }

@@ -2,5 +2,6 @@
 
 package ceremony
 
-// injectMisbehaviour does nothing in a build without the tag "faults".
-func (c *Manager) injectMisbehaviour() {}
+// injectMisbehaviour does nothing in a normal build. With the build tag "faults", it lets tests make
+// this node act as a malicious member (see faults.go).
+func (m *Manager) injectMisbehaviour() {}

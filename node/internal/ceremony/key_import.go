@@ -20,60 +20,90 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// MethodImportKeys hands the encrypted keys of an import to its recipient.
+// A key import is a ceremony that brings private keys from outside into the cluster. One member,
+// the recipient, does the work:
+//
+//  1. An operator opens the ceremony with [Manager.OpenKeyImport]. The ceremony request identifies
+//     the keys by their hashes, and contains a public key that the recipient has generated for this
+//     ceremony.
+//  2. The operator encrypts the keys to that public key, and [Manager.SendImportKeys] delivers them.
+//  3. Once the ceremony is approved, the recipient decrypts the keys, wraps them under the DKEK and
+//     commits the wrapped keys. See [runner.stepKeyImport].
+//
+// A software device can wrap a plaintext key itself. For any other device, the recipient gathers
+// shares and combines the DKEK in its own memory.
+
+// MethodImportKeys is the peer call that delivers the encrypted keys of an import to its recipient.
 const MethodImportKeys = "ceremony.keys"
 
+// importKeysRequest is the request of [MethodImportKeys].
 type importKeysRequest struct {
 	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
-	Index    uint64         `cbor:"2,keyasint"` // applied at the caller: the recipient may lag
-	Sealed   []byte         `cbor:"3,keyasint"`
+	Index    uint64         `cbor:"2,keyasint"` // the caller's applied log index; the recipient may lag behind it
+	Sealed   []byte         `cbor:"3,keyasint"` // the keys, encrypted to the recipient
 }
 
-// KeyImporter is what an import needs of package keys.
+// KeyImporter is the part of package keys that a key import needs.
 type KeyImporter interface {
+	// CheckImportApprovals returns an error unless the import has the approvals that this node's
+	// pinned approval rule and dual control setting require.
 	CheckImportApprovals(view *fsm.View, row *fsm.Ceremony, terms *fsm.ImportTerms) error
-	ImportWrapped(ctx context.Context, terms *fsm.ImportTerms, key fsm.ImportedKey, blob []byte, public crypto.PublicKey) error
+
+	// ImportWrapped commits one wrapped key, and waits until enough devices hold it. If the key is
+	// already in the replicated state, blob and public are ignored.
+	ImportWrapped(
+		ctx context.Context, terms *fsm.ImportTerms, key fsm.ImportedKey, blob []byte, public crypto.PublicKey,
+	) error
 }
 
-// SetKeyImporter sets the Importer. Call it before Start.
-func (c *Manager) SetKeyImporter(importer KeyImporter) { c.keyImporter = importer }
+// SetKeyImporter sets the [KeyImporter]. It must be called before [Manager.Start].
+func (m *Manager) SetKeyImporter(importer KeyImporter) { m.keyImporter = importer }
 
-// keyImportState is what the recipient has done of an import.
+// keyImportState records the recipient's progress, so that a failed step resumes where it stopped.
 type keyImportState struct {
-	wrapped  []wrappedKey // all keys, once they are wrapped
-	imported int          // keys that are committed, and in enough devices
+	wrapped  []wrappedKey // in the order of fsm.ImportTerms.Keys; nil until all keys are wrapped
+	imported int          // the number of keys that are committed and held by enough devices
 }
 
+// A wrappedKey is an imported key that is ready to be committed.
 type wrappedKey struct {
-	blob   []byte
-	public crypto.PublicKey
+	blob   []byte           // the key, wrapped under the DKEK
+	public crypto.PublicKey // nil for a symmetric key
 }
 
-// OpenKeyImport opens the import of private keys by a member. It takes shares unless that member's device can wrap them.
-func (c *Manager) OpenKeyImport(ctx context.Context, to *fsm.Member, terms *fsm.ImportTerms, options Options) (*Info, error) {
-	options.Node = to.ID
-	return c.Open(ctx, fsm.CeremonyKeyImport, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) error {
-		o.Import, o.Rule = terms, view.Rule(terms.Name).Ref()
-		if devicekind.Named(to.Device.Kind).Software {
+// OpenKeyImport opens a ceremony in which recipient imports the private keys that terms describes.
+//
+// If the recipient has a software device, no shares are needed, and OpenKeyImport sets terms.Alone
+// to indicate whether the import can proceed without approvals. Otherwise it fails unless enough
+// holders can release their shares.
+func (m *Manager) OpenKeyImport(
+	ctx context.Context, recipient *fsm.Member, terms *fsm.ImportTerms, options Options,
+) (*Info, error) {
+	options.Node = recipient.ID
+	return m.Open(ctx, fsm.CeremonyKeyImport, options, func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
+		request.Import, request.Rule = terms, view.Rule(terms.Name).Ref()
+		if devicekind.Named(recipient.Device.Kind).Software {
 			terms.Alone = view.ImportsAlone(terms.Name)
 			return nil
 		}
+
 		source, ok := view.ProvenSharing()
 		if !ok {
 			return local.NoDKEKError(view)
 		}
-		if refused := c.checkSharesAvailable(ctx, source); refused != nil {
-			return refused
+		if err := m.checkSharesAvailable(ctx, source); err != nil {
+			return err
 		}
-		o.Source = source.Ref()
+		request.Source = source.Ref()
 		return nil
 	})
 }
 
-// SendImportKeys hands the encrypted keys of an import to its recipient, which keeps them in memory until the ceremony
-// is approved. It does not matter who sends them: the Open says which keys they are.
-func (c *Manager) SendImportKeys(ctx context.Context, id fsm.CeremonyID, sealed []byte) error {
-	view, err := c.node.LatestView(ctx)
+// SendImportKeys delivers the encrypted keys of an import to its recipient, which holds them in
+// memory until the ceremony is approved. It does not matter who sends the keys, because the
+// recipient accepts only those that the ceremony request identifies.
+func (m *Manager) SendImportKeys(ctx context.Context, id fsm.CeremonyID, encrypted []byte) error {
+	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
@@ -81,15 +111,18 @@ func (c *Manager) SendImportKeys(ctx context.Context, id fsm.CeremonyID, sealed 
 	if err != nil {
 		return err
 	}
-	q, to := importKeysRequest{Ceremony: id, Index: view.Index(), Sealed: sealed}, row.Recipients[0]
-	if to == c.node.ID() {
-		_, err = c.handleImportKeys(ctx, nil, q)
-	} else if err = c.callMember(ctx, to, MethodImportKeys, q, new(local.Empty)); err != nil && ctx.Err() == nil && !local.IsPeerResponse(err) {
-		err = local.NoResponseError(view, to, false, err)
+
+	call, recipient := importKeysRequest{Ceremony: id, Index: view.Index(), Sealed: encrypted}, row.Recipients[0]
+	if recipient == m.node.ID() {
+		_, err = m.handleImportKeys(ctx, nil, call)
+	} else if err = m.callMember(ctx, recipient, MethodImportKeys, call, new(local.Empty)); err != nil && ctx.Err() == nil && !local.IsPeerResponse(err) {
+		err = local.NoResponseError(view, recipient, false, err)
 	}
 	return err
 }
 
+// lookupKeyImport returns a ceremony and its parsed request. It fails if the ceremony does not exist
+// or is not a key import.
 func lookupKeyImport(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.CeremonyRequest, error) {
 	row, ok := view.Ceremony(id)
 	if !ok {
@@ -98,20 +131,27 @@ func lookupKeyImport(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.Cer
 	if row.Kind != fsm.CeremonyKeyImport {
 		return nil, nil, local.BadRequest("ceremony %v is a %s and imports no key", id, row.Kind)
 	}
-	open, err := fsm.ParseCeremonyRequest(row.Open)
-	return row, open, err
+	request, err := fsm.ParseCeremonyRequest(row.Open)
+	return row, request, err
 }
 
-func (c *Manager) handleImportKeys(ctx context.Context, _ *fsm.Member, q importKeysRequest) (local.Empty, error) {
-	c.waitAppliedBestEffort(ctx, q.Index)
-	row, open, err := lookupKeyImport(c.node.View(), q.Ceremony)
+// handleImportKeys serves [MethodImportKeys] on the recipient. It checks the keys, stores them in
+// memory in their encrypted form, and wakes the ceremony's runner.
+func (m *Manager) handleImportKeys(ctx context.Context, _ *fsm.Member, call importKeysRequest) (local.Empty, error) {
+	m.waitAppliedBestEffort(ctx, call.Index)
+	row, request, err := lookupKeyImport(m.node.View(), call.Ceremony)
 	switch {
-	case err != nil || row.Outcome == fsm.OutcomeSuccess: // the request was repeated
+	case err != nil || row.Outcome == fsm.OutcomeSuccess: // a retry of a call that has succeeded
 		return local.Empty{}, err
 	case row.Outcome != fsm.OutcomeOpen:
-		return local.Empty{}, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("ceremony %v is closed: %s", row.ID, row.Outcome)}
+		return local.Empty{}, &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: fmt.Sprintf("ceremony %v is closed: %s", row.ID, row.Outcome),
+		}
 	}
-	keys, err := c.decryptImportKeys(row, open, q.Sealed)
+
+	// Decrypt the keys now only to reject wrong ones while the sender is still waiting.
+	keys, err := m.decryptImportKeys(row, request, call.Sealed)
 	if errors.Is(err, ErrLost) {
 		err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
 	}
@@ -119,70 +159,84 @@ func (c *Manager) handleImportKeys(ctx context.Context, _ *fsm.Member, q importK
 		return local.Empty{}, err
 	}
 	plainkey.Wipe(keys...)
-	c.mu.Lock()
-	if k := c.recipientKeys[row.ID]; k != nil {
-		k.encryptedImportKeys = q.Sealed
+
+	m.mu.Lock()
+	if prepared := m.recipientKeys[row.ID]; prepared != nil {
+		prepared.encryptedImportKeys = call.Sealed
 	}
-	c.mu.Unlock()
-	c.ensureRunner(row.ID).wake()
+	m.mu.Unlock()
+	m.ensureRunner(row.ID).wake()
 	return local.Empty{}, nil
 }
 
-// decryptImportKeys decrypts the keys of an import, and checks that they are those of its Open. The caller wipes them.
-func (c *Manager) decryptImportKeys(row *fsm.Ceremony, open *fsm.CeremonyRequest, sealed []byte) ([]plainkey.Key, error) {
-	with := c.recipientKeyFor(row.ID)
-	if with == nil {
+// decryptImportKeys decrypts the keys of an import, and checks that they are the ones that request
+// identifies. The caller must wipe them. The error is [ErrLost] if this node does not have the
+// decryption key, which does not survive a restart.
+func (m *Manager) decryptImportKeys(
+	row *fsm.Ceremony, request *fsm.CeremonyRequest, encrypted []byte,
+) ([]plainkey.Key, error) {
+	recipientKey := m.recipientKeyFor(row.ID)
+	if recipientKey == nil {
 		return nil, ErrLost
 	}
-	keys, err := plainkey.Open(with, fsm.HashCeremonyRequest(row.Open), sealed, open.Import.Type)
+	keys, err := plainkey.Open(recipientKey, fsm.HashCeremonyRequest(row.Open), encrypted, request.Import.Type)
 	if err != nil {
 		return nil, local.BadRequest("%v", err)
 	}
-	if !slices.EqualFunc(keys, open.Import.Keys, func(k plainkey.Key, named fsm.ImportedKey) bool { return k.Source == named.Source }) {
+	if !slices.EqualFunc(keys, request.Import.Keys, func(got plainkey.Key, want fsm.ImportedKey) bool { return got.Source == want.Source }) {
 		plainkey.Wipe(keys...)
 		return nil, local.BadRequest("these are other keys than ceremony %v names", row.ID)
 	}
 	return keys, nil
 }
 
-// encryptedImportKeysFor returns what SendImportKeys has left here, or nil.
-func (c *Manager) encryptedImportKeysFor(id fsm.CeremonyID) []byte {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if k := c.recipientKeys[id]; k != nil {
-		return k.encryptedImportKeys
+// encryptedImportKeysFor returns the encrypted keys that this node has received for a ceremony, or
+// nil if it has none.
+func (m *Manager) encryptedImportKeysFor(id fsm.CeremonyID) []byte {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if prepared := m.recipientKeys[id]; prepared != nil {
+		return prepared.encryptedImportKeys
 	}
 	return nil
 }
 
-// stepKeyImport does the recipient's part of a key import: it wraps all keys, commits one after the other, and closes.
-func (r *runner) stepKeyImport(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) (err error) {
-	terms, step := open.Import, &r.keyImport
+// stepKeyImport advances a key import. On the recipient it wraps all keys, commits them one by one,
+// and closes the ceremony. On other nodes it does nothing. The runner calls it repeatedly, so it
+// returns nil when it has to wait.
+func (r *runner) stepKeyImport(
+	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
+) (err error) {
+	terms, state := request.Import, &r.keyImport
 	if !slices.Contains(row.Recipients, r.node.ID()) {
 		return nil
 	}
-	if step.wrapped == nil && r.manager.recipientKeyFor(r.id) == nil { // after a start
+
+	if state.wrapped == nil && r.manager.recipientKeyFor(r.id) == nil {
+		// This node was restarted and has lost the keys. The ceremony can still succeed if all of
+		// them were committed before the restart.
 		if view, err = r.node.LatestView(ctx); err != nil {
 			return err
 		}
 		if len(view.ImportsLeft(terms)) > 0 {
 			return r.confirmKeyLost(ctx)
 		}
-		step.wrapped = make([]wrappedKey, len(terms.Keys))
+		state.wrapped = make([]wrappedKey, len(terms.Keys)) // ImportWrapped needs no blob for a committed key
 	}
-	if step.wrapped == nil {
-		if step.wrapped, err = r.wrapImportKeys(ctx, view, row, open); step.wrapped == nil {
+	if state.wrapped == nil {
+		if state.wrapped, err = r.wrapImportKeys(ctx, view, row, request); state.wrapped == nil {
 			return err
 		}
 	}
-	for ; step.imported < len(terms.Keys); step.imported++ {
+
+	for ; state.imported < len(terms.Keys); state.imported++ {
 		view = r.node.View()
-		if now, ok := view.Ceremony(r.id); !ok || !now.Live(max(view.Time(), r.node.Now().UnixMilli())) {
-			return nil
+		if current, ok := view.Ceremony(r.id); !ok || !current.Live(max(view.Time(), r.node.Now().UnixMilli())) {
+			return nil // the ceremony was closed or has expired
 		}
-		key := terms.Keys[step.imported]
+		key := terms.Keys[state.imported]
 		r.setActivity(fmt.Sprintf("importing %s@%d", terms.Name, key.Version))
-		wrapped := step.wrapped[step.imported]
+		wrapped := state.wrapped[state.imported]
 		if err := r.manager.keyImporter.ImportWrapped(ctx, terms, key, wrapped.blob, wrapped.public); err != nil {
 			return abortIfPermanent(fmt.Errorf("%s@%d: %w", terms.Name, key.Version, err))
 		}
@@ -190,7 +244,8 @@ func (r *runner) stepKeyImport(ctx context.Context, view *fsm.View, row *fsm.Cer
 	return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")
 }
 
-// abortIfPermanent makes an error end the ceremony if another try would get the same answer.
+// abortIfPermanent converts err to an [approval.AbortError], which makes the ceremony fail, if a
+// retry would produce the same error. It returns any other err, including nil, unchanged.
 func abortIfPermanent(err error) error {
 	if errors.As(err, new(*fsm.Error)) && !errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, hsm.ErrUnsupported) {
 		return &approval.AbortError{Detail: api.Plain(err.Error())}
@@ -198,26 +253,32 @@ func abortIfPermanent(err error) error {
 	return err
 }
 
-// wrapImportKeys returns the keys of an import wrapped under the DKEK, or nil while they or the approvals are missing.
-// From then on this node has no key and no share in the clear.
-func (r *runner) wrapImportKeys(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) (wrapped []wrappedKey, err error) {
-	sealed := r.manager.encryptedImportKeysFor(r.id)
-	if row.Approved == 0 || sealed == nil {
+// wrapImportKeys verifies the approvals of an import, and returns its keys wrapped under the DKEK.
+// It returns nil, nil while the keys or the approvals have yet to arrive. Once the keys are wrapped,
+// it wipes the ceremony's secrets, so that no plaintext key or share of it remains in memory.
+func (r *runner) wrapImportKeys(
+	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
+) (wrapped []wrappedKey, err error) {
+	encrypted := r.manager.encryptedImportKeysFor(r.id)
+	if row.Approved == 0 || encrypted == nil {
 		r.setActivity("waiting for approvals, and for the keys")
 		return nil, nil
 	}
-	if err := r.manager.keyImporter.CheckImportApprovals(view, row, open.Import); err != nil {
+
+	if err := r.manager.keyImporter.CheckImportApprovals(view, row, request.Import); err != nil {
 		return nil, abortIfPermanent(err)
 	}
-	var a *approval.VerifiedCeremony
-	if !open.Import.Alone {
-		if a, err = r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id); err != nil {
+	// An import that is marked Alone needs no approvals, and uses no shares.
+	var verified *approval.VerifiedCeremony
+	if !request.Import.Alone {
+		if verified, err = r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id); err != nil {
 			return nil, err
 		}
 	}
-	kind := device.BlobKindForPlaintext(r.manager.device.Capabilities().BlobKinds)
+
+	blobKind := device.BlobKindForPlaintext(r.manager.device.Capabilities().BlobKinds)
 	wrapAll := func(wrap func(keyblob.PrivateKey) ([]byte, error)) error {
-		keys, err := r.manager.decryptImportKeys(row, open, sealed)
+		keys, err := r.manager.decryptImportKeys(row, request, encrypted)
 		defer plainkey.Wipe(keys...)
 		wrapped = make([]wrappedKey, len(keys))
 		for i := 0; i < len(keys) && err == nil; i++ {
@@ -227,21 +288,22 @@ func (r *runner) wrapImportKeys(ctx context.Context, view *fsm.View, row *fsm.Ce
 		}
 		return abortIfPermanent(err)
 	}
-	if open.Source == (fsm.SharingRef{}) {
-		err = wrapAll(func(key keyblob.PrivateKey) ([]byte, error) { return r.manager.device.WrapPlain(ctx, key, kind) })
-	} else if err = r.checkTargetDevice(ctx, open); err == nil {
-		err = r.withGatheredDKEK(ctx, view, a, fsm.ReleaseGather, func(under *keyblob.Keys, _ []dkek.NodeID) error {
+	if request.Source == (fsm.SharingRef{}) {
+		err = wrapAll(func(key keyblob.PrivateKey) ([]byte, error) { return r.manager.device.WrapPlain(ctx, key, blobKind) })
+	} else if err = r.checkTargetDevice(ctx, request); err == nil {
+		err = r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseGather, func(wrapper *keyblob.Keys, _ []dkek.NodeID) error {
 			return wrapAll(func(key keyblob.PrivateKey) ([]byte, error) {
-				if kind == hsm.BlobPKCS11 {
-					return under.WrapForToken(key)
+				if blobKind == hsm.BlobPKCS11 {
+					return wrapper.WrapForToken(key)
 				}
-				return under.Wrap(key)
+				return wrapper.Wrap(key)
 			})
 		})
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	r.wipeSecrets()
 	return wrapped, r.node.Failpoint(ctx, "keys wrapped")
 }

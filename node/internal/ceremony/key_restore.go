@@ -12,115 +12,149 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
 
-// A keyTest restores keys in a scratch device that gave the right check value. It returns the
-// result in words.
-type keyTest func(ctx context.Context, s *scratchDevice, view *fsm.View) (string, error)
+// To prove a sharing, a node loads a threshold of its shares into a scratch device and compares the
+// resulting check value (KCV) with the expected one. Some ceremonies need more evidence than that:
+// they also restore keys, which means that they unwrap the cluster's wrapped keys in the scratch
+// device and use them. This file contains those tests.
+//
+// The tests distinguish two kinds of failure. If the device rejects a key ([device.IsKeyRejected]),
+// a retry would not help, and a test may make the ceremony fail with an [approval.AbortError]. If
+// the device itself malfunctions, the test returns an ordinary error, and the step is retried.
 
-// restoreAnyKey restores one key, to prove that the device has the DKEK. The check value is not proof
-// enough: it has only 64 bits, and a person who typed shares in may know the DKEK, and search
-// for another one with the same value. A key that cannot be restored decides nothing, since one
-// member can make up keys. If this node's own device has the DKEK, keys that it refuses decide
-// nothing either. If there is no key, there is nothing to try.
-func restoreAnyKey(ctx context.Context, s *scratchDevice, view *fsm.View) (string, error) {
-	versions, err := s.testableVersions(view)
+// A keyTest restores keys in a scratch device that has reported the expected check value. It returns
+// a summary for the operators, which may be empty.
+type keyTest func(ctx context.Context, d *scratchDevice, view *fsm.View) (string, error)
+
+// restoreAnyKey is a [keyTest] that passes as soon as one key is restored, which proves that the
+// device has the right DKEK. It also passes if there are no keys.
+//
+// The test is needed if the shares may come from share files. The check value has only 64 bits, so a
+// person who enters such files, and who may know the DKEK, could search for a different DKEK with the
+// same check value.
+//
+// A key that cannot be restored proves nothing, because a single malicious member can commit bogus
+// keys. The test therefore continues with the next key, and fails only if none is restored.
+func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (string, error) {
+	versions, err := d.testableVersions(view)
 	if err != nil || len(versions) == 0 {
 		return "", err
 	}
-	versions, known := s.manager.ownDevice.FilterHoldable(ctx, view, s.kcv, versions)
+
+	// A bogus key could also be wrapped under the attacker's DKEK, and would then pass. If the node's
+	// own device has the real DKEK, count only the keys that it accepts too.
+	versions, canCrossCheck := d.manager.ownDevice.FilterHoldable(ctx, view, d.kcv, versions)
 	for version := range device.LookupVersions(view, versions) {
-		if known {
-			if err = s.manager.ownDevice.LoadAndProve(ctx, view, version); device.IsKeyRejected(err) {
+		if canCrossCheck {
+			if err = d.manager.ownDevice.LoadAndProve(ctx, view, version); device.IsKeyRejected(err) {
 				continue
 			}
 			if err != nil {
-				return "", fmt.Errorf("node: the device of %s failed when it had to show which keys are good: %w", s.manager.node.Name(), err)
+				return "", fmt.Errorf("node: the device of %s failed when it had to show which keys are good: %w",
+					d.manager.node.Name(), err)
 			}
 		}
-		if err = s.restoreVersion(ctx, view, version); err == nil {
+		if err = d.restoreVersion(ctx, view, version); err == nil {
 			return "", nil
 		}
 		if !device.IsKeyRejected(err) {
-			return "", s.deviceFaultError(err)
+			return "", d.deviceFaultError(err)
 		}
 	}
 	return "", noKeyRestoredError(err)
 }
 
+// noKeyRestoredError returns the error that makes a ceremony fail because all tested keys were
+// rejected. err is one of the rejections.
 func noKeyRestoredError(err error) error {
-	return &approval.AbortError{Detail: fmt.Sprintf("no key comes back under these shares, though their check value is right: nothing has changed: %v", err)}
+	return &approval.AbortError{Detail: fmt.Sprintf(
+		"no key comes back under these shares, though their check value is right: nothing has changed: %v", err)}
 }
 
-// deviceFaultError is a failure that says nothing about the shares, so the device is tried again.
-func (s *scratchDevice) deviceFaultError(err error) error {
-	return fmt.Errorf("node: scratch device %s failed while a key was restored in it: %w", s.name(), err)
+// deviceFaultError wraps an error that was caused by the device and not by the shares or the key.
+// The result does not make the ceremony fail, so the step is retried.
+func (d *scratchDevice) deviceFaultError(err error) error {
+	return fmt.Errorf("node: scratch device %s failed while a key was restored in it: %w", d.name(), err)
 }
 
-// sampleKeyTest returns a trial of count keys, drawn at random. It names the keys that are not
-// restored. If all must be, such a key ends the ceremony as failed.
-func sampleKeyTest(count int, all bool) keyTest { return sampleKeyTestExcept(count, all, nil) }
+// sampleKeyTest returns a [keyTest] that restores up to sampleSize key versions, chosen at random.
+// Its summary lists those that the device rejected. If mustRestoreAll is true, any rejection makes
+// the ceremony fail.
+func sampleKeyTest(sampleSize int, mustRestoreAll bool) keyTest {
+	return sampleKeyTestExcept(sampleSize, mustRestoreAll, nil)
+}
 
-// sampleKeyTestExcept is sampled with a function, or nil, that says which refusals of a key are no failure.
-func sampleKeyTestExcept(count int, all bool, excused func(*scratchDevice, *fsm.View, *fsm.Version, error) bool) keyTest {
-	return func(ctx context.Context, s *scratchDevice, view *fsm.View) (string, error) {
-		versions, err := s.testableVersions(view)
+// sampleKeyTestExcept is like [sampleKeyTest], but drops a version from the sample if it cannot be
+// restored and isExcused returns true for the error. isExcused may be nil.
+func sampleKeyTestExcept(
+	sampleSize int, mustRestoreAll bool, isExcused func(*scratchDevice, *fsm.View, *fsm.Version, error) bool,
+) keyTest {
+	return func(ctx context.Context, d *scratchDevice, view *fsm.View) (string, error) {
+		versions, err := d.testableVersions(view)
 		if err != nil {
 			return "", err
 		}
-		versions = versions[:min(count, len(versions))]
-		var missing []string
-		var first error
-		tried := len(versions)
+		versions = versions[:min(sampleSize, len(versions))]
+
+		var rejected []string
+		var firstErr error
+		tested := len(versions)
 		for version := range device.LookupVersions(view, versions) {
-			err := s.restoreVersion(ctx, view, version)
-			if err != nil && excused != nil && excused(s, view, version, err) {
-				tried--
+			err := d.restoreVersion(ctx, view, version)
+			if err != nil && isExcused != nil && isExcused(d, view, version, err) {
+				tested--
 				continue
 			}
 			if err != nil && !device.IsKeyRejected(err) {
-				return "", s.deviceFaultError(err)
+				return "", d.deviceFaultError(err)
 			}
 			if err != nil {
 				key, _ := view.KeyByID(version.Key)
-				missing = append(missing, fmt.Sprintf("%s@%d", key.Name, version.N))
-				first = cmp.Or(first, err)
+				rejected = append(rejected, fmt.Sprintf("%s@%d", key.Name, version.N))
+				firstErr = cmp.Or(firstErr, err)
 			}
 		}
-		text := fmt.Sprintf("%d of %d sampled keys proven", tried-len(missing), tried)
-		_, unable := device.CountLiveVersions(view, s.Capabilities(), s.kcv)
-		if elsewhere := countNotWrappedUnder(view, s.kcv); elsewhere > 0 {
-			unable -= elsewhere
-			text += fmt.Sprintf(", %d versions are not wrapped under this DKEK yet", elsewhere)
+
+		summary := fmt.Sprintf("%d of %d sampled keys proven", tested-len(rejected), tested)
+		_, unloadable := device.CountLiveVersions(view, d.Capabilities(), d.kcv)
+		if underOtherDKEK := countNotWrappedUnder(view, d.kcv); underOtherDKEK > 0 {
+			unloadable -= underOtherDKEK
+			summary += fmt.Sprintf(", %d versions are not wrapped under this DKEK yet", underOtherDKEK)
 		}
-		if unable > 0 {
-			text += fmt.Sprintf(", %d versions are of types, or wrapped in ways, that this device does not do", unable)
+		if unloadable > 0 {
+			summary += fmt.Sprintf(", %d versions are of types, or wrapped in ways, that this device does not do", unloadable)
 		}
-		if len(missing) > 0 {
-			text += fmt.Sprintf("; what does not come back: %s: %v", strings.Join(missing, ", "), first)
+		if len(rejected) > 0 {
+			summary += fmt.Sprintf("; what does not come back: %s: %v", strings.Join(rejected, ", "), firstErr)
 		}
+
 		switch {
-		case all && len(missing) > 0 && len(missing) == tried:
-			return "", noKeyRestoredError(first)
-		case all && len(missing) > 0:
-			return "", &approval.AbortError{Detail: text}
+		case mustRestoreAll && len(rejected) > 0 && len(rejected) == tested:
+			return "", noKeyRestoredError(firstErr)
+		case mustRestoreAll && len(rejected) > 0:
+			return "", &approval.AbortError{Detail: summary}
 		}
-		return text, nil
+		return summary, nil
 	}
 }
 
-// testableVersions returns the versions that this device can hold. It fails if there are versions and the
-// device can hold none of them: nothing would then show whether it has the DKEK.
-func (s *scratchDevice) testableVersions(view *fsm.View) ([]fsm.VersionRef, error) {
-	versions, unable := device.ShuffledLoadableVersions(view, s.Capabilities(), s.kcv), device.UnsupportedKeyTypes(view, s.Capabilities(), s.kcv)
-	if len(versions) == 0 && len(unable) > 0 {
+// testableVersions returns, in random order, the live key versions that are wrapped under the
+// device's DKEK and that the device supports. If there are versions under that DKEK but the device
+// supports none, it returns an [approval.AbortError], because no test could then confirm the DKEK.
+func (d *scratchDevice) testableVersions(view *fsm.View) ([]fsm.VersionRef, error) {
+	versions, unsupportedTypes := device.ShuffledLoadableVersions(view, d.Capabilities(), d.kcv), device.UnsupportedKeyTypes(view, d.Capabilities(), d.kcv)
+	if len(versions) == 0 && len(unsupportedTypes) > 0 {
 		return nil, &approval.AbortError{Detail: fmt.Sprintf("the scratch device of %s, %s, "+
 			"can hold none of the keys that there are (%s), so nothing shows that these shares are the DKEK: "+
 			"configure one there that can hold one of these (scratch), and open this again after a restart of that node; "+
-			"docs/reference/devices.md says which devices can", s.manager.node.Name(), s.name(), strings.Join(unable, ", "))}
+			"docs/reference/devices.md says which devices can",
+			d.manager.node.Name(), d.name(), strings.Join(unsupportedTypes, ", "))}
 	}
 	return versions, nil
 }
 
-func (s *scratchDevice) restoreVersion(ctx context.Context, view *fsm.View, version *fsm.Version) error {
+// restoreVersion unwraps a key version in the scratch device, checks that it works, and deletes it
+// from the device again.
+func (d *scratchDevice) restoreVersion(ctx context.Context, view *fsm.View, version *fsm.Version) error {
 	key, ok := view.KeyByID(version.Key)
 	if !ok {
 		return fmt.Errorf("node: version %d of key %v has no key", version.N, version.Key)
@@ -129,12 +163,14 @@ func (s *scratchDevice) restoreVersion(ctx context.Context, view *fsm.View, vers
 	if err != nil {
 		return err
 	}
-	return s.manager.ownDevice.ProveInScratch(ctx, s.Token, s.kcv, key, version, public)
+	// The key is loaded into d.Token. The node's own device supplies only its record of rejected PINs.
+	return d.manager.ownDevice.ProveInScratch(ctx, d.Token, d.kcv, key, version, public)
 }
 
-// countNotWrappedUnder counts the live versions that have no blob under a DKEK.
+// countNotWrappedUnder returns the number of live key versions that have no blob under the DKEK with
+// the given check value.
 func countNotWrappedUnder(view *fsm.View, kcv dkek.KCV) (count int) {
-	for class, n := range view.Census() {
+	for class, n := range view.Census() { // n versions have the properties in class
 		if class.State.Live() && !class.Under(kcv) {
 			count += n
 		}

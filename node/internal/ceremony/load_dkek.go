@@ -13,127 +13,175 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// loadDKEKIntoDevice initialises this node's device and imports the partials of the gathered quorum, one at a
-// time. If anything fails, all of it is done again.
-func (r *runner) loadDKEKIntoDevice(ctx context.Context, open *fsm.CeremonyRequest, quorum []dkek.NodeID) (dkek.KCV, error) {
+// This file turns the shares that a node has gathered into a DKEK.
+//
+// Here, a quorum is a set of as many holders as the sharing's threshold. Each of their shares yields
+// one partial, and the XOR of the partials is the DKEK. A device that can compute this XOR itself
+// receives the partials one at a time, so that the DKEK never exists in the host's memory. For any
+// other device, the host combines the partials and imports the result as a single share.
+
+// loadDKEKIntoDevice loads the DKEK into this node's own device, using the shares of quorum in
+// r.gathered, and returns the DKEK's check value. The caller must compare that with the expected one.
+//
+// Normally the device is erased first. A call after a failure erases it again, so no half-finished
+// import is ever continued. There are two exceptions, in which the device is not erased: it already
+// has the DKEK that is being imported, along with other programs' keys, or it can change its DKEK in
+// place during a rekey.
+func (r *runner) loadDKEKIntoDevice(
+	ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID,
+) (dkek.KCV, error) {
 	r.setActivity("initialising the device")
-	if err := r.checkTargetDevice(ctx, open); err != nil {
+	// The device may have been swapped while the shares were being gathered.
+	if err := r.checkTargetDevice(ctx, request); err != nil {
 		return dkek.KCV{}, err
 	}
-	if r.manager.device.IsPreservedByImport(ctx, importedKCV(open)) { // its own check value would prove nothing about the shares
+
+	if r.manager.device.IsPreservedByImport(ctx, importedKCV(request)) {
+		// The device does not receive the shares, so its check value would prove nothing about them.
+		// Compute the check value from the shares instead.
 		var kcv dkek.KCV
-		err := feedQuorum(r.gathered, quorum, true, dkek.KCV{}, func(whole *dkek.Secret) error {
-			kcv = dkek.KCVOf(whole)
+		err := feedQuorum(r.gathered, quorum, true, dkek.KCV{}, func(combined *dkek.Secret) error {
+			kcv = dkek.KCVOf(combined)
 			return nil
 		})
 		return kcv, err
 	}
-	// A node that started with a state from before the new DKEK would take its device for another cluster's.
+
+	// If the DKEK has replaced an earlier one, persist the state first. A node that restarted with a
+	// state from before the rekey would mistake its device for that of another cluster.
 	if r.gathered.sharing.Plan.Former != nil {
 		if err := r.manager.persistState(); err != nil {
 			return dkek.KCV{}, fmt.Errorf("node: the device is not changed before the state is on the disk: %w", err)
 		}
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
-		return open.Source.KCV, r.changeDKEKInPlace(ctx, open, quorum)
+		return request.Source.KCV, r.changeDKEKInPlace(ctx, request, quorum)
 	}
+
 	if err := r.manager.device.CheckSafeToErase(ctx); err != nil {
 		return dkek.KCV{}, err
 	}
-	if err := r.checkOutageBeforeErase(ctx, open); err != nil { // one may have failed while the shares were gathered
+	// Another device may have failed while the shares were being gathered, leaving this one as the
+	// last that can serve some key.
+	if err := r.checkOutageBeforeErase(ctx, request); err != nil {
 		return dkek.KCV{}, err
 	}
-	shares := len(quorum)
+
+	shareCount := len(quorum)
 	if !r.manager.device.Capabilities().Combines {
-		shares = 1
+		shareCount = 1
 	}
-	entered := r.manager.device.EnteredSOPIN()
-	defer entered.Wipe()
+	// Initialise consumes an SO-PIN that an operator has entered, so copy it in case it is needed again.
+	enteredSOPIN := r.manager.device.EnteredSOPIN()
+	defer enteredSOPIN.Wipe()
 	label := text.Clip("keycustodian "+r.node.Name(), 32)
-	if err := r.manager.device.Initialise(ctx, label, shares, func() { r.ownDevice.initialiseStarted = true }); err != nil {
+	if err := r.manager.device.Initialise(ctx, label, shareCount, func() { r.ownDevice.initialiseStarted = true }); err != nil {
 		return dkek.KCV{}, err
 	}
-	if reprovisionFollows(r.node.View(), open) {
-		r.manager.device.RetainSOPIN(entered)
+	if reprovisionFollows(r.node.View(), request) {
+		r.manager.device.RetainSOPIN(enteredSOPIN)
 	}
+	// If the node crashes after the import, it needs this record to report whose shares it used.
 	if err := r.saveProvisionRecord(quorum); err != nil {
 		return dkek.KCV{}, err
 	}
 	if err := r.node.Failpoint(ctx, "device initialised"); err != nil {
 		return dkek.KCV{}, err
 	}
+
 	var status hsm.DKEKStatus
-	put := func(partial *dkek.Secret) (err error) {
-		status, err = r.manager.device.ImportShare(ctx, partial)
+	importShare := func(secret *dkek.Secret) (err error) {
+		status, err = r.manager.device.ImportShare(ctx, secret)
 		return err
 	}
-	want := r.gathered.sharing.Plan.KCV
+	wantKCV := r.gathered.sharing.Plan.KCV
 	if r.gathered.sharing.Plan.Previous == (dkek.Hash{}) {
-		want = dkek.KCV{} // an imported DKEK: compared when the device has it, since a wrong one ends the ceremony
+		// This is the first sharing of its DKEK, so wantKCV is set only if the DKEK was imported from
+		// share files. A wrong file must make the ceremony fail, whereas an error from feedQuorum
+		// would be retried. Leave the comparison to the caller.
+		wantKCV = dkek.KCV{}
 	}
-	if err := feedQuorum(r.gathered, quorum, shares == 1, want, put); err != nil {
+	if err := feedQuorum(r.gathered, quorum, shareCount == 1, wantKCV, importShare); err != nil {
 		return dkek.KCV{}, err
 	}
+
 	status, err := r.manager.device.DKEKStatus(ctx)
 	if err != nil {
 		return dkek.KCV{}, err
 	}
-	if status.Shares != shares || status.Missing != 0 {
-		return dkek.KCV{}, fmt.Errorf("node: the device counts %d of %d shares missing after all were imported: it is initialised again",
+	if status.Shares != shareCount || status.Missing != 0 {
+		return dkek.KCV{}, fmt.Errorf(
+			"node: the device counts %d of %d shares missing after all were imported: it is initialised again",
 			status.Missing, status.Shares)
 	}
 	return dkek.KCV(status.KCV), nil
 }
 
-// reprovisionFollows reports whether a plan loads a DKEK that is recorded as lost. After a theft, it goes on to replace that.
-func reprovisionFollows(view *fsm.View, open *fsm.CeremonyRequest) bool {
-	for d := range view.FormerDevices() {
-		if d.Lost != "" && d.Exposure(view).KCV == open.Source.KCV {
-			return marker.HasStep(open.Reason)
+// reprovisionFollows reports whether the device is expected to be provisioned again soon. That is the
+// case if request is a step of an operators' plan, and loads a DKEK that is also in a device recorded
+// as lost. After a theft, the plan continues with a rekey to replace that DKEK.
+func reprovisionFollows(view *fsm.View, request *fsm.CeremonyRequest) bool {
+	for former := range view.FormerDevices() {
+		if former.Lost != "" && former.Exposure(view).KCV == request.Source.KCV {
+			return marker.HasStep(request.Reason)
 		}
 	}
 	return false
 }
 
-// changeDKEKInPlace is fill for a device that keeps its keys.
-func (r *runner) changeDKEKInPlace(ctx context.Context, open *fsm.CeremonyRequest, quorum []dkek.NodeID) error {
-	d := r.manager.device
-	if err := d.CheckMayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: d.Serial()}); err != nil {
+// changeDKEKInPlace replaces the DKEK of this node's software device without erasing the device, so
+// that its keys stay in use.
+func (r *runner) changeDKEKInPlace(ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID) error {
+	ownDevice := r.manager.device
+	if err := ownDevice.CheckMayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: ownDevice.Serial()}); err != nil {
 		return err
 	}
 	if err := r.saveProvisionRecord(quorum); err != nil {
 		return err
 	}
-	return withCombinedDKEK(r.gathered, quorum, open.Source.KCV, func(whole *dkek.Secret) error {
-		if err := r.manager.scratch.testSampleInMemory(ctx, whole); err != nil { // the device itself will load none of the keys that it holds
+	return withCombinedDKEK(r.gathered, quorum, request.Source.KCV, func(newDKEK *dkek.Secret) error {
+		// The device does not reload the keys that it already holds, so it would not notice if their
+		// new blobs were unusable. Test a sample of them before giving up the former DKEK.
+		if err := r.manager.scratch.testSampleInMemory(ctx, newDKEK); err != nil {
 			return err
 		}
-		return d.ChangeDKEK(ctx, whole)
+		return ownDevice.ChangeDKEK(ctx, newDKEK)
 	})
 }
 
-// withCombinedDKEK puts a DKEK together in this host's locked memory, and checks its check value. It is there only while use runs.
-func withCombinedDKEK(g *gatheredShares, quorum []dkek.NodeID, want dkek.KCV, use func(*dkek.Secret) error) error {
-	return feedQuorum(g, quorum, true, want, func(whole *dkek.Secret) error {
-		if kcv := dkek.KCVOf(whole); kcv != want { // feedQuorum does not compare the share of a single holder
-			return &approval.AbortError{Detail: fmt.Sprintf("%s%v instead of %v", wrongKCVPrefix, kcv, want)}
+// withCombinedDKEK combines the shares of quorum in this host's locked memory, verifies that the DKEK
+// has the check value wantKCV, and passes it to use. The DKEK is wiped when use returns.
+func withCombinedDKEK(
+	gathered *gatheredShares, quorum []dkek.NodeID, wantKCV dkek.KCV, use func(*dkek.Secret) error,
+) error {
+	return feedQuorum(gathered, quorum, true, wantKCV, func(combined *dkek.Secret) error {
+		// feedQuorum skips this comparison if the quorum has a single holder.
+		if kcv := dkek.KCVOf(combined); kcv != wantKCV {
+			return &approval.AbortError{Detail: fmt.Sprintf("%s%v instead of %v", wrongKCVPrefix, kcv, wantKCV)}
 		}
-		return use(whole)
+		return use(combined)
 	})
 }
 
-// feedQuorum gives each partial to put and wipes it. A device that cannot combine partials
-// gets the DKEK itself, which is then in this process's memory for a moment. In that case the
-// check value must be want; if want is zero, the caller compares it.
-func feedQuorum(g *gatheredShares, quorum []dkek.NodeID, combine bool, want dkek.KCV, put func(*dkek.Secret) error) error {
+// feedQuorum computes the partials of quorum and passes them to consume, which must not retain its
+// argument.
+//
+// If combine is false, consume is called once for each partial, which is wiped before the next one is
+// computed. If combine is true, consume is called once with the DKEK itself.
+//
+// wantKCV is checked only if several partials are combined, and only if it is not zero. In all other
+// cases the caller must compare the check value.
+func feedQuorum(
+	gathered *gatheredShares, quorum []dkek.NodeID, combine bool, wantKCV dkek.KCV, consume func(*dkek.Secret) error,
+) error {
 	var partials []*dkek.Secret
 	defer func() {
-		for _, p := range partials {
-			p.Wipe()
+		for _, partial := range partials {
+			partial.Wipe()
 		}
 	}()
 	for _, holder := range quorum {
-		partial, err := g.ComputePartial(quorum, holder)
+		partial, err := gathered.ComputePartial(quorum, holder)
 		if err != nil {
 			return err
 		}
@@ -141,7 +189,7 @@ func feedQuorum(g *gatheredShares, quorum []dkek.NodeID, combine bool, want dkek
 		if combine && len(quorum) > 1 {
 			continue
 		}
-		err = put(partial)
+		err = consume(partial)
 		partial.Wipe()
 		if err != nil {
 			return err
@@ -150,13 +198,14 @@ func feedQuorum(g *gatheredShares, quorum []dkek.NodeID, combine bool, want dkek
 	if !combine || len(quorum) == 1 {
 		return nil
 	}
-	whole, err := dkek.CombinePartials(&g.sharing.Plan, partials, want)
+
+	combined, err := dkek.CombinePartials(&gathered.sharing.Plan, partials, wantKCV)
 	if errors.Is(err, dkek.AllZero) {
 		return zeroDKEKFailure()
 	}
 	if err != nil {
 		return err
 	}
-	defer whole.Wipe()
-	return put(whole)
+	defer combined.Wipe()
+	return consume(combined)
 }

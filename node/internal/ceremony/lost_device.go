@@ -7,46 +7,59 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// refuseLostDevices returns an error if a ceremony would give a DKEK to a device that is recorded as lost, unless its
-// reason declares that record false. The opener calls it, and each holder calls it again before it releases a share:
-// the loss may be recorded after the opening, and the opener may run a release without this check. A recipient reports
-// its own serial, so this prevents mistakes, but does not stop a compromised member that reports another serial.
-func refuseLostDevices(view *fsm.View, o *fsm.CeremonyRequest) error {
-	lost, reason := safety.LostDevicesIn(view), o.Reason
-	if lost == nil || (o.Import != nil && o.Source == (fsm.SharingRef{})) { // such an import releases no shares
+// refuseLostDevices returns an error if a ceremony would load a DKEK into a device that an operator
+// has recorded as lost, and that a thief may therefore have had. Such a record can be false, so the
+// approvers can override it with a marker in the request's reason (see [safety.LostDevices.Check]).
+//
+// The node that opens the ceremony calls refuseLostDevices. Each holder calls it again before it
+// releases a share, because the loss may be recorded after the opening, and because the opener may
+// run an older version of the program without this check.
+//
+// Each member reports its own device's serial number. The check therefore prevents mistakes, but
+// does not stop a compromised member that reports a false one.
+func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
+	lost, signedReason := safety.LostDevicesIn(view), request.Reason
+	if lost == nil || (request.Import != nil && request.Source == (fsm.SharingRef{})) {
 		return nil
 	}
-	if o.Cites != nil {
-		reason = "" // the operators have signed only the cited provision
+	if request.Cites != nil {
+		// This reshare inherits the approvals of a parent ceremony. The operators have not signed
+		// its own reason, so a marker in that reason must not count.
+		signedReason = ""
 	}
-	check := func(node dkek.NodeID, serial string) error {
-		if serial == fsm.NoDevice || serial == inMemorySerial { // placeholders, which no thief can have
-			return nil
+
+	checkDevice := func(node dkek.NodeID, serial string) error {
+		if serial == fsm.NoDevice || serial == inMemorySerial {
+			return nil // a placeholder, not a device that could be stolen
 		}
 		name := local.MemberName(view, node)
-		if err := lost.Check(name, serial, reason); err != nil {
+		if err := lost.Check(name, serial, signedReason); err != nil {
 			return &fsm.Error{Code: fsm.WrongState, Message: err.Error() + ": " + safety.LostDeviceRemedy(name, serial)}
 		}
 		return nil
 	}
-	for _, signed := range o.Recipients { // each names the node's own device or its scratch device
-		var entry fsm.RecipientStatement
-		if err := signed.DecodeUnverified(&entry); err != nil {
+
+	// Each recipient states which device it will use: its own device or its scratch device.
+	for _, signed := range request.Recipients {
+		var recipient fsm.RecipientStatement
+		if err := signed.DecodeUnverified(&recipient); err != nil {
 			return err
 		}
-		if err := check(entry.Node.Node, entry.DeviceSerial); err != nil {
+		if err := checkDevice(recipient.Node.Node, recipient.DeviceSerial); err != nil {
 			return err
 		}
 	}
-	if o.Plan == nil || !o.Plan.IsRekey() {
+	if request.Plan == nil || !request.Plan.IsRekey() {
 		return nil
 	}
-	// A rekey cannot be undone after this step, and it cannot finish until every member's device has the new DKEK.
-	for _, m := range local.SortedMembers(view) {
-		if m.Device == nil {
+
+	// This ceremony starts a rekey. That cannot be undone, and it cannot finish until every member's
+	// device has the new DKEK, so check all of those devices now.
+	for _, member := range local.SortedMembers(view) {
+		if member.Device == nil {
 			continue
 		}
-		if err := check(m.ID, m.Device.Serial); err != nil {
+		if err := checkDevice(member.ID, member.Device.Serial); err != nil {
 			return err
 		}
 	}

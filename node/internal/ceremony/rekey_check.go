@@ -20,210 +20,279 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// MethodRekeyCheck asks a member what would keep its device from getting a new DKEK.
+// A rekey replaces the DKEK in five steps:
+//
+//  1. The holders deal shares of a new DKEK.
+//  2. Every key is rewrapped under the new DKEK.
+//  3. Each device is reprovisioned ("refilled") with the new DKEK. Hardware is erased for this.
+//  4. The leader deletes the blobs that are wrapped under the former DKEK.
+//  5. The former DKEK is retired: the holders erase their shares of it.
+//
+// Step 1 cannot be undone, and no key can be created from then until step 3 is under way. This file
+// therefore looks for obstacles in advance. It queries the members about their shares and devices,
+// and has them rehearse a rewrap in their scratch devices.
+
+// MethodRekeyCheck is the peer call that asks a member what would prevent its device from being
+// provisioned with a new DKEK.
 const MethodRekeyCheck = "rekey.check"
 
+// rekeyCheckRequest is the request of [MethodRekeyCheck].
 type rekeyCheckRequest struct {
-	// RunTrial asks for the test of a rewrap in the scratch token, instead of the check of the node's own device.
+	// RunTrial asks the member to rehearse a rewrap in its scratch device, instead of checking its
+	// own device.
 	RunTrial bool `cbor:"1,keyasint,omitempty"`
 }
 
+// rekeyCheckResponse is the response of [MethodRekeyCheck].
 type rekeyCheckResponse struct {
-	Obstacle    string `cbor:"1,keyasint,omitempty"`
-	ScratchKind string `cbor:"2,keyasint,omitempty"` // the kind of its scratch device
-	// UntestedTypes are the types in use that the scratch device lacks. They are sent from untestedTypesSince on.
+	// Obstacle explains why the check or the trial failed. It is empty on success.
+	Obstacle string `cbor:"1,keyasint,omitempty"`
+	// ScratchKind is the kind of the member's configured scratch device. If the member has no usable
+	// one, it is empty or [fsm.NoDevice]. It is not set after a trial.
+	ScratchKind string `cbor:"2,keyasint,omitempty"`
+	// UntestedTypes lists the key types that a trial skipped because the scratch device does not
+	// support them. It is sent to other members only from command version untestedTypesSince on.
 	UntestedTypes []hsm.KeyType `cbor:"3,keyasint,omitempty"`
 }
 
-// RekeyCheck is node.RekeyCheck.
+// RekeyCheck is the result of [Manager.CheckRekey]. Its strings are messages for operators. It is
+// converted to the public type node.RekeyCheck, so the two must have the same fields.
 type RekeyCheck struct {
-	Obstacles       []string
+	// Obstacles lists the problems that block the rekey, with advice on what to do.
+	Obstacles []string
+	// Writer and Checker are the members that would rewrap the keys and verify the result. They are
+	// zero if no rewrap lies ahead, or if no members qualify. A single-member cluster has no Checker.
 	Writer, Checker dkek.NodeID
-	Outages         []string
-	MissingShares   []string
-	Warnings        []string
+	// Outages is the subset of Obstacles that operators can override by accepting that some keys
+	// are temporarily unavailable.
+	Outages []string
+	// MissingShares is the subset of Obstacles that name a holder without a readable share.
+	MissingShares []string
+	// Warnings lists problems that do not block the next step, but that will block a later one or
+	// make the rekey risky.
+	Warnings []string
 }
 
-// addOutageObstacles makes obstacles of the outages that the refills would cause, unless they are accepted.
-func (check *RekeyCheck) addOutageObstacles(facts safety.Facts, accepted bool) {
-	if accepted && facts.OutageAcceptable() {
+// addOutageObstacles adds an obstacle for each outage that step 3 would cause by erasing the last
+// device that serves a key. It adds none if the operators have accepted outages and the cluster
+// allows that. A cluster that uses a host program's log does not, because that log may need a key.
+func (c *RekeyCheck) addOutageObstacles(facts safety.Facts, acceptOutage bool) {
+	if acceptOutage && facts.OutageAcceptable() {
 		return
 	}
 	outages := facts.Refills().Outages
-	if check.Obstacles = append(check.Obstacles, outages...); facts.OutageAcceptable() {
-		check.Outages = outages
+	if c.Obstacles = append(c.Obstacles, outages...); facts.OutageAcceptable() {
+		c.Outages = outages
 	}
 }
 
-// CheckRekey is Node.CheckRekey.
-func (c *Manager) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
-	view, err := c.node.LatestView(ctx)
+// CheckRekey reports what would block a new rekey, or the next step of one that is in progress.
+// writer and checker have the same meaning as in [Manager.OpenRewrap]. The check may erase scratch
+// devices, but does not modify the members' own devices.
+func (m *Manager) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
+	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return check, err
 	}
-	err = c.retryIfSuperseded(ctx, view, func(view *fsm.View) bool {
-		check = c.checkNextRekeyStep(ctx, view, writer, checker)
+	// If a reshare completes during the check, holders erase the shares that view refers to, which
+	// would appear as an obstacle. The check is then repeated with a newer view.
+	err = m.retryIfSuperseded(ctx, view, func(view *fsm.View) bool {
+		check = m.checkNextRekeyStep(ctx, view, writer, checker)
 		return len(check.Obstacles) == 0
 	})
 	return check, cmp.Or(err, ctx.Err())
 }
 
-// checkNextRekeyStep checks the step of a rekey that is next in a view.
-func (c *Manager) checkNextRekeyStep(ctx context.Context, view *fsm.View, writer, checker dkek.NodeID) (check RekeyCheck) {
-	c.survey.Refresh(ctx, view)
-	_, begun := view.FormerSharing()
+// checkNextRekeyStep determines from view which step of a rekey comes next, and checks that step.
+func (m *Manager) checkNextRekeyStep(
+	ctx context.Context, view *fsm.View, writer, checker dkek.NodeID,
+) (check RekeyCheck) {
+	m.survey.Refresh(ctx, view)
+	_, inProgress := view.FormerSharing()
 	switch cluster, ok := view.Cluster(); {
 	case ok && cluster.Version < fsm.RekeySince:
 		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, and a rekey takes %d: upgrade every member; "+
 			"nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
 		return check
-	case !begun, view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0: // only the retire is left of that one
-		if check = c.checkRekeyStart(ctx, view, false); begun {
+	case !inProgress, view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0:
+		if check = m.checkRekeyStart(ctx, view, false); inProgress {
 			return check
 		}
 	case !view.RewrapDue():
-		return c.checkRekeyReprovision(ctx, view)
-	default: // what is wrong with step 3 must not delay the rewrap
-		facts := c.survey.WithKeyNames(view)
+		return m.checkRekeyReprovision(ctx, view)
+	default:
+		// Step 2 is next. Problems with step 3 are only warnings, so that they do not delay it.
+		facts := m.survey.WithKeyNames(view)
 		check.Warnings = append(facts.Stops(), facts.Refills().Outages...)
-		if refused := c.checkRewrapShares(ctx, view); refused != nil {
-			check.Obstacles = []string{refused.Message}
+		if err := m.checkRewrapShares(ctx, view); err != nil {
+			check.Obstacles = []string{err.Message}
 		}
 	}
-	hosts, refused := c.selectRewrapHosts(view, writer, checker)
-	if refused != nil {
-		check.Obstacles = append(check.Obstacles, refused.Message)
+
+	hosts, err := m.selectRewrapHosts(view, writer, checker)
+	if err != nil {
+		check.Obstacles = append(check.Obstacles, err.Message)
 	}
 	hosts = append(hosts, dkek.NodeID{}, dkek.NodeID{})
 	check.Writer, check.Checker = hosts[0], hosts[1]
 	return check
 }
 
-// checkRekeyReprovision returns what keeps the devices with the former DKEK from getting the new one, and the leader from dropping the former blobs.
-func (c *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (check RekeyCheck) {
-	proven, _ := view.ProvenSharing()
-	if refused := c.checkSharesAvailable(ctx, proven); refused != nil {
-		return RekeyCheck{Obstacles: []string{refused.Message}}
+// checkRekeyReprovision checks steps 3 and 4. It reports what prevents the devices that still have
+// the former DKEK from receiving the new one. Until they have, the leader keeps the former blobs.
+func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (check RekeyCheck) {
+	current, _ := view.ProvenSharing()
+	if err := m.checkSharesAvailable(ctx, current); err != nil {
+		return RekeyCheck{Obstacles: []string{err.Message}}
 	}
-	facts := c.survey.WithKeyNames(view)
-	refills := facts.Refills()
-	check.Obstacles = slices.Concat(refills.Unavailable, refills.Failures)
+
+	facts := m.survey.WithKeyNames(view)
+	remaining := facts.Refills() // the devices that have yet to be reprovisioned, and their problems
+	check.Obstacles = slices.Concat(remaining.Unavailable, remaining.Failures)
 	check.addOutageObstacles(facts, false)
 	if facts.EscrowDue() && !view.MayDropFormer() {
+		// People hold escrow or share files of the former DKEK, but none of the new one.
 		check.Warnings = []string{safety.EscrowStop}
 	}
-	check.Warnings = slices.Concat(check.Warnings, refills.Failing(), refills.Lost)
-	for _, d := range slices.Concat(refills.Software, refills.Hardware) {
-		m, _ := view.Member(d.Node)
-		asking, cancel := context.WithTimeout(ctx, PeerCallTimeout)
-		if found := c.queryRekeyCheck(asking, m, rekeyCheckRequest{}).Obstacle; found != "" && !slices.Contains(check.Obstacles, found) {
-			check.Obstacles = append(check.Obstacles, m.Name+": "+found)
+	check.Warnings = slices.Concat(check.Warnings, remaining.Failing(), remaining.Lost)
+
+	for _, d := range slices.Concat(remaining.Software, remaining.Hardware) {
+		member, _ := view.Member(d.Node)
+		callCtx, cancel := context.WithTimeout(ctx, PeerCallTimeout)
+		if obstacle := m.queryRekeyCheck(callCtx, member, rekeyCheckRequest{}).Obstacle; obstacle != "" && !slices.Contains(check.Obstacles, obstacle) {
+			check.Obstacles = append(check.Obstacles, member.Name+": "+obstacle)
 		}
 		cancel()
 	}
 	return check
 }
 
-// checkRekeyStart is the check of a rekey that would begin now. accepted says whether it accepts an outage.
-func (c *Manager) checkRekeyStart(ctx context.Context, view *fsm.View, accepted bool) RekeyCheck {
+// checkRekeyStart checks whether a new rekey can start now. acceptOutage specifies whether the
+// operators accept that keys are temporarily unavailable in step 3.
+func (m *Manager) checkRekeyStart(ctx context.Context, view *fsm.View, acceptOutage bool) RekeyCheck {
 	var check RekeyCheck
-	check.Obstacles, check.MissingShares, check.Warnings = c.findRekeyObstacles(ctx, view)
-	if _, begun := view.FormerSharing(); !begun {
-		facts := c.survey.WithKeyNames(view).Dealt()
-		check.addOutageObstacles(facts, accepted)
-		check.Warnings = append(check.Warnings, facts.Stops()...)
-	} else if facts := c.survey.Facts(view); facts.Lost() != "" { // the retire that is due would fail
+	check.Obstacles, check.MissingShares, check.Warnings = m.findRekeyObstacles(ctx, view)
+	if _, inProgress := view.FormerSharing(); !inProgress {
+		factsAfterDeal := m.survey.WithKeyNames(view).Dealt() // as if step 1 had completed
+		check.addOutageObstacles(factsAfterDeal, acceptOutage)
+		check.Warnings = append(check.Warnings, factsAfterDeal.Stops()...)
+	} else if facts := m.survey.Facts(view); facts.Lost() != "" {
+		// The obstacles advise retiring the former DKEK first, but too few shares are left for that.
+		// Report the loss instead.
 		check.Obstacles = []string{facts.Lost() + ": " + facts.Advice()}
 	}
 	return check
 }
 
-// findRekeyObstacles returns all that would keep a rekey from reaching its end, since its first step cannot be taken back.
-// shares repeats the obstacles about missing shares. The warnings say what could not be tried.
-func (c *Manager) findRekeyObstacles(ctx context.Context, view *fsm.View) (obstacles, shares, warnings []string) {
-	for _, refused := range view.RekeyObstacles() {
-		obstacles = append(obstacles, refused.Message)
+// findRekeyObstacles returns the problems that would prevent a new rekey from completing.
+// missingShares repeats those obstacles that name a holder without a readable share. The warnings
+// name key types whose rewrap could not be rehearsed.
+func (m *Manager) findRekeyObstacles(
+	ctx context.Context, view *fsm.View,
+) (obstacles, missingShares, warnings []string) {
+	for _, err := range view.RekeyObstacles() {
+		obstacles = append(obstacles, err.Message)
 	}
-	proven, ok := view.ProvenSharing()
-	if !ok || proven.Plan.Former.RetainsShares() {
+	current, ok := view.ProvenSharing()
+	if !ok || current.Plan.Former.RetainsShares() {
+		// There is no DKEK, or the previous rekey is unfinished. obstacles already says so.
 		return obstacles, nil, nil
 	}
-	able, remedy := c.queryAvailableHolders(ctx, proven), "bring it back, or reshare without it"
-	if len(able) < proven.Plan.Threshold {
-		remedy = c.shareShortageAdvice(ctx)
+
+	// Every current holder takes part in dealing the new DKEK.
+	available, remedy := m.queryAvailableHolders(ctx, current), "bring it back, or reshare without it"
+	if len(available) < current.Plan.Threshold {
+		remedy = m.shareShortageAdvice(ctx)
 	}
-	for _, name := range c.holderNamesExcept(view, proven, able) {
-		shares = append(shares, fmt.Sprintf("holder %s does not answer with a readable share: %s", name, remedy))
+	for _, name := range m.holderNamesExcept(view, current, available) {
+		missingShares = append(missingShares,
+			fmt.Sprintf("holder %s does not answer with a readable share: %s", name, remedy))
 	}
-	obstacles = append(obstacles, shares...)
-	scratch, hardware := map[string][]*fsm.Member{}, map[string]bool{}
-	for _, a := range local.QueryMembers(ctx, c.node, view, PeerCallTimeout, func(ctx context.Context, m *fsm.Member) rekeyCheckResponse {
-		return c.queryRekeyCheck(ctx, m, rekeyCheckRequest{})
+	obstacles = append(obstacles, missingShares...)
+
+	membersByScratchKind, hardwareKinds := map[string][]*fsm.Member{}, map[string]bool{}
+	for _, response := range local.QueryMembers(ctx, m.node, view, PeerCallTimeout, func(ctx context.Context, member *fsm.Member) rekeyCheckResponse {
+		return m.queryRekeyCheck(ctx, member, rekeyCheckRequest{})
 	}) {
-		if a.Result.Obstacle != "" {
-			obstacles = append(obstacles, a.Member.Name+": "+a.Result.Obstacle)
+		if response.Result.Obstacle != "" {
+			obstacles = append(obstacles, response.Member.Name+": "+response.Result.Obstacle)
 		}
-		scratch[a.Result.ScratchKind] = append(scratch[a.Result.ScratchKind], a.Member)
+		membersByScratchKind[response.Result.ScratchKind] = append(membersByScratchKind[response.Result.ScratchKind], response.Member)
 	}
-	if reported, err := c.node.LatestView(ctx); err == nil { // each member has reported its device before its answer
-		view = reported
+
+	// Before responding, each member has tried to update its device's record in the replicated state.
+	if latest, err := m.node.LatestView(ctx); err == nil {
+		view = latest
 	}
-	for m := range view.Members() {
-		if d := m.Device; d != nil && !devicekind.Named(d.Kind).Software {
-			hardware[d.Kind] = true
-		}
-	}
-	for _, kind := range slices.Sorted(maps.Keys(hardware)) {
-		if len(scratch[kind]) == 0 {
-			obstacles = append(obstacles,
-				fmt.Sprintf("no member has a scratch device of the kind %s, in which a rewrap could be tried: configure one (scratch)", kind))
-		} else if at := scratch[kind][0]; obstacles == nil { // it takes long, and wears the token
-			failed, untried := c.requestRewrapTrial(ctx, at)
-			obstacles, warnings = failed, append(warnings, untried...)
+	for member := range view.Members() {
+		if d := member.Device; d != nil && !devicekind.Named(d.Kind).Software {
+			hardwareKinds[d.Kind] = true
 		}
 	}
-	return obstacles, shares, warnings
+	for _, kind := range slices.Sorted(maps.Keys(hardwareKinds)) {
+		if len(membersByScratchKind[kind]) == 0 {
+			obstacles = append(obstacles, fmt.Sprintf(
+				"no member has a scratch device of the kind %s, in which a rewrap could be tried: configure one (scratch)",
+				kind))
+		} else if member := membersByScratchKind[kind][0]; obstacles == nil {
+			// A trial is slow and wears the device, so it runs only if nothing else blocks the rekey.
+			trialObstacles, trialWarnings := m.requestRewrapTrial(ctx, member)
+			obstacles, warnings = trialObstacles, append(warnings, trialWarnings...)
+		}
+	}
+	return obstacles, missingShares, warnings
 }
 
-// queryRekeyCheck makes an obstacle of a missing answer, unless the member's device is software.
-func (c *Manager) queryRekeyCheck(ctx context.Context, m *fsm.Member, q rekeyCheckRequest) (answer rekeyCheckResponse) {
+// queryRekeyCheck calls [MethodRekeyCheck] on a member, which may be this node. A failed call is
+// reported as an obstacle if it requested a trial, or if the member has a hardware device.
+func (m *Manager) queryRekeyCheck(
+	ctx context.Context, member *fsm.Member, request rekeyCheckRequest,
+) (response rekeyCheckResponse) {
 	var err error
-	if m.ID == c.node.ID() {
-		answer, err = c.handleRekeyCheck(ctx, m, q)
+	if member.ID == m.node.ID() {
+		response, err = m.handleRekeyCheck(ctx, member, request)
 	} else {
-		err = c.node.CallMember(ctx, m.ID, MethodRekeyCheck, q, &answer)
+		err = m.node.CallMember(ctx, member.ID, MethodRekeyCheck, request, &response)
 	}
-	if err != nil && (q.RunTrial || m.Device != nil && !devicekind.Named(m.Device.Kind).Software) {
-		answer.Obstacle = "it does not answer about its device: " + api.Plain(err.Error())
+	if err != nil && (request.RunTrial || member.Device != nil && !devicekind.Named(member.Device.Kind).Software) {
+		response.Obstacle = "it does not answer about its device: " + api.Plain(err.Error())
 	}
-	answer.Obstacle = api.OneLine(text.Clip(answer.Obstacle, fsm.MaxReasonLen))
-	return answer
+	// The text may come from another member, so sanitise it before operators see it.
+	response.Obstacle = api.OneLine(text.Clip(response.Obstacle, fsm.MaxReasonLen))
+	return response
 }
 
-func (c *Manager) handleRekeyCheck(ctx context.Context, from *fsm.Member,
-	q rekeyCheckRequest) (answer rekeyCheckResponse, err error) {
-	_ = c.device.ReportIfChanged(ctx) // just after a restore, the state may have a former device; a failed report is repeated
-	if q.RunTrial {
-		answer.UntestedTypes, err = c.scratch.runRewrapTrial(ctx, c.node.View())
-		if cluster, ok := c.node.View().Cluster(); from.ID != c.node.ID() && (!ok || cluster.Version < untestedTypesSince) {
-			answer.UntestedTypes = nil
+// handleRekeyCheck serves [MethodRekeyCheck]. It reports a failed check or trial in the response, and
+// returns an error only if ctx is done.
+func (m *Manager) handleRekeyCheck(
+	ctx context.Context, from *fsm.Member, request rekeyCheckRequest,
+) (response rekeyCheckResponse, err error) {
+	// Just after a restore, the replicated state may still list a previous device for this node.
+	// If the update fails, it is retried in the background.
+	_ = m.device.ReportIfChanged(ctx)
+
+	if request.RunTrial {
+		response.UntestedTypes, err = m.scratch.runRewrapTrial(ctx, m.node.View())
+		if cluster, ok := m.node.View().Cluster(); from.ID != m.node.ID() && (!ok || cluster.Version < untestedTypesSince) {
+			response.UntestedTypes = nil
 		}
-	} else if err = c.device.CheckCanReprovision(ctx); c.scratch.openToken != nil {
-		info, err := c.scratch.identifyDevice(ctx) // without a kind, the caller says that none can be used
-		answer.ScratchKind = info.Kind
-		if kind := c.scratch.lastKind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
-			answer.ScratchKind = *kind
+	} else if err = m.device.CheckCanReprovision(ctx); m.scratch.openToken != nil {
+		info, err := m.scratch.identifyDevice(ctx)
+		response.ScratchKind = info.Kind
+		if kind := m.scratch.lastKind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
+			response.ScratchKind = *kind
 		}
 	}
-	var failed *approval.AbortError
-	var unfit *device.UnusablePINError
+
+	var abortErr *approval.AbortError
+	var pinErr *device.UnusablePINError
 	switch {
-	case errors.As(err, &failed):
-		answer.Obstacle = failed.Detail
-	case errors.As(err, &unfit):
-		answer.Obstacle = fmt.Sprintf("its device could not be initialised: %v: %s", unfit, unfit.Hint())
+	case errors.As(err, &abortErr):
+		response.Obstacle = abortErr.Detail
+	case errors.As(err, &pinErr):
+		response.Obstacle = fmt.Sprintf("its device could not be initialised: %v: %s", pinErr, pinErr.Hint())
 	case err != nil:
-		answer.Obstacle = api.Plain(device.RedactPINPath(err).Error())
+		response.Obstacle = api.Plain(device.RedactPINPath(err).Error())
 	}
-	return answer, ctx.Err()
+	return response, ctx.Err()
 }

@@ -19,114 +19,151 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A rewrap is the second step of a rekey. The holders have dealt a new DKEK, and each key version now
+// needs a blob (a wrapped key) under it.
+//
+// Two members do the work. Each gathers shares of both the former and the new DKEK, and combines them
+// in its host's memory. The writer computes the new blobs and commits them. The checker then computes
+// them again and compares, so that a single faulty or malicious member cannot corrupt the keys. This
+// works because rewrapping is deterministic. In a cluster of one member, the writer is also the
+// checker.
+
 const (
-	// maxRewrapBatchBytes is how much of a command the blobs of one [fsm.Rewrapped] take at most, with rewrapItemOverhead more for each.
+	// maxRewrapBatchBytes limits the size of the items in one [fsm.Rewrapped] command, so that the
+	// command stays below [fsm.MaxCommandBytes]. Each item is counted as the length of its blob plus
+	// rewrapItemOverhead bytes.
 	maxRewrapBatchBytes, rewrapItemOverhead = 60 << 10, 72
-	// maxListedVersions is how many versions the outcome of a rewrap names.
+
+	// maxListedVersions limits how many key versions the outcome of a failed rewrap lists by name.
 	maxListedVersions = 5
 )
 
-// hostDeviceInfo is the device that the entries and reports of a rewrap name.
+// hostDeviceInfo is a placeholder. The recipients of a ceremony sign statements that name the device
+// into which they load shares, but a rewrap uses no device.
 var hostDeviceInfo = hsm.Info{Kind: "host", Serial: inMemorySerial}
 
-// OpenRewrap is Node.OpenRewrap.
-func (c *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, options Options) (*Info, error) {
-	return c.openWithRecipients(ctx, fsm.CeremonyRewrap, options, func(ctx context.Context, view *fsm.View, o *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
+// OpenRewrap opens a rewrap with the given writer and checker, whose hosts will see both DKEKs and
+// every key. If either ID is zero, a member is chosen as described for [Manager.selectRewrapHosts].
+func (m *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, options Options) (*Info, error) {
+	return m.openWithRecipients(ctx, fsm.CeremonyRewrap, options, func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
 		former, ok := view.FormerSharing()
 		if !ok || !view.RewrapDue() {
 			return nil, &fsm.Error{Code: fsm.WrongState, Message: "no rewrap is due"}
 		}
-		if refused := c.checkRewrapShares(ctx, view); refused != nil {
-			return nil, refused
+		if err := m.checkRewrapShares(ctx, view); err != nil {
+			return nil, err
 		}
-		hosts, refused := c.selectRewrapHosts(view, writer, checker)
-		if refused != nil {
-			return nil, refused
+		hosts, err := m.selectRewrapHosts(view, writer, checker)
+		if err != nil {
+			return nil, err
 		}
-		proven, _ := view.ProvenSharing()
-		o.Source, o.Rewrap = proven.Ref(), &fsm.RewrapTerms{Former: former.Ref(), Writer: hosts[0]}
+
+		current, _ := view.ProvenSharing()
+		request.Source, request.Rewrap = current.Ref(), &fsm.RewrapTerms{Former: former.Ref(), Writer: hosts[0]}
 		return sortedNodeIDs(hosts), nil
 	})
 }
 
-// checkRewrapShares returns an error if one of the two DKEKs cannot be put together now.
-func (c *Manager) checkRewrapShares(ctx context.Context, view *fsm.View) *fsm.Error {
-	proven, _ := view.ProvenSharing()
+// checkRewrapShares queries the holders, and returns an error if too few shares of either DKEK are
+// available. view must have a former DKEK.
+func (m *Manager) checkRewrapShares(ctx context.Context, view *fsm.View) *fsm.Error {
+	current, _ := view.ProvenSharing()
 	former, _ := view.FormerSharing()
-	if able := len(c.queryAvailableHolders(ctx, former)); able < former.Plan.Threshold {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s reached that can give a share of the former DKEK, and it takes %d: %s",
-			words.Count(able, "holder was", "holders were"), former.Plan.Threshold, c.shareShortageAdvice(ctx))}
+	if available := len(m.queryAvailableHolders(ctx, former)); available < former.Plan.Threshold {
+		return &fsm.Error{
+			Code: fsm.WrongState,
+			Message: fmt.Sprintf("%s reached that can give a share of the former DKEK, and it takes %d: %s",
+				words.Count(available, "holder was", "holders were"), former.Plan.Threshold, m.shareShortageAdvice(ctx)),
+		}
 	}
-	return c.checkSharesAvailable(ctx, proven)
+	return m.checkSharesAvailable(ctx, current)
 }
 
-// selectRewrapHosts returns the writer, and the checker unless the cluster has one member. For those that are not named it
-// chooses members with software devices, whose hosts have the DKEK anyway.
-func (c *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID) ([]dkek.NodeID, *fsm.Error) {
+// selectRewrapHosts returns the writer followed by the checker. In a cluster of one member, it returns
+// only this node.
+//
+// A zero writer or checker is replaced by a reachable member that has a software device, since the
+// host of such a device has the DKEK anyway. Any other member must be named explicitly.
+func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID) ([]dkek.NodeID, *fsm.Error) {
 	hosts := []dkek.NodeID{writer, checker}
-	switch alone := view.Count(fsm.TableMembers) == 1; {
-	case alone && (checker == dkek.NodeID{} || checker == writer):
+	switch singleMember := view.Count(fsm.TableMembers) == 1; {
+	case singleMember && (checker == dkek.NodeID{} || checker == writer):
 		hosts = hosts[:1]
-	case alone || writer == checker && writer != dkek.NodeID{}:
+	case singleMember || writer == checker && writer != dkek.NodeID{}:
 		return nil, &fsm.Error{Code: fsm.BadRequest, Message: "the checker must be another member than the writer"}
 	}
 	for _, id := range hosts {
-		if id != (dkek.NodeID{}) && !c.node.CanParticipate(id) {
-			return nil, &fsm.Error{Code: fsm.WrongState, Message: local.MemberName(view, id) + " does not answer, and cannot rewrap: name another member"}
+		if id != (dkek.NodeID{}) && !m.node.CanParticipate(id) {
+			return nil, &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: local.MemberName(view, id) + " does not answer, and cannot rewrap: name another member",
+			}
 		}
 	}
-	for _, m := range local.SortedMembers(view) {
-		free := slices.Index(hosts, dkek.NodeID{})
-		if free >= 0 && m.Device != nil && devicekind.Named(m.Device.Kind).Software && c.node.CanParticipate(m.ID) && !slices.Contains(hosts, m.ID) {
-			hosts[free] = m.ID
+
+	for _, member := range local.SortedMembers(view) {
+		vacancy := slices.Index(hosts, dkek.NodeID{})
+		if vacancy >= 0 && member.Device != nil && devicekind.Named(member.Device.Kind).Software && m.node.CanParticipate(member.ID) && !slices.Contains(hosts, member.ID) {
+			hosts[vacancy] = member.ID
 		}
 	}
 	if len(hosts) == 1 {
-		hosts[0] = c.node.ID() // there is no other
+		hosts[0] = m.node.ID() // there is no other member, whatever device this one has
 	}
 	if slices.Contains(hosts, dkek.NodeID{}) {
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: "the hosts of a rewrap see both DKEKs and every key, and too few members with a " +
-			"software device answer: name hosts that you trust with that: nodectl dkek rekey --writer NODE --checker NODE"}
+		return nil, &fsm.Error{
+			Code: fsm.WrongState,
+			Message: "the hosts of a rewrap see both DKEKs and every key, and too few members with a " +
+				"software device answer: name hosts that you trust with that: nodectl dkek rekey --writer NODE --checker NODE",
+		}
 	}
 	return hosts, nil
 }
 
-// stepRewrap does a recipient's part. The writer commits the new blobs and reports. Then the checker compares them, reports
-// and closes. A writer that is alone does both.
-func (r *runner) stepRewrap(ctx context.Context, view *fsm.View, row *fsm.Ceremony, open *fsm.CeremonyRequest) error {
-	me, writer := r.node.ID(), open.Rewrap.Writer
-	checks := me != writer || len(row.Recipients) == 1
+// stepRewrap advances an approved rewrap. The runner calls it repeatedly, so it returns nil when it
+// has to wait.
+//
+// The writer commits the new blobs, and then a signed report that it has finished. After that report,
+// the checker verifies the blobs and commits its own report. In its next step it closes the ceremony.
+func (r *runner) stepRewrap(
+	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
+) error {
+	self, writer := r.node.ID(), request.Rewrap.Writer
+	isChecker := self != writer || len(row.Recipients) == 1
 	switch {
-	case !slices.Contains(row.Recipients, me):
+	case !slices.Contains(row.Recipients, self):
 		r.setActivity("waiting for the writer and the checker")
 		return nil
-	case r.hasReported(row) && !checks:
+	case r.hasReported(row) && !isChecker:
 		r.wipeSecrets()
 		r.setActivity("waiting for the checker")
 		return nil
 	case r.hasReported(row):
 		r.wipeSecrets()
 		if view.RekeyCounts().NotRewrapped > 0 {
+			// A key that a restore had lost was recovered from a device during the rewrap. It is
+			// still wrapped under the former DKEK.
 			return &approval.AbortError{Detail: "a key was adopted meanwhile: open it again"}
 		}
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")
-	case me != writer && !hasReportFrom(row.Reports, writer):
+	case self != writer && !hasReportFrom(row.Reports, writer):
 		r.setActivity("waiting for the writer")
 		return nil
 	}
-	a, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
+
+	verified, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
 	if err != nil {
 		return err
 	}
-	var quorum []dkek.NodeID
-	err = r.withGatheredDKEK(ctx, view, a, fsm.ReleaseFormer, func(from *keyblob.Keys, _ []dkek.NodeID) error {
-		return r.withGatheredDKEK(ctx, view, a, fsm.ReleaseGather, func(to *keyblob.Keys, used []dkek.NodeID) (err error) {
-			quorum = used
-			if err = r.node.Failpoint(ctx, "gathered"); err == nil && me == writer {
-				err = r.rewrapAndCommitBlobs(ctx, from, to)
+	var quorum []dkek.NodeID // the holders whose shares of the new DKEK were used
+	err = r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseFormer, func(formerDKEK *keyblob.Keys, _ []dkek.NodeID) error {
+		return r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseGather, func(newDKEK *keyblob.Keys, holders []dkek.NodeID) (err error) {
+			quorum = holders
+			if err = r.node.Failpoint(ctx, "gathered"); err == nil && self == writer {
+				err = r.rewrapAndCommitBlobs(ctx, formerDKEK, newDKEK)
 			}
-			if err == nil && checks {
-				err = r.verifyRewrappedBlobs(ctx, from, to)
+			if err == nil && isChecker {
+				err = r.verifyRewrappedBlobs(ctx, formerDKEK, newDKEK)
 			}
 			return err
 		})
@@ -134,70 +171,81 @@ func (r *runner) stepRewrap(ctx context.Context, view *fsm.View, row *fsm.Ceremo
 	if err != nil {
 		return err
 	}
-	state, _ := view.Sharing(open.Source.Epoch, open.Source.Attempt) // withGatheredDKEK has found it
-	return r.commitReport(ctx, state, quorum, open.Source.KCV, hostDeviceInfo, true)
+
+	sharing, _ := view.Sharing(request.Source.Epoch, request.Source.Attempt) // withGatheredDKEK has found it
+	return r.commitReport(ctx, sharing, quorum, request.Source.KCV, hostDeviceInfo, true)
 }
 
-// failedVersions counts versions, and names the first ones.
+// failedVersions collects the key versions that could not be rewrapped or verified.
 type failedVersions struct {
 	count    int
-	names    []string
-	firstErr error // of the first one
+	names    []string // the first maxListedVersions of them, as NAME@VERSION
+	firstErr error
 }
 
-func (w *failedVersions) add(view *fsm.View, v *fsm.Version, why error) {
-	if w.count++; w.count == 1 {
-		w.firstErr = why
+func (f *failedVersions) add(view *fsm.View, version *fsm.Version, err error) {
+	if f.count++; f.count == 1 {
+		f.firstErr = err
 	}
-	if key, ok := view.KeyByID(v.Key); ok && len(w.names) < maxListedVersions {
-		w.names = append(w.names, fmt.Sprintf("%s@%d", key.Name, v.N))
+	if key, ok := view.KeyByID(version.Key); ok && len(f.names) < maxListedVersions {
+		f.names = append(f.names, fmt.Sprintf("%s@%d", key.Name, version.N))
 	}
 }
 
-func (w *failedVersions) abortError(what string) error {
-	if w.count == 0 {
+// abortError returns an error that makes the ceremony fail, or nil if no version has failed. problem
+// completes a message that begins like "3 key versions".
+func (f *failedVersions) abortError(problem string) error {
+	if f.count == 0 {
 		return nil
 	}
-	return &approval.AbortError{Detail: fmt.Sprintf("%s %s: %s (%v)", words.Count(w.count, "key version"), what, strings.Join(w.names, ", "), w.firstErr)}
+	return &approval.AbortError{Detail: fmt.Sprintf("%s %s: %s (%v)",
+		words.Count(f.count, "key version"), problem, strings.Join(f.names, ", "), f.firstErr)}
 }
 
-// computeRewrappedBlob returns what a version must have after the rewrap, and whether it has that. A version without a blob
-// under the former DKEK needs nothing.
-func computeRewrappedBlob(v *fsm.Version, from, to *keyblob.Keys) (item fsm.RewrappedBlob, has bool, err error) {
-	old := v.BlobUnder(from.KCV())
-	if old == nil {
+// computeRewrappedBlob rewraps one key version, and reports whether the replicated state already has
+// exactly that result. A version without a blob under the former DKEK counts as up to date.
+func computeRewrappedBlob(
+	version *fsm.Version, formerDKEK, newDKEK *keyblob.Keys,
+) (item fsm.RewrappedBlob, upToDate bool, err error) {
+	formerBlob := version.BlobUnder(formerDKEK.KCV())
+	if formerBlob == nil {
 		return item, true, nil
 	}
-	item.Version = v.Ref()
-	if item.Blob, err = keyblob.Rewrap(from, to, old); err != nil {
+	item.Version = version.Ref()
+	if item.Blob, err = keyblob.Rewrap(formerDKEK, newDKEK, formerBlob); err != nil {
 		return item, false, err
 	}
-	if v.WrappedHash() != nil {
+	// Some imported versions store a hash of their wrapped key, which changes with the DKEK.
+	if version.WrappedHash() != nil {
 		item.Wrapped = keyblob.ShortKeyHash(item.Blob)
 	}
-	return item, bytes.Equal(item.Blob, v.BlobUnder(to.KCV())) && bytes.Equal(item.Wrapped, v.WrappedHash()), nil
+	return item, bytes.Equal(item.Blob, version.BlobUnder(newDKEK.KCV())) && bytes.Equal(item.Wrapped, version.WrappedHash()), nil
 }
 
-// rewrapAndCommitBlobs commits the new blobs that the state lacks. A version that cannot be rewrapped ends the ceremony, after all others.
-func (r *runner) rewrapAndCommitBlobs(ctx context.Context, from, to *keyblob.Keys) error {
-	var wrong failedVersions
-	for after, seen, ended := (fsm.VersionRef{}), 0, false; !ended; {
-		view, size := r.node.View(), 0 // a new one each time, or the former rows would stay in memory
+// rewrapAndCommitBlobs does the writer's work. It commits, in batches, each new blob that is missing
+// from the replicated state or differs from it. If some versions cannot be rewrapped, it completes the
+// others and then returns an [approval.AbortError].
+func (r *runner) rewrapAndCommitBlobs(ctx context.Context, formerDKEK, newDKEK *keyblob.Keys) error {
+	var failed failedVersions
+	for last, visited, done := (fsm.VersionRef{}), 0, false; !done; {
+		// Use a new view for each batch. An old one would keep all the replaced rows in memory.
+		view, batchBytes := r.node.View(), 0
 		if err := r.checkStillLive(ctx, view); err != nil {
 			return err
 		}
-		r.setActivity(fmt.Sprintf("rewrapping: %d of %d", seen, view.Count(fsm.TableVersions)))
-		batch, first := &fsm.Rewrapped{Ceremony: r.id}, seen
-		ended = true
-		for v := range view.AllVersions(after) {
-			if size += len(v.Material.Blob) + rewrapItemOverhead; size > maxRewrapBatchBytes || seen-first == fsm.MaxBatchItems {
-				ended = false
+		r.setActivity(fmt.Sprintf("rewrapping: %d of %d", visited, view.Count(fsm.TableVersions)))
+
+		batch, batchStart := &fsm.Rewrapped{Ceremony: r.id}, visited
+		done = true
+		for version := range view.AllVersions(last) {
+			if batchBytes += len(version.Material.Blob) + rewrapItemOverhead; batchBytes > maxRewrapBatchBytes || visited-batchStart == fsm.MaxBatchItems {
+				done = false
 				break
 			}
-			after, seen = v.Ref(), seen+1
-			if item, has, err := computeRewrappedBlob(v, from, to); err != nil {
-				wrong.add(view, v, err)
-			} else if !has {
+			last, visited = version.Ref(), visited+1
+			if item, upToDate, err := computeRewrappedBlob(version, formerDKEK, newDKEK); err != nil {
+				failed.add(view, version, err)
+			} else if !upToDate {
 				batch.Items = append(batch.Items, item)
 			}
 		}
@@ -205,43 +253,49 @@ func (r *runner) rewrapAndCommitBlobs(ctx context.Context, from, to *keyblob.Key
 			return err
 		}
 	}
-	return wrong.abortError("cannot be rewrapped, and must be destroyed first (nodectl key delete --after 0s)")
+	return failed.abortError("cannot be rewrapped, and must be destroyed first (nodectl key delete --after 0s)")
 }
 
+// commitBlobBatch commits batch, unless it is empty.
 func (r *runner) commitBlobBatch(ctx context.Context, batch *fsm.Rewrapped) error {
 	if len(batch.Items) == 0 {
 		return nil
 	}
-	bounded, cancel := local.WithProposeTimeout(ctx) // the DKEKs do not stay in a node that is cut off
+	// Without a timeout, a node that is cut off from the cluster would wait here with both DKEKs in
+	// its memory.
+	proposeCtx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	if _, err := r.node.ProposeAsSelf(bounded, batch); err != nil {
+	if _, err := r.node.ProposeAsSelf(proposeCtx, batch); err != nil {
 		return err
 	}
 	return r.node.Failpoint(ctx, "some blobs")
 }
 
-// verifyRewrappedBlobs computes every new blob again, and compares it with the state's.
-func (r *runner) verifyRewrappedBlobs(ctx context.Context, from, to *keyblob.Keys) error {
-	var wrong failedVersions
-	view, seen := r.node.View(), 0
-	for v := range view.AllVersions(fsm.VersionRef{}) {
-		if seen%fsm.MaxBatchItems == 0 {
+// verifyRewrappedBlobs does the checker's work. It computes every new blob again, and returns an
+// [approval.AbortError] if any cannot be computed or differs from the one in the replicated state.
+func (r *runner) verifyRewrappedBlobs(ctx context.Context, formerDKEK, newDKEK *keyblob.Keys) error {
+	var failed failedVersions
+	view, visited := r.node.View(), 0
+	for version := range view.AllVersions(fsm.VersionRef{}) {
+		if visited%fsm.MaxBatchItems == 0 {
 			if err := r.checkStillLive(ctx, r.node.View()); err != nil {
 				return err
 			}
-			r.setActivity(fmt.Sprintf("checking: %d of %d", seen, view.Count(fsm.TableVersions)))
+			r.setActivity(fmt.Sprintf("checking: %d of %d", visited, view.Count(fsm.TableVersions)))
 		}
-		seen++
-		if _, has, err := computeRewrappedBlob(v, from, to); !has {
-			wrong.add(view, v, cmp.Or(err, errBlobMismatch))
+		visited++
+		if _, upToDate, err := computeRewrappedBlob(version, formerDKEK, newDKEK); !upToDate {
+			failed.add(view, version, cmp.Or(err, errBlobMismatch))
 		}
 	}
-	return wrong.abortError("not rewrapped correctly; the former blobs are untouched. Open it again with another writer")
+	return failed.abortError(
+		"not rewrapped correctly; the former blobs are untouched. Open it again with another writer")
 }
 
 var errBlobMismatch = errors.New("the checker computes another blob")
 
-// checkStillLive returns an error if the ceremony or the node has ended.
+// checkStillLive returns an error if the ceremony is closed or has expired, or if ctx is done. Expiry
+// is judged by the log time or by this node's clock, whichever is later.
 func (r *runner) checkStillLive(ctx context.Context, view *fsm.View) error {
 	if row, ok := view.Ceremony(r.id); !ok || !row.Live(max(view.Time(), r.node.Now().UnixMilli())) {
 		return fmt.Errorf("node: ceremony %v is over", r.id)

@@ -12,97 +12,122 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 )
 
+// During a rekey, a host rewraps every key under the new DKEK in software. Each hardware device is
+// then erased, and must accept those rewrapped keys. A rekey cannot be undone, so this is rehearsed
+// first in a scratch device of the same kind. The rehearsal is called a trial. It uses throwaway keys
+// and DKEKs, and needs no shares.
+
 const (
-	// rewrapTrialTimeout is the limit of a trial in a scratch token, and rewrapTrialTTL how long a good result is not tried again.
+	// rewrapTrialTimeout limits one request for a trial, which covers all key types.
 	rewrapTrialTimeout = 100 * time.Second
-	rewrapTrialTTL     = time.Hour
-	// untestedTypesSince is the command version from which every member reads rekeyCheckResponse.UntestedTypes.
+
+	// rewrapTrialTTL is how long a success is cached for one device and key type. A trial that timed
+	// out therefore resumes with the remaining types when it is requested again.
+	rewrapTrialTTL = time.Hour
+
+	// untestedTypesSince is the first command version in which all members can decode
+	// rekeyCheckResponse.UntestedTypes.
 	untestedTypesSince = 11
 )
 
-// rewrapTrialKey is the test of one type of key in one scratch token.
+// rewrapTrialKey is the key of the cache of successful trials, [ScratchManager.trialPassedAt].
 type rewrapTrialKey struct {
-	deviceName string
+	deviceName string // kind and serial number
 	keyType    hsm.KeyType
 }
 
-// requestRewrapTrial lets a member try a rewrap in its scratch device.
-func (c *Manager) requestRewrapTrial(ctx context.Context, at *fsm.Member) (obstacles, warnings []string) {
+// requestRewrapTrial asks a member to run a trial in its scratch device. It returns messages for the
+// operators: an obstacle if the trial failed, and a warning for each key type that it had to skip.
+func (m *Manager) requestRewrapTrial(ctx context.Context, member *fsm.Member) (obstacles, warnings []string) {
 	ctx, cancel := context.WithTimeout(ctx, rewrapTrialTimeout)
 	defer cancel()
-	answer, where := c.queryRekeyCheck(ctx, at, rekeyCheckRequest{RunTrial: true}), "the scratch device of "+at.Name
-	if answer.Obstacle != "" {
+	response, deviceName := m.queryRekeyCheck(ctx, member, rekeyCheckRequest{RunTrial: true}), "the scratch device of "+member.Name
+
+	if response.Obstacle != "" {
 		if ctx.Err() != nil {
-			answer.Obstacle += "; run this again, and it goes on with the key types that are left"
+			response.Obstacle += "; run this again, and it goes on with the key types that are left"
 		}
-		obstacles = []string{fmt.Sprintf("the trial of a rewrap in %s failed: %s", where, answer.Obstacle)}
+		obstacles = []string{fmt.Sprintf("the trial of a rewrap in %s failed: %s", deviceName, response.Obstacle)}
 	}
-	for _, t := range hsm.KeyTypes() {
-		if slices.Contains(answer.UntestedTypes, t) {
-			warnings = append(warnings, fmt.Sprintf("a rewrap of %s keys was not tried: %s lacks that type", t, where))
+	// Iterate over the known types, so that arbitrary text from the member cannot reach the warnings.
+	for _, keyType := range hsm.KeyTypes() {
+		if slices.Contains(response.UntestedTypes, keyType) {
+			warnings = append(warnings,
+				fmt.Sprintf("a rewrap of %s keys was not tried: %s lacks that type", keyType, deviceName))
 		}
 	}
 	return obstacles, warnings
 }
 
-// runRewrapTrial tests in the scratch token that keys of the types in use work after a rewrap. No share is needed for that.
-// It returns the types that the token lacks.
-func (s *ScratchManager) runRewrapTrial(ctx context.Context, view *fsm.View) (untried []hsm.KeyType, err error) {
+// runRewrapTrial runs a trial in this node's scratch device for each key type in use, and stops at the
+// first failure. It returns the types that it skipped because the device does not support them.
+func (s *ScratchManager) runRewrapTrial(ctx context.Context, view *fsm.View) (untested []hsm.KeyType, err error) {
 	d, err := s.lockAndOpen(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, d.eraseAndClose(ctx)) }()
-	for _, t := range rewrapTrialTypes(view, d.info.Kind, d.Capabilities()) {
-		if !d.Capabilities().Supports(t) {
-			untried = append(untried, t)
-		} else if this := (rewrapTrialKey{d.name(), t}); time.Since(s.trialPassedAt[this]) >= rewrapTrialTTL {
-			if err := d.probeRewrap(ctx, t); err != nil {
-				return untried, err
+
+	for _, keyType := range rewrapTrialTypes(view, d.info.Kind, d.Capabilities()) {
+		if !d.Capabilities().Supports(keyType) {
+			untested = append(untested, keyType)
+		} else if cacheKey := (rewrapTrialKey{d.name(), keyType}); time.Since(s.trialPassedAt[cacheKey]) >= rewrapTrialTTL {
+			if err := d.probeRewrap(ctx, keyType); err != nil {
+				return untested, err
 			}
-			s.trialPassedAt[this] = time.Now()
+			s.trialPassedAt[cacheKey] = time.Now()
 		}
 	}
-	return untried, nil
+	return untested, nil
 }
 
-// rewrapTrialTypes returns the types of the live keys that members' devices of a kind will load after their refills. If there
-// are no such keys, it returns one type that those devices and the scratch device have.
-func rewrapTrialTypes(view *fsm.View, kind string, scratch hsm.Capabilities) []hsm.KeyType {
-	var used, common []hsm.KeyType
-	for m := range view.Members() {
-		if m.Device == nil || m.Device.Kind != kind {
+// rewrapTrialTypes returns, in sorted order, the key types to test in a scratch device with the given
+// kind and capabilities. These are the types of the live keys that the members' devices of that kind
+// will have to load after the rekey.
+//
+// If there are no such keys, it returns a single type, so that the trial still tests something. That
+// type is not a legacy type, one of those devices supports it, and the scratch device can generate it.
+// If no type qualifies, the result is empty.
+func rewrapTrialTypes(view *fsm.View, deviceKind string, scratch hsm.Capabilities) []hsm.KeyType {
+	var inUse, fallbacks []hsm.KeyType
+	for member := range view.Members() {
+		if member.Device == nil || member.Device.Kind != deviceKind {
 			continue
 		}
-		common = append(common, m.Device.Types...)
-		for class := range view.Census() {
-			if class.State.Live() && m.Device.CanHold(class.Type, class.BlobKind) {
-				used = append(used, class.Type)
+		fallbacks = append(fallbacks, member.Device.Types...)
+		for class := range view.Census() { // a class stands for all key versions with the same properties
+			if class.State.Live() && member.Device.CanHold(class.Type, class.BlobKind) {
+				inUse = append(inUse, class.Type)
 			}
 		}
 	}
-	common = slices.DeleteFunc(common, func(t hsm.KeyType) bool { return !scratch.Makes(t) || t.Legacy() })
-	if used == nil && len(common) > 0 {
-		return []hsm.KeyType{slices.Min(common)}
+
+	fallbacks = slices.DeleteFunc(fallbacks, func(t hsm.KeyType) bool { return !scratch.Makes(t) || t.Legacy() })
+	if inUse == nil && len(fallbacks) > 0 {
+		return []hsm.KeyType{slices.Min(fallbacks)}
 	}
-	slices.Sort(used)
-	return slices.Compact(used)
+	slices.Sort(inUse)
+	return slices.Compact(inUse)
 }
 
-// probeRewrap tests the rewrap of a new key. The host makes that key if the device must not, or might take minutes.
-func (s *scratchDevice) probeRewrap(ctx context.Context, t hsm.KeyType) error {
-	tried, filled := s.Device, []*scratchDevice{s}
-	if c := s.Capabilities(); c.Wraps() && (!c.Makes(t) || t.Family() == hsm.FamilyRSA && t.Bits() > 2048) {
-		host := s.manager.newTemporaryDevice()
-		defer host.Token.Close()
-		tried, filled = hostKeygenDevice{s.Device, host.Device}, append(filled, host)
+// probeRewrap generates a key of the given type, rewraps it under a second DKEK, and checks that it
+// still works in the device. It erases the device in the process.
+func (d *scratchDevice) probeRewrap(ctx context.Context, keyType hsm.KeyType) error {
+	target, needDKEK := d.Device, []*scratchDevice{d}
+	if caps := d.Capabilities(); caps.Wraps() && (!caps.Makes(keyType) || keyType.Family() == hsm.FamilyRSA && keyType.Bits() > 2048) {
+		generator := d.manager.newTemporaryDevice()
+		defer generator.Token.Close()
+		target, needDKEK = hostKeygenDevice{d.Device, generator.Device}, append(needDKEK, generator)
 	}
-	return enrol.ProbeRewrap(ctx, tried, []hsm.KeyType{t}, func(dkek *hsm.Secret) error {
-		for _, d := range filled {
-			if err := d.initialiseForShares(ctx, 1); err != nil {
+
+	// ProbeRewrap calls the function once for each of its two throwaway DKEKs.
+	return enrol.ProbeRewrap(ctx, target, []hsm.KeyType{keyType}, func(testDKEK *hsm.Secret) error {
+		for _, scratch := range needDKEK {
+			// Import the whole DKEK as the device's only share.
+			if err := scratch.initialiseForShares(ctx, 1); err != nil {
 				return err
 			}
-			if _, err := d.ImportShare(ctx, dkek); err != nil {
+			if _, err := scratch.ImportShare(ctx, testDKEK); err != nil {
 				return err
 			}
 		}
@@ -110,21 +135,25 @@ func (s *scratchDevice) probeRewrap(ctx context.Context, t hsm.KeyType) error {
 	})
 }
 
-// hostKeygenDevice is a device that gets its new keys from another one with the same DKEK.
+// hostKeygenDevice wraps a device so that its keys are generated by a software device on the host.
 type hostKeygenDevice struct {
 	hsm.Device
-	generator hsm.Device
+	generator hsm.Device // must have the same DKEK as Device
 }
 
-func (d hostKeygenDevice) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, a hsm.Attributes) (hsm.Object, error) {
-	made, err := d.generator.Generate(ctx, slot, t, a)
+// Generate generates a key in d.generator, and copies it to the same slot of d.Device by wrapping and
+// unwrapping it.
+func (d hostKeygenDevice) Generate(
+	ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attrs hsm.Attributes,
+) (hsm.Object, error) {
+	generated, err := d.generator.Generate(ctx, slot, keyType, attrs)
 	if err != nil {
-		return made, err
+		return generated, err
 	}
-	blob, err := d.generator.Wrap(ctx, slot, d.Capabilities().BlobKinds[0])
+	blob, err := d.generator.Wrap(ctx, slot, d.Capabilities().BlobKinds[0]) // the device's default blob format
 	if err == nil {
-		a.Type, a.Expected = t, made.Public
-		_, err = d.Unwrap(ctx, slot, blob, a)
+		attrs.Type, attrs.Expected = keyType, generated.Public
+		_, err = d.Unwrap(ctx, slot, blob, attrs)
 	}
-	return made, err
+	return generated, err
 }

@@ -11,171 +11,201 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
 
-// scratchDevice is a device that holds the DKEK only while its check value is compared and keys
-// are tried.
+// A scratchDevice is an open scratch device: a device that holds the DKEK only temporarily, while the
+// node compares its check value and tests keys in it. It is either a token from the node's
+// configuration or a software device in memory. See [ScratchManager].
+//
+// A device from [ScratchManager.lockAndOpen] holds the manager's lock, and must be released with
+// [scratchDevice.eraseAndClose].
 type scratchDevice struct {
 	hsm.Token
 	manager     *ScratchManager
 	info        hsm.Info
-	mayHoldDKEK bool // it may hold the DKEK
-	kcv         dkek.KCV
+	mayHoldDKEK bool     // whether a token must be erased before it is closed
+	kcv         dkek.KCV // the check value of the DKEK in the device, once that is loaded
 }
 
-func (s *scratchDevice) name() string { return s.info.Kind + " " + s.info.Serial }
+// name returns the device's kind and serial number.
+func (d *scratchDevice) name() string { return d.info.Kind + " " + d.info.Serial }
 
-// checkMayProvision checks the scratch token before shares are asked for, and refuses one that could not
-// be filled. A device in memory is made only when the shares are here.
-func (s *ScratchManager) checkMayProvision(ctx context.Context, open *fsm.CeremonyRequest) error {
+// checkMayProvision returns an error if the configured scratch token is unusable, or is not the one
+// that request names. A node calls it before it gathers shares, so that none is released in vain. If
+// no token is configured there is nothing to check, since a device in memory is created on demand.
+func (s *ScratchManager) checkMayProvision(ctx context.Context, request *fsm.CeremonyRequest) error {
 	if s.openToken == nil {
 		return nil
 	}
-	d, err := s.openApproved(ctx, open)
+	d, err := s.openApproved(ctx, request)
 	if err != nil {
 		return err
 	}
 	return d.eraseAndClose(ctx)
 }
 
-// openApproved opens this node's scratch device, if it is the one in the approved entry.
-func (s *ScratchManager) openApproved(ctx context.Context, open *fsm.CeremonyRequest) (*scratchDevice, error) {
+// openApproved opens this node's scratch device, and checks that it is the one that the operators
+// approved in request. On success, the caller must call eraseAndClose.
+func (s *ScratchManager) openApproved(ctx context.Context, request *fsm.CeremonyRequest) (*scratchDevice, error) {
 	d, err := s.lockAndOpen(ctx)
 	if err != nil {
 		return nil, err
 	}
 	info := d.info
 	if !d.isPersistent() {
-		info.Serial = inMemorySerial
+		info.Serial = inMemorySerial // the request has this placeholder, since the device did not exist yet
 	}
-	if err := checkDeviceApproved(s.node, open, "scratch device", info); err != nil {
+	if err := checkDeviceApproved(s.node, request, "scratch device", info); err != nil {
 		return nil, errors.Join(err, d.eraseAndClose(ctx))
 	}
 	return d, nil
 }
 
-// openWithDKEK combines a quorum in this node's scratch device.
-func (s *ScratchManager) openWithDKEK(ctx context.Context, open *fsm.CeremonyRequest, g *gatheredShares, quorum []dkek.NodeID) (*scratchDevice, error) {
-	d, err := s.openApproved(ctx, open)
+// openWithDKEK is like openApproved, but also loads the DKEK into the device. quorum lists the
+// holders whose gathered shares are used.
+func (s *ScratchManager) openWithDKEK(
+	ctx context.Context, request *fsm.CeremonyRequest, gathered *gatheredShares, quorum []dkek.NodeID,
+) (*scratchDevice, error) {
+	d, err := s.openApproved(ctx, request)
 	if err != nil {
 		return nil, err
 	}
-	if err := d.loadDKEK(ctx, g, quorum); err != nil {
+	if err := d.loadDKEK(ctx, gathered, quorum); err != nil {
 		return nil, errors.Join(fmt.Errorf("node: scratch device %s: %w", d.name(), err), d.eraseAndClose(ctx))
 	}
 	return d, nil
 }
 
-func (s *scratchDevice) loadDKEK(ctx context.Context, g *gatheredShares, quorum []dkek.NodeID) error {
-	combine := !s.Capabilities().Combines
-	shares := len(quorum)
-	if combine {
-		shares = 1
+// loadDKEK erases the device, imports the shares of the holders in quorum, and updates d.kcv and
+// d.info. The caller must compare d.kcv with the expected check value.
+func (d *scratchDevice) loadDKEK(ctx context.Context, gathered *gatheredShares, quorum []dkek.NodeID) error {
+	// A device that cannot combine shares receives the whole DKEK as its only share.
+	combineInHost := !d.Capabilities().Combines
+	shareCount := len(quorum)
+	if combineInHost {
+		shareCount = 1
 	}
-	if err := s.initialiseForShares(ctx, shares); err != nil {
+	if err := d.initialiseForShares(ctx, shareCount); err != nil {
 		return err
 	}
-	put := func(partial *dkek.Secret) error {
-		_, err := s.ImportShare(ctx, partial)
+
+	importShare := func(secret *dkek.Secret) error {
+		_, err := d.ImportShare(ctx, secret)
 		return err
 	}
-	if err := feedQuorum(g, quorum, combine, dkek.KCV{}, put); err != nil { // the device shows its check value
+	// The zero check value disables the comparison in feedQuorum.
+	if err := feedQuorum(gathered, quorum, combineInHost, dkek.KCV{}, importShare); err != nil {
 		return err
 	}
-	status, err := s.DKEK(ctx)
+
+	status, err := d.DKEK(ctx)
 	if err != nil {
 		return err
 	}
-	if status.Shares != shares || status.Missing != 0 {
+	if status.Shares != shareCount || status.Missing != 0 {
 		return fmt.Errorf("it counts %d of %d shares missing after all were imported", status.Missing, status.Shares)
 	}
-	s.kcv = dkek.KCV(status.KCV)
-	s.info, err = s.Info(ctx)
+	d.kcv = dkek.KCV(status.KCV)
+	d.info, err = d.Info(ctx)
 	return err
 }
 
-// initialiseForShares erases the device and logs in, so that it takes this number of shares.
-func (s *scratchDevice) initialiseForShares(ctx context.Context, shares int) error {
-	if err := s.initialise(ctx, shares); err != nil {
+// initialiseForShares erases the device, logs in, and records that the device may hold the DKEK. The
+// device is then ready to import shareCount shares.
+func (d *scratchDevice) initialiseForShares(ctx context.Context, shareCount int) error {
+	if err := d.initialise(ctx, shareCount); err != nil {
 		return err
 	}
-	pin, err := s.PIN(ctx)
+	pin, err := d.PIN(ctx)
 	if err != nil {
 		return err
 	}
 	defer pin.Wipe()
-	if err := s.login(ctx, pin); err != nil {
+	if err := d.login(ctx, pin); err != nil {
 		return err
 	}
-	return s.markMayHoldDKEK()
+	return d.markMayHoldDKEK()
 }
 
-// withPINGuard sends a PIN under the rules for the node's own device: never one that was rejected, and
-// never on the last attempt. A device in memory needs no such rules.
-func (s *scratchDevice) withPINGuard(ctx context.Context, kind device.PINKind, pin *hsm.Secret, send func() error) error {
-	if !s.isPersistent() {
+// withPINGuard calls send, which presents pin to the device, unless that could block the device. As
+// with the node's own device, a PIN that the token has rejected is not sent again, and the token's
+// last attempt is not used. A device in memory needs no such protection.
+func (d *scratchDevice) withPINGuard(
+	ctx context.Context, kind device.PINKind, pin *hsm.Secret, send func() error,
+) error {
+	if !d.isPersistent() {
 		return send()
 	}
-	return s.manager.ownDevice.RejectedPINs().SendIfSafe(ctx, s.Device, kind, pin, send)
+	return d.manager.ownDevice.RejectedPINs().SendIfSafe(ctx, d.Device, kind, pin, send)
 }
 
-// isPersistent reports whether what is in the device outlives this process.
-func (s *scratchDevice) isPersistent() bool { return s.manager.openToken != nil }
+// isPersistent reports whether the device is a configured token, whose contents outlive this process.
+func (d *scratchDevice) isPersistent() bool { return d.manager.openToken != nil }
 
-// markMayHoldDKEK records that the device may hold the DKEK from now on.
-func (s *scratchDevice) markMayHoldDKEK() error {
-	s.mayHoldDKEK = true
-	if !s.isPersistent() {
+// markMayHoldDKEK records that the device may hold the DKEK from now on. For a token, the record is
+// written to disk, so that the token is erased even if the process crashes.
+func (d *scratchDevice) markMayHoldDKEK() error {
+	d.mayHoldDKEK = true
+	if !d.isPersistent() {
 		return nil
 	}
-	return s.manager.setPendingErasure(s.info.Serial, true)
+	return d.manager.setPendingErasure(d.info.Serial, true)
 }
 
-// initialise erases the device and prepares it for this number of shares.
-func (s *scratchDevice) initialise(ctx context.Context, shares int) error {
-	pin, err := s.PIN(ctx)
+// initialise erases the device, sets its label and user PIN, and configures it for a DKEK of
+// shareCount shares.
+func (d *scratchDevice) initialise(ctx context.Context, shareCount int) error {
+	pin, err := d.PIN(ctx)
 	if err != nil {
 		return err
 	}
 	defer pin.Wipe()
-	soPIN, err := s.SOPIN(ctx)
+	soPIN, err := d.SOPIN(ctx)
 	if err != nil {
 		return err
 	}
 	defer soPIN.Wipe()
-	send := func() error {
-		return s.withPINGuard(ctx, device.SOPINKind, soPIN, func() error {
-			return s.Initialise(ctx, hsm.InitOptions{Label: ScratchLabel, PIN: pin, SOPIN: soPIN, Shares: shares})
+
+	tryInitialise := func() error {
+		return d.withPINGuard(ctx, device.SOPINKind, soPIN, func() error {
+			return d.Initialise(ctx, hsm.InitOptions{Label: ScratchLabel, PIN: pin, SOPIN: soPIN, Shares: shareCount})
 		})
 	}
-	if err = send(); errors.Is(err, hsm.ErrNotLoggedIn) { // only its user can find out whether it can hold a DKEK
-		if err = s.login(ctx, pin); err == nil {
-			err = send()
+	if err = tryInitialise(); errors.Is(err, hsm.ErrNotLoggedIn) {
+		// Some PKCS #11 tokens require a login first, because only their user can test whether they
+		// can hold a DKEK.
+		if err = d.login(ctx, pin); err == nil {
+			err = tryInitialise()
 		}
 	}
-	if err != nil || !s.isPersistent() {
+	if err != nil || !d.isPersistent() {
 		return err
 	}
-	return s.manager.ownDevice.RejectedPINs().ClearUserPIN(s.info.Serial, pin)
+	// pin is now the token's user PIN, even if the token has rejected it in the past.
+	return d.manager.ownDevice.RejectedPINs().ClearUserPIN(d.info.Serial, pin)
 }
 
-func (s *scratchDevice) login(ctx context.Context, pin *hsm.Secret) error {
-	return s.withPINGuard(ctx, device.UserPINKind, pin, func() error { return s.Login(ctx, pin) })
+// login logs in with the user PIN.
+func (d *scratchDevice) login(ctx context.Context, pin *hsm.Secret) error {
+	return d.withPINGuard(ctx, device.UserPINKind, pin, func() error { return d.Login(ctx, pin) })
 }
 
-// eraseAndClose erases the DKEK and the keys that were tried, even if ctx has ended, and releases the
-// device. Scratch.Start erases later what could not be erased here.
-func (s *scratchDevice) eraseAndClose(ctx context.Context) error {
-	defer s.manager.lock.Give()
-	return errors.Join(s.eraseIfNeeded(ctx), s.Token.Close())
+// eraseAndClose erases the device if necessary, closes it, and releases the manager's lock. If the
+// erasure fails, the goroutine of [ScratchManager.Start] retries it later.
+func (d *scratchDevice) eraseAndClose(ctx context.Context) error {
+	defer d.manager.lock.Give()
+	return errors.Join(d.eraseIfNeeded(ctx), d.Token.Close())
 }
 
-func (s *scratchDevice) eraseIfNeeded(ctx context.Context) error {
-	if !s.mayHoldDKEK || !s.isPersistent() {
+// eraseIfNeeded erases a token that may hold the DKEK, together with any keys that were tested in it.
+// It does so even if ctx is cancelled.
+func (d *scratchDevice) eraseIfNeeded(ctx context.Context) error {
+	if !d.mayHoldDKEK || !d.isPersistent() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), scratchEraseTimeout)
 	defer cancel()
-	if err := s.initialise(ctx, 1); err != nil {
-		return fmt.Errorf("node: scratch device %s was not erased, and may hold the DKEK: it is tried again: %w", s.name(), err)
+	if err := d.initialise(ctx, 1); err != nil { // the share count is irrelevant, as no share follows
+		return fmt.Errorf("node: scratch device %s was not erased, and may hold the DKEK: it is tried again: %w",
+			d.name(), err)
 	}
-	return s.manager.setPendingErasure(s.info.Serial, false)
+	return d.manager.setPendingErasure(d.info.Serial, false)
 }

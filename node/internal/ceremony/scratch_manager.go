@@ -20,72 +20,111 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// ScratchLabel is the label of a token that Config.OpenScratch may erase although it is not
-// blank. A token has this label after every proof.
+// ScratchLabel is the label that marks a token as a scratch device. A configured scratch token is
+// used only if it is blank or has this label, and it receives the label whenever it is erased.
 const ScratchLabel = "keycustodian scratch"
 
 const (
-	// pendingErasureFile exists while a scratch token may hold the DKEK. It has the token's serial, or
-	// one per line if there are several.
+	// pendingErasureFile is the file in the data directory that lists the serial numbers of the scratch
+	// tokens that may hold the DKEK, one per line. It does not exist if there are none.
 	pendingErasureFile = "scratch"
-	// scratchEraseInterval is how often the erasure of a token that was not erased is tried again.
+
+	// scratchEraseInterval is how often the node retries the erasure of such a token.
 	scratchEraseInterval = time.Minute
-	// scratchLockTimeout is how long a caller waits for a device that is in use. Another caller may only be reading its
-	// serial, or erasing it for a ceremony that has ended. It is well below PeerCallTimeout, so that the refusal arrives.
+
+	// scratchLockTimeout is how long a caller waits for a scratch device that is in use. A short wait is
+	// worthwhile, because the current user may only be reading the serial number, or erasing the device
+	// after a ceremony. It is well below PeerCallTimeout, so that a remote caller receives
+	// errScratchBusy before its call times out.
 	scratchLockTimeout = 3 * time.Second
-	// scratchEraseTimeout is the limit for erasing a token. It is long enough for a slow one.
+
+	// scratchEraseTimeout limits the erasure of a token. It is long enough for a slow one.
 	scratchEraseTimeout = 5 * time.Minute
 )
 
 var (
-	// errNoScratchDevice: a proof must not put the DKEK together in a host if no host has it
-	// otherwise.
+	// errNoScratchDevice means that a proof would expose the DKEK to a host that does not otherwise
+	// see it.
 	errNoScratchDevice = errors.New("this node's own device is hardware, and its host must not get the DKEK for a proof: " +
 		"configure a scratch device of the same kind here, or have it proven at a node that has one; " +
 		"a software device also counts as hardware while it does not answer")
-	// errScratchBusy: one proof at a time.
+
+	// errScratchBusy means that the scratch device was still in use after scratchLockTimeout.
 	errScratchBusy = errors.New("node: the scratch device is in use for another proof: try again when that has ended")
-	// errScratchOwnerUnknown: no majority could be asked whether the token is a member's device.
+
+	// errScratchOwnerUnknown means that the node could not reach a quorum to confirm that the token is
+	// not a member's own device. Its text continues a message that begins with the token's name.
 	errScratchOwnerUnknown = errors.New("is not used until this node knows that it is no member's device: try again when this node reaches the others")
 )
 
-// inMemorySerial is the serial, in an entry, of a software device in memory.
+// inMemorySerial is the placeholder that a ceremony request has in place of a serial number if the
+// recipient combines the shares in memory.
 const inMemorySerial = "memory"
 
-// ScratchManager manages the device in which a proof puts the DKEK together. That is the scratch token
-// of the configuration. Without one it is a software device in memory, if this node's own
-// device is software: such a host has the DKEK anyway.
+// ScratchManager manages a node's scratch device.
+//
+// To prove that shares are correct, a node must load them into a device, which erases that device's
+// contents. It uses a scratch device for this, so that its own device can stay in service. The scratch
+// device is the token named in the node's configuration. If there is none, and the node's own device
+// is a software device, then the host has the DKEK anyway, and a software device in memory is used.
+// Otherwise the node has no scratch device.
+//
+// The manager admits one user at a time, refuses tokens that may hold something of value, and makes
+// sure that a token which received the DKEK is erased again, even after a crash.
 type ScratchManager struct {
 	node      *local.Node
-	ownDevice *device.Device
-	// openToken opens the scratch device of the configuration; nil: there is none.
-	openToken       func(context.Context) (hsm.Token, error)
-	lock            wait.Lock                    // held while the token is open
-	NewMemoryDevice func() hsm.Device            // a blank device in memory
-	trialPassedAt   map[rewrapTrialKey]time.Time // when each trial last succeeded; used with turn held
-	lastKind        atomic.Pointer[string]       // of the token that was opened last
+	ownDevice *device.Device // the node's own device, not the scratch device
+
+	// openToken opens the configured scratch token. It is nil if none is configured.
+	openToken func(context.Context) (hsm.Token, error)
+
+	// lock is held while the scratch device is open. Take locks it, and Give unlocks it.
+	lock wait.Lock
+
+	// NewMemoryDevice returns a blank software device in memory. Tests replace it.
+	NewMemoryDevice func() hsm.Device
+
+	// trialPassedAt records when each rehearsal of a rewrap last succeeded (see
+	// [ScratchManager.runRewrapTrial]). It is guarded by lock.
+	trialPassedAt map[rewrapTrialKey]time.Time
+
+	// lastKind is the device kind of the most recently opened token, or nil. It can be read while the
+	// token is in use.
+	lastKind atomic.Pointer[string]
 }
 
-func NewScratchManager(n *local.Node, device *device.Device, configured func(context.Context) (hsm.Token, error)) *ScratchManager {
-	return &ScratchManager{node: n, ownDevice: device, openToken: configured, lock: wait.NewLock(), trialPassedAt: map[rewrapTrialKey]time.Time{},
-		NewMemoryDevice: func() hsm.Device { return soft.NewMemory(soft.Options{}) }}
+// NewScratchManager returns a manager for the scratch token that openToken opens. openToken is nil if
+// no token is configured.
+func NewScratchManager(
+	node *local.Node, ownDevice *device.Device, openToken func(context.Context) (hsm.Token, error),
+) *ScratchManager {
+	return &ScratchManager{
+		node:            node,
+		ownDevice:       ownDevice,
+		openToken:       openToken,
+		lock:            wait.NewLock(),
+		trialPassedAt:   map[rewrapTrialKey]time.Time{},
+		NewMemoryDevice: func() hsm.Device { return soft.NewMemory(soft.Options{}) },
+	}
 }
 
-// Start erases a token in which an earlier process left the DKEK.
+// Start starts a goroutine that erases the scratch token if a crash or a failed erasure has left the
+// DKEK in it. The goroutine checks at once, and then periodically until the node stops. Start does
+// nothing if no token is configured.
 func (s *ScratchManager) Start() {
 	if s.openToken == nil {
 		return
 	}
 	s.node.Go(func(ctx context.Context) {
-		again := time.NewTicker(scratchEraseInterval)
-		defer again.Stop()
+		ticker := time.NewTicker(scratchEraseInterval)
+		defer ticker.Stop()
 		for {
 			if err := s.eraseIfPending(ctx); err != nil && ctx.Err() == nil {
 				s.node.Logger().Error("the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; "+
 					"where it was destroyed, delete the file "+pendingErasureFile+" in the data folder", "reason", err)
 			}
 			select {
-			case <-again.C:
+			case <-ticker.C:
 			case <-ctx.Done():
 				return
 			}
@@ -93,14 +132,15 @@ func (s *ScratchManager) Start() {
 	})
 }
 
-// eraseIfPending erases the token if it may hold the DKEK. It does not change another token in its
-// place.
+// eraseIfPending erases the scratch token if pendingErasureFile lists it. If the file lists only other
+// tokens, it returns an error and does not erase the one that is plugged in.
 func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
-	if err := s.lock.Take(ctx); err != nil { // a running proof erases the token itself
+	// Lock before reading the file. A proof in progress lists the token too, but erases it itself.
+	if err := s.lock.Take(ctx); err != nil {
 		return err
 	}
-	left, err := s.pendingErasures()
-	if err != nil || len(left) == 0 {
+	pending, err := s.pendingErasures()
+	if err != nil || len(pending) == 0 {
 		s.lock.Give()
 		return err
 	}
@@ -109,13 +149,14 @@ func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
 		s.lock.Give()
 		return err
 	}
-	if d.mayHoldDKEK = slices.Contains(left, d.info.Serial); !d.mayHoldDKEK {
-		err = fmt.Errorf("node: scratch device %s is there, and not %s", d.name(), strings.Join(left, " or "))
+
+	if d.mayHoldDKEK = slices.Contains(pending, d.info.Serial); !d.mayHoldDKEK {
+		err = fmt.Errorf("node: scratch device %s is there, and not %s", d.name(), strings.Join(pending, " or "))
 	}
 	return errors.Join(err, d.eraseAndClose(ctx))
 }
 
-// pendingErasures returns the serials of the tokens that may hold the DKEK.
+// pendingErasures returns the serial numbers of the tokens that may hold the DKEK.
 func (s *ScratchManager) pendingErasures() ([]string, error) {
 	content, err := s.node.Files().Read(pendingErasureFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -124,27 +165,29 @@ func (s *ScratchManager) pendingErasures() ([]string, error) {
 	return strings.Split(string(content), "\n"), err
 }
 
-// setPendingErasure records whether a token may hold the DKEK.
-func (s *ScratchManager) setPendingErasure(serial string, holds bool) error {
-	left, err := s.pendingErasures()
+// setPendingErasure adds a token's serial number to pendingErasureFile, or removes it.
+func (s *ScratchManager) setPendingErasure(serial string, mayHoldDKEK bool) error {
+	pending, err := s.pendingErasures()
 	if err != nil {
 		return err
 	}
-	left = slices.DeleteFunc(left, func(other string) bool { return other == serial })
-	if holds {
-		left = append(left, serial)
+	pending = slices.DeleteFunc(pending, func(other string) bool { return other == serial })
+	if mayHoldDKEK {
+		pending = append(pending, serial)
 	}
-	if len(left) == 0 {
+	if len(pending) == 0 {
 		return s.node.Files().Remove(pendingErasureFile)
 	}
-	return s.node.Files().Write(pendingErasureFile, []byte(strings.Join(left, "\n")))
+	return s.node.Files().Write(pendingErasureFile, []byte(strings.Join(pending, "\n")))
 }
 
-// lockAndOpen opens the device, for one proof at a time. Its close lets the next proof begin.
+// lockAndOpen opens the scratch device for exclusive use. It returns errScratchBusy if it cannot
+// acquire s.lock in time. On success, the caller must call [scratchDevice.eraseAndClose], which
+// releases the lock.
 func (s *ScratchManager) lockAndOpen(ctx context.Context) (*scratchDevice, error) {
-	waiting, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(scratchLockTimeout))
+	lockCtx, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(scratchLockTimeout))
 	defer cancel()
-	if s.lock.Take(waiting) != nil {
+	if s.lock.Take(lockCtx) != nil {
 		return nil, errScratchBusy
 	}
 	d, err := s.openLocked(ctx)
@@ -154,12 +197,14 @@ func (s *ScratchManager) lockAndOpen(ctx context.Context) (*scratchDevice, error
 	return d, err
 }
 
+// openLocked opens the configured token and checks that it may be used, or else creates a device in
+// memory if that is allowed. The caller must hold s.lock.
 func (s *ScratchManager) openLocked(ctx context.Context) (d *scratchDevice, err error) {
 	d = &scratchDevice{manager: s}
-	own := s.openToken
+	openToken := s.openToken
 	switch {
-	case own != nil:
-		d.Token, err = own(ctx)
+	case openToken != nil:
+		d.Token, err = openToken(ctx)
 	case s.ownDevice.ProbeIsSoftware(ctx):
 		d.Token = s.newMemoryToken()
 	default:
@@ -168,7 +213,8 @@ func (s *ScratchManager) openLocked(ctx context.Context) (d *scratchDevice, err 
 	if err != nil {
 		return nil, fmt.Errorf("node: scratch device: %w", err)
 	}
-	if d.info, err = d.Info(ctx); err == nil && own != nil {
+
+	if d.info, err = d.Info(ctx); err == nil && openToken != nil {
 		s.lastKind.Store(new(d.info.Kind))
 		err = s.checkUsableAsScratch(ctx, d)
 	}
@@ -178,65 +224,80 @@ func (s *ScratchManager) openLocked(ctx context.Context) (d *scratchDevice, err 
 	return d, nil
 }
 
-// newMemoryToken is a blank software device. Its PINs need not be secret: only this process reaches
-// it.
+// newMemoryToken returns a blank software device in memory. Its PINs need not be secret, because only
+// this process can access it.
 func (s *ScratchManager) newMemoryToken() hsm.Token {
-	zeros := func(n int) hsm.Source {
-		return func(context.Context) (*hsm.Secret, error) { return hsm.NewSecret(bytes.Repeat([]byte{'0'}, n)), nil }
+	allZeros := func(digits int) hsm.Source {
+		return func(context.Context) (*hsm.Secret, error) {
+			return hsm.NewSecret(bytes.Repeat([]byte{'0'}, digits)), nil
+		}
 	}
-	return hsm.Token{Device: s.NewMemoryDevice(), PIN: zeros(6), SOPIN: zeros(16)}
+	return hsm.Token{Device: s.NewMemoryDevice(), PIN: allZeros(6), SOPIN: allZeros(16)}
 }
 
-// newTemporaryDevice is a blank scratch device in memory, whatever the configuration names. The caller closes its Token.
+// newTemporaryDevice returns a blank scratch device in memory, even if a token is configured. It does
+// not acquire s.lock, so the caller must close it with Token.Close instead of eraseAndClose.
 func (s *ScratchManager) newTemporaryDevice() *scratchDevice {
+	// The device has a manager of its own without a token, so that it does not count as persistent.
 	return &scratchDevice{Token: s.newMemoryToken(), manager: &ScratchManager{node: s.node, ownDevice: s.ownDevice}}
 }
 
-// checkUsableAsScratch returns an error if a device must not be used for proofs, which erase it. It must be
-// blank or have the label ScratchLabel, and must not be a member's device.
+// checkUsableAsScratch returns an error if the configured token d must not be used for proofs. A proof
+// erases the token, so it must be blank or have the label ScratchLabel, must not be a member's own
+// device, and must not hold another program's objects. It also needs usable PINs, and must not expose
+// the DKEK to a host that does not otherwise see it.
 func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDevice) error {
 	if d.PIN == nil || d.SOPIN == nil {
 		return fmt.Errorf("node: scratch device %s: it is initialised for every proof: give its URI a pin-source and a so-pin-source", d.name())
 	}
-	// A token's host puts the DKEK together whenever the token gets it, so it may do that for
-	// a scratch one too. A card's host never does.
-	inHost := !d.Capabilities().Combines && s.ownDevice.Capabilities().Combines
-	if !s.ownDevice.ProbeIsSoftware(ctx) && (devicekind.Named(d.info.Kind).Software || inHost) {
-		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w", d.name(), errNoScratchDevice)
+
+	// If a device cannot combine shares, its host has to combine them in memory. That is acceptable for
+	// a scratch device only if the host does the same for the node's own device, as with a PKCS #11
+	// token. A card combines shares itself, so its host must not see the DKEK.
+	newlyCombinesInHost := !d.Capabilities().Combines && s.ownDevice.Capabilities().Combines
+	if !s.ownDevice.ProbeIsSoftware(ctx) && (devicekind.Named(d.info.Kind).Software || newlyCombinesInHost) {
+		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w",
+			d.name(), errNoScratchDevice)
 	}
+
 	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel {
 		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q), and is left alone: initialise it with the label %q, which erases it",
 			d.name(), d.info.State, d.info.Label, ScratchLabel)
 	}
+
 	view, err := s.viewForOwnerCheck(ctx, d.info.Serial)
 	if err != nil {
 		return fmt.Errorf("node: scratch device %s %w: %w", d.name(), errScratchOwnerUnknown, err)
 	}
 	owner := ""
-	if own, err := s.ownDevice.Info(ctx); err == nil && own.Serial == d.info.Serial {
+	if ownInfo, err := s.ownDevice.Info(ctx); err == nil && ownInfo.Serial == d.info.Serial {
 		owner = s.node.Name()
 	}
-	for m := range view.Members() {
-		if m.Device != nil && m.Device.Serial == d.info.Serial {
-			owner = m.Name
+	for member := range view.Members() {
+		if member.Device != nil && member.Device.Serial == d.info.Serial {
+			owner = member.Name
 		}
 	}
 	if owner != "" {
-		return fmt.Errorf("node: scratch device %s is the device of %s, and is left alone: name another one", d.name(), owner)
+		return fmt.Errorf("node: scratch device %s is the device of %s, and is left alone: name another one",
+			d.name(), owner)
 	}
+
 	if err := s.ownDevice.RejectedPINs().CheckInitPINs(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
-		return fmt.Errorf("node: scratch device %s could not be initialised: %w: mend its pin-source and so-pin-source", d.name(), err)
+		return fmt.Errorf("node: scratch device %s could not be initialised: %w: mend its pin-source and so-pin-source",
+			d.name(), err)
 	}
 	return s.checkNoForeignObjects(ctx, d)
 }
 
-// checkNoForeignObjects refuses a device in which another program keeps something. If the device shows that only
-// with another PIN, its label decides. A device in which this node has left the DKEK is erased in any
-// case.
+// checkNoForeignObjects returns an error if the token d holds objects, which must belong to another
+// program. It skips a token that may hold the DKEK, because that token has to be erased in any case.
 func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDevice) error {
-	if left, err := s.pendingErasures(); err != nil || slices.Contains(left, d.info.Serial) {
+	if pending, err := s.pendingErasures(); err != nil || slices.Contains(pending, d.info.Serial) {
 		return err
 	}
+
+	// ListContents calls the function only if the token requires a login.
 	objects, err := device.ListContents(ctx, d.Device, func() error {
 		pin, err := d.PIN(ctx)
 		if err != nil {
@@ -246,6 +307,8 @@ func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDe
 		return d.login(ctx, pin)
 	})
 	if device.IsPINError(err) {
+		// The objects cannot be listed with the configured PIN. Rely on the caller's check that the
+		// token is blank or labelled as a scratch device.
 		return nil
 	}
 	if err != nil {
@@ -258,19 +321,25 @@ func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDe
 	return nil
 }
 
-// viewForOwnerCheck returns a state that shows whose device a token is. A node that has started may not
-// know its members yet, so a majority is asked. It is not asked about a token in which this
-// node has left the DKEK: that token must be erased in any case.
+// viewForOwnerCheck returns a view in which to look up whether the token with the given serial number
+// is a member's own device.
+//
+// A node that has just started may not know all members yet, so the view is normally confirmed by a
+// quorum. The exception is a token that may hold the DKEK, whose erasure must not depend on a quorum.
 func (s *ScratchManager) viewForOwnerCheck(ctx context.Context, serial string) (*fsm.View, error) {
-	if left, err := s.pendingErasures(); err == nil && slices.Contains(left, serial) {
+	if pending, err := s.pendingErasures(); err == nil && slices.Contains(pending, serial) {
 		return s.node.View(), nil
 	}
 	return s.node.LatestView(ctx)
 }
 
-// identifyDevice identifies the device in which this node proves shares, as its entry in an Open names
-// it to the operators; fsm.NoDevice if there is none. It returns an error if the device is in
-// use, or if nobody can say whose it is: the device will be there later.
+// identifyDevice returns the kind and serial number of this node's scratch device, as they appear in
+// a ceremony request. If the node has no usable scratch device, it logs the reason and returns
+// [fsm.NoDevice] for both.
+//
+// If the device is only temporarily unavailable, because it is in use or no quorum is reachable,
+// identifyDevice returns an error instead. Otherwise the operators would be asked to approve a reshare
+// that this node does not prove, although it could.
 func (s *ScratchManager) identifyDevice(ctx context.Context) (hsm.Info, error) {
 	if s.openToken == nil && s.ownDevice.ProbeIsSoftware(ctx) {
 		return hsm.Info{Kind: soft.Kind, Serial: inMemorySerial}, nil
@@ -280,7 +349,8 @@ func (s *ScratchManager) identifyDevice(ctx context.Context) (hsm.Info, error) {
 		return hsm.Info{}, err
 	}
 	if err == nil {
-		return hsm.Info{Kind: d.info.Kind, Serial: d.info.Serial}, d.eraseAndClose(ctx) // its certificate may change at every proof
+		// Omit the device's certificate, which may change whenever the device is erased.
+		return hsm.Info{Kind: d.info.Kind, Serial: d.info.Serial}, d.eraseAndClose(ctx)
 	}
 	s.node.Logger().Warn("ceremony: this node proves no shares", "reason", err)
 	return hsm.Info{Kind: fsm.NoDevice, Serial: fsm.NoDevice}, nil
