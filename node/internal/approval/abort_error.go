@@ -24,23 +24,34 @@ func (e *AbortError) Error() string { return "node: ceremony: " + e.Detail }
 // chain. The result is false if part of the chain has been evicted from the membership history, which
 // retains [fsm.MaxMemberChanges] entries.
 func HasRotationChain(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
+	current := from                             // the end of the chain so far
 	publicKeys := map[dkek.Fingerprint][]byte{} // the member's keys that the history has shown so far
 	for change := range view.MemberChanges(0) {
-		if from == to {
+		if current == to {
 			break
 		}
 		if change.Node != id {
 			continue
 		}
-		if change.Action == fsm.MemberChangeRotate && change.Signed != nil {
-			rotation, err := fsm.VerifyRotation(publicKeys[from], *change.Signed)
-			if err == nil && rotation.Old == from && rotation.Node == id && bytes.Equal(rotation.Public, change.Public) {
-				from = fsm.FingerprintOf(rotation.Public)
-			}
+		if isSignedRotation(change, current, publicKeys[current]) {
+			current = fsm.FingerprintOf(change.Public)
 		}
 		publicKeys[change.Fingerprint] = change.Public
 	}
-	return from == to
+	return current == to
+}
+
+// isSignedRotation reports whether change replaces the given old key of its member with change.Public,
+// and carries the old key's signature on that.
+func isSignedRotation(change *fsm.MemberChange, oldFingerprint dkek.Fingerprint, oldPublic []byte) bool {
+	if change.Action != fsm.MemberChangeRotate || change.Signed == nil {
+		return false
+	}
+	rotation, err := fsm.VerifyRotation(oldPublic, *change.Signed)
+	if err != nil {
+		return false
+	}
+	return rotation.Old == oldFingerprint && rotation.Node == change.Node && bytes.Equal(rotation.Public, change.Public)
 }
 
 // HashWithDomain returns the SHA-256 hash of domain, a zero byte and content. The domain separates the

@@ -61,7 +61,7 @@ func (r *PinnedRules) RecordOperation(request *fsm.CeremonyRequest, requestHash 
 	r.usedInputsMu.Lock()
 	defer r.usedInputsMu.Unlock()
 
-	file, inputHash := fmt.Sprintf("%s/%016d-%v", usedInputsDir, request.Expires, requestHash), input.Sum()
+	file := fmt.Sprintf("%s/%016d-%v", usedInputsDir, request.Expires, requestHash)
 	recorded, err := r.node.Files().Read(file)
 	if errors.Is(err, fs.ErrNotExist) {
 		// This is the ceremony's first input. Remove old files before adding a new one.
@@ -71,6 +71,7 @@ func (r *PinnedRules) RecordOperation(request *fsm.CeremonyRequest, requestHash 
 		return err
 	}
 
+	inputHash := input.Sum()
 	for hash := range slices.Chunk(recorded, len(inputHash)) {
 		if bytes.Equal(hash, inputHash[:]) {
 			return nil
@@ -93,7 +94,8 @@ func (r *PinnedRules) pruneUsedInputs() error {
 	if err != nil {
 		return err
 	}
-	numExpired, _ := slices.BinarySearch(files, fmt.Sprintf("%s/%016d", usedInputsDir, r.node.Now().Add(-fsm.MaxCeremonyTTL).UnixMilli()))
+	cutoff := r.node.Now().Add(-fsm.MaxCeremonyTTL).UnixMilli()
+	numExpired, _ := slices.BinarySearch(files, fmt.Sprintf("%s/%016d", usedInputsDir, cutoff))
 	for _, file := range files[:numExpired] {
 		if err := r.node.Files().Remove(file); err != nil {
 			return err

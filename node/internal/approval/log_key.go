@@ -40,10 +40,12 @@ func (r *PinnedRules) logKeySigners(
 	}
 
 	signers = r.operators.Current()
-	operatorsHash, ruleHash := signers.Digest(), dkek.Hash{}
+	operatorsHash := signers.Digest()
+	var ruleHash dkek.Hash
 	if record.RequiresApproval() {
-		approvers := view.ApproversAt(record.Rule, signers, view.Now(r.node.Now()))
-		signers.Approvals, signers.Operators, ruleHash = record.Rule.Approvals, approvers, record.Ref().Hash
+		signers.Operators = view.ApproversAt(record.Rule, signers, view.Now(r.node.Now()))
+		signers.Approvals = record.Rule.Approvals
+		ruleHash = record.Ref().Hash
 	}
 	return signers, sha256.Sum256(slices.Concat(key.ID[:], operatorsHash[:], ruleHash[:])), nil
 }
@@ -57,8 +59,15 @@ func (r *PinnedRules) NewLogKeyStatement(
 	if err != nil {
 		return nil, fsm.KeyRule{}, err
 	}
-	return &fsm.RecoverStatement{Cluster: signers.Cluster, Node: r.node.ID(), Reason: reason, State: stateHash, Time: r.node.Now().UnixMilli(), LogKey: name},
-		fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, nil
+	statement := &fsm.RecoverStatement{
+		Cluster: signers.Cluster,
+		Node:    r.node.ID(),
+		Reason:  reason,
+		State:   stateHash,
+		Time:    r.node.Now().UnixMilli(),
+		LogKey:  name,
+	}
+	return statement, fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, nil
 }
 
 // CheckLogKeyStatement checks that statement is still valid, and returns who must have signed it. It

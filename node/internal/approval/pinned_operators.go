@@ -22,10 +22,12 @@
 package approval
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -125,15 +127,19 @@ func (p *PinnedOperators) sealContext() []byte {
 // unsealAndParse decrypts the contents of the file and returns its operator sets. It also sets
 // p.dualControl.
 func (p *PinnedOperators) unsealAndParse(content []byte) ([]fsm.OperatorSet, error) {
-	if len(content) < len(operatorsFileMagic) || string(content[:len(operatorsFileMagic)]) != operatorsFileMagic {
+	sealed, ok := bytes.CutPrefix(content, []byte(operatorsFileMagic))
+	if !ok {
 		return nil, errors.New("not a pins file of this version")
 	}
-	plaintext, err := p.box.Open(content[len(operatorsFileMagic):], p.sealContext())
+	plaintext, err := p.box.Open(sealed, p.sealContext())
 	if err != nil {
 		return nil, err
 	}
 	var record operatorsRecord
-	p.dualControl = local.WireDecoder.Unmarshal(plaintext, &record) == nil && record.DualControl
+	if err := local.WireDecoder.Unmarshal(plaintext, &record); err != nil {
+		return nil, err
+	}
+	p.dualControl = record.DualControl
 	return parseOperatorSets(plaintext)
 }
 
@@ -171,7 +177,9 @@ func (p *PinnedOperators) saveLocked(sets []fsm.OperatorSet, dualControl bool) e
 	if err != nil {
 		return err
 	}
-	if err := p.node.Files().Write(OperatorsFile, append([]byte(operatorsFileMagic), p.box.Seal(plaintext, p.sealContext())...)); err != nil {
+	sealed := p.box.Seal(plaintext, p.sealContext())
+	content := append([]byte(operatorsFileMagic), sealed...)
+	if err := p.node.Files().Write(OperatorsFile, content); err != nil {
 		return fmt.Errorf("node: pins: %w", err)
 	}
 	p.sets, p.dualControl = sets, dualControl
@@ -199,22 +207,28 @@ func (p *PinnedOperators) PinFromJoinToken(
 	var sets []fsm.OperatorSet
 	for i := range chain {
 		record := &chain[i]
-		if len(sets) > 0 {
-			next, err := fsm.VerifyOperatorChange(sets[len(sets)-1], record)
-			if err != nil {
-				return fmt.Errorf("node: pins: operator set %d is not what set %d signed: %w", record.Number, record.Number-1, err)
+		if len(sets) == 0 {
+			// Skip records until the token's set is found.
+			set := record.Set
+			if set.Number == tokenNumber && set.Cluster == cluster && set.Digest() == tokenDigest {
+				if err := set.Validate(); err != nil {
+					return fmt.Errorf("node: pins: %w", err)
+				}
+				sets = append(sets, set)
 			}
-			sets = append(sets, next)
-		} else if set := record.Set; set.Number == tokenNumber && set.Cluster == cluster && set.Digest() == tokenDigest {
-			if err := set.Validate(); err != nil {
-				return fmt.Errorf("node: pins: %w", err)
-			}
-			sets = append(sets, set)
+			continue
 		}
+		next, err := fsm.VerifyOperatorChange(sets[len(sets)-1], record)
+		if err != nil {
+			return fmt.Errorf("node: pins: operator set %d is not what set %d signed: %w",
+				record.Number, record.Number-1, err)
+		}
+		sets = append(sets, next)
 	}
 	if len(sets) == 0 {
-		return fmt.Errorf("node: pins: the member did not show the operators that the token names (number %d, digest %v): "+
-			"ask an operator for a new token, and distrust that member", tokenNumber, tokenDigest)
+		return fmt.Errorf("node: pins: the member did not show the operators that the token names "+
+			"(number %d, digest %v): ask an operator for a new token, and distrust that member",
+			tokenNumber, tokenDigest)
 	}
 
 	p.mu.Lock()
@@ -275,7 +289,7 @@ func (p *PinnedOperators) Start(membership *local.Membership) {
 				return
 			case <-changed:
 			}
-			if p.node.Failpoint(ctx, "govern committed") != nil {
+			if err := p.node.Failpoint(ctx, "govern committed"); err != nil {
 				return
 			}
 			if err := p.verifyAndPin(p.node.View()); err != nil {
@@ -308,14 +322,15 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 		if err != nil {
 			return fmt.Errorf("node: pins: operator set %d: %w", record.Number, err)
 		}
-		sets = append(sets[:len(sets):len(sets)], next)
+		sets = append(slices.Clip(sets), next) // Clip keeps append from writing to the array of p.sets
 		// Take the policy from the signed request, which VerifyOperatorChange has parsed successfully.
 		request, _ := fsm.ParseCeremonyRequest(record.Open)
 		dualControl = request.Proposal.Policy.DualControl
 	}
 	// Nobody signs the policy with which a cluster is created, so an unsigned state is allowed to turn
 	// dual control on. It cannot turn it off.
-	if cluster, ok := view.Cluster(); ok && cluster.Policy.DualControl && cluster.Operators.Number == sets[len(sets)-1].Number {
+	cluster, ok := view.Cluster()
+	if ok && cluster.Policy.DualControl && cluster.Operators.Number == sets[len(sets)-1].Number {
 		dualControl = true
 	}
 
@@ -331,17 +346,19 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 // ResealOperatorsFile re-encrypts [OperatorsFile] when the node's seal secret is changed. It is
 // idempotent. If the operators are loaded, use [PinnedOperators.Reseal] instead.
 func ResealOperatorsFile(resealer *local.Resealer) error {
-	return resealer.ResealFile(OperatorsFile, operatorsBoxPurpose, func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
+	reseal := func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
 		if len(content) < len(operatorsFileMagic) {
 			return nil, local.ErrNeitherSecretOpens
 		}
-		magic := content[:len(operatorsFileMagic):len(operatorsFileMagic)]
-		resealed, err := local.ResealData(content[len(operatorsFileMagic):], append(magic, resealer.NodeID[:]...), oldBox, newBox)
+		magic, sealed := content[:len(operatorsFileMagic)], content[len(operatorsFileMagic):]
+		additionalData := slices.Concat(magic, resealer.NodeID[:]) // as in sealContext
+		resealed, err := local.ResealData(sealed, additionalData, oldBox, newBox)
 		if resealed == nil {
 			return nil, err // err is nil if the file is already sealed under the new secret
 		}
-		return append(magic, resealed...), nil
-	})
+		return slices.Concat(magic, resealed), nil
+	}
+	return resealer.ResealFile(OperatorsFile, operatorsBoxPurpose, reseal)
 }
 
 // Reseal re-encrypts [OperatorsFile] under the node's new seal secret, and uses that secret from then on.

@@ -54,7 +54,8 @@ func (p *pinnedRule) addHashes(hashes []dkek.Hash) {
 	}
 	for _, hash := range hashes {
 		if !p.hashSet[hash] {
-			p.VersionHashes, p.hashSet[hash] = append(p.VersionHashes, hash), true
+			p.hashSet[hash] = true
+			p.VersionHashes = append(p.VersionHashes, hash)
 		}
 	}
 }
@@ -104,13 +105,13 @@ type PinnedRules struct {
 // LoadPinnedRules reads the pinned rules from the data directory of the node that operators belongs to.
 func LoadPinnedRules(operators *PinnedOperators) (*PinnedRules, error) {
 	r := &PinnedRules{
-		operators:   operators,
-		node:        operators.node,
-		byName:      map[string]*pinnedRule{},
-		ownerByHash: map[dkek.Hash]string{},
-		syncErrs:    map[string]error{},
+		operators:        operators,
+		node:             operators.node,
+		byName:           map[string]*pinnedRule{},
+		ownerByHash:      map[dkek.Hash]string{},
+		syncErrs:         map[string]error{},
+		namesByLowerCase: map[string][]string{},
 	}
-	r.namesByLowerCase = map[string][]string{}
 
 	files, err := r.node.Files().List(rulesDir)
 	if err != nil {
@@ -123,7 +124,8 @@ func LoadPinnedRules(operators *PinnedOperators) (*PinnedRules, error) {
 		}
 		pinned, err := parsePinnedRule(content)
 		if err != nil {
-			return nil, fmt.Errorf("node: rules: the file %q is damaged, so this node cannot tell which key needs approvals: "+
+			return nil, fmt.Errorf("node: rules: the file %q is damaged, "+
+				"so this node cannot tell which key needs approvals: "+
 				"copy it from a member that you trust, or delete it to believe the log: %w", file, err)
 		}
 		r.addToIndexes(pinned)
@@ -143,12 +145,12 @@ func parsePinnedRule(content []byte) (*pinnedRule, error) {
 	if checksumStart < 0 || sha256.Sum256(content[:checksumStart]) != [sha256.Size]byte(content[checksumStart:]) {
 		return nil, errors.New("its checksum differs")
 	}
-	var decoded pinnedRule
 	decoder, err := ruleDecoder()
-	if err == nil {
-		err = decoder.Unmarshal(content[:checksumStart], &decoded)
-	}
 	if err != nil {
+		return nil, err
+	}
+	var decoded pinnedRule
+	if err := decoder.Unmarshal(content[:checksumStart], &decoded); err != nil {
 		return nil, err
 	}
 
@@ -203,7 +205,12 @@ func versionHashes(v *fsm.Version) []dkek.Hash {
 	if v.Former != nil {
 		formerBlob = v.Former.Blob
 	}
-	for _, field := range [][]byte{v.Key[:], v.Request[:], canonicalPublicKey(v.Material.Public), v.Material.Check, v.Material.Blob, formerBlob} {
+	fields := [][]byte{
+		v.Key[:], v.Request[:],
+		canonicalPublicKey(v.Material.Public), v.Material.Check,
+		v.Material.Blob, formerBlob,
+	}
+	for _, field := range fields {
 		if len(field) > 0 {
 			hashes = append(hashes, sha256.Sum256(field))
 		}
@@ -300,7 +307,8 @@ func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, er
 
 	r.pinMu.Lock()
 	defer r.pinMu.Unlock()
-	if pinned = r.byName[name]; !needsPinning(pinned, view, name) {
+	pinned = r.byName[name]
+	if !needsPinning(pinned, view, name) {
 		return pinned, nil // another goroutine has done the work
 	}
 	extended, err := r.extendLocked(pinned, view, name)
@@ -331,26 +339,46 @@ func needsPinning(pinned *pinnedRule, view *fsm.View, name string) bool {
 	if pinned.syncedIncarnation != view.Incarnation() {
 		return true
 	}
-
-	current, _ := view.ProvenSharing()
-	if wasRekeyed := current != nil && current.Plan.Former != nil; key.Reserved > 0 || wasRekeyed {
-		rekeyUnderWay := wasRekeyed && (view.RewrapDue() || view.RekeyCounts().FormerBlobs > 0)
-		for v := range view.Versions(key.ID) {
-			if v.Imported != nil && !pinned.hashSet[sha256.Sum256(v.Request[:])] {
-				return true
-			}
-			if v.Born != (dkek.KCV{}) && v.State.Live() && !hasUnverifiedBlob(view, v) && !pinned.hashSet[sha256.Sum256(v.Material.Blob)] {
-				return true
-			}
-			if key.Reserved == 0 && !rekeyUnderWay && v.State.Live() {
-				break
-			}
-		}
+	if pinned.missesOlderVersion(view, key) {
+		return true
 	}
 
 	// Compare hashes and not numbers. After a restore, a number can denote a different version.
 	newest, ok := view.Version(key.ID, key.Newest)
 	return ok && !pinned.hasAllHashes(hashesToPin(view, newest))
+}
+
+// missesOlderVersion reports whether view has hashes of a version of key that are not in p, and that a
+// check of the newest version alone could overlook. That happens in two ways: an import fills a gap in
+// the version numbers, or a rekey (the replacement of the DKEK) gives existing versions new blobs.
+func (p *pinnedRule) missesOlderVersion(view *fsm.View, key *fsm.Key) bool {
+	mayHaveGaps := key.Reserved > 0
+	sharing, _ := view.ProvenSharing()
+	wasRekeyed := sharing != nil && sharing.Plan.Former != nil
+	if !mayHaveGaps && !wasRekeyed {
+		return false
+	}
+
+	// Once a rekey has dropped the former blobs, one live version is representative of all: a node that
+	// has missed the rewrap lacks the new blob of that version too.
+	rekeyUnderWay := wasRekeyed && (view.RewrapDue() || view.RekeyCounts().FormerBlobs > 0)
+	mustScanAll := mayHaveGaps || rekeyUnderWay
+	for v := range view.Versions(key.ID) {
+		if v.Imported != nil && !p.hashSet[sha256.Sum256(v.Request[:])] {
+			return true
+		}
+		if !v.State.Live() {
+			continue // a destroyed version has no blob
+		}
+		wasRewrapped := v.Born != (dkek.KCV{}) // Born identifies the original DKEK, if that has changed
+		if wasRewrapped && !hasUnverifiedBlob(view, v) && !p.hashSet[sha256.Sum256(v.Material.Blob)] {
+			return true
+		}
+		if !mustScanAll {
+			break
+		}
+	}
+	return false
 }
 
 // hasMoreThan reports whether p has more rules or versions than original, of which p is an extended
@@ -360,7 +388,12 @@ func (p *pinnedRule) hasMoreThan(original *pinnedRule) bool {
 }
 
 func (p *pinnedRule) hasAllHashes(hashes []dkek.Hash) bool {
-	return !slices.ContainsFunc(hashes, func(hash dkek.Hash) bool { return !p.hashSet[hash] })
+	for _, hash := range hashes {
+		if !p.hashSet[hash] {
+			return false
+		}
+	}
+	return true
 }
 
 // extendLocked returns a copy of pinned, which may be nil, with the named key's new rules and versions
@@ -440,28 +473,33 @@ func (r *PinnedRules) operatorSetFor(view *fsm.View, rawRequest []byte) (fsm.Ope
 func (r *PinnedRules) Start(membership *local.Membership) {
 	local.Handle(r.node, MethodRulePinned, r.handleRulePinned)
 	local.Handle(r.node, MethodRuleMissing, r.handleRuleMissing)
-	r.node.StartChangeLoop(membership.State.Watch(fsm.TableRules, fsm.TableVersions), ruleSyncInterval, func(ctx context.Context) {
-		// Until a quorum has confirmed the state, a rule may be missing only because this node is still
-		// catching up after its start.
-		caughtUp, view := r.node.ConfirmedSinceStart(), r.node.View()
-		if view.Count(fsm.TableRules) == 0 && !r.anyPinned.Load() {
-			return
-		}
+	changed := membership.State.Watch(fsm.TableRules, fsm.TableVersions)
+	r.node.StartChangeLoop(changed, ruleSyncInterval, r.syncAllRules)
+}
 
-		errs := map[string]error{}
-		for _, name := range r.keysWithRules(view) {
-			pinned, err := r.verifyAndPin(view, name)
-			if err == nil && caughtUp {
-				err = r.restoreToLog(ctx, pinned)
-			}
-			if err != nil {
-				errs[name] = err
-			}
+// syncAllRules is one pass of the goroutine of Start. It stores its errors in r.syncErrs.
+func (r *PinnedRules) syncAllRules(ctx context.Context) {
+	// Until a quorum has confirmed the state, a rule may be missing only because this node is still
+	// catching up after its start.
+	caughtUp := r.node.ConfirmedSinceStart()
+	view := r.node.View()
+	if view.Count(fsm.TableRules) == 0 && !r.anyPinned.Load() {
+		return
+	}
+
+	errs := map[string]error{}
+	for _, name := range r.keysWithRules(view) {
+		pinned, err := r.verifyAndPin(view, name)
+		if err == nil && caughtUp {
+			err = r.restoreToLog(ctx, pinned)
 		}
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		r.syncErrs = errs
-	})
+		if err != nil {
+			errs[name] = err
+		}
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.syncErrs = errs
 }
 
 // keysWithRules returns the sorted names of the keys that have a rule, either in view or pinned. It
@@ -502,7 +540,8 @@ func (r *PinnedRules) restoreToLog(ctx context.Context, pinned *pinnedRule) erro
 		return fmt.Errorf("%w: %w", missingErr, err)
 	}
 	for _, record := range pinned.Chain[numInState:] {
-		if _, err := r.node.ProposeAsSelf(ctx, &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}); err != nil {
+		command := &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}
+		if _, err := r.node.ProposeAsSelf(ctx, command); err != nil {
 			return fmt.Errorf("%w: %w", missingErr, err)
 		}
 	}

@@ -46,15 +46,16 @@ func (r *PinnedRules) QueryPinStatus(
 		VersionHashes: keyHashesToPin(view, rule.Name),
 		Index:         view.Index(),
 	}
-	responses := local.QueryMembers(ctx, r.node, view, ruleQueryTimeout, func(ctx context.Context, member *fsm.Member) bool {
+	query := func(ctx context.Context, member *fsm.Member) bool {
 		if member.ID == r.node.ID() {
 			return r.pinAndConfirm(request)
 		}
 		var isPinned bool
-		return r.node.CallMember(ctx, member.ID, MethodRulePinned, request, &isPinned) == nil && isPinned
-	})
+		err := r.node.CallMember(ctx, member.ID, MethodRulePinned, request, &isPinned)
+		return err == nil && isPinned
+	}
 
-	for _, response := range responses {
+	for _, response := range local.QueryMembers(ctx, r.node, view, ruleQueryTimeout, query) {
 		if response.Result {
 			confirmed = append(confirmed, response.Member.Name)
 		} else {
@@ -78,5 +79,8 @@ func (r *PinnedRules) handleRulePinned(ctx context.Context, _ *fsm.Member, reque
 // reports whether the newest pinned rule is the requested one, and is bound to all requested versions.
 func (r *PinnedRules) pinAndConfirm(request RulePinnedRequest) bool {
 	pinned, err := r.verifyAndPin(r.node.View(), request.Name)
-	return err == nil && pinned != nil && *pinned.latest().Ref() == request.Rule && pinned.hasAllHashes(request.VersionHashes)
+	if err != nil || pinned == nil {
+		return false
+	}
+	return *pinned.latest().Ref() == request.Rule && pinned.hasAllHashes(request.VersionHashes)
 }

@@ -70,9 +70,11 @@ func predatesIncarnation(view *fsm.View, rule *fsm.RuleRecord) bool {
 // after a restore. Its code, [api.CodeNoQuorum], tells callers to retry.
 func RuleNotRestoredError(name string) error {
 	return &api.Error{
-		Code:    api.CodeNoQuorum,
-		Message: fmt.Sprintf("key %s has a rule that the log lacks since a restore, and that is not put back yet", name),
-		Hint:    "try again; if the backup was of an older build, every member has to run first: see nodectl cluster status",
+		Code: api.CodeNoQuorum,
+		Message: fmt.Sprintf(
+			"key %s has a rule that the log lacks since a restore, and that is not put back yet", name),
+		Hint: "try again; if the backup was of an older build, every member has to run first: " +
+			"see nodectl cluster status",
 	}
 }
 
@@ -95,7 +97,7 @@ func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name
 		}
 	}
 
-	if r.restoreToLog(ctx, pinned) != nil {
+	if err := r.restoreToLog(ctx, pinned); err != nil {
 		// Another member may have reinstated the rule first. Catch up with the log before checking.
 		_, _ = r.node.LatestView(ctx)
 	}
@@ -112,11 +114,17 @@ func (r *PinnedRules) PeerReportsRuleMissing(ctx context.Context, view *fsm.View
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation == 1 {
 		return false // there has been no recovery or restore
 	}
-	request := RuleMissingRequest{name, view.Index(), matchSuffix}
-	responses := local.QueryMembers(ctx, r.node, view, ruleQueryTimeout, func(ctx context.Context, member *fsm.Member) bool {
+
+	request := RuleMissingRequest{Name: name, Index: view.Index(), MatchSuffix: matchSuffix}
+	query := func(ctx context.Context, member *fsm.Member) bool {
+		if member.ID == r.node.ID() {
+			return false
+		}
 		var isMissing bool
-		return member.ID != r.node.ID() && r.node.CallMember(ctx, member.ID, MethodRuleMissing, request, &isMissing) == nil && isMissing
-	})
+		err := r.node.CallMember(ctx, member.ID, MethodRuleMissing, request, &isMissing)
+		return err == nil && isMissing
+	}
+	responses := local.QueryMembers(ctx, r.node, view, ruleQueryTimeout, query)
 	return slices.ContainsFunc(responses, func(response local.MemberResult[bool]) bool { return response.Result })
 }
 
@@ -150,7 +158,9 @@ func (r *PinnedRules) cancelPendingDeletions(ctx context.Context, rule *fsm.Rule
 		if version.State != fsm.Pending {
 			continue
 		}
-		if _, err := r.node.ProposeAsSelf(ctx, &fsm.KeyUndelete{Name: key.Name, Version: version.N}); err != nil && !errors.Is(err, fsm.WrongState) {
+		_, err := r.node.ProposeAsSelf(ctx, &fsm.KeyUndelete{Name: key.Name, Version: version.N})
+		// WrongState is harmless: another member may have cancelled the deletion first.
+		if err != nil && !errors.Is(err, fsm.WrongState) {
 			return err
 		}
 	}

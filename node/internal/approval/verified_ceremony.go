@@ -46,7 +46,10 @@ func (p *PinnedOperators) VerifyCurrentApproval(view *fsm.View, id fsm.CeremonyI
 	}
 
 	cluster, ok := view.Cluster()
-	if pinned := p.Current(); !ok || verified.Request.Incarnation != cluster.Incarnation || verified.Request.Govern != pinned.Ref() {
+	pinned := p.Current()
+	isCurrentIncarnation := ok && verified.Request.Incarnation == cluster.Incarnation
+	isCurrentOperatorSet := verified.Request.Govern == pinned.Ref()
+	if !isCurrentIncarnation || !isCurrentOperatorSet {
 		return nil, fmt.Errorf(
 			"node: ceremony %v: opened under operator set %d in incarnation %d, and set %d is pinned here",
 			id, verified.Request.Govern.Number, verified.Request.Incarnation, pinned.Number)
@@ -76,7 +79,8 @@ func (p *PinnedOperators) VerifyPastApproval(view *fsm.View, id fsm.CeremonyID) 
 
 	verified := &VerifiedCeremony{Row: row, Request: request, RequestHash: fsm.HashCeremonyRequest(row.Open)}
 	if request.Cites != nil { // the request has a parent ceremony
-		return verified, p.verifyParentProvision(view, verified)
+		err := p.verifyParentProvision(view, verified)
+		return verified, err
 	}
 
 	operators, ok := p.Lookup(request.Govern) // Govern identifies the operator set
@@ -142,10 +146,10 @@ func (p *PinnedOperators) verifyParentProvision(view *fsm.View, child *VerifiedC
 	}
 
 	provision := parent.Request
-	switch successor := provision.Successor; {
+	switch {
 	case provision.Kind != fsm.CeremonyProvision || provision.Cites != nil || parent.RequestHash != reshare.Cites.Hash:
 		return refuse("it is another one")
-	case successor == nil || !slices.Equal(successor.Holders, reshare.Plan.Holders) || successor.Threshold != reshare.Plan.Threshold || provision.Source != reshare.Source:
+	case !announcesReshare(provision, reshare):
 		return refuse("it names another successor, or none")
 	case provision.Govern != reshare.Govern || provision.Incarnation != reshare.Incarnation:
 		return refuse("it was approved by other operators or before a recovery")
@@ -156,6 +160,16 @@ func (p *PinnedOperators) verifyParentProvision(view *fsm.View, child *VerifiedC
 	}
 	child.approvalsHash = parent.approvalsHash
 	return nil
+}
+
+// announcesReshare reports whether provision announces a successor with the same source sharing, holders
+// and threshold as reshare.
+func announcesReshare(provision, reshare *fsm.CeremonyRequest) bool {
+	successor := provision.Successor
+	if successor == nil || provision.Source != reshare.Source {
+		return false
+	}
+	return slices.Equal(successor.Holders, reshare.Plan.Holders) && successor.Threshold == reshare.Plan.Threshold
 }
 
 // hashApprovals returns a hash that covers a ceremony request and its approvals, in the given order.
@@ -173,8 +187,10 @@ func hashApprovals(requestHash dkek.Hash, approvals []fsm.Approval) (dkek.Hash, 
 func (c *VerifiedCeremony) EscrowTranscript(
 	dealer, writer dkek.NodeID, sharing *dkek.Sharing, person fsm.EscrowPerson,
 ) ([]byte, error) {
-	sharingHash, personID := sharing.Hash(), person.Who().Holder(c.Request.Ceremony).Node
-	return c.ReleaseTranscript(fsm.ReleaseEscrow, dealer, writer, HashWithDomain("keycustodian v1 escrow", append(sharingHash[:], personID[:]...)))
+	sharingHash := sharing.Hash()
+	personID := person.Who().Holder(c.Request.Ceremony).Node // stands for the person in the dealing plan
+	subjectHash := HashWithDomain("keycustodian v1 escrow", append(sharingHash[:], personID[:]...))
+	return c.ReleaseTranscript(fsm.ReleaseEscrow, dealer, writer, subjectHash)
 }
 
 // DealingPlan returns [DealingPlanOf] the ceremony's request.
@@ -209,5 +225,16 @@ func (c *VerifiedCeremony) ReleaseTranscript(
 		Holder      dkek.NodeID        `cbor:"8,keyasint"`
 		Recipient   dkek.NodeID        `cbor:"9,keyasint"`
 		Sharing     dkek.Hash          `cbor:"10,keyasint"`
-	}{"keycustodian v1 release", c.Request.Cluster, c.Request.Incarnation, c.Request.Ceremony, c.RequestHash, c.approvalsHash, purpose, holder, recipient, subjectHash})
+	}{
+		Format:      "keycustodian v1 release",
+		Cluster:     c.Request.Cluster,
+		Incarnation: c.Request.Incarnation,
+		Ceremony:    c.Request.Ceremony,
+		Open:        c.RequestHash,
+		Approvals:   c.approvalsHash,
+		Purpose:     purpose,
+		Holder:      holder,
+		Recipient:   recipient,
+		Sharing:     subjectHash,
+	})
 }

@@ -63,56 +63,89 @@ func currentMisbehaviour() string {
 // injectMisbehaviour replaces the handlers that send shares with ones that obey the control file, and
 // installs a failpoint hook that does the same for the node's own steps in a ceremony.
 func (m *Manager) injectMisbehaviour() {
-	var cache replayCache
-	local.Handle(m.node, MethodDeal, func(ctx context.Context, from *fsm.Member, request ShareRequest) (response ShareResponse, err error) {
-		misbehaviour := currentMisbehaviour()
-		if misbehaviour != "another sub-share" {
-			response, err = m.handleDeal(ctx, from, request)
-		} else {
-			response, err = m.releaseToNode(ctx, from, request, fsm.ReleaseDeal, func(verified *approval.VerifiedCeremony, key dkek.PublicKey, transcript []byte) (dkek.SealedShare, error) {
-				forged, err := dkek.Deal(verified.Request.Plan, m.node.ID(), nil)
-				if err != nil {
-					return dkek.SealedShare{}, err
-				}
-				defer forged.Wipe()
-				return forged.SealFor(from.ID, key, transcript)
-			})
+	node := &maliciousNode{manager: m}
+	local.Handle(m.node, MethodDeal, node.handleDeal)
+	local.Handle(m.node, MethodRelease, node.handleRelease)
+	local.Handle(m.node, MethodEscrow, node.handleEscrow)
+	m.node.SetFailpointHook(m.misbehaveAtFailpoint)
+}
+
+// maliciousNode has the handlers that replace those of an honest [Manager].
+type maliciousNode struct {
+	manager *Manager
+	cache   replayCache
+}
+
+// handleDeal serves [MethodDeal], by which a holder fetches its sub-share from a dealer.
+func (n *maliciousNode) handleDeal(
+	ctx context.Context, from *fsm.Member, request ShareRequest,
+) (response ShareResponse, err error) {
+	m := n.manager
+	sealForgedSubShare := func(
+		verified *approval.VerifiedCeremony, key dkek.PublicKey, transcript []byte,
+	) (dkek.SealedShare, error) {
+		forged, err := dkek.Deal(verified.Request.Plan, m.node.ID(), nil) // nil deals a new random secret
+		if err != nil {
+			return dkek.SealedShare{}, err
 		}
-		if err == nil {
-			err = m.tamperWithResponse(misbehaviour, fsm.ReleaseDeal, from, request, &response, &cache)
-		}
-		return response, err
-	})
-	local.Handle(m.node, MethodRelease, func(ctx context.Context, from *fsm.Member, request ShareRequest) (ShareResponse, error) {
-		response, err := m.HandleRelease(ctx, from, request)
-		if err == nil {
-			err = m.tamperWithResponse(currentMisbehaviour(), fsm.ReleaseGather, from, request, &response, &cache)
-		}
-		return response, err
-	})
-	local.Handle(m.node, MethodEscrow, func(ctx context.Context, from *fsm.Member, request EscrowRequest) (ShareResponse, error) {
-		response, err := m.HandleEscrow(ctx, from, request)
-		if err != nil || currentMisbehaviour() != "another part for a person" {
-			return response, err
-		}
-		return m.forgeEscrowResponse(from, request)
-	})
-	hook := func(ctx context.Context, failpoint string) error {
-		switch currentMisbehaviour() + ", " + failpoint {
-		case "another secret, dealt":
-			return m.dealRandomSecret()
-		case "points of no polynomial, dealt":
-			return m.dealInconsistentShares()
-		case "another check value, acknowledged":
-			return m.reportInventedKCV(ctx)
-		case "another secret, gathered", "points of no polynomial, gathered":
-			return m.reportCopiedKCV(ctx)
-		case "another check value, gathered":
-			return errSkipCombine
-		}
-		return nil
+		defer forged.Wipe()
+		return forged.SealFor(from.ID, key, transcript)
 	}
-	m.node.SetFailpointHook(hook)
+
+	misbehaviour := currentMisbehaviour()
+	if misbehaviour == "another sub-share" {
+		response, err = m.releaseToNode(ctx, from, request, fsm.ReleaseDeal, sealForgedSubShare)
+	} else {
+		response, err = m.handleDeal(ctx, from, request)
+	}
+	if err == nil {
+		err = m.tamperWithResponse(misbehaviour, fsm.ReleaseDeal, from, request, &response, &n.cache)
+	}
+	return response, err
+}
+
+// handleRelease serves [MethodRelease], by which a recipient fetches a holder's share.
+func (n *maliciousNode) handleRelease(
+	ctx context.Context, from *fsm.Member, request ShareRequest,
+) (ShareResponse, error) {
+	response, err := n.manager.HandleRelease(ctx, from, request)
+	if err == nil {
+		err = n.manager.tamperWithResponse(currentMisbehaviour(), fsm.ReleaseGather, from, request, &response, &n.cache)
+	}
+	return response, err
+}
+
+// handleEscrow serves [MethodEscrow], by which a node fetches a person's sub-share from a dealer.
+func (n *maliciousNode) handleEscrow(
+	ctx context.Context, from *fsm.Member, request EscrowRequest,
+) (ShareResponse, error) {
+	response, err := n.manager.HandleEscrow(ctx, from, request)
+	if err != nil || currentMisbehaviour() != "another part for a person" {
+		return response, err
+	}
+	return n.manager.forgeEscrowResponse(from, request)
+}
+
+// misbehaveAtFailpoint is called at each failpoint, a named point in the honest code. An error ends the
+// current step there. The following failpoints are used:
+//
+//   - "dealt": the node has generated its sub-shares, but has not yet committed their hashes.
+//   - "acknowledged": the node has stored its new share, and has committed an acknowledgement.
+//   - "gathered": the node has collected shares, and is about to combine them.
+func (m *Manager) misbehaveAtFailpoint(ctx context.Context, failpoint string) error {
+	switch currentMisbehaviour() + ", " + failpoint {
+	case "another secret, dealt":
+		return m.dealRandomSecret()
+	case "points of no polynomial, dealt":
+		return m.dealInconsistentShares()
+	case "another check value, acknowledged":
+		return m.reportInventedKCV(ctx)
+	case "another secret, gathered", "points of no polynomial, gathered":
+		return m.reportCopiedKCV(ctx)
+	case "another check value, gathered":
+		return errSkipCombine
+	}
+	return nil
 }
 
 // errSkipCombine interrupts the step of a malicious node before it loads the gathered shares into a
@@ -135,7 +168,10 @@ type replayEntry struct {
 // recordAndFindPrevious stores a copy of entry. It returns the most recent response, if any, that had
 // the same recipient and purpose but belonged to a different ceremony.
 func (c *replayCache) recordAndFindPrevious(entry replayEntry) (previous ShareResponse, found bool) {
-	entry.response = ShareResponse{slices.Clone(entry.response.Sealed), slices.Clone(entry.response.Signature)}
+	entry.response = ShareResponse{
+		Sealed:    slices.Clone(entry.response.Sealed),
+		Signature: slices.Clone(entry.response.Signature),
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, old := range c.entries {
@@ -154,8 +190,13 @@ func (m *Manager) tamperWithResponse(
 	misbehaviour string, purpose fsm.ReleasePurpose, from *fsm.Member, request ShareRequest,
 	response *ShareResponse, cache *replayCache,
 ) error {
-	previous, found := cache.recordAndFindPrevious(replayEntry{request.Ceremony, purpose, from.ID, *response})
-	if (misbehaviour == "an old sub-share") != (purpose == fsm.ReleaseDeal) {
+	entry := replayEntry{ceremony: request.Ceremony, purpose: purpose, recipient: from.ID, response: *response}
+	previous, found := cache.recordAndFindPrevious(entry)
+
+	// Of the cases below, one applies to a dealer's sub-share, and all others to a holder's share.
+	targetsSubShare := misbehaviour == "an old sub-share"
+	isSubShare := purpose == fsm.ReleaseDeal
+	if targetsSubShare != isSubShare {
 		return nil
 	}
 
@@ -200,7 +241,13 @@ func (m *Manager) tamperWithResponse(
 	default:
 		return nil
 	}
+	return m.signTamperedResponse(purpose, from, request, response)
+}
 
+// signTamperedResponse replaces response.Signature with a valid signature of response.Sealed.
+func (m *Manager) signTamperedResponse(
+	purpose fsm.ReleasePurpose, from *fsm.Member, request ShareRequest, response *ShareResponse,
+) error {
 	verified, err := m.pinnedOperators.VerifyCurrentApproval(m.node.View(), request.Ceremony)
 	if err != nil {
 		return err
@@ -252,7 +299,8 @@ func (m *Manager) forEachDealing(
 	for row := range m.node.View().OpenCeremonies() {
 		request, err := fsm.ParseCeremonyRequest(row.Open)
 		if err == nil && row.Kind == kind && request.Plan.DealerIndex(m.node.ID()) >= 0 {
-			errs = append(errs, fn(row, request))
+			err = fn(row, request)
+			errs = append(errs, err)
 		}
 	}
 	return errors.Join(errs...)
@@ -262,7 +310,11 @@ func (m *Manager) forEachDealing(
 func (m *Manager) dealRandomSecret() error {
 	return m.forEachDealing(fsm.CeremonyReshare, func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
 		forged, err := dkek.Deal(request.Plan, m.node.ID(), secret.Random(dkek.Size))
-		return m.replaceDealing(row, forged, err)
+		if err != nil {
+			return err
+		}
+		m.replaceDealing(row, forged)
+		return nil
 	})
 }
 
@@ -278,18 +330,16 @@ func (m *Manager) dealInconsistentShares() error {
 			return h.Node == m.node.ID()
 		})
 		forged.CorruptSubShare(others[len(others)-1].Node)
-		return m.replaceDealing(row, forged, nil)
+		m.replaceDealing(row, forged)
+		return nil
 	})
 }
 
 // replaceDealing makes forged the sub-shares that this node deals in a ceremony.
-func (m *Manager) replaceDealing(row *fsm.Ceremony, forged *dkek.SubShares, err error) error {
+func (m *Manager) replaceDealing(row *fsm.Ceremony, forged *dkek.SubShares) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err == nil {
-		m.dealtSubShares[row.ID] = forged
-	}
-	return err
+	m.dealtSubShares[row.ID] = forged
 }
 
 // reportCopiedKCV reports the check value from the replicated state as if this node's device had
@@ -301,9 +351,12 @@ func (m *Manager) reportCopiedKCV(ctx context.Context) error {
 		if !ok || sharing.KCV == (dkek.KCV{}) || hasReportFrom(row.Reports, m.node.ID()) {
 			return errSkipCombine // there is no value to copy yet, or it has been reported already
 		}
-		return errors.Join(m.proposeFalseReport(ctx, row, request, sharing.KCV), errSkipCombine)
+		err := m.proposeFalseReport(ctx, row, request, sharing.KCV)
+		return errors.Join(err, errSkipCombine)
 	}
-	return errors.Join(m.forEachDealing(fsm.CeremonyReshare, report), m.forEachDealing(fsm.CeremonyCreate, report))
+	reshareErr := m.forEachDealing(fsm.CeremonyReshare, report)
+	createErr := m.forEachDealing(fsm.CeremonyCreate, report)
+	return errors.Join(reshareErr, createErr)
 }
 
 // reportInventedKCV reports an arbitrary check value in a create. It does so as soon as the sharing is

@@ -80,8 +80,9 @@ func (m *Manager) OpenKeyImport(
 	ctx context.Context, recipient *fsm.Member, terms *fsm.ImportTerms, options Options,
 ) (*Info, error) {
 	options.Node = recipient.ID
-	return m.Open(ctx, fsm.CeremonyKeyImport, options, func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
-		request.Import, request.Rule = terms, view.Rule(terms.Name).Ref()
+	fill := func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
+		request.Import = terms
+		request.Rule = view.Rule(terms.Name).Ref()
 		if devicekind.Named(recipient.Device.Kind).Software {
 			terms.Alone = view.ImportsAlone(terms.Name)
 			return nil
@@ -96,7 +97,8 @@ func (m *Manager) OpenKeyImport(
 		}
 		request.Source = source.Ref()
 		return nil
-	})
+	}
+	return m.Open(ctx, fsm.CeremonyKeyImport, options, fill)
 }
 
 // SendImportKeys delivers the encrypted keys of an import to its recipient, which holds them in
@@ -112,11 +114,15 @@ func (m *Manager) SendImportKeys(ctx context.Context, id fsm.CeremonyID, encrypt
 		return err
 	}
 
-	call, recipient := importKeysRequest{Ceremony: id, Index: view.Index(), Sealed: encrypted}, row.Recipients[0]
+	call := importKeysRequest{Ceremony: id, Index: view.Index(), Sealed: encrypted}
+	recipient := row.Recipients[0]
 	if recipient == m.node.ID() {
 		_, err = m.handleImportKeys(ctx, nil, call)
-	} else if err = m.callMember(ctx, recipient, MethodImportKeys, call, new(local.Empty)); err != nil && ctx.Err() == nil && !local.IsPeerResponse(err) {
-		err = local.NoResponseError(view, recipient, false, err)
+		return err
+	}
+	err = m.callMember(ctx, recipient, MethodImportKeys, call, new(local.Empty))
+	if err != nil && ctx.Err() == nil && !local.IsPeerResponse(err) {
+		return local.NoResponseError(view, recipient, false, err)
 	}
 	return err
 }
@@ -140,10 +146,13 @@ func lookupKeyImport(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.Cer
 func (m *Manager) handleImportKeys(ctx context.Context, _ *fsm.Member, call importKeysRequest) (local.Empty, error) {
 	m.waitAppliedBestEffort(ctx, call.Index)
 	row, request, err := lookupKeyImport(m.node.View(), call.Ceremony)
-	switch {
-	case err != nil || row.Outcome == fsm.OutcomeSuccess: // a retry of a call that has succeeded
+	if err != nil {
 		return local.Empty{}, err
-	case row.Outcome != fsm.OutcomeOpen:
+	}
+	if row.Outcome == fsm.OutcomeSuccess {
+		return local.Empty{}, nil // a retry of a call that has succeeded
+	}
+	if row.Outcome != fsm.OutcomeOpen {
 		return local.Empty{}, &fsm.Error{
 			Code:    fsm.WrongState,
 			Message: fmt.Sprintf("ceremony %v is closed: %s", row.ID, row.Outcome),
@@ -183,7 +192,8 @@ func (m *Manager) decryptImportKeys(
 	if err != nil {
 		return nil, local.BadRequest("%v", err)
 	}
-	if !slices.EqualFunc(keys, request.Import.Keys, func(got plainkey.Key, want fsm.ImportedKey) bool { return got.Source == want.Source }) {
+	isSameKey := func(got plainkey.Key, want fsm.ImportedKey) bool { return got.Source == want.Source }
+	if !slices.EqualFunc(keys, request.Import.Keys, isSameKey) {
 		plainkey.Wipe(keys...)
 		return nil, local.BadRequest("these are other keys than ceremony %v names", row.ID)
 	}
@@ -224,8 +234,9 @@ func (r *runner) stepKeyImport(
 		state.wrapped = make([]wrappedKey, len(terms.Keys)) // ImportWrapped needs no blob for a committed key
 	}
 	if state.wrapped == nil {
-		if state.wrapped, err = r.wrapImportKeys(ctx, view, row, request); state.wrapped == nil {
-			return err
+		state.wrapped, err = r.wrapImportKeys(ctx, view, row, request)
+		if state.wrapped == nil {
+			return err // nil if the keys or the approvals have yet to arrive
 		}
 	}
 
@@ -247,7 +258,8 @@ func (r *runner) stepKeyImport(
 // abortIfPermanent converts err to an [approval.AbortError], which makes the ceremony fail, if a
 // retry would produce the same error. It returns any other err, including nil, unchanged.
 func abortIfPermanent(err error) error {
-	if errors.As(err, new(*fsm.Error)) && !errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, hsm.ErrUnsupported) {
+	isRefusal := errors.As(err, new(*fsm.Error)) && !errors.Is(err, replog.ErrOutcomeUnknown)
+	if isRefusal || errors.Is(err, hsm.ErrUnsupported) {
 		return &approval.AbortError{Detail: api.Plain(err.Error())}
 	}
 	return err
@@ -276,34 +288,60 @@ func (r *runner) wrapImportKeys(
 		}
 	}
 
+	if wrapped, err = r.wrapInDeviceOrHost(ctx, view, row, request, verified, encrypted); err != nil {
+		return nil, err
+	}
+	r.wipeSecrets()
+	return wrapped, r.node.Failpoint(ctx, "keys wrapped")
+}
+
+// wrapInDeviceOrHost decrypts the keys of an import and wraps them under the DKEK. If request names no
+// sharing as its source, this node's software device wraps them. Otherwise the host does, after it has
+// gathered shares of that sharing.
+func (r *runner) wrapInDeviceOrHost(
+	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
+	verified *approval.VerifiedCeremony, encrypted []byte,
+) (wrapped []wrappedKey, err error) {
 	blobKind := device.BlobKindForPlaintext(r.manager.device.Capabilities().BlobKinds)
-	wrapAll := func(wrap func(keyblob.PrivateKey) ([]byte, error)) error {
-		keys, err := r.manager.decryptImportKeys(row, request, encrypted)
-		defer plainkey.Wipe(keys...)
-		wrapped = make([]wrappedKey, len(keys))
-		for i := 0; i < len(keys) && err == nil; i++ {
-			if wrapped[i].public, err = device.ParsePublicKey(keys[i].Public); err == nil {
-				wrapped[i].blob, err = wrap(keys[i].Private)
-			}
+	if request.Source == (fsm.SharingRef{}) {
+		wrap := func(key keyblob.PrivateKey) ([]byte, error) { return r.manager.device.WrapPlain(ctx, key, blobKind) }
+		wrapped, err = r.manager.decryptAndWrapImportKeys(row, request, encrypted, wrap)
+		return wrapped, abortIfPermanent(err)
+	}
+
+	if err := r.checkTargetDevice(ctx, request); err != nil {
+		return nil, err
+	}
+	wrapInHost := func(wrapper *keyblob.Keys, _ []dkek.NodeID) (err error) {
+		wrap := wrapper.Wrap
+		if blobKind == hsm.BlobPKCS11 {
+			wrap = wrapper.WrapForToken
 		}
+		wrapped, err = r.manager.decryptAndWrapImportKeys(row, request, encrypted, wrap)
 		return abortIfPermanent(err)
 	}
-	if request.Source == (fsm.SharingRef{}) {
-		err = wrapAll(func(key keyblob.PrivateKey) ([]byte, error) { return r.manager.device.WrapPlain(ctx, key, blobKind) })
-	} else if err = r.checkTargetDevice(ctx, request); err == nil {
-		err = r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseGather, func(wrapper *keyblob.Keys, _ []dkek.NodeID) error {
-			return wrapAll(func(key keyblob.PrivateKey) ([]byte, error) {
-				if blobKind == hsm.BlobPKCS11 {
-					return wrapper.WrapForToken(key)
-				}
-				return wrapper.Wrap(key)
-			})
-		})
-	}
+	err = r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseGather, wrapInHost)
+	return wrapped, err
+}
+
+// decryptAndWrapImportKeys decrypts the keys of an import, passes each to wrap, and wipes the plaintext.
+func (m *Manager) decryptAndWrapImportKeys(
+	row *fsm.Ceremony, request *fsm.CeremonyRequest, encrypted []byte, wrap func(keyblob.PrivateKey) ([]byte, error),
+) ([]wrappedKey, error) {
+	keys, err := m.decryptImportKeys(row, request, encrypted)
 	if err != nil {
 		return nil, err
 	}
+	defer plainkey.Wipe(keys...)
 
-	r.wipeSecrets()
-	return wrapped, r.node.Failpoint(ctx, "keys wrapped")
+	wrapped := make([]wrappedKey, len(keys))
+	for i := range keys {
+		if wrapped[i].public, err = device.ParsePublicKey(keys[i].Public); err != nil {
+			return nil, err
+		}
+		if wrapped[i].blob, err = wrap(keys[i].Private); err != nil {
+			return nil, err
+		}
+	}
+	return wrapped, nil
 }

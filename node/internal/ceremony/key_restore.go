@@ -45,7 +45,8 @@ func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (strin
 	versions, canCrossCheck := d.manager.ownDevice.FilterHoldable(ctx, view, d.kcv, versions)
 	for version := range device.LookupVersions(view, versions) {
 		if canCrossCheck {
-			if err = d.manager.ownDevice.LoadAndProve(ctx, view, version); device.IsKeyRejected(err) {
+			err = d.manager.ownDevice.LoadAndProve(ctx, view, version)
+			if device.IsKeyRejected(err) {
 				continue
 			}
 			if err != nil {
@@ -53,7 +54,8 @@ func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (strin
 					d.manager.node.Name(), err)
 			}
 		}
-		if err = d.restoreVersion(ctx, view, version); err == nil {
+		err = d.restoreVersion(ctx, view, version)
+		if err == nil {
 			return "", nil
 		}
 		if !device.IsKeyRejected(err) {
@@ -100,53 +102,63 @@ func sampleKeyTestExcept(
 		tested := len(versions)
 		for version := range device.LookupVersions(view, versions) {
 			err := d.restoreVersion(ctx, view, version)
-			if err != nil && isExcused != nil && isExcused(d, view, version, err) {
+			if err == nil {
+				continue
+			}
+			if isExcused != nil && isExcused(d, view, version, err) {
 				tested--
 				continue
 			}
-			if err != nil && !device.IsKeyRejected(err) {
+			if !device.IsKeyRejected(err) {
 				return "", d.deviceFaultError(err)
 			}
-			if err != nil {
-				key, _ := view.KeyByID(version.Key)
-				rejected = append(rejected, fmt.Sprintf("%s@%d", key.Name, version.N))
-				firstErr = cmp.Or(firstErr, err)
-			}
+			key, _ := view.KeyByID(version.Key)
+			rejected = append(rejected, fmt.Sprintf("%s@%d", key.Name, version.N))
+			firstErr = cmp.Or(firstErr, err)
 		}
 
 		summary := fmt.Sprintf("%d of %d sampled keys proven", tested-len(rejected), tested)
-		_, unloadable := device.CountLiveVersions(view, d.Capabilities(), d.kcv)
-		if underOtherDKEK := countNotWrappedUnder(view, d.kcv); underOtherDKEK > 0 {
-			unloadable -= underOtherDKEK
-			summary += fmt.Sprintf(", %d versions are not wrapped under this DKEK yet", underOtherDKEK)
+		summary += d.describeUntestableVersions(view)
+		if len(rejected) == 0 {
+			return summary, nil
 		}
-		if unloadable > 0 {
-			summary += fmt.Sprintf(", %d versions are of types, or wrapped in ways, that this device does not do", unloadable)
+		summary += fmt.Sprintf("; what does not come back: %s: %v", strings.Join(rejected, ", "), firstErr)
+		if !mustRestoreAll {
+			return summary, nil
 		}
-		if len(rejected) > 0 {
-			summary += fmt.Sprintf("; what does not come back: %s: %v", strings.Join(rejected, ", "), firstErr)
-		}
-
-		switch {
-		case mustRestoreAll && len(rejected) > 0 && len(rejected) == tested:
+		if len(rejected) == tested {
 			return "", noKeyRestoredError(firstErr)
-		case mustRestoreAll && len(rejected) > 0:
-			return "", &approval.AbortError{Detail: summary}
 		}
-		return summary, nil
+		return "", &approval.AbortError{Detail: summary}
 	}
+}
+
+// describeUntestableVersions returns a suffix for a test's summary that counts the live key versions
+// which the device cannot load. It is empty if there are none.
+func (d *scratchDevice) describeUntestableVersions(view *fsm.View) (suffix string) {
+	_, unloadable := device.CountLiveVersions(view, d.Capabilities(), d.kcv)
+	underOtherDKEK := countNotWrappedUnder(view, d.kcv)
+	if underOtherDKEK > 0 {
+		suffix += fmt.Sprintf(", %d versions are not wrapped under this DKEK yet", underOtherDKEK)
+	}
+	if unsupported := unloadable - underOtherDKEK; unsupported > 0 {
+		suffix += fmt.Sprintf(
+			", %d versions are of types, or wrapped in ways, that this device does not do", unsupported)
+	}
+	return suffix
 }
 
 // testableVersions returns, in random order, the live key versions that are wrapped under the
 // device's DKEK and that the device supports. If there are versions under that DKEK but the device
 // supports none, it returns an [approval.AbortError], because no test could then confirm the DKEK.
 func (d *scratchDevice) testableVersions(view *fsm.View) ([]fsm.VersionRef, error) {
-	versions, unsupportedTypes := device.ShuffledLoadableVersions(view, d.Capabilities(), d.kcv), device.UnsupportedKeyTypes(view, d.Capabilities(), d.kcv)
+	versions := device.ShuffledLoadableVersions(view, d.Capabilities(), d.kcv)
+	unsupportedTypes := device.UnsupportedKeyTypes(view, d.Capabilities(), d.kcv)
 	if len(versions) == 0 && len(unsupportedTypes) > 0 {
 		return nil, &approval.AbortError{Detail: fmt.Sprintf("the scratch device of %s, %s, "+
 			"can hold none of the keys that there are (%s), so nothing shows that these shares are the DKEK: "+
-			"configure one there that can hold one of these (scratch), and open this again after a restart of that node; "+
-			"docs/reference/devices.md says which devices can",
+			"configure one there that can hold one of these (scratch), "+
+			"and open this again after a restart of that node; docs/reference/devices.md says which devices can",
 			d.manager.node.Name(), d.name(), strings.Join(unsupportedTypes, ", "))}
 	}
 	return versions, nil

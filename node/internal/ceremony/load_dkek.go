@@ -40,7 +40,8 @@ func (r *runner) loadDKEKIntoDevice(
 		// The device does not receive the shares, so its check value would prove nothing about them.
 		// Compute the check value from the shares instead.
 		var kcv dkek.KCV
-		err := feedQuorum(r.gathered, quorum, true, dkek.KCV{}, func(combined *dkek.Secret) error {
+		const combine = true
+		err := feedQuorum(r.gathered, quorum, combine, dkek.KCV{}, func(combined *dkek.Secret) error {
 			kcv = dkek.KCVOf(combined)
 			return nil
 		})
@@ -57,7 +58,14 @@ func (r *runner) loadDKEKIntoDevice(
 	if r.manager.device.CanRekeyInPlace(ctx) {
 		return request.Source.KCV, r.changeDKEKInPlace(ctx, request, quorum)
 	}
+	return r.eraseDeviceAndImportDKEK(ctx, request, quorum)
+}
 
+// eraseDeviceAndImportDKEK erases this node's own device if that is safe, imports the shares of quorum,
+// and returns the check value that the device reports.
+func (r *runner) eraseDeviceAndImportDKEK(
+	ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID,
+) (dkek.KCV, error) {
 	if err := r.manager.device.CheckSafeToErase(ctx); err != nil {
 		return dkek.KCV{}, err
 	}
@@ -74,8 +82,10 @@ func (r *runner) loadDKEKIntoDevice(
 	// Initialise consumes an SO-PIN that an operator has entered, so copy it in case it is needed again.
 	enteredSOPIN := r.manager.device.EnteredSOPIN()
 	defer enteredSOPIN.Wipe()
-	label := text.Clip("keycustodian "+r.node.Name(), 32)
-	if err := r.manager.device.Initialise(ctx, label, shareCount, func() { r.ownDevice.initialiseStarted = true }); err != nil {
+	const maxLabelLen = 32 // see hsm.InitOptions
+	label := text.Clip("keycustodian "+r.node.Name(), maxLabelLen)
+	onStart := func() { r.ownDevice.initialiseStarted = true }
+	if err := r.manager.device.Initialise(ctx, label, shareCount, onStart); err != nil {
 		return dkek.KCV{}, err
 	}
 	if reprovisionFollows(r.node.View(), request) {
@@ -89,9 +99,8 @@ func (r *runner) loadDKEKIntoDevice(
 		return dkek.KCV{}, err
 	}
 
-	var status hsm.DKEKStatus
-	importShare := func(secret *dkek.Secret) (err error) {
-		status, err = r.manager.device.ImportShare(ctx, secret)
+	importShare := func(secret *dkek.Secret) error {
+		_, err := r.manager.device.ImportShare(ctx, secret)
 		return err
 	}
 	wantKCV := r.gathered.sharing.Plan.KCV
@@ -101,7 +110,8 @@ func (r *runner) loadDKEKIntoDevice(
 		// would be retried. Leave the comparison to the caller.
 		wantKCV = dkek.KCV{}
 	}
-	if err := feedQuorum(r.gathered, quorum, shareCount == 1, wantKCV, importShare); err != nil {
+	combine := shareCount == 1
+	if err := feedQuorum(r.gathered, quorum, combine, wantKCV, importShare); err != nil {
 		return dkek.KCV{}, err
 	}
 
@@ -154,7 +164,8 @@ func (r *runner) changeDKEKInPlace(ctx context.Context, request *fsm.CeremonyReq
 func withCombinedDKEK(
 	gathered *gatheredShares, quorum []dkek.NodeID, wantKCV dkek.KCV, use func(*dkek.Secret) error,
 ) error {
-	return feedQuorum(gathered, quorum, true, wantKCV, func(combined *dkek.Secret) error {
+	const combine = true
+	return feedQuorum(gathered, quorum, combine, wantKCV, func(combined *dkek.Secret) error {
 		// feedQuorum skips this comparison if the quorum has a single holder.
 		if kcv := dkek.KCVOf(combined); kcv != wantKCV {
 			return &approval.AbortError{Detail: fmt.Sprintf("%s%v instead of %v", wrongKCVPrefix, kcv, wantKCV)}
@@ -174,6 +185,9 @@ func withCombinedDKEK(
 func feedQuorum(
 	gathered *gatheredShares, quorum []dkek.NodeID, combine bool, wantKCV dkek.KCV, consume func(*dkek.Secret) error,
 ) error {
+	// The partial of a single holder is the DKEK already.
+	mustCombine := combine && len(quorum) != 1
+
 	var partials []*dkek.Secret
 	defer func() {
 		for _, partial := range partials {
@@ -186,7 +200,7 @@ func feedQuorum(
 			return err
 		}
 		partials = append(partials, partial)
-		if combine && len(quorum) > 1 {
+		if mustCombine {
 			continue
 		}
 		err = consume(partial)
@@ -195,7 +209,7 @@ func feedQuorum(
 			return err
 		}
 	}
-	if !combine || len(quorum) == 1 {
+	if !mustCombine {
 		return nil
 	}
 

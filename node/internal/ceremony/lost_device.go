@@ -18,10 +18,15 @@ import (
 // Each member reports its own device's serial number. The check therefore prevents mistakes, but
 // does not stop a compromised member that reports a false one.
 func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
-	lost, signedReason := safety.LostDevicesIn(view), request.Reason
-	if lost == nil || (request.Import != nil && request.Source == (fsm.SharingRef{})) {
+	lost := safety.LostDevicesIn(view)
+	if lost == nil {
 		return nil
 	}
+	if request.Import != nil && request.Source == (fsm.SharingRef{}) {
+		return nil // a key import that releases no shares
+	}
+
+	signedReason := request.Reason
 	if request.Cites != nil {
 		// This reshare inherits the approvals of a parent ceremony. The operators have not signed
 		// its own reason, so a marker in that reason must not count.
@@ -34,7 +39,10 @@ func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
 		}
 		name := local.MemberName(view, node)
 		if err := lost.Check(name, serial, signedReason); err != nil {
-			return &fsm.Error{Code: fsm.WrongState, Message: err.Error() + ": " + safety.LostDeviceRemedy(name, serial)}
+			return &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: err.Error() + ": " + safety.LostDeviceRemedy(name, serial),
+			}
 		}
 		return nil
 	}

@@ -81,7 +81,8 @@ func (c *RekeyCheck) addOutageObstacles(facts safety.Facts, acceptOutage bool) {
 		return
 	}
 	outages := facts.Refills().Outages
-	if c.Obstacles = append(c.Obstacles, outages...); facts.OutageAcceptable() {
+	c.Obstacles = append(c.Obstacles, outages...)
+	if facts.OutageAcceptable() {
 		c.Outages = outages
 	}
 }
@@ -108,17 +109,22 @@ func (m *Manager) checkNextRekeyStep(
 	ctx context.Context, view *fsm.View, writer, checker dkek.NodeID,
 ) (check RekeyCheck) {
 	m.survey.Refresh(ctx, view)
-	_, inProgress := view.FormerSharing()
-	switch cluster, ok := view.Cluster(); {
-	case ok && cluster.Version < fsm.RekeySince:
-		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, and a rekey takes %d: upgrade every member; "+
-			"nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
+	if cluster, ok := view.Cluster(); ok && cluster.Version < fsm.RekeySince {
+		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, and a rekey takes %d: "+
+			"upgrade every member; nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
 		return check
-	case !inProgress, view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0:
-		if check = m.checkRekeyStart(ctx, view, false); inProgress {
-			return check
-		}
+	}
+
+	const acceptOutage = false
+	_, inProgress := view.FormerSharing()
+	switch {
+	case !inProgress:
+		check = m.checkRekeyStart(ctx, view, acceptOutage)
+	case view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0:
+		// Only step 5 is left. Report it as an obstacle to the next rekey.
+		return m.checkRekeyStart(ctx, view, acceptOutage)
 	case !view.RewrapDue():
+		// Step 3 or 4 is next.
 		return m.checkRekeyReprovision(ctx, view)
 	default:
 		// Step 2 is next. Problems with step 3 are only warnings, so that they do not delay it.
@@ -129,12 +135,17 @@ func (m *Manager) checkNextRekeyStep(
 		}
 	}
 
+	// The rewrap still lies ahead, so it needs a writer and a checker.
 	hosts, err := m.selectRewrapHosts(view, writer, checker)
 	if err != nil {
 		check.Obstacles = append(check.Obstacles, err.Message)
 	}
-	hosts = append(hosts, dkek.NodeID{}, dkek.NodeID{})
-	check.Writer, check.Checker = hosts[0], hosts[1]
+	if len(hosts) > 0 {
+		check.Writer = hosts[0]
+	}
+	if len(hosts) > 1 {
+		check.Checker = hosts[1]
+	}
 	return check
 }
 
@@ -149,7 +160,8 @@ func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (ch
 	facts := m.survey.WithKeyNames(view)
 	remaining := facts.Refills() // the devices that have yet to be reprovisioned, and their problems
 	check.Obstacles = slices.Concat(remaining.Unavailable, remaining.Failures)
-	check.addOutageObstacles(facts, false)
+	const acceptOutage = false
+	check.addOutageObstacles(facts, acceptOutage)
 	if facts.EscrowDue() && !view.MayDropFormer() {
 		// People hold escrow or share files of the former DKEK, but none of the new one.
 		check.Warnings = []string{safety.EscrowStop}
@@ -159,10 +171,11 @@ func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (ch
 	for _, d := range slices.Concat(remaining.Software, remaining.Hardware) {
 		member, _ := view.Member(d.Node)
 		callCtx, cancel := context.WithTimeout(ctx, PeerCallTimeout)
-		if obstacle := m.queryRekeyCheck(callCtx, member, rekeyCheckRequest{}).Obstacle; obstacle != "" && !slices.Contains(check.Obstacles, obstacle) {
+		obstacle := m.queryRekeyCheck(callCtx, member, rekeyCheckRequest{}).Obstacle
+		cancel()
+		if obstacle != "" && !slices.Contains(check.Obstacles, obstacle) {
 			check.Obstacles = append(check.Obstacles, member.Name+": "+obstacle)
 		}
-		cancel()
 	}
 	return check
 }
@@ -200,7 +213,8 @@ func (m *Manager) findRekeyObstacles(
 	}
 
 	// Every current holder takes part in dealing the new DKEK.
-	available, remedy := m.queryAvailableHolders(ctx, current), "bring it back, or reshare without it"
+	available := m.queryAvailableHolders(ctx, current)
+	remedy := "bring it back, or reshare without it"
 	if len(available) < current.Plan.Threshold {
 		remedy = m.shareShortageAdvice(ctx)
 	}
@@ -210,37 +224,62 @@ func (m *Manager) findRekeyObstacles(
 	}
 	obstacles = append(obstacles, missingShares...)
 
-	membersByScratchKind, hardwareKinds := map[string][]*fsm.Member{}, map[string]bool{}
-	for _, response := range local.QueryMembers(ctx, m.node, view, PeerCallTimeout, func(ctx context.Context, member *fsm.Member) rekeyCheckResponse {
-		return m.queryRekeyCheck(ctx, member, rekeyCheckRequest{})
-	}) {
-		if response.Result.Obstacle != "" {
-			obstacles = append(obstacles, response.Member.Name+": "+response.Result.Obstacle)
-		}
-		membersByScratchKind[response.Result.ScratchKind] = append(membersByScratchKind[response.Result.ScratchKind], response.Member)
-	}
+	deviceObstacles, membersByScratchKind := m.queryDevicesForRekey(ctx, view)
+	obstacles = append(obstacles, deviceObstacles...)
 
 	// Before responding, each member has tried to update its device's record in the replicated state.
 	if latest, err := m.node.LatestView(ctx); err == nil {
 		view = latest
 	}
-	for member := range view.Members() {
-		if d := member.Device; d != nil && !devicekind.Named(d.Kind).Software {
-			hardwareKinds[d.Kind] = true
+	for _, kind := range hardwareDeviceKinds(view) {
+		candidates := membersByScratchKind[kind]
+		if len(candidates) == 0 {
+			obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s, "+
+				"in which a rewrap could be tried: configure one (scratch)", kind))
+			continue
 		}
-	}
-	for _, kind := range slices.Sorted(maps.Keys(hardwareKinds)) {
-		if len(membersByScratchKind[kind]) == 0 {
-			obstacles = append(obstacles, fmt.Sprintf(
-				"no member has a scratch device of the kind %s, in which a rewrap could be tried: configure one (scratch)",
-				kind))
-		} else if member := membersByScratchKind[kind][0]; obstacles == nil {
-			// A trial is slow and wears the device, so it runs only if nothing else blocks the rekey.
-			trialObstacles, trialWarnings := m.requestRewrapTrial(ctx, member)
-			obstacles, warnings = trialObstacles, append(warnings, trialWarnings...)
+		// A trial is slow and wears the device, so it runs only if nothing else blocks the rekey.
+		if len(obstacles) == 0 {
+			trialObstacles, trialWarnings := m.requestRewrapTrial(ctx, candidates[0])
+			obstacles = append(obstacles, trialObstacles...)
+			warnings = append(warnings, trialWarnings...)
 		}
 	}
 	return obstacles, missingShares, warnings
+}
+
+// queryDevicesForRekey asks all members whether their devices can be reprovisioned. It returns the
+// obstacles that they report, and the members grouped by the kind of their scratch device.
+func (m *Manager) queryDevicesForRekey(
+	ctx context.Context, view *fsm.View,
+) (obstacles []string, membersByScratchKind map[string][]*fsm.Member) {
+	query := func(ctx context.Context, member *fsm.Member) rekeyCheckResponse {
+		return m.queryRekeyCheck(ctx, member, rekeyCheckRequest{})
+	}
+	membersByScratchKind = map[string][]*fsm.Member{}
+	for _, response := range local.QueryMembers(ctx, m.node, view, PeerCallTimeout, query) {
+		if response.Result.Obstacle != "" {
+			obstacles = append(obstacles, response.Member.Name+": "+response.Result.Obstacle)
+		}
+		kind := response.Result.ScratchKind
+		membersByScratchKind[kind] = append(membersByScratchKind[kind], response.Member)
+	}
+	return obstacles, membersByScratchKind
+}
+
+// hardwareDeviceKinds returns the distinct kinds of the members' hardware devices, in sorted order.
+func hardwareDeviceKinds(view *fsm.View) []string {
+	kinds := map[string]bool{}
+	for member := range view.Members() {
+		if hasHardwareDevice(member) {
+			kinds[member.Device.Kind] = true
+		}
+	}
+	return slices.Sorted(maps.Keys(kinds))
+}
+
+func hasHardwareDevice(member *fsm.Member) bool {
+	return member.Device != nil && !devicekind.Named(member.Device.Kind).Software
 }
 
 // queryRekeyCheck calls [MethodRekeyCheck] on a member, which may be this node. A failed call is
@@ -254,7 +293,7 @@ func (m *Manager) queryRekeyCheck(
 	} else {
 		err = m.node.CallMember(ctx, member.ID, MethodRekeyCheck, request, &response)
 	}
-	if err != nil && (request.RunTrial || member.Device != nil && !devicekind.Named(member.Device.Kind).Software) {
+	if err != nil && (request.RunTrial || hasHardwareDevice(member)) {
 		response.Obstacle = "it does not answer about its device: " + api.Plain(err.Error())
 	}
 	// The text may come from another member, so sanitise it before operators see it.
@@ -273,15 +312,14 @@ func (m *Manager) handleRekeyCheck(
 
 	if request.RunTrial {
 		response.UntestedTypes, err = m.scratch.runRewrapTrial(ctx, m.node.View())
-		if cluster, ok := m.node.View().Cluster(); from.ID != m.node.ID() && (!ok || cluster.Version < untestedTypesSince) {
+		cluster, ok := m.node.View().Cluster()
+		allCanDecodeTypes := ok && cluster.Version >= untestedTypesSince
+		if from.ID != m.node.ID() && !allCanDecodeTypes {
 			response.UntestedTypes = nil
 		}
-	} else if err = m.device.CheckCanReprovision(ctx); m.scratch.openToken != nil {
-		info, err := m.scratch.identifyDevice(ctx)
-		response.ScratchKind = info.Kind
-		if kind := m.scratch.lastKind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
-			response.ScratchKind = *kind
-		}
+	} else {
+		err = m.device.CheckCanReprovision(ctx)
+		response.ScratchKind = m.scratch.configuredTokenKind(ctx)
 	}
 
 	var abortErr *approval.AbortError
@@ -295,4 +333,17 @@ func (m *Manager) handleRekeyCheck(
 		response.Obstacle = api.Plain(device.RedactPINPath(err).Error())
 	}
 	return response, ctx.Err()
+}
+
+// configuredTokenKind returns the value of rekeyCheckResponse.ScratchKind for this node. A token that
+// is busy with another proof still counts as usable, provided that its kind is known.
+func (s *ScratchManager) configuredTokenKind(ctx context.Context) string {
+	if s.openToken == nil {
+		return ""
+	}
+	info, err := s.identifyDevice(ctx)
+	if kind := s.lastKind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
+		return *kind
+	}
+	return info.Kind // empty if the token could not be identified
 }

@@ -30,9 +30,11 @@ import (
 
 const (
 	// maxRewrapBatchBytes limits the size of the items in one [fsm.Rewrapped] command, so that the
-	// command stays below [fsm.MaxCommandBytes]. Each item is counted as the length of its blob plus
-	// rewrapItemOverhead bytes.
-	maxRewrapBatchBytes, rewrapItemOverhead = 60 << 10, 72
+	// command stays below [fsm.MaxCommandBytes].
+	maxRewrapBatchBytes = 60 << 10
+
+	// rewrapItemOverhead is the number of bytes that are allowed for each item in addition to its blob.
+	rewrapItemOverhead = 72
 
 	// maxListedVersions limits how many key versions the outcome of a failed rewrap lists by name.
 	maxListedVersions = 5
@@ -45,7 +47,7 @@ var hostDeviceInfo = hsm.Info{Kind: "host", Serial: inMemorySerial}
 // OpenRewrap opens a rewrap with the given writer and checker, whose hosts will see both DKEKs and
 // every key. If either ID is zero, a member is chosen as described for [Manager.selectRewrapHosts].
 func (m *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, options Options) (*Info, error) {
-	return m.openWithRecipients(ctx, fsm.CeremonyRewrap, options, func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
+	fill := func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
 		former, ok := view.FormerSharing()
 		if !ok || !view.RewrapDue() {
 			return nil, &fsm.Error{Code: fsm.WrongState, Message: "no rewrap is due"}
@@ -59,9 +61,11 @@ func (m *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, o
 		}
 
 		current, _ := view.ProvenSharing()
-		request.Source, request.Rewrap = current.Ref(), &fsm.RewrapTerms{Former: former.Ref(), Writer: hosts[0]}
+		request.Source = current.Ref()
+		request.Rewrap = &fsm.RewrapTerms{Former: former.Ref(), Writer: hosts[0]}
 		return sortedNodeIDs(hosts), nil
-	})
+	}
+	return m.openWithRecipients(ctx, fsm.CeremonyRewrap, options, fill)
 }
 
 // checkRewrapShares queries the holders, and returns an error if too few shares of either DKEK are
@@ -73,7 +77,8 @@ func (m *Manager) checkRewrapShares(ctx context.Context, view *fsm.View) *fsm.Er
 		return &fsm.Error{
 			Code: fsm.WrongState,
 			Message: fmt.Sprintf("%s reached that can give a share of the former DKEK, and it takes %d: %s",
-				words.Count(available, "holder was", "holders were"), former.Plan.Threshold, m.shareShortageAdvice(ctx)),
+				words.Count(available, "holder was", "holders were"), former.Plan.Threshold,
+				m.shareShortageAdvice(ctx)),
 		}
 	}
 	return m.checkSharesAvailable(ctx, current)
@@ -85,15 +90,22 @@ func (m *Manager) checkRewrapShares(ctx context.Context, view *fsm.View) *fsm.Er
 // A zero writer or checker is replaced by a reachable member that has a software device, since the
 // host of such a device has the DKEK anyway. Any other member must be named explicitly.
 func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID) ([]dkek.NodeID, *fsm.Error) {
-	hosts := []dkek.NodeID{writer, checker}
-	switch singleMember := view.Count(fsm.TableMembers) == 1; {
-	case singleMember && (checker == dkek.NodeID{} || checker == writer):
-		hosts = hosts[:1]
-	case singleMember || writer == checker && writer != dkek.NodeID{}:
+	var unspecified dkek.NodeID
+	singleMember := view.Count(fsm.TableMembers) == 1
+	isCheckerAllowed := checker != writer
+	if singleMember {
+		isCheckerAllowed = checker == writer // the only member checks its own work
+	}
+	if checker != unspecified && !isCheckerAllowed {
 		return nil, &fsm.Error{Code: fsm.BadRequest, Message: "the checker must be another member than the writer"}
 	}
+
+	hosts := []dkek.NodeID{writer, checker}
+	if singleMember {
+		hosts = hosts[:1]
+	}
 	for _, id := range hosts {
-		if id != (dkek.NodeID{}) && !m.node.CanParticipate(id) {
+		if id != unspecified && !m.node.CanParticipate(id) {
 			return nil, &fsm.Error{
 				Code:    fsm.WrongState,
 				Message: local.MemberName(view, id) + " does not answer, and cannot rewrap: name another member",
@@ -102,19 +114,24 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 	}
 
 	for _, member := range local.SortedMembers(view) {
-		vacancy := slices.Index(hosts, dkek.NodeID{})
-		if vacancy >= 0 && member.Device != nil && devicekind.Named(member.Device.Kind).Software && m.node.CanParticipate(member.ID) && !slices.Contains(hosts, member.ID) {
+		vacancy := slices.Index(hosts, unspecified)
+		if vacancy < 0 {
+			break
+		}
+		hasSoftwareDevice := member.Device != nil && devicekind.Named(member.Device.Kind).Software
+		if hasSoftwareDevice && m.node.CanParticipate(member.ID) && !slices.Contains(hosts, member.ID) {
 			hosts[vacancy] = member.ID
 		}
 	}
-	if len(hosts) == 1 {
+	if singleMember {
 		hosts[0] = m.node.ID() // there is no other member, whatever device this one has
 	}
-	if slices.Contains(hosts, dkek.NodeID{}) {
+	if slices.Contains(hosts, unspecified) {
 		return nil, &fsm.Error{
 			Code: fsm.WrongState,
 			Message: "the hosts of a rewrap see both DKEKs and every key, and too few members with a " +
-				"software device answer: name hosts that you trust with that: nodectl dkek rekey --writer NODE --checker NODE",
+				"software device answer: name hosts that you trust with that: " +
+				"nodectl dkek rekey --writer NODE --checker NODE",
 		}
 	}
 	return hosts, nil
@@ -129,7 +146,8 @@ func (r *runner) stepRewrap(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
 ) error {
 	self, writer := r.node.ID(), request.Rewrap.Writer
-	isChecker := self != writer || len(row.Recipients) == 1
+	isWriter := self == writer
+	isChecker := !isWriter || len(row.Recipients) == 1
 	switch {
 	case !slices.Contains(row.Recipients, self):
 		r.setActivity("waiting for the writer and the checker")
@@ -146,7 +164,7 @@ func (r *runner) stepRewrap(
 			return &approval.AbortError{Detail: "a key was adopted meanwhile: open it again"}
 		}
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")
-	case self != writer && !hasReportFrom(row.Reports, writer):
+	case !isWriter && !hasReportFrom(row.Reports, writer):
 		r.setActivity("waiting for the writer")
 		return nil
 	}
@@ -155,25 +173,46 @@ func (r *runner) stepRewrap(
 	if err != nil {
 		return err
 	}
-	var quorum []dkek.NodeID // the holders whose shares of the new DKEK were used
-	err = r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseFormer, func(formerDKEK *keyblob.Keys, _ []dkek.NodeID) error {
-		return r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseGather, func(newDKEK *keyblob.Keys, holders []dkek.NodeID) (err error) {
-			quorum = holders
-			if err = r.node.Failpoint(ctx, "gathered"); err == nil && self == writer {
-				err = r.rewrapAndCommitBlobs(ctx, formerDKEK, newDKEK)
-			}
-			if err == nil && isChecker {
-				err = r.verifyRewrappedBlobs(ctx, formerDKEK, newDKEK)
-			}
+	doOwnPart := func(formerDKEK, newDKEK *keyblob.Keys) error {
+		if err := r.node.Failpoint(ctx, "gathered"); err != nil {
 			return err
-		})
-	})
+		}
+		if isWriter {
+			if err := r.rewrapAndCommitBlobs(ctx, formerDKEK, newDKEK); err != nil {
+				return err
+			}
+		}
+		if isChecker {
+			return r.verifyRewrappedBlobs(ctx, formerDKEK, newDKEK)
+		}
+		return nil
+	}
+	quorum, err := r.withBothDKEKs(ctx, view, verified, doOwnPart)
 	if err != nil {
 		return err
 	}
 
-	sharing, _ := view.Sharing(request.Source.Epoch, request.Source.Attempt) // withGatheredDKEK has found it
-	return r.commitReport(ctx, sharing, quorum, request.Source.KCV, hostDeviceInfo, true)
+	sharing, _ := view.Sharing(request.Source.Epoch, request.Source.Attempt) // withBothDKEKs has found it
+
+	const isScratch = true // the node's own device was not used
+	return r.commitReport(ctx, sharing, quorum, request.Source.KCV, hostDeviceInfo, isScratch)
+}
+
+// withBothDKEKs gathers shares of the former and the new DKEK, and passes both DKEKs to use. They are
+// wiped when use returns. The result lists the holders whose shares of the new DKEK were combined.
+func (r *runner) withBothDKEKs(
+	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony,
+	use func(formerDKEK, newDKEK *keyblob.Keys) error,
+) (quorum []dkek.NodeID, err error) {
+	withFormer := func(formerDKEK *keyblob.Keys, _ []dkek.NodeID) error {
+		withNew := func(newDKEK *keyblob.Keys, holders []dkek.NodeID) error {
+			quorum = holders
+			return use(formerDKEK, newDKEK)
+		}
+		return r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseGather, withNew)
+	}
+	err = r.withGatheredDKEK(ctx, view, verified, fsm.ReleaseFormer, withFormer)
+	return quorum, err
 }
 
 // failedVersions collects the key versions that could not be rewrapped or verified.
@@ -184,7 +223,8 @@ type failedVersions struct {
 }
 
 func (f *failedVersions) add(view *fsm.View, version *fsm.Version, err error) {
-	if f.count++; f.count == 1 {
+	f.count++
+	if f.count == 1 {
 		f.firstErr = err
 	}
 	if key, ok := view.KeyByID(version.Key); ok && len(f.names) < maxListedVersions {
@@ -219,31 +259,42 @@ func computeRewrappedBlob(
 	if version.WrappedHash() != nil {
 		item.Wrapped = keyblob.ShortKeyHash(item.Blob)
 	}
-	return item, bytes.Equal(item.Blob, version.BlobUnder(newDKEK.KCV())) && bytes.Equal(item.Wrapped, version.WrappedHash()), nil
+	blobMatches := bytes.Equal(item.Blob, version.BlobUnder(newDKEK.KCV()))
+	hashMatches := bytes.Equal(item.Wrapped, version.WrappedHash())
+	return item, blobMatches && hashMatches, nil
 }
 
 // rewrapAndCommitBlobs does the writer's work. It commits, in batches, each new blob that is missing
 // from the replicated state or differs from it. If some versions cannot be rewrapped, it completes the
 // others and then returns an [approval.AbortError].
 func (r *runner) rewrapAndCommitBlobs(ctx context.Context, formerDKEK, newDKEK *keyblob.Keys) error {
-	var failed failedVersions
-	for last, visited, done := (fsm.VersionRef{}), 0, false; !done; {
+	var (
+		failed  failedVersions
+		last    fsm.VersionRef // the next batch starts after this version
+		visited int
+	)
+	for done := false; !done; {
 		// Use a new view for each batch. An old one would keep all the replaced rows in memory.
-		view, batchBytes := r.node.View(), 0
+		view := r.node.View()
 		if err := r.checkStillLive(ctx, view); err != nil {
 			return err
 		}
 		r.setActivity(fmt.Sprintf("rewrapping: %d of %d", visited, view.Count(fsm.TableVersions)))
 
-		batch, batchStart := &fsm.Rewrapped{Ceremony: r.id}, visited
+		batch := &fsm.Rewrapped{Ceremony: r.id}
+		batchStart := visited
+		batchBytes := 0
 		done = true
 		for version := range view.AllVersions(last) {
-			if batchBytes += len(version.Material.Blob) + rewrapItemOverhead; batchBytes > maxRewrapBatchBytes || visited-batchStart == fsm.MaxBatchItems {
-				done = false
+			batchBytes += len(version.Material.Blob) + rewrapItemOverhead
+			if batchBytes > maxRewrapBatchBytes || visited-batchStart == fsm.MaxBatchItems {
+				done = false // the batch is full
 				break
 			}
-			last, visited = version.Ref(), visited+1
-			if item, upToDate, err := computeRewrappedBlob(version, formerDKEK, newDKEK); err != nil {
+			last = version.Ref()
+			visited++
+			item, upToDate, err := computeRewrappedBlob(version, formerDKEK, newDKEK)
+			if err != nil {
 				failed.add(view, version, err)
 			} else if !upToDate {
 				batch.Items = append(batch.Items, item)
@@ -275,7 +326,8 @@ func (r *runner) commitBlobBatch(ctx context.Context, batch *fsm.Rewrapped) erro
 // [approval.AbortError] if any cannot be computed or differs from the one in the replicated state.
 func (r *runner) verifyRewrappedBlobs(ctx context.Context, formerDKEK, newDKEK *keyblob.Keys) error {
 	var failed failedVersions
-	view, visited := r.node.View(), 0
+	view := r.node.View()
+	visited := 0
 	for version := range view.AllVersions(fsm.VersionRef{}) {
 		if visited%fsm.MaxBatchItems == 0 {
 			if err := r.checkStillLive(ctx, r.node.View()); err != nil {

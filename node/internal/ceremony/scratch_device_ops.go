@@ -54,7 +54,8 @@ func (s *ScratchManager) openApproved(ctx context.Context, request *fsm.Ceremony
 		info.Serial = inMemorySerial // the request has this placeholder, since the device did not exist yet
 	}
 	if err := checkDeviceApproved(s.node, request, "scratch device", info); err != nil {
-		return nil, errors.Join(err, d.eraseAndClose(ctx))
+		closeErr := d.eraseAndClose(ctx)
+		return nil, errors.Join(err, closeErr)
 	}
 	return d, nil
 }
@@ -69,7 +70,9 @@ func (s *ScratchManager) openWithDKEK(
 		return nil, err
 	}
 	if err := d.loadDKEK(ctx, gathered, quorum); err != nil {
-		return nil, errors.Join(fmt.Errorf("node: scratch device %s: %w", d.name(), err), d.eraseAndClose(ctx))
+		err = fmt.Errorf("node: scratch device %s: %w", d.name(), err)
+		closeErr := d.eraseAndClose(ctx)
+		return nil, errors.Join(err, closeErr)
 	}
 	return d, nil
 }
@@ -169,12 +172,14 @@ func (d *scratchDevice) initialise(ctx context.Context, shareCount int) error {
 			return d.Initialise(ctx, hsm.InitOptions{Label: ScratchLabel, PIN: pin, SOPIN: soPIN, Shares: shareCount})
 		})
 	}
-	if err = tryInitialise(); errors.Is(err, hsm.ErrNotLoggedIn) {
+	err = tryInitialise()
+	if errors.Is(err, hsm.ErrNotLoggedIn) {
 		// Some PKCS #11 tokens require a login first, because only their user can test whether they
 		// can hold a DKEK.
-		if err = d.login(ctx, pin); err == nil {
-			err = tryInitialise()
+		if err := d.login(ctx, pin); err != nil {
+			return err
 		}
+		err = tryInitialise()
 	}
 	if err != nil || !d.isPersistent() {
 		return err
@@ -192,7 +197,9 @@ func (d *scratchDevice) login(ctx context.Context, pin *hsm.Secret) error {
 // erasure fails, the goroutine of [ScratchManager.Start] retries it later.
 func (d *scratchDevice) eraseAndClose(ctx context.Context) error {
 	defer d.manager.lock.Give()
-	return errors.Join(d.eraseIfNeeded(ctx), d.Token.Close())
+	eraseErr := d.eraseIfNeeded(ctx)
+	closeErr := d.Token.Close()
+	return errors.Join(eraseErr, closeErr)
 }
 
 // eraseIfNeeded erases a token that may hold the DKEK, together with any keys that were tested in it.

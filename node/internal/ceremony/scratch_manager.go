@@ -45,16 +45,18 @@ const (
 var (
 	// errNoScratchDevice means that a proof would expose the DKEK to a host that does not otherwise
 	// see it.
-	errNoScratchDevice = errors.New("this node's own device is hardware, and its host must not get the DKEK for a proof: " +
-		"configure a scratch device of the same kind here, or have it proven at a node that has one; " +
-		"a software device also counts as hardware while it does not answer")
+	errNoScratchDevice = errors.New(
+		"this node's own device is hardware, and its host must not get the DKEK for a proof: " +
+			"configure a scratch device of the same kind here, or have it proven at a node that has one; " +
+			"a software device also counts as hardware while it does not answer")
 
 	// errScratchBusy means that the scratch device was still in use after scratchLockTimeout.
 	errScratchBusy = errors.New("node: the scratch device is in use for another proof: try again when that has ended")
 
 	// errScratchOwnerUnknown means that the node could not reach a quorum to confirm that the token is
 	// not a member's own device. Its text continues a message that begins with the token's name.
-	errScratchOwnerUnknown = errors.New("is not used until this node knows that it is no member's device: try again when this node reaches the others")
+	errScratchOwnerUnknown = errors.New("is not used until this node knows that it is no member's device: " +
+		"try again when this node reaches the others")
 )
 
 // inMemorySerial is the placeholder that a ceremony request has in place of a serial number if the
@@ -120,8 +122,10 @@ func (s *ScratchManager) Start() {
 		defer ticker.Stop()
 		for {
 			if err := s.eraseIfPending(ctx); err != nil && ctx.Err() == nil {
-				s.node.Logger().Error("the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; "+
-					"where it was destroyed, delete the file "+pendingErasureFile+" in the data folder", "reason", err)
+				s.node.Logger().Error(
+					"the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; "+
+						"where it was destroyed, delete the file "+pendingErasureFile+" in the data folder",
+					"reason", err)
 			}
 			select {
 			case <-ticker.C:
@@ -150,10 +154,12 @@ func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
 		return err
 	}
 
-	if d.mayHoldDKEK = slices.Contains(pending, d.info.Serial); !d.mayHoldDKEK {
+	d.mayHoldDKEK = slices.Contains(pending, d.info.Serial)
+	if !d.mayHoldDKEK {
 		err = fmt.Errorf("node: scratch device %s is there, and not %s", d.name(), strings.Join(pending, " or "))
 	}
-	return errors.Join(err, d.eraseAndClose(ctx))
+	closeErr := d.eraseAndClose(ctx) // erases only if d.mayHoldDKEK is set, and releases the lock
+	return errors.Join(err, closeErr)
 }
 
 // pendingErasures returns the serial numbers of the tokens that may hold the DKEK.
@@ -187,7 +193,7 @@ func (s *ScratchManager) setPendingErasure(serial string, mayHoldDKEK bool) erro
 func (s *ScratchManager) lockAndOpen(ctx context.Context) (*scratchDevice, error) {
 	lockCtx, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(scratchLockTimeout))
 	defer cancel()
-	if s.lock.Take(lockCtx) != nil {
+	if err := s.lock.Take(lockCtx); err != nil {
 		return nil, errScratchBusy
 	}
 	d, err := s.openLocked(ctx)
@@ -214,12 +220,14 @@ func (s *ScratchManager) openLocked(ctx context.Context) (d *scratchDevice, err 
 		return nil, fmt.Errorf("node: scratch device: %w", err)
 	}
 
-	if d.info, err = d.Info(ctx); err == nil && openToken != nil {
+	d.info, err = d.Info(ctx)
+	if err == nil && openToken != nil {
 		s.lastKind.Store(new(d.info.Kind))
 		err = s.checkUsableAsScratch(ctx, d)
 	}
 	if err != nil {
-		return nil, errors.Join(err, d.Token.Close())
+		closeErr := d.Token.Close()
+		return nil, errors.Join(err, closeErr)
 	}
 	return d, nil
 }
@@ -248,20 +256,24 @@ func (s *ScratchManager) newTemporaryDevice() *scratchDevice {
 // the DKEK to a host that does not otherwise see it.
 func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDevice) error {
 	if d.PIN == nil || d.SOPIN == nil {
-		return fmt.Errorf("node: scratch device %s: it is initialised for every proof: give its URI a pin-source and a so-pin-source", d.name())
+		return fmt.Errorf("node: scratch device %s: it is initialised for every proof: "+
+			"give its URI a pin-source and a so-pin-source", d.name())
 	}
 
 	// If a device cannot combine shares, its host has to combine them in memory. That is acceptable for
 	// a scratch device only if the host does the same for the node's own device, as with a PKCS #11
-	// token. A card combines shares itself, so its host must not see the DKEK.
+	// token. A card combines shares itself, so its host must not see the DKEK. A software scratch device
+	// exposes the DKEK too. None of this matters if the node's own device is software.
 	newlyCombinesInHost := !d.Capabilities().Combines && s.ownDevice.Capabilities().Combines
-	if !s.ownDevice.ProbeIsSoftware(ctx) && (devicekind.Named(d.info.Kind).Software || newlyCombinesInHost) {
+	exposesDKEK := devicekind.Named(d.info.Kind).Software || newlyCombinesInHost
+	if !s.ownDevice.ProbeIsSoftware(ctx) && exposesDKEK {
 		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w",
 			d.name(), errNoScratchDevice)
 	}
 
 	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel {
-		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q), and is left alone: initialise it with the label %q, which erases it",
+		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q), and is left alone: "+
+			"initialise it with the label %q, which erases it",
 			d.name(), d.info.State, d.info.Label, ScratchLabel)
 	}
 
@@ -315,8 +327,9 @@ func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDe
 		return fmt.Errorf("node: the objects in scratch device %s cannot be listed: %w", d.name(), err)
 	}
 	if len(objects) > 0 {
-		return fmt.Errorf("node: scratch device %s holds in slot %d an object of another program (%s %.64q), and is left alone: "+
-			"delete it there, or name another device", d.name(), objects[0].Slot, objects[0].Type, objects[0].Label)
+		return fmt.Errorf("node: scratch device %s holds in slot %d an object of another program (%s %.64q), "+
+			"and is left alone: delete it there, or name another device",
+			d.name(), objects[0].Slot, objects[0].Type, objects[0].Label)
 	}
 	return nil
 }
@@ -348,10 +361,11 @@ func (s *ScratchManager) identifyDevice(ctx context.Context) (hsm.Info, error) {
 	if errors.Is(err, hsm.ErrInUse) || errors.Is(err, errScratchBusy) || errors.Is(err, errScratchOwnerUnknown) {
 		return hsm.Info{}, err
 	}
-	if err == nil {
-		// Omit the device's certificate, which may change whenever the device is erased.
-		return hsm.Info{Kind: d.info.Kind, Serial: d.info.Serial}, d.eraseAndClose(ctx)
+	if err != nil {
+		s.node.Logger().Warn("ceremony: this node proves no shares", "reason", err)
+		return hsm.Info{Kind: fsm.NoDevice, Serial: fsm.NoDevice}, nil
 	}
-	s.node.Logger().Warn("ceremony: this node proves no shares", "reason", err)
-	return hsm.Info{Kind: fsm.NoDevice, Serial: fsm.NoDevice}, nil
+	// Omit the device's certificate, which may change whenever the device is erased.
+	info := hsm.Info{Kind: d.info.Kind, Serial: d.info.Serial}
+	return info, d.eraseAndClose(ctx)
 }
