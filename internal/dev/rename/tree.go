@@ -253,7 +253,7 @@ func (l *loader) newPackage(importPath string, paths []string) *loadedPackage {
 	t := l.tree
 	config := &types.Config{Importer: l, FakeImportC: true, Error: func(err error) {
 		// The dependencies are compiled for Linux, and files without bodies have unused imports.
-		f := t.checked[t.fset.Position(err.(types.Error).Pos).Filename]
+		f := t.files[errorFile(err)]
 		if f != nil && imports(f.syntax, "runtime/secret") {
 			return // that package exists only in builds with an experiment
 		}
