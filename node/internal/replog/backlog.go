@@ -9,102 +9,132 @@ import (
 	"github.com/hashicorp/raft"
 )
 
+// A member that is far behind catches up in two steps: the leader sends it a snapshot, and then the
+// entries that follow the snapshot. This file calls those entries the member's backlog.
+//
+// hashicorp/raft compacts its log without regard to what members still need. If the transfer of the
+// snapshot takes long, the backlog is gone by the time it completes. The leader must then send a
+// newer snapshot, and this can repeat for ever. The leader therefore excludes backlogs from
+// compaction, within the limits that [Raft.pruneBacklogs] enforces.
+
 const (
-	// backlogMarginBytes is added to the size of a snapshot to give the number of bytes of commands by which
-	// its receiver may fall further behind. Beyond that, a new snapshot is less to send than the entries.
+	// backlogMarginBytes limits a backlog: its commands may exceed the size of the snapshot by this
+	// many bytes. Beyond that, it is cheaper to send a new snapshot than the entries.
 	backlogMarginBytes = 64 << 20
-	// backlogIdleTimeout is how long entries are kept for a member that answers no heartbeat.
+
+	// backlogIdleTimeout is how long a backlog is retained for a member that acknowledges no
+	// heartbeats.
 	backlogIdleTimeout = 5 * time.Minute
 )
 
-// backlogTracker are the entries that a leader keeps for members that catch up from a snapshot. Raft would
-// compact them away during a long transfer, and then have to send the next snapshot, without end.
+// A backlogTracker records the backlog of each member that is catching up from a snapshot.
 type backlogTracker struct {
-	appliedBytes func() int64 // of all commands that this node has applied
+	// appliedBytes returns the total size of the commands that this node has applied since the log
+	// was opened.
+	appliedBytes func() int64
 
-	mu       sync.Mutex
+	mu       sync.Mutex // guards byMember and its values
 	byMember map[raft.ServerID]*memberBacklog
 }
 
-// memberBacklog is what one member still needs.
+// A memberBacklog describes what one member still needs in order to catch up.
 type memberBacklog struct {
-	snapshot          *snapshotTransfer // nil once the member has restored it
-	matchIndex        uint64            // the member's last entry, whose term Raft reads to send the next one
-	appliedBytesLimit int64             // the value of appliedBytes beyond which the member is too far behind
+	// snapshot is the transfer in progress. It is nil once the InstallSnapshot request has returned.
+	snapshot *snapshotTransfer
+
+	// matchIndex is the last index that the member has, or will have once it has restored the
+	// snapshot. That entry is retained too, because Raft reads its term to send the next one.
+	matchIndex uint64
+
+	// appliedBytesLimit is the value of [backlogTracker.appliedBytes] above which the backlog is too
+	// large. It increases as the member accepts entries.
+	appliedBytesLimit int64
 }
 
-// InstallSnapshot implements raft.Transport. It begins the member's backlog.
-func (t *trackingTransport) InstallSnapshot(id raft.ServerID, target raft.ServerAddress, request *raft.InstallSnapshotRequest,
-	response *raft.InstallSnapshotResponse, data io.Reader) error {
-	b, content := &t.backlogs, &snapshotTransfer{content: data, size: request.Size}
-	own := &memberBacklog{snapshot: content, matchIndex: request.LastLogIndex, appliedBytesLimit: b.appliedBytes() + request.Size + backlogMarginBytes}
+// InstallSnapshot implements [raft.Transport]. It starts a backlog for the member and sends the
+// snapshot. If the member does not install the snapshot, the backlog is dropped again.
+func (t *trackingTransport) InstallSnapshot(id raft.ServerID, target raft.ServerAddress,
+	request *raft.InstallSnapshotRequest, response *raft.InstallSnapshotResponse, data io.Reader) error {
+	b, transfer := &t.backlogs, &snapshotTransfer{content: data, size: request.Size}
+	backlog := &memberBacklog{
+		snapshot:          transfer,
+		matchIndex:        request.LastLogIndex,
+		appliedBytesLimit: b.appliedBytes() + request.Size + backlogMarginBytes,
+	}
 	b.mu.Lock()
-	b.byMember[id] = own
+	b.byMember[id] = backlog
 	b.mu.Unlock()
 
-	err := t.raftTransport.InstallSnapshot(id, target, request, response, content)
+	err := t.raftTransport.InstallSnapshot(id, target, request, response, transfer)
 
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	own.snapshot = nil
-	if (err != nil || !response.Success) && b.byMember[id] == own { // a later term may have begun another transfer
+	backlog.snapshot = nil
+	// If this node has been re-elected meanwhile, the map may hold the backlog of a newer transfer.
+	if (err != nil || !response.Success) && b.byMember[id] == backlog {
 		delete(b.byMember, id)
 	}
 	return err
 }
 
-// recordAccepted shortens a member's backlog by the entries of a request, and ends it if the member has caught up.
+// recordAccepted records that a member has accepted request. It removes the request's entries from
+// the member's backlog, if there is one, and drops the backlog once the member has caught up.
 func (b *backlogTracker) recordAccepted(id raft.ServerID, request *raft.AppendEntriesRequest) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	own := b.byMember[id]
-	if own == nil {
+	backlog := b.byMember[id]
+	if backlog == nil {
 		return
 	}
 	for _, entry := range request.Entries {
-		if entry.Index > own.matchIndex {
-			own.matchIndex = entry.Index
-			own.appliedBytesLimit += int64(len(entry.Data))
+		if entry.Index > backlog.matchIndex {
+			backlog.matchIndex = entry.Index
+			backlog.appliedBytesLimit += int64(len(entry.Data))
 		}
 	}
-	if own.matchIndex >= request.LeaderCommitIndex {
+	if backlog.matchIndex >= request.LeaderCommitIndex {
 		delete(b.byMember, id)
 	}
 }
 
-// outgoingSnapshot returns the snapshot that is being sent to a member, or nil.
+// outgoingSnapshot returns the snapshot that is being sent to a member, or nil if there is none.
+// A transfer does not count until its first byte has been read, since until then the leader may
+// still be trying to connect.
 func (b *backlogTracker) outgoingSnapshot(id string) *snapshotTransfer {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if own := b.byMember[raft.ServerID(id)]; own != nil && own.snapshot != nil && own.snapshot.bytesRead.Load() > 0 { // 0: not connected yet
-		return own.snapshot
+	if backlog := b.byMember[raft.ServerID(id)]; backlog != nil && backlog.snapshot != nil && backlog.snapshot.bytesRead.Load() > 0 {
+		return backlog.snapshot
 	}
 	return nil
 }
 
-// pruneBacklogs returns the first entry that a compaction must leave for other members. It gives up the
-// backlogs that would let the log grow without bound, or fill the disk.
+// pruneBacklogs is called before the log is compacted. It drops the backlogs that would let the log
+// grow without bound or fill the disk. It returns the first index that the remaining backlogs need,
+// or [math.MaxUint64] if none remain.
 func (l *Raft) pruneBacklogs() uint64 {
-	hasRoom := l.stores.snapshots.hasAmpleSpace(l.stores.snapshots.diskSpace())
+	hasSpace := l.stores.snapshots.hasAmpleSpace(l.stores.snapshots.diskSpace())
 	b := &l.tracker.backlogs
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	first := uint64(math.MaxUint64)
-	for id, own := range b.byMember {
+
+	firstNeeded := uint64(math.MaxUint64)
+	for id, backlog := range b.byMember {
 		var reason string
 		switch {
 		case time.Since(l.tracker.lastContact(id)) > backlogIdleTimeout:
 			reason = "it does not answer, or this node no longer leads"
-		case b.appliedBytes() > own.appliedBytesLimit:
+		case b.appliedBytes() > backlog.appliedBytesLimit:
 			reason = "the cluster makes changes faster than the member takes them"
-		case !hasRoom:
+		case !hasSpace:
 			reason = "this node's disk has too little room"
 		default:
-			first = min(first, own.matchIndex)
+			firstNeeded = min(firstNeeded, backlog.matchIndex)
 			continue
 		}
-		l.config.Logger.Warn("entries are no longer kept for a member that catches up: it may need another snapshot", "member", id, "reason", reason)
+		l.config.Logger.Warn("entries are no longer kept for a member that catches up: it may need another snapshot",
+			"member", id, "reason", reason)
 		delete(b.byMember, id)
 	}
-	return first
+	return firstNeeded
 }

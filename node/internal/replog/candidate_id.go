@@ -6,35 +6,43 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Raft stores its vote under the candidate's address. If the same address asks again, it gets the
-// vote again without a check of its log. But members can exchange addresses: a member that took
-// over a candidate's address within the term would get the vote that the other member got, and the
-// term could have two leaders. So a vote is stored under node ID and address. Between members only
-// the address is sent, as in all versions.
+// This file makes hashicorp/raft record a vote under the candidate's node ID as well as its address.
+//
+// Raft itself records only the address. If the same address requests a vote again in the same term,
+// Raft grants it without checking the candidate's log. But an address can pass from one member to
+// another. A member that took over a candidate's address during a term would receive the vote that
+// the candidate has already received, and the term could have two leaders.
+//
+// The receiver of a vote request therefore rewrites the address as "ID address" before Raft sees it.
+// The messages between members contain the plain address, which all releases understand.
 
-// addCandidateID puts the node ID before the candidate's address in an incoming request for a vote.
+// addCandidateID returns rpc with the candidate's address rewritten as "ID address". It returns rpc
+// unchanged unless it is a vote request that includes the candidate's ID.
 func addCandidateID(rpc raft.RPC) raft.RPC {
 	request, ok := rpc.Command.(*raft.RequestVoteRequest)
 	if !ok || len(request.ID) == 0 {
 		return rpc
 	}
-	own := *request // a copy: in one process, sender and receiver share the request
-	own.Addr = []byte(string(request.ID) + " " + string(request.Addr))
-	rpc.Command = &own
+	// Modify a copy, because an in-memory transport shares the request with its sender.
+	rewritten := *request
+	rewritten.Addr = []byte(string(request.ID) + " " + string(request.Addr))
+	rpc.Command = &rewritten
 	return rpc
 }
 
-// EncodePeer implements raft.Transport. It sends this node's address, by which members of older
-// versions find their leader. Raft's own transport would send the node ID, by which
-// members.RaftStreamLayer dials.
+// EncodePeer implements [raft.Transport]. It returns the plain address, which members of older
+// releases need in order to find their leader.
+//
+// The wrapped transport would return the node ID instead. It encodes whatever its
+// [raft.ServerAddressProvider] returns, and a node's provider returns the ID, by which it dials.
 func (t *trackingTransport) EncodePeer(_ raft.ServerID, addr raft.ServerAddress) []byte {
 	return []byte(addr)
 }
 
-// DecodePeer implements raft.Transport. It returns the address without the node ID, since Raft
-// compares it with the leader's address.
+// DecodePeer implements [raft.Transport]. It strips the ID that [addCandidateID] may have added,
+// because Raft compares the result with the address of the current leader.
 func (t *trackingTransport) DecodePeer(peer []byte) raft.ServerAddress {
-	if _, addr, named := strings.Cut(string(peer), " "); named {
+	if _, addr, hasID := strings.Cut(string(peer), " "); hasID {
 		return t.raftTransport.DecodePeer([]byte(addr))
 	}
 	return t.raftTransport.DecodePeer(peer)

@@ -8,80 +8,103 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// shutdownState is the shutdown of a log. It happens once, and all callers of Close share it.
+// A shutdownState tracks the shutdown of a log. The shutdown runs once, in its own goroutine, and
+// all callers of [Raft.Close] wait for it.
 type shutdownState struct {
-	done chan struct{} // closed when the stores are closed
-	err  error         // valid once done is closed
+	done chan struct{} // closed when the shutdown is complete
+	err  error         // the result; valid once done is closed
 }
 
-// Close implements Log. Later calls wait for the same shutdown. ctx bounds the hand-over of
-// leadership, and the work on a snapshot. An error that wraps the cause of ctx says that Raft has not
-// ended yet; the stores are closed as soon as it has.
+// Close implements [Log]. The first call starts the shutdown, and later calls wait for the same one.
+//
+// The context of the first call limits the slow steps: when it is done, a leadership transfer is
+// abandoned, and a snapshot that is being written or restored is aborted. Close then waits for up to
+// ten more heartbeat timeouts. If the shutdown is still incomplete, Close returns an error that
+// wraps the cause of ctx, and the shutdown continues in the background.
 func (l *Raft) Close(ctx context.Context) error {
 	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
+
 	l.shutdownMu.Lock()
 	if l.shutdown == nil {
 		l.shutdown = &shutdownState{done: make(chan struct{})}
 		go l.runShutdown(ctx, l.shutdown)
 	}
-	e := l.shutdown
+	shutdown := l.shutdown
 	l.shutdownMu.Unlock()
+
 	select {
-	case <-e.done:
-		return e.err
+	case <-shutdown.done:
+		return shutdown.err
 	case <-ctx.Done():
 	}
-	rest, cancelRest := context.WithTimeout(context.WithoutCancel(ctx), 10*l.config.HeartbeatTimeout)
-	defer cancelRest()
+
+	extraCtx, cancelExtra := context.WithTimeout(context.WithoutCancel(ctx), 10*l.config.HeartbeatTimeout)
+	defer cancelExtra()
 	select {
-	case <-e.done:
-		return e.err
-	case <-rest.Done():
+	case <-shutdown.done:
+		return shutdown.err
+	case <-extraCtx.Done():
 		return fmt.Errorf("node: close log: Raft has not ended: %w", context.Cause(ctx))
 	}
 }
 
-// runShutdown shuts the log down and then closes e.done.
-func (l *Raft) runShutdown(ctx context.Context, e *shutdownState) {
-	defer close(e.done)
+// runShutdown shuts the log down, and reports the result through shutdown.
+func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
+	defer close(shutdown.done)
+
+	// Reject new requests. Unless the log had already failed, a leader tries to appoint a successor,
+	// so that the other members need not wait for an election timeout.
 	if l.markStopped(ErrClosed) && l.raft.State() == raft.Leader {
 		if err := l.TransferLeadership(ctx); err != nil {
 			l.config.Logger.Debug("closing without a successor", "error", err)
 		}
 	}
 	l.drainRequests()
+
+	// Raft's shutdown waits for its outgoing requests. That includes requests that the idle throttle
+	// is holding back, so release those first.
 	l.tracker.idleThrottle.pause()
-	ended := make(chan struct{})
+	raftStopped := make(chan struct{})
 	go func() {
-		defer close(ended)
+		defer close(raftStopped)
 		_ = l.raft.Shutdown().Error()
 	}()
+
+	// If Raft does not stop promptly, it may be waiting for a response from a member that hangs.
+	// Closing the transport makes that request fail.
 	l.runWithGracePeriod(func(ctx context.Context) {
 		select {
-		case <-ended:
-		case <-ctx.Done(): // Raft waits for the answer of a member that hangs
+		case <-raftStopped:
+		case <-ctx.Done():
 		}
 	})
-	var failures []error
+	var errs []error
 	if closer, ok := l.config.Transport.(raft.WithClose); ok {
-		failures = append(failures, closer.Close())
+		errs = append(errs, closer.Close())
 	}
+
+	// Raft also waits for a snapshot that it is writing or restoring, which can take a long time.
 	context.AfterFunc(ctx, func() { l.machine.abortSnapshots.Store(true) })
-	<-ended // Raft needs the stores until it has ended
+
+	// The stores must stay open until Raft and the background loops have stopped using them.
+	<-raftStopped
 	close(l.stopLoops)
 	l.loops.Wait()
-	failures = append(failures, l.appliedFile.Sync(), l.stores.close())
-	if err := errors.Join(failures...); err != nil {
-		e.err = fmt.Errorf("node: close log: %w", err)
+	errs = append(errs, l.appliedFile.Sync(), l.stores.close())
+	if err := errors.Join(errs...); err != nil {
+		shutdown.err = fmt.Errorf("node: close log: %w", err)
 	}
 }
 
-// drainRequests waits for requests in progress. A leader without a majority steps down within a heartbeat
-// and answers all of them.
+// drainRequests waits for the Raft futures in progress, and prevents new ones. Raft may never
+// complete a future that is still queued when it shuts down.
+//
+// The grace period is long enough even for a leader that has lost its quorum. Such a leader steps
+// down when its lease expires, and then fails all of its futures.
 func (l *Raft) drainRequests() { l.runWithGracePeriod(l.futureGate.Close) }
 
-// runWithGracePeriod allows a step of the shutdown two heartbeats.
+// runWithGracePeriod calls step with a context that expires after two heartbeat timeouts.
 func (l *Raft) runWithGracePeriod(step func(context.Context)) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*l.config.HeartbeatTimeout)
 	defer cancel()

@@ -12,36 +12,49 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// peerExitDetector reports members whose process ends.
+// This file shortens the failover after the leader's process has exited.
+//
+// Raft normally starts an election only after the leader has been silent for a heartbeat timeout.
+// But when a process exits, its kernel closes its connections immediately and refuses new ones.
+// A follower that observes both starts an election ("campaigns") without waiting for the timeout.
+// There is no such signal if the leader hangs, is partitioned away or loses its whole machine.
+//
+// This affects only the timing, not safety. The candidate needs the same votes and the same
+// up-to-date log as any other. If a leader is deposed by mistake, its successor still has every
+// committed entry.
+
+// A peerExitDetector provides the evidence that another member's process has exited. It identifies
+// members by the fingerprints of their node keys.
 type peerExitDetector interface {
-	// Disconnects returns a channel with the key of each member that ended a stream to this node.
+	// Disconnects returns a channel that receives a member's fingerprint when the member closes a
+	// Raft connection to this node.
 	Disconnects() <-chan transport.Fingerprint
-	// MemberFingerprint returns the key of the member with this ID.
+	// MemberFingerprint returns the fingerprint of the member with the given ID, if there is one.
 	MemberFingerprint(id raft.ServerID) (transport.Fingerprint, bool)
-	// IsConnRefused reports whether no process listens at an address.
+	// IsConnRefused dials addr, and reports whether the connection was refused.
 	IsConnRefused(ctx context.Context, addr raft.ServerAddress) bool
 }
 
-// A process that dies closes its streams and its listener in no fixed order. So its host is asked
-// every connProbeInterval, for up to connRefusedTimeout, whether its port is closed.
+// An exiting process closes its connections and its listener in no fixed order. After a disconnect,
+// its address is therefore probed every connProbeInterval, for up to connRefusedTimeout.
 const connRefusedTimeout, connProbeInterval = 250 * time.Millisecond, 10 * time.Millisecond
 
-// fastFailoverLoop makes this node stand for election as soon as the leader's host says that the
-// leader has ended, without waiting until the leader has been silent for a heartbeat. If the
-// leader is cut off, if it hangs or if its host has died, only its silence shows it.
-//
-// This only saves time. The candidate needs the same votes and the same log as any other one. If a
-// leader is deposed by mistake, its successor has everything that was committed.
+// fastFailoverLoop watches for disconnects, and campaigns if the leader has exited. It campaigns at
+// most once from each term, and runs until l.stopLoops is closed.
 func (l *Raft) fastFailoverLoop() {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	go func() { <-l.stopLoops; cancel() }()
-	stood := uint64(0) // the term in which this node stood last
+	go func() {
+		<-l.stopLoops
+		cancel()
+	}()
+
+	handledTerm := uint64(0) // the last term whose leader this node has tried to replace
 	for {
 		select {
-		case member := <-l.config.ExitDetector.Disconnects():
-			if term := l.raft.CurrentTerm(); term != stood && l.campaignIfLeaderExited(ctx, term, member) {
-				stood = term
+		case disconnected := <-l.config.ExitDetector.Disconnects():
+			if term := l.raft.CurrentTerm(); term != handledTerm && l.campaignIfLeaderExited(ctx, term, disconnected) {
+				handledTerm = term
 			}
 		case <-ctx.Done():
 			return
@@ -49,25 +62,28 @@ func (l *Raft) fastFailoverLoop() {
 	}
 }
 
-// campaignIfLeaderExited stands for election, when it is this node's turn, if the member that has ended was
-// the leader, no other member was elected, and this node has not voted since. It reports whether
-// it did.
-func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, ended transport.Fingerprint) bool {
-	leader, known := l.Leader()
-	if member, ok := l.config.ExitDetector.MemberFingerprint(raft.ServerID(leader.ID)); !known || !ok || member != ended {
+// campaignIfLeaderExited handles the disconnect of a member during the given term. If that member is
+// the leader and its process has exited, it waits for this node's turn, and then campaigns unless an
+// election is already under way. It reports whether it campaigned.
+func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, disconnected transport.Fingerprint) bool {
+	leader, hasLeader := l.Leader()
+	if fingerprint, ok := l.config.ExitDetector.MemberFingerprint(raft.ServerID(leader.ID)); !hasLeader || !ok || fingerprint != disconnected {
 		return false
 	}
-	turn := l.campaignRank(leader.ID)
-	if turn < 0 {
+	rank := l.campaignRank(leader.ID)
+	if rank < 0 {
 		return false
 	}
+	// A disconnect alone proves nothing, since a running leader also closes connections.
 	if !l.waitForConnRefused(ctx, raft.ServerAddress(leader.Addr)) {
 		return false
 	}
-	if !wait.Sleep(ctx, time.Duration(turn)*l.config.HeartbeatTimeout/2) {
+
+	// Allow each voter that ranks before this node half a heartbeat timeout to win.
+	if !wait.Sleep(ctx, time.Duration(rank)*l.config.HeartbeatTimeout/2) {
 		return false
 	}
-	if now, known := l.Leader(); known && now.ID != leader.ID || l.raft.State() != raft.Follower || l.stores.stable.hasVotedAfter(term) {
+	if current, ok := l.Leader(); ok && current.ID != leader.ID || l.raft.State() != raft.Follower || l.stores.stable.hasVotedAfter(term) {
 		return false
 	}
 	l.config.Logger.Info("the leader has ended: standing for election", "leader", leader.ID)
@@ -75,66 +91,81 @@ func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, ended tr
 	return true
 }
 
-// campaignIfStuckCandidate runs before Raft gets a request. A candidate that was told to stand for election
-// stays a candidate when it receives a heartbeat, but records the sender as its leader. It never
-// forgets that leader, and refuses every pre-vote because of it. If that leader is gone and the
-// candidate's log is too short to win, no member is ever elected. A new candidacy clears the leader.
+// campaignIfStuckCandidate is called before Raft receives rpc. It works around a state in which
+// hashicorp/raft can block all elections.
+//
+// A candidate that campaigns because of a TimeoutNow request does not revert to follower when it
+// receives a heartbeat, but it does record the sender as its leader. It then rejects the pre-votes of
+// other members for as long as it remains a candidate, because it has a leader. If that leader is
+// gone and the candidate's own log is too short to win, the cluster may never elect anyone.
+//
+// So when such a candidate is asked for a pre-vote, it campaigns again, which clears its leader.
 func (l *Raft) campaignIfStuckCandidate(rpc raft.RPC) {
-	if _, asks := rpc.Command.(*raft.RequestPreVoteRequest); !asks {
+	if _, isPreVote := rpc.Command.(*raft.RequestPreVoteRequest); !isPreVote {
 		return
 	}
-	if _, leader := l.raft.LeaderWithID(); leader != "" && l.raft.State() == raft.Candidate {
-		l.config.Logger.Info("a candidate still knows a leader: standing for election again", "leader", string(leader))
+	if _, leaderID := l.raft.LeaderWithID(); leaderID != "" && l.raft.State() == raft.Candidate {
+		l.config.Logger.Info("a candidate still knows a leader: standing for election again",
+			"leader", string(leaderID))
 		l.campaign(context.Background())
 	}
 }
 
-func (l *Raft) waitForConnRefused(ctx context.Context, leader raft.ServerAddress) bool {
-	asking, cancel := context.WithTimeout(ctx, connRefusedTimeout)
+// waitForConnRefused probes addr until a connection is refused, and reports whether that happened
+// within connRefusedTimeout.
+func (l *Raft) waitForConnRefused(ctx context.Context, addr raft.ServerAddress) bool {
+	probeCtx, cancel := context.WithTimeout(ctx, connRefusedTimeout)
 	defer cancel()
-	for !l.config.ExitDetector.IsConnRefused(asking, leader) {
-		if !wait.Sleep(asking, connProbeInterval) {
+	for !l.config.ExitDetector.IsConnRefused(probeCtx, addr) {
+		if !wait.Sleep(probeCtx, connProbeInterval) {
 			return false
 		}
 	}
 	return true
 }
 
-// maxCampaignLag is the number of entries that a node may still have to apply without losing its turn.
+// maxCampaignLag is the number of unapplied entries that a node may have without losing its rank.
 const maxCampaignLag = 256
 
-// campaignRank returns this node's place in the order in which the remaining voters stand for election, so
-// that they do not split the votes. It is below zero if the node has no place. A node that still
-// has many entries to apply, as after its start, comes last: it could not lead before it has
-// applied them.
-func (l *Raft) campaignRank(leader string) int {
-	var line []string
+// campaignRank returns this node's position, from 0, in the order in which the voters other than the
+// leader campaign. It returns -1 if this node is not one of them. The voters take turns, ordered by
+// ID, so that they do not split the vote.
+//
+// A node that has many entries left to apply, as after a restart, ranks after those that do not. If
+// elected, it could not accept commands until it had applied them.
+func (l *Raft) campaignRank(leaderID string) int {
+	var voterIDs []string
 	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
-		if server.Suffrage == raft.Voter && string(server.ID) != leader {
-			line = append(line, string(server.ID))
+		if server.Suffrage == raft.Voter && string(server.ID) != leaderID {
+			voterIDs = append(voterIDs, string(server.ID))
 		}
 	}
-	slices.SortFunc(line, strings.Compare)
-	turn := slices.Index(line, l.config.ID)
-	if turn >= 0 && l.AppliedIndex()+maxCampaignLag < l.raft.LastIndex() {
-		turn += len(line)
+	slices.SortFunc(voterIDs, strings.Compare)
+	rank := slices.Index(voterIDs, l.config.ID)
+	if rank >= 0 && l.AppliedIndex()+maxCampaignLag < l.raft.LastIndex() {
+		rank += len(voterIDs)
 	}
-	return turn
+	return rank
 }
 
-// campaign makes this node's Raft a candidate, by the request that a leader sends when it hands over.
+// campaign makes this node a candidate. Raft has no method for that, so campaign injects a TimeoutNow
+// request, which a leader normally sends to its successor in a leadership transfer. If Raft is too
+// busy to take the request soon, campaign does nothing.
 func (l *Raft) campaign(ctx context.Context) {
-	// Raft obeys this request in any state that it may have by then, so the request must not wait long.
-	// The timeout covers the wait for other requests. Once heartbeatGuard has taken the request, it waits for as
-	// long as Raft writes its own term or vote. A late request costs one more election.
+	// Raft obeys the request unconditionally, so a late delivery would cause a needless election. The
+	// timeout limits the wait behind other requests. It does not cover the final step, in which
+	// [heartbeatGuard] has taken the request and waits while Raft writes its own term or vote.
 	ctx, cancel := context.WithTimeout(ctx, l.config.HeartbeatTimeout/4)
 	defer cancel()
-	self := raft.ServerID(l.config.ID)
+
+	selfID := raft.ServerID(l.config.ID)
 	request := raft.RPC{
 		Command: &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{
-			ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(self), Addr: l.tracker.EncodePeer(self, l.tracker.LocalAddr()),
+			ProtocolVersion: raft.ProtocolVersionMax,
+			ID:              []byte(selfID),
+			Addr:            l.tracker.EncodePeer(selfID, l.tracker.LocalAddr()),
 		}},
-		RespChan: make(chan raft.RPCResponse, 1),
+		RespChan: make(chan raft.RPCResponse, 1), // buffered, because nothing reads the response
 	}
 	select {
 	case l.tracker.inbound <- request:

@@ -9,11 +9,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/host"
 )
 
-// GuardHeartbeats returns a transport on which only Raft's main loop changes the term and the role.
-// The result implements raft.WithPreVote and raft.WithPeers if inner does.
+// GuardHeartbeats wraps a hashicorp/raft transport so that only Raft's main loop changes the
+// server's term and role. See [heartbeatGuard] for the race that this prevents. Pass the result to
+// [raft.NewRaft], and then call its Attach method.
+//
+// Raft detects optional features of a transport by type assertion, so the result implements
+// [raft.WithPreVote] and [raft.WithPeers] only if inner does.
 func GuardHeartbeats(inner raft.Transport) host.RaftTransport {
 	guard := &heartbeatGuard{
-		Transport: inner, toMainLoop: make(chan raft.RPC), heartbeats: make(chan raft.RPC), closed: make(chan struct{}),
+		Transport:  inner,
+		toMainLoop: make(chan raft.RPC),
+		heartbeats: make(chan raft.RPC),
+		closed:     make(chan struct{}),
 	}
 	preVote, hasPreVote := inner.(raft.WithPreVote)
 	peers, hasPeers := inner.(raft.WithPeers)
@@ -38,36 +45,39 @@ func GuardHeartbeats(inner raft.Transport) host.RaftTransport {
 	return guard
 }
 
-// heartbeatGuard decides which heartbeats may bypass Raft's main loop.
+// A heartbeatGuard is a transport that decides which heartbeats may bypass Raft's main loop.
 //
-// Raft lets the transport handle heartbeats on its own goroutines, so that they do not wait for the
-// disk. The handler changes the term and the role without any synchronisation with the loop. A
-// deposed leader can then append a command in its successor's term, and a term can go backwards.
+// Raft gives its transport a heartbeat handler to call on the transport's own goroutines, so that
+// heartbeats do not wait while the main loop writes to disk. That handler can change the term and
+// the role without synchronising with the main loop. As a result, a deposed leader can append a
+// command in its successor's term, and a server's term can go backwards.
 //
-// Checking the term and the role before calling the handler is not enough, because the loop can
-// change both right after the check. The guard therefore calls the handler only while the loop is
-// confined to a request that can change neither: one from the leader that the server already
-// follows. Those are the requests during which a follower writes entries and snapshots. All other
-// heartbeats go through the loop.
+// It is not enough to check the term and the role before calling the handler, because the main loop
+// can change both right after the check. The guard therefore passes requests to the main loop one at
+// a time, and calls the handler only while the loop is busy with a request that can change neither:
+// one from the leader that the server already follows. Those are the slow requests, in which a
+// follower writes entries and snapshots. All other heartbeats go through the main loop.
 type heartbeatGuard struct {
 	raft.Transport
-	raft            atomic.Pointer[raft.Raft] // nil until Attach
-	handleHeartbeat func(raft.RPC)            // Raft's heartbeat handler
-	toMainLoop      chan raft.RPC             // unbuffered: once a send completes, the loop is handling the request
-	heartbeats      chan raft.RPC
+	raft            atomic.Pointer[raft.Raft] // nil until Attach is called
+	handleHeartbeat func(raft.RPC)            // Raft's heartbeat handler, which bypasses the main loop
+	toMainLoop      chan raft.RPC             // unbuffered, so the loop has the request once a send completes
+	heartbeats      chan raft.RPC             // heartbeats from the wrapped transport
 	startOnce       sync.Once
 	closeOnce       sync.Once
-	closed          chan struct{}
+	closed          chan struct{} // closed by Close
 }
 
-// Attach implements host.RaftTransport.
+// Attach implements [host.RaftTransport]. It lets the guard read the server's term and role. Until
+// it is called, all heartbeats go through the main loop.
 func (g *heartbeatGuard) Attach(r *raft.Raft) { g.raft.Store(r) }
 
-// Consumer implements raft.Transport.
+// Consumer implements [raft.Transport]. Raft's main loop receives its requests from this channel.
 func (g *heartbeatGuard) Consumer() <-chan raft.RPC { return g.toMainLoop }
 
-// SetHeartbeatHandler implements raft.Transport, and starts the guard. raft.NewRaft calls it after its
-// last step that can fail. raft.GetConfiguration also calls it, for a Raft that never runs.
+// SetHeartbeatHandler implements [raft.Transport]. It diverts the wrapped transport's heartbeats to
+// the guard, and starts the guard's goroutine. [raft.NewRaft] calls it after its last step that can
+// fail, so a failed start leaves no goroutine behind.
 func (g *heartbeatGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 	g.handleHeartbeat = handle
 	g.Transport.SetHeartbeatHandler(func(heartbeat raft.RPC) {
@@ -76,11 +86,13 @@ func (g *heartbeatGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 		case <-g.closed:
 		}
 	})
-	// A second goroutine would take the heartbeats that the first must handle while the loop is busy.
+	// This method can be called more than once, because [raft.GetConfiguration] also calls it, for a
+	// temporary Raft that never runs. A second goroutine would receive the heartbeats that the first
+	// must handle while the main loop is busy.
 	g.startOnce.Do(func() { go g.run(g.Transport.Consumer()) })
 }
 
-// Close stops the guard, and closes the wrapped transport if that implements raft.WithClose.
+// Close stops the guard, and closes the wrapped transport if that implements [raft.WithClose].
 func (g *heartbeatGuard) Close() error {
 	g.closeOnce.Do(func() { close(g.closed) })
 	if closer, ok := g.Transport.(raft.WithClose); ok {
@@ -89,6 +101,7 @@ func (g *heartbeatGuard) Close() error {
 	return nil
 }
 
+// run delivers heartbeats and other requests, one at a time, until the guard is closed.
 func (g *heartbeatGuard) run(requests <-chan raft.RPC) {
 	for {
 		select {
@@ -97,8 +110,9 @@ func (g *heartbeatGuard) run(requests <-chan raft.RPC) {
 		case heartbeat := <-g.heartbeats:
 			g.deliver(heartbeat)
 		case request := <-requests:
-			// If the request is the first from its leader, heartbeats would have to wait for it, and a
-			// snapshot can take hours. An extra heartbeat makes the server a follower beforehand.
+			// If the server does not follow the sender yet, no heartbeat could bypass this request,
+			// which may be a snapshot that takes hours. A synthetic heartbeat makes the server a
+			// follower first. Its response is discarded.
 			if heartbeat := impliedHeartbeat(request); heartbeat != nil && !g.isFollowerInTerm(heartbeat.Term) {
 				g.deliver(raft.RPC{Command: heartbeat, RespChan: make(chan raft.RPCResponse, 1)})
 			}
@@ -107,13 +121,14 @@ func (g *heartbeatGuard) run(requests <-chan raft.RPC) {
 	}
 }
 
-// deliver passes a request to the loop and waits for the response. Meanwhile it handles the
-// heartbeats that can change neither the term nor the role.
+// deliver passes a request to the main loop, and relays the response to the sender. While it waits
+// for the response, it handles those heartbeats that can change neither the term nor the role.
 func (g *heartbeatGuard) deliver(request raft.RPC) {
-	// The loop responds from within the request, and this channel is unbuffered. So the loop cannot
-	// proceed to an election or to another request while this goroutine is in g.handle.
+	// The main loop sends its response as part of handling the request, and this channel is
+	// unbuffered. The loop therefore cannot move on to an election or to another request while this
+	// goroutine is in g.handleHeartbeat.
 	responses := make(chan raft.RPCResponse)
-	sender := request.RespChan
+	replyTo := request.RespChan
 	request.RespChan = responses
 	select {
 	case g.toMainLoop <- request:
@@ -121,7 +136,9 @@ func (g *heartbeatGuard) deliver(request raft.RPC) {
 		return
 	}
 
-	var heartbeats <-chan raft.RPC // nil while no heartbeat may bypass the loop
+	// Heartbeats may bypass the main loop only if the request comes from the leader that the server
+	// already follows. Otherwise heartbeats stays nil, and the select below receives none.
+	var heartbeats <-chan raft.RPC
 	current := impliedHeartbeat(request)
 	if current != nil && g.isFollowerInTerm(current.Term) {
 		heartbeats = g.heartbeats
@@ -129,29 +146,31 @@ func (g *heartbeatGuard) deliver(request raft.RPC) {
 	for {
 		select {
 		case response := <-responses:
-			sender <- response
+			replyTo <- response
 			return
 		case heartbeat := <-heartbeats:
 			if next := impliedHeartbeat(heartbeat); next != nil && next.Term <= current.Term {
 				g.handleHeartbeat(heartbeat)
 				continue
 			}
-			// A later leader exists. Its heartbeat is the loop's next request.
-			sender <- <-responses
+			// The heartbeat is from the leader of a later term, so it will change the server's term.
+			// Let the current request finish, and then pass the heartbeat to the main loop.
+			replyTo <- <-responses
 			g.deliver(heartbeat)
 			return
 		}
 	}
 }
 
-// isFollowerInTerm reports whether the server is a follower in the given term.
+// isFollowerInTerm reports whether the server is a follower in the given term. It returns false
+// until Attach has been called.
 func (g *heartbeatGuard) isFollowerInTerm(term uint64) bool {
 	r := g.raft.Load()
 	return r != nil && r.State() == raft.Follower && r.CurrentTerm() == term
 }
 
-// impliedHeartbeat returns a heartbeat with the sender and the term of a leader's request. It
-// returns nil for requests that do not come from a leader, and for a leadership transfer.
+// impliedHeartbeat returns a heartbeat with the same sender and term as rpc, if rpc is a leader's
+// AppendEntries or InstallSnapshot request. For any other request, it returns nil.
 func impliedHeartbeat(rpc raft.RPC) *raft.AppendEntriesRequest {
 	switch request := rpc.Command.(type) {
 	case *raft.AppendEntriesRequest:

@@ -10,75 +10,101 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// idleThrottle holds back requests that tell a member nothing new. Besides its heartbeats, Raft sends each member the
-// commit index every 50 to 100 ms, even if the member has confirmed it. Blocking that call also stops Raft's timer.
+// An idleThrottle reduces the traffic of an idle leader.
+//
+// hashicorp/raft sends each member two streams of requests: heartbeats, and a pipeline of entries.
+// When there are no new entries, it sends an empty request with the commit index on the pipeline
+// every 50 to 100 ms, even if the member has already confirmed that index. The throttle holds such a
+// request back by blocking Raft's call, which also keeps Raft from producing the next one.
+// Heartbeats are not affected.
+//
+// A held request is eventually released in one of two ways. It is dropped when Raft has something
+// else to do, such as sending new entries. It is sent when a member appears to be in trouble, and
+// also once a second (see [Raft.monitorLoop]).
 type idleThrottle struct {
-	responseTimeout time.Duration // how long the answer to a heartbeat may take
-	lastStoredIndex atomic.Uint64 // the last entry of this node's log
-	pauseCount      atomic.Int32  // nothing is held while there is one
-	dropHeld        wait.Signal   // ends all holds, and drops their requests
-	sendHeld        wait.Signal   // ends all holds, and sends their requests
+	responseTimeout time.Duration // a member that takes longer to respond counts as unresponsive
+	lastStoredIndex atomic.Uint64 // the index of the entry that this node stored most recently
+	pauseCount      atomic.Int32  // no request is held while this is positive
+	dropHeld        wait.Signal   // fired to drop all held requests
+	sendHeld        wait.Signal   // fired to send all held requests
 
-	mu              sync.Mutex
-	responsive      map[raft.ServerID]bool   // the member has answered its last heartbeat in time
-	confirmedCommit map[raft.ServerID]uint64 // the commit index that it has confirmed since the last request
+	mu sync.Mutex // guards the following fields
+	// responsive records whether each member accepted its last heartbeat in time, and has not
+	// rejected a request since.
+	responsive map[raft.ServerID]bool
+	// confirmedCommit is the commit index that each member has confirmed on its pipeline. The entry
+	// is deleted whenever Raft issues another request, so each hold needs a new confirmation.
+	confirmedCommit map[raft.ServerID]uint64
 }
 
-// startResponseTimer is called before a request outside the pipeline, which mostly is a heartbeat.
-func (r *idleThrottle) startResponseTimer(id raft.ServerID) (answered func(accepted bool)) {
-	timer := time.AfterFunc(r.responseTimeout, func() { r.setResponsive(id, false) })
-	return func(accepted bool) { r.setResponsive(id, timer.Stop() && accepted) }
+// startResponseTimer is called before a member is sent a request outside the pipeline, usually a
+// heartbeat. The caller must call stop when the request has completed. The member counts as
+// responsive if it accepts the request within t.responseTimeout.
+func (t *idleThrottle) startResponseTimer(id raft.ServerID) (stop func(accepted bool)) {
+	timer := time.AfterFunc(t.responseTimeout, func() { t.setResponsive(id, false) })
+	return func(accepted bool) { t.setResponsive(id, timer.Stop() && accepted) }
 }
 
-// setResponsive with false lets the member have every request again. They replace heartbeats that wait for a lost packet,
-// and a member that has restarted needs the commit index.
-func (r *idleThrottle) setResponsive(id raft.ServerID, prompt bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if !prompt {
-		delete(r.confirmedCommit, id)
-		if r.responsive[id] {
-			r.sendHeld.Fire()
+// setResponsive records whether a member is responsive. When a member becomes unresponsive, the held
+// requests are sent, and no more are held for that member. They keep up the contact while a heartbeat
+// waits for TCP to retransmit a lost packet, and they give the commit index to a member that has
+// restarted.
+func (t *idleThrottle) setResponsive(id raft.ServerID, responsive bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if !responsive {
+		delete(t.confirmedCommit, id)
+		if t.responsive[id] {
+			t.sendHeld.Fire()
 		}
 	}
-	r.responsive[id] = prompt
+	t.responsive[id] = responsive
 }
 
-// recordResponse records an answer in the pipeline.
-func (r *idleThrottle) recordResponse(id raft.ServerID, answer raft.AppendFuture) {
-	if !answer.Response().Success {
-		r.setResponsive(id, false)
+// recordResponse records the result of a request on a member's pipeline.
+func (t *idleThrottle) recordResponse(id raft.ServerID, future raft.AppendFuture) {
+	if !future.Response().Success {
+		t.setResponsive(id, false)
 		return
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.confirmedCommit[id] = committedMatchIndex(answer.Request())
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.confirmedCommit[id] = committedMatchIndex(future.Request())
 }
 
-// reset is called when the leader changes. A late request of a former leader would delay the election.
-func (r *idleThrottle) reset() {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	clear(r.confirmedCommit)
-	r.dropHeld.Fire()
+// reset drops the held requests and discards all confirmations. It is called when the leader or this
+// node's role changes, because a late request from a leader that has stepped down would delay the
+// next election.
+func (t *idleThrottle) reset() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	clear(t.confirmedCommit)
+	t.dropHeld.Fire()
 }
 
-// pause ends all holds, and allows none until resume. Raft waits for a held request in a transfer and in its shutdown.
-func (r *idleThrottle) pause() {
-	r.pauseCount.Add(1)
-	r.dropHeld.Fire()
+// pause drops the held requests, and disables the throttle until a matching call of resume. It is
+// needed for a leadership transfer and for the shutdown, in which Raft would wait for a held request.
+func (t *idleThrottle) pause() {
+	t.pauseCount.Add(1)
+	t.dropHeld.Fire()
 }
 
-func (r *idleThrottle) resume() { r.pauseCount.Add(-1) }
+// resume undoes one call of pause.
+func (t *idleThrottle) resume() { t.pauseCount.Add(-1) }
 
-// waitToSend waits for as long as a request is needless, and reports whether it is to be sent then.
-func (r *idleThrottle) waitToSend(id raft.ServerID, request *raft.AppendEntriesRequest) bool {
-	drop, send := r.dropHeld.Next(), r.sendHeld.Next()
-	r.mu.Lock()
-	needless := len(request.Entries) == 0 && r.responsive[id] && r.confirmedCommit[id] == request.PrevLogEntry
-	delete(r.confirmedCommit, id)
-	r.mu.Unlock()
-	if !needless || r.pauseCount.Load() > 0 || r.lastStoredIndex.Load() != request.PrevLogEntry {
+// waitToSend is called for each request that Raft issues on a member's pipeline. If the request is
+// redundant, it blocks until the request is released. It returns true if the request is to be sent,
+// and false if it is to be dropped.
+func (t *idleThrottle) waitToSend(id raft.ServerID, request *raft.AppendEntriesRequest) bool {
+	// Subscribe before checking, so that no release is missed.
+	drop, send := t.dropHeld.Next(), t.sendHeld.Next()
+
+	t.mu.Lock()
+	redundant := len(request.Entries) == 0 && t.responsive[id] && t.confirmedCommit[id] == request.PrevLogEntry
+	delete(t.confirmedCommit, id)
+	t.mu.Unlock()
+
+	if !redundant || t.pauseCount.Load() > 0 || t.lastStoredIndex.Load() != request.PrevLogEntry {
 		return true
 	}
 	select {
@@ -89,17 +115,19 @@ func (r *idleThrottle) waitToSend(id raft.ServerID, request *raft.AppendEntriesR
 	}
 }
 
-// notifyingLog ends all holds when it has stored entries, which Raft sends next.
+// A notifyingLog wraps Raft's log store in order to tell the [idleThrottle] about new entries.
 type notifyingLog struct {
 	*snapshotAlignedLog
 	idleThrottle *idleThrottle
 }
 
-func (w notifyingLog) StoreLogs(entries []*raft.Log) error {
-	err := w.snapshotAlignedLog.StoreLogs(entries)
+// StoreLogs implements [raft.LogStore]. After storing the entries, it drops the held requests, which
+// would otherwise keep Raft from sending the entries.
+func (l notifyingLog) StoreLogs(entries []*raft.Log) error {
+	err := l.snapshotAlignedLog.StoreLogs(entries)
 	if err == nil {
-		w.idleThrottle.lastStoredIndex.Store(entries[len(entries)-1].Index)
-		w.idleThrottle.dropHeld.Fire()
+		l.idleThrottle.lastStoredIndex.Store(entries[len(entries)-1].Index)
+		l.idleThrottle.dropHeld.Fire()
 	}
 	return err
 }

@@ -6,20 +6,27 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// LastContact returns when this member last knew of a majority. For a leader that is the current
-// time: it steps down when its lease ends, so a leader that was cut off is believed for one lease
-// too long. For any other member it is when it last heard from a leader. It is zero if this member
-// never knew a leader: Raft also counts a vote that this member gave, which does not prove a
-// majority. A leader that cannot step down reports when a member first refused its term.
+// LastContact implements [Log]. It returns when this member last had evidence of a working quorum,
+// from which callers judge how stale its state may be.
+//
+// For a leader, that is normally the current time, because a leader without a quorum steps down when
+// its lease expires. The result can therefore be too recent by the length of the lease. For any
+// other member, it is Raft's own last contact: when the member last accepted a request from a
+// leader, granted a vote or stepped down.
+//
+// The result is the zero time if this member has not known a leader since the log was opened.
 func (l *Raft) LastContact() time.Time {
+	// Raft may have recorded a contact for a vote, which alone is no evidence of a quorum.
 	if l.LeaderLastSeen().IsZero() {
 		return time.Time{}
 	}
+	// Once the log has stopped, Raft's role may no longer be updated.
 	if l.Err() != nil {
 		return l.raft.LastContact()
 	}
 	if l.raft.State() == raft.Leader {
-		// Only Raft's loop makes a leader step down, and the loop may hang in a write to the disk.
+		// Only Raft's main loop makes a leader step down, and that loop may be stuck in a disk write.
+		// Such a leader must not appear up to date once it has been deposed.
 		if deposed := l.tracker.lastDeposition.Load(); deposed != nil && deposed.term == l.raft.CurrentTerm() {
 			return deposed.rejectedAt
 		}
@@ -28,13 +35,15 @@ func (l *Raft) LastContact() time.Time {
 	return l.raft.LastContact()
 }
 
-// deposition records when a member first refused this node's leadership of a term.
+// A deposition records that this node has been deposed as leader: another member rejected one of
+// its requests because that member was already in a later term.
 type deposition struct {
-	term       uint64
-	rejectedAt time.Time
+	term       uint64    // the term in which this node was the leader
+	rejectedAt time.Time // the time of the first such rejection
 }
 
-// recordDeposition records that a member has refused a request of this term because it knows a later one.
+// recordDeposition records that a member in a later term has rejected a request that this node sent
+// in the given term. It does nothing if that term or a later one is already recorded.
 func (t *trackingTransport) recordDeposition(term uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -10,35 +10,48 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// leaderTerm is a period in which this node leads. It begins when the state contains everything
-// that was committed before.
+// This file tracks who the leader is, and prepares this node when it is elected.
+//
+// A newly elected leader is not ready for commands, because its state machine may not have applied
+// everything that earlier leaders committed. It first performs a takeover, in two steps:
+//
+//  1. It appends a barrier entry, and waits until all entries before the barrier are applied. From
+//     then on, [Raft.leaderTerm] is set.
+//  2. It calls [RaftConfig.OnLeadershipGained]. Once that succeeds, [Raft.IsLeader] returns true.
+
+// A leaderTerm describes a term in which this node is the leader and has passed its barrier.
 type leaderTerm struct {
 	term             uint64
-	barrierIndex     uint64 // index of the barrier entry that proved this
-	appliedAtBarrier uint64 // the last entry at or before barrier that the state is given
+	barrierIndex     uint64 // the index of the barrier entry
+	appliedAtBarrier uint64 // the state machine's applied index when the barrier completed
 }
 
-// applyTarget returns the index that a state must reach to contain everything up to the commit index.
-// Raft does not give its own entries to the state. A leader writes these only when it begins, up
-// to the barrier; the state is given all later entries.
-func (r *leaderTerm) applyTarget(commit uint64) uint64 {
-	if commit <= r.barrierIndex {
-		return r.appliedAtBarrier
+// applyTarget returns the applied index at which a member's state machine reflects all entries up to
+// commitIndex.
+//
+// That is not always commitIndex itself. Raft does not pass its own no-op and barrier entries to the
+// state machine, so a member that waited for the index of one would block until the next write.
+// A leader appends such entries only at the start of its term, up to barrierIndex.
+func (t *leaderTerm) applyTarget(commitIndex uint64) uint64 {
+	if commitIndex <= t.barrierIndex {
+		return t.appliedAtBarrier
 	}
-	return commit
+	return commitIndex
 }
 
-// takeoverKey marks the context of Gained, which may propose before any other caller.
+// takeoverKey is a context key that marks the context passed to [RaftConfig.OnLeadershipGained].
+// Proposals with that context are accepted although the takeover is not complete.
 type takeoverKey struct{}
 
-// leadershipLoop starts and ends leadership when Raft says so. It always drains Raft's channel, because
-// Raft's own loop waits for that.
+// leadershipLoop runs [Raft.runLeaderTerm] whenever this node is the leader, until l.stopLoops is
+// closed. Raft sends true on notify when the node becomes the leader, and false when it steps down.
+// The loop keeps receiving from notify at every stage, because Raft's main loop blocks on that send.
 func (l *Raft) leadershipLoop(notify <-chan bool) {
-	leads := false
+	isLeader := false
 	for {
-		if !leads {
+		if !isLeader {
 			select {
-			case leads = <-notify:
+			case isLeader = <-notify:
 			case <-l.stopLoops:
 				return
 			}
@@ -51,19 +64,19 @@ func (l *Raft) leadershipLoop(notify <-chan bool) {
 			l.runLeaderTerm(ctx)
 		}()
 		stopping := false
-		for leads && !stopping {
+		for isLeader && !stopping {
 			select {
-			case leads = <-notify:
+			case isLeader = <-notify:
 			case <-l.stopLoops:
 				stopping = true
 			}
 		}
 		cancel()
-		for ended := false; !ended; {
+		for finished := false; !finished; {
 			select {
-			case leads = <-notify: // the latest value counts
+			case isLeader = <-notify: // the latest value counts
 			case <-done:
-				ended = true
+				finished = true
 			}
 		}
 		if stopping {
@@ -72,12 +85,15 @@ func (l *Raft) leadershipLoop(notify <-chan bool) {
 	}
 }
 
-// runLeaderTerm runs one leadership until ctx ends. If a step of taking over fails, lead tries to hand
-// leadership to another member, and then tries the step again. Until it succeeds, this node does
-// not say that it leads.
+// runLeaderTerm performs the takeover, and then waits until ctx is cancelled at the end of this
+// node's leadership.
+//
+// If the takeover fails, it tries to transfer leadership to another member. Raft cannot step down
+// without a successor, so it also retries the takeover after each heartbeat timeout.
 func (l *Raft) runLeaderTerm(ctx context.Context) {
 	defer l.leaderChanged.Fire()
 	defer l.leaderTerm.Store(nil)
+
 	term := l.raft.CurrentTerm()
 	for !l.tryTakeOver(ctx, term) {
 		if l.raft.State() == raft.Leader && l.Err() == nil {
@@ -91,6 +107,7 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 	}
 	l.takeoverDone.Store(true)
 	l.leaderChanged.Fire()
+
 	<-ctx.Done()
 	l.takeoverDone.Store(false)
 	if l.config.OnLeadershipLost != nil {
@@ -98,22 +115,25 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 	}
 }
 
-// tryTakeOver brings this node's state up to date, once in a leadership, and calls Gained.
+// tryTakeOver makes one attempt at the takeover, and reports whether it succeeded. It skips the
+// barrier if an earlier attempt has passed it, since [leaderTerm.applyTarget] relies on there being
+// no barrier after the recorded one.
 func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
 	if l.leaderTerm.Load() == nil {
-		future := &FutureWaiter[raft.Future]{}
-		if err := future.StartAndWait(ctx, &l.futureGate, func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }); err != nil {
+		waiter := &FutureWaiter[raft.Future]{}
+		if err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }); err != nil {
 			if ctx.Err() == nil {
 				l.config.Logger.Warn("the new leader could not apply its own log to the end", "error", err)
 			}
 			return false
 		}
-		barrier, ok := future.Future.(raft.IndexFuture)
+		barrier, ok := waiter.Future.(raft.IndexFuture)
 		if !ok || l.raft.CurrentTerm() != term {
 			return false
 		}
 		l.leaderTerm.Store(&leaderTerm{term: term, barrierIndex: barrier.Index(), appliedAtBarrier: l.AppliedIndex()})
 	}
+
 	if l.config.OnLeadershipGained == nil {
 		return true
 	}
@@ -128,8 +148,9 @@ func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
 	return false
 }
 
-// monitorLoop reacts to Raft's observations, and keeps the mark at most AppliedIndexSyncInterval behind the applied
-// index.
+// monitorLoop reacts to changes of the leader and of this node's role, which Raft reports on events.
+// It also does the log's periodic work, which includes persisting the applied index. It runs until
+// l.stopLoops is closed.
 func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 	tick := wait.Tick(AppliedIndexSyncInterval)
 	for {
@@ -138,7 +159,9 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 			l.tracker.idleThrottle.reset()
 		case <-tick:
 			tick = wait.Tick(AppliedIndexSyncInterval)
-			l.tracker.idleThrottle.sendHeld.Fire() // so that a stream that has ended is noticed
+			// An idle leader holds back redundant requests. Send them now and then, because Raft
+			// notices a broken connection only when it uses the connection.
+			l.tracker.idleThrottle.sendHeld.Fire()
 			if err := l.appliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
 			}
@@ -149,19 +172,23 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 	}
 }
 
-// refreshLeaderState reads Raft's current state, since observations may be dropped.
+// refreshLeaderState tells the [Router] whether a leader is known, and stops the log if this node
+// turns out to have been removed from the cluster. It queries Raft instead of relying on events,
+// because Raft drops events when their channel is full.
 func (l *Raft) refreshLeaderState() {
-	addr, _ := l.raft.LeaderWithID()
-	leaderless := l.SetLeaderKnown(addr != "")
-	// A removed follower is sent its removal, but may never hear that it was committed, since the
-	// other members stop talking to it.
-	if !leaderless.IsZero() && time.Since(leaderless) > 4*l.config.LeaderWaitTimeout && l.machine.wasMember.Load() && !l.isInConfiguration() {
+	leaderAddr, _ := l.raft.LeaderWithID()
+	leaderlessSince := l.SetLeaderKnown(leaderAddr != "")
+	// A node normally stops when it applies its own removal. But a follower may receive that entry
+	// and never learn that it was committed, because the leader no longer contacts it. The node
+	// therefore also stops if it has such an entry and has been without a leader for a long time.
+	if !leaderlessSince.IsZero() && time.Since(leaderlessSince) > 4*l.config.LeaderWaitTimeout && l.machine.wasMember.Load() && !l.isInConfiguration() {
 		l.fail(fmt.Errorf("node: %w", ErrRemoved))
 	}
 	l.leaderChanged.Fire()
 }
 
-// isInConfiguration reports whether the latest configuration, committed or not, names this node.
+// isInConfiguration reports whether Raft's latest configuration, which need not be committed yet,
+// includes this node.
 func (l *Raft) isInConfiguration() bool {
 	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
 		if string(server.ID) == l.config.ID {
@@ -171,23 +198,25 @@ func (l *Raft) isInConfiguration() bool {
 	return false
 }
 
-// Leader implements Log.
+// Leader returns the current leader, or false if this node knows of none.
 func (l *Raft) Leader() (Peer, bool) {
 	addr, id := l.raft.LeaderWithID()
 	return Peer{ID: string(id), Addr: string(addr)}, id != ""
 }
 
-// IsLeader implements Log.
+// IsLeader reports whether this node is the leader and has completed its takeover.
 func (l *Raft) IsLeader() bool {
 	leadership := l.leaderTerm.Load()
 	return leadership != nil && l.takeoverDone.Load() && l.raft.State() == raft.Leader && l.raft.CurrentTerm() == leadership.term
 }
 
-// HasLeaderRole implements Routed.
+// HasLeaderRole reports whether this node is the leader, even if its takeover is not complete.
 func (l *Raft) HasLeaderRole() bool { return l.raft.State() == raft.Leader }
 
-// NoLeaderError implements Routed.
+// NoLeaderError implements [RouterBackend]. It returns an error that matches [ErrNoLeader].
 func (l *Raft) NoLeaderError(cause error) error {
+	// After a restore from a backup, no leader is elected until a majority has been restored. That
+	// is the most useful explanation if there is no other.
 	if cause == nil && l.restoreGuard.isPending() {
 		cause = errRestorePending
 	}

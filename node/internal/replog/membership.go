@@ -13,30 +13,36 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// AddMember adds a node without a vote, so that it receives the log, or gives a member its new
-// address. Only the leader can do this. Repeating the call is harmless.
+// This file changes Raft's configuration, which is the list of servers in the group, and transfers
+// leadership. Only the leader can do either. Package members decides which changes to make.
+//
+// A new member joins in two steps. [Raft.AddMember] adds it as a non-voter, so that it receives the
+// log, and [Raft.Promote] makes it a voter once it has caught up.
+
+// AddMember adds peer as a non-voter. If peer is already a member, AddMember only updates its
+// address, so a voter remains a voter and repeating the call is harmless.
 func (l *Raft) AddMember(ctx context.Context, peer Peer) error {
-	return l.changeConfiguration(ctx, "add member", true, func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
+	return l.changeConfiguration(ctx, "add member", true, func(configuration raft.Configuration, prevIndex uint64, timeout time.Duration) (raft.IndexFuture, error) {
 		for _, server := range configuration.Servers {
-			// Votes are remembered by address: a node must not take over another node's address.
+			// Raft identifies candidates by address, so two members must not share one.
 			if string(server.Address) == peer.Addr && string(server.ID) != peer.ID {
 				return nil, fmt.Errorf("%w: address %s belongs to node %s", ErrNotAppended, peer.Addr, server.ID)
 			}
 		}
-		// For a voter, this changes the address and keeps the vote.
-		return l.raft.AddNonvoter(raft.ServerID(peer.ID), raft.ServerAddress(peer.Addr), index, timeout), nil
+		return l.raft.AddNonvoter(raft.ServerID(peer.ID), raft.ServerAddress(peer.Addr), prevIndex, timeout), nil
 	})
 }
 
-// Promote gives a member its vote as soon as it has caught up. A voter that lags would raise the
-// number of votes that a majority needs, but could not help to reach it.
+// Promote waits until the member with the given ID has caught up, and then makes it a voter. A voter
+// that lags behind could increase the size of a quorum without being able to help commit entries.
+// Promote does nothing if the member is already a voter.
 func (l *Raft) Promote(ctx context.Context, id string) error {
 	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
 	if l.config.Peers == nil {
 		return fmt.Errorf("node: promote %s: no way to ask it", id)
 	}
-	return l.changeConfiguration(ctx, "promote", true, func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
+	return l.changeConfiguration(ctx, "promote", true, func(configuration raft.Configuration, prevIndex uint64, timeout time.Duration) (raft.IndexFuture, error) {
 		for _, server := range configuration.Servers {
 			if string(server.ID) != id {
 				continue
@@ -47,28 +53,33 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 			if err := l.waitCaughtUp(ctx, Peer{ID: id, Addr: string(server.Address)}); err != nil {
 				return nil, err
 			}
-			return l.raft.AddVoter(server.ID, server.Address, index, timeout), nil
+			return l.raft.AddVoter(server.ID, server.Address, prevIndex, timeout), nil
 		}
 		return nil, fmt.Errorf("%w: node %s is not a member", ErrNotAppended, id)
 	})
 }
 
-// RemoveMember removes a member from the log. The last voter cannot be removed. It does not wait until the others know of
-// the removal, because the next removal must follow before the leader misses that member's vote.
+// RemoveMember removes the member with the given ID, if there is one. Raft refuses to remove the
+// last voter.
+//
+// Unlike the other changes, a removal does not wait for the remaining members to learn of it. When
+// several nodes are removed in a row, the next one may already have stopped. It must leave the
+// configuration before the leader steps down for lack of a quorum.
 func (l *Raft) RemoveMember(ctx context.Context, id string) error {
-	return l.changeConfiguration(ctx, "remove member", false, func(configuration raft.Configuration, index uint64, timeout time.Duration) (raft.IndexFuture, error) {
+	return l.changeConfiguration(ctx, "remove member", false, func(configuration raft.Configuration, prevIndex uint64, timeout time.Duration) (raft.IndexFuture, error) {
 		for _, server := range configuration.Servers {
 			if string(server.ID) == id {
-				return l.raft.RemoveServer(server.ID, index, timeout), nil
+				return l.raft.RemoveServer(server.ID, prevIndex, timeout), nil
 			}
 		}
 		return nil, nil
 	})
 }
 
-// changeConfiguration makes one change to the committed configuration. If start returns no future, there is
-// nothing to change. With spread, it then waits a little until the other members know of the change.
-func (l *Raft) changeConfiguration(ctx context.Context, op string, spread bool, start func(raft.Configuration, uint64, time.Duration) (raft.IndexFuture, error)) error {
+// changeConfiguration calls submit to start one change of the configuration, and waits until the
+// change is committed. If awaitPropagation is true, it then waits briefly for the other members to
+// apply the change. op names the operation in errors.
+func (l *Raft) changeConfiguration(ctx context.Context, op string, awaitPropagation bool, submit func(raft.Configuration, uint64, time.Duration) (raft.IndexFuture, error)) error {
 	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
 	if err := l.Err(); err != nil {
@@ -77,43 +88,50 @@ func (l *Raft) changeConfiguration(ctx context.Context, op string, spread bool, 
 	if l.leaderTerm.Load() == nil {
 		return fmt.Errorf("node: %s: %w", op, WrapNotAppended(l.notLeaderError()))
 	}
-	// GetConfiguration's own index is always zero, which Raft would take for "any configuration".
-	// An index that was read before the configuration can only be too old, and Raft then refuses
-	// the change.
-	index := l.machine.configIndex.Load()
+
+	// Raft rejects the change unless prevIndex is the index of its latest configuration. The index
+	// that GetConfiguration reports is always zero, which would disable that check, so use the index
+	// of the last applied configuration. It is read first, so that a concurrent change can only make
+	// it too old, which Raft detects.
+	prevIndex := l.machine.configIndex.Load()
 	configuration := l.raft.GetConfiguration().Configuration()
-	future := &FutureWaiter[raft.IndexFuture]{}
-	var refused error
-	err := future.StartAndWait(ctx, &l.futureGate, func() raft.IndexFuture {
-		var made raft.IndexFuture
-		if made, refused = start(configuration, index, l.config.RequestTimeout); made == nil {
+
+	waiter := &FutureWaiter[raft.IndexFuture]{}
+	var submitErr error
+	err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.IndexFuture {
+		var future raft.IndexFuture
+		if future, submitErr = submit(configuration, prevIndex, l.config.RequestTimeout); future == nil {
 			return noopFuture{}
 		}
-		return made
+		return future
 	})
 	switch {
-	case err == nil && refused != nil:
-		return operr.Wrap(refused, "%s", op)
+	case err == nil && submitErr != nil:
+		return operr.Wrap(submitErr, "%s", op)
 	case err != nil:
 		return fmt.Errorf("node: %s: %w", op, l.classifyAppendError(err))
 	}
-	if spread {
-		l.waitForPropagation(ctx, configuration, future.Future.Index())
+
+	if awaitPropagation {
+		l.waitForPropagation(ctx, configuration, waiter.Future.Index())
 	}
 	return nil
 }
 
-// waitForPropagation waits a little until the other members know of a change. The change is already committed.
-// But a voter that has not heard of another member's promotion refuses it its vote: if the leader
-// dies now, the two may never agree on a new one.
-func (l *Raft) waitForPropagation(ctx context.Context, members raft.Configuration, index uint64) {
+// waitForPropagation waits for up to two heartbeat timeouts until the other servers in configuration
+// have applied the change at index. An index of 0 means that nothing was changed.
+//
+// The change is already committed, but that does not mean that every voter has it. A voter that has
+// missed a promotion refuses to vote for the promoted member. If the leader failed at that moment,
+// the two might never elect a new one.
+func (l *Raft) waitForPropagation(ctx context.Context, configuration raft.Configuration, index uint64) {
 	if l.config.Peers == nil || index == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*l.config.HeartbeatTimeout)
 	defer cancel()
 	var wg sync.WaitGroup
-	for _, server := range members.Servers {
+	for _, server := range configuration.Servers {
 		if string(server.ID) == l.config.ID {
 			continue
 		}
@@ -129,21 +147,24 @@ func (l *Raft) waitForPropagation(ctx context.Context, members raft.Configuratio
 	wg.Wait()
 }
 
-// noopFuture is a future that is already done.
+// noopFuture is a completed [raft.IndexFuture] that stands in for a change that was not submitted.
 type noopFuture struct{}
 
 func (noopFuture) Error() error  { return nil }
 func (noopFuture) Index() uint64 { return 0 }
 
-// waitCaughtUp returns when the peer has applied everything that was committed up to a moment less
-// than an election timeout ago. The rest is on its way.
+// waitCaughtUp waits until peer is less than one heartbeat timeout behind the leader.
+//
+// In a busy cluster, the peer may never have the very latest entry. So the wait proceeds in rounds.
+// Each round waits for the peer to apply what was committed at the start of the round, and the peer
+// has caught up when a round takes less than a heartbeat timeout.
 func (l *Raft) waitCaughtUp(ctx context.Context, peer Peer) error {
 	for {
 		leadership := l.leaderTerm.Load()
 		if leadership == nil {
 			return WrapNotAppended(l.notLeaderError())
 		}
-		target, asked := leadership.applyTarget(l.raft.CommitIndex()), time.Now()
+		target, roundStart := leadership.applyTarget(l.raft.CommitIndex()), time.Now()
 		for {
 			applied, err := l.config.Peers.AppliedIndex(ctx, peer)
 			if err == nil && applied >= target {
@@ -154,15 +175,15 @@ func (l *Raft) waitCaughtUp(ctx context.Context, peer Peer) error {
 					ErrNotAppended, peer.ID, applied, target, errors.Join(err, context.Cause(ctx)))
 			}
 		}
-		if time.Since(asked) < l.config.HeartbeatTimeout {
+		if time.Since(roundStart) < l.config.HeartbeatTimeout {
 			return nil
 		}
 	}
 }
 
-// TransferLeadership hands leadership to a voter that has caught up. It starts at most one
-// transfer in a term: after two transfers to a peer that hangs, a leader refuses every write and
-// does not notice.
+// TransferLeadership transfers leadership to a voter that has applied everything that is committed.
+// It fails if there is no such voter, or if a transfer has already been started in this term (see
+// [transferGuard]). It takes at most three heartbeat timeouts.
 func (l *Raft) TransferLeadership(ctx context.Context) error {
 	leadership := l.leaderTerm.Load()
 	if leadership == nil || l.config.Peers == nil {
@@ -170,27 +191,29 @@ func (l *Raft) TransferLeadership(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 3*l.config.HeartbeatTimeout)
 	defer cancel()
+
+	// Followers learn of a commit slightly later than the leader, so poll for one heartbeat timeout.
 	target := leadership.applyTarget(l.raft.CommitIndex())
-	// Followers hear of the last commit a little later, so keep asking for one heartbeat.
-	for end := time.Now().Add(l.config.HeartbeatTimeout); ; {
+	for deadline := time.Now().Add(l.config.HeartbeatTimeout); ; {
 		if server, ok := l.findCaughtUpVoter(ctx, target); ok {
 			return l.transferLeadershipTo(ctx, server, leadership.term)
 		}
-		if time.Now().After(end) || !wait.Sleep(ctx, l.config.HeartbeatTimeout/25) {
+		if time.Now().After(deadline) || !wait.Sleep(ctx, l.config.HeartbeatTimeout/25) {
 			return errors.New("node: transfer leadership: no other voter has caught up")
 		}
 	}
 }
 
-// findCaughtUpVoter finds another voter that has applied the target.
+// findCaughtUpVoter queries the other voters in turn, and returns the first one whose applied index
+// is at least target.
 func (l *Raft) findCaughtUpVoter(ctx context.Context, target uint64) (raft.Server, bool) {
 	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
 		if server.Suffrage != raft.Voter || string(server.ID) == l.config.ID {
 			continue
 		}
-		ask, stop := context.WithTimeout(ctx, l.config.HeartbeatTimeout/2)
-		applied, err := l.config.Peers.AppliedIndex(ask, Peer{ID: string(server.ID), Addr: string(server.Address)})
-		stop()
+		queryCtx, cancel := context.WithTimeout(ctx, l.config.HeartbeatTimeout/2)
+		applied, err := l.config.Peers.AppliedIndex(queryCtx, Peer{ID: string(server.ID), Addr: string(server.Address)})
+		cancel()
 		if err == nil && applied >= target {
 			return server, true
 		}
@@ -198,27 +221,39 @@ func (l *Raft) findCaughtUpVoter(ctx context.Context, target uint64) (raft.Serve
 	return raft.Server{}, false
 }
 
+// transferLeadershipTo makes Raft transfer leadership to server, and waits for the result. It fails
+// if a transfer has already been started in term.
 func (l *Raft) transferLeadershipTo(ctx context.Context, server raft.Server, term uint64) error {
 	if !l.transferGuard.tryClaimTerm(term) {
 		return fmt.Errorf("node: transfer leadership: already tried in term %d", term)
 	}
+	// The transfer could otherwise wait for a request that the idle throttle is holding back.
 	l.tracker.idleThrottle.pause()
 	defer l.tracker.idleThrottle.resume()
-	future := &FutureWaiter[raft.Future]{}
-	err := future.StartAndWait(ctx, &l.futureGate, func() raft.Future { return l.raft.LeadershipTransferToServer(server.ID, server.Address) })
+
+	waiter := &FutureWaiter[raft.Future]{}
+	err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.Future {
+		return l.raft.LeadershipTransferToServer(server.ID, server.Address)
+	})
 	if err != nil {
 		return operr.Wrap(err, "transfer leadership to %s", server.ID)
 	}
 	return nil
 }
 
-// transferGuard allows one transfer in a term, and notices one that never ends.
+// A transferGuard works around a bug in hashicorp/raft. Raft refuses writes while a leadership
+// transfer is in progress. After two transfers to a peer that hangs, the transfer can remain in
+// progress indefinitely, so that the leader refuses every write.
+//
+// The guard allows only one transfer in each term, and detects a transfer that is stuck anyway.
 type transferGuard struct {
 	mu                            sync.Mutex
-	lastTerm                      uint64    // of the last transfer
-	firstRefusalAt, lastRefusalAt time.Time // every write between these two times was refused
+	lastTerm                      uint64    // the term of the most recent transfer
+	firstRefusalAt, lastRefusalAt time.Time // the current run of refused writes; none if firstRefusalAt is zero
 }
 
+// tryClaimTerm records that a transfer is starting in term. It returns false if one has already been
+// started in that term.
 func (g *transferGuard) tryClaimTerm(term uint64) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -229,19 +264,21 @@ func (g *transferGuard) tryClaimTerm(term uint64) bool {
 	return true
 }
 
-// recordRefusal records that a write was refused because of a transfer. It reports whether writes have
-// been refused for more than three election timeouts; a transfer that ends takes two.
-func (g *transferGuard) recordRefusal(now time.Time, election time.Duration) bool {
+// recordRefusal records that Raft has refused a write because of a transfer, and reports whether the
+// transfer is stuck. That is so if writes have been refused for more than three election timeouts,
+// since a normal transfer succeeds or fails within two.
+func (g *transferGuard) recordRefusal(now time.Time, electionTimeout time.Duration) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.firstRefusalAt.IsZero() || now.Sub(g.lastRefusalAt) > election {
+	// After a long gap, the refusal may be due to a different transfer, so it starts a new run.
+	if g.firstRefusalAt.IsZero() || now.Sub(g.lastRefusalAt) > electionTimeout {
 		g.firstRefusalAt = now
 	}
 	g.lastRefusalAt = now
-	return now.Sub(g.firstRefusalAt) > 3*election
+	return now.Sub(g.firstRefusalAt) > 3*electionTimeout
 }
 
-// resetRefusals records that a write was accepted.
+// resetRefusals ends the current run of refusals. It is called when Raft has accepted a write.
 func (g *transferGuard) resetRefusals() {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -10,59 +10,79 @@ import (
 	"github.com/hashicorp/raft"
 )
 
+// These constants determine the deadlines of a [rollingDeadlineConn].
 const (
-	// minBytesPerSecond is the rate, in bytes a second, at which written bytes are expected to arrive at least.
+	// minBytesPerSecond is the throughput of the slowest link that is supported.
 	minBytesPerSecond = 4 << 10
-	// maxBufferedBytes is how many written bytes may still be in the buffers of kernels and proxies.
+	// maxBufferedBytes is the most data that is assumed to be in the buffers of kernels and proxies,
+	// written but not yet delivered.
 	maxBufferedBytes = 8 << 20
-	// writeChunkSize is how many bytes are written under one deadline.
+	// writeChunkSize is the maximum number of bytes that are written under one deadline.
 	writeChunkSize = 64 << 10
 )
 
-// StreamProvider connects a member to the others.
+// A StreamProvider supplies the connections between this member and the others, and resolves a
+// member's ID to the address to dial.
 type StreamProvider interface {
 	raft.StreamLayer
 	raft.ServerAddressProvider
 }
 
-// NewTransport returns Raft's transport over these streams. timeout limits a short request. A long
-// one, such as a snapshot or a batch of entries, takes as long as its bytes keep moving.
+// NewTransport returns a Raft transport that uses the connections from streams. A small request
+// fails after timeout. A large one, such as a snapshot or a batch of entries, may take longer as long
+// as it makes progress.
 func NewTransport(streams StreamProvider, timeout time.Duration, logger *slog.Logger) *raft.NetworkTransport {
 	return raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: rollingDeadlineLayer{streams}, ServerAddressProvider: streams, MaxPool: MaxIdleStreams, Timeout: timeout, Logger: NewRaftLogger(logger),
+		Stream:                rollingDeadlineLayer{streams},
+		ServerAddressProvider: streams,
+		MaxPool:               MaxIdleStreams,
+		Timeout:               timeout,
+		Logger:                NewRaftLogger(logger),
 	})
 }
 
-// rollingDeadlineLayer dials streams that extend their deadlines.
+// A rollingDeadlineLayer wraps each outgoing connection in a [rollingDeadlineConn].
 type rollingDeadlineLayer struct{ raft.StreamLayer }
 
-func (l rollingDeadlineLayer) Dial(to raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	conn, err := l.StreamLayer.Dial(to, timeout)
+// Dial implements [raft.StreamLayer]. Raft passes the transport's request timeout as timeout, so it
+// also serves as the base of the connection's deadlines.
+func (l rollingDeadlineLayer) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	conn, err := l.StreamLayer.Dial(addr, timeout)
 	if err != nil {
 		return nil, err
 	}
 	return &rollingDeadlineConn{Conn: conn, timeout: timeout}, nil
 }
 
-// rollingDeadlineConn replaces the deadline that Raft sets for a whole request by one for each piece of
-// it, and one for the answer. The sender cannot see bytes move once they are in a buffer, so each
-// deadline also leaves them the time to arrive over the slowest link.
+// A rollingDeadlineConn is a connection that extends its deadline while a request makes progress.
+//
+// Raft sets a single deadline for a request and its response. Over a slow link, a large request
+// would miss that deadline on every attempt. A rollingDeadlineConn overrides it with a new deadline
+// for each chunk of the request, and another for the response.
 type rollingDeadlineConn struct {
 	net.Conn
-	timeout          time.Duration
-	writtenSinceRead atomic.Int64 // since the last Read began; a pipeline reads and writes at the same time
+	timeout time.Duration // the minimum time that each deadline allows
+
+	// writtenSinceRead counts the bytes written since the last call of Read began, which is normally
+	// the part of the current request sent so far. It is atomic because a Raft pipeline reads and
+	// writes concurrently.
+	writtenSinceRead atomic.Int64
 }
 
-func (s *rollingDeadlineConn) deadlineFor(written int64) time.Time {
-	return time.Now().Add(s.timeout + time.Duration(min(written, maxBufferedBytes)/minBytesPerSecond)*time.Second)
+// deadlineFor returns the deadline for the next read or write, given the number of bytes written.
+// The sender cannot observe the progress of bytes that are in a buffer, so the deadline includes the
+// time that they would need on the slowest link.
+func (c *rollingDeadlineConn) deadlineFor(written int64) time.Time {
+	return time.Now().Add(c.timeout + time.Duration(min(written, maxBufferedBytes)/minBytesPerSecond)*time.Second)
 }
 
-func (s *rollingDeadlineConn) Write(content []byte) (total int, err error) {
-	for piece := range slices.Chunk(content, writeChunkSize) {
-		if err := s.SetWriteDeadline(s.deadlineFor(s.writtenSinceRead.Add(int64(len(piece))))); err != nil {
+// Write writes p in chunks, each with its own deadline.
+func (c *rollingDeadlineConn) Write(p []byte) (total int, err error) {
+	for chunk := range slices.Chunk(p, writeChunkSize) {
+		if err := c.SetWriteDeadline(c.deadlineFor(c.writtenSinceRead.Add(int64(len(chunk))))); err != nil {
 			return total, err
 		}
-		n, err := s.Conn.Write(piece)
+		n, err := c.Conn.Write(chunk)
 		if total += n; err != nil {
 			return total, err
 		}
@@ -70,11 +90,12 @@ func (s *rollingDeadlineConn) Write(content []byte) (total int, err error) {
 	return total, nil
 }
 
-func (s *rollingDeadlineConn) Read(into []byte) (int, error) {
-	if written := s.writtenSinceRead.Swap(0); written > 0 {
-		if err := s.SetReadDeadline(s.deadlineFor(written)); err != nil {
+// Read reads from the connection. The first Read after a Write sets the deadline for the response.
+func (c *rollingDeadlineConn) Read(p []byte) (int, error) {
+	if written := c.writtenSinceRead.Swap(0); written > 0 {
+		if err := c.SetReadDeadline(c.deadlineFor(written)); err != nil {
 			return 0, err
 		}
 	}
-	return s.Conn.Read(into)
+	return c.Conn.Read(p)
 }

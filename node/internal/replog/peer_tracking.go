@@ -9,50 +9,66 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// committedMatchIndex returns the last committed entry that an AppendEntries request shows: its sender has
-// that entry on disk, and so has its receiver after it answered with success.
+// This file contains the parts of [trackingTransport], a wrapper around Raft's transport, that
+// intercept incoming requests and outgoing pipelines.
+//
+// From that traffic, the transport learns which committed entries other members have on disk, and
+// reports this to [RaftConfig.OnPeerIndex]. The node uses the information to detect a member whose
+// data directory has been rolled back to an older copy.
+
+// committedMatchIndex returns the highest index that request both covers and shows to be committed,
+// or 0 for a heartbeat. The sender has the log up to that index, and so does a receiver that accepts
+// the request.
 func committedMatchIndex(request *raft.AppendEntriesRequest) uint64 {
-	end := request.PrevLogEntry
+	lastIndex := request.PrevLogEntry
 	if n := len(request.Entries); n > 0 {
-		end = request.Entries[n-1].Index
+		lastIndex = request.Entries[n-1].Index
 	}
-	return min(end, request.LeaderCommitIndex)
+	return min(lastIndex, request.LeaderCommitIndex)
 }
 
-// recordResponse reports which entry the answering member has.
-func (t *trackingTransport) recordResponse(id raft.ServerID, request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) {
-	if end := committedMatchIndex(request); end > 0 && response.Success && response.Term == request.Term {
-		t.onPeerIndex(id, end)
+// recordResponse records the progress of member id, if its response shows that it accepted request.
+func (t *trackingTransport) recordResponse(id raft.ServerID,
+	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) {
+	if index := committedMatchIndex(request); index > 0 && response.Success && response.Term == request.Term {
+		t.onPeerIndex(id, index)
 		t.backlogs.recordAccepted(id, request)
 	}
 }
 
-// recordRequest reports which entry the leader has that sent a request.
+// recordRequest records the progress of the leader that sent rpc, if rpc is an AppendEntries request.
 func (t *trackingTransport) recordRequest(rpc raft.RPC) {
 	request, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if !ok {
 		return
 	}
-	if end := committedMatchIndex(request); end > 0 {
-		t.onPeerIndex(raft.ServerID(request.RPCHeader.ID), end)
+	if index := committedMatchIndex(request); index > 0 {
+		t.onPeerIndex(raft.ServerID(request.RPCHeader.ID), index)
 	}
 }
 
-// Consumer implements raft.Transport. It returns the requests that forward passes on.
+// Consumer implements [raft.Transport]. [trackingTransport.forwardRequests] feeds the channel.
 func (t *trackingTransport) Consumer() <-chan raft.RPC { return t.inbound }
 
-// forwardRequests notes and corrects requests, and passes them on to Raft unless refuse has answered them. It ends
-// when stop is closed or newMemberChecker returns false.
-func (t *trackingTransport) forwardRequests(stop <-chan struct{}, refuse, mayEnter func(raft.RPC) bool, corrected func(raft.RPC) raft.RPC) {
+// forwardRequests passes incoming requests from the wrapped transport to Raft, until stop is closed.
+// Each request goes through three hooks, in this order:
+//
+//   - reject returns true if it has responded to the request itself. Raft does not see the request.
+//   - checkSender returns false if the log must stop. forwardRequests then returns.
+//   - rewrite returns the request in the form in which Raft is to receive it.
+//
+// Heartbeats do not pass through here, because the network transport has a separate handler for them.
+func (t *trackingTransport) forwardRequests(stop <-chan struct{},
+	reject, checkSender func(raft.RPC) bool, rewrite func(raft.RPC) raft.RPC) {
 	for {
 		select {
 		case <-stop:
 			return
 		case rpc := <-t.raftTransport.Consumer():
-			if refuse(rpc) {
+			if reject(rpc) {
 				continue
 			}
-			if !mayEnter(rpc) {
+			if !checkSender(rpc) {
 				return
 			}
 			t.recordRequest(rpc)
@@ -60,27 +76,30 @@ func (t *trackingTransport) forwardRequests(stop <-chan struct{}, refuse, mayEnt
 			select {
 			case <-stop:
 				return
-			case t.inbound <- corrected(rpc):
+			case t.inbound <- rewrite(rpc):
 			}
 		}
 	}
 }
 
-// newMemberChecker returns a function that checks each member before its first request is accepted.
-// Heartbeats do not come this way: they carry no entry and ask for no vote.
+// newMemberChecker returns the checkSender hook for [trackingTransport.forwardRequests]. The hook
+// calls [RaftConfig.CheckMember] for the first request from each member. If that fails, it stops the
+// log and returns false. The hook is not safe for concurrent use.
+//
+// Heartbeats escape the check, which is harmless because they carry no entries and request no vote.
 func (l *Raft) newMemberChecker() func(raft.RPC) bool {
-	met := map[string]bool{}
+	checked := map[string]bool{}
 	return func(rpc raft.RPC) bool {
 		request, ok := rpc.Command.(raft.WithRPCHeader)
 		if !ok || l.config.CheckMember == nil {
 			return true
 		}
-		from := string(request.GetRPCHeader().ID)
-		if met[from] {
+		sender := string(request.GetRPCHeader().ID)
+		if checked[sender] {
 			return true
 		}
-		met[from] = true
-		if err := l.config.CheckMember(raft.ServerID(from), l.raft.LastIndex); err != nil {
+		checked[sender] = true
+		if err := l.config.CheckMember(raft.ServerID(sender), l.raft.LastIndex); err != nil {
 			l.fail(err)
 			return false
 		}
@@ -88,18 +107,24 @@ func (l *Raft) newMemberChecker() func(raft.RPC) bool {
 	}
 }
 
-// AppendEntriesPipeline implements raft.Transport.
-func (t *trackingTransport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
+// AppendEntriesPipeline implements [raft.Transport]. It opens a pipeline to the member, and wraps it
+// in a [trackingPipeline].
+func (t *trackingTransport) AppendEntriesPipeline(id raft.ServerID,
+	target raft.ServerAddress) (raft.AppendPipeline, error) {
 	inner, err := t.raftTransport.AppendEntriesPipeline(id, target)
 	if err != nil {
-		return nil, err // compared by Raft
+		return nil, err // not wrapped, because Raft compares it with ==
 	}
-	p := &trackingPipeline{AppendPipeline: inner, responses: make(chan raft.AppendFuture), closed: make(chan struct{}),
-		sendLock: wait.NewLock()}
+	p := &trackingPipeline{
+		AppendPipeline: inner,
+		responses:      make(chan raft.AppendFuture),
+		closed:         make(chan struct{}),
+		sendLock:       wait.NewLock(),
+	}
 	p.waitToSend = func(request *raft.AppendEntriesRequest) bool { return t.idleThrottle.waitToSend(id, request) }
-	go p.forwardResponses(func(answer raft.AppendFuture) {
-		t.recordResponse(id, answer.Request(), answer.Response())
-		t.idleThrottle.recordResponse(id, answer)
+	go p.forwardResponses(func(future raft.AppendFuture) {
+		t.recordResponse(id, future.Request(), future.Response())
+		t.idleThrottle.recordResponse(id, future)
 	})
 	if t.runCommitNotifier != nil {
 		go t.runCommitNotifier(p)
@@ -107,60 +132,74 @@ func (t *trackingTransport) AppendEntriesPipeline(id raft.ServerID, target raft.
 	return p, nil
 }
 
-// trackingPipeline is a pipeline whose answers are noted on their way to Raft. After a refusal, Raft
-// takes no more answers but may still be sending, and a pipeline's sender waits until its answers
-// are taken. So later answers are dropped here. Otherwise Raft would never send to this follower
-// again, and never end.
+// A trackingPipeline wraps the pipeline over which a leader streams entries to one follower. It
+// records the responses on their way to Raft, and lets the [idleThrottle] hold back redundant
+// requests.
+//
+// Besides Raft, [Raft.commitNoticeLoop] sends on the pipeline, in order to tell the follower promptly
+// of a new commit index. It does so only while lastSent equals lastAccepted, which means that no
+// request is outstanding.
 type trackingPipeline struct {
 	raft.AppendPipeline
-	waitToSend func(*raft.AppendEntriesRequest) (send bool)
-	responses  chan raft.AppendFuture
+	waitToSend func(*raft.AppendEntriesRequest) (send bool) // see [idleThrottle.waitToSend]
+	responses  chan raft.AppendFuture                       // completed requests, on their way to Raft
 	closeOnce  sync.Once
-	closed     chan struct{}
+	closed     chan struct{} // closed by Close
 
-	sendLock        wait.Lock                                 // Raft and announce both send; guards last
-	lastSent        *raft.AppendEntriesRequest                // the last one that was sent
-	lastAccepted    atomic.Pointer[raft.AppendEntriesRequest] // the last one that the member accepted
-	acceptedChanged wait.Signal                               // accepted has changed
+	sendLock        wait.Lock                                 // held while sending; guards lastSent
+	lastSent        *raft.AppendEntriesRequest                // nil until a request has been sent
+	lastAccepted    atomic.Pointer[raft.AppendEntriesRequest] // nil until the follower has accepted one
+	acceptedChanged wait.Signal                               // fires when lastAccepted changes
 }
 
-// AppendEntries returns no future for a request that is dropped. Raft reads only those of Consumer.
+// AppendEntries implements [raft.AppendPipeline]. It blocks while the idle throttle holds the request
+// back. If the throttle drops the request, the returned future is nil. That is safe because Raft
+// ignores the returned future, and uses only those that it receives from Consumer.
 func (p *trackingPipeline) AppendEntries(request *raft.AppendEntriesRequest,
 	response *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
 	if !p.waitToSend(request) {
 		return nil, nil
 	}
-	p.sendLock <- struct{}{}
+	p.sendLock <- struct{}{} // acquire the lock, which Give releases
 	defer p.sendLock.Give()
 	p.lastSent = request
 	return p.AppendPipeline.AppendEntries(request, response)
 }
 
+// Consumer implements [raft.AppendPipeline].
 func (p *trackingPipeline) Consumer() <-chan raft.AppendFuture { return p.responses }
 
+// Close implements [raft.AppendPipeline].
 func (p *trackingPipeline) Close() error {
 	p.closeOnce.Do(func() { close(p.closed) })
 	return p.AppendPipeline.Close()
 }
 
-func (p *trackingPipeline) forwardResponses(note func(raft.AppendFuture)) {
-	over := false
+// forwardResponses calls record for each response and passes the response on to Raft, until the
+// pipeline is closed.
+//
+// After the first rejection, it only records responses, which prevents a deadlock. Raft stops
+// receiving responses at that point, but may still be sending, and a send blocks until earlier
+// responses have been received. Raft would then never send to this follower again, and could not
+// shut down.
+func (p *trackingPipeline) forwardResponses(record func(raft.AppendFuture)) {
+	rejected := false
 	for {
 		select {
 		case <-p.closed:
 			return
-		case answer := <-p.AppendPipeline.Consumer():
-			note(answer)
-			if over {
+		case future := <-p.AppendPipeline.Consumer():
+			record(future)
+			if rejected {
 				continue
 			}
 			select {
 			case <-p.closed:
 				return
-			case p.responses <- answer:
+			case p.responses <- future:
 			}
-			request, response := answer.Request(), answer.Response()
-			if over = !response.Success || response.Term > request.Term; !over {
+			request, response := future.Request(), future.Response()
+			if rejected = !response.Success || response.Term > request.Term; !rejected {
 				p.lastAccepted.Store(request)
 				p.acceptedChanged.Fire()
 			}

@@ -11,7 +11,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// AppendAsLeader stamps the command and gives it to Raft, at the leader.
+// AppendAsLeader implements [RouterBackend]. It timestamps and validates the command, appends it to
+// the log, and waits until this node has applied it. This node must be the leader.
+//
+// The error tells the caller what became of the command:
+//
+//   - [ErrNotAppended]: the command is not in the log, and may be retried.
+//   - [RefusedError]: the command is invalid or too large, and is not in the log.
+//   - [ErrOutcomeUnknown]: the command may have been committed, or may still be.
 func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedCommand, error) {
 	if err := l.checkMayAppend(ctx); err != nil {
 		return AppliedCommand{}, WrapNotAppended(err)
@@ -21,33 +28,42 @@ func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedComma
 		return AppliedCommand{}, err
 	}
 	if len(command) > MaxCommandSize {
-		return AppliedCommand{}, &RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", ErrTooLarge, len(command), MaxCommandSize)}
+		return AppliedCommand{}, &RefusedError{
+			Cause: fmt.Errorf("%w: %d bytes, at most %d", ErrTooLarge, len(command), MaxCommandSize),
+		}
 	}
-	future := &FutureWaiter[raft.ApplyFuture]{}
-	if err := future.StartAndWait(ctx, &l.futureGate, func() raft.ApplyFuture { return l.batcher.submitAndWait(command) }); err != nil {
+
+	waiter := &FutureWaiter[raft.ApplyFuture]{}
+	if err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.ApplyFuture { return l.batcher.submitAndWait(command) }); err != nil {
 		return AppliedCommand{}, l.classifyAppendError(err)
 	}
 	l.transferGuard.resetRefusals()
-	result := future.Future.Response()
-	if stopped, ok := result.(NotAppliedResult); ok {
-		return AppliedCommand{}, WrapOutcomeUnknown(stopped.Cause)
+
+	result := waiter.Future.Response()
+	if notApplied, ok := result.(NotAppliedResult); ok {
+		// The command is committed, but this node's state machine has stopped and has no result.
+		return AppliedCommand{}, WrapOutcomeUnknown(notApplied.Cause)
 	}
-	return AppliedCommand{Index: future.Future.Index(), Result: result}, nil
+	return AppliedCommand{Index: waiter.Future.Index(), Result: result}, nil
 }
 
-// stampAndValidate calls Stamp. A refusal counts only if the state had every committed entry: a follower may have applied such an
-// entry already, and shown it to the caller.
+// stampAndValidate returns the command as stamped by [RaftConfig.Stamp], which adds the leader's time
+// and validates the command against the leader's state.
+//
+// A rejection by Stamp is final only if that state included every committed entry. A follower can
+// apply an entry before the leader does, so a valid command may depend on an entry that its author
+// has seen and the leader has yet to apply. In that case, the leader catches up and tries once more.
 func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, error) {
 	if l.config.Stamp == nil {
 		return command, nil
 	}
-	leadership, committed, applied := l.leaderTerm.Load(), l.raft.CommitIndex(), l.AppliedIndex()
+	leadership, commitIndex, appliedIndex := l.leaderTerm.Load(), l.raft.CommitIndex(), l.AppliedIndex()
 	stamped, err := l.config.Stamp(command, time.Now())
 	if err != nil && leadership == nil && ctx.Value(takeoverKey{}) == nil {
 		return nil, WrapNotAppended(l.notLeaderError())
 	}
-	if err != nil && leadership != nil && applied < leadership.applyTarget(committed) {
-		if err := l.WaitApplied(ctx, leadership.applyTarget(committed)); err != nil {
+	if err != nil && leadership != nil && appliedIndex < leadership.applyTarget(commitIndex) {
+		if err := l.WaitApplied(ctx, leadership.applyTarget(commitIndex)); err != nil {
 			return nil, WrapNotAppended(err)
 		}
 		stamped, err = l.config.Stamp(command, time.Now())
@@ -58,13 +74,15 @@ func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, er
 	return stamped, nil
 }
 
-// submitToRaft gives a command to Raft. Only batches calls it.
+// submitToRaft enqueues a command in Raft. It is called only by l.batcher, which groups concurrent
+// commands so that they share a disk write.
 func (l *Raft) submitToRaft(command []byte) raft.ApplyFuture {
 	return l.raft.Apply(command, l.config.RequestTimeout)
 }
 
-// checkMayAppend fails if this node has stopped, does not lead, or has not finished taking over. Only
-// Gained may append while this node takes over.
+// checkMayAppend returns an error if the log has stopped, ctx is done, or this node is not a leader
+// that is ready for commands. A newly elected leader is not ready until it has completed its
+// takeover. Until then, only [RaftConfig.OnLeadershipGained] may append.
 func (l *Raft) checkMayAppend(ctx context.Context) error {
 	if err := l.Err(); err != nil {
 		return err
@@ -81,12 +99,16 @@ func (l *Raft) checkMayAppend(ctx context.Context) error {
 	return nil
 }
 
-// ErrTakingOver says that a new leader is not ready for commands yet.
+// ErrTakingOver means that a newly elected leader is not ready for commands yet.
 var ErrTakingOver = errors.New("the leader is still taking over")
 
-// classifyAppendError says what Raft's error means for the command. Unless an error is known to come
-// before the append, the outcome is unknown: a disk that failed may have written the command, and
-// a deposed leader may have sent it.
+// classifyAppendError converts the error of an attempt to append an entry into [ErrNotAppended] or
+// [ErrOutcomeUnknown]. The outcome is unknown unless Raft is known to return err before it appends:
+// a write that failed may still have reached the disk, and a deposed leader may already have
+// replicated the entry.
+//
+// It also stops the log if err shows that a leadership transfer is stuck, since the leader would
+// otherwise refuse all writes until it is restarted.
 func (l *Raft) classifyAppendError(err error) error {
 	switch {
 	case errors.Is(err, raft.ErrNotLeader):
@@ -102,26 +124,31 @@ func (l *Raft) classifyAppendError(err error) error {
 	return WrapOutcomeUnknown(err)
 }
 
+// notLeaderError returns a [NotLeaderError] that names the current leader, if one is known.
 func (l *Raft) notLeaderError() error {
 	leader, _ := l.Leader()
 	return &NotLeaderError{Leader: leader}
 }
 
-// FutureWaiter waits for a future of Raft until the caller's own deadline. Raft's timeout only bounds
-// the wait for a place in its queue.
+// A FutureWaiter waits for a Raft future, subject to a context. The future itself offers no such
+// limit: the timeout that Raft's methods accept applies only to enqueuing the request.
 type FutureWaiter[F raft.Future] struct{ Future F }
 
-// StartAndWait calls start and waits for its future, or for the end of ctx. The gate stays entered until the future ends.
-// p.Of may be read only if Wait returns nil.
-func (p *FutureWaiter[F]) StartAndWait(ctx context.Context, gate *wait.Gate, start func() F) error {
+// StartAndWait calls start in a new goroutine, and waits for the future that it returns. It returns
+// the future's error, or the cause of ctx if ctx is done first. In the latter case the operation
+// continues in the background, so w.Future may be read only if StartAndWait returns nil.
+//
+// gate counts the operation until the future completes, so that a shutdown can wait for it. If gate
+// is already closed, StartAndWait returns [ErrNotAppended] without calling start.
+func (w *FutureWaiter[F]) StartAndWait(ctx context.Context, gate *wait.Gate, start func() F) error {
 	if !gate.Enter() {
 		return WrapNotAppended(ErrClosed)
 	}
 	done := make(chan error, 1)
 	go func() {
 		defer gate.Leave()
-		p.Future = start()
-		done <- p.Future.Error()
+		w.Future = start()
+		done <- w.Future.Error()
 	}()
 	select {
 	case err := <-done:

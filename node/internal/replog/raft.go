@@ -18,115 +18,155 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// raftTransport carries Raft's messages. Its LocalAddr is the address at which other members reach
-// this node.
+// A raftTransport carries Raft's messages, including pre-votes. Its LocalAddr must be the address at
+// which other members reach this node.
 type raftTransport interface {
 	raft.Transport
 	raft.WithPreVote
 }
 
-// DefaultHeartbeatTimeout is the default of RaftConfig.HeartbeatTimeout.
+// DefaultHeartbeatTimeout is the default value of [RaftConfig.HeartbeatTimeout].
 const DefaultHeartbeatTimeout = 500 * time.Millisecond
 
-// DefaultRequestTimeout is how long a request may take: 10 s, and longer in proportion to a longer heartbeat.
-func DefaultRequestTimeout(heartbeat time.Duration) time.Duration {
-	return 20 * max(heartbeat, DefaultHeartbeatTimeout)
+// DefaultRequestTimeout returns the default value of [RaftConfig.RequestTimeout]. That is 10 seconds,
+// or proportionally more if heartbeatTimeout is longer than its default.
+func DefaultRequestTimeout(heartbeatTimeout time.Duration) time.Duration {
+	return 20 * max(heartbeatTimeout, DefaultHeartbeatTimeout)
 }
 
-// RaftConfig describes one member of a node's own Raft group.
+// A RaftConfig configures one member of a Raft group. ID, Transport and Machine are required.
 type RaftConfig struct {
-	ID        string        // the node ID in hex: permanent and never reused
+	ID        string        // the node ID in hex, which is permanent and never reused
 	ClusterID string        // the cluster ID in hex
-	Dir       string        // folder of the stores, with the mark next to it; "" keeps all in memory, for tests
-	Memory    *MemoryStores // with Dir "": the stores that outlive a restart; nil: none do
-	Transport raftTransport // closed by Close
-	Machine   Machine
-	Peers     PeerClient
-	Logger    *slog.Logger
+	Dir       string        // the directory of Raft's stores; if empty, they are in memory, for tests
+	Memory    *MemoryStores // if Dir is empty, optional in-memory stores that survive a restart
+	Transport raftTransport // closed by [Raft.Close]
+	Machine   Machine       // the state machine to which committed commands are applied
+	Peers     PeerClient    // sends the requests that are not Raft messages, such as forwarded proposals
+	Logger    *slog.Logger  // if nil, nothing is logged
 
-	// Stamp puts the leader's time into a command, and refuses an invalid command. The leader
-	// calls it right before the command is appended. It must not keep or change the bytes that it
-	// is given. Nil leaves commands as they are.
+	// Stamp returns a copy of command that includes the leader's time, or an error if the command is
+	// invalid. The leader calls it just before appending the command. It must not modify or retain
+	// its argument. If Stamp is nil, commands are appended unchanged.
 	Stamp func(command []byte, now time.Time) ([]byte, error)
-	// OnLeadershipGained is called when this node has become leader and its state contains everything that was
-	// committed before. Its context ends with the leadership. If it fails, leadership is handed
-	// on. Lost is called after every call of Gained: at once if Gained failed, else when the
-	// leadership ends.
+
+	// OnLeadershipGained, if not nil, is called when this node has become the leader and has applied
+	// everything that was committed before. Until it succeeds, commands can be proposed only with
+	// ctx, which is cancelled when the leadership ends. If it fails, the node tries to transfer
+	// leadership, and calls it again for as long as it remains the leader.
 	OnLeadershipGained func(ctx context.Context, term uint64) error
-	OnLeadershipLost   func()
-	// Settled, if set, is called with the last index of log and snapshot before Raft starts: this
-	// node has neither voted nor acknowledged anything yet. An error refuses the start.
-	BeforeStart func(last uint64) error
-	// CheckMember, if set, is called before the first request of each other member is accepted,
-	// and may block. last returns the last index of the log. An error stops the log.
-	CheckMember func(from raft.ServerID, last func() uint64) error
-	// OnPeerIndex, if set, is called when another member is known to have a committed entry on its
-	// disk. That is many times a second, so it must be quick.
+
+	// OnLeadershipLost, if not nil, is called once after each call of OnLeadershipGained: immediately
+	// if that call failed, and otherwise when the leadership ends.
+	OnLeadershipLost func()
+
+	// BeforeStart, if not nil, is called with the last index in the log or its snapshot. Raft has not
+	// started yet, so this process has neither voted nor acknowledged an entry. If BeforeStart
+	// returns an error, so does [OpenRaft].
+	BeforeStart func(lastIndex uint64) error
+
+	// CheckMember, if not nil, is called before Raft receives the first request, other than a
+	// heartbeat, from each member. lastIndex returns the last index in this node's log. CheckMember
+	// may block. If it returns an error, the log stops.
+	CheckMember func(from raft.ServerID, lastIndex func() uint64) error
+
+	// OnPeerIndex, if not nil, is called when another member is seen to have the committed entry at
+	// index on its disk. That happens many times a second, so it must be fast.
 	OnPeerIndex func(id raft.ServerID, index uint64)
-	// EndsWithRestore, if set, reports whether the state ends with the restore of a backup at this index. It needs FetchLogEnd,
-	// which asks another member where its log ends.
+
+	// EndsWithRestore, if not nil, reports whether the last change to the state machine was the
+	// restore of a backup, at the given index. If so, a [restoreGuard] isolates this node from the
+	// members that have not been restored.
 	EndsWithRestore func(index uint64) bool
-	FetchLogEnd     func(context.Context, Peer) (LogEnd, error)
-	// OnFatal is called once, on a goroutine of its own, with the reason why the log has stopped and
-	// the node must exit. Close does not cause a call.
+
+	// FetchLogEnd asks another member for the term and index of its last entry. It is required if
+	// EndsWithRestore is set.
+	FetchLogEnd func(context.Context, Peer) (LogEnd, error)
+
+	// OnFatal, if not nil, is called when an error stops the log permanently, after which the node
+	// must exit. It is called at most once, in its own goroutine. [Raft.Close] does not cause a call.
 	OnFatal func(error)
 
-	// HeartbeatTimeout is the time for which a follower waits for a leader before it asks for votes, and
-	// the time for which it waits for these. If it is shorter than a machine's longest pause, the
-	// leader changes often. Default 500 ms: after a leader falls silent, there is none for about a
-	// second.
+	// HeartbeatTimeout is how long a follower waits to hear from the leader before it starts an
+	// election. It also serves as the election timeout. If it is shorter than the longest pause of a
+	// machine, the leader changes needlessly. The default is 500 ms, with which a silent leader is
+	// replaced in about a second.
 	HeartbeatTimeout time.Duration
-	// Departures, if set, reports that a leader has ended before its silence shows it.
+
+	// ExitDetector, if not nil, lets a follower notice that the leader's process has exited, and
+	// start an election without waiting for HeartbeatTimeout.
 	ExitDetector peerExitDetector
-	// LeaderLeaseTimeout is the time for which a leader that hears from no majority goes on leading. At most
-	// Heartbeat; default four fifths of it.
+
+	// LeaderLeaseTimeout is how long a leader remains the leader without contact with a quorum. It
+	// must not exceed HeartbeatTimeout. The default is four fifths of HeartbeatTimeout.
 	LeaderLeaseTimeout time.Duration
-	// LeaderWaitTimeout is the time for which a request waits for a leader. Default four times Heartbeat.
+
+	// LeaderWaitTimeout is how long a request waits for a leader. The default is four times
+	// HeartbeatTimeout.
 	LeaderWaitTimeout time.Duration
-	// RequestTimeout bounds a request whose context has none. Default: see DefaultRequestTimeout.
+
+	// RequestTimeout limits a request whose context has no deadline. For the default, see
+	// [DefaultRequestTimeout].
 	RequestTimeout time.Duration
-	// SnapshotAfter is the number of new entries after which a snapshot is due. With 0 that also
-	// depends on the size of the state: see isSnapshotDue.
+
+	// SnapshotAfter is the number of new entries after which a snapshot is due. If it is 0, the
+	// threshold depends on the size of the state: see [RaftConfig.isSnapshotDue].
 	SnapshotAfter uint64
-	// SnapshotInterval is how often the log checks whether a snapshot is due. Default 30 s.
+
+	// SnapshotInterval is the minimum time between checks whether a snapshot is due. A random delay
+	// of up to the same length is added. The default is 30 seconds.
 	SnapshotInterval time.Duration
-	// TrailingLogs is the number of entries that stay in the log after a snapshot. Default and
-	// minimum: 10240.
+
+	// TrailingLogs is the number of entries that remain in the log when it is compacted after a
+	// snapshot. The default, which is also the minimum, is 10240.
 	TrailingLogs uint64
 }
 
-// Raft is a member of a node's own Raft group.
+// Raft implements [Log] with a hashicorp/raft group that consists of the cluster's own nodes. Create
+// one with [OpenRaft].
+//
+// It wraps the library's transport, log store and state machine in several layers, which observe the
+// library and correct some of its behaviour. In comments, "Raft" without a link means the library.
 type Raft struct {
-	*Router
+	*Router // forwards proposals and reads to the leader
+
 	config          RaftConfig
 	raft            *raft.Raft
 	stores          *raftStores
-	tracker         *trackingTransport
-	restoreGuard    *restoreGuard
-	receiver        *snapshotReceiver
-	machine         *fsmAdapter
-	appliedFile     *AppliedIndexFile
-	lastIndexAtOpen uint64 // the last index of log and snapshot at the start
-	transferGuard   transferGuard
-	batcher         commandBatcher[raft.ApplyFuture]
-	futureGate      wait.Gate
+	tracker         *trackingTransport // observes the traffic to and from other members
+	restoreGuard    *restoreGuard      // isolates a log that was restored from a backup
+	receiver        *snapshotReceiver  // supervises snapshots that a leader sends to this node
+	machine         *fsmAdapter        // applies committed entries to config.Machine
+	appliedFile     *AppliedIndexFile  // persists the applied index, to detect a rollback of the stores
+	lastIndexAtOpen uint64             // the last index in the log or its snapshot when it was opened
+	transferGuard   transferGuard      // limits leadership transfers to one in each term
 
-	leaderTerm   atomic.Pointer[leaderTerm] // nil unless leading with a state up to date
-	takeoverDone atomic.Bool                // Gained is done and the term not over
+	batcher    commandBatcher[raft.ApplyFuture] // groups concurrent commands
+	futureGate wait.Gate                        // counts the futures in progress, for which Close waits
 
-	errMu      sync.Mutex
-	stopErr    error         // why the log has stopped
-	stoppedCh  chan struct{} // closed with err
-	stopLoops  chan struct{} // ends the loops, after Raft
-	loops      sync.WaitGroup
-	shutdownMu sync.Mutex
-	shutdown   *shutdownState // nil until Close
+	// A newly elected leader first applies all earlier entries, and sets leaderTerm. It then calls
+	// config.OnLeadershipGained, and sets takeoverDone. Both are cleared when its leadership ends.
+	leaderTerm   atomic.Pointer[leaderTerm]
+	takeoverDone atomic.Bool
+
+	errMu     sync.Mutex    // guards stopErr
+	stopErr   error         // why the log has stopped; nil while it is running
+	stoppedCh chan struct{} // closed when stopErr is set
+
+	stopLoops chan struct{}  // closed to stop the background loops, after Raft has shut down
+	loops     sync.WaitGroup // counts the background loops
+
+	shutdownMu sync.Mutex     // guards shutdown
+	shutdown   *shutdownState // nil until Close is called
 }
 
 var _ Log = (*Raft)(nil)
 
-// OpenRaft opens the stores, checks that they are undamaged and reach the mark, and starts Raft. A
-// new node is bootstrapped afterwards, or added by a leader.
+// OpenRaft opens the stores and starts Raft. It fails if the stores are damaged, belong to another
+// node or cluster, or end before an entry that this node has already applied.
+//
+// A node with empty stores does not belong to a group yet. Either call [Raft.Bootstrap], or have the
+// leader of an existing group add it.
 func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	if err := config.setDefaultsAndValidate(); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
@@ -141,9 +181,12 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 			stores.close()
 		}
 	}()
+	// openStores has just verified the checksum of the newest snapshot. Skip that slow check when the
+	// snapshot is opened again during startup.
 	stores.snapshots.starting.Store(true)
 	defer stores.snapshots.starting.Store(false)
 	config.installFaultHooks(stores)
+
 	hasState, err := stores.hasState()
 	if err != nil {
 		return nil, err
@@ -151,69 +194,87 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
 		return nil, err
 	}
-	last, dropped, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
+	lastIndex, dropped, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 	if err != nil {
 		return nil, err
 	}
 	if dropped != "" {
 		config.Logger.Warn("dropped part of the log", "dropped", dropped)
 	}
-	appliedFile, err := OpenAppliedIndexFile(config.appliedIndexPath(), hasState, last)
+	appliedFile, err := OpenAppliedIndexFile(config.appliedIndexPath(), hasState, lastIndex)
 	if err != nil {
 		return nil, err
 	}
 	if config.BeforeStart != nil {
-		if err := config.BeforeStart(last); err != nil {
+		if err := config.BeforeStart(lastIndex); err != nil {
 			return nil, err
 		}
 	}
 
-	tail, err := newTailRepairLog(stores)
+	repairLog, err := newTailRepairLog(stores)
 	if err != nil {
 		return nil, err
 	}
 
-	l := &Raft{config: config, stores: stores, appliedFile: appliedFile, lastIndexAtOpen: last, stoppedCh: make(chan struct{}), stopLoops: make(chan struct{})}
+	l := &Raft{
+		config:          config,
+		stores:          stores,
+		appliedFile:     appliedFile,
+		lastIndexAtOpen: lastIndex,
+		stoppedCh:       make(chan struct{}),
+		stopLoops:       make(chan struct{}),
+	}
 	if l.restoreGuard, err = newRestoreGuard(l); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	l.tracker = newTrackingTransport(l.restoreGuard, config.OnPeerIndex)
 	l.batcher.apply = l.submitToRaft
-	l.Router = NewRouter(l, config.ID, config.Peers, config.HeartbeatTimeout, config.LeaderWaitTimeout, config.RequestTimeout)
+	l.Router = NewRouter(l, config.ID, config.Peers,
+		config.HeartbeatTimeout, config.LeaderWaitTimeout, config.RequestTimeout)
 	l.tracker.runCommitNotifier = l.commitNoticeLoop
 	l.Router.currentTerm = func() uint64 { return l.raft.CurrentTerm() }
-	seam := &snapshotAlignedLog{tailRepairLog: tail}
-	log := notifyingLog{seam, &l.tracker.idleThrottle}
+	alignedLog := &snapshotAlignedLog{tailRepairLog: repairLog}
+	logStore := notifyingLog{alignedLog, &l.tracker.idleThrottle}
 	l.tracker.idleThrottle.responseTimeout = config.HeartbeatTimeout / 10
-	l.machine = &fsmAdapter{selfID: raft.ServerID(config.ID), machine: config.Machine, appliedFile: appliedFile, alignLog: seam.alignWithSnapshot, fail: l.fail}
+	l.machine = &fsmAdapter{
+		selfID:      raft.ServerID(config.ID),
+		machine:     config.Machine,
+		appliedFile: appliedFile,
+		alignLog:    alignedLog.alignWithSnapshot,
+		fail:        l.fail,
+	}
 	l.receiver = &snapshotReceiver{stop: l.stopLoops, disk: stores.monitored, fail: l.fail}
-	l.tracker.backlogs.appliedBytes, tail.firstNeededIndex = l.machine.appliedBytes.Load, l.pruneBacklogs
+	l.tracker.backlogs.appliedBytes, repairLog.firstNeededIndex = l.machine.appliedBytes.Load, l.pruneBacklogs
 	stores.stable.fail, stores.monitored.fail, stores.checksummed.fail = l.fail, l.fail, l.fail
-	// Raft's loop waits until leadershipLoop reads from this channel, which may take a moment.
+
+	// Raft's main loop blocks while this channel is full, so give leadershipLoop some slack.
 	notify := make(chan bool, 64)
-	// NewRaft may have to write the term. If that fails, failAndExitOnError ends the goroutine that called it.
-	started := make(chan struct{})
-	guarded := GuardHeartbeats(l.tracker) // Raft's shutdown closes it
+	// NewRaft writes the current term. If that fails, the store terminates the calling goroutine.
+	done := make(chan struct{})
+	guarded := GuardHeartbeats(l.tracker) // closed by Raft's shutdown
 	go func() {
-		defer close(started)
-		l.raft, err = raft.NewRaft(config.hashicorpConfig(logger, notify), l.machine, log, stores.stable, stores.snapshots, guarded)
+		defer close(done)
+		l.raft, err = raft.NewRaft(config.hashicorpConfig(logger, notify),
+			l.machine, logStore, stores.stable, stores.snapshots, guarded)
 	}()
-	<-started
+	<-done
 	if l.raft == nil && err == nil {
 		err = l.Err()
 	}
 	if err != nil {
-		if l.machine.restoreErr != nil { // Raft logs the cause and returns another error
+		// If a snapshot cannot be restored, Raft only logs the cause and returns a generic error.
+		if l.machine.restoreErr != nil {
 			err = &DamagedLogError{Path: filepath.Join(config.Dir, "snapshots"), Cause: l.machine.restoreErr}
 		}
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	guarded.Attach(l.raft)
+
 	l.loops.Go(func() {
 		l.tracker.forwardRequests(l.stopLoops, l.restoreGuard.refuseIfPreRestore, l.newMemberChecker(), func(rpc raft.RPC) raft.RPC {
 			stores.snapshots.recordIncoming(rpc)
 			l.campaignIfStuckCandidate(rpc)
-			return seam.correctAppendEntries(l.receiver.intercept(rpc))
+			return alignedLog.correctAppendEntries(l.receiver.intercept(rpc))
 		})
 	})
 	events := make(chan raft.Observation, 64)
@@ -233,7 +294,8 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	return l, nil
 }
 
-// setDefaultsAndValidate sets the defaults and refuses settings that cannot work.
+// setDefaultsAndValidate replaces zero values with their defaults, and returns an error if the
+// resulting configuration is invalid.
 func (c *RaftConfig) setDefaultsAndValidate() error {
 	setDefault(&c.HeartbeatTimeout, DefaultHeartbeatTimeout)
 	setDefault(&c.LeaderLeaseTimeout, c.HeartbeatTimeout*4/5)
@@ -244,6 +306,7 @@ func (c *RaftConfig) setDefaultsAndValidate() error {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	switch {
 	case c.ID == "" || c.Machine == nil || c.Transport == nil:
 		return errors.New("ID, Machine and Transport are needed")
@@ -255,18 +318,20 @@ func (c *RaftConfig) setDefaultsAndValidate() error {
 	return validateAdvertiseAddress(string(c.Transport.LocalAddr()))
 }
 
-func setDefault[T comparable](value *T, standard T) {
+// setDefault sets *value to defaultValue if it is the zero value.
+func setDefault[T comparable](value *T, defaultValue T) {
 	if *value == *new(T) {
-		*value = standard
+		*value = defaultValue
 	}
 }
 
-// validateAdvertiseAddress refuses an address that only works on its own host: other members store it in
-// their configuration and connect to it.
+// validateAdvertiseAddress rejects an address that can be listened on but not dialled from another
+// machine, such as "0.0.0.0:7400" or one with port 0. Other members store this node's address in
+// their Raft configuration in order to connect to it.
 func validateAdvertiseAddress(addr string) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
-		return nil // a name on an in-memory network
+		return nil // assume that it is a name on an in-memory network
 	}
 	if ip := net.ParseIP(host); host == "" || port == "" || port == "0" || ip != nil && ip.IsUnspecified() {
 		return fmt.Errorf("%q is not an address that other members can reach: advertise one", addr)
@@ -274,8 +339,9 @@ func validateAdvertiseAddress(addr string) error {
 	return nil
 }
 
-// appliedIndexPath returns the path of the mark. It is next to the folder of the stores, so that the mark
-// stays when older stores are put back.
+// appliedIndexPath returns the path of the [AppliedIndexFile], or "" if the stores are in memory. The
+// file is next to c.Dir instead of inside it, so that it survives if c.Dir is replaced by an older
+// copy, and reveals the rollback.
 func (c *RaftConfig) appliedIndexPath() string {
 	if c.Dir == "" {
 		return ""
@@ -283,26 +349,36 @@ func (c *RaftConfig) appliedIndexPath() string {
 	return filepath.Join(filepath.Dir(c.Dir), "mark")
 }
 
+// hashicorpConfig returns the library's configuration for c. Raft reports on notify when this node
+// gains or loses leadership.
 func (c *RaftConfig) hashicorpConfig(logger hclog.Logger, notify chan<- bool) *raft.Config {
-	r := raft.DefaultConfig()
-	r.ProtocolVersion = raft.ProtocolVersionMax
-	r.LocalID = raft.ServerID(c.ID)
-	r.Logger = logger
-	r.NotifyCh = notify
-	r.HeartbeatTimeout = c.HeartbeatTimeout
-	r.ElectionTimeout = c.HeartbeatTimeout
-	r.LeaderLeaseTimeout = c.LeaderLeaseTimeout
-	r.MaxAppendEntries = 64
-	r.BatchApplyCh = true                // see batches
-	r.SnapshotThreshold = math.MaxUint64 // see snapshotLoop
-	r.TrailingLogs = c.TrailingLogs
-	r.ShutdownOnRemove = false // Close shuts Raft down, and only the first Shutdown can be waited for
-	r.PreVoteDisabled = false  // a node that was cut off must not depose a leader
-	r.NoLegacyTelemetry = true
-	return r
+	conf := raft.DefaultConfig()
+	conf.ProtocolVersion = raft.ProtocolVersionMax
+	conf.LocalID = raft.ServerID(c.ID)
+	conf.Logger = logger
+	conf.NotifyCh = notify
+	conf.HeartbeatTimeout = c.HeartbeatTimeout
+	conf.ElectionTimeout = c.HeartbeatTimeout
+	conf.LeaderLeaseTimeout = c.LeaderLeaseTimeout
+
+	// Buffer up to 64 commands, so that commandBatcher can submit a whole batch at once.
+	conf.MaxAppendEntries = 64
+	conf.BatchApplyCh = true
+
+	// Disable Raft's own snapshot schedule, which snapshotLoop replaces.
+	conf.SnapshotThreshold = math.MaxUint64
+	conf.TrailingLogs = c.TrailingLogs
+
+	// Only the first call of Shutdown can wait for Raft's goroutines, so leave that call to Close.
+	conf.ShutdownOnRemove = false
+	// Pre-votes keep a node that returns from a partition from deposing a working leader.
+	conf.PreVoteDisabled = false
+	conf.NoLegacyTelemetry = true
+	return conf
 }
 
-// Bootstrap makes this node the only member of a new cluster.
+// Bootstrap creates a new Raft group with this node as its only voter. It fails with
+// [ErrInitialised] if the stores are not empty.
 func (l *Raft) Bootstrap(ctx context.Context) error {
 	hasState, err := l.stores.hasState()
 	if err != nil {
@@ -311,29 +387,37 @@ func (l *Raft) Bootstrap(ctx context.Context) error {
 	if hasState {
 		return fmt.Errorf("node: bootstrap: %w", ErrInitialised)
 	}
+
 	self := raft.Server{ID: raft.ServerID(l.config.ID), Address: l.config.Transport.LocalAddr(), Suffrage: raft.Voter}
 	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
-	future := &FutureWaiter[raft.Future]{}
-	err = future.StartAndWait(ctx, &l.futureGate, func() raft.Future { return l.raft.BootstrapCluster(raft.Configuration{Servers: []raft.Server{self}}) })
+	waiter := &FutureWaiter[raft.Future]{}
+	err = waiter.StartAndWait(ctx, &l.futureGate, func() raft.Future {
+		return l.raft.BootstrapCluster(raft.Configuration{Servers: []raft.Server{self}})
+	})
 	if errors.Is(err, raft.ErrCantBootstrap) {
 		err = ErrInitialised
 	}
 	if err != nil {
 		return fmt.Errorf("node: bootstrap: %w", err)
 	}
-	l.restartLeaderWait() // no election was possible until now
+
+	// No election was possible until now. Let requests wait for the first one, however long the node
+	// has been without a leader.
+	l.restartLeaderWait()
 	return nil
 }
 
-// fail stops the log permanently.
+// fail stops the log permanently, and reports cause to [RaftConfig.OnFatal]. It does nothing if the
+// log has already stopped. Raft itself keeps running until [Raft.Close] is called.
 func (l *Raft) fail(cause error) {
 	if l.markStopped(cause) && l.config.OnFatal != nil {
 		go l.config.OnFatal(cause)
 	}
 }
 
-// markStopped makes every later request fail with cause, unless the log has ended before.
+// markStopped records cause as the reason why the log has stopped, so that later requests fail with
+// it. It returns false, and changes nothing, if the log had already stopped.
 func (l *Raft) markStopped(cause error) bool {
 	l.errMu.Lock()
 	defer l.errMu.Unlock()
@@ -345,7 +429,7 @@ func (l *Raft) markStopped(cause error) bool {
 	return true
 }
 
-// Err implements Log.
+// Err returns the reason why the log has stopped permanently, or nil if it is running.
 func (l *Raft) Err() error {
 	l.errMu.Lock()
 	defer l.errMu.Unlock()

@@ -9,17 +9,25 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// ReadRequester is the member that asks the leader for a read index.
+// This file implements linearizable reads with Raft's ReadIndex protocol. A member obtains a read
+// index from the leader, waits until it has applied the log up to that index, and then reads its own
+// state. A read appends nothing to the log.
+
+// A ReadRequester identifies the member that requests a read index from the leader. The zero value
+// is valid, and means that the requester does not help to confirm the leader.
 type ReadRequester struct {
-	ID   string
-	Term uint64 // its term at a moment after the read began; 0: unknown
+	ID   string // the member's node ID
+	Term uint64 // the member's Raft term at some moment after the read began, or 0 if unknown
 }
 
-// ReadIndexAsLeader reads the commit index first. Then it makes sure that this node led at that
-// moment: a majority must answer, in this term, heartbeats that were sent afterwards. So the index
-// includes everything that any leader committed before the read began. An asker in this term counts
-// as if it had answered.
-func (l *Raft) ReadIndexAsLeader(ctx context.Context, asker ReadRequester) (uint64, error) {
+// ReadIndexAsLeader implements [RouterBackend]. It returns an index that covers every command that
+// any leader committed before the read began. This node must be the leader.
+//
+// It first reads the commit index, and then confirms that no later leader can have committed
+// anything. For that, a quorum must acknowledge requests that this node sent afterwards in its
+// current term. A requester that is in the same term counts towards the quorum, because its request
+// proves the same as an acknowledgement: it knew of no later term after the read began.
+func (l *Raft) ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (uint64, error) {
 	if err := l.Err(); err != nil {
 		return 0, err
 	}
@@ -28,37 +36,43 @@ func (l *Raft) ReadIndexAsLeader(ctx context.Context, asker ReadRequester) (uint
 		return 0, l.notLeaderError()
 	}
 	index := leadership.applyTarget(l.raft.CommitIndex())
-	round, known := l.tracker.startReadRound(), []string{l.config.ID}
-	if asker.Term == leadership.term {
-		known = append(known, asker.ID)
+
+	// Only responses to requests that are sent from now on count for this round.
+	round, confirmedIDs := l.tracker.startReadRound(), []string{l.config.ID}
+	if requester.Term == leadership.term {
+		confirmedIDs = append(confirmedIDs, requester.ID)
 	}
-	for verify := true; ; {
-		acked := l.tracker.acksChanged.Next()
+	for needHeartbeats := true; ; {
+		acksChanged := l.tracker.acksChanged.Next()
 		servers := l.raft.GetConfiguration().Configuration().Servers
 		if l.raft.State() != raft.Leader || l.raft.CurrentTerm() != leadership.term {
 			return 0, l.notLeaderError()
 		}
-		if l.tracker.hasQuorumAck(servers, leadership.term, round, known...) {
+		if l.tracker.hasQuorumAck(servers, leadership.term, round, confirmedIDs...) {
 			return index, nil
 		}
-		if verify { // makes Raft send heartbeats, but may return on answers to older ones
-			future := &FutureWaiter[raft.Future]{}
-			if err := future.StartAndWait(ctx, &l.futureGate, l.raft.VerifyLeader); err != nil {
+		if needHeartbeats {
+			// VerifyLeader makes Raft send heartbeats immediately. Its success is not sufficient,
+			// because it also counts responses to heartbeats that were sent before this round.
+			waiter := &FutureWaiter[raft.Future]{}
+			if err := waiter.StartAndWait(ctx, &l.futureGate, l.raft.VerifyLeader); err != nil {
 				return 0, l.translateReadError(err)
 			}
-			verify = false
+			needHeartbeats = false
 			continue
 		}
 		select {
-		case <-acked:
+		case <-acksChanged:
 		case <-time.After(l.config.HeartbeatTimeout / 10):
-			verify = true
+			needHeartbeats = true
 		case <-ctx.Done():
 			return 0, context.Cause(ctx)
 		}
 	}
 }
 
+// translateReadError converts Raft's errors for a loss of leadership into a [NotLeaderError]. It
+// returns other errors unchanged.
 func (l *Raft) translateReadError(err error) error {
 	if errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipLost) {
 		return l.notLeaderError()
@@ -66,16 +80,19 @@ func (l *Raft) translateReadError(err error) error {
 	return err
 }
 
-// AppliedIndex implements Log.
+// AppliedIndex returns the index of the last command or configuration that this node has applied.
 func (l *Raft) AppliedIndex() uint64 { return l.machine.appliedIndex.Load() }
 
-// AppliedChanged implements Log.
+// AppliedChanged returns a channel that is closed when AppliedIndex may next have increased.
 func (l *Raft) AppliedChanged() <-chan struct{} { return l.machine.appliedChanged.Next() }
 
-// WaitApplied implements Log.
+// WaitApplied waits until this node has applied the entry at index. It fails if ctx is done or the
+// log stops. It also fails, with [ErrDisk], if the node does not have the entry yet and is unable to
+// write to its disk.
 func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 	for {
-		changed, failure := l.AppliedChanged(), l.stores.monitored.writeFailed.Next()
+		// Subscribe before checking, so that no change is missed.
+		appliedChanged, writeFailed := l.AppliedChanged(), l.stores.monitored.writeFailed.Next()
 		if l.AppliedIndex() >= index {
 			return nil
 		}
@@ -86,8 +103,8 @@ func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 			return fmt.Errorf("node: wait for entry %d, at %d: %w", index, l.AppliedIndex(), err)
 		}
 		select {
-		case <-changed:
-		case <-failure:
+		case <-appliedChanged:
+		case <-writeFailed:
 		case <-l.stoppedCh:
 		case <-ctx.Done():
 			return fmt.Errorf("node: wait for entry %d, at %d: %w", index, l.AppliedIndex(), context.Cause(ctx))
@@ -95,7 +112,8 @@ func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 	}
 }
 
-// SyncAppliedIndex implements Log.
+// SyncAppliedIndex ensures that the [AppliedIndexFile] on disk shows the entry at index as applied.
+// It fails if this node has not applied that entry yet.
 func (l *Raft) SyncAppliedIndex(index uint64) error {
 	if applied := l.AppliedIndex(); applied < index {
 		return fmt.Errorf("node: mark entry %d: only %d are applied", index, applied)

@@ -10,58 +10,80 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// RouterBackend is what a Router needs of a log: who leads, and the operations of the leader.
+// A RouterBackend is the replicated log on whose behalf a [Router] works. It knows who the leader
+// is, and performs the operations that only the leader can perform.
 type RouterBackend interface {
+	// Leader returns the current leader, or false if this member knows of none.
 	Leader() (Peer, bool)
+	// Err returns the reason why the log has stopped permanently, or nil if it is running.
 	Err() error
+	// WaitApplied waits until this member has applied the entry at index.
 	WaitApplied(ctx context.Context, index uint64) error
-	// HasLeaderRole reports whether this member leads, even if it is still taking over.
+	// HasLeaderRole reports whether this member is the leader, even if it has only just been elected
+	// and is not ready for commands yet.
 	HasLeaderRole() bool
-	// AppendAsLeader stamps and appends a command; ReadIndexAsLeader is the leader's part of
-	// [Log].ReadIndex. Both fail on a member that does not lead.
+	// AppendAsLeader timestamps, validates and appends a command, and waits until it is applied.
+	// It fails if this member is not the leader.
 	AppendAsLeader(ctx context.Context, command []byte) (AppliedCommand, error)
-	ReadIndexAsLeader(ctx context.Context, asker ReadRequester) (uint64, error)
-	// DiskErr says why this member's disk takes no entries, or nil.
+	// ReadIndexAsLeader returns the index that a member must have applied before it serves a
+	// linearizable read. It fails if this member is not the leader.
+	ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (uint64, error)
+	// DiskErr returns the reason why this member cannot store entries at present, or nil.
 	DiskErr() error
-	// NoLeaderError returns the [ErrNoLeader] for a request that reaches no leader. cause says why the
-	// one that is known does not answer; nil: none is known.
+	// NoLeaderError returns an error that matches [ErrNoLeader], for a request that could not reach
+	// a leader. cause is the error of the failed attempt, or nil if there was no leader to try.
 	NoLeaderError(cause error) error
 }
 
-// Router passes requests on to the leader, on whichever member they are made. If there is no
-// leader, it waits a little for one.
+// A Router lets any member accept proposals and linearizable reads. On the leader, it passes them to
+// its [RouterBackend]. On other members, it forwards them to the leader. During an election, it
+// retries them for a limited time.
+//
+// [Raft] and the log in package hostlog both embed a Router, which implements part of [Log] for them.
 type Router struct {
 	log               RouterBackend
-	selfID            string     // this member's ID
-	peers             PeerClient // nil: there are no other members
-	heartbeatTimeout  time.Duration
-	leaderWaitTimeout time.Duration // how long a request waits for a leader to be found
-	requestTimeout    time.Duration // of a request whose context has none
-	currentTerm       func() uint64 // this member's; always 0 on a host's log
-	reads             readBatcher
+	selfID            string        // this member's node ID
+	peers             PeerClient    // sends requests to other members; if nil, nothing is forwarded
+	heartbeatTimeout  time.Duration // a tenth of it is the delay between retries
+	leaderWaitTimeout time.Duration // how long a request waits for a leader
+	requestTimeout    time.Duration // applies to requests whose context has no deadline
+	currentTerm       func() uint64 // returns this member's Raft term, or 0 if the backend does not supply it
+	reads             readBatcher   // lets concurrent reads share a call of fetchReadIndex
 
-	leaderChanged   wait.Signal
-	leaderMu        sync.Mutex
-	leaderlessSince time.Time // since when no leader is known; zero if one is
-	everKnewLeader  bool      // one was known since this was opened
+	leaderChanged wait.Signal // fires when the leader may have changed
+
+	leaderMu        sync.Mutex // guards the following fields
+	leaderlessSince time.Time  // start of the current period without a leader; zero while one is known
+	everKnewLeader  bool       // whether a leader has been known since the Router was created
 }
 
-// NewRouter returns a log's Router. self is this member's ID. leaderWaitTimeout is the time for which a
-// request waits for a leader, and deadline bounds a request whose context has no deadline.
-func NewRouter(log RouterBackend, self string, peers PeerClient, heartbeat, leaderTimeout, deadline time.Duration) *Router {
-	r := &Router{log: log, selfID: self, peers: peers, heartbeatTimeout: heartbeat, leaderWaitTimeout: leaderTimeout, requestTimeout: deadline, leaderlessSince: time.Now()}
+// NewRouter returns a Router for the member with the node ID selfID. The backend must report changes
+// of leader by calling [Router.SetLeaderKnown] and [Router.NotifyLeaderChanged].
+//
+// The timeouts have the same meaning as the corresponding fields of [RaftConfig].
+func NewRouter(log RouterBackend, selfID string, peers PeerClient,
+	heartbeatTimeout, leaderWaitTimeout, requestTimeout time.Duration) *Router {
+	r := &Router{
+		log:               log,
+		selfID:            selfID,
+		peers:             peers,
+		heartbeatTimeout:  heartbeatTimeout,
+		leaderWaitTimeout: leaderWaitTimeout,
+		requestTimeout:    requestTimeout,
+		leaderlessSince:   time.Now(),
+	}
 	r.currentTerm, r.reads.fetch = func() uint64 { return 0 }, r.fetchReadIndex
 	return r
 }
 
-// LeaderChanged implements Log.
+// LeaderChanged returns a channel that is closed when the leader may next have changed.
 func (r *Router) LeaderChanged() <-chan struct{} { return r.leaderChanged.Next() }
 
-// NotifyLeaderChanged wakes everything that waits for a change of leader.
+// NotifyLeaderChanged wakes all goroutines that are waiting for a change of leader.
 func (r *Router) NotifyLeaderChanged() { r.leaderChanged.Fire() }
 
-// SetLeaderKnown records whether a leader is known. It returns since when none is known, or zero if
-// one is.
+// SetLeaderKnown records whether this member knows of a leader. It returns the start of the current
+// period without a leader, or the zero time if known is true.
 func (r *Router) SetLeaderKnown(known bool) time.Time {
 	r.leaderMu.Lock()
 	defer r.leaderMu.Unlock()
@@ -74,7 +96,8 @@ func (r *Router) SetLeaderKnown(known bool) time.Time {
 	return r.leaderlessSince
 }
 
-// restartLeaderWait makes requests wait for a leader again, however long there has been none.
+// restartLeaderWait treats the current period without a leader, if any, as having started now.
+// Requests then wait for a leader again instead of failing immediately.
 func (r *Router) restartLeaderWait() {
 	r.leaderMu.Lock()
 	defer r.leaderMu.Unlock()
@@ -83,8 +106,8 @@ func (r *Router) restartLeaderWait() {
 	}
 }
 
-// LeaderLastSeen returns when a leader was last known: the current time if one is known, zero if none
-// was known since the log was opened.
+// LeaderLastSeen returns when this member last knew of a leader. It returns the current time if a
+// leader is known, and the zero time if none has been known since the Router was created.
 func (r *Router) LeaderLastSeen() time.Time {
 	r.leaderMu.Lock()
 	defer r.leaderMu.Unlock()
@@ -97,7 +120,8 @@ func (r *Router) LeaderLastSeen() time.Time {
 	return r.leaderlessSince
 }
 
-// withDefaultTimeout sets the log's own deadline on a context that has none.
+// withDefaultTimeout returns a child of ctx. If ctx has no deadline, the child expires after
+// r.requestTimeout.
 func (r *Router) withDefaultTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
@@ -105,57 +129,63 @@ func (r *Router) withDefaultTimeout(ctx context.Context) (context.Context, conte
 	return context.WithTimeout(ctx, r.requestTimeout)
 }
 
-// Propose implements Log. It repeats a command that was certainly not appended, as long as a
-// leader may still be found.
+// Propose implements [Log]. It has the leader append the command, and waits until this member has
+// applied it. An attempt that fails with [ErrNotAppended] is retried for up to r.leaderWaitTimeout,
+// unless the log has stopped or the cause is [ErrDisk].
 func (r *Router) Propose(ctx context.Context, command []byte) (AppliedCommand, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
-	var refusal error
+	var lastErr error
 	for start := time.Now(); ; {
 		applied, err := r.proposeOnce(ctx, command)
 		if err == nil || !errors.Is(err, ErrNotAppended) || errors.Is(err, ErrDisk) || r.log.Err() != nil {
 			return applied, err
 		}
-		if refusal == nil || ctx.Err() == nil { // an attempt during which the time ended says less
-			refusal = err
+		// If ctx expired during this attempt, the error of the previous one is more informative.
+		if lastErr == nil || ctx.Err() == nil {
+			lastErr = err
 		}
 		if !r.waitBeforeRetry(ctx, start) {
-			return applied, refusal
+			return applied, lastErr
 		}
 	}
 }
 
-// proposeOnce appends the command here, or asks the leader to do so.
+// proposeOnce appends the command if this member is the leader, and otherwise forwards it.
 func (r *Router) proposeOnce(ctx context.Context, command []byte) (AppliedCommand, error) {
 	if err := r.log.Err(); err != nil {
 		return AppliedCommand{}, WrapNotAppended(err)
 	}
+	// The other members could commit the command, but this member would be unable to apply it.
 	if err := r.log.DiskErr(); err != nil {
-		return AppliedCommand{}, WrapNotAppended(err) // the command could be committed and never reach this node
+		return AppliedCommand{}, WrapNotAppended(err)
 	}
 	if r.log.HasLeaderRole() {
 		return r.log.AppendAsLeader(ctx, command)
 	}
+
 	leader, ok := r.log.Leader()
 	if !ok || leader.ID == r.selfID || r.peers == nil {
 		return AppliedCommand{}, WrapNotAppended(r.log.NoLeaderError(nil))
 	}
-	asking, cancel := r.cancelOnNewLeader(ctx, leader)
+	forwardCtx, cancel := r.cancelOnNewLeader(ctx, leader)
 	defer cancel()
-	applied, err := r.peers.ForwardProposal(asking, leader, command)
+	applied, err := r.peers.ForwardProposal(forwardCtx, leader, command)
 	if err != nil {
 		return AppliedCommand{}, classifyForwardError(err)
 	}
-	// The caller reads the local state next. If this node does not catch up in time, that state
-	// does not have the command's effect yet: a new key may be missing in it.
+
+	// The command is committed, but the caller expects to see its effect in the local state, such as
+	// a new key. Do not report success until this member has applied it.
 	if err := r.log.WaitApplied(ctx, applied.Index); err != nil {
 		return AppliedCommand{}, WrapOutcomeUnknown(err)
 	}
 	return applied, nil
 }
 
-// classifyForwardError keeps what a peer said about the outcome. After any other error the outcome is
-// unknown: a broken connection proves nothing about the command.
+// classifyForwardError returns the error to report for a forwarded proposal that failed with err.
+// If err already states what became of the command, it is returned unchanged. Any other error, such
+// as a broken connection, proves nothing about the command, and is wrapped in [ErrOutcomeUnknown].
 func classifyForwardError(err error) error {
 	if errors.Is(err, ErrNotAppended) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrHostRestored) {
 		return err
@@ -166,40 +196,44 @@ func classifyForwardError(err error) error {
 	return WrapOutcomeUnknown(err)
 }
 
-// ProposeAsLeader implements Log.
+// ProposeAsLeader implements [Log]. Unlike Propose, it neither forwards nor retries.
 func (r *Router) ProposeAsLeader(ctx context.Context, command []byte) (AppliedCommand, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
 	return r.log.AppendAsLeader(ctx, command)
 }
 
-// ReadBarrier implements Log.
+// ReadBarrier implements [Log]. It obtains a read index from the leader, waits until this member has
+// applied that index, and returns it. The local state then reflects every command that was
+// acknowledged before the call.
 func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
-	var noLeader error // from the last attempt that found none
+	var noLeaderErr error // from the most recent attempt that reached no leader
 	for start := time.Now(); ; {
 		index, err := r.reads.readIndex(ctx)
 		if err == nil {
 			return index, r.log.WaitApplied(ctx, index)
 		}
 		if errors.Is(err, ErrNoLeader) {
-			noLeader = err
-		} else if ctx.Err() != nil && noLeader != nil {
-			err = noLeader // the time was over during an attempt, which says less
+			noLeaderErr = err
+		} else if ctx.Err() != nil && noLeaderErr != nil {
+			err = noLeaderErr // more informative than the expiry of ctx during this attempt
 		}
 		if errors.Is(err, errLeaderChanged) {
-			continue
+			continue // try the new leader without delay
 		}
 		if r.log.Err() != nil || errors.Is(err, ErrDisk) || !r.waitBeforeRetry(ctx, start) {
-			if _, led := r.log.Leader(); !led && r.log.Err() == nil && !errors.Is(err, ErrNoLeader) && !errors.Is(err, ErrDisk) {
-				err = r.log.NoLeaderError(err) // says more than a broken connection
+			if _, hasLeader := r.log.Leader(); !hasLeader && r.log.Err() == nil && !errors.Is(err, ErrNoLeader) && !errors.Is(err, ErrDisk) {
+				err = r.log.NoLeaderError(err) // more informative than a broken connection
 			}
 			return 0, fmt.Errorf("node: read barrier: %w", err)
 		}
 	}
 }
 
+// fetchReadIndex makes one attempt to obtain a read index from the leader, which may be this member.
+// It returns errLeaderChanged if the attempt was abandoned because another member became the leader.
 func (r *Router) fetchReadIndex(ctx context.Context) (uint64, error) {
 	if r.log.HasLeaderRole() {
 		return r.log.ReadIndexAsLeader(ctx, ReadRequester{})
@@ -207,29 +241,33 @@ func (r *Router) fetchReadIndex(ctx context.Context) (uint64, error) {
 	if err := errors.Join(r.log.Err(), r.log.DiskErr()); err != nil {
 		return 0, err
 	}
+
 	leader, ok := r.log.Leader()
 	if !ok || leader.ID == r.selfID || r.peers == nil {
 		return 0, r.log.NoLeaderError(nil)
 	}
-	asking, cancel := r.cancelOnNewLeader(ctx, leader)
+	forwardCtx, cancel := r.cancelOnNewLeader(ctx, leader)
 	defer cancel()
-	index, err := r.peers.ReadIndex(asking, leader, r.currentTerm())
+	index, err := r.peers.ReadIndex(forwardCtx, leader, r.currentTerm())
 	switch {
 	case err == nil:
-	case errors.Is(context.Cause(asking), errLeaderChanged):
+	case errors.Is(context.Cause(forwardCtx), errLeaderChanged):
 		err = errLeaderChanged
-	case ctx.Err() == nil && !errors.As(err, new(*remoteError)): // a leader that cannot be reached counts as none, until there is another
+	case ctx.Err() == nil && !errors.As(err, new(*remoteError)):
+		// The error is not a response from the leader. An unreachable leader counts as no leader.
 		err = r.log.NoLeaderError(err)
 	}
 	return index, err
 }
 
-// ReadIndex implements Log.
-func (r *Router) ReadIndex(ctx context.Context, asker ReadRequester) (uint64, error) {
+// ReadIndex implements [Log]. It serves another member's request for a read index, and fails if this
+// member is not the leader.
+func (r *Router) ReadIndex(ctx context.Context, requester ReadRequester) (uint64, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
-	index, err := r.log.ReadIndexAsLeader(ctx, asker)
-	if err != nil && r.log.Err() != nil { // for the member that asks, a leader whose log has ended is no leader
+	index, err := r.log.ReadIndexAsLeader(ctx, requester)
+	// To the requester, a leader whose log has stopped is simply no longer the leader.
+	if err != nil && r.log.Err() != nil {
 		err = fmt.Errorf("%w: %w", ErrNotLeader, err)
 	}
 	if err != nil {
@@ -238,10 +276,11 @@ func (r *Router) ReadIndex(ctx context.Context, asker ReadRequester) (uint64, er
 	return index, nil
 }
 
-// AwaitLeader implements Log.
+// AwaitLeader implements [Log]. It reports whether a leader is known, after waiting for one for as
+// long as Propose would.
 func (r *Router) AwaitLeader(ctx context.Context) bool {
 	for start := time.Now(); ; {
-		if _, led := r.log.Leader(); led {
+		if _, hasLeader := r.log.Leader(); hasLeader {
 			return true
 		}
 		if !r.waitBeforeRetry(ctx, start) {
@@ -250,34 +289,41 @@ func (r *Router) AwaitLeader(ctx context.Context) bool {
 	}
 }
 
-// waitBeforeRetry waits a little for a change of leadership. It reports whether a request that began
-// at start should be tried again. It does not wait if there has been no leader for longer than
-// leaderWaitTimeout.
+// waitBeforeRetry reports whether a request that began at start should be tried again. Before it
+// returns true, it waits for a change of leader or for a tenth of the heartbeat timeout, whichever
+// comes first.
+//
+// It returns false if ctx is done, or if r.leaderWaitTimeout has elapsed. That timeout runs from
+// start, or from the loss of the leader if that was earlier. During a long outage, requests therefore
+// fail immediately.
 func (r *Router) waitBeforeRetry(ctx context.Context, start time.Time) bool {
-	changed := r.leaderChanged.Next()
-	since := start
-	_, led := r.log.Leader() // SetLeaderKnown learns of an election a moment later
+	leaderChanged := r.leaderChanged.Next()
+	waitingSince := start
+	// Query the backend too, because leaderlessSince is cleared only a moment after an election.
+	_, hasLeader := r.log.Leader()
 	r.leaderMu.Lock()
-	if !led && !r.leaderlessSince.IsZero() && r.leaderlessSince.Before(since) {
-		since = r.leaderlessSince
+	if !hasLeader && !r.leaderlessSince.IsZero() && r.leaderlessSince.Before(waitingSince) {
+		waitingSince = r.leaderlessSince
 	}
 	r.leaderMu.Unlock()
-	left := r.leaderWaitTimeout - time.Since(since)
-	if left <= 0 {
+
+	remaining := r.leaderWaitTimeout - time.Since(waitingSince)
+	if remaining <= 0 {
 		return false
 	}
-	timer := time.NewTimer(min(left, r.heartbeatTimeout/10))
+	timer := time.NewTimer(min(remaining, r.heartbeatTimeout/10))
 	defer timer.Stop()
 	select {
 	case <-timer.C:
-	case <-changed:
+	case <-leaderChanged:
 	case <-ctx.Done():
 		return false
 	}
 	return true
 }
 
-// WrapNoLeader returns an [ErrNoLeader], with the reason if there is one.
+// WrapNoLeader returns an error that matches both [ErrNoLeader] and cause. If cause is nil, it
+// returns ErrNoLeader itself.
 func WrapNoLeader(cause error) error {
 	if cause == nil {
 		return ErrNoLeader
@@ -285,22 +331,25 @@ func WrapNoLeader(cause error) error {
 	return fmt.Errorf("%w: %w", ErrNoLeader, cause)
 }
 
-// errLeaderChanged: the member that was asked does not lead any more, and another one does.
+// errLeaderChanged means that a request to the leader was abandoned because another member has
+// become the leader.
 var errLeaderChanged = errors.New("another member leads now")
 
-// cancelOnNewLeader returns a context for a request to the leader, which ends when another leader is
-// known. A leader that hangs answers nobody, and the connection to it is given up only seconds
-// after its successor was elected.
+// cancelOnNewLeader returns a context for a request to leader. The context is cancelled, with the
+// cause errLeaderChanged, as soon as a different member is known to be the leader.
+//
+// Without this, a request to a leader that hangs would not fail until the connection timed out,
+// which is several seconds after a successor has been elected.
 func (r *Router) cancelOnNewLeader(ctx context.Context, leader Peer) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	go func() {
 		for {
-			changed := r.leaderChanged.Next()
-			if now, ok := r.log.Leader(); ok && now.ID != leader.ID {
+			leaderChanged := r.leaderChanged.Next()
+			if current, ok := r.log.Leader(); ok && current.ID != leader.ID {
 				cancel(errLeaderChanged)
 			}
 			select {
-			case <-changed:
+			case <-leaderChanged:
 			case <-ctx.Done():
 				return
 			}
@@ -309,18 +358,20 @@ func (r *Router) cancelOnNewLeader(ctx context.Context, leader Peer) (context.Co
 	return ctx, func() { cancel(nil) }
 }
 
-// WrapNotAppended wraps cause in [ErrNotAppended]: the command is certainly not in the log.
+// WrapNotAppended returns an error that matches both [ErrNotAppended] and cause. Use it only if the
+// command is certainly not in the log.
 func WrapNotAppended(cause error) error {
 	return fmt.Errorf("%w: %w", ErrNotAppended, cause)
 }
 
-// WrapOutcomeUnknown wraps cause in [ErrOutcomeUnknown]: the command may be in the log.
+// WrapOutcomeUnknown returns an error that matches both [ErrOutcomeUnknown] and cause. Use it if the
+// command may be in the log.
 func WrapOutcomeUnknown(cause error) error {
 	return fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)
 }
 
-// RefusedError says that the leader found the command invalid. The command was not appended, and
-// repeating it is useless.
+// A RefusedError reports that the leader rejected a command as invalid. The command was not
+// appended, and should not be retried.
 type RefusedError struct{ Cause error }
 
 func (e *RefusedError) Error() string { return "refused: " + e.Cause.Error() }

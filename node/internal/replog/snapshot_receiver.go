@@ -12,30 +12,42 @@ import (
 )
 
 const (
-	// maxRefusalsAfterSnapshot is the number of snapshots in a row after each of which a node may refuse the
-	// following entries, before it stops.
+	// maxRefusalsAfterSnapshot is how many times in a row a node may restore a snapshot and then
+	// reject the entries that follow it. On reaching this count, the node stops its log.
 	maxRefusalsAfterSnapshot = 3
-	// snapshotStallTimeout is how long a member waits for the next byte of a snapshot.
+
+	// snapshotStallTimeout is how long a node waits for the next byte of a snapshot.
 	snapshotStallTimeout = time.Minute
 )
 
 var errSnapshotStalled = errors.New("the leader has stopped sending the snapshot")
 
-// snapshotReceiver follows the snapshots that leaders send to this member, and what comes of them.
+// A snapshotReceiver supervises the snapshots that leaders send to this node. It intercepts incoming
+// requests on their way to hashicorp/raft, for three purposes:
+//
+//   - It records the progress of a transfer.
+//   - It aborts a transfer that has stalled.
+//   - It detects a node whose log conflicts with the snapshots. Such a node restores a snapshot,
+//     rejects the entries that follow, is sent another snapshot, and so on for ever.
 type snapshotReceiver struct {
-	stop <-chan struct{}
-	disk *monitoredLog
-	fail func(error)
+	stop <-chan struct{} // closed when the log shuts down
+	disk *monitoredLog   // knows whether the last write to the log failed
+	fail func(error)     // stops the log permanently
 
-	current atomic.Pointer[snapshotTransfer] // nil unless one is being received or restored
+	// current is the snapshot that is being received or restored, or nil.
+	current atomic.Pointer[snapshotTransfer]
 
-	mu            sync.Mutex
-	restoredIndex uint64 // the last entry of the restored snapshot, until the request that follows it is answered; else 0
-	attempts      int    // snapshots begun since entries were last accepted
-	refusals      int    // those of them after which the following entries were refused
+	mu sync.Mutex // guards the following fields
+	// restoredIndex is the last index of the snapshot that has just been restored. It is reset to 0
+	// when the node accepts entries, or when a rejection has been counted for that snapshot.
+	restoredIndex uint64
+	attempts      int // the number of snapshots offered since the node last accepted entries
+	refusals      int // how many of those were restored, and followed by a rejection of the next entries
 }
 
-// intercept returns the request that Raft gets in place of a leader's, so that its outcome is seen here.
+// intercept returns the request to pass to Raft in place of rpc. It wraps snapshots, and the
+// AppendEntries requests that follow one, so that the receiver sees Raft's response. It returns other
+// requests unchanged.
 func (r *snapshotReceiver) intercept(rpc raft.RPC) raft.RPC {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -44,69 +56,84 @@ func (r *snapshotReceiver) intercept(rpc raft.RPC) raft.RPC {
 		r.attempts++
 		return r.interceptSnapshot(rpc, request, r.attempts)
 	case *raft.AppendEntriesRequest:
+		// A request without a previous entry, such as a heartbeat, reveals nothing about the log.
 		if r.attempts > 0 && request.PrevLogEntry > 0 {
-			return r.interceptResponse(rpc, func(answer raft.RPCResponse) { r.recordAppendResponse(request, answer) })
+			return r.interceptResponse(rpc, func(result raft.RPCResponse) { r.recordAppendResponse(request, result) })
 		}
 	}
 	return rpc
 }
 
-// interceptResponse returns a request whose answer is shown to see before it is sent. If the log is closed first, that is an error.
-func (r *snapshotReceiver) interceptResponse(rpc raft.RPC, see func(raft.RPCResponse)) raft.RPC {
-	sender, answered := rpc.RespChan, make(chan raft.RPCResponse, 1)
+// interceptResponse returns a copy of rpc whose response is passed to observe before it goes to the
+// sender. If the log shuts down before Raft responds, observe receives a response with [ErrClosed].
+func (r *snapshotReceiver) interceptResponse(rpc raft.RPC, observe func(raft.RPCResponse)) raft.RPC {
+	replyTo, fromRaft := rpc.RespChan, make(chan raft.RPCResponse, 1)
 	go func() {
-		answer := raft.RPCResponse{Error: ErrClosed}
+		result := raft.RPCResponse{Error: ErrClosed}
 		select {
-		case answer = <-answered:
+		case result = <-fromRaft:
 		case <-r.stop:
 		}
-		see(answer)
+		observe(result)
 		select {
-		case sender <- answer:
+		case replyTo <- result:
 		case <-r.stop:
 		}
 	}()
-	rpc.RespChan = answered
+	rpc.RespChan = fromRaft
 	return rpc
 }
 
-// interceptSnapshot passes a snapshot to Raft through a pipe, which ends if no bytes come. Raft reads without a
-// deadline, and meanwhile neither votes nor takes entries: a leader that hangs would block this member too.
+// interceptSnapshot returns a copy of rpc from which Raft reads the snapshot through a pipe. The pipe
+// fails if the leader sends nothing for snapshotStallTimeout.
+//
+// Raft reads a snapshot in its main loop and without a deadline, and meanwhile neither votes nor
+// accepts entries. Without the pipe, a leader that hangs during a transfer would block this node too.
 func (r *snapshotReceiver) interceptSnapshot(rpc raft.RPC, request *raft.InstallSnapshotRequest, attempt int) raft.RPC {
 	stream := rpc.Reader
-	out, in := io.Pipe()
-	content := &snapshotTransfer{content: out, size: request.Size, attempt: attempt}
-	copied := make(chan struct{})
+	pipeReader, pipeWriter := io.Pipe()
+	transfer := &snapshotTransfer{content: pipeReader, size: request.Size, attempt: attempt}
+	copyDone := make(chan struct{})
 	go func() {
-		defer close(copied)
-		_, err := io.Copy(in, readerFunc(func(into []byte) (int, error) {
-			defer time.AfterFunc(snapshotStallTimeout, func() { in.CloseWithError(errSnapshotStalled) }).Stop()
-			return stream.Read(into)
+		defer close(copyDone)
+		_, err := io.Copy(pipeWriter, readerFunc(func(p []byte) (int, error) {
+			defer time.AfterFunc(snapshotStallTimeout, func() { pipeWriter.CloseWithError(errSnapshotStalled) }).Stop()
+			return stream.Read(p)
 		}))
-		in.CloseWithError(err)
-		_, _ = io.Copy(io.Discard, stream) // the transport would take the rest for the next request
+		pipeWriter.CloseWithError(err)
+		_, _ = io.Copy(io.Discard, stream) // the transport would parse unread bytes as the next request
 	}()
-	rpc.Reader = readerFunc(func(into []byte) (int, error) {
-		r.current.Store(content) // only now: Raft may have been busy with an earlier snapshot
-		return content.Read(into)
+
+	rpc.Reader = readerFunc(func(p []byte) (int, error) {
+		// Publish the transfer only once Raft reads it. Until then, Raft may still be busy with an
+		// earlier snapshot.
+		r.current.Store(transfer)
+		return transfer.Read(p)
 	})
-	return r.interceptResponse(rpc, func(answer raft.RPCResponse) {
-		out.Close()
-		r.current.CompareAndSwap(content, nil)
-		if response, ok := answer.Response.(*raft.InstallSnapshotResponse); ok && response.Success {
+	return r.interceptResponse(rpc, func(result raft.RPCResponse) {
+		pipeReader.Close()
+		r.current.CompareAndSwap(transfer, nil)
+		if response, ok := result.Response.(*raft.InstallSnapshotResponse); ok && response.Success {
 			r.mu.Lock()
 			r.restoredIndex = request.LastLogIndex
 			r.mu.Unlock()
 		}
-		<-copied // after the answer, the transport reads the stream again
+		// Once the transport has the response, it reads the next request from the same connection.
+		// The copy must have finished by then.
+		<-copyDone
 	})
 }
 
-// recordAppendResponse stops a node whose log does not continue from the snapshots that it is sent. The number
-// of snapshots alone does not show that: a slow link, a busy leader or a full disk also repeat them.
-func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesRequest, answer raft.RPCResponse) {
-	response, ok := answer.Response.(*raft.AppendEntriesResponse)
-	if !ok || response.Term != request.Term { // a former leader's entries are refused whatever the log has
+// recordAppendResponse records Raft's response to an AppendEntries request that follows a snapshot.
+// It stops the log once the node has rejected the entries directly after maxRefusalsAfterSnapshot
+// snapshots in a row.
+//
+// Counting snapshots alone would not do, because a healthy node can also be sent many of them if its
+// link is slow, the leader is busy or its disk is full.
+func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesRequest, result raft.RPCResponse) {
+	response, ok := result.Response.(*raft.AppendEntriesResponse)
+	// The entries of a deposed leader are rejected regardless of what the log contains.
+	if !ok || response.Term != request.Term {
 		return
 	}
 	r.mu.Lock()
@@ -115,15 +142,17 @@ func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesReque
 	case response.Success:
 		r.restoredIndex, r.attempts, r.refusals = 0, 0, 0
 	case request.PrevLogEntry == r.restoredIndex && r.disk.failure.Load() == nil:
+		// The entries directly follow the snapshot, and no failed write explains their rejection.
 		r.restoredIndex = 0
 		if r.refusals++; r.refusals >= maxRefusalsAfterSnapshot {
 			r.fail(fmt.Errorf("node: restored %d snapshots in a row (the last at entry %d) and refused the entries that follow each: "+
-				"this node's log differs from the cluster's; start it again, which drops that log", r.refusals, request.PrevLogEntry))
+				"this node's log differs from the cluster's; start it again, which drops that log",
+				r.refusals, request.PrevLogEntry))
 		}
 	}
 }
 
-// readerFunc is a function as an io.Reader.
+// readerFunc adapts a function to the [io.Reader] interface.
 type readerFunc func([]byte) (int, error)
 
-func (f readerFunc) Read(into []byte) (int, error) { return f(into) }
+func (f readerFunc) Read(p []byte) (int, error) { return f(p) }

@@ -9,44 +9,46 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Stats is what the log says about itself, for status and metrics.
+// Stats describes the state of a member's log, for status reports and metrics. The fields are not
+// read atomically, so they may be slightly inconsistent with each other.
 type Stats struct {
-	State            string // follower, candidate, leader, shutdown
-	Term             uint64
-	Leader           Peer
-	AppliedIndex     uint64
-	CommitIndex      uint64
-	LastIndex        uint64
-	LastTerm         uint64 // of the entry at LastIndex, in the log or the newest snapshot
-	SnapshotIndex    uint64
-	PendingBatches   int    // batches committed and waiting to be applied
-	SnapshotRestores uint64 // snapshots taken from a leader since the start
-	StoreBytes       int64  // size of the log's file
-	Members          []Member
+	State            string   // the Raft role: "follower", "candidate", "leader" or "shutdown"
+	Term             uint64   // the current Raft term
+	Leader           Peer     // zero if no leader is known
+	AppliedIndex     uint64   // the last entry that the state machine has applied
+	CommitIndex      uint64   // the last entry that this member knows to be committed
+	LastIndex        uint64   // the last entry in the log or the newest snapshot
+	LastTerm         uint64   // the term of the entry at LastIndex
+	SnapshotIndex    uint64   // the last entry in the newest snapshot, or 0 if there is none
+	PendingBatches   int      // batches of committed entries that are waiting to be applied
+	SnapshotRestores uint64   // snapshots restored since the log was opened, including one at startup
+	StoreBytes       int64    // the size of the log's database file, or 0 if there is none
+	Members          []Member // Raft's latest configuration, which need not be committed yet
 }
 
-// Member is a member in the log's own configuration.
+// A Member is a server in Raft's configuration.
 type Member struct {
 	Peer
 	Voter bool
-	// LastContact is when the member last answered this node; zero if this node does not lead, and
-	// for this node itself.
+	// LastContact is when the member last acknowledged this node as leader. It is zero if the member
+	// has not done so, if this node is not the leader, and for this node itself.
 	LastContact time.Time
 }
 
-// Started implements Log.
+// Started implements [Log]. The channel is already closed, because a [Raft] is available as soon as
+// it has been opened.
 func (l *Raft) Started() <-chan struct{} { return closedChan }
 
 var closedChan = func() chan struct{} {
-	begun := make(chan struct{})
-	close(begun)
-	return begun
+	ch := make(chan struct{})
+	close(ch)
+	return ch
 }()
 
-// LastIndexAtOpen implements Log.
+// LastIndexAtOpen returns the last index that the log or its snapshot contained when it was opened.
 func (l *Raft) LastIndexAtOpen() uint64 { return l.lastIndexAtOpen }
 
-// Stats implements Log.
+// Stats returns the current state of the log.
 func (l *Raft) Stats() Stats {
 	leader, _ := l.Leader()
 	stats := Stats{
@@ -58,19 +60,26 @@ func (l *Raft) Stats() Stats {
 		LastIndex:        l.raft.LastIndex(),
 		SnapshotRestores: l.machine.restoreCount.Load(),
 	}
-	raw := l.raft.Stats()
-	inLog, _ := strconv.ParseUint(raw["last_log_term"], 10, 64)
-	inSnapshot, _ := strconv.ParseUint(raw["last_snapshot_term"], 10, 64)
-	stats.LastTerm = max(inLog, inSnapshot) // the log alone says 0 if all its entries are in the snapshot
-	stats.SnapshotIndex, _ = strconv.ParseUint(raw["last_snapshot_index"], 10, 64)
-	stats.PendingBatches, _ = strconv.Atoi(raw["fsm_pending"])
+
+	// Raft exposes the following numbers only as strings. One that cannot be parsed is left as 0.
+	raftStats := l.raft.Stats()
+	logTerm, _ := strconv.ParseUint(raftStats["last_log_term"], 10, 64)
+	snapshotTerm, _ := strconv.ParseUint(raftStats["last_snapshot_term"], 10, 64)
+	stats.LastTerm = max(logTerm, snapshotTerm) // the log may have no entries after the snapshot
+	stats.SnapshotIndex, _ = strconv.ParseUint(raftStats["last_snapshot_index"], 10, 64)
+	stats.PendingBatches, _ = strconv.Atoi(raftStats["fsm_pending"])
+
 	if info, err := os.Stat(l.stores.logPath); err == nil {
 		stats.StoreBytes = info.Size()
 	}
-	leads := l.raft.State() == raft.Leader
+
+	isLeader := l.raft.State() == raft.Leader
 	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
-		member := Member{Peer: Peer{ID: string(server.ID), Addr: string(server.Address)}, Voter: server.Suffrage == raft.Voter}
-		if leads {
+		member := Member{
+			Peer:  Peer{ID: string(server.ID), Addr: string(server.Address)},
+			Voter: server.Suffrage == raft.Voter,
+		}
+		if isLeader {
 			member.LastContact = l.tracker.lastContact(server.ID)
 		}
 		stats.Members = append(stats.Members, member)

@@ -11,54 +11,71 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// trackingTransport records the newest answer of each member to this leader, and the round in which
-// its request was sent. Raft's VerifyLeader counts every answer that arrives after the call, even
-// one to a heartbeat that was sent long before. A leader that was paused could count such answers
-// as a majority, although these members have since elected another leader. Rounds tell old answers
-// from new ones. onPeerIndex is told which committed entries other members have.
+// A trackingTransport wraps the transport of hashicorp/raft in order to learn what the library does
+// not expose: when each member last acknowledged this leader, and which entries each member has.
 //
-// It has no Close method, which hashicorp/raft would call: [Raft].Close closes the transport.
+// The acknowledgements make reads linearizable. Before a leader serves a read, a quorum must confirm
+// that it is still the leader. Raft's VerifyLeader is not enough for that, because it counts every
+// response that arrives after the call, even one to a heartbeat that was sent long before. A leader
+// that was paused could count such responses although their senders have since elected another
+// leader. Each read therefore starts a numbered round, and counts only the responses to requests
+// that were sent in that round or a later one.
+//
+// trackingTransport deliberately has no Close method, which Raft would call when it shuts down.
+// [Raft.Close] closes the underlying transport itself.
 type trackingTransport struct {
 	raftTransport
-	onPeerIndex       func(id raft.ServerID, index uint64)
-	inbound           chan raft.RPC
-	backlogs          backlogTracker
-	idleThrottle      idleThrottle
-	runCommitNotifier func(*trackingPipeline) // if set, it runs beside each pipeline
-	acksChanged       wait.Signal             // acks has changed
-	lastDeposition    atomic.Pointer[deposition]
+	onPeerIndex       func(id raft.ServerID, index uint64) // see [RaftConfig.OnPeerIndex]; never nil
+	inbound           chan raft.RPC                        // incoming requests, on their way to Raft
+	backlogs          backlogTracker                       // entries retained for members that are catching up
+	idleThrottle      idleThrottle                         // holds back redundant requests of an idle leader
+	runCommitNotifier func(*trackingPipeline)              // if not nil, runs in a goroutine for each pipeline
+	acksChanged       wait.Signal                          // fires when acks is updated
+	lastDeposition    atomic.Pointer[deposition]           // nil until a member reports a later term
 
-	mu        sync.Mutex
-	readRound uint64
+	mu        sync.Mutex // guards the following fields, and writes to lastDeposition
+	readRound uint64     // the number of the current round
 	acks      map[raft.ServerID]memberAck
 }
 
-// memberAck describes the newest answer of one member.
+// A memberAck describes the most recent request that a member accepted from this node as leader,
+// not counting requests in a pipeline.
 type memberAck struct {
-	term       uint64
-	round      uint64 // the current one when the request was sent
-	receivedAt time.Time
+	term       uint64    // the term of the request
+	round      uint64    // the round in which the request was sent
+	receivedAt time.Time // when the response arrived
 }
 
-func newTrackingTransport(t raftTransport, peerHas func(raft.ServerID, uint64)) *trackingTransport {
-	if peerHas == nil {
-		peerHas = func(raft.ServerID, uint64) {}
+// newTrackingTransport wraps inner. onPeerIndex may be nil.
+func newTrackingTransport(inner raftTransport, onPeerIndex func(raft.ServerID, uint64)) *trackingTransport {
+	if onPeerIndex == nil {
+		onPeerIndex = func(raft.ServerID, uint64) {}
 	}
-	return &trackingTransport{raftTransport: t, onPeerIndex: peerHas, inbound: make(chan raft.RPC), acks: map[raft.ServerID]memberAck{},
-		backlogs:     backlogTracker{byMember: map[raft.ServerID]*memberBacklog{}},
-		idleThrottle: idleThrottle{responsive: map[raft.ServerID]bool{}, confirmedCommit: map[raft.ServerID]uint64{}}}
+	return &trackingTransport{
+		raftTransport: inner,
+		onPeerIndex:   onPeerIndex,
+		inbound:       make(chan raft.RPC),
+		acks:          map[raft.ServerID]memberAck{},
+		backlogs:      backlogTracker{byMember: map[raft.ServerID]*memberBacklog{}},
+		idleThrottle: idleThrottle{
+			responsive:      map[raft.ServerID]bool{},
+			confirmedCommit: map[raft.ServerID]uint64{},
+		},
+	}
 }
 
-// AppendEntries records the answers that count for rounds. Heartbeats come this way; answers in a
-// pipeline of entries do not count.
+// AppendEntries implements [raft.Transport]. It sends the request, and records a successful
+// response as the member's acknowledgement. Raft uses this method for heartbeats, and for entries
+// while it has no pipeline to the member.
 func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAddress,
 	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) error {
 	t.mu.Lock()
 	round := t.readRound
 	t.mu.Unlock()
-	answered := t.idleThrottle.startResponseTimer(id)
+
+	stopTimer := t.idleThrottle.startResponseTimer(id)
 	err := t.raftTransport.AppendEntries(id, target, request, response)
-	answered(err == nil && response.Success)
+	stopTimer(err == nil && response.Success)
 	if err == nil && response.Term > request.Term {
 		t.recordDeposition(request.Term)
 	}
@@ -66,16 +83,20 @@ func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAd
 		return err
 	}
 	t.recordResponse(id, request, response)
+
+	// Requests to one member can run concurrently. The late response to an older request must not
+	// replace the acknowledgement of a newer one.
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if old := t.acks[id]; old.term < request.Term || old.term == request.Term && old.round <= round {
+	if previous := t.acks[id]; previous.term < request.Term || previous.term == request.Term && previous.round <= round {
 		t.acks[id] = memberAck{request.Term, round, time.Now()}
 		t.acksChanged.Fire()
 	}
 	return nil
 }
 
-// startReadRound starts a round: requests sent from now on belong to it, or to a later one.
+// startReadRound starts a new round and returns its number. Requests that are sent from now on
+// belong to that round or to a later one.
 func (t *trackingTransport) startReadRound() uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -83,9 +104,10 @@ func (t *trackingTransport) startReadRound() uint64 {
 	return t.readRound
 }
 
-// hasQuorumAck reports whether a majority of the voters answered in this term to requests of this round
-// or a later one. Those in known, such as this node, count without an answer.
-func (t *trackingTransport) hasQuorumAck(servers []raft.Server, term, round uint64, known ...string) bool {
+// hasQuorumAck reports whether a majority of the voters in servers has acknowledged a request that
+// was sent in the given term, and in the given round or a later one. The members in confirmedIDs,
+// such as this node, count without an acknowledgement.
+func (t *trackingTransport) hasQuorumAck(servers []raft.Server, term, round uint64, confirmedIDs ...string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	voters, confirmed := 0, 0
@@ -94,43 +116,49 @@ func (t *trackingTransport) hasQuorumAck(servers []raft.Server, term, round uint
 			continue
 		}
 		voters++
-		answer := t.acks[server.ID]
-		if slices.Contains(known, string(server.ID)) || answer.term == term && answer.round >= round {
+		ack := t.acks[server.ID]
+		if slices.Contains(confirmedIDs, string(server.ID)) || ack.term == term && ack.round >= round {
 			confirmed++
 		}
 	}
 	return confirmed > voters/2
 }
 
-// lastContact returns when the member last answered a request of this node as leader.
+// lastContact returns when the member last acknowledged this node as leader, or the zero time if it
+// has not done so since the log was opened.
 func (t *trackingTransport) lastContact(id raft.ServerID) time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.acks[id].receivedAt
 }
 
-// RequestVote repeats a request that fails at once: the stream that was kept for the member may
-// have ended with the member's former process, and a candidate asks each member only once.
-func (t *trackingTransport) RequestVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestVoteRequest, response *raft.RequestVoteResponse) error {
+// RequestVote implements [raft.Transport]. A candidate asks each member only once in an election,
+// so the request is retried if it may have failed on a stale connection.
+func (t *trackingTransport) RequestVote(id raft.ServerID, target raft.ServerAddress,
+	request *raft.RequestVoteRequest, response *raft.RequestVoteResponse) error {
 	return retryOnStaleConn(func() error { return t.raftTransport.RequestVote(id, target, request, response) })
 }
 
-// RequestPreVote repeats a request as RequestVote does.
+// RequestPreVote implements [raft.WithPreVote]. It retries in the same way as RequestVote.
 func (t *trackingTransport) RequestPreVote(id raft.ServerID, target raft.ServerAddress,
 	request *raft.RequestPreVoteRequest, response *raft.RequestPreVoteResponse) error {
 	return retryOnStaleConn(func() error { return t.raftTransport.RequestPreVote(id, target, request, response) })
 }
 
-// retryOnStaleConn repeats a request that fails at once, until no kept stream can be the reason.
-func retryOnStaleConn(ask func() error) (err error) {
+// retryOnStaleConn calls send, and calls it again if it fails within connRefusedTimeout.
+//
+// After a member has restarted, the pooled connections to its previous process are dead, and a
+// request on one of them fails immediately. Each failure discards one connection, so there are
+// enough attempts to empty the pool and then dial a new connection.
+func retryOnStaleConn(send func() error) (err error) {
 	for range MaxIdleStreams + 1 {
-		began := time.Now()
-		if err = ask(); err == nil || time.Since(began) > connRefusedTimeout {
+		start := time.Now()
+		if err = send(); err == nil || time.Since(start) > connRefusedTimeout {
 			break
 		}
 	}
-	return err // compared by Raft
+	return err
 }
 
-// MaxIdleStreams is how many idle Raft streams are kept to each peer.
+// MaxIdleStreams is the maximum number of idle Raft connections that are pooled for each member.
 const MaxIdleStreams = 3

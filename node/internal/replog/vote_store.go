@@ -10,25 +10,34 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Raft's own keys in the stable store.
+// Keys in Raft's stable store.
 const (
+	// hashicorp/raft reads and writes a vote under these two keys. They never reach the disk.
 	keyVoteTerm      = "LastVoteTerm"
 	keyVoteCandidate = "LastVoteCand"
-	// keyVote holds term (8 bytes, big endian) and candidate as one record.
+
+	// keyVote is the key under which a vote is actually stored. The value is the term (8 bytes,
+	// big-endian), followed by the candidate.
 	keyVote = "Vote"
 )
 
-// voteStore writes Raft's vote as one record. Raft stores the term first and then the candidate. A
-// crash in between would leave the new term with the old candidate, who would then get this term's
-// vote without a check of its log.
+// A voteStore wraps Raft's stable store so that a vote is persisted atomically.
+//
+// Raft stores a vote in two writes: first the term, and then the candidate. A crash between them
+// would pair the new term with the candidate of an earlier election. That candidate could then obtain
+// this node's vote in the new term without any check of its log. A voteStore therefore holds the term
+// in memory until the candidate arrives, and writes both as one record.
 type voteStore struct {
 	raft.StableStore
-	fail func(error) // stops the log permanently
+	fail func(error) // stops the log permanently; nil if the store is not used by a running log
 
-	mu          sync.Mutex
-	pendingTerm uint64 // a vote's term, waiting for its candidate
+	mu          sync.Mutex // guards pendingTerm
+	pendingTerm uint64     // the term of a vote whose candidate has not been set yet, or 0
 }
 
+// SetUint64 implements [raft.StableStore]. It holds back the term of a vote until Set is called with
+// the candidate. The only other number that Raft stores is its current term, which is written
+// immediately. If that write fails, SetUint64 may not return: see failAndExitOnError.
 func (v *voteStore) SetUint64(key []byte, value uint64) error {
 	if string(key) != keyVoteTerm {
 		return v.failAndExitOnError(v.StableStore.SetUint64(key, value))
@@ -39,17 +48,21 @@ func (v *voteStore) SetUint64(key []byte, value uint64) error {
 	return nil
 }
 
-// failAndExitOnError stops the log if Raft's term cannot be written. Raft would panic and end the whole
-// process, which may have other work to do.
+// failAndExitOnError handles the result of writing the current term. After a failure, it stops the
+// log and terminates the calling goroutine, which is normally Raft's main loop. If Raft received the
+// error, it would panic and crash the whole process, which may be a host program with other work.
+//
+// If v.fail is nil, it just returns err.
 func (v *voteStore) failAndExitOnError(err error) error {
 	if err == nil || v.fail == nil {
 		return err
 	}
 	v.fail(fmt.Errorf("%w: the term: %w", ErrDisk, err))
-	runtime.Goexit() // ends Raft's loop
-	return err
+	runtime.Goexit()
+	return err // not reached
 }
 
+// Set implements [raft.StableStore]. It writes the candidate of a vote together with the pending term.
 func (v *voteStore) Set(key, value []byte) error {
 	if string(key) != keyVoteCandidate {
 		return v.StableStore.Set(key, value)
@@ -64,6 +77,7 @@ func (v *voteStore) Set(key, value []byte) error {
 	return v.StableStore.Set([]byte(keyVote), append(binary.BigEndian.AppendUint64(nil, term), value...))
 }
 
+// GetUint64 implements [raft.StableStore]. It reads the term of a vote from the combined record.
 func (v *voteStore) GetUint64(key []byte) (uint64, error) {
 	if string(key) != keyVoteTerm {
 		return v.StableStore.GetUint64(key)
@@ -72,6 +86,7 @@ func (v *voteStore) GetUint64(key []byte) (uint64, error) {
 	return term, err
 }
 
+// Get implements [raft.StableStore]. It reads the candidate of a vote from the combined record.
 func (v *voteStore) Get(key []byte) ([]byte, error) {
 	if string(key) != keyVoteCandidate {
 		return v.StableStore.Get(key)
@@ -80,17 +95,19 @@ func (v *voteStore) Get(key []byte) ([]byte, error) {
 	return candidate, err
 }
 
-// hasVotedAfter reports whether this node has voted in a later term.
+// hasVotedAfter reports whether this node has voted in a term later than the given one. It returns
+// false if the vote cannot be read.
 func (v *voteStore) hasVotedAfter(term uint64) bool {
-	last, _, err := v.loadVote()
-	return err == nil && last > term
+	voteTerm, _, err := v.loadVote()
+	return err == nil && voteTerm > term
 }
 
-// loadVote reads the last vote that is on disk: a term alone is not a vote yet.
+// loadVote returns the most recent vote that was persisted. It ignores a pending term, which is not
+// a vote yet.
 func (v *voteStore) loadVote() (term uint64, candidate []byte, err error) {
 	record, err := v.StableStore.Get([]byte(keyVote))
 	if err != nil {
-		return 0, nil, err // "not found" as the store says it
+		return 0, nil, err // not wrapped, because Raft recognises a missing key by the text "not found"
 	}
 	if len(record) < 8 {
 		return 0, nil, fmt.Errorf("node: damaged vote record of %d bytes", len(record))
