@@ -55,7 +55,8 @@ type memberBacklog struct {
 // snapshot. If the member does not install the snapshot, the backlog is dropped again.
 func (t *trackingTransport) InstallSnapshot(id raft.ServerID, target raft.ServerAddress,
 	request *raft.InstallSnapshotRequest, response *raft.InstallSnapshotResponse, data io.Reader) error {
-	b, transfer := &t.backlogs, &snapshotTransfer{content: data, size: request.Size}
+	b := &t.backlogs
+	transfer := &snapshotTransfer{content: data, size: request.Size}
 	backlog := &memberBacklog{
 		snapshot:          transfer,
 		matchIndex:        request.LastLogIndex,
@@ -103,10 +104,11 @@ func (b *backlogTracker) recordAccepted(id raft.ServerID, request *raft.AppendEn
 func (b *backlogTracker) outgoingSnapshot(id string) *snapshotTransfer {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if backlog := b.byMember[raft.ServerID(id)]; backlog != nil && backlog.snapshot != nil && backlog.snapshot.bytesRead.Load() > 0 {
-		return backlog.snapshot
+	backlog := b.byMember[raft.ServerID(id)]
+	if backlog == nil || backlog.snapshot == nil || backlog.snapshot.bytesRead.Load() == 0 {
+		return nil
 	}
-	return nil
+	return backlog.snapshot
 }
 
 // pruneBacklogs is called before the log is compacted. It drops the backlogs that would let the log

@@ -55,7 +55,8 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 
 	// Reject new requests. Unless the log had already failed, a leader tries to appoint a successor,
 	// so that the other members need not wait for an election timeout.
-	if l.markStopped(ErrClosed) && l.raft.State() == raft.Leader {
+	wasRunning := l.markStopped(ErrClosed)
+	if wasRunning && l.raft.State() == raft.Leader {
 		if err := l.TransferLeadership(ctx); err != nil {
 			l.config.Logger.Debug("closing without a successor", "error", err)
 		}
@@ -79,9 +80,9 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 		case <-ctx.Done():
 		}
 	})
-	var errs []error
+	var transportErr error
 	if closer, ok := l.config.Transport.(raft.WithClose); ok {
-		errs = append(errs, closer.Close())
+		transportErr = closer.Close()
 	}
 
 	// Raft also waits for a snapshot that it is writing or restoring, which can take a long time.
@@ -91,8 +92,9 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 	<-raftStopped
 	close(l.stopLoops)
 	l.loops.Wait()
-	errs = append(errs, l.appliedFile.Sync(), l.stores.close())
-	if err := errors.Join(errs...); err != nil {
+	syncErr := l.appliedFile.Sync()
+	storesErr := l.stores.close()
+	if err := errors.Join(transportErr, syncErr, storesErr); err != nil {
 		shutdown.err = fmt.Errorf("node: close log: %w", err)
 	}
 }

@@ -37,7 +37,10 @@ type peerExitDetector interface {
 
 // An exiting process closes its connections and its listener in no fixed order. After a disconnect,
 // its address is therefore probed every connProbeInterval, for up to connRefusedTimeout.
-const connRefusedTimeout, connProbeInterval = 250 * time.Millisecond, 10 * time.Millisecond
+const (
+	connRefusedTimeout = 250 * time.Millisecond
+	connProbeInterval  = 10 * time.Millisecond
+)
 
 // fastFailoverLoop watches for disconnects, and campaigns if the leader has exited. It campaigns at
 // most once from each term, and runs until l.stopLoops is closed.
@@ -53,7 +56,11 @@ func (l *Raft) fastFailoverLoop() {
 	for {
 		select {
 		case disconnected := <-l.config.ExitDetector.Disconnects():
-			if term := l.raft.CurrentTerm(); term != handledTerm && l.campaignIfLeaderExited(ctx, term, disconnected) {
+			term := l.raft.CurrentTerm()
+			if term == handledTerm {
+				continue
+			}
+			if campaigned := l.campaignIfLeaderExited(ctx, term, disconnected); campaigned {
 				handledTerm = term
 			}
 		case <-ctx.Done():
@@ -67,7 +74,8 @@ func (l *Raft) fastFailoverLoop() {
 // election is already under way. It reports whether it campaigned.
 func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, disconnected transport.Fingerprint) bool {
 	leader, hasLeader := l.Leader()
-	if fingerprint, ok := l.config.ExitDetector.MemberFingerprint(raft.ServerID(leader.ID)); !hasLeader || !ok || fingerprint != disconnected {
+	leaderFingerprint, ok := l.config.ExitDetector.MemberFingerprint(raft.ServerID(leader.ID))
+	if !hasLeader || !ok || leaderFingerprint != disconnected {
 		return false
 	}
 	rank := l.campaignRank(leader.ID)
@@ -83,12 +91,21 @@ func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, disconne
 	if !wait.Sleep(ctx, time.Duration(rank)*l.config.HeartbeatTimeout/2) {
 		return false
 	}
-	if current, ok := l.Leader(); ok && current.ID != leader.ID || l.raft.State() != raft.Follower || l.stores.stable.hasVotedAfter(term) {
+	if l.hasElectionStarted(leader.ID, term) {
 		return false
 	}
 	l.config.Logger.Info("the leader has ended: standing for election", "leader", leader.ID)
 	l.campaign(ctx)
 	return true
+}
+
+// hasElectionStarted reports whether an election to replace oldLeaderID, the leader of the given term,
+// has already started or finished, as far as this node knows.
+func (l *Raft) hasElectionStarted(oldLeaderID string, term uint64) bool {
+	if current, ok := l.Leader(); ok && current.ID != oldLeaderID {
+		return true
+	}
+	return l.raft.State() != raft.Follower || l.stores.stable.hasVotedAfter(term)
 }
 
 // campaignIfStuckCandidate is called before Raft receives rpc. It works around a state in which

@@ -155,7 +155,8 @@ func (g *heartbeatGuard) deliver(request raft.RPC) {
 			}
 			// The heartbeat is from the leader of a later term, so it will change the server's term.
 			// Let the current request finish, and then pass the heartbeat to the main loop.
-			replyTo <- <-responses
+			response := <-responses
+			replyTo <- response
 			g.deliver(heartbeat)
 			return
 		}

@@ -42,13 +42,17 @@ type idleThrottle struct {
 // responsive if it accepts the request within t.responseTimeout.
 func (t *idleThrottle) startResponseTimer(id raft.ServerID) (stop func(accepted bool)) {
 	timer := time.AfterFunc(t.responseTimeout, func() { t.setResponsive(id, false) })
-	return func(accepted bool) { t.setResponsive(id, timer.Stop() && accepted) }
+	return func(accepted bool) {
+		inTime := timer.Stop()
+		t.setResponsive(id, inTime && accepted)
+	}
 }
 
 // setResponsive records whether a member is responsive. When a member becomes unresponsive, the held
-// requests are sent, and no more are held for that member. They keep up the contact while a heartbeat
-// waits for TCP to retransmit a lost packet, and they give the commit index to a member that has
-// restarted.
+// requests are sent, and none is held for that member until it is responsive again.
+//
+// The requests are useful in that case. They keep up the contact while a heartbeat waits for TCP to
+// retransmit a lost packet, and they give the commit index to a member that has restarted.
 func (t *idleThrottle) setResponsive(id raft.ServerID, responsive bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -99,13 +103,18 @@ func (t *idleThrottle) waitToSend(id raft.ServerID, request *raft.AppendEntriesR
 	// Subscribe before checking, so that no release is missed.
 	drop, send := t.dropHeld.Next(), t.sendHeld.Next()
 
+	// A request is redundant if it has no entries, and the member already knows that everything before
+	// it is committed.
 	t.mu.Lock()
 	redundant := len(request.Entries) == 0 && t.responsive[id] && t.confirmedCommit[id] == request.PrevLogEntry
 	delete(t.confirmedCommit, id)
 	t.mu.Unlock()
 
-	if !redundant || t.pauseCount.Load() > 0 || t.lastStoredIndex.Load() != request.PrevLogEntry {
+	if !redundant || t.pauseCount.Load() > 0 {
 		return true
+	}
+	if t.lastStoredIndex.Load() != request.PrevLogEntry {
+		return true // Raft may have newer entries to send, so it must not be blocked
 	}
 	select {
 	case <-drop:

@@ -48,6 +48,6 @@ func (t *trackingTransport) recordDeposition(term uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if last := t.lastDeposition.Load(); last == nil || last.term < term {
-		t.lastDeposition.Store(&deposition{term, time.Now()})
+		t.lastDeposition.Store(&deposition{term: term, rejectedAt: time.Now()})
 	}
 }

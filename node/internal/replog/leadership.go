@@ -43,44 +43,63 @@ func (t *leaderTerm) applyTarget(commitIndex uint64) uint64 {
 // Proposals with that context are accepted although the takeover is not complete.
 type takeoverKey struct{}
 
+// isTakeoverContext reports whether ctx derives from the context of [RaftConfig.OnLeadershipGained].
+func isTakeoverContext(ctx context.Context) bool { return ctx.Value(takeoverKey{}) != nil }
+
 // leadershipLoop runs [Raft.runLeaderTerm] whenever this node is the leader, until l.stopLoops is
 // closed. Raft sends true on notify when the node becomes the leader, and false when it steps down.
 // The loop keeps receiving from notify at every stage, because Raft's main loop blocks on that send.
 func (l *Raft) leadershipLoop(notify <-chan bool) {
 	isLeader := false
 	for {
-		if !isLeader {
+		for !isLeader {
 			select {
 			case isLeader = <-notify:
 			case <-l.stopLoops:
 				return
 			}
-			continue
 		}
+
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
 			l.runLeaderTerm(ctx)
 		}()
-		stopping := false
-		for isLeader && !stopping {
-			select {
-			case isLeader = <-notify:
-			case <-l.stopLoops:
-				stopping = true
-			}
-		}
+		stopping := l.waitForStepDown(notify)
 		cancel()
-		for finished := false; !finished; {
-			select {
-			case isLeader = <-notify: // the latest value counts
-			case <-done:
-				finished = true
-			}
-		}
+
+		// The node may be elected again before runLeaderTerm has returned.
+		isLeader = drainLeaderNotifications(notify, done)
 		if stopping {
 			return
+		}
+	}
+}
+
+// waitForStepDown waits until Raft sends false on notify, or l.stopLoops is closed. It returns true
+// in the latter case.
+func (l *Raft) waitForStepDown(notify <-chan bool) (stopping bool) {
+	for {
+		select {
+		case isLeader := <-notify:
+			if !isLeader {
+				return false
+			}
+		case <-l.stopLoops:
+			return true
+		}
+	}
+}
+
+// drainLeaderNotifications receives from notify until done is closed. It returns the last value
+// received, or false if there was none.
+func drainLeaderNotifications(notify <-chan bool, done <-chan struct{}) (isLeader bool) {
+	for {
+		select {
+		case isLeader = <-notify:
+		case <-done:
+			return isLeader
 		}
 	}
 }
@@ -121,7 +140,8 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
 	if l.leaderTerm.Load() == nil {
 		waiter := &FutureWaiter[raft.Future]{}
-		if err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }); err != nil {
+		appendBarrier := func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }
+		if err := waiter.StartAndWait(ctx, &l.futureGate, appendBarrier); err != nil {
 			if ctx.Err() == nil {
 				l.config.Logger.Warn("the new leader could not apply its own log to the end", "error", err)
 			}
@@ -178,24 +198,31 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 func (l *Raft) refreshLeaderState() {
 	leaderAddr, _ := l.raft.LeaderWithID()
 	leaderlessSince := l.SetLeaderKnown(leaderAddr != "")
-	// A node normally stops when it applies its own removal. But a follower may receive that entry
-	// and never learn that it was committed, because the leader no longer contacts it. The node
-	// therefore also stops if it has such an entry and has been without a leader for a long time.
-	if !leaderlessSince.IsZero() && time.Since(leaderlessSince) > 4*l.config.LeaderWaitTimeout && l.machine.wasMember.Load() && !l.isInConfiguration() {
+	if l.appearsRemoved(leaderlessSince) {
 		l.fail(fmt.Errorf("node: %w", ErrRemoved))
 	}
 	l.leaderChanged.Fire()
 }
 
+// appearsRemoved reports whether this node should conclude that it has been removed from the cluster.
+// leaderlessSince is when it lost its leader, or the zero time if it has one.
+//
+// A node normally stops when it applies its own removal. But a follower may receive that entry and
+// never learn that it was committed, because the leader no longer contacts it. So an uncommitted
+// removal also counts, once the node has been without a leader for much longer than an election takes.
+func (l *Raft) appearsRemoved(leaderlessSince time.Time) bool {
+	if leaderlessSince.IsZero() || time.Since(leaderlessSince) <= 4*l.config.LeaderWaitTimeout {
+		return false
+	}
+	// A node that is still joining is also absent from the configuration, but was never a member.
+	return l.machine.wasMember.Load() && !l.isInConfiguration()
+}
+
 // isInConfiguration reports whether Raft's latest configuration, which need not be committed yet,
 // includes this node.
 func (l *Raft) isInConfiguration() bool {
-	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
-		if string(server.ID) == l.config.ID {
-			return true
-		}
-	}
-	return false
+	_, ok := findRaftServer(l.raft.GetConfiguration().Configuration(), l.config.ID)
+	return ok
 }
 
 // Leader returns the current leader, or false if this node knows of none.
@@ -207,7 +234,11 @@ func (l *Raft) Leader() (Peer, bool) {
 // IsLeader reports whether this node is the leader and has completed its takeover.
 func (l *Raft) IsLeader() bool {
 	leadership := l.leaderTerm.Load()
-	return leadership != nil && l.takeoverDone.Load() && l.raft.State() == raft.Leader && l.raft.CurrentTerm() == leadership.term
+	if leadership == nil || !l.takeoverDone.Load() {
+		return false
+	}
+	// Those fields are cleared only some time after Raft has stepped down.
+	return l.raft.State() == raft.Leader && l.raft.CurrentTerm() == leadership.term
 }
 
 // HasLeaderRole reports whether this node is the leader, even if its takeover is not complete.

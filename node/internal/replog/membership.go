@@ -22,15 +22,17 @@ import (
 // AddMember adds peer as a non-voter. If peer is already a member, AddMember only updates its
 // address, so a voter remains a voter and repeating the call is harmless.
 func (l *Raft) AddMember(ctx context.Context, peer Peer) error {
-	return l.changeConfiguration(ctx, "add member", true, func(configuration raft.Configuration, prevIndex uint64, timeout time.Duration) (raft.IndexFuture, error) {
+	submit := func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error) {
 		for _, server := range configuration.Servers {
 			// Raft identifies candidates by address, so two members must not share one.
 			if string(server.Address) == peer.Addr && string(server.ID) != peer.ID {
 				return nil, fmt.Errorf("%w: address %s belongs to node %s", ErrNotAppended, peer.Addr, server.ID)
 			}
 		}
-		return l.raft.AddNonvoter(raft.ServerID(peer.ID), raft.ServerAddress(peer.Addr), prevIndex, timeout), nil
-	})
+		id, addr := raft.ServerID(peer.ID), raft.ServerAddress(peer.Addr)
+		return l.raft.AddNonvoter(id, addr, prevIndex, l.config.RequestTimeout), nil
+	}
+	return l.changeConfiguration(ctx, configurationChange{op: "add member", submit: submit, awaitPropagation: true})
 }
 
 // Promote waits until the member with the given ID has caught up, and then makes it a voter. A voter
@@ -42,21 +44,20 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 	if l.config.Peers == nil {
 		return fmt.Errorf("node: promote %s: no way to ask it", id)
 	}
-	return l.changeConfiguration(ctx, "promote", true, func(configuration raft.Configuration, prevIndex uint64, timeout time.Duration) (raft.IndexFuture, error) {
-		for _, server := range configuration.Servers {
-			if string(server.ID) != id {
-				continue
-			}
-			if server.Suffrage == raft.Voter {
-				return nil, nil
-			}
-			if err := l.waitCaughtUp(ctx, Peer{ID: id, Addr: string(server.Address)}); err != nil {
-				return nil, err
-			}
-			return l.raft.AddVoter(server.ID, server.Address, prevIndex, timeout), nil
+	submit := func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error) {
+		server, ok := findRaftServer(configuration, id)
+		if !ok {
+			return nil, fmt.Errorf("%w: node %s is not a member", ErrNotAppended, id)
 		}
-		return nil, fmt.Errorf("%w: node %s is not a member", ErrNotAppended, id)
-	})
+		if server.Suffrage == raft.Voter {
+			return nil, nil
+		}
+		if err := l.waitCaughtUp(ctx, peerOfServer(server)); err != nil {
+			return nil, err
+		}
+		return l.raft.AddVoter(server.ID, server.Address, prevIndex, l.config.RequestTimeout), nil
+	}
+	return l.changeConfiguration(ctx, configurationChange{op: "promote", submit: submit, awaitPropagation: true})
 }
 
 // RemoveMember removes the member with the given ID, if there is one. Raft refuses to remove the
@@ -66,27 +67,51 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 // several nodes are removed in a row, the next one may already have stopped. It must leave the
 // configuration before the leader steps down for lack of a quorum.
 func (l *Raft) RemoveMember(ctx context.Context, id string) error {
-	return l.changeConfiguration(ctx, "remove member", false, func(configuration raft.Configuration, prevIndex uint64, timeout time.Duration) (raft.IndexFuture, error) {
-		for _, server := range configuration.Servers {
-			if string(server.ID) == id {
-				return l.raft.RemoveServer(server.ID, prevIndex, timeout), nil
-			}
+	submit := func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error) {
+		server, ok := findRaftServer(configuration, id)
+		if !ok {
+			return nil, nil
 		}
-		return nil, nil
-	})
+		return l.raft.RemoveServer(server.ID, prevIndex, l.config.RequestTimeout), nil
+	}
+	return l.changeConfiguration(ctx, configurationChange{op: "remove member", submit: submit})
 }
 
-// changeConfiguration calls submit to start one change of the configuration, and waits until the
-// change is committed. If awaitPropagation is true, it then waits briefly for the other members to
-// apply the change. op names the operation in errors.
-func (l *Raft) changeConfiguration(ctx context.Context, op string, awaitPropagation bool, submit func(raft.Configuration, uint64, time.Duration) (raft.IndexFuture, error)) error {
+// findRaftServer returns the server with the given ID, or false if configuration has none.
+func findRaftServer(configuration raft.Configuration, id string) (raft.Server, bool) {
+	for _, server := range configuration.Servers {
+		if string(server.ID) == id {
+			return server, true
+		}
+	}
+	return raft.Server{}, false
+}
+
+func peerOfServer(server raft.Server) Peer {
+	return Peer{ID: string(server.ID), Addr: string(server.Address)}
+}
+
+// A configurationChange describes one change to Raft's configuration.
+type configurationChange struct {
+	op string // names the operation in errors
+
+	// submit inspects the current configuration, and starts the change by calling Raft with prevIndex.
+	// It returns a nil future if it rejects the change with an error, or if there is nothing to do.
+	submit func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error)
+
+	// awaitPropagation specifies whether to wait briefly for the other members to apply the change.
+	awaitPropagation bool
+}
+
+// changeConfiguration submits change, and waits until it is committed.
+func (l *Raft) changeConfiguration(ctx context.Context, change configurationChange) error {
 	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
 	if err := l.Err(); err != nil {
-		return operr.Wrap(err, "%s", op)
+		return operr.Wrap(err, "%s", change.op)
 	}
 	if l.leaderTerm.Load() == nil {
-		return fmt.Errorf("node: %s: %w", op, WrapNotAppended(l.notLeaderError()))
+		return fmt.Errorf("node: %s: %w", change.op, WrapNotAppended(l.notLeaderError()))
 	}
 
 	// Raft rejects the change unless prevIndex is the index of its latest configuration. The index
@@ -100,19 +125,21 @@ func (l *Raft) changeConfiguration(ctx context.Context, op string, awaitPropagat
 	var submitErr error
 	err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.IndexFuture {
 		var future raft.IndexFuture
-		if future, submitErr = submit(configuration, prevIndex, l.config.RequestTimeout); future == nil {
+		future, submitErr = change.submit(configuration, prevIndex)
+		if future == nil {
 			return noopFuture{}
 		}
 		return future
 	})
-	switch {
-	case err == nil && submitErr != nil:
-		return operr.Wrap(submitErr, "%s", op)
-	case err != nil:
-		return fmt.Errorf("node: %s: %w", op, l.classifyAppendError(err))
+	// Check err first. If ctx is done, submit may still be running, and submitErr must not be read.
+	if err != nil {
+		return fmt.Errorf("node: %s: %w", change.op, l.classifyAppendError(err))
+	}
+	if submitErr != nil {
+		return operr.Wrap(submitErr, "%s", change.op)
 	}
 
-	if awaitPropagation {
+	if change.awaitPropagation {
 		l.waitForPropagation(ctx, configuration, waiter.Future.Index())
 	}
 	return nil
@@ -130,6 +157,7 @@ func (l *Raft) waitForPropagation(ctx context.Context, configuration raft.Config
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*l.config.HeartbeatTimeout)
 	defer cancel()
+	pollInterval := l.config.HeartbeatTimeout / 10
 	var wg sync.WaitGroup
 	for _, server := range configuration.Servers {
 		if string(server.ID) == l.config.ID {
@@ -137,8 +165,11 @@ func (l *Raft) waitForPropagation(ctx context.Context, configuration raft.Config
 		}
 		wg.Go(func() {
 			for {
-				applied, err := l.config.Peers.AppliedIndex(ctx, Peer{ID: string(server.ID), Addr: string(server.Address)})
-				if err == nil && applied >= index || !wait.Sleep(ctx, l.config.HeartbeatTimeout/10) {
+				applied, err := l.config.Peers.AppliedIndex(ctx, peerOfServer(server))
+				if err == nil && applied >= index {
+					return
+				}
+				if !wait.Sleep(ctx, pollInterval) {
 					return
 				}
 			}
@@ -159,18 +190,20 @@ func (noopFuture) Index() uint64 { return 0 }
 // Each round waits for the peer to apply what was committed at the start of the round, and the peer
 // has caught up when a round takes less than a heartbeat timeout.
 func (l *Raft) waitCaughtUp(ctx context.Context, peer Peer) error {
+	pollInterval := l.config.HeartbeatTimeout / 5
 	for {
 		leadership := l.leaderTerm.Load()
 		if leadership == nil {
 			return WrapNotAppended(l.notLeaderError())
 		}
-		target, roundStart := leadership.applyTarget(l.raft.CommitIndex()), time.Now()
+		target := leadership.applyTarget(l.raft.CommitIndex())
+		roundStart := time.Now()
 		for {
 			applied, err := l.config.Peers.AppliedIndex(ctx, peer)
 			if err == nil && applied >= target {
 				break
 			}
-			if !wait.Sleep(ctx, l.config.HeartbeatTimeout/5) {
+			if !wait.Sleep(ctx, pollInterval) {
 				return fmt.Errorf("%w: node %s has not caught up: it applied %d of %d: %w",
 					ErrNotAppended, peer.ID, applied, target, errors.Join(err, context.Cause(ctx)))
 			}
@@ -194,11 +227,13 @@ func (l *Raft) TransferLeadership(ctx context.Context) error {
 
 	// Followers learn of a commit slightly later than the leader, so poll for one heartbeat timeout.
 	target := leadership.applyTarget(l.raft.CommitIndex())
-	for deadline := time.Now().Add(l.config.HeartbeatTimeout); ; {
+	deadline := time.Now().Add(l.config.HeartbeatTimeout)
+	pollInterval := l.config.HeartbeatTimeout / 25
+	for {
 		if server, ok := l.findCaughtUpVoter(ctx, target); ok {
 			return l.transferLeadershipTo(ctx, server, leadership.term)
 		}
-		if time.Now().After(deadline) || !wait.Sleep(ctx, l.config.HeartbeatTimeout/25) {
+		if time.Now().After(deadline) || !wait.Sleep(ctx, pollInterval) {
 			return errors.New("node: transfer leadership: no other voter has caught up")
 		}
 	}
@@ -212,7 +247,7 @@ func (l *Raft) findCaughtUpVoter(ctx context.Context, target uint64) (raft.Serve
 			continue
 		}
 		queryCtx, cancel := context.WithTimeout(ctx, l.config.HeartbeatTimeout/2)
-		applied, err := l.config.Peers.AppliedIndex(queryCtx, Peer{ID: string(server.ID), Addr: string(server.Address)})
+		applied, err := l.config.Peers.AppliedIndex(queryCtx, peerOfServer(server))
 		cancel()
 		if err == nil && applied >= target {
 			return server, true
@@ -247,9 +282,12 @@ func (l *Raft) transferLeadershipTo(ctx context.Context, server raft.Server, ter
 //
 // The guard allows only one transfer in each term, and detects a transfer that is stuck anyway.
 type transferGuard struct {
-	mu                            sync.Mutex
-	lastTerm                      uint64    // the term of the most recent transfer
-	firstRefusalAt, lastRefusalAt time.Time // the current run of refused writes; none if firstRefusalAt is zero
+	mu       sync.Mutex
+	lastTerm uint64 // the term of the most recent transfer
+
+	// firstRefusalAt and lastRefusalAt delimit the current run of refused writes. If there is no such
+	// run, firstRefusalAt is zero.
+	firstRefusalAt, lastRefusalAt time.Time
 }
 
 // tryClaimTerm records that a transfer is starting in term. It returns false if one has already been

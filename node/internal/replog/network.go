@@ -73,17 +73,21 @@ type rollingDeadlineConn struct {
 // The sender cannot observe the progress of bytes that are in a buffer, so the deadline includes the
 // time that they would need on the slowest link.
 func (c *rollingDeadlineConn) deadlineFor(written int64) time.Time {
-	return time.Now().Add(c.timeout + time.Duration(min(written, maxBufferedBytes)/minBytesPerSecond)*time.Second)
+	buffered := min(written, maxBufferedBytes)
+	deliveryTime := time.Duration(buffered/minBytesPerSecond) * time.Second
+	return time.Now().Add(c.timeout + deliveryTime)
 }
 
 // Write writes p in chunks, each with its own deadline.
 func (c *rollingDeadlineConn) Write(p []byte) (total int, err error) {
 	for chunk := range slices.Chunk(p, writeChunkSize) {
-		if err := c.SetWriteDeadline(c.deadlineFor(c.writtenSinceRead.Add(int64(len(chunk))))); err != nil {
+		written := c.writtenSinceRead.Add(int64(len(chunk)))
+		if err := c.SetWriteDeadline(c.deadlineFor(written)); err != nil {
 			return total, err
 		}
 		n, err := c.Conn.Write(chunk)
-		if total += n; err != nil {
+		total += n
+		if err != nil {
 			return total, err
 		}
 	}
@@ -92,7 +96,8 @@ func (c *rollingDeadlineConn) Write(p []byte) (total int, err error) {
 
 // Read reads from the connection. The first Read after a Write sets the deadline for the response.
 func (c *rollingDeadlineConn) Read(p []byte) (int, error) {
-	if written := c.writtenSinceRead.Swap(0); written > 0 {
+	written := c.writtenSinceRead.Swap(0)
+	if written > 0 {
 		if err := c.SetReadDeadline(c.deadlineFor(written)); err != nil {
 			return 0, err
 		}

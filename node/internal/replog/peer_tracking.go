@@ -73,10 +73,11 @@ func (t *trackingTransport) forwardRequests(stop <-chan struct{},
 			}
 			t.recordRequest(rpc)
 			rpc = addCandidateID(rpc)
+			rpc = rewrite(rpc)
 			select {
 			case <-stop:
 				return
-			case t.inbound <- rewrite(rpc):
+			case t.inbound <- rpc:
 			}
 		}
 	}
@@ -199,7 +200,8 @@ func (p *trackingPipeline) forwardResponses(record func(raft.AppendFuture)) {
 			case p.responses <- future:
 			}
 			request, response := future.Request(), future.Response()
-			if rejected = !response.Success || response.Term > request.Term; !rejected {
+			rejected = !response.Success || response.Term > request.Term
+			if !rejected {
 				p.lastAccepted.Store(request)
 				p.acceptedChanged.Fire()
 			}

@@ -34,7 +34,8 @@ func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedComma
 	}
 
 	waiter := &FutureWaiter[raft.ApplyFuture]{}
-	if err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.ApplyFuture { return l.batcher.submitAndWait(command) }); err != nil {
+	submit := func() raft.ApplyFuture { return l.batcher.submitAndWait(command) }
+	if err := waiter.StartAndWait(ctx, &l.futureGate, submit); err != nil {
 		return AppliedCommand{}, l.classifyAppendError(err)
 	}
 	l.transferGuard.resetRefusals()
@@ -57,17 +58,31 @@ func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, er
 	if l.config.Stamp == nil {
 		return command, nil
 	}
-	leadership, commitIndex, appliedIndex := l.leaderTerm.Load(), l.raft.CommitIndex(), l.AppliedIndex()
+	leadership := l.leaderTerm.Load()
+	commitIndex := l.raft.CommitIndex()
+	appliedIndex := l.AppliedIndex()
 	stamped, err := l.config.Stamp(command, time.Now())
-	if err != nil && leadership == nil && ctx.Value(takeoverKey{}) == nil {
-		return nil, WrapNotAppended(l.notLeaderError())
+	if err == nil {
+		return stamped, nil
 	}
-	if err != nil && leadership != nil && appliedIndex < leadership.applyTarget(commitIndex) {
-		if err := l.WaitApplied(ctx, leadership.applyTarget(commitIndex)); err != nil {
-			return nil, WrapNotAppended(err)
+
+	if leadership == nil {
+		// This node's leadership has just ended, so its state may be stale and the caller should try
+		// the next leader. A command of the takeover is meant for this leader only.
+		if !isTakeoverContext(ctx) {
+			return nil, WrapNotAppended(l.notLeaderError())
 		}
-		stamped, err = l.config.Stamp(command, time.Now())
+		return nil, &RefusedError{Cause: err}
 	}
+	target := leadership.applyTarget(commitIndex)
+	if appliedIndex >= target {
+		return nil, &RefusedError{Cause: err}
+	}
+
+	if err := l.WaitApplied(ctx, target); err != nil {
+		return nil, WrapNotAppended(err)
+	}
+	stamped, err = l.config.Stamp(command, time.Now())
 	if err != nil {
 		return nil, &RefusedError{Cause: err}
 	}
@@ -93,7 +108,7 @@ func (l *Raft) checkMayAppend(ctx context.Context) error {
 	if l.raft.State() != raft.Leader {
 		return l.notLeaderError()
 	}
-	if !l.IsLeader() && ctx.Value(takeoverKey{}) == nil {
+	if !l.IsLeader() && !isTakeoverContext(ctx) {
 		return ErrTakingOver
 	}
 	return nil
@@ -116,7 +131,8 @@ func (l *Raft) classifyAppendError(err error) error {
 	case errors.Is(err, raft.ErrEnqueueTimeout):
 		return WrapNotAppended(err)
 	case errors.Is(err, raft.ErrLeadershipTransferInProgress):
-		if l.transferGuard.recordRefusal(time.Now(), l.config.HeartbeatTimeout) {
+		stuck := l.transferGuard.recordRefusal(time.Now(), l.config.HeartbeatTimeout)
+		if stuck {
 			l.fail(fmt.Errorf("node: leadership transfer never ended: this leader refuses every write: start it again"))
 		}
 		return WrapNotAppended(err)

@@ -187,21 +187,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	defer stores.snapshots.starting.Store(false)
 	config.installFaultHooks(stores)
 
-	hasState, err := stores.hasState()
-	if err != nil {
-		return nil, err
-	}
-	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
-		return nil, err
-	}
-	lastIndex, dropped, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
-	if err != nil {
-		return nil, err
-	}
-	if dropped != "" {
-		config.Logger.Warn("dropped part of the log", "dropped", dropped)
-	}
-	appliedFile, err := OpenAppliedIndexFile(config.appliedIndexPath(), hasState, lastIndex)
+	appliedFile, lastIndex, err := config.prepareStores(stores)
 	if err != nil {
 		return nil, err
 	}
@@ -215,7 +201,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	if err != nil {
 		return nil, err
 	}
-
+	alignedLog := &snapshotAlignedLog{tailRepairLog: repairLog}
 	l := &Raft{
 		config:          config,
 		stores:          stores,
@@ -227,71 +213,136 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	if l.restoreGuard, err = newRestoreGuard(l); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
-	l.tracker = newTrackingTransport(l.restoreGuard, config.OnPeerIndex)
-	l.batcher.apply = l.submitToRaft
-	l.Router = NewRouter(l, config.ID, config.Peers,
-		config.HeartbeatTimeout, config.LeaderWaitTimeout, config.RequestTimeout)
-	l.tracker.runCommitNotifier = l.commitNoticeLoop
+	l.initComponents(alignedLog)
+
+	leaderNotify := make(chan bool, raftEventBufferSize)
+	if err := l.startRaft(logger, alignedLog, leaderNotify); err != nil {
+		return nil, fmt.Errorf("node: open log: %w", err)
+	}
+	l.startLoops(alignedLog, leaderNotify)
+	return l, nil
+}
+
+// raftEventBufferSize is the capacity of the channels on which Raft reports events. If the receiver
+// falls further behind, Raft blocks on a leadership notification, and drops an observation.
+const raftEventBufferSize = 64
+
+// prepareStores checks that the stores belong to this node and have not been rolled back, and drops
+// log entries that the newest snapshot invalidates. It returns the file that records the applied
+// index, and the last index in the log or its snapshot.
+func (c *RaftConfig) prepareStores(stores *raftStores) (*AppliedIndexFile, uint64, error) {
+	hasState, err := stores.hasState()
+	if err != nil {
+		return nil, 0, err
+	}
+	if err := c.checkOrRecordOwner(stores, hasState); err != nil {
+		return nil, 0, err
+	}
+	lastIndex, dropped, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
+	if err != nil {
+		return nil, 0, err
+	}
+	if dropped != "" {
+		c.Logger.Warn("dropped part of the log", "dropped", dropped)
+	}
+	appliedFile, err := OpenAppliedIndexFile(c.appliedIndexPath(), hasState, lastIndex)
+	if err != nil {
+		return nil, 0, err
+	}
+	return appliedFile, lastIndex, nil
+}
+
+// initComponents creates the components that surround Raft, and connects them to each other.
+// l.restoreGuard must already be set. l.raft is not set until later.
+func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
+	c := &l.config
+	l.Router = NewRouter(l, c.ID, c.Peers, c.HeartbeatTimeout, c.LeaderWaitTimeout, c.RequestTimeout)
 	l.Router.currentTerm = func() uint64 { return l.raft.CurrentTerm() }
-	alignedLog := &snapshotAlignedLog{tailRepairLog: repairLog}
-	logStore := notifyingLog{alignedLog, &l.tracker.idleThrottle}
-	l.tracker.idleThrottle.responseTimeout = config.HeartbeatTimeout / 10
+	l.batcher.apply = l.submitToRaft
 	l.machine = &fsmAdapter{
-		selfID:      raft.ServerID(config.ID),
-		machine:     config.Machine,
-		appliedFile: appliedFile,
+		selfID:      raft.ServerID(c.ID),
+		machine:     c.Machine,
+		appliedFile: l.appliedFile,
 		alignLog:    alignedLog.alignWithSnapshot,
 		fail:        l.fail,
 	}
-	l.receiver = &snapshotReceiver{stop: l.stopLoops, disk: stores.monitored, fail: l.fail}
-	l.tracker.backlogs.appliedBytes, repairLog.firstNeededIndex = l.machine.appliedBytes.Load, l.pruneBacklogs
-	stores.stable.fail, stores.monitored.fail, stores.checksummed.fail = l.fail, l.fail, l.fail
+	l.receiver = &snapshotReceiver{stop: l.stopLoops, disk: l.stores.monitored, fail: l.fail}
 
-	// Raft's main loop blocks while this channel is full, so give leadershipLoop some slack.
-	notify := make(chan bool, 64)
-	// NewRaft writes the current term. If that fails, the store terminates the calling goroutine.
-	done := make(chan struct{})
+	l.tracker = newTrackingTransport(l.restoreGuard, c.OnPeerIndex)
+	l.tracker.runCommitNotifier = l.commitNoticeLoop
+	l.tracker.idleThrottle.responseTimeout = c.HeartbeatTimeout / 10 // Raft's heartbeat interval
+
+	// Exclude from compaction the entries that members need in order to catch up from a snapshot.
+	l.tracker.backlogs.appliedBytes = l.machine.appliedBytes.Load
+	alignedLog.tailRepairLog.firstNeededIndex = l.pruneBacklogs
+
+	// From now on, an unrecoverable error in a store stops the log.
+	l.stores.stable.fail = l.fail
+	l.stores.monitored.fail = l.fail
+	l.stores.checksummed.fail = l.fail
+}
+
+// startRaft starts the library, which restores the newest snapshot, and sets l.raft.
+func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, leaderNotify chan<- bool) error {
+	conf := l.config.hashicorpConfig(logger, leaderNotify)
+	logStore := notifyingLog{alignedLog, &l.tracker.idleThrottle}
 	guarded := GuardHeartbeats(l.tracker) // closed by Raft's shutdown
+
+	// NewRaft writes the current term. If that fails, the [voteStore] stops the log and terminates the
+	// calling goroutine, so NewRaft needs a goroutine of its own.
+	var err error
+	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		l.raft, err = raft.NewRaft(config.hashicorpConfig(logger, notify),
-			l.machine, logStore, stores.stable, stores.snapshots, guarded)
+		l.raft, err = raft.NewRaft(conf, l.machine, logStore, l.stores.stable, l.stores.snapshots, guarded)
 	}()
 	<-done
 	if l.raft == nil && err == nil {
-		err = l.Err()
+		err = l.Err() // NewRaft did not return
 	}
 	if err != nil {
 		// If a snapshot cannot be restored, Raft only logs the cause and returns a generic error.
 		if l.machine.restoreErr != nil {
-			err = &DamagedLogError{Path: filepath.Join(config.Dir, "snapshots"), Cause: l.machine.restoreErr}
+			return &DamagedLogError{Path: filepath.Join(l.config.Dir, "snapshots"), Cause: l.machine.restoreErr}
 		}
-		return nil, fmt.Errorf("node: open log: %w", err)
+		return err
 	}
 	guarded.Attach(l.raft)
+	return nil
+}
 
+// startLoops starts the background goroutines, which run until l.stopLoops is closed.
+func (l *Raft) startLoops(alignedLog *snapshotAlignedLog, leaderNotify <-chan bool) {
+	// Before Raft receives a request from another member, these components inspect or rewrite it.
+	rewrite := func(rpc raft.RPC) raft.RPC {
+		l.stores.snapshots.recordIncoming(rpc)
+		l.campaignIfStuckCandidate(rpc)
+		rpc = l.receiver.intercept(rpc)
+		return alignedLog.correctAppendEntries(rpc)
+	}
 	l.loops.Go(func() {
-		l.tracker.forwardRequests(l.stopLoops, l.restoreGuard.refuseIfPreRestore, l.newMemberChecker(), func(rpc raft.RPC) raft.RPC {
-			stores.snapshots.recordIncoming(rpc)
-			l.campaignIfStuckCandidate(rpc)
-			return alignedLog.correctAppendEntries(l.receiver.intercept(rpc))
-		})
+		l.tracker.forwardRequests(l.stopLoops, l.restoreGuard.refuseIfPreRestore, l.newMemberChecker(), rewrite)
 	})
-	events := make(chan raft.Observation, 64)
-	l.raft.RegisterObserver(raft.NewObserver(events, false, func(o *raft.Observation) bool {
-		switch o.Data.(type) {
-		case raft.LeaderObservation, raft.RaftState:
-			return true
-		}
-		return false
-	}))
-	l.loops.Go(func() { l.leadershipLoop(notify) })
+
+	const blocking = false // Raft drops an observation instead of waiting for monitorLoop
+	events := make(chan raft.Observation, raftEventBufferSize)
+	l.raft.RegisterObserver(raft.NewObserver(events, blocking, isLeaderOrRoleChange))
+
+	l.loops.Go(func() { l.leadershipLoop(leaderNotify) })
 	l.loops.Go(func() { l.monitorLoop(events) })
 	l.loops.Go(l.snapshotLoop)
-	if config.ExitDetector != nil {
+	if l.config.ExitDetector != nil {
 		l.loops.Go(l.fastFailoverLoop)
 	}
-	return l, nil
+}
+
+// isLeaderOrRoleChange reports whether o describes a change of the leader or of this node's role.
+func isLeaderOrRoleChange(o *raft.Observation) bool {
+	switch o.Data.(type) {
+	case raft.LeaderObservation, raft.RaftState:
+		return true
+	}
+	return false
 }
 
 // setDefaultsAndValidate replaces zero values with their defaults, and returns an error if the
@@ -333,7 +384,10 @@ func validateAdvertiseAddress(addr string) error {
 	if err != nil {
 		return nil // assume that it is a name on an in-memory network
 	}
-	if ip := net.ParseIP(host); host == "" || port == "" || port == "0" || ip != nil && ip.IsUnspecified() {
+	ip := net.ParseIP(host)
+	anyHost := host == "" || (ip != nil && ip.IsUnspecified())
+	anyPort := port == "" || port == "0"
+	if anyHost || anyPort {
 		return fmt.Errorf("%q is not an address that other members can reach: advertise one", addr)
 	}
 	return nil
@@ -411,13 +465,14 @@ func (l *Raft) Bootstrap(ctx context.Context) error {
 // fail stops the log permanently, and reports cause to [RaftConfig.OnFatal]. It does nothing if the
 // log has already stopped. Raft itself keeps running until [Raft.Close] is called.
 func (l *Raft) fail(cause error) {
-	if l.markStopped(cause) && l.config.OnFatal != nil {
+	wasRunning := l.markStopped(cause)
+	if wasRunning && l.config.OnFatal != nil {
 		go l.config.OnFatal(cause)
 	}
 }
 
 // markStopped records cause as the reason why the log has stopped, so that later requests fail with
-// it. It returns false, and changes nothing, if the log had already stopped.
+// it. It reports whether the log was still running. If not, the earlier cause is retained.
 func (l *Raft) markStopped(cause error) bool {
 	l.errMu.Lock()
 	defer l.errMu.Unlock()

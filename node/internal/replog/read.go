@@ -38,11 +38,14 @@ func (l *Raft) ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (
 	index := leadership.applyTarget(l.raft.CommitIndex())
 
 	// Only responses to requests that are sent from now on count for this round.
-	round, confirmedIDs := l.tracker.startReadRound(), []string{l.config.ID}
+	round := l.tracker.startReadRound()
+	confirmedIDs := []string{l.config.ID}
 	if requester.Term == leadership.term {
 		confirmedIDs = append(confirmedIDs, requester.ID)
 	}
-	for needHeartbeats := true; ; {
+
+	needHeartbeats := true
+	for {
 		acksChanged := l.tracker.acksChanged.Next()
 		servers := l.raft.GetConfiguration().Configuration().Servers
 		if l.raft.State() != raft.Leader || l.raft.CurrentTerm() != leadership.term {
@@ -64,7 +67,7 @@ func (l *Raft) ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (
 		select {
 		case <-acksChanged:
 		case <-time.After(l.config.HeartbeatTimeout / 10):
-			needHeartbeats = true
+			needHeartbeats = true // no acknowledgement within Raft's heartbeat interval, so send more
 		case <-ctx.Done():
 			return 0, context.Cause(ctx)
 		}
@@ -92,7 +95,8 @@ func (l *Raft) AppliedChanged() <-chan struct{} { return l.machine.appliedChange
 func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 	for {
 		// Subscribe before checking, so that no change is missed.
-		appliedChanged, writeFailed := l.AppliedChanged(), l.stores.monitored.writeFailed.Next()
+		appliedChanged := l.AppliedChanged()
+		writeFailed := l.stores.monitored.writeFailed.Next()
 		if l.AppliedIndex() >= index {
 			return nil
 		}

@@ -90,7 +90,11 @@ func (b *readBatcher) runBatch(ctx context.Context, batch *readBatch) {
 func (b *readBatcher) finishFetch() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.inFlight--; b.next != nil && b.next.timer.Stop() {
+	b.inFlight--
+	if b.next == nil {
+		return
+	}
+	if stopped := b.next.timer.Stop(); stopped {
 		go b.next.run()
 	}
 }
@@ -100,7 +104,8 @@ func (b *readBatcher) finishFetch() {
 func (b *readBatcher) leaveBatch(batch *readBatch) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if batch.waiters--; batch.waiters == 0 {
+	batch.waiters--
+	if batch.waiters == 0 {
 		b.detachLocked(batch)
 		batch.timer.Stop()
 		batch.cancel()

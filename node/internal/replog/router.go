@@ -70,9 +70,10 @@ func NewRouter(log RouterBackend, selfID string, peers PeerClient,
 		heartbeatTimeout:  heartbeatTimeout,
 		leaderWaitTimeout: leaderWaitTimeout,
 		requestTimeout:    requestTimeout,
+		currentTerm:       func() uint64 { return 0 },
 		leaderlessSince:   time.Now(),
 	}
-	r.currentTerm, r.reads.fetch = func() uint64 { return 0 }, r.fetchReadIndex
+	r.reads.fetch = r.fetchReadIndex
 	return r
 }
 
@@ -89,7 +90,8 @@ func (r *Router) SetLeaderKnown(known bool) time.Time {
 	defer r.leaderMu.Unlock()
 	switch {
 	case known:
-		r.leaderlessSince, r.everKnewLeader = time.Time{}, true
+		r.leaderlessSince = time.Time{}
+		r.everKnewLeader = true
 	case r.leaderlessSince.IsZero():
 		r.leaderlessSince = time.Now()
 	}
@@ -136,9 +138,14 @@ func (r *Router) Propose(ctx context.Context, command []byte) (AppliedCommand, e
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
 	var lastErr error
-	for start := time.Now(); ; {
+	start := time.Now()
+	for {
 		applied, err := r.proposeOnce(ctx, command)
-		if err == nil || !errors.Is(err, ErrNotAppended) || errors.Is(err, ErrDisk) || r.log.Err() != nil {
+		if err == nil {
+			return applied, nil
+		}
+		retryable := errors.Is(err, ErrNotAppended) && !errors.Is(err, ErrDisk) && r.log.Err() == nil
+		if !retryable {
 			return applied, err
 		}
 		// If ctx expired during this attempt, the error of the previous one is more informative.
@@ -164,8 +171,8 @@ func (r *Router) proposeOnce(ctx context.Context, command []byte) (AppliedComman
 		return r.log.AppendAsLeader(ctx, command)
 	}
 
-	leader, ok := r.log.Leader()
-	if !ok || leader.ID == r.selfID || r.peers == nil {
+	leader, ok := r.remoteLeader()
+	if !ok {
 		return AppliedCommand{}, WrapNotAppended(r.log.NoLeaderError(nil))
 	}
 	forwardCtx, cancel := r.cancelOnNewLeader(ctx, leader)
@@ -183,6 +190,12 @@ func (r *Router) proposeOnce(ctx context.Context, command []byte) (AppliedComman
 	return applied, nil
 }
 
+// remoteLeader returns the leader, if it is another member to which requests can be forwarded.
+func (r *Router) remoteLeader() (Peer, bool) {
+	leader, ok := r.log.Leader()
+	return leader, ok && leader.ID != r.selfID && r.peers != nil
+}
+
 // classifyForwardError returns the error to report for a forwarded proposal that failed with err.
 // If err already states what became of the command, it is returned unchanged. Any other error, such
 // as a broken connection, proves nothing about the command, and is wrapped in [ErrOutcomeUnknown].
@@ -190,7 +203,8 @@ func classifyForwardError(err error) error {
 	if errors.Is(err, ErrNotAppended) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrHostRestored) {
 		return err
 	}
-	if refused := (*RefusedError)(nil); errors.As(err, &refused) {
+	var refused *RefusedError
+	if errors.As(err, &refused) {
 		return err
 	}
 	return WrapOutcomeUnknown(err)
@@ -210,7 +224,8 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
 	var noLeaderErr error // from the most recent attempt that reached no leader
-	for start := time.Now(); ; {
+	start := time.Now()
+	for {
 		index, err := r.reads.readIndex(ctx)
 		if err == nil {
 			return index, r.log.WaitApplied(ctx, index)
@@ -224,12 +239,21 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 			continue // try the new leader without delay
 		}
 		if r.log.Err() != nil || errors.Is(err, ErrDisk) || !r.waitBeforeRetry(ctx, start) {
-			if _, hasLeader := r.log.Leader(); !hasLeader && r.log.Err() == nil && !errors.Is(err, ErrNoLeader) && !errors.Is(err, ErrDisk) {
-				err = r.log.NoLeaderError(err) // more informative than a broken connection
-			}
-			return 0, fmt.Errorf("node: read barrier: %w", err)
+			return 0, fmt.Errorf("node: read barrier: %w", r.explainReadFailure(err))
 		}
 	}
+}
+
+// explainReadFailure returns the error to report for a read whose last attempt failed with err. If
+// no leader is known, it points that out, which is more informative than a broken connection.
+func (r *Router) explainReadFailure(err error) error {
+	if _, hasLeader := r.log.Leader(); hasLeader {
+		return err
+	}
+	if r.log.Err() != nil || errors.Is(err, ErrNoLeader) || errors.Is(err, ErrDisk) {
+		return err // the cause is already clear
+	}
+	return r.log.NoLeaderError(err)
 }
 
 // fetchReadIndex makes one attempt to obtain a read index from the leader, which may be this member.
@@ -242,20 +266,23 @@ func (r *Router) fetchReadIndex(ctx context.Context) (uint64, error) {
 		return 0, err
 	}
 
-	leader, ok := r.log.Leader()
-	if !ok || leader.ID == r.selfID || r.peers == nil {
+	leader, ok := r.remoteLeader()
+	if !ok {
 		return 0, r.log.NoLeaderError(nil)
 	}
 	forwardCtx, cancel := r.cancelOnNewLeader(ctx, leader)
 	defer cancel()
 	index, err := r.peers.ReadIndex(forwardCtx, leader, r.currentTerm())
-	switch {
-	case err == nil:
-	case errors.Is(context.Cause(forwardCtx), errLeaderChanged):
-		err = errLeaderChanged
-	case ctx.Err() == nil && !errors.As(err, new(*remoteError)):
+	if err == nil {
+		return index, nil
+	}
+	if errors.Is(context.Cause(forwardCtx), errLeaderChanged) {
+		return index, errLeaderChanged
+	}
+	var remoteErr *remoteError
+	if ctx.Err() == nil && !errors.As(err, &remoteErr) {
 		// The error is not a response from the leader. An unreachable leader counts as no leader.
-		err = r.log.NoLeaderError(err)
+		return index, r.log.NoLeaderError(err)
 	}
 	return index, err
 }
@@ -279,7 +306,8 @@ func (r *Router) ReadIndex(ctx context.Context, requester ReadRequester) (uint64
 // AwaitLeader implements [Log]. It reports whether a leader is known, after waiting for one for as
 // long as Propose would.
 func (r *Router) AwaitLeader(ctx context.Context) bool {
-	for start := time.Now(); ; {
+	start := time.Now()
+	for {
 		if _, hasLeader := r.log.Leader(); hasLeader {
 			return true
 		}

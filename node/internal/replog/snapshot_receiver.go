@@ -67,7 +67,8 @@ func (r *snapshotReceiver) intercept(rpc raft.RPC) raft.RPC {
 // interceptResponse returns a copy of rpc whose response is passed to observe before it goes to the
 // sender. If the log shuts down before Raft responds, observe receives a response with [ErrClosed].
 func (r *snapshotReceiver) interceptResponse(rpc raft.RPC, observe func(raft.RPCResponse)) raft.RPC {
-	replyTo, fromRaft := rpc.RespChan, make(chan raft.RPCResponse, 1)
+	replyTo := rpc.RespChan
+	fromRaft := make(chan raft.RPCResponse, 1)
 	go func() {
 		result := raft.RPCResponse{Error: ErrClosed}
 		select {
@@ -96,12 +97,7 @@ func (r *snapshotReceiver) interceptSnapshot(rpc raft.RPC, request *raft.Install
 	copyDone := make(chan struct{})
 	go func() {
 		defer close(copyDone)
-		_, err := io.Copy(pipeWriter, readerFunc(func(p []byte) (int, error) {
-			defer time.AfterFunc(snapshotStallTimeout, func() { pipeWriter.CloseWithError(errSnapshotStalled) }).Stop()
-			return stream.Read(p)
-		}))
-		pipeWriter.CloseWithError(err)
-		_, _ = io.Copy(io.Discard, stream) // the transport would parse unread bytes as the next request
+		copySnapshotToPipe(pipeWriter, stream)
 	}()
 
 	rpc.Reader = readerFunc(func(p []byte) (int, error) {
@@ -124,6 +120,22 @@ func (r *snapshotReceiver) interceptSnapshot(rpc raft.RPC, request *raft.Install
 	})
 }
 
+// copySnapshotToPipe copies a snapshot from stream to pipe, and then closes pipe. If a read from
+// stream blocks for snapshotStallTimeout, the pipe is closed with errSnapshotStalled. That unblocks
+// the reader of the pipe, although copySnapshotToPipe itself continues to wait.
+func copySnapshotToPipe(pipe *io.PipeWriter, stream io.Reader) {
+	readWithTimeout := func(p []byte) (int, error) {
+		stallTimer := time.AfterFunc(snapshotStallTimeout, func() { pipe.CloseWithError(errSnapshotStalled) })
+		defer stallTimer.Stop()
+		return stream.Read(p)
+	}
+	_, err := io.Copy(pipe, readerFunc(readWithTimeout))
+	pipe.CloseWithError(err)
+
+	// If the copy ended early, the transport would parse the unread bytes as the next request.
+	_, _ = io.Copy(io.Discard, stream)
+}
+
 // recordAppendResponse records Raft's response to an AppendEntries request that follows a snapshot.
 // It stops the log once the node has rejected the entries directly after maxRefusalsAfterSnapshot
 // snapshots in a row.
@@ -144,8 +156,10 @@ func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesReque
 	case request.PrevLogEntry == r.restoredIndex && r.disk.failure.Load() == nil:
 		// The entries directly follow the snapshot, and no failed write explains their rejection.
 		r.restoredIndex = 0
-		if r.refusals++; r.refusals >= maxRefusalsAfterSnapshot {
-			r.fail(fmt.Errorf("node: restored %d snapshots in a row (the last at entry %d) and refused the entries that follow each: "+
+		r.refusals++
+		if r.refusals >= maxRefusalsAfterSnapshot {
+			r.fail(fmt.Errorf("node: restored %d snapshots in a row (the last at entry %d) "+
+				"and refused the entries that follow each: "+
 				"this node's log differs from the cluster's; start it again, which drops that log",
 				r.refusals, request.PrevLogEntry))
 		}

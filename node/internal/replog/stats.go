@@ -11,6 +11,8 @@ import (
 
 // Stats describes the state of a member's log, for status reports and metrics. The fields are not
 // read atomically, so they may be slightly inconsistent with each other.
+//
+// The log in package hostlog sets only some of the fields, and can also have the State "detached".
 type Stats struct {
 	State            string   // the Raft role: "follower", "candidate", "leader" or "shutdown"
 	Term             uint64   // the current Raft term
@@ -75,10 +77,7 @@ func (l *Raft) Stats() Stats {
 
 	isLeader := l.raft.State() == raft.Leader
 	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
-		member := Member{
-			Peer:  Peer{ID: string(server.ID), Addr: string(server.Address)},
-			Voter: server.Suffrage == raft.Voter,
-		}
+		member := Member{Peer: peerOfServer(server), Voter: server.Suffrage == raft.Voter}
 		if isLeader {
 			member.LastContact = l.tracker.lastContact(server.ID)
 		}

@@ -88,8 +88,9 @@ func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAd
 	// replace the acknowledgement of a newer one.
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if previous := t.acks[id]; previous.term < request.Term || previous.term == request.Term && previous.round <= round {
-		t.acks[id] = memberAck{request.Term, round, time.Now()}
+	previous := t.acks[id]
+	if previous.term < request.Term || (previous.term == request.Term && previous.round <= round) {
+		t.acks[id] = memberAck{term: request.Term, round: round, receivedAt: time.Now()}
 		t.acksChanged.Fire()
 	}
 	return nil
@@ -117,7 +118,8 @@ func (t *trackingTransport) hasQuorumAck(servers []raft.Server, term, round uint
 		}
 		voters++
 		ack := t.acks[server.ID]
-		if slices.Contains(confirmedIDs, string(server.ID)) || ack.term == term && ack.round >= round {
+		acknowledged := ack.term == term && ack.round >= round
+		if acknowledged || slices.Contains(confirmedIDs, string(server.ID)) {
 			confirmed++
 		}
 	}
@@ -153,7 +155,8 @@ func (t *trackingTransport) RequestPreVote(id raft.ServerID, target raft.ServerA
 func retryOnStaleConn(send func() error) (err error) {
 	for range MaxIdleStreams + 1 {
 		start := time.Now()
-		if err = send(); err == nil || time.Since(start) > connRefusedTimeout {
+		err = send()
+		if err == nil || time.Since(start) > connRefusedTimeout {
 			break
 		}
 	}

@@ -40,7 +40,8 @@ type voteStore struct {
 // immediately. If that write fails, SetUint64 may not return: see failAndExitOnError.
 func (v *voteStore) SetUint64(key []byte, value uint64) error {
 	if string(key) != keyVoteTerm {
-		return v.failAndExitOnError(v.StableStore.SetUint64(key, value))
+		err := v.StableStore.SetUint64(key, value)
+		return v.failAndExitOnError(err)
 	}
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -74,7 +75,9 @@ func (v *voteStore) Set(key, value []byte) error {
 	if term == 0 {
 		return errors.New("node: vote without a term")
 	}
-	return v.StableStore.Set([]byte(keyVote), append(binary.BigEndian.AppendUint64(nil, term), value...))
+	record := binary.BigEndian.AppendUint64(nil, term)
+	record = append(record, value...)
+	return v.StableStore.Set([]byte(keyVote), record)
 }
 
 // GetUint64 implements [raft.StableStore]. It reads the term of a vote from the combined record.
