@@ -43,7 +43,6 @@ var (
 
 // Effects on the cluster.
 var (
-
 	// effectApprovedChange is a change that a ceremony made. It is attributed to the operator who
 	// requested the ceremony.
 	effectApprovedChange = &lastingEffect{
