@@ -345,5 +345,5 @@ func (s *ScratchManager) configuredTokenKind(ctx context.Context) string {
 	if kind := s.lastKind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
 		return *kind
 	}
-	return info.Kind // empty if the token could not be identified
+	return info.Kind // empty or fsm.NoDevice if the token could not be identified
 }
