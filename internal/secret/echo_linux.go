@@ -14,3 +14,6 @@ func disableEcho(fd int) (restore func()) {
 	unix.IoctlSetTermios(fd, unix.TCSETS, &noEcho)
 	return func() { unix.IoctlSetTermios(fd, unix.TCSETS, original) }
 }
+
+// discardInput discards what has been typed at the terminal fd but not read yet. Errors are ignored.
+func discardInput(fd int) { unix.IoctlSetInt(fd, unix.TCFLSH, unix.TCIFLUSH) }

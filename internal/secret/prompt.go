@@ -1,6 +1,7 @@
 package secret
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -78,6 +79,10 @@ func promptLine(terminal *os.File, label string) ([]byte, error) {
 // promptKey is the [promptFunc] of [ReadKey]. The user enters either the whole key on one line, or
 // the four lines of digits of its paper copy (see [FormatPaperCopy]) one at a time. Each line of a
 // paper copy has a checksum, and promptKey prompts for the line again until the checksum matches.
+//
+// A paper copy may also be pasted whole, so promptKey skips comment lines. If it gives up before the
+// end of a copy, it discards the unread input, which the shell would otherwise display, run as
+// commands and save in its history.
 func promptKey(terminal *os.File, secretName string) (accepted []byte, err error) {
 	// Keep echo off between the lines too, because several lines may be pasted at once.
 	restoreEcho := disableEcho(int(terminal.Fd()))
@@ -88,12 +93,20 @@ func promptKey(terminal *os.File, secretName string) (accepted []byte, err error
 		input, err := promptLine(terminal, label)
 		if err != nil {
 			Wipe(accepted)
+			discardInput(int(terminal.Fd()))
 			return nil, err
+		}
+		if isCommentLine(input) {
+			Wipe(input)
+			continue
 		}
 		digits := extractPaperDigits(input)
 		if line == 0 && len(digits) != paperLineDigits {
 			// This is not a line of a paper copy, so treat it as the whole key.
 			Wipe(digits)
+			if len(input) < KeySize { // too short for a key, so it may be a damaged line of a copy
+				discardInput(int(terminal.Fd()))
+			}
 			return input, nil
 		}
 		Wipe(input)
@@ -112,4 +125,11 @@ func promptKey(terminal *os.File, secretName string) (accepted []byte, err error
 		label = fmt.Sprintf("%s, line %d of %d", secretName, line+1, paperCopyLines)
 	}
 	return accepted, nil
+}
+
+// isCommentLine reports whether line is a comment of a paper copy. A line of [KeySize] bytes is not,
+// because a raw key may begin with '#'.
+func isCommentLine(line []byte) bool {
+	text := bytes.TrimSpace(line)
+	return bytes.HasPrefix(text, []byte("#")) && len(text) != KeySize && len(line) != KeySize
 }
