@@ -13,6 +13,9 @@ import (
 // errNoSlot is returned if a connection stops waiting before it has been granted a slot.
 var errNoSlot = errors.New("transport: too many connections, and none ended in time")
 
+// errTooManyWaiting is returned if a connection is refused because the queue for slots is full.
+var errTooManyWaiting = errors.New("transport: too many connections are already waiting for a slot")
+
 // connLimits configures a [connLimiter]. A source is the origin of a connection: its remote host,
 // or the client's identity once that is known.
 type connLimits struct {
@@ -20,7 +23,8 @@ type connLimits struct {
 	maxAdmitted, maxAdmittedPerSource int
 
 	// The number of waiting connections, in total and from one source, at which the grace period
-	// drops to zero. These are not hard limits: if no connection can be evicted, more may wait.
+	// drops to zero. If no connection can be evicted even then, further ones are refused (see
+	// [connLimiter.hasTooManyWaitersLocked]). If maxWaiting is zero, none is refused.
 	maxWaiting, maxWaitingPerSource int
 
 	// gracePeriod is the longest time for which an idle connection is protected from eviction.
@@ -93,7 +97,8 @@ func newConnLimiter(limits connLimits) *connLimiter {
 
 // acquire waits until conn is admitted and returns its slot, which the caller must release. From
 // then on, the limiter may close conn to make space for another connection. If ctx is done or
-// slotWaitTimeout passes first, acquire returns errNoSlot.
+// slotWaitTimeout passes first, acquire returns errNoSlot. If too many connections are waiting
+// already, it returns errTooManyWaiting at once.
 func (l *connLimiter) acquire(ctx context.Context, conn net.Conn, sourceName string) (*connSlot, error) {
 	l.mu.Lock()
 	source := l.sources[sourceName]
@@ -106,6 +111,12 @@ func (l *connLimiter) acquire(ctx context.Context, conn net.Conn, sourceName str
 	l.numWaiting++
 	l.updateSourceLocked(source)
 	l.admitWaitersLocked(source)
+	isWaiting := slot.limiterElem == nil
+	if isWaiting && l.hasTooManyWaitersLocked(source) {
+		l.removeLocked(slot)
+		l.unlockAndCloseEvicted()
+		return nil, errTooManyWaiting
+	}
 	l.unlockAndCloseEvicted()
 
 	// Usually the connection is admitted at once, and no timers are needed.
@@ -131,6 +142,17 @@ func (l *connLimiter) acquire(ctx context.Context, conn net.Conn, sourceName str
 			l.unlockAndCloseEvicted()
 		}
 	}
+}
+
+// hasTooManyWaitersLocked reports whether the newest waiter of source exceeds a limit on waiting
+// connections. A source's only waiter is exempt from the total limit. Otherwise, sources that fill
+// the queue would deny all others their turn.
+func (l *connLimiter) hasTooManyWaitersLocked(source *connSource) bool {
+	if l.maxWaiting == 0 {
+		return false
+	}
+	ofSource := source.waiting.Len()
+	return ofSource > l.maxWaitingPerSource || (l.numWaiting > l.maxWaiting && ofSource > 1)
 }
 
 // release frees the slot for a waiting connection, without closing the slot's own connection. It
