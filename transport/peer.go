@@ -133,14 +133,14 @@ func (p *Peers) CallAt(ctx context.Context, peer Peer, method string, body []byt
 
 // CallRemoved is like [Peers.CallAt] for a peer that this node no longer lists as a member. The
 // connection carries only this request and its response, so the peer gains no access to this node.
-// Unlike CallAt, it does not check the method name or the size of body before sending them.
 //
 // An error that wraps [ErrNotAdmitted] means that the peer is running and has proven its key, but
 // did not admit this node as a member.
 func (p *Peers) CallRemoved(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
-	dialCtx, cancel := context.WithTimeout(ctx, p.server.scaleTimeout(dialTimeout))
-	defer cancel()
-	conn, err := p.server.dialAndAwaitWelcome(dialCtx, p.server.identities.Load().current, peer, protocolPeer)
+	if err := validateCall(method, body); err != nil {
+		return nil, fmt.Errorf("transport: call %s at %s: %w", method, peer.Addr, err)
+	}
+	conn, err := p.server.dialWithEitherKey(ctx, peer, protocolPeer, p.server.dialAndAwaitWelcome)
 	if err != nil {
 		return nil, err
 	}
@@ -172,11 +172,8 @@ func (p *Peers) callVia(
 func (p *Peers) checkAndSend(
 	ctx context.Context, via *http.Transport, peer Peer, method string, body []byte,
 ) ([]byte, error) {
-	if !isValidName(method, MaxMethodLen) {
-		return nil, fmt.Errorf("%q is no method name", method)
-	}
-	if len(body) > MaxBodySize {
-		return nil, ErrTooLarge
+	if err := validateCall(method, body); err != nil {
+		return nil, err
 	}
 	// Dialling checks the membership too, but a pooled connection can remain open for a moment after
 	// its member has been removed.
@@ -189,6 +186,17 @@ func (p *Peers) checkAndSend(
 		}
 	}
 	return roundTrip(ctx, via, peer, method, body)
+}
+
+// validateCall checks the method name and the size of the body.
+func validateCall(method string, body []byte) error {
+	if !isValidName(method, MaxMethodLen) {
+		return fmt.Errorf("%q is no method name", method)
+	}
+	if len(body) > MaxBodySize {
+		return ErrTooLarge
+	}
+	return nil
 }
 
 // roundTrip sends one request to peer and returns the body of the response.

@@ -274,3 +274,31 @@ func TestCloseEndsHandlersAndCalls(t *testing.T) {
 		}
 	})
 }
+
+func TestCallRemovedValidatesItsArguments(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, "10.0.0.1", "10.0.0.2")
+		r.nodes[0].Peers().Handle("echo", echo)
+		call := r.nodes[1].Peers().CallRemoved
+		_, err := call(t.Context(), r.peer(0), "echo", make([]byte, transport.MaxBodySize+1))
+		if !errors.Is(err, transport.ErrTooLarge) {
+			t.Errorf("a body that is too large: %v", err)
+		}
+		var remoteErr *transport.RemoteError
+		if _, err := call(t.Context(), r.peer(0), "ECHO", nil); err == nil || errors.As(err, &remoteErr) {
+			t.Errorf("an invalid method name was sent: %v", err)
+		}
+	})
+}
+
+// A removed member does not learn of a key rotation, so it may know only the caller's other key.
+func TestCallRemovedRetriesWithTheAlternateKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, "10.0.0.1", "10.0.0.2")
+		r.nodes[0].Peers().Handle("echo", echo)
+		r.nodes[1].SetIdentities(newIdentity(t), r.identities[1])
+		if _, err := r.nodes[1].Peers().CallRemoved(t.Context(), r.peer(0), "echo", nil); err != nil {
+			t.Error(err)
+		}
+	})
+}

@@ -116,21 +116,30 @@ func clientTLSConfig(identity *Identity, peer Peer, protocol string) *tls.Config
 }
 
 // dialMember connects to a current member at peer.Addr, and returns once that member has admitted
-// this node. While this node's key is being rotated, the member may know only one of the two keys,
-// so a rejected dial is retried with the alternate key.
+// this node.
 func (s *Server) dialMember(ctx context.Context, peer Peer, protocol string) (*tls.Conn, error) {
 	if !s.config.Directory.IsMember(peer.Fingerprint) {
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
 	}
+	return s.dialWithEitherKey(ctx, peer, protocol, s.dialMemberAs)
+}
+
+// dialWithEitherKey calls dial with this node's current key, subject to the dial timeout. While the
+// key is being rotated, peer may know only one of the two keys, so a rejected dial is retried with
+// the alternate key.
+func (s *Server) dialWithEitherKey(
+	ctx context.Context, peer Peer, protocol string,
+	dial func(context.Context, *Identity, Peer, string) (*tls.Conn, error),
+) (*tls.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.scaleTimeout(dialTimeout))
 	defer cancel()
 	stop := context.AfterFunc(s.ctx, cancel) // abort the dial if the server is closed
 	defer stop()
 
 	identities := s.identities.Load()
-	conn, err := s.dialMemberAs(ctx, identities.current, peer, protocol)
+	conn, err := dial(ctx, identities.current, peer, protocol)
 	if identities.alternate != nil && errors.Is(err, ErrNotAdmitted) && ctx.Err() == nil {
-		conn, err = s.dialMemberAs(ctx, identities.alternate, peer, protocol)
+		conn, err = dial(ctx, identities.alternate, peer, protocol)
 	}
 	return conn, err
 }
