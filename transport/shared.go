@@ -39,16 +39,17 @@ func NewShared(addr string, dial func(ctx context.Context, addr string) (net.Con
 // from conn except the bytes that the remote dial function wrote.
 //
 // Deliver does not wait for the node. If no node is listening, or too many connections are already
-// waiting to be accepted, it closes conn and returns an error.
+// waiting to be accepted, it closes conn and returns an error. If the node stops before it has
+// accepted conn, conn is closed too.
 func (s *Shared) Deliver(conn net.Conn) error {
+	// Enqueue under the lock, so that conn cannot arrive after sharedListener.Close has emptied the queue.
+	err := net.ErrClosed
 	s.mu.Lock()
-	listener := s.listener
+	if s.listener != nil {
+		err = s.listener.enqueue(conn)
+	}
 	s.mu.Unlock()
 
-	err := net.ErrClosed
-	if listener != nil {
-		err = listener.enqueue(conn)
-	}
 	if err != nil {
 		conn.Close()
 	}
@@ -68,7 +69,29 @@ func (s *Shared) Listen(addr string) (net.Listener, error) {
 		return nil, fmt.Errorf("transport: another node listens on the shared port %s", addr)
 	}
 	s.listener = newQueueListener(s.addr)
-	return s.listener, nil
+	return sharedListener{s.listener, s}, nil
+}
+
+// A sharedListener is the listener on the address of a [Shared]. A [Server] tracks a connection only
+// once it has accepted it, so the listener itself must close those that are still queued.
+type sharedListener struct {
+	*queueListener
+	shared *Shared
+}
+
+// Close closes the listener and the connections that have been delivered but not accepted.
+func (l sharedListener) Close() error {
+	l.shared.mu.Lock()
+	err := l.queueListener.Close()
+	l.shared.mu.Unlock()
+	for {
+		select {
+		case conn := <-l.conns:
+			conn.Close()
+		default:
+			return err
+		}
+	}
 }
 
 // Addr returns the shared address that was passed to [NewShared].

@@ -106,3 +106,21 @@ func TestASharedPort(t *testing.T) {
 		t.Error("a connection to a node that is closed is kept")
 	}
 }
+
+func TestSharedClosesQueuedConnections(t *testing.T) {
+	shared := transport.NewShared("node-a:7400", nil)
+	listener, err := shared.Listen(shared.Addr())
+	if err != nil {
+		t.Fatal(err)
+	}
+	near, far := net.Pipe()
+	defer far.Close()
+	if err := shared.Deliver(near); err != nil {
+		t.Fatal(err)
+	}
+	listener.Close()
+	far.SetReadDeadline(time.Now())
+	if _, err := far.Read(make([]byte, 1)); err != io.EOF {
+		t.Errorf("a connection that was never accepted is still open: %v", err)
+	}
+}
