@@ -219,7 +219,7 @@ type InitialSnapshot struct {
 // not update the [AppliedIndexFile].
 //
 // On disk, the new stores are built in DIR.new, where DIR is l.Dir, and then moved into place. The
-// old stores are preserved as DIR-before-INCARNATION. If a crash interrupts the move,
+// old stores are preserved as DIR-before-INCARNATION. If a crash interrupts this,
 // [RecoverInterruptedReplace] completes it or rolls it back.
 func (l *OfflineLog) Replace(snapshot InitialSnapshot) error {
 	if l.Dir == "" {
@@ -321,15 +321,17 @@ func swapDirectories(buildDir, dir, archiveDir string) error {
 }
 
 // RecoverInterruptedReplace cleans up after a crash that occurred while [OfflineLog.Replace] was
-// moving new stores to dir. If the old stores are still in place, it deletes the new ones. Otherwise
-// it completes the move. It must be called before the stores are opened.
-//
-// If the crash occurred before the move began, the directory dir+".new" remains until the next call
-// to Replace.
+// building new stores or moving them to dir. If the move had not begun, or the old stores are still
+// in place, it deletes the new ones. Otherwise it completes the move. It must be called before the
+// stores are opened.
 func RecoverInterruptedReplace(dir string) error {
 	if dir == "" {
 		return nil // the stores are in memory
 	}
+	// This directory only wastes space, so a failure must not prevent a start. It may belong to root,
+	// if root ran the recovery that crashed.
+	_ = os.RemoveAll(dir + ".new")
+
 	nextDir := dir + ".next"
 	if _, err := os.Stat(nextDir); errors.Is(err, os.ErrNotExist) {
 		return nil
