@@ -37,12 +37,19 @@ func (l *Raft) AddMember(ctx context.Context, peer Peer) error {
 
 // Promote waits until the member with the given ID has caught up, and then makes it a voter. A voter
 // that lags behind could increase the size of a quorum without being able to help commit entries.
-// Promote does nothing if the member is already a voter.
+// Promote does nothing if the member is already a voter. If the member does not catch up in time, the
+// error matches [ErrNotAppended].
 func (l *Raft) Promote(ctx context.Context, id string) error {
 	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
 	if l.config.Peers == nil {
 		return fmt.Errorf("node: promote %s: no way to ask it", id)
+	}
+	prepare := func(configuration raft.Configuration) error {
+		if server, ok := findRaftServer(configuration, id); ok && server.Suffrage != raft.Voter {
+			return l.waitCaughtUp(ctx, peerOfServer(server))
+		}
+		return nil
 	}
 	submit := func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error) {
 		server, ok := findRaftServer(configuration, id)
@@ -52,12 +59,10 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 		if server.Suffrage == raft.Voter {
 			return nil, nil
 		}
-		if err := l.waitCaughtUp(ctx, peerOfServer(server)); err != nil {
-			return nil, err
-		}
 		return l.raft.AddVoter(server.ID, server.Address, prevIndex, l.config.RequestTimeout), nil
 	}
-	return l.changeConfiguration(ctx, configurationChange{op: "promote", submit: submit, awaitPropagation: true})
+	change := configurationChange{op: "promote", prepare: prepare, submit: submit, awaitPropagation: true}
+	return l.changeConfiguration(ctx, change)
 }
 
 // RemoveMember removes the member with the given ID, if there is one. Raft refuses to remove the
@@ -95,6 +100,10 @@ func peerOfServer(server raft.Server) Peer {
 type configurationChange struct {
 	op string // names the operation in errors
 
+	// prepare, if not nil, waits until the change may be submitted. That wait does not belong in submit,
+	// because a timeout during submit is reported as an unknown outcome.
+	prepare func(configuration raft.Configuration) error
+
 	// submit inspects the current configuration, and starts the change by calling Raft with prevIndex.
 	// It returns a nil future if it rejects the change with an error, or if there is nothing to do.
 	submit func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error)
@@ -120,6 +129,11 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 	// it too old, which Raft detects.
 	prevIndex := l.machine.configIndex.Load()
 	configuration := l.raft.GetConfiguration().Configuration()
+	if change.prepare != nil {
+		if err := change.prepare(configuration); err != nil {
+			return operr.Wrap(err, "%s", change.op)
+		}
+	}
 
 	waiter := &FutureWaiter[raft.IndexFuture]{}
 	var submitErr error
