@@ -126,6 +126,8 @@ var ErrTakingOver = errors.New("the leader is still taking over")
 // otherwise refuse all writes until it is restarted.
 func (l *Raft) classifyAppendError(err error) error {
 	switch {
+	case errors.Is(err, errGateClosed):
+		return err
 	case errors.Is(err, raft.ErrNotLeader):
 		return WrapNotAppended(l.notLeaderError())
 	case errors.Is(err, raft.ErrEnqueueTimeout):
@@ -146,6 +148,10 @@ func (l *Raft) notLeaderError() error {
 	return &NotLeaderError{Leader: leader}
 }
 
+// errGateClosed is the error of [FutureWaiter.StartAndWait] if the log is being closed, so that the
+// operation was not started.
+var errGateClosed = WrapNotAppended(ErrClosed)
+
 // A FutureWaiter waits for a Raft future, subject to a context. The future itself offers no such
 // limit: the timeout that Raft's methods accept applies only to enqueuing the request.
 type FutureWaiter[F raft.Future] struct{ Future F }
@@ -158,7 +164,7 @@ type FutureWaiter[F raft.Future] struct{ Future F }
 // is already closed, StartAndWait returns [ErrNotAppended] without calling start.
 func (w *FutureWaiter[F]) StartAndWait(ctx context.Context, gate *wait.Gate, start func() F) error {
 	if !gate.Enter() {
-		return WrapNotAppended(ErrClosed)
+		return errGateClosed
 	}
 	done := make(chan error, 1)
 	go func() {

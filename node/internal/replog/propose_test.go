@@ -31,3 +31,20 @@ func TestALeaderDoesNotRefuseByAStateThatLacksCommittedEntries(t *testing.T) {
 		cluster.must(err)
 	})
 }
+
+func TestARequestThatRacesWithCloseIsNotAppended(t *testing.T) {
+	t.Parallel()
+	onVirtualTime(t, func(t *testing.T) {
+		cluster := newTestCluster(t)
+		a := cluster.start("a")
+		cluster.bootstrap(a)
+		a.drainRequests() // as if Close had begun just after a request had checked that the log runs
+		_, appendErr := a.AppendAsLeader(t.Context(), []byte("x"))
+		addErr := a.AddMember(t.Context(), Peer{ID: "b", Addr: "addr-b"})
+		for _, err := range []error{appendErr, addErr} {
+			if !errors.Is(err, ErrNotAppended) || errors.Is(err, ErrOutcomeUnknown) {
+				t.Errorf("got %v, want only ErrNotAppended", err)
+			}
+		}
+	})
+}
