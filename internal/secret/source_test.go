@@ -290,6 +290,31 @@ func TestKeyFiles(t *testing.T) {
 	}
 }
 
+// The last byte of a binary secret and a final newline can together look like a Windows line break.
+func TestABinarySecretThatEndsInACarriageReturn(t *testing.T) {
+	raw := append(bytes.Repeat([]byte{0x80}, 31), '\r')
+	source, err := secret.ParseSource("file:"+write(t, string(raw)+"\n", 0o600), "seal secret")
+	if err != nil {
+		t.Fatal(err)
+	}
+	key, err := secret.ReadKey(t.Context(), source, "seal secret")
+	if err != nil || !key.Equal(secret.Take(bytes.Clone(raw))) {
+		t.Errorf("the raw key was not read: %v", err)
+	}
+
+	password := raw[len(raw)-8:]
+	read, err := fetch(t, "file:"+write(t, string(password)+"\n", 0o600))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !read.Equal(secret.Take(bytes.Clone(password[:7]))) {
+		t.Error("a binary passphrase that is followed by a Windows line break has changed")
+	}
+	if alts := secret.Alternatives(read); len(alts) != 1 || !alts[0].Equal(secret.Take(password)) {
+		t.Error("the raw password is not an alternative")
+	}
+}
+
 func fetch(t *testing.T, text string) (*secret.Bytes, error) {
 	t.Helper()
 	source, err := secret.ParseSource(text, "PIN")

@@ -39,6 +39,10 @@ func parseSecretText(input []byte) *Bytes {
 	if len(input) == rawPasswordSize && !isText(verbatim) {
 		candidates = append(candidates, input) // a final newline may be part of the password
 	}
+	isBinary := bytes.Equal(value, verbatim) && !isText(verbatim)
+	if isBinary && mayBeRawSecretEndingInCR(input) {
+		candidates = append(candidates, input[:len(input)-1])
+	}
 	b := Take(bytes.Clone(value))
 	for _, candidate := range candidates {
 		if len(candidate) > 0 && !bytes.Equal(candidate, value) {
@@ -46,6 +50,13 @@ func parseSecretText(input []byte) *Bytes {
 		}
 	}
 	return b
+}
+
+// mayBeRawSecretEndingInCR reports whether the "\r\n" at the end of input may be the last byte of a
+// raw key or password followed by a newline, rather than a Windows line break.
+func mayBeRawSecretEndingInCR(input []byte) bool {
+	size := len(input) - 1
+	return (size == KeySize || size == rawPasswordSize) && bytes.HasSuffix(input, []byte("\r\n"))
 }
 
 // decodeIfLatin1 converts text to UTF-8 if it appears to be Latin-1, which Windows editors in
