@@ -174,7 +174,8 @@ func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
 		return nil, Wiped
 	}
 
-	// For a key in a token, k.seed is nil. With still calls the function, with an empty seed.
+	// For a key in a token, k.seed is nil. With still calls the function inside secret.Do, with an
+	// empty seed.
 	var plaintext *Secret
 	k.seed.With(func(seed []byte) {
 		privateKey := k.tokenKey

@@ -101,14 +101,14 @@ func (b *Bytes) Len() int {
 // it, but must not retain it. f runs inside [Do], which in some builds wipes f's temporary storage,
 // though not that of goroutines that f starts.
 //
-// If b is nil or has been wiped, With calls f directly with an empty slice. Another goroutine may
-// wipe b just before the call, so a caller that needs a certain length must check it inside f.
+// If b is nil or has been wiped, With calls f with an empty slice, also inside Do. Another goroutine
+// may wipe b just before the call, so a caller that needs a certain length must check it inside f.
 //
 // f may call With on this or any other secret. It must not call b.Wipe, which would deadlock.
 func (b *Bytes) With(f func(p []byte)) {
 	memory := b.acquire()
 	if memory == nil {
-		f(nil)
+		Do(func() { f(nil) })
 		return
 	}
 	defer b.release()
