@@ -14,15 +14,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// SignedChangesFile has the signed changes of operators and of members' keys ([fsm.SignedChanges]), so that a
-// backup from before them can be restored after the log is lost. It is not sealed: a restore
-// checks every signature in it, and that it leads to the operators that are pinned.
+// Restoring a backup as it is would undo every later change, including the removal of an operator or the
+// replacement of a stolen node key. The log that contained those changes is usually gone by then. A running
+// node therefore records them in files outside its log, and a restore reapplies them to the backup.
+
+// SignedChangesFile is the name of the file that holds an [fsm.SignedChanges]: the changes of the
+// operators and the policy, and the rotations of node keys, each with its signatures.
+//
+// The file is not sealed. A restore verifies each change before applying it, and checks that the
+// resulting history of operator sets includes the one that this node has pinned.
 const SignedChangesFile = "later"
 
-// recordRetryInterval is how often a change is looked for that could not be written before.
+// recordRetryInterval is how often a [ChangeRecorder] retries a failed write.
 const recordRetryInterval = time.Second
 
-// readSignedChanges reads SignedChangesFile. A missing file has no changes.
+// readSignedChanges reads [SignedChangesFile]. If the file does not exist, the result is empty.
 func readSignedChanges(n *local.Node) (*fsm.SignedChanges, error) {
 	content, err := n.Files().Read(SignedChangesFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -38,104 +44,131 @@ func readSignedChanges(n *local.Node) (*fsm.SignedChanges, error) {
 	return changes, nil
 }
 
-// ChangeRecorder keeps SignedChangesFile, knownDevicesFile and knownClientsFile up to date while the node runs.
+// A ChangeRecorder records the changes that a future restore must not undo. While the node runs, it keeps
+// [SignedChangesFile], [knownDevicesFile] and [knownClientsFile] up to date with the replicated state.
 type ChangeRecorder struct {
 	node *local.Node
 
-	mu           sync.Mutex
-	lastRecorded [2]uint64 // the numbers of the last operator set and change of members in the file
+	mu sync.Mutex // guards lastRecorded, and serialises updates of SignedChangesFile
+
+	// lastRecorded identifies the last state whose signed changes were recorded. It holds the number of
+	// that state's operator set, and its count of membership changes.
+	lastRecorded [2]uint64
 }
 
+// NewChangeRecorder returns a ChangeRecorder for n. Call [ChangeRecorder.Start] to record continuously.
 func NewChangeRecorder(n *local.Node) *ChangeRecorder { return &ChangeRecorder{node: n} }
 
-// Start follows the state until the node ends.
-func (k *ChangeRecorder) Start(m *local.Membership, pins *approval.PinnedOperators) {
-	trackDevices(k.node, m)
-	trackClients(k.node, m)
-	k.node.StartChangeLoop(m.State.Watch(fsm.TableGoverns, fsm.TableMembers), recordRetryInterval, func(context.Context) {
-		view := k.node.View()
+// Start starts the goroutines that update the files. They run until the node closes.
+func (r *ChangeRecorder) Start(membership *local.Membership, operators *approval.PinnedOperators) {
+	trackDevices(r.node, membership)
+	trackClients(r.node, membership)
+	r.node.StartChangeLoop(membership.State.Watch(fsm.TableGoverns, fsm.TableMembers), recordRetryInterval, func(context.Context) {
+		view := r.node.View()
 		if cluster, ok := view.Cluster(); ok {
-			if _, verified := pins.Lookup(cluster.Operators.Ref()); verified {
-				k.RecordSignedChanges(view)
+			// A malicious leader can forge the state, so its operator set must have been verified.
+			if _, isPinned := operators.Lookup(cluster.Operators.Ref()); isPinned {
+				r.RecordSignedChanges(view)
 			}
 		}
 	})
 }
 
-// RecordSignedChanges adds the changes of a state to the file. The file must have each change of the operators before the pins do.
-// Otherwise a node that lost its log between the two could restore no backup, as each would end before its pinned operators.
-func (k *ChangeRecorder) RecordSignedChanges(view *fsm.View) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
+// RecordSignedChanges adds the signed changes in view to [SignedChangesFile]. It logs a failure, and the
+// next call tries again.
+//
+// It must be called before a new operator set is pinned. If the node pinned the set first and then lost
+// its log, it could not restore any backup: each would end at an older set than the pinned one, and the
+// change that connects the two would be missing.
+func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	cluster, _ := view.Cluster()
-	now := [2]uint64{cluster.Operators.Number, cluster.Changes}
-	if k.lastRecorded == now {
+	current := [2]uint64{cluster.Operators.Number, cluster.Changes}
+	if r.lastRecorded == current {
 		return
 	}
-	if err := appendSignedChanges(k.node, view); err != nil {
-		k.node.Logger().Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
+	if err := appendSignedChanges(r.node, view); err != nil {
+		r.node.Logger().Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
 		return
 	}
-	k.lastRecorded = now
+	r.lastRecorded = current
 }
 
-// appendSignedChanges adds a state's changes to SignedChangesFile. It removes none: the state may be an earlier one,
-// while the log is being replayed.
+// appendSignedChanges adds to [SignedChangesFile] those signed changes in view that it does not have yet.
+// An unreadable file is overwritten.
+//
+// Recorded changes are retained even if view does not have them, since view may be an old state while the
+// log is being replayed. Only the oldest rotations are dropped, once there are too many.
 func appendSignedChanges(n *local.Node, view *fsm.View) error {
-	kept, err := readSignedChanges(n)
+	recorded, err := readSignedChanges(n)
 	if err != nil {
 		n.Logger().Warn("the changes that a restore of an older backup needs are written anew", "reason", err)
-		kept = &fsm.SignedChanges{}
+		recorded = &fsm.SignedChanges{}
 	}
-	now, changed := fsm.SignedChangesOf(view), err != nil
-	if have := len(kept.Governs); len(now.Governs) > have {
-		kept.Governs, changed = append(kept.Governs, now.Governs[have:]...), true
+	inState, needsWrite := fsm.SignedChangesOf(view), err != nil
+
+	// Governs lists all operator changes since the cluster was created, so new ones are at the end.
+	if count := len(recorded.Governs); len(inState.Governs) > count {
+		recorded.Governs, needsWrite = append(recorded.Governs, inState.Governs[count:]...), true
 	}
-	known := map[string]bool{}
-	for _, signed := range kept.Rotations {
-		known[string(signed.Statement)] = true
+
+	// The state evicts old rotations, so these are matched by content and not by position.
+	isRecorded := map[string]bool{}
+	for _, rotation := range recorded.Rotations {
+		isRecorded[string(rotation.Statement)] = true
 	}
-	for _, signed := range now.Rotations {
-		if !known[string(signed.Statement)] {
-			kept.Rotations, changed = append(kept.Rotations, signed), true
+	for _, rotation := range inState.Rotations {
+		if !isRecorded[string(rotation.Statement)] {
+			recorded.Rotations, needsWrite = append(recorded.Rotations, rotation), true
 		}
 	}
-	if excess := len(kept.Rotations) - fsm.MaxMemberChanges; excess > 0 {
-		kept.Rotations = slices.Delete(kept.Rotations, 0, excess)
+	if excess := len(recorded.Rotations) - fsm.MaxMemberChanges; excess > 0 {
+		recorded.Rotations = slices.Delete(recorded.Rotations, 0, excess)
 	}
-	if !changed {
+
+	if !needsWrite {
 		return nil
 	}
-	content, err := kept.Encode()
+	content, err := recorded.Encode()
 	if err != nil {
 		return err
 	}
 	return n.Files().Write(SignedChangesFile, content)
 }
 
-// applySignedChanges returns a backup as it is after the changes that were signed since, and those changes.
-// They are the plan's, or if there is no plan those that this node knows. It refuses a plan that
-// lacks a change that this node knows: that would bring back former operators, rules or keys.
-func (s *StoppedNode) applySignedChanges(b *fsm.Backup, planned *fsm.SignedChanges, by *fsm.RecoverStatement) (*fsm.Backup, *fsm.SignedChanges, error) {
-	own, err := readSignedChanges(s.Node)
+// applySignedChanges returns a copy of backup with later signed changes applied, and the changes that
+// took effect.
+//
+// While a plan is being made, planned and statement are nil, and the changes are those that this node has
+// recorded. For an existing plan, they are the plan's changes and its statement. In that case it is an
+// error if the plan omits a change that this node has recorded, because the restore would then reinstate
+// old operators, an old policy or an old node key.
+func (s *StoppedNode) applySignedChanges(
+	backup *fsm.Backup, planned *fsm.SignedChanges, statement *fsm.RecoverStatement,
+) (*fsm.Backup, *fsm.SignedChanges, error) {
+	recorded, err := readSignedChanges(s.Node)
 	if err != nil {
 		s.Node.Logger().Warn("this node cannot tell which changes were signed after the backup", "reason", err)
-		own = &fsm.SignedChanges{}
+		recorded = &fsm.SignedChanges{}
 	}
-	if by == nil {
-		return b.WithSignedChanges(own, s.Node.ID())
+	if statement == nil {
+		return backup.WithSignedChanges(recorded, s.Node.ID())
 	}
-	next, added, err := b.WithSignedChanges(planned, by.Node)
+
+	updated, applied, err := backup.WithSignedChanges(planned, statement.Node)
 	if err != nil {
 		return nil, nil, err
 	}
-	_, missing, err := next.WithSignedChanges(own, by.Node)
+	// Any recorded change that still has an effect on the result is one that the plan omits.
+	_, omitted, err := updated.WithSignedChanges(recorded, statement.Node)
 	if err != nil {
 		return nil, nil, err
 	}
-	if len(missing.Governs)+len(missing.Rotations) > 0 {
-		return nil, nil, errors.New("the plan lacks changes of the operators, of the policy or of a member's key that this node knows: " +
-			"make the plan at this node")
+	if len(omitted.Governs)+len(omitted.Rotations) > 0 {
+		return nil, nil, errors.New(
+			"the plan lacks changes of the operators, of the policy or of a member's key that this node knows: " +
+				"make the plan at this node")
 	}
-	return next, added, nil
+	return updated, applied, nil
 }

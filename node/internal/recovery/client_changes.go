@@ -11,15 +11,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// clientChanges are the changes to the clients of a state that this node has seen since.
+// A backup still contains the clients that were removed after it was made, and the permissions and JWT
+// issuer keys that were revoked since. This file prevents a restore from bringing them back.
+//
+// Each node records the latest rows of the clients outside its log (see [knownClients]). The node that
+// makes a restore plan compares that record with the backup, and lists the differences in the plan. Each
+// member then removes or narrows those clients in the backup. To narrow a client is to reduce its access to
+// what both the backup and its later row allow. A login also gets the issuer keys of its later row.
+
+// clientChanges describes how the clients have changed since a given state, as far as this node knows.
 type clientChanges struct {
-	removed   []*fsm.Client
-	newerRows [][]byte // the newer rows of the other clients
-	// addedAndRemoved has the fingerprints of removed clients of which the state has no record.
+	removed   []*fsm.Client // the state's clients that were removed later
+	newerRows [][]byte      // the last known rows of the state's clients, encoded; some may be unchanged
+
+	// addedAndRemoved lists the fingerprints of removed clients that the state knows neither as clients
+	// nor as removed ones. Typically they were both added and removed later.
 	addedAndRemoved []string
-	warnings        []string // about what this node cannot tell or cannot keep
+
+	// warnings are notes on the changes that this node cannot detect or cannot preserve.
+	warnings []string
 }
 
+// clientChangesSince compares view with this node's record of the clients. If the record is unreadable or
+// is not newer than view, the result contains no changes.
 func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
 	known, err := readKnownClients(n)
 	if err != nil && view.Count(fsm.TableClients) > 0 {
@@ -30,52 +44,60 @@ func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
 		return changes
 	}
 	changes.removed = known.removedSince(view)
-	recorded := map[string]bool{}
-	for _, c := range view.RemovedClients() {
-		recorded[c.Fingerprint.String()] = true
+
+	inState := map[string]bool{} // fingerprints that view has, whether as current or as removed clients
+	for _, client := range view.RemovedClients() {
+		inState[client.Fingerprint.String()] = true
 	}
-	for c := range view.Clients() {
-		recorded[c.Fingerprint.String()] = true
-		lastLogin := known.Logins[c.Fingerprint.String()]
-		if row := known.newerRow(view, c); row != nil {
+	for client := range view.Clients() {
+		inState[client.Fingerprint.String()] = true
+		lastLoginHash := known.Logins[client.Fingerprint.String()]
+		if row := known.newerRow(view, client); row != nil {
 			changes.newerRows = append(changes.newerRows, row)
-		} else if lastLogin != "" && lastLogin != c.Login.Fingerprint().String() {
+		} else if lastLoginHash != "" && lastLoginHash != client.Login.Fingerprint().String() {
+			// The hash shows that the login has changed, but without a row the change cannot be repeated.
 			changes.warnings = append(changes.warnings, fmt.Sprintf("WARNING: login %s was changed since, and gets "+
 				"its former issuer keys and session length back. To change it again afterwards: "+
-				"nodectl client set %[1]s, with the flags of that change", c.Name))
+				"nodectl client set %[1]s, with the flags of that change", client.Name))
 		}
 	}
-	changes.addedAndRemoved = slices.DeleteFunc(known.Removed, func(f string) bool { return recorded[f] })
+	changes.addedAndRemoved = slices.DeleteFunc(known.Removed, func(fingerprint string) bool {
+		return inState[fingerprint]
+	})
 	return changes
 }
 
-// planClientChanges returns a plan that has only RemovedClients and NarrowedClients, with warnings and hints about them.
-// back has the names of the clients that are restored as they are in the backup.
-func planClientChanges(n *local.Node, view *fsm.View, back []string) (plan *Plan, notes []string, err error) {
-	for _, name := range back {
+// planClientChanges determines which clients to remove or narrow when the cluster is restored to view.
+// It returns a partial plan, in which only RemovedClients and NarrowedClients are set, and warnings and
+// hints for the operators. reinstated names the clients to leave as they are in view.
+func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan *Plan, notes []string, err error) {
+	for _, name := range reinstated {
 		if !slices.ContainsFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool { return c.Name == name }) {
 			return nil, nil, fmt.Errorf("the backup has no client %.64q", name)
 		}
 	}
 	changes := clientChangesSince(n, view)
 	plan, notes = &Plan{}, changes.warnings
-	for _, c := range changes.removed {
-		if slices.Contains(back, c.Name) {
-			notes = append(notes, revivedClientWarning(c))
+
+	for _, client := range changes.removed {
+		if slices.Contains(reinstated, client.Name) {
+			notes = append(notes, revivedClientWarning(client))
 		} else {
-			plan.RemovedClients = append(plan.RemovedClients, c.Fingerprint.String())
+			plan.RemovedClients = append(plan.RemovedClients, client.Fingerprint.String())
 		}
 	}
 	if plan.RemovedClients != nil {
 		notes = append(notes, "to undo the removal of a client, make the plan with --client-back NAME; "+
 			"release 0.4.0 and earlier ones refuse a plan that keeps clients removed: carry it out with this build")
 	}
+	// These clients are not in the backup, but the restored state should remember their removal too.
 	plan.RemovedClients = append(plan.RemovedClients, changes.addedAndRemoved...)
-	for _, c := range view.NarrowedClients(changes.newerRows) {
-		if slices.Contains(back, c.Name) {
-			notes = append(notes, widenedClientWarning(c))
+
+	for _, narrowed := range view.NarrowedClients(changes.newerRows) {
+		if slices.Contains(reinstated, narrowed.Name) {
+			notes = append(notes, widenedClientWarning(narrowed))
 		} else {
-			plan.NarrowedClients = append(plan.NarrowedClients, c.Later)
+			plan.NarrowedClients = append(plan.NarrowedClients, narrowed.Later) // Later is the newer row
 		}
 	}
 	if plan.NarrowedClients != nil {
@@ -85,72 +107,83 @@ func planClientChanges(n *local.Node, view *fsm.View, back []string) (plan *Plan
 	return plan, notes, nil
 }
 
-func revivedClientWarning(c *fsm.Client) string {
+// revivedClientWarning returns the warning that a plan undoes the removal of client.
+func revivedClientWarning(client *fsm.Client) string {
 	return fmt.Sprintf("WARNING: client %s was removed, and comes back with this plan. "+
-		"To remove it again afterwards: nodectl client remove %[1]s", c.Name)
+		"To remove it again afterwards: nodectl client remove %[1]s", client.Name)
 }
 
-func widenedClientWarning(c fsm.NarrowedClient) string {
+// widenedClientWarning returns the warning that a plan undoes the narrowing of client.
+func widenedClientWarning(client fsm.NarrowedClient) string {
 	return fmt.Sprintf("WARNING: client %s was changed, and gets its previous permissions or issuer keys back with "+
-		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s", c.Name, c.Change)
+		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s",
+		client.Name, client.Change)
 }
 
-// applyClientRemovals returns a backup without the plan's RemovedClients, and a note for each. by is the node that made the
-// plan.
-func (p *Plan) applyClientRemovals(b *fsm.Backup, by dkek.NodeID) (_ *fsm.Backup, notes []string) {
+// applyClientRemovals returns a copy of backup without the clients in p.RemovedClients, and a note for
+// each client that it removed. It skips malformed fingerprints. The audit records attribute the removals
+// to planner, the node that made the plan.
+func (p *Plan) applyClientRemovals(backup *fsm.Backup, planner dkek.NodeID) (_ *fsm.Backup, notes []string) {
+	// The order of the removals affects the digest of the state. It is that of the table of clients,
+	// which is sorted by fingerprint.
 	var removed []dkek.Fingerprint
-	for _, text := range slices.Sorted(slices.Values(p.RemovedClients)) { // the order of the table of clients
-		raw, _ := hex.DecodeString(text)
+	for _, hexFingerprint := range slices.Sorted(slices.Values(p.RemovedClients)) {
+		raw, _ := hex.DecodeString(hexFingerprint)
 		if len(raw) != len(dkek.Fingerprint{}) {
 			continue
 		}
 		removed = append(removed, dkek.Fingerprint(raw))
-		if c, ok := b.Machine.State().Client(dkek.Fingerprint(raw)); ok {
-			notes = append(notes, fmt.Sprintf("client %s was removed after the backup, and stays removed", c.Name))
+		if client, ok := backup.Machine.State().Client(dkek.Fingerprint(raw)); ok {
+			notes = append(notes, fmt.Sprintf("client %s was removed after the backup, and stays removed", client.Name))
 		}
 	}
-	return b.WithoutClients(removed, by), notes
+	return backup.WithoutClients(removed, planner), notes
 }
 
-// applyClientChanges returns a backup with the plan's RemovedClients and NarrowedClients applied, and a note for each client
-// that changes. by is the node that made the plan.
-func (p *Plan) applyClientChanges(b *fsm.Backup, by dkek.NodeID) (*fsm.Backup, []string) {
-	b, notes := p.applyClientRemovals(b, by)
-	b, narrowed := b.WithNarrowedClients(p.NarrowedClients, by)
-	for _, c := range narrowed {
+// applyClientChanges returns a copy of backup with p.RemovedClients and p.NarrowedClients applied, and a
+// note for each client that it changed. planner is the node that made the plan.
+func (p *Plan) applyClientChanges(backup *fsm.Backup, planner dkek.NodeID) (*fsm.Backup, []string) {
+	backup, notes := p.applyClientRemovals(backup, planner)
+	backup, narrowed := backup.WithNarrowedClients(p.NarrowedClients, planner)
+	for _, client := range narrowed {
 		notes = append(notes, fmt.Sprintf("client %s was changed after the backup, and does not get its previous "+
-			"permissions or issuer keys back: %s", c.Name, c.Change))
+			"permissions or issuer keys back: %s", client.Name, client.Change))
 	}
-	return b, notes
+	return backup, notes
 }
 
-// checkWidenedClients refuses a plan that gives a client issuer keys or limits which are neither within those of the
-// backup nor recorded by this node. The signers see only unverified notes about the plan's rows, so without this check
-// the node that made the plan could add an issuer key of its own.
-func (p *Plan) checkWidenedClients(n *local.Node, b *fsm.Backup, by dkek.NodeID) error {
-	recorded := clientChangesSince(n, b.Machine.State()).newerRows
-	b, _ = p.applyClientRemovals(b, by)
-	for _, c := range b.Machine.State().NarrowedClients(p.NarrowedClients) {
-		if c.Widens && !slices.ContainsFunc(recorded, func(row []byte) bool { return bytes.Equal(row, c.Later) }) {
+// checkWidenedClients returns an error if a row in p.NarrowedClients could give a client more access than
+// it has in backup, unless this node has recorded the same row itself.
+//
+// Narrowing can increase access in two ways: by replacing issuer keys, and by replacing a usage limit with
+// one that is not stricter. The operators see only unauthenticated notes about these rows. Without this
+// check, the node that made the plan could therefore install an issuer key of its own.
+func (p *Plan) checkWidenedClients(n *local.Node, backup *fsm.Backup, planner dkek.NodeID) error {
+	recordedRows := clientChangesSince(n, backup.Machine.State()).newerRows
+	backup, _ = p.applyClientRemovals(backup, planner)
+	for _, client := range backup.Machine.State().NarrowedClients(p.NarrowedClients) {
+		if client.Widens && !slices.ContainsFunc(recordedRows, func(row []byte) bool {
+			return bytes.Equal(row, client.Later)
+		}) {
 			return fmt.Errorf("the plan gives client %s issuer keys or limits that this node has not recorded (%s). "+
 				"If the operators made that change, copy the file %s from the data directory of the node that made "+
 				"the plan to this node's. Otherwise make a new plan at another node",
-				c.Name, c.Change, knownClientsFile)
+				client.Name, client.Change, knownClientsFile)
 		}
 	}
 	return nil
 }
 
-// revertedClientWarnings warns of the removed clients, permissions and issuer keys that come back if the cluster continues
-// with a state.
+// revertedClientWarnings returns a warning for each removal or narrowing of a client that this node has
+// recorded, and that would be undone if the cluster continued with view.
 func revertedClientWarnings(n *local.Node, view *fsm.View) []string {
 	changes := clientChangesSince(n, view)
 	notes := changes.warnings
-	for _, c := range changes.removed {
-		notes = append(notes, revivedClientWarning(c))
+	for _, client := range changes.removed {
+		notes = append(notes, revivedClientWarning(client))
 	}
-	for _, c := range view.NarrowedClients(changes.newerRows) {
-		notes = append(notes, widenedClientWarning(c))
+	for _, client := range view.NarrowedClients(changes.newerRows) {
+		notes = append(notes, widenedClientWarning(client))
 	}
 	return notes
 }

@@ -18,112 +18,141 @@ import (
 )
 
 const (
-	// MethodNotice delivers a notice. By calling it, a member asserts that it runs in the recovered cluster.
+	// MethodNotice is the RPC method that delivers a notice of a recovery or restore (see [Fencer]). By
+	// calling it, a member asserts that it is running in the recovered cluster.
 	MethodNotice = "recovery.notice"
-	// noticesFile contains the notices that this node delivers.
+
+	// noticesFile is the name of the file that lists the notices which this node delivers.
 	noticesFile = "recovery-notices"
-	// noticeInterval is the time between two deliveries to a lost member.
+
+	// noticeInterval is how often the notices are delivered.
 	noticeInterval = 10 * time.Second
 )
 
-// notice is the statement of a recovery or restore with the operators' signatures.
+// A notice is the evidence that the operators approved a recovery or restore.
 type notice struct {
-	Statement []byte         `cbor:"1,keyasint"`
-	Approvals []fsm.Approval `cbor:"2,keyasint"`
+	Statement []byte         `cbor:"1,keyasint"` // the encoded [fsm.RecoverStatement]
+	Approvals []fsm.Approval `cbor:"2,keyasint"` // the operators' signatures of Statement
 }
 
-// RunningLostMember is a member that was declared lost, but has proved its key at its last address.
+// A RunningLostMember is a member that was declared lost, but has proved possession of its node key at
+// its last known address.
 type RunningLostMember struct {
 	ID         dkek.NodeID
 	Name, Addr string
-	FenceErr   error // why the member has not confirmed that it is fenced; nil if it has
+	FenceErr   error // the error from delivering the notice; nil if the member confirmed that it is fenced
 }
 
-// Fencer stops the members that a recovery or restore declared lost from continuing as a second cluster. On a
-// recovered node it delivers the signed statement to them. On a lost member it verifies that statement and fences the
-// node. DESIGN.md explains the checks.
+// A Fencer stops the members that a recovery or restore declared lost from continuing as a second
+// cluster. Such members may merely have been unreachable. If they came back, they would keep serving
+// clients whose access the recovered cluster has revoked.
+//
+// Every node runs a Fencer, which has two roles:
+//
+//   - On a survivor, it periodically sends the lost members a notice, which is the signed statement of
+//     the recovery. This file implements that role.
+//   - On a lost member, it verifies such notices and fences the node, which then refuses key operations
+//     and changes. See [Fencer.handleNotice].
 type Fencer struct {
-	node               *local.Node
-	pinnedOperators    *approval.PinnedOperators
-	runningLost        atomic.Pointer[[]RunningLostMember]
-	sharedWithSurvivor sync.Map // has a key of type delivery for each notice that a survivor has stored
+	node            *local.Node
+	pinnedOperators *approval.PinnedOperators           // set by Start
+	runningLost     atomic.Pointer[[]RunningLostMember] // result of the last round of deliveries
 
-	mu       sync.Mutex           // guards noticesFile and witnessed
-	received map[deliveryKey]bool // the verified notices that declare this node lost, by sender
+	// sharedWithSurvivor is a set of deliveryKey values. It records which survivors have accepted which
+	// notices from this node, so that these are not sent again.
+	sharedWithSurvivor sync.Map
+
+	mu       sync.Mutex           // guards received, and serialises updates of noticesFile
+	received map[deliveryKey]bool // verified notices that declare this node lost, with their senders
 }
 
-// deliveryKey identifies a statement, and the member that sent or received it.
+// A deliveryKey identifies a notice together with the member that sent or received it.
 type deliveryKey struct {
-	statement string
+	statement string // the notice's encoded statement
 	member    dkek.NodeID
 }
 
-// NewFencer returns a Fencer that does nothing until it is started.
+// NewFencer returns a Fencer that is idle until [Fencer.Start] is called.
 func NewFencer(n *local.Node) *Fencer {
 	f := &Fencer{node: n, received: map[deliveryKey]bool{}}
 	f.runningLost.Store(new([]RunningLostMember))
 	return f
 }
 
-// Start accepts and delivers notices until the node closes.
-func (f *Fencer) Start(m *local.Membership, pins *approval.PinnedOperators) {
-	f.pinnedOperators = pins
-	// A fenced node must respond even while it has no state, as after a restart without a majority.
-	handler := func(ctx context.Context, from dkek.Fingerprint, q notice) (local.Empty, error) {
-		return local.Empty{}, f.handleNotice(ctx, from, q)
+// Start registers the handler for [MethodNotice], and starts a goroutine that delivers this node's
+// notices until the node closes.
+func (f *Fencer) Start(membership *local.Membership, operators *approval.PinnedOperators) {
+	f.pinnedOperators = operators
+
+	// The handler accepts peers that the state does not list, because a fenced node must respond even
+	// while it has no state, as after a restart without a quorum.
+	handler := func(ctx context.Context, from dkek.Fingerprint, msg notice) (local.Empty, error) {
+		return local.Empty{}, f.handleNotice(ctx, from, msg)
 	}
 	local.HandleAnyPeer(f.node, MethodNotice, handler)
-	f.node.StartChangeLoop(m.State.Watch(fsm.TableRemoved), noticeInterval, func(ctx context.Context) {
+
+	f.node.StartChangeLoop(membership.State.Watch(fsm.TableRemoved), noticeInterval, func(ctx context.Context) {
 		running := f.deliverAll(ctx)
 		f.runningLost.Store(&running)
 	})
 }
 
-// RunningLostMembers returns the lost members that responded to the most recent delivery.
+// RunningLostMembers returns the lost members that responded in the last round of deliveries.
 func (f *Fencer) RunningLostMembers() []RunningLostMember { return *f.runningLost.Load() }
 
-// deliverAll delivers each stored notice once, and returns the lost members that run.
+// deliverAll delivers each stored notice once, and returns the lost members that responded. It delivers
+// nothing if the notices cannot be read, or if this node's cluster has no quorum.
 func (f *Fencer) deliverAll(ctx context.Context) []RunningLostMember {
 	var notices []notice
 	if err := readCBORFile(f.node, noticesFile, &notices); err != nil || len(notices) == 0 {
 		return nil
 	}
+	// The timeout covers two steps: the read below, and the deliveries.
 	ctx, cancel := context.WithTimeout(ctx, f.node.ScaleTimeout(2*peerQueryTimeout))
 	defer cancel()
-	// The read barrier shows that the recovered cluster runs: a majority of its voters has accepted the new log.
+
+	// Sending a notice asserts that the recovered cluster is running. LatestView confirms that, because
+	// it succeeds only if a majority of the voters has accepted the new log.
 	view, err := f.node.LatestView(ctx)
 	if err != nil {
 		return nil
 	}
-	// Concurrently, because the members that an old recovery declared lost can use up the whole timeout.
+
+	// The notices are delivered concurrently. Otherwise an unreachable member that an old recovery
+	// declared lost could use up the whole timeout.
 	running := make([][]RunningLostMember, len(notices))
-	var deliveries sync.WaitGroup
-	for i, q := range notices {
-		deliveries.Go(func() { running[i] = f.deliver(ctx, view, q) })
+	var wg sync.WaitGroup
+	for i, msg := range notices {
+		wg.Go(func() { running[i] = f.deliver(ctx, view, msg) })
 	}
-	deliveries.Wait()
+	wg.Wait()
 	return slices.Concat(running...)
 }
 
-// deliver sends a notice to the members that it removed, and returns those that run. It also shares the notice with
-// the other survivors, which received the recovered state without the signatures.
-func (f *Fencer) deliver(ctx context.Context, view *fsm.View, q notice) []RunningLostMember {
+// deliver sends msg to the members that its statement removed, and returns those that responded.
+//
+// It also sends msg to the other survivors, because a lost member fences itself only after a majority
+// of them has delivered the notice. After a recovery they do not have it yet, since they received the
+// new state as a snapshot, without the signatures.
+func (f *Fencer) deliver(ctx context.Context, view *fsm.View, msg notice) []RunningLostMember {
+	// The signatures were verified before the notice was stored.
 	var statement fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: q.Statement}).DecodeUnverified(&statement); err != nil {
+	if err := (fsm.Signed{Statement: msg.Statement}).DecodeUnverified(&statement); err != nil {
 		return nil
 	}
 	lost := removedByStatement(view, &statement)
 	if len(lost) == 0 {
 		return nil
 	}
-	var calls sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for _, m := range survivors(view, &statement) {
-		key := deliveryKey{string(q.Statement), m.ID}
-		if _, done := f.sharedWithSurvivor.Load(key); done || m.ID == f.node.ID() {
+		key := deliveryKey{string(msg.Statement), m.ID}
+		if _, shared := f.sharedWithSurvivor.Load(key); shared || m.ID == f.node.ID() {
 			continue
 		}
-		calls.Go(func() {
-			if err := f.node.CallMember(ctx, m.ID, MethodNotice, q, &local.Empty{}); err == nil {
+		wg.Go(func() {
+			if err := f.node.CallMember(ctx, m.ID, MethodNotice, msg, &local.Empty{}); err == nil {
 				f.sharedWithSurvivor.Store(key, true)
 			}
 		})
@@ -131,17 +160,23 @@ func (f *Fencer) deliver(ctx context.Context, view *fsm.View, q notice) []Runnin
 	results := make([]RunningLostMember, len(lost))
 	for i, m := range lost {
 		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}
-		calls.Go(func() {
-			err := local.CallWith(ctx, f.node.Server().Peers().CallRemoved, peer, MethodNotice, q, &local.Empty{})
+		wg.Go(func() {
+			// CallRemoved uses a connection for this call only, so m gains no access to this node.
+			err := local.CallWith(ctx, f.node.Server().Peers().CallRemoved, peer, MethodNotice, msg, &local.Empty{})
 			results[i] = RunningLostMember{ID: m.ID, Name: m.Name, Addr: peer.Addr, FenceErr: err}
 		})
 	}
-	calls.Wait()
-	return slices.DeleteFunc(results, func(r RunningLostMember) bool { return r.FenceErr != nil && !isFromRunningPeer(r.FenceErr) })
+	wg.Wait()
+
+	// Omit the members that could not be reached.
+	return slices.DeleteFunc(results, func(r RunningLostMember) bool {
+		return r.FenceErr != nil && !isFromRunningPeer(r.FenceErr)
+	})
 }
 
-// removedByStatement returns the members that view shows as removed by this statement. The result is empty if the
-// statement never took effect, or if a later restore has undone it.
+// removedByStatement returns the members that view shows as removed by statement, that is, at the
+// statement's log index. The result is empty if the statement never took effect, or if a later restore
+// has undone it.
 func removedByStatement(view *fsm.View, statement *fsm.RecoverStatement) (lost []*fsm.Removed) {
 	for _, id := range statement.Lost {
 		if removed, ok := view.Removed(id); ok && removed.Index == statement.Index {
@@ -151,42 +186,45 @@ func removedByStatement(view *fsm.View, statement *fsm.RecoverStatement) (lost [
 	return lost
 }
 
-// survivors returns the members of view that form the cluster which a statement recovers: the recovering node, and the
-// voters that had joined by then and are not declared lost.
+// survivors returns the members in view that form the recovered cluster according to statement. They
+// are the node that made the plan, and the voters that joined before the recovery and are not lost.
 func survivors(view *fsm.View, statement *fsm.RecoverStatement) []*fsm.Member {
 	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
-		survives := m.Voter && m.Added < statement.Index && !slices.Contains(statement.Lost, m.ID)
-		return !survives && m.ID != statement.Node
+		isSurvivingVoter := m.Voter && m.Added < statement.Index && !slices.Contains(statement.Lost, m.ID)
+		return !isSurvivingVoter && m.ID != statement.Node
 	})
 }
 
-// prepareFencing stores the notice of the recovery or restore that this node is carrying out. It also lifts this
-// node's own fence, because the operators have now signed that the node continues.
-func (s *StoppedNode) prepareFencing(q notice) error {
-	if err := storeNotice(s.Node, q); err != nil {
+// prepareFencing stores the notice of the recovery or restore that this node is carrying out, for the
+// [Fencer] to deliver after the next start. If this node was itself fenced, prepareFencing lifts the
+// fence, because the operators have now approved that the node continues.
+func (s *StoppedNode) prepareFencing(msg notice) error {
+	if err := storeNotice(s.Node, msg); err != nil {
 		return err
 	}
 	return s.Node.Files().Remove(local.FencedFile)
 }
 
-// storeNotice adds a verified notice to noticesFile. It replaces a damaged file, which must not prevent a recovery.
-func storeNotice(n *local.Node, q notice) error {
+// storeNotice adds a verified notice to noticesFile, unless its statement is already there. It
+// overwrites a damaged file, because that must not prevent a recovery.
+func storeNotice(n *local.Node, msg notice) error {
 	var notices []notice
 	if err := readCBORFile(n, noticesFile, &notices); err != nil {
 		n.Logger().Warn("recovery: the notices of earlier recoveries are lost", "reason", err)
 		notices = nil
 	}
-	if slices.ContainsFunc(notices, func(old notice) bool { return slices.Equal(old.Statement, q.Statement) }) {
+	if slices.ContainsFunc(notices, func(stored notice) bool { return slices.Equal(stored.Statement, msg.Statement) }) {
 		return nil
 	}
-	return writeCBORFile(n, noticesFile, append(notices, q))
+	return writeCBORFile(n, noticesFile, append(notices, msg))
 }
 
-// readCBORFile decodes a CBOR file of the data directory. If the file does not exist, it leaves record unchanged.
-func readCBORFile(n *local.Node, name string, record any) error {
+// readCBORFile decodes the named file in the data directory into the value that v points to. If the file
+// does not exist, it leaves that value unchanged and returns nil.
+func readCBORFile(n *local.Node, name string, v any) error {
 	content, err := n.Files().Read(name)
 	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, record)
+		err = local.WireDecoder.Unmarshal(content, v)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("read the file %q: %w", name, err)
@@ -194,8 +232,9 @@ func readCBORFile(n *local.Node, name string, record any) error {
 	return nil
 }
 
-func writeCBORFile(n *local.Node, name string, record any) error {
-	content, err := local.WireEncoder.Marshal(record)
+// writeCBORFile writes the CBOR encoding of v to the named file in the data directory.
+func writeCBORFile(n *local.Node, name string, v any) error {
+	content, err := local.WireEncoder.Marshal(v)
 	if err != nil {
 		return err
 	}

@@ -9,63 +9,84 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// handleNotice handles a notice from a member. A survivor stores the notice in order to deliver it too. A lost member fences
-// itself once a majority of the survivors has sent the notice. A nil result means that the notice is stored or
-// that the node is fenced.
-func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, q notice) error {
+// This file contains the receiving side of the [Fencer].
+//
+// A notice is the signed statement of a recovery or restore. The members that continue in the recovered
+// cluster, the survivors, send it to the members that were declared lost. A lost member that accepts it
+// fences itself, and from then on refuses key operations and changes. The checks here prevent a notice
+// from being misused to shut down a healthy cluster.
+
+// handleNotice handles a notice from the peer whose node key has the fingerprint from.
+//
+// If this node is in the recovered cluster, it stores the notice, in order to deliver it too. If this
+// node is declared lost, it fences itself once a majority of the survivors has sent the notice. A nil
+// result means that the notice is stored or that the node is fenced.
+func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg notice) error {
 	if f.node.FencedErr() != nil {
-		return f.node.Fence() // the file may not have been written yet
+		return f.node.Fence() // already fenced, but an earlier call may have failed to persist that
 	}
+
 	view := f.node.View()
 	sender, ok := view.MemberByFingerprint(from)
 	if !ok {
 		return noticeRefusedError("the sender is not a member in this node's state")
 	}
-	pinned := f.pinnedOperators.Current()
-	q.Approvals = filterApprovals(pinned, q.Approvals)
-	statement, err := fsm.VerifyRecoverStatement(pinned, q.Statement, q.Approvals)
+	operators := f.pinnedOperators.Current()
+	msg.Approvals = filterApprovals(operators, msg.Approvals)
+	statement, err := fsm.VerifyRecoverStatement(operators, msg.Statement, msg.Approvals)
 	if err != nil {
 		return err
 	}
+
+	// If the recovery has taken effect in this node's own state, this node is in the recovered cluster.
 	if len(removedByStatement(view, statement)) > 0 && view.Incarnation() >= statement.Incarnation {
 		f.mu.Lock()
 		defer f.mu.Unlock()
-		return storeNotice(f.node, q)
+		return storeNotice(f.node, msg)
 	}
 	if err := f.checkStatementApplies(ctx, view, statement); err != nil {
 		return err
 	}
 
+	// A majority is required, or a single member could fence the others with a plan that was signed
+	// but never carried out.
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.received[deliveryKey{string(q.Statement), sender.ID}] = true
-	all, witnesses := survivors(view, statement), 0
-	for _, m := range all {
-		if f.received[deliveryKey{string(q.Statement), m.ID}] {
-			witnesses++
+	f.received[deliveryKey{string(msg.Statement), sender.ID}] = true
+	allSurvivors, confirmations := survivors(view, statement), 0
+	for _, m := range allSurvivors {
+		if f.received[deliveryKey{string(msg.Statement), m.ID}] {
+			confirmations++
 		}
 	}
-	if witnesses <= len(all)/2 {
+	if confirmations <= len(allSurvivors)/2 {
 		return noticeRefusedError("only %d of %d survivors have confirmed that the recovered cluster runs",
-			witnesses, len(all))
+			confirmations, len(allSurvivors))
 	}
+
 	f.node.Logger().Error("recovery: the operators declared this node lost, and the recovered cluster runs",
 		"recovered by", statement.Node, "planned", formatUnixMilli(statement.Time), "reason", statement.Reason)
 	return f.node.Fence()
 }
 
-// checkStatementApplies returns an error unless a signed statement declares this node lost and is still current.
+// checkStatementApplies returns an error unless statement, whose signatures the caller has verified,
+// declares this node lost and is still current.
 //
-// The operators' signatures show only that they approved a plan. They may have abandoned it, or carried it out on a
-// copy of the recovering node's data directory. Such a plan is recognised by what became of the recovering node: it
-// was removed, or it has responded as a member since, which a recovered node never does.
+// The signatures show only that the operators approved a plan. They may have abandoned it, or carried
+// it out on a copy of the recovering node's data directory. Such a plan is recognised by what has become
+// of the recovering node: either it was removed from this node's cluster, or it has responded to a status
+// query since the plan was made. A recovered node would not respond, as it does not admit lost members.
 func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, statement *fsm.RecoverStatement) error {
-	recovering, isMember := view.Member(statement.Node)
-	f.node.RefreshReports(ctx, view) // after a start or a partition, the periodic query may not have run yet
+	recoveringNode, isMember := view.Member(statement.Node)
+
+	// Query the members' status now. After a start or a network partition, the periodic query may not
+	// have reached the recovering node yet.
+	f.node.RefreshReports(ctx, view)
+
 	switch {
 	case !slices.Contains(statement.Lost, f.node.ID()):
 		return noticeRefusedError("the statement does not declare this node lost")
-	case statement.Index == 0:
+	case statement.Index == 0: // the statement comes from PlanNewIncarnation, which sets no log index
 		return noticeRefusedError("the statement resumes a host's log, which cannot create a second cluster")
 	case statement.Incarnation <= view.Incarnation():
 		return noticeRefusedError("the statement begins incarnation %d, and this node is already in incarnation %d",
@@ -73,23 +94,25 @@ func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, stat
 	case !isMember:
 		return noticeRefusedError("the recovering node %v is not a member of this node's cluster", statement.Node)
 	case f.node.CachedReport(statement.Node).RespondedAt().UnixMilli() > statement.Time:
-		return noticeRefusedError("%s took part in this node's cluster after the plan was made", recovering.Name)
+		return noticeRefusedError("%s took part in this node's cluster after the plan was made", recoveringNode.Name)
 	}
 	return nil
 }
 
+// noticeRefusedError returns an error that tells the sender of a notice why this node is not fenced.
 func noticeRefusedError(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf(format, args...)}
 }
 
-// filterApprovals returns at most one approval for each operator of a set. A lost member may have missed the addition of an
-// operator, whose signature must not invalidate the others.
-func filterApprovals(set fsm.OperatorSet, approvals []fsm.Approval) (known []fsm.Approval) {
+// filterApprovals returns the first approval by each operator in set, and drops all others. A lost member
+// may have missed the addition of an operator, whose signature would cause the verification to fail even
+// if the remaining ones suffice.
+func filterApprovals(set fsm.OperatorSet, approvals []fsm.Approval) (filtered []fsm.Approval) {
 	for _, operator := range set.Operators {
 		fingerprint := operator.Fingerprint()
 		if i := slices.IndexFunc(approvals, func(a fsm.Approval) bool { return a.Operator == fingerprint }); i >= 0 {
-			known = append(known, approvals[i])
+			filtered = append(filtered, approvals[i])
 		}
 	}
-	return known
+	return filtered
 }

@@ -17,97 +17,134 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// recoveredFile has a recovered, from a recovery or restore until a start finds later entries in the log.
+// A recovery or restore checks that the old cluster has stopped, but days may pass before the node is
+// started with its new log. If the lost members have come back in the meantime, that start would create
+// a second cluster. The node therefore records whom it has to query, and repeats the check at each start
+// until its new log has advanced.
+
+// recoveredFile is the name of the file that holds a [recoveryRecord].
 const recoveredFile = "recovered"
 
-// ErrSplitBrain refuses the first start after a recovery or restore, because the former cluster may have continued.
-var ErrSplitBrain = errors.New("the cluster was recovered or restored on this node, and its start would make a second cluster")
+// ErrSplitBrain indicates that a node refused to start after a recovery or restore, because the old
+// cluster may have continued.
+var ErrSplitBrain = errors.New(
+	"the cluster was recovered or restored on this node, and its start would make a second cluster")
 
-// recoveryRecord is what a node needs to repeat the checks of its recovery or restore.
+// A recoveryRecord holds what [CheckFirstStart] needs to know about the last recovery or restore.
 type recoveryRecord struct {
-	Index           uint64                   `cbor:"1,keyasint"` // at which the new log begins
-	PreviousMembers []members.MemberIdentity `cbor:"2,keyasint"` // before the recovery
-	Lost            []dkek.NodeID            `cbor:"3,keyasint"` // those that are no members after it
-	// RestoreTerm is the term at which the new log begins. It is 0 after a recovery.
+	Index           uint64                   `cbor:"1,keyasint"` // log index at which the new log begins
+	PreviousMembers []members.MemberIdentity `cbor:"2,keyasint"` // members of the old cluster
+	Lost            []dkek.NodeID            `cbor:"3,keyasint"` // previous members that the new cluster omits
+
+	// RestoreTerm is the Raft term at which the new log begins after a restore. It is 0 after a recovery.
 	RestoreTerm uint64 `cbor:"4,keyasint,omitempty"`
 }
 
-func readRecoveryRecord(n *local.Node) (r recoveryRecord, err error) {
+// readRecoveryRecord reads recoveredFile. If the file does not exist, the error wraps [fs.ErrNotExist].
+func readRecoveryRecord(n *local.Node) (record recoveryRecord, err error) {
 	content, err := n.Files().Read(recoveredFile)
 	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &r)
+		err = local.WireDecoder.Unmarshal(content, &record)
 	}
-	return r, err
+	return record, err
 }
 
-func (s *StoppedNode) writeRecoveryRecord(before []members.MemberIdentity, after *fsm.View, statement *fsm.RecoverStatement) error {
-	r := recoveryRecord{Index: statement.Index, PreviousMembers: before}
-	// An earlier plan that never took effect has already removed members from the lists. Damaged files do not prevent this plan.
+// writeRecoveryRecord writes recoveredFile for the recovery or restore that statement describes.
+// previousMembers are the members of the old cluster, and newView is the state of the new one.
+func (s *StoppedNode) writeRecoveryRecord(
+	previousMembers []members.MemberIdentity, newView *fsm.View, statement *fsm.RecoverStatement,
+) error {
+	record := recoveryRecord{Index: statement.Index, PreviousMembers: previousMembers}
+
+	// An earlier plan may have been carried out here without ever taking effect, in which case no entry
+	// was applied after it. The members that it removed are missing from previousMembers, but could
+	// still continue the old cluster, so they are carried over. Read errors are ignored, because a
+	// damaged file must not prevent the new plan.
 	applied, _ := s.readAppliedIndex()
-	earlier, _ := readRecoveryRecord(s.Node)
-	for _, m := range earlier.PreviousMembers {
-		if applied.Index <= earlier.Index && !slices.Contains(r.PreviousMembers, m) {
-			r.PreviousMembers = append(r.PreviousMembers, m)
+	earlierRecord, _ := readRecoveryRecord(s.Node)
+	for _, m := range earlierRecord.PreviousMembers {
+		if applied.Index <= earlierRecord.Index && !slices.Contains(record.PreviousMembers, m) {
+			record.PreviousMembers = append(record.PreviousMembers, m)
 		}
 	}
-	for _, m := range r.PreviousMembers {
-		if _, stays := after.Member(m.Node); !stays {
-			r.Lost = append(r.Lost, m.Node)
+
+	for _, m := range record.PreviousMembers {
+		if _, isMember := newView.Member(m.Node); !isMember {
+			record.Lost = append(record.Lost, m.Node)
 		}
 	}
 	if statement.Restore != nil {
-		r.RestoreTerm = statement.Term
+		record.RestoreTerm = statement.Term
 	}
-	return writeCBORFile(s.Node, recoveredFile, r)
+	return writeCBORFile(s.Node, recoveredFile, record)
 }
 
-// CheckFirstStart returns an [ErrSplitBrain] if a log that ends at last has nothing but a recovery or restore, and a lost member
-// answers or a survivor of a recovery has later entries. Days may pass before that start.
-func CheckFirstStart(ctx context.Context, n *local.Node, last uint64) error {
-	r, err := readRecoveryRecord(n)
+// CheckFirstStart checks that starting the node will not create a second cluster. It must be called
+// before Raft starts. lastIndex is the index at which the node's log ends.
+//
+// If the log has not advanced since a recovery or restore, CheckFirstStart probes the previous members.
+// It returns an error that wraps [ErrSplitBrain] if a lost member is running, or if a survivor of a
+// recovery has written further entries. There is no such error if a member shows that a restore has
+// already taken effect, because the new cluster then exists with or without this node.
+//
+// Once the log has advanced, CheckFirstStart deletes the record of the recovery or restore.
+func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error {
+	record, err := readRecoveryRecord(n)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
 		return fmt.Errorf("node: the file %q cannot be read; delete it if no lost member runs: %w", recoveredFile, err)
-	case last != r.Index:
+	case lastIndex != record.Index:
 		return n.Files().Remove(recoveredFile)
 	}
-	findings, inForce := make([]error, len(r.PreviousMembers)), make([]bool, len(r.PreviousMembers))
-	var asking sync.WaitGroup
-	for i, m := range r.PreviousMembers {
+
+	splitErrs, restoreInEffect := make([]error, len(record.PreviousMembers)), make([]bool, len(record.PreviousMembers))
+	var wg sync.WaitGroup
+	for i, m := range record.PreviousMembers {
 		if m.Node != n.ID() {
-			asking.Go(func() { inForce[i], findings[i] = r.probeMember(ctx, n, m) })
+			wg.Go(func() { restoreInEffect[i], splitErrs[i] = record.probeMember(ctx, n, m) })
 		}
 	}
-	asking.Wait()
-	if found := cmp.Or(findings...); found != nil && !slices.Contains(inForce, true) {
+	wg.Wait()
+
+	if firstErr := cmp.Or(splitErrs...); firstErr != nil && !slices.Contains(restoreInEffect, true) {
 		return hints.With(`keep this node stopped, and see "If the lost nodes return" in docs/repair/repair-quorum.md`,
-			fmt.Errorf("node: start refused: %w: %w", ErrSplitBrain, found))
+			fmt.Errorf("node: start refused: %w: %w", ErrSplitBrain, firstErr))
 	}
-	return ctx.Err() // if ctx has ended, silence means nothing
+	return ctx.Err() // if ctx is done, the absence of responses proves nothing
 }
 
-// probeMember asks a former member. It reports whether the restore has taken effect there, or returns an error if the former
-// cluster may have continued.
-func (r recoveryRecord) probeMember(ctx context.Context, n *local.Node, m members.MemberIdentity) (inForce bool, finding error) {
+// probeMember contacts the previous member m. restoreInEffect reports whether m's log has advanced
+// beyond the restore that r records. splitErr is non-nil if m shows that the old cluster may have
+// continued. A member that cannot be reached yields false, nil.
+func (r recoveryRecord) probeMember(
+	ctx context.Context, n *local.Node, m members.MemberIdentity,
+) (restoreInEffect bool, splitErr error) {
 	peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}
-	if slices.Contains(r.Lost, m.Node) { // it is no member any more, so it cannot be called
-		shown, err := n.Server().ProbeMemberKey(ctx, peer.Addr) // no error if a crash has left the former list of members
-		if other, ok := errors.AsType[*transport.FingerprintError](err); ok {
-			shown = other.Got
+
+	if slices.Contains(r.Lost, m.Node) {
+		// The transport does not call a node that is no longer a member, but it can report which key is
+		// presented at an address. The key of a non-member is reported in the error. It is the regular
+		// result only if a crash has left the old member list in place.
+		presented, err := n.Server().ProbeMemberKey(ctx, peer.Addr)
+		if keyErr, ok := errors.AsType[*transport.FingerprintError](err); ok {
+			presented = keyErr.Got
 		}
-		if !shown.IsZero() && shown == peer.Fingerprint {
+		if !presented.IsZero() && presented == peer.Fingerprint {
 			return false, fmt.Errorf("a member that the plan has removed answers at %s", peer.Addr)
 		}
 		return false, nil
 	}
+
 	end, err := queryLogEnd(ctx, n, peer)
 	switch {
 	case err != nil || end.Index < r.Index:
 		return false, nil
 	case r.RestoreTerm > 0:
+		// The other members carry out a restore too, and may have been started first.
 		return end.Index > r.Index && end.Term >= r.RestoreTerm, nil
 	}
+	// After a recovery only this node has the new log, so m must have reached r.Index in the old one.
 	return false, fmt.Errorf("the member at %s has later entries", peer.Addr)
 }

@@ -17,84 +17,113 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// PlanNewIncarnation makes a plan, for operators to sign, to go on after the host's log was put
-// back to an earlier state. It changes nothing.
-func PlanNewIncarnation(ctx context.Context, n *local.Node, pins *approval.PinnedOperators, reason string) (*Plan, error) {
-	const what = "plan a new incarnation"
-	view, back, err := restoredHostView(ctx, n)
+// This file resumes a cluster of embedded nodes after their host program was restored from a backup.
+//
+// Such nodes keep their replicated state in the host program's log, so that restore takes the state back
+// in time. The nodes notice this, and refuse all changes until the operators have approved a new
+// incarnation. Unlike a recovery, this is done while the nodes are running, and the [fsm.Recover] command
+// is committed through the log like any other.
+//
+// Two states are involved. The restored state is the one that the log now has. Until the new incarnation
+// begins, [local.Node.View] returns the previous state, from before the restore, if the node still has it.
+
+// PlanNewIncarnation returns an unsigned plan for resuming the cluster with the restored state. It fails
+// unless this node has noticed that the host program was restored. It does not modify the state.
+//
+// The plan declares the members that were removed after the backup lost. It leaves the clients and devices
+// as they are in the backup, so its notes list the changes that the operators have to repeat.
+func PlanNewIncarnation(
+	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, reason string,
+) (*Plan, error) {
+	const op = "plan a new incarnation"
+	view, rollback, err := restoredHostView(ctx, n)
 	if err != nil {
-		return nil, operr.Wrap(err, what)
+		return nil, operr.Wrap(err, op)
 	}
-	cluster, _ := view.Cluster()
-	if pinned := pins.Current(); pinned.Number > cluster.Operators.Number {
+	cluster, _ := view.Cluster() // restoredHostView has checked that it exists
+	if pinned := operators.Current(); pinned.Number > cluster.Operators.Number {
 		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host was put back to operator set %d, and set %d is in force here: "+
 			"those who were removed since would approve again: restore the host from a later backup, "+
-			"made after the last change of operators or policy", cluster.Operators.Number, pinned.Number)}, what)
+			"made after the last change of operators or policy", cluster.Operators.Number, pinned.Number)}, op)
 	}
-	shares, err := selectSharing(n, view, nil)
+	selection, err := selectSharing(n, view, nil)
 	if err != nil {
-		return nil, operr.Wrap(err, what)
+		return nil, operr.Wrap(err, op)
 	}
+
 	statement := &fsm.RecoverStatement{
-		Cluster: cluster.ID, Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(back)) + 1,
+		Cluster: cluster.ID, Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(rollback)) + 1,
 		Node: n.ID(), Reason: reason, State: view.Digest(), Time: n.Now().UnixMilli(),
-		Restore: &fsm.RestoreTerms{Loses: back.Had - min(back.Had, view.Index()), Epoch: shares.highestEpoch},
+		Restore: &fsm.RestoreTerms{Loses: rollback.Had - min(rollback.Had, view.Index()), Epoch: selection.highestEpoch},
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
-		"every key and every change in between is given up; what devices have of it is kept aside", view.Index(), back.Had)}
-	removedBy, incomplete := collectRemovals(ctx, n)
-	notes = append(notes, incomplete...)
-	if about := declareRemovedMembersLost(view, n.View(), removedBy, statement); about != nil {
-		notes = append(append(notes, about...), remainingHoldersNote(view, shares.currentPlan, statement.Lost))
+		"every key and every change in between is given up; what devices have of it is kept aside",
+		view.Index(), rollback.Had)}
+
+	removalReporters, silentMemberNotes := collectRemovals(ctx, n)
+	notes = append(notes, silentMemberNotes...)
+	if memberNotes := declareRemovedMembersLost(view, n.View(), removalReporters, statement); memberNotes != nil {
+		notes = append(append(notes, memberNotes...), remainingHoldersNote(view, selection.currentPlan, statement.Lost))
 	}
-	n.RefreshReports(ctx, n.View())
+
+	n.RefreshReports(ctx, n.View()) // restartWaitsIfSupported needs the members' command versions
 	notes = append(notes, restartWaitsIfSupported(n, view, statement)...)
-	before, _ := n.View().Cluster()
-	notes = append(notes, destroyedVersionNotes(view, before.Incarnation > cluster.Incarnation)...)
+	previousCluster, _ := n.View().Cluster()
+	notes = append(notes, destroyedVersionNotes(view, previousCluster.Incarnation > cluster.Incarnation)...)
 	notes = append(notes, revertedClientWarnings(n, view)...)
 	notes = append(notes, tokenAndLoginNotes(view, statement.Time)...)
 	notes = append(append(notes, undoneRevocationsNote), forgottenDeviceWarnings(n, view, statement)...)
-	sharing, about, err := shares.addToTerms(statement.Restore, view, statement.Lost, "since")
+
+	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, view, statement.Lost, "since")
 	if err != nil {
-		return nil, operr.Wrap(err, what)
+		return nil, operr.Wrap(err, op)
 	}
-	notes = append(notes, about...)
-	plan, err := newPlan(statement, append(notes, shares.uncertainSharingNotes(view, n.ID())...))
+	notes = append(notes, sharingNotes...)
+	plan, err := newPlan(statement, append(notes, selection.uncertainSharingNotes(view, n.ID())...))
 	if err == nil {
-		plan.Sharing = sharing
+		plan.Sharing = encodedSharing
 	}
 	return plan, err
 }
 
-// declareRemovedMembersLost names the backup's members that were removed since as lost. It returns a note for each member that
-// differs in last, the state from before the host was put back. removedBy is the result of collectRemovals.
-func declareRemovedMembersLost(backup, last *fsm.View, removedBy map[dkek.NodeID][]string,
-	s *fsm.RecoverStatement) (notes []string) {
-	for _, m := range local.SortedMembers(backup) {
-		now, stayed := last.Member(m.ID)
-		witnesses := strings.Join(removedBy[m.ID], ", ")
-		switch removed := witnesses != ""; {
-		case removed && m.ID == s.Node: // a statement cannot declare its own node lost
+// declareRemovedMembersLost adds to statement.Lost the members of the restored state that are reported
+// as removed. removalReporters maps each removed member to the names of the members that report this.
+//
+// It returns notes on those removals, and on the other differences in membership between the restored
+// state and the previous one.
+func declareRemovedMembersLost(
+	restored, previous *fsm.View, removalReporters map[dkek.NodeID][]string, statement *fsm.RecoverStatement,
+) (notes []string) {
+	for _, m := range local.SortedMembers(restored) {
+		previousRow, inPrevious := previous.Member(m.ID)
+		reporters := strings.Join(removalReporters[m.ID], ", ")
+		switch removed := reporters != ""; {
+		case removed && m.ID == statement.Node: // a statement cannot declare its own node lost
 			notes = append(notes, fmt.Sprintf("WARNING: %s made this plan, but was removed according to %s: "+
-				"make the plan at another member", m.Name, witnesses))
+				"make the plan at another member", m.Name, reporters))
+
 		case removed:
-			s.Lost = append(s.Lost, m.ID)
+			statement.Lost = append(statement.Lost, m.ID)
 			notes = append(notes, fmt.Sprintf("%s was removed after the backup, and stays removed, with its share "+
-				"(node %v), according to %s", m.Name, m.ID, witnesses))
-			if len(removedBy[m.ID]) == 1 && witnesses != local.MemberName(last, s.Node) {
+				"(node %v), according to %s", m.Name, m.ID, reporters))
+			// Reports are not signed by operators, so a malicious member could invent a removal.
+			if len(removalReporters[m.ID]) == 1 && reporters != local.MemberName(previous, statement.Node) {
 				notes = append(notes, fmt.Sprintf("WARNING: only %[1]s reports that %[2]s was removed. If that is "+
-					"false, do not sign: stop %[1]s or block its address, and make a new plan", witnesses, m.Name))
+					"false, do not sign: stop %[1]s or block its address, and make a new plan", reporters, m.Name))
 			}
-		case !stayed: // an earlier restore has lost it, or its removal
+
+		case !inPrevious: // an earlier restore discarded either the member or the record of its removal
 			notes = append(notes, fmt.Sprintf("WARNING: %s is a member again (node %v). If it was stolen or replaced, "+
 				"remove it before any reshare", m.Name, m.ID))
-		case now.Fingerprint != m.Fingerprint:
+
+		case previousRow.Fingerprint != m.Fingerprint:
 			notes = append(notes, fmt.Sprintf("WARNING: the key of %s was rotated, and the backup's key counts again: "+
 				"take a later backup, or replace that node afterwards", m.Name))
 		}
 	}
-	for _, m := range local.SortedMembers(last) {
-		if _, ok := backup.Member(m.ID); !ok {
+
+	for _, m := range local.SortedMembers(previous) {
+		if _, ok := restored.Member(m.ID); !ok {
 			notes = append(notes, fmt.Sprintf("WARNING: %s joined after the backup, and is no member any more (node %v): "+
 				"take a later backup, or set its data folder aside and add it again afterwards: nodectl cluster change --add CODE", m.Name, m.ID))
 		}
@@ -102,75 +131,96 @@ func declareRemovedMembersLost(backup, last *fsm.View, removedBy map[dkek.NodeID
 	return notes
 }
 
-// BeginIncarnation carries out such a plan, if enough operators have signed it.
-func BeginIncarnation(ctx context.Context, n *local.Node, pins *approval.PinnedOperators, plan *Plan, approvals []fsm.Approval) error {
-	const what = "begin a new incarnation"
-	statement, err := fsm.VerifyRecoverStatement(pins.Current(), plan.Statement, approvals)
+// BeginIncarnation carries out a plan that [PlanNewIncarnation] made on this node, by proposing it to
+// the log. approvals must contain the signatures of enough of the pinned operators.
+func BeginIncarnation(
+	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, plan *Plan, approvals []fsm.Approval,
+) error {
+	const op = "begin a new incarnation"
+	statement, err := fsm.VerifyRecoverStatement(operators.Current(), plan.Statement, approvals)
 	if err != nil {
-		return operr.Wrap(err, what)
+		return operr.Wrap(err, op)
 	}
-	_, back, err := restoredHostView(ctx, n)
+	_, rollback, err := restoredHostView(ctx, n)
 	if err != nil {
-		return operr.Wrap(err, what)
+		return operr.Wrap(err, op)
 	}
-	if had := hostlog.IncarnationBefore(back); statement.Incarnation <= had {
-		return operr.Wrap(&fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("this node was in incarnation %d already: make a new plan", had)}, what)
+	// If the same backup is restored a second time, the old plan matches the state again. But the
+	// members refuse changes until the incarnation exceeds the one that they had reached.
+	if reached := hostlog.IncarnationBefore(rollback); statement.Incarnation <= reached {
+		return operr.Wrap(&fsm.Error{
+			Code:    fsm.Conflict,
+			Message: fmt.Sprintf("this node was in incarnation %d already: make a new plan", reached),
+		}, op)
 	}
 	if err := checkDeletionWaitLeft(n, statement); err != nil {
-		return operr.Wrap(err, what)
+		return operr.Wrap(err, op)
 	}
 	if err := checkPrehashedSupport(ctx, n, approvals); err != nil {
-		return operr.Wrap(err, what)
+		return operr.Wrap(err, op)
 	}
+
+	// The 16-byte request ID is derived from the statement, so that a retry has the same ID.
 	hash := sha256.Sum256(plan.Statement)
 	_, err = n.Propose(ctx, fsm.Command{
 		Header: fsm.Header{Request: fsm.RequestID(hash[:16]), Time: statement.Time, Actor: n.Actor()},
 		Body:   &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing},
 	})
 	if err != nil {
-		return operr.Wrap(err, what)
+		return operr.Wrap(err, op)
 	}
 	return nil
 }
 
-// checkPrehashedSupport refuses prehashed signatures while a member may run an older build. That would refuse the
-// command, and its state would differ from then on.
+// checkPrehashedSupport returns an error if an approval is prehashed (the operator signed a hash of the
+// statement), and another member may be running a build that predates such signatures. That member would
+// reject the command while the others apply it, and its state would diverge from theirs.
 func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.Approval) error {
 	if !slices.ContainsFunc(approvals, fsm.Approval.IsPrehashed) {
 		return nil
 	}
-	before := n.View() // the state from before the host was put back
-	n.RefreshReports(ctx, before)
-	var older []string
-	for _, m := range local.SortedMembers(before) {
-		// The report comes first: the member's build may have been put back too.
+	previous := n.View()
+	n.RefreshReports(ctx, previous)
+
+	var outdated []string
+	for _, m := range local.SortedMembers(previous) {
+		// m.ReadsTo is the highest command version that the member supports, as recorded in the state. The
+		// member's own report takes precedence, because the restore may have downgraded its build too.
 		if m.ID != n.ID() && cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo) < fsm.PrehashedSince {
-			older = append(older, m.Name)
+			outdated = append(outdated, m.Name)
 		}
 	}
-	if len(older) == 0 {
+	if len(outdated) == 0 {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("an operator signed the hash of the plan, "+
-		"and a build that refuses such a signature may run at %s: upgrade and start these members, and try again", strings.Join(older, ", "))}
+	return &fsm.Error{
+		Code: fsm.WrongState,
+		Message: fmt.Sprintf("an operator signed the hash of the plan, "+
+			"and a build that refuses such a signature may run at %s: upgrade and start these members, and try again",
+			strings.Join(outdated, ", ")),
+	}
 }
 
-// restoredHostView returns the state that the host's log was put back to. It fails if that state has no cluster.
+// restoredHostView returns the restored state, and a description of how far this node had advanced before
+// the restore. It fails if the node has not noticed a restore, or if the backup predates the cluster.
 func restoredHostView(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.HostRestoredError, error) {
-	m, err := n.Membership()
+	membership, err := n.Membership()
 	if err != nil {
 		return nil, nil, local.ErrNoCluster
 	}
-	var back *hostlog.HostRestoredError
-	if _, err := m.Log.ReadBarrier(ctx); !errors.As(err, &back) {
+
+	// The log reports a restore of the host program by failing the read barrier with this error.
+	var rollback *hostlog.HostRestoredError
+	if _, err := membership.Log.ReadBarrier(ctx); !errors.As(err, &rollback) {
 		return nil, nil, errors.Join(&fsm.Error{
 			Code:    fsm.WrongState,
 			Message: "this node has not seen that a host was put back: ask one that refuses changes for that",
 		}, err)
 	}
-	view := m.State.Machine.State()
+
+	view := membership.State.Machine.State() // unlike n.View(), this is the restored state
 	if _, ok := view.Cluster(); !ok {
 		return nil, nil, local.ErrBackupTooOld
 	}
-	return view, back, nil
+	return view, rollback, nil
 }

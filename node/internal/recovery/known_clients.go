@@ -15,112 +15,150 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// knownClientsFile has a knownClients. It is neither sealed nor signed. One node's file can only take clients and
-// permissions out of a plan: each member compares anything else with its own file (see checkWidenedClients).
+// knownClientsFile is the name of the file that holds a [knownClients], as JSON.
+//
+// The file is neither sealed nor signed. Even so, tampering with one node's copy cannot give a client more
+// access than it has in the backup, because the other members accept such a change only if their own
+// copies confirm it (see [Plan.checkWidenedClients]).
 const knownClientsFile = "known-clients"
 
-// maxRemovedClients is how many removals are noted for the backups of earlier incarnations.
+// maxRemovedClients limits the length of [knownClients.Removed]. The oldest entries are dropped first.
 const maxRemovedClients = 10 * fsm.MaxClients
 
-// knownClients is what a node notes outside its log, so that a restore brings back no removed client and no
-// revoked permission.
+// knownClients is a node's own record of the cluster's clients. It is stored outside the log, so that
+// when an older backup is restored, the node can tell which clients were removed or restricted since.
+//
+// Within one incarnation, the record is simply a later state than the backup, and the two can be compared
+// directly. Across incarnations that does not work, because a restore in between may have taken the
+// clients back to an even older state. Removed and [knownClientRow.ChangedIndex] exist for that case.
+//
+// Clients are identified by their fingerprints, in hexadecimal.
 type knownClients struct {
-	Incarnation uint64   `json:"incarnation"` // of the newest state that was noted
-	Index       uint64   `json:"index"`
-	Present     []string `json:"present"` // the fingerprints of its clients, ascending
-	Removed     []string `json:"removed"` // those that were seen to be removed, the oldest first
-	// Logins has the hash of each login's binding, by the client's fingerprint.
+	// Incarnation and Index identify the state from which the record was last updated.
+	Incarnation uint64 `json:"incarnation"`
+	Index       uint64 `json:"index"`
+
+	Present []string `json:"present"` // the clients in that state, sorted
+	Removed []string `json:"removed"` // the clients whose removal this node knows of, oldest first
+
+	// Logins maps each login to the hash of its last binding, which specifies the JWTs that it accepts.
+	// The hash reveals a change even if Rows has no usable entry.
 	Logins map[string]string `json:"logins,omitempty"`
-	// Rows has the last row of each client, by its fingerprint. Release 0.5.0 drops it when it writes the file.
+
+	// Rows maps each client to its last known row. Release 0.5.0 drops this field when it writes the file.
 	Rows map[string]knownClientRow `json:"rows,omitempty"`
 }
 
-// knownClientRow is the last known row of a client.
+// A knownClientRow is the last known row of a client in the replicated state.
 type knownClientRow struct {
-	Row []byte `json:"row"` // from fsm.Client.Encode
-	// ChangedIndex is a log index before which no state has a newer row. It may be lower than that of the last change.
+	Row []byte `json:"row"` // encoded by [fsm.Client.Encode]
+
+	// ChangedIndex dates Row: no state with a lower log index has a newer row for this client. If the
+	// node did not observe the last change, ChangedIndex may be lower than the index of that change.
 	ChangedIndex uint64 `json:"changed"`
 }
 
-// updatedRow returns what is known of a client once a later state was seen.
-func (k *knownClients) updatedRow(v *fsm.View, c *fsm.Client) knownClientRow {
-	last, ok := k.Rows[c.Fingerprint.String()]
-	row := knownClientRow{Row: c.Encode(), ChangedIndex: c.Index}
+// updatedRow returns the new entry in k.Rows for client, which is a client in view.
+func (k *knownClients) updatedRow(view *fsm.View, client *fsm.Client) knownClientRow {
+	last, ok := k.Rows[client.Fingerprint.String()]
+
+	// Unless more is known, the row is assumed to date from when the client was added.
+	row := knownClientRow{Row: client.Encode(), ChangedIndex: client.Index}
 	switch {
 	case !ok:
 	case bytes.Equal(last.Row, row.Row):
 		return last
-	case k.Incarnation == v.Incarnation():
-		row.ChangedIndex = v.Index()
-	case v.NarrowedClients([][]byte{last.Row}) == nil: // a restore has kept the last change
+	case k.Incarnation == view.Incarnation():
+		// A command has changed the client since k was last updated.
+		row.ChangedIndex = view.Index()
+	case view.NarrowedClients([][]byte{last.Row}) == nil:
+		// The row differs after a restore, but the last known row would not restrict the client any
+		// further. The restore has therefore preserved the last change.
 		row.ChangedIndex = last.ChangedIndex
 	}
 	return row
 }
 
-// newerRow returns a client's row if it is known to be newer than a state, and otherwise nil. A row of a later
-// incarnation need not be newer: a restore may have taken it from an older backup, with issuer keys that were stolen.
-func (k *knownClients) newerRow(v *fsm.View, c *fsm.Client) []byte {
-	row := k.Rows[c.Fingerprint.String()]
-	if k.newerThan(v) && (k.Incarnation == v.Incarnation() || row.ChangedIndex > v.Index()) {
+// newerRow returns the recorded row of client if it is known to be at least as recent as the one in view.
+// Otherwise it returns nil.
+//
+// A row from a later incarnation is not necessarily more recent. A restore may have taken it from an older
+// backup than view, and it may contain JWT issuer keys that were replaced because they were stolen.
+func (k *knownClients) newerRow(view *fsm.View, client *fsm.Client) []byte {
+	row := k.Rows[client.Fingerprint.String()]
+	if k.newerThan(view) && (k.Incarnation == view.Incarnation() || row.ChangedIndex > view.Index()) {
 		return row.Row
 	}
 	return nil
 }
 
-func (k *knownClients) newerThan(v *fsm.View) bool {
-	return k.Incarnation > v.Incarnation() || k.Incarnation == v.Incarnation() && k.Index > v.Index()
+// newerThan reports whether k was updated from a later state than view.
+func (k *knownClients) newerThan(view *fsm.View) bool {
+	return k.Incarnation > view.Incarnation() || k.Incarnation == view.Incarnation() && k.Index > view.Index()
 }
 
+// isPresent reports whether k.Present contains fingerprint.
 func (k *knownClients) isPresent(fingerprint string) bool {
 	_, found := slices.BinarySearch(k.Present, fingerprint)
 	return found
 }
 
-// updatedFrom returns what is known once a later state was seen. A client that only a restore has lost is not removed: the
-// restore of a newer backup brings it back. Likewise, a removal that only a restore has undone stays noted.
-func (k *knownClients) updatedFrom(v *fsm.View) *knownClients {
-	next := &knownClients{Incarnation: v.Incarnation(), Index: v.Index(), Logins: map[string]string{}}
+// updatedFrom returns a new record that combines k with the later state view. It does not modify k.
+//
+// Only changes within one incarnation affect the list of removed clients. A client that disappears because
+// of a restore does not count as removed, since restoring a newer backup should bring it back. Likewise, a
+// client that reappears because of a restore remains on the list.
+func (k *knownClients) updatedFrom(view *fsm.View) *knownClients {
+	next := &knownClients{Incarnation: view.Incarnation(), Index: view.Index(), Logins: map[string]string{}}
 	maps.Copy(next.Logins, k.Logins)
 	next.Rows = maps.Collect(maps.All(k.Rows))
-	for c := range v.Clients() {
-		next.Rows[c.Fingerprint.String()] = k.updatedRow(v, c)
-		next.Present = append(next.Present, c.Fingerprint.String())
-		if c.Login != nil {
-			next.Logins[c.Fingerprint.String()] = c.Login.Fingerprint().String()
+	for client := range view.Clients() {
+		next.Rows[client.Fingerprint.String()] = k.updatedRow(view, client)
+		next.Present = append(next.Present, client.Fingerprint.String())
+		if client.Login != nil {
+			next.Logins[client.Fingerprint.String()] = client.Login.Fingerprint().String()
 		}
 	}
 	slices.Sort(next.Present)
+
 	removed := slices.Clone(k.Removed)
 	if k.Incarnation == next.Incarnation {
-		removed = slices.DeleteFunc(removed, func(f string) bool { return k.isPresent(f) != next.isPresent(f) })
+		// Drop the clients that were added again. Also drop those that were removed again, so that the
+		// next step moves them to the end of the list instead of duplicating them.
+		removed = slices.DeleteFunc(removed, func(fingerprint string) bool {
+			return k.isPresent(fingerprint) != next.isPresent(fingerprint)
+		})
 		removed = append(removed, slices.DeleteFunc(slices.Clone(k.Present), next.isPresent)...)
 	}
-	for _, f := range removed {
-		if !next.isPresent(f) {
-			delete(next.Logins, f)
-			delete(next.Rows, f)
+	for _, fingerprint := range removed {
+		if !next.isPresent(fingerprint) {
+			delete(next.Logins, fingerprint)
+			delete(next.Rows, fingerprint)
 		}
 	}
 	next.Removed = removed[max(0, len(removed)-maxRemovedClients):]
 	return next
 }
 
-// removedSince returns the clients of a state that were removed later. Within one incarnation their absence shows
-// that, even if this node was away or ran an older release.
-func (k *knownClients) removedSince(v *fsm.View) (removed []*fsm.Client) {
-	if !k.newerThan(v) {
+// removedSince returns the clients in view that were removed later.
+//
+// If k and view have the same incarnation, a client's absence from k.Present proves its removal, even if
+// this node was down or ran an older release at the time. Otherwise the client must also be in k.Removed.
+func (k *knownClients) removedSince(view *fsm.View) (removed []*fsm.Client) {
+	if !k.newerThan(view) {
 		return nil
 	}
-	for c := range v.Clients() {
-		if f := c.Fingerprint.String(); !k.isPresent(f) && (k.Incarnation == v.Incarnation() || slices.Contains(k.Removed, f)) {
-			removed = append(removed, c)
+	for client := range view.Clients() {
+		if fingerprint := client.Fingerprint.String(); !k.isPresent(fingerprint) &&
+			(k.Incarnation == view.Incarnation() || slices.Contains(k.Removed, fingerprint)) {
+			removed = append(removed, client)
 		}
 	}
 	return removed
 }
 
-// readKnownClients reads knownClientsFile. With an error, also for a missing file, it returns that nothing is known.
+// readKnownClients reads [knownClientsFile]. If the file is missing or unreadable, it returns an empty
+// record together with the error.
 func readKnownClients(n *local.Node) (*knownClients, error) {
 	var known knownClients
 	content, err := n.Files().Read(knownClientsFile)
@@ -133,6 +171,7 @@ func readKnownClients(n *local.Node) (*knownClients, error) {
 	return &known, nil
 }
 
+// write stores k in [knownClientsFile].
 func (k *knownClients) write(n *local.Node) error {
 	content, err := json.Marshal(k)
 	if err != nil {
@@ -141,16 +180,20 @@ func (k *knownClients) write(n *local.Node) error {
 	return n.Files().Write(knownClientsFile, content)
 }
 
-// trackClients keeps knownClientsFile up to date until the node ends. It also writes if the clients are the same as
-// before, since a backup may have one that came and went in between.
-func trackClients(n *local.Node, m *local.Membership) {
+// trackClients starts a goroutine that keeps [knownClientsFile] up to date until the node closes.
+//
+// The file is rewritten even if the clients appear unchanged. A client may have been added and removed
+// between two updates, and a backup from that interval would contain it. Its removal can be detected only
+// if the record has a later index than that backup.
+func trackClients(n *local.Node, membership *local.Membership) {
 	known, err := readKnownClients(n)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		n.Logger().Warn("the list of clients that a restore needs is written anew", "reason", err)
 	}
-	changed := m.State.Watch(fsm.TableClients, fsm.TableCluster)
+
+	changed := membership.State.Watch(fsm.TableClients, fsm.TableCluster)
 	n.Go(func(ctx context.Context) {
-		var retry <-chan time.Time
+		var retry <-chan time.Time // nil unless the last write failed
 		for {
 			select {
 			case <-ctx.Done():
@@ -159,13 +202,14 @@ func trackClients(n *local.Node, m *local.Membership) {
 			case <-retry:
 			}
 			view := n.View()
-			if view.Incarnation() == 0 || known.newerThan(view) { // the log is being replayed
-				continue
+			if view.Incarnation() == 0 || known.newerThan(view) {
+				continue // the state is empty or older than the record, as while the log is being replayed
 			}
-			failing := retry != nil
+
+			alreadyFailing := retry != nil
 			known, retry = known.updatedFrom(view), nil
 			if err := known.write(n); err != nil {
-				if retry = time.After(recordRetryInterval); !failing {
+				if retry = time.After(recordRetryInterval); !alreadyFailing {
 					n.Logger().Error("the list of clients that a restore needs cannot be written", "reason", err)
 				}
 			}
@@ -173,17 +217,19 @@ func trackClients(n *local.Node, m *local.Membership) {
 	})
 }
 
-// recordRestoredClients notes the clients of a restored state, and those that its plan keeps removed. A failure must not stop
-// the restore.
+// recordRestoredClients updates [knownClientsFile] after a restore, with the restored state view and the
+// removals in plan. A failure is only logged, because it must not make the restore fail.
 func recordRestoredClients(n *local.Node, view *fsm.View, plan *Plan) {
-	known, _ := readKnownClients(n) // AdditionalRestoreNotes reports the error
-	for _, f := range plan.RemovedClients {
-		if !slices.Contains(known.Removed, f) {
-			known.Removed = append(known.Removed, f)
+	known, _ := readKnownClients(n) // if the file is unreadable, start with an empty record
+	for _, fingerprint := range plan.RemovedClients {
+		if !slices.Contains(known.Removed, fingerprint) {
+			known.Removed = append(known.Removed, fingerprint)
 		}
 	}
 	known = known.updatedFrom(view)
-	known.Removed = slices.DeleteFunc(known.Removed, known.isPresent) // operators have let these come back
+
+	// By signing the plan, the operators have reinstated any removed client that is present in view.
+	known.Removed = slices.DeleteFunc(known.Removed, known.isPresent)
 	if err := known.write(n); err != nil {
 		n.Logger().Warn("the list of clients that a further restore needs cannot be written", "reason", err)
 	}

@@ -13,10 +13,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// knownDevicesFile has an [fsm.KnownDevices]. It is neither sealed nor signed: what it adds to a state only causes warnings.
+// Whoever has a device that contains the DKEK may be able to unwrap the cluster's keys. The replicated
+// state therefore lists the devices that have left the cluster with a DKEK (see [fsm.FormerDevice]), and
+// warns the operators about them.
+//
+// Restoring a backup would forget the devices that were provisioned or stolen after the backup was made.
+// To prevent this, each node records the devices in a file outside its log, and a restore plan adds the
+// missing ones to the backup's list.
+
+// knownDevicesFile is the name of the file that holds an [fsm.KnownDevices]. The file is neither sealed
+// nor signed, because the devices that it adds to a state only cause warnings.
 const knownDevicesFile = "known-devices"
 
-// readKnownDevices reads knownDevicesFile. It returns no devices if the file is missing, and also with an error.
+// readKnownDevices reads [knownDevicesFile]. If the file does not exist, the record is empty. If the file
+// is unreadable, it returns an empty record together with the error.
 func readKnownDevices(n *local.Node) (*fsm.KnownDevices, error) {
 	content, err := n.Files().Read(knownDevicesFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -32,93 +42,114 @@ func readKnownDevices(n *local.Node) (*fsm.KnownDevices, error) {
 	return known, nil
 }
 
-// trackDevices keeps knownDevicesFile up to date until the node ends.
-func trackDevices(n *local.Node, m *local.Membership) {
-	written, err := readKnownDevices(n)
+// trackDevices starts a goroutine that keeps [knownDevicesFile] up to date until the node closes.
+func trackDevices(n *local.Node, membership *local.Membership) {
+	stored, err := readKnownDevices(n)
 	if err != nil {
 		n.Logger().Warn("the list of devices that a restore needs is written anew", "reason", err)
 	}
-	failing := false
-	n.StartChangeLoop(m.State.Watch(fsm.TableFormerDevices, fsm.TableMembers), recordRetryInterval, func(context.Context) {
-		next := written.UpdatedFrom(n.View())
-		if slices.Equal(next.Devices, written.Devices) {
+
+	alreadyFailing := false // of a series of failed writes, only the first is logged
+	n.StartChangeLoop(membership.State.Watch(fsm.TableFormerDevices, fsm.TableMembers), recordRetryInterval, func(context.Context) {
+		updated := stored.UpdatedFrom(n.View())
+		if slices.Equal(updated.Devices, stored.Devices) {
 			return
 		}
-		content, err := next.Encode()
+		content, err := updated.Encode()
 		if err == nil {
 			err = n.Files().Write(knownDevicesFile, content)
 		}
 		if err == nil {
-			written = next
-		} else if !failing {
+			stored = updated
+		} else if !alreadyFailing {
 			n.Logger().Error("the list of devices that a restore needs cannot be written", "reason", err)
 		}
-		failing = err != nil
+		alreadyFailing = err != nil
 	})
 }
 
-// missingDevices returns the devices that this node knows and that a state lacks, or a note that it cannot tell.
-func missingDevices(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) (missing []fsm.FormerDevice, notes []string) {
+// missingDevices returns the devices in this node's record that the cluster would forget if statement
+// restored it to view. If the record is unreadable, it returns no devices, and a warning in notes.
+func missingDevices(
+	n *local.Node, view *fsm.View, statement *fsm.RecoverStatement,
+) (missing []fsm.FormerDevice, notes []string) {
 	known, err := readKnownDevices(n)
 	if err != nil {
-		notes = []string{fmt.Sprintf("WARNING: this node cannot tell which devices have left or were stolen since: %v", err)}
+		notes = []string{
+			fmt.Sprintf("WARNING: this node cannot tell which devices have left or were stolen since: %v", err),
+		}
 	}
-	return known.MissingAfterRestore(view, s.Lost), notes
+	return known.MissingAfterRestore(view, statement.Lost), notes
 }
 
-func describeDevice(d fsm.FormerDevice) string {
-	name := "device " + cmp.Or(d.Serial, hints.Unlisted)
-	if d.Lost != "" {
-		return fmt.Sprintf("%s was recorded as lost with the DKEK %v (%s)", name, d.KCV, d.Lost)
+// describeDevice returns a clause for a note, which states the DKEK that device contains and whether the
+// device was recorded as lost.
+func describeDevice(device fsm.FormerDevice) string {
+	// An entry without a serial number stands for the devices that did not fit into the state's list.
+	// Messages and commands refer to it by the name hints.Unlisted.
+	name := "device " + cmp.Or(device.Serial, hints.Unlisted)
+	if device.Lost != "" { // Lost is the reason that an operator gave
+		return fmt.Sprintf("%s was recorded as lost with the DKEK %v (%s)", name, device.KCV, device.Lost)
 	}
-	return fmt.Sprintf("%s has got the DKEK %v", name, d.KCV)
+	return fmt.Sprintf("%s has got the DKEK %v", name, device.KCV)
 }
 
-// planMissingDevices lets a statement restore the backup together with the devices that it lacks. It returns Plan.Devices, and notes.
-func planMissingDevices(n *local.Node, b *fsm.Backup, s *fsm.RecoverStatement) (encoded []byte, notes []string, err error) {
-	missing, notes := missingDevices(n, b.Machine.State(), s)
+// planMissingDevices finds the devices that a restore of backup would forget, and returns the value for
+// [Plan.Devices] and notes on them. If there are any, it also sets statement.State to the digest of the
+// backup with those devices added. statement must already have its Index, Time and Lost.
+func planMissingDevices(
+	n *local.Node, backup *fsm.Backup, statement *fsm.RecoverStatement,
+) (encoded []byte, notes []string, err error) {
+	missing, notes := missingDevices(n, backup.Machine.State(), statement)
 	if len(missing) == 0 {
 		return nil, notes, nil
 	}
-	if b, err = b.WithDevices(missing, s); err != nil {
-		return nil, nil, fmt.Errorf("%w: make the plan at another member, or move the file %q away", err, knownDevicesFile)
+	if backup, err = backup.WithDevices(missing, statement); err != nil {
+		return nil, nil, fmt.Errorf("%w: make the plan at another member, or move the file %q away",
+			err, knownDevicesFile)
 	}
-	s.State = b.Machine.Digest()
-	for _, d := range missing {
-		notes = append(notes, describeDevice(d)+", which the backup does not know: the restored cluster lists it")
+	statement.State = backup.Machine.Digest()
+
+	for _, device := range missing {
+		notes = append(notes, describeDevice(device)+", which the backup does not know: the restored cluster lists it")
 	}
-	notes = append(notes, "release 0.3.0 and earlier ones refuse a plan with such devices: carry it out with this build")
+	notes = append(notes,
+		"release 0.3.0 and earlier ones refuse a plan with such devices: carry it out with this build")
 	encoded, err = (&fsm.KnownDevices{Devices: missing}).Encode()
 	return encoded, notes, err
 }
 
-// applyDevices returns a backup with the plan's devices. The statement has the digest of that state.
-func (p *Plan) applyDevices(b *fsm.Backup, s *fsm.RecoverStatement) (*fsm.Backup, error) {
+// applyDevices returns a copy of backup with the devices in p.Devices added, or backup itself if there
+// are none. statement is the plan's statement.
+func (p *Plan) applyDevices(backup *fsm.Backup, statement *fsm.RecoverStatement) (*fsm.Backup, error) {
 	if len(p.Devices) == 0 {
-		return b, nil
+		return backup, nil
 	}
-	known, err := fsm.ParseKnownDevices(p.Devices)
+	planned, err := fsm.ParseKnownDevices(p.Devices)
 	if err != nil {
 		return nil, err
 	}
-	return b.WithDevices(known.Devices, s)
+	return backup.WithDevices(planned.Devices, statement)
 }
 
-// forgottenDeviceWarnings warns of the devices that this node knows, and that the cluster forgets if it goes on with a state.
-func forgottenDeviceWarnings(n *local.Node, view *fsm.View, s *fsm.RecoverStatement) []string {
-	missing, notes := missingDevices(n, view, s)
-	for _, d := range missing {
+// forgottenDeviceWarnings returns a warning for each device in this node's record that the cluster would
+// forget if statement restored it to view. view must already include any devices that the plan adds.
+func forgottenDeviceWarnings(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
+	missing, notes := missingDevices(n, view, statement)
+	for _, device := range missing {
 		if slices.ContainsFunc(slices.Collect(view.FormerDevices()), func(row *fsm.FormerDevice) bool {
-			return row.Serial == d.Serial && row.Index == s.Index && (row.Lost != "" || d.Lost == "")
+			return row.Serial == device.Serial && row.Index == statement.Index && (row.Lost != "" || device.Lost == "")
 		}) {
 			continue // the plan has added it
 		}
 		notes = append(notes, fmt.Sprintf("WARNING: %s, and the cluster forgets that with this plan. If somebody else may have it, record that afterwards: "+
-			"nodectl device retire %s --lost --kcv %v --reason TEXT", describeDevice(d), cmp.Or(d.Serial, hints.Unlisted), d.KCV))
+			"nodectl device retire %s --lost --kcv %v --reason TEXT",
+			describeDevice(device), cmp.Or(device.Serial, hints.Unlisted), device.KCV))
 	}
 	return notes
 }
 
-// undoneRevocationsNote says what else a restore takes back of the steps after a theft.
+// undoneRevocationsNote reminds the operators that a restore also undoes other measures which they may
+// have taken after a theft.
 const undoneRevocationsNote = "clients have the rights of that time unless this plan keeps a later change, " +
 	"and keys that were disabled, deleted or rotated since are in use again: repeat those changes, above all after a theft"

@@ -7,30 +7,47 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
 
-// PlanLogKeyUse makes a plan, to be signed, that lets the program around a node use a key for its log.
-func PlanLogKeyUse(view *fsm.View, rules *approval.PinnedRules, name, reason string) (*Plan, error) {
-	statement, signers, err := rules.NewLogKeyStatement(view, name, reason)
+// A host program may protect its own log with one of the cluster's keys. If that key is disabled or
+// gets an approval rule, the host program can no longer read or write its log. The change cannot be
+// undone in the usual way, because that would need a new entry in the same log.
+//
+// The way out is a plan of kind [PlanLogKey]. It is signed offline, like the plan of a recovery, and
+// temporarily lets the host program use the key regardless of the key's rule and status.
+
+// PlanLogKeyUse returns an unsigned plan that lets the host program use the named key for its log. If
+// the key's rule requires approvals, its approvers must sign the plan. Otherwise the operators must.
+func PlanLogKeyUse(view *fsm.View, rules *approval.PinnedRules, keyName, reason string) (*Plan, error) {
+	statement, signers, err := rules.NewLogKeyStatement(view, keyName, reason)
 	if err != nil {
 		return nil, err
 	}
 	return newPlan(statement, []string{
-		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, formatUnixMilli(statement.Time+fsm.MaxCeremonyTTL.Milliseconds())),
-		fmt.Sprintf("when the log runs again, remove the rule of key %s, or enable the key", name),
+		fmt.Sprintf("%s must sign; every member can use this plan until %s",
+			signers, formatUnixMilli(statement.Time+fsm.MaxCeremonyTTL.Milliseconds())),
+		fmt.Sprintf("when the log runs again, remove the rule of key %s, or enable the key", keyName),
 	})
 }
 
-// VerifyLogKeyPlan returns the statement of such a plan, if it counts now and the right people have signed it.
-func VerifyLogKeyPlan(view *fsm.View, rules *approval.PinnedRules, plan *Plan, approvals []fsm.Approval) (*fsm.RecoverStatement, error) {
-	var unchecked fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unchecked); err != nil {
+// VerifyLogKeyPlan verifies a plan from [PlanLogKeyUse] and returns its statement. It fails if the plan
+// has expired, if the key, its rule or the operators have changed since the plan was made, or if
+// approvals does not contain the required signatures.
+func VerifyLogKeyPlan(
+	view *fsm.View, rules *approval.PinnedRules, plan *Plan, approvals []fsm.Approval,
+) (*fsm.RecoverStatement, error) {
+	// The required signers depend on the key that the statement names, so the statement has to be
+	// decoded before its signatures can be verified.
+	var unverified fsm.RecoverStatement
+	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unverified); err != nil {
 		return nil, err
 	}
-	signers, err := rules.CheckLogKeyStatement(view, &unchecked)
+	signers, err := rules.CheckLogKeyStatement(view, &unverified)
 	if err != nil {
 		return nil, err
 	}
+
 	statement, err := fsm.VerifyRecoverStatement(signers, plan.Statement, approvals)
 	if err != nil {
+		// A KeyRule is constructed only because it prints as a description of the signers.
 		return nil, fmt.Errorf("the plan must be signed by %s, and by nobody else: %w",
 			fsm.KeyRule{Approvals: signers.Approvals, Approvers: signers.Operators}, err)
 	}

@@ -11,107 +11,127 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// logProgress is what a stopped node knows of the log that a backup will replace. That log may be
-// whole, damaged or gone.
+// A logProgress describes how far the cluster's log had advanced, as far as a stopped node can tell.
+//
+// Restoring a backup discards the log entries that came after it. The operators sign how many entries
+// that is, and the new log must begin beyond all of them. The node's own log may be damaged or missing
+// by then, so the evidence is gathered from several files (see [StoppedNode.ReadLogProgress]).
 type logProgress struct {
-	incarnation uint64 // of the cluster, by the mark
-	Index       uint64 // the highest entry that this node or a member is known to have had
-	term        uint64 // of Raft, 0 where the log cannot be read
-	indexSource string // what says so
-	readErr     error  // why this node's own log cannot be used, or nil
+	incarnation uint64 // highest incarnation that this node is known to have reached
+	Index       uint64 // highest log index that this node or another member is known to have reached
+	term        uint64 // this node's Raft term, or 0 if it cannot be read
+	indexSource string // evidence for Index, as the start of a sentence: "this node's log ends at"
+	readErr     error  // the error from reading this node's own log, if any
 }
 
-// ReadLogProgress collects everything that shows how far the cluster had come. The mark must be there: if
-// the log is gone, only the mark is left. The mark is written in batches, so it may lack what
-// was acknowledged in the last second.
+// ReadLogProgress determines how far the cluster's log had advanced. It consults the applied index file,
+// the log itself, the stored member list and the indexes that other members are known to have reached.
+//
+// An unreadable log is not an error. An unreadable applied index file is, because that file may be the
+// only evidence left. It is written once a second, so the result may omit the last second's entries.
 func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
-	m, err := s.readAppliedIndex()
+	applied, err := s.readAppliedIndex()
 	if err != nil {
 		return logProgress{}, err
 	}
-	h := logProgress{incarnation: m.Incarnation, Index: m.Index, indexSource: "this node's mark reaches"}
-	log, err := s.inspectLog()
-	h.readErr = err
-	if log.term >= forgedThreshold || log.incarnation >= fsm.MaxIncarnation {
-		h.readErr, log = errors.New("its numbers are forged"), logProgress{}
+	progress := logProgress{
+		incarnation: applied.Incarnation,
+		Index:       applied.Index,
+		indexSource: "this node's mark reaches", // messages call the applied index file "mark"
 	}
-	h.incarnation, h.term = max(h.incarnation, log.incarnation), log.term
-	h.raiseIndex(log.Index, "this node's log ends at")
-	if list := s.Members.Directory.StartupList.Load(); list != nil {
-		h.raiseIndex(list.Index, "this node's list of members is of")
+
+	ownLog, err := s.inspectLog()
+	progress.readErr = err
+	if ownLog.term >= forgedThreshold || ownLog.incarnation >= fsm.MaxIncarnation {
+		progress.readErr, ownLog = errors.New("its numbers are forged"), logProgress{}
+	}
+	progress.incarnation, progress.term = max(progress.incarnation, ownLog.incarnation), ownLog.term
+	progress.raiseIndex(ownLog.Index, "this node's log ends at")
+
+	if memberList := s.Members.Directory.StartupList.Load(); memberList != nil {
+		progress.raiseIndex(memberList.Index, "this node's list of members is of")
 	}
 	for id, index := range s.Members.PeerIndexes.All() {
-		h.raiseIndex(index, "member "+id+" is known to have had")
+		progress.raiseIndex(index, "member "+id+" is known to have had")
 	}
-	return h, nil
+	return progress, nil
 }
 
-// forgedThreshold is a term or index that no log reaches without forgery. A leader that lied may have
-// caused it, and it says nothing about what was acknowledged.
+// forgedThreshold is the lowest Raft term or log index that is regarded as forged. No log grows that far
+// in normal operation, but a malicious leader can make its followers store such a value. The value then
+// reveals nothing about the entries that were committed, and is ignored.
 const forgedThreshold = 1 << 62
 
-func (h *logProgress) raiseIndex(index uint64, by string) {
-	if index > h.Index && index < forgedThreshold {
-		h.Index, h.indexSource = index, by
+// raiseIndex sets p.Index to index and p.indexSource to source, if index is higher and is not forged.
+func (p *logProgress) raiseIndex(index uint64, source string) {
+	if index > p.Index && index < forgedThreshold {
+		p.Index, p.indexSource = index, source
 	}
 }
 
-// entriesAfter is how many entries a backup lacks, as far as this node knows.
-func (h logProgress) entriesAfter(b *fsm.Backup) uint64 {
-	if h.Index <= b.Index {
+// entriesAfter returns the number of known log entries that came after backup. The count includes any
+// indexes that a recovery or restore has skipped in the meantime.
+func (p logProgress) entriesAfter(backup *fsm.Backup) uint64 {
+	if p.Index <= backup.Index {
 		return 0
 	}
-	return h.Index - b.Index
+	return p.Index - backup.Index
 }
 
-func (h logProgress) describe() string {
-	words := fmt.Sprintf("%s entry %d", h.indexSource, h.Index)
-	if h.readErr != nil {
-		words += fmt.Sprintf(" (its log cannot be read: %v)", h.readErr)
+// describe returns a phrase for messages, such as "this node's log ends at entry 42".
+func (p logProgress) describe() string {
+	text := fmt.Sprintf("%s entry %d", p.indexSource, p.Index)
+	if p.readErr != nil {
+		text += fmt.Sprintf(" (its log cannot be read: %v)", p.readErr)
 	}
-	return words
+	return text
 }
 
-// checkStatement refuses a plan that would lose more than operators signed for. It also refuses a
-// beginning that is not later than this node's log: the old log would win over it.
-func (h logProgress) checkStatement(s *fsm.RecoverStatement, b *fsm.Backup) error {
-	switch beyond := h.entriesAfter(b); {
-	case beyond > s.Restore.Loses:
+// checkStatement checks the statement of a restore against p. It returns an error if restoring backup
+// would discard more entries than the operators have accepted. It also returns an error if the new log
+// would not begin beyond the old one, because a member's old log could then prevail in a Raft election.
+func (p logProgress) checkStatement(statement *fsm.RecoverStatement, backup *fsm.Backup) error {
+	switch discarded := p.entriesAfter(backup); {
+	case discarded > statement.Restore.Loses:
 		return fmt.Errorf("%s entry %d, so %s would be lost here, and operators signed for %d: make a new plan with --known %d",
-			h.indexSource, h.Index, words.Count(beyond, "entry", "entries"), s.Restore.Loses, h.Index)
-	case h.Index >= s.Index || h.term >= s.Term || h.incarnation >= s.Incarnation:
+			p.indexSource, p.Index, words.Count(discarded, "entry", "entries"), statement.Restore.Loses, p.Index)
+	case p.Index >= statement.Index || p.term >= statement.Term || p.incarnation >= statement.Incarnation:
 		return fmt.Errorf("this node has been at entry %d, term %d, incarnation %d, and the plan begins at entry %d, term %d, incarnation %d: "+
 			"make the plan at this node",
-			h.Index, h.term, h.incarnation, s.Index, s.Term, s.Incarnation)
+			p.Index, p.term, p.incarnation, statement.Index, statement.Term, statement.Incarnation)
 	}
 	return nil
 }
 
-// readAppliedIndex reads the mark, which stays when a log is lost.
+// readAppliedIndex returns the furthest position that this node has applied, according to its
+// [replog.AppliedIndexFile]. That file is stored outside the log's directory, and so survives the loss of
+// the log. A forged position is logged, and the zero Position is returned in its place.
 func (s *StoppedNode) readAppliedIndex() (replog.Position, error) {
-	m, err := s.offlineLog().ReadAppliedIndex()
+	applied, err := s.offlineLog().ReadAppliedIndex()
 	if errors.Is(err, fs.ErrNotExist) {
-		return replog.Position{}, errors.New("the file \"mark\" is missing, so this node cannot tell what a backup would lose: " +
-			"restore at other members, name this one as lost there, and join it again with an empty data folder")
+		return replog.Position{}, errors.New(
+			"the file \"mark\" is missing, so this node cannot tell what a backup would lose: " +
+				"restore at other members, name this one as lost there, and join it again with an empty data folder")
 	}
 	if err != nil {
 		return replog.Position{}, err
 	}
-	if m.Index >= forgedThreshold || m.Incarnation >= fsm.MaxIncarnation {
-		s.Node.Logger().Warn("the mark is forged and is ignored", "index", m.Index, "incarnation", m.Incarnation)
+	if applied.Index >= forgedThreshold || applied.Incarnation >= fsm.MaxIncarnation {
+		s.Node.Logger().Warn("the mark is forged and is ignored",
+			"index", applied.Index, "incarnation", applied.Incarnation)
 		return replog.Position{}, nil
 	}
-	return m, nil
+	return applied, nil
 }
 
-// inspectLog returns the last index that this node's stores hold, Raft's term, and the incarnation
-// of the newest snapshot, as far as they can be read.
-func (s *StoppedNode) inspectLog() (h logProgress, err error) {
+// inspectLog returns the last index and the highest term in this node's Raft stores, and the incarnation
+// of the newest snapshot. If it fails, progress holds the values that it had read up to that point.
+func (s *StoppedNode) inspectLog() (progress logProgress, err error) {
 	end, err := s.offlineLog().Inspect(func(snapshot io.Reader) error {
 		header, err := fsm.ReadSnapshotHeader(snapshot)
-		h.incarnation = header.Incarnation
+		progress.incarnation = header.Incarnation
 		return err
 	})
-	h.Index, h.term = end.Index, end.Term
-	return h, err
+	progress.Index, progress.term = end.Index, end.Term
+	return progress, err
 }

@@ -12,16 +12,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// An embedded node may keep its replicated state in the log of its host program. If the host program is
+// restored from a backup, that state goes back in time on every member, and members that were removed
+// in the meantime reappear in it.
+//
+// To prevent their return, each such node records removals in a file of its own. The plan for resuming
+// the cluster (see [PlanNewIncarnation]) collects these records, and declares the removed members lost.
+
 const (
-	// MethodRemovals requests the IDs of all members whose removal the called member has seen.
+	// MethodRemovals is the RPC method that returns the IDs of the members whose removal the called
+	// member has seen.
 	MethodRemovals = "recovery.removals"
-	// removalsFile contains those IDs, so that they outlast a restore of the host.
+
+	// removalsFile is the name of the file in which a node records those IDs.
 	removalsFile = "known-removals"
 )
 
-// TrackRemovals records each removal of a member outside the host's log, and reports the record to other members. It
-// does nothing on a node with its own Raft group.
-func TrackRemovals(n *local.Node, m *local.Membership) {
+// TrackRemovals registers the handler for [MethodRemovals], and starts a goroutine that keeps
+// removalsFile up to date until the node closes. It does nothing unless the node uses a host program's log.
+func TrackRemovals(n *local.Node, membership *local.Membership) {
 	if _, hosted := n.HostLog(); !hosted {
 		return
 	}
@@ -29,9 +38,11 @@ func TrackRemovals(n *local.Node, m *local.Membership) {
 		ids, _ := knownRemovals(n)
 		return ids, nil
 	})
-	n.StartChangeLoop(m.State.Watch(fsm.TableRemoved), time.Minute, func(context.Context) {
-		ids, stored := knownRemovals(n)
-		if stored {
+
+	// The function runs after each removal, and once a minute in order to retry a failed write.
+	n.StartChangeLoop(membership.State.Watch(fsm.TableRemoved), time.Minute, func(context.Context) {
+		ids, fileUpToDate := knownRemovals(n)
+		if fileUpToDate {
 			return
 		}
 		if err := writeCBORFile(n, removalsFile, ids); err != nil {
@@ -40,54 +51,61 @@ func TrackRemovals(n *local.Node, m *local.Membership) {
 	})
 }
 
-// knownRemovals returns the removed members in removalsFile and in the node's state, and whether the file has them all.
-func knownRemovals(n *local.Node) (ids []dkek.NodeID, stored bool) {
+// knownRemovals returns the IDs of the removed members that are listed in removalsFile or in the node's
+// state. fileUpToDate is false if the file is unreadable or omits any of them.
+func knownRemovals(n *local.Node) (ids []dkek.NodeID, fileUpToDate bool) {
 	if err := readCBORFile(n, removalsFile, &ids); err != nil {
 		n.Logger().Warn("recovery: the record of removed members starts again", "reason", err)
 		ids = nil
 	} else {
-		stored = true
+		fileUpToDate = true
 	}
 	for removed := range n.View().RemovedMembers() {
 		if !slices.Contains(ids, removed.ID) {
-			ids, stored = append(ids, removed.ID), false
+			ids, fileUpToDate = append(ids, removed.ID), false
 		}
 	}
-	return ids, stored
+	return ids, fileUpToDate
 }
 
-// collectRemovals queries all members for removals. For each removed member it returns the names of the members that
-// report the removal. One report is enough, because two majorities may have only one member in common.
+// collectRemovals gathers the removals that this node and the other members know of. reporters maps each
+// removed member to the names of the members that report its removal.
 //
-// A member that does not respond does not prevent a resume: it may run release 0.5.0, or be gone for good. The returned
-// notes name such members to the operators instead.
-func collectRemovals(ctx context.Context, n *local.Node) (removedBy map[dkek.NodeID][]string, notes []string) {
+// A single report has to suffice, because the majority that committed a removal and the majority that
+// responds here may have only one member in common.
+//
+// A failed query is not an error: the member may be permanently lost, or may run release 0.5.0, which does
+// not implement [MethodRemovals]. Instead, notes names such members for the operators who sign the plan.
+func collectRemovals(ctx context.Context, n *local.Node) (reporters map[dkek.NodeID][]string, notes []string) {
 	type response struct {
 		ids []dkek.NodeID
 		err error
 	}
-	own, _ := knownRemovals(n)
+	knownHere, _ := knownRemovals(n)
 	query := func(ctx context.Context, m *fsm.Member) (r response) {
 		if m.ID == n.ID() {
-			r.ids = own
-		} else if !slices.Contains(own, m.ID) { // a removed member has no say
+			r.ids = knownHere
+		} else if !slices.Contains(knownHere, m.ID) { // a removed member is not trusted to report on others
 			r.err = n.CallMember(ctx, m.ID, MethodRemovals, local.Empty{}, &r.ids)
 		}
 		return r
 	}
 	responses := local.QueryMembers(ctx, n, n.View(), peerQueryTimeout, query)
-	removedBy = map[dkek.NodeID][]string{}
+
+	reporters = map[dkek.NodeID][]string{}
 	for _, r := range responses {
 		for _, id := range r.Result.ids {
-			if !slices.Contains(removedBy[id], r.Member.Name) {
-				removedBy[id] = append(removedBy[id], r.Member.Name)
+			if !slices.Contains(reporters[id], r.Member.Name) { // a response may repeat an ID
+				reporters[id] = append(reporters[id], r.Member.Name)
 			}
 		}
 	}
+
+	// Among the members that remain after these removals, find those whose query failed.
 	var silent []string
 	remaining := 0
 	for _, r := range responses {
-		if removedBy[r.Member.ID] != nil {
+		if reporters[r.Member.ID] != nil {
 			continue
 		}
 		remaining++
@@ -96,12 +114,13 @@ func collectRemovals(ctx context.Context, n *local.Node) (removedBy map[dkek.Nod
 		}
 	}
 	if len(silent) == 0 {
-		return removedBy, nil
+		return reporters, nil
 	}
+
 	note := fmt.Sprintf("%s did not report which members were removed after the backup", strings.Join(silent, ", "))
 	if remaining-len(silent) <= remaining/2 {
 		note = "WARNING: " + note + ", and the others are no majority, so a removed member may return: " +
 			"start or upgrade those members and make a new plan, or check nodectl cluster members afterwards"
 	}
-	return removedBy, []string{note}
+	return reporters, []string{note}
 }

@@ -9,26 +9,37 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A deleted key version is not destroyed at once. It is first pending deletion for a waiting period,
+// during which the operators can cancel the deletion.
+//
+// A recovery or restore may discard the log entry that cancelled a deletion. The version would then be
+// pending again, possibly with its waiting period already over, and the devices would erase it right away.
+// To prevent that, the plan restarts the waiting periods (see [fsm.RecoverStatement.Wait]) and names the
+// affected versions in its notes.
+
 const (
-	// minDeletionWait is the shortest time that operators get to take a deletion back after a restore.
+	// minDeletionWait is the minimum length of a restarted waiting period, whatever the policy specifies.
 	minDeletionWait = 24 * time.Hour
-	// maxVersionsPerNote is how many versions one note names.
+
+	// maxVersionsPerNote limits the number of key versions that one note lists by name.
 	maxVersionsPerNote = 1000
-	// deletionWaitSince is the first command version whose builds read fsm.RecoverStatement.Wait.
+
+	// deletionWaitSince is the first command version whose builds accept [fsm.RecoverStatement.Wait].
 	deletionWaitSince = 7
 )
 
-// formatVersionsInState names the versions that have one of these states. It is empty if there are none.
-func formatVersionsInState(view *fsm.View, is func(fsm.VersionState) bool) string {
+// formatVersionsInState lists the key versions in view whose state satisfies matches, in the form
+// "db@1, db@2, and 5 more". It returns "" if there are none.
+func formatVersionsInState(view *fsm.View, matches func(fsm.VersionState) bool) string {
 	var names []string
 	count := 0
-	for v := range view.AllVersions(fsm.VersionRef{}) {
-		if !is(v.State) {
+	for version := range view.AllVersions(fsm.VersionRef{}) { // the zero ref starts at the first version
+		if !matches(version.State) {
 			continue
 		}
 		count++
-		if key, ok := view.KeyByID(v.Key); ok && count <= maxVersionsPerNote {
-			names = append(names, fmt.Sprintf("%s@%d", key.Name, v.N))
+		if key, ok := view.KeyByID(version.Key); ok && count <= maxVersionsPerNote {
+			names = append(names, fmt.Sprintf("%s@%d", key.Name, version.N))
 		}
 	}
 	if count > maxVersionsPerNote {
@@ -39,10 +50,12 @@ func formatVersionsInState(view *fsm.View, is func(fsm.VersionState) bool) strin
 
 func isPendingDeletion(state fsm.VersionState) bool { return state == fsm.Pending }
 
-// restartDeletionWaits sets a statement's Wait if the state has something to erase that can still be stopped.
-// It returns the notes that say so.
+// restartDeletionWaits sets statement.Wait if view has erasures that can still be prevented. If versions
+// are pending deletion, it returns a note that lists them. statement.Time must be set.
 func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []string {
 	pending := formatVersionsInState(view, isPendingDeletion)
+	// A row in TableAborts tells a device to delete the object that it generated for an aborted request.
+	// A discarded entry may have created a key from that object after all, so Wait cancels those rows too.
 	if pending != "" || view.Count(fsm.TableAborts) > 0 {
 		cluster, _ := view.Cluster()
 		statement.Wait = max(cluster.Policy.DeleteTime(), minDeletionWait).Milliseconds()
@@ -55,32 +68,41 @@ func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []str
 		formatUnixMilli(statement.Time+statement.Wait), pending)}
 }
 
-// restartWaitsIfSupported is restartDeletionWaits for a statement that every member applies from the host's log. An
-// older build would refuse a statement with Wait, and its state would differ from then on.
+// restartWaitsIfSupported is like [restartDeletionWaits], for a statement that every member applies from
+// a host program's log. A build that predates Wait would reject such a statement, and its state would
+// diverge from that of the others. If a member may be running such a build, Wait is therefore left unset,
+// and the note warns of the consequence.
 func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
-	var older []string
-	for _, m := range local.SortedMembers(n.View()) { // the state from before the host was put back
+	var outdated []string
+	for _, m := range local.SortedMembers(n.View()) { // the state from before the host program was restored
+		// Both values are the highest command version that the member supports: the first as recorded in
+		// the state, the second as last reported by the member.
 		if m.ID != n.ID() && max(m.ReadsTo, n.MemberStatus(m.ID).MaxCommandVersion) < deletionWaitSince {
-			older = append(older, m.Name)
+			outdated = append(outdated, m.Name)
 		}
 	}
-	if len(older) == 0 {
+	if len(outdated) == 0 {
 		return restartDeletionWaits(view, statement)
 	}
+
 	pending := formatVersionsInState(view, isPendingDeletion)
 	if pending == "" {
 		return nil
 	}
 	return []string{fmt.Sprintf("waits cannot begin again while an older build may run at %s: upgrade and start these members, and make a new plan. "+
 		"With this plan, these versions are destroyed when their former waits end, which may be at once: %s",
-		strings.Join(older, ", "), pending)}
+		strings.Join(outdated, ", "), pending)}
 }
 
-// destroyedVersionNotes name the versions that a state has as destroyed, and that devices may still hold.
-// restoredSince says that another restore may have brought back what devices had erased.
-func destroyedVersionNotes(view *fsm.View, restoredSince bool) []string {
+// destroyedVersionNotes returns a note that lists the versions which view shows as destroyed, but which
+// devices may still hold and will erase. It returns nil if there are none.
+//
+// These are normally the versions whose erasure not every device has confirmed. hadLaterIncarnation
+// indicates that the cluster has already been in a later incarnation than view. Another restore may then
+// have brought erased versions back into the devices, so all destroyed versions are listed.
+func destroyedVersionNotes(view *fsm.View, hadLaterIncarnation bool) []string {
 	names := formatVersionsInState(view, func(state fsm.VersionState) bool {
-		return state == fsm.Destroying || state == fsm.DestroyedExcept || restoredSince && !state.Live()
+		return state == fsm.Destroying || state == fsm.DestroyedExcept || hadLaterIncarnation && !state.Live()
 	})
 	if names == "" {
 		return nil
@@ -88,8 +110,9 @@ func destroyedVersionNotes(view *fsm.View, restoredSince bool) []string {
 	return []string{"these versions are destroyed in this state, and devices that still hold them erase them: " + names}
 }
 
-// checkDeletionWaitLeft refuses a plan of which more than half the wait has passed: the wait counts from the
-// time at which the plan was made.
+// checkDeletionWaitLeft returns an error if more than half of the restarted waiting period in statement
+// has elapsed. The period starts when the plan is made, not when it is carried out, so an old plan would
+// leave the operators too little time to cancel the deletions.
 func checkDeletionWaitLeft(n *local.Node, statement *fsm.RecoverStatement) error {
 	if statement.Wait == 0 || n.Now().UnixMilli() <= statement.Time+statement.Wait/2 {
 		return nil

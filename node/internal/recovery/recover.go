@@ -18,37 +18,61 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// This file implements the recovery of a cluster that has permanently lost its quorum.
+//
+// One surviving node is stopped. It makes a plan from its own log, the operators sign the plan, and the
+// node replaces its log with a snapshot from which the lost members are removed. The other survivors
+// keep running, and receive that snapshot through Raft once the node has been started again.
+
 const (
-	// peerQueryTimeout is how long another member may take to answer a recovery.
+	// peerQueryTimeout limits the wait for another member's response to a query.
 	peerQueryTimeout = 5 * time.Second
 )
 
-// RecoverOptions say what to go on without.
+// RecoverOptions are the options of [StoppedNode.PlanRecovery].
 type RecoverOptions struct {
-	Lost       []string // members, by name or ID, that never come back
-	Reason     string   // for the audit record
-	AcceptLoss bool     // also if a lost member is known to have had entries that no survivor has
+	Lost   []string // names or IDs of the members that are permanently lost
+	Reason string   // explanation for the audit record
+
+	// AcceptLoss permits a recovery even if another member is known to have had committed log entries
+	// that this node does not have. Those entries are discarded.
+	AcceptLoss bool
 }
 
-// PlanRecovery makes a plan, for operators to sign, to go on without members that are lost.
-// Every other member must answer, and no lost one may. The survivors must be too few to go on
-// without a recovery. If one of them has come further than this node, the recovery must be made
-// there.
+// PlanRecovery returns an unsigned plan for continuing without the members in options.Lost. It does
+// not modify the log.
+//
+// It queries the other members, and fails in any of these cases:
+//
+//   - A lost member responds, or a member that is not declared lost does not.
+//   - A survivor's log is ahead of this node's. The recovery must then be done on that survivor.
+//   - The survivors are a majority of the voters, and so need no recovery.
+//   - Committed entries are known to be missing, and options.AcceptLoss is not set.
 func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) (*Plan, error) {
-	r, err := s.replayLog()
+	replayed, err := s.replayLog()
 	if err != nil {
 		return nil, err
 	}
-	view := r.state.State()
-	cluster, _ := view.Cluster() // replay has seen it
-	statement := &fsm.RecoverStatement{Cluster: cluster.ID, Incarnation: cluster.Incarnation + 1, Node: s.Node.ID(), Reason: options.Reason,
-		State: view.Digest(), Time: s.Node.Now().UnixMilli()}
-	removed := r.removedVoters()
-	var lostRemoved []dkek.NodeID // the statement cannot name them, since the state has removed them
+	view := replayed.state.State()
+	cluster, _ := view.Cluster() // replayLog has checked that it exists
+	statement := &fsm.RecoverStatement{
+		Cluster:     cluster.ID,
+		Incarnation: cluster.Incarnation + 1,
+		Node:        s.Node.ID(),
+		Reason:      options.Reason,
+		State:       view.Digest(),
+		Time:        s.Node.Now().UnixMilli(),
+	}
+
+	removedVoters := replayed.removedVoters()
+	var lostRemovedVoters []dkek.NodeID // the statement cannot list these, since the state has removed them
 	for _, name := range options.Lost {
-		if i := slices.IndexFunc(removed, func(m *fsm.Member) bool { return m.Name == name || strings.EqualFold(m.ID.String(), name) }); i >= 0 {
-			lostRemoved = append(lostRemoved, removed[i].ID)
-			removed = slices.Delete(removed, i, i+1) // if the name is given again, it means a member that has it now
+		if i := slices.IndexFunc(removedVoters, func(m *fsm.Member) bool {
+			return m.Name == name || strings.EqualFold(m.ID.String(), name)
+		}); i >= 0 {
+			lostRemovedVoters = append(lostRemovedVoters, removedVoters[i].ID)
+			// If the name occurs again, it refers to a current member that has taken it over.
+			removedVoters = slices.Delete(removedVoters, i, i+1)
 			continue
 		}
 		m, err := local.FindMemberExact(view, name)
@@ -60,33 +84,39 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 		}
 		statement.Lost = append(statement.Lost, m.ID)
 	}
-	found, err := s.surveyAndCheckMembers(ctx, r, slices.Concat(statement.Lost, lostRemoved))
+
+	surveyed, err := s.surveyAndCheckMembers(ctx, replayed, slices.Concat(statement.Lost, lostRemovedVoters))
 	if err != nil {
 		return nil, err
 	}
-	if m := found.silentRemovedVoter; m != nil {
+	if m := surveyed.silentRemovedVoter; m != nil {
 		return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s, and may have later entries, because this node's "+
 			"log ends before its removal was complete: start it if it can still run, or name it as lost", m.Name, m.Addr)
 	}
-	ahead := s.membersAheadNotes(r)
-	if len(ahead) > 0 && !options.AcceptLoss {
+	aheadNotes := s.membersAheadNotes(replayed)
+	if len(aheadNotes) > 0 && !options.AcceptLoss {
 		return nil, fmt.Errorf("node: recover: nothing was changed: %s: bring one of those back, or go on and lose these entries: --accept-loss",
-			strings.Join(ahead, "; "))
+			strings.Join(aheadNotes, "; "))
 	}
-	statement.Index, statement.Term = found.highestEnd.Index+1, max(r.highestTerm, found.highestEnd.Term)+1
-	found.notes = append(found.notes, restartDeletionWaits(view, statement)...)
-	found.notes = append(found.notes, destroyedVersionNotes(view, false)...)
-	notes := append(ahead, currentHoldersNote(view, statement.Lost))
+
+	// The new log begins beyond the log of every survivor, so that its snapshot replaces them entirely.
+	statement.Index, statement.Term = surveyed.highestEnd.Index+1, max(replayed.highestTerm, surveyed.highestEnd.Term)+1
+	surveyed.notes = append(surveyed.notes, restartDeletionWaits(view, statement)...)
+	surveyed.notes = append(surveyed.notes, destroyedVersionNotes(view, false)...)
+	notes := append(aheadNotes, currentHoldersNote(view, statement.Lost))
 	if former, _ := view.FormerSharing(); view.NeedsFormer() {
-		notes = append(notes, formerHoldersWarning(view, &former.Plan, statement.Lost, "Bring back a holder of it first, if you can")...)
+		notes = append(notes,
+			formerHoldersWarning(view, &former.Plan, statement.Lost, "Bring back a holder of it first, if you can")...)
 	}
-	return newPlan(statement, append(found.notes, notes...))
+	return newPlan(statement, append(surveyed.notes, notes...))
 }
 
-// Recover carries out a plan that enough operators have signed, by this node's own pins. The
-// cluster begins a new incarnation with this node's state, without the lost members. Start the
-// node afterwards. The former log is kept next to the new one. It is no error if the recovery
-// was carried out already.
+// Recover carries out a plan that [StoppedNode.PlanRecovery] made on this node. approvals must contain
+// the signatures of enough of the operators that this node has pinned.
+//
+// Recover replaces the log with one that begins a new incarnation, with this node's state but without
+// the lost members. The old log is preserved next to the new one. The caller should then start the
+// node. If the plan has already been carried out, Recover does nothing and returns nil.
 func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.Approval) error {
 	statement, err := fsm.VerifyRecoverStatement(s.PinnedOperators.Current(), plan.Statement, approvals)
 	if err != nil {
@@ -98,36 +128,44 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 	if statement.Node != s.Node.ID() {
 		return fmt.Errorf("node: recover: the plan is for node %v, and this is node %v", statement.Node, s.Node.ID())
 	}
-	r, err := s.replayLog()
+
+	replayed, err := s.replayLog()
 	if err != nil {
 		return err
 	}
-	if r.state.Incarnation() == statement.Incarnation && r.end.Index >= statement.Index {
-		return nil
+	if replayed.state.Incarnation() == statement.Incarnation && replayed.end.Index >= statement.Index {
+		return nil // the log has already been replaced
 	}
-	if r.state.State().Digest() != statement.State {
+	if replayed.state.State().Digest() != statement.State {
 		return errors.New("node: recover: this node's state is not the one that the plan was made of: make a new plan")
 	}
 	if err := checkDeletionWaitLeft(s.Node, statement); err != nil {
 		return fmt.Errorf("node: recover: %w", err)
 	}
-	found, err := s.surveyAndCheckMembers(ctx, r, statement.Lost)
+
+	// Collecting the signatures takes time, during which a lost member may have come back. A silent
+	// removed voter is no obstacle here: the statement cannot list it as lost, even if the plan's
+	// options did.
+	surveyed, err := s.surveyAndCheckMembers(ctx, replayed, statement.Lost)
 	if err != nil {
 		return err
 	}
-	if statement.Index <= found.highestEnd.Index || statement.Term <= found.highestEnd.Term {
+	if statement.Index <= surveyed.highestEnd.Index || statement.Term <= surveyed.highestEnd.Term {
 		return errors.New("node: recover: a survivor has written to its log since the plan was made: make a new plan")
 	}
-	before := members.MemberListOf(r.state.State()).Members
-	err = s.applyRecoverCommand(r.state.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals})
-	if err == nil { // first: once the log is replaced, a repeated call does nothing
-		err = s.writeRecoveryRecord(before, r.state.State(), statement)
+
+	previousMembers := members.MemberListOf(replayed.state.State()).Members
+	err = s.applyRecoverCommand(replayed.state.Machine, statement,
+		&fsm.Recover{Statement: plan.Statement, Approvals: approvals})
+	// The log is replaced last, because after that a repeated call returns early and writes nothing.
+	if err == nil {
+		err = s.writeRecoveryRecord(previousMembers, replayed.state.State(), statement)
 	}
 	if err == nil {
 		err = s.prepareFencing(notice{plan.Statement, approvals})
 	}
 	if err == nil {
-		err = s.replaceLog(r.state.State(), statement)
+		err = s.replaceLog(replayed.state.State(), statement)
 	}
 	if err != nil {
 		return fmt.Errorf("node: recover: %w", err)
@@ -135,64 +173,88 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 	return nil
 }
 
-// memberSurvey are what the other members answered.
+// A memberSurvey is the result of querying the members before a recovery.
 type memberSurvey struct {
-	highestEnd         replog.LogEnd // the highest term and the highest index, perhaps of two members
-	notes              []string
-	silentRemovedVoter *fsm.Member // a removed voter that does not answer, and is not among the lost ones
+	// highestEnd holds the highest term and the highest index among the survivors, including this node.
+	// The two values may come from different members.
+	highestEnd replog.LogEnd
+
+	// notes describe, for [Plan.Notes], what will become of each member.
+	notes []string
+
+	// silentRemovedVoter is a member whose removal is incomplete (see [replayResult.removedVoters]), and
+	// that neither responded nor was declared lost. It is nil if there is none.
+	silentRemovedVoter *fsm.Member
 }
 
-// surveyAndCheckMembers asks every other member, and returns an error if a recovery would be wrong.
-func (s *StoppedNode) surveyAndCheckMembers(ctx context.Context, r *replayResult, lost []dkek.NodeID) (*memberSurvey, error) {
-	if err := s.startTransport(r.state); err != nil {
+// surveyAndCheckMembers queries each of the other members for the end of its log. It returns an error
+// if a lost member is running, if a survivor does not respond or is ahead of this node, or if the
+// survivors are a majority of the voters.
+func (s *StoppedNode) surveyAndCheckMembers(
+	ctx context.Context, replayed *replayResult, lost []dkek.NodeID,
+) (*memberSurvey, error) {
+	if err := s.startTransport(replayed.state); err != nil {
 		return nil, err
 	}
-	found := &memberSurvey{highestEnd: replog.LogEnd{Term: max(r.highestTerm, r.end.Term), Index: r.end.Index}}
-	voters, left := 0, 0
-	removed := r.removedVoters()
-	s.Members.Directory.RemovedVoters.Store(&removed)
-	for _, m := range slices.Concat(local.SortedMembers(r.state.State()), removed) {
-		if r.isVoter(m) {
+	result := &memberSurvey{
+		highestEnd: replog.LogEnd{Term: max(replayed.highestTerm, replayed.end.Term), Index: replayed.end.Index},
+	}
+	voters, survivingVoters := 0, 0
+	removedVoters := replayed.removedVoters()
+	s.Members.Directory.RemovedVoters.Store(&removedVoters) // or the transport would refuse to call them
+
+	for _, m := range slices.Concat(local.SortedMembers(replayed.state.State()), removedVoters) {
+		if replayed.isVoter(m) {
 			voters++
 		}
-		end, err := r.end, error(nil)
+		end, err := replayed.end, error(nil)
 		if m.ID != s.Node.ID() {
-			end, err = queryLogEnd(ctx, s.Node, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
+			end, err = queryLogEnd(ctx, s.Node,
+				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
 		}
 		switch isLost := slices.Contains(lost, m.ID); {
 		case isLost && (err == nil || isFromRunningPeer(err)):
-			return nil, fmt.Errorf("node: recover: nothing was changed: %s answers at %s: it is not lost", m.Name, m.Addr)
+			return nil, fmt.Errorf("node: recover: nothing was changed: %s answers at %s: it is not lost",
+				m.Name, m.Addr)
 		case isLost:
-			found.notes = append(found.notes, m.Name+" is lost, and removed for ever, with its share")
+			result.notes = append(result.notes, m.Name+" is lost, and removed for ever, with its share")
 			continue
-		case err != nil && !isFromRunningPeer(err) && slices.Contains(removed, m):
-			found.silentRemovedVoter = m
+		case err != nil && !isFromRunningPeer(err) && slices.Contains(removedVoters, m):
+			result.silentRemovedVoter = m
 			continue
 		case err != nil:
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s: "+
 				"start it, and give it its seal secret, or name it as lost: %w", m.Name, m.Addr, err)
-		case r.end.Before(end):
+		case replayed.end.Before(end):
 			return nil, fmt.Errorf("node: recover: nothing was changed: "+
 				"%s has come further (term %d, index %d) than this node (term %d, index %d): recover there",
-				m.Name, end.Term, end.Index, r.end.Term, r.end.Index)
+				m.Name, end.Term, end.Index, replayed.end.Term, replayed.end.Index)
 		}
-		fate := "goes on"
-		if slices.Contains(removed, m) {
-			fate = "is removed, as was requested earlier"
+
+		// m is a survivor.
+		outcome := "goes on"
+		if slices.Contains(removedVoters, m) {
+			outcome = "is removed, as was requested earlier"
 		}
-		found.notes = append(found.notes, fmt.Sprintf("%s %s; its log ends at term %d, index %d", m.Name, fate, end.Term, end.Index))
-		found.highestEnd = replog.LogEnd{Term: max(found.highestEnd.Term, end.Term), Index: max(found.highestEnd.Index, end.Index)}
-		if r.isVoter(m) {
-			left++
+		result.notes = append(result.notes,
+			fmt.Sprintf("%s %s; its log ends at term %d, index %d", m.Name, outcome, end.Term, end.Index))
+		result.highestEnd = replog.LogEnd{
+			Term:  max(result.highestEnd.Term, end.Term),
+			Index: max(result.highestEnd.Index, end.Index),
+		}
+		if replayed.isVoter(m) {
+			survivingVoters++
 		}
 	}
-	if left > voters/2 {
+
+	if survivingVoters > voters/2 {
 		return nil, fmt.Errorf("node: recover: nothing was changed: %d of %d voters are left, which is a majority: "+
-			"start this node, the cluster goes on by itself", left, voters)
+			"start this node, the cluster goes on by itself", survivingVoters, voters)
 	}
-	return found, nil
+	return result, nil
 }
 
+// queryLogEnd returns the term and index of the last entry in peer's log.
 func queryLogEnd(ctx context.Context, n *local.Node, peer transport.Peer) (replog.LogEnd, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(peerQueryTimeout))
 	defer cancel()
@@ -201,48 +263,56 @@ func queryLogEnd(ctx context.Context, n *local.Node, peer transport.Peer) (replo
 	return end, err
 }
 
-// isFromRunningPeer tells whether an error is the answer of a node that runs.
+// isFromRunningPeer reports whether err, the result of a call, shows that the peer is running: it
+// either responded with an error, or proved its key and then did not admit this node.
 func isFromRunningPeer(err error) bool {
-	var said *local.PeerError
-	var refused *fsm.Error
-	return errors.As(err, &said) || errors.As(err, &refused) || errors.Is(err, transport.ErrNotAdmitted)
+	var peerErr *local.PeerError
+	var fsmErr *fsm.Error
+	return errors.As(err, &peerErr) || errors.As(err, &fsmErr) || errors.Is(err, transport.ErrNotAdmitted)
 }
 
-// membersAheadNotes names the members that are known to have had entries which this node lacks: a
-// recovery loses these entries.
-func (s *StoppedNode) membersAheadNotes(r *replayResult) []string {
-	var ahead []string
-	for _, m := range slices.Concat(local.SortedMembers(r.state.State()), r.removedVoters()) {
-		if known := s.Members.PeerIndexes.Get(m.ID); known > r.end.Index {
-			ahead = append(ahead, fmt.Sprintf("%s had entry %d, and this node's log ends at %d", m.Name, known, r.end.Index))
+// membersAheadNotes returns a note for each member that, according to this node's records, had
+// committed entries beyond the end of this node's log. A recovery discards those entries.
+func (s *StoppedNode) membersAheadNotes(replayed *replayResult) []string {
+	var notes []string
+	for _, m := range slices.Concat(local.SortedMembers(replayed.state.State()), replayed.removedVoters()) {
+		if index := s.Members.PeerIndexes.Get(m.ID); index > replayed.end.Index {
+			notes = append(notes,
+				fmt.Sprintf("%s had entry %d, and this node's log ends at %d", m.Name, index, replayed.end.Index))
 		}
 	}
-	return ahead
+	return notes
 }
 
-// currentHoldersNote says what becomes of the DKEK without the lost members.
+// currentHoldersNote returns the [remainingHoldersNote] for the current sharing in view.
 func currentHoldersNote(view *fsm.View, lost []dkek.NodeID) string {
-	if proven, ok := view.ProvenSharing(); ok {
-		return remainingHoldersNote(view, &proven.Plan, lost)
+	if current, ok := view.ProvenSharing(); ok {
+		return remainingHoldersNote(view, &current.Plan, lost)
 	}
 	return remainingHoldersNote(view, nil, lost)
 }
 
-// remainingHoldersNote says which holders of a sharing are left. One that has reported its share as lost does not count.
-func remainingHoldersNote(view *fsm.View, plan *dkek.Plan, lost []dkek.NodeID) string {
-	if plan == nil {
+// remainingHoldersNote returns a note that names the holders of a sharing who remain without the lost
+// members, and states whether they are enough to provision a device. A holder that has reported its
+// share as lost is not counted. dealingPlan describes the sharing, and is nil if there is no DKEK.
+func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.NodeID) string {
+	if dealingPlan == nil {
 		return "there is no DKEK yet"
 	}
+
+	// In a restore, the sharing may be newer than view. What view records about the present and the
+	// former DKEK is therefore overridden with the values from dealingPlan.
 	facts := survey.Stored(view)
-	if facts.Present = survey.Shares(view, plan); plan.Former != nil { // the plan of a restore may be later than its state
-		facts.Former.KCV = plan.Former.KCV
+	if facts.Present = survey.Shares(view, dealingPlan); dealingPlan.Former != nil {
+		facts.Former.KCV = dealingPlan.Former.KCV
 	}
 	facts = facts.Without(lost...)
-	left := facts.Present.Holders(safety.Good)
+
+	holders := facts.Present.Holders(safety.Good)
 	if !facts.Present.Usable() {
 		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: no device can be filled any more; %s",
-			len(left), plan.Epoch, strings.Join(left, ", "), plan.Threshold, facts.Advice())
+			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, facts.Advice())
 	}
 	return fmt.Sprintf("%d holders of epoch %d are left (%s), %d are needed: devices can be filled; reshare soon",
-		len(left), plan.Epoch, strings.Join(left, ", "), plan.Threshold)
+		len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold)
 }

@@ -12,16 +12,31 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// applyRecoverCommand applies a recovery to a state in memory, which may refuse it: nothing on disk has
-// changed yet. The operators' signatures were checked before.
-func (s *StoppedNode) applyRecoverCommand(machine *fsm.Machine, statement *fsm.RecoverStatement, body *fsm.Recover) error {
-	by, ok := machine.State().Member(statement.Node)
+// This file contains the last steps of both a recovery and a restore. The [fsm.Recover] command cannot
+// be committed through Raft, because there is no quorum. It is applied to a state in memory instead,
+// and the result becomes the first snapshot of a new Raft log.
+
+// applyRecoverCommand applies body to machine, at the log index that statement specifies. statement
+// must be the decoded and verified form of body.Statement. Nothing is written to disk, so a refusal by
+// the state machine leaves the node as it was.
+func (s *StoppedNode) applyRecoverCommand(
+	machine *fsm.Machine, statement *fsm.RecoverStatement, body *fsm.Recover,
+) error {
+	planner, ok := machine.State().Member(statement.Node)
 	if !ok {
 		return fmt.Errorf("node %v, which the operators named, is no member in that state", statement.Node)
 	}
-	hash := sha256.Sum256(body.Statement) // the same at every node that carries this statement out
+
+	// In a restore, several members apply this command independently and must arrive at the same state.
+	// The header, including its 16-byte request ID, is therefore derived from the statement.
+	hash := sha256.Sum256(body.Statement)
 	encoded, err := fsm.Encode(fsm.Command{
-		Header: fsm.Header{Request: fsm.RequestID(hash[:16]), Time: statement.Time, Actor: fsm.Actor{Who: by.Fingerprint, Node: by.ID}}, Body: body,
+		Header: fsm.Header{
+			Request: fsm.RequestID(hash[:16]),
+			Time:    statement.Time,
+			Actor:   fsm.Actor{Who: planner.Fingerprint, Node: planner.ID},
+		},
+		Body: body,
 	})
 	if err != nil {
 		return err
@@ -30,7 +45,8 @@ func (s *StoppedNode) applyRecoverCommand(machine *fsm.Machine, statement *fsm.R
 	return errors.Join(result.Fatal, resultErr(result))
 }
 
-// resultErr is a result's refusal as an error that is nil where there is none.
+// resultErr returns result.Err as an error. The field is a pointer, so a direct conversion would turn
+// nil into a non-nil error.
 func resultErr(result fsm.Result) error {
 	if result.Err == nil {
 		return nil
@@ -38,13 +54,15 @@ func resultErr(result fsm.Result) error {
 	return result.Err
 }
 
-// replaceLog makes a state the beginning of this node's log: a snapshot at the statement's
-// index and term, with the state's members as Raft's configuration. The former log is kept next
-// to the new one.
+// replaceLog replaces this node's Raft log with a new one that consists of a snapshot of view, at the
+// index and term that statement specifies. The members in view become Raft's configuration. On disk,
+// the old log is preserved in a directory next to the new one.
 func (s *StoppedNode) replaceLog(view *fsm.View, statement *fsm.RecoverStatement) error {
 	err := s.offlineLog().Replace(replog.InitialSnapshot{
 		Position: replog.Position{Incarnation: statement.Incarnation, Index: statement.Index},
-		Term:     statement.Term, Members: raftConfiguration(view), State: view.Snapshot(),
+		Term:     statement.Term,
+		Members:  raftConfiguration(view),
+		State:    view.Snapshot(),
 	})
 	if err != nil {
 		return err
@@ -52,16 +70,18 @@ func (s *StoppedNode) replaceLog(view *fsm.View, statement *fsm.RecoverStatement
 	return s.writeIndexAndMembers(view, statement)
 }
 
-// writeIndexAndMembers writes the files next to the stores that must match them: the mark and the
-// members.
+// writeIndexAndMembers updates two files that are stored outside the log but must agree with it: the
+// applied index file, by which a start detects a lost or outdated log, and the member list, which
+// determines the peers that a starting node admits.
 func (s *StoppedNode) writeIndexAndMembers(view *fsm.View, statement *fsm.RecoverStatement) error {
-	if err := s.offlineLog().WriteAppliedIndex(replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}); err != nil {
+	if err := s.offlineLog().WriteAppliedIndex(
+		replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}); err != nil {
 		return err
 	}
 	return s.Members.Directory.SaveMemberList(members.MemberListOf(view))
 }
 
-// raftConfiguration is Raft's configuration for the members of a state.
+// raftConfiguration returns a Raft configuration that consists of the members in view.
 func raftConfiguration(view *fsm.View) raft.Configuration {
 	var configuration raft.Configuration
 	for m := range view.Members() {
@@ -69,8 +89,11 @@ func raftConfiguration(view *fsm.View) raft.Configuration {
 		if m.Voter {
 			suffrage = raft.Voter
 		}
-		configuration.Servers = append(configuration.Servers,
-			raft.Server{ID: raft.ServerID(m.ID.String()), Address: raft.ServerAddress(m.Addr), Suffrage: suffrage})
+		configuration.Servers = append(configuration.Servers, raft.Server{
+			ID:       raft.ServerID(m.ID.String()),
+			Address:  raft.ServerAddress(m.Addr),
+			Suffrage: suffrage,
+		})
 	}
 	return configuration
 }

@@ -12,35 +12,56 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/state"
 )
 
-// replayResult is the result of a stopped node's snapshot and whole log. It has everything that was
-// acknowledged, and perhaps entries that never were.
+// This file reconstructs the replicated state of a stopped node from its Raft snapshot and log,
+// without starting Raft and without modifying the stores.
+
+// A replayResult is the outcome of applying a stopped node's snapshot and all of its log entries.
+//
+// A stopped node cannot tell which of its last entries were committed. All of them are applied, so
+// that none is lost whose success was acknowledged to a client. The state may therefore also include
+// entries that were never committed.
 type replayResult struct {
 	state       *state.State
-	end         replog.LogEnd
-	highestTerm uint64          // the highest that the node has seen
-	raftVoters  map[string]bool // node IDs in hex, as Raft's own configuration has them
+	end         replog.LogEnd   // term and index of the last entry
+	highestTerm uint64          // Raft's current term, which may be later than end.Term
+	raftVoters  map[string]bool // voters in Raft's latest configuration, by hexadecimal node ID
 }
 
-// errLogGone: there is nothing to recover from.
-var errLogGone = errors.New("this node's log is gone: recover at another node, or restore a backup: nodectl cluster restore")
+// errLogGone indicates that the node's Raft stores are missing or empty.
+var errLogGone = errors.New(
+	"this node's log is gone: recover at another node, or restore a backup: nodectl cluster restore")
 
-// offlineLog is the log of this node's own Raft group.
+// offlineLog returns a handle for this node's Raft stores. It does not open them.
 func (s *StoppedNode) offlineLog() *replog.OfflineLog {
 	n := s.Node
-	return &replog.OfflineLog{ID: n.ID().String(), Cluster: n.Identity().Cluster.String(), Dir: s.LogDir, Memory: s.MemoryStores, Logger: n.Logger()}
+	return &replog.OfflineLog{
+		ID:      n.ID().String(),
+		Cluster: n.Identity().Cluster.String(),
+		Dir:     s.LogDir,
+		Memory:  s.MemoryStores,
+		Logger:  n.Logger(),
+	}
 }
 
-// replayLog opens the stores as a start does, with the same refusals, and applies all
-// that they hold. The keys that neither the log nor a recovery reaches stay in the snapshot.
+// replayLog applies the node's snapshot and log to a new state. Like a normal start, it fails if the
+// node was removed, or if its stores are damaged or belong to another node.
+//
+// To save memory, the state omits the keys that neither the log entries nor a recovery can access.
+// They are copied from the old snapshot when the state is written (see [fsm.Machine.RestoreFor]).
 func (s *StoppedNode) replayLog() (*replayResult, error) {
 	if err := s.Node.CheckNotRemoved(); err != nil {
 		return nil, err
 	}
 	r := &replayResult{state: state.New(s.Node.Identity().Cluster), raftVoters: map[string]bool{}}
+
+	// The first pass collects the commands that follow the snapshot, which determine the keys to load.
+	// The second pass loads the snapshot and applies the commands. The data directory is locked, so
+	// the log cannot change in between.
 	tail := fsm.Tail{}
 	_, _, err := s.offlineLog().Replay(tailCollector{r.state, &tail}, r.setRaftVoters)
-	if err == nil { // the folder is locked, so the log is still the same
-		r.end, r.highestTerm, err = s.offlineLog().Replay(partialRestorer{r.state, tail, s.offlineLog()}, r.setRaftVoters)
+	if err == nil {
+		r.end, r.highestTerm, err = s.offlineLog().Replay(
+			partialRestorer{r.state, tail, s.offlineLog()}, r.setRaftVoters)
 	}
 	if errors.Is(err, replog.ErrLogMissing) {
 		err = fmt.Errorf("node: replay: %w", errLogGone)
@@ -48,32 +69,39 @@ func (s *StoppedNode) replayLog() (*replayResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if _, ok := r.state.State().Cluster(); !ok {
 		return nil, errors.New("node: replay: this node has no state of the cluster yet: recover at another one")
 	}
 	return r, nil
 }
 
-// tailCollector only notes the commands after the snapshot.
+// A tailCollector is the [replog.Machine] for the first pass of replayLog. It adds the commands that
+// follow the snapshot to tail, and leaves the embedded State unchanged.
 type tailCollector struct {
 	*state.State
 	tail *fsm.Tail
 }
 
+// Restore checks that the snapshot belongs to this cluster, but does not load it.
 func (t tailCollector) Restore(snapshot io.Reader) error { return t.CheckSnapshotCluster(snapshot) }
 
+// Apply adds command to the tail, but does not apply it.
 func (t tailCollector) Apply(_ uint64, command []byte) (any, error) {
 	t.tail.Add(command)
 	return nil, nil
 }
 
-// partialRestorer restores only the keys that a tail needs.
+// A partialRestorer is the [replog.Machine] for the second pass of replayLog. It behaves like the
+// embedded State, except that it loads only those keys that tail or a recovery may access.
 type partialRestorer struct {
 	*state.State
 	tail fsm.Tail
 	log  *replog.OfflineLog
 }
 
+// Restore loads the newest snapshot. It ignores the given reader and opens the snapshot through p.log,
+// because a partial state has to read the snapshot several times.
 func (p partialRestorer) Restore(io.Reader) error {
 	return p.RestoreFor(p.tail, func(read func(io.Reader) error) error {
 		_, err := p.log.Inspect(read)
@@ -81,10 +109,12 @@ func (p partialRestorer) Restore(io.Reader) error {
 	})
 }
 
-// replayIfIncarnationReached is replay for a log that is in this incarnation or a later one. It returns nil for any other log, and
-// for one that cannot be read. An incarnation begins with a snapshot, so an earlier log is not read into memory.
+// replayIfIncarnationReached is like replayLog, but returns nil unless the log can be replayed and has
+// reached the given incarnation.
 func (s *StoppedNode) replayIfIncarnationReached(incarnation uint64) *replayResult {
-	if end, err := s.inspectLog(); err == nil && end.incarnation < incarnation {
+	// A new incarnation begins with a snapshot, so the snapshot's header is enough to rule out an
+	// older log without loading it into memory.
+	if progress, err := s.inspectLog(); err == nil && progress.incarnation < incarnation {
 		return nil
 	}
 	r, err := s.replayLog()
@@ -94,6 +124,7 @@ func (s *StoppedNode) replayIfIncarnationReached(incarnation uint64) *replayResu
 	return r
 }
 
+// setRaftVoters replaces r.raftVoters with the voters in configuration.
 func (r *replayResult) setRaftVoters(configuration raft.Configuration) {
 	clear(r.raftVoters)
 	for _, server := range configuration.Servers {
@@ -103,17 +134,25 @@ func (r *replayResult) setRaftVoters(configuration raft.Configuration) {
 	}
 }
 
-// isVoter reports whether a member is a voter in Raft's configuration or in the state. They
-// differ for a moment when a member is promoted.
+// isVoter reports whether m is a voter in the replicated state or in Raft's configuration. The two
+// differ briefly while a member is being promoted.
 func (r *replayResult) isVoter(m *fsm.Member) bool { return m.Voter || r.raftVoters[m.ID.String()] }
 
-// removedVoters returns the members that the state has removed, and whose votes Raft still counts. If such a removal was
-// committed, the member has stopped and its vote is missing. Otherwise it may have entries that this node lacks.
-func (r *replayResult) removedVoters() (members []*fsm.Member) {
-	for gone := range r.state.State().RemovedMembers() {
-		if r.raftVoters[gone.ID.String()] {
-			members = append(members, &fsm.Member{ID: gone.ID, Name: gone.Name, Fingerprint: gone.Fingerprint, Addr: gone.Addr})
+// removedVoters returns the members that the state has removed, but that are still voters in Raft's
+// configuration, because the log ends in the middle of their removal.
+//
+// A recovery must take them into account. If the removal was committed, the member has stopped, and
+// its vote is missing. Otherwise it may have entries that this node does not have.
+func (r *replayResult) removedVoters() (voters []*fsm.Member) {
+	for removed := range r.state.State().RemovedMembers() {
+		if r.raftVoters[removed.ID.String()] {
+			voters = append(voters, &fsm.Member{
+				ID:          removed.ID,
+				Name:        removed.Name,
+				Fingerprint: removed.Fingerprint,
+				Addr:        removed.Addr,
+			})
 		}
 	}
-	return members
+	return voters
 }

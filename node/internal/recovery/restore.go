@@ -19,140 +19,185 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// restoreIndexGap is how many log indexes a restore leaves out. Marks lag by a second at most, and no
-// log grows by so many entries in that time. So the new log begins above every entry that any
-// member ever had. A member that keeps its former log then neither finds the others rolled
-// back, nor has entries beyond the new beginning.
+// This file implements the restore of a cluster from a backup, for use when the members' logs are lost
+// or unusable.
+//
+// All members are stopped. One of them makes a plan, the operators sign it, and each remaining member
+// then carries out that same plan, which replaces its log with a snapshot of the backup's state.
+//
+// A backup is older than the cluster that it replaces, so restoring it as it is could reinstate removed
+// operators, members or clients. Each node records such changes in files outside its log (see
+// [ChangeRecorder]). The planning node puts the changes that it knows of into the plan, and each member
+// compares the plan with its own files.
+
+// restoreIndexGap is the number of log indexes that a restore skips after the highest known one.
+//
+// The highest known index can be too low, because the applied index is persisted only once a second.
+// The gap is far larger than the number of entries that a log gains in that time. A member that keeps
+// its old log therefore has no entries beyond the start of the new one, and does not conclude that the
+// restored members were rolled back.
 const restoreIndexGap = 1 << 16
 
-// RestoreOptions say what to restore a cluster without.
+// RestoreOptions are the options of [StoppedNode.PlanRestore].
 type RestoreOptions struct {
-	Lost        []string // members of the backup, by name or ID, that never come back
-	Back        []string // members of the backup that were removed since, and are members again
-	Reason      string   // for the audit record
-	AcceptLoss  bool     // also if this node knows of log entries that the backup does not have
-	Known       uint64   // a log entry that another member knows of
-	ClientsBack []string // clients of the backup, by name, whose removal or narrowing is undone
+	// Lost lists the members in the backup, by name or ID, that are permanently lost.
+	Lost []string
+
+	// Back lists the members to reinstate, by name or ID. They are in the backup, but were removed since.
+	Back []string
+
+	// Reason is an explanation for the audit record.
+	Reason string
+
+	// AcceptLoss permits the restore even if log entries after the backup are known to have existed.
+	// Those entries are discarded.
+	AcceptLoss bool
+
+	// Known is the highest log index that another member knows of, or 0. A member reports this value
+	// when it refuses a plan for discarding more entries than the plan states.
+	Known uint64
+
+	// ClientsBack names the clients to reinstate as they are in the backup, even if they were removed
+	// or restricted since.
+	ClientsBack []string
 }
 
-// PlanRestore makes a plan, for operators to sign, to make a backup the cluster's state. It
-// changes nothing. The backup must be of this cluster and of the operators that are pinned
-// here, and have this node as a member under its present key. This node's share must be of a
-// sharing that goes on. And no member may answer: a running cluster needs no restore.
+// PlanRestore returns an unsigned plan for making backup the cluster's state. It does not modify the
+// log. The requirements are:
 //
-// If this node knows of log entries that the backup lacks, AcceptLoss must be set. Another
-// member may know of more entries. It then refuses the plan, and says what to give as Known for
-// a new one.
-func (s *StoppedNode) PlanRestore(ctx context.Context, b *fsm.Backup, options RestoreOptions) (*Plan, error) {
-	plan, err := s.planRestore(ctx, b, options)
+//   - The backup belongs to this cluster, and has this node as a member.
+//   - With the signed changes that this node has recorded, the backup has this node's pinned operators
+//     and its current node key.
+//   - This node's shares are consistent with the sharing that will be current after the restore.
+//   - No other member responds, since a running cluster needs no restore.
+//   - options.AcceptLoss is set if this node knows of log entries after the backup.
+//
+// Another member may know of even more entries. It then refuses the plan, and its error states the
+// value of options.Known with which to make a new one.
+func (s *StoppedNode) PlanRestore(ctx context.Context, backup *fsm.Backup, options RestoreOptions) (*Plan, error) {
+	plan, err := s.planRestore(ctx, backup, options)
 	if err != nil {
 		return nil, fmt.Errorf("node: restore: %w", err)
 	}
 	return plan, nil
 }
 
-func (s *StoppedNode) planRestore(ctx context.Context, b *fsm.Backup, options RestoreOptions) (*Plan, error) {
-	if err := s.checkSameCluster(b); err != nil {
+// planRestore implements PlanRestore.
+func (s *StoppedNode) planRestore(ctx context.Context, backup *fsm.Backup, options RestoreOptions) (*Plan, error) {
+	if err := s.checkSameCluster(backup); err != nil {
 		return nil, err
 	}
-	b, changes, err := s.applySignedChanges(b, nil, nil)
+
+	// Reapply the changes that the restore must not undo. Each step returns a modified copy of backup.
+	backup, signedChanges, err := s.applySignedChanges(backup, nil, nil)
 	if err != nil {
 		return nil, err
 	}
-	clients, aboutClients, err := planClientChanges(s.Node, b.Machine.State(), options.ClientsBack)
+	clientPlan, clientWarnings, err := planClientChanges(s.Node, backup.Machine.State(), options.ClientsBack)
 	if err != nil {
 		return nil, err
 	}
-	b, keptChanges := clients.applyClientChanges(b, s.Node.ID())
-	view := b.Machine.State()
-	if err := s.checkOperatorsAndNodeKey(b); err != nil {
+	backup, clientChangeNotes := clientPlan.applyClientChanges(backup, s.Node.ID())
+	view := backup.Machine.State()
+
+	if err := s.checkOperatorsAndNodeKey(backup); err != nil {
 		return nil, err
 	}
 	lost, err := resolveMemberIDs(view, options.Lost)
 	if err != nil {
 		return nil, err
 	}
-	back, err := resolveMemberIDs(view, options.Back)
+	reinstated, err := resolveMemberIDs(view, options.Back)
 	if err != nil {
 		return nil, err
 	}
 	if slices.Contains(lost, s.Node.ID()) {
 		return nil, errors.New("this node is not lost: it restores")
 	}
-	if err := s.checkMemberChangesDeclared(b, lost, back); err != nil {
+	if err := s.checkMemberChangesDeclared(backup, lost, reinstated); err != nil {
 		return nil, err
 	}
-	had, err := s.ReadLogProgress()
+
+	progress, err := s.ReadLogProgress()
 	if err != nil {
 		return nil, err
 	}
-	had.raiseIndex(options.Known, "another member knows of")
-	loses := had.entriesAfter(b)
-	if loses > 0 && !options.AcceptLoss {
+	progress.raiseIndex(options.Known, "another member knows of")
+	discarded := progress.entriesAfter(backup)
+	if discarded > 0 && !options.AcceptLoss {
 		return nil, fmt.Errorf("the backup is older than what this node knows of: it ends at entry %d, made %s, and %s: "+
 			"take a newer backup, or go on at a node whose log is whole (nodectl cluster recover), or give up what was acknowledged since: --accept-loss",
-			b.Index, formatUnixMilli(b.Time), had.describe())
+			backup.Index, formatUnixMilli(backup.Time), progress.describe())
 	}
-	shares, err := selectSharing(s.Node, view, nil)
+	selection, err := selectSharing(s.Node, view, nil)
 	if err != nil {
 		return nil, err
 	}
 	if err := s.checkOldClusterStopped(ctx, view, 0); err != nil {
 		return nil, err
 	}
+
 	now := s.Node.Now().UnixMilli()
 	statement := &fsm.RecoverStatement{
-		Cluster: b.Cluster, Incarnation: max(b.Incarnation, had.incarnation) + 1, Node: s.Node.ID(), Lost: lost, Reason: options.Reason,
-		State: view.Digest(), Index: max(b.Index, had.Index) + restoreIndexGap, Term: max(had.term, uint64(max(now, 0))) + 1, Time: now,
-		Restore: &fsm.RestoreTerms{Backup: b.Hash, Loses: loses, Epoch: shares.highestEpoch, Back: back},
+		Cluster: backup.Cluster, Incarnation: max(backup.Incarnation, progress.incarnation) + 1, Node: s.Node.ID(), Lost: lost, Reason: options.Reason,
+		State: view.Digest(), Index: max(backup.Index, progress.Index) + restoreIndexGap, Term: max(progress.term, uint64(max(now, 0))) + 1, Time: now,
+		Restore: &fsm.RestoreTerms{Backup: backup.Hash, Loses: discarded, Epoch: selection.highestEpoch, Back: reinstated},
 	}
-	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s", formatUnixMilli(b.Time), b.Incarnation, b.Index, had.describe())}
-	if loses > 0 {
+
+	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s",
+		formatUnixMilli(backup.Time), backup.Incarnation, backup.Index, progress.describe())}
+	if discarded > 0 {
 		notes = append(notes, fmt.Sprintf("%s given up, "+
 			"and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside",
-			words.Count(loses, "entry of the log is", "entries of the log are")), undoneRevocationsNote)
+			words.Count(discarded, "entry of the log is", "entries of the log are")), undoneRevocationsNote)
 	}
-	if loses > 0 && had.incarnation > b.Incarnation {
+	if discarded > 0 && progress.incarnation > backup.Incarnation {
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
-			"that count has the numbers that were skipped then", had.incarnation))
+			"that count has the numbers that were skipped then", progress.incarnation))
 	}
-	notes = slices.Concat(notes, keptChanges, aboutClients, tokenAndLoginNotes(view, now))
+	notes = slices.Concat(notes, clientChangeNotes, clientWarnings, tokenAndLoginNotes(view, now))
 	notes = append(notes, restartDeletionWaits(view, statement)...)
-	notes = append(notes, destroyedVersionNotes(view, had.incarnation > b.Incarnation)...)
-	notes = append(notes, s.memberNotes(b, lost, back)...)
-	notes = append(notes, signedChangeNotes(b, changes)...)
-	sharing, about, err := shares.addToTerms(statement.Restore, view, lost, "after the backup")
+	notes = append(notes, destroyedVersionNotes(view, progress.incarnation > backup.Incarnation)...)
+	notes = append(notes, s.memberNotes(backup, lost, reinstated)...)
+	notes = append(notes, signedChangeNotes(backup, signedChanges)...)
+
+	encodedSharing, moreNotes, err := selection.addToTerms(statement.Restore, view, lost, "after the backup")
 	if err != nil {
 		return nil, err
 	}
-	notes = append(notes, about...)
-	notes = append(notes, remainingHoldersNote(view, shares.currentPlan, lost))
-	notes = append(notes, shares.uncertainSharingNotes(view, s.Node.ID())...)
-	if shares.ownShareErr != nil {
-		notes = append(notes, fmt.Sprintf("this node holds a share that cannot be had, and does not count among those: %v", shares.ownShareErr))
+	notes = append(notes, moreNotes...)
+	notes = append(notes, remainingHoldersNote(view, selection.currentPlan, lost))
+	notes = append(notes, selection.uncertainSharingNotes(view, s.Node.ID())...)
+	if selection.ownShareErr != nil {
+		notes = append(notes, fmt.Sprintf(
+			"this node holds a share that cannot be had, and does not count among those: %v", selection.ownShareErr))
 	}
-	devices, about, err := planMissingDevices(s.Node, b, statement)
+
+	encodedDevices, moreNotes, err := planMissingDevices(s.Node, backup, statement)
 	if err != nil {
 		return nil, err
 	}
-	plan, err := newPlan(statement, append(notes, about...))
+	plan, err := newPlan(statement, append(notes, moreNotes...))
 	if err != nil {
 		return nil, err
 	}
-	plan.Sharing, plan.Devices = sharing, devices
-	plan.RemovedClients, plan.NarrowedClients = clients.RemovedClients, clients.NarrowedClients
-	return plan, plan.setSignedChanges(changes)
+	plan.Sharing, plan.Devices = encodedSharing, encodedDevices
+	plan.RemovedClients, plan.NarrowedClients = clientPlan.RemovedClients, clientPlan.NarrowedClients
+	return plan, plan.setSignedChanges(signedChanges)
 }
 
-// tokenAndLoginNotes lists the tokens and logins that work in a restored state.
+// tokenAndLoginNotes returns notes that list the unexpired client tokens and logins in view, so that the
+// operators can spot any that they have revoked since. now is in Unix milliseconds.
 func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
-	for c := range view.Clients() {
+	for client := range view.Clients() {
 		switch {
-		case c.Auth == fsm.AuthKey || c.Expired(now):
-		case c.Ends == 0:
-			notes = append(notes, fmt.Sprintf("%s %s works, with no end", c.Auth, c.Name))
+		case client.Auth == fsm.AuthKey || client.Expired(now):
+			// The client is not listed.
+		case client.Ends == 0: // it never expires
+			notes = append(notes, fmt.Sprintf("%s %s works, with no end", client.Auth, client.Name))
 		default:
-			notes = append(notes, fmt.Sprintf("%s %s works until %s", c.Auth, c.Name, formatUnixMilli(c.Ends)))
+			notes = append(notes,
+				fmt.Sprintf("%s %s works until %s", client.Auth, client.Name, formatUnixMilli(client.Ends)))
 		}
 	}
 	if notes == nil {
@@ -164,198 +209,236 @@ func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
 		"nodectl client remove or client set")
 }
 
-// AdditionalRestoreNotes returns what this node adds to the notes of a plan to restore, before it carries the
-// plan out: the later sharings of which it cannot know whether they came into force, and the devices
-// and removals of clients that the plan lacks. It adds nothing to a plan that does not fit: Restore says why.
-func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, b *fsm.Backup) []string {
+// AdditionalRestoreNotes returns this node's own notes on a restore plan, to be shown before the plan is
+// carried out. It omits notes that are already in plan.Notes, and does not verify the plan's signatures.
+//
+// This node may know more than the node that made the plan. The notes point out, in particular, the client
+// changes and devices that the plan omits, and the later sharings that may have become current.
+//
+// If the plan cannot be applied to backup, the result is nil. [StoppedNode.Restore] reports the reason.
+func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []string {
 	var statement fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&statement); err != nil || statement.Restore == nil {
+	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&statement); err != nil ||
+		statement.Restore == nil {
 		return nil
 	}
 	planned, err := plan.verifiedSharing(statement.Restore)
 	if err != nil {
 		return nil
 	}
-	changes, err := plan.signedChanges()
+
+	// Apply the plan's changes to a copy of the backup, as Restore would.
+	signedChanges, err := plan.signedChanges()
 	if err != nil {
 		return nil
 	}
-	if b, _, err = s.applySignedChanges(b, changes, &statement); err != nil {
+	if backup, _, err = s.applySignedChanges(backup, signedChanges, &statement); err != nil {
 		return nil
 	}
-	b, notes := plan.applyClientChanges(b, statement.Node)
-	if b, err = plan.applyDevices(b, &statement); err != nil {
+	backup, notes := plan.applyClientChanges(backup, statement.Node)
+	if backup, err = plan.applyDevices(backup, &statement); err != nil {
 		return nil
 	}
-	view := b.Machine.State()
-	shares, err := selectSharing(s.Node, view, planned)
+
+	// Compare the result with this node's own files.
+	view := backup.Machine.State()
+	selection, err := selectSharing(s.Node, view, planned)
 	if err != nil {
 		return nil
 	}
-	notes = slices.Concat(notes, revertedClientWarnings(s.Node, view), shares.uncertainSharingNotes(view, s.Node.ID()),
-		forgottenDeviceWarnings(s.Node, view, &statement))
+	notes = slices.Concat(
+		notes,
+		revertedClientWarnings(s.Node, view),
+		selection.uncertainSharingNotes(view, s.Node.ID()),
+		forgottenDeviceWarnings(s.Node, view, &statement),
+	)
 	return slices.DeleteFunc(notes, func(note string) bool { return slices.Contains(plan.Notes, note) })
 }
 
-// Restore carries out a plan that enough operators have signed: the backup becomes the
-// beginning of this node's log. Call it at every member that goes on, with the same plan, and
-// start them afterwards: a majority is needed. The former log is kept next to the new one. It
-// is no error if the restore was carried out already. The backup cannot be used again.
-func (s *StoppedNode) Restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, b *fsm.Backup) error {
-	if err := s.restore(ctx, plan, approvals, b); err != nil {
+// Restore carries out a plan from [StoppedNode.PlanRestore], given the signatures of enough operators.
+// It replaces this node's log with one that begins with the backup's state. The old log is preserved
+// next to the new one. The caller must not use backup afterwards.
+//
+// Every remaining member must carry out the same plan, and then be started. The restore takes effect
+// once a majority of the voters has done so. Repeating a restore on the same node is not an error.
+func (s *StoppedNode) Restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, backup *fsm.Backup) error {
+	if err := s.restore(ctx, plan, approvals, backup); err != nil {
 		return fmt.Errorf("node: restore: %w", err)
 	}
 	return nil
 }
 
-func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, b *fsm.Backup) error {
-	if err := s.checkSameCluster(b); err != nil {
+// restore implements Restore.
+func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, backup *fsm.Backup) error {
+	if err := s.checkSameCluster(backup); err != nil {
 		return err
 	}
-	var unchecked fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unchecked); err != nil {
+
+	// The plan is signed by the current operators, who may have been appointed after the backup was
+	// made. The plan's operator changes must therefore be applied before its signatures can be verified.
+	var unverified fsm.RecoverStatement
+	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unverified); err != nil {
 		return err
 	}
-	changes, err := plan.signedChanges()
+	signedChanges, err := plan.signedChanges()
 	if err != nil {
 		return err
 	}
-	old := b.Machine.State()
-	if b, _, err = s.applySignedChanges(b, changes, &unchecked); err != nil {
+	originalView := backup.Machine.State()
+	if backup, _, err = s.applySignedChanges(backup, signedChanges, &unverified); err != nil {
 		return err
 	}
-	if err := s.checkOperatorsAndNodeKey(b); err != nil {
+	if err := s.checkOperatorsAndNodeKey(backup); err != nil {
 		return err
 	}
-	statement, err := fsm.VerifyRecoverStatement(b.Sets[len(b.Sets)-1], plan.Statement, approvals)
+	statement, err := fsm.VerifyRecoverStatement(backup.Sets[len(backup.Sets)-1], plan.Statement, approvals)
 	if err != nil {
 		return err
 	}
+
 	terms := statement.Restore
-	if terms == nil || terms.Backup != b.Hash {
+	if terms == nil || terms.Backup != backup.Hash {
 		return errors.New("the plan is not of this backup")
 	}
 	if slices.Contains(statement.Lost, s.Node.ID()) {
 		return errors.New("this node is lost by the plan, and must not come back")
 	}
-	if err := s.checkMemberChangesDeclared(b, statement.Lost, terms.Back); err != nil {
+	if err := s.checkMemberChangesDeclared(backup, statement.Lost, terms.Back); err != nil {
 		return err
 	}
-	if begun, err := s.finishIfAlreadyRestored(statement); begun || err != nil {
+	if done, err := s.finishIfAlreadyRestored(statement); done || err != nil {
 		return err
 	}
-	had, err := s.ReadLogProgress()
+
+	progress, err := s.ReadLogProgress()
 	if err != nil {
 		return err
 	}
-	if err := had.checkStatement(statement, b); err != nil {
+	if err := progress.checkStatement(statement, backup); err != nil {
 		return err
 	}
-	view := b.Machine.State()
+	view := backup.Machine.State()
 	planned, err := plan.verifiedSharing(terms)
 	if err != nil {
 		return err
 	}
-	shares, err := selectSharing(s.Node, view, planned)
+	selection, err := selectSharing(s.Node, view, planned)
 	if err != nil {
 		return err
 	}
-	if err := shares.checkTerms(terms); err != nil {
+	if err := selection.checkTerms(terms); err != nil {
 		return err
 	}
 	if err := s.checkOldClusterStopped(ctx, view, statement.Term); err != nil {
 		return err
 	}
-	if err := checkDeletionWaitLeft(s.Node, statement); err != nil && s.checkOldClusterStopped(ctx, view, 0) == nil { // a member may follow those that run
+	// An old plan is refused only if no member is running. Otherwise this node joins a restore that
+	// others have already carried out.
+	if err := checkDeletionWaitLeft(s.Node, statement); err != nil && s.checkOldClusterStopped(ctx, view, 0) == nil {
 		return err
 	}
-	if err := plan.checkWidenedClients(s.Node, b, statement.Node); err != nil {
+	if err := plan.checkWidenedClients(s.Node, backup, statement.Node); err != nil {
 		return err
 	}
-	b, _ = plan.applyClientChanges(b, statement.Node)
-	if b, err = plan.applyDevices(b, statement); err != nil {
+
+	backup, _ = plan.applyClientChanges(backup, statement.Node)
+	if backup, err = plan.applyDevices(backup, statement); err != nil {
 		return err
 	}
-	if err := s.applyRecoverCommand(b.Machine, statement, &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}); err != nil {
+	if err := s.applyRecoverCommand(backup.Machine, statement,
+		&fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}); err != nil {
 		return err
 	}
-	if err := audit.SetAside(s.Node.Files(), old, statement.Incarnation); err != nil {
+
+	if err := audit.SetAside(s.Node.Files(), originalView, statement.Incarnation); err != nil {
 		return err
 	}
-	if err := s.deleteObsoleteFiles(); err != nil { // before the new log is in place: a node that begins with it was not removed
+	if err := s.deleteObsoleteFiles(); err != nil {
 		return err
 	}
-	if err := s.writeRecoveryRecord(s.otherKnownMembers(view), b.Machine.State(), statement); err != nil {
+	if err := s.writeRecoveryRecord(s.otherKnownMembers(view), backup.Machine.State(), statement); err != nil {
 		return err
 	}
 	if err := s.prepareFencing(notice{plan.Statement, approvals}); err != nil {
 		return err
 	}
-	if err := s.replaceLog(b.Machine.State(), statement); err != nil {
+	if err := s.replaceLog(backup.Machine.State(), statement); err != nil {
 		return err
 	}
-	recordRestoredClients(s.Node, b.Machine.State(), plan)
+	recordRestoredClients(s.Node, backup.Machine.State(), plan)
 	return nil
 }
 
-// deleteObsoleteFiles deletes what the restore overrules: this node's removal, and how far others had come.
+// deleteObsoleteFiles deletes two files that a restore invalidates: the record that this node was
+// removed, and the log indexes that the other members had reached. It must be called before the log is
+// replaced, so that a crash cannot leave a node that has the new log but still counts as removed.
 func (s *StoppedNode) deleteObsoleteFiles() error {
 	return errors.Join(s.Node.Files().Remove(local.RemovedFile), s.Node.Files().Remove(members.PeerIndexesFile))
 }
 
-// checkSameCluster returns an error if a backup is of another cluster than this node.
-func (s *StoppedNode) checkSameCluster(b *fsm.Backup) error {
-	if own := s.Node.Identity().Cluster; b.Cluster != own {
-		return fmt.Errorf("the backup is of cluster %s, and this node is of %s", b.Cluster, own)
+// checkSameCluster returns an error unless backup belongs to this node's cluster.
+func (s *StoppedNode) checkSameCluster(backup *fsm.Backup) error {
+	if ownCluster := s.Node.Identity().Cluster; backup.Cluster != ownCluster {
+		return fmt.Errorf("the backup is of cluster %s, and this node is of %s", backup.Cluster, ownCluster)
 	}
 	return nil
 }
 
-// checkOperatorsAndNodeKey returns an error if a backup does not have the operators that are pinned here, or does not
-// have this node as a member under its present key. The backup must have followed the later
-// changes: what is still missing then, this node did not keep.
-func (s *StoppedNode) checkOperatorsAndNodeKey(b *fsm.Backup) error {
+// checkOperatorsAndNodeKey checks that the backup's history of operator sets includes the set that this
+// node has pinned, which authenticates that history. It also checks that the backup has this node as a
+// member, with the node key that it has now.
+//
+// The caller must have applied the signed changes to backup (see [StoppedNode.applySignedChanges]). A
+// change that is still missing is one of which neither this node nor the plan has a record.
+func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	n := s.Node
-	newest := b.Sets[len(b.Sets)-1]
+	newest := backup.Sets[len(backup.Sets)-1]
 	switch pinned := s.PinnedOperators.Current(); {
 	case pinned.Number > newest.Number:
 		return fmt.Errorf("the backup ends at operator set %d, and set %d is in force here: "+
 			"the file %q here does not have the signed changes in between, and without them those who were removed since would approve again: "+
 			"make the plan at another member, or take a backup that was made after the change", newest.Number, pinned.Number, SignedChangesFile)
-	case !b.HasSet(pinned):
-		return fmt.Errorf("the backup has other operators in set %d than those pinned here: it is made up", pinned.Number)
+	case !backup.HasSet(pinned):
+		return fmt.Errorf("the backup has other operators in set %d than those pinned here: it is made up",
+			pinned.Number)
 	}
-	member, ok := b.Machine.State().Member(n.ID())
+
+	member, ok := backup.Machine.State().Member(n.ID())
 	if !ok {
 		return errors.New("this node is no member in the backup: restore at those that are, and join it again with an empty data folder")
 	}
-	who := n.Identity()
-	if member.Fingerprint != who.Key.Fingerprint && (who.NextKey == nil || member.Fingerprint != who.NextKey.Fingerprint) {
+	// During a rotation of its node key, the node also has a next key, and the state may have either.
+	identity := n.Identity()
+	if member.Fingerprint != identity.Key.Fingerprint &&
+		(identity.NextKey == nil || member.Fingerprint != identity.NextKey.Fingerprint) {
 		return errors.New("this node's key was rotated after the backup was made: name it as lost at the others, and join it again with an empty data folder")
 	}
 	return nil
 }
 
-// checkMemberChangesDeclared refuses a backup that has members which were removed since, or whose key was
-// rotated, unless the plan names them. This node's own files show which. A member is removed
-// for a reason, so it does not become a member again unnoticed.
-func (s *StoppedNode) checkMemberChangesDeclared(b *fsm.Backup, lost, back []dkek.NodeID) error {
-	if removed := s.Node.CheckNotRemoved(); removed != nil && !slices.Contains(back, s.Node.ID()) {
-		return fmt.Errorf("%w: if that was not right, name it: --back %s", removed, s.Node.ID())
+// checkMemberChangesDeclared prevents a restore from silently reinstating a member or a node key, either
+// of which may have been given up because it was stolen.
+//
+// It compares the members in backup with this node's own files. A member that was removed since must be
+// listed in lost or in reinstated. A member whose key differs from the backup's must be listed in lost.
+func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reinstated []dkek.NodeID) error {
+	if removedErr := s.Node.CheckNotRemoved(); removedErr != nil && !slices.Contains(reinstated, s.Node.ID()) {
+		return fmt.Errorf("%w: if that was not right, name it: --back %s", removedErr, s.Node.ID())
 	}
-	list := s.Members.Directory.StartupList.Load()
-	if list == nil || list.Index <= b.Index {
-		return nil
+
+	stored := s.Members.Directory.StartupList.Load() // the member list from when this node last ran
+	if stored == nil || stored.Index <= backup.Index {
+		return nil // this node knows of no membership change after the backup
 	}
-	for _, m := range local.SortedMembers(b.Machine.State()) {
+	for _, m := range local.SortedMembers(backup.Machine.State()) {
 		if slices.Contains(lost, m.ID) {
 			continue
 		}
-		i := slices.IndexFunc(list.Members, func(now members.MemberIdentity) bool { return now.Node == m.ID })
+		i := slices.IndexFunc(stored.Members, func(listed members.MemberIdentity) bool { return listed.Node == m.ID })
 		switch {
-		case i < 0 && !slices.Contains(back, m.ID):
+		case i < 0 && !slices.Contains(reinstated, m.ID):
 			return fmt.Errorf("%s is a member in the backup and was removed since: name it with --lost, or if it shall be a member again with --back", m.Name)
-		case i >= 0 && list.Members[i].Fingerprint != m.Fingerprint:
+		case i >= 0 && stored.Members[i].Fingerprint != m.Fingerprint:
 			return fmt.Errorf("the key of %s was rotated after the backup was made, and its former key would count again: "+
 				"name it with --lost, and join it again with an empty data folder", m.Name)
 		}
@@ -363,121 +446,141 @@ func (s *StoppedNode) checkMemberChangesDeclared(b *fsm.Backup, lost, back []dke
 	return nil
 }
 
-// finishIfAlreadyRestored reports whether this statement was carried out here already. It returns an error if
-// the node is in that incarnation in another way: nothing later is undone.
+// finishIfAlreadyRestored reports whether this node's log already contains the restore that statement
+// describes. If so, it also writes any files that a crash during that restore left out of date.
+//
+// It returns an error if the node has reached the statement's incarnation, but its log does not show
+// this restore. Restoring would then undo whatever the node has done in that incarnation, such as voting.
 func (s *StoppedNode) finishIfAlreadyRestored(statement *fsm.RecoverStatement) (bool, error) {
-	m, err := s.readAppliedIndex()
+	applied, err := s.readAppliedIndex()
 	if err != nil {
 		return false, err
 	}
-	if r := s.replayIfIncarnationReached(statement.Incarnation); r != nil {
-		for record := range r.state.State().Audit(0) {
-			if record.Action == fsm.AuditActionRestore && record.Index == statement.Index && record.Time == statement.Time {
-				return true, s.finishInterruptedRestore(r.state.State(), statement)
+
+	if replayed := s.replayIfIncarnationReached(statement.Incarnation); replayed != nil {
+		for record := range replayed.state.State().Audit(0) {
+			if record.Action == fsm.AuditActionRestore && record.Index == statement.Index &&
+				record.Time == statement.Time {
+				return true, s.finishInterruptedRestore(replayed.state.State(), statement)
 			}
 		}
 		return false, fmt.Errorf("this node is in incarnation %d already: another plan was carried out here, or this one so long ago that nothing shows it",
-			r.state.Incarnation())
+			replayed.state.Incarnation())
 	}
-	if m.Incarnation >= statement.Incarnation {
+
+	if applied.Incarnation >= statement.Incarnation {
 		return false, fmt.Errorf("this node was in incarnation %d already, and its log is lost again: "+
-			"remove it from the cluster and join with an empty data folder", m.Incarnation)
+			"remove it from the cluster and join with an empty data folder", applied.Incarnation)
 	}
 	return false, nil
 }
 
-// finishInterruptedRestore writes what is missing if replaceLog crashed after the new log was in place.
+// finishInterruptedRestore completes [StoppedNode.replaceLog] if a crash occurred after the new log was
+// in place, but before the applied index file was updated. Otherwise it does nothing.
 func (s *StoppedNode) finishInterruptedRestore(view *fsm.View, statement *fsm.RecoverStatement) error {
-	m, err := s.readAppliedIndex()
-	if err != nil || m.Incarnation >= statement.Incarnation {
+	applied, err := s.readAppliedIndex()
+	if err != nil || applied.Incarnation >= statement.Incarnation {
 		return err
 	}
 	return s.writeIndexAndMembers(view, statement)
 }
 
-// otherKnownMembers returns the other members of a backup, and those that this node knew when it ran last.
+// otherKnownMembers returns the members that this node knew when it last ran, together with the members
+// in view, excluding this node. A member whose key or address differs between the two is listed twice.
 func (s *StoppedNode) otherKnownMembers(view *fsm.View) []members.MemberIdentity {
 	others := s.Members.Directory.OtherMembersAtStart()
 	for _, m := range local.SortedMembers(view) {
-		if one := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID() && !slices.Contains(others, one) {
-			others = append(others, one)
+		if identity := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID() && !slices.Contains(others, identity) {
+			others = append(others, identity)
 		}
 	}
 	return others
 }
 
-// checkOldClusterStopped asks all present and former members, and returns an error if one answers: it must
-// be stopped first. Members may answer if their log begins with this very restore, at term
-// begun or later; with begun 0 none may.
-func (s *StoppedNode) checkOldClusterStopped(ctx context.Context, view *fsm.View, begun uint64) error {
+// checkOldClusterStopped queries the other known members, and returns an error if any of them is running.
+//
+// If restoreTerm is not 0, it tolerates members whose log ends in that Raft term or a later one. They
+// have already carried out the restore that begins at restoreTerm, and were started before this node.
+func (s *StoppedNode) checkOldClusterStopped(ctx context.Context, view *fsm.View, restoreTerm uint64) error {
 	if err := s.startTransport(state.New(s.Node.Identity().Cluster)); err != nil {
 		return err
 	}
 	others := s.otherKnownMembers(view)
-	answers := make([]error, len(others))
-	var asking sync.WaitGroup
+	errs := make([]error, len(others))
+	var wg sync.WaitGroup
 	for i, m := range others {
-		asking.Go(func() {
-			end, err := queryLogEnd(ctx, s.Node, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
-			if err == nil && (begun == 0 || end.Term < begun) || isFromRunningPeer(err) {
-				answers[i] = fmt.Errorf("%s answers at %s: if a majority of the members runs, the cluster lives and needs no restore; "+
+		wg.Go(func() {
+			end, err := queryLogEnd(ctx, s.Node,
+				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
+			if err == nil && (restoreTerm == 0 || end.Term < restoreTerm) || isFromRunningPeer(err) {
+				errs[i] = fmt.Errorf("%s answers at %s: if a majority of the members runs, the cluster lives and needs no restore; "+
 					"else stop that node first", local.MemberName(view, m.Node), m.Addr)
 			}
 		})
 	}
-	asking.Wait()
-	return errors.Join(append(answers, ctx.Err())...) // if ctx has ended, silence means nothing
+	wg.Wait()
+	return errors.Join(append(errs, ctx.Err())...) // if ctx is done, the absence of responses proves nothing
 }
 
-// signedChangeNotes say which changes are made to the backup's state, since they were signed after it.
-func signedChangeNotes(b *fsm.Backup, changes *fsm.SignedChanges) []string {
+// signedChangeNotes returns notes that describe changes, which must have been applied to backup.
+func signedChangeNotes(backup *fsm.Backup, changes *fsm.SignedChanges) []string {
 	var notes []string
-	if len(changes.Governs) > 0 {
-		set := b.Sets[len(b.Sets)-1]
+	if len(changes.Governs) > 0 { // changes of the operators or the policy
+		set := backup.Sets[len(backup.Sets)-1]
 		names := make([]string, len(set.Operators))
-		for i, o := range set.Operators {
-			names[i] = o.Name
+		for i, operator := range set.Operators {
+			names[i] = operator.Name
 		}
 		notes = append(notes, fmt.Sprintf("the operators or the policy were changed after the backup was made: "+
-			"the present ones stay in force (set %d: %s; %d must approve)", set.Number, strings.Join(names, ", "), set.Approvals))
+			"the present ones stay in force (set %d: %s; %d must approve)",
+			set.Number, strings.Join(names, ", "), set.Approvals))
 	}
 	if n := len(changes.Rotations); n > 0 {
-		notes = append(notes, fmt.Sprintf("members' keys were rotated %s after the backup was made: the present keys stay in force", words.Count(n, "time")))
+		notes = append(notes, fmt.Sprintf(
+			"members' keys were rotated %s after the backup was made: the present keys stay in force",
+			words.Count(n, "time")))
 	}
 	return notes
 }
 
-// memberNotes say which members go on and which do not.
-func (s *StoppedNode) memberNotes(b *fsm.Backup, lost, back []dkek.NodeID) []string {
+// memberNotes returns notes that state what the restore does to each member, and how many voters must
+// be started for it to take effect.
+func (s *StoppedNode) memberNotes(backup *fsm.Backup, lost, reinstated []dkek.NodeID) []string {
 	var notes []string
-	view := b.Machine.State()
-	goOn := 0
+	view := backup.Machine.State()
+	voters := 0
 	for _, m := range local.SortedMembers(view) {
 		switch {
 		case slices.Contains(lost, m.ID):
 			notes = append(notes, m.Name+" is lost, and removed for ever, with its share")
 			continue
-		case slices.Contains(back, m.ID):
+		case slices.Contains(reinstated, m.ID):
 			notes = append(notes, m.Name+" was removed after the backup was made, and is a member again, at "+m.Addr)
 		default:
 			notes = append(notes, m.Name+" goes on at "+m.Addr)
 		}
 		if m.Voter {
-			goOn++
+			voters++
 		}
 	}
-	notes = append(notes, fmt.Sprintf("carry the plan out at each of these, and start them: %d of %d voters have to run", goOn/2+1, goOn))
-	if list := s.Members.Directory.StartupList.Load(); list != nil {
-		for _, m := range list.Members {
+	notes = append(notes, fmt.Sprintf(
+		"carry the plan out at each of these, and start them: %d of %d voters have to run", voters/2+1, voters))
+
+	// The member list from when this node last ran shows who joined after the backup.
+	if stored := s.Members.Directory.StartupList.Load(); stored != nil {
+		for _, m := range stored.Members {
 			if _, ok := view.Member(m.Node); !ok {
-				notes = append(notes, fmt.Sprintf("the member %s at %s joined after the backup was made, and is none any more: "+
-					"let it join again with an empty data folder", m.Node, m.Addr))
+				notes = append(notes, fmt.Sprintf(
+					"the member %s at %s joined after the backup was made, and is none any more: "+
+						"let it join again with an empty data folder", m.Node, m.Addr))
 			}
 		}
 	}
 	return notes
 }
 
+// resolveMemberIDs returns the IDs of the members in view that have the given names or hexadecimal IDs.
+// It fails if a member is unknown or is named twice.
 func resolveMemberIDs(view *fsm.View, names []string) ([]dkek.NodeID, error) {
 	var ids []dkek.NodeID
 	for _, name := range names {
@@ -493,6 +596,7 @@ func resolveMemberIDs(view *fsm.View, names []string) ([]dkek.NodeID, error) {
 	return ids, nil
 }
 
+// formatUnixMilli formats a time in Unix milliseconds according to RFC 3339, in UTC.
 func formatUnixMilli(milliseconds int64) string {
 	return time.UnixMilli(milliseconds).UTC().Format(time.RFC3339)
 }

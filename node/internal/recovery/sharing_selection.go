@@ -16,24 +16,51 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// sharingSelection says how this node's shares fit a backup.
-type sharingSelection struct {
-	highestEpoch uint64        // the highest of which there is a share, a report or a proof here
-	currentPlan  *dkek.Plan    // of the sharing that goes on; nil without a DKEK
-	newer        *dkek.Sharing // the same sharing, if it is later than the backup's
-	newerKCV     dkek.KCV      // of newer
-	former       *dkek.Sharing // the one that newer names as former, if that is later than the backup's too
-	ownShareErr  error         // why this node's share of it is missing or cannot be read, or nil
+// A restore takes the replicated state back in time, but not the shares on the nodes' disks. If there was
+// a reshare or a rekey after the backup, the holders may have erased the shares to which the backup
+// refers. The restored cluster must then continue with the later sharing.
+//
+// This file determines that sharing. Its evidence is what the node has stored outside the log: its
+// shares, the proofs of the sharings that became current, and a list of the sharings on which it has
+// signed a report. A proof contains the public data of its sharing, and needs a report from every holder.
 
-	held     map[share.Name]share.HeldShare
-	reported map[share.Name]bool // see LoadReported in package share
+// A sharingSelection identifies the sharing that will be current after a restore, and describes this
+// node's own shares.
+type sharingSelection struct {
+	// highestEpoch is the highest epoch for which this node has a share, a report or a proof.
+	highestEpoch uint64
+
+	// currentPlan is the dealing plan of the selected sharing. It is nil if there is no DKEK yet.
+	currentPlan *dkek.Plan
+
+	// newer is the selected sharing if it is later than the backup's, and nil otherwise. newerKCV is the
+	// check value of its DKEK.
+	newer    *dkek.Sharing
+	newerKCV dkek.KCV
+
+	// former is the last sharing of the backup's DKEK, if that DKEK was first reshared and then replaced
+	// after the backup was made. Otherwise it is nil.
+	former *dkek.Sharing
+
+	// ownShareErr is set if this node is a holder of the selected sharing, but its share is missing or
+	// cannot be read.
+	ownShareErr error
+
+	held     map[share.Name]share.HeldShare // the shares on this node's disk
+	reported map[share.Name]bool            // the sharings on which this node has signed a report
 }
 
-// selectSharing finds the sharing with which a backup can go on: the backup's own, or a later one
-// that this node has seen proven. The proof has the public half of it. planned is the sharing
-// that operators have signed for, or nil. It counts if this node has seen no newer one.
+// selectSharing selects the sharing that will be current after the cluster is restored to view. That is
+// the sharing with the highest epoch among the following:
+//
+//   - the current sharing in view;
+//   - the newest sharing of which this node has a proof;
+//   - planned, the sharing that a restore plan specifies, unless it is nil.
+//
+// It returns an error if that sharing would not give access to the keys in view, or if this node's
+// shares or proofs contradict it.
 func selectSharing(n *local.Node, view *fsm.View, planned *plannedSharing) (*sharingSelection, error) {
-	store, r, err := loadLocalShares(n)
+	store, selection, err := loadLocalShares(n)
 	if err != nil {
 		return nil, err
 	}
@@ -44,105 +71,136 @@ func selectSharing(n *local.Node, view *fsm.View, planned *plannedSharing) (*sha
 	if planned != nil && (newest == nil || newest.Sharing.Plan.Epoch < planned.Sharing.Plan.Epoch) {
 		newest = &planned.ProvenSharing
 	}
-	proven, ok := view.ProvenSharing()
+
+	atBackup, ok := view.ProvenSharing()
 	switch {
 	case !ok && newest == nil:
-		return r, nil
+		return selection, nil
 	case !ok:
-		return nil, errors.New("the backup is from before the DKEK was made, and brings no key back: take one that was made after it")
-	case newest != nil && newest.KCV != proven.KCV && !isAfterRekey(&newest.Sharing.Plan, &proven.Plan) && !isAfterRekey(&proven.Plan, &newest.Sharing.Plan):
-		return nil, fmt.Errorf("the backup is of a DKEK with check value %v, and shares here are of one with %v", proven.KCV, newest.KCV)
-	case newest != nil && newest.Sharing.Plan.Epoch > proven.Plan.Epoch:
+		return nil, errors.New(
+			"the backup is from before the DKEK was made, and brings no key back: take one that was made after it")
+	case newest != nil && newest.KCV != atBackup.KCV &&
+		!isAfterRekey(&newest.Sharing.Plan, &atBackup.Plan) && !isAfterRekey(&atBackup.Plan, &newest.Sharing.Plan):
+		return nil, fmt.Errorf("the backup is of a DKEK with check value %v, and shares here are of one with %v",
+			atBackup.KCV, newest.KCV)
+	case newest != nil && newest.Sharing.Plan.Epoch > atBackup.Plan.Epoch:
 		if err := view.GoesOnWith(&newest.Sharing.Plan, newest.KCV); err != nil {
 			return nil, err
 		}
-		r.newer, r.newerKCV, r.currentPlan = newest.Sharing, newest.KCV, &newest.Sharing.Plan
-		if err := r.loadFormerSharing(store, proven, planned); err != nil {
+		selection.newer, selection.newerKCV, selection.currentPlan = newest.Sharing, newest.KCV, &newest.Sharing.Plan
+		if err := selection.loadFormerSharing(store, atBackup, planned); err != nil {
 			return nil, err
 		}
-	case newest != nil && newest.Sharing.Plan.Epoch == proven.Plan.Epoch && newest.Sharing.Hash() != proven.Hash:
-		return nil, fmt.Errorf("the backup has another sharing of epoch %d than the one that this node has seen proven", proven.Plan.Epoch)
+	case newest != nil && newest.Sharing.Plan.Epoch == atBackup.Plan.Epoch && newest.Sharing.Hash() != atBackup.Hash:
+		return nil, fmt.Errorf("the backup has another sharing of epoch %d than the one that this node has seen proven",
+			atBackup.Plan.Epoch)
 	default:
-		r.currentPlan = &proven.Plan
+		selection.currentPlan = &atBackup.Plan
 	}
-	hash := proven.Hash
-	if r.newer != nil {
-		hash = r.newer.Hash()
+
+	hash := atBackup.Hash
+	if selection.newer != nil {
+		hash = selection.newer.Hash()
 	}
-	return r, r.checkOwnShare(n.ID(), hash)
+	return selection, selection.checkOwnShare(n.ID(), hash)
 }
 
-// isAfterRekey reports whether a plan is later than another one, and of a DKEK that has replaced one.
+// isAfterRekey reports whether a rekey may have taken place between two dealing plans: later has the
+// higher epoch, and its DKEK has replaced a former one.
 func isAfterRekey(later, earlier *dkek.Plan) bool {
 	return later.Former != nil && later.Epoch > earlier.Epoch
 }
 
-// loadFormerSharing finds the last sharing of the backup's DKEK, if that DKEK was replaced after a reshare that the backup lacks.
-func (r *sharingSelection) loadFormerSharing(store *share.Store, backups *fsm.SharingRow, planned *plannedSharing) error {
-	f := r.newer.Plan.Former
-	if r.newerKCV == backups.KCV || f.Hash == backups.Hash {
+// loadFormerSharing sets s.former, if the restore needs it. s.newer must be set. atBackup is the
+// backup's current sharing, and planned may be nil.
+//
+// If the DKEK was replaced after the backup, the backup's keys must be rewrapped, which requires the last
+// sharing of their DKEK. If that is not atBackup, it is taken from this node's files or from planned.
+func (s *sharingSelection) loadFormerSharing(
+	store *share.Store, atBackup *fsm.SharingRow, planned *plannedSharing,
+) error {
+	ref := s.newer.Plan.Former // identifies the last sharing of the replaced DKEK
+	if s.newerKCV == atBackup.KCV || ref.Hash == atBackup.Hash {
 		return nil
 	}
-	if r.former = store.FindSharing(share.Name{Epoch: f.Epoch, Attempt: f.Attempt}, f.Hash); r.former == nil && planned != nil {
-		r.former = planned.former
+	if s.former = store.FindSharing(share.Name{Epoch: ref.Epoch, Attempt: ref.Attempt}, ref.Hash); s.former == nil &&
+		planned != nil {
+		s.former = planned.former
 	}
-	if r.former == nil {
+	if s.former == nil {
 		return fmt.Errorf("the DKEK was replaced after the backup was made, and this node does not know its last sharing, of epoch %d: "+
-			"make the plan at a holder of that one", f.Epoch)
+			"make the plan at a holder of that one", ref.Epoch)
 	}
 	return nil
 }
 
-// addToTerms makes the later sharing part of a restore, if there is one. It returns Plan.Sharing, and the notes about it.
-// lost are the members that do not go on.
-func (r *sharingSelection) addToTerms(terms *fsm.RestoreTerms, view *fsm.View, lost []dkek.NodeID, since string) (
-	sharing []byte, notes []string, err error) {
+// addToTerms records the selected sharing in terms, if it is later than the one in view. It returns the
+// value for [Plan.Sharing], and notes on any reshare or rekey that affects the restore.
+//
+// lost lists the members that the restore removes. afterBackup is the phrase with which the notes refer
+// to the time after the backup.
+func (s *sharingSelection) addToTerms(
+	terms *fsm.RestoreTerms, view *fsm.View, lost []dkek.NodeID, afterBackup string,
+) (encodedSharing []byte, notes []string, err error) {
+	// The backup may have been made in the middle of a rekey, before its keys were rewrapped.
 	if former, ok := view.FormerSharing(); ok && view.RewrapDue() {
 		notes = append([]string{"the backup is from before the end of a rewrap, which is due again (nodectl dkek rekey). " +
-			"Until then, devices that have the new DKEK serve only the keys that they hold"}, formerHoldersWarning(view, &former.Plan, lost, laterBackupAdvice)...)
+			"Until then, devices that have the new DKEK serve only the keys that they hold"},
+			formerHoldersWarning(view, &former.Plan, lost, laterBackupAdvice)...)
 	}
-	if r.newer == nil {
+	if s.newer == nil {
 		return nil, notes, nil
 	}
-	terms.Sharing = new(r.newer.Hash())
-	if r.newer.Plan.IsRekey() {
-		terms.KCV = r.newerKCV
+
+	terms.Sharing = new(s.newer.Hash())
+	if s.newer.Plan.IsRekey() { // the dealing plan of a rekey has no check value of its own
+		terms.KCV = s.newerKCV
 	}
-	notes = append(notes, fmt.Sprintf("shares were dealt anew %s: epoch %d, which this node has seen proven, is in force", since, r.newer.Plan.Epoch))
-	if backups, _ := view.ProvenSharing(); backups.KCV != r.newerKCV {
+	notes = append(notes, fmt.Sprintf(
+		"shares were dealt anew %s: epoch %d, which this node has seen proven, is in force",
+		afterBackup, s.newer.Plan.Epoch))
+
+	if atBackup, _ := view.ProvenSharing(); atBackup.KCV != s.newerKCV {
 		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s, and that stays: %v is in force, and the keys must be rewrapped again "+
-			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold", since, r.newerKCV))
-		former := &backups.Plan
-		if r.former != nil {
-			former = &r.former.Plan
+			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold",
+			afterBackup, s.newerKCV))
+		formerPlan := &atBackup.Plan
+		if s.former != nil {
+			formerPlan = &s.former.Plan
 		}
-		notes = append(notes, formerHoldersWarning(view, former, lost, laterBackupAdvice)...)
+		notes = append(notes, formerHoldersWarning(view, formerPlan, lost, laterBackupAdvice)...)
 	}
-	sharing, err = fsm.EncodeSharings(r.newer, r.former)
-	return sharing, notes, err
+	encodedSharing, err = fsm.EncodeSharings(s.newer, s.former)
+	return encodedSharing, notes, err
 }
 
+// laterBackupAdvice is the advice that [formerHoldersWarning] gives in a restore.
 const laterBackupAdvice = "Take a backup from after the rewrap"
 
-// formerHoldersWarning warns if too few holders of the former DKEK go on for a rewrap.
-func formerHoldersWarning(view *fsm.View, former *dkek.Plan, lost []dkek.NodeID, advice string) []string {
-	staying := survey.Shares(view, former).Without(lost...)
-	left := len(staying.Holders(safety.Good))
-	if left >= former.Threshold {
+// formerHoldersWarning returns a warning if, without the lost members, too few shares of the former DKEK
+// remain to rewrap the keys. Otherwise it returns nil. formerPlan is the dealing plan of that DKEK's last
+// sharing, and advice tells the operators what to do.
+func formerHoldersWarning(view *fsm.View, formerPlan *dkek.Plan, lost []dkek.NodeID, advice string) []string {
+	remaining := survey.Shares(view, formerPlan).Without(lost...)
+	goodShares := len(remaining.Holders(safety.Good))
+	if goodShares >= formerPlan.Threshold {
 		return nil
 	}
-	for _, s := range staying.Shares {
-		if s.State == safety.Damaged {
-			advice += ". The share of " + s.Name + " is recorded as damaged, and is not counted even if it was repaired since"
+	for _, holder := range remaining.Shares {
+		if holder.State == safety.Damaged {
+			advice += ". The share of " + holder.Name +
+				" is recorded as damaged, and is not counted even if it was repaired since"
 		}
 	}
 	return []string{fmt.Sprintf("WARNING: %s on with a share of the former DKEK, and a rewrap takes %d: the keys would live only in "+
-		"the devices that hold them. %s", words.Count(left, "holder goes", "holders go"), former.Threshold, advice)}
+		"the devices that hold them. %s",
+		words.Count(goodShares, "holder goes", "holders go"), formerPlan.Threshold, advice)}
 }
 
-// loadLocalShares unseals every share that is here.
+// loadLocalShares opens this node's share store and verifies the shares in it. It returns the store, and
+// a selection in which only held, reported and highestEpoch are set.
 func loadLocalShares(n *local.Node) (*share.Store, *sharingSelection, error) {
-	box, err := n.DeriveBox(dkek.SealPurpose)
+	box, err := n.DeriveBox(dkek.SealPurpose) // the cipher under which shares are sealed
 	if err != nil {
 		return nil, nil, err
 	}
@@ -153,62 +211,72 @@ func loadLocalShares(n *local.Node) (*share.Store, *sharingSelection, error) {
 	if _, err := store.LoadReported(); err != nil {
 		return nil, nil, err
 	}
-	r := &sharingSelection{held: store.Held(), reported: store.Reported}
-	for name := range r.held {
-		r.highestEpoch = max(r.highestEpoch, name.Epoch)
+
+	selection := &sharingSelection{held: store.Held(), reported: store.Reported}
+	for name := range selection.held {
+		selection.highestEpoch = max(selection.highestEpoch, name.Epoch)
 	}
-	for name := range r.reported {
-		r.highestEpoch = max(r.highestEpoch, name.Epoch)
+	for name := range selection.reported {
+		selection.highestEpoch = max(selection.highestEpoch, name.Epoch)
 	}
-	names, err := store.ListNames(share.ProofDir)
-	for _, name := range names {
-		r.highestEpoch = max(r.highestEpoch, name.Epoch)
+	proofNames, err := store.ListNames(share.ProofDir)
+	for _, name := range proofNames {
+		selection.highestEpoch = max(selection.highestEpoch, name.Epoch)
 	}
-	return store, r, err
+	return store, selection, err
 }
 
-// checkOwnShare finds this node's share of the sharing that goes on. If the share cannot be read or is
-// missing, there is one holder less. It is an error if this node has shares of other sharings
-// only: then it has erased its share of this one, and the other holders may have done so too.
-func (r *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error {
-	if r.currentPlan.HolderIndex(self) < 0 {
+// checkOwnShare checks this node's share of the selected sharing, whose hash is given. self is this
+// node's ID. It does nothing if the node is not a holder of that sharing.
+//
+// If the share is unreadable, or the node has no shares at all, the cluster merely has one holder fewer,
+// and checkOwnShare records the reason in s.ownShareErr. If the node has only shares of other sharings,
+// it returns an error. The node has then presumably erased its share after a reshare, and the other
+// holders may have done the same.
+func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error {
+	if s.currentPlan.HolderIndex(self) < 0 {
 		return nil
 	}
-	name := share.NameOf(r.currentPlan)
-	held, here := r.held[name]
+	name := share.NameOf(s.currentPlan)
+	held, exists := s.held[name]
 	switch {
-	case here && held.Err != nil:
-		r.ownShareErr = held.Err
-	case here && held.Sharing.Hash() != hash:
+	case exists && held.Err != nil:
+		s.ownShareErr = held.Err
+	case exists && held.Sharing.Hash() != hash:
 		return fmt.Errorf("this node's share %s is of another sharing than the backup's", name)
-	case !here && len(r.held) > 0:
+	case !exists && len(s.held) > 0:
 		return fmt.Errorf("this node has shares, and none of sharing %s: "+
 			"shares were dealt anew after the backup was made, and this node has no good proof of it: make the plan at another holder", name)
-	case !here:
-		r.ownShareErr = fmt.Errorf("share %s is not here", name)
+	case !exists:
+		s.ownShareErr = fmt.Errorf("share %s is not here", name)
 	}
 	return nil
 }
 
-// uncertainSharingNotes notes the later sharings of which this node cannot know whether they came into
-// force. A sharing needs a report of every holder for that. So one that this node has a share
-// of, and has not reported on, did not come into force.
-func (r *sharingSelection) uncertainSharingNotes(view *fsm.View, self dkek.NodeID) (notes []string) {
-	if r.currentPlan == nil {
+// uncertainSharingNotes returns a note for each sharing that is later than the selected one, and that may
+// have become current without this node's knowledge. If one did, other holders may have erased their
+// shares of the selected sharing. self is this node's ID.
+//
+// A sharing becomes current only after every holder has reported on it. Of the sharings of which this node
+// has a share, only those on which it has reported are therefore in doubt.
+func (s *sharingSelection) uncertainSharingNotes(view *fsm.View, self dkek.NodeID) (notes []string) {
+	if s.currentPlan == nil {
 		return nil
 	}
-	for _, name := range slices.SortedFunc(maps.Keys(r.reported), share.Name.Compare) {
-		sharing := r.held[name].Sharing
-		row, known := view.Sharing(name.Epoch, name.Attempt)
-		if name.Epoch <= r.currentPlan.Epoch || known && row.Status == fsm.SharingDropped && (sharing == nil || sharing.Hash() == row.Hash) {
+	for _, name := range slices.SortedFunc(maps.Keys(s.reported), share.Name.Compare) {
+		sharing := s.held[name].Sharing // nil if this node has no readable share of it
+		row, inState := view.Sharing(name.Epoch, name.Attempt)
+		if name.Epoch <= s.currentPlan.Epoch ||
+			inState && row.Status == fsm.SharingDropped && (sharing == nil || sharing.Hash() == row.Hash) {
 			continue
 		}
+
 		others := "the other members"
 		if sharing != nil {
 			var names []string
-			for _, h := range sharing.Plan.Holders {
-				if h.Node != self {
-					names = append(names, local.MemberName(view, h.Node))
+			for _, holder := range sharing.Plan.Holders {
+				if holder.Node != self {
+					names = append(names, local.MemberName(view, holder.Node))
 				}
 			}
 			slices.Sort(names)
@@ -216,19 +284,21 @@ func (r *sharingSelection) uncertainSharingNotes(view *fsm.View, self dkek.NodeI
 		}
 		notes = append(notes, fmt.Sprintf("%s has reported on shares of epoch %d, and cannot know whether they came into force: if they did, others have "+
 			"erased those of epoch %d, with which this plan goes on. Make a plan at %s too, and take one that says that epoch %d is in force, if any does",
-			local.MemberName(view, self), name.Epoch, r.currentPlan.Epoch, others, name.Epoch))
+			local.MemberName(view, self), name.Epoch, s.currentPlan.Epoch, others, name.Epoch))
 	}
 	return notes
 }
 
-// checkTerms refuses a plan that was made at a node that knows less about the shares than this one.
-func (r *sharingSelection) checkTerms(terms *fsm.RestoreTerms) error {
+// checkTerms returns an error if this node knows of a higher epoch than terms do, or has selected a later
+// sharing that terms do not specify. The plan must then be made on this node.
+func (s *sharingSelection) checkTerms(terms *fsm.RestoreTerms) error {
 	switch {
-	case r.highestEpoch > terms.Epoch:
-		return fmt.Errorf("this node has seen epoch %d, and the plan knows of epoch %d: make the plan at this node", r.highestEpoch, terms.Epoch)
-	case r.newer != nil && (terms.Sharing == nil || *terms.Sharing != r.newer.Hash()):
+	case s.highestEpoch > terms.Epoch:
+		return fmt.Errorf("this node has seen epoch %d, and the plan knows of epoch %d: make the plan at this node",
+			s.highestEpoch, terms.Epoch)
+	case s.newer != nil && (terms.Sharing == nil || *terms.Sharing != s.newer.Hash()):
 		return fmt.Errorf("epoch %d came into force here after the backup was made, and the plan goes on with another sharing: make the plan at this node",
-			r.newer.Plan.Epoch)
+			s.newer.Plan.Epoch)
 	}
 	return nil
 }
