@@ -63,13 +63,18 @@ func NewChangeRecorder(n *local.Node) *ChangeRecorder { return &ChangeRecorder{n
 func (r *ChangeRecorder) Start(membership *local.Membership, operators *approval.PinnedOperators) {
 	trackDevices(r.node, membership)
 	trackClients(r.node, membership)
-	r.node.StartChangeLoop(membership.State.Watch(fsm.TableGoverns, fsm.TableMembers), recordRetryInterval, func(context.Context) {
+
+	// TableGoverns holds the history of the operators and the policy.
+	changed := membership.State.Watch(fsm.TableGoverns, fsm.TableMembers)
+	r.node.StartChangeLoop(changed, recordRetryInterval, func(context.Context) {
 		view := r.node.View()
-		if cluster, ok := view.Cluster(); ok {
-			// A malicious leader can forge the state, so its operator set must have been verified.
-			if _, isPinned := operators.Lookup(cluster.Operators.Ref()); isPinned {
-				r.RecordSignedChanges(view)
-			}
+		cluster, ok := view.Cluster()
+		if !ok {
+			return
+		}
+		// A malicious leader can forge the state, so its operator set must have been verified.
+		if _, isPinned := operators.Lookup(cluster.Operators.Ref()); isPinned {
+			r.RecordSignedChanges(view)
 		}
 	})
 }
@@ -101,16 +106,19 @@ func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View) {
 // Recorded changes are retained even if view does not have them, since view may be an old state while the
 // log is being replayed. Only the oldest rotations are dropped, once there are too many.
 func appendSignedChanges(n *local.Node, view *fsm.View) error {
+	needsWrite := false
 	recorded, err := readSignedChanges(n)
 	if err != nil {
 		n.Logger().Warn("the changes that a restore of an older backup needs are written anew", "reason", err)
 		recorded = &fsm.SignedChanges{}
+		needsWrite = true
 	}
-	inState, needsWrite := fsm.SignedChangesOf(view), err != nil
+	inState := fsm.SignedChangesOf(view)
 
 	// Governs lists all operator changes since the cluster was created, so new ones are at the end.
 	if count := len(recorded.Governs); len(inState.Governs) > count {
-		recorded.Governs, needsWrite = append(recorded.Governs, inState.Governs[count:]...), true
+		recorded.Governs = append(recorded.Governs, inState.Governs[count:]...)
+		needsWrite = true
 	}
 
 	// The state evicts old rotations, so these are matched by content and not by position.
@@ -120,7 +128,8 @@ func appendSignedChanges(n *local.Node, view *fsm.View) error {
 	}
 	for _, rotation := range inState.Rotations {
 		if !isRecorded[string(rotation.Statement)] {
-			recorded.Rotations, needsWrite = append(recorded.Rotations, rotation), true
+			recorded.Rotations = append(recorded.Rotations, rotation)
+			needsWrite = true
 		}
 	}
 	if excess := len(recorded.Rotations) - fsm.MaxMemberChanges; excess > 0 {

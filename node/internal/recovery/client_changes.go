@@ -77,7 +77,8 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 		}
 	}
 	changes := clientChangesSince(n, view)
-	plan, notes = &Plan{}, changes.warnings
+	plan = &Plan{}
+	notes = changes.warnings
 
 	for _, client := range changes.removed {
 		if slices.Contains(reinstated, client.Name) {
@@ -162,9 +163,8 @@ func (p *Plan) checkWidenedClients(n *local.Node, backup *fsm.Backup, planner dk
 	recordedRows := clientChangesSince(n, backup.Machine.State()).newerRows
 	backup, _ = p.applyClientRemovals(backup, planner)
 	for _, client := range backup.Machine.State().NarrowedClients(p.NarrowedClients) {
-		if client.Widens && !slices.ContainsFunc(recordedRows, func(row []byte) bool {
-			return bytes.Equal(row, client.Later)
-		}) {
+		isClientRow := func(row []byte) bool { return bytes.Equal(row, client.Later) }
+		if client.Widens && !slices.ContainsFunc(recordedRows, isClientRow) {
 			return fmt.Errorf("the plan gives client %s issuer keys or limits that this node has not recorded (%s). "+
 				"If the operators made that change, copy the file %s from the data directory of the node that made "+
 				"the plan to this node's. Otherwise make a new plan at another node",

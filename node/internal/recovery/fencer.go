@@ -191,7 +191,8 @@ func removedByStatement(view *fsm.View, statement *fsm.RecoverStatement) (lost [
 func survivors(view *fsm.View, statement *fsm.RecoverStatement) []*fsm.Member {
 	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
 		isSurvivingVoter := m.Voter && m.Added < statement.Index && !slices.Contains(statement.Lost, m.ID)
-		return !isSurvivingVoter && m.ID != statement.Node
+		survives := isSurvivingVoter || m.ID == statement.Node
+		return !survives
 	})
 }
 

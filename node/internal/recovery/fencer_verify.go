@@ -53,7 +53,8 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.received[deliveryKey{string(msg.Statement), sender.ID}] = true
-	allSurvivors, confirmations := survivors(view, statement), 0
+	allSurvivors := survivors(view, statement)
+	confirmations := 0
 	for _, m := range allSurvivors {
 		if f.received[deliveryKey{string(msg.Statement), m.ID}] {
 			confirmations++

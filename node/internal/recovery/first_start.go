@@ -62,8 +62,9 @@ func (s *StoppedNode) writeRecoveryRecord(
 	// damaged file must not prevent the new plan.
 	applied, _ := s.readAppliedIndex()
 	earlierRecord, _ := readRecoveryRecord(s.Node)
+	neverTookEffect := applied.Index <= earlierRecord.Index
 	for _, m := range earlierRecord.PreviousMembers {
-		if applied.Index <= earlierRecord.Index && !slices.Contains(record.PreviousMembers, m) {
+		if neverTookEffect && !slices.Contains(record.PreviousMembers, m) {
 			record.PreviousMembers = append(record.PreviousMembers, m)
 		}
 	}
@@ -99,7 +100,8 @@ func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error
 		return n.Files().Remove(recoveredFile)
 	}
 
-	splitErrs, restoreInEffect := make([]error, len(record.PreviousMembers)), make([]bool, len(record.PreviousMembers))
+	splitErrs := make([]error, len(record.PreviousMembers))
+	restoreInEffect := make([]bool, len(record.PreviousMembers))
 	var wg sync.WaitGroup
 	for i, m := range record.PreviousMembers {
 		if m.Node != n.ID() {

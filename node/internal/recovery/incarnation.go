@@ -42,48 +42,65 @@ func PlanNewIncarnation(
 	}
 	cluster, _ := view.Cluster() // restoredHostView has checked that it exists
 	if pinned := operators.Current(); pinned.Number > cluster.Operators.Number {
-		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host was put back to operator set %d, and set %d is in force here: "+
+		message := fmt.Sprintf("the host was put back to operator set %d, and set %d is in force here: "+
 			"those who were removed since would approve again: restore the host from a later backup, "+
-			"made after the last change of operators or policy", cluster.Operators.Number, pinned.Number)}, op)
+			"made after the last change of operators or policy", cluster.Operators.Number, pinned.Number)
+		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: message}, op)
 	}
 	selection, err := selectSharing(n, view, nil)
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
 
+	// The statement has no Index or Term, since the host program's log assigns those.
+	lastApplied := rollback.Had                               // the index that this node had reached before the restore
+	discarded := lastApplied - min(lastApplied, view.Index()) // 0 if the log has grown past that index again
 	statement := &fsm.RecoverStatement{
-		Cluster: cluster.ID, Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(rollback)) + 1,
-		Node: n.ID(), Reason: reason, State: view.Digest(), Time: n.Now().UnixMilli(),
-		Restore: &fsm.RestoreTerms{Loses: rollback.Had - min(rollback.Had, view.Index()), Epoch: selection.highestEpoch},
+		Cluster:     cluster.ID,
+		Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(rollback)) + 1,
+		Node:        n.ID(),
+		Reason:      reason,
+		State:       view.Digest(),
+		Time:        n.Now().UnixMilli(),
+		Restore:     &fsm.RestoreTerms{Loses: discarded, Epoch: selection.highestEpoch},
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
 		"every key and every change in between is given up; what devices have of it is kept aside",
-		view.Index(), rollback.Had)}
+		view.Index(), lastApplied)}
 
 	removalReporters, silentMemberNotes := collectRemovals(ctx, n)
 	notes = append(notes, silentMemberNotes...)
-	if memberNotes := declareRemovedMembersLost(view, n.View(), removalReporters, statement); memberNotes != nil {
-		notes = append(append(notes, memberNotes...), remainingHoldersNote(view, selection.currentPlan, statement.Lost))
+	memberNotes := declareRemovedMembersLost(view, n.View(), removalReporters, statement) // sets statement.Lost
+	if memberNotes != nil {
+		notes = append(notes, memberNotes...)
+		notes = append(notes, remainingHoldersNote(view, selection.currentPlan, statement.Lost))
 	}
 
-	n.RefreshReports(ctx, n.View()) // restartWaitsIfSupported needs the members' command versions
-	notes = append(notes, restartWaitsIfSupported(n, view, statement)...)
+	// Whether statement.Wait can be set depends on the command versions that the members report.
+	n.RefreshReports(ctx, n.View())
+	waitNotes := restartWaitsIfSupported(n, view, statement)
+	notes = append(notes, waitNotes...)
+
 	previousCluster, _ := n.View().Cluster()
 	notes = append(notes, destroyedVersionNotes(view, previousCluster.Incarnation > cluster.Incarnation)...)
 	notes = append(notes, revertedClientWarnings(n, view)...)
 	notes = append(notes, tokenAndLoginNotes(view, statement.Time)...)
-	notes = append(append(notes, undoneRevocationsNote), forgottenDeviceWarnings(n, view, statement)...)
+	notes = append(notes, undoneRevocationsNote)
+	notes = append(notes, forgottenDeviceWarnings(n, view, statement)...)
 
 	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, view, statement.Lost, "since")
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
 	notes = append(notes, sharingNotes...)
-	plan, err := newPlan(statement, append(notes, selection.uncertainSharingNotes(view, n.ID())...))
-	if err == nil {
-		plan.Sharing = encodedSharing
+	notes = append(notes, selection.uncertainSharingNotes(view, n.ID())...)
+
+	plan, err := newPlan(statement, notes)
+	if err != nil {
+		return nil, err
 	}
-	return plan, err
+	plan.Sharing = encodedSharing
+	return plan, nil
 }
 
 // declareRemovedMembersLost adds to statement.Lost the members of the restored state that are reported
@@ -97,7 +114,8 @@ func declareRemovedMembersLost(
 	for _, m := range local.SortedMembers(restored) {
 		previousRow, inPrevious := previous.Member(m.ID)
 		reporters := strings.Join(removalReporters[m.ID], ", ")
-		switch removed := reporters != ""; {
+		removed := reporters != ""
+		switch {
 		case removed && m.ID == statement.Node: // a statement cannot declare its own node lost
 			notes = append(notes, fmt.Sprintf("WARNING: %s made this plan, but was removed according to %s: "+
 				"make the plan at another member", m.Name, reporters))
@@ -124,8 +142,10 @@ func declareRemovedMembersLost(
 
 	for _, m := range local.SortedMembers(previous) {
 		if _, ok := restored.Member(m.ID); !ok {
-			notes = append(notes, fmt.Sprintf("WARNING: %s joined after the backup, and is no member any more (node %v): "+
-				"take a later backup, or set its data folder aside and add it again afterwards: nodectl cluster change --add CODE", m.Name, m.ID))
+			notes = append(notes, fmt.Sprintf("WARNING: %s joined after the backup, "+
+				"and is no member any more (node %v): "+
+				"take a later backup, or set its data folder aside and add it again afterwards: "+
+				"nodectl cluster change --add CODE", m.Name, m.ID))
 		}
 	}
 	return notes
@@ -184,9 +204,13 @@ func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.A
 
 	var outdated []string
 	for _, m := range local.SortedMembers(previous) {
+		if m.ID == n.ID() {
+			continue
+		}
 		// m.ReadsTo is the highest command version that the member supports, as recorded in the state. The
 		// member's own report takes precedence, because the restore may have downgraded its build too.
-		if m.ID != n.ID() && cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo) < fsm.PrehashedSince {
+		maxVersion := cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo)
+		if maxVersion < fsm.PrehashedSince {
 			outdated = append(outdated, m.Name)
 		}
 	}

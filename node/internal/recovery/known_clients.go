@@ -66,6 +66,7 @@ func (k *knownClients) updatedRow(view *fsm.View, client *fsm.Client) knownClien
 	row := knownClientRow{Row: client.Encode(), ChangedIndex: client.Index}
 	switch {
 	case !ok:
+		// This node sees the client for the first time.
 	case bytes.Equal(last.Row, row.Row):
 		return last
 	case k.Incarnation == view.Incarnation():
@@ -94,7 +95,7 @@ func (k *knownClients) newerRow(view *fsm.View, client *fsm.Client) []byte {
 
 // newerThan reports whether k was updated from a later state than view.
 func (k *knownClients) newerThan(view *fsm.View) bool {
-	return k.Incarnation > view.Incarnation() || k.Incarnation == view.Incarnation() && k.Index > view.Index()
+	return k.Incarnation > view.Incarnation() || (k.Incarnation == view.Incarnation() && k.Index > view.Index())
 }
 
 // isPresent reports whether k.Present contains fingerprint.
@@ -123,12 +124,13 @@ func (k *knownClients) updatedFrom(view *fsm.View) *knownClients {
 
 	removed := slices.Clone(k.Removed)
 	if k.Incarnation == next.Incarnation {
-		// Drop the clients that were added again. Also drop those that were removed again, so that the
-		// next step moves them to the end of the list instead of duplicating them.
+		// Drop the clients that were added again. Also drop those that were removed again, so that they
+		// move to the end of the list instead of being listed twice.
 		removed = slices.DeleteFunc(removed, func(fingerprint string) bool {
 			return k.isPresent(fingerprint) != next.isPresent(fingerprint)
 		})
-		removed = append(removed, slices.DeleteFunc(slices.Clone(k.Present), next.isPresent)...)
+		newlyRemoved := slices.DeleteFunc(slices.Clone(k.Present), next.isPresent)
+		removed = append(removed, newlyRemoved...)
 	}
 	for _, fingerprint := range removed {
 		if !next.isPresent(fingerprint) {
@@ -149,8 +151,11 @@ func (k *knownClients) removedSince(view *fsm.View) (removed []*fsm.Client) {
 		return nil
 	}
 	for client := range view.Clients() {
-		if fingerprint := client.Fingerprint.String(); !k.isPresent(fingerprint) &&
-			(k.Incarnation == view.Incarnation() || slices.Contains(k.Removed, fingerprint)) {
+		fingerprint := client.Fingerprint.String()
+		if k.isPresent(fingerprint) {
+			continue
+		}
+		if k.Incarnation == view.Incarnation() || slices.Contains(k.Removed, fingerprint) {
 			removed = append(removed, client)
 		}
 	}
@@ -207,9 +212,11 @@ func trackClients(n *local.Node, membership *local.Membership) {
 			}
 
 			alreadyFailing := retry != nil
-			known, retry = known.updatedFrom(view), nil
+			retry = nil
+			known = known.updatedFrom(view)
 			if err := known.write(n); err != nil {
-				if retry = time.After(recordRetryInterval); !alreadyFailing {
+				retry = time.After(recordRetryInterval)
+				if !alreadyFailing { // log only the first of a series of failures
 					n.Logger().Error("the list of clients that a restore needs cannot be written", "reason", err)
 				}
 			}

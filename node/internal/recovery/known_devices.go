@@ -50,7 +50,8 @@ func trackDevices(n *local.Node, membership *local.Membership) {
 	}
 
 	alreadyFailing := false // of a series of failed writes, only the first is logged
-	n.StartChangeLoop(membership.State.Watch(fsm.TableFormerDevices, fsm.TableMembers), recordRetryInterval, func(context.Context) {
+	changed := membership.State.Watch(fsm.TableFormerDevices, fsm.TableMembers)
+	n.StartChangeLoop(changed, recordRetryInterval, func(context.Context) {
 		updated := stored.UpdatedFrom(n.View())
 		if slices.Equal(updated.Devices, stored.Devices) {
 			return
@@ -137,19 +138,31 @@ func (p *Plan) applyDevices(backup *fsm.Backup, statement *fsm.RecoverStatement)
 func forgottenDeviceWarnings(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	missing, notes := missingDevices(n, view, statement)
 	for _, device := range missing {
-		if slices.ContainsFunc(slices.Collect(view.FormerDevices()), func(row *fsm.FormerDevice) bool {
-			return row.Serial == device.Serial && row.Index == statement.Index && (row.Lost != "" || device.Lost == "")
-		}) {
-			continue // the plan has added it
+		if isDeviceAddedByPlan(view, statement, device) {
+			continue
 		}
-		notes = append(notes, fmt.Sprintf("WARNING: %s, and the cluster forgets that with this plan. If somebody else may have it, record that afterwards: "+
+		notes = append(notes, fmt.Sprintf("WARNING: %s, and the cluster forgets that with this plan. "+
+			"If somebody else may have it, record that afterwards: "+
 			"nodectl device retire %s --lost --kcv %v --reason TEXT",
 			describeDevice(device), cmp.Or(device.Serial, hints.Unlisted), device.KCV))
 	}
 	return notes
 }
 
+// isDeviceAddedByPlan reports whether view lists device as leaving the cluster with the restore that
+// statement describes. If device is lost, view must also record that.
+func isDeviceAddedByPlan(view *fsm.View, statement *fsm.RecoverStatement, device fsm.FormerDevice) bool {
+	for row := range view.FormerDevices() {
+		omitsLoss := device.Lost != "" && row.Lost == ""
+		if row.Serial == device.Serial && row.Index == statement.Index && !omitsLoss {
+			return true
+		}
+	}
+	return false
+}
+
 // undoneRevocationsNote reminds the operators that a restore also undoes other measures which they may
 // have taken after a theft.
 const undoneRevocationsNote = "clients have the rights of that time unless this plan keeps a later change, " +
-	"and keys that were disabled, deleted or rotated since are in use again: repeat those changes, above all after a theft"
+	"and keys that were disabled, deleted or rotated since are in use again: " +
+	"repeat those changes, above all after a theft"

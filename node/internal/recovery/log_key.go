@@ -21,9 +21,9 @@ func PlanLogKeyUse(view *fsm.View, rules *approval.PinnedRules, keyName, reason 
 	if err != nil {
 		return nil, err
 	}
+	expiry := formatUnixMilli(statement.Time + fsm.MaxCeremonyTTL.Milliseconds())
 	return newPlan(statement, []string{
-		fmt.Sprintf("%s must sign; every member can use this plan until %s",
-			signers, formatUnixMilli(statement.Time+fsm.MaxCeremonyTTL.Milliseconds())),
+		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, expiry),
 		fmt.Sprintf("when the log runs again, remove the rule of key %s, or enable the key", keyName),
 	})
 }

@@ -43,9 +43,11 @@ func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 	ownLog, err := s.inspectLog()
 	progress.readErr = err
 	if ownLog.term >= forgedThreshold || ownLog.incarnation >= fsm.MaxIncarnation {
-		progress.readErr, ownLog = errors.New("its numbers are forged"), logProgress{}
+		progress.readErr = errors.New("its numbers are forged")
+		ownLog = logProgress{}
 	}
-	progress.incarnation, progress.term = max(progress.incarnation, ownLog.incarnation), ownLog.term
+	progress.incarnation = max(progress.incarnation, ownLog.incarnation)
+	progress.term = ownLog.term
 	progress.raiseIndex(ownLog.Index, "this node's log ends at")
 
 	if memberList := s.Members.Directory.StartupList.Load(); memberList != nil {
@@ -91,13 +93,15 @@ func (p logProgress) describe() string {
 // would discard more entries than the operators have accepted. It also returns an error if the new log
 // would not begin beyond the old one, because a member's old log could then prevail in a Raft election.
 func (p logProgress) checkStatement(statement *fsm.RecoverStatement, backup *fsm.Backup) error {
-	switch discarded := p.entriesAfter(backup); {
+	discarded := p.entriesAfter(backup)
+	switch {
 	case discarded > statement.Restore.Loses:
-		return fmt.Errorf("%s entry %d, so %s would be lost here, and operators signed for %d: make a new plan with --known %d",
+		return fmt.Errorf("%s entry %d, so %s would be lost here, and operators signed for %d: "+
+			"make a new plan with --known %d",
 			p.indexSource, p.Index, words.Count(discarded, "entry", "entries"), statement.Restore.Loses, p.Index)
 	case p.Index >= statement.Index || p.term >= statement.Term || p.incarnation >= statement.Incarnation:
-		return fmt.Errorf("this node has been at entry %d, term %d, incarnation %d, and the plan begins at entry %d, term %d, incarnation %d: "+
-			"make the plan at this node",
+		return fmt.Errorf("this node has been at entry %d, term %d, incarnation %d, "+
+			"and the plan begins at entry %d, term %d, incarnation %d: make the plan at this node",
 			p.Index, p.term, p.incarnation, statement.Index, statement.Term, statement.Incarnation)
 	}
 	return nil

@@ -54,15 +54,16 @@ func TrackRemovals(n *local.Node, membership *local.Membership) {
 // knownRemovals returns the IDs of the removed members that are listed in removalsFile or in the node's
 // state. fileUpToDate is false if the file is unreadable or omits any of them.
 func knownRemovals(n *local.Node) (ids []dkek.NodeID, fileUpToDate bool) {
+	fileUpToDate = true
 	if err := readCBORFile(n, removalsFile, &ids); err != nil {
 		n.Logger().Warn("recovery: the record of removed members starts again", "reason", err)
 		ids = nil
-	} else {
-		fileUpToDate = true
+		fileUpToDate = false
 	}
 	for removed := range n.View().RemovedMembers() {
 		if !slices.Contains(ids, removed.ID) {
-			ids, fileUpToDate = append(ids, removed.ID), false
+			ids = append(ids, removed.ID)
+			fileUpToDate = false
 		}
 	}
 	return ids, fileUpToDate
@@ -118,7 +119,7 @@ func collectRemovals(ctx context.Context, n *local.Node) (reporters map[dkek.Nod
 	}
 
 	note := fmt.Sprintf("%s did not report which members were removed after the backup", strings.Join(silent, ", "))
-	if remaining-len(silent) <= remaining/2 {
+	if responded := remaining - len(silent); responded <= remaining/2 {
 		note = "WARNING: " + note + ", and the others are no majority, so a removed member may return: " +
 			"start or upgrade those members and make a new plan, or check nodectl cluster members afterwards"
 	}

@@ -89,7 +89,8 @@ func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.Recov
 	if pending == "" {
 		return nil
 	}
-	return []string{fmt.Sprintf("waits cannot begin again while an older build may run at %s: upgrade and start these members, and make a new plan. "+
+	return []string{fmt.Sprintf("waits cannot begin again while an older build may run at %s: "+
+		"upgrade and start these members, and make a new plan. "+
 		"With this plan, these versions are destroyed when their former waits end, which may be at once: %s",
 		strings.Join(outdated, ", "), pending)}
 }
@@ -102,7 +103,8 @@ func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.Recov
 // have brought erased versions back into the devices, so all destroyed versions are listed.
 func destroyedVersionNotes(view *fsm.View, hadLaterIncarnation bool) []string {
 	names := formatVersionsInState(view, func(state fsm.VersionState) bool {
-		return state == fsm.Destroying || state == fsm.DestroyedExcept || hadLaterIncarnation && !state.Live()
+		erasureUnconfirmed := state == fsm.Destroying || state == fsm.DestroyedExcept
+		return erasureUnconfirmed || (hadLaterIncarnation && !state.Live())
 	})
 	if names == "" {
 		return nil
@@ -117,6 +119,7 @@ func checkDeletionWaitLeft(n *local.Node, statement *fsm.RecoverStatement) error
 	if statement.Wait == 0 || n.Now().UnixMilli() <= statement.Time+statement.Wait/2 {
 		return nil
 	}
-	return fmt.Errorf("the plan was made %s, and leaves too little time to take back the deletions that are due at %s: make a new plan",
+	return fmt.Errorf("the plan was made %s, "+
+		"and leaves too little time to take back the deletions that are due at %s: make a new plan",
 		formatUnixMilli(statement.Time), formatUnixMilli(statement.Time+statement.Wait))
 }

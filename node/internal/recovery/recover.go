@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/state"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -24,10 +25,8 @@ import (
 // node replaces its log with a snapshot from which the lost members are removed. The other survivors
 // keep running, and receive that snapshot through Raft once the node has been started again.
 
-const (
-	// peerQueryTimeout limits the wait for another member's response to a query.
-	peerQueryTimeout = 5 * time.Second
-)
+// peerQueryTimeout limits the wait for another member's response to a query.
+const peerQueryTimeout = 5 * time.Second
 
 // RecoverOptions are the options of [StoppedNode.PlanRecovery].
 type RecoverOptions struct {
@@ -64,51 +63,70 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 		Time:        s.Node.Now().UnixMilli(),
 	}
 
+	lost, lostRemovedVoters, err := s.resolveLostMembers(replayed, options.Lost)
+	if err != nil {
+		return nil, err
+	}
+	statement.Lost = lost
+
+	surveyed, err := s.surveyAndCheckMembers(ctx, replayed, slices.Concat(lost, lostRemovedVoters))
+	if err != nil {
+		return nil, err
+	}
+	if m := surveyed.silentRemovedVoter; m != nil {
+		return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s, "+
+			"and may have later entries, because this node's log ends before its removal was complete: "+
+			"start it if it can still run, or name it as lost", m.Name, m.Addr)
+	}
+	aheadNotes := s.membersAheadNotes(replayed)
+	if len(aheadNotes) > 0 && !options.AcceptLoss {
+		return nil, fmt.Errorf("node: recover: nothing was changed: %s: "+
+			"bring one of those back, or go on and lose these entries: --accept-loss",
+			strings.Join(aheadNotes, "; "))
+	}
+
+	// The new log begins beyond the log of every survivor, so that its snapshot replaces them entirely.
+	statement.Index = surveyed.highestEnd.Index + 1
+	statement.Term = max(replayed.highestTerm, surveyed.highestEnd.Term) + 1
+	waitNotes := restartDeletionWaits(view, statement) // may set statement.Wait
+
+	const hadLaterIncarnation = false // a recovery continues from the latest incarnation
+	notes := slices.Concat(surveyed.notes, waitNotes, destroyedVersionNotes(view, hadLaterIncarnation), aheadNotes)
+	notes = append(notes, currentHoldersNote(view, lost))
+	if view.NeedsFormer() { // some keys have yet to be rewrapped after a rekey
+		former, _ := view.FormerSharing()
+		const advice = "Bring back a holder of it first, if you can"
+		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost, advice)...)
+	}
+	return newPlan(statement, notes)
+}
+
+// resolveLostMembers returns the IDs of the members that have the given names or hexadecimal IDs.
+//
+// Members whose removal is incomplete (see [replayResult.removedVoters]) are returned separately, in
+// lostRemovedVoters. A statement cannot list them as lost, because the state has already removed them.
+func (s *StoppedNode) resolveLostMembers(
+	replayed *replayResult, names []string,
+) (lost, lostRemovedVoters []dkek.NodeID, err error) {
 	removedVoters := replayed.removedVoters()
-	var lostRemovedVoters []dkek.NodeID // the statement cannot list these, since the state has removed them
-	for _, name := range options.Lost {
-		if i := slices.IndexFunc(removedVoters, func(m *fsm.Member) bool {
-			return m.Name == name || strings.EqualFold(m.ID.String(), name)
-		}); i >= 0 {
+	for _, name := range names {
+		hasName := func(m *fsm.Member) bool { return m.Name == name || strings.EqualFold(m.ID.String(), name) }
+		if i := slices.IndexFunc(removedVoters, hasName); i >= 0 {
 			lostRemovedVoters = append(lostRemovedVoters, removedVoters[i].ID)
 			// If the name occurs again, it refers to a current member that has taken it over.
 			removedVoters = slices.Delete(removedVoters, i, i+1)
 			continue
 		}
-		m, err := local.FindMemberExact(view, name)
+		m, err := local.FindMemberExact(replayed.state.State(), name)
 		if err != nil {
-			return nil, fmt.Errorf("node: recover: %w", err)
+			return nil, nil, fmt.Errorf("node: recover: %w", err)
 		}
-		if m.ID == s.Node.ID() || slices.Contains(statement.Lost, m.ID) {
-			return nil, fmt.Errorf("node: recover: %s is this node, or named twice", m.Name)
+		if m.ID == s.Node.ID() || slices.Contains(lost, m.ID) {
+			return nil, nil, fmt.Errorf("node: recover: %s is this node, or named twice", m.Name)
 		}
-		statement.Lost = append(statement.Lost, m.ID)
+		lost = append(lost, m.ID)
 	}
-
-	surveyed, err := s.surveyAndCheckMembers(ctx, replayed, slices.Concat(statement.Lost, lostRemovedVoters))
-	if err != nil {
-		return nil, err
-	}
-	if m := surveyed.silentRemovedVoter; m != nil {
-		return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s, and may have later entries, because this node's "+
-			"log ends before its removal was complete: start it if it can still run, or name it as lost", m.Name, m.Addr)
-	}
-	aheadNotes := s.membersAheadNotes(replayed)
-	if len(aheadNotes) > 0 && !options.AcceptLoss {
-		return nil, fmt.Errorf("node: recover: nothing was changed: %s: bring one of those back, or go on and lose these entries: --accept-loss",
-			strings.Join(aheadNotes, "; "))
-	}
-
-	// The new log begins beyond the log of every survivor, so that its snapshot replaces them entirely.
-	statement.Index, statement.Term = surveyed.highestEnd.Index+1, max(replayed.highestTerm, surveyed.highestEnd.Term)+1
-	surveyed.notes = append(surveyed.notes, restartDeletionWaits(view, statement)...)
-	surveyed.notes = append(surveyed.notes, destroyedVersionNotes(view, false)...)
-	notes := append(aheadNotes, currentHoldersNote(view, statement.Lost))
-	if former, _ := view.FormerSharing(); view.NeedsFormer() {
-		notes = append(notes,
-			formerHoldersWarning(view, &former.Plan, statement.Lost, "Bring back a holder of it first, if you can")...)
-	}
-	return newPlan(statement, append(surveyed.notes, notes...))
+	return lost, lostRemovedVoters, nil
 }
 
 // Recover carries out a plan that [StoppedNode.PlanRecovery] made on this node. approvals must contain
@@ -154,23 +172,29 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return errors.New("node: recover: a survivor has written to its log since the plan was made: make a new plan")
 	}
 
-	previousMembers := members.MemberListOf(replayed.state.State()).Members
-	err = s.applyRecoverCommand(replayed.state.Machine, statement,
-		&fsm.Recover{Statement: plan.Statement, Approvals: approvals})
-	// The log is replaced last, because after that a repeated call returns early and writes nothing.
-	if err == nil {
-		err = s.writeRecoveryRecord(previousMembers, replayed.state.State(), statement)
-	}
-	if err == nil {
-		err = s.prepareFencing(notice{plan.Statement, approvals})
-	}
-	if err == nil {
-		err = s.replaceLog(replayed.state.State(), statement)
-	}
-	if err != nil {
+	if err := s.writeRecoveredState(replayed.state, statement, notice{plan.Statement, approvals}); err != nil {
 		return fmt.Errorf("node: recover: %w", err)
 	}
 	return nil
+}
+
+// writeRecoveredState applies a recovery to st, and makes the result the beginning of this node's log.
+// statement is the decoded form of signed.Statement.
+func (s *StoppedNode) writeRecoveredState(st *state.State, statement *fsm.RecoverStatement, signed notice) error {
+	previousMembers := members.MemberListOf(st.State()).Members
+	command := &fsm.Recover{Statement: signed.Statement, Approvals: signed.Approvals}
+	if err := s.applyRecoverCommand(st.Machine, statement, command); err != nil {
+		return err
+	}
+
+	// The log is replaced last, because after that a repeated Recover returns early and writes nothing.
+	if err := s.writeRecoveryRecord(previousMembers, st.State(), statement); err != nil {
+		return err
+	}
+	if err := s.prepareFencing(signed); err != nil {
+		return err
+	}
+	return s.replaceLog(st.State(), statement)
 }
 
 // A memberSurvey is the result of querying the members before a recovery.
@@ -207,19 +231,23 @@ func (s *StoppedNode) surveyAndCheckMembers(
 		if replayed.isVoter(m) {
 			voters++
 		}
-		end, err := replayed.end, error(nil)
+		end := replayed.end
+		var err error
 		if m.ID != s.Node.ID() {
-			end, err = queryLogEnd(ctx, s.Node,
-				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
+			peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}
+			end, err = queryLogEnd(ctx, s.Node, peer)
 		}
-		switch isLost := slices.Contains(lost, m.ID); {
-		case isLost && (err == nil || isFromRunningPeer(err)):
+
+		isLost := slices.Contains(lost, m.ID)
+		isRunning := err == nil || isFromRunningPeer(err)
+		switch {
+		case isLost && isRunning:
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s answers at %s: it is not lost",
 				m.Name, m.Addr)
 		case isLost:
 			result.notes = append(result.notes, m.Name+" is lost, and removed for ever, with its share")
 			continue
-		case err != nil && !isFromRunningPeer(err) && slices.Contains(removedVoters, m):
+		case !isRunning && slices.Contains(removedVoters, m):
 			result.silentRemovedVoter = m
 			continue
 		case err != nil:
@@ -303,14 +331,16 @@ func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.No
 	// In a restore, the sharing may be newer than view. What view records about the present and the
 	// former DKEK is therefore overridden with the values from dealingPlan.
 	facts := survey.Stored(view)
-	if facts.Present = survey.Shares(view, dealingPlan); dealingPlan.Former != nil {
+	facts.Present = survey.Shares(view, dealingPlan)
+	if dealingPlan.Former != nil {
 		facts.Former.KCV = dealingPlan.Former.KCV
 	}
 	facts = facts.Without(lost...)
 
 	holders := facts.Present.Holders(safety.Good)
 	if !facts.Present.Usable() {
-		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: no device can be filled any more; %s",
+		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: "+
+			"no device can be filled any more; %s",
 			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, facts.Advice())
 	}
 	return fmt.Sprintf("%d holders of epoch %d are left (%s), %d are needed: devices can be filled; reshare soon",

@@ -74,8 +74,8 @@ func (s *StoppedNode) replaceLog(view *fsm.View, statement *fsm.RecoverStatement
 // applied index file, by which a start detects a lost or outdated log, and the member list, which
 // determines the peers that a starting node admits.
 func (s *StoppedNode) writeIndexAndMembers(view *fsm.View, statement *fsm.RecoverStatement) error {
-	if err := s.offlineLog().WriteAppliedIndex(
-		replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}); err != nil {
+	position := replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}
+	if err := s.offlineLog().WriteAppliedIndex(position); err != nil {
 		return err
 	}
 	return s.Members.Directory.SaveMemberList(members.MemberListOf(view))

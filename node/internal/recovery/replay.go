@@ -58,10 +58,10 @@ func (s *StoppedNode) replayLog() (*replayResult, error) {
 	// The second pass loads the snapshot and applies the commands. The data directory is locked, so
 	// the log cannot change in between.
 	tail := fsm.Tail{}
-	_, _, err := s.offlineLog().Replay(tailCollector{r.state, &tail}, r.setRaftVoters)
+	_, _, err := s.offlineLog().Replay(tailCollector{State: r.state, tail: &tail}, r.setRaftVoters)
 	if err == nil {
-		r.end, r.highestTerm, err = s.offlineLog().Replay(
-			partialRestorer{r.state, tail, s.offlineLog()}, r.setRaftVoters)
+		restorer := partialRestorer{State: r.state, tail: tail, log: s.offlineLog()}
+		r.end, r.highestTerm, err = s.offlineLog().Replay(restorer, r.setRaftVoters)
 	}
 	if errors.Is(err, replog.ErrLogMissing) {
 		err = fmt.Errorf("node: replay: %w", errLogGone)

@@ -84,12 +84,37 @@ func (s *StoppedNode) PlanRestore(ctx context.Context, backup *fsm.Backup, optio
 
 // planRestore implements PlanRestore.
 func (s *StoppedNode) planRestore(ctx context.Context, backup *fsm.Backup, options RestoreOptions) (*Plan, error) {
+	draft, err := s.draftRestore(backup, options)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkOldClusterStopped(ctx, draft.backup.Machine.State(), noRestoreTerm); err != nil {
+		return nil, err
+	}
+	return s.buildRestorePlan(draft, s.newRestoreStatement(draft, options.Reason))
+}
+
+// A restoreDraft holds the findings from which a restore plan is built.
+type restoreDraft struct {
+	backup        *fsm.Backup        // a copy of the backup, with signedChanges and clientPlan applied
+	signedChanges *fsm.SignedChanges // later changes of the operators, the policy and the node keys
+	clientPlan    *Plan              // a partial plan that lists the clients to remove or restrict
+	clientNotes   []string           // notes on the clients
+
+	lost, reinstated []dkek.NodeID     // the members named in [RestoreOptions.Lost] and [RestoreOptions.Back]
+	progress         logProgress       // how far the old log had advanced
+	selection        *sharingSelection // the sharing that will be current
+}
+
+// draftRestore compares backup with this node's files, and checks that it can be restored with the given
+// options. It does not contact other members.
+func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (*restoreDraft, error) {
 	if err := s.checkSameCluster(backup); err != nil {
 		return nil, err
 	}
 
 	// Reapply the changes that the restore must not undo. Each step returns a modified copy of backup.
-	backup, signedChanges, err := s.applySignedChanges(backup, nil, nil)
+	backup, signedChanges, err := s.applySignedChanges(backup, nil, nil) // there is no plan or statement yet
 	if err != nil {
 		return nil, err
 	}
@@ -123,67 +148,122 @@ func (s *StoppedNode) planRestore(ctx context.Context, backup *fsm.Backup, optio
 		return nil, err
 	}
 	progress.raiseIndex(options.Known, "another member knows of")
-	discarded := progress.entriesAfter(backup)
-	if discarded > 0 && !options.AcceptLoss {
-		return nil, fmt.Errorf("the backup is older than what this node knows of: it ends at entry %d, made %s, and %s: "+
-			"take a newer backup, or go on at a node whose log is whole (nodectl cluster recover), or give up what was acknowledged since: --accept-loss",
+	if progress.entriesAfter(backup) > 0 && !options.AcceptLoss {
+		return nil, fmt.Errorf("the backup is older than what this node knows of: "+
+			"it ends at entry %d, made %s, and %s: "+
+			"take a newer backup, or go on at a node whose log is whole (nodectl cluster recover), "+
+			"or give up what was acknowledged since: --accept-loss",
 			backup.Index, formatUnixMilli(backup.Time), progress.describe())
 	}
 	selection, err := selectSharing(s.Node, view, nil)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkOldClusterStopped(ctx, view, 0); err != nil {
+
+	return &restoreDraft{
+		backup:        backup,
+		signedChanges: signedChanges,
+		clientPlan:    clientPlan,
+		clientNotes:   slices.Concat(clientChangeNotes, clientWarnings),
+		lost:          lost,
+		reinstated:    reinstated,
+		progress:      progress,
+		selection:     selection,
+	}, nil
+}
+
+// newRestoreStatement returns the initial statement for draft, which buildRestorePlan completes.
+func (s *StoppedNode) newRestoreStatement(draft *restoreDraft, reason string) *fsm.RecoverStatement {
+	backup, progress := draft.backup, draft.progress
+	now := s.Node.Now().UnixMilli()
+
+	// The new term must exceed that of every old log, including the logs that this node cannot read.
+	// Otherwise a member that kept its old log could win an election and undo the restore. The time in
+	// milliseconds serves as a term that no cluster reaches through elections.
+	term := max(progress.term, uint64(max(now, 0))) + 1
+
+	return &fsm.RecoverStatement{
+		Cluster:     backup.Cluster,
+		Incarnation: max(backup.Incarnation, progress.incarnation) + 1,
+		Node:        s.Node.ID(),
+		Lost:        draft.lost,
+		Reason:      reason,
+		State:       backup.Machine.State().Digest(),
+		Index:       max(backup.Index, progress.Index) + restoreIndexGap,
+		Term:        term,
+		Time:        now,
+		Restore: &fsm.RestoreTerms{
+			Backup: backup.Hash,
+			Loses:  progress.entriesAfter(backup),
+			Epoch:  draft.selection.highestEpoch,
+			Back:   draft.reinstated,
+		},
+	}
+}
+
+// buildRestorePlan completes statement, and returns the plan that contains it.
+func (s *StoppedNode) buildRestorePlan(draft *restoreDraft, statement *fsm.RecoverStatement) (*Plan, error) {
+	backup, selection := draft.backup, draft.selection
+	view := backup.Machine.State()
+
+	// Each of these steps may modify statement, and returns notes on what it found.
+	waitNotes := restartDeletionWaits(view, statement)
+	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, view, draft.lost, "after the backup")
+	if err != nil {
+		return nil, err
+	}
+	encodedDevices, deviceNotes, err := planMissingDevices(s.Node, backup, statement)
+	if err != nil {
 		return nil, err
 	}
 
-	now := s.Node.Now().UnixMilli()
-	statement := &fsm.RecoverStatement{
-		Cluster: backup.Cluster, Incarnation: max(backup.Incarnation, progress.incarnation) + 1, Node: s.Node.ID(), Lost: lost, Reason: options.Reason,
-		State: view.Digest(), Index: max(backup.Index, progress.Index) + restoreIndexGap, Term: max(progress.term, uint64(max(now, 0))) + 1, Time: now,
-		Restore: &fsm.RestoreTerms{Backup: backup.Hash, Loses: discarded, Epoch: selection.highestEpoch, Back: reinstated},
+	notes := slices.Concat(
+		backupAgeNotes(backup, draft.progress),
+		draft.clientNotes,
+		tokenAndLoginNotes(view, statement.Time),
+		waitNotes,
+		destroyedVersionNotes(view, draft.progress.incarnation > backup.Incarnation),
+		s.memberNotes(backup, draft.lost, draft.reinstated),
+		signedChangeNotes(backup, draft.signedChanges),
+		sharingNotes,
+	)
+	notes = append(notes, remainingHoldersNote(view, selection.currentPlan, draft.lost))
+	notes = append(notes, selection.uncertainSharingNotes(view, s.Node.ID())...)
+	if selection.ownShareErr != nil {
+		notes = append(notes, fmt.Sprintf(
+			"this node holds a share that cannot be had, and does not count among those: %v", selection.ownShareErr))
 	}
+	notes = append(notes, deviceNotes...)
 
+	plan, err := newPlan(statement, notes)
+	if err != nil {
+		return nil, err
+	}
+	plan.Sharing = encodedSharing
+	plan.Devices = encodedDevices
+	plan.RemovedClients = draft.clientPlan.RemovedClients
+	plan.NarrowedClients = draft.clientPlan.NarrowedClients
+	err = plan.setSignedChanges(draft.signedChanges)
+	return plan, err
+}
+
+// backupAgeNotes returns notes that state when backup was made, and how many log entries its restore
+// discards.
+func backupAgeNotes(backup *fsm.Backup, progress logProgress) []string {
 	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s",
 		formatUnixMilli(backup.Time), backup.Incarnation, backup.Index, progress.describe())}
+	discarded := progress.entriesAfter(backup)
 	if discarded > 0 {
 		notes = append(notes, fmt.Sprintf("%s given up, "+
-			"and with them every key and every change that was acknowledged after the backup; what devices have of it is kept aside",
+			"and with them every key and every change that was acknowledged after the backup; "+
+			"what devices have of it is kept aside",
 			words.Count(discarded, "entry of the log is", "entries of the log are")), undoneRevocationsNote)
 	}
 	if discarded > 0 && progress.incarnation > backup.Incarnation {
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
 			"that count has the numbers that were skipped then", progress.incarnation))
 	}
-	notes = slices.Concat(notes, clientChangeNotes, clientWarnings, tokenAndLoginNotes(view, now))
-	notes = append(notes, restartDeletionWaits(view, statement)...)
-	notes = append(notes, destroyedVersionNotes(view, progress.incarnation > backup.Incarnation)...)
-	notes = append(notes, s.memberNotes(backup, lost, reinstated)...)
-	notes = append(notes, signedChangeNotes(backup, signedChanges)...)
-
-	encodedSharing, moreNotes, err := selection.addToTerms(statement.Restore, view, lost, "after the backup")
-	if err != nil {
-		return nil, err
-	}
-	notes = append(notes, moreNotes...)
-	notes = append(notes, remainingHoldersNote(view, selection.currentPlan, lost))
-	notes = append(notes, selection.uncertainSharingNotes(view, s.Node.ID())...)
-	if selection.ownShareErr != nil {
-		notes = append(notes, fmt.Sprintf(
-			"this node holds a share that cannot be had, and does not count among those: %v", selection.ownShareErr))
-	}
-
-	encodedDevices, moreNotes, err := planMissingDevices(s.Node, backup, statement)
-	if err != nil {
-		return nil, err
-	}
-	plan, err := newPlan(statement, append(notes, moreNotes...))
-	if err != nil {
-		return nil, err
-	}
-	plan.Sharing, plan.Devices = encodedSharing, encodedDevices
-	plan.RemovedClients, plan.NarrowedClients = clientPlan.RemovedClients, clientPlan.NarrowedClients
-	return plan, plan.setSignedChanges(signedChanges)
+	return notes
 }
 
 // tokenAndLoginNotes returns notes that list the unexpired client tokens and logins in view, so that the
@@ -218,8 +298,8 @@ func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
 // If the plan cannot be applied to backup, the result is nil. [StoppedNode.Restore] reports the reason.
 func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []string {
 	var statement fsm.RecoverStatement
-	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&statement); err != nil ||
-		statement.Restore == nil {
+	err := fsm.Signed{Statement: plan.Statement}.DecodeUnverified(&statement)
+	if err != nil || statement.Restore == nil {
 		return nil
 	}
 	planned, err := plan.verifiedSharing(statement.Restore)
@@ -273,43 +353,100 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	if err := s.checkSameCluster(backup); err != nil {
 		return err
 	}
+	originalView := backup.Machine.State() // the state in the backup file, without the plan's changes
+	backup, statement, err := s.verifyRestorePlan(plan, approvals, backup)
+	if err != nil {
+		return err
+	}
+	done, err := s.finishIfAlreadyRestored(statement)
+	if done || err != nil {
+		return err
+	}
+	if err := s.checkRestoreIsSafe(ctx, plan, statement, backup); err != nil {
+		return err
+	}
 
+	// Compute the new state in memory. The Recover command fails unless the plan's changes have produced
+	// the state whose digest the operators signed.
+	backupView := backup.Machine.State() // still has the members that the restore removes
+	backup, _ = plan.applyClientChanges(backup, statement.Node)
+	if backup, err = plan.applyDevices(backup, statement); err != nil {
+		return err
+	}
+	command := &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}
+	if err := s.applyRecoverCommand(backup.Machine, statement, command); err != nil {
+		return err
+	}
+	newView := backup.Machine.State()
+
+	// Update the node's files. The restored cluster reuses the numbers of the audit records that came after
+	// the backup, so the files with those records are moved out of the way. The essential steps precede
+	// replaceLog, because once the log is replaced, a call that is repeated after a crash returns early.
+	if err := audit.SetAside(s.Node.Files(), originalView, statement.Incarnation); err != nil {
+		return err
+	}
+	if err := s.deleteObsoleteFiles(); err != nil {
+		return err
+	}
+	if err := s.writeRecoveryRecord(s.otherKnownMembers(backupView), newView, statement); err != nil {
+		return err
+	}
+	if err := s.prepareFencing(notice{plan.Statement, approvals}); err != nil {
+		return err
+	}
+	if err := s.replaceLog(newView, statement); err != nil {
+		return err
+	}
+	recordRestoredClients(s.Node, newView, plan)
+	return nil
+}
+
+// verifyRestorePlan verifies that the operators have signed plan, that it is a plan for backup, and that
+// it accounts for the membership changes which this node knows of. It returns a copy of backup with the
+// plan's signed changes applied, and the verified statement.
+func (s *StoppedNode) verifyRestorePlan(
+	plan *Plan, approvals []fsm.Approval, backup *fsm.Backup,
+) (*fsm.Backup, *fsm.RecoverStatement, error) {
 	// The plan is signed by the current operators, who may have been appointed after the backup was
 	// made. The plan's operator changes must therefore be applied before its signatures can be verified.
 	var unverified fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unverified); err != nil {
-		return err
+		return nil, nil, err
 	}
 	signedChanges, err := plan.signedChanges()
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
-	originalView := backup.Machine.State()
 	if backup, _, err = s.applySignedChanges(backup, signedChanges, &unverified); err != nil {
-		return err
+		return nil, nil, err
 	}
 	if err := s.checkOperatorsAndNodeKey(backup); err != nil {
-		return err
+		return nil, nil, err
 	}
-	statement, err := fsm.VerifyRecoverStatement(backup.Sets[len(backup.Sets)-1], plan.Statement, approvals)
+	operators := backup.Sets[len(backup.Sets)-1]
+	statement, err := fsm.VerifyRecoverStatement(operators, plan.Statement, approvals)
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
 
 	terms := statement.Restore
 	if terms == nil || terms.Backup != backup.Hash {
-		return errors.New("the plan is not of this backup")
+		return nil, nil, errors.New("the plan is not of this backup")
 	}
 	if slices.Contains(statement.Lost, s.Node.ID()) {
-		return errors.New("this node is lost by the plan, and must not come back")
+		return nil, nil, errors.New("this node is lost by the plan, and must not come back")
 	}
 	if err := s.checkMemberChangesDeclared(backup, statement.Lost, terms.Back); err != nil {
-		return err
+		return nil, nil, err
 	}
-	if done, err := s.finishIfAlreadyRestored(statement); done || err != nil {
-		return err
-	}
+	return backup, statement, nil
+}
 
+// checkRestoreIsSafe compares a verified plan with what this node knows about the log, the shares and the
+// clients, and checks that the old cluster has stopped. backup must have the plan's signed changes applied.
+func (s *StoppedNode) checkRestoreIsSafe(
+	ctx context.Context, plan *Plan, statement *fsm.RecoverStatement, backup *fsm.Backup,
+) error {
 	progress, err := s.ReadLogProgress()
 	if err != nil {
 		return err
@@ -317,8 +454,9 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	if err := progress.checkStatement(statement, backup); err != nil {
 		return err
 	}
+
 	view := backup.Machine.State()
-	planned, err := plan.verifiedSharing(terms)
+	planned, err := plan.verifiedSharing(statement.Restore)
 	if err != nil {
 		return err
 	}
@@ -326,54 +464,32 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	if err != nil {
 		return err
 	}
-	if err := selection.checkTerms(terms); err != nil {
+	if err := selection.checkTerms(statement.Restore); err != nil {
 		return err
 	}
+
 	if err := s.checkOldClusterStopped(ctx, view, statement.Term); err != nil {
 		return err
 	}
-	// An old plan is refused only if no member is running. Otherwise this node joins a restore that
-	// others have already carried out.
-	if err := checkDeletionWaitLeft(s.Node, statement); err != nil && s.checkOldClusterStopped(ctx, view, 0) == nil {
-		return err
-	}
-	if err := plan.checkWidenedClients(s.Node, backup, statement.Node); err != nil {
-		return err
-	}
-
-	backup, _ = plan.applyClientChanges(backup, statement.Node)
-	if backup, err = plan.applyDevices(backup, statement); err != nil {
-		return err
-	}
-	if err := s.applyRecoverCommand(backup.Machine, statement,
-		&fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}); err != nil {
-		return err
+	if tooOldErr := checkDeletionWaitLeft(s.Node, statement); tooOldErr != nil {
+		// The plan leaves too little time to cancel pending deletions. But if other members are already
+		// running with this restore, it is too late to refuse it, and this node may join them.
+		allStopped := s.checkOldClusterStopped(ctx, view, noRestoreTerm) == nil
+		if allStopped {
+			return tooOldErr
+		}
 	}
 
-	if err := audit.SetAside(s.Node.Files(), originalView, statement.Incarnation); err != nil {
-		return err
-	}
-	if err := s.deleteObsoleteFiles(); err != nil {
-		return err
-	}
-	if err := s.writeRecoveryRecord(s.otherKnownMembers(view), backup.Machine.State(), statement); err != nil {
-		return err
-	}
-	if err := s.prepareFencing(notice{plan.Statement, approvals}); err != nil {
-		return err
-	}
-	if err := s.replaceLog(backup.Machine.State(), statement); err != nil {
-		return err
-	}
-	recordRestoredClients(s.Node, backup.Machine.State(), plan)
-	return nil
+	return plan.checkWidenedClients(s.Node, backup, statement.Node)
 }
 
 // deleteObsoleteFiles deletes two files that a restore invalidates: the record that this node was
 // removed, and the log indexes that the other members had reached. It must be called before the log is
 // replaced, so that a crash cannot leave a node that has the new log but still counts as removed.
 func (s *StoppedNode) deleteObsoleteFiles() error {
-	return errors.Join(s.Node.Files().Remove(local.RemovedFile), s.Node.Files().Remove(members.PeerIndexesFile))
+	removalErr := s.Node.Files().Remove(local.RemovedFile)
+	indexesErr := s.Node.Files().Remove(members.PeerIndexesFile)
+	return errors.Join(removalErr, indexesErr)
 }
 
 // checkSameCluster returns an error unless backup belongs to this node's cluster.
@@ -393,11 +509,14 @@ func (s *StoppedNode) checkSameCluster(backup *fsm.Backup) error {
 func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	n := s.Node
 	newest := backup.Sets[len(backup.Sets)-1]
-	switch pinned := s.PinnedOperators.Current(); {
+	pinned := s.PinnedOperators.Current()
+	switch {
 	case pinned.Number > newest.Number:
 		return fmt.Errorf("the backup ends at operator set %d, and set %d is in force here: "+
-			"the file %q here does not have the signed changes in between, and without them those who were removed since would approve again: "+
-			"make the plan at another member, or take a backup that was made after the change", newest.Number, pinned.Number, SignedChangesFile)
+			"the file %q here does not have the signed changes in between, "+
+			"and without them those who were removed since would approve again: "+
+			"make the plan at another member, or take a backup that was made after the change",
+			newest.Number, pinned.Number, SignedChangesFile)
 	case !backup.HasSet(pinned):
 		return fmt.Errorf("the backup has other operators in set %d than those pinned here: it is made up",
 			pinned.Number)
@@ -405,13 +524,16 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 
 	member, ok := backup.Machine.State().Member(n.ID())
 	if !ok {
-		return errors.New("this node is no member in the backup: restore at those that are, and join it again with an empty data folder")
+		return errors.New("this node is no member in the backup: " +
+			"restore at those that are, and join it again with an empty data folder")
 	}
 	// During a rotation of its node key, the node also has a next key, and the state may have either.
 	identity := n.Identity()
-	if member.Fingerprint != identity.Key.Fingerprint &&
-		(identity.NextKey == nil || member.Fingerprint != identity.NextKey.Fingerprint) {
-		return errors.New("this node's key was rotated after the backup was made: name it as lost at the others, and join it again with an empty data folder")
+	hasCurrentKey := member.Fingerprint == identity.Key.Fingerprint
+	hasNextKey := identity.NextKey != nil && member.Fingerprint == identity.NextKey.Fingerprint
+	if !hasCurrentKey && !hasNextKey {
+		return errors.New("this node's key was rotated after the backup was made: " +
+			"name it as lost at the others, and join it again with an empty data folder")
 	}
 	return nil
 }
@@ -437,9 +559,11 @@ func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reins
 		i := slices.IndexFunc(stored.Members, func(listed members.MemberIdentity) bool { return listed.Node == m.ID })
 		switch {
 		case i < 0 && !slices.Contains(reinstated, m.ID):
-			return fmt.Errorf("%s is a member in the backup and was removed since: name it with --lost, or if it shall be a member again with --back", m.Name)
+			return fmt.Errorf("%s is a member in the backup and was removed since: "+
+				"name it with --lost, or if it shall be a member again with --back", m.Name)
 		case i >= 0 && stored.Members[i].Fingerprint != m.Fingerprint:
-			return fmt.Errorf("the key of %s was rotated after the backup was made, and its former key would count again: "+
+			return fmt.Errorf("the key of %s was rotated after the backup was made, "+
+				"and its former key would count again: "+
 				"name it with --lost, and join it again with an empty data folder", m.Name)
 		}
 	}
@@ -458,13 +582,15 @@ func (s *StoppedNode) finishIfAlreadyRestored(statement *fsm.RecoverStatement) (
 	}
 
 	if replayed := s.replayIfIncarnationReached(statement.Incarnation); replayed != nil {
-		for record := range replayed.state.State().Audit(0) {
-			if record.Action == fsm.AuditActionRestore && record.Index == statement.Index &&
-				record.Time == statement.Time {
-				return true, s.finishInterruptedRestore(replayed.state.State(), statement)
+		for record := range replayed.state.State().Audit(0) { // all records that the state retains
+			atStatement := record.Index == statement.Index && record.Time == statement.Time
+			if record.Action == fsm.AuditActionRestore && atStatement {
+				err := s.finishInterruptedRestore(replayed.state.State(), statement)
+				return true, err
 			}
 		}
-		return false, fmt.Errorf("this node is in incarnation %d already: another plan was carried out here, or this one so long ago that nothing shows it",
+		return false, fmt.Errorf("this node is in incarnation %d already: "+
+			"another plan was carried out here, or this one so long ago that nothing shows it",
 			replayed.state.Incarnation())
 	}
 
@@ -490,17 +616,21 @@ func (s *StoppedNode) finishInterruptedRestore(view *fsm.View, statement *fsm.Re
 func (s *StoppedNode) otherKnownMembers(view *fsm.View) []members.MemberIdentity {
 	others := s.Members.Directory.OtherMembersAtStart()
 	for _, m := range local.SortedMembers(view) {
-		if identity := (members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}); m.ID != s.Node.ID() && !slices.Contains(others, identity) {
+		identity := members.MemberIdentity{Node: m.ID, Fingerprint: m.Fingerprint, Addr: m.Addr}
+		if m.ID != s.Node.ID() && !slices.Contains(others, identity) {
 			others = append(others, identity)
 		}
 	}
 	return others
 }
 
+// noRestoreTerm is the argument that makes [StoppedNode.checkOldClusterStopped] tolerate no running member.
+const noRestoreTerm = 0
+
 // checkOldClusterStopped queries the other known members, and returns an error if any of them is running.
 //
-// If restoreTerm is not 0, it tolerates members whose log ends in that Raft term or a later one. They
-// have already carried out the restore that begins at restoreTerm, and were started before this node.
+// Unless restoreTerm is noRestoreTerm, it tolerates members whose log ends in that Raft term or a later one.
+// They have already carried out the restore that begins at restoreTerm, and were started before this node.
 func (s *StoppedNode) checkOldClusterStopped(ctx context.Context, view *fsm.View, restoreTerm uint64) error {
 	if err := s.startTransport(state.New(s.Node.Identity().Cluster)); err != nil {
 		return err
@@ -510,10 +640,13 @@ func (s *StoppedNode) checkOldClusterStopped(ctx context.Context, view *fsm.View
 	var wg sync.WaitGroup
 	for i, m := range others {
 		wg.Go(func() {
-			end, err := queryLogEnd(ctx, s.Node,
-				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
-			if err == nil && (restoreTerm == 0 || end.Term < restoreTerm) || isFromRunningPeer(err) {
-				errs[i] = fmt.Errorf("%s answers at %s: if a majority of the members runs, the cluster lives and needs no restore; "+
+			peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}
+			end, err := queryLogEnd(ctx, s.Node, peer)
+			isRunning := err == nil || isFromRunningPeer(err)
+			isRestored := err == nil && restoreTerm != noRestoreTerm && end.Term >= restoreTerm
+			if isRunning && !isRestored {
+				errs[i] = fmt.Errorf("%s answers at %s: "+
+					"if a majority of the members runs, the cluster lives and needs no restore; "+
 					"else stop that node first", local.MemberName(view, m.Node), m.Addr)
 			}
 		})

@@ -72,37 +72,52 @@ func selectSharing(n *local.Node, view *fsm.View, planned *plannedSharing) (*sha
 		newest = &planned.ProvenSharing
 	}
 
-	atBackup, ok := view.ProvenSharing()
-	switch {
-	case !ok && newest == nil:
+	atBackup, hasDKEK := view.ProvenSharing()
+	if !hasDKEK {
+		if newest != nil {
+			return nil, errors.New(
+				"the backup is from before the DKEK was made, and brings no key back: take one that was made after it")
+		}
 		return selection, nil
-	case !ok:
-		return nil, errors.New(
-			"the backup is from before the DKEK was made, and brings no key back: take one that was made after it")
-	case newest != nil && newest.KCV != atBackup.KCV &&
-		!isAfterRekey(&newest.Sharing.Plan, &atBackup.Plan) && !isAfterRekey(&atBackup.Plan, &newest.Sharing.Plan):
-		return nil, fmt.Errorf("the backup is of a DKEK with check value %v, and shares here are of one with %v",
-			atBackup.KCV, newest.KCV)
-	case newest != nil && newest.Sharing.Plan.Epoch > atBackup.Plan.Epoch:
+	}
+	if newest != nil {
+		if err := checkSharingsAgree(newest, atBackup); err != nil {
+			return nil, err
+		}
+	}
+
+	selection.currentPlan = &atBackup.Plan
+	hash := atBackup.Hash
+	if newest != nil && newest.Sharing.Plan.Epoch > atBackup.Plan.Epoch {
+		// GoesOnWith checks that the later sharing still gives access to the backup's keys.
 		if err := view.GoesOnWith(&newest.Sharing.Plan, newest.KCV); err != nil {
 			return nil, err
 		}
-		selection.newer, selection.newerKCV, selection.currentPlan = newest.Sharing, newest.KCV, &newest.Sharing.Plan
+		selection.currentPlan = &newest.Sharing.Plan
+		selection.newer, selection.newerKCV = newest.Sharing, newest.KCV
 		if err := selection.loadFormerSharing(store, atBackup, planned); err != nil {
 			return nil, err
 		}
-	case newest != nil && newest.Sharing.Plan.Epoch == atBackup.Plan.Epoch && newest.Sharing.Hash() != atBackup.Hash:
-		return nil, fmt.Errorf("the backup has another sharing of epoch %d than the one that this node has seen proven",
-			atBackup.Plan.Epoch)
-	default:
-		selection.currentPlan = &atBackup.Plan
+		hash = newest.Sharing.Hash()
 	}
+	err = selection.checkOwnShare(n.ID(), hash)
+	return selection, err
+}
 
-	hash := atBackup.Hash
-	if selection.newer != nil {
-		hash = selection.newer.Hash()
+// checkSharingsAgree returns an error if proven and the backup's current sharing cannot belong to the same
+// history: their DKEKs differ without a rekey in between, or they are different sharings of the same epoch.
+func checkSharingsAgree(proven *share.ProvenSharing, atBackup *fsm.SharingRow) error {
+	provenPlan := &proven.Sharing.Plan
+	rekeyInBetween := isAfterRekey(provenPlan, &atBackup.Plan) || isAfterRekey(&atBackup.Plan, provenPlan)
+	if proven.KCV != atBackup.KCV && !rekeyInBetween {
+		return fmt.Errorf("the backup is of a DKEK with check value %v, and shares here are of one with %v",
+			atBackup.KCV, proven.KCV)
 	}
-	return selection, selection.checkOwnShare(n.ID(), hash)
+	if provenPlan.Epoch == atBackup.Plan.Epoch && proven.Sharing.Hash() != atBackup.Hash {
+		return fmt.Errorf("the backup has another sharing of epoch %d than the one that this node has seen proven",
+			atBackup.Plan.Epoch)
+	}
+	return nil
 }
 
 // isAfterRekey reports whether a rekey may have taken place between two dealing plans: later has the
@@ -123,12 +138,13 @@ func (s *sharingSelection) loadFormerSharing(
 	if s.newerKCV == atBackup.KCV || ref.Hash == atBackup.Hash {
 		return nil
 	}
-	if s.former = store.FindSharing(share.Name{Epoch: ref.Epoch, Attempt: ref.Attempt}, ref.Hash); s.former == nil &&
-		planned != nil {
+	s.former = store.FindSharing(share.Name{Epoch: ref.Epoch, Attempt: ref.Attempt}, ref.Hash)
+	if s.former == nil && planned != nil {
 		s.former = planned.former
 	}
 	if s.former == nil {
-		return fmt.Errorf("the DKEK was replaced after the backup was made, and this node does not know its last sharing, of epoch %d: "+
+		return fmt.Errorf("the DKEK was replaced after the backup was made, "+
+			"and this node does not know its last sharing, of epoch %d: "+
 			"make the plan at a holder of that one", ref.Epoch)
 	}
 	return nil
@@ -144,9 +160,9 @@ func (s *sharingSelection) addToTerms(
 ) (encodedSharing []byte, notes []string, err error) {
 	// The backup may have been made in the middle of a rekey, before its keys were rewrapped.
 	if former, ok := view.FormerSharing(); ok && view.RewrapDue() {
-		notes = append([]string{"the backup is from before the end of a rewrap, which is due again (nodectl dkek rekey). " +
-			"Until then, devices that have the new DKEK serve only the keys that they hold"},
-			formerHoldersWarning(view, &former.Plan, lost, laterBackupAdvice)...)
+		notes = append(notes, "the backup is from before the end of a rewrap, which is due again "+
+			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold")
+		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost, laterBackupAdvice)...)
 	}
 	if s.newer == nil {
 		return nil, notes, nil
@@ -161,7 +177,8 @@ func (s *sharingSelection) addToTerms(
 		afterBackup, s.newer.Plan.Epoch))
 
 	if atBackup, _ := view.ProvenSharing(); atBackup.KCV != s.newerKCV {
-		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s, and that stays: %v is in force, and the keys must be rewrapped again "+
+		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s, and that stays: "+
+			"%v is in force, and the keys must be rewrapped again "+
 			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold",
 			afterBackup, s.newerKCV))
 		formerPlan := &atBackup.Plan
@@ -192,8 +209,8 @@ func formerHoldersWarning(view *fsm.View, formerPlan *dkek.Plan, lost []dkek.Nod
 				" is recorded as damaged, and is not counted even if it was repaired since"
 		}
 	}
-	return []string{fmt.Sprintf("WARNING: %s on with a share of the former DKEK, and a rewrap takes %d: the keys would live only in "+
-		"the devices that hold them. %s",
+	return []string{fmt.Sprintf("WARNING: %s on with a share of the former DKEK, and a rewrap takes %d: "+
+		"the keys would live only in the devices that hold them. %s",
 		words.Count(goodShares, "holder goes", "holders go"), formerPlan.Threshold, advice)}
 }
 
@@ -246,7 +263,8 @@ func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error
 		return fmt.Errorf("this node's share %s is of another sharing than the backup's", name)
 	case !exists && len(s.held) > 0:
 		return fmt.Errorf("this node has shares, and none of sharing %s: "+
-			"shares were dealt anew after the backup was made, and this node has no good proof of it: make the plan at another holder", name)
+			"shares were dealt anew after the backup was made, and this node has no good proof of it: "+
+			"make the plan at another holder", name)
 	case !exists:
 		s.ownShareErr = fmt.Errorf("share %s is not here", name)
 	}
@@ -265,9 +283,7 @@ func (s *sharingSelection) uncertainSharingNotes(view *fsm.View, self dkek.NodeI
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(s.reported), share.Name.Compare) {
 		sharing := s.held[name].Sharing // nil if this node has no readable share of it
-		row, inState := view.Sharing(name.Epoch, name.Attempt)
-		if name.Epoch <= s.currentPlan.Epoch ||
-			inState && row.Status == fsm.SharingDropped && (sharing == nil || sharing.Hash() == row.Hash) {
+		if name.Epoch <= s.currentPlan.Epoch || isDroppedSharing(view, name, sharing) {
 			continue
 		}
 
@@ -282,11 +298,23 @@ func (s *sharingSelection) uncertainSharingNotes(view *fsm.View, self dkek.NodeI
 			slices.Sort(names)
 			others = fmt.Sprintf("the other holders of epoch %d (%s)", name.Epoch, strings.Join(names, ", "))
 		}
-		notes = append(notes, fmt.Sprintf("%s has reported on shares of epoch %d, and cannot know whether they came into force: if they did, others have "+
-			"erased those of epoch %d, with which this plan goes on. Make a plan at %s too, and take one that says that epoch %d is in force, if any does",
+		notes = append(notes, fmt.Sprintf("%s has reported on shares of epoch %d, "+
+			"and cannot know whether they came into force: "+
+			"if they did, others have erased those of epoch %d, with which this plan goes on. "+
+			"Make a plan at %s too, and take one that says that epoch %d is in force, if any does",
 			local.MemberName(view, self), name.Epoch, s.currentPlan.Epoch, others, name.Epoch))
 	}
 	return notes
+}
+
+// isDroppedSharing reports whether view shows that the named sharing was dropped before it became current.
+// Two sharings can have the same name, so if sharing is not nil, its hash must match as well.
+func isDroppedSharing(view *fsm.View, name share.Name, sharing *dkek.Sharing) bool {
+	row, ok := view.Sharing(name.Epoch, name.Attempt)
+	if !ok || row.Status != fsm.SharingDropped {
+		return false
+	}
+	return sharing == nil || sharing.Hash() == row.Hash
 }
 
 // checkTerms returns an error if this node knows of a higher epoch than terms do, or has selected a later
@@ -297,7 +325,8 @@ func (s *sharingSelection) checkTerms(terms *fsm.RestoreTerms) error {
 		return fmt.Errorf("this node has seen epoch %d, and the plan knows of epoch %d: make the plan at this node",
 			s.highestEpoch, terms.Epoch)
 	case s.newer != nil && (terms.Sharing == nil || *terms.Sharing != s.newer.Hash()):
-		return fmt.Errorf("epoch %d came into force here after the backup was made, and the plan goes on with another sharing: make the plan at this node",
+		return fmt.Errorf("epoch %d came into force here after the backup was made, "+
+			"and the plan goes on with another sharing: make the plan at this node",
 			s.newer.Plan.Epoch)
 	}
 	return nil
