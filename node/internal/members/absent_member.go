@@ -13,109 +13,128 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// DefaultRemoveAfter is the default of Config.RemoveAfter. Other programs wait as long before they
-// give up a failed server.
+// An embedded node can replicate its state through the log of its host program. That log has its own
+// list of servers, and a member is called absent while its server is missing from the list.
+//
+// Many host programs drop a server that is down, and add it again when it returns. The removal of a
+// member is permanent, however. The leader therefore removes an absent member only after a grace
+// period, and only if the cluster can do without it; see [Manager.dueMemberChanges].
+
+// DefaultRemoveAfter is the default grace period for an absent member (node.Config.RemoveAfter). It
+// matches the time after which other cluster software gives up on a failed server.
 const DefaultRemoveAfter = 72 * time.Hour
 
-// absenceTracker are the members whose servers are missing from the host's log, and when this leader
-// first saw that. A new leader starts to count again, which only delays a removal.
+// An absenceTracker records since when this node, as the leader, has seen each member absent. The
+// times are kept only in memory. A new leader starts from zero, which can only delay a removal.
+//
+// The zero value is ready to use, and is safe for concurrent use.
 type absenceTracker struct {
 	mu       sync.Mutex
 	byMember map[dkek.NodeID]absence
 }
 
+// An absence is the record of one absent member.
 type absence struct {
-	firstSeen time.Time
-	removeAt  time.Time // by the node's clock, to be shown
+	firstSeen time.Time // start of the grace period
+	removeAt  time.Time // end of the grace period by the node's configured clock; only for display
 }
 
-// update replaces the list of absent members. It returns those that were not absent before, and
-// those that are back.
-func (a *absenceTracker) update(absent []dkek.NodeID, ends time.Time) (gone, back []dkek.NodeID) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for id := range a.byMember {
+// update replaces the set of absent members. It returns the members that entered the set and those
+// that left it. removeAt is recorded for the former, while the others keep their times.
+func (t *absenceTracker) update(absent []dkek.NodeID, removeAt time.Time) (newlyAbsent, noLongerAbsent []dkek.NodeID) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for id := range t.byMember {
 		if !slices.Contains(absent, id) {
-			back = append(back, id)
-			delete(a.byMember, id)
+			noLongerAbsent = append(noLongerAbsent, id)
+			delete(t.byMember, id)
 		}
 	}
 	for _, id := range absent {
-		if _, known := a.byMember[id]; !known {
-			gone = append(gone, id)
-			if a.byMember == nil {
-				a.byMember = map[dkek.NodeID]absence{}
+		if _, tracked := t.byMember[id]; !tracked {
+			newlyAbsent = append(newlyAbsent, id)
+			if t.byMember == nil {
+				t.byMember = map[dkek.NodeID]absence{}
 			}
-			a.byMember[id] = absence{time.Now(), ends}
+			t.byMember[id] = absence{time.Now(), removeAt}
 		}
 	}
-	return gone, back
+	return newlyAbsent, noLongerAbsent
 }
 
-// isAbsentFor reports whether a member has been absent for this time.
-func (a *absenceTracker) isAbsentFor(id dkek.NodeID, than time.Duration) bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	first, known := a.byMember[id]
-	return known && time.Since(first.firstSeen) >= than
+// isAbsentFor reports whether a member has been absent for at least d.
+func (t *absenceTracker) isAbsentFor(id dkek.NodeID, d time.Duration) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	record, tracked := t.byMember[id]
+	return tracked && time.Since(record.firstSeen) >= d
 }
 
-// reset ends the count: another member leads.
-func (a *absenceTracker) reset() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.byMember = nil
+// reset discards all records. It is called when this node is not the leader.
+func (t *absenceTracker) reset() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.byMember = nil
 }
 
-// ScheduledRemovals returns the removals that this node will make as leader.
-func (ms *Manager) ScheduledRemovals() []local.ScheduledRemoval {
-	ms.absences.mu.Lock()
-	defer ms.absences.mu.Unlock()
+// ScheduledRemovals returns the absent members that this node tracks as the leader, each with the end
+// of its grace period. The result is sorted by node ID. A removal may take place later than
+// scheduled, or never; see [Manager.RemovalBlocker].
+func (m *Manager) ScheduledRemovals() []local.ScheduledRemoval {
+	m.absences.mu.Lock()
+	defer m.absences.mu.Unlock()
 	var removals []local.ScheduledRemoval
-	for id, absence := range ms.absences.byMember {
-		removals = append(removals, local.ScheduledRemoval{Node: id, At: absence.removeAt.UnixMilli()})
+	for id, record := range m.absences.byMember {
+		removals = append(removals, local.ScheduledRemoval{Node: id, At: record.removeAt.UnixMilli()})
 	}
-	slices.SortFunc(removals, func(x, y local.ScheduledRemoval) int { return cmp.Compare(x.Node.String(), y.Node.String()) })
+	slices.SortFunc(removals, func(a, b local.ScheduledRemoval) int {
+		return cmp.Compare(a.Node.String(), b.Node.String())
+	})
 	return removals
 }
 
-// ScheduledRemovalTime returns when the leader will remove an absent member, as the leader said last. It is
-// zero if the leader has not said so.
-func (ms *Manager) ScheduledRemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
-	leader, ok := ms.node.Leader()
+// ScheduledRemovalTime returns the time for which the leader has scheduled the removal of an absent
+// member. A follower takes it from its cached copy of the leader's status report. The result is
+// zero if no leader is known, or if the leader has not reported such a removal.
+func (m *Manager) ScheduledRemovalTime(view *fsm.View, id dkek.NodeID) time.Time {
+	leader, ok := m.node.Leader()
 	if !ok {
 		return time.Time{}
 	}
-	removals := ms.ScheduledRemovals()
-	if leader.ID != ms.node.ID().String() {
+	removals := m.ScheduledRemovals()
+	if leader.ID != m.node.ID().String() {
 		removals = nil
-		for m := range view.Members() {
-			if m.ID.String() == leader.ID {
-				removals = ms.node.CachedReport(m.ID).Report.ScheduledRemovals
+		for member := range view.Members() {
+			if member.ID.String() == leader.ID {
+				removals = m.node.CachedReport(member.ID).Report.ScheduledRemovals
 			}
 		}
 	}
-	for _, r := range removals {
-		if r.Node == id {
-			return time.UnixMilli(r.At).UTC()
+	for _, removal := range removals {
+		if removal.Node == id {
+			return time.UnixMilli(removal.At).UTC()
 		}
 	}
 	return time.Time{}
 }
 
-// RemovalBlocker returns why an absent member is not removed, however long it is absent; empty: it can be.
-// Its share may be needed, which a removal would end for ever. An operator may still decide that
-// it is not.
-func (ms *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, m *fsm.Member) string {
-	command := ms.node.NewCommand(ms.node.SelfCaller(), fsm.RequestID{}, &fsm.MemberRemove{Node: m.ID})
-	command.Time = max(view.Time(), 1)
+// RemovalBlocker returns the reason why the leader will not remove an absent member even after its
+// grace period, or "" if there is none. facts describes the members' shares and devices.
+//
+// A removal is blocked if the state machine would reject it, if the cluster may need the member's
+// share or device, or if the member may have the last copy of a quarantined key. A removal cannot be
+// undone, so only an operator may accept such a loss.
+func (m *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, member *fsm.Member) string {
+	// This command is only validated, never proposed.
+	command := m.node.NewCommand(m.node.SelfCaller(), fsm.RequestID{}, &fsm.MemberRemove{Node: member.ID})
+	command.Time = max(view.Time(), 1) // Validate requires a non-zero time
 	if err := fsm.Validate(view, command); err != nil {
 		return api.Plain(err.Error())
 	}
-	if loss := facts.Removal(m.ID); loss != nil {
+	if loss := facts.Removal(member.ID); loss != nil {
 		return "it may be needed: without it " + loss.What
 	}
-	if copies := facts.LastCopies(m.ID); copies != "" {
+	if copies := facts.LastCopies(member.ID); copies != "" {
 		return "it may have " + copies
 	}
 	return ""

@@ -14,89 +14,107 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// addressBookFile keeps the address book: the deterministic CBOR of a list of addressEntry.
+// addressBookFile is the file in the data directory that stores the [addressBook]. It contains a
+// list of [addressEntry] in deterministic CBOR.
 const addressBookFile = "addresses"
 
+// Together, these limits keep a malicious member from making the others dial arbitrarily many hosts
+// by announcing one new address after another.
 const (
-	// maxAddrsPerMember is how many addresses of one member are kept at a time.
+	// maxAddrsPerMember is the largest number of addresses that the book holds for one member.
 	maxAddrsPerMember = 4
-	// minAddressTTL is how long an address is kept at least. A member that names new addresses
-	// all the time can thus make others dial maxAddrsPerMember hosts a minute, and no more.
+
+	// minAddressTTL is how long a newly added address is protected from eviction.
 	minAddressTTL = time.Minute
 )
 
-// AddressStatement is a member's own statement of where it is. Other members pass it on, but
-// only the member itself can sign one. The one with the highest number counts.
+// An AddressStatement is a member's announcement of its own address. The member signs it, so other
+// members can relay it but cannot forge it.
 type AddressStatement struct {
-	Cluster  dkek.ClusterID `cbor:"1,keyasint"`
-	Node     dkek.NodeID    `cbor:"2,keyasint"`
-	Addr     string         `cbor:"3,keyasint"`
-	Sequence uint64         `cbor:"4,keyasint"` // Unix milliseconds, or one more than the previous number
+	Cluster dkek.ClusterID `cbor:"1,keyasint"`
+	Node    dkek.NodeID    `cbor:"2,keyasint"`
+	Addr    string         `cbor:"3,keyasint"` // host:port
+
+	// Sequence orders the statements of one member, and the highest supersedes the others. It is
+	// the time of signing in Unix milliseconds, raised if necessary to exceed the previous value.
+	Sequence uint64 `cbor:"4,keyasint"`
 }
 
-// SignedAddress is an AddressStatement with what it takes to check it.
+// A SignedAddress is a signed [AddressStatement], together with the public key that verifies it.
 type SignedAddress struct {
 	Signed    fsm.Signed `cbor:"1,keyasint"`
-	PublicKey []byte     `cbor:"2,keyasint"` // DER SubjectPublicKeyInfo of the member's key
+	PublicKey []byte     `cbor:"2,keyasint"` // the member's node key, as a DER SubjectPublicKeyInfo
 }
 
-// addressEntry is what is known about where one member is.
+// An addressEntry holds what the book knows about the addresses of one member.
 type addressEntry struct {
 	Node      dkek.NodeID    `cbor:"1,keyasint"`
-	Addrs     []string       `cbor:"2,keyasint"` // the likeliest first
-	Statement *SignedAddress `cbor:"3,keyasint,omitempty"`
-	Sequence  uint64         `cbor:"4,keyasint"` // of Said
+	Addrs     []string       `cbor:"2,keyasint"`           // the most likely address first
+	Statement *SignedAddress `cbor:"3,keyasint,omitempty"` // the member's latest statement, or nil
+	Sequence  uint64         `cbor:"4,keyasint"`           // sequence number of Statement, or 0
 
-	addedAt map[string]time.Time // in this boot
+	// addedAt records when this process added each address. It is not persisted, so addresses that
+	// were loaded from the file can be evicted at once.
+	addedAt map[string]time.Time
 }
 
-// addressBook has the addresses at which members may be. They are hints: each is tried until
-// one leads to the member's key. Safe for concurrent use.
+// An addressBook stores the addresses at which each member may be found. They come from the members'
+// signed statements, from successful connections, and from the member table of the replicated
+// state. An address is only a hint: the transport tries a member's addresses until one of them
+// presents that member's key.
+//
+// An addressBook is safe for concurrent use. Changes reach the disk when SavePending is called.
 type addressBook struct {
 	files datadir.Files
 
-	mu       sync.Mutex
-	entries  map[dkek.NodeID]*addressEntry
-	revision uint64 // increases with each new statement
-	dirty    bool   // since the last write
+	mu      sync.Mutex // protects the following fields, and the entries themselves
+	entries map[dkek.NodeID]*addressEntry
+	// revision starts at 1 and increases with each accepted statement. [addressExchange] uses it to
+	// find out whether there is anything new to send.
+	revision uint64
+	dirty    bool // the book has changed since it was last saved
 }
 
-// openAddressBook reads the file. For a damaged file it returns an error and an empty book.
-func openAddressBook(f datadir.Files) (*addressBook, error) {
-	b := &addressBook{files: f, entries: map[dkek.NodeID]*addressEntry{}, revision: 1}
-	content, err := f.Read(addressBookFile)
+// openAddressBook loads the book from [addressBookFile]. A missing file yields an empty book. If the
+// file cannot be read or decoded, openAddressBook returns a usable empty book as well as the error.
+func openAddressBook(files datadir.Files) (*addressBook, error) {
+	b := &addressBook{files: files, entries: map[dkek.NodeID]*addressEntry{}, revision: 1}
+	content, err := files.Read(addressBookFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return b, nil
 	}
-	var rows []*addressEntry
+	var entries []*addressEntry
 	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &rows)
+		err = local.WireDecoder.Unmarshal(content, &entries)
 	}
 	if err != nil {
 		return b, fmt.Errorf("node: the file %q: %w", addressBookFile, err)
 	}
-	for _, row := range rows {
-		if row != nil && len(rows) <= fsm.MaxVoters+fsm.MaxNonvoters+1 {
-			row.Addrs = row.Addrs[:min(len(row.Addrs), maxAddrsPerMember)]
-			b.entries[row.Node] = row
+
+	// A file with implausibly many entries is ignored.
+	for _, entry := range entries {
+		if entry != nil && len(entries) <= fsm.MaxVoters+fsm.MaxNonvoters+1 {
+			entry.Addrs = entry.Addrs[:min(len(entry.Addrs), maxAddrsPerMember)]
+			b.entries[entry.Node] = entry
 		}
 	}
 	return b, nil
 }
 
-// SavePending writes the book to disk if it has changed.
+// SavePending writes the book to disk if it has changed since it was last saved.
 func (b *addressBook) SavePending() error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !b.dirty {
 		return nil
 	}
-	rows := make([]*addressEntry, 0, len(b.entries))
-	for _, row := range b.entries {
-		rows = append(rows, row)
+
+	entries := make([]*addressEntry, 0, len(b.entries))
+	for _, entry := range b.entries {
+		entries = append(entries, entry)
 	}
-	slices.SortFunc(rows, func(x, y *addressEntry) int { return slices.Compare(x.Node[:], y.Node[:]) })
-	content, err := local.WireEncoder.Marshal(rows)
+	slices.SortFunc(entries, func(x, y *addressEntry) int { return slices.Compare(x.Node[:], y.Node[:]) })
+	content, err := local.WireEncoder.Marshal(entries)
 	if err == nil {
 		err = b.files.Write(addressBookFile, content)
 	}
@@ -107,123 +125,134 @@ func (b *addressBook) SavePending() error {
 	return nil
 }
 
-// ensureEntryLocked returns a member's row, and makes one if there is none. The caller holds mu.
+// ensureEntryLocked returns a member's entry, creating it if necessary. The caller must hold b.mu.
 func (b *addressBook) ensureEntryLocked(id dkek.NodeID) *addressEntry {
-	row := b.entries[id]
-	if row == nil {
-		row = &addressEntry{Node: id}
-		b.entries[id] = row
+	entry := b.entries[id]
+	if entry == nil {
+		entry = &addressEntry{Node: id}
+		b.entries[id] = entry
 	}
-	return row
+	return entry
 }
 
-// CandidateAddrs returns the addresses at which to look for a member. listed is the one in the table of
-// members, which may be older or newer than all others: it is tried last.
-func (b *addressBook) CandidateAddrs(id dkek.NodeID, listed string) []string {
+// CandidateAddrs returns the addresses at which to look for a member, the most likely first.
+//
+// listedAddr is the member's address according to the member table, or "". If the book does not have
+// it yet, it is added, provided that there is room. It goes last, because nothing shows whether it
+// is older or newer than the other addresses.
+func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	row := b.ensureEntryLocked(id)
-	if listed = local.NormaliseAddress(listed); listed != "" && !slices.Contains(row.Addrs, listed) && row.makeRoom() {
-		row.Addrs = append(row.Addrs, listed)
-		row.markAdded(listed)
+	entry := b.ensureEntryLocked(id)
+	if listedAddr = local.NormaliseAddress(listedAddr); listedAddr != "" && !slices.Contains(entry.Addrs, listedAddr) && entry.makeRoom() {
+		entry.Addrs = append(entry.Addrs, listedAddr)
+		entry.markAdded(listedAddr)
 		b.dirty = true
 	}
-	return slices.Clone(row.Addrs)
+	return slices.Clone(entry.Addrs)
 }
 
-// recordAddr records that a member answers at an address.
+// recordAddr records that a member was reached at addr, so that this address is tried first in
+// future. A new address is ignored if there is no room for it.
 func (b *addressBook) recordAddr(id dkek.NodeID, addr string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.dirty = b.ensureEntryLocked(id).moveToFront(addr) || b.dirty
 }
 
-// moveToFront puts an address first, and reports whether that changed anything.
-func (r *addressEntry) moveToFront(addr string) bool {
-	if len(r.Addrs) > 0 && r.Addrs[0] == addr {
+// moveToFront makes addr the first address of e, and reports whether that changed e. A new address
+// is inserted only if [addressEntry.makeRoom] succeeds.
+func (e *addressEntry) moveToFront(addr string) bool {
+	if len(e.Addrs) > 0 && e.Addrs[0] == addr {
 		return false
 	}
-	if at := slices.Index(r.Addrs, addr); at >= 0 {
-		r.Addrs = slices.Delete(r.Addrs, at, at+1)
-	} else if !r.makeRoom() {
+	if i := slices.Index(e.Addrs, addr); i >= 0 {
+		e.Addrs = slices.Delete(e.Addrs, i, i+1)
+	} else if !e.makeRoom() {
 		return false
 	} else {
-		r.markAdded(addr)
+		e.markAdded(addr)
 	}
-	r.Addrs = slices.Insert(r.Addrs, 0, addr)
+	e.Addrs = slices.Insert(e.Addrs, 0, addr)
 	return true
 }
 
-// makeRoom reports whether another address can be taken. If the list is full it drops the last
-// one that has been there for long enough.
-func (r *addressEntry) makeRoom() bool {
-	if len(r.Addrs) < maxAddrsPerMember {
+// makeRoom ensures that e has room for another address, and reports whether it succeeded. If e is
+// full, it evicts the least likely address that was not added within the last [minAddressTTL].
+func (e *addressEntry) makeRoom() bool {
+	if len(e.Addrs) < maxAddrsPerMember {
 		return true
 	}
-	for i := len(r.Addrs) - 1; i >= 0; i-- {
-		if since, ok := r.addedAt[r.Addrs[i]]; !ok || time.Since(since) >= minAddressTTL {
-			delete(r.addedAt, r.Addrs[i])
-			r.Addrs = slices.Delete(r.Addrs, i, i+1)
+	for i := len(e.Addrs) - 1; i >= 0; i-- {
+		if addedAt, ok := e.addedAt[e.Addrs[i]]; !ok || time.Since(addedAt) >= minAddressTTL {
+			delete(e.addedAt, e.Addrs[i])
+			e.Addrs = slices.Delete(e.Addrs, i, i+1)
 			return true
 		}
 	}
 	return false
 }
 
-func (r *addressEntry) markAdded(addr string) {
-	if r.addedAt == nil {
-		r.addedAt = map[string]time.Time{}
+// markAdded starts the period in which addr is protected from eviction.
+func (e *addressEntry) markAdded(addr string) {
+	if e.addedAt == nil {
+		e.addedAt = map[string]time.Time{}
 	}
-	r.addedAt[addr] = time.Now()
+	e.addedAt[addr] = time.Now()
 }
 
-// latestStatement returns a member's newest statement and its number; false if there is none.
+// latestStatement returns a member's latest statement, in an entry of which only Node, Statement and
+// Sequence are set. It returns the zero entry and false if the book has no statement of that member.
 func (b *addressBook) latestStatement(id dkek.NodeID) (addressEntry, bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if row := b.entries[id]; row != nil && row.Statement != nil {
-		return addressEntry{Node: id, Statement: row.Statement, Sequence: row.Sequence}, true
+	if entry := b.entries[id]; entry != nil && entry.Statement != nil {
+		return addressEntry{Node: id, Statement: entry.Statement, Sequence: entry.Sequence}, true
 	}
 	return addressEntry{}, false
 }
 
-// acceptStatement keeps a statement whose signature was checked. It returns false if there is a newer one,
-// or if this member has named too many new addresses lately.
-func (b *addressBook) acceptStatement(statement AddressStatement, said *SignedAddress) bool {
+// acceptStatement stores a statement as its member's latest, and makes its address the first to be
+// tried. statement is the decoded content of signed, whose signature the caller must have verified.
+//
+// It returns false if the statement is not newer than the stored one, or if there is no room for its
+// address because too many of the member's addresses were added recently.
+func (b *addressBook) acceptStatement(statement AddressStatement, signed *SignedAddress) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	row := b.ensureEntryLocked(statement.Node)
-	if statement.Sequence <= row.Sequence {
+	entry := b.ensureEntryLocked(statement.Node)
+	if statement.Sequence <= entry.Sequence {
 		return false
 	}
-	if row.moveToFront(statement.Addr); row.Addrs[0] != statement.Addr {
-		return false
+	if entry.moveToFront(statement.Addr); entry.Addrs[0] != statement.Addr {
+		return false // there was no room
 	}
-	row.Statement, row.Sequence = said, statement.Sequence
+	entry.Statement, entry.Sequence = signed, statement.Sequence
 	b.revision++
 	b.dirty = true
 	return true
 }
 
-// allStatements returns all known statements, and the revision that has them.
+// allStatements returns the latest statement of each member that has one, in no particular order,
+// and the current revision of the book.
 func (b *addressBook) allStatements() ([]SignedAddress, uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	var all []SignedAddress
-	for _, row := range b.entries {
-		if row.Statement != nil {
-			all = append(all, *row.Statement)
+	var statements []SignedAddress
+	for _, entry := range b.entries {
+		if entry.Statement != nil {
+			statements = append(statements, *entry.Statement)
 		}
 	}
-	return all, b.revision
+	return statements, b.revision
 }
 
-// deleteFunc drops the rows of nodes that are no members.
-func (b *addressBook) deleteFunc(gone func(dkek.NodeID) bool) {
+// deleteFunc deletes the entries of the nodes for which del returns true.
+func (b *addressBook) deleteFunc(del func(dkek.NodeID) bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for id := range b.entries {
-		if gone(id) {
+		if del(id) {
 			delete(b.entries, id)
 			b.dirty = true
 		}

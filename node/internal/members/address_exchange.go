@@ -20,71 +20,88 @@ import (
 )
 
 const (
-	// MethodExchangeAddresses exchanges the members' signed statements on where they are.
+	// MethodExchangeAddresses is the RPC method with which two members exchange the address
+	// statements that they know. Both the request and the response are an [AddressList].
 	MethodExchangeAddresses = "member.addresses"
-	// exchangeTimeout limits one exchange with a member, over all its addresses.
+
+	// exchangeTimeout limits one attempt to exchange statements with a target, including the time
+	// for trying several addresses.
 	exchangeTimeout = 3 * time.Second
-	// minExchangeInterval is the first pause before a member that did not answer is asked again, and
-	// maxExchangeInterval the longest. Without a quorum, members that did answer are asked again
-	// too.
+
+	// The delay between attempts with one target starts at minExchangeInterval, and doubles up to
+	// maxExchangeInterval.
 	minExchangeInterval = time.Second
 	maxExchangeInterval = 10 * time.Second
 )
 
-// AddressList is what members tell each other about the addresses of all of them: request and
-// answer of MethodExchangeAddresses.
+// An AddressList holds the latest address statement that the sender has of each member.
 type AddressList struct {
 	Statements []SignedAddress `cbor:"1,keyasint"`
 }
 
-// addressExchange tells each member where the others are. It needs neither a leader nor a
-// state, since without addresses there may never be one. Each member that it reaches gets all
-// statements that this node knows, and answers with its own.
+// An addressExchange spreads the members' addresses by gossip.
+//
+// Each member signs an [AddressStatement] with its own address. Whenever this node's address book
+// gains a statement, the node sends all statements in the book to each other member, which responds
+// with all of its own. Members that have all moved thus find each other as soon as one of them
+// reaches another.
+//
+// The exchange needs neither a leader nor an up-to-date replicated state, because members that
+// cannot find each other can obtain neither.
 type addressExchange struct {
 	node            *local.Node
 	directory       *directory
-	configuredAddrs []string // configured addresses
+	configuredAddrs []string // addresses from the configuration at which members may be
 	clusterID       dkek.ClusterID
 	book            *addressBook
-	// speaks: no other process runs as this node, so this one may say where it is.
-	mayAnnounce atomic.Bool
-	wake        chan struct{}
-	// warnThrottle limits the warnings about configured addresses to one for each address and
-	// reason.
-	warnThrottle throttle.Log
+	mayAnnounce     atomic.Bool   // set by EnableAnnouncing
+	wake            chan struct{} // makes run start its next round early
+	warnThrottle    throttle.Log  // suppresses repeated warnings about a configured address
 
-	mu      sync.Mutex
-	targets map[string]*exchangeTarget // by node ID in hex, or configured address
+	mu      sync.Mutex                 // protects targets and their fields
+	targets map[string]*exchangeTarget // keyed by node ID in hexadecimal, or by address
 }
 
-// exchangeTarget is the state of the exchange with one member, or with the member at one address.
+// An exchangeTarget holds the progress of the exchange with one target. A target is either a known
+// member, or an address at which an unidentified member may be.
 type exchangeTarget struct {
-	ackedRevision uint64 // the revision of the book that it has got
-	triedRevision uint64 // the revision of the book at the last attempt
-	nextAttempt   time.Time
-	backoff       time.Duration
-	inFlight      bool
-	lastErr       error // of the last attempt
+	ackedRevision uint64        // the book's revision at the last acknowledged attempt; 0 if none
+	triedRevision uint64        // the book's revision at the last attempt
+	nextAttempt   time.Time     // the earliest time at which triedRevision may be sent again
+	backoff       time.Duration // the current delay between attempts
+	inFlight      bool          // an attempt is in progress
+	lastErr       error         // the result of the last completed attempt
 }
 
-// StartAddressExchange starts the exchange. It begins before the log does.
-func (ms *Manager) StartAddressExchange(cluster dkek.ClusterID) {
-	if x := ms.AddressExchange.Load(); x != nil && x.clusterID == cluster {
-		return // a join that failed is repeated
+// StartAddressExchange registers the handler for [MethodExchangeAddresses], and starts exchanging
+// addresses in the background. It is called before the log is opened. The node does not announce a
+// new address of its own until [addressExchange.EnableAnnouncing] is called.
+func (m *Manager) StartAddressExchange(clusterID dkek.ClusterID) {
+	if x := m.AddressExchange.Load(); x != nil && x.clusterID == clusterID {
+		return // already running, because a failed join is being retried
 	}
-	x := &addressExchange{node: ms.node, directory: ms.Directory, configuredAddrs: ms.configuredAddrs, clusterID: cluster,
-		book: ms.Directory.AddressBook, wake: make(chan struct{}, 1), targets: map[string]*exchangeTarget{},
-		warnThrottle: throttle.Log{Every: math.MaxInt64}}
-	ms.AddressExchange.Store(x)
-	local.HandleAnyPeer(ms.node, MethodExchangeAddresses, func(_ context.Context, from dkek.Fingerprint, said AddressList) (AddressList, error) {
-		x.mergeStatements(said, from)
-		return x.addressList(), nil
-	})
-	ms.node.Go(x.run)
+	x := &addressExchange{
+		node:            m.node,
+		directory:       m.Directory,
+		configuredAddrs: m.configuredAddrs,
+		clusterID:       clusterID,
+		book:            m.Directory.AddressBook,
+		wake:            make(chan struct{}, 1),
+		targets:         map[string]*exchangeTarget{},
+		warnThrottle:    throttle.Log{Every: math.MaxInt64}, // log each warning once
+	}
+	m.AddressExchange.Store(x)
+	local.HandleAnyPeer(m.node, MethodExchangeAddresses,
+		func(_ context.Context, from dkek.Fingerprint, request AddressList) (AddressList, error) {
+			x.mergeStatements(request, from)
+			return x.addressList(), nil
+		})
+	m.node.Go(x.run)
 }
 
+// run maintains the address book and starts the exchanges that are due, until ctx is done.
 func (x *addressExchange) run(ctx context.Context) {
-	tick := wait.Tick(minExchangeInterval)
+	tick := wait.Tick(minExchangeInterval) // fires once, unlike time.Tick
 	for {
 		if x.mayAnnounce.Load() {
 			if err := x.ensureOwnStatement(0); err != nil {
@@ -92,11 +109,15 @@ func (x *addressExchange) run(ctx context.Context) {
 			}
 		}
 		view := x.node.View()
-		x.book.deleteFunc(func(id dkek.NodeID) bool { _, removed := view.Removed(id); return removed })
+		x.book.deleteFunc(func(id dkek.NodeID) bool {
+			_, removed := view.Removed(id)
+			return removed
+		})
 		x.startDueExchanges(ctx)
 		if err := x.book.SavePending(); err != nil {
 			x.node.Logger().Error("addresses: they could not be saved", "reason", err)
 		}
+
 		select {
 		case <-ctx.Done():
 			return
@@ -107,13 +128,15 @@ func (x *addressExchange) run(ctx context.Context) {
 	}
 }
 
-// EnableAnnouncing lets this node tell the others where it is. It is called when it is clear that no other
-// process runs with its key: the others would look for the node here.
+// EnableAnnouncing allows this node to sign statements of its address. Call it only after checking
+// that no other process runs with the node's key. Otherwise a process that was started from a copy
+// of the data directory would draw the other members away from the original.
 func (x *addressExchange) EnableAnnouncing() {
 	x.mayAnnounce.Store(true)
 	x.wakeUp()
 }
 
+// wakeUp makes run start its next round without waiting for the timer. It does not block.
 func (x *addressExchange) wakeUp() {
 	select {
 	case x.wake <- struct{}{}:
@@ -121,107 +144,126 @@ func (x *addressExchange) wakeUp() {
 	}
 }
 
-// ensureOwnStatement signs where this node is. It does nothing if the node's newest statement is right, signed
-// with its present key, and has a number above the given one.
-func (x *addressExchange) ensureOwnStatement(above uint64) error {
-	own := x.node.CurrentKey()
-	last, known := x.book.latestStatement(x.node.ID())
-	if known && last.Sequence > above {
-		var said AddressStatement
-		if last.Statement.Signed.DecodeUnverified(&said) == nil && said.Addr == x.node.AdvertiseAddress() && said.Cluster == x.clusterID && slices.Equal(last.Statement.PublicKey, own.SPKI) {
+// ensureOwnStatement signs a new statement of this node's address and offers it to the book. It does
+// nothing if the latest statement already has the right address, cluster and key, and a sequence
+// number greater than afterSequence.
+func (x *addressExchange) ensureOwnStatement(afterSequence uint64) error {
+	key := x.node.CurrentKey()
+	latest, ok := x.book.latestStatement(x.node.ID())
+	if ok && latest.Sequence > afterSequence {
+		var decoded AddressStatement
+		if latest.Statement.Signed.DecodeUnverified(&decoded) == nil && decoded.Addr == x.node.AdvertiseAddress() &&
+			decoded.Cluster == x.clusterID && slices.Equal(latest.Statement.PublicKey, key.SPKI) {
 			return nil
 		}
 	}
+
 	statement := AddressStatement{
-		Cluster: x.clusterID, Node: x.node.ID(), Addr: x.node.AdvertiseAddress(),
-		Sequence: max(uint64(max(x.node.Now().UnixMilli(), 0)), last.Sequence+1, above+1),
+		Cluster:  x.clusterID,
+		Node:     x.node.ID(),
+		Addr:     x.node.AdvertiseAddress(),
+		Sequence: max(uint64(max(x.node.Now().UnixMilli(), 0)), latest.Sequence+1, afterSequence+1),
 	}
-	signed, err := fsm.SignStatement(own.Signer, fsm.DomainAddress, &statement)
+	signed, err := fsm.SignStatement(key.Signer, fsm.DomainAddress, &statement)
 	if err != nil {
 		return err
 	}
-	x.book.acceptStatement(statement, &SignedAddress{signed, own.SPKI})
+	// If the book has no room for the address yet, run tries again in its next round.
+	x.book.acceptStatement(statement, &SignedAddress{signed, key.SPKI})
 	return nil
 }
 
-// addressList is what this node tells others.
+// addressList returns the statements that this node sends to other members.
 func (x *addressExchange) addressList() AddressList {
-	said, _ := x.book.allStatements()
-	return AddressList{said}
+	statements, _ := x.book.allStatements()
+	return AddressList{statements}
 }
 
-// mergeStatements takes a member's statements about where all members are. Each counts by its own
-// signature. If it is signed with a key that this node does not know yet, it counts only if the
-// member itself sends it.
-func (x *addressExchange) mergeStatements(list AddressList, from dkek.Fingerprint) {
-	news := false
+// mergeStatements adds the new and valid statements in list to the book, and has them passed on to
+// the other members. sender is the key of the peer that sent the list. To bound the work that a peer
+// can cause, the tail of an implausibly long list is ignored.
+func (x *addressExchange) mergeStatements(list AddressList, sender dkek.Fingerprint) {
+	changed := false
 	for i := range list.Statements[:min(len(list.Statements), fsm.MaxVoters+fsm.MaxNonvoters+1)] {
-		news = x.verifyAndMerge(&list.Statements[i], from) || news
+		changed = x.verifyAndMerge(&list.Statements[i], sender) || changed
 	}
-	if news {
+	if changed {
 		x.wakeUp()
 	}
 }
 
-func (x *addressExchange) verifyAndMerge(said *SignedAddress, from dkek.Fingerprint) bool {
+// verifyAndMerge adds a received statement to the book if it is new and was signed by the member that
+// it names. It reports whether there is now something new to pass on. sender is the key of the peer
+// that sent the statement.
+func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fingerprint) bool {
 	var statement AddressStatement
-	if said.Signed.DecodeUnverified(&statement) != nil || statement.Cluster != x.clusterID || fsm.ValidateAddress(statement.Addr) != nil {
+	if received.Signed.DecodeUnverified(&statement) != nil || statement.Cluster != x.clusterID ||
+		fsm.ValidateAddress(statement.Addr) != nil {
 		return false
 	}
-	known, _ := x.book.latestStatement(statement.Node)
-	if statement.Sequence <= known.Sequence {
+	latest, _ := x.book.latestStatement(statement.Node)
+	if statement.Sequence <= latest.Sequence {
 		return false
 	}
-	key := fsm.FingerprintOf(said.PublicKey)
+
+	signer := fsm.FingerprintOf(received.PublicKey)
 	if statement.Node == x.node.ID() {
-		// This node's own statement, from before its data folder was put back or its file was
-		// lost.
-		if x.mayAnnounce.Load() && x.node.IsCurrentOrPastKey(key) && said.Signed.VerifyAndDecode(fsm.DomainAddress, said.PublicKey, &statement) == nil {
+		// The peer has a later statement of this node than the node itself, for example because the
+		// node lost its address book. Supersede it, or the peers would ignore the current address.
+		if x.mayAnnounce.Load() && x.node.IsCurrentOrPastKey(signer) &&
+			received.Signed.VerifyAndDecode(fsm.DomainAddress, received.PublicKey, &statement) == nil {
 			return x.ensureOwnStatement(statement.Sequence) == nil
 		}
 		return false
 	}
+
 	member, ok := x.directory.MemberByID(statement.Node)
 	if !ok {
 		return false
 	}
-	if caller, _ := x.directory.memberByFingerprint(from); key != member.Fingerprint && !(key == from && caller.Node == statement.Node) {
+	// Around a key rotation, the directory can know a second key of the member. A statement that is
+	// signed with that key is accepted only directly from the member.
+	if caller, _ := x.directory.memberByFingerprint(sender); signer != member.Fingerprint && !(signer == sender && caller.Node == statement.Node) {
 		return false
 	}
-	if said.Signed.VerifyAndDecode(fsm.DomainAddress, said.PublicKey, &statement) != nil {
+	if received.Signed.VerifyAndDecode(fsm.DomainAddress, received.PublicKey, &statement) != nil {
 		return false
 	}
-	return x.book.acceptStatement(statement, said)
+	return x.book.acceptStatement(statement, received)
 }
 
-// startDueExchanges asks, each on its own, the members that do not know yet what this node knows. If one
-// of them does not answer, it also asks who is at the configured addresses and at this node's
-// former ones.
+// startDueExchanges starts a background exchange with each other member for which one is due. While
+// any member is unconfirmed (see [addressExchange.startExchangeIfDue]), it also searches for members
+// at the configured addresses and at this node's own previous addresses.
 func (x *addressExchange) startDueExchanges(ctx context.Context) {
 	_, revision := x.book.allStatements()
-	missing := false
-	for _, m := range x.directory.knownMembers() {
-		if m.Node == x.node.ID() {
+	anyUnconfirmed := false
+	for _, member := range x.directory.knownMembers() {
+		if member.Node == x.node.ID() {
 			continue
 		}
-		missing = x.startExchangeIfDue(ctx, m.Node.String(), revision, func(ctx context.Context) (bool, error) {
-			told, err := x.exchangeWith(ctx, x.node.CallPeer, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr})
+		anyUnconfirmed = x.startExchangeIfDue(ctx, member.Node.String(), revision, func(ctx context.Context) (bool, error) {
+			acked, err := x.exchangeWith(ctx, x.node.CallPeer, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr})
+			// Another member may have taken over one of this member's addresses.
 			for _, addr := range wrongKeyAddrs(err) {
 				if _, err := x.identifyAndExchange(ctx, addr); err != nil {
-					x.node.Logger().Debug("addresses: no other member answers at a former address", "address", addr, "reason", err)
+					x.node.Logger().Debug("addresses: no other member answers at a former address",
+						"address", addr, "reason", err)
 				}
 			}
-			return told, err
-		}) || missing
+			return acked, err
+		}) || anyUnconfirmed
 	}
-	// The member at a former address of this node may be one that exchanged addresses with it.
+
+	// This node's previous addresses are included because a member may have swapped places with it.
 	for _, addr := range append(x.book.CandidateAddrs(x.node.ID(), x.node.AdvertiseAddress()), x.configuredAddrs...) {
-		if missing && addr != x.node.AdvertiseAddress() {
+		if anyUnconfirmed && addr != x.node.AdvertiseAddress() {
 			x.startExchangeIfDue(ctx, addr, revision, func(ctx context.Context) (bool, error) {
 				_, err := x.identifyAndExchange(ctx, addr)
 				if err != nil && !errors.Is(err, errOwnAddress) && !errors.Is(err, context.Canceled) &&
 					slices.Contains(x.configuredAddrs, addr) && x.warnThrottle.DueError(addr, err) {
-					x.node.Logger().Warn("peers: no member of this cluster answers at this address", "address", addr, "reason", err)
+					x.node.Logger().Warn("peers: no member of this cluster answers at this address",
+						"address", addr, "reason", err)
 				}
 				return err == nil, err
 			})
@@ -229,97 +271,117 @@ func (x *addressExchange) startDueExchanges(ctx context.Context) {
 	}
 }
 
-// startExchangeIfDue asks one addressee if that is due, and reports whether its answer is missing.
-func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, revision uint64, ask func(context.Context) (told bool, err error)) bool {
+// startExchangeIfDue calls exchange in a new goroutine if an attempt with the named target is due.
+// revision is the book's current revision. exchange reports whether the target acknowledged it.
+//
+// The result does not tell whether an attempt was started. It reports whether the target is
+// unconfirmed, which means that it has never acknowledged a revision or that the last attempt failed.
+func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, revision uint64,
+	exchange func(context.Context) (acked bool, err error)) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	c := x.targets[name]
-	if c == nil {
-		c = &exchangeTarget{}
-		x.targets[name] = c
+	target := x.targets[name]
+	if target == nil {
+		target = &exchangeTarget{}
+		x.targets[name] = target
 	}
-	if c.triedRevision != revision {
-		c.backoff = 0 // it may be elsewhere now
+	if target.triedRevision != revision {
+		target.backoff = 0 // the new revision may contain the target's new address
 	}
-	missing := c.ackedRevision == 0 || c.lastErr != nil
-	if c.inFlight || time.Now().Before(c.nextAttempt) && c.triedRevision == revision || c.ackedRevision == revision && x.node.HasQuorum() {
-		return missing
+	unconfirmed := target.ackedRevision == 0 || target.lastErr != nil
+
+	// Without a quorum, even a target that is up to date is contacted again.
+	if target.inFlight || time.Now().Before(target.nextAttempt) && target.triedRevision == revision ||
+		target.ackedRevision == revision && x.node.HasQuorum() {
+		return unconfirmed
 	}
-	c.inFlight, c.triedRevision = true, revision
+
+	target.inFlight, target.triedRevision = true, revision
 	x.node.Go(func(context.Context) {
-		asking, cancel := context.WithTimeout(ctx, x.node.ScaleTimeout(exchangeTimeout))
+		attemptCtx, cancel := context.WithTimeout(ctx, x.node.ScaleTimeout(exchangeTimeout))
 		defer cancel()
-		told, err := ask(asking)
+		acked, err := exchange(attemptCtx)
+
 		x.mu.Lock()
 		defer x.mu.Unlock()
-		c.inFlight, c.lastErr = false, err
-		if told {
-			c.ackedRevision = revision
+		target.inFlight, target.lastErr = false, err
+		if acked {
+			target.ackedRevision = revision
 		}
-		c.backoff = min(max(2*c.backoff, minExchangeInterval), maxExchangeInterval)
-		c.nextAttempt = time.Now().Add(c.backoff)
+		target.backoff = min(max(2*target.backoff, minExchangeInterval), maxExchangeInterval)
+		target.nextAttempt = time.Now().Add(target.backoff)
 	})
-	return missing
+	return unconfirmed
 }
 
-type peerCallFunc func(ctx context.Context, peer transport.Peer, method string, request, answer any) error
+// A peerCallFunc performs an RPC, like [local.Node.CallPeer].
+type peerCallFunc func(ctx context.Context, peer transport.Peer, method string, request, response any) error
 
-// exchangeWith exchanges statements with a member, and reports whether the member has this node's own
-// one now. A member of an older version keeps none, and learns the address from the table of
-// members.
+// exchangeWith uses call to send this node's statements to peer, and merges those in the response.
+// It reports whether the peer acknowledged the exchange, which it does by including this node's own
+// latest statement, if there is one, in its response.
 func (x *addressExchange) exchangeWith(ctx context.Context, call peerCallFunc, peer transport.Peer) (bool, error) {
-	var answer AddressList
-	if err := call(ctx, peer, MethodExchangeAddresses, x.addressList(), &answer); err != nil {
-		var said *local.PeerError
-		if errors.As(err, &said) && said.Code == transport.CodeUnknownMethod {
+	var response AddressList
+	if err := call(ctx, peer, MethodExchangeAddresses, x.addressList(), &response); err != nil {
+		var peerErr *local.PeerError
+		if errors.As(err, &peerErr) && peerErr.Code == transport.CodeUnknownMethod {
+			// The peer runs an older release, and takes addresses from the member table. Count this
+			// as an acknowledgement, since a retry would not help.
 			return true, nil
 		}
 		return false, err
 	}
-	x.mergeStatements(answer, dkek.Fingerprint(peer.Fingerprint))
+
+	x.mergeStatements(response, dkek.Fingerprint(peer.Fingerprint))
 	own, _ := x.book.latestStatement(x.node.ID())
-	return own.Statement == nil || slices.ContainsFunc(answer.Statements, func(s SignedAddress) bool {
+	return own.Statement == nil || slices.ContainsFunc(response.Statements, func(s SignedAddress) bool {
 		return slices.Equal(s.Signed.Statement, own.Statement.Signed.Statement)
 	}), nil
 }
 
-// wrongKeyAddrs returns the addresses at which another key than the expected member's answered:
-// another member may be there.
+// wrongKeyAddrs returns the addresses at which a failed call found a node with an unexpected key. A
+// call can try several addresses, so it collects every [transport.FingerprintError] in the tree of
+// err, whereas [errors.As] would find only the first.
 func wrongKeyAddrs(err error) []string {
-	if wrong, ok := err.(*transport.FingerprintError); ok {
-		return []string{wrong.Addr}
+	if keyErr, ok := err.(*transport.FingerprintError); ok {
+		return []string{keyErr.Addr}
 	}
 	var addrs []string
-	switch wrapped := err.(type) {
+	switch wrapper := err.(type) {
 	case interface{ Unwrap() error }:
-		addrs = wrongKeyAddrs(wrapped.Unwrap())
+		addrs = wrongKeyAddrs(wrapper.Unwrap())
 	case interface{ Unwrap() []error }:
-		for _, one := range wrapped.Unwrap() {
-			addrs = append(addrs, wrongKeyAddrs(one)...)
+		for _, wrappedErr := range wrapper.Unwrap() {
+			addrs = append(addrs, wrongKeyAddrs(wrappedErr)...)
 		}
 	}
 	return addrs
 }
 
+// errOwnAddress indicates that an address leads to this node itself. Its text follows that address.
 var errOwnAddress = errors.New("is this node's own address")
 
-// identifyAndExchange finds out which member answers at an address, and exchanges statements with it.
+// identifyAndExchange finds out which member is listening at addr, exchanges statements with that
+// member, and records the address in the book. It returns the member.
 func (x *addressExchange) identifyAndExchange(ctx context.Context, addr string) (MemberIdentity, error) {
-	key, err := x.node.Server().ProbeMemberKey(ctx, addr)
+	fingerprint, err := x.node.Server().ProbeMemberKey(ctx, addr)
 	if err != nil {
 		return MemberIdentity{}, err
 	}
-	member, ok := x.directory.memberByFingerprint(dkek.Fingerprint(key))
+	member, ok := x.directory.memberByFingerprint(dkek.Fingerprint(fingerprint))
 	if !ok {
 		return member, fmt.Errorf("node: %s: %w", addr, transport.ErrNotMember)
 	}
 	if member.Node == x.node.ID() {
 		return member, fmt.Errorf("node: %s %w", addr, errOwnAddress)
 	}
-	at := func(ctx context.Context, peer transport.Peer, method string, request, answer any) error {
-		return local.CallWith(ctx, x.node.Server().Peers().CallAt, peer, method, request, answer)
+
+	// The probe shows only which key is presented at addr. A call over a new connection to that
+	// address proves that the member is there, which a pooled connection would not.
+	callAtAddr := func(ctx context.Context, peer transport.Peer, method string, request, response any) error {
+		return local.CallWith(ctx, x.node.Server().Peers().CallAt, peer, method, request, response)
 	}
-	if _, err := x.exchangeWith(ctx, at, transport.Peer{Fingerprint: key, Addr: addr}); err != nil {
+	if _, err := x.exchangeWith(ctx, callAtAddr, transport.Peer{Fingerprint: fingerprint, Addr: addr}); err != nil {
 		return member, err
 	}
 	x.book.recordAddr(member.Node, addr)
@@ -327,36 +389,41 @@ func (x *addressExchange) identifyAndExchange(ctx context.Context, addr string) 
 	return member, nil
 }
 
-// UnreachableMembers returns the members that did not answer this node's last call, and the addresses at
-// which it called them. While the node has a quorum there are none.
-func (ms *Manager) UnreachableMembers() (ids, addrs []string) {
-	x := ms.AddressExchange.Load()
-	if x == nil || ms.node.HasQuorum() {
+// UnreachableMembers returns the IDs of the members with which the last address exchange failed, and
+// all candidate addresses of those members. The two slices are not parallel. Both are nil while the
+// node has a quorum.
+func (m *Manager) UnreachableMembers() (ids, addrs []string) {
+	x := m.AddressExchange.Load()
+	if x == nil || m.node.HasQuorum() {
 		return nil, nil
 	}
-	for _, m := range ms.Directory.knownMembers() {
+	for _, member := range m.Directory.knownMembers() {
 		x.mu.Lock()
-		a := x.targets[m.Node.String()]
-		silent := a != nil && a.lastErr != nil
+		target := x.targets[member.Node.String()]
+		failed := target != nil && target.lastErr != nil
 		x.mu.Unlock()
-		if silent && m.Node != ms.node.ID() {
-			ids = append(ids, m.Node.String())
-			addrs = append(addrs, x.book.CandidateAddrs(m.Node, m.Addr)...)
+		if failed && member.Node != m.node.ID() {
+			ids = append(ids, member.Node.String())
+			addrs = append(addrs, x.book.CandidateAddrs(member.Node, member.Addr)...)
 		}
 	}
 	return ids, addrs
 }
 
-// Reconnect is Node.Reconnect.
-func (ms *Manager) Reconnect(ctx context.Context, addr string) (dkek.NodeID, error) {
+// Reconnect exchanges addresses with whichever member is listening at addr, saves the address book,
+// and returns that member's ID. It lets an operator reunite members that have moved and cannot find
+// each other. It needs no quorum.
+func (m *Manager) Reconnect(ctx context.Context, addr string) (dkek.NodeID, error) {
 	if err := fsm.ValidateAddress(addr); err != nil {
 		return dkek.NodeID{}, err
 	}
-	x := ms.AddressExchange.Load()
+	x := m.AddressExchange.Load()
 	if x == nil {
-		return dkek.NodeID{}, ms.node.NotJoinedError()
+		return dkek.NodeID{}, m.node.NotJoinedError()
 	}
-	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*exchangeTimeout))
+
+	// Allow for two connections: the probe and the exchange.
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*exchangeTimeout))
 	defer cancel()
 	member, err := x.identifyAndExchange(ctx, addr)
 	if err != nil {

@@ -14,82 +14,119 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// seedNodesFile is the file in the data directory that stores the seed nodes as a JSON array.
 const seedNodesFile = "sponsors"
 
-// SeedNode is a member that the authenticated answer to a join named. A joiner accepts Raft from
-// its sponsors until it has caught up.
+// A SeedNode is a member that was listed in the authenticated response to this node's join request.
+// A node that has just joined has an empty state, and so knows no members. It admits the seed nodes
+// in order to receive the log from them.
 type SeedNode struct {
-	Node        string `json:"node"`
-	Fingerprint string `json:"fingerprint"`
-	Addr        string `json:"addr"`
+	Node        string `json:"node"`        // node ID, in hexadecimal
+	Fingerprint string `json:"fingerprint"` // of the member's node key
+	Addr        string `json:"addr"`        // host:port
 }
 
+// identity converts s to a [MemberIdentity]. It returns false if the ID or fingerprint is malformed.
 func (s SeedNode) identity() (MemberIdentity, bool) {
-	f, err := transport.ParseFingerprint(s.Fingerprint)
-	m := MemberIdentity{Fingerprint: dkek.Fingerprint(f), Addr: s.Addr}
-	return m, err == nil && local.DecodeID(m.Node[:], s.Node)
+	fingerprint, err := transport.ParseFingerprint(s.Fingerprint)
+	member := MemberIdentity{Fingerprint: dkek.Fingerprint(fingerprint), Addr: s.Addr}
+	return member, err == nil && local.DecodeID(member.Node[:], s.Node)
 }
 
-// directory tells the transport, from the local state, which member or client has a key.
+// A directory tells the transport which keys belong to members and clients. It implements
+// [transport.Directory], and is safe for concurrent use.
+//
+// Its main source is the local copy of the replicated state. That copy can be empty or stale, however,
+// and it catches up only if the node admits the leader. Three more sources therefore fill the gap,
+// each only until the state has caught up with it:
+//
+//   - The seed nodes, after the node has joined the cluster.
+//   - The startup list, after a restart. It has the members that the node saved in its previous run.
+//   - The reported list, after the node has missed a join. It has the new members that a majority of
+//     the other members reported; see [Manager.startMemberDiscovery].
 type directory struct {
-	node            *local.Node
-	SeedNodes       atomic.Pointer[[]SeedNode] // nil once the state knows this node
-	CaughtUpBefore  atomic.Bool                // the state knew this node before the last start: the sponsors are out of date
-	StartupList     atomic.Pointer[MemberList]
-	reportedList    atomic.Pointer[MemberList] // from a majority of the others, for a minute
-	savedList       atomic.Pointer[MemberList] // what the file has
-	unknownPeerSeen chan struct{}              // signals that an unknown peer called
-	AddressBook     *addressBook
-	// RemovedVoters has the removed members that a recovery must ask. A node that runs never sets it.
+	node *local.Node
+
+	// SeedNodes has the seed nodes of this node's join, or is nil. They may be out of date, so use
+	// trustedSeedNodes to decide whom to admit.
+	SeedNodes atomic.Pointer[[]SeedNode]
+
+	// CaughtUpBefore is true if the state listed this node as a member in an earlier run. It is not
+	// set when the current process catches up.
+	CaughtUpBefore atomic.Bool
+
+	// StartupList is the content of MemberListFile when the node started, or nil if there was none.
+	// startupListIfNewer resets it to nil once the state has caught up with it.
+	StartupList atomic.Pointer[MemberList]
+
+	reportedList    atomic.Pointer[MemberList] // nil if there is none, or if it has expired
+	savedList       atomic.Pointer[MemberList] // the current content of MemberListFile, or nil
+	unknownPeerSeen chan struct{}              // triggers member discovery
+	AddressBook     *addressBook               // the addresses at which members may be found
+
+	// RemovedVoters lists removed members that IsMember accepts nevertheless, so that the recovery
+	// of a stopped node can query them. A running node never sets it.
 	RemovedVoters atomic.Pointer[[]*fsm.Member]
 
-	legacyLeaderTerm atomic.Uint64 // the last term whose leader did not know MethodReadIndexInTerm
+	// legacyLeaderTerm is the last Raft term whose leader did not support MethodReadIndexInTerm. It
+	// is stored here on behalf of PeerLogClient, which has no state of its own.
+	legacyLeaderTerm atomic.Uint64
 }
 
-func NewDirectory(n *local.Node) *directory {
-	book, err := openAddressBook(n.Files())
+// NewDirectory returns a directory for node, with the address book loaded from the data directory.
+// Call [directory.Load] to load the startup list and the seed nodes as well.
+func NewDirectory(node *local.Node) *directory {
+	book, err := openAddressBook(node.Files())
 	if err != nil {
-		n.Logger().Warn("addresses: the file cannot be read: the other members' addresses are known from the table of members only", "reason", err)
+		node.Logger().Warn(
+			"addresses: the file cannot be read: the other members' addresses are known from the table of members only",
+			"reason", err)
 	}
-	return &directory{node: n, unknownPeerSeen: make(chan struct{}, 1), AddressBook: book}
+	return &directory{node: node, unknownPeerSeen: make(chan struct{}, 1), AddressBook: book}
 }
 
-// IsMember implements transport.Directory.
+// IsMember reports whether f is the node key of a member. If f belongs neither to a member nor to a
+// client, IsMember also triggers member discovery, since this node may have missed a join.
 func (d *directory) IsMember(f transport.Fingerprint) bool {
-	if d.startupListIfNewer() == nil { // otherwise a key that was rotated or removed since would be accepted
+	// A state that is older than the startup list may still have a key that was rotated or removed
+	// since, so it is not consulted.
+	if d.startupListIfNewer() == nil {
 		if _, ok := d.node.View().MemberByFingerprint(dkek.Fingerprint(f)); ok {
 			return true
 		}
 	}
-	for _, s := range d.trustedSeedNodes() {
-		if s.Fingerprint == f.String() {
+	for _, seed := range d.trustedSeedNodes() {
+		if seed.Fingerprint == f.String() {
 			return true
 		}
 	}
 	hasKey := func(m *fsm.Member) bool { return m.Fingerprint == dkek.Fingerprint(f) }
-	if leaving := d.RemovedVoters.Load(); d.isInNewerLists(f) || leaving != nil && slices.ContainsFunc(*leaving, hasKey) {
+	if removed := d.RemovedVoters.Load(); d.isInNewerLists(f) || removed != nil && slices.ContainsFunc(*removed, hasKey) {
 		return true
 	}
+
 	if !d.IsClient(f) {
 		d.SignalUnknownPeer()
 	}
 	return false
 }
 
-// IsClient implements transport.Directory.
+// IsClient reports whether f is the key of an operator, or of a client that authenticates with its
+// key and has not expired.
 func (d *directory) IsClient(f transport.Fingerprint) bool {
 	view := d.node.View()
-	if c, ok := view.Client(dkek.Fingerprint(f)); ok {
-		return c.Auth == fsm.AuthKey && !c.Expired(view.Now(d.node.Now()))
+	if client, ok := view.Client(dkek.Fingerprint(f)); ok {
+		return client.Auth == fsm.AuthKey && !client.Expired(view.Now(d.node.Now()))
 	}
-	_, ok := view.Operator(dkek.Fingerprint(f))
-	return ok
+	_, isOperator := view.Operator(dkek.Fingerprint(f))
+	return isOperator
 }
 
-// WasMember implements transport.Directory.
+// WasMember reports whether f is the node key of a removed member. It returns false while the state
+// is older than the startup list, because the state's list of removed members may be out of date.
 func (d *directory) WasMember(f transport.Fingerprint) bool {
 	if d.startupListIfNewer() != nil {
-		return false // what this state says may be out of date
+		return false
 	}
 	for removed := range d.node.View().RemovedMembers() {
 		if removed.Fingerprint == dkek.Fingerprint(f) {
@@ -99,61 +136,64 @@ func (d *directory) WasMember(f transport.Fingerprint) bool {
 	return false
 }
 
-// MemberAt implements transport.Directory.
+// MemberAt returns the fingerprint of the member that is listed with exactly the address addr. It
+// does not consult the address book.
 func (d *directory) MemberAt(addr string) (transport.Fingerprint, bool) {
 	if list := d.startupListIfNewer(); list != nil {
 		if i := slices.IndexFunc(list.Members, func(m MemberIdentity) bool { return m.Addr == addr }); i >= 0 {
 			return transport.Fingerprint(list.Members[i].Fingerprint), true
 		}
 	}
-	for m := range d.node.View().Members() {
-		if m.Addr == addr {
-			return transport.Fingerprint(m.Fingerprint), true
+	for member := range d.node.View().Members() {
+		if member.Addr == addr {
+			return transport.Fingerprint(member.Fingerprint), true
 		}
 	}
-	for _, s := range d.trustedSeedNodes() {
-		if s.Addr == addr {
-			f, err := transport.ParseFingerprint(s.Fingerprint)
-			return f, err == nil
+	for _, seed := range d.trustedSeedNodes() {
+		if seed.Addr == addr {
+			fingerprint, err := transport.ParseFingerprint(seed.Fingerprint)
+			return fingerprint, err == nil
 		}
 	}
-	m, ok := d.findInNewerLists(func(m MemberIdentity) bool { return m.Addr == addr })
-	return transport.Fingerprint(m.Fingerprint), ok
+	member, ok := d.findInNewerLists(func(m MemberIdentity) bool { return m.Addr == addr })
+	return transport.Fingerprint(member.Fingerprint), ok
 }
 
-// trustedSeedNodes returns the sponsors, until the state has known this node once. After that it returns
-// none, even if a start begins with an empty state: a sponsor may have been removed since.
+// trustedSeedNodes returns the seed nodes until the state lists this node for the first time, and
+// then discards them. They are not trusted again even if a later run starts with an empty state,
+// because a seed node may have been removed from the cluster since.
 func (d *directory) trustedSeedNodes() []SeedNode {
-	sponsors := d.SeedNodes.Load()
-	if sponsors == nil || d.CaughtUpBefore.Load() {
+	seeds := d.SeedNodes.Load()
+	if seeds == nil || d.CaughtUpBefore.Load() {
 		return nil
 	}
 	if _, ok := d.node.View().Member(d.node.ID()); ok {
 		d.SeedNodes.Store(nil)
 		return nil
 	}
-	return *sponsors
+	return *seeds
 }
 
-// SaveSeedNodes keeps the sponsors that a join's answer named, also across a restart.
-func (d *directory) SaveSeedNodes(sponsors []SeedNode) error {
-	content, err := json.Marshal(sponsors)
+// SaveSeedNodes sets the seed nodes from a join response. It persists them first, in case the node
+// restarts before it has caught up.
+func (d *directory) SaveSeedNodes(seeds []SeedNode) error {
+	content, err := json.Marshal(seeds)
 	if err != nil {
 		return err
 	}
 	if err := d.node.Files().Write(seedNodesFile, content); err != nil {
 		return fmt.Errorf("node: join: %w", err)
 	}
-	d.SeedNodes.Store(&sponsors)
+	d.SeedNodes.Store(&seeds)
 	return nil
 }
 
-// MemberListFile has the members as of the last change that this node saw: the deterministic CBOR
-// of a MemberList. A node that is started again must know which peers to admit before its log
-// says so.
+// MemberListFile is the file in the data directory that stores the latest [MemberList] that this node
+// has seen, in deterministic CBOR. A restarted node needs it to know which peers to admit before
+// its log has been replayed.
 const MemberListFile = "members"
 
-// SaveMemberList writes the members to disk, for the next start.
+// SaveMemberList writes list to [MemberListFile], where it becomes the startup list of the next run.
 func (d *directory) SaveMemberList(list MemberList) error {
 	content, err := local.WireEncoder.Marshal(list)
 	if err == nil {
@@ -166,20 +206,20 @@ func (d *directory) SaveMemberList(list MemberList) error {
 	return nil
 }
 
-// savedFingerprint is a member's key in MemberListFile; zero for none.
+// savedFingerprint returns the fingerprint that [MemberListFile] has for a member, or zero if the
+// file does not list that member.
 func (d *directory) savedFingerprint(id dkek.NodeID) dkek.Fingerprint {
 	if list := d.savedList.Load(); list != nil {
-		for _, m := range list.Members {
-			if m.Node == id {
-				return m.Fingerprint
+		for _, member := range list.Members {
+			if member.Node == id {
+				return member.Fingerprint
 			}
 		}
 	}
 	return dkek.Fingerprint{}
 }
 
-// loadMemberList reads who was a member when this node ran last. That counts until the node's state has
-// come as far again.
+// loadMemberList loads [MemberListFile] as the startup list, and sets d.CaughtUpBefore from it.
 func (d *directory) loadMemberList() error {
 	content, err := d.node.Files().Read(MemberListFile)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -190,22 +230,24 @@ func (d *directory) loadMemberList() error {
 	}
 	var list MemberList
 	if err := local.WireDecoder.Unmarshal(content, &list); err != nil {
-		// This is no reason to refuse the start: the state and the members themselves say it
-		// too.
+		// Start anyway, since the state and the other members provide the same information.
 		d.node.Logger().Warn("members: the file is damaged and is ignored", "file", MemberListFile, "reason", err)
 		return nil
 	}
+
 	d.StartupList.Store(&list)
 	d.CaughtUpBefore.Store(slices.ContainsFunc(list.Members, func(m MemberIdentity) bool { return m.Node == d.node.ID() }))
 	d.savedList.Store(&list)
 	return nil
 }
 
-// Load reads the sponsors of a join that has not caught up yet.
+// Load loads the startup list and the seed nodes from the data directory. A missing file is not an
+// error, and a file that cannot be decoded is ignored with a warning.
 func (d *directory) Load() error {
 	if err := d.loadMemberList(); err != nil {
 		return err
 	}
+
 	content, err := d.node.Files().Read(seedNodesFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -213,14 +255,14 @@ func (d *directory) Load() error {
 	if err != nil {
 		return fmt.Errorf("node: sponsors: %w", err)
 	}
-	var sponsors []SeedNode
-	if err := json.Unmarshal(content, &sponsors); err != nil {
-		// Sponsors are of use only until the state has arrived once. If a join was cut off
-		// before that, it is repeated with another token.
+	var seeds []SeedNode
+	if err := json.Unmarshal(content, &seeds); err != nil {
+		// Start anyway, since the seed nodes are needed only until the node has caught up once. If it
+		// never did, the operator has to repeat the join with a new join token.
 		d.node.Logger().Warn("sponsors: the file is damaged and is ignored: if this node does not catch up, join it again with an empty data folder",
 			"file", seedNodesFile, "reason", err)
 		return nil
 	}
-	d.SeedNodes.Store(&sponsors)
+	d.SeedNodes.Store(&seeds)
 	return nil
 }

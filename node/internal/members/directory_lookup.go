@@ -12,75 +12,86 @@ import (
 
 var _ transport.Locator = (*directory)(nil)
 
-// knownMembers returns the members that this node knows, itself included. The sources are, in this
-// order: what it has written down, while its state is behind that; its state; the answer to its
-// join; and what other members have just said. Each member appears once, from the first source
-// that names it.
+// knownMembers returns the members that this node knows of, including the node itself. The local
+// copy of the replicated state can be empty or stale, so the result merges four sources:
+//
+//  1. The startup list, which the node saved in its previous run, if it is newer than the state.
+//  2. The state.
+//  3. The seed nodes from the node's join response, until the node has caught up.
+//  4. The list that a majority of the other members recently reported, if it is newer than the state.
+//
+// Each node ID appears once, with the key and address from the first source that lists it.
 func (d *directory) knownMembers() []MemberIdentity {
-	var all []MemberIdentity
+	var known []MemberIdentity
 	add := func(members ...MemberIdentity) {
-		for _, m := range members {
-			if !slices.ContainsFunc(all, func(o MemberIdentity) bool { return o.Node == m.Node }) {
-				all = append(all, m)
+		for _, member := range members {
+			if !slices.ContainsFunc(known, func(m MemberIdentity) bool { return m.Node == member.Node }) {
+				known = append(known, member)
 			}
 		}
 	}
-	if list := d.startupListIfNewer(); list != nil {
-		add(list.Members...)
+
+	if startupList := d.startupListIfNewer(); startupList != nil {
+		add(startupList.Members...)
 	}
 	view := d.node.View()
 	add(MemberListOf(view).Members...)
-	for _, s := range d.trustedSeedNodes() {
-		if m, ok := s.identity(); ok {
-			add(m)
+	for _, seed := range d.trustedSeedNodes() {
+		if member, ok := seed.identity(); ok {
+			add(member)
 		}
 	}
-	if heard := d.reportedList.Load(); heard != nil && view.Index() < heard.Index {
-		add(heard.Members...)
+	if reported := d.reportedList.Load(); reported != nil && view.Index() < reported.Index {
+		add(reported.Members...)
 	}
-	return all
+	return known
 }
 
-// MemberByID returns the member that has this node ID.
+// MemberByID returns the known member with the given node ID.
 func (d *directory) MemberByID(id dkek.NodeID) (MemberIdentity, bool) {
 	return findMember(d.knownMembers(), func(m MemberIdentity) bool { return m.Node == id })
 }
 
-// memberByServerID returns the member that Raft knows by this ID.
-func (d *directory) memberByServerID(id raft.ServerID) (MemberIdentity, bool) {
-	var node dkek.NodeID
-	if !local.DecodeID(node[:], string(id)) {
+// memberByServerID returns the known member with the given Raft server ID, which is its node ID in
+// hexadecimal.
+func (d *directory) memberByServerID(serverID raft.ServerID) (MemberIdentity, bool) {
+	var id dkek.NodeID
+	if !local.DecodeID(id[:], string(serverID)) {
 		return MemberIdentity{}, false
 	}
-	return d.MemberByID(node)
+	return d.MemberByID(id)
 }
 
-// memberByFingerprint returns the member that has this key, or had it in a state that this node still uses.
+// memberByFingerprint returns the known member whose node key is f.
 func (d *directory) memberByFingerprint(f dkek.Fingerprint) (MemberIdentity, bool) {
-	if m, ok := findMember(d.knownMembers(), func(m MemberIdentity) bool { return m.Fingerprint == f }); ok {
-		return m, true
+	if member, ok := findMember(d.knownMembers(), func(m MemberIdentity) bool { return m.Fingerprint == f }); ok {
+		return member, true
 	}
+	// After a key rotation, the sources can have different keys for one member. knownMembers returns
+	// only one of those keys, so search the sources themselves.
 	return d.findInStateOrNewerLists(f)
 }
 
-func findMember(members []MemberIdentity, is func(MemberIdentity) bool) (MemberIdentity, bool) {
-	if i := slices.IndexFunc(members, is); i >= 0 {
+// findMember returns the first member for which match returns true, or false if there is none.
+func findMember(members []MemberIdentity, match func(MemberIdentity) bool) (MemberIdentity, bool) {
+	if i := slices.IndexFunc(members, match); i >= 0 {
 		return members[i], true
 	}
 	return MemberIdentity{}, false
 }
 
-// Locate implements transport.Locator.
+// Locate returns the addresses at which the member with the key f may be found, the most likely
+// first. It returns nil if f is not a known member's key.
 func (d *directory) Locate(f transport.Fingerprint) []string {
-	if m, ok := d.memberByFingerprint(dkek.Fingerprint(f)); ok {
-		return d.AddressBook.CandidateAddrs(m.Node, m.Addr)
+	if member, ok := d.memberByFingerprint(dkek.Fingerprint(f)); ok {
+		return d.AddressBook.CandidateAddrs(member.Node, member.Addr)
 	}
 	return nil
 }
 
-// RecordAddr implements transport.Locator.
+// RecordAddr records in the address book that the member with the key f was reached at addr.
 func (d *directory) RecordAddr(f transport.Fingerprint, addr string) {
-	if m, ok := d.memberByFingerprint(dkek.Fingerprint(f)); ok {
-		d.AddressBook.recordAddr(m.Node, local.NormaliseAddress(addr))
+	if member, ok := d.memberByFingerprint(dkek.Fingerprint(f)); ok {
+		d.AddressBook.recordAddr(member.Node, local.NormaliseAddress(addr))
 	}
 }

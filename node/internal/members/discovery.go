@@ -13,47 +13,58 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// This file implements member discovery, which keeps a node from being cut off after a long outage.
+//
+// A node admits only the peers that it knows to be members. If the current leader joined while the
+// node was down, the node refuses that leader, and so never receives the log entry that added it.
+// When an unknown peer connects, the node therefore requests the member list from the members that
+// it does know. The new members that a majority of them lists form the reported list. The node
+// admits them for a limited time, during which its state can catch up.
+//
+// A single malicious member cannot add a key in this way, unless it is the only other member that
+// the node knows. If none of the known members is left, the node must join again with a join token.
+
 const (
-	// MethodListMembers asks a member for its [MemberList].
+	// MethodListMembers is the RPC method that returns a member's [MemberList].
 	MethodListMembers = "member.list"
-	// discoveryInterval limits how often calls of unknown peers make this node ask who is a member.
+
+	// discoveryInterval is the shortest time between two rounds of discovery. It limits the work
+	// that unknown peers can cause.
 	discoveryInterval = 2 * time.Second
-	// reportedListTTL is how long this node believes in members that are not in its state.
+
+	// reportedListTTL is how long a reported list remains valid.
 	reportedListTTL = time.Minute
 )
 
-// MemberList has the members as of a log index.
+// A MemberList lists members of the cluster as of a log index.
 type MemberList struct {
 	Index   uint64           `cbor:"1,keyasint"`
 	Members []MemberIdentity `cbor:"2,keyasint"`
 }
 
-// MemberIdentity is what it takes to reach a member and to recognise it.
+// A MemberIdentity holds what is needed to dial a member and to authenticate it.
 type MemberIdentity struct {
 	Node        dkek.NodeID      `cbor:"1,keyasint"`
-	Fingerprint dkek.Fingerprint `cbor:"2,keyasint"`
-	Addr        string           `cbor:"3,keyasint"`
+	Fingerprint dkek.Fingerprint `cbor:"2,keyasint"` // of the member's node key
+	Addr        string           `cbor:"3,keyasint"` // host:port
 }
 
-// startMemberDiscovery keeps a node that was away for long from being cut off. When a peer with an
-// unknown fingerprint calls it, the node asks the members that it knows who is a member now.
-// What a majority of them says is believed for reportedListTTL, in which the node's own log can
-// catch up. A single member that lies is not believed, unless there is no other. A node with no
-// known member left must join again by token.
-func (ms *Manager) startMemberDiscovery() {
-	local.Handle(ms.node, MethodListMembers, func(context.Context, *fsm.Member, local.Empty) (MemberList, error) {
-		return MemberListOf(ms.node.View()), nil
+// startMemberDiscovery registers the handler for [MethodListMembers], and starts a goroutine that
+// runs a round of discovery after each call of [directory.SignalUnknownPeer].
+func (m *Manager) startMemberDiscovery() {
+	local.Handle(m.node, MethodListMembers, func(context.Context, *fsm.Member, local.Empty) (MemberList, error) {
+		return MemberListOf(m.node.View()), nil
 	})
-	ms.node.Go(func(ctx context.Context) {
+	m.node.Go(func(ctx context.Context) {
 		for {
 			select {
 			case <-ctx.Done():
 				return
-			case <-ms.Directory.unknownPeerSeen:
+			case <-m.Directory.unknownPeerSeen:
 			}
-			if heard := ms.discoverMembers(ctx); len(heard.Members) > 0 {
-				ms.Directory.reportedList.Store(&heard)
-				ms.node.Go(func(ctx context.Context) { ms.expireReportedList(ctx, &heard) })
+			if reported := m.discoverMembers(ctx); len(reported.Members) > 0 {
+				m.Directory.reportedList.Store(&reported)
+				m.node.Go(func(ctx context.Context) { m.expireReportedList(ctx, &reported) })
 			}
 			if !wait.Sleep(ctx, discoveryInterval) {
 				return
@@ -62,74 +73,83 @@ func (ms *Manager) startMemberDiscovery() {
 	})
 }
 
-// expireReportedList ends the belief in a list after reportedListTTL. That cuts the connections of its members, and
-// one of them may be sending a snapshot that takes longer. So during a snapshot the others are asked again in time.
-func (ms *Manager) expireReportedList(ctx context.Context, heard *MemberList) {
-	defer ms.Directory.reportedList.CompareAndSwap(heard, nil)
-	for began := time.Now(); time.Since(began) < reportedListTTL && wait.Sleep(ctx, discoveryInterval) && ms.Directory.reportedList.Load() == heard; {
-		if _, receiving := ms.node.SnapshotProgress(ms.node.ID()); receiving && time.Since(began) >= reportedListTTL/2 {
-			ms.Directory.SignalUnknownPeer()
+// expireReportedList waits for [reportedListTTL] and then removes reported from the directory. It
+// returns early if ctx is done, or if a newer list has replaced reported.
+//
+// When the list expires, its members are disconnected. One of them may be sending this node a Raft
+// snapshot that takes longer than the TTL. While a snapshot is arriving, expireReportedList therefore
+// triggers a new round of discovery in the second half of the TTL, so that the list is renewed.
+func (m *Manager) expireReportedList(ctx context.Context, reported *MemberList) {
+	defer m.Directory.reportedList.CompareAndSwap(reported, nil)
+	for start := time.Now(); time.Since(start) < reportedListTTL && wait.Sleep(ctx, discoveryInterval) && m.Directory.reportedList.Load() == reported; {
+		if _, receiving := m.node.SnapshotProgress(m.node.ID()); receiving && time.Since(start) >= reportedListTTL/2 {
+			m.Directory.SignalUnknownPeer()
 		}
 	}
 }
 
+// MemberListOf returns the members in view, together with the log index of view.
 func MemberListOf(view *fsm.View) MemberList {
 	list := MemberList{Index: view.Index()}
-	for m := range view.Members() {
-		list.Members = append(list.Members, MemberIdentity{m.ID, m.Fingerprint, m.Addr})
+	for member := range view.Members() {
+		list.Members = append(list.Members, MemberIdentity{member.ID, member.Fingerprint, member.Addr})
 	}
 	return list
 }
 
-// discoverMembers returns the members that a majority of the other members names and that this
-// node's state does not know. Their index is that of the oldest answer: when the state has come
-// as far, it counts instead.
-func (ms *Manager) discoverMembers(ctx context.Context) MemberList {
-	view, asked := ms.node.View(), ms.otherMembers()
-	named, oldest := map[MemberIdentity]int{}, uint64(math.MaxUint64)
-	for _, m := range asked {
-		peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}
+// discoverMembers requests the member list from each other member. It returns the members whose keys
+// are missing from this node's state, but that a majority of the other members lists identically.
+//
+// The Index of the result is the lowest among the responses. Once the state has reached that index,
+// the directory ignores the result.
+func (m *Manager) discoverMembers(ctx context.Context) MemberList {
+	view, others := m.node.View(), m.otherMembers()
+	votes, lowestIndex := map[MemberIdentity]int{}, uint64(math.MaxUint64)
+	for _, other := range others {
+		peer := transport.Peer{Fingerprint: transport.Fingerprint(other.Fingerprint), Addr: other.Addr}
 		var list MemberList
-		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
-		err := ms.node.CallPeer(call, peer, MethodListMembers, local.Empty{}, &list)
+		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
+		err := m.node.CallPeer(callCtx, peer, MethodListMembers, local.Empty{}, &list)
 		cancel()
 		if err != nil || len(list.Members) > fsm.MaxVoters+fsm.MaxNonvoters {
 			continue
 		}
-		oldest = min(oldest, list.Index)
-		once := map[MemberIdentity]bool{} // a member counts once, even if it names one several times
-		for _, one := range list.Members {
-			if !once[one] {
-				once[one] = true
-				named[one]++
+
+		lowestIndex = min(lowestIndex, list.Index)
+		counted := map[MemberIdentity]bool{} // repeating an entry must not earn it more votes
+		for _, member := range list.Members {
+			if !counted[member] {
+				counted[member] = true
+				votes[member]++
 			}
 		}
 	}
-	heard := MemberList{Index: oldest}
-	for one, times := range named {
-		if _, known := view.MemberByFingerprint(one.Fingerprint); !known && times > len(asked)/2 {
-			heard.Members = append(heard.Members, one)
+
+	reported := MemberList{Index: lowestIndex}
+	for member, count := range votes {
+		if _, known := view.MemberByFingerprint(member.Fingerprint); !known && count > len(others)/2 {
+			reported.Members = append(reported.Members, member)
 		}
 	}
-	return heard
+	return reported
 }
 
-// findInNewerLists finds a member among those that others have just named, or that this node has written
-// down while its state is behind them.
-func (d *directory) findInNewerLists(is func(MemberIdentity) bool) (MemberIdentity, bool) {
+// findInNewerLists returns the first member for which match returns true. It searches the reported
+// list and then the startup list, but each only while it is newer than the state.
+func (d *directory) findInNewerLists(match func(MemberIdentity) bool) (MemberIdentity, bool) {
 	for _, list := range []*MemberList{d.reportedList.Load(), d.startupListIfNewer()} {
 		if list == nil || d.node.View().Index() >= list.Index {
 			continue
 		}
-		if i := slices.IndexFunc(list.Members, is); i >= 0 {
+		if i := slices.IndexFunc(list.Members, match); i >= 0 {
 			return list.Members[i], true
 		}
 	}
 	return MemberIdentity{}, false
 }
 
-// startupListIfNewer returns the written list of members while this node's state is older than the list;
-// else nil.
+// startupListIfNewer returns the startup list, which has the members that this node saved in its
+// previous run. Once the state has caught up with that list, it discards the list and returns nil.
 func (d *directory) startupListIfNewer() *MemberList {
 	list := d.StartupList.Load()
 	if list != nil && d.node.View().Index() >= list.Index {
@@ -139,7 +159,7 @@ func (d *directory) startupListIfNewer() *MemberList {
 	return list
 }
 
-// SignalUnknownPeer records that an unknown peer called.
+// SignalUnknownPeer requests a round of member discovery. It does not block.
 func (d *directory) SignalUnknownPeer() {
 	select {
 	case d.unknownPeerSeen <- struct{}{}:
@@ -147,6 +167,7 @@ func (d *directory) SignalUnknownPeer() {
 	}
 }
 
+// isInNewerLists reports whether [directory.findInNewerLists] finds a member with the key f.
 func (d *directory) isInNewerLists(f transport.Fingerprint) bool {
 	_, ok := d.findInNewerLists(func(m MemberIdentity) bool { return m.Fingerprint == dkek.Fingerprint(f) })
 	return ok

@@ -16,82 +16,107 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// Members that have applied the same log entries must have the same state. A bug or memory corruption
+// can break that, and the affected node would then serve responses and snapshots that the cluster
+// never agreed on. Each node therefore periodically compares a digest of its state with those of the
+// other members, and stops if it differs from a majority of all members.
+//
+// The nodes compare digests directly instead of through a command in the log, so that a single
+// member that lies about its digest cannot stop any other.
+
 const (
-	// MethodStateDigest asks a member for the digest of its state at a log index.
+	// MethodStateDigest is the RPC method that returns the digest of a member's state at a log
+	// index. The request is a [LogIndex], and the response is a [digestResponse].
 	MethodStateDigest = "state.digest"
-	// divergenceCheckInterval is how often a node compares its state with the others'.
+
+	// divergenceCheckInterval is the time between two comparisons.
 	divergenceCheckInterval = 30 * time.Second
-	// divergedBackupFile is the backup that a node writes before it stops because its state differs.
+
+	// divergedBackupFile is the file in the data directory to which a diverged node writes a backup
+	// before it stops.
 	divergedBackupFile = "diverged.backup"
 )
 
+// A digestResponse is the response of [MethodStateDigest].
 type digestResponse struct {
-	Known  bool      `cbor:"1,keyasint,omitempty"` // that index is remembered here
+	// Known is false if the member has no digest for the requested index, because it has not
+	// applied that entry yet or retains only later digests.
+	Known  bool      `cbor:"1,keyasint,omitempty"`
 	Digest dkek.Hash `cbor:"2,keyasint"`
 }
 
-// startDivergenceChecks compares the digest of this node's state with the other members', at the same
-// log index. A node that differs from a majority of all members stops: its answers and
-// snapshots would not be what was agreed. Nodes compare directly and not by a command, so that
-// a member that lies about its digest stops nobody.
-func (ms *Manager) startDivergenceChecks(state *state.State) {
-	local.Handle(ms.node, MethodStateDigest, func(_ context.Context, _ *fsm.Member, q LogIndex) (digestResponse, error) {
-		digest, known := state.DigestAt(q.Index)
-		return digestResponse{known, digest}, nil
-	})
-	ms.node.Go(func(ctx context.Context) {
+// startDivergenceChecks registers the handler for [MethodStateDigest], and starts the periodic
+// comparison.
+func (m *Manager) startDivergenceChecks(machine *state.State) {
+	local.Handle(m.node, MethodStateDigest,
+		func(_ context.Context, _ *fsm.Member, request LogIndex) (digestResponse, error) {
+			digest, known := machine.DigestAt(request.Index)
+			return digestResponse{known, digest}, nil
+		})
+	m.node.Go(func(ctx context.Context) {
 		for wait.Sleep(ctx, divergenceCheckInterval) {
-			ms.stopIfDiverged(ctx, state)
+			m.stopIfDiverged(ctx, machine)
 		}
 	})
 }
 
-func (ms *Manager) stopIfDiverged(ctx context.Context, state *state.State) {
-	view := state.State()
+// stopIfDiverged compares the digest of this node's current state with each other member's digest at
+// the same log index, and logs every mismatch. If a majority of all members reports a different
+// digest, it saves a backup and stops the node.
+func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
+	view := machine.State()
 	index := view.Index()
-	own, known := state.DigestAt(index)
+	ownDigest, known := machine.DigestAt(index)
 	if !known {
 		return
 	}
-	members, differ := 0, 0
-	for m := range view.Members() {
-		members++
-		if m.ID == ms.node.ID() {
+
+	memberCount, mismatches := 0, 0
+	for member := range view.Members() {
+		memberCount++
+		if member.ID == m.node.ID() {
 			continue
 		}
-		var answer digestResponse
-		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
-		err := ms.node.CallMember(call, m.ID, MethodStateDigest, LogIndex{index}, &answer)
+		var response digestResponse
+		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
+		err := m.node.CallMember(callCtx, member.ID, MethodStateDigest, LogIndex{index}, &response)
 		cancel()
-		if err == nil && answer.Known {
-			ms.PeerIndexes.Advance(raft.ServerID(m.ID.String()), index)
+		if err == nil && response.Known {
+			// The member has applied this entry. Record that, so that a later rollback of the
+			// member's data directory can be detected.
+			m.PeerIndexes.Advance(raft.ServerID(member.ID.String()), index)
 		}
-		if err == nil && answer.Known && answer.Digest != own {
-			differ++
-			ms.node.Logger().Error("state differs between nodes", "index", index, "here", own.String(), "peer", m.Name, "there", answer.Digest.String())
+		if err == nil && response.Known && response.Digest != ownDigest {
+			mismatches++
+			m.node.Logger().Error("state differs between nodes",
+				"index", index, "here", ownDigest.String(), "peer", member.Name, "there", response.Digest.String())
 		}
 	}
-	if differ > members/2 {
-		saved := "its keys are saved in the file " + divergedBackupFile + " in its data folder"
-		if err := ms.saveDivergedState(state.State()); err != nil {
-			saved = fmt.Sprintf("keep its data folder, because %s could not be written (%v)", divergedBackupFile, err)
+
+	if mismatches > memberCount/2 {
+		backupNote := "its keys are saved in the file " + divergedBackupFile + " in its data folder"
+		if err := m.saveDivergedState(machine.State()); err != nil {
+			backupNote = fmt.Sprintf("keep its data folder, because %s could not be written (%v)",
+				divergedBackupFile, err)
 		}
-		ms.node.StopWithError(fmt.Errorf("node: the state at log index %d differs from that of %d of %d members, so this node "+
-			"must be replaced; %s: see docs/repair/repair-diverged.md", index, differ, members, saved))
+		m.node.StopWithError(fmt.Errorf(
+			"node: the state at log index %d differs from that of %d of %d members, so this node "+
+				"must be replaced; %s: see docs/repair/repair-diverged.md",
+			index, mismatches, memberCount, backupNote))
 	}
 }
 
-// saveDivergedState writes a backup of this node's state into its data folder. The state may contain
-// a key that no other node has, and a node that has stopped cannot be asked for a backup.
-func (ms *Manager) saveDivergedState(view *fsm.View) error {
+// saveDivergedState writes a backup of view to [divergedBackupFile]. The diverged state may contain a
+// key that no other node has, and an operator cannot request a backup once the node has stopped.
+func (m *Manager) saveDivergedState(view *fsm.View) error {
 	var backup bytes.Buffer
-	if err := view.WriteBackup(&backup, ms.node.ID(), ms.node.CurrentKey().Signer, ms.node.Now().UnixMilli()); err != nil {
+	if err := view.WriteBackup(&backup, m.node.ID(), m.node.CurrentKey().Signer, m.node.Now().UnixMilli()); err != nil {
 		return err
 	}
-	if dir, onDisk := ms.node.Files().(datadir.Folder); onDisk {
+	if dir, onDisk := m.node.Files().(datadir.Folder); onDisk {
 		if err := datadir.CheckSpace(datadir.DiskOf(string(dir)), "a backup", int64(backup.Len())); err != nil {
 			return err
 		}
 	}
-	return ms.node.Files().Write(divergedBackupFile, backup.Bytes())
+	return m.node.Files().Write(divergedBackupFile, backup.Bytes())
 }

@@ -12,101 +12,122 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// A file lock keeps two processes from using one data directory, but not from using a directory and a
+// copy of it. Both would have the same node key. They could vote twice in one Raft term, and would
+// keep deposing each other's leaders.
+//
+// To detect this, each process generates a random boot ID. A starting node requests the boot ID at
+// its own current and previous addresses, and refuses to start if it receives a different one. The
+// other members do the same on its behalf; see [Manager.HandlePeerIndex].
+
 const (
-	// MethodBootID asks a node for the random ID that it drew at its start.
+	// MethodBootID is the RPC method that returns the boot ID of a process, as a [bootIDResponse].
 	MethodBootID = "member.boot"
-	// duplicateProbeTimeout limits the question whether a process answers at an address. It is one dial. A
-	// start waits for all of it if the address neither answers nor refuses.
+
+	// duplicateProbeTimeout limits the search for a duplicate process, which takes one concurrent dial
+	// per address. A start is delayed this long if an address neither responds nor refuses the
+	// connection.
 	duplicateProbeTimeout = time.Second
 )
 
-// bootID names one process of a node while it runs. It is drawn at every start and never
-// stored.
+// A bootID identifies one process of a node. It is generated at each start, and is never stored.
 type bootID [16]byte
 
-// RunningTwiceError says that another process runs with this node's key: somebody
-// copied its data folder and started the copy too.
+// A RunningTwiceError reports that another process is running with this node's key, because a copy of
+// the node's data directory was started as well as the original.
 type RunningTwiceError struct {
-	Addr string // where it answers
-	Peer string // address of the member that reached it; "" if this node did
+	Addr string // address at which the other process responded
+	Peer string // address of the member that found the other process, or "" if this node did
 }
 
 func (e *RunningTwiceError) Error() string {
-	by := ""
+	reportedBy := ""
 	if e.Peer != "" {
-		by = ", says the member at " + e.Peer
+		reportedBy = ", says the member at " + e.Peer
 	}
-	return fmt.Sprintf("node: another process with this node's key answers at %s%s: a data folder and its copy must not run at once; "+
-		"stop that process, or remove this node and join again with an empty data folder", e.Addr, by)
+	return fmt.Sprintf(
+		"node: another process with this node's key answers at %s%s: a data folder and its copy must not run at once; "+
+			"stop that process, or remove this node and join again with an empty data folder", e.Addr, reportedBy)
 }
 
+// A bootIDResponse is the response of [MethodBootID].
 type bootIDResponse struct {
 	BootID bootID `cbor:"1,keyasint"`
 }
 
-// HandleBootID tells members, and another process with the same key, which process this is.
-func (ms *Manager) HandleBootID() error {
-	return ms.node.Server().Peers().Handle(MethodBootID, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
-		return local.WireEncoder.Marshal(bootIDResponse{ms.bootID})
-	})
+// HandleBootID registers the handler for [MethodBootID]. The handler works before the log is open. Its
+// callers are the other members, and processes with this node's own key.
+func (m *Manager) HandleBootID() error {
+	return m.node.Server().Peers().Handle(MethodBootID,
+		func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
+			return local.WireEncoder.Marshal(bootIDResponse{m.bootID})
+		})
 }
 
-// findDuplicateProcess returns the first of these addresses at which another process than boot answers
-// with this member's key; "" for none. No answer in time means that there is none: a node must
-// be able to start after a kill or a power cut. Another member at one of the former addresses
-// does not count either: it has another key.
-func (ms *Manager) findDuplicateProcess(ctx context.Context, m MemberIdentity, boot bootID, addrs []string) string {
-	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(duplicateProbeTimeout))
+// findDuplicateProcess returns the first of addrs at which a process responds with member's key, but
+// with a boot ID other than expected. It returns "" if there is none.
+//
+// A failed call counts as no duplicate. Otherwise a node could not start after a crash or a power
+// cut, when nothing responds at its previous address. A call also fails if a different member has
+// taken over the address, since that member has a different key.
+func (m *Manager) findDuplicateProcess(ctx context.Context, member MemberIdentity, expected bootID,
+	addrs []string) string {
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(duplicateProbeTimeout))
 	defer cancel()
-	answers := make([]bool, len(addrs))
-	var asking sync.WaitGroup
+	isDuplicate := make([]bool, len(addrs))
+	var wg sync.WaitGroup
 	for i, addr := range addrs {
-		asking.Go(func() {
-			var answer bootIDResponse
-			err := local.CallWith(ctx, ms.node.Server().Peers().CallAt,
-				transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: addr}, MethodBootID, local.Empty{}, &answer)
-			answers[i] = err == nil && answer.BootID != boot
+		wg.Go(func() {
+			// CallAt dials exactly addr, whereas a pooled connection could lead to another address.
+			var response bootIDResponse
+			err := local.CallWith(ctx, m.node.Server().Peers().CallAt,
+				transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: addr},
+				MethodBootID, local.Empty{}, &response)
+			isDuplicate[i] = err == nil && response.BootID != expected
 		})
 	}
-	asking.Wait()
-	if i := slices.Index(answers, true); i >= 0 {
+	wg.Wait()
+
+	if i := slices.Index(isDuplicate, true); i >= 0 {
 		return addrs[i]
 	}
 	return ""
 }
 
-// CheckNoDuplicateProcess asks at this node's own addresses, before Raft starts, whether another process
-// runs as this node. Two processes would vote twice, and depose each other's leaders for ever.
-func (ms *Manager) CheckNoDuplicateProcess(ctx context.Context) error {
-	own := MemberIdentity{ms.node.ID(), ms.node.Fingerprint(), ms.node.AdvertiseAddress()}
-	before, _ := ms.Directory.selfAtStart()
-	addrs := ms.Directory.AddressBook.CandidateAddrs(ms.node.ID(), before.Addr)
-	if !slices.Contains(addrs, own.Addr) {
-		addrs = append(addrs, own.Addr)
+// CheckNoDuplicateProcess returns a [*RunningTwiceError] if another process responds with this node's
+// key at the node's current address or at a previous one. It must be called before the node starts
+// to take part in the log.
+func (m *Manager) CheckNoDuplicateProcess(ctx context.Context) error {
+	self := MemberIdentity{m.node.ID(), m.node.Fingerprint(), m.node.AdvertiseAddress()}
+	previous, _ := m.Directory.selfAtStart() // if there is none, CandidateAddrs ignores the empty address
+	addrs := m.Directory.AddressBook.CandidateAddrs(m.node.ID(), previous.Addr)
+	if !slices.Contains(addrs, self.Addr) {
+		addrs = append(addrs, self.Addr)
 	}
-	if addr := ms.findDuplicateProcess(ctx, own, ms.bootID, addrs); addr != "" {
+	if addr := m.findDuplicateProcess(ctx, self, m.bootID, addrs); addr != "" {
 		return &RunningTwiceError{Addr: addr}
 	}
 	return nil
 }
 
-// selfAtStart returns this node's own row as of when it ran last.
+// selfAtStart returns this node's own entry in the startup list, the list of members that the node
+// saved in its previous run. It returns false if there is no such list or entry.
 func (d *directory) selfAtStart() (MemberIdentity, bool) {
 	if list := d.StartupList.Load(); list != nil {
-		for _, m := range list.Members {
-			if m.Node == d.node.ID() {
-				return m, true
+		for _, member := range list.Members {
+			if member.Node == d.node.ID() {
+				return member, true
 			}
 		}
 	}
 	return MemberIdentity{}, false
 }
 
-// findInStateOrNewerLists returns the member with this key, from the state or from what this node knew before
-// it.
+// findInStateOrNewerLists returns the member whose node key is f. It searches the replicated state
+// first. Since the state may be stale, it then falls back to [directory.findInNewerLists].
 func (d *directory) findInStateOrNewerLists(f dkek.Fingerprint) (MemberIdentity, bool) {
-	if m, ok := d.node.View().MemberByFingerprint(f); ok {
-		return MemberIdentity{m.ID, m.Fingerprint, m.Addr}, true
+	if member, ok := d.node.View().MemberByFingerprint(f); ok {
+		return MemberIdentity{member.ID, member.Fingerprint, member.Addr}, true
 	}
 	return d.findInNewerLists(func(m MemberIdentity) bool { return m.Fingerprint == f })
 }

@@ -15,34 +15,46 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// reconcileWithHostLog changes the table of members to match the host's log. It compares them twice, with
-// a read barrier in between: a leader may see a change that is never committed.
-func (ms *Manager) reconcileWithHostLog(ctx context.Context, log *hostlog.Log) error {
-	due := ms.dueMemberChanges(ctx, log)
-	if len(due) == 0 {
+// An embedded node can replicate its state through the log of its host program, the host log. The
+// host program then decides which servers that log has and which of them vote. Servers and members
+// are matched by name, and a member without a server is called absent.
+//
+// The leader updates the member table of the replicated state to follow the host log. It promotes a
+// member whose server has become a voter, and removes a member that has been absent for too long.
+
+// reconcileWithHostLog proposes the promotions and removals that are due. It must be called on the
+// leader.
+//
+// A leader can see a change of the host log's servers that is never committed. A change is therefore
+// proposed only if it is due both before and after a read barrier.
+func (m *Manager) reconcileWithHostLog(ctx context.Context, log *hostlog.Log) error {
+	dueBeforeBarrier := m.dueMemberChanges(ctx, log)
+	if len(dueBeforeBarrier) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(10*time.Second))
+
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(10*time.Second))
 	defer cancel()
-	if _, err := ms.node.LatestView(ctx); err != nil {
+	if _, err := m.node.LatestView(ctx); err != nil { // the read barrier
 		return err
 	}
 	var errs []error
-	for change := range ms.dueMemberChanges(ctx, log) {
-		if due[change] {
-			_, err := ms.node.ProposeAsSelf(ctx, change.command())
+	for change := range m.dueMemberChanges(ctx, log) {
+		if dueBeforeBarrier[change] {
+			_, err := m.node.ProposeAsSelf(ctx, change.command())
 			errs = append(errs, err)
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// memberChange is one difference between the table of members and the host's log.
+// A memberChange is the removal or the promotion of one member.
 type memberChange struct {
 	node   dkek.NodeID
-	remove bool // otherwise it has a vote
+	remove bool // if false, the member is promoted to a voter
 }
 
+// command returns the body of the command that carries out c.
 func (c memberChange) command() fsm.Body {
 	if c.remove {
 		return &fsm.MemberRemove{Node: c.node, Reason: "removed from the host's log"}
@@ -50,66 +62,76 @@ func (c memberChange) command() fsm.Body {
 	return &fsm.MemberPromote{Node: c.node}
 }
 
-// dueMemberChanges returns the changes that are due now.
-func (ms *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[memberChange]bool {
-	view := ms.node.View()
+// dueMemberChanges updates the record of absences, and returns the set of changes that are due now. A
+// removal is due if the member has been absent for m.removeAfter and [Manager.RemovalBlocker] finds
+// no objection.
+func (m *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[memberChange]bool {
+	view := m.node.View()
 	changes := map[memberChange]bool{}
-	var over []*fsm.Member
-	for _, m := range ms.updateAbsences(view) {
-		if ms.absences.isAbsentFor(m.ID, ms.removeAfter) {
-			over = append(over, m)
+	var overdue []*fsm.Member
+	for _, member := range m.updateAbsences(view) {
+		if m.absences.isAbsentFor(member.ID, m.removeAfter) {
+			overdue = append(overdue, member)
 		}
 	}
+
+	// A removal must be based on verified facts, for which the holders read their shares again. That
+	// is too expensive to repeat every second while a removal is blocked, so it is done only if the
+	// members' ordinary status reports would allow a removal.
 	var facts safety.Facts
-	if len(over) > 0 { // this runs every second, so shares are read only for a removal that the reports allow
-		ms.node.RefreshReports(ctx, view)
-		facts = ms.survey.Facts(view)
+	if len(overdue) > 0 {
+		m.node.RefreshReports(ctx, view)
+		facts = m.survey.Facts(view)
 	}
-	if slices.ContainsFunc(over, func(m *fsm.Member) bool { return ms.RemovalBlocker(view, facts, m) == "" }) {
-		facts = ms.survey.Verified(ctx, view)
+	if slices.ContainsFunc(overdue, func(member *fsm.Member) bool { return m.RemovalBlocker(view, facts, member) == "" }) {
+		facts = m.survey.Verified(ctx, view)
 	}
-	for _, m := range over {
-		if ms.RemovalBlocker(view, facts, m) == "" {
-			changes[memberChange{m.ID, true}] = true
+	for _, member := range overdue {
+		if m.RemovalBlocker(view, facts, member) == "" {
+			changes[memberChange{member.ID, true}] = true
 		}
 	}
-	for _, host := range log.Members() {
-		for m := range view.Members() {
-			if host.Voter && m.Name == host.Name && !m.Voter {
-				changes[memberChange{m.ID, false}] = true
+
+	for _, server := range log.Members() {
+		for member := range view.Members() {
+			if server.Voter && member.Name == server.Name && !member.Voter {
+				changes[memberChange{member.ID, false}] = true
 			}
 		}
 	}
 	return changes
 }
 
-// updateAbsences returns the absent members, and logs who has been absent since the last call and who
-// is back.
-func (ms *Manager) updateAbsences(view *fsm.View) []*fsm.Member {
+// updateAbsences records which members are absent now, and returns them. It logs each member that has
+// become absent or has returned since the previous call.
+func (m *Manager) updateAbsences(view *fsm.View) []*fsm.Member {
 	var absent []*fsm.Member
-	var ids []dkek.NodeID
-	for m := range view.Members() {
-		if ms.node.IsAbsentFromHostLog(m) {
-			absent, ids = append(absent, m), append(ids, m.ID)
+	var absentIDs []dkek.NodeID
+	for member := range view.Members() {
+		if m.node.IsAbsentFromHostLog(member) {
+			absent, absentIDs = append(absent, member), append(absentIDs, member.ID)
 		}
 	}
-	ends := ms.node.Now().Add(max(ms.removeAfter, 0))
-	gone, back := ms.absences.update(ids, ends)
-	for _, id := range gone {
-		ms.node.Logger().Warn("members: the host's log has no server of this member any more", "member", local.MemberName(view, id), "removed", ends)
+
+	removeAt := m.node.Now().Add(max(m.removeAfter, 0)) // a negative removeAfter means at once
+	newlyAbsent, noLongerAbsent := m.absences.update(absentIDs, removeAt)
+	for _, id := range newlyAbsent {
+		m.node.Logger().Warn("members: the host's log has no server of this member any more",
+			"member", local.MemberName(view, id), "removed", removeAt)
 	}
-	for _, id := range back {
-		if m, ok := view.Member(id); ok {
-			ms.node.Logger().Info("members: the host's log has this member's server again", "member", m.Name)
+	for _, id := range noLongerAbsent {
+		if member, ok := view.Member(id); ok { // otherwise it was removed, and has not returned
+			m.node.Logger().Info("members: the host's log has this member's server again", "member", member.Name)
 		}
 	}
 	return absent
 }
 
-// AwaitInHostLog refuses a joiner that the host's log does not have: the joiner would be removed
-// again.
-func (ms *Manager) AwaitInHostLog(ctx context.Context, name string) error {
-	log, hosted := ms.node.HostLog()
+// AwaitInHostLog waits briefly until the host log has a server with the name of a joining node. If
+// there is none, it returns an error that refuses the join, because the new member would be absent
+// from the start and would eventually be removed. It returns nil if this node uses no host log.
+func (m *Manager) AwaitInHostLog(ctx context.Context, name string) error {
+	log, hosted := m.node.HostLog()
 	if !hosted {
 		return nil
 	}
@@ -121,25 +143,37 @@ func (ms *Manager) AwaitInHostLog(ctx context.Context, name string) error {
 			break
 		}
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log has no member %.63s: add it there first, then join", name)}
+	// The name has not been validated yet, so it is truncated to the longest valid length.
+	return &fsm.Error{
+		Code:    fsm.WrongState,
+		Message: fmt.Sprintf("the host's log has no member %.63s: add it there first, then join", name),
+	}
 }
 
-// CheckJoinConflict refuses a joiner with the name or address of a member. It is often the same machine
-// with an empty data folder, which the state's own refusal does not say.
-func (ms *Manager) CheckJoinConflict(joiner fsm.NewMember) error {
-	for m := range ms.node.View().Members() {
-		if m.ID != joiner.ID && (m.Name == joiner.Name || m.Addr == joiner.Addr) {
-			return &fsm.Error{Code: fsm.Exists, Message: fmt.Sprintf("there is a member %s at %s already, with ID %s: "+
-				"if this node replaces it, first remove that member for ever: nodectl cluster remove %s",
-				m.Name, local.NormaliseAddress(m.Addr), m.ID, m.ID)}
+// CheckJoinConflict returns an error if another member has the name or address of a joining node. It
+// applies with or without a host log.
+//
+// The state machine would reject such a join too, but without advice. The usual cause is a member's
+// machine that tries to join again with an empty data directory.
+func (m *Manager) CheckJoinConflict(joiner fsm.NewMember) error {
+	for member := range m.node.View().Members() {
+		if member.ID != joiner.ID && (member.Name == joiner.Name || member.Addr == joiner.Addr) {
+			return &fsm.Error{
+				Code: fsm.Exists,
+				Message: fmt.Sprintf("there is a member %s at %s already, with ID %s: "+
+					"if this node replaces it, first remove that member for ever: nodectl cluster remove %s",
+					member.Name, local.NormaliseAddress(member.Addr), member.ID, member.ID),
+			}
 		}
 	}
 	return nil
 }
 
-// hostMemberTimeout is how long AwaitInHostLog waits for a joiner's host to appear in this member's log.
+// hostMemberTimeout is how long [Manager.AwaitInHostLog] waits for a joining node's server to appear
+// in this node's copy of the host log.
 const hostMemberTimeout = 2 * time.Second
 
-func HasHostMember(members []hostlog.HostMember, name string) bool {
-	return slices.ContainsFunc(members, func(m hostlog.HostMember) bool { return m.Name == name })
+// HasHostMember reports whether one of a host log's servers has the given name.
+func HasHostMember(servers []hostlog.HostMember, name string) bool {
+	return slices.ContainsFunc(servers, func(server hostlog.HostMember) bool { return server.Name == name })
 }

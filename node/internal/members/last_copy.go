@@ -8,31 +8,44 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 )
 
-// LastCopyError refuses the removal of a member that may have the last copy of a quarantined key.
+// A device can hold keys that the replicated state does not list, for example after the cluster was
+// restored from an older backup. Such keys are quarantined until an operator adopts or deletes them.
+// They exist only in devices, and the device of a removed member is usually wiped. A removal is
+// therefore refused if no working device of another member has a copy, unless an operator accepts that.
+
+// A LastCopyError is the refusal to remove a member that may have the last copy of a quarantined key.
 // It wraps an [*fsm.Error].
 type LastCopyError struct{ error }
 
+// Unwrap returns the underlying [*fsm.Error].
 func (e LastCopyError) Unwrap() error { return e.error }
 
+// lastCopyContextKey is the context key that [WithLastCopyAccepted] sets.
 type lastCopyContextKey struct{}
 
-// WithLastCopyAccepted returns a context in which [Members.Propose] returns no [LastCopyError]. The caller must have
-// checked that an operator requests this.
+// WithLastCopyAccepted returns a copy of ctx under which [Manager.Propose] removes a member even if
+// it may have the last copy of a quarantined key. The caller must have checked that an operator
+// requested this.
 //
-// Unlike [fsm.MemberRemove.AcceptLoss], it waives no check of the shares, and needs no approvals under dual control.
-// The removal erases nothing, and a stolen node must not be able to delay its removal by inventing a quarantined key.
+// Unlike [fsm.MemberRemove.AcceptLoss], this does not waive the check that enough shares remain, and
+// it needs no approvals under dual control. The removal itself erases nothing, and a stolen node
+// must not be able to delay its removal by reporting an invented quarantined key.
 func WithLastCopyAccepted(ctx context.Context) context.Context {
 	return context.WithValue(ctx, lastCopyContextKey{}, true)
 }
 
-// checkLastCopies returns a [LastCopyError] if a removal may take the last copy of a key and does not accept that.
-func checkLastCopies(ctx context.Context, facts safety.Facts, gone *fsm.Member, remove *fsm.MemberRemove) error {
-	copies := facts.LastCopies(gone.ID)
-	if copies == "" || remove.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil {
+// checkLastCopies returns a [LastCopyError] if the leaving member may have the last copy of a
+// quarantined key, unless that was accepted with removal.AcceptLoss or [WithLastCopyAccepted].
+func checkLastCopies(ctx context.Context, facts safety.Facts, leaving *fsm.Member, removal *fsm.MemberRemove) error {
+	description := facts.LastCopies(leaving.ID) // "" if the member has no last copy
+	if description == "" || removal.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil {
 		return nil
 	}
-	return LastCopyError{&fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"%s may have %s: %s. To remove it without them: nodectl cluster remove %[1]s --accept-loss. "+
-			"If it is stolen: nodectl node replace %[1]s --stolen",
-		gone.Name, copies, safety.AdoptRemedy)}}
+	return LastCopyError{&fsm.Error{
+		Code: fsm.WrongState,
+		Message: fmt.Sprintf(
+			"%s may have %s: %s. To remove it without them: nodectl cluster remove %[1]s --accept-loss. "+
+				"If it is stolen: nodectl node replace %[1]s --stolen",
+			leaving.Name, description, safety.AdoptRemedy),
+	}}
 }

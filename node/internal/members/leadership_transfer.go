@@ -8,41 +8,60 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// A member that was down while the current leader joined the cluster does not know the leader's key.
+// It refuses the leader's connections, and so cannot catch up. Usually it learns the key from a
+// majority of the members that it knows (see [Manager.startMemberDiscovery]), but too few of them may
+// be left. The leader then transfers the leadership, so that the member gets a leader that it knows.
+//
+// The leader notices refusals through the echoes ([MethodEcho]) that it periodically sends to each member.
+
 const (
-	// echoRefusalThreshold is how many calls in a row a member must refuse. That leaves it time to ask the others first.
+	// echoRefusalThreshold is the number of consecutive echoes that a member must refuse before the
+	// leader steps down. It leaves the member time to learn the key from the others.
 	echoRefusalThreshold = 3
-	// transferCooldown limits the elections that a member can cause by refusing this node.
+
+	// transferCooldown is the shortest time between two such transfers by one node. It limits the
+	// number of elections that a member can cause by refusing connections.
 	transferCooldown = 10 * time.Minute
 )
 
-// stepDownIfRefused gives up the leadership if a member seems to have missed this node's join, and another one
-// answers that joined earlier. Raft lists the voters in the order of their joins, and the first that has caught up
-// takes over.
-func (ms *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
-	view := ms.node.View()
-	self, ok := view.Member(ms.node.ID())
+// stepDownIfRefused transfers the leadership if this node is the leader, a member that joined before
+// it keeps refusing it, and a voter that also joined before it is responding. After a transfer, it
+// blocks for [transferCooldown] or until ctx is done.
+//
+// It does not choose the successor. The Raft configuration lists the voters in the order in which
+// they were added, and the first one that has caught up takes over.
+func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
+	view := m.node.View()
+	self, ok := view.Member(m.node.ID())
 	if !ok || !group.IsLeader() {
 		return
 	}
-	refuser, successor := "", false
-	for m := range view.Members() {
-		if answers, refuses := ms.roundTrips.memberStatus(m.ID); m.Added < self.Added {
-			if successor = successor || answers && m.Voter; refuses {
-				refuser = m.Name
+
+	refuserName, hasSuccessor := "", false
+	for member := range view.Members() {
+		if responding, refusing := m.roundTrips.memberStatus(member.ID); member.Added < self.Added {
+			if hasSuccessor = hasSuccessor || responding && member.Voter; refusing {
+				refuserName = member.Name
 			}
 		}
 	}
-	if refuser == "" || !successor {
+	if refuserName == "" || !hasSuccessor {
 		return
 	}
+
 	err := group.TransferLeadership(ctx)
-	ms.node.Logger().Info("members: leadership transfer, as a member refuses this node", "peer", refuser, "error", err)
+	m.node.Logger().Info("members: leadership transfer, as a member refuses this node",
+		"peer", refuserName, "error", err)
+	// Even a transfer that reports an error may have ended this node's leadership.
 	if err == nil || !group.IsLeader() {
 		wait.Sleep(ctx, transferCooldown)
 	}
 }
 
-func (r *roundTripTracker) memberStatus(id dkek.NodeID) (answers, refuses bool) {
+// memberStatus reports whether a member responded to the latest echo, and whether it has refused at
+// least [echoRefusalThreshold] echoes in a row, up to the latest.
+func (r *roundTripTracker) memberStatus(id dkek.NodeID) (responding, refusing bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return len(r.samples[id]) > 0, r.refusalCounts[id] >= echoRefusalThreshold

@@ -15,29 +15,36 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/throttle"
 )
 
-// syncListedAddress keeps this node's address in the table of members up to date, for clients and
-// for members of older versions. If no leader is known, as can happen while only older members
-// run, it asks each member that it remembers to propose the change.
-func (ms *Manager) syncListedAddress(ctx context.Context) {
-	remembered := ms.Directory.StartupList.Load()
-	said := throttle.Log{Every: time.Hour}
+// A member's listed address is the one in the member table of the replicated state. Clients and
+// members of older releases depend on it. Current members also learn addresses directly from each
+// other (see [addressExchange]). This file updates the listed address after the node has moved.
+
+// syncListedAddress proposes the node's advertised address until the local member table lists it, or
+// until ctx is done. It runs once each time the node starts.
+func (m *Manager) syncListedAddress(ctx context.Context) {
+	startupList := m.Directory.StartupList.Load() // the members as saved by the previous run, or nil
+	warnThrottle := throttle.Log{Every: time.Hour}
 	ticker := time.NewTicker(reconcileInterval)
 	defer ticker.Stop()
 	for {
-		view := ms.node.View()
-		m, ok := view.Member(ms.node.ID())
+		view := m.node.View()
+		self, isListed := view.Member(m.node.ID())
 		switch {
-		case ok && m.Addr == ms.node.AdvertiseAddress():
+		case isListed && self.Addr == m.node.AdvertiseAddress():
 			return
-		case ok || remembered.hasMoved(ms.node.ID(), ms.node.AdvertiseAddress()):
-			addr := uniqueAddress(addressOwners(view), ms.node.ID().String(), ms.node.AdvertiseAddress())
-			if ok && addr == m.Addr {
-				break // until the other member has said where it is
+		case isListed || startupList.hasMoved(m.node.ID(), m.node.AdvertiseAddress()):
+			// The state can be empty until a leader reaches this node. In that case only the
+			// startup list shows that the node has moved.
+			addr := uniqueAddress(addressOwners(view), m.node.ID().String(), m.node.AdvertiseAddress())
+			if isListed && addr == self.Addr {
+				break // the padded address is listed; wait until the plain one is free
 			}
-			if err := ms.proposeAddress(ctx, addr, remembered); err != nil && ctx.Err() == nil && said.DueError(addr, err) {
-				ms.node.Logger().Warn("members: the new address is not announced yet", "address", ms.node.AdvertiseAddress(), "reason", err)
+			if err := m.proposeAddress(ctx, addr, startupList); err != nil && ctx.Err() == nil && warnThrottle.DueError(addr, err) {
+				m.node.Logger().Warn("members: the new address is not announced yet",
+					"address", m.node.AdvertiseAddress(), "reason", err)
 			}
 		}
+
 		select {
 		case <-ctx.Done():
 			return
@@ -46,36 +53,38 @@ func (ms *Manager) syncListedAddress(ctx context.Context) {
 	}
 }
 
-// addressOwners maps each address that the table of members does not take for another member
-// to the node ID that it belongs to.
+// addressOwners maps each address that is taken in the member table to its owner's node ID in
+// hexadecimal. Before command version [fsm.AddressReuseSince], the addresses of removed members
+// remain taken.
 func addressOwners(view *fsm.View) map[string]string {
-	listed := map[string]string{}
+	owners := map[string]string{}
 	if cluster, ok := view.Cluster(); ok && cluster.Version < fsm.AddressReuseSince {
-		for r := range view.RemovedMembers() {
-			listed[r.Addr] = r.ID.String()
+		for removed := range view.RemovedMembers() {
+			owners[removed.Addr] = removed.ID.String()
 		}
 	}
-	for m := range view.Members() {
-		listed[m.Addr] = m.ID.String()
+	for member := range view.Members() {
+		owners[member.Addr] = member.ID.String()
 	}
-	return listed
+	return owners
 }
 
-// uniqueAddress is how a member's address can be written now. The table of members and Raft's
-// configuration have each address once, and keep it for its former owner until that one has
-// said where it is: two members that exchange addresses would wait for each other for ever. So
-// the address is written with zeros before the port until it is free, which leads to the same
-// place.
-func uniqueAddress(listed map[string]string, id, addr string) string {
-	colon := strings.LastIndexByte(addr, ':') + 1
-	for free := addr; ; free = free[:colon] + "0" + free[colon:] {
-		if owner, taken := listed[free]; !taken || owner == id {
-			return free
+// uniqueAddress returns a spelling of addr that belongs to no node other than id. owners maps the
+// addresses that are taken to node IDs.
+//
+// Both the member table and the Raft configuration reject duplicate addresses, so two members that
+// swap addresses would wait for each other for ever. uniqueAddress avoids that by padding the port
+// with zeros: "host:07400" differs from "host:7400" as a string, but leads to the same place.
+func uniqueAddress(owners map[string]string, id, addr string) string {
+	portStart := strings.LastIndexByte(addr, ':') + 1
+	for candidate := addr; ; candidate = candidate[:portStart] + "0" + candidate[portStart:] {
+		if owner, taken := owners[candidate]; !taken || owner == id {
+			return candidate
 		}
 	}
 }
 
-// hasMoved reports whether a member is remembered at another address.
+// hasMoved reports whether l lists the member id with an address other than addr. l may be nil.
 func (l *MemberList) hasMoved(id dkek.NodeID, addr string) bool {
 	if l == nil {
 		return false
@@ -83,30 +92,38 @@ func (l *MemberList) hasMoved(id dkek.NodeID, addr string) bool {
 	return slices.ContainsFunc(l.Members, func(m MemberIdentity) bool { return m.Node == id && m.Addr != addr })
 }
 
-// proposeAddress commits this node's new address, at the leader, or through the remembered members if
-// no leader is known. The request is the same everywhere, so it takes effect once.
-func (ms *Manager) proposeAddress(ctx context.Context, addr string, remembered *MemberList) error {
+// proposeAddress commits addr as this node's listed address.
+//
+// A leader of an older release dials only the listed address, so this node may not hear from it at
+// all. If no leader is known, proposeAddress therefore sends the command to each member of
+// startupList in turn, until one accepts it as the leader. The attempts share one request ID, so
+// the command takes effect at most once. startupList may be nil.
+func (m *Manager) proposeAddress(ctx context.Context, addr string, startupList *MemberList) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	command := fsm.Command{Header: fsm.Header{Request: local.NewRequestID(), Actor: ms.node.Actor()}, Body: &fsm.MemberAddress{Node: ms.node.ID(), Addr: addr}}
-	if _, ok := ms.node.Leader(); ok || remembered == nil {
-		_, err := ms.node.Propose(ctx, command)
+	command := fsm.Command{
+		Header: fsm.Header{Request: local.NewRequestID(), Actor: m.node.Actor()},
+		Body:   &fsm.MemberAddress{Node: m.node.ID(), Addr: addr},
+	}
+	if _, hasLeader := m.node.Leader(); hasLeader || startupList == nil {
+		_, err := m.node.Propose(ctx, command)
 		return err
 	}
+
 	encoded, err := fsm.Encode(command)
 	if err != nil {
 		return operr.Wrap(err, "propose")
 	}
 	errs := []error{replog.ErrNoLeader}
-	for _, m := range remembered.Members {
-		if m.Node == ms.node.ID() {
+	for _, member := range startupList.Members {
+		if member.Node == m.node.ID() {
 			continue
 		}
-		ask, stop := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
-		applied, err := PeerLogClient{ms.node, ms.Directory}.ForwardProposal(ask, replog.Peer{ID: m.Node.String(), Addr: m.Addr}, encoded)
-		stop()
+		callCtx, cancelCall := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
+		applied, err := PeerLogClient{m.node, m.Directory}.ForwardProposal(callCtx, replog.Peer{ID: member.Node.String(), Addr: member.Addr}, encoded)
+		cancelCall()
 		if err == nil {
-			_, err = ms.node.ResultOf(ctx, applied)
+			_, err = m.node.ResultOf(ctx, applied)
 			return err
 		}
 		errs = append(errs, err)

@@ -1,5 +1,30 @@
-// Package members knows who is in the cluster and where, and finds out whether this node is a
-// copy of another one, or was rolled back.
+// Package members tracks which nodes belong to the cluster and where they can be reached.
+//
+// The member table in the replicated state (package fsm) is the authoritative list of members. A node
+// needs to know its peers before it can receive that state, however, and the state cannot tell which
+// members are running. This package fills those gaps. It also detects three conditions under which a
+// node must not run: its data directory was rolled back, a second process uses a copy of that
+// directory, or its state has diverged from that of the other members.
+//
+// Start with [Manager], which runs the background tasks, and with [directory], which tells the
+// transport whom to admit. The other main parts are:
+//
+//   - [Manager.Propose], which checks that the removal of a member is safe.
+//   - [addressExchange], with which members find each other after their addresses have changed.
+//   - [Manager.CheckRollback] and [Manager.CheckNoDuplicateProcess], which run before Raft starts.
+//   - [Manager.RotateNodeKey], which replaces the key with which the node authenticates itself.
+//   - [PeerLogClient] and [RaftStreamLayer], which carry the log's traffic to the other members.
+//
+// DESIGN.md describes the protocols and their limits. The package maintains these invariants:
+//
+//   - A member is identified by its node key. An address is only a hint, and a signed address is
+//     accepted only if the member that it names has signed it.
+//   - In the node's own Raft group, the leader changes the configuration to match the member table,
+//     and handles removals first. With a host program's log, the table follows the log's servers.
+//   - A process signs a statement of its address only after the search for a second process with its
+//     key has found none.
+//   - After a key rotation, the node retains its previous key until every other member has saved the
+//     new one.
 package members
 
 import (
@@ -22,12 +47,14 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// reconcileInterval is how often a leader compares Raft's configuration with the table of members, in
-// addition to every change of the table.
+// reconcileInterval is how often the node compares the member table with what must follow it: the
+// log's list of servers, the open connections, and the node's own address.
 const reconcileInterval = time.Second
 
-// RaftGroup is what a node's own Raft group has in addition to a replicated log: its leader adds
-// and removes members. With a host's log, the host decides who is a member.
+// A RaftGroup is a replicated log whose servers the node manages itself. A node that uses the log
+// of its host program has no RaftGroup, because the host program adds and removes the servers.
+//
+// See [replog.Raft] for the methods.
 type RaftGroup interface {
 	replog.Log
 	Bootstrap(ctx context.Context) error
@@ -39,103 +66,135 @@ type RaftGroup interface {
 
 var _ RaftGroup = (*replog.Raft)(nil)
 
-// Manager knows who is in the cluster and where, and keeps the log's members in step with the
-// table of members. It also finds out whether this node is a copy, or was rolled back.
+// A Manager runs a node's part in maintaining the membership of the cluster. It keeps the log's
+// list of servers and the node's connections consistent with the member table, the list of members
+// in the replicated state. It also detects whether this node's data directory was copied or rolled
+// back.
 type Manager struct {
 	roundTrips      roundTripTracker
 	node            *local.Node
-	survey          *survey.Survey
-	configuredAddrs []string // addresses from the configuration at which members may be
+	survey          *survey.Survey // gathers the facts that decide whether a removal is safe
+	configuredAddrs []string       // addresses from the configuration at which members may be
 
-	bootID          bootID
-	Directory       *directory
-	AddressExchange atomic.Pointer[addressExchange]
-	PeerIndexes     *peerIndexes
-	rollbackChecks  rollbackCheckSet // which members have said in this boot what this node had
-	rotateMu        sync.Mutex       // held during an attempt to rotate the key
-	keepOpenUntil   sync.Map         // by an operator's fingerprint, the time.Time until which its connections stay open
+	bootID          bootID                          // identifies this process
+	Directory       *directory                      // looks up members by key, ID or address
+	AddressExchange atomic.Pointer[addressExchange] // nil until StartAddressExchange is called
+	PeerIndexes     *peerIndexes                    // how much of the log the other members have stored
+	rollbackChecks  rollbackCheckSet                // the members that have responded to a rollback check
+	rotateMu        sync.Mutex                      // held during an attempt to rotate the node key
+	keepOpenUntil   sync.Map                        // operator's dkek.Fingerprint to time.Time; see DelayDisconnect
 
-	removeAfter time.Duration // how long a member may be absent
+	// These fields are used only with a host program's log. A member is absent while that log has
+	// no server for it.
+	removeAfter time.Duration // how long a member may be absent before the leader removes it
 	absences    absenceTracker
 }
 
-// New reads what the node has noted of the members' addresses and logs. A damaged file is no error.
-func New(n *local.Node, survey *survey.Survey, peers []string, removeAfter time.Duration) *Manager {
-	indexes, err := OpenPeerIndexes(n.Files())
+// New returns a Manager for node. It loads the address book and the peer indexes from the data
+// directory. If either file cannot be read, New logs a warning and continues without its content.
+//
+// configuredAddrs are addresses at which other members may be. removeAfter is how long a member's
+// server may be missing from a host program's log before the member is removed.
+func New(node *local.Node, survey *survey.Survey, configuredAddrs []string, removeAfter time.Duration) *Manager {
+	indexes, err := OpenPeerIndexes(node.Files())
 	if err != nil {
-		n.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
+		node.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
 	}
-	ms := &Manager{node: n, survey: survey, configuredAddrs: peers, removeAfter: removeAfter, Directory: NewDirectory(n), PeerIndexes: indexes}
-	rand.Read(ms.bootID[:])
-	return ms
+	m := &Manager{
+		node:            node,
+		survey:          survey,
+		configuredAddrs: configuredAddrs,
+		removeAfter:     removeAfter,
+		Directory:       NewDirectory(node),
+		PeerIndexes:     indexes,
+	}
+	rand.Read(m.bootID[:])
+	return m
 }
 
-// Start begins all work on members that needs the log. The order does not matter.
-func (ms *Manager) Start(m *local.Membership) {
-	ms.startTableWatchers(m)
-	ms.startPeerIndexLoops(m.Log)
-	ms.startDivergenceChecks(m.State)
-	ms.startMemberDiscovery()
-	ms.startRoundTripProbes()
-	ms.startKeyReconciler(m)
-	if group, ok := m.Log.(RaftGroup); ok {
-		ms.node.StartChangeLoop(nil, echoInterval, func(ctx context.Context) { ms.stepDownIfRefused(ctx, group) })
+// Start starts the background tasks that need an open log, and registers their RPC handlers. The
+// tasks run until the node closes.
+func (m *Manager) Start(membership *local.Membership) {
+	m.startTableWatchers(membership)
+	m.startPeerIndexLoops(membership.Log)
+	m.startDivergenceChecks(membership.State)
+	m.startMemberDiscovery()
+	m.startRoundTripProbes()
+	m.startKeyReconciler(membership)
+	if group, ok := membership.Log.(RaftGroup); ok {
+		m.node.StartChangeLoop(nil, echoInterval, func(ctx context.Context) { m.stepDownIfRefused(ctx, group) })
 	}
 }
 
-// startTableWatchers keeps connections, Raft's configuration and this node's own row
-// in step with the table of members.
-func (ms *Manager) startTableWatchers(m *local.Membership) {
-	members := m.State.Watch(fsm.TableMembers, fsm.TableRemoved)
-	access := m.State.Watch(fsm.TableRemoved, fsm.TableChanges, fsm.TableClients, fsm.TableGoverns)
-	removals := m.State.Watch(fsm.TableRemoved)
-	ms.node.StartChangeLoop(members, reconcileInterval, func(ctx context.Context) { ms.reconcileIfLeader(ctx, m.Log, removals) })
-	ms.node.Go(func(ctx context.Context) { ms.disconnectRemovedLoop(ctx, access) })
-	remembered := m.State.Watch(fsm.TableMembers)
-	ms.node.Go(func(ctx context.Context) { ms.saveMemberListLoop(ctx, remembered) })
-	ms.node.Go(ms.syncListedAddress)
+// startTableWatchers starts the goroutines that keep the member table consistent with the log's
+// servers, the open connections, the member list on disk, and this node's address.
+func (m *Manager) startTableWatchers(membership *local.Membership) {
+	membersChanged := membership.State.Watch(fsm.TableMembers, fsm.TableRemoved)
+	// TableChanges records membership changes, including key rotations. TableGoverns records
+	// changes of the operators.
+	accessChanged := membership.State.Watch(fsm.TableRemoved, fsm.TableChanges, fsm.TableClients, fsm.TableGoverns)
+	removals := membership.State.Watch(fsm.TableRemoved)
+	m.node.StartChangeLoop(membersChanged, reconcileInterval, func(ctx context.Context) {
+		m.reconcileIfLeader(ctx, membership.Log, removals)
+	})
+	m.node.Go(func(ctx context.Context) { m.disconnectRemovedLoop(ctx, accessChanged) })
+	listChanged := membership.State.Watch(fsm.TableMembers)
+	m.node.Go(func(ctx context.Context) { m.saveMemberListLoop(ctx, listChanged) })
+	m.node.Go(m.syncListedAddress)
 }
 
-// reconcileIfLeader works while this node leads. It changes Raft's configuration to match the
-// table of members, or the table to match a host's log. What fails is tried again at the next
-// call.
-func (ms *Manager) reconcileIfLeader(ctx context.Context, log replog.Log, removals <-chan struct{}) {
-	host, hosted := log.(*hostlog.Log)
-	if hosted && !host.HasLeaderRole() {
-		ms.absences.reset()
+// reconcileIfLeader makes the member table and the log's servers agree, if this node is the leader.
+// In the node's own Raft group, the configuration is changed to match the table. With a host
+// program's log, the table is changed to match the log. A failure is logged, and the next call
+// tries again.
+func (m *Manager) reconcileIfLeader(ctx context.Context, log replog.Log, removals <-chan struct{}) {
+	hostLog, hosted := log.(*hostlog.Log)
+	if hosted && !hostLog.HasLeaderRole() {
+		// Only the leader times absences. If this node leads again, it must start from zero,
+		// because an absent member may have been back in the meantime.
+		m.absences.reset()
 	}
 	if log.IsLeader() {
 		var err error
 		if hosted {
-			err = ms.reconcileWithHostLog(ctx, host)
+			err = m.reconcileWithHostLog(ctx, hostLog)
 		} else {
-			err = ms.reconcileRaftConfig(ctx, log.(RaftGroup), removals)
+			err = m.reconcileRaftConfig(ctx, log.(RaftGroup), removals)
 		}
 		if err != nil && ctx.Err() == nil {
-			ms.node.Logger().Info("members: the log's members and the table of members still differ", "reason", err)
+			m.node.Logger().Info("members: the log's members and the table of members still differ", "reason", err)
 		}
 	}
 }
 
-// reconcileRaftConfig removes servers first: a removed node stops at once, and the leader may lack a majority until Raft has
-// followed. For the same reason, a further removal ends the wait for a new member.
-func (ms *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, removals <-chan struct{}) error {
+// reconcileRaftConfig brings the Raft configuration closer to the member table. It must be called on
+// the leader. A new member takes three calls: it is added as a non-voter, promoted once it has
+// caught up, and then marked as a voter in the table.
+//
+// Removals have priority. A removed node stops at once, so the leader may be without a majority
+// until Raft stops counting that node's vote. Servers are therefore removed first, and a signal on
+// removals cancels the remaining work, which can include a long wait for a new member.
+func (m *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, removals <-chan struct{}) error {
+	// Discard a pending signal, since the view that is read next includes that removal.
 	select {
-	case <-removals: // the view has that removal
+	case <-removals:
 	default:
 	}
-	view := ms.node.View()
+	view := m.node.View()
+
 	var errs []error
-	inRaft, listed := map[string]replog.Member{}, map[string]string{}
-	for _, m := range group.Stats().Members {
-		inRaft[m.ID], listed[m.Addr] = m, m.ID
-		if _, member := view.Member(serverNodeID(m)); member {
+	serversByID, idsByAddr := map[string]replog.Member{}, map[string]string{}
+	for _, server := range group.Stats().Members {
+		serversByID[server.ID], idsByAddr[server.Addr] = server, server.ID
+		if _, isMember := view.Member(serverNodeID(server)); isMember {
 			continue
-		} else if err := ms.node.Failpoint(ctx, "removal committed"); err != nil {
+		} else if err := m.node.Failpoint(ctx, "removal committed"); err != nil {
 			return err
 		}
-		errs = append(errs, group.RemoveMember(ctx, m.ID))
+		errs = append(errs, group.RemoveMember(ctx, server.ID))
 	}
+
+	// Cancel the remaining work if another member is removed in the meantime.
 	ctx, interrupt := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
 	defer watcher.Wait()
@@ -147,135 +206,157 @@ func (ms *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, rem
 		case <-ctx.Done():
 		}
 	})
-	for m := range view.Members() {
-		present, ok := inRaft[m.ID.String()]
-		peer := replog.Peer{ID: m.ID.String(), Addr: uniqueAddress(listed, m.ID.String(), m.Addr)}
+
+	for member := range view.Members() {
+		server, inRaft := serversByID[member.ID.String()]
+		peer := replog.Peer{ID: member.ID.String(), Addr: uniqueAddress(idsByAddr, member.ID.String(), member.Addr)}
 		switch {
-		case !ok:
+		case !inRaft:
 			errs = append(errs, group.AddMember(ctx, peer))
-		case present.Addr != peer.Addr:
-			errs = append(errs, group.AddMember(ctx, peer)) // a voter stays one
-		case !present.Voter:
-			errs = append(errs, group.Promote(ctx, peer.ID)) // waits until it has caught up
-		case !m.Voter:
-			_, err := ms.node.ProposeAsSelf(ctx, &fsm.MemberPromote{Node: m.ID})
+		case server.Addr != peer.Addr:
+			errs = append(errs, group.AddMember(ctx, peer)) // updates the address; a voter keeps its vote
+		case !server.Voter:
+			errs = append(errs, group.Promote(ctx, peer.ID)) // waits until the member has caught up
+		case !member.Voter:
+			_, err := m.node.ProposeAsSelf(ctx, &fsm.MemberPromote{Node: member.ID})
 			errs = append(errs, err)
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// serverNodeID returns the node ID of a server in Raft's configuration.
+// serverNodeID returns the node ID of a server in the Raft configuration.
 func serverNodeID(server replog.Member) (id dkek.NodeID) {
 	local.DecodeID(id[:], server.ID)
 	return id
 }
 
-// disconnectDelay is how long connections to a removed member stay open, so that Raft can tell it of
-// its removal. The member then stops and says why, instead of waiting for ever for members that
-// refuse it.
+// disconnectDelay is how long the connections of a removed member stay open, so that Raft can
+// deliver the removal to it. The member then stops and reports the reason, instead of retrying for
+// ever against members that refuse it. [Manager.DelayDisconnect] uses the same delay.
 const disconnectDelay = time.Second
 
-// pendingResponseTimeout limits [Members.DelayDisconnect]. It allows for the commit and for the wait for a required audit sink.
+// pendingResponseTimeout is the longest time for which [Manager.DelayDisconnect] waits for a request
+// to complete. It allows for committing the change and for delivering its audit record.
 const pendingResponseTimeout = 20 * time.Second
 
-// DelayDisconnect keeps an operator's connections open until shortly after answered is called, since the request may remove
-// that operator. Further requests on them are refused all the same.
-func (ms *Manager) DelayDisconnect(f dkek.Fingerprint) (answered func()) {
-	if _, operator := ms.node.View().Operator(f); !operator {
+// DelayDisconnect lets an operator receive the response to a request that may remove that same
+// operator, such as the last approval of the removal. The caller must call done when the request
+// has completed. The operator's connections stay open until shortly after that, but a removed
+// operator's further requests on them are still refused.
+//
+// If fingerprint is not an operator's key, DelayDisconnect has no effect.
+func (m *Manager) DelayDisconnect(fingerprint dkek.Fingerprint) (done func()) {
+	if _, isOperator := m.node.View().Operator(fingerprint); !isOperator {
 		return func() {}
 	}
-	limit := time.Now().Add(pendingResponseTimeout)
-	ms.keepOpenUntil.Store(f, limit)
-	return func() { ms.keepOpenUntil.CompareAndSwap(f, limit, time.Now().Add(disconnectDelay)) }
+	deadline := time.Now().Add(pendingResponseTimeout)
+	m.keepOpenUntil.Store(fingerprint, deadline)
+	// The swap fails if a later request of the same operator has stored its own deadline.
+	return func() { m.keepOpenUntil.CompareAndSwap(fingerprint, deadline, time.Now().Add(disconnectDelay)) }
 }
 
-// disconnectUnlessDelayed cuts the removed callers that wait for no answer, and deletes them from the set.
-func (ms *Manager) disconnectUnlessDelayed(removed map[dkek.Fingerprint]bool) {
-	for f := range removed {
-		if until, ok := ms.keepOpenUntil.Load(f); !ok || time.Now().After(until.(time.Time)) {
-			ms.node.Server().Disconnect(transport.Fingerprint(f))
-			ms.keepOpenUntil.Delete(f)
-			delete(removed, f)
+// disconnectUnlessDelayed closes the connections of the keys in pending, and deletes those keys from
+// pending. It skips a key for which [Manager.DelayDisconnect] is still in effect.
+func (m *Manager) disconnectUnlessDelayed(pending map[dkek.Fingerprint]bool) {
+	for fingerprint := range pending {
+		if until, ok := m.keepOpenUntil.Load(fingerprint); !ok || time.Now().After(until.(time.Time)) {
+			m.node.Server().Disconnect(transport.Fingerprint(fingerprint))
+			m.keepOpenUntil.Delete(fingerprint)
+			delete(pending, fingerprint)
 		}
 	}
 }
 
-// disconnectRemovedLoop closes the connections of members, clients and operators that were removed. At
-// regular intervals it also closes those of members that this node believed in only before it
-// had caught up: their removal does not change its state.
-func (ms *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan struct{}) {
-	tick := wait.Tick(reconcileInterval)
-	known, uncut := map[dkek.Fingerprint]bool{}, map[dkek.Fingerprint]bool{}
-	var until time.Time
+// disconnectRemovedLoop closes the connections of removed members, clients and operators, until ctx
+// is done. If this node has itself been removed, it stops the node and returns.
+//
+// Clients and operators are disconnected as soon as their removal is applied, unless
+// [Manager.DelayDisconnect] is in effect. Members are disconnected by a periodic sweep of all peers
+// that the directory no longer lists. The sweep also catches a peer that this node admitted while
+// its state was stale, and whose removal it never saw as a separate change.
+func (m *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan struct{}) {
+	tick := wait.Tick(reconcileInterval) // fires once, unlike time.Tick
+	// previous is the last result of admittedFingerprints. pending holds the removed clients and
+	// operators that have not been disconnected yet.
+	previous, pending := map[dkek.Fingerprint]bool{}, map[dkek.Fingerprint]bool{}
+	var sweepAfter time.Time // postpones the sweep by disconnectDelay after a member's removal
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick:
 			tick = wait.Tick(reconcileInterval)
-			ms.disconnectUnlessDelayed(uncut)
-			if time.Now().After(until) {
-				ms.node.Server().DisconnectRemoved()
+			m.disconnectUnlessDelayed(pending)
+			if time.Now().After(sweepAfter) {
+				m.node.Server().DisconnectRemoved()
 			}
 			continue
 		case <-changed:
 		}
-		view := ms.node.View()
-		present := admittedFingerprints(view)
-		for f, member := range known {
-			if _, there := present[f]; !there && member {
-				until = time.Now().Add(disconnectDelay)
-			} else if !there {
-				uncut[f] = true
+
+		view := m.node.View()
+		current := admittedFingerprints(view)
+		for fingerprint, wasMember := range previous {
+			if _, admitted := current[fingerprint]; !admitted && wasMember {
+				sweepAfter = time.Now().Add(disconnectDelay)
+			} else if !admitted {
+				pending[fingerprint] = true
 			}
 		}
-		for f := range present { // it may have been added again
-			delete(uncut, f)
+		for fingerprint := range current { // a pending key may have been added again
+			delete(pending, fingerprint)
 		}
-		ms.disconnectUnlessDelayed(uncut)
-		known = present
-		if removed, ok := view.Removed(ms.node.ID()); ok {
-			ms.node.StopWithError(local.RemovedError(strconv.FormatUint(removed.Index, 10)))
+		m.disconnectUnlessDelayed(pending)
+		previous = current
+
+		if removal, ok := view.Removed(m.node.ID()); ok {
+			m.node.StopWithError(local.RemovedError(strconv.FormatUint(removal.Index, 10)))
 			return
 		}
 	}
 }
 
-// admittedFingerprints returns the keys that may speak to this node, and whether each is a member's.
+// admittedFingerprints returns the keys of the members, clients and operators in view. A key maps to
+// false if it is a client's or an operator's, and otherwise to true.
 func admittedFingerprints(view *fsm.View) map[dkek.Fingerprint]bool {
-	present := map[dkek.Fingerprint]bool{}
-	for m := range view.Members() {
-		present[m.Fingerprint] = true
+	isMember := map[dkek.Fingerprint]bool{}
+	for member := range view.Members() {
+		isMember[member.Fingerprint] = true
 	}
-	for c := range view.Clients() {
-		present[c.Fingerprint] = false
+	for client := range view.Clients() {
+		isMember[client.Fingerprint] = false
 	}
 	if cluster, ok := view.Cluster(); ok {
-		for _, o := range cluster.Operators.Operators {
-			present[o.Fingerprint()] = false
+		for _, operator := range cluster.Operators.Operators {
+			isMember[operator.Fingerprint()] = false
 		}
 	}
-	return present
+	return isMember
 }
 
-// saveMemberListLoop writes down who is a member whenever that changes.
-func (ms *Manager) saveMemberListLoop(ctx context.Context, changed <-chan struct{}) {
-	var last []MemberIdentity
+// saveMemberListLoop writes the list of members to [MemberListFile] whenever it changes, until ctx
+// is done. A failed write is retried at the next change of the member table.
+func (m *Manager) saveMemberListLoop(ctx context.Context, changed <-chan struct{}) {
+	var lastSaved []MemberIdentity
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-changed:
 		}
-		list := MemberListOf(ms.node.View())
-		if learned := ms.Directory.StartupList.Load(); learned != nil && learned.Index > list.Index || slices.Equal(list.Members, last) {
-			continue // older than what is written, or the same
-		}
-		if err := ms.Directory.SaveMemberList(list); err != nil {
-			ms.node.Logger().Error("members: the list could not be saved", "reason", err)
+
+		// After a restart, the state is older than the file until the log has been replayed. The
+		// file must not be overwritten with such an older list.
+		list := MemberListOf(m.node.View())
+		if startupList := m.Directory.StartupList.Load(); startupList != nil && startupList.Index > list.Index ||
+			slices.Equal(list.Members, lastSaved) {
 			continue
 		}
-		last = list.Members
+		if err := m.Directory.SaveMemberList(list); err != nil {
+			m.node.Logger().Error("members: the list could not be saved", "reason", err)
+			continue
+		}
+		lastSaved = list.Members
 	}
 }

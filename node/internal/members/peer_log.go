@@ -16,200 +16,250 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// MethodPropose asks the leader to append a [ProposeRequest] to the log.
+// This file connects the replicated log (package replog) to the other members. [PeerLogClient] makes
+// the log's RPCs, such as forwarding a proposal to the leader, and [Manager.HandleLogCalls] serves
+// them. [RaftStreamLayer] provides the connections for Raft's own protocol.
+
+// MethodPropose is the RPC method that makes the leader append a command to the log. The request is
+// a [ProposeRequest], and the response is a [ProposeResponse].
 const MethodPropose = "log.propose"
 
-// MethodReadIndex asks the leader for the index that a state must have reached for a current read.
+// MethodReadIndex is the RPC method that returns the leader's read index as a [LogIndex]. Once the
+// caller has applied the log up to that index, it can serve a linearisable read.
 const MethodReadIndex = "log.read-index"
 
-// Methods of peer calls that carry the log.
 const (
+	// MethodAppliedIndex is the RPC method that returns the index of the last entry that a member
+	// has applied, as a [LogIndex].
 	MethodAppliedIndex = "log.applied"
-	// MethodReadIndexInTerm is MethodReadIndex with the caller's term. Members before 0.5.0 do not know it.
+
+	// MethodReadIndexInTerm is like [MethodReadIndex], but the request is the caller's [LogTerm]; see
+	// [replog.ReadRequester]. Members before release 0.5.0 do not support it.
 	MethodReadIndexInTerm = "log.read-in-term"
-	// MethodHostTerm asks for the Raft term of the program around a member. Members of older
-	// versions do not know it.
+
+	// MethodHostTerm is the RPC method that returns the Raft term of a member's host program, as a
+	// [LogTerm]. Only members that use their host program's log serve it, and older releases do not.
 	MethodHostTerm = "log.host-term"
 )
 
-// ProposeRequest is an encoded command that a member passes to the leader.
+// A ProposeRequest carries a command that a member forwards to the leader.
 type ProposeRequest struct {
-	Command []byte `cbor:"1,keyasint"`
+	Command []byte `cbor:"1,keyasint"` // encoded by fsm.Encode
 }
 
-// ProposeResponse is what became of a proposal that was applied.
+// A ProposeResponse is the [fsm.Result] of a forwarded command that the leader has applied.
 type ProposeResponse struct {
-	Index    uint64     `cbor:"1,keyasint"`
-	Err      *fsm.Error `cbor:"2,keyasint,omitempty"`
-	Value    fsm.Value  `cbor:"3,keyasint"`
-	Repeated bool       `cbor:"4,keyasint,omitempty"`
+	Index    uint64     `cbor:"1,keyasint"`           // log index of the command
+	Err      *fsm.Error `cbor:"2,keyasint,omitempty"` // set if the state machine rejected the command
+	Value    fsm.Value  `cbor:"3,keyasint"`           // what the command returned
+	Repeated bool       `cbor:"4,keyasint,omitempty"` // this is the stored result of an earlier attempt
 }
 
-// LogIndex is a request or an answer that consists of an index in the log.
+// A LogIndex is a request or response that consists of a log index.
 type LogIndex struct {
 	Index uint64 `cbor:"1,keyasint"`
 }
 
-// LogTerm is a request or an answer that consists of a member's Raft term.
+// A LogTerm is a request or response that consists of a Raft term.
 type LogTerm struct {
 	Term uint64 `cbor:"1,keyasint"`
 }
 
-// PeerLogClient asks other members' logs.
+// A PeerLogClient sends RPCs to the logs of other members. It implements [replog.PeerClient].
 type PeerLogClient struct {
 	Node      *local.Node
 	Directory *directory
 }
 
-// ForwardProposal implements PeerClient.
-func (p PeerLogClient) ForwardProposal(ctx context.Context, leader replog.Peer, command []byte) (replog.AppliedCommand, error) {
-	var answer ProposeResponse
-	err := p.call(ctx, leader, MethodPropose, ProposeRequest{command}, &answer)
-	var refused *fsm.Error
-	if errors.As(err, &refused) {
-		return replog.AppliedCommand{}, &replog.RefusedError{Cause: refused}
+// ForwardProposal sends an encoded command to the leader, and returns its result once the leader has
+// applied it. If the leader rejects the command without appending it, the error is a
+// [*replog.RefusedError].
+func (c PeerLogClient) ForwardProposal(ctx context.Context, leader replog.Peer,
+	command []byte) (replog.AppliedCommand, error) {
+	var response ProposeResponse
+	err := c.call(ctx, leader, MethodPropose, ProposeRequest{command}, &response)
+	var fsmErr *fsm.Error
+	if errors.As(err, &fsmErr) {
+		return replog.AppliedCommand{}, &replog.RefusedError{Cause: fsmErr}
 	}
 	if err != nil {
 		return replog.AppliedCommand{}, err
 	}
-	return replog.AppliedCommand{Index: answer.Index, Result: fsm.Result{
-		Index: answer.Index, Err: answer.Err, Value: answer.Value, Repeated: answer.Repeated,
-	}}, nil
+	return replog.AppliedCommand{
+		Index: response.Index,
+		Result: fsm.Result{
+			Index:    response.Index,
+			Err:      response.Err,
+			Value:    response.Value,
+			Repeated: response.Repeated,
+		},
+	}, nil
 }
 
-// ReadIndex implements PeerClient.
-func (p PeerLogClient) ReadIndex(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
-	var at LogIndex
+// ReadIndex requests a read index from the leader. term is this node's current Raft term, or 0 if it
+// is unknown.
+//
+// If the leader does not support [MethodReadIndexInTerm], ReadIndex falls back to [MethodReadIndex].
+// It remembers that for the rest of the term, so that later reads take only one call.
+func (c PeerLogClient) ReadIndex(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
+	var response LogIndex
 	var err error
-	plain := term == 0 || term == p.Directory.legacyLeaderTerm.Load()
-	if !plain {
-		err = p.call(ctx, leader, MethodReadIndexInTerm, LogTerm{term}, &at)
-		if plain = local.IsUnknownMethod(err); plain {
-			p.Directory.legacyLeaderTerm.Store(term)
+	omitTerm := term == 0 || term == c.Directory.legacyLeaderTerm.Load()
+	if !omitTerm {
+		err = c.call(ctx, leader, MethodReadIndexInTerm, LogTerm{term}, &response)
+		if omitTerm = local.IsUnknownMethod(err); omitTerm {
+			c.Directory.legacyLeaderTerm.Store(term)
 		}
 	}
-	if plain {
-		err = p.call(ctx, leader, MethodReadIndex, local.Empty{}, &at)
+	if omitTerm {
+		err = c.call(ctx, leader, MethodReadIndex, local.Empty{}, &response)
 	}
+
+	// The log must be able to tell an error of the leader from a failure to reach the leader.
 	if local.IsPeerResponse(err) {
 		err = replog.MarkRemoteError(err)
 	}
-	return at.Index, err
+	return response.Index, err
 }
 
-// AppliedIndex implements PeerClient.
-func (p PeerLogClient) AppliedIndex(ctx context.Context, peer replog.Peer) (uint64, error) {
-	var at LogIndex
-	err := p.call(ctx, peer, MethodAppliedIndex, local.Empty{}, &at)
-	return at.Index, err
+// AppliedIndex returns the index of the last log entry that peer has applied.
+func (c PeerLogClient) AppliedIndex(ctx context.Context, peer replog.Peer) (uint64, error) {
+	var response LogIndex
+	err := c.call(ctx, peer, MethodAppliedIndex, local.Empty{}, &response)
+	return response.Index, err
 }
 
-// LogEnd asks a member where its log ends, at the address that Raft's streams use.
-func (p PeerLogClient) LogEnd(ctx context.Context, peer replog.Peer) (end replog.LogEnd, err error) {
-	if m, ok := p.Directory.memberByServerID(raft.ServerID(peer.ID)); ok {
-		peer.Addr = m.Addr
+// LogEnd returns the term and index of the last entry in peer's log. Like [RaftStreamLayer.Dial], it
+// takes the member's address from the directory.
+func (c PeerLogClient) LogEnd(ctx context.Context, peer replog.Peer) (end replog.LogEnd, err error) {
+	if member, ok := c.Directory.memberByServerID(raft.ServerID(peer.ID)); ok {
+		peer.Addr = member.Addr
 	}
-	err = p.call(ctx, peer, MethodLogEnd, local.Empty{}, &end)
+	err = c.call(ctx, peer, MethodLogEnd, local.Empty{}, &end)
 	return end, err
 }
 
-// HostTerm asks a member for the Raft term of the program around it.
-func (p PeerLogClient) HostTerm(ctx context.Context, peer replog.Peer) (uint64, error) {
-	var at LogTerm
-	err := p.call(ctx, peer, MethodHostTerm, local.Empty{}, &at)
-	return at.Term, err
+// HostTerm returns the Raft term of peer's host program, or 0 if that program does not report one.
+func (c PeerLogClient) HostTerm(ctx context.Context, peer replog.Peer) (uint64, error) {
+	var response LogTerm
+	err := c.call(ctx, peer, MethodHostTerm, local.Empty{}, &response)
+	return response.Term, err
 }
 
-func (p PeerLogClient) call(ctx context.Context, to replog.Peer, method string, request, answer any) error {
-	m, ok := p.Directory.memberByServerID(raft.ServerID(to.ID))
+// call performs an RPC to the member with the ID peer.ID. If that member is unknown, or if a node
+// with a different key is at its address, the request is not sent. The error then wraps
+// [replog.ErrNotAppended], which tells the log that a proposal has had no effect.
+func (c PeerLogClient) call(ctx context.Context, peer replog.Peer, method string, request, response any) error {
+	member, ok := c.Directory.memberByServerID(raft.ServerID(peer.ID))
 	if !ok {
-		return fmt.Errorf("%w: no member has the ID %s", replog.ErrNotAppended, to.ID)
+		return fmt.Errorf("%w: no member has the ID %s", replog.ErrNotAppended, peer.ID)
 	}
-	err := p.Node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: to.Addr}, method, request, answer)
-	var wrong *transport.FingerprintError
-	if errors.Is(err, transport.ErrNotMember) || errors.As(err, &wrong) {
-		return fmt.Errorf("%w: %w", replog.ErrNotAppended, err) // nothing was sent
+	err := c.Node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: peer.Addr},
+		method, request, response)
+	var keyErr *transport.FingerprintError
+	if errors.Is(err, transport.ErrNotMember) || errors.As(err, &keyErr) {
+		return fmt.Errorf("%w: %w", replog.ErrNotAppended, err)
 	}
 	return err
 }
 
-// HandleLogCalls answers the calls of other members' PeerLogClient.
-func (ms *Manager) HandleLogCalls(log replog.Log) {
-	local.Handle(ms.node, MethodPropose, func(ctx context.Context, from *fsm.Member, q ProposeRequest) (ProposeResponse, error) {
-		// A member vouches for its own callers, never for another member's.
-		command, err := fsm.Decode(q.Command)
+// HandleLogCalls registers the handlers that serve the other members' [PeerLogClient] from log, except
+// for the one that [Manager.HandleLogEnd] registers.
+func (m *Manager) HandleLogCalls(log replog.Log) {
+	local.Handle(m.node, MethodPropose, func(ctx context.Context, from *fsm.Member, request ProposeRequest) (ProposeResponse, error) {
+		command, err := fsm.Decode(request.Command)
 		if err != nil {
 			return ProposeResponse{}, &fsm.Error{Code: fsm.BadRequest, Message: "the command cannot be read"}
 		}
+		// Actor.Node is the member that authenticated the requester and vouches for it. A member must
+		// not be able to propose in the name of another.
 		if command.Actor.Node != from.ID {
-			return ProposeResponse{}, &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node)}
+			return ProposeResponse{}, &fsm.Error{
+				Code:    fsm.NotAllowed,
+				Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node),
+			}
 		}
-		if err := ms.node.FencedErr(); err != nil {
+		// A node is fenced if the cluster was recovered without it. It may still lead the old Raft
+		// group, but must not accept changes there.
+		if err := m.node.FencedErr(); err != nil {
 			return ProposeResponse{}, replog.WrapNotAppended(err)
 		}
-		applied, err := log.ProposeAsLeader(ctx, q.Command)
+
+		applied, err := log.ProposeAsLeader(ctx, request.Command)
 		if err != nil {
 			return ProposeResponse{}, err
 		}
 		result, _ := applied.Result.(fsm.Result)
 		return ProposeResponse{applied.Index, result.Err, result.Value, result.Repeated}, nil
 	})
-	local.Handle(ms.node, MethodReadIndex, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (LogIndex, error) {
+	local.Handle(m.node, MethodReadIndex, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (LogIndex, error) {
 		index, err := log.ReadIndex(ctx, replog.ReadRequester{})
 		return LogIndex{index}, err
 	})
-	local.Handle(ms.node, MethodReadIndexInTerm, func(ctx context.Context, from *fsm.Member, q LogTerm) (LogIndex, error) {
-		index, err := log.ReadIndex(ctx, replog.ReadRequester{ID: from.ID.String(), Term: q.Term})
-		return LogIndex{index}, err
-	})
-	local.Handle(ms.node, MethodAppliedIndex, func(context.Context, *fsm.Member, local.Empty) (LogIndex, error) {
+	local.Handle(m.node, MethodReadIndexInTerm,
+		func(ctx context.Context, from *fsm.Member, request LogTerm) (LogIndex, error) {
+			index, err := log.ReadIndex(ctx, replog.ReadRequester{ID: from.ID.String(), Term: request.Term})
+			return LogIndex{index}, err
+		})
+	local.Handle(m.node, MethodAppliedIndex, func(context.Context, *fsm.Member, local.Empty) (LogIndex, error) {
 		return LogIndex{log.AppliedIndex()}, nil
 	})
-	if hosted, ok := log.(*hostlog.Log); ok {
-		local.Handle(ms.node, MethodHostTerm, func(context.Context, *fsm.Member, local.Empty) (LogTerm, error) {
-			return LogTerm{hosted.Term()}, nil
+	if hostLog, ok := log.(*hostlog.Log); ok {
+		local.Handle(m.node, MethodHostTerm, func(context.Context, *fsm.Member, local.Empty) (LogTerm, error) {
+			return LogTerm{hostLog.Term()}, nil
 		})
 	}
 }
 
-// RaftStreamLayer carry Raft to members by their node IDs. The addresses in Raft's configuration
-// are those last committed. They lead nowhere if most members have moved since. Members of
-// older versions use them, and this one shows them.
+// A RaftStreamLayer is a [raft.StreamLayer] that dials members by node ID instead of by address.
+//
+// The addresses in the Raft configuration change only by a commit. If most members have moved, those
+// addresses lead nowhere, and there is no quorum to update them. They are still maintained, for
+// display and for members of older releases.
 type RaftStreamLayer struct {
 	*transport.RaftLayer
 	Directory *directory
 }
 
-// ServerAddr implements raft.ServerAddressProvider. Dial takes this ID, and idle streams are
-// kept under it.
+// ServerAddr implements [raft.ServerAddressProvider]. It returns the server's ID in place of an
+// address, so that Raft passes the ID to Dial and pools its connections by ID.
 func (RaftStreamLayer) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 	return raft.ServerAddress(id), nil
 }
 
-// Dial implements raft.StreamLayer. It reaches the member that has this node ID, wherever that
-// is, and checks its key: Raft counts the answers as this member's.
+// Dial connects to the member with the given node ID, at whichever of its known addresses it is
+// found. It verifies the member's key, because Raft attributes the responses to that member.
 func (s RaftStreamLayer) Dial(id raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	m, ok := s.Directory.memberByServerID(raft.ServerID(id))
+	member, ok := s.Directory.memberByServerID(raft.ServerID(id))
 	if !ok {
 		return nil, fmt.Errorf("node: raft: no member has the ID %s: %w", id, transport.ErrNotMember)
 	}
-	return s.DialMember(transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}, timeout)
+	return s.DialMember(transport.Peer{
+		Fingerprint: transport.Fingerprint(member.Fingerprint),
+		Addr:        local.NormaliseAddress(member.Addr),
+	}, timeout)
 }
 
-// MemberFingerprint implements departures.
+// MemberFingerprint returns the fingerprint of a member's node key. Package replog uses it to
+// recognise that a closed connection was the leader's.
 func (s RaftStreamLayer) MemberFingerprint(id raft.ServerID) (transport.Fingerprint, bool) {
-	m, ok := s.Directory.memberByServerID(id)
-	return transport.Fingerprint(m.Fingerprint), ok
+	member, ok := s.Directory.memberByServerID(id)
+	return transport.Fingerprint(member.Fingerprint), ok
 }
 
-// MethodLogEnd asks a member where its log ends.
+// MethodLogEnd is the RPC method that returns the term and index of the last entry in a member's
+// log, as a [replog.LogEnd].
 const MethodLogEnd = "log.end"
 
-// HandleLogEnd tells members where this node's log ends, even while the node has no state yet:
-// a recovery of the cluster needs it.
-func (ms *Manager) HandleLogEnd(log replog.Log) error {
-	return ms.node.Server().Peers().Handle(MethodLogEnd, func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
-		stats := log.Stats()
-		return local.WireEncoder.Marshal(replog.LogEnd{Term: stats.LastTerm, Index: stats.LastIndex})
-	})
+// HandleLogEnd registers the handler for [MethodLogEnd].
+//
+// The method is needed to recover a cluster that has lost its quorum, in which this node's state may
+// still be empty. The handler is therefore not registered with [local.Handle], which requires the
+// state to list the caller.
+func (m *Manager) HandleLogEnd(log replog.Log) error {
+	return m.node.Server().Peers().Handle(MethodLogEnd,
+		func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
+			stats := log.Stats()
+			return local.WireEncoder.Marshal(replog.LogEnd{Term: stats.LastTerm, Index: stats.LastIndex})
+		})
 }

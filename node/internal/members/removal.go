@@ -13,115 +13,158 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// Leave is Node.Leave.
-func (ms *Manager) Leave(ctx context.Context, reason string) error {
-	if _, err := ms.node.Membership(); err != nil {
+// The removal of a member is permanent. It can leave the cluster without a quorum, or with too few
+// readable shares to reconstruct the DKEK. The state machine cannot rule that out, because it does
+// not know which members are running. The node that receives the request therefore polls the members
+// before it proposes a removal.
+
+// Leave removes this node from its cluster, subject to the checks of [Manager.Propose]. reason is
+// recorded with the removal.
+func (m *Manager) Leave(ctx context.Context, reason string) error {
+	if _, err := m.node.Membership(); err != nil {
 		return err
 	}
-	_, err := ms.Propose(ctx, ms.node.NewCommand(ms.node.SelfCaller(), local.NewRequestID(), &fsm.MemberRemove{Node: ms.node.ID(), Reason: reason}))
+	_, err := m.Propose(ctx,
+		m.node.NewCommand(m.node.SelfCaller(), local.NewRequestID(), &fsm.MemberRemove{Node: m.node.ID(), Reason: reason}))
 	return err
 }
 
-// Propose commits a request that this node got. It refuses every removal of a member that is
-// needed, also if the member itself asks for it.
-func (ms *Manager) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
-	if remove, ok := command.Body.(*fsm.MemberRemove); ok {
-		view, err := ms.node.LatestView(ctx)
+// Propose commits a command, like [local.Node.Propose]. If the command removes a member, Propose
+// first checks that the cluster can do without that member (see [Manager.checkRemoval]), even if the
+// member itself is the requester.
+func (m *Manager) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
+	if removal, ok := command.Body.(*fsm.MemberRemove); ok {
+		view, err := m.node.LatestView(ctx)
 		if err != nil {
-			view = ms.node.View() // with this view, checkRemoval says why nothing can be removed
-		} else if err := ms.awaitEarlierRemovals(ctx, view); err != nil {
+			// There is probably no quorum. Continue with the local state, since checkRemoval may be
+			// able to give a more helpful reason for the refusal.
+			view = m.node.View()
+		} else if err := m.awaitEarlierRemovals(ctx, view); err != nil {
 			return fsm.Result{}, err
 		}
-		if _, operator := view.Operator(command.Actor.Who); remove.AcceptLoss && !operator {
-			return fsm.Result{}, &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator may accept the loss of a share"}
+		if _, isOperator := view.Operator(command.Actor.Who); removal.AcceptLoss && !isOperator {
+			return fsm.Result{}, &fsm.Error{
+				Code:    fsm.NotAllowed,
+				Message: "only an operator may accept the loss of a share",
+			}
 		}
-		if err := ms.checkRemoval(ctx, view, remove); err != nil {
+		if err := m.checkRemoval(ctx, view, removal); err != nil {
 			return fsm.Result{}, err
 		}
-		if remove.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
-			command.Body = &fsm.MemberRemove{Node: remove.Node, Reason: remove.Reason}
-			ctx = local.WithLateAudit(ctx, nil) // without the flag, it would count as protective
+
+		if removal.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
+			// This command version has no AcceptLoss field, so propose a plain removal. A plain
+			// removal may succeed while a required audit sink is failing, but one that accepts a
+			// loss must not. Passing nil to WithLateAudit cancels that exemption.
+			command.Body = &fsm.MemberRemove{Node: removal.Node, Reason: removal.Reason}
+			ctx = local.WithLateAudit(ctx, nil)
 		}
 	}
-	return ms.node.Propose(ctx, command)
+	return m.node.Propose(ctx, command)
 }
 
-// earlierRemovalTimeout is how long a removal waits for Raft's configuration to follow the removal before it.
+// earlierRemovalTimeout limits the wait in [Manager.awaitEarlierRemovals].
 const earlierRemovalTimeout = 5 * time.Second
 
-// awaitEarlierRemovals waits until Raft's configuration has no voter that the state has removed. Such a node stops, and
-// checkRemoval counts only the members of the state. So with a second one, Raft could lack its majority for good.
-func (ms *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) error {
-	m, err := ms.node.Membership()
+// awaitEarlierRemovals waits until the Raft configuration has no voter that view lists as removed. It
+// returns at once if the node uses its host program's log instead of its own Raft group.
+//
+// A removal is committed to the state first, and the leader then changes the Raft configuration. In
+// between, the removed node has stopped, but Raft still counts it as a voter. checkRemoval considers
+// only the members in the state, so a second removal at that point could cost Raft its majority
+// for good.
+func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) error {
+	membership, err := m.node.Membership()
 	if err != nil {
 		return err
 	}
-	group, own := m.Log.(RaftGroup)
-	stillVotes := func(server replog.Member) bool {
+	group, hasOwnGroup := membership.Log.(RaftGroup)
+	isRemovedVoter := func(server replog.Member) bool {
 		_, removed := view.Removed(serverNodeID(server))
 		return removed && server.Voter
 	}
-	end := time.Now().Add(ms.node.ScaleTimeout(earlierRemovalTimeout))
-	for own && slices.ContainsFunc(group.Stats().Members, stillVotes) {
-		if time.Now().After(end) || !wait.Sleep(ctx, earlierRemovalTimeout/500) {
+	deadline := time.Now().Add(m.node.ScaleTimeout(earlierRemovalTimeout))
+	for hasOwnGroup && slices.ContainsFunc(group.Stats().Members, isRemovedVoter) {
+		if time.Now().After(deadline) || !wait.Sleep(ctx, earlierRemovalTimeout/500) {
 			return fmt.Errorf("node: %w: the log still counts the vote of a removed member", replog.ErrNotAppended)
 		}
 	}
 	return nil
 }
 
-// checkRemoval refuses a removal unless the other members that answer now are a majority, and can bring the keys back. The
-// state counts rows, not running members, so the node that gets the request checks before it proposes.
-func (ms *Manager) checkRemoval(ctx context.Context, view *fsm.View, remove *fsm.MemberRemove) error {
-	gone, ok := view.Member(remove.Node)
+// checkRemoval polls the members, and returns an error if the cluster would lose one of these by the
+// removal:
+//
+//   - Its quorum.
+//   - The ability to provision a device or to serve a key; see [safety.Facts.Removal].
+//   - The last copy of a quarantined key; see [checkLastCopies].
+//
+// With removal.AcceptLoss, an operator can accept the last two, as long as a threshold of holders
+// remain members.
+func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm.MemberRemove) error {
+	leaving, ok := view.Member(removal.Node)
 	if !ok {
-		return nil // the state refuses it, or repeats its answer
+		return nil // the state machine rejects the command, or repeats its result if this is a retry
 	}
-	facts := ms.survey.Verified(ctx, view)
-	loss := facts.Removal(gone.ID)
-	if ms.node.CountsForQuorum(gone) {
-		if err := ms.checkQuorumWithout(view, gone); err != nil {
+	facts := m.survey.Verified(ctx, view) // makes the reachable holders read their shares again
+	loss := facts.Removal(leaving.ID)
+	if m.node.CountsForQuorum(leaving) {
+		if err := m.checkQuorumWithout(view, leaving); err != nil {
 			return err
 		}
 	}
 	if loss == nil {
-		return checkLastCopies(ctx, facts, gone, remove)
+		return checkLastCopies(ctx, facts, leaving, removal)
 	}
-	refusal := fmt.Sprintf("without %s %s; %s", gone.Name, loss.What, loss.Remedy)
-	if copies := facts.LastCopies(gone.ID); copies != "" { // --accept-loss would accept this too
+
+	refusal := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.What, loss.Remedy)
+	// AcceptLoss also gives up the last copies of keys, so the operator must learn of them now.
+	if copies := facts.LastCopies(leaving.ID); copies != "" {
 		refusal += ". It may also have " + copies
 	}
 	switch {
 	case !loss.Acceptable:
+		// Fewer holders than the threshold would remain members, which nobody can override.
 	case view.DualControl() && view.CommandVersion() < fsm.AcceptLossSince:
-		refusal += fmt.Sprintf(". Under dual control, operators can approve --accept-loss only from command version %d on: "+
-			"run nodectl cluster upgrade, or turn dual control off for this removal", fsm.AcceptLossSince)
-	case remove.AcceptLoss:
-		return nil // under dual control, the state demands the approvals
+		// The command could not carry AcceptLoss, so the state machine would require no approvals.
+		refusal += fmt.Sprintf(
+			". Under dual control, operators can approve --accept-loss only from command version %d on: "+
+				"run nodectl cluster upgrade, or turn dual control off for this removal", fsm.AcceptLossSince)
+	case removal.AcceptLoss:
+		return nil // under dual control, the state machine checks the approvals
 	default:
-		refusal += fmt.Sprintf(". To remove it all the same: nodectl cluster remove %s --accept-loss", gone.Name)
+		refusal += fmt.Sprintf(". To remove it all the same: nodectl cluster remove %s --accept-loss", leaving.Name)
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
 }
 
-func (ms *Manager) checkQuorumWithout(view *fsm.View, gone *fsm.Member) error {
-	voters, able := 0, 0
-	var silent []string
-	for _, m := range local.SortedMembers(view) {
+// checkQuorumWithout returns an error if leaving currently takes part in commits, and a majority of
+// the other voters does not. It relies on the cached status reports, which the caller must have
+// refreshed.
+func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error {
+	voters, available := 0, 0 // not counting leaving
+	var unavailableNames []string
+	for _, member := range local.SortedMembers(view) {
 		switch {
-		case !ms.node.CountsForQuorum(m) || m.ID == gone.ID:
-		case ms.node.CanParticipate(m.ID):
-			able++
+		case !m.node.CountsForQuorum(member) || member.ID == leaving.ID:
+		case m.node.CanParticipate(member.ID):
+			available++
 			voters++
 		default:
-			silent = append(silent, m.Name)
+			unavailableNames = append(unavailableNames, member.Name)
 			voters++
 		}
 	}
-	if voters == 0 || able > voters/2 || !ms.node.CanParticipate(gone.ID) {
+
+	// The state machine itself refuses to remove the last voter. Removing a voter that is already
+	// unavailable cannot make things worse.
+	if voters == 0 || available > voters/2 || !m.node.CanParticipate(leaving.ID) {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("without %s there is no quorum: "+
-		"of %d voters only %d take part (not %.80s); bring those back, or remove them first: nodectl cluster remove",
-		gone.Name, voters, able, strings.Join(silent, ", "))}
+	return &fsm.Error{
+		Code: fsm.WrongState,
+		Message: fmt.Sprintf("without %s there is no quorum: "+
+			"of %d voters only %d take part (not %.80s); bring those back, or remove them first: nodectl cluster remove",
+			leaving.Name, voters, available, strings.Join(unavailableNames, ", ")),
+	}
 }

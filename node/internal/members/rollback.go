@@ -17,272 +17,332 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// This file detects that a node's data directory was rolled back, for example by restoring a disk
+// image. Such a node has forgotten votes and log entries on which Raft relies, so it must not run.
+//
+// The directory itself cannot show a rollback. Instead, the other members record the highest committed
+// entry that they know this node to have stored (see [peerIndexes]). In a rollback check, the node
+// requests that index from a member and compares it with the end of its own log. Followers do not
+// track each other, so often only the leader has the index, and every member has to be queried.
+//
+// A check must come early: once a leader has resent the lost entries, nothing shows the rollback.
+// Members that have not responded are therefore queried at three points:
+//
+//   - Before Raft starts, by [Manager.CheckRollback].
+//   - Before their first Raft request is accepted, by [Manager.CheckRollbackWith].
+//   - In the background, by [Manager.retryRollbackChecks].
+
 const (
-	// MethodPeerIndex asks a member for the highest committed entry that it knows the caller to have had.
+	// MethodPeerIndex is the RPC method of a rollback check. The request is a [PeerIndexRequest], and
+	// the response is a [peerIndexResponse].
 	MethodPeerIndex = "member.mark"
-	// rollbackCheckTimeout is how long a start waits for the other members to say what
-	// this node had.
+
+	// rollbackCheckTimeout is the longest time for which [Manager.CheckRollback] delays a start.
 	rollbackCheckTimeout = 3 * time.Second
-	// connRefusedGracePeriod is how long a member must refuse connections before a start takes it as not
-	// running.
+
+	// connRefusedGracePeriod is how long a starting node polls a member before it takes a refused
+	// connection to mean that the member is not running.
 	connRefusedGracePeriod = time.Second
-	// PollInterval is the pause before a start asks a silent member again.
+
+	// PollInterval is the delay between attempts when a starting or joining node waits for another
+	// member or for its host program's log.
 	PollInterval = 200 * time.Millisecond
-	// minRollbackRetryDelay is the first pause before a running node asks again, and maxRollbackRetryDelay the
-	// longest.
+
+	// The delay between rounds of background checks starts at minRollbackRetryDelay, and doubles up
+	// to maxRollbackRetryDelay.
 	minRollbackRetryDelay = time.Second
 	maxRollbackRetryDelay = time.Minute
-	// peerIndexFlushInterval is how often peerIndexes are written to disk.
+
+	// peerIndexFlushInterval is how often changed peer indexes are written to disk.
 	peerIndexFlushInterval = time.Second
 )
 
-// RolledBackError says that this node's data folder is older than what the node
-// once had: somebody restored a copy of it.
+// A RolledBackError reports that this node's log ends before a committed entry that the node once
+// had, typically because its data directory was restored from an older copy.
 type RolledBackError struct {
-	Last  uint64 // the newest log index in the folder
-	Known uint64 // the newest committed entry that this node is known to have had
-	Peer  string // the address of the member that remembers it
+	Last  uint64 // index of the last log entry in the data directory
+	Known uint64 // index of the highest committed entry that the node is known to have had
+	Peer  string // address of the member that reported Known
 }
 
 func (e *RolledBackError) Error() string {
-	return fmt.Sprintf("node: data folder was rolled back: its log ends at index %d, and this node told %s that it had entry %d: "+
-		"a copy of a data folder must not be started; remove this node and join again with an empty one", e.Last, e.Peer, e.Known)
+	return fmt.Sprintf(
+		"node: data folder was rolled back: its log ends at index %d, and this node told %s that it had entry %d: "+
+			"a copy of a data folder must not be started; remove this node and join again with an empty one",
+		e.Last, e.Peer, e.Known)
 }
 
-// checkRollbackAndDuplicate refuses a log that ends before the member's answer, and a second process of this
-// node.
-func (a peerIndexResponse) checkRollbackAndDuplicate(last uint64, peer string) error {
+// checkRollbackAndDuplicate returns a [*RunningTwiceError] or a [*RolledBackError] if r shows that
+// this node must not run. lastIndex is the end of this node's log, and peerAddr is the address of
+// the member that sent r.
+func (r peerIndexResponse) checkRollbackAndDuplicate(lastIndex uint64, peerAddr string) error {
 	switch {
-	case a.DuplicateAddr != "":
-		return &RunningTwiceError{Addr: a.DuplicateAddr, Peer: peer}
-	case a.Index > last:
-		return &RolledBackError{Last: last, Known: a.Index, Peer: peer}
+	case r.DuplicateAddr != "":
+		return &RunningTwiceError{Addr: r.DuplicateAddr, Peer: peerAddr}
+	case r.Index > lastIndex:
+		return &RolledBackError{Last: lastIndex, Known: r.Index, Peer: peerAddr}
 	}
 	return nil
 }
 
-// PeerIndexRequest is the request of [MethodPeerIndex].
+// A PeerIndexRequest is the request of [MethodPeerIndex].
 type PeerIndexRequest struct {
-	BootID bootID `cbor:"1,keyasint"` // the asking process
+	BootID bootID `cbor:"1,keyasint"` // tells the calling process from others with the same node key
 }
 
+// A peerIndexResponse is the response of [MethodPeerIndex].
 type peerIndexResponse struct {
-	Index         uint64 `cbor:"1,keyasint"`           // 0 if nothing is known
-	DuplicateAddr string `cbor:"2,keyasint,omitempty"` // where another process with the same key answers
+	// Index is the highest committed entry that the caller is known to have stored, or 0.
+	Index uint64 `cbor:"1,keyasint"`
+
+	// DuplicateAddr is an address at which another process responds with the caller's key, or "".
+	DuplicateAddr string `cbor:"2,keyasint,omitempty"`
 }
 
-// HandlePeerIndex tells members what this node remembers of them, and whether it reaches another
-// process with the caller's key. It needs no state, so that members which all start at the same
-// time can answer each other before any of them has a log.
-func (ms *Manager) HandlePeerIndex() error {
-	return ms.node.Server().Peers().Handle(MethodPeerIndex, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
-		var asked PeerIndexRequest
-		if err := local.WireDecoder.Unmarshal(body, &asked); err != nil {
+// HandlePeerIndex registers the handler for [MethodPeerIndex]. Besides looking up the caller's index,
+// the handler probes the caller's known addresses for a second process with the caller's key, which
+// the caller itself may be unable to reach.
+//
+// The handler works before the log is open. Otherwise members that start at the same time would wait
+// for each other.
+func (m *Manager) HandlePeerIndex() error {
+	return m.node.Server().Peers().Handle(MethodPeerIndex, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
+		var request PeerIndexRequest
+		if err := local.WireDecoder.Unmarshal(body, &request); err != nil {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
 		}
-		var answer peerIndexResponse
-		if m, ok := ms.Directory.findInStateOrNewerLists(dkek.Fingerprint(from)); ok {
-			answer.Index = ms.PeerIndexes.Get(m.Node)
-			answer.DuplicateAddr = ms.findDuplicateProcess(ctx, m, asked.BootID, ms.Directory.AddressBook.CandidateAddrs(m.Node, m.Addr))
+		var response peerIndexResponse
+		if caller, ok := m.Directory.findInStateOrNewerLists(dkek.Fingerprint(from)); ok {
+			response.Index = m.PeerIndexes.Get(caller.Node)
+			response.DuplicateAddr = m.findDuplicateProcess(ctx, caller, request.BootID,
+				m.Directory.AddressBook.CandidateAddrs(caller.Node, caller.Addr))
 		}
-		return local.WireEncoder.Marshal(answer)
+		return local.WireEncoder.Marshal(response)
 	})
 }
 
-func (ms *Manager) queryPeerIndex(ctx context.Context, m MemberIdentity) (peerIndexResponse, error) {
-	var answer peerIndexResponse
-	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
+// queryPeerIndex calls [MethodPeerIndex] on a member.
+func (m *Manager) queryPeerIndex(ctx context.Context, member MemberIdentity) (peerIndexResponse, error) {
+	var response peerIndexResponse
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
 	defer cancel()
-	err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr},
-		MethodPeerIndex, PeerIndexRequest{ms.bootID}, &answer)
-	return answer, err
+	err := m.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr},
+		MethodPeerIndex, PeerIndexRequest{m.bootID}, &response)
+	return response, err
 }
 
-// rollbackCheckSet are the members that have said in this boot what this node had. All members are
-// asked, since often only the leader remembers. Safe for concurrent use.
+// A rollbackCheckSet records which members have responded to a rollback check of this process. The
+// zero value is ready to use, and is safe for concurrent use.
 type rollbackCheckSet struct {
 	mu           sync.Mutex
 	responded    map[dkek.NodeID]bool
-	startedEmpty bool // this start had no log, and so nothing to have lost
+	startedEmpty bool // the node started with an empty log, so no checks are made
 }
 
-func (h *rollbackCheckSet) markResponded(id dkek.NodeID) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.responded == nil {
-		h.responded = map[dkek.NodeID]bool{}
+func (s *rollbackCheckSet) markResponded(id dkek.NodeID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.responded == nil {
+		s.responded = map[dkek.NodeID]bool{}
 	}
-	h.responded[id] = true
+	s.responded[id] = true
 }
 
-func (h *rollbackCheckSet) markStartedEmpty() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.startedEmpty = true
+func (s *rollbackCheckSet) markStartedEmpty() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.startedEmpty = true
 }
 
-// canSkip reports whether a member need not be asked.
-func (h *rollbackCheckSet) canSkip(id dkek.NodeID) bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.startedEmpty || h.responded[id]
+// canSkip reports whether no further rollback check with a member is needed.
+func (s *rollbackCheckSet) canSkip(id dkek.NodeID) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.startedEmpty || s.responded[id]
 }
 
-// rollbackPollResult is what one member said at a start.
+// A rollbackPollResult is a message from [Manager.pollForRollback] to [Manager.CheckRollback]. If
+// neither connRefused nor startErr is set, the member has responded and the check has passed.
 type rollbackPollResult struct {
 	member      dkek.NodeID
-	connRefused bool  // it takes no connection, and is asked again
-	startErr    error // what it said is against the start
+	connRefused bool  // the member does not seem to be running; polling continues
+	startErr    error // the reason why this node must not start
 }
 
-// CheckRollback asks the other members, before Raft starts, what this node had, and whether it
-// still is a member. The others may have recovered the cluster without it, and its vote could
-// then make a second cluster with other former members that come back. It asks those that were
-// members when this node ran last.
+// CheckRollback runs a rollback check with each member that this node knew in its previous run. It
+// must be called before Raft starts. lastIndex is the end of the node's log. If it is 0, as for a
+// new node, all checks are skipped.
 //
-// It returns when all have answered, or when a majority has and the others are not running, and
-// after rollbackCheckTimeout at the latest. So a cluster comes up even if most members are down, or if
-// they are started one by one.
-func (ms *Manager) CheckRollback(ctx context.Context, last uint64) error {
-	if last == 0 {
-		ms.rollbackChecks.markStartedEmpty()
+// It returns an error if a member reports a rollback or a second process, or that this node has been
+// removed. The others may have recovered the cluster without this node, and its vote could then form
+// a second cluster with other removed members that come back.
+//
+// It returns nil once all members have responded, or once a majority has and the rest are not
+// running. It also returns nil after [rollbackCheckTimeout] or when ctx is done, so that a cluster
+// can start even if most members are down or are started one at a time.
+func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
+	if lastIndex == 0 {
+		m.rollbackChecks.markStartedEmpty()
 		return nil
 	}
-	others := ms.Directory.OtherMembersAtStart()
-	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(rollbackCheckTimeout))
+
+	others := m.Directory.OtherMembersAtStart()
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(rollbackCheckTimeout))
 	defer cancel()
-	answers := make(chan rollbackPollResult)
-	for _, m := range others {
-		ms.node.Go(func(context.Context) { ms.pollForRollback(ctx, m, last, answers) })
+	results := make(chan rollbackPollResult)
+	for _, member := range others {
+		m.node.Go(func(context.Context) { m.pollForRollback(ctx, member, lastIndex, results) })
 	}
-	refusing := map[dkek.NodeID]bool{}
-	for answered := 0; answered < len(others) && (answered <= len(others)/2 || answered+len(refusing) < len(others)); {
+
+	notRunning := map[dkek.NodeID]bool{}
+	for responded := 0; responded < len(others) && (responded <= len(others)/2 || responded+len(notRunning) < len(others)); {
 		select {
-		case said := <-answers:
+		case result := <-results:
 			switch {
-			case said.startErr != nil:
-				return said.startErr
-			case said.connRefused:
-				refusing[said.member] = true
+			case result.startErr != nil:
+				return result.startErr
+			case result.connRefused:
+				notRunning[result.member] = true
 			default:
-				delete(refusing, said.member)
-				answered++
+				delete(notRunning, result.member)
+				responded++
 			}
 		case <-ctx.Done():
-			ms.node.Logger().Warn("starting without having asked all other members whether this data folder was rolled back",
-				"answered", answered, "members", len(others))
+			m.node.Logger().Warn(
+				"starting without having asked all other members whether this data folder was rolled back",
+				"answered", responded, "members", len(others))
 			return nil
 		}
 	}
 	return nil
 }
 
-// pollForRollback asks one member until it answers or ctx ends. A member that refuses connections is
-// reported only after connRefusedGracePeriod: it may be starting as well.
-func (ms *Manager) pollForRollback(ctx context.Context, m MemberIdentity, last uint64, answers chan<- rollbackPollResult) {
-	for began := time.Now(); ; {
-		answer, err := ms.queryPeerIndex(ctx, m)
-		said := rollbackPollResult{member: m.Node}
+// pollForRollback queries one member until it responds, it reports that this node was removed, or ctx
+// is done. It sends the outcome to results. It also sends a result for each refused connection, but
+// not during [connRefusedGracePeriod], since the member may be starting too.
+func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, lastIndex uint64,
+	results chan<- rollbackPollResult) {
+	for start := time.Now(); ; {
+		response, err := m.queryPeerIndex(ctx, member)
+		result := rollbackPollResult{member: member.Node}
 		switch {
 		case err == nil:
-			ms.rollbackChecks.markResponded(m.Node)
-			said.startErr = answer.checkRollbackAndDuplicate(last, m.Addr)
-		case errors.Is(err, transport.ErrRemoved) && ms.node.FencedErr() == nil: // a fenced node must provide a backup
-			said.startErr = fmt.Errorf("node: start refused: %w: %s says so. If this node has run since that one was recovered, "+
-				"wipe nothing, and see docs/repair/repair-quorum.md", replog.ErrRemoved, m.Addr)
+			m.rollbackChecks.markResponded(member.Node)
+			result.startErr = response.checkRollbackAndDuplicate(lastIndex, member.Addr)
+		case errors.Is(err, transport.ErrRemoved) && m.node.FencedErr() == nil:
+			// A fenced node is exempt. It already knows that the cluster was recovered without it,
+			// and it must be able to start so that an operator can take a backup of its state.
+			result.startErr = fmt.Errorf(
+				"node: start refused: %w: %s says so. If this node has run since that one was recovered, "+
+					"wipe nothing, and see docs/repair/repair-quorum.md", replog.ErrRemoved, member.Addr)
 		default:
-			said.connRefused = errors.Is(err, syscall.ECONNREFUSED) && time.Since(began) >= connRefusedGracePeriod
+			result.connRefused = errors.Is(err, syscall.ECONNREFUSED) && time.Since(start) >= connRefusedGracePeriod
 		}
-		if err == nil || said.startErr != nil || said.connRefused {
+
+		if err == nil || result.startErr != nil || result.connRefused {
 			select {
-			case answers <- said:
+			case results <- result:
 			case <-ctx.Done():
 			}
 		}
-		if err == nil || said.startErr != nil || !wait.Sleep(ctx, PollInterval) {
+		if err == nil || result.startErr != nil || !wait.Sleep(ctx, PollInterval) {
 			return
 		}
 	}
 }
 
-// CheckRollbackWith asks a member for this node's index before its first entries or vote are taken, if it has
-// not answered yet. What it sends may be what this node had lost, and afterwards nothing would
-// show the loss. If the member does not answer, its entries are taken anyway: a cluster must be
-// able to start without the answer.
-func (ms *Manager) CheckRollbackWith(from raft.ServerID, last func() uint64) error {
-	m, ok := ms.Directory.memberByServerID(from)
-	if !ok || ms.rollbackChecks.canSkip(m.Node) {
+// CheckRollbackWith runs a rollback check with one member, unless that member has already responded
+// to one. The log calls it before accepting the member's first entries or vote request, because such
+// entries could replace those that this node has lost. lastIndex returns the end of this node's log.
+//
+// If the member does not respond, CheckRollbackWith logs a warning and returns nil, because a cluster
+// must be able to start without the response.
+func (m *Manager) CheckRollbackWith(id raft.ServerID, lastIndex func() uint64) error {
+	member, ok := m.Directory.memberByServerID(id)
+	if !ok || m.rollbackChecks.canSkip(member.Node) {
 		return nil
 	}
-	answer, err := ms.queryPeerIndex(ms.node.Context(), m)
+	response, err := m.queryPeerIndex(m.node.Context(), member)
 	if err != nil {
-		ms.node.Logger().Warn("entries are taken from a member that has not said whether this data folder was rolled back", "member", m.Addr, "reason", err)
+		m.node.Logger().Warn(
+			"entries are taken from a member that has not said whether this data folder was rolled back",
+			"member", member.Addr, "reason", err)
 		return nil
 	}
-	ms.rollbackChecks.markResponded(m.Node)
-	return answer.checkRollbackAndDuplicate(last(), m.Addr)
+	m.rollbackChecks.markResponded(member.Node)
+	return response.checkRollbackAndDuplicate(lastIndex(), member.Addr)
 }
 
-// startPeerIndexLoops keeps asking the members that have not answered in this boot. When they do, it may
-// be too late: others may have sent this node what it had lost, and nothing shows the loss any
-// more. It also writes to disk what this node learns of the others.
-func (ms *Manager) startPeerIndexLoops(log replog.Log) {
-	ms.node.Go(func(ctx context.Context) {
+// startPeerIndexLoops starts two goroutines. One repeats [Manager.retryRollbackChecks] for as long as
+// that returns true. The other periodically saves the indexes that this node records for its peers.
+func (m *Manager) startPeerIndexLoops(log replog.Log) {
+	m.node.Go(func(ctx context.Context) {
 		select {
 		case <-log.Started():
 		case <-ctx.Done():
 		}
-		for pause := minRollbackRetryDelay; ms.retryRollbackChecks(ctx, log) && wait.Sleep(ctx, pause); pause = min(2*pause, maxRollbackRetryDelay) {
+		for delay := minRollbackRetryDelay; m.retryRollbackChecks(ctx, log) && wait.Sleep(ctx, delay); delay = min(2*delay, maxRollbackRetryDelay) {
 		}
 	})
-	ms.node.StartChangeLoop(nil, peerIndexFlushInterval, func(context.Context) { ms.pruneAndFlushPeerIndexes() })
+	m.node.StartChangeLoop(nil, peerIndexFlushInterval, func(context.Context) { m.pruneAndFlushPeerIndexes() })
 }
 
-// retryRollbackChecks asks each member that has not answered yet, and reports whether any is left.
-func (ms *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) bool {
-	left := false
-	for m := range ms.node.View().Members() {
-		if m.ID == ms.node.ID() || ms.rollbackChecks.canSkip(m.ID) {
+// retryRollbackChecks runs a rollback check with each member in the local state that has not responded
+// to one yet, and reports whether any of them still has not. If a check finds a rollback or a second
+// process, it stops the node and returns false.
+//
+// Such a late check can miss a rollback, because a leader may already have resent the lost entries.
+func (m *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) bool {
+	incomplete := false
+	for member := range m.node.View().Members() {
+		if member.ID == m.node.ID() || m.rollbackChecks.canSkip(member.ID) {
 			continue
 		}
-		answer, err := ms.queryPeerIndex(ctx, MemberIdentity{m.ID, m.Fingerprint, m.Addr})
+		response, err := m.queryPeerIndex(ctx, MemberIdentity{member.ID, member.Fingerprint, member.Addr})
 		if err != nil {
-			left = true
+			incomplete = true
 			continue
 		}
-		ms.rollbackChecks.markResponded(m.ID)
-		// The end of the log is read after the answer: what this node has sent since its start
-		// is in its log by then.
-		if err := answer.checkRollbackAndDuplicate(log.Stats().LastIndex, m.Addr); err != nil {
-			ms.node.StopWithError(err)
+		m.rollbackChecks.markResponded(member.ID)
+
+		// The log is growing, so read its end only now. An earlier value could be lower than an index
+		// that this node has acknowledged in the meantime, which would look like a rollback.
+		if err := response.checkRollbackAndDuplicate(log.Stats().LastIndex, member.Addr); err != nil {
+			m.node.StopWithError(err)
 			return false
 		}
 	}
-	return left
+	return incomplete
 }
 
-func (ms *Manager) pruneAndFlushPeerIndexes() {
-	view := ms.node.View()
-	ms.PeerIndexes.deleteFunc(func(id dkek.NodeID) bool { _, removed := view.Removed(id); return removed })
-	if err := ms.PeerIndexes.SavePending(); err != nil {
-		ms.node.Logger().Error("members: what the other members have could not be saved", "reason", err)
+// pruneAndFlushPeerIndexes deletes the indexes of removed members, and saves any changes.
+func (m *Manager) pruneAndFlushPeerIndexes() {
+	view := m.node.View()
+	m.PeerIndexes.deleteFunc(func(id dkek.NodeID) bool {
+		_, removed := view.Removed(id)
+		return removed
+	})
+	if err := m.PeerIndexes.SavePending(); err != nil {
+		m.node.Logger().Error("members: what the other members have could not be saved", "reason", err)
 	}
 }
 
-// OtherMembersAtStart returns the other members as of when this node ran last.
+// OtherMembersAtStart returns the other members from the list that this node saved in its previous
+// run. If there is no such list, it returns the seed nodes from the node's join response. Call it
+// before the state has caught up, because the directory then discards both.
 func (d *directory) OtherMembersAtStart() []MemberIdentity {
 	var others []MemberIdentity
 	if list := d.StartupList.Load(); list != nil {
-		for _, m := range list.Members {
-			if m.Node != d.node.ID() {
-				others = append(others, m)
+		for _, member := range list.Members {
+			if member.Node != d.node.ID() {
+				others = append(others, member)
 			}
 		}
 		return others
 	}
-	for _, s := range d.trustedSeedNodes() {
-		if m, ok := s.identity(); ok {
-			others = append(others, m)
+	for _, seed := range d.trustedSeedNodes() {
+		if member, ok := seed.identity(); ok {
+			others = append(others, member)
 		}
 	}
 	return others

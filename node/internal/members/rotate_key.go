@@ -14,169 +14,219 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// keyReconcileInterval is how often an unfinished rotation is continued, in addition to every change of
-// the table of members.
+// This file rotates the node key, with which a node authenticates itself to the other members. The
+// member table of the replicated state decides which key is valid. A rotation has four steps, and the
+// node's [local.Identity] on disk records the progress, so that the rotation survives a crash:
+//
+//  1. The node generates a key and stores it as NextKey.
+//  2. It commits an [fsm.MemberRotateKey] command, which is signed with both keys.
+//  3. Once the member table lists the new key, NextKey becomes Key, and the old key PreviousKey.
+//  4. Once every other member has saved the new key, the node discards PreviousKey.
+//
+// PreviousKey is needed because a member that lags behind admits only the old key, and may depend on
+// this very node to send it the log entry with the new one.
+
+// keyReconcileInterval is how often the node tries to continue an unfinished rotation. It also tries
+// after each change of the member table.
 const keyReconcileInterval = time.Second
 
-// MethodSavedKey asks a member which key of the caller it has written to its disk.
+// MethodSavedKey is the RPC method that returns the key that a member has saved on its disk for the
+// caller. The response is a [savedKeyResponse].
 const MethodSavedKey = "member.known-key"
 
-// savedKeyResponse is the caller's key in the answering node's MemberListFile.
+// A savedKeyResponse is the response of [MethodSavedKey].
 type savedKeyResponse struct {
+	// Fingerprint is the caller's key in the responding member's [MemberListFile], or zero if the
+	// caller is not listed there.
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 }
 
-// RotateNodeKey is Node.RotateNodeKey.
-func (ms *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
-	if err := ms.node.SealedErr(); err != nil {
+// RotateNodeKey replaces this node's key, and returns the fingerprint of the new one. It performs the
+// first three steps of a rotation, and leaves the last to [Manager.reconcileKey]. If an earlier
+// attempt has left a NextKey, it continues with that key.
+//
+// It fails while some member has not saved the key of the previous rotation. After an error that
+// wraps [replog.ErrOutcomeUnknown], the node finishes the rotation in the background.
+func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
+	if err := m.node.SealedErr(); err != nil {
 		return dkek.Fingerprint{}, err
 	}
-	if _, err := ms.node.Membership(); err != nil {
+	if _, err := m.node.Membership(); err != nil {
 		return dkek.Fingerprint{}, err
 	}
-	if err := ms.node.AuditErr(); err != nil {
+	if err := m.node.AuditErr(); err != nil {
 		return dkek.Fingerprint{}, replog.WrapNotAppended(err)
 	}
-	ms.rotateMu.Lock()
-	defer ms.rotateMu.Unlock()
-	if who := ms.node.Identity(); who.PreviousKey != nil {
-		if err := ms.dropPreviousKey(ctx); err != nil {
+	m.rotateMu.Lock()
+	defer m.rotateMu.Unlock()
+
+	// The identity has room for only one previous key, so the previous rotation must be complete.
+	if identity := m.node.Identity(); identity.PreviousKey != nil {
+		if err := m.dropPreviousKey(ctx); err != nil {
 			return dkek.Fingerprint{}, &fsm.Error{
-				Code:    fsm.WrongState,
-				Message: "the key was rotated, and not every member knows it yet: bring it back or remove it: " + err.Error(),
+				Code: fsm.WrongState,
+				Message: "the key was rotated, and not every member knows it yet: bring it back or remove it: " +
+					err.Error(),
 			}
 		}
 	}
-	fresh := ms.node.Identity().NextKey == nil
-	if fresh {
-		next, err := local.GenerateNodeKey()
+
+	isNewRotation := m.node.Identity().NextKey == nil
+	if isNewRotation {
+		nextKey, err := local.GenerateNodeKey()
 		if err != nil {
 			return dkek.Fingerprint{}, err
 		}
-		if err := ms.node.UpdateIdentity(func(who *local.Identity) bool { who.NextKey = next; return true }); err != nil {
+		if err := m.node.UpdateIdentity(func(identity *local.Identity) bool {
+			identity.NextKey = nextKey
+			return true
+		}); err != nil {
 			return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: nothing was changed: %w", err)
 		}
 	}
-	if err := ms.node.Failpoint(ctx, "next key written"); err != nil {
+	if err := m.node.Failpoint(ctx, "next key written"); err != nil {
 		return dkek.Fingerprint{}, err
 	}
-	err := ms.finishRotationLocked(ctx)
-	if err != nil && fresh && !errors.Is(err, replog.ErrOutcomeUnknown) && ctx.Err() == nil {
-		err = errors.Join(err, ms.node.UpdateIdentity(func(who *local.Identity) bool { who.NextKey = nil; return true }))
+
+	err := m.finishRotationLocked(ctx)
+	// After a failure, discard the new key, or reconcileKey would retry the rotation. The key is
+	// retained if the outcome is unknown, if ctx is done, or if an earlier attempt may have proposed it.
+	if err != nil && isNewRotation && !errors.Is(err, replog.ErrOutcomeUnknown) && ctx.Err() == nil {
+		err = errors.Join(err, m.node.UpdateIdentity(func(identity *local.Identity) bool {
+			identity.NextKey = nil
+			return true
+		}))
 	}
 	if err != nil {
 		return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: %w", err)
 	}
-	return ms.node.Fingerprint(), ms.node.AwaitAudit(ctx)
+	return m.node.Fingerprint(), m.node.AwaitAudit(ctx)
 }
 
-// finishRotationLocked commits the change to the next key if that has not happened yet, and makes the
-// node use it. The caller holds rotating.
-func (ms *Manager) finishRotationLocked(ctx context.Context) error {
-	view, err := ms.node.LatestView(ctx)
+// finishRotationLocked commits the rotation to NextKey, unless an earlier attempt has done so, and
+// makes NextKey the current key. The caller must hold m.rotateMu.
+func (m *Manager) finishRotationLocked(ctx context.Context) error {
+	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	if err := ms.adoptNextKeyIfCommitted(view); err != nil || ms.node.Identity().NextKey == nil {
+	if err := m.adoptNextKeyIfCommitted(view); err != nil || m.node.Identity().NextKey == nil {
 		return err
 	}
-	who := ms.node.Identity()
-	signed, err := fsm.SignStatement(who.Key.Signer, fsm.DomainRotate, &fsm.RotateStatement{
-		Cluster: ms.node.ClusterID(), Node: ms.node.ID(), Old: who.Key.Fingerprint, Public: who.NextKey.SPKI,
+
+	// The old key's signature authorises the rotation. The new key's signature proves that this node
+	// possesses that key.
+	identity := m.node.Identity()
+	signed, err := fsm.SignStatement(identity.Key.Signer, fsm.DomainRotate, &fsm.RotateStatement{
+		Cluster: m.node.ClusterID(),
+		Node:    m.node.ID(),
+		Old:     identity.Key.Fingerprint,
+		Public:  identity.NextKey.SPKI,
 	})
 	if err != nil {
 		return err
 	}
-	possession, err := fsm.SignMessage(who.NextKey.Signer, fsm.DomainRotate, signed.Statement)
+	possession, err := fsm.SignMessage(identity.NextKey.Signer, fsm.DomainRotate, signed.Statement)
 	if err != nil {
 		return err
 	}
-	if _, err := ms.node.ProposeAsSelf(ctx, &fsm.MemberRotateKey{Signed: signed, Possession: possession}); err != nil {
+
+	if _, err := m.node.ProposeAsSelf(ctx, &fsm.MemberRotateKey{Signed: signed, Possession: possession}); err != nil {
 		return err
 	}
-	if err := ms.node.Failpoint(ctx, "rotation committed"); err != nil {
+	if err := m.node.Failpoint(ctx, "rotation committed"); err != nil {
 		return errors.Join(replog.ErrOutcomeUnknown, err)
 	}
-	return ms.adoptNextKeyIfCommitted(ms.node.View())
+	return m.adoptNextKeyIfCommitted(m.node.View())
 }
 
-// adoptNextKeyIfCommitted makes the node use the next key if the table of members names it: the table decides
-// which key is the node's.
-func (ms *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
-	row, ok := view.Member(ms.node.ID())
+// adoptNextKeyIfCommitted makes NextKey the current key if view lists it as this node's key.
+func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
+	self, ok := view.Member(m.node.ID())
 	if !ok {
 		return nil
 	}
-	return ms.node.UpdateIdentity(func(who *local.Identity) bool {
-		if who.NextKey == nil || who.NextKey.Fingerprint != row.Fingerprint {
+	return m.node.UpdateIdentity(func(identity *local.Identity) bool {
+		if identity.NextKey == nil || identity.NextKey.Fingerprint != self.Fingerprint {
 			return false
 		}
-		who.PastPublicKeys = append(who.PastPublicKeys[:len(who.PastPublicKeys):len(who.PastPublicKeys)], who.Key.SPKI)
-		who.PreviousKey, who.Key, who.NextKey = who.Key, who.NextKey, nil
-		ms.node.Logger().Info("the node's key is rotated", "fingerprint", who.Key.Fingerprint)
+		// identity is a shallow copy, so append must not write to the array that it shares.
+		identity.PastPublicKeys = append(identity.PastPublicKeys[:len(identity.PastPublicKeys):len(identity.PastPublicKeys)], identity.Key.SPKI)
+		identity.PreviousKey, identity.Key, identity.NextKey = identity.Key, identity.NextKey, nil
+		m.node.Logger().Info("the node's key is rotated", "fingerprint", identity.Key.Fingerprint)
 		return true
 	})
 }
 
-// dropPreviousKey drops the former key when every member has written down the present one. Its
-// error names the members that have not.
-func (ms *Manager) dropPreviousKey(ctx context.Context) error {
-	view, err := ms.node.LatestView(ctx) // a state that was just started may lack members
+// dropPreviousKey discards PreviousKey if every other member confirms that it has saved the current
+// key. Otherwise it returns an error that names the members that did not.
+//
+// It is not enough that a member has applied the rotation. After a crash, its state can be older
+// again, and it then admits the keys in its [MemberListFile].
+func (m *Manager) dropPreviousKey(ctx context.Context) error {
+	view, err := m.node.LatestView(ctx) // just after a start, the local state may be missing members
 	if err != nil {
 		return err
 	}
-	own := ms.node.CurrentKey().Fingerprint
-	var missing []string
-	for m := range view.Members() {
-		if m.ID == ms.node.ID() {
+
+	currentKey := m.node.CurrentKey().Fingerprint
+	var unconfirmed []string
+	for member := range view.Members() {
+		if member.ID == m.node.ID() {
 			continue
 		}
-		var known savedKeyResponse
-		call, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(2*time.Second))
-		err := ms.node.CallMember(call, m.ID, MethodSavedKey, local.Empty{}, &known)
+		var saved savedKeyResponse
+		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
+		err := m.node.CallMember(callCtx, member.ID, MethodSavedKey, local.Empty{}, &saved)
 		cancel()
-		if err != nil || known.Fingerprint != own {
-			missing = append(missing, m.Name)
+		if err != nil || saved.Fingerprint != currentKey {
+			unconfirmed = append(unconfirmed, member.Name)
 		}
 	}
-	if len(missing) > 0 {
-		return fmt.Errorf("not known by %s", strings.Join(missing, ", "))
+	if len(unconfirmed) > 0 {
+		return fmt.Errorf("not known by %s", strings.Join(unconfirmed, ", "))
 	}
-	return ms.node.UpdateIdentity(func(who *local.Identity) bool {
-		changed := who.PreviousKey != nil
-		who.PreviousKey = nil
+
+	return m.node.UpdateIdentity(func(identity *local.Identity) bool {
+		changed := identity.PreviousKey != nil
+		identity.PreviousKey = nil
 		return changed
 	})
 }
 
-// startKeyReconciler finishes a rotation that an earlier process began, adopts the key that the table of
-// members names, and drops the former key when no member needs it.
-func (ms *Manager) startKeyReconciler(m *local.Membership) {
-	local.Handle(ms.node, MethodSavedKey, func(_ context.Context, from *fsm.Member, _ local.Empty) (savedKeyResponse, error) {
-		return savedKeyResponse{ms.Directory.savedFingerprint(from.ID)}, nil
-	})
-	ms.node.StartChangeLoop(m.State.Watch(fsm.TableMembers), keyReconcileInterval, func(ctx context.Context) {
-		if err := ms.reconcileKey(ctx); err != nil && ctx.Err() == nil {
-			ms.node.Logger().Debug("the rotation of the node's key is not finished yet", "reason", err)
+// startKeyReconciler registers the handler for [MethodSavedKey], and starts a goroutine that calls
+// [Manager.reconcileKey] repeatedly.
+func (m *Manager) startKeyReconciler(membership *local.Membership) {
+	local.Handle(m.node, MethodSavedKey,
+		func(_ context.Context, from *fsm.Member, _ local.Empty) (savedKeyResponse, error) {
+			return savedKeyResponse{m.Directory.savedFingerprint(from.ID)}, nil
+		})
+	m.node.StartChangeLoop(membership.State.Watch(fsm.TableMembers), keyReconcileInterval, func(ctx context.Context) {
+		if err := m.reconcileKey(ctx); err != nil && ctx.Err() == nil {
+			m.node.Logger().Debug("the rotation of the node's key is not finished yet", "reason", err)
 		}
 	})
 }
 
-func (ms *Manager) reconcileKey(ctx context.Context) error {
-	if who := ms.node.Identity(); who.NextKey == nil && who.PreviousKey == nil {
+// reconcileKey continues an unfinished rotation, if there is one. The rotation may have been started
+// by an earlier process.
+func (m *Manager) reconcileKey(ctx context.Context) error {
+	if identity := m.node.Identity(); identity.NextKey == nil && identity.PreviousKey == nil {
 		return nil
 	}
-	if err := ms.adoptNextKeyIfCommitted(ms.node.View()); err != nil {
+	// Adopting a committed key needs no quorum, and need not wait for RotateNodeKey to return.
+	if err := m.adoptNextKeyIfCommitted(m.node.View()); err != nil {
 		return err
 	}
-	if !ms.rotateMu.TryLock() {
+
+	if !m.rotateMu.TryLock() {
 		return nil // RotateNodeKey is running
 	}
-	defer ms.rotateMu.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, ms.node.ScaleTimeout(ceremony.PeerCallTimeout))
+	defer m.rotateMu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(ceremony.PeerCallTimeout))
 	defer cancel()
-	if ms.node.Identity().NextKey != nil {
-		return ms.finishRotationLocked(ctx)
+	if m.node.Identity().NextKey != nil {
+		return m.finishRotationLocked(ctx)
 	}
-	return ms.dropPreviousKey(ctx)
+	return m.dropPreviousKey(ctx)
 }

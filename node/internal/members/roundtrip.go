@@ -12,63 +12,81 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// Each node periodically sends an empty RPC, an echo, to every other member. The measured round-trip
+// times let the node's status warn of members that are too far away for the configured timeouts. The
+// echoes also reveal members that refuse to admit this node; see [Manager.stepDownIfRefused].
+
 const (
-	// MethodEcho is answered at once, with nothing.
+	// MethodEcho is the RPC method of an echo. It returns an empty response at once.
 	MethodEcho = "member.echo"
 
+	// echoInterval is how often each member is sent an echo.
 	echoInterval = 5 * time.Second
-	// echoTimeout does not follow the greatest round trip: the call has to show that this is set too low.
+
+	// echoTimeout limits an echo. Unlike other timeouts, it is not scaled by the configured round-trip
+	// time, because an echo must succeed even if that setting is too low.
 	echoTimeout = 10 * time.Second
-	// echoSampleCount is how many calls in a row count. The fastest is taken: the others may have waited for a
-	// new connection, or for a busy machine.
+
+	// echoSampleCount is the number of consecutive echoes from which a round-trip time is derived. The
+	// fastest is used, since the others may have waited for a new connection or for a busy machine.
 	echoSampleCount = 4
 )
 
-// roundTripTracker are the durations of the last calls that each member answered in a row.
+// A roundTripTracker records the results of the latest echoes to each member. The zero value is ready
+// to use, and is safe for concurrent use.
 type roundTripTracker struct {
-	mu            sync.Mutex
-	samples       map[dkek.NodeID][]time.Duration
-	refusalCounts map[dkek.NodeID]int // how many calls in a row a member did not admit
+	mu sync.Mutex
+
+	// samples has the durations of up to echoSampleCount of the latest echoes, oldest first. An echo
+	// without a response clears the member's samples.
+	samples map[dkek.NodeID][]time.Duration
+
+	// refusalCounts has the number of consecutive echoes, up to the latest, for which the member was
+	// running but did not admit this node.
+	refusalCounts map[dkek.NodeID]int
 }
 
-// MemberRoundTrip is the round trip to a member.
+// A MemberRoundTrip is a member and the measured round-trip time to it.
 type MemberRoundTrip struct {
 	MemberIdentity
 	RoundTrip time.Duration
 }
 
-// startRoundTripProbes calls each member every echoInterval. It needs no quorum.
-func (ms *Manager) startRoundTripProbes() {
-	local.HandleAnyPeer(ms.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Empty) (local.Empty, error) {
+// startRoundTripProbes registers the handler for [MethodEcho], and starts sending echoes to the other
+// members. Neither needs a quorum.
+func (m *Manager) startRoundTripProbes() {
+	local.HandleAnyPeer(m.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Empty) (local.Empty, error) {
 		return local.Empty{}, nil
 	})
-	ms.node.StartChangeLoop(nil, echoInterval, func(ctx context.Context) {
+	m.node.StartChangeLoop(nil, echoInterval, func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, echoTimeout)
 		defer cancel()
-		var asking sync.WaitGroup
-		for _, m := range ms.otherMembers() {
-			asking.Go(func() {
-				began := time.Now()
-				err := ms.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr},
+		var wg sync.WaitGroup
+		for _, member := range m.otherMembers() {
+			wg.Go(func() {
+				start := time.Now()
+				err := m.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr},
 					MethodEcho, local.Empty{}, &local.Empty{})
-				ms.roundTrips.record(m.Node, time.Since(began), err)
+				m.roundTrips.record(member.Node, time.Since(start), err)
 			})
 		}
-		asking.Wait()
+		wg.Wait()
 	})
 }
 
-// otherMembers returns the other members. After a start the state stays empty or old until a leader reaches this node:
-// then the list in the data folder counts.
-func (ms *Manager) otherMembers() []MemberIdentity {
-	list := MemberListOf(ms.node.View()).Members
-	if learned := ms.Directory.startupListIfNewer(); learned != nil {
-		list = slices.Clone(learned.Members)
+// otherMembers returns the members other than this node. After a restart, the state can be empty or
+// stale until a leader reaches this node. In that case, the result comes from the list that the node
+// saved in its previous run.
+func (m *Manager) otherMembers() []MemberIdentity {
+	members := MemberListOf(m.node.View()).Members
+	if startupList := m.Directory.startupListIfNewer(); startupList != nil {
+		members = slices.Clone(startupList.Members)
 	}
-	return slices.DeleteFunc(list, func(m MemberIdentity) bool { return m.Node == ms.node.ID() })
+	return slices.DeleteFunc(members, func(member MemberIdentity) bool { return member.Node == m.node.ID() })
 }
 
-func (r *roundTripTracker) record(id dkek.NodeID, took time.Duration, err error) {
+// record records the duration and the error of one echo to a member.
+func (r *roundTripTracker) record(id dkek.NodeID, elapsed time.Duration, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.samples == nil {
@@ -77,27 +95,30 @@ func (r *roundTripTracker) record(id dkek.NodeID, took time.Duration, err error)
 	if r.refusalCounts[id]++; !errors.Is(err, transport.ErrNotAdmitted) {
 		delete(r.refusalCounts, id)
 	}
-	// A member of an earlier version refuses the method, which takes as long.
+
+	// An error response is a valid sample too. A member of an older release rejects MethodEcho as
+	// unknown, which also takes one round trip.
 	if err != nil && !errors.As(err, new(*local.PeerError)) {
 		delete(r.samples, id)
 		return
 	}
-	all := append(r.samples[id], took)
-	r.samples[id] = all[max(0, len(all)-echoSampleCount):]
+	samples := append(r.samples[id], elapsed)
+	r.samples[id] = samples[max(0, len(samples)-echoSampleCount):]
 }
 
-// RoundTrips returns the round trips to the members that have answered the last calls.
-func (ms *Manager) RoundTrips() (all []MemberRoundTrip) {
-	if !ms.node.IsMember() {
+// RoundTrips returns the round-trip time, rounded to a millisecond, to each other member that has
+// responded to all of the last [echoSampleCount] echoes.
+func (m *Manager) RoundTrips() (trips []MemberRoundTrip) {
+	if !m.node.IsMember() {
 		return nil
 	}
-	others := ms.otherMembers()
-	ms.roundTrips.mu.Lock()
-	defer ms.roundTrips.mu.Unlock()
-	for _, m := range others {
-		if last := ms.roundTrips.samples[m.Node]; len(last) == echoSampleCount {
-			all = append(all, MemberRoundTrip{m, slices.Min(last).Round(time.Millisecond)})
+	others := m.otherMembers()
+	m.roundTrips.mu.Lock()
+	defer m.roundTrips.mu.Unlock()
+	for _, member := range others {
+		if samples := m.roundTrips.samples[member.Node]; len(samples) == echoSampleCount {
+			trips = append(trips, MemberRoundTrip{member, slices.Min(samples).Round(time.Millisecond)})
 		}
 	}
-	return all
+	return trips
 }
