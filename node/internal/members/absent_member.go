@@ -56,7 +56,7 @@ func (t *absenceTracker) update(absent []dkek.NodeID, removeAt time.Time) (newly
 			if t.byMember == nil {
 				t.byMember = map[dkek.NodeID]absence{}
 			}
-			t.byMember[id] = absence{time.Now(), removeAt}
+			t.byMember[id] = absence{firstSeen: time.Now(), removeAt: removeAt}
 		}
 	}
 	return newlyAbsent, noLongerAbsent

@@ -28,6 +28,10 @@ const (
 	minAddressTTL = time.Minute
 )
 
+// maxAddressEntries limits the entries that are loaded from addressBookFile, and the statements that
+// are processed from one message. It is one more than the largest possible number of members.
+const maxAddressEntries = fsm.MaxVoters + fsm.MaxNonvoters + 1
+
 // An AddressStatement is a member's announcement of its own address. The member signs it, so other
 // members can relay it but cannot forge it.
 type AddressStatement struct {
@@ -91,9 +95,11 @@ func openAddressBook(files datadir.Files) (*addressBook, error) {
 		return b, fmt.Errorf("node: the file %q: %w", addressBookFile, err)
 	}
 
-	// A file with implausibly many entries is ignored.
+	if len(entries) > maxAddressEntries {
+		return b, nil // the file is implausible, so ignore it
+	}
 	for _, entry := range entries {
-		if entry != nil && len(entries) <= fsm.MaxVoters+fsm.MaxNonvoters+1 {
+		if entry != nil {
 			entry.Addrs = entry.Addrs[:min(len(entry.Addrs), maxAddrsPerMember)]
 			b.entries[entry.Node] = entry
 		}
@@ -144,7 +150,11 @@ func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	entry := b.ensureEntryLocked(id)
-	if listedAddr = local.NormaliseAddress(listedAddr); listedAddr != "" && !slices.Contains(entry.Addrs, listedAddr) && entry.makeRoom() {
+	listedAddr = local.NormaliseAddress(listedAddr)
+	if listedAddr == "" || slices.Contains(entry.Addrs, listedAddr) {
+		return slices.Clone(entry.Addrs)
+	}
+	if ok := entry.makeRoom(); ok {
 		entry.Addrs = append(entry.Addrs, listedAddr)
 		entry.markAdded(listedAddr)
 		b.dirty = true
@@ -157,7 +167,9 @@ func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string
 func (b *addressBook) recordAddr(id dkek.NodeID, addr string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.dirty = b.ensureEntryLocked(id).moveToFront(addr) || b.dirty
+	if changed := b.ensureEntryLocked(id).moveToFront(addr); changed {
+		b.dirty = true
+	}
 }
 
 // moveToFront makes addr the first address of e, and reports whether that changed e. A new address
@@ -168,9 +180,10 @@ func (e *addressEntry) moveToFront(addr string) bool {
 	}
 	if i := slices.Index(e.Addrs, addr); i >= 0 {
 		e.Addrs = slices.Delete(e.Addrs, i, i+1)
-	} else if !e.makeRoom() {
-		return false
 	} else {
+		if ok := e.makeRoom(); !ok {
+			return false
+		}
 		e.markAdded(addr)
 	}
 	e.Addrs = slices.Insert(e.Addrs, 0, addr)
@@ -224,7 +237,8 @@ func (b *addressBook) acceptStatement(statement AddressStatement, signed *Signed
 	if statement.Sequence <= entry.Sequence {
 		return false
 	}
-	if entry.moveToFront(statement.Addr); entry.Addrs[0] != statement.Addr {
+	entry.moveToFront(statement.Addr)
+	if entry.Addrs[0] != statement.Addr {
 		return false // there was no room
 	}
 	entry.Statement, entry.Sequence = signed, statement.Sequence

@@ -150,19 +150,16 @@ func (x *addressExchange) wakeUp() {
 func (x *addressExchange) ensureOwnStatement(afterSequence uint64) error {
 	key := x.node.CurrentKey()
 	latest, ok := x.book.latestStatement(x.node.ID())
-	if ok && latest.Sequence > afterSequence {
-		var decoded AddressStatement
-		if latest.Statement.Signed.DecodeUnverified(&decoded) == nil && decoded.Addr == x.node.AdvertiseAddress() &&
-			decoded.Cluster == x.clusterID && slices.Equal(latest.Statement.PublicKey, key.SPKI) {
-			return nil
-		}
+	if ok && latest.Sequence > afterSequence && x.isUpToDate(latest.Statement, key) {
+		return nil
 	}
 
+	now := uint64(max(x.node.Now().UnixMilli(), 0))
 	statement := AddressStatement{
 		Cluster:  x.clusterID,
 		Node:     x.node.ID(),
 		Addr:     x.node.AdvertiseAddress(),
-		Sequence: max(uint64(max(x.node.Now().UnixMilli(), 0)), latest.Sequence+1, afterSequence+1),
+		Sequence: max(now, latest.Sequence+1, afterSequence+1),
 	}
 	signed, err := fsm.SignStatement(key.Signer, fsm.DomainAddress, &statement)
 	if err != nil {
@@ -171,6 +168,18 @@ func (x *addressExchange) ensureOwnStatement(afterSequence uint64) error {
 	// If the book has no room for the address yet, run tries again in its next round.
 	x.book.acceptStatement(statement, &SignedAddress{signed, key.SPKI})
 	return nil
+}
+
+// isUpToDate reports whether a statement of this node has the node's current address and cluster,
+// and the given key.
+func (x *addressExchange) isUpToDate(own *SignedAddress, key *local.NodeKey) bool {
+	var statement AddressStatement
+	if err := own.Signed.DecodeUnverified(&statement); err != nil {
+		return false
+	}
+	return statement.Addr == x.node.AdvertiseAddress() &&
+		statement.Cluster == x.clusterID &&
+		slices.Equal(own.PublicKey, key.SPKI)
 }
 
 // addressList returns the statements that this node sends to other members.
@@ -184,8 +193,9 @@ func (x *addressExchange) addressList() AddressList {
 // can cause, the tail of an implausibly long list is ignored.
 func (x *addressExchange) mergeStatements(list AddressList, sender dkek.Fingerprint) {
 	changed := false
-	for i := range list.Statements[:min(len(list.Statements), fsm.MaxVoters+fsm.MaxNonvoters+1)] {
-		changed = x.verifyAndMerge(&list.Statements[i], sender) || changed
+	for i := range min(len(list.Statements), maxAddressEntries) {
+		merged := x.verifyAndMerge(&list.Statements[i], sender)
+		changed = changed || merged
 	}
 	if changed {
 		x.wakeUp()
@@ -197,8 +207,10 @@ func (x *addressExchange) mergeStatements(list AddressList, sender dkek.Fingerpr
 // that sent the statement.
 func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fingerprint) bool {
 	var statement AddressStatement
-	if received.Signed.DecodeUnverified(&statement) != nil || statement.Cluster != x.clusterID ||
-		fsm.ValidateAddress(statement.Addr) != nil {
+	if err := received.Signed.DecodeUnverified(&statement); err != nil {
+		return false
+	}
+	if statement.Cluster != x.clusterID || fsm.ValidateAddress(statement.Addr) != nil {
 		return false
 	}
 	latest, _ := x.book.latestStatement(statement.Node)
@@ -210,11 +222,14 @@ func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fi
 	if statement.Node == x.node.ID() {
 		// The peer has a later statement of this node than the node itself, for example because the
 		// node lost its address book. Supersede it, or the peers would ignore the current address.
-		if x.mayAnnounce.Load() && x.node.IsCurrentOrPastKey(signer) &&
-			received.Signed.VerifyAndDecode(fsm.DomainAddress, received.PublicKey, &statement) == nil {
-			return x.ensureOwnStatement(statement.Sequence) == nil
+		if !x.mayAnnounce.Load() || !x.node.IsCurrentOrPastKey(signer) {
+			return false
 		}
-		return false
+		if err := received.Signed.VerifyAndDecode(fsm.DomainAddress, received.PublicKey, &statement); err != nil {
+			return false
+		}
+		err := x.ensureOwnStatement(statement.Sequence)
+		return err == nil
 	}
 
 	member, ok := x.directory.MemberByID(statement.Node)
@@ -223,10 +238,12 @@ func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fi
 	}
 	// Around a key rotation, the directory can know a second key of the member. A statement that is
 	// signed with that key is accepted only directly from the member.
-	if caller, _ := x.directory.memberByFingerprint(sender); signer != member.Fingerprint && !(signer == sender && caller.Node == statement.Node) {
+	sendingMember, _ := x.directory.memberByFingerprint(sender)
+	isFirstHand := signer == sender && sendingMember.Node == statement.Node
+	if signer != member.Fingerprint && !isFirstHand {
 		return false
 	}
-	if received.Signed.VerifyAndDecode(fsm.DomainAddress, received.PublicKey, &statement) != nil {
+	if err := received.Signed.VerifyAndDecode(fsm.DomainAddress, received.PublicKey, &statement); err != nil {
 		return false
 	}
 	return x.book.acceptStatement(statement, received)
@@ -242,33 +259,47 @@ func (x *addressExchange) startDueExchanges(ctx context.Context) {
 		if member.Node == x.node.ID() {
 			continue
 		}
-		anyUnconfirmed = x.startExchangeIfDue(ctx, member.Node.String(), revision, func(ctx context.Context) (bool, error) {
-			acked, err := x.exchangeWith(ctx, x.node.CallPeer, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr})
-			// Another member may have taken over one of this member's addresses.
-			for _, addr := range wrongKeyAddrs(err) {
-				if _, err := x.identifyAndExchange(ctx, addr); err != nil {
-					x.node.Logger().Debug("addresses: no other member answers at a former address",
-						"address", addr, "reason", err)
-				}
-			}
-			return acked, err
-		}) || anyUnconfirmed
+		unconfirmed := x.startExchangeIfDue(ctx, member.Node.String(), revision,
+			func(ctx context.Context) (bool, error) { return x.exchangeWithMember(ctx, member) })
+		anyUnconfirmed = anyUnconfirmed || unconfirmed
 	}
 
 	// This node's previous addresses are included because a member may have swapped places with it.
-	for _, addr := range append(x.book.CandidateAddrs(x.node.ID(), x.node.AdvertiseAddress()), x.configuredAddrs...) {
+	ownAddrs := x.book.CandidateAddrs(x.node.ID(), x.node.AdvertiseAddress())
+	for _, addr := range append(ownAddrs, x.configuredAddrs...) {
 		if anyUnconfirmed && addr != x.node.AdvertiseAddress() {
-			x.startExchangeIfDue(ctx, addr, revision, func(ctx context.Context) (bool, error) {
-				_, err := x.identifyAndExchange(ctx, addr)
-				if err != nil && !errors.Is(err, errOwnAddress) && !errors.Is(err, context.Canceled) &&
-					slices.Contains(x.configuredAddrs, addr) && x.warnThrottle.DueError(addr, err) {
-					x.node.Logger().Warn("peers: no member of this cluster answers at this address",
-						"address", addr, "reason", err)
-				}
-				return err == nil, err
-			})
+			x.startExchangeIfDue(ctx, addr, revision,
+				func(ctx context.Context) (bool, error) { return x.exchangeAtAddr(ctx, addr) })
 		}
 	}
+}
+
+// exchangeWithMember exchanges statements with a known member. If it fails, and a different key was
+// presented at one of the member's addresses, another member may have taken over that address. It
+// then tries to exchange statements with that member too.
+func (x *addressExchange) exchangeWithMember(ctx context.Context, member MemberIdentity) (acked bool, err error) {
+	acked, err = x.exchangeWith(ctx, x.node.CallPeer, member.transportPeer())
+	for _, addr := range wrongKeyAddrs(err) {
+		if _, err := x.identifyAndExchange(ctx, addr); err != nil {
+			x.node.Logger().Debug("addresses: no other member answers at a former address",
+				"address", addr, "reason", err)
+		}
+	}
+	return acked, err
+}
+
+// exchangeAtAddr exchanges statements with whichever member is at addr. Any successful exchange counts
+// as acknowledged. If addr comes from the configuration, a failure is logged as a warning.
+func (x *addressExchange) exchangeAtAddr(ctx context.Context, addr string) (acked bool, err error) {
+	_, err = x.identifyAndExchange(ctx, addr)
+	if err == nil {
+		return true, nil
+	}
+	harmless := errors.Is(err, errOwnAddress) || errors.Is(err, context.Canceled)
+	if !harmless && slices.Contains(x.configuredAddrs, addr) && x.warnThrottle.DueError(addr, err) {
+		x.node.Logger().Warn("peers: no member of this cluster answers at this address", "address", addr, "reason", err)
+	}
+	return false, err
 }
 
 // startExchangeIfDue calls exchange in a new goroutine if an attempt with the named target is due.
@@ -290,13 +321,17 @@ func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, r
 	}
 	unconfirmed := target.ackedRevision == 0 || target.lastErr != nil
 
-	// Without a quorum, even a target that is up to date is contacted again.
-	if target.inFlight || time.Now().Before(target.nextAttempt) && target.triedRevision == revision ||
-		target.ackedRevision == revision && x.node.HasQuorum() {
+	backingOff := target.triedRevision == revision && time.Now().Before(target.nextAttempt)
+	if target.inFlight || backingOff {
+		return unconfirmed
+	}
+	// A target that is up to date is contacted again only while this node has no quorum.
+	if target.ackedRevision == revision && x.node.HasQuorum() {
 		return unconfirmed
 	}
 
-	target.inFlight, target.triedRevision = true, revision
+	target.inFlight = true
+	target.triedRevision = revision
 	x.node.Go(func(context.Context) {
 		attemptCtx, cancel := context.WithTimeout(ctx, x.node.ScaleTimeout(exchangeTimeout))
 		defer cancel()
@@ -304,7 +339,8 @@ func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, r
 
 		x.mu.Lock()
 		defer x.mu.Unlock()
-		target.inFlight, target.lastErr = false, err
+		target.inFlight = false
+		target.lastErr = err
 		if acked {
 			target.ackedRevision = revision
 		}
@@ -323,8 +359,7 @@ type peerCallFunc func(ctx context.Context, peer transport.Peer, method string, 
 func (x *addressExchange) exchangeWith(ctx context.Context, call peerCallFunc, peer transport.Peer) (bool, error) {
 	var response AddressList
 	if err := call(ctx, peer, MethodExchangeAddresses, x.addressList(), &response); err != nil {
-		var peerErr *local.PeerError
-		if errors.As(err, &peerErr) && peerErr.Code == transport.CodeUnknownMethod {
+		if local.IsUnknownMethod(err) {
 			// The peer runs an older release, and takes addresses from the member table. Count this
 			// as an acknowledgement, since a retry would not help.
 			return true, nil
@@ -334,9 +369,11 @@ func (x *addressExchange) exchangeWith(ctx context.Context, call peerCallFunc, p
 
 	x.mergeStatements(response, dkek.Fingerprint(peer.Fingerprint))
 	own, _ := x.book.latestStatement(x.node.ID())
-	return own.Statement == nil || slices.ContainsFunc(response.Statements, func(s SignedAddress) bool {
-		return slices.Equal(s.Signed.Statement, own.Statement.Signed.Statement)
-	}), nil
+	if own.Statement == nil {
+		return true, nil
+	}
+	isOwn := func(s SignedAddress) bool { return slices.Equal(s.Signed.Statement, own.Statement.Signed.Statement) }
+	return slices.ContainsFunc(response.Statements, isOwn), nil
 }
 
 // wrongKeyAddrs returns the addresses at which a failed call found a node with an unexpected key. A

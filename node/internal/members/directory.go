@@ -30,7 +30,11 @@ type SeedNode struct {
 func (s SeedNode) identity() (MemberIdentity, bool) {
 	fingerprint, err := transport.ParseFingerprint(s.Fingerprint)
 	member := MemberIdentity{Fingerprint: dkek.Fingerprint(fingerprint), Addr: s.Addr}
-	return member, err == nil && local.DecodeID(member.Node[:], s.Node)
+	if err != nil {
+		return member, false
+	}
+	ok := local.DecodeID(member.Node[:], s.Node)
+	return member, ok
 }
 
 // A directory tells the transport which keys belong to members and clients. It implements
@@ -100,8 +104,12 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 			return true
 		}
 	}
+	removed := d.RemovedVoters.Load()
+	if d.isInNewerLists(f) {
+		return true
+	}
 	hasKey := func(m *fsm.Member) bool { return m.Fingerprint == dkek.Fingerprint(f) }
-	if removed := d.RemovedVoters.Load(); d.isInNewerLists(f) || removed != nil && slices.ContainsFunc(*removed, hasKey) {
+	if removed != nil && slices.ContainsFunc(*removed, hasKey) {
 		return true
 	}
 
@@ -236,7 +244,8 @@ func (d *directory) loadMemberList() error {
 	}
 
 	d.StartupList.Store(&list)
-	d.CaughtUpBefore.Store(slices.ContainsFunc(list.Members, func(m MemberIdentity) bool { return m.Node == d.node.ID() }))
+	isSelf := func(m MemberIdentity) bool { return m.Node == d.node.ID() }
+	d.CaughtUpBefore.Store(slices.ContainsFunc(list.Members, isSelf))
 	d.savedList.Store(&list)
 	return nil
 }
@@ -259,7 +268,8 @@ func (d *directory) Load() error {
 	if err := json.Unmarshal(content, &seeds); err != nil {
 		// Start anyway, since the seed nodes are needed only until the node has caught up once. If it
 		// never did, the operator has to repeat the join with a new join token.
-		d.node.Logger().Warn("sponsors: the file is damaged and is ignored: if this node does not catch up, join it again with an empty data folder",
+		d.node.Logger().Warn("sponsors: the file is damaged and is ignored: "+
+			"if this node does not catch up, join it again with an empty data folder",
 			"file", seedNodesFile, "reason", err)
 		return nil
 	}

@@ -49,6 +49,11 @@ type MemberIdentity struct {
 	Addr        string           `cbor:"3,keyasint"` // host:port
 }
 
+// transportPeer returns the member's key and address in the form that package transport dials.
+func (m MemberIdentity) transportPeer() transport.Peer {
+	return transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}
+}
+
 // startMemberDiscovery registers the handler for [MethodListMembers], and starts a goroutine that
 // runs a round of discovery after each call of [directory.SignalUnknownPeer].
 func (m *Manager) startMemberDiscovery() {
@@ -81,8 +86,13 @@ func (m *Manager) startMemberDiscovery() {
 // triggers a new round of discovery in the second half of the TTL, so that the list is renewed.
 func (m *Manager) expireReportedList(ctx context.Context, reported *MemberList) {
 	defer m.Directory.reportedList.CompareAndSwap(reported, nil)
-	for start := time.Now(); time.Since(start) < reportedListTTL && wait.Sleep(ctx, discoveryInterval) && m.Directory.reportedList.Load() == reported; {
-		if _, receiving := m.node.SnapshotProgress(m.node.ID()); receiving && time.Since(start) >= reportedListTTL/2 {
+	start := time.Now()
+	for time.Since(start) < reportedListTTL {
+		if !wait.Sleep(ctx, discoveryInterval) || m.Directory.reportedList.Load() != reported {
+			return
+		}
+		_, receiving := m.node.SnapshotProgress(m.node.ID())
+		if receiving && time.Since(start) >= reportedListTTL/2 {
 			m.Directory.SignalUnknownPeer()
 		}
 	}
@@ -103,13 +113,14 @@ func MemberListOf(view *fsm.View) MemberList {
 // The Index of the result is the lowest among the responses. Once the state has reached that index,
 // the directory ignores the result.
 func (m *Manager) discoverMembers(ctx context.Context) MemberList {
-	view, others := m.node.View(), m.otherMembers()
-	votes, lowestIndex := map[MemberIdentity]int{}, uint64(math.MaxUint64)
+	view := m.node.View()
+	others := m.otherMembers()
+	votes := map[MemberIdentity]int{}
+	lowestIndex := uint64(math.MaxUint64)
 	for _, other := range others {
-		peer := transport.Peer{Fingerprint: transport.Fingerprint(other.Fingerprint), Addr: other.Addr}
 		var list MemberList
-		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
-		err := m.node.CallPeer(callCtx, peer, MethodListMembers, local.Empty{}, &list)
+		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(memberCallTimeout))
+		err := m.node.CallPeer(callCtx, other.transportPeer(), MethodListMembers, local.Empty{}, &list)
 		cancel()
 		if err != nil || len(list.Members) > fsm.MaxVoters+fsm.MaxNonvoters {
 			continue

@@ -78,15 +78,17 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 			continue
 		}
 		var response digestResponse
-		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
+		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(memberCallTimeout))
 		err := m.node.CallMember(callCtx, member.ID, MethodStateDigest, LogIndex{index}, &response)
 		cancel()
-		if err == nil && response.Known {
-			// The member has applied this entry. Record that, so that a later rollback of the
-			// member's data directory can be detected.
-			m.PeerIndexes.Advance(raft.ServerID(member.ID.String()), index)
+		if err != nil || !response.Known {
+			continue
 		}
-		if err == nil && response.Known && response.Digest != ownDigest {
+
+		// The member has applied this entry. Record that, so that a later rollback of the member's
+		// data directory can be detected.
+		m.PeerIndexes.Advance(raft.ServerID(member.ID.String()), index)
+		if response.Digest != ownDigest {
 			mismatches++
 			m.node.Logger().Error("state differs between nodes",
 				"index", index, "here", ownDigest.String(), "peer", member.Name, "there", response.Digest.String())

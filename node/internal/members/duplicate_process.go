@@ -46,7 +46,8 @@ func (e *RunningTwiceError) Error() string {
 		reportedBy = ", says the member at " + e.Peer
 	}
 	return fmt.Sprintf(
-		"node: another process with this node's key answers at %s%s: a data folder and its copy must not run at once; "+
+		"node: another process with this node's key answers at %s%s: "+
+			"a data folder and its copy must not run at once; "+
 			"stop that process, or remove this node and join again with an empty data folder", e.Addr, reportedBy)
 }
 
@@ -79,10 +80,9 @@ func (m *Manager) findDuplicateProcess(ctx context.Context, member MemberIdentit
 	for i, addr := range addrs {
 		wg.Go(func() {
 			// CallAt dials exactly addr, whereas a pooled connection could lead to another address.
+			peer := transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: addr}
 			var response bootIDResponse
-			err := local.CallWith(ctx, m.node.Server().Peers().CallAt,
-				transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: addr},
-				MethodBootID, local.Empty{}, &response)
+			err := local.CallWith(ctx, m.node.Server().Peers().CallAt, peer, MethodBootID, local.Empty{}, &response)
 			isDuplicate[i] = err == nil && response.BootID != expected
 		})
 	}

@@ -22,6 +22,9 @@ import (
 // The leader updates the member table of the replicated state to follow the host log. It promotes a
 // member whose server has become a voter, and removes a member that has been absent for too long.
 
+// hostReconcileTimeout limits the read barrier and the proposals of [Manager.reconcileWithHostLog].
+const hostReconcileTimeout = 10 * time.Second
+
 // reconcileWithHostLog proposes the promotions and removals that are due. It must be called on the
 // leader.
 //
@@ -33,7 +36,7 @@ func (m *Manager) reconcileWithHostLog(ctx context.Context, log *hostlog.Log) er
 		return nil
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(10*time.Second))
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(hostReconcileTimeout))
 	defer cancel()
 	if _, err := m.node.LatestView(ctx); err != nil { // the read barrier
 		return err
@@ -83,19 +86,20 @@ func (m *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[me
 		m.node.RefreshReports(ctx, view)
 		facts = m.survey.Facts(view)
 	}
-	if slices.ContainsFunc(overdue, func(member *fsm.Member) bool { return m.RemovalBlocker(view, facts, member) == "" }) {
+	seemsRemovable := func(member *fsm.Member) bool { return m.RemovalBlocker(view, facts, member) == "" }
+	if slices.ContainsFunc(overdue, seemsRemovable) {
 		facts = m.survey.Verified(ctx, view)
 	}
 	for _, member := range overdue {
 		if m.RemovalBlocker(view, facts, member) == "" {
-			changes[memberChange{member.ID, true}] = true
+			changes[memberChange{node: member.ID, remove: true}] = true
 		}
 	}
 
 	for _, server := range log.Members() {
 		for member := range view.Members() {
 			if server.Voter && member.Name == server.Name && !member.Voter {
-				changes[memberChange{member.ID, false}] = true
+				changes[memberChange{node: member.ID, remove: false}] = true
 			}
 		}
 	}
@@ -109,7 +113,8 @@ func (m *Manager) updateAbsences(view *fsm.View) []*fsm.Member {
 	var absentIDs []dkek.NodeID
 	for member := range view.Members() {
 		if m.node.IsAbsentFromHostLog(member) {
-			absent, absentIDs = append(absent, member), append(absentIDs, member.ID)
+			absent = append(absent, member)
+			absentIDs = append(absentIDs, member.ID)
 		}
 	}
 

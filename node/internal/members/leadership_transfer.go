@@ -38,12 +38,18 @@ func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 		return
 	}
 
-	refuserName, hasSuccessor := "", false
+	refuserName := ""
+	hasSuccessor := false
 	for member := range view.Members() {
-		if responding, refusing := m.roundTrips.memberStatus(member.ID); member.Added < self.Added {
-			if hasSuccessor = hasSuccessor || responding && member.Voter; refusing {
-				refuserName = member.Name
-			}
+		if member.Added >= self.Added {
+			continue // the member did not join before this node
+		}
+		responding, refusing := m.roundTrips.memberStatus(member.ID)
+		if responding && member.Voter {
+			hasSuccessor = true
+		}
+		if refusing {
+			refuserName = member.Name
 		}
 	}
 	if refuserName == "" || !hasSuccessor {

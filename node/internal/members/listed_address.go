@@ -29,19 +29,22 @@ func (m *Manager) syncListedAddress(ctx context.Context) {
 	for {
 		view := m.node.View()
 		self, isListed := view.Member(m.node.ID())
-		switch {
-		case isListed && self.Addr == m.node.AdvertiseAddress():
+		if isListed && self.Addr == m.node.AdvertiseAddress() {
 			return
-		case isListed || startupList.hasMoved(m.node.ID(), m.node.AdvertiseAddress()):
-			// The state can be empty until a leader reaches this node. In that case only the
-			// startup list shows that the node has moved.
+		}
+
+		// The state can be empty until a leader reaches this node. In that case only the startup
+		// list shows that the node has moved.
+		if isListed || startupList.hasMoved(m.node.ID(), m.node.AdvertiseAddress()) {
+			// If another member still has the advertised address, addr is a different spelling of
+			// it. Once that spelling is listed, there is nothing to do until the address is free.
 			addr := uniqueAddress(addressOwners(view), m.node.ID().String(), m.node.AdvertiseAddress())
-			if isListed && addr == self.Addr {
-				break // the padded address is listed; wait until the plain one is free
-			}
-			if err := m.proposeAddress(ctx, addr, startupList); err != nil && ctx.Err() == nil && warnThrottle.DueError(addr, err) {
-				m.node.Logger().Warn("members: the new address is not announced yet",
-					"address", m.node.AdvertiseAddress(), "reason", err)
+			if !isListed || self.Addr != addr {
+				err := m.proposeAddress(ctx, addr, startupList)
+				if err != nil && ctx.Err() == nil && warnThrottle.DueError(addr, err) {
+					m.node.Logger().Warn("members: the new address is not announced yet",
+						"address", m.node.AdvertiseAddress(), "reason", err)
+				}
 			}
 		}
 
@@ -77,10 +80,11 @@ func addressOwners(view *fsm.View) map[string]string {
 // with zeros: "host:07400" differs from "host:7400" as a string, but leads to the same place.
 func uniqueAddress(owners map[string]string, id, addr string) string {
 	portStart := strings.LastIndexByte(addr, ':') + 1
-	for candidate := addr; ; candidate = candidate[:portStart] + "0" + candidate[portStart:] {
-		if owner, taken := owners[candidate]; !taken || owner == id {
-			return candidate
+	for {
+		if owner, taken := owners[addr]; !taken || owner == id {
+			return addr
 		}
+		addr = addr[:portStart] + "0" + addr[portStart:]
 	}
 }
 
@@ -114,13 +118,15 @@ func (m *Manager) proposeAddress(ctx context.Context, addr string, startupList *
 	if err != nil {
 		return operr.Wrap(err, "propose")
 	}
+	client := PeerLogClient{Node: m.node, Directory: m.Directory}
 	errs := []error{replog.ErrNoLeader}
 	for _, member := range startupList.Members {
 		if member.Node == m.node.ID() {
 			continue
 		}
-		callCtx, cancelCall := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
-		applied, err := PeerLogClient{m.node, m.Directory}.ForwardProposal(callCtx, replog.Peer{ID: member.Node.String(), Addr: member.Addr}, encoded)
+		peer := replog.Peer{ID: member.Node.String(), Addr: member.Addr}
+		callCtx, cancelCall := context.WithTimeout(ctx, m.node.ScaleTimeout(memberCallTimeout))
+		applied, err := client.ForwardProposal(callCtx, peer, encoded)
 		cancelCall()
 		if err == nil {
 			_, err = m.node.ResultOf(ctx, applied)

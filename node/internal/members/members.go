@@ -1,30 +1,3 @@
-// Package members tracks which nodes belong to the cluster and where they can be reached.
-//
-// The member table in the replicated state (package fsm) is the authoritative list of members. A node
-// needs to know its peers before it can receive that state, however, and the state cannot tell which
-// members are running. This package fills those gaps. It also detects three conditions under which a
-// node must not run: its data directory was rolled back, a second process uses a copy of that
-// directory, or its state has diverged from that of the other members.
-//
-// Start with [Manager], which runs the background tasks, and with [directory], which tells the
-// transport whom to admit. The other main parts are:
-//
-//   - [Manager.Propose], which checks that the removal of a member is safe.
-//   - [addressExchange], with which members find each other after their addresses have changed.
-//   - [Manager.CheckRollback] and [Manager.CheckNoDuplicateProcess], which run before Raft starts.
-//   - [Manager.RotateNodeKey], which replaces the key with which the node authenticates itself.
-//   - [PeerLogClient] and [RaftStreamLayer], which carry the log's traffic to the other members.
-//
-// DESIGN.md describes the protocols and their limits. The package maintains these invariants:
-//
-//   - A member is identified by its node key. An address is only a hint, and a signed address is
-//     accepted only if the member that it names has signed it.
-//   - In the node's own Raft group, the leader changes the configuration to match the member table,
-//     and handles removals first. With a host program's log, the table follows the log's servers.
-//   - A process signs a statement of its address only after the search for a second process with its
-//     key has found none.
-//   - After a key rotation, the node retains its previous key until every other member has saved the
-//     new one.
 package members
 
 import (
@@ -50,6 +23,10 @@ import (
 // reconcileInterval is how often the node compares the member table with what must follow it: the
 // log's list of servers, the open connections, and the node's own address.
 const reconcileInterval = time.Second
+
+// memberCallTimeout limits a single RPC to another member, so that one unreachable member does not
+// hold up a task for long.
+const memberCallTimeout = 2 * time.Second
 
 // A RaftGroup is a replicated log whose servers the node manages itself. A node that uses the log
 // of its host program has no RaftGroup, because the host program adds and removes the servers.
@@ -154,16 +131,18 @@ func (m *Manager) reconcileIfLeader(ctx context.Context, log replog.Log, removal
 		// because an absent member may have been back in the meantime.
 		m.absences.reset()
 	}
-	if log.IsLeader() {
-		var err error
-		if hosted {
-			err = m.reconcileWithHostLog(ctx, hostLog)
-		} else {
-			err = m.reconcileRaftConfig(ctx, log.(RaftGroup), removals)
-		}
-		if err != nil && ctx.Err() == nil {
-			m.node.Logger().Info("members: the log's members and the table of members still differ", "reason", err)
-		}
+	if !log.IsLeader() {
+		return
+	}
+
+	var err error
+	if hosted {
+		err = m.reconcileWithHostLog(ctx, hostLog)
+	} else {
+		err = m.reconcileRaftConfig(ctx, log.(RaftGroup), removals)
+	}
+	if err != nil && ctx.Err() == nil {
+		m.node.Logger().Info("members: the log's members and the table of members still differ", "reason", err)
 	}
 }
 
@@ -185,13 +164,16 @@ func (m *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, remo
 	var errs []error
 	serversByID, idsByAddr := map[string]replog.Member{}, map[string]string{}
 	for _, server := range group.Stats().Members {
-		serversByID[server.ID], idsByAddr[server.Addr] = server, server.ID
+		serversByID[server.ID] = server
+		idsByAddr[server.Addr] = server.ID
 		if _, isMember := view.Member(serverNodeID(server)); isMember {
 			continue
-		} else if err := m.node.Failpoint(ctx, "removal committed"); err != nil {
+		}
+		if err := m.node.Failpoint(ctx, "removal committed"); err != nil { // tests can pause the node here
 			return err
 		}
-		errs = append(errs, group.RemoveMember(ctx, server.ID))
+		err := group.RemoveMember(ctx, server.ID)
+		errs = append(errs, err)
 	}
 
 	// Cancel the remaining work if another member is removed in the meantime.
@@ -208,19 +190,19 @@ func (m *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, remo
 	})
 
 	for member := range view.Members() {
-		server, inRaft := serversByID[member.ID.String()]
-		peer := replog.Peer{ID: member.ID.String(), Addr: uniqueAddress(idsByAddr, member.ID.String(), member.Addr)}
+		id := member.ID.String()
+		server, inRaft := serversByID[id]
+		peer := replog.Peer{ID: id, Addr: uniqueAddress(idsByAddr, id, member.Addr)}
+		var err error
 		switch {
-		case !inRaft:
-			errs = append(errs, group.AddMember(ctx, peer))
-		case server.Addr != peer.Addr:
-			errs = append(errs, group.AddMember(ctx, peer)) // updates the address; a voter keeps its vote
+		case !inRaft || server.Addr != peer.Addr:
+			err = group.AddMember(ctx, peer) // for an existing server, this changes only the address
 		case !server.Voter:
-			errs = append(errs, group.Promote(ctx, peer.ID)) // waits until the member has caught up
+			err = group.Promote(ctx, id) // waits until the member has caught up
 		case !member.Voter:
-			_, err := m.node.ProposeAsSelf(ctx, &fsm.MemberPromote{Node: member.ID})
-			errs = append(errs, err)
+			_, err = m.node.ProposeAsSelf(ctx, &fsm.MemberPromote{Node: member.ID})
 		}
+		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
 }
@@ -276,11 +258,10 @@ func (m *Manager) disconnectUnlessDelayed(pending map[dkek.Fingerprint]bool) {
 // that the directory no longer lists. The sweep also catches a peer that this node admitted while
 // its state was stale, and whose removal it never saw as a separate change.
 func (m *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan struct{}) {
-	tick := wait.Tick(reconcileInterval) // fires once, unlike time.Tick
-	// previous is the last result of admittedFingerprints. pending holds the removed clients and
-	// operators that have not been disconnected yet.
-	previous, pending := map[dkek.Fingerprint]bool{}, map[dkek.Fingerprint]bool{}
-	var sweepAfter time.Time // postpones the sweep by disconnectDelay after a member's removal
+	tick := wait.Tick(reconcileInterval)   // fires once, unlike time.Tick
+	var previous map[dkek.Fingerprint]bool // the last result of admittedFingerprints
+	pending := map[dkek.Fingerprint]bool{} // removed clients and operators that are yet to be disconnected
+	var sweepAfter time.Time               // postpones the sweep by disconnectDelay after a member's removal
 	for {
 		select {
 		case <-ctx.Done():
@@ -298,9 +279,12 @@ func (m *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan stru
 		view := m.node.View()
 		current := admittedFingerprints(view)
 		for fingerprint, wasMember := range previous {
-			if _, admitted := current[fingerprint]; !admitted && wasMember {
+			if _, stillAdmitted := current[fingerprint]; stillAdmitted {
+				continue
+			}
+			if wasMember {
 				sweepAfter = time.Now().Add(disconnectDelay)
-			} else if !admitted {
+			} else {
 				pending[fingerprint] = true
 			}
 		}
@@ -349,8 +333,9 @@ func (m *Manager) saveMemberListLoop(ctx context.Context, changed <-chan struct{
 		// After a restart, the state is older than the file until the log has been replayed. The
 		// file must not be overwritten with such an older list.
 		list := MemberListOf(m.node.View())
-		if startupList := m.Directory.StartupList.Load(); startupList != nil && startupList.Index > list.Index ||
-			slices.Equal(list.Members, lastSaved) {
+		startupList := m.Directory.StartupList.Load() // the content of the file when the node started
+		isOlderThanFile := startupList != nil && list.Index < startupList.Index
+		if isOlderThanFile || slices.Equal(list.Members, lastSaved) {
 			continue
 		}
 		if err := m.Directory.SaveMemberList(list); err != nil {

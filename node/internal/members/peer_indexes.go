@@ -71,7 +71,8 @@ func (p *peerIndexes) Advance(id raft.ServerID, index uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if index > p.byMember[string(id)] {
-		p.byMember[string(id)], p.dirty = index, true
+		p.byMember[string(id)] = index
+		p.dirty = true
 	}
 }
 
@@ -107,7 +108,8 @@ func (p *peerIndexes) deleteFunc(del func(dkek.NodeID) bool) {
 func (p *peerIndexes) SavePending() error {
 	// Raft calls Advance for its messages, so the lock must not be held during the write.
 	p.mu.Lock()
-	content, wasDirty := p.encodeLocked(), p.dirty
+	content := p.encodeLocked()
+	wasDirty := p.dirty
 	p.dirty = false
 	p.mu.Unlock()
 	if !wasDirty {
@@ -132,7 +134,8 @@ func (p *peerIndexes) encodeLocked() []byte {
 		if err != nil || len(id) != len(dkek.NodeID{}) {
 			continue
 		}
-		content = binary.BigEndian.AppendUint64(append(content, id...), p.byMember[serverID])
+		content = append(content, id...)
+		content = binary.BigEndian.AppendUint64(content, p.byMember[serverID])
 	}
 	sum := sha256.Sum256(content)
 	return append(content, sum[:]...)

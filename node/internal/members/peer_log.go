@@ -107,7 +107,8 @@ func (c PeerLogClient) ReadIndex(ctx context.Context, leader replog.Peer, term u
 	omitTerm := term == 0 || term == c.Directory.legacyLeaderTerm.Load()
 	if !omitTerm {
 		err = c.call(ctx, leader, MethodReadIndexInTerm, LogTerm{term}, &response)
-		if omitTerm = local.IsUnknownMethod(err); omitTerm {
+		if local.IsUnknownMethod(err) {
+			omitTerm = true
 			c.Directory.legacyLeaderTerm.Store(term)
 		}
 	}
@@ -166,32 +167,10 @@ func (c PeerLogClient) call(ctx context.Context, peer replog.Peer, method string
 // HandleLogCalls registers the handlers that serve the other members' [PeerLogClient] from log, except
 // for the one that [Manager.HandleLogEnd] registers.
 func (m *Manager) HandleLogCalls(log replog.Log) {
-	local.Handle(m.node, MethodPropose, func(ctx context.Context, from *fsm.Member, request ProposeRequest) (ProposeResponse, error) {
-		command, err := fsm.Decode(request.Command)
-		if err != nil {
-			return ProposeResponse{}, &fsm.Error{Code: fsm.BadRequest, Message: "the command cannot be read"}
-		}
-		// Actor.Node is the member that authenticated the requester and vouches for it. A member must
-		// not be able to propose in the name of another.
-		if command.Actor.Node != from.ID {
-			return ProposeResponse{}, &fsm.Error{
-				Code:    fsm.NotAllowed,
-				Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node),
-			}
-		}
-		// A node is fenced if the cluster was recovered without it. It may still lead the old Raft
-		// group, but must not accept changes there.
-		if err := m.node.FencedErr(); err != nil {
-			return ProposeResponse{}, replog.WrapNotAppended(err)
-		}
-
-		applied, err := log.ProposeAsLeader(ctx, request.Command)
-		if err != nil {
-			return ProposeResponse{}, err
-		}
-		result, _ := applied.Result.(fsm.Result)
-		return ProposeResponse{applied.Index, result.Err, result.Value, result.Repeated}, nil
-	})
+	local.Handle(m.node, MethodPropose,
+		func(ctx context.Context, from *fsm.Member, request ProposeRequest) (ProposeResponse, error) {
+			return m.serveProposal(ctx, log, from, request)
+		})
 	local.Handle(m.node, MethodReadIndex, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (LogIndex, error) {
 		index, err := log.ReadIndex(ctx, replog.ReadRequester{})
 		return LogIndex{index}, err
@@ -209,6 +188,36 @@ func (m *Manager) HandleLogCalls(log replog.Log) {
 			return LogTerm{hostLog.Term()}, nil
 		})
 	}
+}
+
+// serveProposal appends a command that another member has forwarded, and returns its result. It
+// fails unless this node is the leader.
+func (m *Manager) serveProposal(ctx context.Context, log replog.Log, from *fsm.Member,
+	request ProposeRequest) (ProposeResponse, error) {
+	command, err := fsm.Decode(request.Command)
+	if err != nil {
+		return ProposeResponse{}, &fsm.Error{Code: fsm.BadRequest, Message: "the command cannot be read"}
+	}
+	// Actor.Node is the member that authenticated the requester and vouches for it. A member must
+	// not be able to propose in the name of another.
+	if command.Actor.Node != from.ID {
+		return ProposeResponse{}, &fsm.Error{
+			Code:    fsm.NotAllowed,
+			Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node),
+		}
+	}
+	// A node is fenced if the cluster was recovered without it. It may still lead the old Raft
+	// group, but must not accept changes there.
+	if err := m.node.FencedErr(); err != nil {
+		return ProposeResponse{}, replog.WrapNotAppended(err)
+	}
+
+	applied, err := log.ProposeAsLeader(ctx, request.Command)
+	if err != nil {
+		return ProposeResponse{}, err
+	}
+	result, _ := applied.Result.(fsm.Result)
+	return ProposeResponse{applied.Index, result.Err, result.Value, result.Repeated}, nil
 }
 
 // A RaftStreamLayer is a [raft.StreamLayer] that dials members by node ID instead of by address.

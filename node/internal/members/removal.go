@@ -24,8 +24,8 @@ func (m *Manager) Leave(ctx context.Context, reason string) error {
 	if _, err := m.node.Membership(); err != nil {
 		return err
 	}
-	_, err := m.Propose(ctx,
-		m.node.NewCommand(m.node.SelfCaller(), local.NewRequestID(), &fsm.MemberRemove{Node: m.node.ID(), Reason: reason}))
+	removal := &fsm.MemberRemove{Node: m.node.ID(), Reason: reason}
+	_, err := m.Propose(ctx, m.node.NewCommand(m.node.SelfCaller(), local.NewRequestID(), removal))
 	return err
 }
 
@@ -63,8 +63,11 @@ func (m *Manager) Propose(ctx context.Context, command fsm.Command) (fsm.Result,
 	return m.node.Propose(ctx, command)
 }
 
-// earlierRemovalTimeout limits the wait in [Manager.awaitEarlierRemovals].
-const earlierRemovalTimeout = 5 * time.Second
+// The timeout and the polling interval of [Manager.awaitEarlierRemovals].
+const (
+	earlierRemovalTimeout      = 5 * time.Second
+	earlierRemovalPollInterval = 10 * time.Millisecond
+)
 
 // awaitEarlierRemovals waits until the Raft configuration has no voter that view lists as removed. It
 // returns at once if the node uses its host program's log instead of its own Raft group.
@@ -79,13 +82,17 @@ func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) erro
 		return err
 	}
 	group, hasOwnGroup := membership.Log.(RaftGroup)
+	if !hasOwnGroup {
+		return nil
+	}
+
 	isRemovedVoter := func(server replog.Member) bool {
 		_, removed := view.Removed(serverNodeID(server))
 		return removed && server.Voter
 	}
 	deadline := time.Now().Add(m.node.ScaleTimeout(earlierRemovalTimeout))
-	for hasOwnGroup && slices.ContainsFunc(group.Stats().Members, isRemovedVoter) {
-		if time.Now().After(deadline) || !wait.Sleep(ctx, earlierRemovalTimeout/500) {
+	for slices.ContainsFunc(group.Stats().Members, isRemovedVoter) {
+		if time.Now().After(deadline) || !wait.Sleep(ctx, earlierRemovalPollInterval) {
 			return fmt.Errorf("node: %w: the log still counts the vote of a removed member", replog.ErrNotAppended)
 		}
 	}
@@ -145,14 +152,14 @@ func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error 
 	voters, available := 0, 0 // not counting leaving
 	var unavailableNames []string
 	for _, member := range local.SortedMembers(view) {
-		switch {
-		case !m.node.CountsForQuorum(member) || member.ID == leaving.ID:
-		case m.node.CanParticipate(member.ID):
+		if !m.node.CountsForQuorum(member) || member.ID == leaving.ID {
+			continue
+		}
+		voters++
+		if m.node.CanParticipate(member.ID) {
 			available++
-			voters++
-		default:
+		} else {
 			unavailableNames = append(unavailableNames, member.Name)
-			voters++
 		}
 	}
 
@@ -164,7 +171,8 @@ func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error 
 	return &fsm.Error{
 		Code: fsm.WrongState,
 		Message: fmt.Sprintf("without %s there is no quorum: "+
-			"of %d voters only %d take part (not %.80s); bring those back, or remove them first: nodectl cluster remove",
+			"of %d voters only %d take part (not %.80s); "+
+			"bring those back, or remove them first: nodectl cluster remove",
 			leaving.Name, voters, available, strings.Join(unavailableNames, ", ")),
 	}
 }

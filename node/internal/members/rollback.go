@@ -106,7 +106,7 @@ type peerIndexResponse struct {
 // The handler works before the log is open. Otherwise members that start at the same time would wait
 // for each other.
 func (m *Manager) HandlePeerIndex() error {
-	return m.node.Server().Peers().Handle(MethodPeerIndex, func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
+	handler := func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var request PeerIndexRequest
 		if err := local.WireDecoder.Unmarshal(body, &request); err != nil {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
@@ -114,20 +114,20 @@ func (m *Manager) HandlePeerIndex() error {
 		var response peerIndexResponse
 		if caller, ok := m.Directory.findInStateOrNewerLists(dkek.Fingerprint(from)); ok {
 			response.Index = m.PeerIndexes.Get(caller.Node)
-			response.DuplicateAddr = m.findDuplicateProcess(ctx, caller, request.BootID,
-				m.Directory.AddressBook.CandidateAddrs(caller.Node, caller.Addr))
+			addrs := m.Directory.AddressBook.CandidateAddrs(caller.Node, caller.Addr)
+			response.DuplicateAddr = m.findDuplicateProcess(ctx, caller, request.BootID, addrs)
 		}
 		return local.WireEncoder.Marshal(response)
-	})
+	}
+	return m.node.Server().Peers().Handle(MethodPeerIndex, handler)
 }
 
 // queryPeerIndex calls [MethodPeerIndex] on a member.
 func (m *Manager) queryPeerIndex(ctx context.Context, member MemberIdentity) (peerIndexResponse, error) {
 	var response peerIndexResponse
-	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
+	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(memberCallTimeout))
 	defer cancel()
-	err := m.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr},
-		MethodPeerIndex, PeerIndexRequest{m.bootID}, &response)
+	err := m.node.CallPeer(ctx, member.transportPeer(), MethodPeerIndex, PeerIndexRequest{m.bootID}, &response)
 	return response, err
 }
 
@@ -194,8 +194,13 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 		m.node.Go(func(context.Context) { m.pollForRollback(ctx, member, lastIndex, results) })
 	}
 
+	responded := 0
 	notRunning := map[dkek.NodeID]bool{}
-	for responded := 0; responded < len(others) && (responded <= len(others)/2 || responded+len(notRunning) < len(others)); {
+	for responded < len(others) {
+		hasMajority := responded > len(others)/2
+		if hasMajority && responded+len(notRunning) >= len(others) {
+			return nil
+		}
 		select {
 		case result := <-results:
 			switch {
@@ -222,7 +227,8 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 // not during [connRefusedGracePeriod], since the member may be starting too.
 func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, lastIndex uint64,
 	results chan<- rollbackPollResult) {
-	for start := time.Now(); ; {
+	start := time.Now()
+	for {
 		response, err := m.queryPeerIndex(ctx, member)
 		result := rollbackPollResult{member: member.Node}
 		switch {
@@ -239,13 +245,14 @@ func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, la
 			result.connRefused = errors.Is(err, syscall.ECONNREFUSED) && time.Since(start) >= connRefusedGracePeriod
 		}
 
-		if err == nil || result.startErr != nil || result.connRefused {
+		isFinal := err == nil || result.startErr != nil
+		if isFinal || result.connRefused {
 			select {
 			case results <- result:
 			case <-ctx.Done():
 			}
 		}
-		if err == nil || result.startErr != nil || !wait.Sleep(ctx, PollInterval) {
+		if isFinal || !wait.Sleep(ctx, PollInterval) {
 			return
 		}
 	}
@@ -281,7 +288,11 @@ func (m *Manager) startPeerIndexLoops(log replog.Log) {
 		case <-log.Started():
 		case <-ctx.Done():
 		}
-		for delay := minRollbackRetryDelay; m.retryRollbackChecks(ctx, log) && wait.Sleep(ctx, delay); delay = min(2*delay, maxRollbackRetryDelay) {
+		for delay := minRollbackRetryDelay; ; delay = min(2*delay, maxRollbackRetryDelay) {
+			incomplete := m.retryRollbackChecks(ctx, log)
+			if !incomplete || !wait.Sleep(ctx, delay) {
+				return
+			}
 		}
 	})
 	m.node.StartChangeLoop(nil, peerIndexFlushInterval, func(context.Context) { m.pruneAndFlushPeerIndexes() })

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -77,10 +78,7 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 		if err != nil {
 			return dkek.Fingerprint{}, err
 		}
-		if err := m.node.UpdateIdentity(func(identity *local.Identity) bool {
-			identity.NextKey = nextKey
-			return true
-		}); err != nil {
+		if err := m.saveNextKey(nextKey); err != nil {
 			return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: nothing was changed: %w", err)
 		}
 	}
@@ -88,19 +86,24 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 		return dkek.Fingerprint{}, err
 	}
 
-	err := m.finishRotationLocked(ctx)
-	// After a failure, discard the new key, or reconcileKey would retry the rotation. The key is
-	// retained if the outcome is unknown, if ctx is done, or if an earlier attempt may have proposed it.
-	if err != nil && isNewRotation && !errors.Is(err, replog.ErrOutcomeUnknown) && ctx.Err() == nil {
-		err = errors.Join(err, m.node.UpdateIdentity(func(identity *local.Identity) bool {
-			identity.NextKey = nil
-			return true
-		}))
-	}
-	if err != nil {
+	if err := m.finishRotationLocked(ctx); err != nil {
+		// Discard the new key, or reconcileKey would retry the rotation. The key is retained if an
+		// earlier attempt may have proposed it, if the outcome is unknown, or if ctx is done.
+		if isNewRotation && !errors.Is(err, replog.ErrOutcomeUnknown) && ctx.Err() == nil {
+			discardErr := m.saveNextKey(nil)
+			err = errors.Join(err, discardErr)
+		}
 		return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: %w", err)
 	}
 	return m.node.Fingerprint(), m.node.AwaitAudit(ctx)
+}
+
+// saveNextKey persists key as the NextKey of the node's identity. A nil key discards NextKey.
+func (m *Manager) saveNextKey(key *local.NodeKey) error {
+	return m.node.UpdateIdentity(func(identity *local.Identity) bool {
+		identity.NextKey = key
+		return true
+	})
 }
 
 // finishRotationLocked commits the rotation to NextKey, unless an earlier attempt has done so, and
@@ -110,8 +113,11 @@ func (m *Manager) finishRotationLocked(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := m.adoptNextKeyIfCommitted(view); err != nil || m.node.Identity().NextKey == nil {
+	if err := m.adoptNextKeyIfCommitted(view); err != nil {
 		return err
+	}
+	if m.node.Identity().NextKey == nil {
+		return nil // the rotation was already committed
 	}
 
 	// The old key's signature authorises the rotation. The new key's signature proves that this node
@@ -151,7 +157,7 @@ func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 			return false
 		}
 		// identity is a shallow copy, so append must not write to the array that it shares.
-		identity.PastPublicKeys = append(identity.PastPublicKeys[:len(identity.PastPublicKeys):len(identity.PastPublicKeys)], identity.Key.SPKI)
+		identity.PastPublicKeys = append(slices.Clip(identity.PastPublicKeys), identity.Key.SPKI)
 		identity.PreviousKey, identity.Key, identity.NextKey = identity.Key, identity.NextKey, nil
 		m.node.Logger().Info("the node's key is rotated", "fingerprint", identity.Key.Fingerprint)
 		return true
@@ -176,7 +182,7 @@ func (m *Manager) dropPreviousKey(ctx context.Context) error {
 			continue
 		}
 		var saved savedKeyResponse
-		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(2*time.Second))
+		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(memberCallTimeout))
 		err := m.node.CallMember(callCtx, member.ID, MethodSavedKey, local.Empty{}, &saved)
 		cancel()
 		if err != nil || saved.Fingerprint != currentKey {

@@ -65,8 +65,7 @@ func (m *Manager) startRoundTripProbes() {
 		for _, member := range m.otherMembers() {
 			wg.Go(func() {
 				start := time.Now()
-				err := m.node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr},
-					MethodEcho, local.Empty{}, &local.Empty{})
+				err := m.node.CallPeer(ctx, member.transportPeer(), MethodEcho, local.Empty{}, &local.Empty{})
 				m.roundTrips.record(member.Node, time.Since(start), err)
 			})
 		}
@@ -90,15 +89,19 @@ func (r *roundTripTracker) record(id dkek.NodeID, elapsed time.Duration, err err
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.samples == nil {
-		r.samples, r.refusalCounts = map[dkek.NodeID][]time.Duration{}, map[dkek.NodeID]int{}
+		r.samples = map[dkek.NodeID][]time.Duration{}
+		r.refusalCounts = map[dkek.NodeID]int{}
 	}
-	if r.refusalCounts[id]++; !errors.Is(err, transport.ErrNotAdmitted) {
+	if errors.Is(err, transport.ErrNotAdmitted) {
+		r.refusalCounts[id]++
+	} else {
 		delete(r.refusalCounts, id)
 	}
 
 	// An error response is a valid sample too. A member of an older release rejects MethodEcho as
 	// unknown, which also takes one round trip.
-	if err != nil && !errors.As(err, new(*local.PeerError)) {
+	var peerErr *local.PeerError
+	if err != nil && !errors.As(err, &peerErr) {
 		delete(r.samples, id)
 		return
 	}

@@ -1,0 +1,28 @@
+// Package members tracks which nodes belong to the cluster and where they can be reached.
+//
+// The member table in the replicated state (package fsm) is the authoritative list of members. A node
+// needs to know its peers before it can receive that state, however, and the state cannot tell which
+// members are running. This package fills those gaps. It also detects three conditions under which a
+// node must not run: its data directory was rolled back, a second process uses a copy of that
+// directory, or its state has diverged from that of the other members.
+//
+// Start with [Manager], which runs the background tasks, and with [directory], which tells the
+// transport whom to admit. The other main parts are:
+//
+//   - [Manager.Propose], which checks that the removal of a member is safe.
+//   - [addressExchange], with which members find each other after their addresses have changed.
+//   - [Manager.CheckRollback] and [Manager.CheckNoDuplicateProcess], which run before Raft starts.
+//   - [Manager.RotateNodeKey], which replaces the key with which the node authenticates itself.
+//   - [PeerLogClient] and [RaftStreamLayer], which carry the log's traffic to the other members.
+//
+// DESIGN.md describes the protocols and their limits. The package maintains these invariants:
+//
+//   - A member is identified by its node key. An address is only a hint, and a signed address is
+//     accepted only if the member that it names has signed it.
+//   - In the node's own Raft group, the leader changes the configuration to match the member table,
+//     and handles removals first. With a host program's log, the table follows the log's servers.
+//   - A process signs a statement of its address only after the search for a second process with its
+//     key has found none.
+//   - After a key rotation, the node retains its previous key until every other member has saved the
+//     new one.
+package members
