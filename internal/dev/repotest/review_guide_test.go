@@ -16,9 +16,6 @@ import (
 func TestReviewGuideFitsTheCode(t *testing.T) {
 	t.Chdir(root)
 	page := read(t, "docs/design/review-guide.md")
-	if n := len(strings.Fields(strings.ReplaceAll(page, "|", " "))); n > 1500 {
-		t.Errorf("the guide has %d words: want at most 1,500", n)
-	}
 	find := func(pattern string) [][]string {
 		found := regexp.MustCompile(pattern).FindAllStringSubmatch(page, -1)
 		if len(found) == 0 {
