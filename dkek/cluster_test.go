@@ -60,7 +60,7 @@ func firstPlan(n, t int) *dkek.Plan {
 		Holders: nodes(upTo(n)...), Dealers: nodes(upTo(n)...)}
 }
 
-// sharing is a dealt sharing together with the bundles of all its holders.
+// sharing is a dealt sharing together with the shares of all its holders.
 type sharing struct {
 	*dkek.Sharing
 	bundles map[dkek.NodeID]*dkek.Share

@@ -94,7 +94,7 @@ func TestPersonsAreOthersInAnotherCeremony(t *testing.T) {
 	}
 }
 
-// A sub-share from Give is accepted only for its own holder.
+// A sub-share from WithSubShare is accepted only for its own holder.
 func TestGivenSubShares(t *testing.T) {
 	s := deal(t, firstPlan(3, 2), nil)
 	list := people("alice", "bob")

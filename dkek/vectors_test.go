@@ -48,7 +48,7 @@ func TestVectorsOfAnotherProgram(t *testing.T) {
 	if got := parsed.Plan.Hash().String(); got != v.PlanHash {
 		t.Errorf("plan hash %s, want %s", got, v.PlanHash)
 	}
-	// The bundles open only if all nine commitments are computed in the same way.
+	// The shares open only if all nine commitments are computed in the same way.
 	s := sharing{parsed, make(map[dkek.NodeID]*dkek.Share)}
 	key := newKey(t, dkek.X25519Suite())
 	for i, holder := range parsed.Plan.Holders {

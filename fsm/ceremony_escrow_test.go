@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// escrow returns an Open by which the first t holders deal to three people, of whom
+// escrow returns a ceremony request by which the first t holders deal to three people, of whom
 // any two are enough. One dealer writes the files of alice and bob; a holder that
 // does not deal writes carol's.
 func (l *lab) escrow() *fsm.CeremonyRequest {

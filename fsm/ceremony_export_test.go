@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// export returns an Open by which the first t holders of the sharing in force write files.
+// export returns a ceremony request by which the first t holders of the sharing in force write files.
 func (l *lab) export() *fsm.CeremonyRequest {
 	l.t.Helper()
 	o := l.open(fsm.CeremonyExport, l.nodes[0])
@@ -120,7 +120,7 @@ func TestExportThatFailsMakesAReshareDue(t *testing.T) {
 	}
 }
 
-// A build that does not know share files would call such an Open malformed, and its
+// A build that does not know share files would call such a ceremony request malformed, and its
 // state would differ.
 func TestNoShareFilesBeforeTheirCommandVersion(t *testing.T) {
 	l := newLab(t)

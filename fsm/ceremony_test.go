@@ -146,7 +146,7 @@ func TestCreateIsCheckedWhole(t *testing.T) {
 		}},
 		{"reshare of nothing", fsm.WrongState, a, a, with(func(o *fsm.CeremonyRequest) { o.Kind = fsm.CeremonyReshare })},
 	})
-	// Opening takes no approval: one Open must not use up all numbers.
+	// Opening takes no approval: one ceremony request must not use up all numbers.
 	l.refusals([]refusal{
 		{"the last epoch", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Epoch = math.MaxUint64 })},
 		{"the last attempt", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Attempt = math.MaxUint64 })},

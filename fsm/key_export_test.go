@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// exportOf returns an Open that hands out a version of a key.
+// exportOf returns a ceremony request that hands out a version of a key.
 func (l *lab) exportOf(name string, n uint64) *fsm.CeremonyRequest {
 	l.t.Helper()
 	key, ok := l.machine.State().Key(name)

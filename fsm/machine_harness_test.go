@@ -215,7 +215,7 @@ func (l *lab) sign(p person, domain fsm.Domain, statement any) fsm.Signed {
 	return signed
 }
 
-// open prepares an Open of a kind. Change it, then call addRecipients.
+// open prepares a ceremony request of a kind. Change it, then call addRecipients.
 func (l *lab) open(kind fsm.CeremonyKind, opener person) *fsm.CeremonyRequest {
 	row, _ := l.machine.State().Cluster()
 	id := fsm.CeremonyID(l.requestID())

@@ -20,7 +20,7 @@ func (l *lab) approvedByAll(o *fsm.CeremonyRequest) {
 	}
 }
 
-// changedReshare returns the Open of a reshare among all nodes.
+// changedReshare returns the ceremony request of a reshare among all nodes.
 func (l *lab) changedReshare(change func(o *fsm.CeremonyRequest, source *fsm.SharingRow)) *fsm.CeremonyRequest {
 	source, _ := l.machine.State().ProvenSharing()
 	o := l.open(fsm.CeremonyReshare, l.nodes[0])
@@ -48,7 +48,7 @@ func (l *lab) reshareWith(change func(*fsm.CeremonyRequest, *fsm.SharingRow)) {
 	l.self(l.nodes[0], l.close(o, l.nodes[0], fsm.OutcomeSuccess))
 }
 
-// rewrapOpen returns the Open of a rewrap by the first two nodes, and the writer's command for all live versions.
+// rewrapOpen returns the ceremony request of a rewrap by the first two nodes, and the writer's command for all live versions.
 func (l *lab) rewrapOpen() (*fsm.CeremonyRequest, *fsm.Rewrapped) {
 	view := l.machine.State()
 	former, _ := view.FormerSharing()

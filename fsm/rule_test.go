@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// aboutKey returns an Open of a kind that names a key's newest rule.
+// aboutKey returns a ceremony request of a kind that names a key's newest rule.
 func (l *lab) aboutKey(kind fsm.CeremonyKind, name string) *fsm.CeremonyRequest {
 	o := l.open(kind, l.nodes[0])
 	o.Source, o.Rule = fsm.SharingRef{}, l.machine.State().Rule(name).Ref()
@@ -34,7 +34,7 @@ func (l *lab) signedBy(o *fsm.CeremonyRequest, approvers ...person) *fsm.Ceremon
 	return o
 }
 
-// useOf returns an Open in which alice asks for something with a key.
+// useOf returns a ceremony request in which alice asks for something with a key.
 func (l *lab) useOf(name string, action fsm.KeyAction, count int, input *fsm.UseInput) *fsm.CeremonyRequest {
 	key, _ := l.machine.State().Key(name)
 	o := l.aboutKey(fsm.CeremonyKeyUse, name)

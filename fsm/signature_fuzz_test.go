@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// FuzzParseOpen reads what nodes give nodectl to sign. An Open that is read must
+// FuzzParseOpen reads what nodes give nodectl to sign. A ceremony request that is read must
 // encode to the same bytes, so that what is shown is what is signed.
 func FuzzParseOpen(f *testing.F) {
 	l := ready(f, 3)

@@ -126,7 +126,7 @@ func (l *life) plantShares() []byte {
 	return l.planted["DKEK"]
 }
 
-// subShare is the number of bytes that a bundle has for each dealer.
+// subShare is the number of bytes that a share has for each dealer.
 const subShare = 49
 
 // openShare reads a member's share from its disk, as docs/format.md describes it.

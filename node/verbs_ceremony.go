@@ -227,7 +227,7 @@ func (n *Node) Ceremonies() []*CeremonyInfo {
 	return list
 }
 
-// Approve submits an operator's signature over the exact bytes of an Open.
+// Approve submits an operator's signature over the exact bytes of a ceremony request.
 func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Approval) error {
 	if _, err := n.local.Membership(); err != nil {
 		return err
@@ -235,7 +235,7 @@ func (n *Node) Approve(ctx context.Context, id fsm.CeremonyID, approval fsm.Appr
 	return n.ceremonies.Approve(ctx, n.local.SelfCaller(), fsm.RequestID{}, id, approval)
 }
 
-// Deny ends a ceremony for an operator. The operator signs the exact bytes of its Open,
+// Deny ends a ceremony for an operator. The operator signs the exact bytes of its request,
 // in the domain fsm.DomainDeny. The reason is not signed. A ceremony that removes an operator
 // or an approver may stay open: see [fsm.CeremonyDeny].
 func (n *Node) Deny(ctx context.Context, id fsm.CeremonyID, denial fsm.Approval, reason string) error {

@@ -217,7 +217,7 @@ func TestMembershipIsAskedAtEveryRequest(t *testing.T) {
 		if _, err := stale.Peers().Call(t.Context(), r.peer(1), "echo", nil); err != nil {
 			t.Fatal(err)
 		}
-		r.members.remove(r.nodes[0].Fingerprint()) // and no Cut: the connection lives
+		r.members.remove(r.nodes[0].Fingerprint()) // and no Disconnect: the connection lives
 		var remote *transport.RemoteError
 		if _, err := stale.Peers().Call(t.Context(), r.peer(1), "echo", nil); !errors.As(err, &remote) || remote.Code != transport.CodeNotMember {
 			t.Errorf("a removed member was answered: %v", err)

@@ -145,7 +145,7 @@ func (f *fake) shown(c *api.Ceremony) *api.Ceremony {
 	return &shown
 }
 
-// open makes the Open that a node would make, or a liar.
+// open makes the ceremony request that a node would make, or a liar.
 func (f *fake) open(kind fsm.CeremonyKind, terms api.CeremonyTerms, request any) (any, error) {
 	o := &fsm.CeremonyRequest{Format: fsm.CeremonyRequestFormat, Cluster: f.cluster, Incarnation: 1, Kind: kind, Reason: terms.Reason, Opener: f.holder(),
 		Expires: time.Now().Add(time.Duration(terms.ExpiresSeconds) * time.Second).UnixMilli(), Govern: f.set_.Ref()}

@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// escrowTo adds the people of an escrow to an Open, or what a liar would add. This member is
+// escrowTo adds the people of an escrow to a ceremony request, or what a liar would add. This member is
 // the only dealer, and has drawn the DKEK itself.
 func (f *fake) escrowTo(o *fsm.CeremonyRequest, q *api.EscrowRequest) {
 	o.Source = fsm.SharingRef{Epoch: 1, Attempt: 1, Hash: dkek.Hash{1}, KCV: dkek.KCV{1}}

@@ -233,7 +233,7 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 	}
 }
 
-// Approve lets the first k operators sign the exact bytes of a ceremony's Open.
+// Approve lets the first k operators sign the exact bytes of a ceremony request.
 func (c *Cluster) Approve(id fsm.CeremonyID, k int) {
 	c.T.Helper()
 	for _, o := range c.Operators[:k] {
@@ -243,7 +243,7 @@ func (c *Cluster) Approve(id fsm.CeremonyID, k int) {
 	}
 }
 
-// Approve signs a ceremony's Open, as the node shows it, and sends the approval.
+// Approve signs a ceremony request, as the node shows it, and sends the approval.
 func (o *Operator) Approve(ctx context.Context, n *node.Node, id fsm.CeremonyID) error {
 	ceremony, err := n.Ceremony(ctx, id)
 	if err != nil {

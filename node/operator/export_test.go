@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
-// CheckTermsOfStep runs those checks of the gate that compare an Open with the terms of its step.
+// CheckTermsOfStep runs those checks of the gate that compare a ceremony request with the terms of its step.
 func (p *Plan) CheckTermsOfStep(o *fsm.CeremonyRequest) error {
 	step := p.inner.StepNamedBy(o.Reason)
 	if err := gate.CheckCommonFields(step, o, 0); err != nil {
@@ -25,13 +25,13 @@ func (p *Plan) CheckTermsOfStep(o *fsm.CeremonyRequest) error {
 	return gate.CheckStepTerms(step, o)
 }
 
-// ShownOfOpen returns the review of an Open that need not be well formed.
+// ShownOfOpen returns the review of a ceremony request that need not be well formed.
 func (op *Operator) ShownOfOpen(ctx context.Context, o *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
 	x, err := review.Ceremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{to})
 	return fmt.Sprint(x.Lines, err)
 }
 
-// LinesOfOpen returns the lines of the review of an Open that need not be well formed.
+// LinesOfOpen returns the lines of the review of a ceremony request that need not be well formed.
 func (op *Operator) LinesOfOpen(ctx context.Context, o *fsm.CeremonyRequest) ([]Line, error) {
 	x, err := review.Ceremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{{}})
 	return publicLines(x.Lines), err
@@ -108,7 +108,7 @@ func (op *Operator) CheckAhead(ctx context.Context, p *Plan, all []api.Ceremony)
 	return func(c api.Ceremony) error { return r.Gate.Authorise(ctx, c, nil) }, nil
 }
 
-// CheckAgainstStep returns the kind of the step that an Open names, and how it differs from the terms of that step.
+// CheckAgainstStep returns the kind of the step that a ceremony request names, and how it differs from the terms of that step.
 // Unlike the whole gate it asks no member, so it shows what holds if all members lie.
 func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.CeremonyRequest) (kind string, _ error) {
 	step := p.inner.StepNamedBy(o.Reason)

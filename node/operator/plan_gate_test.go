@@ -36,7 +36,7 @@ func (l *planLab) deny(c api.Ceremony) {
 	must(l.t, err)
 }
 
-// altered returns a ceremony with another Open, which the author has signed too.
+// altered returns a ceremony with another request, which the author has signed too.
 func (l *planLab) altered(c api.Ceremony, change func(*fsm.CeremonyRequest)) api.Ceremony {
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	must(l.t, err)

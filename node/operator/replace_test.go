@@ -482,7 +482,7 @@ func TestAlteredStepsOfAReplacementAreRefused(t *testing.T) {
 	})
 }
 
-// opensOf returns, for each kind of step, a function that gives a copy of an Open which the step permits.
+// opensOf returns, for each kind of step, a function that gives a copy of a ceremony request which the step permits.
 func (r *replacing) opensOf(plans []*operator.Plan) map[string]func() *fsm.CeremonyRequest {
 	opens := map[string]func() *fsm.CeremonyRequest{}
 	for c := range r.Leader().View().Ceremonies() {

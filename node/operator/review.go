@@ -186,7 +186,7 @@ func Purpose(c api.Ceremony) string { return review.Purpose(c) }
 type Input struct {
 	What   string // what the digest is: "sha256 digest", "sha256 of the ciphertext"
 	Hash   string // by which the digest is made of a file: "sha256"
-	Digest string // from the Open, in hexadecimal
+	Digest string // from the ceremony request, in hexadecimal
 	// Message is the bytes to be signed. It is set only if they have that digest, as computed here.
 	Message []byte
 	// Title and Lines say what Message is.
@@ -221,7 +221,7 @@ func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error
 	return in, in.take(attached.Message)
 }
 
-// take describes bytes that have the digest in an Open, and refuses others.
+// take describes bytes that have the digest in a ceremony request, and refuses others.
 func (in *Input) take(message []byte) error {
 	if len(message) == 0 {
 		in.Missing = fmt.Sprintf("only the digest is known: the caller attached no bytes, they are more than %d KiB, "+

@@ -127,7 +127,7 @@ func Wipe(keys ...Key) {
 	}
 }
 
-// Seal encrypts keys to the recipient of the ceremony whose Open has this hash.
+// Seal encrypts keys to the recipient of the ceremony whose request has this hash.
 func Seal(to dkek.PublicKey, open dkek.Hash, keys []Key) ([]byte, error) {
 	parts, size := make([][]byte, len(keys)), 0
 	for i, k := range keys {

@@ -75,7 +75,7 @@ func crashInCreate(t *testing.T, point string, want fsm.Outcome, leads bool) {
 	clustertest.OnlyShares(c, row)
 }
 
-// Row 1: a recipient dies between its entry and the Open.
+// Row 1: a recipient dies between its entry and the ceremony request.
 func TestCrashAfterPrepare(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -95,7 +95,7 @@ func TestCrashAfterPrepare(t *testing.T) {
 	})
 }
 
-// Row 2: the ceremony does not need its opener once the Open is committed.
+// Row 2: the ceremony does not need its opener once the ceremony request is committed.
 func TestCrashOfTheOpener(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -82,7 +82,7 @@ func (f *forgery) approval(o *nodetest.Operator, open []byte) fsm.Approval {
 	return fsm.Approval{Operator: o.Public().Fingerprint(), Signature: signature}
 }
 
-// forgeOpen changes the Open in the holder's state, and signs it again as its opener.
+// forgeOpen changes the ceremony request in the holder's state, and signs it again as its opener.
 func (f *forgery) forgeOpen(change func(o *fsm.CeremonyRequest)) {
 	f.t.Helper()
 	o, err := fsm.ParseCeremonyRequest(f.row.Open)
@@ -327,7 +327,7 @@ func TestClocksAnHourApart(t *testing.T) {
 	})
 }
 
-// recipientEntry returns an entry for an Open with a new key, signed by this node.
+// recipientEntry returns an entry for a ceremony request with a new key, signed by this node.
 func recipientEntry(n *node.Node, o *fsm.CeremonyRequest) (fsm.Signed, error) {
 	key, err := dkek.NewRecipientKey(dkek.HybridSuite())
 	if err != nil {

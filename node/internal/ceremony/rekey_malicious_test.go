@@ -49,7 +49,7 @@ func hasFirstShare(m *nodetest.Member) bool {
 	return slices.Contains(clustertest.FileNames(m.Config.Memory, "shares/"), clustertest.ShareFileName(1, 1))
 }
 
-// A leader gives the others a state with a reshare whose plan retires the former DKEK, though its Open does not say so.
+// A leader gives the others a state with a reshare whose plan retires the former DKEK, though its request does not say so.
 func TestNoRetireThatOperatorsDidNotSee(t *testing.T) {
 	clustertest.SkipUnderRace(t)
 	t.Parallel()

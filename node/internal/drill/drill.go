@@ -137,7 +137,7 @@ func (d *Drills) recordOf(c *fsm.Ceremony) *Record {
 	}
 	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
-		return nil // the state accepts no such Open
+		return nil // the state accepts no such ceremony request
 	}
 	return &Record{
 		Ceremony: c.ID, Incarnation: open.Incarnation, Index: c.Closed, Node: c.Recipients[0], Epoch: open.Source.Epoch,

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// purpose is in the Open of a scheduled drill, and of no other.
+	// purpose is in the ceremony request of a scheduled drill, and of no other.
 	purpose = "scheduled drill"
 	// openFor is how long operators have to approve: nearly the longest time that the state allows.
 	openFor = fsm.MaxCeremonyTTL - time.Hour

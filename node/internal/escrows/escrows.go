@@ -147,7 +147,7 @@ func (e *Escrows) recordOf(c *fsm.Ceremony) *Record {
 	}
 	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
-		return nil // the state accepts no such Open
+		return nil // the state accepts no such ceremony request
 	}
 	r := &Record{
 		Ceremony: c.ID, Incarnation: open.Incarnation, Index: cmp.Or(c.Closed, c.Opened), KCV: open.Source.KCV,

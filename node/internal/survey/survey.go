@@ -254,7 +254,7 @@ func (s *Survey) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.CeremonyReq
 	return warnings
 }
 
-// ChangesNothing reports whether an Open sets the operators and the policy, or a key's rule, to what is in force.
+// ChangesNothing reports whether a ceremony request sets the operators and the policy, or a key's rule, to what is in force.
 func ChangesNothing(view *fsm.View, o *fsm.CeremonyRequest) bool {
 	switch {
 	case o.Proposal != nil:

@@ -78,7 +78,7 @@ func crashInJoin(t *testing.T, c *crashes) {
 	c.AwaitVoters()
 }
 
-// The recipient is killed while the opener is between its entry and the Open.
+// The recipient is killed while the opener is between its entry and the ceremony request.
 func crashAfterPrepare(t *testing.T, c *crashes) {
 	opener := c.follower()
 	victim := c.others(opener)[0]

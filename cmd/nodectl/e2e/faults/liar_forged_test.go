@@ -263,7 +263,7 @@ func (l *liar) open(change func(*fsm.CeremonyRequest)) (*fsm.CeremonyRequest, *f
 	return o, row
 }
 
-// fill puts an Open, signed by the liar, into its row.
+// fill puts a ceremony request, signed by the liar, into its row.
 func (l *liar) fill(row *fsm.Ceremony, o *fsm.CeremonyRequest) {
 	l.T.Helper()
 	signed, err := fsm.SignCeremonyRequest(l.Key, o)
@@ -280,7 +280,7 @@ func (l *liar) fill(row *fsm.Ceremony, o *fsm.CeremonyRequest) {
 	}
 }
 
-// swapped changes an Open after it was approved.
+// swapped changes a ceremony request after it was approved.
 func (l *liar) swapped(row *fsm.Ceremony, o *fsm.CeremonyRequest, change func()) *fsm.Ceremony {
 	change()
 	l.fill(row, o)

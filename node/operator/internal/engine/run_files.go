@@ -66,7 +66,7 @@ func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 	return true, nil
 }
 
-// show fetches a ceremony. The Open is nil unless it is an escrow with the terms of this step.
+// show fetches a ceremony. The ceremony request is nil unless it is an escrow with the terms of this step.
 func (s *escrowRunner) show(ctx context.Context, e *Engine, id string) (api.Ceremony, *fsm.CeremonyRequest, error) {
 	c, err := e.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: id})
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {

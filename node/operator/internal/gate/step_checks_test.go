@@ -12,7 +12,7 @@ import (
 func TestEveryStepWithACeremonyHasItsComparison(t *testing.T) {
 	withoutCeremony := []string{"init", "remove", "drop", "adopt", "import", "backup"}
 	isCompared := func(terms plan.Terms) (compared bool) {
-		defer func() { compared = recover() != nil || compared }() // a comparison reads what an empty Open lacks
+		defer func() { compared = recover() != nil || compared }() // a comparison reads what an empty ceremony request lacks
 		return !errors.Is(CheckStepTerms(&plan.Step{Terms: terms}, &fsm.CeremonyRequest{}), errStepHasNoCeremony)
 	}
 	for kind, terms := range plan.EmptyTerms() {

@@ -20,7 +20,7 @@ type kind struct {
 	variant func(*fsm.CeremonyRequest) string
 	// summary replaces the sentence that is made of the purpose.
 	summary func(o *fsm.CeremonyRequest, requester string) string
-	// listed replaces the purpose in a list, which lacks the Open.
+	// listed replaces the purpose in a list, which lacks the ceremony request.
 	listed func(api.Ceremony) string
 	// effects adds lines before those that all kinds have, and terms after them.
 	effects, terms func(*explainer, context.Context)
@@ -144,7 +144,7 @@ func (k kind) purposeOf(o *fsm.CeremonyRequest) string {
 	return cmp.Or(k.variant(o), k.purpose)
 }
 
-// summaryOf says in one sentence what an Open asks for. The reason comes last, since it is anybody's text.
+// summaryOf says in one sentence what a ceremony request asks for. The reason comes last, since it is anybody's text.
 func (k kind) summaryOf(o *fsm.CeremonyRequest, requester string) string {
 	sentence := "Operators are asked to " + k.purposeOf(o)
 	if k.summary != nil {

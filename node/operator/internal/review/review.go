@@ -44,7 +44,7 @@ type Explanation struct {
 	UnknownKeys []string     // the fingerprints that should be pinned, and are not
 }
 
-// Ceremony describes the Open o of the ceremony c, with the recipients that o names.
+// Ceremony describes the request o of the ceremony c, with the recipients that o names.
 func Ceremony(
 	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement,
 ) (_ Explanation, err error) {
@@ -106,8 +106,8 @@ func (x *explainer) warnUnverified(text string) {
 	x.add(Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
 }
 
-// explain describes what would be signed, as read from the Open itself. What only the node says is marked as
-// unverified.
+// explain describes what would be signed, as read from the ceremony request itself. What only the node says is
+// marked as unverified.
 func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	o := x.open
 	if o.Use != nil {
@@ -223,7 +223,7 @@ func (x *explainer) explainHolders(o *fsm.CeremonyRequest) {
 	}
 }
 
-// unknownKeys returns the fingerprints in the Open that the cluster file should vouch for, and does not.
+// unknownKeys returns the fingerprints in the ceremony request that the cluster file should vouch for, and does not.
 func (x *explainer) unknownKeys(kind kind) []string {
 	o := *x.open
 	if kind.dropUnpinned != nil {

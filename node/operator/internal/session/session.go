@@ -100,18 +100,18 @@ func (s *Session) Unsigned() bool {
 	return s.user.Key == nil && slices.ContainsFunc(s.Client.Addresses(), isSocket)
 }
 
-// SignApproval signs the exact bytes of an Open, and sends that approval. It checks nothing, so only two functions
-// call it: that of the person as approver, and that of the gate.
+// SignApproval signs the exact bytes of a ceremony request, and sends that approval. It checks nothing, so only two
+// functions call it: that of the person as approver, and that of the gate.
 func (s *Session) SignApproval(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	return s.sendSignature(ctx, fsm.DomainApproval, c, "")
 }
 
-// SignDenial signs against the exact bytes of an Open, and sends that denial.
+// SignDenial signs against the exact bytes of a ceremony request, and sends that denial.
 func (s *Session) SignDenial(ctx context.Context, c api.Ceremony, reason string) (api.Ceremony, error) {
 	return s.sendSignature(ctx, fsm.DomainDeny, c, reason)
 }
 
-// sendSignature signs an Open in the domain of approvals or denials. reason is that of a denial.
+// sendSignature signs a ceremony request in the domain of approvals or denials. reason is that of a denial.
 func (s *Session) sendSignature(
 	ctx context.Context, domain fsm.Domain, c api.Ceremony, reason string,
 ) (api.Ceremony, error) {
@@ -138,7 +138,7 @@ func (s *Session) sendSignature(
 	return after, nil
 }
 
-// SignStatement signs bytes other than an Open, such as the ID of a plan. It sends nothing.
+// SignStatement signs bytes other than a ceremony request, such as the ID of a plan. It sends nothing.
 func (s *Session) SignStatement(ctx context.Context, domain fsm.Domain, statement []byte) (fsm.Approval, error) {
 	key, _, err := s.Signer(ctx)
 	if err != nil {

@@ -28,12 +28,12 @@ type intent struct {
 	acceptOutage, allowCollection bool
 	// send asks a node to open it.
 	send func(context.Context) (api.Ceremony, error)
-	// check returns an error unless an Open of this kind is what was asked for. It has no side effects.
+	// check returns an error unless a ceremony request of this kind is what was asked for. It has no side effects.
 	check func(*fsm.CeremonyRequest) error
 	// confirm, if set, may still refuse what the node was free to choose.
 	confirm func(context.Context, *fsm.CeremonyRequest) error
-	// checkEarlier, if set, decides whether to attach to an earlier Open that has passed check. It also compares what
-	// a node was free to choose, such as defaults, with what it would choose now.
+	// checkEarlier, if set, decides whether to attach to an earlier ceremony request that has passed check. It also
+	// compares what a node was free to choose, such as defaults, with what it would choose now.
 	checkEarlier func(*fsm.CeremonyRequest) error
 	// unchanged says that the request has IfChanged, and equals the pins and what a node reports.
 	unchanged bool
@@ -43,8 +43,8 @@ func (i intent) lifetime() time.Duration {
 	return cmp.Or(time.Duration(i.terms.ExpiresSeconds)*time.Second, time.Hour)
 }
 
-// checkPermissions returns an error unless an Open permits what was asked for. A field and its marker are equivalent,
-// so a request also attaches to a ceremony from before an upgrade.
+// checkPermissions returns an error unless a ceremony request permits what was asked for. A field and its marker are
+// equivalent, so a request also attaches to a ceremony from before an upgrade.
 func (i intent) checkPermissions(o *fsm.CeremonyRequest) error {
 	asked := fsm.CeremonyRequest{
 		Kind: i.kind, Reason: i.terms.Reason, AcceptOutage: i.acceptOutage, AllowCollection: i.allowCollection,
@@ -142,7 +142,7 @@ func (v *Verbs) checkUpToDate(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// match returns the Open of a ceremony, and an error if that is not what was asked for. It asks no questions.
+// match returns the request of a ceremony, and an error if that is not what was asked for. It asks no questions.
 func (v *Verbs) match(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) (*fsm.CeremonyRequest, error) {
 	o, err := v.verifyOpen(ctx, set, c)
 	if err != nil {
@@ -243,7 +243,7 @@ func (v *Verbs) sayMissing(c api.Ceremony) {
 	}
 }
 
-// verifyOpen returns the Open of a ceremony, if that fits the pins once they are up to date.
+// verifyOpen returns the request of a ceremony, if that fits the pins once they are up to date.
 func (v *Verbs) verifyOpen(ctx context.Context, set fsm.OperatorSet, c api.Ceremony) (*fsm.CeremonyRequest, error) {
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {

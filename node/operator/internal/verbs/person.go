@@ -125,7 +125,7 @@ func (v *Verbs) approvePermit(
 	return err == nil, err
 }
 
-// CheckApproval returns the Open of a ceremony, or an error if it must not be approved.
+// CheckApproval returns the request of a ceremony, or an error if it must not be approved.
 func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.CeremonyRequest, error) {
 	if err := verify.CeremonyNotEnded(c); err != nil {
 		return nil, err

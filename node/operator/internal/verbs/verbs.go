@@ -36,7 +36,7 @@ type Approver interface {
 	// AcceptsLifetime reports whether the lifetime of such an attempt fits the wanted one.
 	AcceptsLifetime(got, want time.Duration) bool
 
-	// Examine checks the members and the expiry of an Open that matches the request.
+	// Examine checks the members and the expiry of a ceremony request that matches what was asked for.
 	Examine(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error
 	// Approve signs the caller's approval, or returns the reason not to.
 	Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error)
