@@ -36,7 +36,7 @@ const (
 // It is converted to the public type node.ReleaseNote, so the two must have the same fields.
 type Release struct {
 	Ceremony  fsm.CeremonyID     `cbor:"1,keyasint"`
-	Open      dkek.Hash          `cbor:"2,keyasint"` // fsm.HashCeremonyRequest of the approved ceremony request
+	Open      dkek.Hash          `cbor:"2,keyasint"` // the approved request's fsm.HashCeremonyRequest
 	Recipient dkek.Holder        `cbor:"3,keyasint"`
 	Purpose   fsm.ReleasePurpose `cbor:"4,keyasint"`
 	Key       dkek.Hash          `cbor:"5,keyasint"` // hash of the recipient's HPKE key; zero for export and escrow
