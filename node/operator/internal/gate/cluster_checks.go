@@ -14,71 +14,94 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
+// This file checks that a planned ceremony is due: the earlier steps of the plan are done, its own
+// step is not, and it is in the replicated log and awaits approval. A single node may be malicious,
+// so a majority must confirm each of these facts: see [Environment.MajorityConfirms].
+
 const (
-	// LagTimeout is how long the gate waits for members that do not yet show what another member does.
+	// LagTimeout is how long to wait for lagging members to catch up before a check fails.
 	LagTimeout = 10 * time.Second
-	// precheckTTL is how long the members' answers about a ceremony count. After that, the gate asks again.
+	// precheckTTL is how long a result of [Gate.Precheck] remains valid.
 	precheckTTL = time.Second
 )
 
-// checkAgainstCluster has the checks that need answers of the members.
-func (g *Gate) checkAgainstCluster(ctx context.Context, step *plan.Step, c api.Ceremony, o *fsm.CeremonyRequest) error {
-	done, err := g.awaitEarlierSteps(ctx, step)
+// checkAgainstCluster runs the checks of a ceremony that depend on the members' responses, and also
+// [CheckStepTerms]. req is the parsed request of c. The error is [ErrApprovalsClosed] if c needs no
+// more approvals.
+func (g *Gate) checkAgainstCluster(
+	ctx context.Context, step *plan.Step, c api.Ceremony, req *fsm.CeremonyRequest,
+) error {
+	numDone, err := g.awaitEarlierSteps(ctx, step)
 	if err != nil {
 		return err
 	}
-	if step.Index >= done && g.hasRecentPrecheck(c) {
-		return nil // the same bytes have just passed all checks below, and the step is not known to be done since
+	if step.Index >= numDone && g.hasRecentPrecheck(c) {
+		// The same bytes have just passed the checks below, and the step is not known to be done.
+		return nil
 	}
-	err = g.checkAgainstClusterFile(ctx, step, c, o)
+
+	err = g.checkAgainstClusterFile(ctx, step, c, req)
 	if err == nil {
-		err = CheckStepTerms(step, o)
+		err = CheckStepTerms(step, req)
 	}
 	if err == nil {
-		err = g.checkPendingAndSource(ctx, step, o)
+		err = g.checkPendingAndSource(ctx, step, req)
 	}
 	if err == nil {
 		return g.awaitCeremonyInLog(ctx, c)
 	}
-	// Other approvers may have completed the step meanwhile, and then the checks above fail for a harmless reason.
-	if loggedErr := g.awaitCeremonyInLog(ctx, c); errors.Is(loggedErr, ErrApprovalsClosed) {
-		return loggedErr
+
+	// The checks also fail if other approvers have completed the step in the meantime. That is
+	// harmless, and must not be reported as a mismatch with the plan.
+	if logErr := g.awaitCeremonyInLog(ctx, c); errors.Is(logErr, ErrApprovalsClosed) {
+		return logErr
 	}
 	return err
 }
 
-// hasRecentPrecheck reports whether Precheck has put these exact bytes through checkAgainstCluster within precheckTTL.
+// hasRecentPrecheck reports whether c, with exactly the same bytes to sign, has passed
+// [Gate.Precheck] within precheckTTL.
 func (g *Gate) hasRecentPrecheck(c api.Ceremony) bool {
-	asked, passed := g.precheckedAt[precheckKey{c.ID, string(c.Open)}]
-	return passed && time.Since(asked) < precheckTTL
+	checkedAt, passed := g.precheckedAt[precheckKey{c.ID, string(c.Open)}]
+	return passed && time.Since(checkedAt) < precheckTTL
 }
 
-// awaitEarlierSteps checks that all steps before the group of a step are done. It returns how many are.
-func (g *Gate) awaitEarlierSteps(ctx context.Context, step *plan.Step) (done int, _ error) {
-	reached, err := g.Env.Poll(ctx, LagTimeout, func() (_ bool, err error) {
-		done, err = g.Env.SyncCompletedSteps(ctx, step.First)
-		return done >= step.First, err
+// awaitEarlierSteps waits up to LagTimeout until the steps that must precede step are done. It
+// returns how many consecutive steps at the start of the plan are done.
+//
+// Adjacent steps can form a group, within which they may run in any order. step.First is the index
+// of the first step in the group, or of step itself if it is in no group.
+func (g *Gate) awaitEarlierSteps(ctx context.Context, step *plan.Step) (numDone int, _ error) {
+	ready, err := g.Env.Poll(ctx, LagTimeout, func() (_ bool, err error) {
+		numDone, err = g.Env.SyncCompletedSteps(ctx, step.First)
+		return numDone >= step.First, err
 	})
-	if err == nil && !reached {
-		return done, fmt.Errorf("%s must be done first", g.Plan.Steps[done])
+	if err == nil && !ready {
+		return numDone, fmt.Errorf("%s must be done first", g.Plan.Steps[numDone])
 	}
-	return done, err
+	return numDone, err
 }
 
-// checkAgainstClusterFile compares an Open with the cluster file.
-func (g *Gate) checkAgainstClusterFile(ctx context.Context, step *plan.Step, c api.Ceremony, o *fsm.CeremonyRequest) error {
-	set, err := g.Session.PinnedOperators(ctx)
+// checkAgainstClusterFile updates the approver's cluster file, and then checks that req agrees with
+// the cluster ID, operators and node keys that are pinned there.
+func (g *Gate) checkAgainstClusterFile(
+	ctx context.Context, step *plan.Step, c api.Ceremony, req *fsm.CeremonyRequest,
+) error {
+	operators, err := g.Session.PinnedOperators(ctx)
 	if err != nil {
 		return err
 	}
 	if err := g.RefreshMembersForStep(ctx, step); err != nil {
 		return err
 	}
-	return verify.AgainstClusterFile(g.Session.Trust, set, c.ID, o)
+	return verify.AgainstClusterFile(g.Session.Trust, operators, c.ID, req)
 }
 
-// RefreshMembersForStep updates the pinned members, except for a change of the policy, a client or a key. A plan may have
-// hundreds of those, none of which moves a share, and CheckParticipants compares their nodes with the plan.
+// RefreshMembersForStep updates the list of members in the approver's cluster file.
+//
+// It does nothing if step changes the policy, a client, a key or a rule. A plan may have hundreds
+// of such steps, and they need no current list: none of them moves a share, and [CheckParticipants]
+// compares the nodes in their ceremonies with the plan.
 func (g *Gate) RefreshMembersForStep(ctx context.Context, step *plan.Step) error {
 	if _, ok := step.Terms.(plan.Change); ok {
 		return nil
@@ -86,74 +109,92 @@ func (g *Gate) RefreshMembersForStep(ctx context.Context, step *plan.Step) error
 	return g.Session.Trust.Refresh(ctx)
 }
 
-// checkPendingAndSource checks that a step is still due, and that its shares are those of the planned sharing.
-func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest) error {
-	if due, err := g.Env.IsStepPending(ctx, step); err != nil || !due {
+// checkPendingAndSource checks that step is not yet done. It also checks req.Source, the sharing
+// whose shares the ceremony uses or replaces: if there is one, it must be consistent with the plan,
+// and a majority must show its epoch and check value as current.
+func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *fsm.CeremonyRequest) error {
+	if pending, err := g.Env.IsStepPending(ctx, step); err != nil || !pending {
 		return cmp.Or(err, errors.New("the step is already done"))
 	}
-	if err := CheckSourceSharing(step, o); err != nil {
+	if err := CheckSourceSharing(step, req); err != nil {
 		return err
-	} else if o.Source == (fsm.SharingRef{}) {
-		return nil // it uses no shares
+	} else if req.Source == (fsm.SharingRef{}) {
+		return nil // the ceremony uses no existing shares
 	}
-	kcv := o.Source.KCV.String()
-	inForce, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
-		now, err := g.Session.Client.DKEKStatus(ctx)
-		return now.Epoch == o.Source.Epoch && now.KCV == kcv, err
+
+	kcv := req.Source.KCV.String()
+	isCurrent, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
+		status, err := g.Session.Client.DKEKStatus(ctx)
+		return status.Epoch == req.Source.Epoch && status.KCV == kcv, err
 	})
-	if err != nil || !inForce {
-		return cmp.Or(err, fmt.Errorf("it uses the shares of epoch %d, which are not in force", o.Source.Epoch))
+	if err != nil || !isCurrent {
+		return cmp.Or(err, fmt.Errorf("it uses the shares of epoch %d, which are not in force", req.Source.Epoch))
 	} else if step.Rekeyed {
-		return g.Env.RecordNewKCV(kcv) // the plan cannot name its new DKEK, so all steps must use the first seen
+		// An earlier step has introduced a new DKEK. A plan cannot know the check value of a DKEK
+		// that it generates, so the journal records the first one seen and rejects any other.
+		return g.Env.RecordNewKCV(kcv)
 	}
 	return nil
 }
 
-// awaitCeremonyInLog checks that a majority has these exact bytes in its log, waiting for approvals. So the replicated state
-// has checked what a node is free to choose, and no node can collect signatures for a ceremony that it keeps hidden.
+// awaitCeremonyInLog waits up to LagTimeout until a majority has c in its log, with exactly the
+// same request (c.Open), and shows it as awaiting approval. It returns [ErrApprovalsClosed] if a
+// majority has the same request but shows the ceremony in another state.
+//
+// This ensures that the state machine has validated the fields that the plan leaves to a node, such
+// as the choice of dealers. It also stops a node from collecting signatures for a ceremony that it
+// hides from the other members.
 func (g *Gate) awaitCeremonyInLog(ctx context.Context, c api.Ceremony) error {
-	shows := func(open bool) (bool, error) {
+	majorityShows := func(wantOpen bool) (bool, error) {
 		return g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
-			shown, err := g.Session.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
+			logged, err := g.Session.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
 			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 				return false, nil
 			}
-			return bytes.Equal(shown.Open, c.Open) && (shown.State == api.CeremonyOpen) == open, err
+			return bytes.Equal(logged.Open, c.Open) && (logged.State == api.CeremonyOpen) == wantOpen, err
 		})
 	}
-	logged, err := g.Env.Poll(ctx, LagTimeout, func() (bool, error) {
-		open, err := shows(true)
+	found, err := g.Env.Poll(ctx, LagTimeout, func() (bool, error) {
+		open, err := majorityShows(true)
 		if !open {
-			if ended, _ := shows(false); ended {
+			if closed, _ := majorityShows(false); closed {
 				return false, ErrApprovalsClosed
 			}
 		}
 		return open, err
 	})
-	if err == nil && !logged {
+	if err == nil && !found {
 		return errors.New("no majority of the members has this ceremony")
 	}
 	return err
 }
 
-// precheckKey identifies a ceremony together with the bytes to sign.
+// A precheckKey identifies a ceremony by its ID and its encoded request, so that a cached result
+// does not apply to different bytes under the same ID.
 type precheckKey struct{ id, request string }
 
-// Precheck asks the members about several ceremonies before the first is signed, since each signature delays
-// their next answers. It stops at an error, which Admit finds again and reports.
+// Precheck queries the members about a batch of ceremonies before the first is signed, and caches
+// the results for [Gate.Authorise]. It discards the results of the previous call.
+//
+// This is only an optimisation. Each signature is a write, after which followers delay their
+// responses until they learn of the commit, so alternating between queries and signatures is slow.
+//
+// Precheck stops at the first ceremony that fails a check or whose step is not a change of a
+// client, key or rule. It reports no error, because Authorise checks the remaining ones in full.
 func (g *Gate) Precheck(ctx context.Context, ceremonies []api.Ceremony) {
 	g.precheckedAt = map[precheckKey]time.Time{}
 	if len(ceremonies) < 2 {
 		return
 	}
-	began := time.Now()
+	start := time.Now()
 	for _, c := range ceremonies {
-		asked := time.Now()
-		outOfTime := asked.Sub(began) > precheckTTL/2 // the first results must still count when they are used
-		step, o, err := g.checkAgainstPlan(c, nil)
-		if err != nil || !step.InRound() || outOfTime || g.checkAgainstCluster(ctx, step, c, o) != nil {
+		checkedAt := time.Now()
+		// Stop early enough that the first results are still valid when they are used.
+		outOfTime := checkedAt.Sub(start) > precheckTTL/2
+		step, req, err := g.checkAgainstPlan(c, nil)
+		if err != nil || !step.InRound() || outOfTime || g.checkAgainstCluster(ctx, step, c, req) != nil {
 			return
 		}
-		g.precheckedAt[precheckKey{c.ID, string(c.Open)}] = asked
+		g.precheckedAt[precheckKey{c.ID, string(c.Open)}] = checkedAt
 	}
 }

@@ -1,5 +1,21 @@
-// Package gate has the checks before each signature that a person's key makes unattended, while they follow a plan.
-// Begin with [Gate.Authorise]. node/operator/DESIGN.md lists the checks, and what each relies on.
+// Package gate decides whether an approver's program may sign a ceremony on behalf of a plan.
+//
+// A job such as replacing a node takes several ceremonies. Their requests cannot be signed in
+// advance, because each depends on the results of earlier ones. Instead, one operator, the author,
+// writes a plan that lists the steps. Each approver reviews the plan once, and their program then
+// signs the ceremony of each step unattended. The bytes to sign come from a node, which may be
+// malicious, so the program must check that they contain only what the approver reviewed.
+//
+// Start with [Gate.Authorise], which runs those checks. node/operator/DESIGN.md lists them, and
+// states what each one relies on.
+//
+// The package maintains these invariants:
+//
+//   - The terms of a ceremony are taken from the bytes to sign, not from a node's summary of them.
+//   - A ceremony is signed only after a majority of the members has shown exactly those bytes as
+//     awaiting approval. See [Environment.MajorityConfirms] for what counts as a majority.
+//   - A ceremony is recorded in the approver's local journal before it is signed. A different
+//     ceremony for the same step is signed only if the approver agrees at a prompt.
 package gate
 
 import (
@@ -25,46 +41,75 @@ import (
 // ErrPlanDiffers means that a ceremony is not what the plan permits at this point.
 var ErrPlanDiffers = errors.New("the ceremony differs from the plan, and was not signed")
 
-// These errors do not end the plan, since the ceremony does not differ from it.
+// These errors prevent a signature without indicating a mismatch, so the plan can continue.
 var (
-	ErrApprovalsClosed   = errors.New("the ceremony no longer waits for approvals")
+	// ErrApprovalsClosed means that a ceremony needs no more approvals, typically because other
+	// approvers have already supplied enough.
+	ErrApprovalsClosed = errors.New("the ceremony no longer waits for approvals")
+
+	// errAuthorNotApproved means that the caller should retry once the plan's author has signed.
 	errAuthorNotApproved = plan.Waiting("the author of the plan has not approved the ceremony")
 )
 
-// Gate decides which ceremonies one person's key approves while they follow a plan.
+// A Gate checks and signs the ceremonies of one plan for one approver. It is not safe for
+// concurrent use.
 type Gate struct {
-	Session    *session.Session
-	Plan       *plan.Plan
-	Env        Environment
-	IsAuthor   bool
-	IsOperator bool                           // otherwise the person only approves under the rules of keys
-	Announce   func(*plan.Step, api.Ceremony) // shows a ceremony before its signature is recorded
+	Session *session.Session // the approver's client, cluster file and signing key
+	Plan    *plan.Plan
+	Env     Environment
 
-	precheckedAt map[precheckKey]time.Time // when Precheck asked about the ceremonies that passed
+	// IsAuthor reports whether the approver wrote the plan.
+	IsAuthor bool
+	// IsOperator reports whether the approver is an operator. Any other approver is a client that
+	// is named in the approval rule of a key.
+	IsOperator bool
+	// Announce is called to tell the approver that a ceremony is about to be signed. It must not
+	// be nil.
+	Announce func(*plan.Step, api.Ceremony)
+
+	// precheckedAt holds the ceremonies that passed the most recent call to Precheck, each with
+	// the time at which its check started.
+	precheckedAt map[precheckKey]time.Time
 }
 
-// Environment is how the gate reaches the majority of the members, and the person's journal.
+// An Environment gives a [Gate] access to the cluster's members and to the approver's journal, the
+// local record of their progress through the plan. Package engine implements it.
 type Environment interface {
-	// MajorityConfirms reports whether more than half of the pinned members that stay confirm something. Requests under the
-	// context that confirms gets go to one member.
+	// MajorityConfirms calls confirms for one member after another, and reports whether it returned
+	// true for more than half of them. Requests that use the context passed to confirms go to that
+	// one member. MajorityConfirms returns an error if the result depends on calls that failed.
+	//
+	// The members that count are those in the approver's cluster file that stay in the cluster
+	// according to the plan. While there are none, all members in the file count.
 	MajorityConfirms(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error)
-	// Poll repeats try until it returns true, and returns false after limit.
-	Poll(ctx context.Context, limit time.Duration, try func() (bool, error)) (bool, error)
-	// SyncCompletedSteps returns how many steps at the start of the plan are done. It asks a majority if fewer than want are
-	// known to be.
+
+	// Poll calls try repeatedly until it returns true. It returns false if try still returns false
+	// after timeout. Transient errors are retried for a while, and other errors are returned.
+	Poll(ctx context.Context, timeout time.Duration, try func() (bool, error)) (bool, error)
+
+	// SyncCompletedSteps returns how many consecutive steps at the start of the plan are done. If
+	// fewer than want are known to be done, it first queries the members and updates the journal.
 	SyncCompletedSteps(ctx context.Context, want int) (int, error)
-	// IsStepPending reports whether a majority shows a step as not done, and the journal agrees.
+
+	// IsStepPending reports whether both a majority and the journal show step as not done.
 	IsStepPending(ctx context.Context, step *plan.Step) (bool, error)
 
-	// RecordSignedStep durably records the ceremony that is signed for a step, unless accept refuses the present record.
-	RecordSignedStep(step *plan.Step, next journal.SignedStep, accept func(before journal.SignedStep) error) error
-	// RecordNewKCV records the check value of the plan's new DKEK. It fails if the journal has another one.
+	// RecordSignedStep durably records next as the ceremony that is signed for step. It first calls
+	// accept with the existing record, which is zero if there is none. If accept returns an error,
+	// RecordSignedStep returns that error and records nothing.
+	RecordSignedStep(step *plan.Step, next journal.SignedStep, accept func(previous journal.SignedStep) error) error
+
+	// RecordNewKCV records the check value of the DKEK that the plan has generated or imported. It
+	// fails if the journal already has a different one.
 	RecordNewKCV(kcv string) error
-	// CheckPlanStillValid returns an error if the plan is cancelled, or no longer passes CheckPlan.
+
+	// CheckPlanStillValid returns an error if the plan has been cancelled or no longer passes
+	// [CheckPlan].
 	CheckPlanStillValid(ctx context.Context) error
 }
 
-// Approve signs a ceremony if the gate admits it. A plan has no other way to an approval.
+// Approve signs the ceremony c and submits the approval, provided that [Gate.Authorise] allows it.
+// It returns the updated ceremony. Every approval of a ceremony during a plan must go through it.
 func (g *Gate) Approve(ctx context.Context, c api.Ceremony, expected *plan.Step) (api.Ceremony, error) {
 	if err := g.Authorise(ctx, c, expected); err != nil {
 		return api.Ceremony{}, err
@@ -72,82 +117,103 @@ func (g *Gate) Approve(ctx context.Context, c api.Ceremony, expected *plan.Step)
 	return g.Session.SignApproval(ctx, c)
 }
 
-// Authorise returns nil if a ceremony may be signed now, and records that. Unless expected is nil, it must be of that step.
+// Authorise returns nil if the ceremony c may be signed now, in which case it has recorded c in the
+// journal. If expected is not nil, c must belong to that step. Authorise may prompt the approver.
+//
+// The error wraps [ErrPlanDiffers] if c does not match the plan. It is [ErrApprovalsClosed] if c
+// needs no more approvals, and a [plan.Waiting] if the caller should retry later.
 func (g *Gate) Authorise(ctx context.Context, c api.Ceremony, expected *plan.Step) error {
-	step, o, err := g.checkAgainstPlan(c, expected)
+	step, req, err := g.checkAgainstPlan(c, expected)
 	if err != nil {
 		return err
 	}
-	err = g.checkAgainstCluster(ctx, step, c, o)
+	err = g.checkAgainstCluster(ctx, step, c, req)
 	if session.IsIncomplete(ctx, err) || errors.Is(err, ErrApprovalsClosed) {
-		return err // no difference was found
+		return err // a query failed or the signature is not needed; neither is a mismatch
 	} else if err != nil {
 		return g.planDiffersError(c, err)
 	}
-	if err := g.CheckPreconditions(ctx, step, o); err != nil {
+	if err := g.CheckPreconditions(ctx, step, req); err != nil {
 		return err
 	}
+
 	g.Announce(step, c)
 	if err := g.recordIntentToSign(ctx, step, c); err != nil {
 		return err
 	}
-	return g.Env.CheckPlanStillValid(ctx) // last, since a question may have taken long
+	// This check comes last because recordIntentToSign may wait at a prompt, and the plan can
+	// expire or be cancelled in the meantime.
+	return g.Env.CheckPlanStillValid(ctx)
 }
 
-// checkAgainstPlan has the checks that ask no node. It returns the step and the terms of a ceremony.
+// checkAgainstPlan runs the checks that need no query to a node. It returns the step to which c
+// belongs, and the parsed ceremony request.
 func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step, *fsm.CeremonyRequest, error) {
-	o, err := fsm.ParseCeremonyRequest(c.Open)
+	req, err := fsm.ParseCeremonyRequest(c.Open) // c.Open is the encoded request: the bytes to sign
 	if err != nil {
 		return nil, nil, g.planDiffersError(c, err)
 	}
-	step := g.Plan.StepNamedBy(o.Reason)
+	// The reason of a planned ceremony starts with "[plan ID step N]".
+	step := g.Plan.StepNamedBy(req.Reason)
 	if step == nil || expected != nil && step != expected {
-		return nil, nil, g.planDiffersError(c, fmt.Errorf("its reason is %.100q", o.Reason))
+		return nil, nil, g.planDiffersError(c, fmt.Errorf("its reason is %.100q", req.Reason))
 	}
-	if err := cmp.Or(CheckCommonFields(step, o, g.Session.ClockSkew), CheckParticipants(step, o)); err != nil {
+	if err := cmp.Or(CheckCommonFields(step, req, g.Session.ClockSkew), CheckParticipants(step, req)); err != nil {
 		return nil, nil, g.planDiffersError(c, err)
 	}
-	if !g.IsAuthor && NeedsAuthorApproval(step, c, o) {
+	if !g.IsAuthor && NeedsAuthorApproval(step, c, req) {
 		return nil, nil, errAuthorNotApproved
 	}
-	return step, o, nil
+	return step, req, nil
 }
 
-// planDiffersError wraps the error of a failed check in ErrPlanDiffers.
+// planDiffersError returns an error that wraps [ErrPlanDiffers], includes the text of err, and has
+// a hint that tells the approver what to do.
 func (g *Gate) planDiffersError(c api.Ceremony, err error) error {
 	return hints.With(fmt.Sprintf("tell the other operators, and see nodectl ceremony show %.32s; "+
 		"to end the plan: nodectl plan cancel %.16s", api.OneLine(c.ID), g.Plan.ID),
 		fmt.Errorf("%w: %v", ErrPlanDiffers, err))
 }
 
-// recordIntentToSign writes to the journal that a ceremony will be signed. A signature cannot be withdrawn, so a second
-// ceremony for the same step is the person's decision.
+// recordIntentToSign records in the journal that c is about to be signed for step.
+//
+// If the journal already has a different ceremony for the step, the approver is prompted first. A
+// signature cannot be withdrawn, so signing both ceremonies could let the step happen twice.
 func (g *Gate) recordIntentToSign(ctx context.Context, step *plan.Step, c api.Ceremony) error {
 	next := journal.SignedStep{Ceremony: c.ID, Hash: fsm.HashCeremonyRequest(c.Open).String()}
-	return g.Env.RecordSignedStep(step, next, func(before journal.SignedStep) error {
-		if before != (journal.SignedStep{}) && before != next {
-			text := fmt.Sprintf("%s is tried again as ceremony %s; you have already signed ceremony %s for it, "+
-				"and that signature cannot be withdrawn", step, c.ID, before.Ceremony)
-			return g.Session.Ask(ctx, session.TopicRepeatStep, text)
+	return g.Env.RecordSignedStep(step, next, func(previous journal.SignedStep) error {
+		if previous != (journal.SignedStep{}) && previous != next {
+			prompt := fmt.Sprintf("%s is tried again as ceremony %s; you have already signed ceremony %s for it, "+
+				"and that signature cannot be withdrawn", step, c.ID, previous.Ceremony)
+			return g.Session.Ask(ctx, session.TopicRepeatStep, prompt)
 		}
 		return nil
 	})
 }
 
-// CheckPlan returns an error if a plan does not fit the pins or this machine's clock. infeasibleErr, if set, is a
-// change in the cluster that has made a step impossible.
+// CheckPlan returns an error if the plan p does not match the cluster, operators and members in the
+// approver's cluster file, or is not valid at this time by the local clock. It sends no request.
+// The cluster file must have pinned operators.
+//
+// If the caller has found that a change in the cluster makes a step impossible, it passes the
+// reason as infeasibleErr, which CheckPlan then treats as a failed check of its own.
 func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error) {
 	file, doc := s.Trust.File, p.Doc
-	pinned := plan.PlainSet(*file.Operators).Ref()
-	staying := slices.DeleteFunc(slices.Clone(doc.Members), func(m plandoc.Member) bool { return m.Joins || m.Leaves })
-	omitted := clusterfile.Without(s.Trust.Members(), plan.EndpointsOf(doc.Members))
-	unknown := clusterfile.Without(plan.EndpointsOf(staying), s.Trust.Members())
+	pinnedSet := plan.PlainSet(*file.Operators).Ref()
+	// Members that join or leave during the plan may or may not be in the cluster file by now.
+	permanent := slices.DeleteFunc(slices.Clone(doc.Members), func(m plandoc.Member) bool {
+		return m.Joins || m.Leaves
+	})
+	notInPlan := clusterfile.Without(s.Trust.Members(), plan.EndpointsOf(doc.Members))
+	notInFile := clusterfile.Without(plan.EndpointsOf(permanent), s.Trust.Members())
+
 	switch {
-	case doc.Cluster != "" && doc.Cluster != file.Cluster.ID: // the plan of a set-up names no cluster
+	case doc.Cluster != "" && doc.Cluster != file.Cluster.ID: // a plan that creates the cluster has no ID
 		err = fmt.Errorf("the plan is for cluster %.32q, which is not yours", doc.Cluster)
 	case doc.Incarnation != s.Trust.Incarnation():
 		err = errors.New("the cluster was restored or recovered since the plan was made")
-	case !slices.ContainsFunc(p.Sets, func(s fsm.OperatorSet) bool { return s.Ref() == pinned }):
+	case !slices.ContainsFunc(p.Sets, func(set fsm.OperatorSet) bool { return set.Ref() == pinnedSet }):
+		// p.Sets has the initial operator set, and each set that a step of the plan installs.
 		err = errors.New("the operators or the policy are not those for which the plan was made")
 	case !time.Now().Before(doc.Deadline):
 		err = fmt.Errorf("the plan expired at %s", words.Time(doc.Deadline))
@@ -155,15 +221,17 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 		err = fmt.Errorf("the plan is dated %s, in the future by this machine's clock", words.Time(doc.Created))
 	case infeasibleErr != nil:
 		err = infeasibleErr
-	case len(omitted) > 0:
+	case len(notInPlan) > 0:
 		return hints.With("if that member was removed: nodectl cluster refresh; otherwise the author makes a new plan",
-			fmt.Errorf("your cluster file has a member that the plan lacks: %s", describe.Member(omitted[0])))
-	case len(unknown) > 0:
-		err = fmt.Errorf("the plan has a member that your cluster file lacks: %s", describe.Member(unknown[0]))
+			fmt.Errorf("your cluster file has a member that the plan lacks: %s", describe.Member(notInPlan[0])))
+	case len(notInFile) > 0:
+		err = fmt.Errorf("the plan has a member that your cluster file lacks: %s", describe.Member(notInFile[0]))
 	}
+
+	// The review shows members by the names in the plan, so a wrong name would mislead the approver.
 	for _, m := range s.Trust.Members() {
-		if named, _ := p.Member(m.ID); err == nil && named.Name != m.Name {
-			err = fmt.Errorf("the plan gives member %s the name %s", m.Name, named.Name)
+		if planned, _ := p.Member(m.ID); err == nil && planned.Name != m.Name {
+			err = fmt.Errorf("the plan gives member %s the name %s", m.Name, planned.Name)
 		}
 	}
 	if err != nil {

@@ -19,50 +19,61 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// CheckPreconditions checks the conditions on the cluster's state that some kinds of step have. The author also calls it before
-// opening a ceremony, with a nil Open: only steps for keys and rules need one.
-func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest) error {
-	switch s := step.Terms.(type) {
+// A ceremony can match its step exactly and still be unsafe in the cluster's current state. For
+// example, a device may have been recorded as lost since the plan was written, or the plan's author
+// may have misstated the setting that a step replaces. This file checks such conditions. A single
+// node may be malicious, so its report is not enough: see [Environment.MajorityConfirms].
+
+// CheckPreconditions returns an error if the cluster's state does not allow step to run now. Some
+// kinds of step have no preconditions.
+//
+// req is the request of the step's ceremony, and must have passed [CheckStepTerms]. Only a
+// [plan.KeyChange] and a [plan.RuleChange] need it. For other steps req may be nil, which lets the
+// plan's author run the check before opening the ceremony.
+func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, req *fsm.CeremonyRequest) error {
+	switch terms := step.Terms.(type) {
 	case *plan.Create:
 		if err := g.checkRebuildMode(ctx); err != nil {
 			return err
 		}
-		if err := g.checkAuditRequired(ctx, s); err != nil {
+		if err := g.checkAuditRequired(ctx, terms); err != nil {
 			return err
 		}
-		return g.checkDualControl(ctx, s)
-	case *plan.Resume:
+		return g.checkDualControl(ctx, terms)
+	case *plan.Resume: // ends a rebuild
 		return g.checkRebuildComplete(ctx, step)
 	case *plan.Provision:
-		return g.checkCanProvision(ctx, s, step.Plan.Doc.Reason)
-	case *plan.Deal:
-		return g.AwaitMajorityStatus(ctx, func(st api.Status) error {
-			return verify.NoLostDeviceGetsDKEK(st, step.Plan.Doc.Reason, func(string) bool { return true })
+		return g.checkCanProvision(ctx, terms, step.Plan.Doc.Reason)
+	case *plan.Deal: // starts a rekey, which goes on to load the new DKEK into every member's device
+		return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
+			return verify.NoLostDeviceGetsDKEK(status, step.Plan.Doc.Reason, func(string) bool { return true })
 		})
-	case *plan.Refill:
-		return g.AwaitMajorityStatus(ctx, func(st api.Status) error {
-			return checkCanReprovision(s, st, step.Plan.Doc.Reason)
+	case *plan.Refill: // reprovisions one device during a rekey
+		return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
+			return checkCanReprovision(terms, status, step.Plan.Doc.Reason)
 		})
 	case *plan.PolicyChange:
-		return g.confirmPreviousPolicy(ctx, step, s)
+		return g.confirmPreviousPolicy(ctx, step, terms)
 	case *plan.KeyChange:
-		return g.confirmPreviousKeySettings(ctx, step, o, s)
+		return g.confirmPreviousKeySettings(ctx, step, req, terms)
 	case *plan.RuleChange:
-		return g.confirmPreviousRule(ctx, step, o, s.Before)
+		return g.confirmPreviousRule(ctx, step, req, terms.Before)
 	}
 	return nil
 }
 
-// AwaitMajorityStatus returns nil once the status of a majority passes a check. Members that lag get some time.
+// AwaitMajorityStatus waits until a majority of the members reports a cluster status that passes
+// check. Members may lag, so it retries for [LagTimeout], and then returns the most recent error
+// from check.
 func (g *Gate) AwaitMajorityStatus(ctx context.Context, check func(api.Status) error) error {
 	var lastCheckErr error
 	passed, err := g.Env.Poll(ctx, LagTimeout, func() (bool, error) {
 		return g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
-			st, err := g.Session.Client.ClusterStatus(ctx)
+			status, err := g.Session.Client.ClusterStatus(ctx)
 			if err != nil {
 				return false, err
 			}
-			checkErr := check(st)
+			checkErr := check(status)
 			lastCheckErr = cmp.Or(checkErr, lastCheckErr)
 			return checkErr == nil, nil
 		})
@@ -75,137 +86,170 @@ func (g *Gate) AwaitMajorityStatus(ctx context.Context, check func(api.Status) e
 	return lastCheckErr
 }
 
-// checkDualControl checks that dual control is on, if the plan says so. Until now only the first node has claimed that.
-func (g *Gate) checkDualControl(ctx context.Context, s *plan.Create) error {
-	if !s.DualControl {
+// checkDualControl checks that a majority has dual control enabled, if the plan specifies it. Until
+// this step, the approvers have only the first node's word for the policy of the new cluster.
+func (g *Gate) checkDualControl(ctx context.Context, terms *plan.Create) error {
+	if !terms.DualControl {
 		return nil
 	}
-	on, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
+	enabled, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		policy, err := g.Session.Client.PolicyShow(ctx)
 		return policy.DualControl != nil && *policy.DualControl, err
 	})
-	if err == nil && !on {
+	if err == nil && !enabled {
 		return hints.With("if you began it so: nodectl operator policy --dual-control, and then this command again",
 			fmt.Errorf("%w: the cluster was begun without dual control", ErrPlanDiffers))
 	}
 	return err
 }
 
-// checkAuditRequired checks that a majority requires auditing if the plan specifies it. Until this step, the approvers
-// have only the first node's word for the policy.
-func (g *Gate) checkAuditRequired(ctx context.Context, s *plan.Create) error {
-	if !s.RequireAudit {
+// checkAuditRequired is like [Gate.checkDualControl], for the policy setting that requires auditing.
+func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error {
+	if !terms.RequireAudit {
 		return nil
 	}
-	on, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
+	required, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		policy, err := g.Session.Client.PolicyShow(ctx)
 		return describe.RequiresAudit(policy), err
 	})
-	if err != nil || on {
+	if err != nil || required {
 		return err
 	}
 	return hints.With("run nodectl operator policy --require-audit, and then this command again",
 		fmt.Errorf("%w: the cluster's policy does not require auditing", ErrPlanDiffers))
 }
 
-// checkCanProvision keeps this step from erasing a device, which only a plan.Refill announces and checks, and from
-// giving the DKEK to a lost device.
-func (g *Gate) checkCanProvision(ctx context.Context, s *plan.Provision, reason string) error {
-	return g.AwaitMajorityStatus(ctx, func(st api.Status) error {
-		if d := wire.DeviceOf(st, s.Node); st.DKEK.Rekey != nil && slices.Contains(st.DKEK.Rekey.NotRefilled, d.Name) {
+// checkCanProvision checks that the device to provision neither holds the former DKEK nor is
+// recorded as lost. The plan's reason can override such a record: see [verify.DeviceNotLost].
+//
+// Provisioning a device that holds the former DKEK would erase it. That takes a [plan.Refill] step,
+// whose review announces the erasure and whose preconditions guard it.
+func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, reason string) error {
+	return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
+		if device := wire.DeviceOf(status, terms.Node); status.DKEK.Rekey != nil &&
+			slices.Contains(status.DKEK.Rekey.NotRefilled, device.Name) {
 			return session.Block(session.GuardOrder, "nodectl dkek rekey refills it",
-				fmt.Errorf("the device of %s has the former DKEK", d.Name))
+				fmt.Errorf("the device of %s has the former DKEK", device.Name))
 		}
-		return verify.NoLostDeviceGetsDKEK(st, reason, func(id string) bool { return id == s.Node })
+		return verify.NoLostDeviceGetsDKEK(status, reason, func(id string) bool { return id == terms.Node })
 	})
 }
 
-// checkCanReprovision applies the guards of a rekey to this device.
-func checkCanReprovision(s *plan.Refill, st api.Status, reason string) error {
-	isTarget := func(id string) bool { return id == s.Node }
-	if err := cmp.Or(verify.SharesNotLost(st), verify.NoLostDeviceGetsDKEK(st, reason, isTarget)); err != nil {
+// checkCanReprovision checks that a rekey may now load the new DKEK into the device of terms.Node,
+// which erases the device if it is hardware. It applies the same safeguards as a rekey without a
+// plan. The error is a [plan.Waiting] while another device is still loading its keys.
+func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) error {
+	isTarget := func(id string) bool { return id == terms.Node }
+	if err := cmp.Or(verify.SharesNotLost(status), verify.NoLostDeviceGetsDKEK(status, reason, isTarget)); err != nil {
 		return err
-	} else if !wire.RekeyIsPast(st, s.Former, api.RekeyRewrap) {
+	} else if !wire.RekeyIsPast(status, terms.Former, api.RekeyRewrap) {
 		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",
 			errors.New("the keys must be rewrapped first"))
 	}
-	name := wire.DeviceOf(st, s.Node).Name
-	if !slices.Contains(st.DKEK.Rekey.NotRefilled, name) { // an earlier try has erased it
+	memberName := wire.DeviceOf(status, terms.Node).Name
+	if !slices.Contains(status.DKEK.Rekey.NotRefilled, memberName) {
+		// The device no longer holds the former DKEK, for example because an earlier attempt at
+		// this step has erased it.
 		return nil
 	}
-	due, waiting, err := verify.NextToReprovision(st, false)
+
+	allowed, waitReason, err := verify.NextToReprovision(status, false)
 	switch {
 	case err != nil:
 		return err
-	case waiting != "":
-		return plan.Waiting(waiting)
-	case !devicekind.Named(due[0].Kind).Software: // the plan says which card or token is next
-		due = verify.ClassifyForReprovision(st).Hardware
+	case waitReason != "":
+		return plan.Waiting(waitReason)
+	case !devicekind.Named(allowed[0].Kind).Software:
+		// NextToReprovision has picked one hardware device, but the plan may use another order.
+		allowed = verify.ClassifyForReprovision(status).Hardware
 	}
-	if !slices.ContainsFunc(due, func(d safety.Device) bool { return d.Name == name }) {
+	if !slices.ContainsFunc(allowed, func(d safety.Device) bool { return d.Name == memberName }) {
 		return session.Block(session.GuardDevices,
 			"nodectl dkek rekey --check says why; then give the same command again",
-			fmt.Errorf("the device of %s cannot be refilled now", name))
+			fmt.Errorf("the device of %s cannot be refilled now", memberName))
 	}
 	return nil
 }
 
-// confirmPreviousValue returns an error unless a majority confirms the value that a step claims to replace. The author wrote
-// that value, and a wrong one would hide a change from the review. CheckStepTerms compares those that an Open has.
+// confirmPreviousValue returns an error unless a majority confirms the value that step claims to
+// replace. confirms queries one member, and subject names the value in the error.
+//
+// The review shows a step as a difference between two values, both written by the plan's author. A
+// false previous value could therefore hide a change from the approvers. Previous values that are
+// part of the ceremony request are compared by [CheckStepTerms] instead, except for a key's copies.
 func (g *Gate) confirmPreviousValue(
-	ctx context.Context, step *plan.Step, what string, confirms func(context.Context) (bool, error),
+	ctx context.Context, step *plan.Step, subject string, confirms func(context.Context) (bool, error),
 ) error {
 	if confirmed, err := g.Env.MajorityConfirms(ctx, confirms); !confirmed {
-		return cmp.Or(err, fmt.Errorf("%w, or the plan misstates it", step.ChangedMeanwhile(what)))
+		return cmp.Or(err, fmt.Errorf("%w, or the plan misstates it", step.ChangedMeanwhile(subject)))
 	}
 	return nil
 }
 
-func (g *Gate) confirmPreviousPolicy(ctx context.Context, step *plan.Step, c *plan.PolicyChange) error {
+// confirmPreviousPolicy checks that the cluster's policy is the one that change claims to replace,
+// or that the change has already taken effect.
+func (g *Gate) confirmPreviousPolicy(ctx context.Context, step *plan.Step, change *plan.PolicyChange) error {
 	return g.confirmPreviousValue(ctx, step, "the policy", func(ctx context.Context) (bool, error) {
-		if present, err := g.Session.Client.PolicyShow(ctx); err != nil || wire.SamePolicy(c.Before, present) {
+		if current, err := g.Session.Client.PolicyShow(ctx); err != nil || wire.SamePolicy(change.Before, current) {
 			return true, err
 		}
-		return c.InForce(ctx, g.Session.Client) // other approvers may be faster
+		// Other approvers may have completed the step in the meantime.
+		return change.InForce(ctx, g.Session.Client)
 	})
 }
 
-// confirmPreviousRule checks the terms of the rule that an Open names by its number. If other approvers were faster, that
-// rule may be replaced or removed by now, and a signature then has no effect.
-func (g *Gate) confirmPreviousRule(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest, shown api.KeyRule) error {
-	if shown.Approvals == 0 { // the key has no rule, which checkRuleMatchesReview has compared with the Open
-		return nil
+// confirmPreviousRule checks that a key's approval rule is the one shown in the review. The rules
+// of a key are numbered in sequence. req refers to one by its number without listing its approvers,
+// so the rule itself has to be fetched from the members.
+//
+// A member that shows a later rule or no rule counts as confirming. Other approvers may have
+// replaced or removed the rule in the meantime, and a signature of req then has no effect.
+func (g *Gate) confirmPreviousRule(
+	ctx context.Context, step *plan.Step, req *fsm.CeremonyRequest, reviewed api.KeyRule,
+) error {
+	if reviewed.Approvals == 0 {
+		return nil // the key has no rule, and checkRuleMatchesReview has checked that req agrees
 	}
 	contradicts := func(rule api.KeyRule) bool {
-		same := wire.SameRule(describe.RuleFromWire(rule), describe.RuleFromWire(shown))
-		return rule.Number < o.Rule.Number || rule.Number == o.Rule.Number && !same
+		matchesReview := wire.SameRule(describe.RuleFromWire(rule), describe.RuleFromWire(reviewed))
+		return rule.Number < req.Rule.Number || rule.Number == req.Rule.Number && !matchesReview
 	}
-	return g.confirmPreviousValue(ctx, step, "the rule of key "+o.KeyName(), func(ctx context.Context) (bool, error) {
-		list, err := g.Session.Client.KeyRuleList(ctx, api.KeyRuleQuery{Key: o.KeyName()})
+	return g.confirmPreviousValue(ctx, step, "the rule of key "+req.KeyName(), func(ctx context.Context) (bool, error) {
+		list, err := g.Session.Client.KeyRuleList(ctx, api.KeyRuleQuery{Key: req.KeyName()})
 		return !slices.ContainsFunc(list.Rules, contradicts), err
 	})
 }
 
-// confirmPreviousKeySettings checks the key's rule and its number of copies, as the review has shown them.
-func (g *Gate) confirmPreviousKeySettings(ctx context.Context, step *plan.Step, o *fsm.CeremonyRequest, c *plan.KeyChange) error {
-	shown, actual := c.Before.Copies, o.KeyPolicy.Before.Copies
-	if err := g.confirmPreviousRule(ctx, step, o, c.Rule); err != nil {
+// confirmPreviousKeySettings checks that a key's approval rule and its number of copies (how many
+// devices must hold it) are those shown in the review.
+func (g *Gate) confirmPreviousKeySettings(
+	ctx context.Context, step *plan.Step, req *fsm.CeremonyRequest, change *plan.KeyChange,
+) error {
+	reviewed, actual := change.Before.Copies, req.KeyPolicy.Before.Copies
+	if err := g.confirmPreviousRule(ctx, step, req, change.Rule); err != nil {
 		return err
-	} else if shown == actual || shown == c.After.Copies {
-		return nil // the review was right, or the step does not change the copies
+	} else if reviewed == actual || reviewed == change.After.Copies {
+		return nil // the review was right, or the step does not change the number of copies
 	}
-	// Nodes do not tell the author whether the key or the policy sets a number, so 0 stands for that of the policy.
-	sameUnder := func(p api.Policy) bool { return cmp.Or(shown, p.Copies) == cmp.Or(actual, p.Copies) }
-	return g.confirmPreviousValue(ctx, step, c.Subject(), func(ctx context.Context) (bool, error) {
+
+	// The two numbers may still be equivalent, because 0 selects the number in the cluster's policy.
+	// Nodes report only the effective number, so the author cannot tell which form a key has.
+	equivalentUnder := func(policy api.Policy) bool {
+		return cmp.Or(reviewed, policy.Copies) == cmp.Or(actual, policy.Copies)
+	}
+	return g.confirmPreviousValue(ctx, step, change.Subject(), func(ctx context.Context) (bool, error) {
+		// If the plan has changed the policy, the review was written under the original one.
 		for _, earlier := range step.Plan.Steps[:step.Index] {
-			if policy, ok := earlier.Terms.(*plan.PolicyChange); ok {
-				return sameUnder(policy.Before), nil // the review was written under that policy
+			if policyChange, ok := earlier.Terms.(*plan.PolicyChange); ok {
+				return equivalentUnder(policyChange.Before), nil
 			}
 		}
-		if !g.IsOperator { // only the operators, who must sign too, can read the policy
-			return shown == 0 || actual == 0, nil
+		if !g.IsOperator {
+			// This approver cannot read the policy, and so accepts numbers that could be
+			// equivalent. The operators, who must sign too, make the exact comparison.
+			return reviewed == 0 || actual == 0, nil
 		}
 		policy, err := g.Session.Client.PolicyShow(ctx)
-		return sameUnder(policy), err
+		return equivalentUnder(policy), err
 	})
 }

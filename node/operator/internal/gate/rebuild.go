@@ -16,107 +16,126 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// While a cluster is being rebuilt, its nodes use no key. One operator can import a wrapped key under any name, and so
-// without its rule, but a key is imported only once. So the DKEK comes in only while keys cannot be used, and the
-// rebuild ends only when each key is there under its own name.
+// This file has the checks for a plan that rebuilds a lost cluster. Such a plan creates a new
+// cluster, imports the old DKEK, and then imports the wrapped keys from a backup.
+//
+// Importing a wrapped key takes only one operator, who can give it any name. Approval rules apply
+// by name, so that operator could free a key from its rule. To prevent this, the new cluster starts
+// in rebuild mode, in which nodes perform no key operations. The approvers let the DKEK in only in
+// that mode, and end the mode only when every key is present under its own name. The same key
+// cannot be imported twice, so it cannot be added under another name afterwards.
 
-// checkRebuildMode checks that keys cannot be used yet. Until now only the first node has claimed that.
+// checkRebuildMode checks that a majority is in rebuild mode, if the plan is a rebuild. It runs
+// before the DKEK is imported. Until then, the approvers have only the first node's word for it.
 func (g *Gate) checkRebuildMode(ctx context.Context) error {
 	if plan.Find[*plan.Import](g.Plan.Steps) == nil {
-		return nil
+		return nil // only a rebuild imports a backup
 	}
-	on, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
+	rebuilding, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		policy, err := g.Session.Client.PolicyShow(ctx)
 		return describe.IsRebuilding(policy), err
 	})
-	if err == nil && !on {
+	if err == nil && !rebuilding {
 		return hints.With("wipe the nodes, and begin again with nodectl node setup",
 			fmt.Errorf("%w: the cluster would use keys before they have their rules", ErrPlanDiffers))
 	}
 	return err
 }
 
-// checkRebuildComplete checks that a majority has exactly the planned keys, all planned rules, and no unplanned client.
+// checkRebuildComplete checks that a majority has exactly the planned keys, every planned rule,
+// and no unplanned client. It is the precondition of step, the [plan.Resume] that ends rebuild mode.
 func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error {
-	var difference string
+	var lastDiff string
+	// Each comparison queries one member, and describes a difference from the plan or returns "".
 	comparisons := []func(context.Context) (string, error){g.diffKeys, g.diffRules, g.diffClients}
-	same, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
+	matches, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		for _, compare := range comparisons {
-			if found, err := compare(ctx); found != "" || err != nil {
-				difference = cmp.Or(found, difference)
+			if diff, err := compare(ctx); diff != "" || err != nil {
+				lastDiff = cmp.Or(diff, lastDiff)
 				return false, err
 			}
 		}
 		return true, nil
 	})
-	if same || err != nil {
+	if matches || err != nil {
 		return err
-	} else if due, err := g.Env.IsStepPending(ctx, step); !due { // other approvers were faster, and keys have changed since
+	} else if pending, err := g.Env.IsStepPending(ctx, step); !pending {
+		// Other approvers have already ended the rebuild, after which keys may legitimately change.
 		return cmp.Or(err, ErrApprovalsClosed)
 	}
 	return hints.With("undo that, as with nodectl client remove, and give the same command again; "+
 		"nodectl audit shows who has changed what (docs/repair/repair-everything.md)",
-		errors.New("the rebuild is not ended: "+difference))
+		errors.New("the rebuild is not ended: "+lastDiff))
 }
 
-// diffKeys says how the keys of one member differ from the plan's, or returns "". Deleted versions do not count.
+// diffKeys describes how one member's key versions differ from those that the plan imports, or
+// returns "" if they match. It ignores versions that are deleted or pending deletion.
 func (g *Gate) diffKeys(ctx context.Context) (string, error) {
-	var present verify.KeyVersionSet
+	var actual verify.KeyVersionSet
 	for key, err := range g.Session.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
 		if err != nil {
 			return "", err
 		}
-		for _, v := range key.Versions {
-			if describe.IsKept(v) {
-				present.Add(&key, &v)
+		for _, version := range key.Versions {
+			if describe.IsKept(version) {
+				actual.Add(&key, &version)
 			}
 		}
 	}
+
+	// The plan does not list the versions. It has only their number and their digest.
 	switch planned := plan.Find[*plan.Import](g.Plan.Steps); {
-	case present.Digest() == planned.Digest:
+	case actual.Digest() == planned.Digest:
 		return "", nil
-	case present.Len() != planned.Versions:
+	case actual.Len() != planned.Versions:
 		return fmt.Sprintf("the cluster has %s, and the plan has %d",
-			words.Count(present.Len(), "key version"), planned.Versions), nil
+			words.Count(actual.Len(), "key version"), planned.Versions), nil
 	}
 	return "a key has another name, state, usage or list of clients than in the backup", nil
 }
 
+// diffRules describes the first approval rule in the plan that one member does not have, or returns
+// "" if the member has them all. It ignores the rules of other keys.
 func (g *Gate) diffRules(ctx context.Context) (string, error) {
 	list, err := describe.AllRules(ctx, g.Session.Client.KeyRuleList)
 	if err != nil {
 		return "", err
 	}
-	present := map[string]fsm.KeyRule{}
+	ruleByKey := map[string]fsm.KeyRule{}
 	for _, rule := range list.Rules {
-		present[rule.Key] = describe.RuleFromWire(rule)
+		ruleByKey[rule.Key] = describe.RuleFromWire(rule)
 	}
 	for _, step := range g.Plan.Steps {
-		if c, ok := step.Terms.(*plan.RuleChange); ok && !present[c.Key].Equal(describe.RuleFromWire(c.After)) {
-			return "key " + c.Key + " has another rule than in the plan", nil
+		if change, ok := step.Terms.(*plan.RuleChange); ok &&
+			!ruleByKey[change.Key].Equal(describe.RuleFromWire(change.After)) {
+			return "key " + change.Key + " has another rule than in the plan", nil
 		}
 	}
 	return "", nil
 }
 
+// diffClients describes the first of one member's clients that is not in the plan with the same
+// permissions, or returns "" if there is none. A planned client that is missing is not reported.
 func (g *Gate) diffClients(ctx context.Context) (string, error) {
 	list, err := g.Session.Client.ClientList(ctx)
 	for _, client := range list.Clients {
-		planned := slices.ContainsFunc(g.Plan.Steps, func(step *plan.Step) bool {
-			c, ok := step.Terms.(*plan.ClientChange)
-			return ok && c.Matches(&client, c.After)
+		isPlanned := slices.ContainsFunc(g.Plan.Steps, func(step *plan.Step) bool {
+			change, ok := step.Terms.(*plan.ClientChange)
+			return ok && change.Matches(&client, change.After)
 		})
-		if !planned {
+		if !isPlanned {
 			return fmt.Sprintf("client %.63q is not in the plan, or has other rights there", client.Name), err
 		}
 	}
 	return "", err
 }
 
-func checkResumeStep(s *plan.Resume, step *plan.Step, o *fsm.CeremonyRequest) error {
-	// Given its own policy, Changes compares only the operators and the approvals.
-	if p := o.Proposal; p.Changes(step.Operators, p.Policy) || p.EndsDualControl {
+// checkResumeStep checks the ceremony request that ends rebuild mode. It must propose the planned
+// policy, keep the operators and the required number of approvals, and not turn dual control off.
+func checkResumeStep(terms *plan.Resume, step *plan.Step, req *fsm.CeremonyRequest) error {
+	// Passing the proposal's own policy makes Changes compare only the operators and approvals.
+	if proposal := req.Proposal; proposal.Changes(step.Operators, proposal.Policy) || proposal.EndsDualControl {
 		return errors.New("it proposes other operators or approvals, or ends dual control")
 	}
-	return verify.ProposedPolicy(s.Request(), o.Proposal)
+	return verify.ProposedPolicy(terms.Request(), req.Proposal)
 }

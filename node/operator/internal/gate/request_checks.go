@@ -19,118 +19,182 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// fieldCheck says what restricts a field of fsm.CeremonyRequest.
+// This file has the checks that apply to the ceremony request of every step in an operators' plan.
+// An untrusted node wrote the request, and the approver signs it without seeing it. The checks
+// compare it with the plan, which the approver has reviewed, and send no requests of their own.
+//
+// Two kinds of plan appear here: step.Plan is the operators' plan, and req.Plan is the dealing plan
+// of a new sharing.
+
+// A fieldCheck states what restricts the value of a field of [fsm.CeremonyRequest].
 type fieldCheck int
 
 const (
-	checkedByStep fieldCheck = iota // it must be zero, unless the step lists it in its fields
-	checkedByGate                   // the gate compares it with the plan
-	checkedByFSM                    // a node chooses it, and a majority must have accepted it into the log
+	// checkedByStep means that the field must be zero unless it is listed in the step's Fields.
+	// [CheckStepTerms] compares the listed fields with the step.
+	checkedByStep fieldCheck = iota
+	// checkedByGate means that this package compares the field with the plan or the cluster file.
+	checkedByGate
+	// checkedByFSM means that a node chooses the value and the state machine validates it. A request
+	// is signed only after a majority of the members has accepted it into the log.
+	checkedByFSM
 )
 
-// requestFieldChecks has a row for each field of fsm.CeremonyRequest. A field without a row would have to be zero.
+// requestFieldChecks classifies every field of [fsm.CeremonyRequest]. A newly added field that is
+// missing here defaults to checkedByStep, so a node cannot set it unnoticed.
 var requestFieldChecks = map[string]fieldCheck{
-	"Format": checkedByFSM, "Ceremony": checkedByFSM, "Rule": checkedByFSM,
+	"Format":   checkedByFSM,
+	"Ceremony": checkedByFSM,
+	"Rule":     checkedByFSM,
 
-	"Cluster": checkedByGate, "Incarnation": checkedByGate, "Kind": checkedByGate, "Purpose": checkedByGate,
-	"Reason": checkedByGate, "Opener": checkedByGate, "Expires": checkedByGate, "Govern": checkedByGate,
-	"Source": checkedByGate, "Recipients": checkedByGate,
+	"Cluster":     checkedByGate,
+	"Incarnation": checkedByGate,
+	"Kind":        checkedByGate,
+	"Purpose":     checkedByGate, // only the requester that it names
+	"Reason":      checkedByGate,
+	"Opener":      checkedByGate,
+	"Expires":     checkedByGate,
+	"Govern":      checkedByGate,
+	"Source":      checkedByGate,
+	"Recipients":  checkedByGate,
 
-	"Plan": checkedByStep, "Successor": checkedByStep, "Cites": checkedByStep, "Proposal": checkedByStep,
-	"Sample": checkedByStep, "Files": checkedByStep, "Quorum": checkedByStep, "Export": checkedByStep,
-	"Escrow": checkedByStep, "Use": checkedByStep, "Change": checkedByStep, "Permit": checkedByStep,
-	"Import": checkedByStep, "Retire": checkedByStep, "Rewrap": checkedByStep, "KeyPolicy": checkedByStep,
-	"AllowCollection": checkedByStep, "AcceptOutage": checkedByStep, // no step lists these
+	"Plan":      checkedByStep,
+	"Successor": checkedByStep,
+	"Cites":     checkedByStep,
+	"Proposal":  checkedByStep,
+	"Sample":    checkedByStep,
+	"Files":     checkedByStep,
+	"Quorum":    checkedByStep,
+	"Export":    checkedByStep,
+	"Escrow":    checkedByStep,
+	"Use":       checkedByStep,
+	"Change":    checkedByStep,
+	"Permit":    checkedByStep,
+	"Import":    checkedByStep,
+	"Retire":    checkedByStep,
+	"Rewrap":    checkedByStep,
+	"KeyPolicy": checkedByStep,
+
+	// These two waive safeguards. No step lists them, so they must be false.
+	"AllowCollection": checkedByStep,
+	"AcceptOutage":    checkedByStep,
 }
 
-// CheckCommonFields checks the fields of an Open that follow from the plan alone.
-func CheckCommonFields(step *plan.Step, o *fsm.CeremonyRequest, skew time.Duration) error {
-	if step.Ceremony == 0 || o.Kind != step.Ceremony {
-		return fmt.Errorf("the step has no ceremony of the kind %s", o.Kind)
+// CheckCommonFields checks that req is of the step's ceremony kind and sets no field that the step
+// does not permit. It also checks the incarnation, operator set, reason, requester and expiry time.
+// skew is the tolerated difference between the local clock and the cluster's.
+func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Duration) error {
+	if step.Ceremony == 0 || req.Kind != step.Ceremony { // 0 means that the step has no ceremony
+		return fmt.Errorf("the step has no ceremony of the kind %s", req.Kind)
 	}
-	for field, value := range reflect.ValueOf(*o).Fields() {
-		if requestFieldChecks[field.Name] == checkedByStep && !value.IsZero() && !slices.Contains(step.Fields, field.Name) {
+	for field, value := range reflect.ValueOf(*req).Fields() {
+		if requestFieldChecks[field.Name] == checkedByStep && !value.IsZero() &&
+			!slices.Contains(step.Fields, field.Name) {
 			return fmt.Errorf("it has the field %s, which the step does not permit", field.Name)
 		}
 	}
-	doc, set := step.Plan.Doc, step.Operators
-	set.Cluster = o.Cluster // checkAgainstClusterFile compares that with the pins
-	return cmp.Or(
-		verify.Equal("incarnation", o.Incarnation, doc.Incarnation),
-		verify.Equal("operator set", o.Govern, set.Ref()),
-		verify.Equal("reason", strconv.Quote(o.Reason), strconv.Quote(step.CeremonyTerms().Reason)),
-		verify.Equal("requester", o.Requester(set).String(), doc.Author),
-		verify.Expiry(o, min(time.Until(doc.Deadline), plan.StepLifetime), skew),
+
+	doc, operators := step.Plan.Doc, step.Operators
+	// The reference to an operator set covers the cluster ID, which the plan's sets omit. It is safe
+	// to take the ID from req, because Gate.checkAgainstClusterFile checks it later.
+	operators.Cluster = req.Cluster
+	return cmp.Or( // the first error
+		verify.Equal("incarnation", req.Incarnation, doc.Incarnation),
+		verify.Equal("operator set", req.Govern, operators.Ref()),
+		verify.Equal("reason", strconv.Quote(req.Reason), strconv.Quote(step.CeremonyTerms().Reason)),
+		verify.Equal("requester", req.Requester(operators).String(), doc.Author),
+		verify.Expiry(req, min(time.Until(doc.Deadline), plan.StepLifetime), skew),
 	)
 }
 
-// CheckParticipants checks that every node in an Open has its key from the plan, and may take its part.
-func CheckParticipants(step *plan.Step, o *fsm.CeremonyRequest) error {
-	recipients, err := trust.RecipientsOf(o)
+// CheckParticipants checks the nodes that take part in a ceremony: its opener, the dealers, the new
+// holders and the recipients of shares.
+//
+//   - Each must be a member in the plan, with the node key that the plan has for it.
+//   - A stolen member must not take part at all.
+//   - Any other member that the plan removes may open the ceremony or deal, but not receive shares.
+//   - A create or provision must load the DKEK into the planned devices, where the plan names them.
+func CheckParticipants(step *plan.Step, req *fsm.CeremonyRequest) error {
+	recipients, err := trust.RecipientsOf(req)
 	if err != nil {
 		return err
 	}
-	receivers, senders := wire.HoldersOf(o), []dkek.Holder{o.Opener}
-	if o.Plan != nil {
-		senders = append(senders, o.Plan.Dealers...)
+	receivers, senders := wire.HoldersOf(req), []dkek.Holder{req.Opener}
+	if req.Plan != nil {
+		senders = append(senders, req.Plan.Dealers...)
 	}
-	if o.Escrow != nil {
-		senders = append(senders, o.Escrow.Plan.Dealers...)
+	if req.Escrow != nil {
+		senders = append(senders, req.Escrow.Plan.Dealers...)
 	}
-	for _, to := range recipients {
-		receivers = append(receivers, to.Node)
-		m, _ := step.Plan.Member(to.Node.Node.String())
-		// A kind or serial that the plan leaves empty matches any.
-		same := cmp.Or(m.DeviceKind, to.DeviceKind) == to.DeviceKind &&
-			cmp.Or(m.DeviceSerial, to.DeviceSerial) == to.DeviceSerial
-		if !same && (o.Kind == fsm.CeremonyCreate || o.Kind == fsm.CeremonyProvision) {
-			return fmt.Errorf("it fills another device at %s: %q", m.Name, to.DeviceKind+" "+to.DeviceSerial)
+	for _, recipient := range recipients {
+		receivers = append(receivers, recipient.Node)
+		member, _ := step.Plan.Member(recipient.Node.Node.String()) // an unknown node is rejected below
+		// A kind or serial number that the plan leaves empty matches any.
+		isPlannedDevice := cmp.Or(member.DeviceKind, recipient.DeviceKind) == recipient.DeviceKind &&
+			cmp.Or(member.DeviceSerial, recipient.DeviceSerial) == recipient.DeviceSerial
+		if !isPlannedDevice && (req.Kind == fsm.CeremonyCreate || req.Kind == fsm.CeremonyProvision) {
+			return fmt.Errorf("it fills another device at %s: %q",
+				member.Name, recipient.DeviceKind+" "+recipient.DeviceSerial)
 		}
 	}
+
 	for i, node := range slices.Concat(receivers, senders) {
-		receives := i < len(receivers)
-		switch m, err := step.Plan.Member(node.Node.String()); {
+		isReceiver := i < len(receivers)
+		switch member, err := step.Plan.Member(node.Node.String()); {
 		case err != nil:
 			return err
-		case m.Fingerprint != node.Fingerprint.String():
-			return fmt.Errorf("it names %s with the key %s, which is not the plan's", m.Name, node.Fingerprint)
-		case m.Stolen, m.Leaves && receives:
-			return fmt.Errorf("%s takes part in it, although the plan removes that member", m.Name)
+		case member.Fingerprint != node.Fingerprint.String():
+			return fmt.Errorf("it names %s with the key %s, which is not the plan's", member.Name, node.Fingerprint)
+		case member.Stolen, member.Leaves && isReceiver:
+			return fmt.Errorf("%s takes part in it, although the plan removes that member", member.Name)
 		}
 	}
 	return nil
 }
 
-// CheckSourceSharing checks that the DKEK and its sharing change only where the plan says so.
-func CheckSourceSharing(step *plan.Step, o *fsm.CeremonyRequest) error {
-	doc := step.Plan.Doc
-	generates := o.Plan != nil && o.Plan.Previous == (dkek.Hash{})
-	reshares := o.Plan != nil && !generates
-	usesNewDKEK := o.Source.KCV.String() != doc.KCV
+// CheckSourceSharing checks that the DKEK and its sharing change only at the steps where the plan
+// changes them. req must introduce a new DKEK if and only if the step does. req.Source, the sharing
+// whose shares the ceremony uses or replaces, must be one that the earlier steps can have produced.
+func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
+	doc := step.Plan.Doc // doc.KCV and doc.Epoch describe the sharing at the start of the plan
+	dealsNewDKEK := req.Plan != nil && req.Plan.Previous == (dkek.Hash{})
+	resharesDKEK := req.Plan != nil && !dealsNewDKEK
+	usesNewDKEK := req.Source.KCV.String() != doc.KCV
+
+	// step.Rekeyed and step.Reshared report whether an earlier step deals a new DKEK or a new sharing.
 	switch {
-	case generates != step.NewDKEK:
+	case dealsNewDKEK != step.NewDKEK:
 		return errors.New("only one of the ceremony and the step generates a new DKEK")
-	case reshares && (o.Plan.Previous != o.Source.Hash || o.Plan.KCV != o.Source.KCV):
+	case resharesDKEK && (req.Plan.Previous != req.Source.Hash || req.Plan.KCV != req.Source.KCV):
 		return errors.New("it deals other shares than it names as its source")
-	case o.Source == (fsm.SharingRef{}): // it uses no shares
-		return nil
+	case req.Source == (fsm.SharingRef{}):
+		return nil // the ceremony uses no existing shares
 	case usesNewDKEK != step.Rekeyed:
-		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", o.Source.KCV)
-	case o.Source.Epoch < doc.Epoch, o.Source.Epoch > doc.Epoch && !step.Reshared:
-		return fmt.Errorf("it uses the shares of epoch %d, and the plan starts at epoch %d", o.Source.Epoch, doc.Epoch)
+		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", req.Source.KCV)
+	case req.Source.Epoch < doc.Epoch, req.Source.Epoch > doc.Epoch && !step.Reshared:
+		return fmt.Errorf("it uses the shares of epoch %d, and the plan starts at epoch %d",
+			req.Source.Epoch, doc.Epoch)
 	}
 	return nil
 }
 
-// NeedsAuthorApproval reports whether a ceremony lacks the author's approval. Without that, a node could open the next step by
-// itself, before the author has done what only the author can check.
-func NeedsAuthorApproval(step *plan.Step, c api.Ceremony, o *fsm.CeremonyRequest) bool {
-	if o.Change != nil && o.Rule != nil && o.Rule.Approvals > 0 {
-		return false // the key's present rule decides who approves its change, and may exclude the author
+// NeedsAuthorApproval reports whether the other approvers must wait for the plan's author to
+// approve the ceremony c, whose parsed request is req.
+//
+// Some steps, such as writing a backup, can be verified only by the author. If the others did not
+// wait, a node could open the next ceremony itself and have it approved before such a step is done.
+func NeedsAuthorApproval(step *plan.Step, c api.Ceremony, req *fsm.CeremonyRequest) bool {
+	if req.Change != nil && req.Rule != nil && req.Rule.Approvals > 0 {
+		// The ceremony changes a key's existing approval rule. That rule determines who approves
+		// the change, and it may exclude the author.
+		return false
 	}
-	fingerprint, _ := client.ParseFingerprint(step.Plan.Doc.Author) // the review has found that operator
+	// The review of the plan has established that the author is an operator.
+	fingerprint, _ := client.ParseFingerprint(step.Plan.Doc.Author)
 	author, _ := step.Operators.Find(dkek.Fingerprint(fingerprint))
-	return !slices.ContainsFunc(c.Approvals, func(a api.Approval) bool {
-		return fsm.VerifyMessage(author.Public, fsm.DomainApproval, c.Open, a.Signature) == nil
+	// The list of approvals comes from a node, so only a valid signature of the encoded request
+	// (c.Open) counts.
+	return !slices.ContainsFunc(c.Approvals, func(approval api.Approval) bool {
+		return fsm.VerifyMessage(author.Public, fsm.DomainApproval, c.Open, approval.Signature) == nil
 	})
 }

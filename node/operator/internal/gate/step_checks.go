@@ -16,129 +16,184 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file compares a ceremony request, which an untrusted node wrote, with the terms of the plan
+// step that the approver reviewed. The checks send no requests. Where a function combines several
+// of them with cmp.Or, it returns the first error.
+
 var errStepHasNoCeremony = errors.New("the step has no ceremony")
 
-// CheckStepTerms compares an Open with the terms of its step: the recipients, and every field that the step lists.
-// CheckCommonFields has checked the kind and all other fields. A kind of step that is missing here permits nothing.
-func CheckStepTerms(step *plan.Step, o *fsm.CeremonyRequest) error {
-	switch s := step.Terms.(type) {
+// CheckStepTerms checks the parts of req that are specific to the kind of step: the recipients of
+// shares, and each field that is listed in step.Fields. It rejects every request for a kind of step
+// that has no case here.
+//
+// req must have passed [CheckCommonFields]. That ensures that it is of the step's ceremony kind, so
+// the pointer fields that belong to that kind are not nil.
+func CheckStepTerms(step *plan.Step, req *fsm.CeremonyRequest) error {
+	switch terms := step.Terms.(type) {
 	case *plan.Join:
-		return checkJoinStep(s, step, o)
+		return checkJoinStep(terms, step, req)
 	case *plan.Create:
-		return checkCreateStep(s, step, o)
+		return checkCreateStep(terms, step, req)
 	case *plan.Escrow:
-		return verify.Escrow(o.Escrow, s.Request())
-	case *plan.Export: // the review shows no rule, so no signature may count for one
-		return cmp.Or(verify.KeyExport(o, s.Ref(), step.Plan.Doc.Author), checkRuleMatchesReview(o, api.KeyRule{}))
+		return verify.Escrow(req.Escrow, terms.Request())
+	case *plan.Export:
+		// The review of an export shows no approval rule. The key must not have one, or the
+		// signature could count as an approval under a rule that the approver has not seen.
+		return cmp.Or(
+			verify.KeyExport(req, terms.Ref(), step.Plan.Doc.Author),
+			checkRuleMatchesReview(req, api.KeyRule{}),
+		)
 	case *plan.Provision:
-		return checkProvisionStep(s, step, o)
-	case *plan.Refill:
-		return checkProvisionStep(&s.Provision, step, o)
+		return checkProvisionStep(terms, step, req)
+	case *plan.Refill: // reprovisions a device during a rekey
+		return checkProvisionStep(&terms.Provision, step, req)
 	case *plan.Reshare:
-		return checkReshareStep(s.ShareTerms, step, o, verify.DKEKChange{})
-	case *plan.Deal:
-		return checkReshareStep(s.ShareTerms, step, o, verify.DKEKChange{Rekey: true})
-	case *plan.Retire:
-		return checkReshareStep(s.ShareTerms, step, o, verify.DKEKChange{RetiredKCV: s.Former})
+		return checkReshareStep(terms.ShareTerms, step, req, verify.DKEKChange{})
+	case *plan.Deal: // a reshare that generates a new DKEK, and so starts a rekey
+		return checkReshareStep(terms.ShareTerms, step, req, verify.DKEKChange{Rekey: true})
+	case *plan.Retire: // a reshare that erases the shares of the former DKEK
+		return checkReshareStep(terms.ShareTerms, step, req, verify.DKEKChange{RetiredKCV: terms.Former})
 	case *plan.Rewrap:
-		return checkRewrapStep(s, step, o)
-	case *plan.Resume:
-		return checkResumeStep(s, step, o)
+		return checkRewrapStep(terms, step, req)
+	case *plan.Resume: // ends a rebuild
+		return checkResumeStep(terms, step, req)
 	case *plan.PolicyChange:
-		return checkPolicyStep(s, step, o)
+		return checkPolicyStep(terms, step, req)
 	case *plan.ClientChange:
-		return checkClientStep(s, o)
+		return checkClientStep(terms, req)
 	case *plan.KeyChange:
-		return checkKeyStep(s, step, o)
+		return checkKeyStep(terms, step, req)
 	case *plan.RuleChange:
-		return checkRuleStep(s, o)
+		return checkRuleStep(terms, req)
 	}
 	return errStepHasNoCeremony
 }
 
-func checkJoinStep(s *plan.Join, step *plan.Step, o *fsm.CeremonyRequest) error {
-	if o.Permit == nil || !verify.PermitMatches(o.Permit, s.TokenRequest(step)) {
+// checkJoinStep checks that req permits only the creation of the planned join token.
+func checkJoinStep(terms *plan.Join, step *plan.Step, req *fsm.CeremonyRequest) error {
+	if req.Permit == nil || !verify.PermitMatches(req.Permit, terms.TokenRequest(step)) {
 		return errors.New("it permits something else than the join token of this step")
 	}
 	return nil
 }
 
-func checkCreateStep(s *plan.Create, step *plan.Step, o *fsm.CeremonyRequest) error {
+// checkCreateStep checks the ceremony that gives a new cluster its DKEK. Every member of the plan
+// must get a share, with the planned threshold. A DKEK that is imported from share files
+// (terms.From) must have the planned check value. A generated DKEK must have as many dealers as
+// holders, since each dealer contributes randomness to the key.
+func checkCreateStep(terms *plan.Create, step *plan.Step, req *fsm.CeremonyRequest) error {
 	err := cmp.Or(
-		verify.DealingPlan(o, plan.EndpointsOf(step.Plan.Doc.Members), verify.SharingSpec{ShareFiles: s.From.Parts()}),
-		verify.Equal("threshold", o.Plan.Threshold, s.Threshold),
+		verify.DealingPlan(req, plan.EndpointsOf(step.Plan.Doc.Members),
+			verify.SharingSpec{ShareFiles: terms.From.Parts()}),
+		verify.Equal("threshold", req.Plan.Threshold, terms.Threshold),
 	)
-	if s.From != nil {
-		return cmp.Or(err, verify.Equal("check value", o.Plan.KCV.String(), s.From.KCV))
+	if terms.From != nil {
+		return cmp.Or(err, verify.Equal("check value", req.Plan.KCV.String(), terms.From.KCV))
 	}
-	return cmp.Or(err, verify.Equal("number of dealers", len(o.Plan.Dealers), len(o.Plan.Holders)))
+	return cmp.Or(err, verify.Equal("number of dealers", len(req.Plan.Dealers), len(req.Plan.Holders)))
 }
 
-func checkProvisionStep(s *plan.Provision, step *plan.Step, o *fsm.CeremonyRequest) error {
-	target, err := step.Plan.Staying(s.Node)
-	return cmp.Or(err, verify.Recipients(o, plan.EndpointsOf(target)...))
+// checkProvisionStep checks that the member to provision is the only recipient of shares, and that
+// the plan does not remove it.
+func checkProvisionStep(terms *plan.Provision, step *plan.Step, req *fsm.CeremonyRequest) error {
+	target, err := step.Plan.Staying(terms.Node)
+	return cmp.Or(err, verify.Recipients(req, plan.EndpointsOf(target)...))
 }
 
-// checkReshareStep checks the holders and the threshold of a reshare. A holder that the plan shows with a card must not name
-// a kind of device for which its host combines the shares.
-func checkReshareStep(s plan.ShareTerms, step *plan.Step, o *fsm.CeremonyRequest, change verify.DKEKChange) error {
-	recipients, err := trust.RecipientsOf(o)
-	for _, to := range recipients {
-		if m, _ := step.Plan.Member(to.Node.Node.String()); plan.MovesToHost(m.DeviceKind, to.DeviceKind) {
-			return errors.New("the host of " + m.Name + " would combine the shares itself, and not in a card")
+// checkReshareStep checks that a reshare has the planned holders, threshold and share files, and
+// that its effect on the DKEK is change.
+//
+// Each new holder proves the sharing by combining shares in a device. A card does that internally,
+// but for some kinds of device the host does it, and so sees the DKEK. A holder that the plan shows
+// with a card must not switch to such a kind.
+func checkReshareStep(
+	terms plan.ShareTerms, step *plan.Step, req *fsm.CeremonyRequest, change verify.DKEKChange,
+) error {
+	recipients, err := trust.RecipientsOf(req)
+	for _, recipient := range recipients {
+		if member, _ := step.Plan.Member(recipient.Node.Node.String()); plan.MovesToHost(
+			member.DeviceKind, recipient.DeviceKind) {
+			return errors.New("the host of " + member.Name + " would combine the shares itself, and not in a card")
 		}
 	}
-	holders, _ := step.Plan.Staying(s.Holders...) // Describe has checked them
-	want := verify.SharingSpec{Holders: plan.EndpointsOf(holders), ShareFiles: plan.SourceOf(step).Parts(), Change: change}
-	return cmp.Or(err, verify.DealingPlan(o, plan.EndpointsOf(step.Plan.Doc.Members), want),
-		verify.Equal("threshold", o.Plan.Threshold, s.Threshold))
+
+	holders, _ := step.Plan.Staying(terms.Holders...) // cannot fail: plan.Parse has validated the IDs
+	want := verify.SharingSpec{
+		Holders:    plan.EndpointsOf(holders),
+		ShareFiles: plan.SourceOf(step).Parts(),
+		Change:     change,
+	}
+	return cmp.Or(err, verify.DealingPlan(req, plan.EndpointsOf(step.Plan.Doc.Members), want),
+		verify.Equal("threshold", req.Plan.Threshold, terms.Threshold))
 }
 
-func checkRewrapStep(s *plan.Rewrap, step *plan.Step, o *fsm.CeremonyRequest) error {
-	hosts, _ := step.Plan.Staying(s.Writer, s.Checker) // Describe has checked them
-	return cmp.Or(verify.Rewrap(o, plan.EndpointsOf(hosts)),
-		verify.Equal("former DKEK", o.Rewrap.Former.KCV.String(), s.Former))
+// checkRewrapStep checks the ceremony of a rekey that wraps every key under the new DKEK. It must
+// run at the two planned members, one of which writes the wrapped keys while the other checks them,
+// and it must name the planned former DKEK.
+func checkRewrapStep(terms *plan.Rewrap, step *plan.Step, req *fsm.CeremonyRequest) error {
+	hosts, _ := step.Plan.Staying(terms.Writer, terms.Checker) // cannot fail: plan.Parse has validated the IDs
+	return cmp.Or(verify.Rewrap(req, plan.EndpointsOf(hosts)),
+		verify.Equal("former DKEK", req.Rewrap.Former.KCV.String(), terms.Former))
 }
 
-func checkPolicyStep(c *plan.PolicyChange, step *plan.Step, o *fsm.CeremonyRequest) error {
-	p, set := o.Proposal, c.OperatorsAfter(step.Operators)
-	// Given its own policy, Changes compares only the operators and the approvals. The policy follows below.
-	if p.Changes(set, p.Policy) || p.EndsDualControl != c.EndsDualControl() {
+// checkPolicyStep checks that req proposes the planned policy and number of approvals, keeps the
+// operators, and turns dual control off if and only if the step does.
+func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
+	proposal, wantOperators := req.Proposal, change.OperatorsAfter(step.Operators)
+	// Passing the proposal's own policy makes Changes compare only the operators and approvals.
+	if proposal.Changes(wantOperators, proposal.Policy) || proposal.EndsDualControl != change.EndsDualControl() {
 		return errors.New("it proposes other operators, approvals or dual control than the step")
 	}
-	return verify.ProposedPolicy(c.After, p)
+	return verify.ProposedPolicy(change.After, proposal)
 }
 
-func checkClientStep(c *plan.ClientChange, o *fsm.CeremonyRequest) error {
-	if !c.Matches(wire.ClientOf(o.Permit.Client), c.After) || !c.Matches(wire.ClientOf(o.Permit.Before), c.Before) {
-		return fmt.Errorf("it permits to %s, with other terms than the step", api.OneLine(o.Permit.String()))
+// checkClientStep checks that req permits the planned change of a client. The client's permissions
+// must match the step both after the change (Permit.Client) and before it (Permit.Before).
+func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error {
+	if !change.Matches(wire.ClientOf(req.Permit.Client), change.After) ||
+		!change.Matches(wire.ClientOf(req.Permit.Before), change.Before) {
+		return fmt.Errorf("it permits to %s, with other terms than the step", api.OneLine(req.Permit.String()))
 	}
-	for _, r := range []*fsm.ClientPermissions{o.Permit.Client, o.Permit.Before} {
-		if r != nil && r.ValidFor != 0 {
+	// A permit can state the client's expiry as a duration, which the comparison above does not
+	// cover. Plans use only absolute times.
+	for _, permissions := range []*fsm.ClientPermissions{req.Permit.Client, req.Permit.Before} {
+		if permissions != nil && permissions.ValidFor != 0 {
 			return errors.New("it gives the client a duration, which no step does")
 		}
 	}
 	return nil
 }
 
-func checkKeyStep(c *plan.KeyChange, step *plan.Step, o *fsm.CeremonyRequest) error {
-	before := wire.ListOf(o.KeyPolicy.Before.Clients, dkek.Fingerprint.String)
-	return cmp.Or(verify.KeyPolicyChange(o, c.Request(step)), checkRuleMatchesReview(o, c.Rule),
-		verify.Equal("list of present clients", before, strings.Join(c.Before.Clients, "; ")))
+// checkKeyStep checks that req makes the planned change to a key's clients and copies, and that it
+// starts from the approval rule and the clients shown in the review. The previous number of copies
+// is left to [Gate.confirmPreviousKeySettings].
+func checkKeyStep(change *plan.KeyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
+	previousClients := wire.ListOf(req.KeyPolicy.Before.Clients, dkek.Fingerprint.String) // joined with "; "
+	return cmp.Or(
+		verify.KeyPolicyChange(req, change.Request(step)),
+		checkRuleMatchesReview(req, change.Rule),
+		verify.Equal("list of present clients", previousClients, strings.Join(change.Before.Clients, "; ")),
+	)
 }
 
-func checkRuleStep(c *plan.RuleChange, o *fsm.CeremonyRequest) error {
-	if o.Change.Name != c.Key || !wire.SameRule(o.Change.Rule, describe.RuleFromWire(c.After)) {
-		return fmt.Errorf("it sets another rule than the step: %.200q for key %.128q", o.Change.Rule, o.Change.Name)
+// checkRuleStep checks that req sets the planned approval rule on the planned key, and that it
+// replaces the rule shown in the review.
+func checkRuleStep(change *plan.RuleChange, req *fsm.CeremonyRequest) error {
+	if req.Change.Name != change.Key || !wire.SameRule(req.Change.Rule, describe.RuleFromWire(change.After)) {
+		return fmt.Errorf("it sets another rule than the step: %.200q for key %.128q", req.Change.Rule, req.Change.Name)
 	}
-	return checkRuleMatchesReview(o, c.Before)
+	return checkRuleMatchesReview(req, change.Before)
 }
 
-// checkRuleMatchesReview checks that an Open names the rule that the review has shown. One that the same plan sets has no
-// number yet.
-func checkRuleMatchesReview(o *fsm.CeremonyRequest, shown api.KeyRule) error {
-	named := cmp.Or(o.Rule, &fsm.RuleRef{})
-	if named.Approvals != shown.Approvals || named.Number != cmp.Or(shown.Number, named.Number) {
+// checkRuleMatchesReview checks that req refers to the approval rule that the review showed as the
+// key's current one. A zero reviewed rule means that the key must have no rule.
+//
+// It compares the required number of approvals and the rule's sequence number. A reviewed.Number of
+// 0 matches any, because a rule that an earlier step sets had no number when the plan was written.
+// The rule's approvers are not in req, and are left to [Gate.confirmPreviousRule].
+func checkRuleMatchesReview(req *fsm.CeremonyRequest, reviewed api.KeyRule) error {
+	actual := cmp.Or(req.Rule, &fsm.RuleRef{}) // req.Rule is nil if the key has never had a rule
+	if actual.Approvals != reviewed.Approvals || actual.Number != cmp.Or(reviewed.Number, actual.Number) {
 		return errors.New("the key has another rule than the step shows")
 	}
 	return nil

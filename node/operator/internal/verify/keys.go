@@ -15,87 +15,105 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// KeyPolicyChange returns an error unless an Open makes just the change of a request. The former policy in it
-// is not verified, but the state refuses the change if that is wrong.
-func KeyPolicyChange(o *fsm.CeremonyRequest, request api.KeySetRequest) error {
+// This file checks the ceremonies that change, export or import a key. In each function, req is the
+// ceremony request that an untrusted node has written for the operator to sign, and must be of the
+// matching kind. The other arguments describe what the operator requested.
+
+// KeyPolicyChange checks that req makes exactly the requested change to a key's policy, that is, to
+// its list of clients and its number of copies.
+//
+// The expected policy is computed from the previous policy in req, which is not verified here. If
+// the node has misstated it, the state machine rejects the change.
+func KeyPolicyChange(req *fsm.CeremonyRequest, want api.KeySetRequest) error {
 	var parseErr error
-	parse := func(texts []string) (all []dkek.Fingerprint) {
+	parse := func(texts []string) (fingerprints []dkek.Fingerprint) {
 		for _, text := range texts {
-			f, err := client.ParseFingerprint(text) // it may come from a node
-			all = append(all, dkek.Fingerprint(f))
+			fingerprint, err := client.ParseFingerprint(text) // text may have come from a node
+			fingerprints = append(fingerprints, dkek.Fingerprint(fingerprint))
 			parseErr = errors.Join(parseErr, err)
 		}
-		return all
+		return fingerprints
 	}
-	edit := fsm.KeyPolicyEdit{Copies: request.Copies, AnyClient: request.AnyClient,
-		Clients: parse(request.Clients), AddClients: parse(request.AddClients),
-		RemoveClients: parse(request.RemoveClients)}
-	want, err := edit.Apply(o.KeyPolicy.Before)
-	if parseErr != nil || err != nil || o.KeyPolicy.Name != request.Key || !want.Equal(o.KeyPolicy.After) {
-		return fmt.Errorf("the node proposes another change than you asked for, of key %s", o.KeyPolicy.Name)
+	edit := fsm.KeyPolicyEdit{
+		Copies:        want.Copies,
+		AnyClient:     want.AnyClient,
+		Clients:       parse(want.Clients),
+		AddClients:    parse(want.AddClients),
+		RemoveClients: parse(want.RemoveClients),
 	}
-	return nil
-}
-
-// KeyExport checks that an export is of this key, and of this version if ref has one,
-// and that the caller's own key gets it.
-func KeyExport(o *fsm.CeremonyRequest, ref, own string) error {
-	name, version, versioned := strings.Cut(ref, "@")
-	if o.Export.Name != name || versioned && strconv.FormatUint(o.Export.N, 10) != version {
-		return fmt.Errorf("the node would export %.128s@%d", o.Export.Name, o.Export.N)
-	}
-	if to := o.Export.To.String(); to != own {
-		return fmt.Errorf("the node would let the key %s fetch it, and not yours", to)
+	wantPolicy, err := edit.Apply(req.KeyPolicy.Before)
+	if parseErr != nil || err != nil || req.KeyPolicy.Name != want.Key || !wantPolicy.Equal(req.KeyPolicy.After) {
+		return fmt.Errorf("the node proposes another change than you asked for, of key %s", req.KeyPolicy.Name)
 	}
 	return nil
 }
 
-// KeyImport returns an error unless an Open is what was asked for.
-func KeyImport(o *fsm.CeremonyRequest, asked api.PrivateImportRequest) error {
-	recipients, err := trust.RecipientsOf(o)
+// KeyExport checks that req exports the key that keyRef names, and that only the caller with the
+// fingerprint requester may fetch it. keyRef is NAME@VERSION, or NAME to accept any version.
+func KeyExport(req *fsm.CeremonyRequest, keyRef, requester string) error {
+	name, version, hasVersion := strings.Cut(keyRef, "@")
+	if req.Export.Name != name || hasVersion && strconv.FormatUint(req.Export.N, 10) != version {
+		return fmt.Errorf("the node would export %.128s@%d", req.Export.Name, req.Export.N)
+	}
+	if recipient := req.Export.To.String(); recipient != requester {
+		return fmt.Errorf("the node would let the key %s fetch it, and not yours", recipient)
+	}
+	return nil
+}
+
+// KeyImport checks that req imports the requested private keys, under the requested name, type and
+// settings. If want.Node is set, it must be a node ID, and the keys must be sent to that node.
+func KeyImport(req *fsm.CeremonyRequest, want api.PrivateImportRequest) error {
+	recipients, err := trust.RecipientsOf(req) // an import has exactly one recipient
 	if err != nil {
 		return err
 	}
-	same := func(k fsm.ImportedKey, a api.ImportedKey) bool {
-		return k.Version == uint64(a.Version) && k.Source.String() == a.Source
+	sameKey := func(got fsm.ImportedKey, requested api.ImportedKey) bool {
+		// Source is a hash that identifies the key material.
+		return got.Version == uint64(requested.Version) && got.Source.String() == requested.Source
 	}
-	switch i := o.Import; {
-	case i.Name != asked.Name || string(i.Type) != asked.Type || !slices.EqualFunc(i.Keys, asked.Keys, same):
-		return fmt.Errorf("the node would import other keys, as %.128s", i.Name)
-	case !importSettingsMatch(i, asked):
+	switch terms := req.Import; {
+	case terms.Name != want.Name || string(terms.Type) != want.Type ||
+		!slices.EqualFunc(terms.Keys, want.Keys, sameKey):
+		return fmt.Errorf("the node would import other keys, as %.128s", terms.Name)
+	case !importSettingsMatch(terms, want):
 		return errors.New("the node would give the key other settings")
-	case asked.Node != "" && recipients[0].Node.Node.String() != asked.Node:
+	case want.Node != "" && recipients[0].Node.Node.String() != want.Node:
 		return fmt.Errorf("the keys would go to node %s", recipients[0].Node.Node)
 	}
 	return nil
 }
 
-// importSettingsMatch reports whether an import gives the key the settings that were asked for.
-func importSettingsMatch(i *fsm.ImportTerms, asked api.PrivateImportRequest) bool {
+// importSettingsMatch reports whether an import gives the key the requested labels, clients, usage,
+// number of copies and permission to use legacy algorithms.
+func importSettingsMatch(terms *fsm.ImportTerms, want api.PrivateImportRequest) bool {
+	// Convert the terms to the types that the API uses.
 	labels, clients, usage := map[string]string{}, []string{}, []api.Verb{}
-	for _, l := range i.Labels {
-		labels[l.Key] = l.Value
+	for _, label := range terms.Labels {
+		labels[label.Key] = label.Value
 	}
-	for _, c := range i.Policy.Clients {
-		clients = append(clients, c.String())
+	for _, fingerprint := range terms.Policy.Clients {
+		clients = append(clients, fingerprint.String())
 	}
-	for _, verb := range i.Usage.Names() {
+	for _, verb := range terms.Usage.Names() {
 		usage = append(usage, api.Verb(verb))
 	}
-	if !maps.Equal(labels, asked.Labels) || !sameSetFold(clients, asked.Clients) {
+
+	if !maps.Equal(labels, want.Labels) || !sameSetFold(clients, want.Clients) {
 		return false
 	}
-	defaultUsage := len(asked.Usage) == 0 && i.Usage == fsm.DefaultUsage(i.Type)
-	sameUsage := defaultUsage || sameSetFold(usage, asked.Usage)
-	return sameUsage && i.Policy.Copies == asked.Copies && i.Legacy == asked.Legacy
+	// If the request specifies no usage, a new key gets the default for its type.
+	hasDefaultUsage := len(want.Usage) == 0 && terms.Usage == fsm.DefaultUsage(terms.Type)
+	usageMatches := hasDefaultUsage || sameSetFold(usage, want.Usage)
+	return usageMatches && terms.Policy.Copies == want.Copies && terms.Legacy == want.Legacy
 }
 
-// sameSetFold reports whether two lists have the same elements, ignoring order and case.
+// sameSetFold reports whether a and b have the same elements, ignoring order, duplicates and case.
 func sameSetFold[T ~string](a, b []T) bool {
-	within := func(some, all []T) bool {
-		return !slices.ContainsFunc(some, func(x T) bool {
-			return !slices.ContainsFunc(all, func(y T) bool { return strings.EqualFold(string(x), string(y)) })
+	isSubset := func(subset, set []T) bool {
+		return !slices.ContainsFunc(subset, func(x T) bool {
+			return !slices.ContainsFunc(set, func(y T) bool { return strings.EqualFold(string(x), string(y)) })
 		})
 	}
-	return within(a, b) && within(b, a)
+	return isSubset(a, b) && isSubset(b, a)
 }

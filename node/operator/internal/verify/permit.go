@@ -16,85 +16,121 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// GuardedRequest is a request for which dual control may demand approvals.
+// Under dual control, one operator alone cannot make certain changes, such as adding a client. The
+// node that receives such a request opens a ceremony for a permit ([fsm.Permit]) instead, which
+// describes the change. The requester's program approves that permit without showing it, so it must
+// first check that the node has described the change that was requested. This file has that check,
+// and the corresponding one for a change of the cluster's policy.
+
+// A GuardedRequest is an API request that may need an approved permit under dual control.
 type GuardedRequest interface {
 	api.ClientAddRequest | api.ClientSetRequest | api.ClientLimitRequest | api.ClientUnlimitRequest |
 		api.TokenCreateRequest | api.KeyDeleteRequest | api.MemberRemoveRequest | api.WipeRequest | api.AsideRequest
 }
 
-// PermitMatches reports whether a permit is for this request and nothing more. What a client had before is not
-// verified, but the state refuses the change if that is wrong.
-func PermitMatches[R GuardedRequest](p *fsm.Permit, request R) bool {
-	switch q := any(request).(type) {
+// PermitMatches reports whether permit allows the change in request and nothing more.
+//
+// For a change to an existing client, the expected result is computed from the previous permissions
+// in permit.Before, which are not verified here. If the node has misstated them, the state machine
+// rejects the change.
+func PermitMatches[R GuardedRequest](permit *fsm.Permit, request R) bool {
+	switch req := any(request).(type) {
 	case api.ClientAddRequest:
-		return p.Client != nil && p.Before == nil && newClientMatches(p.Client, q)
+		return permit.Client != nil && permit.Before == nil && newClientMatches(permit.Client, req)
+
 	case api.ClientSetRequest:
-		if !updatesSameClient(p, q.Client) {
+		if !updatesSameClient(permit, req.Client) {
 			return false
 		}
-		ends := p.Before.Ends
-		if q.Forever {
-			ends = 0
+		defaultExpiry := permit.Before.Ends
+		if req.Forever {
+			defaultExpiry = 0
 		}
-		return clientExpiryMatches(p.Client, ends, q.EndsAt, q.ValidForSeconds) &&
-			p.Client.Login.Equal(p.Before.Login.With((*fsm.LoginChange)(q.Login))) &&
-			limitsMatch(p.Client, p.Before.Limits, q.Limits...) &&
-			editedListMatches(p.Client.Prefixes, p.Before.Prefixes, q.Prefixes, q.RemovePrefixes, q.AddPrefixes) &&
-			editedListMatches(p.Client.Verbs.Names(), p.Before.Verbs.Names(), q.Verbs, q.RemoveVerbs, q.AddVerbs)
+		return clientExpiryMatches(permit.Client, defaultExpiry, req.EndsAt, req.ValidForSeconds) &&
+			permit.Client.Login.Equal(permit.Before.Login.With((*fsm.LoginChange)(req.Login))) &&
+			limitsMatch(permit.Client, permit.Before.Limits, req.Limits...) &&
+			editedListMatches(permit.Client.Prefixes, permit.Before.Prefixes,
+				req.Prefixes, req.RemovePrefixes, req.AddPrefixes) &&
+			editedListMatches(permit.Client.Verbs.Names(), permit.Before.Verbs.Names(),
+				req.Verbs, req.RemoveVerbs, req.AddVerbs)
+
 	case api.ClientLimitRequest:
-		return PermitMatches(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{q.Limit}})
+		return PermitMatches(permit, api.ClientSetRequest{Client: req.Client, Limits: []api.Limit{req.Limit}})
+
 	case api.ClientUnlimitRequest:
-		return PermitMatches(p, api.ClientSetRequest{Client: q.Client, Limits: []api.Limit{{Keys: q.Keys}}})
-	case api.TokenCreateRequest:
-		return p.Covers(&fsm.Permit{By: p.By, Token: &fsm.TokenTerms{Name: q.Name, Seconds: q.ExpiresSeconds}})
+		// Removing a limit is the same as setting one that restricts nothing.
+		return PermitMatches(permit, api.ClientSetRequest{Client: req.Client, Limits: []api.Limit{{Keys: req.Keys}}})
+
+	case api.TokenCreateRequest: // creates a join token
+		return permit.Covers(&fsm.Permit{
+			By:    permit.By,
+			Token: &fsm.TokenTerms{Name: req.Name, Seconds: req.ExpiresSeconds},
+		})
+
 	case api.KeyDeleteRequest:
-		d := p.Delete // After is in milliseconds; "at once" is 1, since 0 means the wait of the policy
-		return d != nil && q.AfterSeconds != nil && d.After == max(*q.AfterSeconds*1000, 1) &&
-			q.Key == d.Ref()
+		// After is the waiting period in milliseconds. An immediate deletion is encoded as 1,
+		// because 0 selects the period in the cluster's policy.
+		deletion := permit.Delete
+		return deletion != nil && req.AfterSeconds != nil && deletion.After == max(*req.AfterSeconds*1000, 1) &&
+			req.Key == deletion.Ref()
+
 	case api.MemberRemoveRequest:
-		return q.AcceptLoss && p.Remove != nil && p.Remove.Node.String() == q.Node
+		// The permit allows a removal that leaves too few shares, so the request must accept that.
+		return req.AcceptLoss && permit.Remove != nil && permit.Remove.Node.String() == req.Node
+
 	case api.WipeRequest:
-		return permitMatchesDeviceCommand(p, q.Statement)
-	case api.AsideRequest:
-		return permitMatchesDeviceCommand(p, q.Statement)
+		return permitMatchesDeviceCommand(permit, req.Statement)
+
+	case api.AsideRequest: // acts on a quarantined object in a device
+		return permitMatchesDeviceCommand(permit, req.Statement)
 	}
 	return false
 }
 
-// newClientMatches reports whether a new client has exactly the identity and the rights of a request.
-func newClientMatches(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
-	sameClient := credentialMatches(c, q) && clientExpiryMatches(c, 0, q.EndsAt, q.ValidForSeconds) &&
-		c.Name == q.Name && string(c.Role) == string(q.Role)
-	return sameClient && wire.SameSet(c.Prefixes, q.Prefixes) && wire.SameSet(c.Verbs.Names(), q.Verbs) &&
-		limitsMatch(c, nil, q.Limits...)
+// newClientMatches reports whether a new client has exactly the identity, expiry and permissions
+// that req specifies.
+func newClientMatches(client *fsm.ClientPermissions, req api.ClientAddRequest) bool {
+	sameClient := credentialMatches(client, req) && clientExpiryMatches(client, 0, req.EndsAt, req.ValidForSeconds) &&
+		client.Name == req.Name && string(client.Role) == string(req.Role)
+	return sameClient && wire.SameSet(client.Prefixes, req.Prefixes) && wire.SameSet(client.Verbs.Names(), req.Verbs) &&
+		limitsMatch(client, nil, req.Limits...)
 }
 
-// credentialMatches reports whether a client has the key, token or login of a request. fsm.ParseCeremonyRequest has checked that a
-// new login's fingerprint is that of its binding.
-func credentialMatches(c *fsm.ClientPermissions, q api.ClientAddRequest) bool {
+// credentialMatches reports whether a new client authenticates with the public key, client token or
+// login that req specifies. A fingerprint identifies each of these.
+func credentialMatches(client *fsm.ClientPermissions, req api.ClientAddRequest) bool {
 	switch {
-	case c.Auth != fsm.ClientAuth(q.Auth):
+	case client.Auth != fsm.ClientAuth(req.Auth):
 		return false
-	case c.Auth == fsm.AuthToken, c.Auth == fsm.AuthKey && len(q.Public) == 0:
-		return strings.EqualFold(c.Fingerprint.String(), q.Fingerprint)
-	case c.Auth == fsm.AuthLogin:
-		return c.Fingerprint == (*fsm.LoginBinding)(q.Login).Fingerprint()
+	case client.Auth == fsm.AuthToken, client.Auth == fsm.AuthKey && len(req.Public) == 0:
+		// The request has only the fingerprint, in hexadecimal.
+		return strings.EqualFold(client.Fingerprint.String(), req.Fingerprint)
+	case client.Auth == fsm.AuthLogin:
+		// There is no need to compare client.Login too: fsm.ParseCeremonyRequest has checked that
+		// the fingerprint of a new login is derived from it.
+		return client.Fingerprint == (*fsm.LoginBinding)(req.Login).Fingerprint()
 	}
-	return c.Fingerprint == fsm.FingerprintOf(publickey.Standard(q.Public))
+	return client.Fingerprint == fsm.FingerprintOf(publickey.Standard(req.Public))
 }
 
-// clientExpiryMatches reports whether a client has the end that a request gives as a time or a duration, or else the default one.
-func clientExpiryMatches(c *fsm.ClientPermissions, byDefault int64, at *time.Time, seconds int64) bool {
-	ends := byDefault
-	if at != nil {
-		ends = at.UnixMilli()
-	} else if seconds != 0 {
-		ends = 0 // a permit has a duration in ValidFor instead
+// clientExpiryMatches reports whether a client has the requested expiry. A request specifies either
+// a time (expiresAt), a duration (validForSeconds), or neither. In the last case the client must
+// have defaultExpiry, which is in Unix milliseconds, or 0 for no expiry.
+func clientExpiryMatches(
+	client *fsm.ClientPermissions, defaultExpiry int64, expiresAt *time.Time, validForSeconds int64,
+) bool {
+	wantExpiry := defaultExpiry
+	if expiresAt != nil {
+		wantExpiry = expiresAt.UnixMilli()
+	} else if validForSeconds != 0 {
+		wantExpiry = 0 // the permit has the duration in ValidFor, in milliseconds, instead
 	}
-	return c.Ends == ends && c.ValidFor == seconds*1000
+	return client.Ends == wantExpiry && client.ValidFor == validForSeconds*1000
 }
 
-// editedListMatches reports whether after is before with the changes of a request to set a client's rights.
+// editedListMatches reports whether after is the result of editing before, ignoring order and
+// duplicates. The edit first replaces the whole list, unless replace is empty. It then removes the
+// elements of remove, and finally adds those of add.
 func editedListMatches[T ~string](after, before []string, replace, remove, add []T) bool {
 	want := slices.Clone(replace)
 	if len(replace) == 0 {
@@ -106,44 +142,54 @@ func editedListMatches[T ~string](after, before []string, replace, remove, add [
 	return wire.SameSet(after, append(want, add...))
 }
 
-// updatesSameClient reports whether a permit keeps the identity and the role of the client of this name or fingerprint.
-func updatesSameClient(p *fsm.Permit, client string) bool {
-	old, next := p.Before, p.Client
-	if old == nil || next == nil {
+// updatesSameClient reports whether permit changes the existing client with the given name or
+// fingerprint, and preserves that client's identity and role.
+func updatesSameClient(permit *fsm.Permit, nameOrFingerprint string) bool {
+	before, after := permit.Before, permit.Client
+	if before == nil || after == nil {
 		return false
 	}
-	isNamed := old.Name == client || old.Fingerprint.String() == client
-	return isNamed && next.Name == old.Name && next.Fingerprint == old.Fingerprint &&
-		next.Role == old.Role && next.Auth == old.Auth
+	isRequested := before.Name == nameOrFingerprint || before.Fingerprint.String() == nameOrFingerprint
+	return isRequested && after.Name == before.Name && after.Fingerprint == before.Fingerprint &&
+		after.Role == before.Role && after.Auth == before.Auth
 }
 
-// limitsMatch reports whether a client has the former limits with some changes. A change with neither a count nor
-// hours removes its limit.
-func limitsMatch(c *fsm.ClientPermissions, former []fsm.UseLimit, changes ...api.Limit) bool {
-	texts := func(limits []fsm.UseLimit) map[string]string {
-		byKeys := map[string]string{}
-		for _, l := range limits {
-			byKeys[l.Keys] = wire.LimitText(apiform.Limit(l))
+// limitsMatch reports whether a client's limits on key operations are the result of applying
+// changes to previous. Each change replaces the limit that has the same key pattern (Keys), or adds
+// one. A change that restricts neither the count nor the hours removes that limit.
+func limitsMatch(client *fsm.ClientPermissions, previous []fsm.UseLimit, changes ...api.Limit) bool {
+	// The API and the state machine have different types for a limit, so compare limits as text.
+	textByPattern := func(limits []fsm.UseLimit) map[string]string {
+		texts := map[string]string{}
+		for _, limit := range limits {
+			texts[limit.Keys] = wire.LimitText(apiform.Limit(limit))
 		}
-		return byKeys
+		return texts
 	}
-	wanted := texts(former)
-	for _, l := range changes {
-		wanted[l.Keys] = wire.LimitText(l)
-		if !wire.Restricts(l) {
-			delete(wanted, l.Keys)
+	want := textByPattern(previous)
+	for _, change := range changes {
+		want[change.Keys] = wire.LimitText(change)
+		if !wire.Restricts(change) {
+			delete(want, change.Keys)
 		}
 	}
-	return maps.Equal(texts(c.Limits), wanted)
+	return maps.Equal(textByPattern(client.Limits), want)
 }
 
-// permitMatchesDeviceCommand reports whether a permit is for the encoded fsm.DeviceStatement of a request.
-func permitMatchesDeviceCommand(p *fsm.Permit, statement []byte) bool {
-	var order fsm.DeviceStatement
-	return fsm.Signed{Statement: statement}.DecodeUnverified(&order) == nil && order.Permit(p.By).Covers(p)
+// permitMatchesDeviceCommand reports whether permit is the one that a device command needs.
+// statement is the command: an encoded [fsm.DeviceStatement] from the caller's own request.
+func permitMatchesDeviceCommand(permit *fsm.Permit, statement []byte) bool {
+	var command fsm.DeviceStatement
+	return fsm.Signed{Statement: statement}.DecodeUnverified(&command) == nil &&
+		command.Permit(permit.By).Covers(permit)
 }
 
-// ProposedPolicy checks that a proposal has the policy that was shown.
+// ProposedPolicy checks that the proposal of an operator change contains the policy want. It does
+// not check the proposed operators.
+//
+// The proposal may end a rebuild or required auditing only if want sets that field to false
+// explicitly. Otherwise a node could report the setting as off while it is on, and an operator who
+// edits the reported policy would turn it off unknowingly.
 func ProposedPolicy(want api.Policy, proposal *fsm.Proposal) error {
 	if proposal.EndsRebuild && !describe.EndsRebuild(want) {
 		return errors.New("the node proposes to end the rebuild, which you did not ask for")

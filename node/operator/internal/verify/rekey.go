@@ -16,134 +16,177 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// SharesNotLost returns an error if too few shares are left for a rekey to go on.
-func SharesNotLost(st api.Status) error {
-	if at := slices.Index(st.Topics, api.TopicLost); at >= 0 && at < len(st.Warnings) { // one topic for each warning
+// This file has the safeguards against losing keys, or exposing the DKEK, during a rekey or the
+// removal of a member. They examine what the nodes have reported, and send no requests. When a
+// safeguard applies, the error is a [session.Blocked] with a hint that tells the operator what to do.
+//
+// A rekey deals a new DKEK, rewraps every key under it, and then reprovisions ("refills") each
+// device. Reprovisioning erases a hardware device, which must then load all its keys again. So that
+// the keys stay available, hardware devices are reprovisioned one at a time.
+
+// SharesNotLost returns an error if status warns that too few shares are left to reconstruct the
+// DKEK, in which case a rekey cannot continue.
+func SharesNotLost(status api.Status) error {
+	// Topics[i] is the topic of Warnings[i]. A faulty node could send lists of different lengths.
+	if i := slices.Index(status.Topics, api.TopicLost); i >= 0 && i < len(status.Warnings) {
 		return session.Block(session.GuardObstacle, "do what that says",
-			errors.New("the rekey is blocked: "+st.Warnings[at]))
+			errors.New("the rekey is blocked: "+status.Warnings[i]))
 	}
 	return nil
 }
 
-// NoLostDeviceGetsDKEK returns an error if one of the members that get the DKEK uses a device which is recorded as lost,
-// unless the reason of the step declares that record false.
-func NoLostDeviceGetsDKEK(st api.Status, reason string, getsDKEK func(id string) bool) error {
-	for _, d := range st.Devices {
-		if !getsDKEK(d.Node) {
+// NoLostDeviceGetsDKEK applies [DeviceNotLost] to the device of each member for whose node ID
+// getsDKEK returns true.
+func NoLostDeviceGetsDKEK(status api.Status, reason string, getsDKEK func(nodeID string) bool) error {
+	for _, device := range status.Devices {
+		if !getsDKEK(device.Node) {
 			continue
 		}
-		if err := DeviceNotLost(safety.LostDevicesOf(st), d.Name, d.Serial, reason); err != nil {
+		if err := DeviceNotLost(safety.LostDevicesOf(status), device.Name, device.Serial, reason); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// DeviceNotLost is [safety.LostDevices.Check], with the guard and the remedy in its error.
-func DeviceNotLost(lost safety.LostDevices, member, serial, reason string) error {
-	if err := lost.Check(member, serial, reason); err != nil {
-		return session.Block(session.GuardOrder, safety.LostDeviceRemedy(member, serial), err)
+// DeviceNotLost returns an error if the device with the given serial number is recorded as lost,
+// and so must not be given the DKEK. memberName is the member that uses the device.
+//
+// reason is the reason of the ceremony or plan. The approvers sign it, and it can declare the record
+// false, in which case the device is accepted. See [safety.LostDevices.Check].
+func DeviceNotLost(lost safety.LostDevices, memberName, serial, reason string) error {
+	if err := lost.Check(memberName, serial, reason); err != nil {
+		return session.Block(session.GuardOrder, safety.LostDeviceRemedy(memberName, serial), err)
 	}
 	return nil
 }
 
-// IsRekeyAwaitingEscrow reports whether the rekey stands before a refill, and waits for files of the new DKEK.
-func IsRekeyAwaitingEscrow(now *api.Rekey) bool {
-	return now.Step == api.RekeyRefill && now.EscrowDue
+// IsRekeyAwaitingEscrow reports whether a rekey has reached the reprovisioning of devices while
+// people have escrow or share files of the former DKEK only. Those files cannot decrypt a backup
+// that is made after the rekey, so files of the new DKEK should be written first.
+func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
+	return rekey.Step == api.RekeyRefill && rekey.EscrowDue
 }
 
-// NextToReprovision returns the devices to refill now: all working software devices, or else the next card or token. While
-// an earlier card or token still loads its keys, none is due, and waiting says why.
-func NextToReprovision(st api.Status, withoutEscrow bool) (due []safety.Device, waiting string, err error) {
-	if IsRekeyAwaitingEscrow(st.DKEK.Rekey) && !withoutEscrow {
+// NextToReprovision returns the devices that a rekey should reprovision now: all working software
+// devices that still have the former DKEK or, if there are none, one such hardware device. status
+// must show a rekey in which some device still has the former DKEK.
+//
+// If a hardware device is next but another is still loading its keys, NextToReprovision returns no
+// devices, and waitReason describes the progress. It returns an error if the operator has to act
+// first. If withoutEscrow is true, a missing escrow of the new DKEK is not such an error.
+func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Device, waitReason string, err error) {
+	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.Block(session.GuardEscrow,
 			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup, and keep the former files "+
 				"until then. Then run nodectl dkek rekey again; --without-escrow goes on without",
 			errors.New("people have files of the former DKEK only, and those open no backup that is made after "+
 				"the last refill. No key can be made or rotated until the rekey goes on"))
 	}
-	refills := ClassifyForReprovision(st)
+
+	remaining := ClassifyForReprovision(status)
 	switch {
-	case refills.Software != nil:
-		return refills.Software, "", nil
-	case refills.Hardware == nil: // all devices that are left are unavailable
+	case remaining.Software != nil:
+		return remaining.Software, "", nil
+	case remaining.Hardware == nil: // all remaining devices are unavailable
 		return nil, "", session.Block(session.GuardDevices, "do what that says, and run this again",
-			errors.New(strings.Join(refills.Unavailable, "; ")))
+			errors.New(strings.Join(remaining.Unavailable, "; ")))
 	}
-	if waiting, err = KeyLoadingProgress(st); err != nil || waiting != "" {
-		return nil, waiting, err
+	if waitReason, err = KeyLoadingProgress(status); err != nil || waitReason != "" {
+		return nil, waitReason, err
 	}
-	return refills.Hardware[:1], "", nil
+	return remaining.Hardware[:1], "", nil
 }
 
-// ClassifyForReprovision orders the refills by what a status says about the devices. The nodes check for outages themselves.
-func ClassifyForReprovision(st api.Status) safety.Refills {
-	kcv := func(text string) (parsed dkek.KCV) {
-		decoded, _ := hex.DecodeString(text) // a device without a DKEK has none
-		copy(parsed[:], decoded)
-		return parsed
+// ClassifyForReprovision divides the devices that still have the former DKEK into software,
+// hardware and unavailable ones. status must show a rekey.
+//
+// The result does not predict which keys would become unavailable while a device is erased. The
+// nodes check for such outages themselves.
+func ClassifyForReprovision(status api.Status) safety.Refills {
+	parseKCV := func(text string) (kcv dkek.KCV) {
+		decoded, _ := hex.DecodeString(text) // text is empty for a device without a DKEK
+		copy(kcv[:], decoded)
+		return kcv
 	}
 	facts := safety.Facts{
-		Present: safety.DKEK{KCV: kcv(st.DKEK.KCV)},
-		Former:  safety.DKEK{KCV: kcv(st.DKEK.Rekey.FormerKCV), Threshold: st.DKEK.Rekey.FormerThreshold},
+		Present: safety.DKEK{KCV: parseKCV(status.DKEK.KCV)},
+		Former: safety.DKEK{
+			KCV:       parseKCV(status.DKEK.Rekey.FormerKCV),
+			Threshold: status.DKEK.Rekey.FormerThreshold,
+		},
 	}
-	for _, d := range st.Devices {
+	for _, d := range status.Devices {
 		facts.Devices = append(facts.Devices, safety.Device{
-			Device: fsm.Device{Kind: d.Kind, Serial: d.Serial, State: d.State, KCV: kcv(d.KCV)},
-			Name:   d.Name, Answers: !d.Silent, Loaded: *cmp.Or(d.Restored, &api.Restored{}),
+			Device:  fsm.Device{Kind: d.Kind, Serial: d.Serial, State: d.State, KCV: parseKCV(d.KCV)},
+			Name:    d.Name,
+			Answers: !d.Silent,                            // whether the member responds
+			Loaded:  *cmp.Or(d.Restored, &api.Restored{}), // progress in loading keys; zero if not reported
 		})
 	}
 	return facts.Refills()
 }
 
-// KeyLoadingProgress says which card or token is still loading its keys. It returns an error if one is blank or has refused
-// keys, so that no further one is erased.
-func KeyLoadingProgress(st api.Status) (string, error) {
-	refills := ClassifyForReprovision(st)
-	if refills.Failures != nil {
+// KeyLoadingProgress describes the hardware devices that are still loading their keys after being
+// reprovisioned, or returns "" if there are none. It returns an error if a hardware device has no
+// DKEK or has failed to load a key. In both cases, no further device should be erased yet.
+//
+// Once no working hardware device is left to erase, it returns "" and nil. status must show a rekey.
+func KeyLoadingProgress(status api.Status) (string, error) {
+	devices := ClassifyForReprovision(status)
+	if devices.Failures != nil {
 		return "", session.Block(session.GuardDevices, "do what that says, and run this again; "+
 			"nodectl device replace --node NODE --reason TEXT refills another one all the same",
-			errors.New("no further device is erased: "+strings.Join(refills.Failures, "; ")))
+			errors.New("no further device is erased: "+strings.Join(devices.Failures, "; ")))
 	}
-	return strings.Join(refills.Loading, "; "), nil
+	return strings.Join(devices.Loading, "; "), nil
 }
 
-// EscrowDueMatcher returns a predicate that matches the warning that a rekey will stop until there is a new escrow.
-func EscrowDueMatcher(found api.RekeyCheck) func(text string) bool {
-	return func(text string) bool { return causes.OfWarning(found.WarningCauses, "", text) == api.CauseEscrowDue }
+// EscrowDueMatcher returns a function that reports whether a warning in check, a node's assessment
+// of a rekey, is the one that the rekey will pause until the new DKEK has an escrow.
+func EscrowDueMatcher(check api.RekeyCheck) func(warning string) bool {
+	return func(warning string) bool {
+		return causes.OfWarning(check.WarningCauses, "", warning) == api.CauseEscrowDue
+	}
 }
 
-// NoEscrowDue returns an error if a rekey would stop because people have escrow or share files of the former DKEK.
-func NoEscrowDue(found api.RekeyCheck, which string) error {
-	if slices.ContainsFunc(slices.Concat(found.Obstacles, found.Warnings), EscrowDueMatcher(found)) {
-		return EscrowRequiredError("people", which)
+// NoEscrowDue returns an error if check predicts that a rekey will pause because people have escrow
+// or share files of the DKEK that it replaces. dkekAdjective is as for [EscrowRequiredError].
+func NoEscrowDue(check api.RekeyCheck, dkekAdjective string) error {
+	if slices.ContainsFunc(slices.Concat(check.Obstacles, check.Warnings), EscrowDueMatcher(check)) {
+		return EscrowRequiredError("people", dkekAdjective)
 	}
 	return nil
 }
 
-// EscrowRequiredError returns the error for a rekey without an escrow, where these people have files of the "stolen" or
-// "former" DKEK.
-func EscrowRequiredError(people, which string) error {
+// EscrowRequiredError returns the error for a rekey that includes no escrow of the new DKEK,
+// although people have files of the old one. The arguments become part of the message: people names
+// the owners of the files, and dkekAdjective describes the old DKEK as "former" or "stolen".
+func EscrowRequiredError(people, dkekAdjective string) error {
 	return session.Block(session.GuardEscrow,
 		"add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
-		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the %s one", people, which))
+		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the %s one", people, dkekAdjective))
 }
 
-// NoKeyLost returns an error if a projection, which may be nil, leaves a key without its last working device,
-// or removes the last copy of a quarantined key.
-func NoKeyLost(after *safety.Projection, member string) error {
-	if after == nil {
+// NoKeyLost returns an error if the removal of members would leave a key without a working device
+// that can hold it, or might remove the last copy of a quarantined key.
+//
+// projection predicts the cluster's state after the removal. If it is nil, NoKeyLost returns nil.
+// memberName names the removed members in the error.
+func NoKeyLost(projection *safety.Projection, memberName string) error {
+	if projection == nil {
 		return nil
 	}
-	if after.LostKeys() == "" {
-		if copies := after.LastCopies(); copies != "" {
+	if projection.LostKeys() == "" {
+		if lastCopies := projection.LastCopies(); lastCopies != "" {
 			return session.Block(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
-				errors.New("the plan removes members that may have "+copies))
+				errors.New("the plan removes members that may have "+lastCopies))
 		}
 		return nil
 	}
-	err := fmt.Errorf("%s has the last working device for %s", member, after.LostKeys())
-	if after.AwaitsRewrap() {
+
+	err := fmt.Errorf("%s has the last working device for %s", memberName, projection.LostKeys())
+	if projection.AwaitsRewrap() {
 		return session.Block(session.GuardDevices, "run nodectl dkek rekey, and then this command again",
 			fmt.Errorf("%w, and a device with the new DKEK cannot load keys yet: rewrap the keys first", err))
 	}

@@ -13,158 +13,188 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// SharingSpec is the sharing that a create or reshare is asked for.
+// This file checks the ceremonies that deal or release shares of the DKEK. In each function, req is
+// the ceremony request that an untrusted node has written for the operator to sign. Whoever receives
+// a threshold of shares can reconstruct the DKEK, so the receivers must be those that the operator
+// intended.
+
+// A SharingSpec describes the sharing that an operator has requested from a create or a reshare.
 type SharingSpec struct {
-	Holders      []api.Endpoint   // nil is all members
-	MinThreshold int              // the lowest that is accepted; a majority is needed in any case
-	ShareFiles   []api.ImportPart // where share files are entered, by ID
-	Change       DKEKChange
+	// Holders are the members that get a share. A nil slice means all members.
+	Holders []api.Endpoint
+	// MinThreshold is the lowest acceptable threshold. Whatever its value, the threshold must also
+	// be a majority of the holders.
+	MinThreshold int
+	// ShareFiles is set if the DKEK is read from share files. It specifies how many files are
+	// entered at which member, identified by node ID.
+	ShareFiles []api.ImportPart
+	// Change is the requested effect on the DKEK itself.
+	Change DKEKChange
 }
 
-// DKEKChange is what a reshare does to the DKEK itself. Zero is nothing.
+// A DKEKChange describes what a reshare does besides replacing the shares. The zero value means
+// that it does nothing else.
 type DKEKChange struct {
-	Rekey      bool
-	RetiredKCV string // the check value of the former DKEK
+	Rekey      bool   // the reshare replaces the DKEK with a new one
+	RetiredKCV string // the check value of the former DKEK that the reshare retires, or ""
 }
 
-// DealingPlan checks the plan of a create or reshare. Without the check a node could have all shares dealt to itself.
-func DealingPlan(o *fsm.CeremonyRequest, members []api.Endpoint, want SharingSpec) error {
-	planned := DKEKChange{Rekey: o.Plan.IsRekey()}
-	if o.Retire != (dkek.KCV{}) {
-		planned.RetiredKCV = o.Retire.String()
+// DealingPlan checks that the create or reshare in req deals the sharing that want describes.
+// Without this check, a node could have all shares dealt to itself. members lists all members of
+// the cluster.
+func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingSpec) error {
+	change := DKEKChange{Rekey: req.Plan.IsRekey()}
+	if req.Retire != (dkek.KCV{}) {
+		change.RetiredKCV = req.Retire.String()
 	}
-	if planned != want.Change {
+	if change != want.Change {
 		return errors.New("the node would replace or retire the DKEK otherwise than was asked for")
 	}
+
 	if want.Holders == nil {
 		want.Holders = members
 	}
-	if err := checkHolders(o.Plan.Holders, o.Plan.Threshold, want.Holders, want.MinThreshold); err != nil {
+	if err := checkHolders(req.Plan.Holders, req.Plan.Threshold, want.Holders, want.MinThreshold); err != nil {
 		return err
 	}
-	// A node that supplied share files for a create would know the DKEK. At a reshare they would mark it as imported.
+
+	// Share files that were not requested must be rejected. In a create, the node that supplied them
+	// would know the DKEK. In a reshare, they would mark the DKEK as imported.
 	switch {
 	case len(want.ShareFiles) > 0:
-		return checkShareFileCounts(o, members, want.ShareFiles)
-	case len(o.Files) == 0:
+		return checkShareFileCounts(req, members, want.ShareFiles)
+	case len(req.Files) == 0:
 		return nil
-	case o.Kind == fsm.CeremonyReshare:
+	case req.Kind == fsm.CeremonyReshare:
 		return errors.New("the node would take share files instead of the holders' shares")
 	}
 	return errors.New("the node would import a DKEK, not deal a new one")
 }
 
-// checkHolders checks that exactly the wanted members get shares, with a threshold of at least minimum and a majority.
-func checkHolders(got []dkek.Holder, threshold int, want []api.Endpoint, minimum int) error {
-	planned := map[string]bool{}
-	for _, h := range got {
-		planned[h.Node.String()] = true
+// checkHolders checks that the holders in got are exactly the members in want, and that threshold
+// is both a majority of them and at least minThreshold.
+func checkHolders(got []dkek.Holder, threshold int, want []api.Endpoint, minThreshold int) error {
+	isHolder := map[string]bool{}
+	for _, holder := range got {
+		isHolder[holder.Node.String()] = true
 	}
-	for _, m := range want {
-		if !planned[m.ID] {
-			return fmt.Errorf("the node leaves %s without a share", m.Name)
+	for _, member := range want {
+		if !isHolder[member.ID] {
+			return fmt.Errorf("the node leaves %s without a share", member.Name)
 		}
 	}
 	if len(got) != len(want) {
 		return fmt.Errorf("the node plans %s, not %d", words.Count(len(got), "holder"), len(want))
 	}
-	if least := max(minimum, len(got)/2+1); threshold < least {
-		return fmt.Errorf("the node plans the threshold %d: less than %d", threshold, least)
+	if required := max(minThreshold, len(got)/2+1); threshold < required {
+		return fmt.Errorf("the node plans the threshold %d: less than %d", threshold, required)
 	}
 	return nil
 }
 
-// checkShareFileCounts checks that exactly these numbers of share files are entered at these members, and none at others.
-func checkShareFileCounts(o *fsm.CeremonyRequest, members []api.Endpoint, parts []api.ImportPart) error {
-	got, files := map[string]int{}, map[string]int{}
+// checkShareFileCounts checks that req expects the number of share files that parts specifies at
+// each member, and none at other nodes.
+func checkShareFileCounts(req *fsm.CeremonyRequest, members []api.Endpoint, parts []api.ImportPart) error {
+	got, want := map[string]int{}, map[string]int{} // numbers of files, by node ID
 	for _, part := range parts {
-		files[part.Node] = part.Files
+		want[part.Node] = part.Files
 	}
-	for i := range o.Files { // as many as dealers: ParseCeremonyRequest checks that
-		got[o.Plan.Dealers[i].Node.String()] = o.Files[i]
+	// Files[i] belongs to Dealers[i]. fsm.ParseCeremonyRequest has checked the lengths.
+	for i := range req.Files {
+		got[req.Plan.Dealers[i].Node.String()] = req.Files[i]
 	}
-	for _, m := range members {
-		if got[m.ID] != files[m.ID] {
-			return fmt.Errorf("the node wants %s at %s, not %d", words.Count(got[m.ID], "share file"), m.Name,
-				files[m.ID])
+
+	for _, member := range members {
+		if got[member.ID] != want[member.ID] {
+			return fmt.Errorf("the node wants %s at %s, not %d",
+				words.Count(got[member.ID], "share file"), member.Name, want[member.ID])
 		}
 	}
-	if len(got) != len(files) {
+	if len(got) != len(want) {
 		return errors.New("the node wants share files at other nodes, too")
 	}
 	return nil
 }
 
-// SuccessorReshare checks the reshare that follows a provision: it must drop only replaced, or be absent if that is zero.
-func SuccessorReshare(o *fsm.CeremonyRequest, members []api.Endpoint, replaced api.Endpoint) error {
+// SuccessorReshare checks req.Successor, a reshare that the approvals of a provision also cover. It
+// is used when the provisioned node replaces another member.
+//
+// If replaced is zero, there must be no such reshare. Otherwise the reshare must deal shares to all
+// members except replaced, and its threshold must be a majority of them.
+func SuccessorReshare(req *fsm.CeremonyRequest, members []api.Endpoint, replaced api.Endpoint) error {
 	switch {
-	case replaced.ID == "" && o.Successor == nil:
+	case replaced.ID == "" && req.Successor == nil:
 		return nil
 	case replaced.ID == "":
 		return errors.New("the node adds a reshare, which was not asked for")
-	case o.Successor == nil || o.Successor.Replaced.String() != replaced.ID:
+	case req.Successor == nil || req.Successor.Replaced.String() != replaced.ID:
 		return fmt.Errorf("the node does not add the reshare that drops %s", replaced.Name)
 	}
-	rest := slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return m.ID == replaced.ID })
-	return checkHolders(o.Successor.Holders, o.Successor.Threshold, rest, 0)
+	remaining := slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return m.ID == replaced.ID })
+	return checkHolders(req.Successor.Holders, req.Successor.Threshold, remaining, 0)
 }
 
-// Recipients checks that only the targets are sent shares.
-func Recipients(o *fsm.CeremonyRequest, targets ...api.Endpoint) error {
-	recipients, err := trust.RecipientsOf(o)
+// Recipients checks that the nodes to which req sends shares are exactly targets. It compares both
+// the node IDs and the fingerprints of the node keys.
+func Recipients(req *fsm.CeremonyRequest, targets ...api.Endpoint) error {
+	recipients, err := trust.RecipientsOf(req)
 	if err != nil {
 		return err
 	}
 	var names []string
-	same := len(recipients) == len(targets)
+	matches := len(recipients) == len(targets)
 	for _, target := range targets {
 		names = append(names, target.Name)
-		same = same && slices.ContainsFunc(recipients, func(r *fsm.RecipientStatement) bool {
+		matches = matches && slices.ContainsFunc(recipients, func(r *fsm.RecipientStatement) bool {
 			return r.Node.Node.String() == target.ID && r.Node.Fingerprint.String() == target.Fingerprint
 		})
 	}
-	if !same {
+	if !matches {
 		return fmt.Errorf("the node would send the shares to others than %s", strings.Join(names, " and "))
 	}
 	return nil
 }
 
-// Rewrap checks that only the hosts get shares, and that the first one is the writer.
-func Rewrap(o *fsm.CeremonyRequest, hosts []api.Endpoint) error {
-	if o.Rewrap.Writer.String() != hosts[0].ID {
+// Rewrap checks the ceremony of a rekey that wraps every key under the new DKEK. Shares must be sent
+// to exactly the members in hosts, and hosts[0] must be the one that writes the new wrapped keys.
+func Rewrap(req *fsm.CeremonyRequest, hosts []api.Endpoint) error {
+	if req.Rewrap.Writer.String() != hosts[0].ID {
 		return fmt.Errorf("the node names another writer than %s", hosts[0].Name)
 	}
-	return Recipients(o, hosts...)
+	return Recipients(req, hosts...)
 }
 
-// Escrow checks that exactly the people of a request get shares.
-func Escrow(e *fsm.Escrow, request api.EscrowRequest) error {
-	if len(e.People) != len(request.People) || e.Plan.Threshold != request.Threshold {
-		return fmt.Errorf("the node deals to %d people with the threshold %d", len(e.People), e.Plan.Threshold)
+// Escrow checks the terms of an escrow, which deals shares to people instead of nodes. It must have
+// the requested threshold and exactly the requested people, each with the requested encryption key
+// (Recipient). Where want names the node that writes a person's file, that must match too.
+func Escrow(terms *fsm.Escrow, want api.EscrowRequest) error {
+	if len(terms.People) != len(want.People) || terms.Plan.Threshold != want.Threshold {
+		return fmt.Errorf("the node deals to %d people with the threshold %d", len(terms.People), terms.Plan.Threshold)
 	}
-	for _, want := range request.People {
-		got, ok := e.Person(want.Name)
+	for _, person := range want.People {
+		got, ok := terms.Person(person.Name)
 		switch {
 		case !ok:
-			return fmt.Errorf("the node leaves %s without a share", want.Name)
-		case got.Recipient != want.Recipient:
-			return fmt.Errorf("the node encrypts the share of %s to %s", want.Name, got.Recipient)
-		case want.Node != "" && got.Writer.String() != want.Node:
-			return fmt.Errorf("the node lets another node write the file of %s", want.Name)
+			return fmt.Errorf("the node leaves %s without a share", person.Name)
+		case got.Recipient != person.Recipient:
+			return fmt.Errorf("the node encrypts the share of %s to %s", person.Name, got.Recipient)
+		case person.Node != "" && got.Writer.String() != person.Node:
+			return fmt.Errorf("the node lets another node write the file of %s", person.Name)
 		}
 	}
 	return nil
 }
 
-// ExportHolders checks that the holders which were named write the files of an export. With nil, the node chooses them.
-func ExportHolders(o *fsm.CeremonyRequest, holders []api.Endpoint) error {
-	for _, m := range holders {
-		if !slices.ContainsFunc(o.Quorum, func(id dkek.NodeID) bool { return id.String() == m.ID }) {
-			return fmt.Errorf("the node leaves %s out", m.Name)
+// ExportHolders checks an export of the DKEK to share files. The members that write the files
+// (req.Quorum) must be exactly holders. If holders is nil, the node may choose them.
+func ExportHolders(req *fsm.CeremonyRequest, holders []api.Endpoint) error {
+	for _, holder := range holders {
+		if !slices.ContainsFunc(req.Quorum, func(id dkek.NodeID) bool { return id.String() == holder.ID }) {
+			return fmt.Errorf("the node leaves %s out", holder.Name)
 		}
 	}
-	if holders != nil && len(o.Quorum) != len(holders) {
-		return fmt.Errorf("the node wants files of %s, not %d", words.Count(len(o.Quorum), "holder"), len(holders))
+	if holders != nil && len(req.Quorum) != len(holders) {
+		return fmt.Errorf("the node wants files of %s, not %d", words.Count(len(req.Quorum), "holder"), len(holders))
 	}
 	return nil
 }

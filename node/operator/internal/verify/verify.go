@@ -1,5 +1,20 @@
-// Package verify compares the bytes that a node wants signed with the pins and with a request, and has the conditions
-// for erasing a device. It sends no request. The verbs and the gate both use it.
+// Package verify checks what a node proposes before an operator signs it.
+//
+// To start a ceremony, an operator sends an API request to a node. The node writes the ceremony
+// request ([fsm.CeremonyRequest]), and the operator signs its exact bytes. A malicious node could
+// write something else than was requested, for example to have all shares dealt to itself. The
+// functions here compare a ceremony request with the API request and with the operator's cluster
+// file. Others examine the cluster's status to decide whether a device may be erased or given the
+// DKEK, or a member removed.
+//
+// Start with [AgainstClusterFile], which applies to every kind of ceremony, and [DealingPlan], a
+// typical check for particular kinds. A check that returns an error is named for what it verifies,
+// as in verify.Escrow or verify.NotExpired.
+//
+// The package sends no requests and signs nothing. A check for a particular kind of ceremony may
+// panic on another kind, so the caller must first parse the request with
+// [fsm.ParseCeremonyRequest] and check its kind. The main callers are package verbs, for single
+// commands, and package gate, for the steps of a plan.
 package verify
 
 import (
@@ -16,42 +31,50 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// AgainstClusterFile returns an error unless an Open is of the ceremony with this ID, of the pinned cluster and operator
-// set, and names nodes only with the keys that the cluster file has for them.
-func AgainstClusterFile(pins *trust.Store, set fsm.OperatorSet, id string, o *fsm.CeremonyRequest) error {
+// AgainstClusterFile checks that req agrees with the operator's cluster file, which store holds.
+//
+//   - req must belong to the ceremony with the given ID.
+//   - It must name the cluster and the operator set that are pinned, which operators specifies.
+//   - Each new holder, each recipient of shares, and each dealer of share files or of an escrow
+//     must be a member in the cluster file, with the same node key.
+//   - Each person in an escrow must have a well-formed name and encryption key.
+func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string, req *fsm.CeremonyRequest) error {
 	switch {
-	case o.Ceremony.String() != id:
-		return fmt.Errorf("the bytes to sign are of ceremony %s, not %.40s", o.Ceremony, id)
-	case o.Cluster != set.Cluster:
-		return fmt.Errorf("the bytes to sign are of cluster %s, not yours", o.Cluster)
-	case o.Govern != set.Ref():
+	case req.Ceremony.String() != id:
+		return fmt.Errorf("the bytes to sign are of ceremony %s, not %.40s", req.Ceremony, id)
+	case req.Cluster != operators.Cluster:
+		return fmt.Errorf("the bytes to sign are of cluster %s, not yours", req.Cluster)
+	case req.Govern != operators.Ref(): // Govern is the operator set that is to approve req
 		return fmt.Errorf("it was opened under operator set %d, which is not the set %d that you have pinned",
-			o.Govern.Number, set.Number)
+			req.Govern.Number, operators.Number)
 	}
-	nodes := wire.HoldersOf(o)
-	if len(o.Files) > 0 {
-		nodes = append(nodes, o.Plan.Dealers...)
+
+	nodes := wire.HoldersOf(req)
+	if len(req.Files) > 0 { // the DKEK comes from share files, which are entered at the dealers
+		nodes = append(nodes, req.Plan.Dealers...)
 	}
-	if o.Escrow != nil {
-		nodes = append(nodes, o.Escrow.Plan.Dealers...)
+	if req.Escrow != nil {
+		nodes = append(nodes, req.Escrow.Plan.Dealers...)
 	}
 	for _, node := range nodes {
-		if err := pins.CheckHolder(node); err != nil {
+		if err := store.CheckHolder(node); err != nil {
 			return err
 		}
 	}
-	recipients, err := trust.RecipientsOf(o)
+
+	recipients, err := trust.RecipientsOf(req)
 	if err != nil {
 		return err
 	}
-	for _, r := range recipients {
-		if err := pins.CheckHolder(r.Node); err != nil {
+	for _, recipient := range recipients {
+		if err := store.CheckHolder(recipient.Node); err != nil {
 			return err
 		}
 	}
-	if o.Escrow != nil {
-		for _, p := range o.Escrow.Whose() {
-			if err := escrow.CheckRecipient(p); err != nil {
+
+	if req.Escrow != nil {
+		for _, person := range req.Escrow.Whose() {
+			if err := escrow.CheckRecipient(person); err != nil {
 				return err
 			}
 		}
@@ -59,7 +82,7 @@ func AgainstClusterFile(pins *trust.Store, set fsm.OperatorSet, id string, o *fs
 	return nil
 }
 
-// CeremonyNotEnded returns an error if a ceremony is done or has failed.
+// CeremonyNotEnded returns an error if a ceremony has completed or failed.
 func CeremonyNotEnded(c api.Ceremony) error {
 	if wire.HasEnded(c) {
 		return hints.With("nodectl ceremony list has those that are open",
@@ -68,51 +91,60 @@ func CeremonyNotEnded(c api.Ceremony) error {
 	return nil
 }
 
-// Equal returns an error if a value of an open ceremony is not the one that is wanted.
-func Equal[T comparable](what string, got, want T) error {
+// Equal returns an error if got differs from want. name identifies the value in the message, as in
+// "its threshold is 2, not 3".
+func Equal[T comparable](name string, got, want T) error {
 	if got != want {
-		return fmt.Errorf("its %s is %v, not %v", what, got, want)
+		return fmt.Errorf("its %s is %v, not %v", name, got, want)
 	}
 	return nil
 }
 
-// ExpiryError means that a ceremony expires at another time than was asked for. Some clock is wrong, or a
-// node lies about the time.
+// An ExpiryError reports that, by the local clock, a ceremony has already expired or lasts longer
+// than requested. For a ceremony that was just opened, this means that a clock is wrong or that the
+// node is malicious.
 type ExpiryError struct {
 	message string
-	excess  time.Duration // how much longer it lasts than was asked for
+	excess  time.Duration // how much longer than requested the ceremony lasts; 0 if it has expired
 }
 
 func (e *ExpiryError) Error() string { return e.message }
 
-// NotExpired returns an error if the ceremony has expired by this machine's clock.
-func NotExpired(o *fsm.CeremonyRequest, skew time.Duration) error {
-	if late := time.Since(time.UnixMilli(o.Expires)); late > skew {
+// NotExpired returns an [*ExpiryError] if req expired more than skew ago by the local clock. skew
+// is the tolerated difference between that clock and the cluster's.
+func NotExpired(req *fsm.CeremonyRequest, skew time.Duration) error {
+	if overdue := time.Since(time.UnixMilli(req.Expires)); overdue > skew {
 		return &ExpiryError{message: fmt.Sprintf("it expired at %s, %s ago by this machine's clock",
-			words.Time(time.UnixMilli(o.Expires)), words.Duration(late.Round(time.Second)))}
+			words.Time(time.UnixMilli(req.Expires)), words.Duration(overdue.Round(time.Second)))}
 	}
 	return nil
 }
 
-// Expiry checks that a ceremony expires when it should, because an approval is valid for as long.
-func Expiry(o *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
-	left := time.Until(time.UnixMilli(o.Expires))
-	if left > lifetime+skew {
-		text := fmt.Sprintf("the node made it expire at %s, in %s by this machine's clock, and %s was asked for",
-			words.Time(time.UnixMilli(o.Expires)), words.Duration(left.Round(time.Second)), words.Duration(lifetime))
-		return &ExpiryError{excess: left - lifetime, message: text}
+// Expiry is like [NotExpired], but also returns an [*ExpiryError] if req expires more than lifetime
+// plus skew from now. An approval stays valid until the ceremony expires, so a node must not be
+// able to extend that time.
+func Expiry(req *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
+	remaining := time.Until(time.UnixMilli(req.Expires))
+	if remaining > lifetime+skew {
+		message := fmt.Sprintf("the node made it expire at %s, in %s by this machine's clock, and %s was asked for",
+			words.Time(time.UnixMilli(req.Expires)),
+			words.Duration(remaining.Round(time.Second)),
+			words.Duration(lifetime))
+		return &ExpiryError{excess: remaining - lifetime, message: message}
 	}
-	return NotExpired(o, skew)
+	return NotExpired(req, skew)
 }
 
-// Hint returns the hint for the error.
+// Hint returns advice for the operator on how to resolve the error.
 func (e *ExpiryError) Hint() string {
 	hint := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
+	// If a leader's clock ran ahead, correcting it is not enough, because log time never goes back.
+	// Suggest a skew that covers the excess: rounded up to whole minutes, with a minute to spare.
 	if e.excess > 0 && e.excess < fsm.MaxCeremonyTTL {
-		accept := (e.excess + time.Minute).Truncate(time.Minute) + time.Minute // rounded up, with a minute to spare
+		suggestedSkew := (e.excess + time.Minute).Truncate(time.Minute) + time.Minute
 		hint += fmt.Sprintf("; the log's time never goes back: "+
 			"until the clocks have reached it, --clocks-apart %s accepts that a ceremony is open for that much longer",
-			api.FormatSeconds(int64(accept/time.Second)))
+			api.FormatSeconds(int64(suggestedSkew/time.Second)))
 	}
 	return hint
 }
