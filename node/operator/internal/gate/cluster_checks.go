@@ -2,7 +2,6 @@ package gate
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,23 +39,28 @@ func (g *Gate) checkAgainstCluster(
 		return nil
 	}
 
-	err = g.checkAgainstClusterFile(ctx, step, c, req)
-	if err == nil {
-		err = CheckStepTerms(step, req)
-	}
-	if err == nil {
-		err = g.checkPendingAndSource(ctx, step, req)
-	}
-	if err == nil {
-		return g.awaitCeremonyInLog(ctx, c)
-	}
-
-	// The checks also fail if other approvers have completed the step in the meantime. That is
-	// harmless, and must not be reported as a mismatch with the plan.
-	if logErr := g.awaitCeremonyInLog(ctx, c); errors.Is(logErr, ErrApprovalsClosed) {
+	requestErr := g.checkRequestForStep(ctx, step, c, req)
+	logErr := g.awaitCeremonyInLog(ctx, c)
+	// The request also fails its checks if other approvers have completed the step in the meantime.
+	// That is harmless, so ErrApprovalsClosed takes precedence over requestErr.
+	if requestErr == nil || errors.Is(logErr, ErrApprovalsClosed) {
 		return logErr
 	}
-	return err
+	return requestErr
+}
+
+// checkRequestForStep checks that req agrees with the cluster file and with the terms of step, that
+// the step is not yet done, and that req uses the current sharing, if it uses any.
+func (g *Gate) checkRequestForStep(
+	ctx context.Context, step *plan.Step, c api.Ceremony, req *fsm.CeremonyRequest,
+) error {
+	if err := g.checkAgainstClusterFile(ctx, step, c, req); err != nil {
+		return err
+	}
+	if err := CheckStepTerms(step, req); err != nil {
+		return err
+	}
+	return g.checkPendingAndSource(ctx, step, req)
 }
 
 // hasRecentPrecheck reports whether c, with exactly the same bytes to sign, has passed
@@ -113,12 +117,18 @@ func (g *Gate) RefreshMembersForStep(ctx context.Context, step *plan.Step) error
 // whose shares the ceremony uses or replaces: if there is one, it must be consistent with the plan,
 // and a majority must show its epoch and check value as current.
 func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *fsm.CeremonyRequest) error {
-	if pending, err := g.Env.IsStepPending(ctx, step); err != nil || !pending {
-		return cmp.Or(err, errors.New("the step is already done"))
+	pending, err := g.Env.IsStepPending(ctx, step)
+	if err != nil {
+		return err
 	}
+	if !pending {
+		return errors.New("the step is already done")
+	}
+
 	if err := CheckSourceSharing(step, req); err != nil {
 		return err
-	} else if req.Source == (fsm.SharingRef{}) {
+	}
+	if req.Source == (fsm.SharingRef{}) {
 		return nil // the ceremony uses no existing shares
 	}
 
@@ -127,9 +137,13 @@ func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *
 		status, err := g.Session.Client.DKEKStatus(ctx)
 		return status.Epoch == req.Source.Epoch && status.KCV == kcv, err
 	})
-	if err != nil || !isCurrent {
-		return cmp.Or(err, fmt.Errorf("it uses the shares of epoch %d, which are not in force", req.Source.Epoch))
-	} else if step.Rekeyed {
+	if err != nil {
+		return err
+	}
+	if !isCurrent {
+		return fmt.Errorf("it uses the shares of epoch %d, which are not in force", req.Source.Epoch)
+	}
+	if step.Rekeyed {
 		// An earlier step has introduced a new DKEK. A plan cannot know the check value of a DKEK
 		// that it generates, so the journal records the first one seen and rejects any other.
 		return g.Env.RecordNewKCV(kcv)
@@ -151,7 +165,8 @@ func (g *Gate) awaitCeremonyInLog(ctx context.Context, c api.Ceremony) error {
 			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 				return false, nil
 			}
-			return bytes.Equal(logged.Open, c.Open) && (logged.State == api.CeremonyOpen) == wantOpen, err
+			isOpen := logged.State == api.CeremonyOpen
+			return bytes.Equal(logged.Open, c.Open) && isOpen == wantOpen, err
 		})
 	}
 	found, err := g.Env.Poll(ctx, LagTimeout, func() (bool, error) {
@@ -192,7 +207,10 @@ func (g *Gate) Precheck(ctx context.Context, ceremonies []api.Ceremony) {
 		// Stop early enough that the first results are still valid when they are used.
 		outOfTime := checkedAt.Sub(start) > precheckTTL/2
 		step, req, err := g.checkAgainstPlan(c, nil)
-		if err != nil || !step.InRound() || outOfTime || g.checkAgainstCluster(ctx, step, c, req) != nil {
+		if err != nil || !step.InRound() || outOfTime {
+			return
+		}
+		if err := g.checkAgainstCluster(ctx, step, c, req); err != nil {
 			return
 		}
 		g.precheckedAt[precheckKey{c.ID, string(c.Open)}] = checkedAt

@@ -130,7 +130,8 @@ func (g *Gate) Authorise(ctx context.Context, c api.Ceremony, expected *plan.Ste
 	err = g.checkAgainstCluster(ctx, step, c, req)
 	if session.IsIncomplete(ctx, err) || errors.Is(err, ErrApprovalsClosed) {
 		return err // a query failed or the signature is not needed; neither is a mismatch
-	} else if err != nil {
+	}
+	if err != nil {
 		return g.planDiffersError(c, err)
 	}
 	if err := g.CheckPreconditions(ctx, step, req); err != nil {
@@ -155,10 +156,12 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 	}
 	// The reason of a planned ceremony starts with "[plan ID step N]".
 	step := g.Plan.StepNamedBy(req.Reason)
-	if step == nil || expected != nil && step != expected {
+	if step == nil || (expected != nil && step != expected) {
 		return nil, nil, g.planDiffersError(c, fmt.Errorf("its reason is %.100q", req.Reason))
 	}
-	if err := cmp.Or(CheckCommonFields(step, req, g.Session.ClockSkew), CheckParticipants(step, req)); err != nil {
+	fieldsErr := CheckCommonFields(step, req, g.Session.ClockSkew)
+	participantsErr := CheckParticipants(step, req)
+	if err := cmp.Or(fieldsErr, participantsErr); err != nil {
 		return nil, nil, g.planDiffersError(c, err)
 	}
 	if !g.IsAuthor && NeedsAuthorApproval(step, c, req) {

@@ -80,7 +80,8 @@ func (g *Gate) AwaitMajorityStatus(ctx context.Context, check func(api.Status) e
 	})
 	if err != nil {
 		return err
-	} else if passed {
+	}
+	if passed {
 		return nil
 	}
 	return lastCheckErr
@@ -126,8 +127,8 @@ func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error
 // whose review announces the erasure and whose preconditions guard it.
 func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, reason string) error {
 	return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
-		if device := wire.DeviceOf(status, terms.Node); status.DKEK.Rekey != nil &&
-			slices.Contains(status.DKEK.Rekey.NotRefilled, device.Name) {
+		device := wire.DeviceOf(status, terms.Node)
+		if rekey := status.DKEK.Rekey; rekey != nil && slices.Contains(rekey.NotRefilled, device.Name) {
 			return session.Block(session.GuardOrder, "nodectl dkek rekey refills it",
 				fmt.Errorf("the device of %s has the former DKEK", device.Name))
 		}
@@ -139,10 +140,14 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, rea
 // which erases the device if it is hardware. It applies the same safeguards as a rekey without a
 // plan. The error is a [plan.Waiting] while another device is still loading its keys.
 func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) error {
-	isTarget := func(id string) bool { return id == terms.Node }
-	if err := cmp.Or(verify.SharesNotLost(status), verify.NoLostDeviceGetsDKEK(status, reason, isTarget)); err != nil {
+	if err := verify.SharesNotLost(status); err != nil {
 		return err
-	} else if !wire.RekeyIsPast(status, terms.Former, api.RekeyRewrap) {
+	}
+	isTarget := func(id string) bool { return id == terms.Node }
+	if err := verify.NoLostDeviceGetsDKEK(status, reason, isTarget); err != nil {
+		return err
+	}
+	if !wire.RekeyIsPast(status, terms.Former, api.RekeyRewrap) {
 		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",
 			errors.New("the keys must be rewrapped first"))
 	}
@@ -153,7 +158,7 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 		return nil
 	}
 
-	allowed, waitReason, err := verify.NextToReprovision(status, false)
+	allowed, waitReason, err := verify.NextToReprovision(status, false /* withoutEscrow */)
 	switch {
 	case err != nil:
 		return err
@@ -180,18 +185,26 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 func (g *Gate) confirmPreviousValue(
 	ctx context.Context, step *plan.Step, subject string, confirms func(context.Context) (bool, error),
 ) error {
-	if confirmed, err := g.Env.MajorityConfirms(ctx, confirms); !confirmed {
-		return cmp.Or(err, fmt.Errorf("%w, or the plan misstates it", step.ChangedMeanwhile(subject)))
+	confirmed, err := g.Env.MajorityConfirms(ctx, confirms)
+	if confirmed {
+		return nil
 	}
-	return nil
+	if err != nil {
+		return err
+	}
+	return fmt.Errorf("%w, or the plan misstates it", step.ChangedMeanwhile(subject))
 }
 
 // confirmPreviousPolicy checks that the cluster's policy is the one that change claims to replace,
 // or that the change has already taken effect.
 func (g *Gate) confirmPreviousPolicy(ctx context.Context, step *plan.Step, change *plan.PolicyChange) error {
 	return g.confirmPreviousValue(ctx, step, "the policy", func(ctx context.Context) (bool, error) {
-		if current, err := g.Session.Client.PolicyShow(ctx); err != nil || wire.SamePolicy(change.Before, current) {
-			return true, err
+		current, err := g.Session.Client.PolicyShow(ctx)
+		if err != nil {
+			return false, err
+		}
+		if wire.SamePolicy(change.Before, current) {
+			return true, nil
 		}
 		// Other approvers may have completed the step in the meantime.
 		return change.InForce(ctx, g.Session.Client)
@@ -212,7 +225,7 @@ func (g *Gate) confirmPreviousRule(
 	}
 	contradicts := func(rule api.KeyRule) bool {
 		matchesReview := wire.SameRule(describe.RuleFromWire(rule), describe.RuleFromWire(reviewed))
-		return rule.Number < req.Rule.Number || rule.Number == req.Rule.Number && !matchesReview
+		return rule.Number < req.Rule.Number || (rule.Number == req.Rule.Number && !matchesReview)
 	}
 	return g.confirmPreviousValue(ctx, step, "the rule of key "+req.KeyName(), func(ctx context.Context) (bool, error) {
 		list, err := g.Session.Client.KeyRuleList(ctx, api.KeyRuleQuery{Key: req.KeyName()})
@@ -228,7 +241,8 @@ func (g *Gate) confirmPreviousKeySettings(
 	reviewed, actual := change.Before.Copies, req.KeyPolicy.Before.Copies
 	if err := g.confirmPreviousRule(ctx, step, req, change.Rule); err != nil {
 		return err
-	} else if reviewed == actual || reviewed == change.After.Copies {
+	}
+	if reviewed == actual || reviewed == change.After.Copies {
 		return nil // the review was right, or the step does not change the number of copies
 	}
 

@@ -59,7 +59,8 @@ func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error 
 	})
 	if matches || err != nil {
 		return err
-	} else if pending, err := g.Env.IsStepPending(ctx, step); !pending {
+	}
+	if pending, err := g.Env.IsStepPending(ctx, step); !pending {
 		// Other approvers have already ended the rebuild, after which keys may legitimately change.
 		return cmp.Or(err, ErrApprovalsClosed)
 	}
@@ -84,7 +85,8 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 	}
 
 	// The plan does not list the versions. It has only their number and their digest.
-	switch planned := plan.Find[*plan.Import](g.Plan.Steps); {
+	planned := plan.Find[*plan.Import](g.Plan.Steps)
+	switch {
 	case actual.Digest() == planned.Digest:
 		return "", nil
 	case actual.Len() != planned.Versions:
@@ -106,8 +108,8 @@ func (g *Gate) diffRules(ctx context.Context) (string, error) {
 		ruleByKey[rule.Key] = describe.RuleFromWire(rule)
 	}
 	for _, step := range g.Plan.Steps {
-		if change, ok := step.Terms.(*plan.RuleChange); ok &&
-			!ruleByKey[change.Key].Equal(describe.RuleFromWire(change.After)) {
+		change, ok := step.Terms.(*plan.RuleChange)
+		if ok && !ruleByKey[change.Key].Equal(describe.RuleFromWire(change.After)) {
 			return "key " + change.Key + " has another rule than in the plan", nil
 		}
 	}

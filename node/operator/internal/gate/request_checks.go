@@ -88,13 +88,14 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 		return fmt.Errorf("the step has no ceremony of the kind %s", req.Kind)
 	}
 	for field, value := range reflect.ValueOf(*req).Fields() {
-		if requestFieldChecks[field.Name] == checkedByStep && !value.IsZero() &&
-			!slices.Contains(step.Fields, field.Name) {
+		mustBeZero := requestFieldChecks[field.Name] == checkedByStep && !slices.Contains(step.Fields, field.Name)
+		if mustBeZero && !value.IsZero() {
 			return fmt.Errorf("it has the field %s, which the step does not permit", field.Name)
 		}
 	}
 
-	doc, operators := step.Plan.Doc, step.Operators
+	doc := step.Plan.Doc
+	operators := step.Operators // a copy
 	// The reference to an operator set covers the cluster ID, which the plan's sets omit. It is safe
 	// to take the ID from req, because Gate.checkAgainstClusterFile checks it later.
 	operators.Cluster = req.Cluster
@@ -119,34 +120,49 @@ func CheckParticipants(step *plan.Step, req *fsm.CeremonyRequest) error {
 	if err != nil {
 		return err
 	}
-	receivers, senders := wire.HoldersOf(req), []dkek.Holder{req.Opener}
+	if req.Kind == fsm.CeremonyCreate || req.Kind == fsm.CeremonyProvision {
+		if err := checkPlannedDevices(step.Plan, recipients); err != nil {
+			return err
+		}
+	}
+
+	receivers := wire.HoldersOf(req)
+	for _, recipient := range recipients {
+		receivers = append(receivers, recipient.Node)
+	}
+	senders := []dkek.Holder{req.Opener}
 	if req.Plan != nil {
 		senders = append(senders, req.Plan.Dealers...)
 	}
 	if req.Escrow != nil {
 		senders = append(senders, req.Escrow.Plan.Dealers...)
 	}
-	for _, recipient := range recipients {
-		receivers = append(receivers, recipient.Node)
-		member, _ := step.Plan.Member(recipient.Node.Node.String()) // an unknown node is rejected below
-		// A kind or serial number that the plan leaves empty matches any.
-		isPlannedDevice := cmp.Or(member.DeviceKind, recipient.DeviceKind) == recipient.DeviceKind &&
-			cmp.Or(member.DeviceSerial, recipient.DeviceSerial) == recipient.DeviceSerial
-		if !isPlannedDevice && (req.Kind == fsm.CeremonyCreate || req.Kind == fsm.CeremonyProvision) {
-			return fmt.Errorf("it fills another device at %s: %q",
-				member.Name, recipient.DeviceKind+" "+recipient.DeviceSerial)
-		}
-	}
 
 	for i, node := range slices.Concat(receivers, senders) {
 		isReceiver := i < len(receivers)
-		switch member, err := step.Plan.Member(node.Node.String()); {
+		member, err := step.Plan.Member(node.Node.String())
+		switch {
 		case err != nil:
 			return err
 		case member.Fingerprint != node.Fingerprint.String():
 			return fmt.Errorf("it names %s with the key %s, which is not the plan's", member.Name, node.Fingerprint)
-		case member.Stolen, member.Leaves && isReceiver:
+		case member.Stolen || (member.Leaves && isReceiver):
 			return fmt.Errorf("%s takes part in it, although the plan removes that member", member.Name)
+		}
+	}
+	return nil
+}
+
+// checkPlannedDevices checks that each recipient uses the device that the plan names for it. A kind
+// or serial number that the plan leaves empty matches any.
+func checkPlannedDevices(p *plan.Plan, recipients []*fsm.RecipientStatement) error {
+	for _, recipient := range recipients {
+		member, _ := p.Member(recipient.Node.Node.String()) // the caller rejects unknown nodes
+		kindMatches := member.DeviceKind == "" || member.DeviceKind == recipient.DeviceKind
+		serialMatches := member.DeviceSerial == "" || member.DeviceSerial == recipient.DeviceSerial
+		if !kindMatches || !serialMatches {
+			return fmt.Errorf("it fills another device at %s: %q",
+				member.Name, recipient.DeviceKind+" "+recipient.DeviceSerial)
 		}
 	}
 	return nil
@@ -171,7 +187,7 @@ func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
 		return nil // the ceremony uses no existing shares
 	case usesNewDKEK != step.Rekeyed:
 		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", req.Source.KCV)
-	case req.Source.Epoch < doc.Epoch, req.Source.Epoch > doc.Epoch && !step.Reshared:
+	case req.Source.Epoch < doc.Epoch || (req.Source.Epoch > doc.Epoch && !step.Reshared):
 		return fmt.Errorf("it uses the shares of epoch %d, and the plan starts at epoch %d",
 			req.Source.Epoch, doc.Epoch)
 	}
@@ -194,7 +210,8 @@ func NeedsAuthorApproval(step *plan.Step, c api.Ceremony, req *fsm.CeremonyReque
 	author, _ := step.Operators.Find(dkek.Fingerprint(fingerprint))
 	// The list of approvals comes from a node, so only a valid signature of the encoded request
 	// (c.Open) counts.
-	return !slices.ContainsFunc(c.Approvals, func(approval api.Approval) bool {
+	isByAuthor := func(approval api.Approval) bool {
 		return fsm.VerifyMessage(author.Public, fsm.DomainApproval, c.Open, approval.Signature) == nil
-	})
+	}
+	return !slices.ContainsFunc(c.Approvals, isByAuthor)
 }

@@ -110,9 +110,12 @@ func checkReshareStep(
 	terms plan.ShareTerms, step *plan.Step, req *fsm.CeremonyRequest, change verify.DKEKChange,
 ) error {
 	recipients, err := trust.RecipientsOf(req)
+	if err != nil {
+		return err
+	}
 	for _, recipient := range recipients {
-		if member, _ := step.Plan.Member(recipient.Node.Node.String()); plan.MovesToHost(
-			member.DeviceKind, recipient.DeviceKind) {
+		member, _ := step.Plan.Member(recipient.Node.Node.String()) // CheckParticipants rejects unknown nodes
+		if plan.MovesToHost(member.DeviceKind, recipient.DeviceKind) {
 			return errors.New("the host of " + member.Name + " would combine the shares itself, and not in a card")
 		}
 	}
@@ -123,8 +126,10 @@ func checkReshareStep(
 		ShareFiles: plan.SourceOf(step).Parts(),
 		Change:     change,
 	}
-	return cmp.Or(err, verify.DealingPlan(req, plan.EndpointsOf(step.Plan.Doc.Members), want),
-		verify.Equal("threshold", req.Plan.Threshold, terms.Threshold))
+	if err := verify.DealingPlan(req, plan.EndpointsOf(step.Plan.Doc.Members), want); err != nil {
+		return err
+	}
+	return verify.Equal("threshold", req.Plan.Threshold, terms.Threshold)
 }
 
 // checkRewrapStep checks the ceremony of a rekey that wraps every key under the new DKEK. It must
@@ -139,7 +144,8 @@ func checkRewrapStep(terms *plan.Rewrap, step *plan.Step, req *fsm.CeremonyReque
 // checkPolicyStep checks that req proposes the planned policy and number of approvals, keeps the
 // operators, and turns dual control off if and only if the step does.
 func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
-	proposal, wantOperators := req.Proposal, change.OperatorsAfter(step.Operators)
+	proposal := req.Proposal
+	wantOperators := change.OperatorsAfter(step.Operators)
 	// Passing the proposal's own policy makes Changes compare only the operators and approvals.
 	if proposal.Changes(wantOperators, proposal.Policy) || proposal.EndsDualControl != change.EndsDualControl() {
 		return errors.New("it proposes other operators, approvals or dual control than the step")
@@ -150,8 +156,8 @@ func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.Ceremo
 // checkClientStep checks that req permits the planned change of a client. The client's permissions
 // must match the step both after the change (Permit.Client) and before it (Permit.Before).
 func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error {
-	if !change.Matches(wire.ClientOf(req.Permit.Client), change.After) ||
-		!change.Matches(wire.ClientOf(req.Permit.Before), change.Before) {
+	before, after := wire.ClientOf(req.Permit.Before), wire.ClientOf(req.Permit.Client)
+	if !change.Matches(after, change.After) || !change.Matches(before, change.Before) {
 		return fmt.Errorf("it permits to %s, with other terms than the step", api.OneLine(req.Permit.String()))
 	}
 	// A permit can state the client's expiry as a duration, which the comparison above does not
@@ -193,7 +199,8 @@ func checkRuleStep(change *plan.RuleChange, req *fsm.CeremonyRequest) error {
 // The rule's approvers are not in req, and are left to [Gate.confirmPreviousRule].
 func checkRuleMatchesReview(req *fsm.CeremonyRequest, reviewed api.KeyRule) error {
 	actual := cmp.Or(req.Rule, &fsm.RuleRef{}) // req.Rule is nil if the key has never had a rule
-	if actual.Approvals != reviewed.Approvals || actual.Number != cmp.Or(reviewed.Number, actual.Number) {
+	numberMatches := reviewed.Number == 0 || actual.Number == reviewed.Number
+	if actual.Approvals != reviewed.Approvals || !numberMatches {
 		return errors.New("the key has another rule than the step shows")
 	}
 	return nil

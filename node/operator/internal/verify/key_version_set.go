@@ -28,9 +28,10 @@ type KeyVersionSet struct {
 // the key and for what. The key material is identified by version.Imported, the hash of the wrapped
 // key that was imported, and by the public key if there is one.
 func (s *KeyVersionSet) Add(key *api.Key, version *api.KeyVersion) {
-	s.hashes = append(s.hashes, sha256.Sum256(fmt.Appendf(nil, "%q %q %d %t %q %d %q %q %x",
+	text := fmt.Appendf(nil, "%q %q %d %t %q %d %q %q %x",
 		key.Name, key.Type, wire.VerbSet(key.Usage), key.Legacy, slices.Sorted(slices.Values(key.Clients)),
-		version.Number, version.State, version.Imported, version.Public)))
+		version.Number, version.State, version.Imported, version.Public)
+	s.hashes = append(s.hashes, sha256.Sum256(text))
 }
 
 // Len returns the number of versions that have been added.

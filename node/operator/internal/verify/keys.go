@@ -42,7 +42,8 @@ func KeyPolicyChange(req *fsm.CeremonyRequest, want api.KeySetRequest) error {
 		RemoveClients: parse(want.RemoveClients),
 	}
 	wantPolicy, err := edit.Apply(req.KeyPolicy.Before)
-	if parseErr != nil || err != nil || req.KeyPolicy.Name != want.Key || !wantPolicy.Equal(req.KeyPolicy.After) {
+	isValidEdit := parseErr == nil && err == nil
+	if !isValidEdit || req.KeyPolicy.Name != want.Key || !wantPolicy.Equal(req.KeyPolicy.After) {
 		return fmt.Errorf("the node proposes another change than you asked for, of key %s", req.KeyPolicy.Name)
 	}
 	return nil
@@ -52,7 +53,7 @@ func KeyPolicyChange(req *fsm.CeremonyRequest, want api.KeySetRequest) error {
 // fingerprint requester may fetch it. keyRef is NAME@VERSION, or NAME to accept any version.
 func KeyExport(req *fsm.CeremonyRequest, keyRef, requester string) error {
 	name, version, hasVersion := strings.Cut(keyRef, "@")
-	if req.Export.Name != name || hasVersion && strconv.FormatUint(req.Export.N, 10) != version {
+	if req.Export.Name != name || (hasVersion && strconv.FormatUint(req.Export.N, 10) != version) {
 		return fmt.Errorf("the node would export %.128s@%d", req.Export.Name, req.Export.N)
 	}
 	if recipient := req.Export.To.String(); recipient != requester {
@@ -72,9 +73,10 @@ func KeyImport(req *fsm.CeremonyRequest, want api.PrivateImportRequest) error {
 		// Source is a hash that identifies the key material.
 		return got.Version == uint64(requested.Version) && got.Source.String() == requested.Source
 	}
-	switch terms := req.Import; {
-	case terms.Name != want.Name || string(terms.Type) != want.Type ||
-		!slices.EqualFunc(terms.Keys, want.Keys, sameKey):
+	terms := req.Import
+	sameNameAndType := terms.Name == want.Name && string(terms.Type) == want.Type
+	switch {
+	case !sameNameAndType || !slices.EqualFunc(terms.Keys, want.Keys, sameKey):
 		return fmt.Errorf("the node would import other keys, as %.128s", terms.Name)
 	case !importSettingsMatch(terms, want):
 		return errors.New("the node would give the key other settings")
@@ -88,13 +90,15 @@ func KeyImport(req *fsm.CeremonyRequest, want api.PrivateImportRequest) error {
 // number of copies and permission to use legacy algorithms.
 func importSettingsMatch(terms *fsm.ImportTerms, want api.PrivateImportRequest) bool {
 	// Convert the terms to the types that the API uses.
-	labels, clients, usage := map[string]string{}, []string{}, []api.Verb{}
+	labels := map[string]string{}
 	for _, label := range terms.Labels {
 		labels[label.Key] = label.Value
 	}
+	var clients []string
 	for _, fingerprint := range terms.Policy.Clients {
 		clients = append(clients, fingerprint.String())
 	}
+	var usage []api.Verb
 	for _, verb := range terms.Usage.Names() {
 		usage = append(usage, api.Verb(verb))
 	}
@@ -111,9 +115,12 @@ func importSettingsMatch(terms *fsm.ImportTerms, want api.PrivateImportRequest) 
 // sameSetFold reports whether a and b have the same elements, ignoring order, duplicates and case.
 func sameSetFold[T ~string](a, b []T) bool {
 	isSubset := func(subset, set []T) bool {
-		return !slices.ContainsFunc(subset, func(x T) bool {
-			return !slices.ContainsFunc(set, func(y T) bool { return strings.EqualFold(string(x), string(y)) })
-		})
+		for _, x := range subset {
+			if !slices.ContainsFunc(set, func(y T) bool { return strings.EqualFold(string(x), string(y)) }) {
+				return false
+			}
+		}
+		return true
 	}
 	return isSubset(a, b) && isSubset(b, a)
 }

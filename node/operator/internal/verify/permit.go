@@ -39,20 +39,7 @@ func PermitMatches[R GuardedRequest](permit *fsm.Permit, request R) bool {
 		return permit.Client != nil && permit.Before == nil && newClientMatches(permit.Client, req)
 
 	case api.ClientSetRequest:
-		if !updatesSameClient(permit, req.Client) {
-			return false
-		}
-		defaultExpiry := permit.Before.Ends
-		if req.Forever {
-			defaultExpiry = 0
-		}
-		return clientExpiryMatches(permit.Client, defaultExpiry, req.EndsAt, req.ValidForSeconds) &&
-			permit.Client.Login.Equal(permit.Before.Login.With((*fsm.LoginChange)(req.Login))) &&
-			limitsMatch(permit.Client, permit.Before.Limits, req.Limits...) &&
-			editedListMatches(permit.Client.Prefixes, permit.Before.Prefixes,
-				req.Prefixes, req.RemovePrefixes, req.AddPrefixes) &&
-			editedListMatches(permit.Client.Verbs.Names(), permit.Before.Verbs.Names(),
-				req.Verbs, req.RemoveVerbs, req.AddVerbs)
+		return updatesSameClient(permit, req.Client) && updatedClientMatches(permit.Client, permit.Before, req)
 
 	case api.ClientLimitRequest:
 		return PermitMatches(permit, api.ClientSetRequest{Client: req.Client, Limits: []api.Limit{req.Limit}})
@@ -68,11 +55,12 @@ func PermitMatches[R GuardedRequest](permit *fsm.Permit, request R) bool {
 		})
 
 	case api.KeyDeleteRequest:
-		// After is the waiting period in milliseconds. An immediate deletion is encoded as 1,
-		// because 0 selects the period in the cluster's policy.
-		deletion := permit.Delete
-		return deletion != nil && req.AfterSeconds != nil && deletion.After == max(*req.AfterSeconds*1000, 1) &&
-			req.Key == deletion.Ref()
+		if permit.Delete == nil || req.AfterSeconds == nil {
+			return false
+		}
+		// An immediate deletion has a delay of 1 ms, because 0 selects the delay in the cluster's policy.
+		delayMillis := max(*req.AfterSeconds*1000, 1)
+		return permit.Delete.After == delayMillis && permit.Delete.Ref() == req.Key
 
 	case api.MemberRemoveRequest:
 		// The permit allows a removal that leaves too few shares, so the request must accept that.
@@ -90,10 +78,30 @@ func PermitMatches[R GuardedRequest](permit *fsm.Permit, request R) bool {
 // newClientMatches reports whether a new client has exactly the identity, expiry and permissions
 // that req specifies.
 func newClientMatches(client *fsm.ClientPermissions, req api.ClientAddRequest) bool {
-	sameClient := credentialMatches(client, req) && clientExpiryMatches(client, 0, req.EndsAt, req.ValidForSeconds) &&
-		client.Name == req.Name && string(client.Role) == string(req.Role)
-	return sameClient && wire.SameSet(client.Prefixes, req.Prefixes) && wire.SameSet(client.Verbs.Names(), req.Verbs) &&
-		limitsMatch(client, nil, req.Limits...)
+	sameIdentity := credentialMatches(client, req) && client.Name == req.Name && string(client.Role) == string(req.Role)
+	sameAccess := wire.SameSet(client.Prefixes, req.Prefixes) && wire.SameSet(client.Verbs.Names(), req.Verbs)
+	if !sameIdentity || !sameAccess {
+		return false
+	}
+	return clientExpiryMatches(client, 0, req.EndsAt, req.ValidForSeconds) && limitsMatch(client, nil, req.Limits...)
+}
+
+// updatedClientMatches reports whether after is the result of applying req to a client whose
+// permissions were before. It compares the expiry, login, limits, key prefixes and verbs.
+func updatedClientMatches(after, before *fsm.ClientPermissions, req api.ClientSetRequest) bool {
+	defaultExpiry := before.Ends
+	if req.Forever {
+		defaultExpiry = 0
+	}
+	if !clientExpiryMatches(after, defaultExpiry, req.EndsAt, req.ValidForSeconds) {
+		return false
+	}
+	wantLogin := before.Login.With((*fsm.LoginChange)(req.Login))
+	if !after.Login.Equal(wantLogin) || !limitsMatch(after, before.Limits, req.Limits...) {
+		return false
+	}
+	return editedListMatches(after.Prefixes, before.Prefixes, req.Prefixes, req.RemovePrefixes, req.AddPrefixes) &&
+		editedListMatches(after.Verbs.Names(), before.Verbs.Names(), req.Verbs, req.RemoveVerbs, req.AddVerbs)
 }
 
 // credentialMatches reports whether a new client authenticates with the public key, client token or
@@ -102,7 +110,7 @@ func credentialMatches(client *fsm.ClientPermissions, req api.ClientAddRequest) 
 	switch {
 	case client.Auth != fsm.ClientAuth(req.Auth):
 		return false
-	case client.Auth == fsm.AuthToken, client.Auth == fsm.AuthKey && len(req.Public) == 0:
+	case client.Auth == fsm.AuthToken || (client.Auth == fsm.AuthKey && len(req.Public) == 0):
 		// The request has only the fingerprint, in hexadecimal.
 		return strings.EqualFold(client.Fingerprint.String(), req.Fingerprint)
 	case client.Auth == fsm.AuthLogin:
@@ -150,8 +158,8 @@ func updatesSameClient(permit *fsm.Permit, nameOrFingerprint string) bool {
 		return false
 	}
 	isRequested := before.Name == nameOrFingerprint || before.Fingerprint.String() == nameOrFingerprint
-	return isRequested && after.Name == before.Name && after.Fingerprint == before.Fingerprint &&
-		after.Role == before.Role && after.Auth == before.Auth
+	sameIdentity := after.Name == before.Name && after.Fingerprint == before.Fingerprint && after.Auth == before.Auth
+	return isRequested && sameIdentity && after.Role == before.Role
 }
 
 // limitsMatch reports whether a client's limits on key operations are the result of applying
@@ -180,8 +188,11 @@ func limitsMatch(client *fsm.ClientPermissions, previous []fsm.UseLimit, changes
 // statement is the command: an encoded [fsm.DeviceStatement] from the caller's own request.
 func permitMatchesDeviceCommand(permit *fsm.Permit, statement []byte) bool {
 	var command fsm.DeviceStatement
-	return fsm.Signed{Statement: statement}.DecodeUnverified(&command) == nil &&
-		command.Permit(permit.By).Covers(permit)
+	signed := fsm.Signed{Statement: statement}
+	if err := signed.DecodeUnverified(&command); err != nil {
+		return false
+	}
+	return command.Permit(permit.By).Covers(permit)
 }
 
 // ProposedPolicy checks that the proposal of an operator change contains the policy want. It does

@@ -92,7 +92,8 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 		return nil, "", session.Block(session.GuardDevices, "do what that says, and run this again",
 			errors.New(strings.Join(remaining.Unavailable, "; ")))
 	}
-	if waitReason, err = KeyLoadingProgress(status); err != nil || waitReason != "" {
+	waitReason, err = KeyLoadingProgress(status)
+	if err != nil || waitReason != "" {
 		return nil, waitReason, err
 	}
 	return remaining.Hardware[:1], "", nil
