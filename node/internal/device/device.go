@@ -1,7 +1,31 @@
-// Package device keeps this node's device in step with the log: its login and PINs, its slots,
-// and the keys in them. Other packages use the device through this one. Only package node also
-// has the hsm.Token itself: to open it, to check whether the device was used before, to reseal
-// it, and to close it.
+// Package device manages a node's HSM (its device): the login and the PINs, the slots, and the keys
+// in those slots.
+//
+// Every key of the cluster is stored in the replicated state as a blob, which is the key wrapped
+// under the DKEK (device key encryption key). The device acts as a cache of these keys. It may be
+// too small to hold them all, it may be unplugged or replaced at any time, and it may contain
+// objects of other programs. This package loads keys into the device, evicts them when it is full,
+// and deletes those that were destroyed, without touching objects that it cannot account for.
+//
+// Start with [Device], which probes the HSM and performs operations in it. [SlotTable] tracks what
+// each slot holds and loads keys on demand. [Reconciler] loads and deletes keys in the background.
+// [RejectedPINs] prevents the node from blocking the HSM with a wrong PIN.
+//
+// The package maintains these invariants:
+//
+//   - A key that was found in the device or loaded from its blob is proven before it is used. That
+//     is, the device must show that the object is the key that the replicated state describes.
+//   - A slot is not emptied or reused while an operation is using it, even if the device fails and
+//     is scanned again in the meantime. Only erasing the whole device disregards this.
+//   - A key is evicted only if its blob is committed.
+//   - An object that the node cannot account for is quarantined until an operator decides what to
+//     do with it. DESIGN.md lists the cases in which the node deletes an object.
+//   - A PIN is recorded on disk before the device checks it. A rejected PIN is not sent again unless
+//     a new PIN has been set since, and no PIN is sent if the device reports a single remaining try.
+//
+// Other packages access the node's device through this package. The exception is package node,
+// which uses the [hsm.Token] directly to open it, to check whether it was used before, to reseal it
+// and to close it.
 package device
 
 import (
@@ -23,81 +47,111 @@ import (
 )
 
 const (
-	// probeInterval is the interval between two checks of the device. A change of the cluster, its
-	// sharings or its members, a call of Suspect, and a device that was pulled, cause a check sooner.
+	// probeInterval is the longest time between two probes of the device. A probe runs sooner after
+	// a change to the cluster, its sharings or its members, after a call of RequestProbe, and when
+	// the driver signals that the device was unplugged.
 	probeInterval = time.Minute
-	// probeRetryDelay is the interval after a check that failed. It doubles with each further failure,
-	// up to probeInterval.
+
+	// probeRetryDelay is the delay after a probe to which the device did not respond. It doubles
+	// with each further failure, up to probeInterval.
 	probeRetryDelay = time.Second
-	// firstProbeTimeout is how long a request waits for the first check. Clients leave a node that is silent for longer.
+
+	// firstProbeTimeout limits how long a request waits for the first probe. It is short because
+	// clients give up on a node that does not respond.
 	firstProbeTimeout = 5 * time.Second
 )
 
-// Device owns the node's device: its login, the content of its slots, and what the rest of the
-// node may expect of it. All calls of the device go through it.
+// A Device manages the node's HSM. It logs in when necessary, tracks what the slots hold, and
+// determines whether keys can be used.
+//
+// The HSM can be unplugged, replaced or erased while the node runs. A background goroutine
+// therefore probes it regularly: it queries the HSM's state, caches the result as a [Health], and
+// reports changes to the cluster. Requests consult the cached result with [Device.CheckUsable].
 type Device struct {
-	node         *local.Node
-	reconciler   *Reconciler
-	token        hsm.Token
-	rawDevice    hsm.Device   // without the wrapper that counts: it tells which PINs it refuses
-	hardware     atomic.Bool  // its signatures are verified before they leave
-	generating   atomic.Int32 // keys that are being made in it
-	queue        *balance.Queue
-	creations    *CreationTracker
-	slots        *SlotTable
-	loginLock    wait.Lock // one login at a time
+	node       *local.Node
+	reconciler *Reconciler
+	token      hsm.Token      // the HSM, wrapped in a meteredDevice, and the sources of its PINs
+	rawDevice  hsm.Device     // the HSM without that wrapper, which hides optional interfaces
+	hardware   atomic.Bool    // whether the last probe found something other than a software device
+	generating atomic.Int32   // number of keys that the HSM is generating
+	queue      *balance.Queue // key operations that wait for a hardware device
+	creations  *CreationTracker
+	slots      *SlotTable
+
+	loginLock    wait.Lock // serialises logins and changes of the PIN
 	rejectedPINs *RejectedPINs
-	enteredPIN   atomic.Pointer[hsm.Secret] // the PIN that a person entered
-	enteredSOPIN atomic.Pointer[hsm.Secret] // entered, for the next initialise
-	// soPINRejection is the device's answer to the last SO-PIN, if that was wrong and nobody has entered
-	// another one since.
+	enteredPIN   atomic.Pointer[hsm.Secret] // a PIN that was entered or set; overrides the PIN source
+	enteredSOPIN atomic.Pointer[hsm.Secret] // an SO-PIN that was entered, until it is used
+
+	// soPINRejection is the error with which the HSM rejected an SO-PIN. It is reset to nil when
+	// another SO-PIN is entered or accepted.
 	soPINRejection atomic.Pointer[hsm.PINError]
-	health         atomic.Pointer[Health]
-	probeLock      wait.Lock     // held by Look, and while the DKEK is erased or changed
-	eraseCount     atomic.Uint64 // counts the attempts to erase the device
-	dkekChangeMu   sync.RWMutex  // held for writing by ChangeDKEK, and for reading by a load
-	probeRequests  chan struct{} // asks for a call of Look; buffered 1
-	probeScheduled atomic.Bool   // a call of Look will follow a change of keys
-	sealWeakness   func() string
-	reportLock     wait.Lock // one report at a time
-	metrics        Metrics
-	samples        sampleWindow
+
+	health         atomic.Pointer[Health] // result of the last probe; nil before the first
+	probeLock      wait.Lock              // held during a probe, and while the DKEK is being modified
+	eraseCount     atomic.Uint64          // number of attempts to erase the HSM
+	dkekChangeMu   sync.RWMutex           // held by ChangeDKEK for writing, by unwrapVersion for reading
+	probeRequests  chan struct{}          // wakes probeLoop; has a buffer of one
+	probeScheduled atomic.Bool            // whether a timer is about to request a probe
+
+	sealWeakness func() string // see New
+	reportLock   wait.Lock     // serialises ReportIfChanged
+	metrics      Metrics
+	samples      sampleWindow // the basis of Utilisation
 
 	attestations     *AttestationStore
-	partialInventory atomic.Pointer[api.CardInventory] // where the next TakeInventory goes on
+	partialInventory atomic.Pointer[api.CardInventory] // the point from which TakeInventory resumes
 
-	onlyCopiesList atomic.Pointer[onlyCopiesList] // set by reportOnlyCopies
+	// onlyCopiesList names the objects that exist nowhere but in this HSM. It is set by
+	// reportOnlyCopies.
+	onlyCopiesList atomic.Pointer[onlyCopiesList]
 }
 
-// Health is what a look at the device found.
+// Health is the result of a probe of the device. It must not be modified once it is published.
 type Health struct {
-	Info     hsm.Info
-	DKEK     hsm.DKEKStatus
-	Tries    hsm.PINTries // -1 where the device cannot tell
+	Info     hsm.Info       // if the device did not respond, what was last known about it
+	DKEK     hsm.DKEKStatus // zero if it could not be read
+	Tries    hsm.PINTries   // remaining PIN tries; a count is -1 if it is unknown
 	ProbedAt time.Time
-	Err      error // why it cannot be used, as far as the device itself knows
 
-	Weakness string // see hsm.Token.CurrentWeakness
+	// Err is the reason why the device cannot be used, or nil. It does not cover a DKEK that
+	// differs from the cluster's; [Device.CheckUsable] does.
+	Err error
+
+	// Weakness describes why the device protects keys less well than it could, or is empty.
+	// See [hsm.Token.CurrentWeakness].
+	Weakness string
 }
 
-// Errors of the device, in addition to those of hsm.
 var (
-	// ErrForeignDKEK: the device holds another DKEK than this cluster's.
-	ErrForeignDKEK = errors.New("node: the device holds another DKEK than this cluster's: wipe it, or use the device that belongs here")
-	// ErrDeviceBlank: the device holds no DKEK yet.
+	// ErrForeignDKEK indicates that the device holds a DKEK that is not this cluster's.
+	ErrForeignDKEK = errors.New(
+		"node: the device holds another DKEK than this cluster's: wipe it, or use the device that belongs here")
+
+	// ErrDeviceBlank indicates that the device does not hold a complete DKEK.
 	ErrDeviceBlank = errors.New("node: the device holds no DKEK: provision it (device replace)")
 )
 
-// New takes over the node's device. counts is told of every operation on keys. sealWeakness
-// returns what is wrong with the way in which the node's seal secret is kept, for the other
-// members.
-func New(n *local.Node, token hsm.Token, counts Metrics, sealKept func() string) *Device {
-	bare := token.Device
+// New returns a Device that manages token and records its operations in metrics.
+//
+// sealWeakness returns a description of what is unsafe about the storage of the node's seal secret,
+// or "". The Device includes the description in its reports to the cluster.
+func New(n *local.Node, token hsm.Token, metrics Metrics, sealWeakness func() string) *Device {
+	raw := token.Device
 	d := &Device{
-		node: n, token: token, rawDevice: bare, sealWeakness: sealKept, creations: newCreationTracker(), queue: balance.NewQueue(),
-		loginLock: wait.NewLock(), probeLock: wait.NewLock(), probeRequests: make(chan struct{}, 1), reportLock: wait.NewLock(), metrics: counts,
+		node:          n,
+		token:         token,
+		rawDevice:     raw,
+		sealWeakness:  sealWeakness,
+		creations:     newCreationTracker(),
+		queue:         balance.NewQueue(),
+		loginLock:     wait.NewLock(),
+		probeLock:     wait.NewLock(),
+		probeRequests: make(chan struct{}, 1),
+		reportLock:    wait.NewLock(),
+		metrics:       metrics,
 	}
-	d.token.Device = meteredDevice{bare, d.observeOperation}
+	d.token.Device = meteredDevice{raw, d.observeOperation}
 	d.rejectedPINs = newRejectedPINs(n)
 	d.attestations = newAttestationStore(d)
 	d.slots = newSlotTable(d)
@@ -107,78 +161,87 @@ func New(n *local.Node, token hsm.Token, counts Metrics, sealKept func() string)
 	return d
 }
 
-// Slots is the table of what the device holds.
+// Slots returns the table of the device's slots.
 func (d *Device) Slots() *SlotTable { return d.slots }
 
-// Reconciler makes the device agree with the log.
+// Reconciler returns the reconciler, which loads and deletes keys to match the replicated state.
 func (d *Device) Reconciler() *Reconciler { return d.reconciler }
 
-// Creations are the keys that this process makes in the device.
+// Creations returns the tracker of the keys that this process is creating in the device.
 func (d *Device) Creations() *CreationTracker { return d.creations }
 
-// Queue has the uses that wait for the device, if that is hardware.
+// Queue returns the queue in which key operations wait for a hardware device.
 func (d *Device) Queue() *balance.Queue { return d.queue }
 
-// RejectedPINs is the record of PINs that must not be sent again, to this device or a scratch device.
+// RejectedPINs returns the record of the PINs that must not be sent again, either to this device or
+// to a scratch device.
 func (d *Device) RejectedPINs() *RejectedPINs { return d.rejectedPINs }
 
-// Info asks the device what it is, and for its state. It needs no login.
+// Info queries the device's identity and state. It does not require a login.
 func (d *Device) Info(ctx context.Context) (hsm.Info, error) { return d.token.Info(ctx) }
 
-// Capabilities says what the device can do.
+// Capabilities returns the device's capabilities.
 func (d *Device) Capabilities() hsm.Capabilities { return d.token.Capabilities() }
 
 // HasDerivedPINs reports whether the device's PINs are derived from the seal secret.
 func (d *Device) HasDerivedPINs() bool { return d.token.PINDerived }
 
-// Health returns what Look found last, or nil before its first call.
+// Health returns the result of the last probe, or nil if no probe has completed yet.
 func (d *Device) Health() *Health { return d.health.Load() }
 
-// IsHardware reports whether the device is not software, as Look found last.
+// IsHardware reports whether the last probe found something other than a software device.
 func (d *Device) IsHardware() bool { return d.hardware.Load() }
 
-// Start begins to watch the device. The node must be in a cluster, because committed state
-// decides what the device should hold.
+// Start starts probing the device in the background. The node must be a member of a cluster,
+// because the replicated state determines what the device should hold.
 func (d *Device) Start(m *local.Membership) {
 	changed := m.State.Watch(fsm.TableCluster, fsm.TableSharings, fsm.TableMembers)
 	d.node.Go(func(ctx context.Context) { d.probeLoop(ctx, m, changed) })
 }
 
+// probeLoop probes the device, scans its slots if necessary and reports changes to the cluster. It
+// repeats this until ctx is done. changed signals a relevant change of the replicated state.
 func (d *Device) probeLoop(ctx context.Context, m *local.Membership, changed <-chan struct{}) {
 	timer := time.NewTimer(probeInterval)
 	defer timer.Stop()
-	away := probeRetryDelay
+	backoff := probeRetryDelay
 	for {
-		every := probeInterval
+		delay := probeInterval
 		if _, err := d.Probe(ctx); err != nil {
-			every = away
-			away = min(2*away, probeInterval)
+			delay = backoff
+			backoff = min(2*backoff, probeInterval)
 		} else {
-			away = probeRetryDelay
+			backoff = probeRetryDelay
+			// The scan of an unusable device is expected to fail, and needs no warning.
 			if err := d.slots.ScanIfNeeded(ctx); err != nil && ctx.Err() == nil && d.CheckUsable() == nil {
 				d.node.Logger().Warn("device: its keys are not listed yet", "reason", err)
 			}
 		}
-		retry := m.Log.LeaderChanged()
+
+		// A failed report is retried as soon as the Raft leader changes. The channel is obtained
+		// first, so that a change during the report is not missed.
+		retryReport := m.Log.LeaderChanged()
 		if err := d.ReportIfChanged(ctx); err == nil {
-			retry = nil
+			retryReport = nil
 		} else if ctx.Err() == nil {
 			d.node.Logger().Info("device: its state is not reported yet", "reason", err)
 		}
-		timer.Reset(every)
+
+		timer.Reset(delay)
 		select {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
 		case <-changed:
-		case <-retry:
+		case <-retryReport:
 		case <-d.probeRequests:
-		case <-d.token.Pulled:
+		case <-d.token.Pulled: // the device was unplugged
 		}
 	}
 }
 
-// RequestProbe asks for a check of the device soon, after a failure that was not expected.
+// RequestProbe asks the background goroutine to probe the device soon, for example after an
+// unexpected failure. It does not block.
 func (d *Device) RequestProbe() {
 	select {
 	case d.probeRequests <- struct{}{}:
@@ -186,10 +249,13 @@ func (d *Device) RequestProbe() {
 	}
 }
 
-// observeOperation counts an operation. A change of keys can change the device's weakness, so a check follows,
-// one for all changes within a second.
-func (d *Device) observeOperation(operation string, failed bool, took time.Duration) {
-	d.metrics.ObserveOperation(operation, failed, took)
+// observeOperation records a device operation in the metrics.
+//
+// If the driver determines [Health.Weakness] by inspecting the device, adding or deleting a key can
+// change the result. observeOperation then schedules a probe, which all changes in the following
+// second share.
+func (d *Device) observeOperation(operation string, failed bool, elapsed time.Duration) {
+	d.metrics.ObserveOperation(operation, failed, elapsed)
 	changesKeys := operation == "generate" || operation == "unwrap" || operation == "delete"
 	if d.token.Inspect != nil && changesKeys && !d.probeScheduled.Swap(true) {
 		time.AfterFunc(time.Second, func() {
@@ -199,8 +265,9 @@ func (d *Device) observeOperation(operation string, failed bool, took time.Durat
 	}
 }
 
-// withLogin does one device operation. If the device says that nobody is logged in, withLogin
-// logs in and repeats the operation once.
+// withLogin runs op on the device. A login can be lost at any time, so if op fails with
+// [hsm.ErrNotLoggedIn], withLogin logs in and runs op once more. An error from op is passed through
+// [markDeviceError].
 func withLogin[T any](ctx context.Context, d *Device, op func(hsm.Device) (T, error)) (T, error) {
 	result, err := op(d.token.Device)
 	if err == nil || !errors.Is(err, hsm.ErrNotLoggedIn) {
@@ -213,33 +280,42 @@ func withLogin[T any](ctx context.Context, d *Device, op func(hsm.Device) (T, er
 	return result, markDeviceError(err)
 }
 
-// unclassifiedError is an error of a device that does not say whether something was done.
+// An unclassifiedError wraps an error from the device that is not an [hsm.Error]. An hsm.Error
+// guarantees that the operation had no effect, whereas this error leaves the outcome unknown.
 type unclassifiedError struct{ error }
 
 func (e *unclassifiedError) Unwrap() error { return e.error }
 
-// markDeviceError marks an error of a device, so that IsDeviceError can tell it from the node's own.
+// markDeviceError wraps an error from the device, if necessary, so that [IsDeviceError] recognises
+// it. It returns nil and context errors unchanged.
 func markDeviceError(err error) error {
-	var known *hsm.Error
-	if err == nil || errors.As(err, &known) || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
+	var hsmErr *hsm.Error
+	if err == nil || errors.As(err, &hsmErr) ||
+		errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 		return err
 	}
 	return &unclassifiedError{err}
 }
 
-// IsDeviceError reports whether a device failed, and not the node.
+// IsDeviceError reports whether err is a failure of the device rather than of the node.
 func IsDeviceError(err error) bool {
-	var known *hsm.Error
-	var vague *unclassifiedError
-	return errors.As(err, &known) || errors.As(err, &vague) || errors.Is(err, hsm.ErrGone)
+	var hsmErr *hsm.Error
+	var unclassifiedErr *unclassifiedError
+	return errors.As(err, &hsmErr) || errors.As(err, &unclassifiedErr) || errors.Is(err, hsm.ErrGone)
 }
 
-// Probe asks the device for its state and remembers the answer.
+// Probe queries the device's state, logging in if necessary, and caches the result for
+// [Device.Health].
+//
+// If the device does not respond, Probe returns both a Health and the error. If it responds but
+// cannot be used, the error is nil and [Health.Err] holds the reason. If the probe is interrupted
+// by ctx, the Health is nil and nothing is cached.
 func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	if err := d.probeLock.Take(ctx); err != nil {
 		return nil, err
 	}
 	defer d.probeLock.Give()
+
 	h := &Health{ProbedAt: d.node.Now(), Tries: hsm.PINTries{User: -1, SO: -1, UserMax: -1, SOMax: -1}}
 	var err error
 	if h.Info, err = d.token.Info(ctx); err != nil {
@@ -254,11 +330,14 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 		d.recordHealth(h)
 		return h, err
 	}
+
+	// Some devices reveal their real state only after a login.
 	if h.Info.StateHidden && d.Login(ctx) == nil {
 		if info, err := d.token.Info(ctx); err == nil {
 			h.Info = info
 		}
 	}
+
 	switch state := h.Info.State; {
 	case !d.token.Capabilities().Wraps():
 		h.Err = hsm.ErrWrapsNothing
@@ -270,7 +349,9 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	if h.Err == nil && (h.Info.State != hsm.Ready || h.DKEK.Missing > 0) {
 		h.Err = ErrDeviceBlank
 	}
-	if tries, err := d.token.Tries(ctx); err == nil { // this costs no try
+
+	// Reading the PIN counters does not consume a try.
+	if tries, err := d.token.Tries(ctx); err == nil {
 		h.Tries = tries
 	}
 	h.Weakness = d.token.CurrentWeakness(ctx)
@@ -281,17 +362,18 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	return h, nil
 }
 
-// lastKnownInfo returns what is known of a device that does not answer: what it said since the start, or
-// else what the cluster knows. A state that is not up to date may have a former device.
+// lastKnownInfo returns what is known about a device that does not respond. This is its last
+// response or, if it has not responded since the node started, its identity as recorded in the
+// replicated state. In the second case the State field is empty.
 func (d *Device) lastKnownInfo() hsm.Info {
 	if last := d.health.Load(); last != nil && last.Info.State != "" {
 		info := last.Info
 		info.LoggedIn = false
 		return info
 	}
-	info := hsm.Info{FreeSlots: -1, FreeBytes: -1}
+	info := hsm.Info{FreeSlots: -1, FreeBytes: -1} // -1 means unknown
 	if d.node.StateMayBeIncomplete() {
-		return info
+		return info // a stale state may name a device that has since been replaced
 	}
 	if self, ok := d.node.View().Member(d.node.ID()); ok && self.Device != nil {
 		info.Kind, info.Serial, info.Label = self.Device.Kind, self.Device.Serial, self.Device.Label
@@ -299,6 +381,8 @@ func (d *Device) lastKnownInfo() hsm.Info {
 	return info
 }
 
+// recordHealth publishes the result of a probe, and logs when the device fails or recovers. It
+// invalidates the slot table if the device is unusable or its serial number or DKEK has changed.
 func (d *Device) recordHealth(h *Health) {
 	d.hardware.Store(!devicekind.Named(h.Info.Kind).Software)
 	last := d.health.Swap(h)
@@ -313,48 +397,50 @@ func (d *Device) recordHealth(h *Health) {
 	}
 }
 
-// shouldLogError reports whether this trouble is logged. last is the previous look, nil at the start,
-// when it is normal that a device has no DKEK. Trouble with the PIN is logged even after other
-// trouble, because it shows only once the device is there.
+// shouldLogError reports whether h.Err is a new problem that deserves a log entry. last is the
+// result of the previous probe, or nil if there was none.
 func (h *Health) shouldLogError(last *Health) bool {
 	switch {
 	case h.Err == nil:
 		return false
 	case IsPINError(h.Err):
+		// A PIN error is logged even if it follows another error, because a wrong PIN shows only
+		// once a missing device is plugged in.
 		return last == nil || !IsPINError(last.Err)
 	case last == nil:
-		return !errors.Is(h.Err, ErrDeviceBlank)
+		return !errors.Is(h.Err, ErrDeviceBlank) // it is normal to start with a blank device
 	}
 	return last.Err == nil
 }
 
-// CheckUsable returns why keys cannot be used in the device, or nil. They can be used if the device is
-// there and logged in, and has the proven DKEK.
+// CheckUsable is like [Device.CheckUsableIn] for the node's current view of the replicated state.
 func (d *Device) CheckUsable() error { return d.CheckUsableIn(d.node.View()) }
 
-// CheckUsableIn returns nil if the device was working at its last probe and has the DKEK that is in force in view,
-// or the former one. Otherwise it returns the reason.
+// CheckUsableIn returns an error if keys cannot be used in the device. The device is usable if it
+// was working at the last probe and holds the current DKEK of view or, during a rekey, the former
+// DKEK. CheckUsableIn does not contact the device.
 func (d *Device) CheckUsableIn(view *fsm.View) error {
-	proven, ok := view.ProvenSharing()
+	current, ok := view.ProvenSharing()
 	if !ok {
 		return d.node.ExplainNoDKEK()
 	}
 	h := d.health.Load()
 	switch {
 	case h == nil:
-		return hsm.ErrGone // not looked at yet
+		return hsm.ErrGone // not probed yet
 	case errors.Is(h.Err, ErrDeviceBlank):
+		// During a rekey, the device may be blank because it is about to receive the new DKEK.
 		return cmp.Or(d.RekeyProvisionErr(view), h.Err)
 	case h.Err != nil:
 		return h.Err
-	case dkek.KCV(h.DKEK.KCV) != proven.KCV && !view.IsFormer(dkek.KCV(h.DKEK.KCV)):
+	case dkek.KCV(h.DKEK.KCV) != current.KCV && !view.IsFormer(dkek.KCV(h.DKEK.KCV)):
 		return ErrForeignDKEK
 	}
 	return nil
 }
 
-// IsStartupDone reports whether this node has looked at its device since the start, and listed
-// its keys if it can be used.
+// IsStartupDone reports whether the device has been probed and, if it is usable, its slots have
+// been scanned.
 func (d *Device) IsStartupDone() bool {
 	if d.health.Load() == nil {
 		return false
@@ -362,7 +448,8 @@ func (d *Device) IsStartupDone() bool {
 	return d.slots.isValid() || d.CheckUsable() != nil
 }
 
-// AwaitFirstProbe waits a few seconds for the first check of the device, and reports whether that has ended.
+// AwaitFirstProbe waits up to firstProbeTimeout for the first probe to complete, and reports
+// whether it has.
 func (d *Device) AwaitFirstProbe(ctx context.Context) bool {
 	for start := time.Now(); d.Health() == nil; {
 		if time.Since(start) >= firstProbeTimeout || !wait.Sleep(ctx, local.ProposeRetryDelay) {
@@ -372,7 +459,7 @@ func (d *Device) AwaitFirstProbe(ctx context.Context) bool {
 	return true
 }
 
-// Serial returns the serial number of the device, as last seen.
+// Serial returns the device's serial number as of the last probe, or "" if it is unknown.
 func (d *Device) Serial() string {
 	if h := d.health.Load(); h != nil {
 		return h.Info.Serial

@@ -10,13 +10,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// Initialise wipes the device and prepares it for this number of shares. The caller has made sure
-// that no key is lost by it. The SO-PIN is fetched for this call and not kept. An SO-PIN that the
-// device rejected before is not sent. begins is called just before the device is initialised.
-func (d *Device) Initialise(ctx context.Context, label string, shares int, begins func()) error {
+// This file contains the device calls that load a DKEK: [Device.Initialise] erases the device, and
+// [Device.ImportShare] then passes it the shares one at a time.
+
+// Initialise erases the device, sets its label, and prepares it for a DKEK with the given number of
+// shares. The caller must have made sure that no key is lost; see [Device.CheckSafeToErase].
+//
+// Initialise consumes an SO-PIN that an operator has entered, and does not send one that the device
+// has rejected before. It calls beforeErase immediately before it sends the command. If it fails
+// without having called beforeErase, the device has not been erased.
+func (d *Device) Initialise(ctx context.Context, label string, shares int, beforeErase func()) error {
+	// A fenced node was left out of a recovery, and may hold the only copy of a key.
 	if err := d.node.FencedErr(); err != nil {
 		return err
 	}
+	// A card may hold the only copies of its keys' attestations.
 	info, err := d.token.Info(ctx)
 	if err == nil && info.State == hsm.Ready {
 		err = d.attestations.saveFromCard(ctx, info.Serial)
@@ -24,6 +32,7 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 	if err != nil {
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
+
 	pin, err := d.fetchPIN(ctx)
 	if err != nil {
 		return fmt.Errorf("node: initialise device: %w", err)
@@ -35,31 +44,39 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, begin
 	}
 	defer soPIN.Wipe()
 	defer d.RequestProbe()
-	if !hsm.NeedsSOPIN(d.rawDevice) { // it is initialised with this PIN, which counts like in every login
+
+	// A device that needs no SO-PIN checks the user PIN instead. Log in first, so that a wrong user
+	// PIN is recorded and not sent again.
+	if !hsm.NeedsSOPIN(d.rawDevice) {
 		if err := d.Login(ctx); err != nil {
 			return fmt.Errorf("node: initialise device: %w", err)
 		}
 	}
-	send := func() error {
-		begins()
+
+	erase := func() error {
+		beforeErase()
 		d.markErased()
 		return d.token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: shares})
 	}
-	if err := d.probeLock.Take(ctx); err != nil { // Look would find the DKEK that is about to be erased
+	// A concurrent probe could still see the old DKEK, and mark the device as usable again.
+	if err := d.probeLock.Take(ctx); err != nil {
 		return err
 	}
-	err = d.rejectedPINs.SendIfSafe(ctx, d.token, SOPINKind, soPIN, send)
+	err = d.rejectedPINs.SendIfSafe(ctx, d.token, SOPINKind, soPIN, erase)
 	d.probeLock.Give()
 	d.recordSOPINResult(err)
 	if err != nil {
-		_, _ = d.Probe(ctx) // a device that has refused goes back into use at once
+		// If the device refused the command, it still has its keys. A probe puts it back into use.
+		_, _ = d.Probe(ctx)
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
-	// A new PIN was set, so earlier rejections do not matter.
+
+	// The user PIN has been set, so earlier rejections no longer apply.
 	return d.rejectedPINs.clearKind(UserPINKind)
 }
 
-// markErased takes the device out of use until Look finds a complete DKEK in it. With probing held.
+// markErased takes the device out of use until a probe finds a complete DKEK in it. The caller must
+// hold d.probeLock.
 func (d *Device) markErased() {
 	if last := d.health.Load(); last != nil && last.Err == nil {
 		h := *last
@@ -70,20 +87,24 @@ func (d *Device) markErased() {
 	d.eraseCount.Add(1)
 }
 
-// errProvisioning is in the error of [Device.RekeyProvisionErr].
+// errProvisioning is wrapped by the error of [Device.RekeyProvisionErr], and ends its message.
 var errProvisioning = errors.New("is being filled")
 
-// RekeyProvisionErr returns an [ErrRekey] if a provision of the device is approved during a rekey, and otherwise nil.
+// RekeyProvisionErr returns an error that wraps [ErrRekey] if a rekey is in progress and an approved
+// ceremony is provisioning this device. Otherwise it returns nil. Callers use it to explain why the
+// device is temporarily blank.
 func (d *Device) RekeyProvisionErr(view *fsm.View) error {
-	if _, replaced := view.FormerSharing(); !replaced || survey.RefillOf(view, d.node.ID()) == 0 {
+	// RefillOf returns 0 if no provision of the node's device is both open and approved.
+	if _, rekeying := view.FormerSharing(); !rekeying || survey.RefillOf(view, d.node.ID()) == 0 {
 		return nil
 	}
 	return fmt.Errorf("%w, and device %s %w", ErrRekey, d.Serial(), errProvisioning)
 }
 
-// ImportShare gives the device one share of its DKEK.
+// ImportShare passes one share of the DKEK to the device, and returns the resulting status.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
-	if err := d.probeLock.Take(ctx); err != nil { // Look would mix answers from before and after the share
+	// A concurrent probe could combine responses from before and after the import.
+	if err := d.probeLock.Take(ctx); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
 	defer d.probeLock.Give()
@@ -91,22 +112,23 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.ImportShare(ctx, share) })
 }
 
-// DKEKStatus asks the device how many shares of its DKEK are missing, and for the check value.
+// DKEKStatus queries how many shares the device is still missing, and the check value of its DKEK.
 func (d *Device) DKEKStatus(ctx context.Context) (hsm.DKEKStatus, error) {
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
 }
 
-// listObjects asks the device for all its keys.
+// listObjects lists all objects in the device.
 func (d *Device) listObjects(ctx context.Context) ([]hsm.Object, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.List(ctx) })
 }
 
-// CheckInitPINs checks the PINs that Initialise would use, and sends none. See
-// RejectedPINs.CheckInitPINs.
+// CheckInitPINs checks the PINs that Initialise would use, without sending them to the device. See
+// [RejectedPINs.CheckInitPINs].
 func (d *Device) CheckInitPINs(ctx context.Context) error {
 	return d.rejectedPINs.CheckInitPINs(ctx, d.rawDevice, d.fetchPIN, func(ctx context.Context) (*hsm.Secret, error) {
+		// fetchSOPIN would consume an entered SO-PIN, which Initialise still needs.
 		if entered := d.enteredSOPIN.Load(); entered != nil {
-			return entered.Clone(), nil // it is kept for Initialise
+			return entered.Clone(), nil
 		}
 		return d.fetchSOPIN(ctx)
 	})

@@ -13,9 +13,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// Generate makes a key in a slot that the caller has taken. It evicts keys if the new one does not fit. After an
-// error the slot is released.
-func (d *Device) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
+// This file contains the device calls with which other packages create, import and export keys.
+// Each logs in to the device if necessary. A claimed slot is one that the caller owns exclusively,
+// usually after [SlotTable.Allocate].
+
+// Generate generates a key in a claimed slot, evicting other keys if it does not fit. On failure,
+// Generate ends the caller's claim.
+func (d *Device) Generate(
+	ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes,
+) (hsm.Object, error) {
 	return d.createWithEviction(ctx, slot, func(device hsm.Device) (hsm.Object, error) {
 		d.generating.Add(1)
 		defer d.generating.Add(-1)
@@ -23,20 +29,27 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyTyp
 	})
 }
 
-// IsGenerating reports whether the device is busy with a new key, so that uses are slow.
+// IsGenerating reports whether the device is generating a key, which can delay other operations.
 func (d *Device) IsGenerating() bool { return d.generating.Load() > 0 }
 
-// Unwrap loads a wrapped key into a slot that the caller has taken. It evicts keys and releases the slot as Generate does.
-func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
-	return d.createWithEviction(ctx, slot, func(device hsm.Device) (hsm.Object, error) { return device.Unwrap(ctx, slot, blob, attributes) })
+// Unwrap loads a wrapped key into a claimed slot, evicting other keys if it does not fit. On
+// failure, Unwrap ends the caller's claim.
+func (d *Device) Unwrap(
+	ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes,
+) (hsm.Object, error) {
+	return d.createWithEviction(ctx, slot, func(device hsm.Device) (hsm.Object, error) {
+		return device.Unwrap(ctx, slot, blob, attributes)
+	})
 }
 
-// createWithEviction does an operation that puts an object into a slot that the caller has taken. If the device
-// is out of memory, or holds a key that excludes the object, keys are evicted until the object fits.
-// After an error the slot is released.
-func (d *Device) createWithEviction(ctx context.Context, slot hsm.Slot, op func(hsm.Device) (hsm.Object, error)) (hsm.Object, error) {
+// createWithEviction calls create, which puts an object into the claimed slot. If the device is out
+// of memory, or holds a key that conflicts with the object, it evicts a key and tries again. On
+// failure, it ends the claim.
+func (d *Device) createWithEviction(
+	ctx context.Context, slot hsm.Slot, create func(hsm.Device) (hsm.Object, error),
+) (hsm.Object, error) {
 	for {
-		object, err := withLogin(ctx, d, op)
+		object, err := withLogin(ctx, d, create)
 		if err == nil {
 			d.slots.resetMemoryEvictions()
 			return object, nil
@@ -49,37 +62,51 @@ func (d *Device) createWithEviction(ctx context.Context, slot hsm.Slot, op func(
 	}
 }
 
-// Wrap returns the key in a slot that the caller has taken, encrypted under the DKEK as this kind of blob.
-func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
-	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, kind) })
+// Wrap returns the key in a claimed slot, wrapped under the DKEK. blobKind selects the format from
+// [hsm.Capabilities.BlobKinds].
+func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, blobKind string) ([]byte, error) {
+	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, blobKind) })
 }
 
-// WrapPlain encrypts a key from outside under the DKEK, as this kind of blob. Only a software device can.
-func (d *Device) WrapPlain(ctx context.Context, key keyblob.PrivateKey, kind string) ([]byte, error) {
-	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.(meteredDevice).wrapPlain(ctx, key, kind) })
+// WrapPlain wraps a plaintext key under the DKEK, in the format blobKind, so that it can be
+// imported. Only a software device supports this; others return [hsm.ErrUnsupported].
+func (d *Device) WrapPlain(ctx context.Context, key keyblob.PrivateKey, blobKind string) ([]byte, error) {
+	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+		return device.(meteredDevice).wrapPlain(ctx, key, blobKind)
+	})
 }
 
-// SignCSR signs the digest of a key's own certificate request. Unlike Operate, it does not verify the signature.
+// SignCSR signs the digest of the certificate request that accompanies an exported key. Unlike
+// [Device.PerformOperation], it does not verify the signature.
 func (d *Device) SignCSR(ctx context.Context, key *loadedKey, digest []byte, options hsm.SignOptions) ([]byte, error) {
-	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, key.Slot, digest, options) })
+	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+		return device.Sign(ctx, key.Slot, digest, options)
+	})
 }
 
-// Random asks the device for count random bytes.
+// Random returns count random bytes from the device's generator.
 func (d *Device) Random(ctx context.Context, count int) ([]byte, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Random(ctx, count) })
 }
 
-// ProveInScratch loads a version into the first slot of a scratch device with this DKEK, proves it, and deletes it. A card that was
-// reset needs a new login, and gets it as the node's own device does, under the same record of rejected PINs.
-func (d *Device) ProveInScratch(ctx context.Context, token hsm.Token, kcv dkek.KCV, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
+// ProveInScratch checks that a key version can be restored from its blob. It unwraps the blob into
+// the first slot of the scratch device token, proves the key with [Device.ProveKey], and deletes it.
+// kcv is the check value of the DKEK that the scratch device holds.
+func (d *Device) ProveInScratch(
+	ctx context.Context, token hsm.Token, kcv dkek.KCV, key *fsm.Key, version *fsm.Version, public crypto.PublicKey,
+) error {
 	const slot = 1
+	// A card that was reset needs a new login. This minimal Device provides it in the same way as
+	// for the node's own device, and shares the record of rejected PINs.
 	scratch := &Device{token: token, loginLock: wait.NewLock(), rejectedPINs: d.rejectedPINs}
 	if _, err := withLogin(ctx, scratch, func(device hsm.Device) (hsm.Object, error) {
 		return device.Unwrap(ctx, slot, version.BlobUnder(kcv), hsm.Attributes{Type: key.Type, Expected: public})
 	}); err != nil {
 		return fmt.Errorf("node: %s@%d does not come back: %w", key.Name, version.N, err)
 	}
-	err := scratch.ProveKey(ctx, slot, key, version, public)
-	_, left := withLogin(ctx, scratch, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Delete(ctx, slot) })
-	return errors.Join(err, left)
+	proveErr := scratch.ProveKey(ctx, slot, key, version, public)
+	_, deleteErr := withLogin(ctx, scratch, func(device hsm.Device) (struct{}, error) {
+		return struct{}{}, device.Delete(ctx, slot)
+	})
+	return errors.Join(proveErr, deleteErr)
 }

@@ -17,57 +17,74 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Sync returns when all earlier changes to the device are in its permanent storage.
+// This file performs key operations, such as signing, in the device ([Device.PerformOperation]). It
+// also contains the checks and the slot handling that package keys needs to create a key.
+
+// Sync waits until all earlier changes to the device are durable.
 func (d *Device) Sync(ctx context.Context) error {
 	_, err := withLogin(ctx, d, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Sync(ctx) })
 	return err
 }
 
-// CheckKeyType returns an error if the device cannot make keys of this type or, if imports is set, hold
-// them. The error says which types it can make, and which members' devices can make this one.
-func (d *Device) CheckKeyType(keyType hsm.KeyType, imports bool) error {
+// CheckKeyType returns an error if the device cannot generate keys of the given type. If isImport is
+// true, it is enough that the device can hold such keys. The error lists the types that the device
+// can generate, and the other members whose devices support keyType.
+func (d *Device) CheckKeyType(keyType hsm.KeyType, isImport bool) error {
 	capabilities := d.token.Capabilities()
-	if capabilities.Makes(keyType) || imports && capabilities.Supports(keyType) {
+	if capabilities.Makes(keyType) || isImport && capabilities.Supports(keyType) {
 		return nil
 	}
 	if len(capabilities.Types) == 0 {
 		return d.CannotGenerateError()
 	}
-	types := slices.SortedFunc(slices.Values(capabilities.Types), func(a, b hsm.KeyType) int { return cmp.Compare(a, b) })
+
+	types := slices.SortedFunc(slices.Values(capabilities.Types), func(a, b hsm.KeyType) int {
+		return cmp.Compare(a, b)
+	})
 	types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !capabilities.Makes(t) })
 	message := fmt.Sprintf("%s makes no keys of type %s, only %v", d.Serial(), keyType, types)
-	able := slices.DeleteFunc(membersSupportingType(d.node.View(), keyType), func(name string) bool { return name == d.node.Name() })
-	if len(able) > 0 {
-		message += ": the devices of " + strings.Join(able, ", ") + " can, so make it there"
+	others := slices.DeleteFunc(membersSupportingType(d.node.View(), keyType), func(name string) bool {
+		return name == d.node.Name()
+	})
+	if len(others) > 0 {
+		message += ": the devices of " + strings.Join(others, ", ") + " can, so make it there"
 	}
 	return fmt.Errorf("%w: %s", hsm.ErrUnsupported, message)
 }
 
-// CannotWrapMessage is [hsm.ErrWrapsNothing] with what to do about it.
+// CannotWrapMessage returns the message of [hsm.ErrWrapsNothing], followed by advice for the
+// operator.
 func CannotWrapMessage() string {
-	return hsm.ErrWrapsNothing.Error() + " (nodectl device list --local shows the URI); instead of any other token, take one that wraps keys"
+	return hsm.ErrWrapsNothing.Error() +
+		" (nodectl device list --local shows the URI); instead of any other token, take one that wraps keys"
 }
 
-// CannotGenerateError returns why the device makes no keys: it wraps none, or it is not enrolled, so it
-// is not known which keys would come back from their blobs.
+// CannotGenerateError returns the error for a device that cannot generate any keys. Either the
+// device cannot wrap keys, or it has not been enrolled. Enrolment is the test that determines which
+// types of key a device can restore from their blobs.
 func (d *Device) CannotGenerateError() error {
 	if !d.token.Capabilities().Wraps() {
 		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s: %s", d.Serial(), CannotWrapMessage())}
 	}
-	return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s makes and loads no keys before it is enrolled: "+
-		"stop its node, nodectl device enroll, and name the file in the device's URI (enrolment=FILE)", d.Serial())}
+	return &fsm.Error{
+		Code: fsm.BadRequest,
+		Message: fmt.Sprintf("device %s makes and loads no keys before it is enrolled: "+
+			"stop its node, nodectl device enroll, and name the file in the device's URI (enrolment=FILE)", d.Serial()),
+	}
 }
 
-// ErrNotReported: the cluster does not know this device yet.
+// ErrNotReported indicates that the replicated state does not list the node's device yet. See
+// [Device.ReportIfChanged].
 var ErrNotReported = errors.New("node: the device is not reported to the cluster yet: try again")
 
-// IsReported reports whether the state has this device, by its serial number, as the device of this node.
+// IsReported reports whether the replicated state lists the device's serial number for this node.
 func (d *Device) IsReported() bool {
-	member, ok := d.node.View().Member(d.node.ID())
-	return ok && member.Device != nil && member.Device.Serial == d.Serial()
+	self, ok := d.node.View().Member(d.node.ID())
+	return ok && self.Device != nil && self.Device.Serial == d.Serial()
 }
 
-// TranslateFullError turns the error for a lack of slots into one that matches [hsm.ErrFull]. It returns other errors unchanged.
+// TranslateFullError converts the error that [SlotTable.Allocate] returns for a full device into an
+// error about key creation that matches [hsm.ErrFull]. It returns other errors unchanged.
 func TranslateFullError(d *Device, err error) error {
 	if !errors.Is(err, errDeviceFull) {
 		return err
@@ -75,13 +92,15 @@ func TranslateFullError(d *Device, err error) error {
 	return fmt.Errorf("device %s needs two free slots for a new key and its proof: %w", d.Serial(), hsm.ErrFull)
 }
 
-// ReleaseOrphan releases a slot whose object may or may not have become a key. A retry of the request
-// uses the object, or the sweep finds out what became of it.
+// ReleaseOrphan ends the caller's claim on a slot that holds a new key which may or may not have
+// been committed. Such an object is called an orphan. A retry of the request can reuse it with
+// ClaimOrphan. Otherwise the reconciler determines the outcome, and keeps or deletes the object.
 func (s *SlotTable) ReleaseOrphan(slot hsm.Slot, tag ObjectTag, object hsm.Object) {
 	s.releaseWithContent(slot, SlotContent{state: slotOrphan, Tag: tag, Object: object})
 }
 
-// ClaimOrphan takes the slot of the object that an earlier try of this request left.
+// ClaimOrphan claims the slot of an orphan that an earlier attempt at request left behind, and
+// returns the slot and its content. It returns 0 and nil if there is no such orphan.
 func (s *SlotTable) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -97,48 +116,67 @@ func (s *SlotTable) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) 
 	return 0, nil
 }
 
-// Operation is one use of a key in a device, with everything that its verb needs.
+// An Operation holds the parameters of one key operation.
 type Operation struct {
-	Verb                  fsm.Verbs
-	Version               *fsm.Version // for which the key was acquired
+	Verb    fsm.Verbs    // exactly one of Sign, Decrypt, Encrypt, MAC and Derive
+	Version *fsm.Version // the version for which the key was acquired
+
+	// Input is the digest, message, plaintext or ciphertext or, for Derive, the peer's public key.
+	// AdditionalData is the additional authenticated data of AES-GCM, or the label of RSA-OAEP.
 	Input, AdditionalData []byte
-	Hash                  crypto.Hash
-	Scheme                hsm.Scheme
+
+	Hash   crypto.Hash // for MAC, zero selects AES-CMAC instead of HMAC
+	Scheme hsm.Scheme  // for Sign, and for Decrypt with an RSA key
 }
 
-// PerformOperation does one operation with a pinned key.
-func (d *Device) PerformOperation(ctx context.Context, r *loadedKey, use Operation) ([]byte, error) {
-	switch use.Verb {
+// PerformOperation performs op with a key that the caller has obtained from [SlotTable.AcquireKey].
+//
+// A signature from a hardware device is verified before it is returned, because the device may be
+// faulty or another program may have replaced the key. If it is invalid, the error wraps
+// [ErrWrongKey].
+func (d *Device) PerformOperation(ctx context.Context, key *loadedKey, op Operation) ([]byte, error) {
+	switch op.Verb {
 	case fsm.Sign:
-		options := hsm.SignOptions{Scheme: use.Scheme, Hash: use.Hash}
-		signature, err := withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, r.Slot, use.Input, options) })
+		options := hsm.SignOptions{Scheme: op.Scheme, Hash: op.Hash}
+		signature, err := withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+			return device.Sign(ctx, key.Slot, op.Input, options)
+		})
 		if err != nil || !d.hardware.Load() {
 			return signature, err
 		}
-		if public, err := VersionPublicKey(use.Version); err != nil || !VerifySignature(public, use.Input, signature, options) {
+		if public, err := VersionPublicKey(op.Version); err != nil ||
+			!VerifySignature(public, op.Input, signature, options) {
 			return nil, fmt.Errorf("node: device %s gave a signature that does not verify: %w", d.Serial(), ErrWrongKey)
 		}
 		return signature, nil
+
 	case fsm.Decrypt:
-		if len(use.Version.Material.Public) == 0 {
+		if len(op.Version.Material.Public) == 0 { // a symmetric key, which uses AES-GCM
 			return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
-				return device.Open(ctx, r.Slot, use.Input, use.AdditionalData)
+				return device.Open(ctx, key.Slot, op.Input, op.AdditionalData)
 			})
 		}
-		options := hsm.DecryptOptions{Scheme: use.Scheme, Hash: use.Hash, Label: use.AdditionalData}
-		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Decrypt(ctx, r.Slot, use.Input, options) })
+		options := hsm.DecryptOptions{Scheme: op.Scheme, Hash: op.Hash, Label: op.AdditionalData}
+		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+			return device.Decrypt(ctx, key.Slot, op.Input, options)
+		})
+
 	case fsm.Encrypt:
 		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
-			return device.Seal(ctx, r.Slot, use.Input, use.AdditionalData)
+			return device.Seal(ctx, key.Slot, op.Input, op.AdditionalData)
 		})
+
 	case fsm.MAC:
-		return d.computeMAC(ctx, r.Slot, use.Hash, use.Input)
+		return d.computeMAC(ctx, key.Slot, op.Hash, op.Input)
+
 	case fsm.Derive:
-		point, err := parsePeerPoint(use.Input)
+		point, err := parsePeerPoint(op.Input)
 		if err != nil {
 			return nil, err
 		}
-		shared, err := withLogin(ctx, d, func(device hsm.Device) (*hsm.Secret, error) { return device.ECDH(ctx, r.Slot, point) })
+		shared, err := withLogin(ctx, d, func(device hsm.Device) (*hsm.Secret, error) {
+			return device.ECDH(ctx, key.Slot, point)
+		})
 		if err != nil {
 			return nil, err
 		}
@@ -147,40 +185,44 @@ func (d *Device) PerformOperation(ctx context.Context, r *loadedKey, use Operati
 		shared.With(func(p []byte) { out = append(out, p...) })
 		return out, nil
 	}
-	return nil, local.BadRequest("a device does not %s", use.Verb)
+	return nil, local.BadRequest("a device does not %s", op.Verb)
 }
 
-// InvalidateKey takes a key out of use because the device does not hold it any more.
-func (s *SlotTable) InvalidateKey(r *loadedKey) {
+// InvalidateKey takes key out of use after an operation has found its slot empty or holding a
+// different key. The next AcquireKey loads the key again, and a later scan of the device determines
+// what the old slot holds.
+func (s *SlotTable) InvalidateKey(key *loadedKey) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.loaded.get(r.ref) != r {
-		return
+	if s.loaded.get(key.ref) != key {
+		return // already taken out of use
 	}
-	s.device.reconciler.recordNotHeld(r.ref)
-	if !s.invalidateKeyLocked(r) {
-		s.setLocked(r.Slot, SlotContent{state: slotUnknown})
+	s.device.reconciler.recordNotHeld(key.ref)
+	// If other operations are still using the key, the last of them marks the slot as unknown.
+	if !s.invalidateKeyLocked(key) {
+		s.setLocked(key.Slot, SlotContent{state: slotUnknown})
 		s.device.RequestProbe()
 	}
 }
 
-// CheckBlobKind returns an error if this node's device cannot read keys that were wrapped as this kind of
-// blob. The error says which members' devices can.
-func (d *Device) CheckBlobKind(keyType hsm.KeyType, kind string) error {
-	kinds := d.token.Capabilities().BlobKinds
-	if slices.Contains(kinds, kind) {
+// CheckBlobKind returns an error if the device cannot unwrap blobs in the format blobKind. The error
+// names the members whose devices can unwrap such a blob with a key of the given type.
+func (d *Device) CheckBlobKind(keyType hsm.KeyType, blobKind string) error {
+	supported := d.token.Capabilities().BlobKinds
+	if slices.Contains(supported, blobKind) {
 		return nil
 	}
-	message := fmt.Sprintf("device %s reads keys that were wrapped as %q, and this one was wrapped as %q", d.Serial(), kinds, kind)
+	message := fmt.Sprintf("device %s reads keys that were wrapped as %q, and this one was wrapped as %q",
+		d.Serial(), supported, blobKind)
 	view := d.node.View()
-	if able := EligibleMembers(view, keyType, kind); len(able) > 0 {
-		message += ": the devices of " + strings.Join(MemberNames(view, able), ", ") + " can, so import it there"
+	if eligible := EligibleMembers(view, keyType, blobKind); len(eligible) > 0 {
+		message += ": the devices of " + strings.Join(MemberNames(view, eligible), ", ") + " can, so import it there"
 	}
 	return local.BadRequest("%s", message)
 }
 
-// parsePeerPoint returns the peer's public key for an ECDH as an uncompressed point, the form that
-// devices take. peer is a SubjectPublicKeyInfo, or such a point already.
+// parsePeerPoint converts the peer's public key for ECDH to an uncompressed point, which is the form
+// that devices accept. peer is either a DER-encoded SubjectPublicKeyInfo or already such a point.
 func parsePeerPoint(peer []byte) ([]byte, error) {
 	if len(peer) > 0 && peer[0] == 4 {
 		return peer, nil
@@ -196,13 +238,13 @@ func parsePeerPoint(peer []byte) ([]byte, error) {
 			return nil, local.BadRequest("the peer's public key is not on its curve")
 		}
 		return point, nil
-	case *ecdh.PublicKey:
+	case *ecdh.PublicKey: // crypto/x509 returns this type for X25519
 		return nil, local.BadRequest("the peer's public key is not on the key's curve")
 	}
 	return nil, local.BadRequest("the peer's public key is not an elliptic curve's")
 }
 
-// VersionPublicKey returns the version's public key, nil for a symmetric key.
+// VersionPublicKey returns the version's public key, or nil for a symmetric key.
 func VersionPublicKey(version *fsm.Version) (crypto.PublicKey, error) {
 	return ParsePublicKey(version.Material.Public)
 }

@@ -3,36 +3,42 @@ package device
 import "time"
 
 const (
-	// creationQuietPeriod is how long no key must have been made before this device loads those of other
-	// devices.
+	// creationQuietPeriod is how long key creation must pause for a burst to count as over.
 	creationQuietPeriod = 250 * time.Millisecond
-	// maxLoadDeferral is the longest time for which keys are not loaded because others are made.
+
+	// maxLoadDeferral is the longest time for which a burst can defer loads.
 	maxLoadDeferral = 30 * time.Second
 )
 
-// loadDeferral says when this device loads the versions that other devices have just made: not while
-// more keys are being made. Loading and proving them takes about a quarter of the processor time of a
-// create. Nobody waits for it, except where the key's policy asks for more copies: such versions
-// never wait. A use of a key loads it at once.
+// A loadDeferral decides when the node loads the keys that other nodes have just created.
+//
+// The node normally loads each new key version into its own device in the background. During a
+// burst of key creations, this work would take processor time from the creations, although nobody is
+// waiting for it. Such loads are therefore deferred until the burst is over, or for at most
+// maxLoadDeferral. A single new version is not a burst.
+//
+// Urgent loads bypass the deferral: those for a key operation, and those of a version that has fewer
+// copies than its policy requires.
 type loadDeferral struct {
-	firstCreatedAt time.Time // when the first of those that wait was made
-	lastCreatedAt  time.Time // when the newest version was made
-	inBurst        bool      // more versions were made shortly before that one
+	firstCreatedAt time.Time // when the oldest deferred version was seen
+	lastCreatedAt  time.Time // when the newest version was seen
+	inBurst        bool      // whether the newest version came with, or closely followed, another
 }
 
-// recordCreated is told that versions were made just now. waiting says whether earlier ones still wait.
-func (n *loadDeferral) recordCreated(made int, waiting bool) {
+// recordCreated records that count new versions have just appeared. hasDeferred indicates whether
+// earlier versions are still waiting to be loaded.
+func (d *loadDeferral) recordCreated(count int, hasDeferred bool) {
 	now := time.Now()
-	n.inBurst, n.lastCreatedAt = made > 1 || now.Sub(n.lastCreatedAt) < creationQuietPeriod, now
-	if !waiting {
-		n.firstCreatedAt = now
+	d.inBurst, d.lastCreatedAt = count > 1 || now.Sub(d.lastCreatedAt) < creationQuietPeriod, now
+	if !hasDeferred {
+		d.firstCreatedAt = now
 	}
 }
 
-// remaining returns how long the versions must wait; 0: they may be loaded.
-func (n *loadDeferral) remaining() time.Duration {
-	if !n.inBurst {
+// remaining returns how much longer the deferred versions must wait, or 0 if they may be loaded now.
+func (d *loadDeferral) remaining() time.Duration {
+	if !d.inBurst {
 		return 0
 	}
-	return max(0, min(creationQuietPeriod-time.Since(n.lastCreatedAt), maxLoadDeferral-time.Since(n.firstCreatedAt)))
+	return max(0, min(creationQuietPeriod-time.Since(d.lastCreatedAt), maxLoadDeferral-time.Since(d.firstCreatedAt)))
 }

@@ -13,54 +13,79 @@ import (
 )
 
 const (
-	// busyLoadDelay is how long a restore pauses after a key if other keys were used meanwhile.
+	// busyLoadDelay is the pause between two loads while the device is also serving key operations.
 	busyLoadDelay = 2 * time.Millisecond
-	// failedLoadRetryDelay is how long a key that could not be loaded is left alone. storageRetryDelay is the
-	// pause after the device could not write a key, fullRetryDelay the pause after it had no room for
-	// one: attempts wear out a card.
+
+	// failedLoadRetryDelay is how long the loader waits before it retries a version that failed.
 	failedLoadRetryDelay = time.Minute
-	storageRetryDelay    = 2 * time.Second
-	fullRetryDelay       = time.Hour
-	// maxRoomMadeFor bounds the list of keys for which others were evicted.
+
+	// storageRetryDelay is how long all loading pauses after a failure of the device's storage.
+	storageRetryDelay = 2 * time.Second
+
+	// fullRetryDelay is how long a full device is assumed to stay full if its slots do not change.
+	// It is long because each attempt wears out a card.
+	fullRetryDelay = time.Hour
+
+	// maxRoomMadeFor limits the size of loader.roomMadeFor.
 	maxRoomMadeFor = 10_000
-	// maxReportedRefusals is how many refused keys a node names to the others.
+
+	// maxReportedRefusals limits the number of refused versions that the node reports to the others.
 	maxReportedRefusals = 100
 )
 
-// loader is the part of the reconciler that loads keys. Only one goroutine uses it.
+// A loader is the task of the [Reconciler] that loads keys into the device in the background.
+//
+// It maintains a [backlog] of the key versions that the device could hold but has not loaded and
+// proven. Each run ([loader.reconcile]) updates the backlog and works through it in order of
+// priority. The loader evicts other keys only for a new version that has too few copies in the
+// cluster. It remembers failed loads and a full device, so that it does not retry in every run.
+//
+// A loader is used by a single goroutine.
 type loader struct {
 	*Reconciler
-	startedAt time.Time // orders of failures count from here
+	startedAt time.Time // the backlog sorts failed versions by their time of failure relative to this
 
 	backlog         backlog
-	basis           backlogBasis
-	capabilities    hsm.Capabilities
-	lastFullCompare time.Time
-	deferral        loadDeferral
-	running         bool // it is loading
+	basis           backlogBasis     // the backlog is rebuilt when any of these values changes
+	capabilities    hsm.Capabilities // of the device when the backlog was last rebuilt
+	lastFullCompare time.Time        // when the backlog was last rebuilt
+	deferral        loadDeferral     // delays loads during a burst of key creations
+	running         bool             // whether loadBacklog is running
 
-	failed          map[fsm.VersionRef]failedLoad   // loads that failed
-	roomMadeFor     map[fsm.VersionRef]bool         // young keys that room was made for, once
-	full            map[hsm.KeyType]fullObservation // by what did not fit, anyKeyType if nothing does
-	wasFull         bool                            // at the beginning of this run
-	storageFailedAt time.Time                       // when the device last could not write; zero: it can
+	// failed holds the last failure of each version that could not be loaded.
+	failed map[fsm.VersionRef]failedLoad
+
+	// roomMadeFor holds the versions that were loaded with permission to evict. Each version gets
+	// that permission once, or else a small device would keep evicting new keys for one another.
+	roomMadeFor map[fsm.VersionRef]bool
+
+	// full holds the key types that did not fit into the device, or anyKeyType if nothing fits.
+	full map[hsm.KeyType]fullObservation
+
+	wasFull         bool      // whether full had entries when the current run began
+	storageFailedAt time.Time // last failure of the device's storage; zero after a successful load
 }
 
 func newLoader(r *Reconciler) loader {
 	return loader{
-		Reconciler: r, startedAt: time.Now(), backlog: newBacklog(), failed: make(map[fsm.VersionRef]failedLoad),
-		roomMadeFor: make(map[fsm.VersionRef]bool), full: make(map[hsm.KeyType]fullObservation),
+		Reconciler:  r,
+		startedAt:   time.Now(),
+		backlog:     newBacklog(),
+		failed:      make(map[fsm.VersionRef]failedLoad),
+		roomMadeFor: make(map[fsm.VersionRef]bool),
+		full:        make(map[hsm.KeyType]fullObservation),
 	}
 }
 
-// failedLoad is the last failure to load a key.
+// A failedLoad describes a failure to load a version.
 type failedLoad struct {
 	at             time.Time
-	storageFailure bool // the device could not write: the key has nothing to do with it
-	refused        bool // the device does not take this key
-	clash          bool // another key excludes it, and nothing may be evicted for it
+	storageFailure bool // the device's storage failed, which is not specific to this version
+	refused        bool // the blob is invalid or unsupported; see IsKeyRejected
+	clash          bool // the key conflicts with another key in the device, which was not evicted
 }
 
+// backlogState returns the state in which the failed version waits in the backlog.
 func (f failedLoad) backlogState() backlogState {
 	if f.clash {
 		return backlogClash
@@ -68,55 +93,69 @@ func (f failedLoad) backlogState() backlogState {
 	return backlogFailed
 }
 
-// fullObservation is when a device was last found full, and what it held then.
+// A fullObservation records that the device was found to be full.
 type fullObservation struct {
-	at        time.Time
+	at time.Time
+
+	// changeSeq is the value of the slot table's change counter for which the observation holds. Any
+	// later change may have made room.
 	changeSeq uint64
 }
 
-// anyKeyType stands for all types: the device has no slot left, so smaller keys do not fit either.
+// anyKeyType is the key in loader.full for a device in which not even a small key fits, typically
+// because it has no free slot.
 const anyKeyType hsm.KeyType = ""
 
-// LoadProgress says how many of the keys that it should hold a device has.
+// LoadProgress describes how many of the cluster's key versions the device has loaded.
 type LoadProgress struct {
-	Total  int // live versions in the cluster
-	Done   int // in the device, proven since the start
-	Failed int // that could not be loaded or proven; each is tried again
-	Unable int // of a type or wrapping that the device does not support, or under another DKEK: others are used for these
-	Room   bool
-	At     time.Time
+	Total  int // versions in the cluster that are not destroyed
+	Done   int // versions that are loaded and proven
+	Failed int // versions that could not be loaded or proven, and will be retried
+
+	// Unable counts the versions that the device cannot hold, because it does not support their key
+	// type or blob format, or because they have no blob under its DKEK. Other devices serve them.
+	Unable int
+
+	Room bool      // false if a version did not fit, or conflicts with another key in the device
+	At   time.Time // when the figures were computed; zero if they have not been yet
 }
 
-// reconcile loads the keys that the device should hold, while there is room.
+// reconcile performs one run of the loader: it loads the missing versions while there is room, and
+// deletes spare copies of keys. It returns the delay until the next run, or 0 for the default.
 func (l *loader) reconcile(ctx context.Context) (time.Duration, error) {
 	d := l.device
 	if err := d.CheckUsable(); err != nil {
+		// If the device was erased, the replicated state must stop counting it as holding keys.
 		l.resetCoverageIfBlank(ctx)
-		return 0, nil // the reconciler is woken when the device can be used
+		return 0, nil // the reconciler is woken when the device becomes usable
 	}
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return time.Second, err
 	}
-	later := d.slots.identifySymmetricKeys(ctx)
+	mustRetryIdentify := d.slots.identifySymmetricKeys(ctx)
+
 	l.wasFull = len(l.full) > 0
 	l.expireFullObservations(d.slots.currentChangeSeq())
 	view := l.updateBacklog()
 	l.requeueWaiting(view)
 	l.publishProgress(view)
-	if left := storageRetryDelay - time.Since(l.storageFailedAt); left > 0 {
-		return left, nil
+
+	if remaining := storageRetryDelay - time.Since(l.storageFailedAt); remaining > 0 {
+		return remaining, nil
 	}
-	if pause, err := l.loadBacklog(ctx, view); pause > 0 || err != nil {
-		return pause, err
+	if retryDelay, err := l.loadBacklog(ctx, view); retryDelay > 0 || err != nil {
+		return retryDelay, err
 	}
-	next := l.nextRunDelay()
-	if later {
-		next = min(next, reconcileRetryDelay)
+
+	delay := l.nextRunDelay()
+	if mustRetryIdentify {
+		delay = min(delay, reconcileRetryDelay)
 	}
-	return next, l.deleteSpares(ctx)
+	return delay, l.deleteSpares(ctx)
 }
 
-// loadBacklog loads what may be loaded now. It returns a pause if the device cannot go on.
+// loadBacklog loads versions from the backlog until none is ready. If a failure of the device stops
+// it early, it returns the delay before the next attempt.
 func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration, error) {
 	d := l.device
 	l.running = true
@@ -125,25 +164,31 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 		l.coverage.onlyDeferredLoads.Store(false)
 		l.publishProgress(view)
 	}()
-	for busy, late := false, true; ; {
-		ref, c, ok := l.nextToLoad()
+
+	for deviceBusy, onlyDeferred := false, true; ; {
+		ref, class, ok := l.nextToLoad()
 		if !ok {
 			return 0, nil
 		}
-		late = late && c.state == backlogDeferred
-		l.coverage.onlyDeferredLoads.Store(late)
-		if busy && !wait.Sleep(ctx, busyLoadDelay) || ctx.Err() != nil {
+		// Nobody waits for deferred loads, so they can be reported to the cluster in larger batches.
+		onlyDeferred = onlyDeferred && class.state == backlogDeferred
+		l.coverage.onlyDeferredLoads.Store(onlyDeferred)
+		if deviceBusy && !wait.Sleep(ctx, busyLoadDelay) || ctx.Err() != nil {
 			return 0, ctx.Err()
 		}
-		uses := d.slots.lruClock.Load()
-		err := l.loadVersion(ctx, view, ref, c)
+
+		// The LRU clock advances whenever a key is acquired. If it advances by more than this load
+		// accounts for, the device is also serving key operations.
+		expectedClock := d.slots.lruClock.Load()
+		err := l.loadVersion(ctx, view, ref, class)
 		if err == nil {
-			uses++ // this load counts as a use too
+			expectedClock++
 		}
-		busy = d.slots.lruClock.Load() > uses
+		deviceBusy = d.slots.lruClock.Load() > expectedClock
+
 		if errors.Is(err, hsm.ErrStorage) {
 			l.storageFailedAt = time.Now()
-			return storageRetryDelay, nil // other keys would fail too
+			return storageRetryDelay, nil // other versions would fail too
 		}
 		if d.CheckUsable() != nil || !d.slots.isValid() {
 			return time.Second, nil
@@ -153,119 +198,148 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 	}
 }
 
-// nextToLoad returns the version to load: first keys that too few devices hold, then objects that are in the device
-// and only need a proof, then the newest keys.
+// nextToLoad returns the next version to load, or false if none is ready. Versions with too few
+// copies come first, then those that are already in the device and only need a proof, and then the
+// rest, newest first.
 func (l *loader) nextToLoad() (fsm.VersionRef, backlogClass, bool) {
-	order := []backlogState{backlogNeedsCopies, backlogUnproven}
-	if l.device.slots.countProven() == 0 { // only proven keys can be evicted
-		slices.Reverse(order)
+	priorities := []backlogState{backlogNeedsCopies, backlogUnproven}
+	if l.device.slots.countProven() == 0 {
+		// A version with too few copies may need an eviction, and only proven keys are evicted.
+		slices.Reverse(priorities)
 	}
-	for _, r := range order {
-		if item, c, ok := l.backlog.firstMatching(func(c backlogClass) bool { return c.state == r }); ok {
-			return item.ref, c, true
+	for _, state := range priorities {
+		if item, class, ok := l.backlog.firstMatching(func(c backlogClass) bool { return c.state == state }); ok {
+			return item.ref, class, true
 		}
 	}
-	item, c, ok := l.backlog.firstMatching(func(c backlogClass) bool {
-		return (c.state == backlogNormal || c.state == backlogDeferred && l.deferral.remaining() == 0) && !l.isFullFor(c.keyType)
+	item, class, ok := l.backlog.firstMatching(func(c backlogClass) bool {
+		return (c.state == backlogNormal || c.state == backlogDeferred && l.deferral.remaining() == 0) &&
+			!l.isFullFor(c.keyType)
 	})
-	return item.ref, c, ok
+	return item.ref, class, ok
 }
 
-// loadVersion loads one version of the backlog, and notes the outcome.
-func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.VersionRef, c backlogClass) error {
+// loadVersion loads one version from the backlog, records the outcome, and updates the backlog.
+func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.VersionRef, class backlogClass) error {
 	slots := l.device.slots
-	version, ok := view.Version(ref.Key, ref.N)
+	version, hasVersion := view.Version(ref.Key, ref.N)
 	key, hasKey := view.KeyByID(ref.Key)
-	if !ok || !hasKey {
+	if !hasVersion || !hasKey {
 		l.backlog.remove(ref)
 		return nil
 	}
-	short, content := c.state == backlogNeedsCopies && l.needsCopiesUrgently(view, key, version), slots.currentChangeSeq()
-	held, err := slots.AcquireKey(ctx, key, version, short)
-	var destroyed *fsm.Error
-	full := errors.Is(err, errDeviceFull) || errors.Is(err, hsm.ErrFull)
+
+	mayEvict, seqBefore := class.state == backlogNeedsCopies && l.needsCopiesUrgently(view, key, version),
+		slots.currentChangeSeq()
+	loaded, err := slots.AcquireKey(ctx, key, version, mayEvict)
+
+	var destroyedErr *fsm.Error // returned if the version was destroyed during the load
+	noRoom := errors.Is(err, errDeviceFull) || errors.Is(err, hsm.ErrFull)
 	switch {
 	case err == nil:
-		slots.ReleaseKey(held)
+		slots.ReleaseKey(loaded)
 		l.retryStorageFailures(view)
-		if short {
+		if mayEvict {
 			l.recordRoomMade(ref)
 		}
 	case errors.Is(err, errDeviceFull):
-		l.full[anyKeyType] = fullObservation{time.Now(), content}
-	case full:
-		l.full[key.Type] = fullObservation{time.Now(), content}
-	case isClashError(err): // a use of this key evicts the other one
+		l.full[anyKeyType] = fullObservation{time.Now(), seqBefore}
+	case noRoom:
+		// The device is out of memory, but a smaller type of key may still fit.
+		l.full[key.Type] = fullObservation{time.Now(), seqBefore}
+	case isClashError(err):
+		// The conflicting key is evicted when an operation needs this one. If the loader evicted
+		// it, it would load the two keys alternately for ever.
 		l.recordFailure(ref, failedLoad{at: time.Now(), clash: true})
-	case errors.Is(err, errProvisioning), errors.Is(err, ErrDeviceBlank): // it is loaded when the device has a DKEK again
-	case ctx.Err() == nil && !errors.As(err, &destroyed):
+	case errors.Is(err, errProvisioning), errors.Is(err, ErrDeviceBlank):
+		// The version will be loaded when the device has a DKEK again.
+	case ctx.Err() == nil && !errors.As(err, &destroyedErr):
 		l.node.Logger().Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
-		l.recordFailure(ref, failedLoad{at: time.Now(), storageFailure: errors.Is(err, hsm.ErrStorage), refused: IsKeyRejected(err)})
+		l.recordFailure(ref, failedLoad{
+			at:             time.Now(),
+			storageFailure: errors.Is(err, hsm.ErrStorage),
+			refused:        IsKeyRejected(err),
+		})
 	}
-	if !short {
-		l.carryFullObservations(content, slots.currentChangeSeq())
+	if !mayEvict {
+		l.carryFullObservations(seqBefore, slots.currentChangeSeq())
 	}
-	if !full || c.state == backlogNeedsCopies || c.state == backlogUnproven { // otherwise it keeps its place until there is room
+
+	// An ordinary version that did not fit keeps its place, since nextToLoad skips it until there is
+	// room. Any other version is marked as attempted, so that this run does not pick it again.
+	// reconcileVersion then removes it if it is loaded, or moves it if it has failed.
+	if !noRoom || class.state == backlogNeedsCopies || class.state == backlogUnproven {
 		l.backlog.put(ref, backlogClass{backlogAttempted, key.Type}, 0)
 		l.reconcileVersion(view, version, false)
 	}
 	return err
 }
 
-// nextRunDelay returns how long it takes until a version may be loaded that may not be now.
+// nextRunDelay returns the time until a waiting version may be ready to load, within the limits of
+// minTaskDelay and reconcileInterval.
 func (l *loader) nextRunDelay() time.Duration {
-	next := reconcileInterval
-	if item, _, ok := l.backlog.firstMatching(func(c backlogClass) bool { return c.state == backlogFailed || c.state == backlogClash }); ok {
-		next = min(next, time.Duration(item.sortKey)+failedLoadRetryDelay-time.Since(l.startedAt))
+	delay := reconcileInterval
+	if oldest, _, ok := l.backlog.firstMatching(func(c backlogClass) bool {
+		return c.state == backlogFailed || c.state == backlogClash
+	}); ok {
+		// The sort key of a failed version is its time of failure, relative to l.startedAt.
+		delay = min(delay, time.Duration(oldest.sortKey)+failedLoadRetryDelay-time.Since(l.startedAt))
 	}
-	if left := l.deferral.remaining(); left > 0 && l.backlog.counts[backlogDeferred] > 0 {
-		next = min(next, left)
+	if remaining := l.deferral.remaining(); remaining > 0 && l.backlog.counts[backlogDeferred] > 0 {
+		delay = min(delay, remaining)
 	}
 	if l.backlog.counts[backlogCommitting] > 0 {
-		next = min(next, creationQuietPeriod)
+		delay = min(delay, creationQuietPeriod) // this node is about to finish creating a version
 	}
-	return max(next, minTaskDelay)
+	return max(delay, minTaskDelay)
 }
 
-// expireFullObservations forgets that the device was full, if what it holds has changed since or the finding
-// is older than fullRetryDelay.
-func (l *loader) expireFullObservations(content uint64) {
+// expireFullObservations discards the observations that are older than fullRetryDelay or that
+// predate a change of the slots. changeSeq is the current value of the slot table's change counter.
+func (l *loader) expireFullObservations(changeSeq uint64) {
 	maps.DeleteFunc(l.full, func(_ hsm.KeyType, f fullObservation) bool {
-		return f.changeSeq != content || time.Since(f.at) >= fullRetryDelay
+		return f.changeSeq != changeSeq || time.Since(f.at) >= fullRetryDelay
 	})
 }
 
-// isFullFor tells whether keys of a type are known not to fit.
+// isFullFor reports whether keys of the given type are known not to fit into the device.
 func (l *loader) isFullFor(keyType hsm.KeyType) bool {
-	_, nothing := l.full[anyKeyType]
-	_, this := l.full[keyType]
-	return nothing || this
+	_, fullForAll := l.full[anyKeyType]
+	_, fullForType := l.full[keyType]
+	return fullForAll || fullForType
 }
 
-// carryFullObservations is called after a try to load a key for which nothing was evicted. What did not fit
-// before does not fit now, so it keeps the findings of a full device valid for what the device
-// holds now.
-func (l *loader) carryFullObservations(before, now uint64) {
-	for what, f := range l.full {
-		if f.changeSeq == before {
-			l.full[what] = fullObservation{f.at, now}
+// carryFullObservations keeps the observations of a full device valid across a load that evicted
+// nothing. Such a load advances the slot table's change counter from seqBefore to seqAfter, which
+// would expire the observations, although it has made no room.
+func (l *loader) carryFullObservations(seqBefore, seqAfter uint64) {
+	for keyType, f := range l.full {
+		if f.changeSeq == seqBefore {
+			l.full[keyType] = fullObservation{f.at, seqAfter}
 		}
 	}
 }
 
-// publishProgress publishes the progress. A device that was full counts as full until a run has shown otherwise.
+// publishProgress computes a [LoadProgress] and publishes it for [Device.RestoreProgress].
 func (l *loader) publishProgress(view *fsm.View) {
 	counts := &l.backlog.counts
-	p := LoadProgress{Failed: counts[backlogFailed], Room: len(l.full) == 0 && !l.wasFull && counts[backlogClash] == 0, At: l.node.Now()}
+	p := LoadProgress{
+		Failed: counts[backlogFailed],
+		// A device that was full counts as full until a run has shown otherwise.
+		Room: len(l.full) == 0 && !l.wasFull && counts[backlogClash] == 0,
+		At:   l.node.Now(),
+	}
 	p.Total, p.Unable = CountLiveVersions(view, l.capabilities, l.basis.kcv)
+	// The proven keys may include destroyed versions, so the backlog provides a second bound.
 	p.Done = max(0, min(l.device.slots.countProven(), p.Total-p.Unable-len(l.backlog.positions)))
+	// A version that this node is still creating must not appear to be missing.
 	p.Total -= counts[backlogCommitting]
 	l.progress.Store(&p)
 	l.progressEraseCount.Store(l.basis.eraseCount)
 }
 
-// recordRoomMade remembers that room was made for a key. A full list is emptied first: old entries have no
-// effect.
+// recordRoomMade adds ref to l.roomMadeFor. If that set is full, it is simply cleared first, since
+// an entry matters only within newKeyEvictionWindow of the version's creation.
 func (l *loader) recordRoomMade(ref fsm.VersionRef) {
 	if len(l.roomMadeFor) >= maxRoomMadeFor {
 		clear(l.roomMadeFor)
@@ -273,20 +347,27 @@ func (l *loader) recordRoomMade(ref fsm.VersionRef) {
 	l.roomMadeFor[ref] = true
 }
 
+// recordFailure records a failed load, and updates the published list of refused versions if the
+// failure affects it.
 func (l *loader) recordFailure(ref fsm.VersionRef, f failedLoad) {
 	l.failed[ref] = f
-	if named := slices.Contains(l.RefusedVersions(), ref); named != f.refused && (named || len(l.RefusedVersions()) < maxReportedRefusals) {
+	if published := slices.Contains(l.RefusedVersions(), ref); published != f.refused &&
+		(published || len(l.RefusedVersions()) < maxReportedRefusals) {
 		l.publishRefused()
 	}
 }
 
+// clearFailure removes the record of a failed load, and removes the version from the published list
+// of refused versions.
 func (l *loader) clearFailure(ref fsm.VersionRef) {
-	refused := l.failed[ref].refused
-	if delete(l.failed, ref); refused && slices.Contains(l.RefusedVersions(), ref) {
+	wasRefused := l.failed[ref].refused
+	if delete(l.failed, ref); wasRefused && slices.Contains(l.RefusedVersions(), ref) {
 		l.publishRefused()
 	}
 }
 
+// publishRefused publishes up to maxReportedRefusals refused versions for
+// [Reconciler.RefusedVersions].
 func (l *loader) publishRefused() {
 	var refs []fsm.VersionRef
 	for ref, f := range l.failed {
@@ -299,8 +380,9 @@ func (l *loader) publishRefused() {
 	l.refused.Store(&refs)
 }
 
-// retryStorageFailures is called when the device has written a key. If it could not write before, the keys
-// that failed for that reason are tried again.
+// retryStorageFailures is called after a successful load, which suggests that the device's storage
+// works. It requeues the versions that failed because of the storage, so that they need not wait
+// for failedLoadRetryDelay.
 func (l *loader) retryStorageFailures(view *fsm.View) {
 	if l.storageFailedAt.IsZero() {
 		return

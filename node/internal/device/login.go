@@ -11,55 +11,67 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
+// This file logs in to the device and manages its user PIN. The PIN normally comes from the source
+// that is configured in the device's URI (pin-source), but an operator can also enter it. A device
+// blocks its PIN after a few wrong tries, so each PIN that the device has to check is sent through
+// [RejectedPINs.SendIfSafe].
+
 var (
-	// ErrPINRejected: the device rejected this PIN before, so it was not sent again.
+	// ErrPINRejected indicates that a PIN was not sent because the device has rejected it before.
 	ErrPINRejected = errors.New("node: the device rejected this PIN before, so it was not sent again: " +
 		"enter the right one (device enter pin), or set a new one (device pin unblock)")
-	// ErrPINLastTry: one more wrong PIN would block the device, so none was sent.
+
+	// ErrPINLastTry indicates that a PIN was not sent because one more wrong PIN would block the
+	// device.
 	ErrPINLastTry = errors.New("node: only one try is left before the device blocks its PIN, so none was sent: unblock it with the SO-PIN (device pin unblock)")
-	// ErrNoPIN: the device wants a PIN and there is none.
-	ErrNoPIN = errors.New("node: the device wants a PIN and none is known: enter it, or give the device's URI a pin-source")
-	// ErrPINDerived: the PIN is derived from what seals the device. Another PIN was not set,
-	// because the node could not find it at its next start.
+
+	// ErrNoPIN indicates that a PIN is required, but none was entered and no source is configured.
+	ErrNoPIN = errors.New(
+		"node: the device wants a PIN and none is known: enter it, or give the device's URI a pin-source")
+
+	// ErrPINDerived indicates that a new PIN was refused because the device's PIN is derived from the
+	// seal secret. After a restart, the node would derive the old PIN again and be unable to log in.
 	ErrPINDerived = errors.New("node: the device's PIN follows from its seal secret, so another one was not set: the node would not have it at its next start")
 )
 
-// IsPINError reports whether err is about the PIN, such as one that is missing, wrong or blocked.
+// IsPINError reports whether err concerns a PIN, for example one that is missing, wrong or blocked.
 func IsPINError(err error) bool {
-	for _, pinErr := range []error{
-		ErrPINRejected, ErrPINLastTry, ErrNoPIN, hsm.ErrNoSecret, hsm.ErrPINBlocked, hsm.ErrNotLoggedIn, hsm.ErrBadPINFormat, hsm.ErrDefaultPIN,
+	for _, target := range []error{
+		ErrPINRejected, ErrPINLastTry, ErrNoPIN,
+		hsm.ErrNoSecret, hsm.ErrPINBlocked, hsm.ErrNotLoggedIn, hsm.ErrBadPINFormat, hsm.ErrDefaultPIN,
 	} {
-		if errors.Is(err, pinErr) {
+		if errors.Is(err, target) {
 			return true
 		}
 	}
-	var wrong *hsm.PINError
-	return errors.As(err, &wrong)
+	var wrongPINErr *hsm.PINError
+	return errors.As(err, &wrongPINErr)
 }
 
-// RedactPINPath returns the error as the log and the node's health may show it. If a PIN could not
-// be read, the path is left out: somebody may have put the PIN itself in its place.
+// RedactPINPath returns a form of err that is safe to log or display. If err is a failure to read a
+// secret from a file, the result omits the path, because the user may have configured the PIN itself
+// in place of the path. Other errors are returned unchanged.
 func RedactPINPath(err error) error {
-	var path *fs.PathError
-	if !errors.Is(err, hsm.ErrNoSecret) || !errors.As(err, &path) {
+	var pathErr *fs.PathError
+	if !errors.Is(err, hsm.ErrNoSecret) || !errors.As(err, &pathErr) {
 		return err
 	}
-	var pin *pinSourceError
-	if errors.As(err, &pin) {
-		return fmt.Errorf("%w: the %s cannot be read: %w", hsm.ErrNoSecret, pin.name, path.Err)
+	var sourceErr *pinSourceError
+	if errors.As(err, &sourceErr) {
+		return fmt.Errorf("%w: the %s cannot be read: %w", hsm.ErrNoSecret, sourceErr.name, pathErr.Err)
 	}
-	return fmt.Errorf("%w: %w", hsm.ErrNoSecret, path.Err)
+	return fmt.Errorf("%w: %w", hsm.ErrNoSecret, pathErr.Err)
 }
 
-// pinSourceError is the error of a PIN's source.
+// A pinSourceError is a failure to read a PIN from its source. It lets RedactPINPath name the PIN.
 type pinSourceError struct {
-	name string
+	name string // "PIN" or "SO-PIN"
 	error
 }
 
-func (u *pinSourceError) Unwrap() error { return u.error }
+func (e *pinSourceError) Unwrap() error { return e.error }
 
-// readPIN reads a PIN from the source in the device's URI.
+// readPIN reads a PIN from source. On failure it returns a [pinSourceError] with the given name.
 func readPIN(ctx context.Context, source hsm.Source, name string) (*hsm.Secret, error) {
 	pin, err := source(ctx)
 	if err != nil {
@@ -68,7 +80,7 @@ func readPIN(ctx context.Context, source hsm.Source, name string) (*hsm.Secret, 
 	return pin, nil
 }
 
-// Login logs in to the device, unless it is logged in already. It sends the PIN at most once.
+// Login logs in to the device, unless it is already logged in. It does not retry a failed login.
 func (d *Device) Login(ctx context.Context) error {
 	if err := d.loginLock.Take(ctx); err != nil {
 		return err
@@ -77,19 +89,22 @@ func (d *Device) Login(ctx context.Context) error {
 	if info, err := d.token.Info(ctx); err == nil && info.LoggedIn {
 		return nil
 	}
+
 	pin, err := d.fetchPIN(ctx)
 	if err != nil {
 		return operr.Wrap(err, "log in to the device")
 	}
 	defer pin.Wipe()
-	if err := d.rejectedPINs.SendIfSafe(ctx, d.token, UserPINKind, pin, func() error { return d.token.Login(ctx, pin) }); err != nil {
+	if err := d.rejectedPINs.SendIfSafe(ctx, d.token, UserPINKind, pin, func() error {
+		return d.token.Login(ctx, pin)
+	}); err != nil {
 		return operr.Wrap(err, "log in to the device")
 	}
 	return nil
 }
 
-// fetchPIN returns the PIN that a person entered, or else the PIN from the configured source. The
-// caller wipes it.
+// fetchPIN returns the PIN that was entered or set since the node started, or else the PIN from the
+// configured source. The caller must wipe the result.
 func (d *Device) fetchPIN(ctx context.Context) (*hsm.Secret, error) {
 	if entered := d.enteredPIN.Load(); entered != nil {
 		return entered.Clone(), nil
@@ -100,23 +115,28 @@ func (d *Device) fetchPIN(ctx context.Context) (*hsm.Secret, error) {
 	return readPIN(ctx, d.token.PIN, "PIN")
 }
 
-// sendPINAndProbe sends one PIN by calling send, if that is safe, and calls then after success. One call
-// runs at a time. A device that was locked is in use again when sendPINAndProbe returns.
-func (d *Device) sendPINAndProbe(ctx context.Context, what string, kind PINKind, pin *hsm.Secret, send, then func() error) error {
+// sendPINAndProbe calls send, which sends pin to the device, if [RejectedPINs.SendIfSafe] allows it.
+// If send succeeds, it calls onSuccess and then probes the device, so that a device that was
+// unusable for lack of a PIN is usable when it returns. Both callbacks run with d.loginLock held.
+// action names the operation in errors.
+func (d *Device) sendPINAndProbe(
+	ctx context.Context, action string, kind PINKind, pin *hsm.Secret, send, onSuccess func() error,
+) error {
 	if err := d.loginLock.Take(ctx); err != nil {
 		return err
 	}
 	if err := d.rejectedPINs.SendIfSafe(ctx, d.token, kind, pin, send); err != nil {
 		d.loginLock.Give()
-		return operr.Wrap(err, "%s", what)
+		return operr.Wrap(err, "%s", action)
 	}
-	err := then()
-	d.loginLock.Give()  // Look may have to log in
-	_, _ = d.Probe(ctx) // the health shows its error
+	err := onSuccess()
+	d.loginLock.Give()  // release it first, because Probe may need to log in
+	_, _ = d.Probe(ctx) // a failure of the device is recorded in its Health
 	return err
 }
 
-// EnterPIN logs in with a PIN that a person gives, and keeps it for the next login.
+// EnterPIN logs in with a PIN that an operator has entered. On success, it retains a copy in memory,
+// which later logins use instead of the configured source.
 func (d *Device) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
 	return d.sendPINAndProbe(ctx, "enter PIN", UserPINKind, pin,
 		func() error { return d.token.Login(ctx, pin) },
@@ -127,54 +147,60 @@ func (d *Device) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
 		})
 }
 
-// ChangePIN changes the user PIN. It refuses if the PIN is derived from the seal secret.
-func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
+// ChangePIN changes the user PIN. It fails with [ErrPINDerived] if the PIN is derived from the seal
+// secret.
+func (d *Device) ChangePIN(ctx context.Context, oldPIN, newPIN *hsm.Secret) error {
 	if d.token.PINDerived {
 		return operr.Wrap(ErrPINDerived, "change PIN")
 	}
-	return d.sendPINAndProbe(ctx, "change PIN", UserPINKind, old,
-		func() error { return d.token.ChangePIN(ctx, old, new) },
-		func() error { return d.recordPINChange(ctx, new, old) })
+	return d.sendPINAndProbe(ctx, "change PIN", UserPINKind, oldPIN,
+		func() error { return d.token.ChangePIN(ctx, oldPIN, newPIN) },
+		func() error { return d.recordPINChange(ctx, newPIN, oldPIN) })
 }
 
-// UnblockPIN sets a new PIN with the SO-PIN. If one of them is nil, it is read from its source.
-func (d *Device) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
-	const what = "unblock PIN"
-	if new != nil && d.token.PINDerived {
-		return operr.Wrap(ErrPINDerived, what)
+// UnblockPIN uses the SO-PIN to set a new user PIN. If soPIN is nil, it uses the SO-PIN that was
+// entered, or else the configured one. If newPIN is nil, it sets the configured PIN, which is the
+// only choice for a device whose PIN is derived from the seal secret.
+func (d *Device) UnblockPIN(ctx context.Context, soPIN, newPIN *hsm.Secret) error {
+	const action = "unblock PIN"
+	if newPIN != nil && d.token.PINDerived {
+		return operr.Wrap(ErrPINDerived, action)
 	}
-	fetched := new == nil
-	if fetched {
+	useConfiguredPIN := newPIN == nil
+	if useConfiguredPIN {
 		var err error
-		if new, err = d.readConfiguredPIN(ctx); err != nil {
-			return operr.Wrap(err, what)
+		if newPIN, err = d.readConfiguredPIN(ctx); err != nil {
+			return operr.Wrap(err, action)
 		}
-		defer new.Wipe()
+		defer newPIN.Wipe()
 	}
 	if soPIN == nil {
 		var err error
 		if soPIN, err = d.fetchSOPIN(ctx); err != nil {
-			return operr.Wrap(err, what)
+			return operr.Wrap(err, action)
 		}
 		defer soPIN.Wipe()
 	}
-	return d.sendPINAndProbe(ctx, what, SOPINKind, soPIN,
+
+	return d.sendPINAndProbe(ctx, action, SOPINKind, soPIN,
 		func() error {
-			err := d.token.UnblockPIN(ctx, soPIN, new)
+			err := d.token.UnblockPIN(ctx, soPIN, newPIN)
 			d.recordSOPINResult(err)
 			return err
 		},
 		func() error {
-			err := d.recordPINChange(ctx, new, nil)
-			if fetched { // do not keep it: it may change at its source, for example by a reseal
+			err := d.recordPINChange(ctx, newPIN, nil)
+			if useConfiguredPIN {
+				// Discard the copy that recordPINChange retained. It would override the source, whose
+				// PIN can change, for example when the seal secret is replaced.
 				d.enteredPIN.Swap(nil).Wipe()
 			}
 			return err
 		})
 }
 
-// readConfiguredPIN returns the PIN from the configured source, which every start uses, even if a person
-// has entered another one.
+// readConfiguredPIN returns the PIN from the configured source, even if another PIN was entered.
+// This is the PIN that the node will use after a restart.
 func (d *Device) readConfiguredPIN(ctx context.Context) (*hsm.Secret, error) {
 	if d.token.PIN == nil {
 		return nil, &api.Error{
@@ -186,18 +212,21 @@ func (d *Device) readConfiguredPIN(ctx context.Context) (*hsm.Secret, error) {
 	return readPIN(ctx, d.token.PIN, "PIN")
 }
 
-// recordPINChange remembers a new PIN and records the old one as rejected. Otherwise a source that still
-// gives the old PIN would cost a try at every login.
-func (d *Device) recordPINChange(ctx context.Context, new, old *hsm.Secret) error {
-	d.enteredPIN.Swap(new.Clone()).Wipe()
+// recordPINChange retains newPIN for later logins and clears the records of rejected user PINs.
+//
+// If oldPIN is not nil and differs from newPIN, it is then recorded as rejected. Otherwise a source
+// that still returns the old PIN would cost a try after the next restart.
+func (d *Device) recordPINChange(ctx context.Context, newPIN, oldPIN *hsm.Secret) error {
+	d.enteredPIN.Swap(newPIN.Clone()).Wipe()
 	d.RequestProbe()
+
 	err := d.rejectedPINs.clearKind(UserPINKind)
-	if info, infoErr := d.token.Info(ctx); infoErr == nil && old != nil && !old.Equal(new) {
-		hash, hashErr := d.rejectedPINs.newAttempt(UserPINKind, info.Serial, old)
-		if hashErr == nil {
-			hashErr = d.rejectedPINs.recordRejected(hash)
+	if info, infoErr := d.token.Info(ctx); infoErr == nil && oldPIN != nil && !oldPIN.Equal(newPIN) {
+		attempt, recordErr := d.rejectedPINs.newAttempt(UserPINKind, info.Serial, oldPIN)
+		if recordErr == nil {
+			recordErr = d.rejectedPINs.recordRejected(attempt)
 		}
-		err = errors.Join(err, hashErr)
+		err = errors.Join(err, recordErr)
 	}
 	if err != nil {
 		return operr.Wrap(err, "the PIN is changed, but the file %q could not be updated", rejectedPINsFile)

@@ -7,7 +7,7 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/elliptic"
-	_ "crypto/md5" // hashes that a signature may be checked with
+	_ "crypto/md5" // the blank imports register the hashes that VerifySignature may need
 	"crypto/rand"
 	"crypto/rsa"
 	_ "crypto/sha1"
@@ -24,15 +24,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// ErrWrongKey: an object in the device is certainly not the key that it should
-// be.
+// This file proves keys: it checks that an object in the device really is the key that the
+// replicated state describes. A successful unwrap does not show this, because a blob can be damaged
+// or contain a different key. Nor does an object's tag. So the device must use the key, and the node
+// checks the result against the public key or the check value in the state.
+
+// ErrWrongKey indicates that an object in the device is definitely not the expected key.
 var ErrWrongKey = errors.New("node: the object in the device is not this key")
 
-// proofDomain begins every message that a key signs in a proof, so that the signature cannot be
-// used for anything else.
+// proofDomain is the prefix of every message that is signed for a proof. It prevents the signature
+// from being valid for any other purpose.
 const proofDomain = "keycustodian v1 key proof\x00"
 
-// ParsePublicKey reads a SubjectPublicKeyInfo; nil for none.
+// ParsePublicKey parses a DER-encoded SubjectPublicKeyInfo. For empty input, which stands for a
+// symmetric key, it returns nil and no error.
 func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
 	if len(der) == 0 {
 		return nil, nil
@@ -44,11 +49,15 @@ func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
 	return public, nil
 }
 
-// ProveKey checks that a slot holds the key. An asymmetric key signs a fresh nonce, and its
-// replicated public key must verify the signature. If it is for key agreement, it also agrees
-// with a fresh ephemeral key, except on P-224. A symmetric key must give the check value that was recorded
-// when it was made.
-func (d *Device) ProveKey(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
+// ProveKey checks that slot holds the given version of key. public is the version's public key, or
+// nil for a symmetric key. If the slot holds a different key, the error wraps [ErrWrongKey].
+//
+// An asymmetric key must sign a fresh nonce. If it may be used for key agreement, it must also
+// perform ECDH with an ephemeral key, except on P-224. A symmetric key must reproduce the check
+// value that was recorded when it was created.
+func (d *Device) ProveKey(
+	ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey,
+) error {
 	var err error
 	if key.Type.Symmetric() {
 		err = d.proveSymmetric(ctx, slot, key.Type, version.Request, version.Material.Check)
@@ -61,39 +70,52 @@ func (d *Device) ProveKey(ctx context.Context, slot hsm.Slot, key *fsm.Key, vers
 	return nil
 }
 
-// ProveBlob proves what a wrapped key holds without loading it: the device computes the public key from
-// the private one. known is false if the device cannot do that with such a key.
-func (d *Device) ProveBlob(ctx context.Context, blob []byte, keyType hsm.KeyType, public crypto.PublicKey) (known bool, err error) {
+// ProveBlob checks that blob contains the private key for public, without loading it into a slot.
+// Instead, the device derives the public key from the wrapped private key. If the two public keys
+// differ, the error is [ErrWrongKey].
+//
+// supported is false if the device or the key type does not allow this. The caller must then unwrap
+// the blob and call ProveKey.
+func (d *Device) ProveBlob(
+	ctx context.Context, blob []byte, keyType hsm.KeyType, public crypto.PublicKey,
+) (supported bool, err error) {
+	// Only ECDSA keys and the types that sign whole messages (Ed25519 and ML-DSA) qualify.
 	if keyType.Family() != hsm.FamilyEC && !keyType.SignsMessages() {
 		return false, nil
 	}
-	found, err := withLogin(ctx, d, func(device hsm.Device) (crypto.PublicKey, error) {
+	derived, err := withLogin(ctx, d, func(device hsm.Device) (crypto.PublicKey, error) {
 		return device.(meteredDevice).publicKeyOfBlob(ctx, blob, keyType)
 	})
 	if errors.Is(err, hsm.ErrUnsupported) {
 		return false, nil
 	}
-	if err == nil && !public.(interface{ Equal(crypto.PublicKey) bool }).Equal(found) {
+	if err == nil && !public.(interface{ Equal(crypto.PublicKey) bool }).Equal(derived) {
 		err = ErrWrongKey
 	}
 	return true, err
 }
 
-func (d *Device) proveSymmetric(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, request fsm.RequestID, want []byte) error {
-	mac, err := d.ComputeCheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(request))
+// proveSymmetric checks that the key in slot has the check value want. The value is computed over a
+// message that contains the ID of the request that created the key.
+func (d *Device) proveSymmetric(
+	ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, request fsm.RequestID, want []byte,
+) error {
+	got, err := d.ComputeCheckValue(ctx, slot, keyType, fsm.KeyCheckMessage(request))
 	if err != nil {
 		return err
 	}
-	if len(want) == 0 || subtle.ConstantTimeCompare(mac, want) != 1 {
+	if len(want) == 0 || subtle.ConstantTimeCompare(got, want) != 1 {
 		return ErrWrongKey
 	}
 	return nil
 }
 
-// ComputeCheckValue returns the 16 bytes by which the symmetric key in a slot is recognised: the AES-CMAC of a
-// message, or the first half of its HMAC-SHA-256.
-func (d *Device) ComputeCheckValue(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, message []byte) ([]byte, error) {
-	var hash crypto.Hash
+// ComputeCheckValue returns 16 bytes that identify the symmetric key in slot. For an AES key, this
+// is the CMAC of message. For an HMAC key, it is the first half of the HMAC-SHA-256 of message.
+func (d *Device) ComputeCheckValue(
+	ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, message []byte,
+) ([]byte, error) {
+	var hash crypto.Hash // zero selects CMAC
 	if keyType.Family() == hsm.FamilyHMAC {
 		hash = crypto.SHA256
 	}
@@ -101,7 +123,7 @@ func (d *Device) ComputeCheckValue(ctx context.Context, slot hsm.Slot, keyType h
 	return mac[:min(len(mac), 16)], err
 }
 
-// computeMAC logs in if necessary, and returns the HMAC of a message, or without a hash its AES-CMAC.
+// computeMAC returns the HMAC of message under the key in slot or, if hash is zero, its AES-CMAC.
 func (d *Device) computeMAC(ctx context.Context, slot hsm.Slot, hash crypto.Hash, message []byte) ([]byte, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
 		if hash == 0 {
@@ -111,17 +133,21 @@ func (d *Device) computeMAC(ctx context.Context, slot hsm.Slot, hash crypto.Hash
 	})
 }
 
+// proveAsymmetric checks that slot holds the private key for public. usage is the set of operations
+// for which the key may be used.
 func (d *Device) proveAsymmetric(ctx context.Context, slot hsm.Slot, public crypto.PublicKey, usage fsm.Verbs) error {
 	if err := d.proveSignature(ctx, slot, public); err != nil {
 		return err
 	}
-	if own, ok := public.(*ecdsa.PublicKey); ok && usage&fsm.Derive != 0 && own.Curve != elliptic.P224() {
-		return d.proveKeyAgreement(ctx, slot, own)
+	// P-224 is exempt because crypto/ecdh, which computes the expected secret, does not support it.
+	if ecKey, ok := public.(*ecdsa.PublicKey); ok && usage&fsm.Derive != 0 && ecKey.Curve != elliptic.P224() {
+		return d.proveKeyAgreement(ctx, slot, ecKey)
 	}
 	return nil
 }
 
-// DefaultScheme returns the scheme with which keys of a type sign if the caller names none.
+// DefaultScheme returns the signature scheme for keys of the given type, for use when a request does
+// not specify one.
 func DefaultScheme(keyType hsm.KeyType) hsm.Scheme {
 	switch keyType.Family() {
 	case hsm.FamilyEC:
@@ -134,16 +160,20 @@ func DefaultScheme(keyType hsm.KeyType) hsm.Scheme {
 	return hsm.PKCS1v15
 }
 
+// proveSignature has the key in slot sign a random nonce, and verifies the signature with public.
+// The nonce prevents the replay of an earlier signature.
 func (d *Device) proveSignature(ctx context.Context, slot hsm.Slot, public crypto.PublicKey) error {
 	input := append([]byte(proofDomain), make([]byte, 32)...)
 	rand.Read(input[len(proofDomain):])
 	keyType := hsm.KeyType(keytype.OfPublic(public).Name)
 	options := hsm.SignOptions{Scheme: DefaultScheme(keyType)}
-	if !keyType.SignsMessages() {
+	if !keyType.SignsMessages() { // RSA and ECDSA sign a digest
 		digest := sha256.Sum256(input)
 		input, options.Hash = digest[:], crypto.SHA256
 	}
-	signature, err := withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Sign(ctx, slot, input, options) })
+	signature, err := withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
+		return device.Sign(ctx, slot, input, options)
+	})
 	if err != nil {
 		return err
 	}
@@ -153,16 +183,18 @@ func (d *Device) proveSignature(ctx context.Context, slot hsm.Slot, public crypt
 	return nil
 }
 
+// proveKeyAgreement performs ECDH between the key in slot and an ephemeral key, once in the device
+// and once in software, and checks that both yield the same secret.
 func (d *Device) proveKeyAgreement(ctx context.Context, slot hsm.Slot, public *ecdsa.PublicKey) error {
-	theirs, err := public.ECDH()
+	ecdhPublic, err := public.ECDH()
 	if err != nil {
 		return err
 	}
 	var ephemeral *ecdh.PrivateKey
-	if ephemeral, err = theirs.Curve().GenerateKey(rand.Reader); err != nil {
+	if ephemeral, err = ecdhPublic.Curve().GenerateKey(rand.Reader); err != nil {
 		return err
 	}
-	want, err := ephemeral.ECDH(theirs)
+	wantBytes, err := ephemeral.ECDH(ecdhPublic)
 	if err != nil {
 		return err
 	}
@@ -173,33 +205,36 @@ func (d *Device) proveKeyAgreement(ctx context.Context, slot hsm.Slot, public *e
 		return err
 	}
 	defer got.Wipe()
-	expected := hsm.NewSecret(want)
-	defer expected.Wipe()
-	if !got.Equal(expected) {
+	want := hsm.NewSecret(wantBytes)
+	defer want.Wipe()
+	if !got.Equal(want) {
 		return ErrWrongKey
 	}
 	return nil
 }
 
-// VerifySignature checks a signature in the form that hsm.Device.Sign returns.
+// VerifySignature reports whether signature is a valid signature of input by public. input,
+// signature and options have the same form as in [hsm.Device.Sign].
 func VerifySignature(public crypto.PublicKey, input, signature []byte, options hsm.SignOptions) bool {
 	switch public := public.(type) {
 	case *ecdsa.PublicKey:
 		return options.Scheme == hsm.ECDSA && ecdsa.VerifyASN1(public, input, signature)
 	case ed25519.PublicKey:
-		return options.Scheme == hsm.EdDSA && len(signature) == ed25519.SignatureSize && ed25519.Verify(public, input, signature)
+		return options.Scheme == hsm.EdDSA && len(signature) == ed25519.SignatureSize &&
+			ed25519.Verify(public, input, signature)
 	case *mldsa.PublicKey:
 		return options.Scheme == hsm.MLDSA && mldsa.Verify(public, input, signature, nil) == nil
 	case *rsa.PublicKey:
 		if options.Scheme == hsm.PSS {
-			return rsa.VerifyPSS(public, options.Hash, input, signature, &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}) == nil
+			return rsa.VerifyPSS(public, options.Hash, input, signature,
+				&rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}) == nil
 		}
 		return options.Scheme == hsm.PKCS1v15 && rsa.VerifyPKCS1v15(public, options.Hash, input, signature) == nil
 	}
 	return false
 }
 
-// MarshalPublicKey reverses ParsePublicKey.
+// MarshalPublicKey is the inverse of [ParsePublicKey]. For a nil key it returns nil and no error.
 func MarshalPublicKey(public crypto.PublicKey) ([]byte, error) {
 	if public == nil {
 		return nil, nil

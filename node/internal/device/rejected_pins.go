@@ -18,57 +18,78 @@ import (
 )
 
 const (
+	// rejectedPINsFile is the name of the file in the node's data directory.
 	rejectedPINsFile = "pin-rejected"
-	// maxPINAttempts bounds the file. A device has at most 15 tries. To get more rejections, it must
-	// be unblocked in between, which empties the file.
+
+	// maxPINAttempts limits the number of attempts in the file; the oldest are dropped. The limit is
+	// generous, since a card blocks a PIN after at most 15 consecutive wrong tries, and unblocking
+	// the user PIN clears its attempts.
 	maxPINAttempts = 64
 )
 
-// PINKind tells a user PIN from an SO-PIN.
+// PINKind distinguishes the user PIN from the SO-PIN (security officer's PIN).
 type PINKind string
 
+// The kinds of PIN. These values are stored in the file.
 const (
 	UserPINKind PINKind = "user"
 	SOPINKind   PINKind = "so"
 )
 
-// RejectedPINs are the PINs that must not be sent again. They are kept as keyed hashes, so that a
-// thief of the disk who does not have the seal secret cannot try PINs against them. The key is
-// random and sealed in the same file, so that the hashes stay valid when the seal secret changes.
+// RejectedPINs is the persistent record of the PINs that must not be sent to a device again.
+//
+// A device blocks a PIN after a few wrong tries. A node with a wrong PIN in its configuration would
+// soon use them all, because it logs in automatically, even after a restart.
+// [RejectedPINs.SendIfSafe] therefore records each attempt on disk before it sends the PIN, and
+// removes the record once it is clear that the device did not reject the PIN.
+//
+// PINs are stored as HMACs, so that someone who steals the disk but lacks the node's seal secret
+// cannot test guesses against them. The HMAC key is random and is stored in the same file, sealed
+// under the seal secret. The HMACs therefore remain valid when the seal secret is replaced.
 type RejectedPINs struct {
-	node      *local.Node
-	mu        sync.Mutex
-	loaded    bool
-	hmacKey   *secret.Bytes // nil: none drawn yet
-	sealedKey []byte        // key, as it lies in the file
-	attempts  []pinAttempt
+	node *local.Node
+
+	mu        sync.Mutex    // protects the following fields
+	loaded    bool          // whether the file has been read
+	hmacKey   *secret.Bytes // nil until it is read from the file or generated
+	sealedKey []byte        // hmacKey in sealed form
+	attempts  []pinAttempt  // oldest first
 }
 
-// rejectedPINsRecord is the file "pin-rejected", JSON.
+// rejectedPINsRecord is the JSON content of rejectedPINsFile. If there are no attempts, the file
+// does not exist.
 type rejectedPINsRecord struct {
-	Format int `json:"format"` // 1
-	// SealedKey is the key (32 bytes) in a box of purpose "rejected PINs" with
-	// the node ID as context.
+	Format int `json:"format"` // version of the file format; must be 1
+
+	// SealedKey is the 32-byte HMAC key, encrypted with the [secret.Box] for rejectedPINsPurpose and
+	// with the node ID as the context.
 	SealedKey []byte       `json:"sealed_key"`
 	Attempts  []pinAttempt `json:"marks"`
 }
 
+// rejectedPINsPurpose is the label with which the sealing key is derived from the seal secret.
 const rejectedPINsPurpose = "rejected PINs"
 
-// pinAttempt is one PIN. If Rejected is false, it is not known what came of sending the PIN, because
-// the process ended in between.
+// A pinAttempt records that a PIN was, or is about to be, sent to a device.
 type pinAttempt struct {
 	Kind   PINKind `json:"kind"`
-	Serial string  `json:"serial"` // of the device
-	// Hash is HMAC-SHA256 in hexadecimal digits, see hash.
-	Hash      string `json:"hash"`
-	Rejected  bool   `json:"rejected"`
-	TriesLeft int    `json:"left"` // tries before it was sent; -1 where the device cannot tell
+	Serial string  `json:"serial"` // serial number of the device
+	Hash   string  `json:"hash"`   // HMAC of the PIN in hexadecimal; see newAttempt
 
-	lastPINCorrect bool // the device says that no wrong PIN followed the last right one
+	// Rejected is true if the PIN counts as wrong. It is false if the outcome is unknown, for example
+	// because the process crashed before the device responded.
+	Rejected bool `json:"rejected"`
+
+	// TriesLeft is the number of tries that remained before the attempt, or -1 if the device does not
+	// report it.
+	TriesLeft int `json:"left"`
+
+	// lastPINCorrect is true if the device reported, before the attempt, that it had seen no wrong PIN
+	// since the last correct one. Some devices report this instead of a count. It is not persisted.
+	lastPINCorrect bool
 }
 
-// sealContext binds the sealed key to this node.
+// sealContext returns the context that binds the sealed HMAC key to this node.
 func (r *RejectedPINs) sealContext() []byte {
 	id := r.node.ID()
 	return id[:]
@@ -76,8 +97,8 @@ func (r *RejectedPINs) sealContext() []byte {
 
 func newRejectedPINs(n *local.Node) *RejectedPINs { return &RejectedPINs{node: n} }
 
-// newAttempt hashes a PIN: HMAC-SHA256 over kind, 0, serial, 0, PIN, under the file's
-// key.
+// newAttempt returns an attempt for the given PIN and device, without recording it. Its hash is the
+// HMAC-SHA-256 of kind, serial and pin, separated by zero bytes.
 func (r *RejectedPINs) newAttempt(kind PINKind, serial string, pin *hsm.Secret) (pinAttempt, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -97,7 +118,8 @@ func (r *RejectedPINs) newAttempt(kind PINKind, serial string, pin *hsm.Secret) 
 	return pinAttempt{Kind: kind, Serial: serial, Hash: hex.EncodeToString(sum)}, nil
 }
 
-// ensureKeyLocked makes a key if there is none. It is stored with the first hash.
+// ensureKeyLocked generates the HMAC key if there is none. The key is written to disk with the first
+// attempt.
 func (r *RejectedPINs) ensureKeyLocked() error {
 	if r.hmacKey != nil {
 		return nil
@@ -112,166 +134,189 @@ func (r *RejectedPINs) ensureKeyLocked() error {
 	return nil
 }
 
-func (m pinAttempt) samePIN(o pinAttempt) bool {
-	return m.Kind == o.Kind && m.Serial == o.Serial && m.Hash == o.Hash
+// samePIN reports whether both attempts are for the same PIN, kind and device.
+func (a pinAttempt) samePIN(other pinAttempt) bool {
+	return a.Kind == other.Kind && a.Serial == other.Serial && a.Hash == other.Hash
 }
 
-// SendIfSafe sends one PIN to a device, if that is safe. A PIN that the device rejected before is
-// never sent again, and the last try is never used. The PIN is recorded on disk before it is
-// sent, so that this node does not send it twice if it crashes in between.
-func (r *RejectedPINs) SendIfSafe(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret, send func() error) error {
-	hash, err := r.checkMaySend(ctx, device, kind, pin)
+// SendIfSafe calls send, which must send pin to device. It returns an error without calling send if
+// the PIN is recorded as rejected, or if the device reports fewer than two remaining tries.
+//
+// The attempt is written to disk first, so that a wrong PIN is not sent twice even if the node
+// crashes before the device responds.
+func (r *RejectedPINs) SendIfSafe(
+	ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret, send func() error,
+) error {
+	attempt, err := r.checkMaySend(ctx, device, kind, pin)
 	if err != nil {
 		return err
 	}
-	if hash == (pinAttempt{}) {
-		return send()
+	if attempt == (pinAttempt{}) {
+		return send() // the device cannot reject this PIN
 	}
-	if err := r.recordPending(hash); err != nil {
+	if err := r.recordPending(attempt); err != nil {
 		return fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err)
 	}
 	err = send()
-	var wrong *hsm.PINError
-	var known *hsm.Error
+	var wrongPINErr *hsm.PINError
+	var hsmErr *hsm.Error
 	switch {
-	case errors.As(err, &wrong):
-		return errors.Join(err, r.recordRejected(hash))
-	case err == nil || errors.As(err, &known):
-		return errors.Join(err, r.removeAttempt(hash))
+	case errors.As(err, &wrongPINErr):
+		return errors.Join(err, r.recordRejected(attempt))
+	case err == nil || errors.As(err, &hsmErr): // any other hsm.Error means that no try was used
+		return errors.Join(err, r.removeAttempt(attempt))
 	}
-	return err // it is not known whether it cost a try: the record stays
+	return err // the outcome is unknown, so the attempt remains on record
 }
 
-// checkMaySend returns an error if a PIN must not be sent, or else the hash that Guard records before
-// it sends the PIN. The hash is empty for the SO-PIN of a blank device, which adopts any SO-PIN
-// and compares nothing.
-func (r *RejectedPINs) checkMaySend(ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret) (pinAttempt, error) {
+// checkMaySend returns an error if pin must not be sent to device. Otherwise it returns the attempt
+// to record before sending. The attempt is zero for the SO-PIN of a blank device, which adopts the
+// SO-PIN instead of checking it.
+func (r *RejectedPINs) checkMaySend(
+	ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret,
+) (pinAttempt, error) {
 	info, err := device.Info(ctx)
 	if err != nil || kind == SOPINKind && info.State == hsm.Blank {
 		return pinAttempt{}, err
 	}
-	left, noneWrong := -1, false
+	triesLeft, lastPINCorrect := -1, false
 	if tries, err := device.Tries(ctx); err == nil {
-		left, noneWrong = tries.User, tries.UserRight
+		triesLeft, lastPINCorrect = tries.User, tries.UserRight
 		if kind == SOPINKind {
-			left, noneWrong = tries.SO, tries.SORight
+			triesLeft, lastPINCorrect = tries.SO, tries.SORight
 		}
 	}
-	hash, err := r.newAttempt(kind, info.Serial, pin)
+	attempt, err := r.newAttempt(kind, info.Serial, pin)
 	if err != nil {
 		return pinAttempt{}, err
 	}
-	hash.TriesLeft, hash.lastPINCorrect = left, noneWrong
-	again, last, blocked := ErrPINRejected, ErrPINLastTry, hsm.ErrPINBlocked
+	attempt.TriesLeft, attempt.lastPINCorrect = triesLeft, lastPINCorrect
+
+	rejectedErr, lastTryErr, blockedErr := ErrPINRejected, ErrPINLastTry, hsm.ErrPINBlocked
 	if kind == SOPINKind {
-		again, last, blocked = ErrSOPINRejected, ErrSOPINLastTry, hsm.ErrSOPINBlocked
+		rejectedErr, lastTryErr, blockedErr = ErrSOPINRejected, ErrSOPINLastTry, hsm.ErrSOPINBlocked
 	}
-	refused, err := r.mustNotResend(hash)
+	refused, err := r.mustNotResend(attempt)
 	switch {
 	case err != nil:
 		return pinAttempt{}, err
 	case refused:
-		return pinAttempt{}, again
-	case left == 0:
-		return pinAttempt{}, blocked
-	case left == 1:
-		return pinAttempt{}, last
+		return pinAttempt{}, rejectedErr
+	case triesLeft == 0:
+		return pinAttempt{}, blockedErr
+	case triesLeft == 1:
+		return pinAttempt{}, lastTryErr
 	}
-	return hash, nil
+	return attempt, nil
 }
 
-// mustNotResend reports whether this PIN must not be sent because of an earlier answer. A PIN that was sent
-// with unknown outcome may be sent again only if the device shows that it cost no try.
-func (r *RejectedPINs) mustNotResend(m pinAttempt) (bool, error) {
+// mustNotResend reports whether an earlier attempt with the same PIN rules out this one. That is the
+// case if the earlier attempt was rejected, or if its outcome is unknown and the device does not
+// show that it used no try.
+func (r *RejectedPINs) mustNotResend(attempt pinAttempt) (bool, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.loadLocked(); err != nil {
 		return false, err
 	}
-	at := slices.IndexFunc(r.attempts, m.samePIN)
-	if at < 0 {
+	i := slices.IndexFunc(r.attempts, attempt.samePIN)
+	if i < 0 {
 		return false, nil
 	}
-	old := r.attempts[at]
-	return old.Rejected || !m.lastPINCorrect && (old.TriesLeft < 0 || m.TriesLeft < old.TriesLeft), nil
+	earlier := r.attempts[i]
+	return earlier.Rejected ||
+		!attempt.lastPINCorrect && (earlier.TriesLeft < 0 || attempt.TriesLeft < earlier.TriesLeft), nil
 }
 
-// wasRejected reports whether a device is known to have rejected this PIN.
+// wasRejected reports whether pin is recorded as rejected by the device with the given serial
+// number. An attempt with an unknown outcome does not count.
 func (r *RejectedPINs) wasRejected(kind PINKind, serial string, pin *hsm.Secret) (bool, error) {
-	hash, err := r.newAttempt(kind, serial, pin)
-	hash.lastPINCorrect = true
+	attempt, err := r.newAttempt(kind, serial, pin)
+	attempt.lastPINCorrect = true // makes mustNotResend ignore an unknown outcome
 	if err != nil {
 		return false, err
 	}
-	return r.mustNotResend(hash)
+	return r.mustNotResend(attempt)
 }
 
-// recordPending records a PIN before it is sent. Other PINs that were sent with unknown outcome count
-// as rejected from then on, because this one may reset the count of tries that could tell.
-func (r *RejectedPINs) recordPending(m pinAttempt) error {
+// recordPending records an attempt whose PIN is about to be sent.
+//
+// It also marks as rejected all other PINs of the same kind and device whose outcome is unknown. The
+// new attempt may reset the device's count of tries, which is the only evidence of their outcome.
+func (r *RejectedPINs) recordPending(attempt pinAttempt) error {
 	r.mu.Lock()
 	for i := range r.attempts {
-		if old := &r.attempts[i]; old.Kind == m.Kind && old.Serial == m.Serial && !old.samePIN(m) {
-			old.Rejected = true
+		if other := &r.attempts[i]; other.Kind == attempt.Kind && other.Serial == attempt.Serial &&
+			!other.samePIN(attempt) {
+			other.Rejected = true
 		}
 	}
 	r.mu.Unlock()
-	return r.putOrRemove(m, false)
+	return r.putOrRemove(attempt, false)
 }
 
-func (r *RejectedPINs) recordRejected(m pinAttempt) error {
-	m.Rejected = true
-	return r.putOrRemove(m, false)
+// recordRejected records the attempt's PIN as rejected.
+func (r *RejectedPINs) recordRejected(attempt pinAttempt) error {
+	attempt.Rejected = true
+	return r.putOrRemove(attempt, false)
 }
 
-func (r *RejectedPINs) removeAttempt(m pinAttempt) error { return r.putOrRemove(m, true) }
+// removeAttempt removes the record of the attempt's PIN, if there is one.
+func (r *RejectedPINs) removeAttempt(attempt pinAttempt) error { return r.putOrRemove(attempt, true) }
 
-// ClearUserPIN drops the hash of a user PIN that was set in a device since it was rejected there.
+// ClearUserPIN removes any record of pin as a user PIN of the given device. Call it after setting
+// the device's PIN to pin, which makes an earlier rejection obsolete.
 func (r *RejectedPINs) ClearUserPIN(serial string, pin *hsm.Secret) error {
-	hash, err := r.newAttempt(UserPINKind, serial, pin)
+	attempt, err := r.newAttempt(UserPINKind, serial, pin)
 	if err != nil {
 		return err
 	}
-	return r.removeAttempt(hash)
+	return r.removeAttempt(attempt)
 }
 
-// clearKind drops all hashes of a kind, because the device has another PIN.
+// clearKind removes the attempts of the given kind, for all devices. It is called after a new PIN
+// has been set. If the file cannot be read, clearKind discards the whole file.
 func (r *RejectedPINs) clearKind(kind PINKind) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if err := r.loadLocked(); err != nil { // a file that cannot be read is replaced
+	if err := r.loadLocked(); err != nil {
 		r.attempts, r.loaded = nil, true
 	}
-	r.attempts = slices.DeleteFunc(r.attempts, func(m pinAttempt) bool { return m.Kind == kind })
+	r.attempts = slices.DeleteFunc(r.attempts, func(a pinAttempt) bool { return a.Kind == kind })
 	return r.saveLocked()
 }
 
-func (r *RejectedPINs) putOrRemove(m pinAttempt, drop bool) error {
+// putOrRemove removes any earlier attempt with the same PIN and, unless remove is true, appends
+// attempt. It then saves the file.
+func (r *RejectedPINs) putOrRemove(attempt pinAttempt, remove bool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.loadLocked(); err != nil {
 		return err
 	}
-	r.attempts = slices.DeleteFunc(r.attempts, m.samePIN)
-	if !drop {
-		r.attempts = append(r.attempts, m)
+	r.attempts = slices.DeleteFunc(r.attempts, attempt.samePIN)
+	if !remove {
+		r.attempts = append(r.attempts, attempt)
 		r.attempts = r.attempts[max(0, len(r.attempts)-maxPINAttempts):]
 	}
 	return r.saveLocked()
 }
 
+// saveLocked writes the file, or removes it if there are no attempts.
 func (r *RejectedPINs) saveLocked() error {
 	if len(r.attempts) == 0 {
 		return r.node.Files().Remove(rejectedPINsFile)
 	}
-	content, err := json.MarshalIndent(rejectedPINsRecord{Format: 1, SealedKey: r.sealedKey, Attempts: r.attempts}, "", "  ")
+	content, err := json.MarshalIndent(
+		rejectedPINsRecord{Format: 1, SealedKey: r.sealedKey, Attempts: r.attempts}, "", "  ")
 	if err != nil {
 		return err
 	}
 	return r.node.Files().Write(rejectedPINsFile, append(content, '\n'))
 }
 
-// loadLocked reads the file once.
+// loadLocked reads the file, unless it has already been read. A missing file means that there are
+// no attempts.
 func (r *RejectedPINs) loadLocked() error {
 	if r.loaded {
 		return nil
@@ -294,29 +339,33 @@ func (r *RejectedPINs) loadLocked() error {
 		key, err = box.Open(record.SealedKey, r.sealContext())
 	}
 	if err != nil {
-		return fmt.Errorf("node: the file %q cannot be read (%w): it says which PINs the device has rejected, so no PIN is sent; "+
-			"put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file", rejectedPINsFile, err)
+		return fmt.Errorf(
+			"node: the file %q cannot be read (%w): it says which PINs the device has rejected, so no PIN is sent; "+
+				"put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file",
+			rejectedPINsFile, err)
 	}
 	r.loaded, r.hmacKey, r.sealedKey, r.attempts = true, secret.Take(key), record.SealedKey, record.Attempts
 	return nil
 }
 
-// Reseal seals the key under the next secret. If there is no key yet, it draws one, so that none
-// is sealed under the former secret meanwhile.
-func (r *RejectedPINs) Reseal(with *local.Resealer) error {
+// Reseal seals the HMAC key under the new seal secret, both on disk and in memory. If the file
+// cannot be read, Reseal logs the error and leaves the file unchanged.
+func (r *RejectedPINs) Reseal(resealer *local.Resealer) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.loadLocked(); err != nil {
 		r.node.Logger().Error("device: the rejected PINs stay as they are", "reason", err)
 		return nil
 	}
+	// Generate the key now if there is none. Otherwise a login during the rest of the reseal would
+	// generate one, and seal it under the old secret.
 	if err := r.ensureKeyLocked(); err != nil {
 		return err
 	}
-	if err := ResealRejectedPINs(with); err != nil {
+	if err := ResealRejectedPINs(resealer); err != nil {
 		return err
 	}
-	box, err := secret.NewBox(with.NewSecret, rejectedPINsPurpose)
+	box, err := secret.NewBox(resealer.NewSecret, rejectedPINsPurpose)
 	if err != nil {
 		return err
 	}
@@ -324,8 +373,8 @@ func (r *RejectedPINs) Reseal(with *local.Resealer) error {
 	return nil
 }
 
-// parseRejectedPINs refuses a file that this node has not written so. If a hash were lost, a PIN that
-// was rejected would be sent again.
+// parseRejectedPINs decodes and validates the content of the file. It is strict, because a rejected
+// PIN would be sent again if its record were silently lost.
 func parseRejectedPINs(content []byte) (rejectedPINsRecord, error) {
 	var record rejectedPINsRecord
 	if err := json.Unmarshal(content, &record); err != nil {
@@ -337,27 +386,30 @@ func parseRejectedPINs(content []byte) (rejectedPINsRecord, error) {
 	if len(record.Attempts) == 0 {
 		return rejectedPINsRecord{}, errors.New("no mark in it")
 	}
-	for _, m := range record.Attempts {
-		if hash, err := hex.DecodeString(m.Hash); err != nil || len(hash) != sha256.Size || m.Kind != UserPINKind && m.Kind != SOPINKind {
+	for _, attempt := range record.Attempts {
+		if hash, err := hex.DecodeString(attempt.Hash); err != nil || len(hash) != sha256.Size ||
+			attempt.Kind != UserPINKind && attempt.Kind != SOPINKind {
 			return rejectedPINsRecord{}, errors.New("a mark in it is incomplete")
 		}
 	}
 	return record, nil
 }
 
-// ResealRejectedPINs seals the key of the rejected PINs again, under the next secret.
-func ResealRejectedPINs(r *local.Resealer) error {
-	return r.ResealFile(rejectedPINsFile, rejectedPINsPurpose, func(content []byte, former, next *secret.Box) ([]byte, error) {
-		record, err := parseRejectedPINs(content)
-		if err != nil {
-			return nil, local.ErrNeitherSecretOpens
-		}
-		sealed, err := local.ResealData(record.SealedKey, r.NodeID[:], former, next)
-		if sealed == nil {
-			return nil, err
-		}
-		record.SealedKey = sealed
-		fresh, err := json.MarshalIndent(record, "", "  ")
-		return append(fresh, '\n'), err
-	})
+// ResealRejectedPINs seals the HMAC key in the file under the new seal secret. Unlike
+// [RejectedPINs.Reseal], it changes only the file, so it can finish an interrupted reseal at startup.
+func ResealRejectedPINs(resealer *local.Resealer) error {
+	return resealer.ResealFile(rejectedPINsFile, rejectedPINsPurpose,
+		func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
+			record, err := parseRejectedPINs(content)
+			if err != nil {
+				return nil, local.ErrNeitherSecretOpens // marks the file as already damaged
+			}
+			sealed, err := local.ResealData(record.SealedKey, resealer.NodeID[:], oldBox, newBox)
+			if sealed == nil {
+				return nil, err // err is nil if the key is already sealed under the new secret
+			}
+			record.SealedKey = sealed
+			newContent, err := json.MarshalIndent(record, "", "  ")
+			return append(newContent, '\n'), err
+		})
 }

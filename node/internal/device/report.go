@@ -14,61 +14,83 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// States of a device that status shows, in addition to those of hsm.State.
+// This file presents the result of a probe of the device (a [Health]) to two audiences. The cluster
+// receives it as an [fsm.Device], which is stored in the node's row of the replicated member table.
+// An operator receives it as a [Status].
+
+// These are the device states that are reported in addition to the values of [hsm.State].
 const (
-	StateGone        = "gone"
-	StateLocked      = "locked"       // its DKEK is complete, but nobody could log in
-	StateForeignDKEK = "foreign DKEK" // complete, and another cluster's
-	StateFormerDKEK  = api.DeviceFormer
+	StateGone        = "gone"           // the device does not respond, or its DKEK status is unreadable
+	StateLocked      = "locked"         // the device is ready, but the node cannot log in
+	StateForeignDKEK = "foreign DKEK"   // the device holds a DKEK that is not this cluster's
+	StateFormerDKEK  = api.DeviceFormer // the device holds the DKEK that a rekey is replacing
 )
 
-// state returns the state of the device as status shows it.
+// state returns the state to report: one of the constants above, or else the device's [hsm.State].
 func (h *Health) state(view *fsm.View) string {
-	proven, ok := view.ProvenSharing()
+	current, clusterHasDKEK := view.ProvenSharing()
 	switch {
-	case h.Info.State == "" || h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Shares == 0 && !h.Info.LoggedIn && IsPINError(h.Err):
+	case h.Info.State == "" ||
+		h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Shares == 0 && !h.Info.LoggedIn && IsPINError(h.Err):
 		if h.Info.State == "" {
 			return StateGone
 		}
 		return StateLocked
-	case errors.Is(h.Err, hsm.ErrGone), h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Missing == 0 && h.DKEK.KCV == (hsm.KCV{}):
+	case errors.Is(h.Err, hsm.ErrGone),
+		h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Missing == 0 && h.DKEK.KCV == (hsm.KCV{}):
 		return StateGone
 	case h.Info.State == hsm.Ready && view.IsFormer(dkek.KCV(h.DKEK.KCV)):
 		return StateFormerDKEK
-	case ok && h.Info.State == hsm.Ready && dkek.KCV(h.DKEK.KCV) != proven.KCV:
+	case clusterHasDKEK && h.Info.State == hsm.Ready && dkek.KCV(h.DKEK.KCV) != current.KCV:
 		return StateForeignDKEK
 	}
 	return string(h.Info.State)
 }
 
-// deviceRow returns what the cluster is told about the device. What the last look could not find out
-// (no login, device gone) stays as it was reported, so that a lost login does not look like
-// another device.
-func (h *Health) deviceRow(d *Device, view *fsm.View, last *fsm.Device) *fsm.Device {
+// deviceRow returns the description of the device for the replicated state. previous is the
+// description that the state has now, or nil.
+//
+// Values that the probe could not determine are copied from previous. Otherwise a device that is
+// merely unplugged or locked would look like a different device.
+func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm.Device {
 	switch {
-	case h.Info.State == "" && last != nil: // it was not seen since the start
-		gone := *last
-		gone.State, gone.Weakness = StateGone, cmp.Or(last.Weakness, text.Clip(h.Weakness, fsm.MaxShortTextLen))
-		return &gone
+	case h.Info.State == "" && previous != nil:
+		// The device has not responded since the node started.
+		row := *previous
+		row.State, row.Weakness = StateGone, cmp.Or(previous.Weakness, text.Clip(h.Weakness, fsm.MaxShortTextLen))
+		return &row
 	case h.Info.Serial == "":
-		return last
+		return previous // there is nothing to identify the device by
 	}
+
 	capabilities := d.token.Capabilities()
-	// Members with an older build refuse a key type that came with a later command version.
-	types := slices.DeleteFunc(slices.Clone(capabilities.Types), func(t hsm.KeyType) bool { return !fsm.SupportsKeyType(view, t) })
+	// Omit key types that are newer than the cluster's command version, because members that run an
+	// older release would reject the report.
+	types := slices.DeleteFunc(slices.Clone(capabilities.Types), func(t hsm.KeyType) bool {
+		return !fsm.SupportsKeyType(view, t)
+	})
 	row := &fsm.Device{
-		Kind: h.Info.Kind, Serial: h.Info.Serial, Label: text.Printable(h.Info.Label), State: h.state(view),
-		KCV: dkek.KCV(h.DKEK.KCV), BlobKinds: capabilities.BlobKinds, Types: types,
-		Slots: uint32(max(h.Info.Slots, 0)), Combines: capabilities.Combines, Weakness: text.Clip(h.Weakness, fsm.MaxShortTextLen),
+		Kind:      h.Info.Kind,
+		Serial:    h.Info.Serial,
+		Label:     text.Printable(h.Info.Label),
+		State:     h.state(view),
+		KCV:       dkek.KCV(h.DKEK.KCV),
+		BlobKinds: capabilities.BlobKinds,
+		Types:     types,
+		Slots:     uint32(max(h.Info.Slots, 0)),
+		Combines:  capabilities.Combines,
+		Weakness:  text.Clip(h.Weakness, fsm.MaxShortTextLen),
 	}
-	unknown := row.State == StateGone || row.State == StateLocked
-	if unknown && last != nil && last.Serial == row.Serial {
-		row.KCV, row.Weakness = last.KCV, cmp.Or(last.Weakness, row.Weakness)
+	inaccessible := row.State == StateGone || row.State == StateLocked
+	if inaccessible && previous != nil && previous.Serial == row.Serial {
+		row.KCV, row.Weakness = previous.KCV, cmp.Or(previous.Weakness, row.Weakness)
 	}
-	row.OnlyCopies = d.onlyCopiesFor(view, row, last)
+	// OnlyCopies names the objects that exist nowhere but in this device.
+	row.OnlyCopies = d.onlyCopiesFor(view, row, previous)
 	return row
 }
 
+// deviceRowsEqual reports whether two descriptions of a device are equal. Either may be nil.
 func deviceRowsEqual(a, b *fsm.Device) bool {
 	if a == nil || b == nil {
 		return a == b
@@ -81,8 +103,9 @@ func deviceRowsEqual(a, b *fsm.Device) bool {
 		x.OnlyCopies == y.OnlyCopies
 }
 
-// ReportIfChanged tells the cluster about the device if something has changed. The cluster refuses keys
-// that were made in a device that was not reported.
+// ReportIfChanged proposes the result of the last probe to the cluster, unless the node's row in the
+// replicated state is already up to date. The cluster rejects keys that were created in a device
+// that has not been reported.
 func (d *Device) ReportIfChanged(ctx context.Context) error {
 	if err := d.reportLock.Take(ctx); err != nil {
 		return err
@@ -92,8 +115,9 @@ func (d *Device) ReportIfChanged(ctx context.Context) error {
 	if h == nil || d.pendingReport(h, d.node.View()) == nil {
 		return nil
 	}
-	// What the device could not tell stays as the cluster has it now. A log that is still being
-	// read may have an older value.
+
+	// Build the report again from the latest state. It can contain values from the previous report,
+	// and the local state may have stale ones, for example while the log is being replayed.
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	view, err := d.node.LatestView(ctx)
@@ -106,51 +130,79 @@ func (d *Device) ReportIfChanged(ctx context.Context) error {
 	return err
 }
 
-// pendingReport returns what the cluster should be told about the device, or nil.
+// pendingReport returns the command that brings the node's row in view up to date, or nil if the row
+// is up to date or does not exist. Besides the device, the report covers the highest command version
+// that the node supports (ReadsTo) and any weakness in the storage of its seal secret (SealKept).
 func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
-	member, ok := view.Member(d.node.ID())
+	self, ok := view.Member(d.node.ID())
 	if !ok {
 		return nil
 	}
-	row, kept := h.deviceRow(d, view, member.Device), d.sealWeakness()
-	if deviceRowsEqual(row, member.Device) && member.ReadsTo == d.node.MaxCommandVersion() && member.SealKept == kept {
+	row, sealWeakness := h.deviceRow(d, view, self.Device), d.sealWeakness()
+	if deviceRowsEqual(row, self.Device) &&
+		self.ReadsTo == d.node.MaxCommandVersion() &&
+		self.SealKept == sealWeakness {
 		return nil
 	}
-	return &fsm.MemberReport{Node: d.node.ID(), ReadsTo: d.node.MaxCommandVersion(), Device: row, SealKept: &kept}
+	return &fsm.MemberReport{
+		Node:     d.node.ID(),
+		ReadsTo:  d.node.MaxCommandVersion(),
+		Device:   row,
+		SealKept: &sealWeakness,
+	}
 }
 
-// ProbeStatus looks at the device and returns its state.
+// ProbeStatus probes the device and returns its status. It returns an error only if ctx interrupts
+// the probe. Problems with the device are reported in [Status.Err].
 func (d *Device) ProbeStatus(ctx context.Context) (Status, error) {
 	h, err := d.Probe(ctx)
 	if h == nil {
 		return Status{}, err
 	}
 	if err != nil {
-		d.RequestProbe() // so that the other members are told at once
+		d.RequestProbe() // the background probe also reports the failure to the cluster
 	}
-	awaits := d.node.StateMayBeIncomplete()
-	view := d.node.View() // read after awaits: if that is false, this view is complete
-	d.slots.reclassifyAll(view)
+
+	// The order matters: if stateIncomplete is false, a view that is read afterwards is complete.
+	stateIncomplete := d.node.StateMayBeIncomplete()
+	view := d.node.View()
+	d.slots.reclassifyAll(view) // view may contain keys that were unknown at the last scan
 	capabilities := d.token.Capabilities()
-	s := Status{
-		Info: h.Info, State: h.state(view), KCV: dkek.KCV(h.DKEK.KCV), Tries: h.Tries,
-		Combines: capabilities.Combines, Types: capabilities.Types, BlobKinds: capabilities.BlobKinds, Weakness: h.Weakness, ProbedAt: h.ProbedAt,
-		Err: d.CheckUsableIn(view), Objects: d.slots.Summary(),
+	status := Status{
+		Info:      h.Info,
+		State:     h.state(view),
+		KCV:       dkek.KCV(h.DKEK.KCV),
+		Tries:     h.Tries,
+		Combines:  capabilities.Combines,
+		Types:     capabilities.Types,
+		BlobKinds: capabilities.BlobKinds,
+		Weakness:  h.Weakness,
+		ProbedAt:  h.ProbedAt,
+		Err:       d.CheckUsableIn(view),
+		Objects:   d.slots.Summary(),
 	}
+	// Show a fault of the device even if the cluster has no DKEK, which CheckUsableIn reports first.
 	if h.Err != nil && !errors.Is(h.Err, ErrDeviceBlank) {
-		s.Err = h.Err // the device's own error comes first, also before there is a DKEK
+		status.Err = h.Err
 	}
-	if s.Err != nil { // no slot is listed then
+
+	// An unusable device is not scanned, so list it directly. The objects that exist only in this
+	// device count as quarantined. While the state is incomplete, however, an object that a node
+	// created may still turn out to be one of the cluster's keys, and counts as undetermined.
+	if status.Err != nil {
 		if objects, err := d.listObjects(ctx); err == nil {
-			all := d.findOnlyCopies(ctx, view, objects)
-			s.Objects.Quarantined = slices.DeleteFunc(slices.Clone(all), func(o QuarantinedObject) bool { return awaits && o.Why != reasonForeign })
-			s.Objects.Undetermined = len(all) - len(s.Objects.Quarantined)
+			onlyCopies := d.findOnlyCopies(ctx, view, objects)
+			status.Objects.Quarantined = slices.DeleteFunc(slices.Clone(onlyCopies), func(o QuarantinedObject) bool {
+				return stateIncomplete && o.Why != reasonForeign
+			})
+			status.Objects.Undetermined = len(onlyCopies) - len(status.Objects.Quarantined)
 		}
 	}
-	return s, nil
+	return status, nil
 }
 
-// RestoreProgress returns the reconciler's last figures. If the device was erased since, nothing counts as loaded.
+// RestoreProgress returns the reconciler's most recent figures on loading keys into the device. If
+// the device has been erased since they were computed, no key counts as loaded or failed.
 func (d *Device) RestoreProgress() LoadProgress {
 	erased := d.reconciler.progressEraseCount.Load() != d.eraseCount.Load()
 	p := *d.reconciler.progress.Load()
@@ -160,18 +212,17 @@ func (d *Device) RestoreProgress() LoadProgress {
 	return p
 }
 
-// Status is what a node says about its own device.
+// Status describes the node's device for an operator.
 type Status struct {
-	Info     hsm.Info
-	State    string // of hsm.State, or "gone", "locked", "foreign DKEK", "former DKEK"
-	KCV      dkek.KCV
-	Tries    hsm.PINTries // -1 where the device cannot tell
-	Combines bool
-	Types    []hsm.KeyType
-	// BlobKinds are those that it reads and writes.
-	BlobKinds []string
-	Weakness  string
-	Err       error // why keys cannot be used in it now, or nil
+	Info      hsm.Info
+	State     string        // an hsm.State, or one of this package's State constants
+	KCV       dkek.KCV      // check value of the device's DKEK; zero if it is unknown
+	Tries     hsm.PINTries  // remaining PIN tries; a count is -1 if it is unknown
+	Combines  bool          // whether the device combines the DKEK's shares itself
+	Types     []hsm.KeyType // key types that the device supports
+	BlobKinds []string      // formats of wrapped keys that the device reads and writes
+	Weakness  string        // see Health.Weakness
+	Err       error         // why keys cannot be used in the device, or nil
 	ProbedAt  time.Time
 	Objects   ObjectSummary
 }

@@ -9,14 +9,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// A device belongs to one member. With a network HSM, two members on different machines can name
-// the same partition. If one of them initialises it, the other loses what is in it.
+// Each member of the cluster must have a device of its own. With a network HSM, however, two members
+// on different machines can be configured with the same partition. If one of them initialises it,
+// the other loses its keys. This file detects such shared devices by comparing the kinds and serial
+// numbers that the members last reported to the replicated state.
 
-// membersWithDevice returns the members that have a device, by their last report. A member that reports it
-// as gone does not count: the device may have been moved.
+// membersWithDevice returns the members that last reported the device with the given kind and serial
+// number. It omits a member that reported the device as gone, since the device may have been moved.
 func membersWithDevice(view *fsm.View, kind, serial string) (members []*fsm.Member) {
 	if strings.Trim(serial, "0") == "" {
-		return nil // some modules give this serial number to every token
+		return nil // some PKCS #11 modules give every token an empty or all-zero serial number
 	}
 	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil && m.Device.State != StateGone && m.Device.Kind == kind && m.Device.Serial == serial {
@@ -26,65 +28,73 @@ func membersWithDevice(view *fsm.View, kind, serial string) (members []*fsm.Memb
 	return members
 }
 
-// CheckNotShared returns an error if another member has the device of member id too, which must then not
-// be initialised. The member replaced does not count: the ceremony states that it has lost the
-// device.
-func CheckNotShared(view *fsm.View, id, replaced dkek.NodeID, kind, serial string) *fsm.Error {
-	for _, m := range membersWithDevice(view, kind, serial) {
-		if m.ID == id || m.ID == replaced {
+// CheckNotShared returns an error if a member other than owner also has the device with the given
+// kind and serial number. The device must then not be initialised.
+//
+// replaced, if not zero, is the member that owner replaces in a ceremony. It is ignored, because the
+// ceremony states that it has lost its device.
+func CheckNotShared(view *fsm.View, owner, replaced dkek.NodeID, kind, serial string) *fsm.Error {
+	for _, other := range membersWithDevice(view, kind, serial) {
+		if other.ID == owner || other.ID == replaced {
 			continue
 		}
-		name, hint := local.MemberName(view, id), "nodectl cluster remove "+m.Name
-		if _, ok := view.ProvenSharing(); ok {
-			hint = fmt.Sprintf("nodectl device replace --node %s --replaces %s --reason TEXT, or %s", name, m.Name, hint)
+		ownerName, hint := local.MemberName(view, owner), "nodectl cluster remove "+other.Name
+		// Replacing a member's device is an option only once the cluster has a DKEK.
+		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
+			hint = fmt.Sprintf("nodectl device replace --node %s --replaces %s --reason TEXT, or %s",
+				ownerName, other.Name, hint)
 		}
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"the device %s %s of %s is that of %s too, which would lose what is in it: "+
 				"give each member a device of its own, or a partition of its own in a network HSM; "+
-				"if the device was moved, start %[4]s without it, or if %[4]s does not come back: %s", kind, serial, name, m.Name, hint)}
+				"if the device was moved, start %[4]s without it, or if %[4]s does not come back: %s",
+			kind, serial, ownerName, other.Name, hint)}
 	}
 	return nil
 }
 
-// CheckRecipientsNotShared returns an error if another member has the device of one of the recipients too.
-func CheckRecipientsNotShared(view *fsm.View, recipients []dkek.NodeID, open *fsm.CeremonyRequest) error {
+// CheckRecipientsNotShared applies [CheckNotShared] to the device of each recipient of a ceremony,
+// and returns the first error. It skips recipients that have reported no device, or one that is gone.
+func CheckRecipientsNotShared(view *fsm.View, recipients []dkek.NodeID, request *fsm.CeremonyRequest) error {
 	for _, id := range recipients {
 		m, ok := view.Member(id)
 		if !ok || m.Device == nil || m.Device.State == StateGone {
 			continue
 		}
-		if shared := CheckNotShared(view, id, ReplacedMember(open), m.Device.Kind, m.Device.Serial); shared != nil {
-			return shared
+		if err := CheckNotShared(view, id, ReplacedMember(request), m.Device.Kind, m.Device.Serial); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// ReplacedMember returns the member that the recipient of a provision replaces; zero: none.
-func ReplacedMember(open *fsm.CeremonyRequest) dkek.NodeID {
-	if open.Successor == nil {
+// ReplacedMember returns the member that the recipient of a provision ceremony replaces, or the zero
+// ID if it replaces none.
+func ReplacedMember(request *fsm.CeremonyRequest) dkek.NodeID {
+	if request.Successor == nil {
 		return dkek.NodeID{}
 	}
-	return open.Successor.Replaced
+	return request.Successor.Replaced
 }
 
-// SharedDeviceWarnings names each device that more than one member has.
-func SharedDeviceWarnings(view *fsm.View) (w []string) {
+// SharedDeviceWarnings returns one warning for each device that several members have reported.
+func SharedDeviceWarnings(view *fsm.View) (warnings []string) {
 	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil {
 			continue
 		}
-		if all := membersWithDevice(view, m.Device.Kind, m.Device.Serial); len(all) > 1 && all[0].ID == m.ID {
+		// Warn only at the first of the members, so that each device appears once.
+		if sharers := membersWithDevice(view, m.Device.Kind, m.Device.Serial); len(sharers) > 1 && sharers[0].ID == m.ID {
 			var names []string
-			for _, other := range all {
-				names = append(names, other.Name)
+			for _, sharer := range sharers {
+				names = append(names, sharer.Name)
 			}
-			w = append(w, fmt.Sprintf("%s have one and the same device, %s %s: "+
+			warnings = append(warnings, fmt.Sprintf("%s have one and the same device, %s %s: "+
 				"if one of them initialises it, the others lose what is in it, and a key in it has fewer copies than are counted. "+
 				"Give each member a device of its own, or a partition of its own in a network HSM. "+
 				"If the device was moved, start the node that had it without it, or if that node does not come back: nodectl cluster remove NODE",
 				strings.Join(names, " and "), m.Device.Kind, m.Device.Serial))
 		}
 	}
-	return w
+	return warnings
 }

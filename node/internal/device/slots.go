@@ -19,68 +19,97 @@ import (
 )
 
 const (
-	// minReservedSlots is the smallest number of slots that are reserved at once, so that many new keys
-	// cost one file write. A device with many slots reserves 1/reservationDivisor of them at once.
+	// minReservedSlots and reservationDivisor determine how many slots are reserved at a time: the
+	// device's capacity divided by reservationDivisor, but at least minReservedSlots. Reserving in
+	// batches lets many new keys share one write of the reservation file.
 	minReservedSlots, reservationDivisor = 64, 128
-	// evictionSampleSize is how many unused keys are compared to choose the one to evict. If there
-	// are no more than this, it is the least recently used key.
+
+	// evictionSampleSize is the number of idle keys that are compared to choose one for eviction.
+	// With no more idle keys than this, the choice is exactly the least recently used one.
 	evictionSampleSize = 64
-	// maxEvictRetries and evictRetryDelay are for a device that is out of memory and has no key to evict:
-	// how often and after what pause evictForMemory looks again.
+
+	// maxEvictRetries and evictRetryDelay are the number of attempts and the delay between them when
+	// a key has to be evicted but no suitable key is available yet.
 	maxEvictRetries = 20
 	evictRetryDelay = 20 * time.Millisecond
-	// maxMemoryEvictions is how many keys are evicted for their memory before another key has to fit: the
-	// largest key takes about as much as so many small ones. In some cards a deletion frees nothing.
+
+	// maxMemoryEvictions is the number of keys that may be evicted in a row to free memory. The
+	// largest key needs about as much memory as this many small ones. Without a limit, a card in
+	// which a deletion frees no memory would be emptied.
 	maxMemoryEvictions = 16
-	// maxProofAttempts is how many keys ensureProvenKey tries.
+
+	// maxProofAttempts is the number of keys that ensureProvenKey tries to prove.
 	maxProofAttempts = 4
-	// deleteTimeout bounds a deletion that must be tried even if its caller has gone.
+
+	// deleteTimeout limits a deletion, which continues even if its caller's context is cancelled.
 	deleteTimeout = 30 * time.Second
-	// invalidatedBias is subtracted from the pins of a residence that is gone.
+
+	// invalidatedBias is subtracted from loadedKey.refCount when a key is invalidated. This makes
+	// the count negative while preserving the number of outstanding references.
 	invalidatedBias = 1 << 30
 )
 
-// errDeviceFull: the device has no free slot and nothing may be evicted for this.
+// errDeviceFull indicates that the device has no room for a key, and that eviction is either not
+// allowed or cannot make room.
 var errDeviceFull = errors.New("node: the device is full")
 
-// SlotTable is the only allocator of the device's slots. A slot is free, taken by one operation, or
-// holds an object. A proven key is a residence, which every use pins until it ends. Only unpinned
-// residences whose blob is committed are evicted to make room. An operation owns its slot until
-// it releases it, whatever happens to the device or to the table meanwhile.
+// A SlotTable tracks what each slot of the device holds, and is the only allocator of slots. It is
+// filled by a scan, which lists the device's objects ([SlotTable.ScanIfNeeded]).
+//
+// An operation that adds or deletes an object first claims the slot, for example with
+// [SlotTable.Allocate]. It ends the claim by stating what the slot now holds: nothing
+// ([SlotTable.ReleaseEmpty]), a key ([SlotTable.RegisterKey]), another object, or unknown content.
+//
+// A key counts as loaded once it is proven, which means that the device has shown the object to be
+// the key that the replicated state describes. An operation that uses a loaded key holds a reference
+// to it, from [SlotTable.AcquireKey] to [SlotTable.ReleaseKey]. A loaded key without references may
+// be evicted to make room, since it can be loaded again from its blob.
+//
+// When the device fails or changes, [SlotTable.Invalidate] discards the table's content until the
+// next scan. Claims and references survive this. Otherwise a slow operation could find a different
+// key in its slot, and delete that key or sign with it.
 type SlotTable struct {
 	device        *Device
-	loaded        loadedKeyIndex // every use looks here
-	lruClock      atomic.Int64   // counts uses, for eviction
-	waiters       atomic.Int32   // operations that wait for a slot
-	invalidations atomic.Uint64  // counts calls of Close
+	loaded        loadedKeyIndex // the loaded keys; a lookup does not need mu
+	lruClock      atomic.Int64   // logical clock that advances whenever a key is acquired
+	waiters       atomic.Int32   // number of operations that may be waiting on slotFreed
+	invalidations atomic.Uint64  // number of calls of Invalidate
 
-	scanLock    wait.Lock // one enumeration at a time
-	reserveLock wait.Lock // one change of the file at a time
+	scanLock    wait.Lock // serialises scans
+	reserveLock wait.Lock // serialises writes of the reservation file
 
-	mu                sync.Mutex
-	valid             bool
-	invalidatedSeq    uint64                    // changes at the last closing
-	capacity          int                       // slots of the device
-	changeSeq         uint64                    // counts changes of content, and closings
-	keySlots          keySlotTable              // the slots that are resident or found, which are nearly all
-	otherSlots        map[hsm.Slot]*SlotContent // the other slots that are not empty
-	emptiedDuringScan map[hsm.Slot]uint64       // changes when an operation left it empty; nil: no enumeration is under way
-	destroyed         map[fsm.VersionRef]bool   // held or found, and seen to be destroyed
-	touched           touchedSet
-	orphanCounts      map[fsm.RequestID]int       // orphans of each request
-	unknownCount      int                         // slots whose content is in doubt
-	unproven          map[fsm.VersionRef]hsm.Slot // of an object that is not proven yet
-	pendingLoads      map[fsm.VersionRef]*pendingLoad
-	reserved          slotReservation
-	fileErr           error         // what was wrong with the file of the runs
-	free              []hsm.Slot    // reserved slots without content, each listed once
-	slotFreed         chan struct{} // closed when a slot may have become free
-	memoryEvictions   int           // keys evicted for their memory since a key last fitted
+	mu             sync.Mutex // protects the following fields
+	valid          bool       // whether the device has been scanned since the last Invalidate
+	invalidatedSeq uint64     // value of changeSeq after the last Invalidate
+	capacity       int        // highest slot number that may be allocated
+	changeSeq      uint64     // incremented by each change of a slot and by Invalidate
 
-	certifiedKeys map[hsm.Slot]hsm.Object // keys that were listed with a certificate; protected by mu
+	// keySlots and otherSlots together describe the slots that are not empty. Nearly all of those
+	// hold a loaded or unproven key and are in keySlots, whose entries contain no pointers for the
+	// garbage collector to follow. Use contentLocked, setLocked and unsetLocked to access both.
+	keySlots   keySlotTable
+	otherSlots map[hsm.Slot]*SlotContent
+
+	// emptiedDuringScan maps each slot that was emptied during the running scan to the value of
+	// changeSeq at that time. It is nil if no scan is running.
+	emptiedDuringScan map[hsm.Slot]uint64
+
+	destroyed       map[fsm.VersionRef]bool         // destroyed versions that may still be in the device
+	touched         touchedSet                      // versions that the reconciler must check again
+	orphanCounts    map[fsm.RequestID]int           // number of slots in slotOrphan, by request
+	unknownCount    int                             // number of slots in slotUnknown
+	unproven        map[fsm.VersionRef]hsm.Slot     // the slots in slotUnproven, by version
+	pendingLoads    map[fsm.VersionRef]*pendingLoad // loads in progress
+	reserved        slotReservation                 // the slots in which this node may create objects
+	fileErr         error                           // first damage found in the reservation file
+	free            []hsm.Slot                      // reserved slots that are empty, without duplicates
+	slotFreed       chan struct{}                   // closed and replaced to wake the waiters
+	memoryEvictions int                             // keys evicted for memory since a key last fitted
+
+	certifiedKeys map[hsm.Slot]hsm.Object // keys that had a certificate attached at the last scan
 }
 
-// provenKey is the part of a residence that never changes.
+// provenKey is the immutable part of a [loadedKey].
 type provenKey struct {
 	ref          fsm.VersionRef
 	Slot         hsm.Slot
@@ -88,54 +117,68 @@ type provenKey struct {
 	materialHash materialHash
 }
 
-// loadedKey is a proven key in a slot.
+// A loadedKey is a proven key in a slot of the device.
 type loadedKey struct {
 	provenKey
-	refCount atomic.Int32 // uses under way; below 0: it is gone
-	lastUsed atomic.Int64 // clock of the last use
+
+	// refCount is the number of operations that are using the key. It is negative once the key has
+	// been taken out of use: -1 after withdrawIfIdleLocked, and the number of remaining references
+	// minus invalidatedBias after invalidateKeyLocked.
+	refCount atomic.Int32
+
+	lastUsed atomic.Int64 // value of SlotTable.lruClock when the key was last acquired
 }
 
-// IsInvalidated reports whether a pinned key has been taken out of use, for example because the device is erased.
-func (r *loadedKey) IsInvalidated() bool { return r.refCount.Load() < 0 }
+// IsInvalidated reports whether the key was taken out of use after the caller acquired it, for
+// example because the device was erased.
+func (k *loadedKey) IsInvalidated() bool { return k.refCount.Load() < 0 }
 
-// materialHash is what a key was proven to be: a hash of its public key and its check.
+// A materialHash identifies what a key was proven against. It covers the version's public key and
+// the check value by which a symmetric key is recognised.
 type materialHash [sha256.Size]byte
 
+// hashMaterial returns the materialHash of version.
 func hashMaterial(version *fsm.Version) materialHash {
 	m := &version.Material
-	both := binary.BigEndian.AppendUint32(make([]byte, 0, 192), uint32(len(m.Check)))
-	return sha256.Sum256(append(append(both, m.Check...), m.Public...))
+	// The length prefix makes the boundary between the two fields unambiguous.
+	buf := binary.BigEndian.AppendUint32(make([]byte, 0, 192), uint32(len(m.Check)))
+	return sha256.Sum256(append(append(buf, m.Check...), m.Public...))
 }
 
-// slotState says what a slot holds.
+// A slotState classifies a slot that is not available for allocation.
 type slotState uint8
 
 const (
-	slotClaimed     slotState = iota + 1 // an operation owns it
+	slotClaimed     slotState = iota + 1 // owned by an operation
 	slotLoaded                           // a proven key
-	slotUnproven                         // an object whose tag names a key, not proven yet
-	slotSpare                            // the second object of a key
-	slotOrphan                           // made by this node, and no key was committed for it
-	slotDuplicate                        // made by this node, but another object became the key of its request
-	slotQuarantined                      // only an operator's command may touch it
-	slotForeignCopy                      // another program's object, whose key is a key of the cluster too
-	slotUnknown                          // an operation failed, and the content is unknown
-	slotBlocked                          // empty, but a key in it would overwrite a quarantined certificate
+	slotUnproven                         // an object that appears to be a key, but is not proven yet
+	slotSpare                            // an additional copy of a key that is in another slot
+	slotOrphan                           // created by this node for a request without a known key
+	slotDuplicate                        // created by this node, but its request committed another key
+	slotQuarantined                      // an object that is left alone until an operator decides
+	slotForeignCopy                      // another program's copy of one of the cluster's keys
+	slotUnknown                          // unknown until the next scan, as after a failed operation
+	slotBlocked                          // empty, but a key here would overwrite a leftover certificate
 )
 
-// SlotContent is what the node knows about the object in one slot.
+// SlotContent is what the node knows about one slot.
 type SlotContent struct {
-	state       slotState
-	changeSeq   uint64 // value of changes when this was set
-	Tag         ObjectTag
-	ref         fsm.VersionRef
-	Object      hsm.Object
-	reason      string // of slotQuarantined and slotForeignCopy
-	provisional bool   // of slotQuarantined: no key of its request was known, which may change
-	importMAC   []byte // of an AES key without a tag: see untagged
+	state     slotState
+	changeSeq uint64         // value of SlotTable.changeSeq when this entry was stored
+	Tag       ObjectTag      // zero if the object has no valid tag
+	ref       fsm.VersionRef // the key version that the object is associated with, if any
+	Object    hsm.Object     // the object as the device described it; may be incomplete
+	reason    string         // explains slotQuarantined and slotForeignCopy to the operator
+
+	// provisional marks a quarantined object whose classification may change when the replicated
+	// state catches up, typically because no key is known yet for its request.
+	provisional bool
+
+	// importMAC identifies a symmetric key that has no tag. See [untaggedObject].
+	importMAC []byte
 }
 
-// keySlot is the part of a SlotContent that counts for a key which is resident or found.
+// A keySlot is the compact form of [SlotContent] for the states slotLoaded and slotUnproven.
 type keySlot struct {
 	state     slotState
 	changeSeq uint64
@@ -145,15 +188,22 @@ type keySlot struct {
 
 type keySlotTable = paged.Table[hsm.Slot, keySlot]
 
+// newSlotTable returns a table that is invalid until its first scan.
 func newSlotTable(d *Device) *SlotTable {
-	t := &SlotTable{
-		device: d, scanLock: wait.NewLock(), reserveLock: wait.NewLock(), slotFreed: make(chan struct{}),
-		otherSlots: make(map[hsm.Slot]*SlotContent), loaded: loadedKeyIndex{ids: make(map[fsm.VersionRef]uint64)},
+	s := &SlotTable{
+		device:      d,
+		scanLock:    wait.NewLock(),
+		reserveLock: wait.NewLock(),
+		slotFreed:   make(chan struct{}),
+		otherSlots:  make(map[hsm.Slot]*SlotContent),
+		loaded:      loadedKeyIndex{ids: make(map[fsm.VersionRef]uint64)},
 	}
-	t.resetLocked()
-	return t
+	s.resetLocked()
+	return s
 }
 
+// resetLocked clears the bookkeeping that the next scan rebuilds. The caller is responsible for
+// s.loaded and s.otherSlots.
 func (s *SlotTable) resetLocked() {
 	s.orphanCounts, s.unknownCount = make(map[fsm.RequestID]int), 0
 	s.keySlots, s.destroyed, s.touched = keySlotTable{}, make(map[fsm.VersionRef]bool), touchedSet{all: true}
@@ -162,15 +212,16 @@ func (s *SlotTable) resetLocked() {
 	s.free, s.reserved = nil, slotReservation{}
 }
 
-// Invalidate forgets what the device holds, because it was changed, wiped or lost. Operations keep the
-// slots that they own.
+// Invalidate discards what the table knows about the device's content, for example because the
+// device was replaced, erased or unplugged. Running operations retain their slots.
 func (s *SlotTable) Invalidate() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.valid = false
-	s.invalidations.Add(1) // always: a listing that is under way must not open the table
-	for r := range s.loaded.all {
-		s.invalidateKeyLocked(r)
+	// Count the call even if the table was already invalid, so that a running scan is discarded.
+	s.invalidations.Add(1)
+	for key := range s.loaded.all {
+		s.invalidateKeyLocked(key)
 	}
 	maps.DeleteFunc(s.otherSlots, func(_ hsm.Slot, c *SlotContent) bool { return c.state != slotClaimed })
 	s.resetLocked()
@@ -179,68 +230,80 @@ func (s *SlotTable) Invalidate() {
 	s.wakeWaitersLocked()
 }
 
-// invalidateKeyLocked takes a key out of use that is gone from the device, or may be. Uses that are under way
-// keep the slot, so that they cannot find another key there. The last one releases it. With mu
-// held.
-func (s *SlotTable) invalidateKeyLocked(r *loadedKey) (inUse bool) {
-	s.loaded.remove(r.ref)
-	if r.refCount.Add(-invalidatedBias) == -invalidatedBias {
+// invalidateKeyLocked takes a key out of use because the device may no longer hold it, and reports
+// whether operations are still using it.
+//
+// If they are, the slot is claimed on their behalf, so that no other key can be put there, and the
+// last ReleaseKey ends the claim. Otherwise the caller must update the slot's entry.
+func (s *SlotTable) invalidateKeyLocked(key *loadedKey) (inUse bool) {
+	s.loaded.remove(key.ref)
+	if key.refCount.Add(-invalidatedBias) == -invalidatedBias {
 		return false
 	}
-	s.setLocked(r.Slot, SlotContent{state: slotClaimed})
+	s.setLocked(key.Slot, SlotContent{state: slotClaimed})
 	return true
 }
 
-// wakeWaitersLocked makes every operation that waits for a slot look again. With mu held.
+// wakeWaitersLocked wakes the operations that are waiting for a free slot or an idle key.
 func (s *SlotTable) wakeWaitersLocked() {
 	close(s.slotFreed)
 	s.slotFreed = make(chan struct{})
 }
 
-// acquireIfLoaded returns a proven key, pinned until release, or nil if it is not here.
+// acquireIfLoaded returns a reference to the loaded key for ref, or nil if there is none. This is
+// the fast path of every key operation, so it avoids s.mu, which a scan can hold for a long time.
 func (s *SlotTable) acquireIfLoaded(ref fsm.VersionRef) *loadedKey {
-	r := s.loaded.get(ref)
-	if r == nil {
+	key := s.loaded.get(ref)
+	if key == nil {
 		return nil
 	}
 	for {
-		pins := r.refCount.Load()
-		if pins < 0 {
-			return nil
+		refs := key.refCount.Load()
+		if refs < 0 {
+			return nil // taken out of use since the lookup
 		}
-		if r.refCount.CompareAndSwap(pins, pins+1) {
-			r.lastUsed.Store(s.lruClock.Add(1))
-			return r
+		if key.refCount.CompareAndSwap(refs, refs+1) {
+			key.lastUsed.Store(s.lruClock.Add(1))
+			return key
 		}
 	}
 }
 
-// ReleaseKey ends a use.
-func (s *SlotTable) ReleaseKey(r *loadedKey) {
-	switch pins := r.refCount.Add(-1); {
-	case pins == -invalidatedBias:
-		s.releaseUnknown(r.Slot)
-	case pins == 0 && s.waiters.Load() > 0:
+// ReleaseKey releases a reference that AcquireKey or RegisterKey returned.
+func (s *SlotTable) ReleaseKey(key *loadedKey) {
+	switch refs := key.refCount.Add(-1); {
+	case refs == -invalidatedBias:
+		// This was the last reference to an invalidated key.
+		s.releaseUnknown(key.Slot)
+	case refs == 0 && s.waiters.Load() > 0:
+		// The key is idle now, so a waiter may be able to evict it.
 		s.mu.Lock()
 		s.wakeWaitersLocked()
 		s.mu.Unlock()
 	}
 }
 
-// contentLocked returns what a slot holds, or nil if it is empty. With mu held.
+// contentLocked returns the entry for slot, or nil if the slot is empty.
 func (s *SlotTable) contentLocked(slot hsm.Slot) *SlotContent {
 	if k := s.keySlots.Get(slot); k != nil {
-		return &SlotContent{state: k.state, changeSeq: k.changeSeq, Tag: k.tag, ref: k.ref, Object: hsm.Object{Slot: slot}}
+		return &SlotContent{
+			state:     k.state,
+			changeSeq: k.changeSeq,
+			Tag:       k.tag,
+			ref:       k.ref,
+			Object:    hsm.Object{Slot: slot},
+		}
 	}
 	return s.otherSlots[slot]
 }
 
-// isEmptyLocked reports whether the table has nothing in a slot. With mu held.
+// isEmptyLocked reports whether the table has no entry for slot.
 func (s *SlotTable) isEmptyLocked(slot hsm.Slot) bool {
 	return s.keySlots.Get(slot) == nil && s.otherSlots[slot] == nil
 }
 
-// setLocked says what a slot holds. With mu held.
+// setLocked replaces the entry for slot and stamps it with a new changeSeq. It does not update
+// s.loaded, s.unproven or s.free.
 func (s *SlotTable) setLocked(slot hsm.Slot, content SlotContent) {
 	s.unsetLocked(slot)
 	s.changeSeq++
@@ -249,6 +312,8 @@ func (s *SlotTable) setLocked(slot hsm.Slot, content SlotContent) {
 		s.touchLocked(content.ref)
 		return
 	}
+
+	// Taking the address of content instead would move it to the heap on the path above too.
 	c := new(content)
 	c.changeSeq = s.changeSeq
 	s.otherSlots[slot] = c
@@ -260,13 +325,14 @@ func (s *SlotTable) setLocked(slot hsm.Slot, content SlotContent) {
 	}
 }
 
-// unsetLocked forgets a slot: it is empty. With mu held.
+// unsetLocked removes the entry for slot, if there is one.
 func (s *SlotTable) unsetLocked(slot hsm.Slot) {
 	if k := s.keySlots.Get(slot); k != nil {
 		s.keySlots.Delete(slot)
 		s.touchLocked(k.ref)
 		return
 	}
+
 	c := s.otherSlots[slot]
 	if c == nil {
 		return
@@ -282,10 +348,12 @@ func (s *SlotTable) unsetLocked(slot hsm.Slot) {
 	delete(s.otherSlots, slot)
 }
 
-// Allocate gives one empty slot to an operation. If no slot is empty, it evicts a key, if evict
-// allows that, and waits while every key is in use. own is how many slots the operation has taken
-// already: Take does not wait for those.
-func (s *SlotTable) Allocate(ctx context.Context, evict bool, own int) (hsm.Slot, error) {
+// Allocate claims an empty slot for the caller, who must end the claim later.
+//
+// If no slot is empty and mayEvict is true, Allocate evicts a key, waiting for one to become idle if
+// necessary. ownClaims is the number of slots that the caller has already claimed. Allocate needs
+// it to avoid waiting for slots that only the caller can release.
+func (s *SlotTable) Allocate(ctx context.Context, mayEvict bool, ownClaims int) (hsm.Slot, error) {
 	s.waiters.Add(1)
 	defer s.waiters.Add(-1)
 	for {
@@ -299,22 +367,27 @@ func (s *SlotTable) Allocate(ctx context.Context, evict bool, own int) (hsm.Slot
 			s.mu.Unlock()
 			return slot, nil
 		}
-		hasSpace := s.reserved.canGrow(s.capacity)
-		freed, hopeless := s.slotFreed, s.loaded.count() == 0 && s.countClaimedLocked() <= own
+		canReserve := s.reserved.canGrow(s.capacity)
+		freed, nothingToWaitFor := s.slotFreed, s.loaded.count() == 0 && s.countClaimedLocked() <= ownClaims
 		s.mu.Unlock()
-		if hasSpace {
+
+		if canReserve {
 			if err := s.reserveMore(ctx); err != nil {
 				return 0, err
 			}
 			continue
 		}
-		if !evict || hopeless && !s.ensureProvenKey(ctx) {
+
+		// Only proven keys are evicted. Just after a scan, the device may be full of unproven ones.
+		if !mayEvict || nothingToWaitFor && !s.ensureProvenKey(ctx) {
 			return 0, errDeviceFull
 		}
 		slot, err := s.evictLRU(ctx)
 		if err != nil || slot != 0 {
 			return slot, err
 		}
+
+		// No key is idle.
 		select {
 		case <-freed:
 		case <-ctx.Done():
@@ -323,7 +396,7 @@ func (s *SlotTable) Allocate(ctx context.Context, evict bool, own int) (hsm.Slot
 	}
 }
 
-// claimFreeLocked takes the last slot of free, which must not be empty. With mu held.
+// claimFreeLocked claims the last slot of s.free, which must not be empty.
 func (s *SlotTable) claimFreeLocked() hsm.Slot {
 	last := len(s.free) - 1
 	slot := s.free[last]
@@ -332,8 +405,10 @@ func (s *SlotTable) claimFreeLocked() hsm.Slot {
 	return slot
 }
 
-// TryAllocatePair gives two empty slots if they are free at once and the request has no object yet.
-func (s *SlotTable) TryAllocatePair(request fsm.RequestID) (one, two hsm.Slot, ok bool) {
+// TryAllocatePair claims two free slots without waiting or evicting. A key creation needs one for
+// the key and one to test the key's blob. ok is false if two slots are not available, or if an
+// earlier attempt at request left an object that the caller may want to reuse.
+func (s *SlotTable) TryAllocatePair(request fsm.RequestID) (first, second hsm.Slot, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.valid || len(s.free) < 2 || s.orphanCounts[request] > 0 {
@@ -342,7 +417,7 @@ func (s *SlotTable) TryAllocatePair(request fsm.RequestID) (one, two hsm.Slot, o
 	return s.claimFreeLocked(), s.claimFreeLocked(), true
 }
 
-// countClaimedLocked counts the slots that operations own, which may become free. With mu held.
+// countClaimedLocked returns the number of claimed slots.
 func (s *SlotTable) countClaimedLocked() int {
 	n := 0
 	for _, c := range s.otherSlots {
@@ -353,6 +428,8 @@ func (s *SlotTable) countClaimedLocked() int {
 	return n
 }
 
+// notScannedError returns the error for an allocation from an invalid table. If the device is
+// usable, it also requests a probe, which is followed by a scan.
 func (s *SlotTable) notScannedError() error {
 	if err := s.device.CheckUsable(); err != nil {
 		return err
@@ -361,9 +438,11 @@ func (s *SlotTable) notScannedError() error {
 	return fmt.Errorf("node: the device's keys are not listed yet: %w", hsm.ErrGone)
 }
 
-// checkClaimLocked reports whether an operation that ends can say what its slot holds. It cannot if the
-// table was closed after the operation took the slot. The slot is then in doubt until the next
-// enumeration. With mu held.
+// checkClaimLocked reports whether the claim on slot was made after the last Invalidate.
+//
+// The owner of an older claim cannot know what the slot holds, because the device may have been
+// erased or replaced in the meantime. In that case checkClaimLocked ends the claim, marks the slot
+// as unknown and requests a probe.
 func (s *SlotTable) checkClaimLocked(slot hsm.Slot) bool {
 	if c := s.contentLocked(slot); c != nil && c.changeSeq > s.invalidatedSeq {
 		return true
@@ -373,7 +452,7 @@ func (s *SlotTable) checkClaimLocked(slot hsm.Slot) bool {
 	return false
 }
 
-// ReleaseEmpty ends an operation that left its slot empty.
+// ReleaseEmpty ends the claim on a slot that the caller has left empty.
 func (s *SlotTable) ReleaseEmpty(slot hsm.Slot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -391,16 +470,17 @@ func (s *SlotTable) ReleaseEmpty(slot hsm.Slot) {
 	s.wakeWaitersLocked()
 }
 
-// releaseWithContent ends an operation that left this content in its slot.
-func (s *SlotTable) releaseWithContent(slot hsm.Slot, c SlotContent) {
+// releaseWithContent ends the claim on a slot in which the caller has left the given content.
+func (s *SlotTable) releaseWithContent(slot hsm.Slot, content SlotContent) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.checkClaimLocked(slot) {
-		s.setLocked(slot, c)
+		s.setLocked(slot, content)
 	}
 }
 
-// releaseUnknown ends an operation that cannot say what its slot holds. The next enumeration tells.
+// releaseUnknown ends the claim on a slot whose content the caller does not know. It requests a
+// probe, so that a scan finds out.
 func (s *SlotTable) releaseUnknown(slot hsm.Slot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -408,76 +488,89 @@ func (s *SlotTable) releaseUnknown(slot hsm.Slot) {
 	s.device.RequestProbe()
 }
 
-// markUnexpectedObjects marks slots in which another program has put objects since the last enumeration. The
-// next one tells what they are.
+// markUnexpectedObjects takes objects that were listed outside a scan, and marks their slots as
+// unknown if the table shows them as empty. Another program has filled such slots since the last
+// scan.
 func (s *SlotTable) markUnexpectedObjects(objects []QuarantinedObject) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, o := range objects {
-		if s.valid && s.isEmptyLocked(o.Slot) {
-			s.markUnknownLocked(o.Slot)
+	for _, object := range objects {
+		if s.valid && s.isEmptyLocked(object.Slot) {
+			s.markUnknownLocked(object.Slot)
 		}
 	}
 }
 
-// markUnknownLocked marks a slot that should be empty and may not be. Nothing is put there before the next
-// enumeration has told. With mu held.
+// markUnknownLocked marks a supposedly empty slot as unknown, which prevents its allocation until a
+// scan has examined it.
 func (s *SlotTable) markUnknownLocked(slot hsm.Slot) {
 	s.free = slices.DeleteFunc(s.free, func(free hsm.Slot) bool { return free == slot })
 	s.setLocked(slot, SlotContent{state: slotUnknown})
 	s.device.RequestProbe()
 }
 
-// RegisterKey makes the object that an operation left in its slot a residence, pinned once. If the key
-// has a residence already, because its creation and a load met, Settle pins that one, and this
-// object becomes a spare.
+// RegisterKey ends the claim on a slot in which the caller has left the proven key of version. It
+// returns a reference to the loaded key, which the caller must pass to ReleaseKey. It fails if the
+// table was invalidated after the slot was claimed.
+//
+// The version may already be loaded in another slot, if its creation raced with a load of its blob.
+// RegisterKey then returns that key, and the caller's object becomes a spare for the reconciler to
+// delete.
 func (s *SlotTable) RegisterKey(slot hsm.Slot, version *fsm.Version, tag ObjectTag) (*loadedKey, error) {
 	return s.registerKey(slot, version.Ref(), tag, hashMaterial(version))
 }
 
-func (s *SlotTable) registerKey(slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, proven materialHash) (*loadedKey, error) {
+// registerKey implements RegisterKey.
+func (s *SlotTable) registerKey(
+	slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, hash materialHash,
+) (*loadedKey, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.checkClaimLocked(slot) {
 		return nil, fmt.Errorf("node: the device was changed meanwhile: %w", hsm.ErrGone)
 	}
-	if old := s.loaded.get(ref); old != nil && old.Slot != slot {
-		old.refCount.Add(1) // it cannot be withdrawn meanwhile: that takes mu
-		old.lastUsed.Store(s.lruClock.Add(1))
+
+	if existing := s.loaded.get(ref); existing != nil && existing.Slot != slot {
+		existing.refCount.Add(1) // cannot be negative, since taking a key out of use requires s.mu
+		existing.lastUsed.Store(s.lruClock.Add(1))
 		s.setLocked(slot, SlotContent{state: slotSpare, Tag: tag, ref: ref, Object: hsm.Object{Slot: slot}})
 		s.device.reconciler.WakeUp()
-		return old, nil
+		return existing, nil
 	}
+
 	s.setLocked(slot, SlotContent{state: slotLoaded, Tag: tag, ref: ref})
-	if other, ok := s.unproven[ref]; ok { // another object of the key was listed meanwhile
-		spare := *s.contentLocked(other)
+	if otherSlot, ok := s.unproven[ref]; ok {
+		// Another copy of the key was found in the meantime. It is no longer needed.
+		spare := *s.contentLocked(otherSlot)
 		spare.state = slotSpare
 		s.dropUnprovenLocked(ref)
-		s.setLocked(other, spare)
+		s.setLocked(otherSlot, spare)
 		s.device.reconciler.WakeUp()
 	}
-	r := s.loaded.add(provenKey{ref, slot, tag, proven})
-	r.lastUsed.Store(s.lruClock.Add(1))
-	return r, nil
+	key := s.loaded.add(provenKey{ref, slot, tag, hash})
+	key.lastUsed.Store(s.lruClock.Add(1))
+	return key, nil
 }
 
-// withdrawIfIdleLocked takes a key out of use if nobody uses it, and gives its slot to
-// the caller.
-func (s *SlotTable) withdrawIfIdleLocked(r *loadedKey) bool {
-	if s.loaded.get(r.ref) != r || !r.refCount.CompareAndSwap(0, -1) {
+// withdrawIfIdleLocked takes key out of use and claims its slot for the caller, provided that the
+// key is still loaded and has no references. It reports whether it did so. The object remains in
+// the device.
+func (s *SlotTable) withdrawIfIdleLocked(key *loadedKey) bool {
+	if s.loaded.get(key.ref) != key || !key.refCount.CompareAndSwap(0, -1) {
 		return false
 	}
-	s.loaded.remove(r.ref)
-	s.setLocked(r.Slot, SlotContent{state: slotClaimed})
+	s.loaded.remove(key.ref)
+	s.setLocked(key.Slot, SlotContent{state: slotClaimed})
 	return true
 }
 
-// undoWithdraw undoes withdrawIfIdleLocked.
-func (s *SlotTable) undoWithdraw(r *loadedKey) {
-	fresh, err := s.registerKey(r.Slot, r.ref, r.tag, r.materialHash)
+// undoWithdraw puts a withdrawn key back into use, at its previous position in the LRU order, and
+// ends the claim on its slot.
+func (s *SlotTable) undoWithdraw(key *loadedKey) {
+	restored, err := s.registerKey(key.Slot, key.ref, key.tag, key.materialHash)
 	if err != nil {
-		return
+		return // the table was invalidated, and the next scan examines the slot
 	}
-	fresh.lastUsed.Store(r.lastUsed.Load())
-	s.ReleaseKey(fresh)
+	restored.lastUsed.Store(key.lastUsed.Load())
+	s.ReleaseKey(restored)
 }

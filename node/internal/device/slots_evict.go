@@ -11,21 +11,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// evictLRU empties the slot of the key that oldest finds, and gives the slot to the caller. It
-// returns 0 if every key is in use.
+// This file evicts keys from the device to make room for another key. An evicted key is not lost,
+// since it can be loaded again from its blob in the replicated state. There are three reasons to
+// evict:
+//
+//   - the device has no free slot (evictLRU);
+//   - it has a free slot, but not enough memory (evictForMemory);
+//   - it cannot hold the new key together with one particular other key (evictConflicting).
+//
+// An eviction has two steps. First, with SlotTable.mu held, an idle key is withdrawn: it is taken
+// out of use, and its slot is claimed, which gives the evicting operation exclusive ownership. Then
+// the object is deleted from the device without the lock.
+
+// evictLRU evicts the key that pickVictimLocked chooses and returns its slot, which is then claimed
+// by the caller. It returns 0 and no error if no key is idle.
 func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 	s.mu.Lock()
 	var victim *loadedKey
-	var refusal error
+	var refusalErr error
 	for {
-		victim, refusal = s.pickVictimLocked()
+		// Keys are acquired without s.mu, so the victim may be in use again before it is withdrawn.
+		victim, refusalErr = s.pickVictimLocked()
 		if victim == nil || s.withdrawIfIdleLocked(victim) {
 			break
 		}
 	}
 	s.mu.Unlock()
+
 	if victim == nil {
-		return 0, refusal
+		return 0, refusalErr
 	}
 	if err := s.deleteWithdrawn(ctx, victim); err != nil {
 		return 0, err
@@ -33,8 +47,11 @@ func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 	return victim.Slot, nil
 }
 
-// deleteWithdrawn deletes a key that was withdrawn, and leaves its slot to the caller.
+// deleteWithdrawn deletes a withdrawn key from the device. On success, the caller retains the claim
+// on the empty slot. On failure, the claim is ended, and the key is put back into use if it is
+// certainly still there.
 func (s *SlotTable) deleteWithdrawn(ctx context.Context, victim *loadedKey) error {
+	// The card may hold the only copy of the key's attestation, which would be deleted with the key.
 	err := s.device.attestations.saveFromCard(context.WithoutCancel(ctx), s.device.Serial())
 	if err == nil {
 		err = s.device.deleteObject(ctx, victim.Slot)
@@ -51,30 +68,36 @@ func (s *SlotTable) deleteWithdrawn(ctx context.Context, victim *loadedKey) erro
 	return nil
 }
 
-// isClashError reports whether a device refused a key because it cannot hold it together with another one.
+// isClashError reports whether err is an [hsm.ClashError]: the device refused a key because it
+// conflicts with one that the device already holds. This happens in a YubiHSM, when both keys have
+// the same object number.
 func isClashError(err error) bool {
 	var clash *hsm.ClashError
 	return errors.As(err, &clash)
 }
 
-// evictConflicting evicts the key that is in the way of another one, if the device refused that one for this
-// reason. It waits while the key is in use or being loaded. It returns false if the refused key need not be tried again.
-func (s *SlotTable) evictConflicting(ctx context.Context, refusal error) bool {
+// evictConflicting evicts the conflicting key if deviceErr is an [hsm.ClashError]. If that key is in
+// use or being loaded, it waits for a limited time. It reports whether it evicted the key, in which
+// case the failed operation should be retried.
+func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool {
 	var clash *hsm.ClashError
-	if !errors.As(refusal, &clash) {
+	if !errors.As(deviceErr, &clash) {
 		return false
 	}
 	for range maxEvictRetries {
 		s.mu.Lock()
 		var victim *loadedKey
-		c := s.keySlots.Get(clash.Slot)
-		if c != nil && c.state == slotLoaded && s.device.isEvictable(c.ref) {
-			victim = s.loaded.get(c.ref)
+		entry := s.keySlots.Get(clash.Slot)
+		if entry != nil && entry.state == slotLoaded && s.device.isEvictable(entry.ref) {
+			victim = s.loaded.get(entry.ref)
 		}
 		withdrawn := victim != nil && s.withdrawIfIdleLocked(victim)
+		// The slot is claimed while the conflicting key is being loaded. The reconciler may start
+		// such a load as soon as the key has been evicted.
 		other := s.otherSlots[clash.Slot]
-		loading := other != nil && other.state == slotClaimed // upkeep may load a key again as soon as it is evicted
+		loading := other != nil && other.state == slotClaimed
 		s.mu.Unlock()
+
 		switch {
 		case withdrawn:
 			if s.deleteWithdrawn(ctx, victim) != nil {
@@ -89,60 +112,74 @@ func (s *SlotTable) evictConflicting(ctx context.Context, refusal error) bool {
 	return false
 }
 
-// pickVictimLocked returns the least recently used key of a sample of those that are not in use, or nil.
-// In the latter case, it returns an error if it has skipped a key whose eviction would lose that key or a
-// certificate. The caller must hold s.mu.
-func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusal error) {
-	sampled, kept := 0, false
-	for r := range s.loaded.all {
-		if r.refCount.Load() != 0 {
+// pickVictimLocked returns the least recently used key in a sample of the idle keys. It samples
+// because maintaining an exact order would require an exclusive lock in every key operation.
+//
+// It skips keys whose eviction would lose the key or a certificate. If it skips all idle keys, it
+// returns an error that explains why. If no key is idle, it returns nil and no error.
+func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
+	sampled, skippedForRekey := 0, false
+	for key := range s.loaded.all {
+		if key.refCount.Load() != 0 {
 			continue
 		}
-		if !s.device.isEvictable(r.ref) {
-			kept = true
+		// During a rekey, a key may have no verified blob under this device's DKEK.
+		if !s.device.isEvictable(key.ref) {
+			skippedForRekey = true
 			continue
 		}
-		if c, use := s.certificateLocked(r.Slot); use == slotQuarantined {
-			refusal = fmt.Errorf("%w, and an eviction would delete the certificate %q in slot %d: %s",
-				errDeviceFull, c.Label, c.Slot, c.Why)
+		// A certificate that is stored with the key is deleted with it. It is quarantined if the
+		// cluster has neither a copy nor a renewal of it.
+		if cert, state := s.certificateLocked(key.Slot); state == slotQuarantined {
+			refusalErr = fmt.Errorf("%w, and an eviction would delete the certificate %q in slot %d: %s",
+				errDeviceFull, cert.Label, cert.Slot, cert.Why)
 			continue
 		}
-		if oldest == nil || r.lastUsed.Load() < oldest.lastUsed.Load() {
-			oldest = r
+		if oldest == nil || key.lastUsed.Load() < oldest.lastUsed.Load() {
+			oldest = key
 		}
 		if sampled++; sampled == evictionSampleSize {
 			break
 		}
 	}
+
 	if oldest != nil {
 		return oldest, nil
 	}
-	if kept {
+	if skippedForRekey {
 		return nil, fmt.Errorf("%w, and device %s is full of keys that it could not load again before their rewrap",
 			ErrRekey, s.device.Serial())
 	}
-	return nil, refusal
+	return nil, refusalErr
 }
 
-// ensureProvenKey proves one of the keys that were in the device at the start, so that it can be evicted. It reports whether one is proven.
+// ensureProvenKey tries to prove one of the keys that a scan found in the device, and reports
+// whether the device then holds any proven key. Only proven keys are evicted, so a full device
+// needs this step after a restart, when none of its keys is proven yet.
 func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
+	// Recognise the objects that were scanned before the replicated state contained their keys. The
+	// reconciler may not have done so yet.
 	view := s.device.node.View()
-	s.reclassifyAll(view) // the reconciler may not have seen this state yet
-	var refs []fsm.VersionRef
+	s.reclassifyAll(view)
+
+	var candidates []fsm.VersionRef
 	s.mu.Lock()
 	for ref := range s.unproven {
-		if s.pendingLoads[ref] == nil { // that load may be the caller's own
-			if refs = append(refs, ref); len(refs) == maxProofAttempts {
+		// A pending load may be the caller's own, so waiting for it could deadlock.
+		if s.pendingLoads[ref] == nil {
+			if candidates = append(candidates, ref); len(candidates) == maxProofAttempts {
 				break
 			}
 		}
 	}
 	s.mu.Unlock()
-	for _, ref := range refs {
+
+	// Acquiring a key proves it.
+	for _, ref := range candidates {
 		key, hasKey := view.KeyByID(ref.Key)
-		if version, ok := view.Version(ref.Key, ref.N); ok && hasKey {
-			if r, err := s.AcquireKey(ctx, key, version, false); err == nil {
-				s.ReleaseKey(r)
+		if version, hasVersion := view.Version(ref.Key, ref.N); hasVersion && hasKey {
+			if loaded, err := s.AcquireKey(ctx, key, version, false); err == nil {
+				s.ReleaseKey(loaded)
 				break
 			}
 		}
@@ -150,30 +187,36 @@ func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
 	return s.countProven() > 0
 }
 
-// resetMemoryEvictions records that the device had room for a key.
+// resetMemoryEvictions records that a key fitted into the device, which allows evictForMemory to
+// evict up to maxMemoryEvictions keys again.
 func (s *SlotTable) resetMemoryEvictions() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.memoryEvictions = 0
 }
 
-// evictForMemory evicts one key and leaves its slot free. It is for a device that has slots left but no
-// memory. It waits while every key is in use. If evictions have made no room, it evicts no more
-// keys until one fits.
+// evictForMemory evicts one key from a device that is out of memory, and releases the key's slot.
+// It waits while all loaded keys are in use.
+//
+// It returns errDeviceFull if no key is loaded even after a short wait, or if maxMemoryEvictions
+// keys have been evicted since a key last fitted.
 func (s *SlotTable) evictForMemory(ctx context.Context) error {
 	s.waiters.Add(1)
 	defer s.waiters.Add(-1)
-	for idle := 0; idle < maxEvictRetries; {
+	// Only the rounds in which no key is loaded count towards the limit. Retrying those is
+	// worthwhile because a key that is being loaded may soon be available for eviction.
+	for emptyRounds := 0; emptyRounds < maxEvictRetries; {
 		s.mu.Lock()
 		if s.memoryEvictions >= maxMemoryEvictions {
 			s.mu.Unlock()
 			return errDeviceFull
 		}
-		freed, none := s.slotFreed, s.loaded.count() == 0
+		freed, noneLoaded := s.slotFreed, s.loaded.count() == 0
 		s.mu.Unlock()
-		if none && (idle > 0 || !s.ensureProvenKey(ctx)) {
-			idle++ // a key that is being loaded may soon be there to be evicted
+		if noneLoaded && (emptyRounds > 0 || !s.ensureProvenKey(ctx)) {
+			emptyRounds++
 		}
+
 		slot, err := s.evictLRU(ctx)
 		if err != nil {
 			return err
@@ -185,6 +228,8 @@ func (s *SlotTable) evictForMemory(ctx context.Context) error {
 			s.ReleaseEmpty(slot)
 			return nil
 		}
+
+		// No key is idle.
 		timer := time.NewTimer(evictRetryDelay)
 		select {
 		case <-freed:

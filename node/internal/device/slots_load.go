@@ -12,40 +12,60 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// errOutcomeUnknown: an operation failed, and it is not known what its slot holds.
+// This file loads keys into the device on demand. A load claims a slot, which gives it exclusive
+// ownership, and unwraps the key's blob into that slot. If a scan has already found an object that
+// appears to be the key, the load claims that object's slot instead. In both cases it then proves
+// the key with [Device.ProveKey], and registers it in the [SlotTable] for other operations to use.
+
+// errOutcomeUnknown indicates that a deletion failed, and that the object may or may not still be
+// in its slot.
 var errOutcomeUnknown = errors.New("outcome unknown")
 
-// pendingLoad is the load of one key, while it is under way. Other callers wait for it.
+// A pendingLoad is a load in progress. Other callers that need the same key wait for it.
 type pendingLoad struct {
-	done chan struct{}
-	err  error
+	done chan struct{} // closed when the load has finished
+	err  error         // valid once done is closed
 }
 
-// AcquireKey returns a version of a key, proven and pinned. It loads the key if the device does not
-// hold it. evict allows it to evict other keys for that. The caller must call Release.
-func (s *SlotTable) AcquireKey(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*loadedKey, error) {
-	closings := s.invalidations.Load()
-	r, err := s.acquireOrLoad(ctx, key, version, evict)
-	for err != nil && s.invalidations.Load() != closings { // the error is about a device that was erased or changed since
-		closings = s.invalidations.Load()
-		r, err = s.acquireOrLoad(ctx, key, version, evict)
+// AcquireKey returns a reference to the given version of key in the device, loading and proving it
+// if necessary. If mayEvict is true, it may evict other keys to make room. The key cannot be evicted
+// until the caller passes the reference to [SlotTable.ReleaseKey].
+func (s *SlotTable) AcquireKey(
+	ctx context.Context, key *fsm.Key, version *fsm.Version, mayEvict bool,
+) (*loadedKey, error) {
+	invalidations := s.invalidations.Load()
+	loaded, err := s.acquireOrLoad(ctx, key, version, mayEvict)
+	// If the table was invalidated during a failed attempt, the error may concern a device that has
+	// since been erased or replaced. Try again.
+	for err != nil && s.invalidations.Load() != invalidations {
+		invalidations = s.invalidations.Load()
+		loaded, err = s.acquireOrLoad(ctx, key, version, mayEvict)
 	}
-	if err == nil && r.materialHash != hashMaterial(version) { // a lying leader has changed the version's row since the proof
-		s.ReleaseKey(r)
-		return nil, fmt.Errorf("%w: the device holds another key as %s@%d than the log now names", ErrWrongKey, key.Name, version.N)
+
+	// A malicious Raft leader could have changed the version's row since the key was proven, so that
+	// the row now describes a different key.
+	if err == nil && loaded.materialHash != hashMaterial(version) {
+		s.ReleaseKey(loaded)
+		return nil, fmt.Errorf("%w: the device holds another key as %s@%d than the log now names",
+			ErrWrongKey, key.Name, version.N)
 	}
-	return r, err
+	return loaded, err
 }
 
-func (s *SlotTable) acquireOrLoad(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*loadedKey, error) {
+// acquireOrLoad returns a reference to the version's key. If the key is not loaded, it either loads
+// the key or waits for a load that is already in progress.
+func (s *SlotTable) acquireOrLoad(
+	ctx context.Context, key *fsm.Key, version *fsm.Version, mayEvict bool,
+) (*loadedKey, error) {
 	ref := version.Ref()
 	for {
-		if r := s.acquireIfLoaded(ref); r != nil {
-			return r, nil
+		if loaded := s.acquireIfLoaded(ref); loaded != nil {
+			return loaded, nil
 		}
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
+
 		s.mu.Lock()
 		if !s.valid {
 			s.mu.Unlock()
@@ -54,33 +74,39 @@ func (s *SlotTable) acquireOrLoad(ctx context.Context, key *fsm.Key, version *fs
 			}
 			continue
 		}
-		if r := s.loaded.get(ref); r != nil && r.refCount.Load() >= 0 {
+		if loaded := s.loaded.get(ref); loaded != nil && loaded.refCount.Load() >= 0 {
 			s.mu.Unlock()
-			continue
+			continue // the key was loaded after the check above
 		}
-		running := s.pendingLoads[ref]
-		if running == nil {
-			running = &pendingLoad{done: make(chan struct{})}
-			s.pendingLoads[ref] = running
+		pending := s.pendingLoads[ref]
+		if pending == nil {
+			pending = &pendingLoad{done: make(chan struct{})}
+			s.pendingLoads[ref] = pending
 			s.mu.Unlock()
-			r, err := s.loadAndProve(ctx, key, version, evict)
+
+			loaded, err := s.loadAndProve(ctx, key, version, mayEvict)
+
 			s.mu.Lock()
-			if s.pendingLoads[ref] == running {
+			// Invalidate resets the map, so the entry may belong to a newer load by now.
+			if s.pendingLoads[ref] == pending {
 				delete(s.pendingLoads, ref)
 			}
-			s.touched.add(ref) // without waking the reconciler, which would then repeat a load of its own that failed
+			// Have the reconciler check the version at its next run, but do not wake it. If this
+			// was the reconciler's own load and it failed, waking it would repeat the load.
+			s.touched.add(ref)
 			s.mu.Unlock()
-			running.err = err
-			close(running.done)
-			return r, err
+			pending.err = err
+			close(pending.done)
+			return loaded, err
 		}
 		s.mu.Unlock()
+
 		select {
-		case <-running.done:
-			// If the other load failed because its context ended, or because it was not allowed
-			// to evict, this call tries again itself.
-			err := running.err
-			noRoom := errors.Is(err, errDeviceFull) || evict && (errors.Is(err, hsm.ErrFull) || isClashError(err))
+		case <-pending.done:
+			// The other load may have failed only because its context was done, or because it was
+			// not allowed to evict. In these cases this call tries for itself.
+			err := pending.err
+			noRoom := errors.Is(err, errDeviceFull) || mayEvict && (errors.Is(err, hsm.ErrFull) || isClashError(err))
 			if err != nil && ctx.Err() == nil && !isContextError(err) && !noRoom {
 				return nil, err
 			}
@@ -94,61 +120,79 @@ func isContextError(err error) bool {
 	return errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
 }
 
-// loadAndProve puts a key into a slot, or takes over the object that is there already,
-// and proves it.
-func (s *SlotTable) loadAndProve(ctx context.Context, key *fsm.Key, version *fsm.Version, evict bool) (*loadedKey, error) {
+// loadAndProve proves the version's key, registers it and returns a reference to it. It uses an
+// object that is already in the device if there is one, and otherwise unwraps the blob.
+func (s *SlotTable) loadAndProve(
+	ctx context.Context, key *fsm.Key, version *fsm.Version, mayEvict bool,
+) (*loadedKey, error) {
 	d, ref := s.device, version.Ref()
 	public, err := ParsePublicKey(version.Material.Public)
 	if err != nil {
 		return nil, err
 	}
-	slot, tag, here := s.claimUnproven(ref)
-	if !here && s.hasOrphan(version.Request) { // it was listed before this state knew the key
+
+	slot, tag, inDevice := s.claimUnproven(ref)
+	if !inDevice && s.hasOrphan(version.Request) {
+		// An object that was scanned before the replicated state contained its key was classified
+		// as an orphan. It can be recognised now.
 		s.reclassifyAll(d.node.View())
-		slot, tag, here = s.claimUnproven(ref)
+		slot, tag, inDevice = s.claimUnproven(ref)
 	}
-	if !here {
+	if !inDevice {
 		tag = d.NewTag(d.node.View(), version.Request)
-		if slot, err = s.allocateAndUnwrap(ctx, key, version, tag, evict); err != nil {
+		if slot, err = s.allocateAndUnwrap(ctx, key, version, tag, mayEvict); err != nil {
 			return nil, err
 		}
 	}
+
 	if err := s.proveIfLive(ctx, slot, key, version, public); err != nil {
 		switch {
-		case here && errors.Is(err, ErrWrongKey):
+		case inDevice && errors.Is(err, ErrWrongKey):
+			// The object is a different key, for example from another attempt at the same request.
+			// Set it aside and start again, which now loads the blob.
 			s.releaseAsDuplicate(version, slot, tag)
-			return s.loadAndProve(ctx, key, version, evict) // from its blob
-		case here:
-			s.releaseUnknown(slot) // the object is as it was; the next enumeration finds it again
+			return s.loadAndProve(ctx, key, version, mayEvict)
+		case inDevice:
+			s.releaseUnknown(slot) // the object is unchanged, and the next scan finds it again
 		default:
 			s.DeleteAndRelease(ctx, slot)
 		}
 		return nil, err
 	}
-	r, err := s.RegisterKey(slot, version, tag)
+
+	loaded, err := s.RegisterKey(slot, version, tag)
 	if err == nil {
 		d.reconciler.RecordHeld(ref)
 	}
-	return r, err
+	return loaded, err
 }
 
-// proveIfLive proves that the object is the key, if its version is still live. It runs when the object
-// is in the device already. So a Destroy that was applied meanwhile is either seen here, or finds
-// the object there.
-func (s *SlotTable) proveIfLive(ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey) error {
-	now, ok := s.device.node.View().Version(version.Key, version.N)
-	if !ok || !now.State.Live() {
+// proveIfLive checks that the version has not been destroyed, and proves that slot holds its key.
+//
+// The check must follow the unwrap. Then a concurrent Destroy command is either seen here, or is
+// applied later, when the reconciler can find the object in the device and delete it.
+func (s *SlotTable) proveIfLive(
+	ctx context.Context, slot hsm.Slot, key *fsm.Key, version *fsm.Version, public crypto.PublicKey,
+) error {
+	current, ok := s.device.node.View().Version(version.Key, version.N)
+	if !ok || !current.State.Live() {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("%s@%d is destroyed", key.Name, version.N)}
 	}
 	return s.device.ProveKey(ctx, slot, key, version, public)
 }
 
-// releaseQuarantined leaves an object alone until an operator decides.
-func (s *SlotTable) releaseQuarantined(slot hsm.Slot, tag ObjectTag, why string) {
-	s.releaseWithContent(slot, SlotContent{state: slotQuarantined, Tag: tag, Object: hsm.Object{Slot: slot}, reason: why})
+// releaseQuarantined ends the claim on slot and quarantines its object for the given reason.
+func (s *SlotTable) releaseQuarantined(slot hsm.Slot, tag ObjectTag, reason string) {
+	s.releaseWithContent(slot, SlotContent{
+		state:  slotQuarantined,
+		Tag:    tag,
+		Object: hsm.Object{Slot: slot},
+		reason: reason,
+	})
 }
 
-// claimUnproven takes the slot of the object whose tag names this key, if there is one.
+// claimUnproven claims the slot of the unproven object that appears to be the key ref, and returns
+// the slot and the object's tag. It returns false if there is no such object.
 func (s *SlotTable) claimUnproven(ref fsm.VersionRef) (hsm.Slot, ObjectTag, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -162,33 +206,43 @@ func (s *SlotTable) claimUnproven(ref fsm.VersionRef) (hsm.Slot, ObjectTag, bool
 	return slot, tag, true
 }
 
-// hasOrphan reports whether the device has an orphan of a request.
+// hasOrphan reports whether the device holds an orphan of request, that is, an object that was
+// created for request but has not been matched to a committed key.
 func (s *SlotTable) hasOrphan(request fsm.RequestID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.orphanCounts[request] > 0
 }
 
-// allocateAndUnwrap loads a key from its blob into an empty slot. If the device has slots left but no
-// memory, or holds a key that excludes this one, and evict allows it, keys are evicted until the key
-// fits.
-func (s *SlotTable) allocateAndUnwrap(ctx context.Context, key *fsm.Key, version *fsm.Version, tag ObjectTag, evict bool) (hsm.Slot, error) {
+// allocateAndUnwrap claims an empty slot, unwraps the version's blob into it, and returns the slot.
+// If mayEvict is true, it evicts keys to free a slot or memory, or to resolve a conflict with
+// another key. On failure, no slot remains claimed.
+func (s *SlotTable) allocateAndUnwrap(
+	ctx context.Context, key *fsm.Key, version *fsm.Version, tag ObjectTag, mayEvict bool,
+) (hsm.Slot, error) {
+	// Check first that the key can be loaded at all, so that no other key is evicted in vain.
 	d := s.device
-	if c := d.token.Capabilities(); !c.CanHold(key.Type, version.Material.BlobKind) {
-		return 0, d.cannotHoldError(c, key, version)
+	if capabilities := d.token.Capabilities(); !capabilities.CanHold(key.Type, version.Material.BlobKind) {
+		return 0, d.cannotHoldError(capabilities, key, version)
 	}
-	if _, err := d.blobFor(key, version); err != nil { // before another key is evicted for it
+	if _, err := d.blobFor(key, version); err != nil {
 		return 0, err
 	}
 	public, err := VersionPublicKey(version)
 	if err != nil {
 		return 0, err
 	}
-	slot, err := s.Allocate(ctx, evict, 0)
+
+	slot, err := s.Allocate(ctx, mayEvict, 0)
 	if err != nil {
 		return 0, err
 	}
-	attributes := hsm.Attributes{Label: KeyLabel(key.Name, version.N), Tag: tag.Bytes(), Type: key.Type, Expected: public}
+	attributes := hsm.Attributes{
+		Label:    KeyLabel(key.Name, version.N),
+		Tag:      tag.Bytes(),
+		Type:     key.Type,
+		Expected: public,
+	}
 	for {
 		object, err := d.unwrapVersion(ctx, slot, key, version, attributes)
 		if err == nil {
@@ -201,7 +255,7 @@ func (s *SlotTable) allocateAndUnwrap(ctx context.Context, key *fsm.Key, version
 		if err == nil {
 			return slot, nil
 		}
-		if evict && (errors.Is(err, hsm.ErrFull) && s.evictForMemory(ctx) == nil || s.evictConflicting(ctx, err)) {
+		if mayEvict && (errors.Is(err, hsm.ErrFull) && s.evictForMemory(ctx) == nil || s.evictConflicting(ctx, err)) {
 			continue
 		}
 		s.releaseAfterError(ctx, slot, err)
@@ -209,62 +263,74 @@ func (s *SlotTable) allocateAndUnwrap(ctx context.Context, key *fsm.Key, version
 	}
 }
 
-// cannotHoldError returns why a device with these capabilities cannot hold a key.
-func (d *Device) cannotHoldError(c hsm.Capabilities, key *fsm.Key, version *fsm.Version) error {
-	if !c.Supports(key.Type) {
+// cannotHoldError returns the error for a version whose key type or blob format the device does not
+// support.
+func (d *Device) cannotHoldError(capabilities hsm.Capabilities, key *fsm.Key, version *fsm.Version) error {
+	if !capabilities.Supports(key.Type) {
 		return fmt.Errorf("node: %s cannot hold keys of type %s: %w", d.Serial(), key.Type, hsm.ErrUnsupported)
 	}
 	return fmt.Errorf("node: %s reads keys that were wrapped as %q, and %s@%d was wrapped as %q: %w",
-		d.Serial(), c.BlobKinds, key.Name, version.N, version.Material.BlobKind, hsm.ErrUnsupported)
+		d.Serial(), capabilities.BlobKinds, key.Name, version.N, version.Material.BlobKind, hsm.ErrUnsupported)
 }
 
-// releaseAfterError ends an operation that failed to fill its slot. After an error that the device defines,
-// the slot is empty. After any other error, tidy deletes what may be there.
+// releaseAfterError ends the claim on slot after an attempt to put an object there failed with err.
 func (s *SlotTable) releaseAfterError(ctx context.Context, slot hsm.Slot, err error) {
-	var known *hsm.Error
+	var hsmErr *hsm.Error
 	switch {
-	case errors.As(err, &known) && errors.Is(err, hsm.ErrSlotUsed):
-		s.releaseUnknown(slot) // the slot holds an unknown object
-	case errors.As(err, &known):
+	case errors.As(err, &hsmErr) && errors.Is(err, hsm.ErrSlotUsed):
+		// The slot already held an object that the table did not know about.
+		s.releaseUnknown(slot)
+	case errors.As(err, &hsmErr):
+		// An hsm.Error guarantees that the operation had no effect.
 		s.ReleaseEmpty(slot)
 	default:
+		// The operation may have created the object despite the error.
 		s.device.RequestProbe()
 		s.DeleteAndRelease(ctx, slot)
 	}
 }
 
-// DeleteAndRelease deletes what an operation of this node left in its slot: a copy of a committed key, or
-// a key that was certainly not proposed.
+// DeleteAndRelease deletes the object in a claimed slot and ends the claim. The caller must be sure
+// that the object is dispensable, such as a copy of a committed key, or a new key that was certainly
+// not proposed to Raft. If the deletion fails, the slot is left to the next scan.
 func (s *SlotTable) DeleteAndRelease(ctx context.Context, slot hsm.Slot) {
 	if err := s.device.deleteObject(ctx, slot); err != nil {
-		s.device.node.Logger().Warn("device: an object could not be deleted, and will be checked again", "slot", slot, "reason", err)
+		s.device.node.Logger().Warn("device: an object could not be deleted, and will be checked again",
+			"slot", slot, "reason", err)
 		s.releaseUnknown(slot)
 		return
 	}
 	s.ReleaseEmpty(slot)
 }
 
-// deleteObject empties a slot. An error that is not errOutcomeUnknown means that the object
-// is still there.
+// deleteObject deletes the object in slot, if there is one. It is not cancelled with ctx. After an
+// error other than errOutcomeUnknown, the slot is unchanged.
 func (d *Device) deleteObject(ctx context.Context, slot hsm.Slot) error {
+	// A fenced node was left out of a recovery, and may hold the only copy of a key.
 	if err := d.node.FencedErr(); err != nil {
 		return err
 	}
-	// A failing disk must not keep a destroyed key in the device. What was read is saved later.
+	// Save the attestations that exist only in the card. An error is ignored, because a failing disk
+	// must not keep a destroyed key in the device. What was read from the card is saved later.
 	_ = d.attestations.saveFromCard(context.WithoutCancel(ctx), d.Serial())
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), deleteTimeout)
 	defer cancel()
 	var err error
 	for range 2 {
-		_, err = withLogin(ctx, d, func(device hsm.Device) (struct{}, error) { return struct{}{}, device.Delete(ctx, slot) })
-		var known *hsm.Error
+		_, err = withLogin(ctx, d, func(device hsm.Device) (struct{}, error) {
+			return struct{}{}, device.Delete(ctx, slot)
+		})
+		var hsmErr *hsm.Error
 		if err == nil || errors.Is(err, hsm.ErrNoKey) {
 			d.slots.dropCertificateRecord(slot)
 			return nil
 		}
-		if errors.As(err, &known) {
-			return err
+		if errors.As(err, &hsmErr) {
+			return err // the deletion had no effect
 		}
+
+		// The outcome is unknown, so check whether the object is still there.
 		objects, listErr := d.listObjects(ctx)
 		if listErr != nil {
 			return fmt.Errorf("%w: %w", errOutcomeUnknown, err)
@@ -277,9 +343,9 @@ func (d *Device) deleteObject(ctx context.Context, slot hsm.Slot) error {
 	return err
 }
 
-// KeyLabel is the name of a key that people see in the device. If it is too long, its beginning is
-// cut off.
-func KeyLabel(name string, n uint64) string {
-	text := fmt.Sprintf("%s@%d", name, n)
-	return text[max(0, len(text)-hsm.MaxLabel):]
+// KeyLabel returns the human-readable label, NAME@VERSION, of a key version in the device. A label
+// longer than [hsm.MaxLabel] is truncated at the front, which preserves the version number.
+func KeyLabel(name string, version uint64) string {
+	label := fmt.Sprintf("%s@%d", name, version)
+	return label[max(0, len(label)-hsm.MaxLabel):]
 }

@@ -12,27 +12,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
+// slotsFile is the name of the reservation file in the node's data directory.
 const slotsFile = "slots"
 
-// ErrSlotReservation: no key can be made here, because the reservation of its slots cannot be written to
-// disk. Nothing was changed.
+// ErrSlotReservation indicates that no slot could be allocated because the reservation file could
+// not be written. The device was not changed.
 var ErrSlotReservation = errors.New("node: slots of the device cannot be reserved")
 
-// slotReservation are the slots in which this node makes keys: JSON, in the file "slots". A run is in
-// the file before one of its slots is used, so an object in any other slot was certainly not made
-// by this node.
+// A slotReservation is the set of device slots in which this node may create objects. It is stored
+// as JSON in the reservation file.
+//
+// A device can contain objects from other programs or other nodes, which this node must not delete.
+// The node therefore writes a slot to the file before it first uses the slot, and treats an unknown
+// object in any other slot as someone else's. Slots are reserved in batches, from the lowest number
+// upwards, skipping those that are occupied.
 type slotReservation struct {
-	Format int    `json:"format"` // 1
-	Serial string `json:"serial"` // of the device
-	// Runs are first and last slot of each run, ascending.
+	Format int    `json:"format"` // version of the file format; must be 1
+	Serial string `json:"serial"` // serial number of the device
+
+	// Runs holds the reserved ranges as inclusive [first, last] pairs. They are in ascending order
+	// and do not overlap. Slot numbers start at 1.
 	Runs [][2]hsm.Slot `json:"runs"`
 }
 
+// contains reports whether slot is reserved.
 func (r slotReservation) contains(slot hsm.Slot) bool {
 	return slices.ContainsFunc(r.Runs, func(run [2]hsm.Slot) bool { return run[0] <= slot && slot <= run[1] })
 }
 
-// lastSlot is the highest slot of all runs.
+// lastSlot returns the highest reserved slot, or 0 if there is none.
 func (r slotReservation) lastSlot() hsm.Slot {
 	if len(r.Runs) == 0 {
 		return 0
@@ -40,125 +48,143 @@ func (r slotReservation) lastSlot() hsm.Slot {
 	return r.Runs[len(r.Runs)-1][1]
 }
 
-func (r slotReservation) canGrow(count int) bool { return int(r.lastSlot()) < count }
+// canGrow reports whether a device with the given number of slots has any above lastSlot.
+func (r slotReservation) canGrow(capacity int) bool { return int(r.lastSlot()) < capacity }
 
-// addRange appends the slots of a range that are not occupied.
-func (r *slotReservation) addRange(from, to hsm.Slot, occupied func(hsm.Slot) bool) {
+// addRange reserves the slots in the inclusive range [from, to] that are not occupied. from must be
+// greater than lastSlot.
+func (r *slotReservation) addRange(from, to hsm.Slot, isOccupied func(hsm.Slot) bool) {
 	for slot := from; slot <= to; slot++ {
 		switch last := len(r.Runs) - 1; {
-		case occupied(slot):
+		case isOccupied(slot):
 		case last >= 0 && r.Runs[last][1] == slot-1:
-			r.Runs[last][1] = slot
+			r.Runs[last][1] = slot // extend the last run
 		default:
 			r.Runs = append(r.Runs, [2]hsm.Slot{slot, slot})
 		}
 	}
 }
 
+// clone returns a deep copy of r.
 func (r slotReservation) clone() slotReservation {
 	r.Runs = append([][2]hsm.Slot(nil), r.Runs...)
 	return r
 }
 
-// readReservation reads the runs of a device. A damaged file, or the file of another device, reserves no
-// slots. Then every object in the device that has no key in the state is kept aside, and none is
-// deleted.
-func readReservation(f datadir.Files, serial string) (runs slotReservation, damage, err error) {
+// readReservation reads the reservation for the device with the given serial number. err reports a
+// failure to read the file, whereas damageErr reports invalid content, which is not fatal.
+//
+// The reservation is empty if the file is missing, damaged or for another device. That is the safe
+// default: an object without a key in the replicated state is then quarantined instead of deleted.
+func readReservation(files datadir.Files, serial string) (reservation slotReservation, damageErr, err error) {
 	empty := slotReservation{Format: 1, Serial: serial}
-	content, err := f.Read(slotsFile)
+	content, err := files.Read(slotsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return empty, nil, nil
 	}
 	if err != nil {
 		return empty, nil, fmt.Errorf("node: slots: %w", err)
 	}
-	runs, damage = parseReservation(content)
-	if damage != nil || runs.Serial != serial {
-		return empty, damage, nil
+	reservation, damageErr = parseReservation(content)
+	if damageErr != nil || reservation.Serial != serial {
+		return empty, damageErr, nil
 	}
-	return runs, nil, nil
+	return reservation, nil, nil
 }
 
-// ReservationFileErr returns what was wrong with the file when this process read it, or nil.
+// ReservationFileErr returns an error if this process has found the reservation file damaged. It
+// keeps returning the error after the file has been rewritten.
 func (s *SlotTable) ReservationFileErr() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.fileErr
 }
 
-// recordFileErrLocked records and logs the first damage. With mu held.
-func (s *SlotTable) recordFileErrLocked(err error) {
-	if err == nil || s.fileErr != nil {
+// recordFileErrLocked logs damageErr and stores it for ReservationFileErr. It does nothing if
+// damageErr is nil or if damage has already been recorded.
+func (s *SlotTable) recordFileErrLocked(damageErr error) {
+	if damageErr == nil || s.fileErr != nil {
 		return
 	}
 	s.fileErr = fmt.Errorf("%w: the node does not know which slots of the device it has used, "+
-		"so every object in the device without a key in the state is kept aside (nodectl device aside); no key is lost, and the file is written again", err)
+		"so every object in the device without a key in the state is kept aside (nodectl device aside); no key is lost, and the file is written again",
+		damageErr)
 	s.device.node.Logger().Error("device: slots", "reason", s.fileErr)
 }
 
+// parseReservation decodes and validates the content of the reservation file.
 func parseReservation(content []byte) (slotReservation, error) {
-	var runs slotReservation
-	if err := json.Unmarshal(content, &runs); err != nil {
+	var r slotReservation
+	if err := json.Unmarshal(content, &r); err != nil {
 		return slotReservation{}, fmt.Errorf("node: the file %q is damaged: %w", slotsFile, err)
 	}
-	if runs.Format != 1 {
-		return slotReservation{}, fmt.Errorf("node: the file %q is of format %d, want 1", slotsFile, runs.Format)
+	if r.Format != 1 {
+		return slotReservation{}, fmt.Errorf("node: the file %q is of format %d, want 1", slotsFile, r.Format)
 	}
-	var before hsm.Slot
-	for _, run := range runs.Runs {
-		if run[0] <= before || run[1] < run[0] {
+	var previousEnd hsm.Slot
+	for _, run := range r.Runs {
+		if run[0] <= previousEnd || run[1] < run[0] {
 			return slotReservation{}, fmt.Errorf("node: the file %q is damaged: its runs are not in order", slotsFile)
 		}
-		before = run[1]
+		previousEnd = run[1]
 	}
-	return runs, nil
+	return r, nil
 }
 
-// reserveMore reserves one more run of slots, and writes it to the file first.
+// reserveMore reserves another batch of slots and, once the file is written, adds them to s.free.
+//
+// A nil error does not guarantee a free slot, so the caller must check again. For example, the rest
+// of the device may be occupied, or the table may have been invalidated in the meantime.
 func (s *SlotTable) reserveMore(ctx context.Context) error {
 	if err := s.reserveLock.Take(ctx); err != nil {
 		return err
 	}
 	defer s.reserveLock.Give()
+
 	s.mu.Lock()
+	// Another call may have done the work while this one waited for reserveLock.
 	if !s.valid || len(s.free) > 0 || !s.reserved.canGrow(s.capacity) {
 		s.mu.Unlock()
 		return nil
 	}
-	from, life := s.reserved.lastSlot()+1, s.invalidatedSeq
-	next, to := s.reserved.clone(), hsm.Slot(s.capacity)
-	// Occupied slots are skipped. The run ends when it has enough others.
-	fresh, run := 0, max(minReservedSlots, s.capacity/reservationDivisor)
+	from, invalidatedSeq := s.reserved.lastSlot()+1, s.invalidatedSeq
+	extended, to := s.reserved.clone(), hsm.Slot(s.capacity)
+	// The range ends as soon as it contains batchSize empty slots.
+	numEmpty, batchSize := 0, max(minReservedSlots, s.capacity/reservationDivisor)
 	for slot := from; slot <= to; slot++ {
 		if s.isEmptyLocked(slot) {
-			if fresh++; fresh == run {
+			if numEmpty++; numEmpty == batchSize {
 				to = slot
 			}
 		}
 	}
-	occupied := func(slot hsm.Slot) bool { return !s.isEmptyLocked(slot) }
-	if fresh == 0 {
-		s.capacity = int(s.reserved.lastSlot()) // all the rest is occupied
+	isOccupied := func(slot hsm.Slot) bool { return !s.isEmptyLocked(slot) }
+	if numEmpty == 0 {
+		// All remaining slots are occupied. Lower the capacity so that Allocate stops trying.
+		s.capacity = int(s.reserved.lastSlot())
 		s.mu.Unlock()
 		return nil
 	}
-	next.addRange(from, to, occupied)
+	extended.addRange(from, to, isOccupied)
 	s.mu.Unlock()
-	content, err := json.Marshal(next)
+
+	content, err := json.Marshal(extended)
 	if err != nil {
 		return err
 	}
 	if err := s.device.node.Files().Write(slotsFile, append(content, '\n')); err != nil {
 		return fmt.Errorf("%w: %w", ErrSlotReservation, err)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.invalidatedSeq != life || !s.valid {
-		return nil
+	if s.invalidatedSeq != invalidatedSeq || !s.valid {
+		return nil // the device may have been replaced during the write
 	}
-	s.reserved = next
+	s.reserved = extended
+	// Slots are allocated from the end of s.free, so append the lowest one last.
 	for slot := to; slot >= from; slot-- {
-		if s.isEmptyLocked(slot) && next.contains(slot) {
+		if s.isEmptyLocked(slot) && extended.contains(slot) {
 			s.free = append(s.free, slot)
 		}
 	}

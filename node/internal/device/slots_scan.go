@@ -14,8 +14,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// ScanIfNeeded lists the objects in the device and finds out what each one is. It deletes nothing. It
-// does not touch the entries of slots that an operation has taken or changed meanwhile.
+// This file fills the [SlotTable] by scanning the device: it lists the objects and classifies each
+// one against the replicated state. A node stores an [ObjectTag] with every object that it creates.
+// The tag names the request that created the key, which leads to the key's version in the state. An
+// object that matches a version starts as unproven, and is proven before its first use.
+//
+// Listing can be slow, so other operations continue during a scan, and the listing may be stale
+// when it arrives. Each entry of the table therefore carries a sequence number (changeSeq), and a
+// scan leaves alone the entries that changed after it began.
+
+// ScanIfNeeded scans the device, unless the table already knows the content of every slot. It
+// returns an error if the device is not usable. It does not modify the device.
 func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	if s.isFullyKnown() {
 		return s.device.CheckUsable()
@@ -24,13 +33,17 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 		return err
 	}
 	defer s.scanLock.Give()
-	closings := s.invalidations.Load()                                 // before the health is read: an erasure changes that first
-	if err := s.device.CheckUsable(); err != nil || s.isFullyKnown() { // another call has listed them
+
+	// An erasure marks the device as unusable and then invalidates the table. Reading in the
+	// opposite order ensures that at least one of the two is noticed.
+	invalidations := s.invalidations.Load()
+	if err := s.device.CheckUsable(); err != nil || s.isFullyKnown() { // another call may have scanned
 		return err
 	}
 	health := s.device.health.Load()
+
 	s.mu.Lock()
-	began := s.changeSeq
+	startSeq := s.changeSeq
 	s.emptiedDuringScan = make(map[hsm.Slot]uint64)
 	s.mu.Unlock()
 	defer func() {
@@ -38,83 +51,99 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 		defer s.mu.Unlock()
 		s.emptiedDuringScan = nil
 	}()
-	runs, damage, err := readReservation(s.device.node.Files(), health.Info.Serial)
+
+	reservation, damageErr, err := readReservation(s.device.node.Files(), health.Info.Serial)
 	if err != nil {
 		return err
 	}
-	listed, keys, err := s.device.listAndMatchKeys(ctx)
+	objects, keys, err := s.device.listAndMatchKeys(ctx)
 	if err != nil {
 		return fmt.Errorf("node: list the device's keys: %w", err)
 	}
 	view := s.device.node.View()
-	known := matchVersions(view, filterUntagged(listed))
+	untaggedVersions := matchVersions(view, filterUntagged(objects))
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.invalidations.Load() != closings {
+	if s.invalidations.Load() != invalidations {
 		return errors.New("node: the device was changed while its keys were listed")
 	}
-	s.recordFileErrLocked(damage)
+	s.recordFileErrLocked(damageErr)
 	if !s.valid {
-		s.valid, s.reserved, s.capacity = true, runs, health.Info.Slots
+		s.valid, s.reserved, s.capacity = true, reservation, health.Info.Slots
 	}
-	s.applyScanLocked(view, listed, keys, known, began)
-	s.recordCertificatesLocked(listed)
+	s.applyScanLocked(view, objects, keys, untaggedVersions, startSeq)
+	s.recordCertificatesLocked(objects)
 	s.wakeWaitersLocked()
 	s.device.reconciler.WakeUp()
 	return nil
 }
 
+// isValid reports whether the device has been scanned since the table was last invalidated.
 func (s *SlotTable) isValid() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.valid
 }
 
-// isFullyKnown tells whether the table is open and knows what every slot holds.
+// isFullyKnown reports whether the table is valid and has no slot with unknown content.
 func (s *SlotTable) isFullyKnown() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.valid && s.unknownCount == 0
 }
 
-// listedKey is an object that is the key of a version, as far as is known without a proof.
+// A listedKey is an object that was matched to a key version while the device was being listed. It
+// is not proven yet.
 type listedKey struct {
 	slot hsm.Slot
 	tag  ObjectTag
 	ref  fsm.VersionRef
 }
 
-// listAndMatchKeys lists the device. Objects of a [hsm.Searcher] whose summaries show whose keys they are come
-// as keys, and not as objects.
+// listAndMatchKeys lists the device. Each object is returned in either keys or objects.
+//
+// An [hsm.Searcher] can hold so many objects that reading them all in full is slow, so it offers a
+// cheap summary of each. An object whose summary matches a key version is returned in keys. For
+// other devices, keys is empty.
 func (d *Device) listAndMatchKeys(ctx context.Context) (objects []hsm.Object, keys []listedKey, err error) {
 	view, info := d.node.View(), d.health.Load().Info
-	publics := sync.OnceValue(view.PublicIndex)
-	wants := func(o hsm.Summary) bool {
+	publicIndex := sync.OnceValue(view.PublicIndex) // built on demand, as it reads all versions
+
+	// collectOrSelect either adds the object to keys, or returns true to have it read in full.
+	collectOrSelect := func(summary hsm.Summary) bool {
 		var ref fsm.VersionRef
-		tag, known := parseTag(o.Tag)
-		if known && len(o.Public) > 0 {
-			ref, known = publics().Match(tag.request, o.Public)
-		} else if known {
-			ref, known = findSymmetricVersion(view, tag.request, o.Type)
+		tag, ok := parseTag(summary.Tag)
+		if ok && len(summary.Public) > 0 {
+			ref, ok = publicIndex().Match(tag.request, summary.Public)
+		} else if ok {
+			ref, ok = findSymmetricVersion(view, tag.request, summary.Type)
 		}
-		if known {
-			keys = append(keys, listedKey{o.Slot, tag, ref})
+		if ok {
+			keys = append(keys, listedKey{summary.Slot, tag, ref})
 		}
-		return !known
+		return !ok
 	}
 	objects, err = d.searchObjects(ctx, func(device hsm.Searcher) ([]hsm.Object, error) {
+		// Start with an empty slice each time, since the search is repeated after a login.
 		keys = make([]listedKey, 0, max(0, info.Slots-info.FreeSlots))
-		return device.Select(ctx, wants)
+		return device.Select(ctx, collectOrSelect)
 	})
 	return objects, keys, err
 }
 
-// searchObjects is counted.search, with a login if that is needed.
-func (d *Device) searchObjects(ctx context.Context, do func(hsm.Searcher) ([]hsm.Object, error)) ([]hsm.Object, error) {
-	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.(meteredDevice).search(ctx, do) })
+// searchObjects runs search on the device, logging in if necessary. If the device does not support
+// searching, it returns all objects instead.
+func (d *Device) searchObjects(
+	ctx context.Context, search func(hsm.Searcher) ([]hsm.Object, error),
+) ([]hsm.Object, error) {
+	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) {
+		return device.(meteredDevice).search(ctx, search)
+	})
 }
 
-// findSymmetricVersion returns the version that a request made, if it is a symmetric key of this type.
+// findSymmetricVersion returns the version that request created, and reports whether it exists and
+// is a symmetric key of the given type.
 func findSymmetricVersion(view *fsm.View, request fsm.RequestID, keyType hsm.KeyType) (fsm.VersionRef, bool) {
 	version, ok := view.VersionByRequest(request)
 	if !ok || !keyType.Symmetric() {
@@ -124,9 +153,13 @@ func findSymmetricVersion(view *fsm.View, request fsm.RequestID, keyType hsm.Key
 	return version.Ref(), ok && key.Type == keyType
 }
 
-// applyScanLocked updates the table from an enumeration that began when changes had the value began. known
-// has the versions of listed objects without a tag. With mu held.
-func (s *SlotTable) applyScanLocked(view *fsm.View, listed []hsm.Object, keys []listedKey, known map[hsm.Slot]*fsm.Version, began uint64) {
+// applyScanLocked updates the table from the results of listAndMatchKeys. untaggedVersions holds,
+// by slot, the versions that match objects without a tag. startSeq is the value that s.changeSeq
+// had when the scan began.
+func (s *SlotTable) applyScanLocked(
+	view *fsm.View, objects []hsm.Object, keys []listedKey, untaggedVersions map[hsm.Slot]*fsm.Version, startSeq uint64,
+) {
+	// unlisted ends up with the slots that have an entry in the table but are not in the listing.
 	unlisted := make(map[hsm.Slot]bool, s.keySlots.Len()+len(s.otherSlots))
 	for slot := range s.keySlots.All {
 		unlisted[slot] = true
@@ -135,45 +168,53 @@ func (s *SlotTable) applyScanLocked(view *fsm.View, listed []hsm.Object, keys []
 		unlisted[slot] = true
 	}
 	if s.keySlots.Len() == 0 {
-		s.unproven = make(map[fsm.VersionRef]hsm.Slot, len(keys))
+		s.unproven = make(map[fsm.VersionRef]hsm.Slot, len(keys)) // allocate the full size at once
 	}
-	// shouldLogError notes that a slot was listed, and reports whether the table knows no more about it.
-	isNews := func(slot hsm.Slot) bool {
+
+	// acceptListing records that slot was listed, and reports whether the listing replaces its entry.
+	acceptListing := func(slot hsm.Slot) bool {
 		delete(unlisted, slot)
-		if c := s.contentLocked(slot); c != nil && (c.changeSeq > began || c.state == slotClaimed || c.state == slotLoaded) {
+		if c := s.contentLocked(slot); c != nil &&
+			(c.changeSeq > startSeq || c.state == slotClaimed || c.state == slotLoaded) {
 			return false
 		}
-		if s.emptiedDuringScan[slot] > began {
-			return false // it was deleted after it was listed
+		if s.emptiedDuringScan[slot] > startSeq {
+			return false // the object was deleted after it was listed
 		}
 		s.dropUnprovenAtLocked(slot)
 		return true
 	}
-	for _, k := range keys {
-		if isNews(k.slot) {
-			s.setLocked(k.slot, s.classifyKeyLocked(SlotContent{Tag: k.tag, ref: k.ref, Object: hsm.Object{Slot: k.slot}}))
+	for _, key := range keys {
+		if acceptListing(key.slot) {
+			s.setLocked(key.slot,
+				s.classifyKeyLocked(SlotContent{Tag: key.tag, ref: key.ref, Object: hsm.Object{Slot: key.slot}}))
 		}
 	}
-	for _, object := range listed {
-		if !isNews(object.Slot) {
+	for _, object := range objects {
+		if !acceptListing(object.Slot) {
 			continue
 		}
 		if c := s.classifyLocked(view, object); c.isUntagged() {
-			s.setLocked(object.Slot, s.classifyUntaggedLocked(view, c, known[object.Slot]))
+			s.setLocked(object.Slot, s.classifyUntaggedLocked(view, c, untaggedVersions[object.Slot]))
 		} else {
 			s.setLocked(object.Slot, c)
 		}
 	}
 	for slot := range unlisted {
-		if c := s.contentLocked(slot); c.changeSeq <= began && c.state != slotClaimed {
+		if c := s.contentLocked(slot); c.changeSeq <= startSeq && c.state != slotClaimed {
 			s.removeVanishedLocked(slot, c)
 		}
 	}
-	for _, object := range listed {
+
+	// KeySlot is set for a certificate whose key was deleted. A new key in that slot would overwrite
+	// the certificate.
+	for _, object := range objects {
 		if object.KeySlot != 0 && s.isEmptyLocked(object.KeySlot) {
 			s.setLocked(object.KeySlot, SlotContent{state: slotBlocked})
 		}
 	}
+
+	// Slots are allocated from the end of s.free, so append the lowest one last.
 	s.free = s.free[:0]
 	for _, run := range slices.Backward(s.reserved.Runs) {
 		for slot := min(run[1], hsm.Slot(s.capacity)); slot >= run[0]; slot-- {
@@ -184,11 +225,12 @@ func (s *SlotTable) applyScanLocked(view *fsm.View, listed []hsm.Object, keys []
 	}
 }
 
-// removeVanishedLocked removes the entry of an object that the device does not hold any more. With mu held.
+// removeVanishedLocked removes the entry c of a slot that a scan found to be empty. If operations
+// are still using a key that was in the slot, the slot remains claimed until they finish.
 func (s *SlotTable) removeVanishedLocked(slot hsm.Slot, c *SlotContent) {
-	if r := s.loaded.get(c.ref); c.state == slotLoaded && r != nil && r.Slot == slot {
+	if key := s.loaded.get(c.ref); c.state == slotLoaded && key != nil && key.Slot == slot {
 		s.device.reconciler.recordNotHeld(c.ref)
-		if s.invalidateKeyLocked(r) {
+		if s.invalidateKeyLocked(key) {
 			return
 		}
 	}
@@ -197,24 +239,28 @@ func (s *SlotTable) removeVanishedLocked(slot hsm.Slot, c *SlotContent) {
 	s.unsetLocked(slot)
 }
 
+// dropUnprovenAtLocked removes the entry of s.unproven that points to slot, if there is one.
 func (s *SlotTable) dropUnprovenAtLocked(slot hsm.Slot) {
 	if k := s.keySlots.Get(slot); k != nil && k.state == slotUnproven && s.unproven[k.ref] == slot {
 		s.dropUnprovenLocked(k.ref)
 	}
 }
 
-// dropUnprovenLocked takes a version out of found. With mu held.
+// dropUnprovenLocked removes ref from s.unproven.
 func (s *SlotTable) dropUnprovenLocked(ref fsm.VersionRef) {
 	if delete(s.unproven, ref); len(s.unproven) == 0 {
-		s.unproven = make(map[fsm.VersionRef]hsm.Slot) // a map keeps the memory of its largest size
+		// A map does not shrink, so replace it to free its memory.
+		s.unproven = make(map[fsm.VersionRef]hsm.Slot)
 	}
 }
 
-// classifyLocked says what an object is, by its tag and the local state. With mu held.
+// classifyLocked returns the entry for object, based on its tag and on view. An object without a
+// valid tag is quarantined. The caller must store the entry, because s.unproven may already refer
+// to it.
 func (s *SlotTable) classifyLocked(view *fsm.View, object hsm.Object) SlotContent {
-	tag, ours := parseTag(object.Tag)
+	tag, hasTag := parseTag(object.Tag)
 	c := SlotContent{state: slotQuarantined, Tag: tag, Object: object}
-	if !ours {
+	if !hasTag {
 		c.reason = reasonForeign
 		return c
 	}
@@ -228,13 +274,15 @@ func (s *SlotTable) classifyLocked(view *fsm.View, object hsm.Object) SlotConten
 		return c
 	}
 	if !publicKeyMayMatch(object, version) {
+		// The request was attempted more than once, and another attempt's key was committed.
 		return s.classifyDuplicateLocked(view, c)
 	}
 	return s.classifyKeyLocked(c)
 }
 
-// classifyKeyLocked classifies an object that is the key c.ref, as far as is known without a proof. With
-// mu held.
+// classifyKeyLocked completes the entry for an object that appears to be the key c.ref. The object
+// is a spare if the table already has that key. Otherwise it is unproven, and is added to
+// s.unproven.
 func (s *SlotTable) classifyKeyLocked(c SlotContent) SlotContent {
 	if _, found := s.unproven[c.ref]; found || s.loaded.get(c.ref) != nil {
 		c.state = slotSpare
@@ -245,13 +293,15 @@ func (s *SlotTable) classifyKeyLocked(c SlotContent) SlotContent {
 	return c
 }
 
-// reclassifyAll classifies objects again that were listed before this state knew their keys: at a
-// start the device is listed while the log is still being replayed.
+// reclassifyAll classifies again the objects whose keys were missing from the replicated state when
+// they were scanned. This is common at startup, when the scan runs while the log is being replayed.
 func (s *SlotTable) reclassifyAll(view *fsm.View) {
 	s.reclassifyUntagged(view)
 	s.reclassifyTagged(view)
 }
 
+// reclassifyTagged classifies again each orphan and each provisionally quarantined object whose
+// request has a key version in view.
 func (s *SlotTable) reclassifyTagged(view *fsm.View) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -266,8 +316,12 @@ func (s *SlotTable) reclassifyTagged(view *fsm.View) {
 	}
 }
 
-// classifyOrphanLocked classifies an object that a custodian made and that is no key in this state. The
-// state may be old.
+// classifyOrphanLocked completes the entry for a tagged object that is not a key in view. The result
+// is provisional, because view may be stale.
+//
+// c.state must be slotQuarantined. It changes to slotOrphan, which lets the reconciler abort the
+// request and delete the object, only if the object is in a slot that this node reserved and was
+// created in the cluster's current incarnation.
 func (s *SlotTable) classifyOrphanLocked(view *fsm.View, c SlotContent) SlotContent {
 	cluster, ok := view.Cluster()
 	c.provisional = true
@@ -282,8 +336,8 @@ func (s *SlotTable) classifyOrphanLocked(view *fsm.View, c SlotContent) SlotCont
 	return c
 }
 
-// publicKeyMayMatch compares the public keys if both are known. If not, it returns true, and only a
-// proof can tell.
+// publicKeyMayMatch reports whether object and version have the same public key. If either has
+// none, it returns true, since only a proof can decide.
 func publicKeyMayMatch(object hsm.Object, version *fsm.Version) bool {
 	if object.Public == nil || len(version.Material.Public) == 0 {
 		return true
@@ -292,64 +346,76 @@ func publicKeyMayMatch(object hsm.Object, version *fsm.Version) bool {
 	return err == nil && bytes.Equal(public, version.Material.Public)
 }
 
-// Summary counts the slots by what they hold. It returns the zero value while the slots are not open.
+// Summary returns a summary of the device's objects, or the zero value if the table is not valid.
 func (s *SlotTable) Summary() ObjectSummary {
-	awaits := s.device.node.StateMayBeIncomplete()
+	stateIncomplete := s.device.node.StateMayBeIncomplete()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	o := ObjectSummary{Slots: s.capacity, Loaded: s.loaded.count(), Unproven: s.keySlots.Len() - s.loaded.count()}
+	summary := ObjectSummary{Slots: s.capacity, Loaded: s.loaded.count(), Unproven: s.keySlots.Len() - s.loaded.count()}
 	if !s.valid {
 		return ObjectSummary{}
 	}
+
 	for slot, c := range s.otherSlots {
 		switch c.state {
 		case slotSpare:
-			o.Unproven++
+			summary.Unproven++
 		case slotOrphan, slotDuplicate:
-			o.Orphans++
+			summary.Orphans++
 		case slotQuarantined:
-			if c.provisional && awaits {
-				o.Undetermined++
+			if c.provisional && stateIncomplete {
+				summary.Undetermined++
 				continue
 			}
-			o.Quarantined = append(o.Quarantined, c.toQuarantinedObject(slot))
+			summary.Quarantined = append(summary.Quarantined, c.toQuarantinedObject(slot))
 		case slotForeignCopy:
-			o.ForeignCopies = append(o.ForeignCopies, c.toQuarantinedObject(slot))
+			summary.ForeignCopies = append(summary.ForeignCopies, c.toQuarantinedObject(slot))
 		}
 	}
+
+	// A certificate that is stored with a key has no entry of its own in the table.
 	for slot := range s.certifiedKeys {
-		if certificate, use := s.certificateLocked(slot); use == slotQuarantined && !awaits {
-			o.Quarantined = append(o.Quarantined, certificate)
-		} else if use == slotForeignCopy {
-			o.ForeignCopies = append(o.ForeignCopies, certificate)
+		if certificate, state := s.certificateLocked(slot); state == slotQuarantined && !stateIncomplete {
+			summary.Quarantined = append(summary.Quarantined, certificate)
+		} else if state == slotForeignCopy {
+			summary.ForeignCopies = append(summary.ForeignCopies, certificate)
 		}
 	}
-	for _, list := range [][]QuarantinedObject{o.Quarantined, o.ForeignCopies} {
+
+	for _, list := range [][]QuarantinedObject{summary.Quarantined, summary.ForeignCopies} {
 		slices.SortFunc(list, func(a, b QuarantinedObject) int { return int(a.Slot) - int(b.Slot) })
 	}
-	return o
+	return summary
 }
 
 func (c *SlotContent) toQuarantinedObject(slot hsm.Slot) QuarantinedObject {
 	return QuarantinedObject{slot, c.Object.Type, text.Printable(c.Object.Label), c.Tag.Incarnation, c.reason}
 }
 
-// ObjectSummary counts what is in a device.
+// An ObjectSummary summarises the content of a device. Its lists are sorted by slot.
 type ObjectSummary struct {
-	Slots         int // 0: not listed yet
-	Loaded        int // proven keys
-	Unproven      int // keys that are not proven yet
-	Orphans       int // their request made no key, or another object is its key; to be deleted
-	Quarantined   []QuarantinedObject
-	ForeignCopies []QuarantinedObject // another program's copies of the cluster's keys, and superseded certificates
-	Undetermined  int                 // of which this state knows no key; the cluster's state has yet to arrive, and may know one
+	Slots    int // the table's capacity; 0 if the device has not been scanned
+	Loaded   int // proven keys
+	Unproven int // keys that are not proven yet, and spare copies of keys
+	Orphans  int // this node's objects that did not become a key, and are waiting to be deleted
+
+	// Quarantined lists the objects that are left alone until an operator decides.
+	Quarantined []QuarantinedObject
+
+	// ForeignCopies lists other programs' copies of the cluster's keys, and certificates of which
+	// the cluster has a renewal.
+	ForeignCopies []QuarantinedObject
+
+	// Undetermined counts the objects that would be quarantined, but may yet turn out to be keys of
+	// the cluster because the node has not caught up with the replicated state.
+	Undetermined int
 }
 
-// QuarantinedObject is an object that is left alone until an operator decides.
+// A QuarantinedObject describes an object that the node leaves alone until an operator decides.
 type QuarantinedObject struct {
 	Slot        hsm.Slot
 	Type        hsm.KeyType
 	Label       string
-	Incarnation uint64 // in which it was made; 0: not made by a custodian
-	Why         string
+	Incarnation uint64 // the cluster's incarnation when it was created; 0 if it has no tag
+	Why         string // the reason why it is left alone
 }

@@ -11,26 +11,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
+// This file manages the SO-PIN (security officer's PIN), which is needed to initialise the device
+// and to unblock its user PIN. The SO-PIN comes from a source in the device's URI (so-pin-source),
+// or an operator enters it. An entered SO-PIN is held in memory and is discarded when it is used.
+
 var (
-	// ErrNoSOPIN: an SO-PIN is needed, and nobody has entered one.
+	// ErrNoSOPIN indicates that the SO-PIN is required, but none was entered and no source is
+	// configured.
 	ErrNoSOPIN = errors.New("the SO-PIN is needed: give the device's URI a so-pin-source, or enter it")
-	// ErrSOPINRejected is [ErrPINRejected] for an SO-PIN.
+
+	// ErrSOPINRejected indicates that an SO-PIN was not sent because the device has rejected it
+	// before. It also matches [ErrPINRejected].
 	ErrSOPINRejected = error(soPINError{ErrPINRejected,
 		"the device rejected this SO-PIN before, so it was not sent again: enter the right one (nodectl device enter so-pin)"})
-	// ErrSOPINLastTry is [ErrPINLastTry] for an SO-PIN.
-	ErrSOPINLastTry = error(soPINError{ErrPINLastTry, "only one try of the SO-PIN is left for the life of the device, so none was sent: take another device"})
+
+	// ErrSOPINLastTry indicates that an SO-PIN was not sent because one more wrong try would block it
+	// permanently. It also matches [ErrPINLastTry].
+	ErrSOPINLastTry = error(soPINError{ErrPINLastTry,
+		"only one try of the SO-PIN is left for the life of the device, so none was sent: take another device"})
 )
 
-// soPINError is trouble with an SO-PIN that also counts as the same trouble with a PIN.
+// A soPINError is the SO-PIN's variant of an error about the user PIN. It has its own message, but
+// matches that error in [errors.Is].
 type soPINError struct {
-	sentinel error
+	sentinel error // the corresponding error for the user PIN
 	message  string
 }
 
 func (e soPINError) Error() string        { return e.message }
 func (e soPINError) Is(target error) bool { return target == e.sentinel }
 
-// soPINNeededError is ErrNoSOPIN after the device has rejected the SO-PIN that was entered.
+// A soPINNeededError replaces [ErrNoSOPIN] after the device has rejected an SO-PIN, so that the
+// operator learns why it must be entered again. rejection is the text of the device's error.
 type soPINNeededError struct{ rejection string }
 
 func (e soPINNeededError) Error() string {
@@ -39,8 +51,8 @@ func (e soPINNeededError) Error() string {
 
 func (soPINNeededError) Is(target error) bool { return target == ErrNoSOPIN }
 
-// fetchSOPIN returns the SO-PIN that a person entered, and forgets it. If there is none, it reads
-// the SO-PIN from the configured source.
+// fetchSOPIN returns the entered SO-PIN and removes it from d, so that it is used only once. If none
+// was entered, it reads the configured source. The caller must wipe the result.
 func (d *Device) fetchSOPIN(ctx context.Context) (*hsm.Secret, error) {
 	if entered := d.enteredSOPIN.Swap(nil); entered != nil {
 		return entered, nil
@@ -48,35 +60,39 @@ func (d *Device) fetchSOPIN(ctx context.Context) (*hsm.Secret, error) {
 	if d.token.SOPIN != nil {
 		return readPIN(ctx, d.token.SOPIN, "SO-PIN")
 	}
-	if last := d.soPINRejection.Load(); last != nil {
-		return nil, soPINNeededError{last.Error()}
+	if rejection := d.soPINRejection.Load(); rejection != nil {
+		return nil, soPINNeededError{rejection.Error()}
 	}
 	return nil, ErrNoSOPIN
 }
 
-// recordSOPINResult remembers whether the device has rejected the SO-PIN that fetchSOPIN returned.
+// recordSOPINResult updates d.soPINRejection from err, the result of an operation that sent the
+// SO-PIN. An error other than a rejection of the SO-PIN leaves it unchanged.
 func (d *Device) recordSOPINResult(err error) {
-	var wrong *hsm.PINError
-	if errors.As(err, &wrong) && wrong.SO {
-		d.soPINRejection.Store(wrong)
+	var wrongPINErr *hsm.PINError
+	if errors.As(err, &wrongPINErr) && wrongPINErr.SO {
+		d.soPINRejection.Store(wrongPINErr)
 	} else if err == nil {
 		d.soPINRejection.Store(nil)
 	}
 }
 
-// EnterSOPIN keeps an SO-PIN for the next Initialise. It refuses one that the device has rejected.
+// EnterSOPIN stores a copy of soPIN for the next [Device.Initialise] or [Device.UnblockPIN]. It
+// refuses an SO-PIN that is malformed or that the device has rejected before. It does not send the
+// SO-PIN, so success does not mean that the SO-PIN is correct.
 func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
-	const what = "enter SO-PIN"
+	const action = "enter SO-PIN"
 	if err := hsm.CheckSOPIN(d.rawDevice, soPIN); err != nil {
 		return fmt.Errorf("node: SO-PIN: %w", err)
 	}
+	// A blank device adopts the SO-PIN that it is given, so earlier rejections do not apply.
 	if h := d.health.Load(); h != nil && h.Info.State != hsm.Blank {
 		rejected, err := d.rejectedPINs.wasRejected(SOPINKind, h.Info.Serial, soPIN)
 		if err != nil {
-			return operr.Wrap(err, what)
+			return operr.Wrap(err, action)
 		}
 		if rejected {
-			return operr.Wrap(ErrSOPINRejected, what)
+			return operr.Wrap(ErrSOPINRejected, action)
 		}
 	}
 	d.soPINRejection.Store(nil)
@@ -84,27 +100,33 @@ func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	return nil
 }
 
-// retainedSOPINTTL is how long RetainSOPIN keeps an SO-PIN.
+// retainedSOPINTTL is how long RetainSOPIN retains an SO-PIN that is not used.
 const retainedSOPINTTL = 24 * time.Hour
 
-// EnteredSOPIN returns a copy of the SO-PIN that a person has entered. It is empty if there is none.
+// EnteredSOPIN returns a copy of the entered SO-PIN, which is empty if there is none. The caller
+// must wipe the result.
 func (d *Device) EnteredSOPIN() *hsm.Secret { return d.enteredSOPIN.Load().Clone() }
 
-// RetainSOPIN enters an SO-PIN again for a limited time, unless it is empty or a person has entered another.
+// RetainSOPIN stores a copy of soPIN as the entered SO-PIN, for at most retainedSOPINTTL. This saves
+// the operator from entering it again when the device has to be initialised twice in succession.
+// RetainSOPIN does nothing if soPIN is empty, or if another SO-PIN has been entered.
 func (d *Device) RetainSOPIN(soPIN *hsm.Secret) {
-	kept := soPIN.Clone()
-	if kept.Len() == 0 || !d.enteredSOPIN.CompareAndSwap(nil, kept) {
-		kept.Wipe()
+	retained := soPIN.Clone()
+	if retained.Len() == 0 || !d.enteredSOPIN.CompareAndSwap(nil, retained) {
+		retained.Wipe()
 		return
 	}
 	time.AfterFunc(retainedSOPINTTL, func() {
-		if d.enteredSOPIN.CompareAndSwap(kept, nil) {
-			kept.Wipe()
+		// If the copy has been used or replaced, it was wiped at that time.
+		if d.enteredSOPIN.CompareAndSwap(retained, nil) {
+			retained.Wipe()
 		}
 	})
 }
 
-// SOPINState says whether a person must enter the SO-PIN. It sends nothing to the device.
+// SOPINState returns whether an operator still has to enter the SO-PIN. No entry is needed if the
+// device can be initialised without an SO-PIN, or if the configured source can be read. SOPINState
+// sends nothing to the device.
 func (d *Device) SOPINState(ctx context.Context) api.SOPINState {
 	if !hsm.NeedsSOPIN(d.rawDevice) {
 		return api.SOPINUnneeded

@@ -7,45 +7,52 @@ import (
 )
 
 const (
-	// tagSize is the length of an ObjectTag in bytes.
+	// tagSize is the length of an encoded ObjectTag in bytes.
 	tagSize = 32
-	// maxIncarnation tells a tag from an ID of the same length that another program gave, such as
-	// a hash. No cluster is recovered that often.
+
+	// maxIncarnation is the largest incarnation in a valid tag. No cluster is recovered that often,
+	// and the limit distinguishes a tag from another program's ID of the same length, such as a hash.
 	maxIncarnation = 1 << 32
 )
 
-// ObjectTag is carried by every object that a custodian makes in a device. It names the request
-// that made the key, and the incarnation and applied index at which the object was made. As
-// bytes: request (16), incarnation (8), index (8), big endian.
+// An ObjectTag is the metadata that a node stores with each object that it creates in a device.
+//
+// When the node later lists the device, the tag links the object to its key version in the
+// replicated state. If there is no such version, the incarnation and the index show whether the
+// state may simply be older than the object, in which case the object must not be deleted.
+//
+// The encoding is the request ID (16 bytes), followed by the incarnation and the index (8 bytes
+// each, big-endian).
 type ObjectTag struct {
-	request     fsm.RequestID
-	Incarnation uint64
-	index       uint64
+	request     fsm.RequestID // the request that created the key
+	Incarnation uint64        // the cluster's incarnation when the object was created
+	index       uint64        // the Raft index of the node's state when the object was created
 }
 
-// Bytes returns the tag as it is stored with an object: request ID, incarnation and index.
+// Bytes returns the encoding of t.
 func (t ObjectTag) Bytes() []byte {
-	out := make([]byte, 0, tagSize)
-	out = append(out, t.request[:]...)
-	out = binary.BigEndian.AppendUint64(out, t.Incarnation)
-	return binary.BigEndian.AppendUint64(out, t.index)
+	b := make([]byte, 0, tagSize)
+	b = append(b, t.request[:]...)
+	b = binary.BigEndian.AppendUint64(b, t.Incarnation)
+	return binary.BigEndian.AppendUint64(b, t.index)
 }
 
-// parseTag reads a tag. It returns false for one that no custodian can have written.
-func parseTag(tag []byte) (t ObjectTag, ok bool) {
-	if len(tag) != tagSize {
+// parseTag decodes a tag. It returns false if b cannot have been written by a node.
+func parseTag(b []byte) (t ObjectTag, ok bool) {
+	if len(b) != tagSize {
 		return ObjectTag{}, false
 	}
-	copy(t.request[:], tag)
-	t.Incarnation = binary.BigEndian.Uint64(tag[16:])
-	t.index = binary.BigEndian.Uint64(tag[24:])
+	copy(t.request[:], b)
+	t.Incarnation = binary.BigEndian.Uint64(b[16:])
+	t.index = binary.BigEndian.Uint64(b[24:])
 	if t.request == (fsm.RequestID{}) || t.Incarnation == 0 || t.Incarnation > maxIncarnation {
 		return ObjectTag{}, false
 	}
 	return t, true
 }
 
-// NewTag returns the tag of an object that is made at this state.
+// NewTag returns the tag for a new object that holds the key of request. view is the node's current
+// state.
 func (d *Device) NewTag(view *fsm.View, request fsm.RequestID) ObjectTag {
 	t := ObjectTag{request: request, index: view.Index()}
 	if cluster, ok := view.Cluster(); ok {

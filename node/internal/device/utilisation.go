@@ -9,70 +9,83 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 )
 
-// Metrics counts what the device does, for the metrics.
+// Metrics records the operations of a [Device].
 type Metrics interface {
-	// ObserveOperation counts one operation on keys.
-	ObserveOperation(operation string, failed bool, took time.Duration)
-	// KeyOperationTotals returns how many uses of keys were done, random bytes included, and how long all uses
-	// took together.
-	KeyOperationTotals() (done float64, took time.Duration)
+	// ObserveOperation records one call of the device, such as "sign" or "unwrap".
+	ObserveOperation(operation string, failed bool, elapsed time.Duration)
+
+	// KeyOperationTotals returns the number of key operations that have succeeded so far, and the
+	// total time spent on key operations, including failed ones. Requests for random bytes count as
+	// key operations.
+	KeyOperationTotals() (succeeded float64, elapsed time.Duration)
 }
 
-// Utilisation is how much the device has to do. Uses of keys include random bytes.
+// Utilisation describes how busy the device is with key operations, which include requests for
+// random bytes.
 type Utilisation struct {
-	Rate        float64 // uses a second
-	Waiting     int     // uses that wait for the device
-	InFlight    int     // uses in the device
-	Concurrency int     // uses that it does at a time
-	Capacity    float64 // uses a second that it can do, of the kinds that it did lately; 0: not known
+	Rate        float64 // successful operations per second
+	Waiting     int     // operations that are queued for the device
+	InFlight    int     // operations that the device is performing
+	Concurrency int     // operations that the device can perform at the same time
+
+	// Capacity estimates the highest possible Rate for the recent mix of operations. It is 0 if
+	// there is no estimate.
+	Capacity float64
 }
 
-// utilisationSample is what the device had done at a certain time.
+// A utilisationSample is a snapshot of the device's counters. Rates are computed from the
+// difference between two samples.
 type utilisationSample struct {
 	at         time.Time
-	operations float64
-	busyTime   time.Duration
-	queue      balance.Figures
+	operations float64         // successful key operations so far
+	busyTime   time.Duration   // total duration of the key operations so far
+	queue      balance.Figures // statistics of the queue in front of a hardware device
 }
 
-// sampleWindow are the last two. So the older one is nearly always at least one interval old.
+// A sampleWindow holds the last two samples. Rates are measured from the older one, so they span at
+// least one sampling interval, except just after the node has started.
 type sampleWindow struct {
 	mu           sync.Mutex
 	older, newer utilisationSample
 }
 
 func (d *Device) currentSample() utilisationSample {
-	s := utilisationSample{at: time.Now(), queue: d.queue.Figures()}
-	s.operations, s.busyTime = d.metrics.KeyOperationTotals()
-	return s
+	sample := utilisationSample{at: time.Now(), queue: d.queue.Figures()}
+	sample.operations, sample.busyTime = d.metrics.KeyOperationTotals()
+	return sample
 }
 
-// SampleUtilisation is called at regular intervals. Load is about the time since the last call but one.
+// SampleUtilisation takes a sample for [Device.Utilisation]. It must be called at regular intervals.
 func (d *Device) SampleUtilisation() {
-	now := d.currentSample()
+	sample := d.currentSample()
 	d.samples.mu.Lock()
 	defer d.samples.mu.Unlock()
-	d.samples.older, d.samples.newer = d.samples.newer, now
+	d.samples.older, d.samples.newer = d.samples.newer, sample
 }
 
-// Utilisation returns how much the device has to do. A software device has no queue, and does as many uses
-// at a time as there are processors. So InFlight is then an average, and the capacity is not known: the
-// processors do other things too.
+// Utilisation returns how busy the device is. Rates and averages cover the time since the
+// second-to-last call of SampleUtilisation.
+//
+// A software device has no queue, and performs one operation per processor. For such a device,
+// InFlight is an average, and Capacity is 0 because the processors have other work too.
 func (d *Device) Utilisation() Utilisation {
-	now := d.currentSample()
+	end := d.currentSample()
 	d.samples.mu.Lock()
-	before := d.samples.older
+	start := d.samples.older
 	d.samples.mu.Unlock()
-	lasted := max(now.at.Sub(before.at), time.Second)
-	l := Utilisation{Rate: (now.operations - before.operations) / lasted.Seconds()}
+
+	window := max(end.at.Sub(start.at), time.Second) // a very short window would inflate the rates
+	u := Utilisation{Rate: (end.operations - start.operations) / window.Seconds()}
 	if !d.hardware.Load() {
-		l.InFlight = int(math.Round(float64(now.busyTime-before.busyTime) / float64(lasted)))
-		l.Concurrency = runtime.GOMAXPROCS(0)
-		return l
+		u.InFlight = int(math.Round(float64(end.busyTime-start.busyTime) / float64(window)))
+		u.Concurrency = runtime.GOMAXPROCS(0)
+		return u
 	}
-	l.Waiting, l.InFlight, l.Concurrency = now.queue.Waiting, now.queue.Inside, now.queue.Width
-	if took := now.queue.Took - before.queue.Took; took > 0 {
-		l.Capacity = float64(l.Concurrency) * float64(now.queue.Done-before.queue.Done) / took.Seconds()
+
+	u.Waiting, u.InFlight, u.Concurrency = end.queue.Waiting, end.queue.Inside, end.queue.Width
+	// The capacity is the concurrency divided by the mean duration of an operation.
+	if busyTime := end.queue.Took - start.queue.Took; busyTime > 0 {
+		u.Capacity = float64(u.Concurrency) * float64(end.queue.Done-start.queue.Done) / busyTime.Seconds()
 	}
-	return l
+	return u
 }
