@@ -1,31 +1,3 @@
-// Package device manages a node's HSM (its device): the login and the PINs, the slots, and the keys
-// in those slots.
-//
-// Every key of the cluster is stored in the replicated state as a blob, which is the key wrapped
-// under the DKEK (device key encryption key). The device acts as a cache of these keys. It may be
-// too small to hold them all, it may be unplugged or replaced at any time, and it may contain
-// objects of other programs. This package loads keys into the device, evicts them when it is full,
-// and deletes those that were destroyed, without touching objects that it cannot account for.
-//
-// Start with [Device], which probes the HSM and performs operations in it. [SlotTable] tracks what
-// each slot holds and loads keys on demand. [Reconciler] loads and deletes keys in the background.
-// [RejectedPINs] prevents the node from blocking the HSM with a wrong PIN.
-//
-// The package maintains these invariants:
-//
-//   - A key that was found in the device or loaded from its blob is proven before it is used. That
-//     is, the device must show that the object is the key that the replicated state describes.
-//   - A slot is not emptied or reused while an operation is using it, even if the device fails and
-//     is scanned again in the meantime. Only erasing the whole device disregards this.
-//   - A key is evicted only if its blob is committed.
-//   - An object that the node cannot account for is quarantined until an operator decides what to
-//     do with it. DESIGN.md lists the cases in which the node deletes an object.
-//   - A PIN is recorded on disk before the device checks it. A rejected PIN is not sent again unless
-//     a new PIN has been set since, and no PIN is sent if the device reports a single remaining try.
-//
-// Other packages access the node's device through this package. The exception is package node,
-// which uses the [hsm.Token] directly to open it, to check whether it was used before, to reseal it
-// and to close it.
 package device
 
 import (
@@ -257,7 +229,11 @@ func (d *Device) RequestProbe() {
 func (d *Device) observeOperation(operation string, failed bool, elapsed time.Duration) {
 	d.metrics.ObserveOperation(operation, failed, elapsed)
 	changesKeys := operation == "generate" || operation == "unwrap" || operation == "delete"
-	if d.token.Inspect != nil && changesKeys && !d.probeScheduled.Swap(true) {
+	if d.token.Inspect == nil || !changesKeys {
+		return
+	}
+	alreadyScheduled := d.probeScheduled.Swap(true)
+	if !alreadyScheduled {
 		time.AfterFunc(time.Second, func() {
 			d.probeScheduled.Store(false)
 			d.RequestProbe()
@@ -290,8 +266,7 @@ func (e *unclassifiedError) Unwrap() error { return e.error }
 // it. It returns nil and context errors unchanged.
 func markDeviceError(err error) error {
 	var hsmErr *hsm.Error
-	if err == nil || errors.As(err, &hsmErr) ||
-		errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
+	if err == nil || errors.As(err, &hsmErr) || isContextError(err) {
 		return err
 	}
 	return &unclassifiedError{err}
@@ -324,7 +299,8 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 		}
 		h.Info = d.lastKnownInfo()
 		h.Err = markDeviceError(err)
-		if h.Weakness = d.token.Weakness; d.token.Inspect != nil {
+		h.Weakness = d.token.Weakness
+		if d.token.Inspect != nil { // the weakness can change, and cannot be inspected now
 			h.Weakness = hsm.WeaknessUnknown + "the device does not answer"
 		}
 		d.recordHealth(h)
@@ -332,9 +308,11 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	}
 
 	// Some devices reveal their real state only after a login.
-	if h.Info.StateHidden && d.Login(ctx) == nil {
-		if info, err := d.token.Info(ctx); err == nil {
-			h.Info = info
+	if h.Info.StateHidden {
+		if err := d.Login(ctx); err == nil {
+			if info, err := d.token.Info(ctx); err == nil {
+				h.Info = info
+			}
 		}
 	}
 
@@ -392,7 +370,8 @@ func (d *Device) recordHealth(h *Health) {
 	if h.Err == nil && last != nil && last.Err != nil {
 		d.node.Logger().Info("device: can be used", "device", h.Info.Serial)
 	}
-	if h.Err != nil || last != nil && (last.Info.Serial != h.Info.Serial || last.DKEK.KCV != h.DKEK.KCV) {
+	changed := last != nil && (last.Info.Serial != h.Info.Serial || last.DKEK.KCV != h.DKEK.KCV)
+	if h.Err != nil || changed {
 		d.slots.Invalidate()
 	}
 }
@@ -451,9 +430,13 @@ func (d *Device) IsStartupDone() bool {
 // AwaitFirstProbe waits up to firstProbeTimeout for the first probe to complete, and reports
 // whether it has.
 func (d *Device) AwaitFirstProbe(ctx context.Context) bool {
-	for start := time.Now(); d.Health() == nil; {
-		if time.Since(start) >= firstProbeTimeout || !wait.Sleep(ctx, local.ProposeRetryDelay) {
+	start := time.Now()
+	for d.Health() == nil {
+		if time.Since(start) >= firstProbeTimeout {
 			return false
+		}
+		if !wait.Sleep(ctx, local.ProposeRetryDelay) {
+			return false // ctx is done
 		}
 	}
 	return true

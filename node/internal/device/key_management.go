@@ -54,7 +54,7 @@ func (d *Device) createWithEviction(
 			d.slots.resetMemoryEvictions()
 			return object, nil
 		}
-		if errors.Is(err, hsm.ErrFull) && d.slots.evictForMemory(ctx) == nil || d.slots.evictConflicting(ctx, err) {
+		if retry := d.slots.tryMakeRoom(ctx, err); retry {
 			continue
 		}
 		d.slots.releaseAfterError(ctx, slot, err)
@@ -99,9 +99,10 @@ func (d *Device) ProveInScratch(
 	// A card that was reset needs a new login. This minimal Device provides it in the same way as
 	// for the node's own device, and shares the record of rejected PINs.
 	scratch := &Device{token: token, loginLock: wait.NewLock(), rejectedPINs: d.rejectedPINs}
-	if _, err := withLogin(ctx, scratch, func(device hsm.Device) (hsm.Object, error) {
+	_, err := withLogin(ctx, scratch, func(device hsm.Device) (hsm.Object, error) {
 		return device.Unwrap(ctx, slot, version.BlobUnder(kcv), hsm.Attributes{Type: key.Type, Expected: public})
-	}); err != nil {
+	})
+	if err != nil {
 		return fmt.Errorf("node: %s@%d does not come back: %w", key.Name, version.N, err)
 	}
 	proveErr := scratch.ProveKey(ctx, slot, key, version, public)

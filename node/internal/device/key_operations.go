@@ -28,10 +28,10 @@ func (d *Device) Sync(ctx context.Context) error {
 
 // CheckKeyType returns an error if the device cannot generate keys of the given type. If isImport is
 // true, it is enough that the device can hold such keys. The error lists the types that the device
-// can generate, and the other members whose devices support keyType.
+// can generate, and the other members on which such a key can be created.
 func (d *Device) CheckKeyType(keyType hsm.KeyType, isImport bool) error {
 	capabilities := d.token.Capabilities()
-	if capabilities.Makes(keyType) || isImport && capabilities.Supports(keyType) {
+	if capabilities.Makes(keyType) || (isImport && capabilities.Supports(keyType)) {
 		return nil
 	}
 	if len(capabilities.Types) == 0 {
@@ -144,8 +144,8 @@ func (d *Device) PerformOperation(ctx context.Context, key *loadedKey, op Operat
 		if err != nil || !d.hardware.Load() {
 			return signature, err
 		}
-		if public, err := VersionPublicKey(op.Version); err != nil ||
-			!VerifySignature(public, op.Input, signature, options) {
+		public, err := VersionPublicKey(op.Version)
+		if err != nil || !VerifySignature(public, op.Input, signature, options) {
 			return nil, fmt.Errorf("node: device %s gave a signature that does not verify: %w", d.Serial(), ErrWrongKey)
 		}
 		return signature, nil
@@ -199,7 +199,7 @@ func (s *SlotTable) InvalidateKey(key *loadedKey) {
 	}
 	s.device.reconciler.recordNotHeld(key.ref)
 	// If other operations are still using the key, the last of them marks the slot as unknown.
-	if !s.invalidateKeyLocked(key) {
+	if inUse := s.invalidateKeyLocked(key); !inUse {
 		s.setLocked(key.Slot, SlotContent{state: slotUnknown})
 		s.device.RequestProbe()
 	}
@@ -224,7 +224,8 @@ func (d *Device) CheckBlobKind(keyType hsm.KeyType, blobKind string) error {
 // parsePeerPoint converts the peer's public key for ECDH to an uncompressed point, which is the form
 // that devices accept. peer is either a DER-encoded SubjectPublicKeyInfo or already such a point.
 func parsePeerPoint(peer []byte) ([]byte, error) {
-	if len(peer) > 0 && peer[0] == 4 {
+	const uncompressedPointPrefix = 0x04 // SEC 1, section 2.3.3
+	if len(peer) > 0 && peer[0] == uncompressedPointPrefix {
 		return peer, nil
 	}
 	public, err := x509.ParsePKIXPublicKey(peer)

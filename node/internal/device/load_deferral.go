@@ -29,7 +29,8 @@ type loadDeferral struct {
 // earlier versions are still waiting to be loaded.
 func (d *loadDeferral) recordCreated(count int, hasDeferred bool) {
 	now := time.Now()
-	d.inBurst, d.lastCreatedAt = count > 1 || now.Sub(d.lastCreatedAt) < creationQuietPeriod, now
+	d.inBurst = count > 1 || now.Sub(d.lastCreatedAt) < creationQuietPeriod
+	d.lastCreatedAt = now
 	if !hasDeferred {
 		d.firstCreatedAt = now
 	}
@@ -40,5 +41,7 @@ func (d *loadDeferral) remaining() time.Duration {
 	if !d.inBurst {
 		return 0
 	}
-	return max(0, min(creationQuietPeriod-time.Since(d.lastCreatedAt), maxLoadDeferral-time.Since(d.firstCreatedAt)))
+	untilQuiet := creationQuietPeriod - time.Since(d.lastCreatedAt)
+	untilLimit := maxLoadDeferral - time.Since(d.firstCreatedAt)
+	return max(0, min(untilQuiet, untilLimit))
 }

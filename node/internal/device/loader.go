@@ -151,7 +151,8 @@ func (l *loader) reconcile(ctx context.Context) (time.Duration, error) {
 	if mustRetryIdentify {
 		delay = min(delay, reconcileRetryDelay)
 	}
-	return delay, l.deleteSpares(ctx)
+	err := l.deleteSpares(ctx)
+	return delay, err
 }
 
 // loadBacklog loads versions from the backlog until none is ready. If a failure of the device stops
@@ -160,12 +161,15 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 	d := l.device
 	l.running = true
 	defer func() {
-		l.running, l.wasFull = false, false
+		l.running = false
+		l.wasFull = false
 		l.coverage.onlyDeferredLoads.Store(false)
 		l.publishProgress(view)
 	}()
 
-	for deviceBusy, onlyDeferred := false, true; ; {
+	deviceBusy := false  // whether key operations ran during the previous load
+	onlyDeferred := true // whether all loads of this run so far were deferred ones
+	for {
 		ref, class, ok := l.nextToLoad()
 		if !ok {
 			return 0, nil
@@ -173,8 +177,11 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 		// Nobody waits for deferred loads, so they can be reported to the cluster in larger batches.
 		onlyDeferred = onlyDeferred && class.state == backlogDeferred
 		l.coverage.onlyDeferredLoads.Store(onlyDeferred)
-		if deviceBusy && !wait.Sleep(ctx, busyLoadDelay) || ctx.Err() != nil {
+		if deviceBusy && !wait.Sleep(ctx, busyLoadDelay) {
 			return 0, ctx.Err()
+		}
+		if err := ctx.Err(); err != nil {
+			return 0, err
 		}
 
 		// The LRU clock advances whenever a key is acquired. If it advances by more than this load
@@ -213,8 +220,8 @@ func (l *loader) nextToLoad() (fsm.VersionRef, backlogClass, bool) {
 		}
 	}
 	item, class, ok := l.backlog.firstMatching(func(c backlogClass) bool {
-		return (c.state == backlogNormal || c.state == backlogDeferred && l.deferral.remaining() == 0) &&
-			!l.isFullFor(c.keyType)
+		due := c.state == backlogNormal || (c.state == backlogDeferred && l.deferral.remaining() == 0)
+		return due && !l.isFullFor(c.keyType)
 	})
 	return item.ref, class, ok
 }
@@ -229,8 +236,8 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 		return nil
 	}
 
-	mayEvict, seqBefore := class.state == backlogNeedsCopies && l.needsCopiesUrgently(view, key, version),
-		slots.currentChangeSeq()
+	mayEvict := class.state == backlogNeedsCopies && l.needsCopiesUrgently(view, key, version)
+	seqBefore := slots.currentChangeSeq()
 	loaded, err := slots.AcquireKey(ctx, key, version, mayEvict)
 
 	var destroyedErr *fsm.Error // returned if the version was destroyed during the load
@@ -279,9 +286,8 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 // minTaskDelay and reconcileInterval.
 func (l *loader) nextRunDelay() time.Duration {
 	delay := reconcileInterval
-	if oldest, _, ok := l.backlog.firstMatching(func(c backlogClass) bool {
-		return c.state == backlogFailed || c.state == backlogClash
-	}); ok {
+	hasFailed := func(c backlogClass) bool { return c.state == backlogFailed || c.state == backlogClash }
+	if oldest, _, ok := l.backlog.firstMatching(hasFailed); ok {
 		// The sort key of a failed version is its time of failure, relative to l.startedAt.
 		delay = min(delay, time.Duration(oldest.sortKey)+failedLoadRetryDelay-time.Since(l.startedAt))
 	}
@@ -331,7 +337,8 @@ func (l *loader) publishProgress(view *fsm.View) {
 	}
 	p.Total, p.Unable = CountLiveVersions(view, l.capabilities, l.basis.kcv)
 	// The proven keys may include destroyed versions, so the backlog provides a second bound.
-	p.Done = max(0, min(l.device.slots.countProven(), p.Total-p.Unable-len(l.backlog.positions)))
+	notMissing := p.Total - p.Unable - len(l.backlog.positions)
+	p.Done = max(0, min(l.device.slots.countProven(), notMissing))
 	// A version that this node is still creating must not appear to be missing.
 	p.Total -= counts[backlogCommitting]
 	l.progress.Store(&p)
@@ -351,8 +358,11 @@ func (l *loader) recordRoomMade(ref fsm.VersionRef) {
 // failure affects it.
 func (l *loader) recordFailure(ref fsm.VersionRef, f failedLoad) {
 	l.failed[ref] = f
-	if published := slices.Contains(l.RefusedVersions(), ref); published != f.refused &&
-		(published || len(l.RefusedVersions()) < maxReportedRefusals) {
+	published := l.RefusedVersions()
+	isPublished := slices.Contains(published, ref)
+	mustAdd := f.refused && !isPublished && len(published) < maxReportedRefusals
+	mustRemove := !f.refused && isPublished
+	if mustAdd || mustRemove {
 		l.publishRefused()
 	}
 }
@@ -361,7 +371,8 @@ func (l *loader) recordFailure(ref fsm.VersionRef, f failedLoad) {
 // of refused versions.
 func (l *loader) clearFailure(ref fsm.VersionRef) {
 	wasRefused := l.failed[ref].refused
-	if delete(l.failed, ref); wasRefused && slices.Contains(l.RefusedVersions(), ref) {
+	delete(l.failed, ref)
+	if wasRefused && slices.Contains(l.RefusedVersions(), ref) {
 		l.publishRefused()
 	}
 }
@@ -371,10 +382,12 @@ func (l *loader) clearFailure(ref fsm.VersionRef) {
 func (l *loader) publishRefused() {
 	var refs []fsm.VersionRef
 	for ref, f := range l.failed {
-		if f.refused {
-			if refs = append(refs, ref); len(refs) == maxReportedRefusals {
-				break
-			}
+		if !f.refused {
+			continue
+		}
+		refs = append(refs, ref)
+		if len(refs) == maxReportedRefusals {
+			break
 		}
 	}
 	l.refused.Store(&refs)

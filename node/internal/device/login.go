@@ -23,7 +23,8 @@ var (
 
 	// ErrPINLastTry indicates that a PIN was not sent because one more wrong PIN would block the
 	// device.
-	ErrPINLastTry = errors.New("node: only one try is left before the device blocks its PIN, so none was sent: unblock it with the SO-PIN (device pin unblock)")
+	ErrPINLastTry = errors.New("node: only one try is left before the device blocks its PIN, so none was sent: " +
+		"unblock it with the SO-PIN (device pin unblock)")
 
 	// ErrNoPIN indicates that a PIN is required, but none was entered and no source is configured.
 	ErrNoPIN = errors.New(
@@ -31,7 +32,8 @@ var (
 
 	// ErrPINDerived indicates that a new PIN was refused because the device's PIN is derived from the
 	// seal secret. After a restart, the node would derive the old PIN again and be unable to log in.
-	ErrPINDerived = errors.New("node: the device's PIN follows from its seal secret, so another one was not set: the node would not have it at its next start")
+	ErrPINDerived = errors.New("node: the device's PIN follows from its seal secret, so another one was not set: " +
+		"the node would not have it at its next start")
 )
 
 // IsPINError reports whether err concerns a PIN, for example one that is missing, wrong or blocked.
@@ -95,9 +97,8 @@ func (d *Device) Login(ctx context.Context) error {
 		return operr.Wrap(err, "log in to the device")
 	}
 	defer pin.Wipe()
-	if err := d.rejectedPINs.SendIfSafe(ctx, d.token, UserPINKind, pin, func() error {
-		return d.token.Login(ctx, pin)
-	}); err != nil {
+	send := func() error { return d.token.Login(ctx, pin) }
+	if err := d.rejectedPINs.SendIfSafe(ctx, d.token, UserPINKind, pin, send); err != nil {
 		return operr.Wrap(err, "log in to the device")
 	}
 	return nil
@@ -221,7 +222,8 @@ func (d *Device) recordPINChange(ctx context.Context, newPIN, oldPIN *hsm.Secret
 	d.RequestProbe()
 
 	err := d.rejectedPINs.clearKind(UserPINKind)
-	if info, infoErr := d.token.Info(ctx); infoErr == nil && oldPIN != nil && !oldPIN.Equal(newPIN) {
+	info, infoErr := d.token.Info(ctx)
+	if infoErr == nil && oldPIN != nil && !oldPIN.Equal(newPIN) {
 		attempt, recordErr := d.rejectedPINs.newAttempt(UserPINKind, info.Serial, oldPIN)
 		if recordErr == nil {
 			recordErr = d.rejectedPINs.recordRejected(attempt)

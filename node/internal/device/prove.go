@@ -36,6 +36,11 @@ var ErrWrongKey = errors.New("node: the object in the device is not this key")
 // from being valid for any other purpose.
 const proofDomain = "keycustodian v1 key proof\x00"
 
+const (
+	proofNonceSize = 32 // random bytes that follow proofDomain
+	checkValueSize = 16 // bytes in the check value of a symmetric key
+)
+
 // ParsePublicKey parses a DER-encoded SubjectPublicKeyInfo. For empty input, which stands for a
 // symmetric key, it returns nil and no error.
 func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
@@ -89,10 +94,14 @@ func (d *Device) ProveBlob(
 	if errors.Is(err, hsm.ErrUnsupported) {
 		return false, nil
 	}
-	if err == nil && !public.(interface{ Equal(crypto.PublicKey) bool }).Equal(derived) {
-		err = ErrWrongKey
+	if err != nil {
+		return true, err
 	}
-	return true, err
+	// All supported types of public key have an Equal method.
+	if !public.(interface{ Equal(crypto.PublicKey) bool }).Equal(derived) {
+		return true, ErrWrongKey
+	}
+	return true, nil
 }
 
 // proveSymmetric checks that the key in slot has the check value want. The value is computed over a
@@ -120,7 +129,7 @@ func (d *Device) ComputeCheckValue(
 		hash = crypto.SHA256
 	}
 	mac, err := d.computeMAC(ctx, slot, hash, message)
-	return mac[:min(len(mac), 16)], err
+	return mac[:min(len(mac), checkValueSize)], err
 }
 
 // computeMAC returns the HMAC of message under the key in slot or, if hash is zero, its AES-CMAC.
@@ -163,7 +172,7 @@ func DefaultScheme(keyType hsm.KeyType) hsm.Scheme {
 // proveSignature has the key in slot sign a random nonce, and verifies the signature with public.
 // The nonce prevents the replay of an earlier signature.
 func (d *Device) proveSignature(ctx context.Context, slot hsm.Slot, public crypto.PublicKey) error {
-	input := append([]byte(proofDomain), make([]byte, 32)...)
+	input := append([]byte(proofDomain), make([]byte, proofNonceSize)...)
 	rand.Read(input[len(proofDomain):])
 	keyType := hsm.KeyType(keytype.OfPublic(public).Name)
 	options := hsm.SignOptions{Scheme: DefaultScheme(keyType)}
@@ -226,8 +235,8 @@ func VerifySignature(public crypto.PublicKey, input, signature []byte, options h
 		return options.Scheme == hsm.MLDSA && mldsa.Verify(public, input, signature, nil) == nil
 	case *rsa.PublicKey:
 		if options.Scheme == hsm.PSS {
-			return rsa.VerifyPSS(public, options.Hash, input, signature,
-				&rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}) == nil
+			pssOptions := &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}
+			return rsa.VerifyPSS(public, options.Hash, input, signature, pssOptions) == nil
 		}
 		return options.Scheme == hsm.PKCS1v15 && rsa.VerifyPKCS1v15(public, options.Hash, input, signature) == nil
 	}

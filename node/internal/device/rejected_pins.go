@@ -162,9 +162,11 @@ func (r *RejectedPINs) SendIfSafe(
 	var hsmErr *hsm.Error
 	switch {
 	case errors.As(err, &wrongPINErr):
-		return errors.Join(err, r.recordRejected(attempt))
+		saveErr := r.recordRejected(attempt)
+		return errors.Join(err, saveErr)
 	case err == nil || errors.As(err, &hsmErr): // any other hsm.Error means that no try was used
-		return errors.Join(err, r.removeAttempt(attempt))
+		saveErr := r.removeAttempt(attempt)
+		return errors.Join(err, saveErr)
 	}
 	return err // the outcome is unknown, so the attempt remains on record
 }
@@ -176,16 +178,13 @@ func (r *RejectedPINs) checkMaySend(
 	ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret,
 ) (pinAttempt, error) {
 	info, err := device.Info(ctx)
-	if err != nil || kind == SOPINKind && info.State == hsm.Blank {
+	if err != nil {
 		return pinAttempt{}, err
 	}
-	triesLeft, lastPINCorrect := -1, false
-	if tries, err := device.Tries(ctx); err == nil {
-		triesLeft, lastPINCorrect = tries.User, tries.UserRight
-		if kind == SOPINKind {
-			triesLeft, lastPINCorrect = tries.SO, tries.SORight
-		}
+	if kind == SOPINKind && info.State == hsm.Blank {
+		return pinAttempt{}, nil
 	}
+	triesLeft, lastPINCorrect := readPINTries(ctx, device, kind)
 	attempt, err := r.newAttempt(kind, info.Serial, pin)
 	if err != nil {
 		return pinAttempt{}, err
@@ -210,6 +209,19 @@ func (r *RejectedPINs) checkMaySend(
 	return attempt, nil
 }
 
+// readPINTries returns the values for [pinAttempt.TriesLeft] and [pinAttempt.lastPINCorrect]. If the
+// device does not provide them, it returns -1 and false.
+func readPINTries(ctx context.Context, device hsm.Device, kind PINKind) (triesLeft int, lastPINCorrect bool) {
+	tries, err := device.Tries(ctx)
+	if err != nil {
+		return -1, false
+	}
+	if kind == SOPINKind {
+		return tries.SO, tries.SORight
+	}
+	return tries.User, tries.UserRight
+}
+
 // mustNotResend reports whether an earlier attempt with the same PIN rules out this one. That is the
 // case if the earlier attempt was rejected, or if its outcome is unknown and the device does not
 // show that it used no try.
@@ -224,18 +236,24 @@ func (r *RejectedPINs) mustNotResend(attempt pinAttempt) (bool, error) {
 		return false, nil
 	}
 	earlier := r.attempts[i]
-	return earlier.Rejected ||
-		!attempt.lastPINCorrect && (earlier.TriesLeft < 0 || attempt.TriesLeft < earlier.TriesLeft), nil
+	if earlier.Rejected {
+		return true, nil
+	}
+	if attempt.lastPINCorrect {
+		return false, nil
+	}
+	mayHaveUsedTry := earlier.TriesLeft < 0 || attempt.TriesLeft < earlier.TriesLeft
+	return mayHaveUsedTry, nil
 }
 
 // wasRejected reports whether pin is recorded as rejected by the device with the given serial
 // number. An attempt with an unknown outcome does not count.
 func (r *RejectedPINs) wasRejected(kind PINKind, serial string, pin *hsm.Secret) (bool, error) {
 	attempt, err := r.newAttempt(kind, serial, pin)
-	attempt.lastPINCorrect = true // makes mustNotResend ignore an unknown outcome
 	if err != nil {
 		return false, err
 	}
+	attempt.lastPINCorrect = true // makes mustNotResend ignore an unknown outcome
 	return r.mustNotResend(attempt)
 }
 
@@ -246,8 +264,8 @@ func (r *RejectedPINs) wasRejected(kind PINKind, serial string, pin *hsm.Secret)
 func (r *RejectedPINs) recordPending(attempt pinAttempt) error {
 	r.mu.Lock()
 	for i := range r.attempts {
-		if other := &r.attempts[i]; other.Kind == attempt.Kind && other.Serial == attempt.Serial &&
-			!other.samePIN(attempt) {
+		other := &r.attempts[i]
+		if other.Kind == attempt.Kind && other.Serial == attempt.Serial && !other.samePIN(attempt) {
 			other.Rejected = true
 		}
 	}
@@ -280,7 +298,8 @@ func (r *RejectedPINs) clearKind(kind PINKind) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.loadLocked(); err != nil {
-		r.attempts, r.loaded = nil, true
+		r.attempts = nil
+		r.loaded = true
 	}
 	r.attempts = slices.DeleteFunc(r.attempts, func(a pinAttempt) bool { return a.Kind == kind })
 	return r.saveLocked()
@@ -307,8 +326,8 @@ func (r *RejectedPINs) saveLocked() error {
 	if len(r.attempts) == 0 {
 		return r.node.Files().Remove(rejectedPINsFile)
 	}
-	content, err := json.MarshalIndent(
-		rejectedPINsRecord{Format: 1, SealedKey: r.sealedKey, Attempts: r.attempts}, "", "  ")
+	record := rejectedPINsRecord{Format: 1, SealedKey: r.sealedKey, Attempts: r.attempts}
+	content, err := json.MarshalIndent(record, "", "  ")
 	if err != nil {
 		return err
 	}
@@ -326,17 +345,8 @@ func (r *RejectedPINs) loadLocked() error {
 		r.loaded = true
 		return nil
 	}
-	var record rejectedPINsRecord
 	if err == nil {
-		record, err = parseRejectedPINs(content)
-	}
-	var box *secret.Box
-	if err == nil {
-		box, err = r.node.DeriveBox(rejectedPINsPurpose)
-	}
-	var key []byte
-	if err == nil {
-		key, err = box.Open(record.SealedKey, r.sealContext())
+		err = r.decodeLocked(content)
 	}
 	if err != nil {
 		return fmt.Errorf(
@@ -344,7 +354,28 @@ func (r *RejectedPINs) loadLocked() error {
 				"put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file",
 			rejectedPINsFile, err)
 	}
-	r.loaded, r.hmacKey, r.sealedKey, r.attempts = true, secret.Take(key), record.SealedKey, record.Attempts
+	r.loaded = true
+	return nil
+}
+
+// decodeLocked sets the HMAC key and the attempts from the content of the file. On failure, it leaves
+// r unchanged.
+func (r *RejectedPINs) decodeLocked(content []byte) error {
+	record, err := parseRejectedPINs(content)
+	if err != nil {
+		return err
+	}
+	box, err := r.node.DeriveBox(rejectedPINsPurpose)
+	if err != nil {
+		return err
+	}
+	key, err := box.Open(record.SealedKey, r.sealContext())
+	if err != nil {
+		return err
+	}
+	r.hmacKey = secret.Take(key)
+	r.sealedKey = record.SealedKey
+	r.attempts = record.Attempts
 	return nil
 }
 
@@ -387,8 +418,10 @@ func parseRejectedPINs(content []byte) (rejectedPINsRecord, error) {
 		return rejectedPINsRecord{}, errors.New("no mark in it")
 	}
 	for _, attempt := range record.Attempts {
-		if hash, err := hex.DecodeString(attempt.Hash); err != nil || len(hash) != sha256.Size ||
-			attempt.Kind != UserPINKind && attempt.Kind != SOPINKind {
+		hash, err := hex.DecodeString(attempt.Hash)
+		validHash := err == nil && len(hash) == sha256.Size
+		validKind := attempt.Kind == UserPINKind || attempt.Kind == SOPINKind
+		if !validHash || !validKind {
 			return rejectedPINsRecord{}, errors.New("a mark in it is incomplete")
 		}
 	}

@@ -26,25 +26,39 @@ const (
 	StateFormerDKEK  = api.DeviceFormer // the device holds the DKEK that a rekey is replacing
 )
 
-// state returns the state to report: one of the constants above, or else the device's [hsm.State].
+// deviceReportTimeout limits the read and the proposal in [Device.ReportIfChanged].
+const deviceReportTimeout = 10 * time.Second
+
+// state returns the state to report: one of the State constants above, or else the device's
+// [hsm.State].
 func (h *Health) state(view *fsm.View) string {
-	current, clusterHasDKEK := view.ProvenSharing()
-	switch {
-	case h.Info.State == "" ||
-		h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Shares == 0 && !h.Info.LoggedIn && IsPINError(h.Err):
-		if h.Info.State == "" {
-			return StateGone
-		}
+	if h.Info.State == "" {
+		return StateGone // the device has not responded since the node started
+	}
+	ready := h.Info.State == hsm.Ready
+	if ready && h.failedToLogIn() {
 		return StateLocked
-	case errors.Is(h.Err, hsm.ErrGone),
-		h.Err != nil && h.Info.State == hsm.Ready && h.DKEK.Missing == 0 && h.DKEK.KCV == (hsm.KCV{}):
+	}
+	// A device with no missing shares has a check value, so a zero one means that it was not read.
+	dkekUnreadable := h.Err != nil && h.DKEK.Missing == 0 && h.DKEK.KCV == (hsm.KCV{})
+	if errors.Is(h.Err, hsm.ErrGone) || (ready && dkekUnreadable) {
 		return StateGone
-	case h.Info.State == hsm.Ready && view.IsFormer(dkek.KCV(h.DKEK.KCV)):
+	}
+
+	kcv := dkek.KCV(h.DKEK.KCV)
+	if ready && view.IsFormer(kcv) {
 		return StateFormerDKEK
-	case clusterHasDKEK && h.Info.State == hsm.Ready && dkek.KCV(h.DKEK.KCV) != current.KCV:
+	}
+	current, clusterHasDKEK := view.ProvenSharing()
+	if ready && clusterHasDKEK && kcv != current.KCV {
 		return StateForeignDKEK
 	}
 	return string(h.Info.State)
+}
+
+// failedToLogIn reports whether a problem with the PIN kept the probe from reading the DKEK status.
+func (h *Health) failedToLogIn() bool {
+	return IsPINError(h.Err) && !h.Info.LoggedIn && h.DKEK.Shares == 0
 }
 
 // deviceRow returns the description of the device for the replicated state. previous is the
@@ -57,7 +71,8 @@ func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm
 	case h.Info.State == "" && previous != nil:
 		// The device has not responded since the node started.
 		row := *previous
-		row.State, row.Weakness = StateGone, cmp.Or(previous.Weakness, text.Clip(h.Weakness, fsm.MaxShortTextLen))
+		row.State = StateGone
+		row.Weakness = cmp.Or(previous.Weakness, text.Clip(h.Weakness, fsm.MaxShortTextLen))
 		return &row
 	case h.Info.Serial == "":
 		return previous // there is nothing to identify the device by
@@ -83,7 +98,8 @@ func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm
 	}
 	inaccessible := row.State == StateGone || row.State == StateLocked
 	if inaccessible && previous != nil && previous.Serial == row.Serial {
-		row.KCV, row.Weakness = previous.KCV, cmp.Or(previous.Weakness, row.Weakness)
+		row.KCV = previous.KCV
+		row.Weakness = cmp.Or(previous.Weakness, row.Weakness)
 	}
 	// OnlyCopies names the objects that exist nowhere but in this device.
 	row.OnlyCopies = d.onlyCopiesFor(view, row, previous)
@@ -95,12 +111,17 @@ func deviceRowsEqual(a, b *fsm.Device) bool {
 	if a == nil || b == nil {
 		return a == b
 	}
-	x, y := *a, *b
-	x.Types, y.Types = nil, nil
-	return slices.Equal(a.Types, b.Types) && slices.Equal(a.BlobKinds, b.BlobKinds) &&
-		x.Kind == y.Kind && x.Serial == y.Serial && x.Label == y.Label && x.State == y.State &&
-		x.KCV == y.KCV && x.Slots == y.Slots && x.Combines == y.Combines && x.Weakness == y.Weakness &&
-		x.OnlyCopies == y.OnlyCopies
+	return slices.Equal(a.Types, b.Types) &&
+		slices.Equal(a.BlobKinds, b.BlobKinds) &&
+		a.Kind == b.Kind &&
+		a.Serial == b.Serial &&
+		a.Label == b.Label &&
+		a.State == b.State &&
+		a.KCV == b.KCV &&
+		a.Slots == b.Slots &&
+		a.Combines == b.Combines &&
+		a.Weakness == b.Weakness &&
+		a.OnlyCopies == b.OnlyCopies
 }
 
 // ReportIfChanged proposes the result of the last probe to the cluster, unless the node's row in the
@@ -118,7 +139,7 @@ func (d *Device) ReportIfChanged(ctx context.Context) error {
 
 	// Build the report again from the latest state. It can contain values from the previous report,
 	// and the local state may have stale ones, for example while the log is being replayed.
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, deviceReportTimeout)
 	defer cancel()
 	view, err := d.node.LatestView(ctx)
 	if err != nil {
@@ -138,7 +159,8 @@ func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
 	if !ok {
 		return nil
 	}
-	row, sealWeakness := h.deviceRow(d, view, self.Device), d.sealWeakness()
+	row := h.deviceRow(d, view, self.Device)
+	sealWeakness := d.sealWeakness()
 	if deviceRowsEqual(row, self.Device) &&
 		self.ReadsTo == d.node.MaxCommandVersion() &&
 		self.SealKept == sealWeakness {
@@ -207,7 +229,8 @@ func (d *Device) RestoreProgress() LoadProgress {
 	erased := d.reconciler.progressEraseCount.Load() != d.eraseCount.Load()
 	p := *d.reconciler.progress.Load()
 	if erased {
-		p.Done, p.Failed, p.Room = 0, 0, true
+		p.Done, p.Failed = 0, 0
+		p.Room = true
 	}
 	return p
 }

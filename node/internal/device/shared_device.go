@@ -21,7 +21,10 @@ func membersWithDevice(view *fsm.View, kind, serial string) (members []*fsm.Memb
 		return nil // some PKCS #11 modules give every token an empty or all-zero serial number
 	}
 	for _, m := range local.SortedMembers(view) {
-		if m.Device != nil && m.Device.State != StateGone && m.Device.Kind == kind && m.Device.Serial == serial {
+		if m.Device == nil || m.Device.State == StateGone {
+			continue
+		}
+		if m.Device.Kind == kind && m.Device.Serial == serial {
 			members = append(members, m)
 		}
 	}
@@ -38,7 +41,8 @@ func CheckNotShared(view *fsm.View, owner, replaced dkek.NodeID, kind, serial st
 		if other.ID == owner || other.ID == replaced {
 			continue
 		}
-		ownerName, hint := local.MemberName(view, owner), "nodectl cluster remove "+other.Name
+		ownerName := local.MemberName(view, owner)
+		hint := "nodectl cluster remove " + other.Name
 		// Replacing a member's device is an option only once the cluster has a DKEK.
 		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 			hint = fmt.Sprintf("nodectl device replace --node %s --replaces %s --reason TEXT, or %s",
@@ -83,16 +87,19 @@ func SharedDeviceWarnings(view *fsm.View) (warnings []string) {
 		if m.Device == nil {
 			continue
 		}
+		sharers := membersWithDevice(view, m.Device.Kind, m.Device.Serial)
 		// Warn only at the first of the members, so that each device appears once.
-		if sharers := membersWithDevice(view, m.Device.Kind, m.Device.Serial); len(sharers) > 1 && sharers[0].ID == m.ID {
+		if len(sharers) > 1 && sharers[0].ID == m.ID {
 			var names []string
 			for _, sharer := range sharers {
 				names = append(names, sharer.Name)
 			}
 			warnings = append(warnings, fmt.Sprintf("%s have one and the same device, %s %s: "+
-				"if one of them initialises it, the others lose what is in it, and a key in it has fewer copies than are counted. "+
+				"if one of them initialises it, the others lose what is in it, "+
+				"and a key in it has fewer copies than are counted. "+
 				"Give each member a device of its own, or a partition of its own in a network HSM. "+
-				"If the device was moved, start the node that had it without it, or if that node does not come back: nodectl cluster remove NODE",
+				"If the device was moved, start the node that had it without it, "+
+				"or if that node does not come back: nodectl cluster remove NODE",
 				strings.Join(names, " and "), m.Device.Kind, m.Device.Serial))
 		}
 	}

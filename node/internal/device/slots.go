@@ -22,7 +22,8 @@ const (
 	// minReservedSlots and reservationDivisor determine how many slots are reserved at a time: the
 	// device's capacity divided by reservationDivisor, but at least minReservedSlots. Reserving in
 	// batches lets many new keys share one write of the reservation file.
-	minReservedSlots, reservationDivisor = 64, 128
+	minReservedSlots   = 64
+	reservationDivisor = 128
 
 	// evictionSampleSize is the number of idle keys that are compared to choose one for eviction.
 	// With no more idle keys than this, the choice is exactly the least recently used one.
@@ -140,9 +141,12 @@ type materialHash [sha256.Size]byte
 // hashMaterial returns the materialHash of version.
 func hashMaterial(version *fsm.Version) materialHash {
 	m := &version.Material
+	buf := make([]byte, 0, 192) // large enough for an elliptic curve key
 	// The length prefix makes the boundary between the two fields unambiguous.
-	buf := binary.BigEndian.AppendUint32(make([]byte, 0, 192), uint32(len(m.Check)))
-	return sha256.Sum256(append(append(buf, m.Check...), m.Public...))
+	buf = binary.BigEndian.AppendUint32(buf, uint32(len(m.Check)))
+	buf = append(buf, m.Check...)
+	buf = append(buf, m.Public...)
+	return sha256.Sum256(buf)
 }
 
 // A slotState classifies a slot that is not available for allocation.
@@ -205,11 +209,15 @@ func newSlotTable(d *Device) *SlotTable {
 // resetLocked clears the bookkeeping that the next scan rebuilds. The caller is responsible for
 // s.loaded and s.otherSlots.
 func (s *SlotTable) resetLocked() {
-	s.orphanCounts, s.unknownCount = make(map[fsm.RequestID]int), 0
-	s.keySlots, s.destroyed, s.touched = keySlotTable{}, make(map[fsm.VersionRef]bool), touchedSet{all: true}
+	s.orphanCounts = make(map[fsm.RequestID]int)
+	s.unknownCount = 0
+	s.keySlots = keySlotTable{}
+	s.destroyed = make(map[fsm.VersionRef]bool)
+	s.touched = touchedSet{all: true}
 	s.unproven = make(map[fsm.VersionRef]hsm.Slot)
 	s.pendingLoads = make(map[fsm.VersionRef]*pendingLoad)
-	s.free, s.reserved = nil, slotReservation{}
+	s.free = nil
+	s.reserved = slotReservation{}
 }
 
 // Invalidate discards what the table knows about the device's content, for example because the
@@ -237,7 +245,8 @@ func (s *SlotTable) Invalidate() {
 // last ReleaseKey ends the claim. Otherwise the caller must update the slot's entry.
 func (s *SlotTable) invalidateKeyLocked(key *loadedKey) (inUse bool) {
 	s.loaded.remove(key.ref)
-	if key.refCount.Add(-invalidatedBias) == -invalidatedBias {
+	refs := key.refCount.Add(-invalidatedBias) + invalidatedBias // the count before the subtraction
+	if refs == 0 {
 		return false
 	}
 	s.setLocked(key.Slot, SlotContent{state: slotClaimed})
@@ -271,7 +280,8 @@ func (s *SlotTable) acquireIfLoaded(ref fsm.VersionRef) *loadedKey {
 
 // ReleaseKey releases a reference that AcquireKey or RegisterKey returned.
 func (s *SlotTable) ReleaseKey(key *loadedKey) {
-	switch refs := key.refCount.Add(-1); {
+	refs := key.refCount.Add(-1)
+	switch {
 	case refs == -invalidatedBias:
 		// This was the last reference to an invalidated key.
 		s.releaseUnknown(key.Slot)
@@ -308,7 +318,12 @@ func (s *SlotTable) setLocked(slot hsm.Slot, content SlotContent) {
 	s.unsetLocked(slot)
 	s.changeSeq++
 	if content.state == slotLoaded || content.state == slotUnproven {
-		*s.keySlots.Put(slot) = keySlot{content.state, s.changeSeq, content.Tag, content.ref}
+		*s.keySlots.Put(slot) = keySlot{
+			state:     content.state,
+			changeSeq: s.changeSeq,
+			tag:       content.Tag,
+			ref:       content.ref,
+		}
 		s.touchLocked(content.ref)
 		return
 	}
@@ -341,7 +356,8 @@ func (s *SlotTable) unsetLocked(slot hsm.Slot) {
 	case slotUnknown:
 		s.unknownCount--
 	case slotOrphan:
-		if s.orphanCounts[c.Tag.request]--; s.orphanCounts[c.Tag.request] == 0 {
+		s.orphanCounts[c.Tag.request]--
+		if s.orphanCounts[c.Tag.request] == 0 {
 			delete(s.orphanCounts, c.Tag.request)
 		}
 	}
@@ -368,7 +384,8 @@ func (s *SlotTable) Allocate(ctx context.Context, mayEvict bool, ownClaims int) 
 			return slot, nil
 		}
 		canReserve := s.reserved.canGrow(s.capacity)
-		freed, nothingToWaitFor := s.slotFreed, s.loaded.count() == 0 && s.countClaimedLocked() <= ownClaims
+		freed := s.slotFreed
+		nothingToWaitFor := s.loaded.count() == 0 && s.countClaimedLocked() <= ownClaims
 		s.mu.Unlock()
 
 		if canReserve {
@@ -378,9 +395,14 @@ func (s *SlotTable) Allocate(ctx context.Context, mayEvict bool, ownClaims int) 
 			continue
 		}
 
-		// Only proven keys are evicted. Just after a scan, the device may be full of unproven ones.
-		if !mayEvict || nothingToWaitFor && !s.ensureProvenKey(ctx) {
+		if !mayEvict {
 			return 0, errDeviceFull
+		}
+		if nothingToWaitFor {
+			// Only proven keys are evicted. Just after a scan, the device may be full of unproven ones.
+			if ok := s.ensureProvenKey(ctx); !ok {
+				return 0, errDeviceFull
+			}
 		}
 		slot, err := s.evictLRU(ctx)
 		if err != nil || slot != 0 {
@@ -414,7 +436,9 @@ func (s *SlotTable) TryAllocatePair(request fsm.RequestID) (first, second hsm.Sl
 	if !s.valid || len(s.free) < 2 || s.orphanCounts[request] > 0 {
 		return 0, 0, false
 	}
-	return s.claimFreeLocked(), s.claimFreeLocked(), true
+	first = s.claimFreeLocked()
+	second = s.claimFreeLocked()
+	return first, second, true
 }
 
 // countClaimedLocked returns the number of claimed slots.
@@ -547,7 +571,7 @@ func (s *SlotTable) registerKey(
 		s.setLocked(otherSlot, spare)
 		s.device.reconciler.WakeUp()
 	}
-	key := s.loaded.add(provenKey{ref, slot, tag, hash})
+	key := s.loaded.add(provenKey{ref: ref, Slot: slot, tag: tag, materialHash: hash})
 	key.lastUsed.Store(s.lruClock.Add(1))
 	return key, nil
 }

@@ -23,6 +23,18 @@ import (
 // out of use, and its slot is claimed, which gives the evicting operation exclusive ownership. Then
 // the object is deleted from the device without the lock.
 
+// tryMakeRoom evicts a key if the device refused an object with deviceErr because it is out of
+// memory or holds a conflicting key. It reports whether it did, in which case the caller should
+// offer the object again.
+func (s *SlotTable) tryMakeRoom(ctx context.Context, deviceErr error) bool {
+	if errors.Is(deviceErr, hsm.ErrFull) {
+		if err := s.evictForMemory(ctx); err == nil {
+			return true
+		}
+	}
+	return s.evictConflicting(ctx, deviceErr)
+}
+
 // evictLRU evicts the key that pickVictimLocked chooses and returns its slot, which is then claimed
 // by the caller. It returns 0 and no error if no key is idle.
 func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
@@ -30,9 +42,12 @@ func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 	var victim *loadedKey
 	var refusalErr error
 	for {
-		// Keys are acquired without s.mu, so the victim may be in use again before it is withdrawn.
 		victim, refusalErr = s.pickVictimLocked()
-		if victim == nil || s.withdrawIfIdleLocked(victim) {
+		if victim == nil {
+			break
+		}
+		// Keys are acquired without s.mu, so the victim may be in use again by now.
+		if withdrawn := s.withdrawIfIdleLocked(victim); withdrawn {
 			break
 		}
 	}
@@ -87,26 +102,32 @@ func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool 
 	for range maxEvictRetries {
 		s.mu.Lock()
 		var victim *loadedKey
+		withdrawn := false
 		entry := s.keySlots.Get(clash.Slot)
 		if entry != nil && entry.state == slotLoaded && s.device.isEvictable(entry.ref) {
 			victim = s.loaded.get(entry.ref)
 		}
-		withdrawn := victim != nil && s.withdrawIfIdleLocked(victim)
+		if victim != nil {
+			withdrawn = s.withdrawIfIdleLocked(victim)
+		}
 		// The slot is claimed while the conflicting key is being loaded. The reconciler may start
 		// such a load as soon as the key has been evicted.
 		other := s.otherSlots[clash.Slot]
 		loading := other != nil && other.state == slotClaimed
 		s.mu.Unlock()
 
-		switch {
-		case withdrawn:
-			if s.deleteWithdrawn(ctx, victim) != nil {
+		if withdrawn {
+			if err := s.deleteWithdrawn(ctx, victim); err != nil {
 				return false
 			}
 			s.ReleaseEmpty(victim.Slot)
 			return true
-		case victim == nil && !loading, !wait.Sleep(ctx, evictRetryDelay):
-			return false
+		}
+		if victim == nil && !loading {
+			return false // the slot holds nothing that may be evicted
+		}
+		if !wait.Sleep(ctx, evictRetryDelay) {
+			return false // ctx is done
 		}
 	}
 	return false
@@ -118,7 +139,8 @@ func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool 
 // It skips keys whose eviction would lose the key or a certificate. If it skips all idle keys, it
 // returns an error that explains why. If no key is idle, it returns nil and no error.
 func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
-	sampled, skippedForRekey := 0, false
+	sampled := 0
+	skippedForRekey := false
 	for key := range s.loaded.all {
 		if key.refCount.Load() != 0 {
 			continue
@@ -138,7 +160,8 @@ func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
 		if oldest == nil || key.lastUsed.Load() < oldest.lastUsed.Load() {
 			oldest = key
 		}
-		if sampled++; sampled == evictionSampleSize {
+		sampled++
+		if sampled == evictionSampleSize {
 			break
 		}
 	}
@@ -165,11 +188,12 @@ func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
 	var candidates []fsm.VersionRef
 	s.mu.Lock()
 	for ref := range s.unproven {
-		// A pending load may be the caller's own, so waiting for it could deadlock.
-		if s.pendingLoads[ref] == nil {
-			if candidates = append(candidates, ref); len(candidates) == maxProofAttempts {
-				break
-			}
+		if s.pendingLoads[ref] != nil {
+			continue // this may be the caller's own load, so waiting for it could deadlock
+		}
+		candidates = append(candidates, ref)
+		if len(candidates) == maxProofAttempts {
+			break
 		}
 	}
 	s.mu.Unlock()
@@ -177,11 +201,13 @@ func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
 	// Acquiring a key proves it.
 	for _, ref := range candidates {
 		key, hasKey := view.KeyByID(ref.Key)
-		if version, hasVersion := view.Version(ref.Key, ref.N); hasVersion && hasKey {
-			if loaded, err := s.AcquireKey(ctx, key, version, false); err == nil {
-				s.ReleaseKey(loaded)
-				break
-			}
+		version, hasVersion := view.Version(ref.Key, ref.N)
+		if !hasKey || !hasVersion {
+			continue
+		}
+		if loaded, err := s.AcquireKey(ctx, key, version, false); err == nil {
+			s.ReleaseKey(loaded)
+			break
 		}
 	}
 	return s.countProven() > 0
@@ -211,9 +237,14 @@ func (s *SlotTable) evictForMemory(ctx context.Context) error {
 			s.mu.Unlock()
 			return errDeviceFull
 		}
-		freed, noneLoaded := s.slotFreed, s.loaded.count() == 0
+		freed := s.slotFreed
+		noneLoaded := s.loaded.count() == 0
 		s.mu.Unlock()
-		if noneLoaded && (emptyRounds > 0 || !s.ensureProvenKey(ctx)) {
+
+		if noneLoaded && emptyRounds == 0 {
+			noneLoaded = !s.ensureProvenKey(ctx)
+		}
+		if noneLoaded {
 			emptyRounds++
 		}
 

@@ -83,37 +83,50 @@ func (s *SlotTable) acquireOrLoad(
 			pending = &pendingLoad{done: make(chan struct{})}
 			s.pendingLoads[ref] = pending
 			s.mu.Unlock()
-
 			loaded, err := s.loadAndProve(ctx, key, version, mayEvict)
-
-			s.mu.Lock()
-			// Invalidate resets the map, so the entry may belong to a newer load by now.
-			if s.pendingLoads[ref] == pending {
-				delete(s.pendingLoads, ref)
-			}
-			// Have the reconciler check the version at its next run, but do not wake it. If this
-			// was the reconciler's own load and it failed, waking it would repeat the load.
-			s.touched.add(ref)
-			s.mu.Unlock()
-			pending.err = err
-			close(pending.done)
+			s.finishLoad(ref, pending, err)
 			return loaded, err
 		}
 		s.mu.Unlock()
 
 		select {
 		case <-pending.done:
-			// The other load may have failed only because its context was done, or because it was
-			// not allowed to evict. In these cases this call tries for itself.
-			err := pending.err
-			noRoom := errors.Is(err, errDeviceFull) || mayEvict && (errors.Is(err, hsm.ErrFull) || isClashError(err))
-			if err != nil && ctx.Err() == nil && !isContextError(err) && !noRoom {
-				return nil, err
+			if ctx.Err() == nil && isFinalLoadError(pending.err, mayEvict) {
+				return nil, pending.err
 			}
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 	}
+}
+
+// finishLoad removes the pending load of ref, and passes its result to the callers that wait for it.
+func (s *SlotTable) finishLoad(ref fsm.VersionRef, pending *pendingLoad, err error) {
+	s.mu.Lock()
+	// Invalidate resets the map, so the entry may belong to a newer load by now.
+	if s.pendingLoads[ref] == pending {
+		delete(s.pendingLoads, ref)
+	}
+	// Have the reconciler check the version at its next run, but do not wake it. If this was the
+	// reconciler's own load and it failed, waking it would repeat the load.
+	s.touched.add(ref)
+	s.mu.Unlock()
+
+	pending.err = err
+	close(pending.done)
+}
+
+// isFinalLoadError reports whether err, the result of another caller's load, also applies to a
+// caller that waited for that load. It does not if the load may have failed only because its context
+// was done, or because it was not allowed to evict. mayEvict is the waiting caller's permission.
+func isFinalLoadError(err error, mayEvict bool) bool {
+	if err == nil || isContextError(err) || errors.Is(err, errDeviceFull) {
+		return false
+	}
+	if mayEvict && (errors.Is(err, hsm.ErrFull) || isClashError(err)) {
+		return false
+	}
+	return true
 }
 
 func isContextError(err error) bool {
@@ -149,7 +162,7 @@ func (s *SlotTable) loadAndProve(
 		switch {
 		case inDevice && errors.Is(err, ErrWrongKey):
 			// The object is a different key, for example from another attempt at the same request.
-			// Set it aside and start again, which now loads the blob.
+			// Record it as a duplicate and start again, which now loads the blob.
 			s.releaseAsDuplicate(version, slot, tag)
 			return s.loadAndProve(ctx, key, version, mayEvict)
 		case inDevice:
@@ -245,21 +258,19 @@ func (s *SlotTable) allocateAndUnwrap(
 	}
 	for {
 		object, err := d.unwrapVersion(ctx, slot, key, version, attributes)
-		if err == nil {
-			s.resetMemoryEvictions()
+		if err != nil {
+			if mayEvict && s.tryMakeRoom(ctx, err) {
+				continue
+			}
+			s.releaseAfterError(ctx, slot, err)
+			return 0, operr.Wrap(err, "load %s@%d", key.Name, version.N)
 		}
-		if err == nil && !publicKeyMayMatch(object, version) {
+		s.resetMemoryEvictions()
+		if !publicKeyMayMatch(object, version) {
 			s.DeleteAndRelease(ctx, slot)
 			return 0, fmt.Errorf("%w: %s@%d unwraps to another public key", ErrWrongKey, key.Name, version.N)
 		}
-		if err == nil {
-			return slot, nil
-		}
-		if mayEvict && (errors.Is(err, hsm.ErrFull) && s.evictForMemory(ctx) == nil || s.evictConflicting(ctx, err)) {
-			continue
-		}
-		s.releaseAfterError(ctx, slot, err)
-		return 0, operr.Wrap(err, "load %s@%d", key.Name, version.N)
+		return slot, nil
 	}
 }
 
@@ -316,16 +327,17 @@ func (d *Device) deleteObject(ctx context.Context, slot hsm.Slot) error {
 
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), deleteTimeout)
 	defer cancel()
+	const maxAttempts = 2
 	var err error
-	for range 2 {
+	for range maxAttempts {
 		_, err = withLogin(ctx, d, func(device hsm.Device) (struct{}, error) {
 			return struct{}{}, device.Delete(ctx, slot)
 		})
-		var hsmErr *hsm.Error
 		if err == nil || errors.Is(err, hsm.ErrNoKey) {
 			d.slots.dropCertificateRecord(slot)
 			return nil
 		}
+		var hsmErr *hsm.Error
 		if errors.As(err, &hsmErr) {
 			return err // the deletion had no effect
 		}

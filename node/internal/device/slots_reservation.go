@@ -55,11 +55,12 @@ func (r slotReservation) canGrow(capacity int) bool { return int(r.lastSlot()) <
 // greater than lastSlot.
 func (r *slotReservation) addRange(from, to hsm.Slot, isOccupied func(hsm.Slot) bool) {
 	for slot := from; slot <= to; slot++ {
-		switch last := len(r.Runs) - 1; {
-		case isOccupied(slot):
-		case last >= 0 && r.Runs[last][1] == slot-1:
+		if isOccupied(slot) {
+			continue
+		}
+		if last := len(r.Runs) - 1; last >= 0 && r.Runs[last][1] == slot-1 {
 			r.Runs[last][1] = slot // extend the last run
-		default:
+		} else {
 			r.Runs = append(r.Runs, [2]hsm.Slot{slot, slot})
 		}
 	}
@@ -107,8 +108,8 @@ func (s *SlotTable) recordFileErrLocked(damageErr error) {
 		return
 	}
 	s.fileErr = fmt.Errorf("%w: the node does not know which slots of the device it has used, "+
-		"so every object in the device without a key in the state is kept aside (nodectl device aside); no key is lost, and the file is written again",
-		damageErr)
+		"so every object in the device without a key in the state is kept aside (nodectl device aside); "+
+		"no key is lost, and the file is written again", damageErr)
 	s.device.node.Logger().Error("device: slots", "reason", s.fileErr)
 }
 
@@ -147,25 +148,17 @@ func (s *SlotTable) reserveMore(ctx context.Context) error {
 		s.mu.Unlock()
 		return nil
 	}
-	from, invalidatedSeq := s.reserved.lastSlot()+1, s.invalidatedSeq
-	extended, to := s.reserved.clone(), hsm.Slot(s.capacity)
-	// The range ends as soon as it contains batchSize empty slots.
-	numEmpty, batchSize := 0, max(minReservedSlots, s.capacity/reservationDivisor)
-	for slot := from; slot <= to; slot++ {
-		if s.isEmptyLocked(slot) {
-			if numEmpty++; numEmpty == batchSize {
-				to = slot
-			}
-		}
-	}
-	isOccupied := func(slot hsm.Slot) bool { return !s.isEmptyLocked(slot) }
+	invalidatedSeq := s.invalidatedSeq
+	from := s.reserved.lastSlot() + 1
+	to, numEmpty := s.findBatchLocked(from)
 	if numEmpty == 0 {
 		// All remaining slots are occupied. Lower the capacity so that Allocate stops trying.
 		s.capacity = int(s.reserved.lastSlot())
 		s.mu.Unlock()
 		return nil
 	}
-	extended.addRange(from, to, isOccupied)
+	extended := s.reserved.clone()
+	extended.addRange(from, to, func(slot hsm.Slot) bool { return !s.isEmptyLocked(slot) })
 	s.mu.Unlock()
 
 	content, err := json.Marshal(extended)
@@ -190,4 +183,21 @@ func (s *SlotTable) reserveMore(ctx context.Context) error {
 	}
 	s.wakeWaitersLocked()
 	return nil
+}
+
+// findBatchLocked returns the end of the shortest range that starts at from and contains a full batch
+// of empty slots, and the number of empty slots in that range. If too few are left, the range ends
+// at the device's last slot.
+func (s *SlotTable) findBatchLocked(from hsm.Slot) (to hsm.Slot, numEmpty int) {
+	batchSize := max(minReservedSlots, s.capacity/reservationDivisor)
+	last := hsm.Slot(s.capacity)
+	for slot := from; slot <= last; slot++ {
+		if s.isEmptyLocked(slot) {
+			numEmpty++
+		}
+		if numEmpty == batchSize {
+			return slot, numEmpty
+		}
+	}
+	return last, numEmpty
 }

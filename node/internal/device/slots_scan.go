@@ -37,8 +37,11 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	// An erasure marks the device as unusable and then invalidates the table. Reading in the
 	// opposite order ensures that at least one of the two is noticed.
 	invalidations := s.invalidations.Load()
-	if err := s.device.CheckUsable(); err != nil || s.isFullyKnown() { // another call may have scanned
+	if err := s.device.CheckUsable(); err != nil {
 		return err
+	}
+	if s.isFullyKnown() {
+		return nil // another call scanned the device while this one waited for scanLock
 	}
 	health := s.device.health.Load()
 
@@ -70,7 +73,9 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	}
 	s.recordFileErrLocked(damageErr)
 	if !s.valid {
-		s.valid, s.reserved, s.capacity = true, reservation, health.Info.Slots
+		s.valid = true
+		s.reserved = reservation
+		s.capacity = health.Info.Slots
 	}
 	s.applyScanLocked(view, objects, keys, untaggedVersions, startSeq)
 	s.recordCertificatesLocked(objects)
@@ -112,17 +117,21 @@ func (d *Device) listAndMatchKeys(ctx context.Context) (objects []hsm.Object, ke
 
 	// collectOrSelect either adds the object to keys, or returns true to have it read in full.
 	collectOrSelect := func(summary hsm.Summary) bool {
+		tag, hasTag := parseTag(summary.Tag)
+		if !hasTag {
+			return true
+		}
 		var ref fsm.VersionRef
-		tag, ok := parseTag(summary.Tag)
-		if ok && len(summary.Public) > 0 {
-			ref, ok = publicIndex().Match(tag.request, summary.Public)
-		} else if ok {
-			ref, ok = findSymmetricVersion(view, tag.request, summary.Type)
+		var matched bool
+		if len(summary.Public) > 0 {
+			ref, matched = publicIndex().Match(tag.request, summary.Public)
+		} else {
+			ref, matched = findSymmetricVersion(view, tag.request, summary.Type)
 		}
-		if ok {
-			keys = append(keys, listedKey{summary.Slot, tag, ref})
+		if matched {
+			keys = append(keys, listedKey{slot: summary.Slot, tag: tag, ref: ref})
 		}
-		return !ok
+		return !matched
 	}
 	objects, err = d.searchObjects(ctx, func(device hsm.Searcher) ([]hsm.Object, error) {
 		// Start with an empty slice each time, since the search is repeated after a login.
@@ -171,34 +180,26 @@ func (s *SlotTable) applyScanLocked(
 		s.unproven = make(map[fsm.VersionRef]hsm.Slot, len(keys)) // allocate the full size at once
 	}
 
-	// acceptListing records that slot was listed, and reports whether the listing replaces its entry.
-	acceptListing := func(slot hsm.Slot) bool {
-		delete(unlisted, slot)
-		if c := s.contentLocked(slot); c != nil &&
-			(c.changeSeq > startSeq || c.state == slotClaimed || c.state == slotLoaded) {
-			return false
-		}
-		if s.emptiedDuringScan[slot] > startSeq {
-			return false // the object was deleted after it was listed
-		}
-		s.dropUnprovenAtLocked(slot)
-		return true
-	}
 	for _, key := range keys {
-		if acceptListing(key.slot) {
-			s.setLocked(key.slot,
-				s.classifyKeyLocked(SlotContent{Tag: key.tag, ref: key.ref, Object: hsm.Object{Slot: key.slot}}))
-		}
-	}
-	for _, object := range objects {
-		if !acceptListing(object.Slot) {
+		delete(unlisted, key.slot)
+		if s.overridesListingLocked(key.slot, startSeq) {
 			continue
 		}
-		if c := s.classifyLocked(view, object); c.isUntagged() {
-			s.setLocked(object.Slot, s.classifyUntaggedLocked(view, c, untaggedVersions[object.Slot]))
-		} else {
-			s.setLocked(object.Slot, c)
+		s.dropUnprovenAtLocked(key.slot)
+		c := s.classifyKeyLocked(SlotContent{Tag: key.tag, ref: key.ref, Object: hsm.Object{Slot: key.slot}})
+		s.setLocked(key.slot, c)
+	}
+	for _, object := range objects {
+		delete(unlisted, object.Slot)
+		if s.overridesListingLocked(object.Slot, startSeq) {
+			continue
 		}
+		s.dropUnprovenAtLocked(object.Slot)
+		c := s.classifyLocked(view, object)
+		if c.isUntagged() {
+			c = s.classifyUntaggedLocked(view, c, untaggedVersions[object.Slot])
+		}
+		s.setLocked(object.Slot, c)
 	}
 	for slot := range unlisted {
 		if c := s.contentLocked(slot); c.changeSeq <= startSeq && c.state != slotClaimed {
@@ -213,7 +214,25 @@ func (s *SlotTable) applyScanLocked(
 			s.setLocked(object.KeySlot, SlotContent{state: slotBlocked})
 		}
 	}
+	s.rebuildFreeListLocked()
+}
 
+// overridesListingLocked reports whether the table knows more about slot than a listing that began
+// at startSeq. That is the case if the slot has changed since then, is owned by an operation, or
+// holds a proven key.
+func (s *SlotTable) overridesListingLocked(slot hsm.Slot, startSeq uint64) bool {
+	if s.emptiedDuringScan[slot] > startSeq {
+		return true // the object was deleted after it was listed
+	}
+	c := s.contentLocked(slot)
+	if c == nil {
+		return false
+	}
+	return c.changeSeq > startSeq || c.state == slotClaimed || c.state == slotLoaded
+}
+
+// rebuildFreeListLocked sets s.free to the reserved slots that are empty.
+func (s *SlotTable) rebuildFreeListLocked() {
 	// Slots are allocated from the end of s.free, so append the lowest one last.
 	s.free = s.free[:0]
 	for _, run := range slices.Backward(s.reserved.Runs) {
@@ -230,7 +249,7 @@ func (s *SlotTable) applyScanLocked(
 func (s *SlotTable) removeVanishedLocked(slot hsm.Slot, c *SlotContent) {
 	if key := s.loaded.get(c.ref); c.state == slotLoaded && key != nil && key.Slot == slot {
 		s.device.reconciler.recordNotHeld(c.ref)
-		if s.invalidateKeyLocked(key) {
+		if inUse := s.invalidateKeyLocked(key); inUse {
 			return
 		}
 	}
@@ -248,7 +267,8 @@ func (s *SlotTable) dropUnprovenAtLocked(slot hsm.Slot) {
 
 // dropUnprovenLocked removes ref from s.unproven.
 func (s *SlotTable) dropUnprovenLocked(ref fsm.VersionRef) {
-	if delete(s.unproven, ref); len(s.unproven) == 0 {
+	delete(s.unproven, ref)
+	if len(s.unproven) == 0 {
 		// A map does not shrink, so replace it to free its memory.
 		s.unproven = make(map[fsm.VersionRef]hsm.Slot)
 	}
@@ -306,11 +326,13 @@ func (s *SlotTable) reclassifyTagged(view *fsm.View) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for slot, c := range s.otherSlots {
-		if c.state != slotOrphan && !(c.state == slotQuarantined && c.provisional) {
+		awaitsKey := c.state == slotOrphan || (c.state == slotQuarantined && c.provisional)
+		if !awaitsKey {
 			continue
 		}
 		if _, ok := view.VersionByRequest(c.Tag.request); ok {
-			s.setLocked(slot, s.classifyLocked(view, c.Object))
+			updated := s.classifyLocked(view, c.Object)
+			s.setLocked(slot, updated)
 			s.device.reconciler.WakeUp()
 		}
 	}
@@ -351,11 +373,15 @@ func (s *SlotTable) Summary() ObjectSummary {
 	stateIncomplete := s.device.node.StateMayBeIncomplete()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	summary := ObjectSummary{Slots: s.capacity, Loaded: s.loaded.count(), Unproven: s.keySlots.Len() - s.loaded.count()}
 	if !s.valid {
 		return ObjectSummary{}
 	}
 
+	summary := ObjectSummary{
+		Slots:    s.capacity,
+		Loaded:   s.loaded.count(),
+		Unproven: s.keySlots.Len() - s.loaded.count(),
+	}
 	for slot, c := range s.otherSlots {
 		switch c.state {
 		case slotSpare:
@@ -375,7 +401,8 @@ func (s *SlotTable) Summary() ObjectSummary {
 
 	// A certificate that is stored with a key has no entry of its own in the table.
 	for slot := range s.certifiedKeys {
-		if certificate, state := s.certificateLocked(slot); state == slotQuarantined && !stateIncomplete {
+		certificate, state := s.certificateLocked(slot)
+		if state == slotQuarantined && !stateIncomplete {
 			summary.Quarantined = append(summary.Quarantined, certificate)
 		} else if state == slotForeignCopy {
 			summary.ForeignCopies = append(summary.ForeignCopies, certificate)
@@ -389,7 +416,13 @@ func (s *SlotTable) Summary() ObjectSummary {
 }
 
 func (c *SlotContent) toQuarantinedObject(slot hsm.Slot) QuarantinedObject {
-	return QuarantinedObject{slot, c.Object.Type, text.Printable(c.Object.Label), c.Tag.Incarnation, c.reason}
+	return QuarantinedObject{
+		Slot:        slot,
+		Type:        c.Object.Type,
+		Label:       text.Printable(c.Object.Label),
+		Incarnation: c.Tag.Incarnation,
+		Why:         c.reason,
+	}
 }
 
 // An ObjectSummary summarises the content of a device. Its lists are sorted by slot.

@@ -23,7 +23,8 @@ var (
 	// ErrSOPINRejected indicates that an SO-PIN was not sent because the device has rejected it
 	// before. It also matches [ErrPINRejected].
 	ErrSOPINRejected = error(soPINError{ErrPINRejected,
-		"the device rejected this SO-PIN before, so it was not sent again: enter the right one (nodectl device enter so-pin)"})
+		"the device rejected this SO-PIN before, so it was not sent again: " +
+			"enter the right one (nodectl device enter so-pin)"})
 
 	// ErrSOPINLastTry indicates that an SO-PIN was not sent because one more wrong try would block it
 	// permanently. It also matches [ErrPINLastTry].
@@ -130,9 +131,11 @@ func (d *Device) RetainSOPIN(soPIN *hsm.Secret) {
 func (d *Device) SOPINState(ctx context.Context) api.SOPINState {
 	if !hsm.NeedsSOPIN(d.rawDevice) {
 		return api.SOPINUnneeded
-	} else if d.token.SOPIN != nil {
+	}
+	if d.token.SOPIN != nil {
 		soPIN, err := readPIN(ctx, d.token.SOPIN, "SO-PIN")
-		if soPIN.Wipe(); err == nil {
+		soPIN.Wipe()
+		if err == nil {
 			return api.SOPINUnneeded
 		}
 	}
