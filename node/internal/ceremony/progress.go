@@ -102,9 +102,12 @@ func provisionProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyReque
 	if !ok {
 		return &api.Progress{Step: progressUnderWay}
 	}
-	// The recipient's own share, if it has one, is used without a release and is not counted here.
-	if released := len(row.Releases); released < source.Plan.Threshold {
-		return &api.Progress{Step: "gathering shares", Done: released, Total: source.Plan.Threshold}
+	gathered := len(row.Releases)
+	if hasOwnShare(view, &source.Plan, row.Recipients[0]) {
+		gathered++ // the recipient uses its own share without a release
+	}
+	if gathered < source.Plan.Threshold {
+		return &api.Progress{Step: "gathering shares", Done: gathered, Total: source.Plan.Threshold}
 	}
 
 	// A drill of a staged sharing (one that is not current yet) reports on several quorums. If the
@@ -114,6 +117,12 @@ func provisionProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyReque
 		total = len(dkek.ProofQuorums(&source.Plan))
 	}
 	return &api.Progress{Step: "proving in the device", Done: len(row.Reports), Total: total}
+}
+
+// hasOwnShare reports whether a member is a holder in plan, and has not reported its share as lost.
+func hasOwnShare(view *fsm.View, plan *dkek.Plan, id dkek.NodeID) bool {
+	member, ok := view.Member(id)
+	return ok && plan.HolderIndex(id) >= 0 && !member.LostShareOf(plan)
 }
 
 // escrowSteps lists the tasks of an escrow. Each dealer deals, and then each person's file is
