@@ -41,3 +41,15 @@ func FromMemoryForTest(c *Manager, id fsm.CeremonyID) (dkek.KCV, error) {
 	defer whole.Wipe()
 	return dkek.KCVOf(whole), nil
 }
+
+// SetRecipientKeyForTest stores the key with which this node decrypts what it receives in a ceremony.
+func SetRecipientKeyForTest(m *Manager, id fsm.CeremonyID, key *dkek.RecipientKey) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.recipientKeys[id] = &preparedRecipient{key: key, createdAt: m.node.Now()}
+}
+
+// HasSecretsForTest reports whether this node has a recipient key or sub-shares for a ceremony.
+func HasSecretsForTest(m *Manager, id fsm.CeremonyID) bool {
+	return m.recipientKeyFor(id) != nil || m.subSharesFor(id) != nil
+}

@@ -47,7 +47,8 @@ const (
 //
 // The Manager also holds two secrets for a ceremony, which must not be written to disk: the key
 // with which this node decrypts what it receives, and the sub-shares that it has dealt. Both are
-// wiped at the latest when the ceremony's [runner] exits.
+// wiped at the latest when the ceremony's [runner] exits or, if the ceremony has no runner, when the
+// Manager sees that it is closed.
 type Manager struct {
 	node            *local.Node
 	pinnedOperators *approval.PinnedOperators // verifies approvals
@@ -138,6 +139,7 @@ func (m *Manager) watchCeremonies(ctx context.Context, changed <-chan struct{}) 
 				m.ensureRunner(row.ID).wake()
 			}
 		}
+		m.wipeSecretsOfClosedCeremonies(view)
 		m.wipeStalePreparedKeys(view)
 	}
 }
@@ -185,6 +187,26 @@ func (m *Manager) wipeAllSecrets() {
 	}
 	for id := range m.dealtSubShares {
 		m.wipeSecretsLocked(id)
+	}
+}
+
+// wipeSecretsOfClosedCeremonies wipes the secrets of the ceremonies that are closed in view and have
+// no runner. No runner is started for a ceremony that opens and closes between two wake-ups of
+// watchCeremonies, as can happen on a node that lags. If there is a runner, it may still be using the
+// secrets, and wipes them itself.
+func (m *Manager) wipeSecretsOfClosedCeremonies(view *fsm.View) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	wipeIfClosed := func(id fsm.CeremonyID) {
+		if row, ok := view.Ceremony(id); ok && row.Outcome != fsm.OutcomeOpen && m.runners[id] == nil {
+			m.wipeSecretsLocked(id)
+		}
+	}
+	for id := range m.recipientKeys {
+		wipeIfClosed(id)
+	}
+	for id := range m.dealtSubShares { // [Manager.EnterShares] stores sub-shares without a runner
+		wipeIfClosed(id)
 	}
 }
 
