@@ -184,19 +184,46 @@ func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 	return isFailedReshare && len(c.Releases) > 0 && req.Source == e.t.cluster().Proven
 }
 
+// evictOnActivationSince is the first command version in which old sharings are also evicted when a
+// sharing becomes current, and not only when one is dropped.
+const evictOnActivationSince = 13
+
 // evictOldSharings removes superseded and dropped sharings, oldest first, until
 // [MaxRetainedSharings] sharings remain or no more can be evicted.
 //
 // Since [selectiveEvictionSince], a sharing is retained while a member has yet to erase its share,
 // because both that member and the cluster status learn of the pending erasure from the row.
+//
+// Since [evictOnActivationSince], the first sharing of each DKEK is retained in addition to that limit.
+// [View.isClusterDKEK] needs it to recognise a device with an old DKEK, and [FormerDevice.Exposure] to
+// tell when a DKEK became current.
 func (t *txn) evictOldSharings() {
-	t.trimTable(TableSharings, byPrimaryKey, MaxRetainedSharings, func(r row) bool {
+	var first map[dkek.KCV]SharingRef
+	if t.clusterVersion() >= evictOnActivationSince {
+		first = t.firstSharings()
+	}
+	t.trimTable(TableSharings, byPrimaryKey, MaxRetainedSharings+len(first), func(r row) bool {
 		s := r.(*SharingRow)
+		if ref, ok := first[s.KCV]; ok && ref == s.Ref() {
+			return false
+		}
 		if s.Status != SharingSuperseded && s.Status != SharingDropped {
 			return false
 		}
 		return t.clusterVersion() < selectiveEvictionSince || !t.awaitsShareErasure(s)
 	})
+}
+
+// firstSharings returns, by the check value of each DKEK, its oldest sharing in the state that has been
+// current.
+func (v *View) firstSharings() map[dkek.KCV]SharingRef {
+	first := map[dkek.KCV]SharingRef{}
+	for s := range v.Sharings() {
+		if _, seen := first[s.KCV]; !seen && s.Proven != 0 {
+			first[s.KCV] = s.Ref()
+		}
+	}
+	return first
 }
 
 // awaitsShareErasure reports whether a member has yet to erase its share of the superseded or dropped

@@ -1,10 +1,12 @@
 package fsm_test
 
 import (
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func (l *lab) remembers(o *fsm.CeremonyRequest) bool { return l.row(o) != nil }
@@ -55,22 +57,65 @@ func TestASharingStaysUntilItsSharesAreErased(t *testing.T) {
 		l.addRecipients(o, l.nodes...)
 		return l.signedBy(o)
 	}
-	o := reshare()
-	l.approve(o, l.alice)
-	l.deal(o)
-	l.prove(o)
-	l.self(a, l.close(o, a, fsm.OutcomeSuccess))
+	for range 2 { // the test is about epoch 2, since the first sharing of a DKEK is never evicted
+		o := reshare()
+		l.approve(o, l.alice)
+		l.deal(o)
+		l.prove(o)
+		l.self(a, l.close(o, a, fsm.OutcomeSuccess))
+	}
 	for range fsm.MaxRetainedSharings {
 		l.self(a, l.close(reshare(), a, fsm.OutcomeFailed))
 	}
-	if _, ok := l.machine.State().Sharing(1, 1); !ok {
+	if _, ok := l.machine.State().Sharing(2, 1); !ok {
 		t.Fatal("a sharing is forgotten whose shares are not erased")
 	}
 	for _, p := range l.nodes {
-		l.self(p, &fsm.OldShareErased{Node: p.id, Epoch: 1, Attempt: 1})
+		l.self(p, &fsm.OldShareErased{Node: p.id, Epoch: 2, Attempt: 1})
 	}
 	l.self(a, l.close(reshare(), a, fsm.OutcomeFailed))
-	if _, ok := l.machine.State().Sharing(1, 1); ok {
+	if _, ok := l.machine.State().Sharing(2, 1); ok {
 		t.Error("it stays after that")
+	}
+}
+
+func TestSuccessfulResharesEvictOldSharings(t *testing.T) {
+	testtier.Long(t)
+	const reshares = fsm.MaxRetainedSharings + 5
+	for version, wantRows := range map[uint64]int{12: reshares + 3, 13: fsm.MaxRetainedSharings + 2} {
+		l, _ := labAtVersion(t, version)
+		b := l.join("node-b")
+		l.createDKEK(2)
+		l.createKey("k")
+		l.rekeyToDrop()
+		l.reshareWith(retiring)
+		for range reshares {
+			for s := range l.machine.State().Sharings() {
+				if s.Status != fsm.SharingSuperseded || len(s.Erased) > 0 {
+					continue
+				}
+				for _, p := range l.nodes {
+					l.self(p, &fsm.OldShareErased{Node: p.id, Epoch: s.Plan.Epoch, Attempt: s.Plan.Attempt})
+				}
+			}
+			l.reshareWith(func(*fsm.CeremonyRequest, *fsm.SharingRow) {})
+		}
+
+		rows := slices.Collect(l.machine.State().Sharings())
+		if len(rows) != wantRows {
+			t.Errorf("version %d: %d sharings, want %d", version, len(rows), wantRows)
+		}
+		if rows[0].Plan.Epoch != 1 || !rows[1].Plan.IsRekey() {
+			t.Errorf("version %d: the first sharing of a DKEK was evicted", version)
+		}
+
+		// A device with the retired DKEK is still recorded when it leaves.
+		l.filled(b, "card")
+		l.filled(b, "next")
+		if !slices.ContainsFunc(slices.Collect(l.machine.State().FormerDevices()), func(d *fsm.FormerDevice) bool {
+			return d.Serial == "card"
+		}) {
+			t.Errorf("version %d: a device with the retired DKEK left unrecorded", version)
+		}
 	}
 }

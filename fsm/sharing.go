@@ -275,8 +275,9 @@ func (cmd *OldShareErased) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// activateSharing makes s the current sharing. It demotes the sharings that s replaces, and closes
-// the ceremonies that depend on them. It does not check that s is proven.
+// activateSharing makes s the current sharing. It demotes the sharings that s replaces, closes the
+// ceremonies that depend on them, and evicts old sharings if there are too many. It does not check
+// that s is proven.
 func (t *txn) activateSharing(s *SharingRow) {
 	previous, _ := t.ProvenSharing() // nil if s is the first sharing
 	for _, other := range slices.Collect(t.Sharings()) {
@@ -312,6 +313,10 @@ func (t *txn) activateSharing(s *SharingRow) {
 			with("threshold", formatInt(current.Plan.Threshold)).
 			with("holder", t.formatHolders(current.Plan.Holders)...))
 	t.recordDKEKChange(previous, &current)
+
+	if t.clusterVersion() >= evictOnActivationSince {
+		t.evictOldSharings()
+	}
 }
 
 // dropSharing marks a sharing that never became current as dropped, and evicts old sharings if there
