@@ -40,10 +40,15 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
+// restoreOverflowCountSince is the first command version in which a restore carries over the number of
+// unlisted devices. A backup of an earlier version counts them as at most one more device, because the
+// result is part of the digest in a recovery plan, on which all releases must agree.
+const restoreOverflowCountSince = 13
+
 // mergeFormerDevice adds d to the former devices, or merges it into the existing row with the same
 // serial number. d comes from outside the replicated state: from an operator, or from a node's own
 // records during a restore. A merge does not clear a recorded loss, and does not replace the row's
-// DKEK with an older one. d.Open is ignored.
+// DKEK with an older one. d.Open is ignored unless d is an overflow row: see [restoreOverflowCountSince].
 func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost, d.Kept} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
@@ -59,6 +64,11 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	}
 	if d.KCV == (dkek.KCV{}) {
 		return refuse(BadRequest, "a former device needs the check value of its DKEK")
+	}
+
+	var knownUnlisted uint64 // the count in d, if d is a node's copy of the overflow row
+	if d.Serial == "" && t.clusterVersion() >= restoreOverflowCountSince {
+		knownUnlisted = d.Open
 	}
 
 	// If there is no capacity for a new row, drop the serial number, which selects the overflow row.
@@ -85,7 +95,10 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	if d.Serial != "" {
 		merged.Open = 0
 	}
-	if d.Lost == "" {
+	if knownUnlisted > 0 {
+		// The node's copy continues the count in the backup, so a sum would count devices twice.
+		merged.Open = max(merged.Open, knownUnlisted)
+	} else if d.Lost == "" {
 		merged.Open++
 	}
 	if merged.Lost != "" {

@@ -81,3 +81,32 @@ func TestALossRaisesTheDKEKOfAListedDevice(t *testing.T) {
 		}
 	}
 }
+
+// Below command version 13 the count must not change, because it is part of the digest in a signed plan.
+func TestARestoreRetainsTheCountOfUnlistedDevices(t *testing.T) {
+	overflow := func(open uint64, lost string) fsm.FormerDevice {
+		return fsm.FormerDevice{KCV: labKCV, Open: open, Lost: lost}
+	}
+	for _, test := range []struct {
+		name               string
+		merged             []fsm.FormerDevice
+		wantAt12, wantAt13 uint64
+	}{
+		{"new row", []fsm.FormerDevice{overflow(5, "")}, 1, 5},
+		{"lost", []fsm.FormerDevice{overflow(5, "stolen")}, 0, 5},
+		{"higher count", []fsm.FormerDevice{overflow(2, ""), overflow(5, "")}, 2, 5},
+		{"lower count", []fsm.FormerDevice{overflow(5, ""), overflow(2, "")}, 2, 5},
+	} {
+		for version, want := range map[uint64]uint64{12: test.wantAt12, 13: test.wantAt13} {
+			l, _ := labAtVersion(t, version)
+			backup := &fsm.Backup{Machine: l.machine}
+			restored, err := backup.WithDevices(test.merged, &fsm.RecoverStatement{Index: 99})
+			if err != nil {
+				t.Fatal(err)
+			}
+			if got := slices.Collect(restored.Machine.State().FormerDevices())[0].Open; got != want {
+				t.Errorf("%s at version %d: %d unresolved devices, want %d", test.name, version, got, want)
+			}
+		}
+	}
+}
