@@ -82,6 +82,27 @@ func TestALossRaisesTheDKEKOfAListedDevice(t *testing.T) {
 	}
 }
 
+// An adopted version is recorded as first wrapped under the former DKEK, but may be older than that.
+func TestADeviceFromBeforeTheFormerDKEKOpensAnAdoptedKey(t *testing.T) {
+	l := ready(t, 3)
+	a := l.nodes[0]
+	l.self(a, l.recoverCommand(a, 2))
+	l.createKey("k")
+	l.rekeyToDrop()
+	l.must(l.alice, a, &fsm.DeviceLost{Serial: "card", KCV: dkek.KCV{0xee}, Reason: "stolen"})
+	opensKeys := func() bool {
+		view := l.machine.State()
+		return slices.Collect(view.FormerDevices())[0].Exposure(view).OpensKeys
+	}
+	if opensKeys() {
+		t.Fatal("the device opens a key that was generated under a newer DKEK")
+	}
+	l.must(l.alice, a, &fsm.KeyImportAt{Import: *l.keyImport("adopted", 1), Adopted: true})
+	if !opensKeys() {
+		t.Error("the device does not open the adopted key")
+	}
+}
+
 // Below command version 13 the count must not change, because it is part of the digest in a signed plan.
 func TestARestoreRetainsTheCountOfUnlistedDevices(t *testing.T) {
 	overflow := func(open uint64, lost string) fsm.FormerDevice {
