@@ -84,7 +84,6 @@ const (
 	MaxDeviceReports        = 256             // [ReportStatement] values in one ceremony, or on one sharing
 	MaxDeviceReportsPerNode = dkek.MaxHolders // the number of those reports that one node can contribute
 	MaxDeviceCertBytes      = 2048            // a device certificate in a ceremony request
-	MaxHPKEKeyBytes         = 2048            // an HPKE public key; this package does not enforce it
 	MaxSignatureBytes       = 128             // the signature of a node, operator or approver
 	MaxDrillSample          = 1000            // wrapped keys that one drill tests
 	MaxShareFiles           = 128             // share files that one dealer reads when shares are imported

@@ -185,7 +185,7 @@ const deviceFull = "a key is taken out to make room, and loaded again from its w
 var internalLimits = []string{
 	"fsm.MaxAborts", "fsm.MaxAutoUpgradeVersion", "fsm.MaxBatchItems", "fsm.MaxBlobKinds",
 	"fsm.MaxCeremonyRequestBytes", "fsm.MaxDeviceCertBytes", "fsm.MaxDeviceReports", "fsm.MaxDeviceReportsPerNode",
-	"fsm.MaxErrorMessageLen", "fsm.MaxHPKEKeyBytes", "fsm.MaxIncarnation", "fsm.MaxMemberChanges",
+	"fsm.MaxErrorMessageLen", "fsm.MaxIncarnation", "fsm.MaxMemberChanges",
 	"fsm.MaxPublicKeyBytes", "fsm.MaxSignatureBytes", "fsm.MaxSnapshotRowBytes", "hsm.MaxRandom",
 	"hsm.MaxTag", "node/api.MaxAttached",
 }
