@@ -35,6 +35,42 @@ func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, content SlotContent)
 	return content
 }
 
+// isOtherKey reports whether a tagged object holds a different key than version, which the request in
+// its tag created. After a restore, a repeated request creates a second key. The object may then be
+// the only copy of the first one, which was acknowledged too.
+//
+// If there are no public keys to compare and the slot table cannot tell, an object from another
+// incarnation is proven in the device. It counts as a different key unless the proof succeeds.
+func (d *Device) isOtherKey(
+	ctx context.Context, view *fsm.View, object hsm.Object, tag ObjectTag, version *fsm.Version,
+) bool {
+	key, ok := view.KeyByID(version.Key)
+	if !ok || (object.Type != "" && object.Type != key.Type) {
+		return true
+	}
+	if object.Public != nil {
+		return !publicKeyMayMatch(object, version)
+	}
+	switch state := d.slots.stateOf(object.Slot, tag); {
+	case state == slotQuarantined:
+		return true
+	case state == slotLoaded || tag.Incarnation == view.Incarnation():
+		return false
+	}
+	public, err := VersionPublicKey(version)
+	return err != nil || d.ProveKey(ctx, object.Slot, key, version, public) != nil
+}
+
+// stateOf returns the state of a slot, or slotUnknown if the table has no object with that tag there.
+func (s *SlotTable) stateOf(slot hsm.Slot, tag ObjectTag) slotState {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if content := s.contentLocked(slot); s.valid && content != nil && content.Tag == tag {
+		return content.state
+	}
+	return slotUnknown
+}
+
 // releaseAsDuplicate releases a slot that the caller has claimed, after a proof has shown that the
 // object in it is not the key of version. The object becomes a duplicate or is quarantined.
 func (s *SlotTable) releaseAsDuplicate(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {

@@ -21,7 +21,7 @@ import (
 
 // isSafeToErase reports whether an object can be erased from the device without losing a key. For an
 // object without a tag ([ObjectTag]), match is the version that has the same key, or nil.
-func isSafeToErase(view *fsm.View, object hsm.Object, match *fsm.Version) bool {
+func (d *Device) isSafeToErase(ctx context.Context, view *fsm.View, object hsm.Object, match *fsm.Version) bool {
 	tag, tagged := parseTag(object.Tag)
 	if !tagged {
 		// The object may belong to another program. If the cluster has destroyed its own version of
@@ -30,11 +30,11 @@ func isSafeToErase(view *fsm.View, object hsm.Object, match *fsm.Version) bool {
 	}
 
 	// A node created the object, and the tag names the request for which it did so.
-	if _, aborted := view.Aborted(tag.request); aborted {
+	if isAborted(view, tag) {
 		return true
 	}
 	version, ok := view.VersionByRequest(tag.request)
-	if !ok {
+	if !ok || d.isOtherKey(ctx, view, object, tag, version) {
 		return false
 	}
 	return !version.State.Live() || hasBackup(view, version)

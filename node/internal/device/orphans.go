@@ -32,6 +32,14 @@ type taggedSlot struct {
 // [Reconciler.isNewerThanLog].
 const reasonNewerThanLog = "the state is older than this object: the cluster or this node was restored from an old copy"
 
+// isAborted reports whether view has an Abort that applies to the object with the given tag. An object
+// from another incarnation may have become a key before a restore, whatever became of its request
+// when that was repeated.
+func isAborted(view *fsm.View, tag ObjectTag) bool {
+	_, aborted := view.Aborted(tag.request)
+	return aborted && tag.Incarnation == view.Incarnation()
+}
+
 // sweepOrphans is the reconciler task that cleans up after failed key creations. It aborts the
 // requests of orphans, and deletes duplicates and the objects of aborted requests.
 func (r *Reconciler) sweepOrphans(ctx context.Context) (time.Duration, error) {
@@ -61,14 +69,16 @@ func (r *Reconciler) sweepOrphans(ctx context.Context) (time.Duration, error) {
 	return 0, errors.Join(errs...)
 }
 
-// awaitOrphanSweep waits briefly for sweepOrphans to resolve the remaining orphans. Until its
-// request is aborted, an orphan looks like the only copy of a key, and so prevents the device from
-// being erased.
+// awaitOrphanSweep waits briefly for sweepOrphans to resolve the remaining orphans and duplicates.
+// Until then, each looks like the only copy of a key, and so prevents the device from being erased.
 func (d *Device) awaitOrphanSweep(ctx context.Context) {
 	// The task may first have to sit out a pause of up to maxTaskDelay.
 	ctx, cancel := context.WithTimeout(ctx, 2*maxTaskDelay)
 	defer cancel()
-	for len(d.slots.slotsInState(slotOrphan)) > 0 && wait.Sleep(ctx, minTaskDelay) {
+	isPending := func() bool {
+		return len(d.slots.slotsInState(slotOrphan)) > 0 || len(d.slots.slotsInState(slotDuplicate)) > 0
+	}
+	for isPending() && wait.Sleep(ctx, minTaskDelay) {
 		d.Reconciler().WakeUp()
 	}
 }
@@ -253,7 +263,11 @@ func (d *Device) deleteByRequests(
 
 // matchRequest reports whether an object belongs to one of the given requests, and to which. An
 // object without a tag is looked up in requestBySlot. If the request has created a key version, an
-// object with a different public key does not match.
+// object with a different public key does not match. If it has not, an object from another
+// incarnation does not match (see isAborted).
+//
+// Symmetric keys are not compared, so that a Destroy never depends on a proof. If a request created
+// one before a restore and another after it, the Destroy of the second deletes both.
 func matchRequest(
 	view *fsm.View, object hsm.Object, requests map[fsm.RequestID]bool, requestBySlot map[hsm.Slot]fsm.RequestID,
 ) (request fsm.RequestID, ok bool) {
@@ -267,7 +281,10 @@ func matchRequest(
 		return request, false
 	}
 	version, committed := view.VersionByRequest(request)
-	return request, !committed || publicKeyMayMatch(object, version)
+	if !committed {
+		return request, !tagged || tag.Incarnation == view.Incarnation()
+	}
+	return request, publicKeyMayMatch(object, version)
 }
 
 // listForRequests lists at least the objects whose tags name one of the given requests. If listAll

@@ -42,7 +42,12 @@ func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Qu
 	if scanErr := d.slots.ScanIfNeeded(ctx); errors.Is(scanErr, ErrForeignDKEK) {
 		objects, err := d.listObjects(ctx)
 		for _, object := range objects {
-			if tag, tagged := parseTag(object.Tag); tagged {
+			tag, tagged := parseTag(object.Tag)
+			if !tagged {
+				continue
+			}
+			version, committed := view.VersionByRequest(tag.request)
+			if !committed || d.isOtherKey(ctx, view, object, tag, version) {
 				addQuarantined(&q, view, tag, object)
 			}
 		}
@@ -62,7 +67,14 @@ func (s *SlotTable) quarantinedKeys(view *fsm.View) (q safety.Quarantine, _ erro
 	// otherSlots excludes the cluster's keys, so this loop is short even for a large device.
 	for _, content := range s.otherSlots {
 		// An object with a zero tag was not created by a node.
-		if content.state == slotQuarantined && content.Tag != (ObjectTag{}) {
+		if content.state != slotQuarantined || content.Tag == (ObjectTag{}) {
+			continue
+		}
+		// An object that was quarantined before the state had a version for its request has not been
+		// compared with that version yet, and is most likely its key.
+		_, committed := view.VersionByRequest(content.Tag.request)
+		awaitsComparison := committed && content.provisional && content.ref == (fsm.VersionRef{})
+		if !awaitsComparison {
 			addQuarantined(&q, view, content.Tag, content.Object)
 		}
 		if q.Truncated {
@@ -72,18 +84,19 @@ func (s *SlotTable) quarantinedKeys(view *fsm.View) (q safety.Quarantine, _ erro
 	return q, nil
 }
 
-// addQuarantined adds an object to q, unless view shows that the request in its tag was committed or
-// aborted. If q is full, it sets q.Truncated instead.
+// addQuarantined adds an object to q, unless it was aborted. The object must not be the key of the
+// version that its request created. If q is full, it sets q.Truncated instead.
 func addQuarantined(q *safety.Quarantine, view *fsm.View, tag ObjectTag, object hsm.Object) {
-	_, committed := view.VersionByRequest(tag.request)
-	_, aborted := view.Aborted(tag.request)
 	switch {
-	case committed || aborted:
+	case isAborted(view, tag):
 		// The state accounts for the object.
 	case len(q.Keys) == survey.MaxQuarantined:
 		q.Truncated = true
 	default:
 		key := safety.QuarantinedKey{Request: tag.request, Label: text.Printable(object.Label)}
+		if version, ok := view.VersionByRequest(tag.request); ok && key.Label == "" {
+			key.Label = versionName(view, version) // the table drops the label of an object that fails its proof
+		}
 		if public := objectPublicKeyDER(object); public != nil {
 			key.Public = fsm.FingerprintOf(public)
 		}

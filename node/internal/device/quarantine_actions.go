@@ -26,10 +26,10 @@ func notQuarantinedError(slot hsm.Slot) error {
 }
 
 // findOnlyCopies returns those of the listed objects, and of the certificates stored with them, that
-// would be lost if the device were erased. It may compute MACs in the device to identify symmetric
-// keys.
+// would be lost if the device were erased. It may compute MACs or signatures in the device to
+// identify keys.
 //
-// It does not use the [SlotTable], so it also works for a device without the cluster's DKEK, for
+// It does not need the [SlotTable], so it also works for a device without the cluster's DKEK, for
 // which the table is not valid. In such a device, the result serves as the list of quarantined
 // objects.
 func (d *Device) findOnlyCopies(
@@ -46,7 +46,7 @@ func (d *Device) findOnlyCopies(
 			onlyCopies = append(onlyCopies, cert)
 		}
 
-		if isSafeToErase(view, object, untaggedVersions[object.Slot]) {
+		if d.isSafeToErase(ctx, view, object, untaggedVersions[object.Slot]) {
 			continue
 		}
 		tag, tagged := parseTag(object.Tag)
