@@ -86,7 +86,7 @@ type attemptOutcome struct {
 // The result's Node is the node whose response was final, even if that was an error. If every attempt
 // fails, the error wraps [local.ErrNotHere] and the error of each attempt. However, if the input was
 // too large for every device that was tried, it is just the local device's error.
-// Once ctx is done, the next outcome is returned as it is, whatever it may be.
+// Once ctx is done, the next outcome is returned, or the error of ctx if that is a busy response.
 func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	baseResult OperationResult, localErr error) (OperationResult, error) {
 	r := &operationRouter{keys: k, auth: auth, op: op.cloneInputs(), baseResult: baseResult}
@@ -98,19 +98,22 @@ func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *au
 	var peerErrs []error
 	for outcome := range runHedged(ctx, r.nextCall) {
 		r.inFlight--
-		succeeded := outcome.err == nil && !outcome.busy
-		if succeeded || outcome.final || ctx.Err() != nil {
-			if outcome.err == nil {
-				k.latencyDeviation.Add(outcome.elapsed - outcome.target.expectedDuration)
-			}
-			return outcome.result, outcome.err
-		}
 		if outcome.busy {
+			if err := ctx.Err(); err != nil {
+				return r.emptyResult(), err
+			}
 			// The peer remains a candidate, now with the load that it has just reported.
 			outcome.target.tried = false
 			outcome.target.wasBusy = true
 			r.busyResponses++
 			continue
+		}
+		if outcome.err == nil {
+			k.latencyDeviation.Add(outcome.elapsed - outcome.target.expectedDuration)
+			return outcome.result, nil
+		}
+		if outcome.final || ctx.Err() != nil {
+			return outcome.result, outcome.err
 		}
 
 		r.failures++
@@ -331,7 +334,7 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 			target:  target,
 			result:  r.emptyResult(),
 			err:     err,
-			busy:    busy,
+			busy:    busy && err == nil,
 			elapsed: time.Since(start),
 		}
 		if err != nil && outcome.elapsed >= hedgeDelay {
