@@ -137,17 +137,26 @@ func (p *PinnedOperators) verifyParentProvision(view *fsm.View, child *VerifiedC
 	if reshare.Kind != fsm.CeremonyReshare || reshare.Plan == nil || reshare.Cites.Ceremony == reshare.Ceremony {
 		return refuse("only a reshare follows a provision")
 	}
-	if row, ok := view.Ceremony(reshare.Cites.Ceremony); !ok || row.Kind != fsm.CeremonyProvision {
+	row, ok := view.Ceremony(reshare.Cites.Ceremony)
+	if !ok || row.Kind != fsm.CeremonyProvision {
 		return refuse("there is no such provision")
+	}
+	// Check the parent's request before its approvals. In a forged state, row.Kind may be false, and
+	// requests that cite each other would make VerifyPastApproval recurse without end.
+	provision, err := fsm.ParseCeremonyRequest(row.Open)
+	if err != nil {
+		return err
+	}
+	if provision.Kind != fsm.CeremonyProvision || provision.Cites != nil {
+		return refuse("it is another one")
 	}
 	parent, err := p.VerifyPastApproval(view, reshare.Cites.Ceremony)
 	if err != nil {
 		return err
 	}
 
-	provision := parent.Request
 	switch {
-	case provision.Kind != fsm.CeremonyProvision || provision.Cites != nil || parent.RequestHash != reshare.Cites.Hash:
+	case parent.RequestHash != reshare.Cites.Hash:
 		return refuse("it is another one")
 	case !announcesReshare(provision, reshare):
 		return refuse("it names another successor, or none")
