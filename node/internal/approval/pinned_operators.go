@@ -61,9 +61,10 @@ type Hooks struct {
 	// ceremony except reshare. Those approvals must not authorise more than one reshare.
 	CitedByOther func(provision, reshare fsm.CeremonyID) bool
 
-	// BeforeChange, if not nil, is called with a view whose new operator sets have been verified, just
-	// before they are pinned. It must not call methods of PinnedOperators, whose mutex is held.
-	BeforeChange func(*fsm.View)
+	// BeforeChange, if not nil, is called just before new operator sets from view are pinned. The sets
+	// up to the number lastVerified have been verified, and any later ones are invalid. It must not call
+	// methods of PinnedOperators, whose mutex is held.
+	BeforeChange func(view *fsm.View, lastVerified uint64)
 }
 
 // PinnedOperators holds the operators that this node trusts. It is safe for concurrent use.
@@ -306,8 +307,10 @@ func (p *PinnedOperators) Start(membership *local.Membership) {
 func (p *PinnedOperators) Sync(view *fsm.View) { _ = p.verifyAndPin(view) }
 
 // verifyAndPin verifies the operator sets in view that follow the current one, and pins them together
-// with the dual control setting. If any of the sets is invalid, it changes nothing. It records its
-// result in p.syncErr.
+// with the dual control setting. It records its result in p.syncErr.
+//
+// If a set is invalid, it returns an error, but still pins the sets before it. Otherwise a forged set
+// could make the node continue to trust operators that a valid change has removed.
 func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -317,10 +320,12 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 	}
 
 	sets, dualControl := p.sets, p.dualControl
+	var verifyErr error
 	for record := range view.OperatorChanges(sets[len(sets)-1].Number + 1) {
 		next, err := fsm.VerifyOperatorChange(sets[len(sets)-1], record)
 		if err != nil {
-			return fmt.Errorf("node: pins: operator set %d: %w", record.Number, err)
+			verifyErr = fmt.Errorf("node: pins: operator set %d: %w", record.Number, err)
+			break
 		}
 		sets = append(slices.Clip(sets), next) // Clip keeps append from writing to the array of p.sets
 		// Take the policy from the signed request, which VerifyOperatorChange has parsed successfully.
@@ -335,12 +340,13 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 	}
 
 	if len(sets) == len(p.sets) && dualControl == p.dualControl {
-		return nil
+		return verifyErr
 	}
 	if p.hooks.BeforeChange != nil && len(sets) > len(p.sets) {
-		p.hooks.BeforeChange(view)
+		p.hooks.BeforeChange(view, sets[len(sets)-1].Number)
 	}
-	return p.saveLocked(sets, dualControl)
+	saveErr := p.saveLocked(sets, dualControl)
+	return errors.Join(verifyErr, saveErr)
 }
 
 // ResealOperatorsFile re-encrypts [OperatorsFile] when the node's seal secret is changed. It is

@@ -52,7 +52,7 @@ type ChangeRecorder struct {
 	mu sync.Mutex // guards lastRecorded, and serialises updates of SignedChangesFile
 
 	// lastRecorded identifies the last state whose signed changes were recorded. It holds the number of
-	// that state's operator set, and its count of membership changes.
+	// that state's last verified operator set, and its count of membership changes.
 	lastRecorded [2]uint64
 }
 
@@ -74,26 +74,27 @@ func (r *ChangeRecorder) Start(membership *local.Membership, operators *approval
 		}
 		// A malicious leader can forge the state, so its operator set must have been verified.
 		if _, isPinned := operators.Lookup(cluster.Operators.Ref()); isPinned {
-			r.RecordSignedChanges(view)
+			r.RecordSignedChanges(view, cluster.Operators.Number)
 		}
 	})
 }
 
 // RecordSignedChanges adds the signed changes in view to [SignedChangesFile]. It logs a failure, and the
-// next call tries again.
+// next call tries again. It omits the operator sets after the number lastVerified, because a forged one
+// would stay in the file permanently.
 //
 // It must be called before a new operator set is pinned. If the node pinned the set first and then lost
 // its log, it could not restore any backup: each would end at an older set than the pinned one, and the
 // change that connects the two would be missing.
-func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View) {
+func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View, lastVerified uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	cluster, _ := view.Cluster()
-	current := [2]uint64{cluster.Operators.Number, cluster.Changes}
+	current := [2]uint64{lastVerified, cluster.Changes}
 	if r.lastRecorded == current {
 		return
 	}
-	if err := appendSignedChanges(r.node, view); err != nil {
+	if err := appendSignedChanges(r.node, view, lastVerified); err != nil {
 		r.node.Logger().Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
 		return
 	}
@@ -105,7 +106,7 @@ func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View) {
 //
 // Recorded changes are retained even if view does not have them, since view may be an old state while the
 // log is being replayed. Only the oldest rotations are dropped, once there are too many.
-func appendSignedChanges(n *local.Node, view *fsm.View) error {
+func appendSignedChanges(n *local.Node, view *fsm.View, lastVerified uint64) error {
 	needsWrite := false
 	recorded, err := readSignedChanges(n)
 	if err != nil {
@@ -114,6 +115,9 @@ func appendSignedChanges(n *local.Node, view *fsm.View) error {
 		needsWrite = true
 	}
 	inState := fsm.SignedChangesOf(view)
+	inState.Governs = slices.DeleteFunc(inState.Governs, func(record fsm.OperatorSetRecord) bool {
+		return record.Number > lastVerified
+	})
 
 	// Governs lists all operator changes since the cluster was created, so new ones are at the end.
 	if count := len(recorded.Governs); len(inState.Governs) > count {
