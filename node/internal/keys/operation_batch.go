@@ -54,8 +54,8 @@ type ItemResult struct {
 // returned only after every required audit sink has accepted its record. If auditing fails, the last
 // result has the audit error, and the results that were not recorded are discarded.
 //
-// If b has several items, trace and trace.OnEstimate must not be nil. After the first item, OnEstimate
-// is called with the expected duration of the rest.
+// trace may be nil. If b has several items, [RouteTrace.OnEstimate] is called after the first one with
+// the expected duration of the rest.
 func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
 	trace *RouteTrace) ([]ItemResult, error) {
 	if err := k.CheckReady(); err != nil {
@@ -140,7 +140,9 @@ func (b *batchRun) performFirstItem(ctx context.Context, trace *RouteTrace) (wor
 
 	remainingWork := time.Since(b.startedAt) * time.Duration(remainingItems)
 	parallelism := k.parallelism(b.Here)
-	trace.OnEstimate(remainingWork / time.Duration(parallelism))
+	if trace != nil && trace.OnEstimate != nil {
+		trace.OnEstimate(remainingWork / time.Duration(parallelism))
+	}
 	switch {
 	case k.device.IsHardware():
 		// Keep an item queued behind each one in progress, so that the devices are never idle.
