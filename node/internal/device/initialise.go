@@ -72,7 +72,7 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 	}
 
 	// The user PIN has been set, so earlier rejections no longer apply.
-	return d.rejectedPINs.clearKind(UserPINKind)
+	return d.rejectedPINs.clearUserPINs(d.querySerial(ctx))
 }
 
 // markErased takes the device out of use until a probe finds a complete DKEK in it. The caller must

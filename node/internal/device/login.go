@@ -213,7 +213,17 @@ func (d *Device) readConfiguredPIN(ctx context.Context) (*hsm.Secret, error) {
 	return readPIN(ctx, d.token.PIN, "PIN")
 }
 
-// recordPINChange retains newPIN for later logins and clears the records of rejected user PINs.
+// querySerial returns the serial number that the device reports. If the query fails, it falls back to
+// [Device.Serial].
+func (d *Device) querySerial(ctx context.Context) string {
+	if info, err := d.token.Info(ctx); err == nil {
+		return info.Serial
+	}
+	return d.Serial()
+}
+
+// recordPINChange retains newPIN for later logins and clears the records of the user PINs that
+// this device has rejected.
 //
 // If oldPIN is not nil and differs from newPIN, it is then recorded as rejected. Otherwise a source
 // that still returns the old PIN would cost a try after the next restart.
@@ -221,10 +231,10 @@ func (d *Device) recordPINChange(ctx context.Context, newPIN, oldPIN *hsm.Secret
 	d.enteredPIN.Swap(newPIN.Clone()).Wipe()
 	d.RequestProbe()
 
-	err := d.rejectedPINs.clearKind(UserPINKind)
-	info, infoErr := d.token.Info(ctx)
-	if infoErr == nil && oldPIN != nil && !oldPIN.Equal(newPIN) {
-		attempt, recordErr := d.rejectedPINs.newAttempt(UserPINKind, info.Serial, oldPIN)
+	serial := d.querySerial(ctx)
+	err := d.rejectedPINs.clearUserPINs(serial)
+	if oldPIN != nil && !oldPIN.Equal(newPIN) {
+		attempt, recordErr := d.rejectedPINs.newAttempt(UserPINKind, serial, oldPIN)
 		if recordErr == nil {
 			recordErr = d.rejectedPINs.recordRejected(attempt)
 		}

@@ -292,16 +292,18 @@ func (r *RejectedPINs) ClearUserPIN(serial string, pin *hsm.Secret) error {
 	return r.removeAttempt(attempt)
 }
 
-// clearKind removes the attempts of the given kind, for all devices. It is called after a new PIN
-// has been set. If the file cannot be read, clearKind discards the whole file.
-func (r *RejectedPINs) clearKind(kind PINKind) error {
+// clearUserPINs removes the attempts with user PINs for one device. It is called after a new PIN has
+// been set in that device. If the file cannot be read, clearUserPINs discards the whole file.
+func (r *RejectedPINs) clearUserPINs(serial string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.loadLocked(); err != nil {
 		r.attempts = nil
 		r.loaded = true
 	}
-	r.attempts = slices.DeleteFunc(r.attempts, func(a pinAttempt) bool { return a.Kind == kind })
+	r.attempts = slices.DeleteFunc(r.attempts, func(a pinAttempt) bool {
+		return a.Kind == UserPINKind && a.Serial == serial
+	})
 	return r.saveLocked()
 }
 
