@@ -93,12 +93,12 @@ func SortPeople(ceremonyID [16]byte, people []Person) {
 	})
 }
 
-// Escrows checks that p is a valid plan for an escrow to people, who must be listed in the order of
+// ValidateEscrowPeople checks that p is a valid plan for an escrow to people, who must be listed in the order of
 // p.Holders. If it is not, the error wraps [ErrInvalidPlan].
 //
 // The plan must have a threshold of at least 2, and must name the sharing from which it is dealt.
-// Use [Plan.EscrowOf] to check the plan against that sharing.
-func (p *Plan) Escrows(ceremonyID [16]byte, people []Person) error {
+// Use [Plan.ValidateEscrowSource] to check the plan against that sharing.
+func (p *Plan) ValidateEscrowPeople(ceremonyID [16]byte, people []Person) error {
 	fail := func(format string, args ...any) error {
 		return fmt.Errorf("dkek: escrow plan: %w: %s", ErrInvalidPlan, fmt.Sprintf(format, args...))
 	}
@@ -147,12 +147,12 @@ func validatePeople(people []Person) error {
 	return nil
 }
 
-// EscrowOf checks that p is a valid plan for an escrow dealt from the sharing source, whose DKEK has
+// ValidateEscrowSource checks that p is a valid plan for an escrow dealt from the sharing source, whose DKEK has
 // the check value kcv. If it is not, the error wraps [ErrInvalidPlan].
 //
 // The rules for the DKEK, its origin and the dealers are those of a reshare (see [Plan.Follows]). An
 // escrow does not replace source, however, so it must have the same epoch and attempt.
-func (p *Plan) EscrowOf(source *Sharing, kcv KCV) error {
+func (p *Plan) ValidateEscrowSource(source *Sharing, kcv KCV) error {
 	if p.Epoch != source.Plan.Epoch || p.Attempt != source.Plan.Attempt {
 		return invalidPlanError("escrow", "epoch and attempt are %d.%d, and the sharing has %d.%d",
 			p.Epoch, p.Attempt, source.Plan.Epoch, source.Plan.Attempt)

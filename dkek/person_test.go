@@ -38,8 +38,8 @@ func TestEscrowPlans(t *testing.T) {
 	kcv := dkek.KCV{1}
 	list := people("alice", "bob", "carol")
 	good := escrowPlan(s, 2, kcv, list)
-	check(t, good.Escrows(escrowed, list))
-	check(t, good.EscrowOf(s.Sharing, kcv))
+	check(t, good.ValidateEscrowPeople(escrowed, list))
+	check(t, good.ValidateEscrowSource(s.Sharing, kcv))
 	for name, change := range map[string]func(p *dkek.Plan, list []dkek.Person) (*dkek.Plan, []dkek.Person){
 		"of no sharing":       func(p *dkek.Plan, l []dkek.Person) (*dkek.Plan, []dkek.Person) { p.Previous = dkek.Hash{}; return p, l },
 		"another sharing":     func(p *dkek.Plan, l []dkek.Person) (*dkek.Plan, []dkek.Person) { p.Previous[0]++; return p, l },
@@ -71,14 +71,14 @@ func TestEscrowPlans(t *testing.T) {
 	} {
 		plan := *good
 		p, l := change(&plan, slices.Clone(list))
-		if err := errors.Join(p.Escrows(escrowed, l), p.EscrowOf(s.Sharing, kcv)); !errors.Is(err, dkek.ErrInvalidPlan) {
+		if err := errors.Join(p.ValidateEscrowPeople(escrowed, l), p.ValidateEscrowSource(s.Sharing, kcv)); !errors.Is(err, dkek.ErrInvalidPlan) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	two := people("alice", "bob")
 	two[1].Recipient = two[0].Recipient
 	dkek.SortPeople(escrowed, two)
-	if err := escrowPlan(s, 2, kcv, two).Escrows(escrowed, two); !errors.Is(err, dkek.ErrInvalidPlan) ||
+	if err := escrowPlan(s, 2, kcv, two).ValidateEscrowPeople(escrowed, two); !errors.Is(err, dkek.ErrInvalidPlan) ||
 		!strings.Contains(err.Error(), two[0].Name+" and "+two[1].Name+" have one recipient") {
 		t.Errorf("two names have one key: %v", err)
 	}

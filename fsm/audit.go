@@ -78,7 +78,7 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 	}
 
 	// The common attributes are repeated in each continuation record, so that a search for an actor,
-	// a key or a ceremony's requester (subject.Asker) finds those records too.
+	// a key or a ceremony's requester (subject.Requester) finds those records too.
 	name, role := t.identify(t.command.Actor.Who)
 	common := newAttrs(subject.ActorName, name)
 	rest := make(auditAttrs, 0, 8).
@@ -88,7 +88,7 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 	for _, attrs := range attrLists {
 		for _, attr := range attrs {
 			attr.Value = sanitiseText(attr.Value)
-			if attr.Name == subject.Key || attr.Name == subject.Asker {
+			if attr.Name == subject.Key || attr.Name == subject.Requester {
 				common = append(common, attr)
 			} else {
 				rest = append(rest, attr)
@@ -134,7 +134,7 @@ func packAuditDetail(text string, common, others auditAttrs, minOthers int) (str
 		fits := len(extended)+reserved <= MaxAuditDetailLen && jsonLen+reserved <= MaxAuditDetailJSONLen
 		if !fits && i >= minOthers {
 			leftOver := others[i:]
-			detail = subject.Append(detail, subject.Fact{Name: "more", Value: formatInt(len(leftOver))})
+			detail = subject.Append(detail, subject.Attr{Name: "more", Value: formatInt(len(leftOver))})
 			return string(detail), leftOver
 		}
 		detail = extended

@@ -18,7 +18,7 @@ import (
 // Audit records are part of the replicated state, which every build must reproduce from the same
 // log. The names, order and formatting of attributes must therefore not change once their command
 // version has been released. docs/reference/audit-records.md lists them.
-type auditAttrs []subject.Fact
+type auditAttrs []subject.Attr
 
 // newAttrs starts a list of attributes. The arguments are those of [auditAttrs.with].
 func newAttrs(name string, values ...string) auditAttrs { return auditAttrs(nil).with(name, values...) }
@@ -29,7 +29,7 @@ func newAttrs(name string, values ...string) auditAttrs { return auditAttrs(nil)
 func (a auditAttrs) with(name string, values ...string) auditAttrs {
 	for _, value := range values {
 		if value != "" {
-			a = append(a, subject.Fact{Name: name, Value: value})
+			a = append(a, subject.Attr{Name: name, Value: value})
 		}
 	}
 	return a

@@ -37,9 +37,9 @@ func (t *txn) ceremonyAttrs(encodedReq []byte) auditAttrs {
 
 	attrs := newAttrs("ceremony", req.Ceremony.String()).
 		with("ceremony_kind", req.Kind.String()).
-		with(subject.Asker, t.formatRequester(req)).
+		with(subject.Requester, t.formatRequester(req)).
 		with(subject.Key, req.KeyName())
-	attrs = append(attrs, req.workload().auditAttrs(subject.Asker)...)
+	attrs = append(attrs, req.workload().auditAttrs(subject.Requester)...)
 	if kindAttrs := req.Kind.spec().auditAttrs; kindAttrs != nil {
 		attrs = append(attrs, kindAttrs(t, req)...)
 	}
@@ -220,7 +220,7 @@ func (t *txn) auditOperatorChange(encodedReq []byte, approvals []Approval) {
 		return
 	}
 	common := newAttrs("ceremony", req.Ceremony.String()).
-		with(subject.Asker, t.formatRequester(req)).
+		with(subject.Requester, t.formatRequester(req)).
 		with("approved_by", t.formatSigners(approvals)...).
 		with("reason", req.Reason)
 

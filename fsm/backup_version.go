@@ -19,7 +19,7 @@ const backupCompatVersion = 6
 // downgradeForBackup returns the state to be written to a backup file: a copy of v that is
 // relabelled as [backupCompatVersion] if that is possible, and otherwise v itself.
 func (v *View) downgradeForBackup() *View {
-	if v.membersUpgradedAt(MaxAutoUpgradeVersion) && v.compatibleWithVersion6() {
+	if v.atVersionWithUpgradedMembers(MaxAutoUpgradeVersion) && v.compatibleWithVersion6() {
 		return v.withCommandVersion(backupCompatVersion)
 	}
 	return v
@@ -30,15 +30,15 @@ func (v *View) downgradeForBackup() *View {
 // It also raises the version of a cluster that really was at version 6 with all members upgraded.
 // The leader of such a cluster was about to do the same.
 func (v *View) undoBackupDowngrade() *View {
-	if v.membersUpgradedAt(backupCompatVersion) {
+	if v.atVersionWithUpgradedMembers(backupCompatVersion) {
 		return v.withCommandVersion(MaxAutoUpgradeVersion)
 	}
 	return v
 }
 
-// membersUpgradedAt reports whether the cluster is at exactly the given command version, and every
+// atVersionWithUpgradedMembers reports whether the cluster is at exactly the given command version, and every
 // member runs a release newer than 0.3.0.
-func (v *View) membersUpgradedAt(version uint64) bool {
+func (v *View) atVersionWithUpgradedMembers(version uint64) bool {
 	cluster, ok := v.Cluster()
 	return ok && cluster.Version == version && v.CommonVersion() > MaxAutoUpgradeVersion
 }

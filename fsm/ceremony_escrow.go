@@ -68,7 +68,7 @@ func (e *Escrow) Writes(id dkek.NodeID) bool {
 // that r names. It ignores the command version.
 func (r *CeremonyRequest) validateEscrow(uint64) *Error {
 	plan := &r.Escrow.Plan
-	if err := plan.Escrows(r.Ceremony, r.Escrow.Whose()); err != nil {
+	if err := plan.ValidateEscrowPeople(r.Ceremony, r.Escrow.Whose()); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
 	planSource := SharingRef{Epoch: plan.Epoch, Attempt: plan.Attempt, Hash: plan.Previous, KCV: plan.KCV}
@@ -87,7 +87,7 @@ func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
 		return refuse(Conflict, "the Open's source is not the sharing in force")
 	}
 	source := current.Sharing()
-	if err := req.Escrow.Plan.EscrowOf(&source, current.KCV); err != nil {
+	if err := req.Escrow.Plan.ValidateEscrowSource(&source, current.KCV); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
 

@@ -227,7 +227,7 @@ func (t *txn) hasSuccessor(provision CeremonyID) bool { return t.Successor(provi
 // Successor returns the reshare that inherited the approval of the provision, or nil if the state
 // contains none.
 func (v *View) Successor(provision CeremonyID) *Ceremony {
-	for c := range v.CeremoniesButUses() {
+	for c := range v.CeremoniesExceptKeyUses() {
 		if !c.Cited {
 			continue
 		}

@@ -111,3 +111,8 @@ func (v *View) Due(now int64) iter.Seq2[*Key, *Schedule] { return v.DueRotations
 //
 // Deprecated: Use [View.VersionsPerNode].
 func (v *View) Covered() map[dkek.NodeID]int { return v.VersionsPerNode() }
+
+// CeremoniesButUses iterates over the ceremonies, except those that approve key operations.
+//
+// Deprecated: Use [View.CeremoniesExceptKeyUses].
+func (v *View) CeremoniesButUses() iter.Seq[*Ceremony] { return v.CeremoniesExceptKeyUses() }

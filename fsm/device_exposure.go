@@ -46,7 +46,7 @@ type Exposure struct {
 
 // Exposure assesses d, which must be one of the former devices in v.
 func (d *FormerDevice) Exposure(v *View) Exposure {
-	d = v.withCurrentKCV(d)
+	d = v.withNewestKCV(d)
 	current, ok := v.ProvenSharing()
 	if !ok || d.KCV == current.KCV || v.isStagedDKEK(d.KCV) {
 		return Exposure{KCV: d.KCV, OpensKeys: true}
@@ -94,10 +94,10 @@ func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
 	return v.newestPossibleKCV(d.Node, d.Serial, d.KCV, 0) != d.KCV
 }
 
-// withCurrentKCV returns a copy of d. If d was recorded as lost but is in use by a member again, the
+// withNewestKCV returns a copy of d. If d was recorded as lost but is in use by a member again, the
 // copy has the check value of the newest DKEK that the device may have by now. A rekey provisions
 // such a device like any other, but the KCV in its row is not updated until it leaves again.
-func (v *View) withCurrentKCV(d *FormerDevice) *FormerDevice {
+func (v *View) withNewestKCV(d *FormerDevice) *FormerDevice {
 	updated := *d
 	if d.Lost == "" || d.Serial == "" {
 		return &updated
@@ -119,7 +119,7 @@ func (v *View) withCurrentKCV(d *FormerDevice) *FormerDevice {
 //
 // Ceremonies that were closed before the log index sinceIndex are ignored; 0 includes all of them.
 func (v *View) newestPossibleKCV(node dkek.NodeID, serial string, kcv dkek.KCV, sinceIndex uint64) dkek.KCV {
-	for c := range v.CeremoniesButUses() {
+	for c := range v.CeremoniesExceptKeyUses() {
 		releasedToNode := c.Kind == CeremonyProvision && len(c.Releases) > 0 && slices.Contains(c.Recipients, node)
 		closedTooEarly := c.Closed != 0 && c.Closed < sinceIndex
 		if !releasedToNode || closedTooEarly {

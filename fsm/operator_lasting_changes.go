@@ -89,7 +89,7 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 // records. That is normally the record's actor. In a ceremony, however, the actor merely performed the
 // last step, and an attribute of the form "name:fingerprint" identifies the requester.
 func (r *AuditRecord) requesterFingerprint() string {
-	if _, fingerprint, ok := strings.Cut(subject.Value(r.Detail, subject.Asker), ":"); ok {
+	if _, fingerprint, ok := strings.Cut(subject.Value(r.Detail, subject.Requester), ":"); ok {
 		return fingerprint
 	}
 	return r.Actor.Who.String()

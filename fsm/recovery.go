@@ -147,7 +147,7 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if s.State != t.nextMeta.digest() || s.Time != t.command.Time {
 		return Value{}, refuse(Conflict, "operators approved the recovery of another state, or for another time")
 	}
-	lostMembers, err := t.resolveLostMembers(s)
+	lostMembers, err := t.lookupLostMembers(s)
 	if err != nil {
 		return Value{}, err
 	}
@@ -194,9 +194,9 @@ func (t *txn) beginIncarnation(s *RecoverStatement, lostMembers []*Member) {
 	t.rescheduleAfterRecovery() // adjusts the scheduled key rotations to the new log time
 }
 
-// resolveLostMembers returns the rows of the members in s.Lost. They must be distinct, and must not
+// lookupLostMembers returns the rows of the members in s.Lost. They must be distinct, and must not
 // include the member that performs the recovery.
-func (t *txn) resolveLostMembers(s *RecoverStatement) ([]*Member, *Error) {
+func (t *txn) lookupLostMembers(s *RecoverStatement) ([]*Member, *Error) {
 	var lost []*Member
 	for i, id := range s.Lost {
 		m, err := t.lookupMember(id)

@@ -157,9 +157,9 @@ func (v *View) OpenCeremonies() iter.Seq[*Ceremony] {
 	return scanIndex[*Ceremony](v, TableCeremonies, indexOpenCeremonies, "")
 }
 
-// CeremoniesButUses is like [View.Ceremonies], but omits the key-use ceremonies, of which there can
+// CeremoniesExceptKeyUses is like [View.Ceremonies], but omits the key-use ceremonies, of which there can
 // be very many.
-func (v *View) CeremoniesButUses() iter.Seq[*Ceremony] {
+func (v *View) CeremoniesExceptKeyUses() iter.Seq[*Ceremony] {
 	return scanIndex[*Ceremony](v, TableCeremonies, indexNonKeyUseCeremonies, "")
 }
 

@@ -56,10 +56,10 @@ func (n *Node) hostIsLedHere() bool {
 
 // handOn lets another voter of the host's log lead if this member does and the other node can do more.
 func (n *Node) handOn(ctx context.Context) {
-	if n.handingOn.Take(ctx) != nil {
+	if n.handingOn.Acquire(ctx) != nil {
 		return
 	}
-	defer n.handingOn.Give()
+	defer n.handingOn.Unlock()
 	if !n.hostIsLedHere() {
 		return
 	}

@@ -13,28 +13,28 @@ import (
 // connections from locking out the cluster's members, the hosts at which a member has been seen are
 // counted separately from all other hosts.
 type handshakeLimiter struct {
-	strangers, members handshakePools // members is for the hosts in memberHosts
-	memberHosts        *hostLRU       // hosts of recent connections with members, in either direction
+	strangers, members handshakeStages // members is for the hosts in memberHosts
+	memberHosts        *hostLRU        // hosts of recent connections with members, in either direction
 }
 
-// handshakePools holds a limiter for each of the two stages of a handshake: before and after the
+// handshakeStages holds a limiter for each of the two stages of a handshake: before and after the
 // ClientHello has arrived.
 //
 // The stages are separate so that connections which send nothing cannot displace handshakes in
 // progress. Such connections are cheap, so preHello admits many, and evicts the oldest at once when
 // it is full. postHello admits fewer, and makes new connections wait.
-type handshakePools struct{ preHello, postHello *connLimiter }
+type handshakeStages struct{ preHello, postHello *connLimiter }
 
 func newHandshakeLimiter() *handshakeLimiter {
-	newPools := func() handshakePools {
-		return handshakePools{newConnLimiter(preHelloLimits), newConnLimiter(postHelloLimits)}
+	newPools := func() handshakeStages {
+		return handshakeStages{newConnLimiter(preHelloLimits), newConnLimiter(postHelloLimits)}
 	}
 	return &handshakeLimiter{strangers: newPools(), members: newPools(), memberHosts: newHostLRU(maxMemberHosts)}
 }
 
 // A pendingHandshake is an incoming connection whose handshake is not complete yet.
 type pendingHandshake struct {
-	handshakePools
+	handshakeStages
 	conn   net.Conn
 	source string    // the remote host
 	slot   *connSlot // in preHello at first, and in postHello after moveToPostHello
@@ -44,9 +44,9 @@ type pendingHandshake struct {
 // older connection is evicted. Unless admit fails, the caller must call [pendingHandshake.release]
 // when the handshake has completed or failed.
 func (l *handshakeLimiter) admit(ctx context.Context, conn net.Conn) (*pendingHandshake, error) {
-	h := &pendingHandshake{handshakePools: l.strangers, conn: conn, source: hostOf(conn.RemoteAddr())}
+	h := &pendingHandshake{handshakeStages: l.strangers, conn: conn, source: hostOf(conn.RemoteAddr())}
 	if l.memberHosts.contains(h.source) {
-		h.handshakePools = l.members
+		h.handshakeStages = l.members
 	}
 	var err error
 	h.slot, err = h.preHello.acquire(ctx, conn, h.source)

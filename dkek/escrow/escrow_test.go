@@ -73,7 +73,7 @@ func newEstate(t testing.TB, n, threshold int) *estate {
 	for _, p := range e.people {
 		e.plan.Holders = append(e.plan.Holders, p.Holder(ceremony))
 	}
-	check(t, e.plan.EscrowOf(sharing, e.kcv))
+	check(t, e.plan.ValidateEscrowSource(sharing, e.kcv))
 	var dealings []dkek.Dealing
 	for _, id := range quorum {
 		var sub *dkek.SubShare

@@ -120,7 +120,7 @@ func (f *File) validate() error {
 		return err
 	}
 	// Escrows checks that the holders of the sharing are exactly these people.
-	if err := f.Sharing.Plan.Escrows(f.Ceremony, f.People); err != nil {
+	if err := f.Sharing.Plan.ValidateEscrowPeople(f.Ceremony, f.People); err != nil {
 		return err
 	}
 

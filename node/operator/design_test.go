@@ -28,7 +28,7 @@ func TestOnlyThePersonAndTheGateApprove(t *testing.T) {
 		".SignApproval":      "internal/gate/gate.go internal/verbs/person.go",
 		"trust.SignCeremony": "internal/session/session.go",
 		"fsm.DomainApproval": "internal/gate/request_checks.go internal/session/session.go", // the first verifies the author's
-		"verbs.ByPerson":     "operator.go",                                        // so no step acts as the person
+		"verbs.ByPerson":     "operator.go",                                                 // so no step acts as the person
 	} {
 		var found []string
 		for path, source := range sources(t) {

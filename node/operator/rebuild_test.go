@@ -154,7 +154,7 @@ func (s *lostSite) service() (has service) {
 	must(t, err)
 	for _, c := range list.Clients {
 		has.clients += fmt.Sprintln(c.Name, c.Fingerprint, c.Role, c.Auth, c.Prefixes, c.Verbs, c.EndsAt,
-			wire.ListOf(c.Limits, wire.LimitText))
+			wire.JoinFunc(c.Limits, wire.LimitText))
 	}
 	policy, err := c.PolicyShow(ctx)
 	must(t, err)

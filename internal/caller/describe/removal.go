@@ -133,7 +133,7 @@ func KeysNaming(ctx context.Context, c *client.Client, name, fingerprint string)
 			return client != fingerprint && !slices.Contains(key.AbsentClients, client)
 		}
 		switch {
-		case !slices.Contains(key.Clients, fingerprint), !slices.ContainsFunc(key.Versions, IsKept):
+		case !slices.Contains(key.Clients, fingerprint), !slices.ContainsFunc(key.Versions, IsUndeleted):
 		case slices.ContainsFunc(key.Clients, remains):
 			shared = append(shared, key.Name)
 		default:
@@ -157,7 +157,7 @@ func KeysNaming(ctx context.Context, c *client.Client, name, fingerprint string)
 	return warnings
 }
 
-// IsKept reports whether a version is neither destroyed nor waits for that.
-func IsKept(v api.KeyVersion) bool {
+// IsUndeleted reports whether a version is neither destroyed nor waits for that.
+func IsUndeleted(v api.KeyVersion) bool {
 	return v.State == api.VersionEnabled || v.State == api.VersionDisabled
 }

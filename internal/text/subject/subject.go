@@ -8,14 +8,14 @@ package subject
 
 import "strings"
 
-// Fact is one thing that a record says. A name can occur several times.
-type Fact struct{ Name, Value string }
+// Attr is one thing that a record says. A name can occur several times.
+type Attr struct{ Name, Value string }
 
 // These facts are read by the product itself.
 const (
 	ActorName = "actor_name" // the actor's name at that time
 	NodeName  = "node_name"  // that of the node that proposed the change
-	Asker     = "asker"      // who asked for a ceremony
+	Requester = "asker"      // who asked for a ceremony
 	Key       = "key"        // the key's name, where it is not the target
 	Continues = "continues"  // in a record of the action More: the number of the record that it continues
 	Action    = "of_action"  // and that record's action
@@ -26,7 +26,7 @@ const More = "audit.more"
 
 // Append adds a fact to a detail. A value with more than letters, digits and a few signs is written as a
 // JSON string. strconv.Quote would not do: its result depends on the Unicode tables of the build.
-func Append(detail []byte, f Fact) []byte {
+func Append(detail []byte, f Attr) []byte {
 	detail = append(append(append(detail, '\t'), f.Name...), '=')
 	if bare(f.Value) {
 		return append(detail, f.Value...)
@@ -51,14 +51,14 @@ func bare(value string) bool {
 }
 
 // Parse splits a detail into its text and its facts. A record from before command version 8 has no facts.
-func Parse(detail string) (text string, facts []Fact) {
+func Parse(detail string) (text string, facts []Attr) {
 	text, rest, found := strings.Cut(detail, "\t")
 	if !found {
 		return text, nil
 	}
 	for field := range strings.SplitSeq(rest, "\t") {
 		name, value, _ := strings.Cut(field, "=")
-		facts = append(facts, Fact{name, unquote(value)})
+		facts = append(facts, Attr{name, unquote(value)})
 	}
 	return text, facts
 }

@@ -22,7 +22,7 @@ func check(t *testing.T, given string) {
 		}
 		return r
 	}, given)
-	want := []subject.Fact{{Name: "reason", Value: given}, {Name: "key", Value: "real"}}
+	want := []subject.Attr{{Name: "reason", Value: given}, {Name: "key", Value: "real"}}
 	detail := subject.Append(subject.Append([]byte(given), want[0]), want[1])
 	if text, facts := subject.Parse(string(detail)); text != given || !slices.Equal(facts, want) || subject.Value(string(detail), "key") != "real" {
 		t.Fatalf("%q is read as %q and %q", detail, text, facts)

@@ -30,8 +30,8 @@ type RulePinnedRequest struct {
 	Rule fsm.RuleRef `cbor:"2,keyasint"`
 	// VersionHashes identifies the key versions to which the rule should be bound. See [versionHashes].
 	VersionHashes []dkek.Hash `cbor:"3,keyasint,omitempty"`
-	// Index is the caller's applied log index. The member waits until it has applied that index too.
-	Index uint64 `cbor:"4,keyasint"`
+	// AppliedIndex is the caller's applied log index. The member waits until it has applied that index too.
+	AppliedIndex uint64 `cbor:"4,keyasint"`
 }
 
 // QueryPinStatus asks all members, including this node, whether they have pinned rule together with all
@@ -44,7 +44,7 @@ func (r *PinnedRules) QueryPinStatus(
 		Name:          rule.Name,
 		Rule:          *rule.Ref(),
 		VersionHashes: keyHashesToPin(view, rule.Name),
-		Index:         view.Index(),
+		AppliedIndex:  view.Index(),
 	}
 	query := func(ctx context.Context, member *fsm.Member) bool {
 		if member.ID == r.node.ID() {
@@ -69,7 +69,7 @@ func (r *PinnedRules) QueryPinStatus(
 func (r *PinnedRules) handleRulePinned(ctx context.Context, _ *fsm.Member, request RulePinnedRequest) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(ruleQueryTimeout))
 	defer cancel()
-	if err := r.node.WaitApplied(ctx, request.Index); err != nil {
+	if err := r.node.WaitApplied(ctx, request.AppliedIndex); err != nil {
 		return false, err
 	}
 	return r.pinAndConfirm(request), nil

@@ -26,8 +26,8 @@ const MethodRuleMissing = "rule.lacks"
 type RuleMissingRequest struct {
 	// Name is the name of the key.
 	Name string `cbor:"1,keyasint"`
-	// Index is the caller's applied log index. The member waits until it has applied that index too.
-	Index uint64 `cbor:"2,keyasint"`
+	// AppliedIndex is the caller's applied log index. The member waits until it has applied that index too.
+	AppliedIndex uint64 `cbor:"2,keyasint"`
 	// MatchSuffix extends the query to all keys whose names end in Name. It is used if Name comes from
 	// the label of an object in a device, which may have room for only the end of the name.
 	MatchSuffix bool `cbor:"3,keyasint,omitempty"`
@@ -115,7 +115,7 @@ func (r *PinnedRules) PeerReportsRuleMissing(ctx context.Context, view *fsm.View
 		return false // there has been no recovery or restore
 	}
 
-	request := RuleMissingRequest{Name: name, Index: view.Index(), MatchSuffix: matchSuffix}
+	request := RuleMissingRequest{Name: name, AppliedIndex: view.Index(), MatchSuffix: matchSuffix}
 	query := func(ctx context.Context, member *fsm.Member) bool {
 		if member.ID == r.node.ID() {
 			return false
@@ -132,7 +132,7 @@ func (r *PinnedRules) PeerReportsRuleMissing(ctx context.Context, view *fsm.View
 func (r *PinnedRules) handleRuleMissing(ctx context.Context, _ *fsm.Member, request RuleMissingRequest) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(ruleQueryTimeout))
 	defer cancel()
-	if err := r.node.WaitApplied(ctx, request.Index); err != nil {
+	if err := r.node.WaitApplied(ctx, request.AppliedIndex); err != nil {
 		return false, err
 	}
 

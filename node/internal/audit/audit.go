@@ -119,9 +119,9 @@ func RecordOf(r *fsm.AuditRecord) api.AuditRecord {
 	}
 }
 
-// SetAside moves files with records that a restored state does not know to another folder: the
+// ArchiveDiscardedRecords moves files with records that a restored state does not know to another folder: the
 // state will use their numbers again.
-func SetAside(files datadir.Files, view *fsm.View, incarnation uint64) error {
+func ArchiveDiscardedRecords(files datadir.Files, view *fsm.View, incarnation uint64) error {
 	head, _ := view.AuditHead()
 	names, err := files.List(auditFolder)
 	if err != nil {

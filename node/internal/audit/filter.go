@@ -104,7 +104,7 @@ func (f *Filter) byActor(r *api.AuditRecord, action string) bool {
 	is := func(name, fingerprint string) bool {
 		return name == f.actor || f.digits && strings.HasPrefix(fingerprint, f.actor) || name == "" && slices.Contains(f.bearers, fingerprint)
 	}
-	name, fingerprint, _ := strings.Cut(subject.Value(r.Detail, subject.Asker), ":")
+	name, fingerprint, _ := strings.Cut(subject.Value(r.Detail, subject.Requester), ":")
 	return is(r.ActorName, r.Actor) || action == "ceremony.open" && is(name, fingerprint)
 }
 

@@ -51,8 +51,8 @@ type batch struct {
 // deliver sends each record to a sink, and repeats a batch until the sink takes it.
 func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 	defer func() {
-		_ = o.turn.Take(context.Background()) // it fails only if its context ends
-		defer o.turn.Give()
+		_ = o.turn.Acquire(context.Background()) // it fails only if its context ends
+		defer o.turn.Unlock()
 		o.Close()
 	}()
 	for retry := firstRetry; ctx.Err() == nil; {
@@ -140,7 +140,7 @@ func (s *Sinks) sendAll(ctx context.Context, o *outlet, lines [][]byte) error {
 func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, sendTime, errSlow)
 	defer cancel()
-	if err := o.turn.Take(ctx); err != nil {
+	if err := o.turn.Acquire(ctx); err != nil {
 		return err
 	}
 	began := time.Now()
@@ -151,7 +151,7 @@ func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error)
 	}()
 	done := make(chan error, 1)
 	go func() {
-		defer o.turn.Give()
+		defer o.turn.Unlock()
 		err := checkReserve(datadir.DiskOf(o.Folder))
 		if err == nil {
 			err = o.Send(ctx, lines)

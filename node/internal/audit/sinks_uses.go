@@ -70,8 +70,8 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 	}
 	if f := use.FetchedFile; f != nil {
 		r.Action, r.Target = f.Action, f.Owner
-		detail := subject.Append(nil, subject.Fact{Name: "ceremony", Value: f.Ceremony.String()})
-		r.Detail = string(subject.Append(detail, subject.Fact{Name: "file", Value: dkek.Hash(f.SHA256).String()}))
+		detail := subject.Append(nil, subject.Attr{Name: "ceremony", Value: f.Ceremony.String()})
+		r.Detail = string(subject.Append(detail, subject.Attr{Name: "file", Value: dkek.Hash(f.SHA256).String()}))
 	}
 	if use.Caller.Fingerprint != (dkek.Fingerprint{}) {
 		r.Actor = use.Caller.Fingerprint.String()
@@ -80,7 +80,7 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 		return true
 	}
 	if use.Reason != "" { // only now, or each other reason would make a refusal a new one
-		r.Detail = string(subject.Append(nil, subject.Fact{Name: "reason", Value: text.Clip(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
+		r.Detail = string(subject.Append(nil, subject.Attr{Name: "reason", Value: text.Clip(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
 	}
 	r.Detail += origin
 	made := !s.uses.ended && s.freeSpace()
@@ -92,7 +92,7 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 
 func originFacts(o local.Origin) string {
 	var detail []byte
-	for _, f := range []subject.Fact{
+	for _, f := range []subject.Attr{
 		{Name: "auth", Value: o.Auth}, {Name: "source", Value: o.Source}, {Name: "subject", Value: o.Subject},
 	} {
 		if f.Value != "" {

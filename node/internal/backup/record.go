@@ -148,7 +148,7 @@ func (r *Record) facts(view *fsm.View) safety.Backup {
 func rewrapEnd(view *fsm.View, kcv dkek.KCV) []uint64 {
 	var end []uint64
 	var last uint64
-	for c := range view.CeremoniesButUses() {
+	for c := range view.CeremoniesExceptKeyUses() {
 		if last = max(last, c.Closed); c.Kind != fsm.CeremonyRewrap || c.Outcome != fsm.OutcomeSuccess {
 			continue
 		}

@@ -102,7 +102,7 @@ func (m *Manager) planEscrow(
 	req.Escrow = &fsm.Escrow{Plan: plan, People: people}
 
 	// Escrows validates the plan against the list of people, which Whose returns.
-	if err := plan.Escrows(req.Ceremony, req.Escrow.Whose()); err != nil {
+	if err := plan.ValidateEscrowPeople(req.Ceremony, req.Escrow.Whose()); err != nil {
 		return &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
 	}
 	return nil

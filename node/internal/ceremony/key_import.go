@@ -38,9 +38,9 @@ const MethodImportKeys = "ceremony.keys"
 
 // importKeysRequest is the request of [MethodImportKeys].
 type importKeysRequest struct {
-	Ceremony fsm.CeremonyID `cbor:"1,keyasint"`
-	Index    uint64         `cbor:"2,keyasint"` // the caller's applied log index; the recipient may lag behind it
-	Sealed   []byte         `cbor:"3,keyasint"` // the keys, encrypted to the recipient
+	Ceremony     fsm.CeremonyID `cbor:"1,keyasint"`
+	AppliedIndex uint64         `cbor:"2,keyasint"` // the caller's applied log index; the recipient may lag behind it
+	Sealed       []byte         `cbor:"3,keyasint"` // the keys, encrypted to the recipient
 }
 
 // KeyImporter is the part of package keys that a key import needs.
@@ -114,7 +114,7 @@ func (m *Manager) SendImportKeys(ctx context.Context, id fsm.CeremonyID, encrypt
 		return err
 	}
 
-	call := importKeysRequest{Ceremony: id, Index: view.Index(), Sealed: encrypted}
+	call := importKeysRequest{Ceremony: id, AppliedIndex: view.Index(), Sealed: encrypted}
 	recipient := row.Recipients[0]
 	if recipient == m.node.ID() {
 		_, err = m.handleImportKeys(ctx, nil, call)
@@ -144,7 +144,7 @@ func lookupKeyImport(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.Cer
 // handleImportKeys serves [MethodImportKeys] on the recipient. It checks the keys, stores them in
 // memory in their encrypted form, and wakes the ceremony's runner.
 func (m *Manager) handleImportKeys(ctx context.Context, _ *fsm.Member, call importKeysRequest) (local.Empty, error) {
-	m.waitAppliedBestEffort(ctx, call.Index)
+	m.waitAppliedBestEffort(ctx, call.AppliedIndex)
 	row, request, err := lookupKeyImport(m.node.View(), call.Ceremony)
 	if err != nil {
 		return local.Empty{}, err

@@ -58,8 +58,8 @@ func init() {
 		fsm.CeremonyCreate: {
 			step:        onceApproved((*runner).stepCreateOrReshare),
 			destination: intoOwnDevice,
-			listSteps:   sharingSteps,
-			progress:    sharingProgress,
+			listSteps:   createOrReshareSteps,
+			progress:    createOrReshareProgress,
 			openCommand: "dkek create",
 		},
 		fsm.CeremonyProvision: {
@@ -75,8 +75,8 @@ func init() {
 			step:        onceApproved((*runner).stepCreateOrReshare),
 			destination: intoScratchDevice,
 			mayEndDrill: true, // the new sharing replaces the one that the drill tests
-			listSteps:   sharingSteps,
-			progress:    sharingProgress,
+			listSteps:   createOrReshareSteps,
+			progress:    createOrReshareProgress,
 			openCommand: "dkek reshare",
 		},
 		fsm.CeremonyOperatorChange: {

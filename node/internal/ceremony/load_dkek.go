@@ -143,7 +143,7 @@ func reprovisionFollows(view *fsm.View, request *fsm.CeremonyRequest) bool {
 // that its keys stay in use.
 func (r *runner) changeDKEKInPlace(ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID) error {
 	ownDevice := r.manager.device
-	if err := ownDevice.CheckMayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: ownDevice.Serial()}); err != nil {
+	if err := ownDevice.CheckDKEKErasable(ctx, hsm.Info{State: hsm.Ready, Serial: ownDevice.Serial()}); err != nil {
 		return err
 	}
 	if err := r.saveProvisionRecord(quorum); err != nil {
@@ -215,7 +215,7 @@ func feedQuorum(
 
 	combined, err := dkek.CombinePartials(&gathered.sharing.Plan, partials, wantKCV)
 	if errors.Is(err, dkek.AllZero) {
-		return zeroDKEKFailure()
+		return zeroDKEKError()
 	}
 	if err != nil {
 		return err

@@ -133,8 +133,8 @@ func (m *Manager) watchCeremonies(ctx context.Context, changed <-chan struct{}) 
 			m.ensureRunner(row.ID).wake()
 		}
 		// A closed provision still needs a runner if the reshare that it announced has yet to be
-		// opened. CeremoniesButUses skips the key-use ceremonies, of which there can be very many.
-		for row := range view.CeremoniesButUses() {
+		// opened. CeremoniesExceptKeyUses skips the key-use ceremonies, of which there can be very many.
+		for row := range view.CeremoniesExceptKeyUses() {
 			if m.isSuccessorDue(view, row) {
 				m.ensureRunner(row.ID).wake()
 			}

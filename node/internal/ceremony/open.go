@@ -592,7 +592,7 @@ func selectDealers(
 // suspectDealerSets returns the dealers of each reshare of source that failed with a wrong check
 // value. A set of dealers appears once for each such failure.
 func suspectDealerSets(view *fsm.View, source *fsm.SharingRow) (sets [][]dkek.Holder) {
-	for row := range view.CeremoniesButUses() { // all ceremonies except those for key operations
+	for row := range view.CeremoniesExceptKeyUses() { // all ceremonies except those for key operations
 		if row.Kind != fsm.CeremonyReshare || row.Outcome != fsm.OutcomeFailed || !causes.IsWrongKCV(row.Detail) {
 			continue
 		}

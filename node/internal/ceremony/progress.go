@@ -56,9 +56,9 @@ func DealtSharing(view *fsm.View, req *fsm.CeremonyRequest) *fsm.SharingRow {
 	return sharing
 }
 
-// sharingSteps lists the tasks of a create or reshare. Each dealer deals, and then each holder
+// createOrReshareSteps lists the tasks of a create or reshare. Each dealer deals, and then each holder
 // stores its share and proves a quorum of the new shares in a device.
-func sharingSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
+func createOrReshareSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
 	sharing := DealtSharing(view, req)
 	if sharing == nil {
 		return
@@ -76,8 +76,8 @@ func sharingSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, a
 	}
 }
 
-// sharingProgress summarises a create or reshare.
-func sharingProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
+// createOrReshareProgress summarises a create or reshare.
+func createOrReshareProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
 	switch sharing := DealtSharing(view, req); {
 	case sharing == nil:
 		return &api.Progress{Step: progressUnderWay}

@@ -165,7 +165,7 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 		return info, nil
 	}
 	if m.device.CanRekeyInPlace(ctx) {
-		return info, deviceRefusalError(ctx, m.device.CheckMayLoseDKEK(ctx, info))
+		return info, deviceRefusalError(ctx, m.device.CheckDKEKErasable(ctx, info))
 	}
 	if err := m.checkCanInitialise(ctx); err != nil {
 		return info, err

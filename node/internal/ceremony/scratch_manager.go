@@ -140,17 +140,17 @@ func (s *ScratchManager) Start() {
 // tokens, it returns an error and does not erase the one that is plugged in.
 func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
 	// Lock before reading the file. A proof in progress lists the token too, but erases it itself.
-	if err := s.lock.Take(ctx); err != nil {
+	if err := s.lock.Acquire(ctx); err != nil {
 		return err
 	}
 	pending, err := s.pendingErasures()
 	if err != nil || len(pending) == 0 {
-		s.lock.Give()
+		s.lock.Unlock()
 		return err
 	}
 	d, err := s.openLocked(ctx)
 	if err != nil {
-		s.lock.Give()
+		s.lock.Unlock()
 		return err
 	}
 
@@ -193,12 +193,12 @@ func (s *ScratchManager) setPendingErasure(serial string, mayHoldDKEK bool) erro
 func (s *ScratchManager) lockAndOpen(ctx context.Context) (*scratchDevice, error) {
 	lockCtx, cancel := context.WithTimeout(ctx, s.node.ScaleTimeout(scratchLockTimeout))
 	defer cancel()
-	if err := s.lock.Take(lockCtx); err != nil {
+	if err := s.lock.Acquire(lockCtx); err != nil {
 		return nil, errScratchBusy
 	}
 	d, err := s.openLocked(ctx)
 	if err != nil {
-		s.lock.Give()
+		s.lock.Unlock()
 	}
 	return d, err
 }

@@ -97,7 +97,7 @@ func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest
 		return nil
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
-		return r.manager.device.CheckMayLoseDKEK(ctx, hsm.Info{State: hsm.Ready, Serial: r.manager.device.Serial()})
+		return r.manager.device.CheckDKEKErasable(ctx, hsm.Info{State: hsm.Ready, Serial: r.manager.device.Serial()})
 	}
 
 	err := r.manager.checkCanInitialise(ctx)

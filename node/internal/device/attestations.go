@@ -173,10 +173,10 @@ func (a *AttestationStore) saveFromCard(ctx context.Context, serial string) erro
 	if !ok {
 		return nil
 	}
-	if err := a.cardReadLock.Take(ctx); err != nil {
+	if err := a.cardReadLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer a.cardReadLock.Give()
+	defer a.cardReadLock.Unlock()
 
 	if a.lastReadSerial != serial {
 		a.unsavedCardFiles = a.readCardFiles(ctx, card, serial)

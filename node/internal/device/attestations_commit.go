@@ -143,10 +143,10 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	if err := a.commitLock.Take(ctx); err != nil {
+	if err := a.commitLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer a.commitLock.Give()
+	defer a.commitLock.Unlock()
 
 	view := a.node.View()
 	if !view.TakesAttestation(v, a.node.ID()) {

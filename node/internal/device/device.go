@@ -286,10 +286,10 @@ func IsDeviceError(err error) bool {
 // cannot be used, the error is nil and [Health.Err] holds the reason. If the probe is interrupted
 // by ctx, the Health is nil and nothing is cached.
 func (d *Device) Probe(ctx context.Context) (*Health, error) {
-	if err := d.probeLock.Take(ctx); err != nil {
+	if err := d.probeLock.Acquire(ctx); err != nil {
 		return nil, err
 	}
-	defer d.probeLock.Give()
+	defer d.probeLock.Unlock()
 
 	h := &Health{ProbedAt: d.node.Now(), Tries: hsm.PINTries{User: -1, SO: -1, UserMax: -1, SOMax: -1}}
 	var err error

@@ -57,7 +57,7 @@ func (d *Device) listContents(ctx context.Context, info hsm.Info) ([]hsm.Object,
 //     wrapped keys are committed, and so are the node's objects of destroyed keys and aborted
 //     requests.
 //   - The device could not be given a DKEK again afterwards.
-//   - A rekey still needs the DKEK in the device. See [Device.CheckMayLoseDKEK].
+//   - A rekey still needs the DKEK in the device. See [Device.CheckDKEKErasable].
 func (d *Device) CheckSafeToErase(ctx context.Context) error {
 	// The object of a failed key creation would count as an only copy until it is cleaned up.
 	d.awaitOrphanSweep(ctx)
@@ -81,7 +81,7 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 		return &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s is not erased, and must be replaced with another model: %s", info.Serial, weakness)}
 	}
-	if err := d.CheckMayLoseDKEK(ctx, info); err != nil {
+	if err := d.CheckDKEKErasable(ctx, info); err != nil {
 		return err
 	}
 	if len(objects) == 0 {

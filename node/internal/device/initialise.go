@@ -59,11 +59,11 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 		return d.token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: shares})
 	}
 	// A concurrent probe could still see the old DKEK, and mark the device as usable again.
-	if err := d.probeLock.Take(ctx); err != nil {
+	if err := d.probeLock.Acquire(ctx); err != nil {
 		return err
 	}
 	err = d.rejectedPINs.SendIfSafe(ctx, d.token, SOPINKind, soPIN, erase)
-	d.probeLock.Give()
+	d.probeLock.Unlock()
 	d.recordSOPINResult(err)
 	if err != nil {
 		// If the device refused the command, it still has its keys. A probe puts it back into use.
@@ -104,10 +104,10 @@ func (d *Device) RekeyProvisionErr(view *fsm.View) error {
 // ImportShare passes one share of the DKEK to the device, and returns the resulting status.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
 	// A concurrent probe could combine responses from before and after the import.
-	if err := d.probeLock.Take(ctx); err != nil {
+	if err := d.probeLock.Acquire(ctx); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
-	defer d.probeLock.Give()
+	defer d.probeLock.Unlock()
 	defer d.RequestProbe()
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.ImportShare(ctx, share) })
 }

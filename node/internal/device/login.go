@@ -84,10 +84,10 @@ func readPIN(ctx context.Context, source hsm.Source, name string) (*hsm.Secret, 
 
 // Login logs in to the device, unless it is already logged in. It does not retry a failed login.
 func (d *Device) Login(ctx context.Context) error {
-	if err := d.loginLock.Take(ctx); err != nil {
+	if err := d.loginLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer d.loginLock.Give()
+	defer d.loginLock.Unlock()
 	if info, err := d.token.Info(ctx); err == nil && info.LoggedIn {
 		return nil
 	}
@@ -123,16 +123,16 @@ func (d *Device) fetchPIN(ctx context.Context) (*hsm.Secret, error) {
 func (d *Device) sendPINAndProbe(
 	ctx context.Context, action string, kind PINKind, pin *hsm.Secret, send, onSuccess func() error,
 ) error {
-	if err := d.loginLock.Take(ctx); err != nil {
+	if err := d.loginLock.Acquire(ctx); err != nil {
 		return err
 	}
 	if err := d.rejectedPINs.SendIfSafe(ctx, d.token, kind, pin, send); err != nil {
-		d.loginLock.Give()
+		d.loginLock.Unlock()
 		return operr.Wrap(err, "%s", action)
 	}
 	err := onSuccess()
-	d.loginLock.Give()  // release it first, because Probe may need to log in
-	_, _ = d.Probe(ctx) // a failure of the device is recorded in its Health
+	d.loginLock.Unlock() // release it first, because Probe may need to log in
+	_, _ = d.Probe(ctx)  // a failure of the device is recorded in its Health
 	return err
 }
 

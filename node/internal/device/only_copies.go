@@ -138,13 +138,13 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 
 	// Exclude probes while reading. If a probe noticed a new device in between, the objects of one
 	// device could be reported under the serial number of the other.
-	if err := d.probeLock.Take(ctx); err != nil {
+	if err := d.probeLock.Acquire(ctx); err != nil {
 		return 0, err
 	}
 	health := d.health.Load()
 	summary := d.slots.Summary() // the zero value if the device has not been scanned
 	isComplete := summary.Slots > 0 && summary.Undetermined == 0 && d.slots.isFullyKnown()
-	d.probeLock.Give()
+	d.probeLock.Unlock()
 	if !isComplete {
 		return 0, nil // the next scan of the device wakes this task
 	}

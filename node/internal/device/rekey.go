@@ -98,10 +98,10 @@ func (d *Device) CanRekeyInPlace(ctx context.Context) bool {
 func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
 	// A concurrent probe would mistake the new check value for a different device, and invalidate the
 	// slot table. For the same reason, the stored health is updated below.
-	if err := d.probeLock.Take(ctx); err != nil {
+	if err := d.probeLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer d.probeLock.Give()
+	defer d.probeLock.Unlock()
 	defer d.reconciler.WakeUp()
 	defer d.RequestProbe()
 
@@ -137,9 +137,9 @@ func (d *Device) unwrapVersion(
 	})
 }
 
-// CheckMayLoseDKEK returns an [approval.AbortError] if a rekey in progress requires the device, which
+// CheckDKEKErasable returns an [approval.AbortError] if a rekey in progress requires the device, which
 // info describes, to retain its DKEK. Any other error means that the check could not be completed.
-func (d *Device) CheckMayLoseDKEK(ctx context.Context, info hsm.Info) error {
+func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 	if info.State != hsm.Ready {
 		return nil // the device has no complete DKEK
 	}

@@ -128,10 +128,10 @@ func deviceRowsEqual(a, b *fsm.Device) bool {
 // replicated state is already up to date. The cluster rejects keys that were created in a device
 // that has not been reported.
 func (d *Device) ReportIfChanged(ctx context.Context) error {
-	if err := d.reportLock.Take(ctx); err != nil {
+	if err := d.reportLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer d.reportLock.Give()
+	defer d.reportLock.Unlock()
 	h := d.health.Load()
 	if h == nil || d.pendingReport(h, d.node.View()) == nil {
 		return nil

@@ -137,10 +137,10 @@ func parseReservation(content []byte) (slotReservation, error) {
 // A nil error does not guarantee a free slot, so the caller must check again. For example, the rest
 // of the device may be occupied, or the table may have been invalidated in the meantime.
 func (s *SlotTable) reserveMore(ctx context.Context) error {
-	if err := s.reserveLock.Take(ctx); err != nil {
+	if err := s.reserveLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer s.reserveLock.Give()
+	defer s.reserveLock.Unlock()
 
 	s.mu.Lock()
 	// Another call may have done the work while this one waited for reserveLock.

@@ -29,10 +29,10 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	if s.isFullyKnown() {
 		return s.device.CheckUsable()
 	}
-	if err := s.scanLock.Take(ctx); err != nil {
+	if err := s.scanLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer s.scanLock.Give()
+	defer s.scanLock.Unlock()
 
 	// An erasure marks the device as unusable and then invalidates the table. Reading in the
 	// opposite order ensures that at least one of the two is noticed.

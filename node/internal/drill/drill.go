@@ -116,7 +116,7 @@ func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Manager) {
 // read records the last drills of a state.
 func (d *Drills) read(view *fsm.View) {
 	var succeeded, ended *fsm.Ceremony
-	for c := range view.CeremoniesButUses() {
+	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Kind != fsm.CeremonyDrill || c.Outcome == fsm.OutcomeOpen {
 			continue
 		}

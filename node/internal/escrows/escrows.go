@@ -132,7 +132,7 @@ func (e *Escrows) note(news History) {
 // read returns the newest escrow and export that a state has.
 func (e *Escrows) read(view *fsm.View) History {
 	newest := map[fsm.CeremonyKind]*fsm.Ceremony{}
-	for c := range view.CeremoniesButUses() {
+	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Outcome == fsm.OutcomeSuccess && (newest[c.Kind] == nil || c.Closed > newest[c.Kind].Closed) {
 			newest[c.Kind] = c
 		}
@@ -182,7 +182,7 @@ func (e *Escrows) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
 	if h := e.history.Value(); h.Escrow.has(kcv) || h.Export.has(kcv) {
 		return true
 	}
-	for c := range view.CeremoniesButUses() {
+	for c := range view.CeremoniesExceptKeyUses() {
 		if (c.Kind == fsm.CeremonyEscrow || c.Kind == fsm.CeremonyExport) && c.Outcome == fsm.OutcomeSuccess && e.recordOf(c).has(kcv) {
 			return true
 		}

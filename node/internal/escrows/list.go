@@ -101,7 +101,7 @@ func (e *Escrows) refreshList(ctx context.Context, view *fsm.View) {
 
 // readList returns what a state and the History know.
 func (e *Escrows) readList(view *fsm.View) (l List) {
-	for c := range view.CeremoniesButUses() {
+	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Kind != fsm.CeremonyEscrow && c.Kind != fsm.CeremonyExport || len(c.Dealings)+len(c.Releases)+len(c.Files) == 0 {
 			continue
 		}

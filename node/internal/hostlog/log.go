@@ -313,10 +313,10 @@ func (l *Log) whole() error {
 	return err
 }
 
-// PutBack returns a [HostRestoredError] if the host was put back to the state that the replica has, and
+// HostRestoredErr returns a [HostRestoredError] if the host was put back to the state that the replica has, and
 // operators have not signed a new incarnation yet. It returns nil while it is not known how much of
 // the state is still missing.
-func (l *Log) PutBack() error {
+func (l *Log) HostRestoredErr() error {
 	has, back := l.config.Replica.progress()
 	return l.back.since(has, back)
 }
@@ -335,7 +335,7 @@ func (l *Log) StateErr() error {
 	if l.host() == nil {
 		return ErrDetached
 	}
-	if err := l.PutBack(); err != nil {
+	if err := l.HostRestoredErr(); err != nil {
 		return err
 	}
 	return BeginningOf(l.config.Replica)

@@ -36,9 +36,9 @@ func restoredFrom(had replog.Position) error {
 	return &HostRestoredError{Had: had.Index, incarnation: had.Incarnation}
 }
 
-// IncarnationBefore returns the incarnation in which a node was when its host was put back. It refuses
+// IncarnationBeforeRestore returns the incarnation in which a node was when its host was put back. It refuses
 // changes until a later one begins.
-func IncarnationBefore(back *HostRestoredError) uint64 { return back.incarnation }
+func IncarnationBeforeRestore(back *HostRestoredError) uint64 { return back.incarnation }
 
 func (e *HostRestoredError) Error() string {
 	return fmt.Sprintf("the host's log was put back to before entry %d, which this node has applied: "+

@@ -105,7 +105,7 @@ func TestARestoreRightAfterANewIncarnation(t *testing.T) {
 	p, backup := &putBack{files: &datadir.Memory{}}, replog.Position{Incarnation: 1, Index: 5}
 	for _, had := range []replog.Position{{Incarnation: 1, Index: 9}, {Incarnation: 2, Index: 12}} {
 		back, ok := errors.AsType[*HostRestoredError](p.check(backup, had, had))
-		if !ok || IncarnationBefore(back) != had.Incarnation {
+		if !ok || IncarnationBeforeRestore(back) != had.Incarnation {
 			t.Errorf("put back from %v: %v", had, back)
 		}
 	}

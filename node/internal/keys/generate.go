@@ -172,10 +172,10 @@ func (k *Keys) acquireSlotPair(
 
 	// Only one creation at a time may wait for slots. Otherwise concurrent creations could each hold
 	// one slot and deadlock while waiting for a second.
-	if err := k.slotPairLock.Take(ctx); err != nil {
+	if err := k.slotPairLock.Acquire(ctx); err != nil {
 		return 0, 0, nil, err
 	}
-	defer k.slotPairLock.Give()
+	defer k.slotPairLock.Unlock()
 
 	if plan.mayResume {
 		slot, resumed = slots.ClaimOrphan(plan.requestID)

@@ -111,7 +111,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 // It ignores ceremonies that have expired at the time now, in Unix milliseconds.
 func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
 	cluster, _ := view.Cluster()
-	for c := range view.CeremoniesButUses() {
+	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Kind != fsm.CeremonyPermit || now > c.Expires {
 			continue
 		}

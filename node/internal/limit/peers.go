@@ -111,8 +111,8 @@ func (l *Limits) count(ctx context.Context, via dkek.NodeID, q Take) (Taken, err
 		p := l.peer(m.ID)
 		if lags := func() bool { return !p.asked.Load() || m.ID == via && p.silent.Load() && !p.sought.Load() }; lags() {
 			copying.Go(func() {
-				if p.copying.Take(ctx) == nil {
-					defer p.copying.Give()
+				if p.copying.Acquire(ctx) == nil {
+					defer p.copying.Unlock()
 					if lags() {
 						l.copyFrom(ctx, m.ID, p)
 						p.sought.Store(m.ID == via && p.silent.Load()) // if calls pass one way only, no further use waits
@@ -193,7 +193,7 @@ func (l *Limits) copyAll(ctx context.Context) {
 		select {
 		case p.copying <- struct{}{}:
 			l.node.Go(func(context.Context) {
-				defer p.copying.Give()
+				defer p.copying.Unlock()
 				l.copyFrom(ctx, m.ID, p)
 			})
 		default:

@@ -16,7 +16,7 @@ import (
 // The result is false if this node runs its own Raft group.
 func (n *Node) IsAbsentFromHostLog(m *fsm.Member) bool {
 	log, hosted := n.HostLog()
-	return hosted && log.Lacks(m.Name)
+	return hosted && log.IsServerMissing(m.Name)
 }
 
 // CountsForQuorum reports whether m is a voter and is not absent from the host log.

@@ -39,7 +39,7 @@ func (n *Node) hostStateErr() error {
 // backup and the operators have not yet started a new incarnation. Otherwise it returns nil.
 func (n *Node) HostRestoredErr() error {
 	if log, hosted := n.HostLog(); hosted {
-		return log.PutBack() // a getter: "put back" means restored from a backup
+		return log.HostRestoredErr() // a getter: "put back" means restored from a backup
 	}
 	return nil
 }

@@ -51,8 +51,8 @@ func (n *Node) hostMayUseStaleState() bool {
 	}
 	// While the log is being replayed after a start, the state can be arbitrarily far behind what
 	// this node once knew. It is usable once a quorum has confirmed it, or if a saved copy of the
-	// state stands in for it during the replay, which is what HasShown reports.
+	// state stands in for it during the replay, which is what HasStandInView reports.
 	m := n.membership.Load()
 	_, hasState := m.State.State().Cluster()
-	return hasState && (n.ConfirmedSinceStart() || m.State.HasShown())
+	return hasState && (n.ConfirmedSinceStart() || m.State.HasStandInView())
 }

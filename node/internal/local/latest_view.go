@@ -52,10 +52,10 @@ func (n *Node) BatchedLatestView(ctx context.Context) (*fsm.View, error) {
 	// Allow time for two barriers: one that is already running, and the next one.
 	waitCtx, cancel := context.WithTimeout(ctx, 2*n.ScaleTimeout(readBarrierTimeout+minBarrierInterval))
 	defer cancel()
-	if err := batch.lock.Take(waitCtx); err != nil {
+	if err := batch.lock.Acquire(waitCtx); err != nil {
 		return nil, err
 	}
-	defer batch.lock.Give()
+	defer batch.lock.Unlock()
 
 	// A barrier that started before this call arrived could miss a command that was acknowledged in
 	// between. Run a new barrier, unless a later one has completed while this call waited for the lock.

@@ -19,8 +19,8 @@ func ReplacementName(view *fsm.View, id dkek.NodeID) (name string) {
 	if !hasSharing || !isMember || sharing.Plan.HolderIndex(id) >= 0 {
 		return ""
 	}
-	// CeremoniesButUses skips the ceremonies that approve key operations, which can be numerous.
-	for c := range view.CeremoniesButUses() {
+	// CeremoniesExceptKeyUses skips the ceremonies that approve key operations, which can be numerous.
+	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Kind != fsm.CeremonyProvision || c.Outcome != fsm.OutcomeSuccess || len(c.Recipients) != 1 {
 			continue
 		}

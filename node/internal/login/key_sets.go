@@ -83,10 +83,10 @@ func (l *Logins) readSet(source keySource) *setState {
 // refresh fetches a set, unless that was tried within fetchPause. ctx ends only the wait for another fetch: otherwise
 // callers who hang up could make every fetch fail.
 func (l *Logins) refresh(ctx context.Context, set *keySet) {
-	if set.fetching.Take(ctx) != nil {
+	if set.fetching.Acquire(ctx) != nil {
 		return
 	}
-	defer set.fetching.Give()
+	defer set.fetching.Unlock()
 	now := l.node.Now().Round(0) // the clock by which keys expire, so that they are fetched at once after it jumps
 	if now.Sub(set.asked).Abs() < fetchPause {
 		return

@@ -105,7 +105,7 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 		}
 	}
 	removed := d.RemovedVoters.Load()
-	if d.isInNewerLists(f) {
+	if d.isInReportedOrStartupList(f) {
 		return true
 	}
 	hasKey := func(m *fsm.Member) bool { return m.Fingerprint == dkek.Fingerprint(f) }
@@ -163,7 +163,7 @@ func (d *directory) MemberAt(addr string) (transport.Fingerprint, bool) {
 			return fingerprint, err == nil
 		}
 	}
-	member, ok := d.findInNewerLists(func(m MemberIdentity) bool { return m.Addr == addr })
+	member, ok := d.findInReportedOrStartupList(func(m MemberIdentity) bool { return m.Addr == addr })
 	return transport.Fingerprint(member.Fingerprint), ok
 }
 

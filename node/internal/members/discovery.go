@@ -145,9 +145,9 @@ func (m *Manager) discoverMembers(ctx context.Context) MemberList {
 	return reported
 }
 
-// findInNewerLists returns the first member for which match returns true. It searches the reported
+// findInReportedOrStartupList returns the first member for which match returns true. It searches the reported
 // list and then the startup list, but each only while it is newer than the state.
-func (d *directory) findInNewerLists(match func(MemberIdentity) bool) (MemberIdentity, bool) {
+func (d *directory) findInReportedOrStartupList(match func(MemberIdentity) bool) (MemberIdentity, bool) {
 	for _, list := range []*MemberList{d.reportedList.Load(), d.startupListIfNewer()} {
 		if list == nil || d.node.View().Index() >= list.Index {
 			continue
@@ -178,8 +178,8 @@ func (d *directory) SignalUnknownPeer() {
 	}
 }
 
-// isInNewerLists reports whether [directory.findInNewerLists] finds a member with the key f.
-func (d *directory) isInNewerLists(f transport.Fingerprint) bool {
-	_, ok := d.findInNewerLists(func(m MemberIdentity) bool { return m.Fingerprint == dkek.Fingerprint(f) })
+// isInReportedOrStartupList reports whether [directory.findInReportedOrStartupList] finds a member with the key f.
+func (d *directory) isInReportedOrStartupList(f transport.Fingerprint) bool {
+	_, ok := d.findInReportedOrStartupList(func(m MemberIdentity) bool { return m.Fingerprint == dkek.Fingerprint(f) })
 	return ok
 }

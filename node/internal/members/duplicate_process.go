@@ -124,10 +124,10 @@ func (d *directory) selfAtStart() (MemberIdentity, bool) {
 }
 
 // findInStateOrNewerLists returns the member whose node key is f. It searches the replicated state
-// first. Since the state may be stale, it then falls back to [directory.findInNewerLists].
+// first. Since the state may be stale, it then falls back to [directory.findInReportedOrStartupList].
 func (d *directory) findInStateOrNewerLists(f dkek.Fingerprint) (MemberIdentity, bool) {
 	if member, ok := d.node.View().MemberByFingerprint(f); ok {
 		return MemberIdentity{member.ID, member.Fingerprint, member.Addr}, true
 	}
-	return d.findInNewerLists(func(m MemberIdentity) bool { return m.Fingerprint == f })
+	return d.findInReportedOrStartupList(func(m MemberIdentity) bool { return m.Fingerprint == f })
 }

@@ -57,7 +57,7 @@ func PlanNewIncarnation(
 	discarded := lastApplied - min(lastApplied, view.Index()) // 0 if the log has grown past that index again
 	statement := &fsm.RecoverStatement{
 		Cluster:     cluster.ID,
-		Incarnation: max(cluster.Incarnation, hostlog.IncarnationBefore(rollback)) + 1,
+		Incarnation: max(cluster.Incarnation, hostlog.IncarnationBeforeRestore(rollback)) + 1,
 		Node:        n.ID(),
 		Reason:      reason,
 		State:       view.Digest(),
@@ -167,7 +167,7 @@ func BeginIncarnation(
 	}
 	// If the same backup is restored a second time, the old plan matches the state again. But the
 	// members refuse changes until the incarnation exceeds the one that they had reached.
-	if reached := hostlog.IncarnationBefore(rollback); statement.Incarnation <= reached {
+	if reached := hostlog.IncarnationBeforeRestore(rollback); statement.Incarnation <= reached {
 		return operr.Wrap(&fsm.Error{
 			Code:    fsm.Conflict,
 			Message: fmt.Sprintf("this node was in incarnation %d already: make a new plan", reached),

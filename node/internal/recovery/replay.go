@@ -35,11 +35,11 @@ var errLogGone = errors.New(
 func (s *StoppedNode) offlineLog() *replog.OfflineLog {
 	n := s.Node
 	return &replog.OfflineLog{
-		ID:      n.ID().String(),
-		Cluster: n.Identity().Cluster.String(),
-		Dir:     s.LogDir,
-		Memory:  s.MemoryStores,
-		Logger:  n.Logger(),
+		ID:        n.ID().String(),
+		ClusterID: n.Identity().Cluster.String(),
+		Dir:       s.LogDir,
+		Memory:    s.MemoryStores,
+		Logger:    n.Logger(),
 	}
 }
 

@@ -382,7 +382,7 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	// Update the node's files. The restored cluster reuses the numbers of the audit records that came after
 	// the backup, so the files with those records are moved out of the way. The essential steps precede
 	// replaceLog, because once the log is replaced, a call that is repeated after a crash returns early.
-	if err := audit.SetAside(s.Node.Files(), originalView, statement.Incarnation); err != nil {
+	if err := audit.ArchiveDiscardedRecords(s.Node.Files(), originalView, statement.Incarnation); err != nil {
 		return err
 	}
 	if err := s.deleteObsoleteFiles(); err != nil {

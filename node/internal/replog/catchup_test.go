@@ -112,7 +112,7 @@ func TestTheLogDoesNotGrowForAMemberThatIsStuck(t *testing.T) {
 			c.cluster.isolate(c.member)
 			virtualtime.Sleep(backlogIdleTimeout + time.Second)
 		},
-		"it falls too far behind":          func(c *catchUp) { c.leader.machine.appliedBytes.Add(backlogMarginBytes) },
+		"it falls too far behind":          func(c *catchUp) { c.leader.fsm.appliedBytes.Add(backlogMarginBytes) },
 		"the leader's disk is nearly full": func(c *catchUp) { c.leaderDisk.free.Store(1 << 20) },
 	} {
 		t.Run(name, func(t *testing.T) {

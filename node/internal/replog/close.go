@@ -86,14 +86,14 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 	}
 
 	// Raft also waits for a snapshot that it is writing or restoring, which can take a long time.
-	context.AfterFunc(ctx, func() { l.machine.abortSnapshots.Store(true) })
+	context.AfterFunc(ctx, func() { l.fsm.abortSnapshots.Store(true) })
 
 	// The stores must stay open until Raft and the background loops have stopped using them.
 	<-raftStopped
 	close(l.stopLoops)
 	l.loops.Wait()
 	syncErr := l.appliedFile.Sync()
-	storesErr := l.stores.close()
+	storesErr := l.stores.closeLogFile()
 	if err := errors.Join(transportErr, syncErr, storesErr); err != nil {
 		shutdown.err = fmt.Errorf("node: close log: %w", err)
 	}

@@ -73,7 +73,7 @@ func (l *Raft) commitNoticeLoop(p *trackingPipeline) {
 // outstanding requests, and a notice should not take the place of new entries.
 func (l *Raft) sendCommitNotice(p *trackingPipeline) error {
 	p.sendLock <- struct{}{} // acquire the lock, which is a channel
-	defer p.sendLock.Give()
+	defer p.sendLock.Unlock()
 	if p.lastSent == nil || p.lastSent != p.lastAccepted.Load() {
 		return nil
 	}

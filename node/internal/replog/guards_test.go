@@ -267,7 +267,7 @@ func TestGuard09MissingIsSaidInRaftsWords(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer stores.close()
+	defer stores.closeLogFile()
 	for _, key := range []string{"CurrentTerm", keyVoteTerm} {
 		if _, err := stores.stable.GetUint64([]byte(key)); err == nil || err.Error() != "not found" {
 			t.Errorf("%s: %v", key, err)
@@ -392,7 +392,7 @@ func TestGuard16AnUnknownKindStopsTheNodeAtThatEntry(t *testing.T) {
 		if b.AppliedIndex() != before.Index {
 			t.Errorf("applied %d, past the last known entry %d", b.AppliedIndex(), before.Index)
 		}
-		if _, err := b.machine.Snapshot(); err == nil {
+		if _, err := b.fsm.Snapshot(); err == nil {
 			t.Error("a snapshot that claims the unknown entry")
 		}
 		if _, err := b.propose("after"); err == nil {

@@ -215,7 +215,7 @@ func (l *Raft) appearsRemoved(leaderlessSince time.Time) bool {
 		return false
 	}
 	// A node that is still joining is also absent from the configuration, but was never a member.
-	return l.machine.wasMember.Load() && !l.isInConfiguration()
+	return l.fsm.wasMember.Load() && !l.isInConfiguration()
 }
 
 // isInConfiguration reports whether Raft's latest configuration, which need not be committed yet,

@@ -127,7 +127,7 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 	// that GetConfiguration reports is always zero, which would disable that check, so use the index
 	// of the last applied configuration. It is read first, so that a concurrent change can only make
 	// it too old, which Raft detects.
-	prevIndex := l.machine.configIndex.Load()
+	prevIndex := l.fsm.configIndex.Load()
 	configuration := l.raft.GetConfiguration().Configuration()
 	if change.prepare != nil {
 		if err := change.prepare(configuration); err != nil {

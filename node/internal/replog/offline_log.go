@@ -21,10 +21,10 @@ import (
 // [OfflineLog.Replay] and [OfflineLog.Inspect] read the stores without modifying them.
 // [OfflineLog.Replace] replaces them with new stores that consist of a single snapshot.
 type OfflineLog struct {
-	ID, Cluster string        // the node ID and the cluster ID, in hexadecimal
-	Dir         string        // the directory of the stores; empty if they are in memory
-	Memory      *MemoryStores // the stores, if Dir is empty
-	Logger      *slog.Logger
+	ID, ClusterID string        // the node ID and the cluster ID, in hexadecimal
+	Dir           string        // the directory of the stores; empty if they are in memory
+	Memory        *MemoryStores // the stores, if Dir is empty
+	Logger        *slog.Logger
 }
 
 // ErrLogMissing means that the stores of an [OfflineLog] do not exist or are empty.
@@ -65,7 +65,7 @@ func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 		err = ErrLogMissing
 	}
 	if err != nil {
-		closeErr := stores.close()
+		closeErr := stores.closeLogFile()
 		return nil, errors.Join(err, closeErr)
 	}
 	return stores, nil
@@ -84,9 +84,9 @@ func (l *OfflineLog) Replay(
 	if err != nil {
 		return end, 0, err
 	}
-	defer func() { err = errors.Join(err, stores.close()) }()
+	defer func() { err = errors.Join(err, stores.closeLogFile()) }()
 
-	config := &RaftConfig{ID: l.ID, ClusterID: l.Cluster, Dir: l.Dir, Machine: machine}
+	config := &RaftConfig{ID: l.ID, ClusterID: l.ClusterID, Dir: l.Dir, Machine: machine}
 	const hasState = true // openReadOnly has rejected empty stores
 	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
 		return end, 0, err
@@ -156,7 +156,7 @@ func (l *OfflineLog) Inspect(readSnapshot func(io.Reader) error) (end LogEnd, er
 	if err != nil {
 		return end, err
 	}
-	defer func() { err = errors.Join(err, stores.close()) }()
+	defer func() { err = errors.Join(err, stores.closeLogFile()) }()
 
 	if end.Term, err = stores.stable.GetUint64([]byte(keyCurrentTerm)); err != nil {
 		return end, err
@@ -257,9 +257,9 @@ func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot Init
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, stores.close()) }()
+	defer func() { err = errors.Join(err, stores.closeLogFile()) }()
 
-	if err := stores.stable.Set([]byte(keyOwner), []byte(l.ID+" "+l.Cluster)); err != nil {
+	if err := stores.stable.Set([]byte(keyOwner), []byte(l.ID+" "+l.ClusterID)); err != nil {
 		return err
 	}
 	if err := stores.stable.SetUint64([]byte(keyCurrentTerm), snapshot.Term); err != nil {

@@ -162,7 +162,7 @@ func (p *trackingPipeline) AppendEntries(request *raft.AppendEntriesRequest,
 		return nil, nil
 	}
 	p.sendLock <- struct{}{} // acquire the lock, which Give releases
-	defer p.sendLock.Give()
+	defer p.sendLock.Unlock()
 	p.lastSent = request
 	return p.AppendPipeline.AppendEntries(request, response)
 }

@@ -136,7 +136,7 @@ type Raft struct {
 	tracker         *trackingTransport // observes the traffic to and from other members
 	restoreGuard    *restoreGuard      // isolates a log that was restored from a backup
 	receiver        *snapshotReceiver  // supervises snapshots that a leader sends to this node
-	machine         *fsmAdapter        // applies committed entries to config.Machine
+	fsm             *fsmAdapter        // applies committed entries to config.Machine
 	appliedFile     *AppliedIndexFile  // persists the applied index, to detect a rollback of the stores
 	lastIndexAtOpen uint64             // the last index in the log or its snapshot when it was opened
 	transferGuard   transferGuard      // limits leadership transfers to one in each term
@@ -178,7 +178,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	}
 	defer func() {
 		if err != nil {
-			stores.close()
+			stores.closeLogFile()
 		}
 	}()
 	// openStores has just verified the checksum of the newest snapshot. Skip that slow check when the
@@ -259,21 +259,21 @@ func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
 	l.Router = NewRouter(l, c.ID, c.Peers, c.HeartbeatTimeout, c.LeaderWaitTimeout, c.RequestTimeout)
 	l.Router.currentTerm = func() uint64 { return l.raft.CurrentTerm() }
 	l.batcher.apply = l.submitToRaft
-	l.machine = &fsmAdapter{
+	l.fsm = &fsmAdapter{
 		selfID:      raft.ServerID(c.ID),
 		machine:     c.Machine,
 		appliedFile: l.appliedFile,
 		alignLog:    alignedLog.alignWithSnapshot,
 		fail:        l.fail,
 	}
-	l.receiver = &snapshotReceiver{stop: l.stopLoops, disk: l.stores.monitored, fail: l.fail}
+	l.receiver = &snapshotReceiver{stop: l.stopLoops, monitored: l.stores.monitored, fail: l.fail}
 
 	l.tracker = newTrackingTransport(l.restoreGuard, c.OnPeerIndex)
 	l.tracker.runCommitNotifier = l.commitNoticeLoop
 	l.tracker.idleThrottle.responseTimeout = c.HeartbeatTimeout / 10 // Raft's heartbeat interval
 
 	// Exclude from compaction the entries that members need in order to catch up from a snapshot.
-	l.tracker.backlogs.appliedBytes = l.machine.appliedBytes.Load
+	l.tracker.backlogs.appliedBytes = l.fsm.appliedBytes.Load
 	alignedLog.tailRepairLog.firstNeededIndex = l.pruneBacklogs
 
 	// From now on, an unrecoverable error in a store stops the log.
@@ -294,7 +294,7 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		l.raft, err = raft.NewRaft(conf, l.machine, logStore, l.stores.stable, l.stores.snapshots, guarded)
+		l.raft, err = raft.NewRaft(conf, l.fsm, logStore, l.stores.stable, l.stores.snapshots, guarded)
 	}()
 	<-done
 	if l.raft == nil && err == nil {
@@ -302,8 +302,8 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 	}
 	if err != nil {
 		// If a snapshot cannot be restored, Raft only logs the cause and returns a generic error.
-		if l.machine.restoreErr != nil {
-			return &DamagedLogError{Path: filepath.Join(l.config.Dir, "snapshots"), Cause: l.machine.restoreErr}
+		if l.fsm.restoreErr != nil {
+			return &DamagedLogError{Path: filepath.Join(l.config.Dir, "snapshots"), Cause: l.fsm.restoreErr}
 		}
 		return err
 	}

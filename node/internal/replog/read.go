@@ -84,10 +84,10 @@ func (l *Raft) translateReadError(err error) error {
 }
 
 // AppliedIndex returns the index of the last command or configuration that this node has applied.
-func (l *Raft) AppliedIndex() uint64 { return l.machine.appliedIndex.Load() }
+func (l *Raft) AppliedIndex() uint64 { return l.fsm.appliedIndex.Load() }
 
 // AppliedChanged returns a channel that is closed when AppliedIndex may next have increased.
-func (l *Raft) AppliedChanged() <-chan struct{} { return l.machine.appliedChanged.Next() }
+func (l *Raft) AppliedChanged() <-chan struct{} { return l.fsm.appliedChanged.Next() }
 
 // WaitApplied waits until this node has applied the entry at index. It fails if ctx is done or the
 // log stops. It also fails, with [ErrDisk], if the node does not have the entry yet and is unable to

@@ -63,7 +63,7 @@ func (g *restoreGuard) isPending() bool {
 	// If the log cannot be read, lastIndex is 0, and the applied index decides. The applied index
 	// also covers the case in which a leader has sent a later snapshot instead of entries.
 	lastIndex, _ := g.log.stores.log.LastIndex()
-	return max(lastIndex, g.log.machine.appliedIndex.Load()) <= g.restoreEnd().Index
+	return max(lastIndex, g.log.fsm.appliedIndex.Load()) <= g.restoreEnd().Index
 }
 
 // IsRestorePending reports whether this node's state comes from the restore of a backup that has not

@@ -30,9 +30,9 @@ var errSnapshotStalled = errors.New("the leader has stopped sending the snapshot
 //   - It detects a node whose log conflicts with the snapshots. Such a node restores a snapshot,
 //     rejects the entries that follow, is sent another snapshot, and so on for ever.
 type snapshotReceiver struct {
-	stop <-chan struct{} // closed when the log shuts down
-	disk *monitoredLog   // knows whether the last write to the log failed
-	fail func(error)     // stops the log permanently
+	stop      <-chan struct{} // closed when the log shuts down
+	monitored *monitoredLog   // knows whether the last write to the log failed
+	fail      func(error)     // stops the log permanently
 
 	// current is the snapshot that is being received or restored, or nil.
 	current atomic.Pointer[snapshotTransfer]
@@ -153,7 +153,7 @@ func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesReque
 	switch {
 	case response.Success:
 		r.restoredIndex, r.attempts, r.refusals = 0, 0, 0
-	case request.PrevLogEntry == r.restoredIndex && r.disk.failure.Load() == nil:
+	case request.PrevLogEntry == r.restoredIndex && r.monitored.failure.Load() == nil:
 		// The entries directly follow the snapshot, and no failed write explains their rejection.
 		r.restoredIndex = 0
 		r.refusals++

@@ -47,7 +47,7 @@ func (l *Raft) snapshotLoop() {
 		}
 
 		last := l.stores.snapshots.newestInfo()
-		appliedBytes := l.machine.appliedBytes.Load()
+		appliedBytes := l.fsm.appliedBytes.Load()
 		newEntries := max(l.raft.LastIndex(), last.index) - last.index // max prevents an underflow
 		if !l.config.isSnapshotDue(newEntries, appliedBytes-bytesAtLastSnapshot, last.size) {
 			continue

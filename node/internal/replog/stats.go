@@ -60,7 +60,7 @@ func (l *Raft) Stats() Stats {
 		AppliedIndex:     l.AppliedIndex(),
 		CommitIndex:      l.raft.CommitIndex(),
 		LastIndex:        l.raft.LastIndex(),
-		SnapshotRestores: l.machine.restoreCount.Load(),
+		SnapshotRestores: l.fsm.restoreCount.Load(),
 	}
 
 	// Raft exposes the following numbers only as strings. One that cannot be parsed is left as 0.

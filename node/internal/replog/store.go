@@ -26,13 +26,13 @@ import (
 //   - a [ChecksummedLog], which detects damaged entries;
 //   - a bbolt file, or a store in memory.
 type raftStores struct {
-	log         raft.LogStore   // the top of the stack
-	monitored   *monitoredLog   // a layer of log
-	checksummed *ChecksummedLog // a layer of log
-	stable      *voteStore      // the term, the vote and the owner; shares the log's file
-	snapshots   *snapshotStore
-	logPath     string       // the log's file; empty if the stores are in memory
-	close       func() error // closes the log's file, if one is open
+	log          raft.LogStore   // the top of the stack
+	monitored    *monitoredLog   // a layer of log
+	checksummed  *ChecksummedLog // a layer of log
+	stable       *voteStore      // the term, the vote and the owner; shares the log's file
+	snapshots    *snapshotStore
+	logPath      string       // the log's file; empty if the stores are in memory
+	closeLogFile func() error // closes the log's file, if one is open
 }
 
 // openStores opens the stores in dir, and creates them if necessary. If dir is "", it uses the
@@ -129,13 +129,13 @@ func newRaftStores(
 		return nil, errors.Join(fmt.Errorf("node: open log: %w", err), closeErr)
 	}
 	return &raftStores{
-		log:         &cachedLog{cache, monitored},
-		monitored:   monitored,
-		checksummed: checksummed,
-		stable:      &voteStore{StableStore: store},
-		snapshots:   snapshots,
-		logPath:     path,
-		close:       closeStore,
+		log:          &cachedLog{cache, monitored},
+		monitored:    monitored,
+		checksummed:  checksummed,
+		stable:       &voteStore{StableStore: store},
+		snapshots:    snapshots,
+		logPath:      path,
+		closeLogFile: closeStore,
 	}, nil
 }
 

@@ -298,7 +298,7 @@ func TestAFlippedBitOfTheLogIsRefusedOrMeansNothing(t *testing.T) {
 		if err != nil {
 			return nil, err
 		}
-		defer stores.close()
+		defer stores.closeLogFile()
 		last, _, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 		if err != nil {
 			return nil, err

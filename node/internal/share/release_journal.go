@@ -259,7 +259,7 @@ func (j *ReleaseJournal) MissingRecords(view *fsm.View, maxIndex uint64) []error
 		recorded[release.Index] = true
 	}
 	var missing []error
-	for c := range view.CeremoniesButUses() {
+	for c := range view.CeremoniesExceptKeyUses() {
 		for _, release := range c.Releases {
 			if release.Holder != j.node.ID() || release.Index > maxIndex || recorded[release.Index] {
 				continue

@@ -60,7 +60,7 @@ func (w *world) rekeyStep() {
 }
 
 func hasExpiredReshare(view *fsm.View) bool {
-	return slices.ContainsFunc(slices.Collect(view.CeremoniesButUses()), func(c *fsm.Ceremony) bool {
+	return slices.ContainsFunc(slices.Collect(view.CeremoniesExceptKeyUses()), func(c *fsm.Ceremony) bool {
 		return c.Kind == fsm.CeremonyReshare && c.Outcome == fsm.OutcomeExpired
 	})
 }

@@ -24,7 +24,7 @@ func (w *world) checkSubjects() {
 			if _, known := opened[r.Target]; !known || r.Action == "ceremony open" {
 				opened[r.Target] = about
 			}
-			explained.require(kind != "" && subject.Value(r.Detail, subject.Asker) != "" && (key != "" || !strings.HasPrefix(kind, "key-")) &&
+			explained.require(kind != "" && subject.Value(r.Detail, subject.Requester) != "" && (key != "" || !strings.HasPrefix(kind, "key-")) &&
 				opened[r.Target] == about, "%v: record %d does not say that its ceremony is about %q: %+v", m, r.Seq, opened[r.Target], r)
 		}
 	}

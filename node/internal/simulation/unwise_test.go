@@ -86,7 +86,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	pulled := slices.ContainsFunc(w.members, func(m *member) bool { return m.pulled })
 	_, rekeying := view.FormerSharing()
 	// A ceremony of an earlier step may end at any moment, and a node that was cut off may have shown an old step.
-	moving := w.outage || slices.ContainsFunc(slices.Collect(view.CeremoniesButUses()), func(c *fsm.Ceremony) bool {
+	moving := w.outage || slices.ContainsFunc(slices.Collect(view.CeremoniesExceptKeyUses()), func(c *fsm.Ceremony) bool {
 		return c.Approved != 0 && (c.Outcome == fsm.OutcomeOpen || c.ClosedAt > asked.Add(-time.Second).UnixMilli())
 	})
 	stagedLacksHolder := func(s *fsm.SharingRow) bool {

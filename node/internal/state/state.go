@@ -42,9 +42,9 @@ func (s *State) Show(view *fsm.View) {
 	s.changeAll()
 }
 
-// HasShown reports whether Show was called. If not, State may return the state after only the first
+// HasStandInView reports whether Show was called. If not, State may return the state after only the first
 // entries of the log, which the cluster had long ago.
-func (s *State) HasShown() bool { return s.shown.Load() }
+func (s *State) HasStandInView() bool { return s.shown.Load() }
 
 // watcher waits for changes in some tables.
 type watcher struct {

@@ -37,8 +37,8 @@ type Lock chan struct{}
 
 func NewLock() Lock { return make(Lock, 1) }
 
-// Take waits for the lock. If ctx ends first, it returns the cause and does not hold the lock.
-func (l Lock) Take(ctx context.Context) error {
+// Acquire waits for the lock. If ctx ends first, it returns the cause and does not hold the lock.
+func (l Lock) Acquire(ctx context.Context) error {
 	select {
 	case l <- struct{}{}:
 		return nil
@@ -47,8 +47,8 @@ func (l Lock) Take(ctx context.Context) error {
 	}
 }
 
-// Give releases the lock.
-func (l Lock) Give() { <-l }
+// Unlock releases the lock.
+func (l Lock) Unlock() { <-l }
 
 // Signal tells any number of waiters that something changed. A waiter first calls Next, then
 // checks the state, and then waits for the channel.

@@ -51,7 +51,7 @@ func neededToRebuild(view *fsm.View, shown backupShown) string {
 		kcv = shown.FormerKCV
 	}
 	files := "an escrow or all share files of the DKEK " + kcv + " (the backup may have forgotten an older escrow)"
-	for c := range view.CeremoniesButUses() {
+	for c := range view.CeremoniesExceptKeyUses() {
 		o, err := fsm.ParseCeremonyRequest(c.Open)
 		if err != nil || o.Escrow == nil || c.Outcome != fsm.OutcomeSuccess || o.Source.KCV.String() != kcv {
 			continue

@@ -144,7 +144,7 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 	if err := ranges.CheckBelow(uint64(key.Newest)); err != nil {
 		return "", &api.Error{Code: api.CodeWrongState, Message: err.Message, Hint: "see nodectl key show " + name}
 	}
-	kept := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return !describe.IsKept(v) })
+	kept := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return !describe.IsUndeleted(v) })
 	var numbers []uint64
 	for _, v := range kept {
 		if ranges.Has(uint64(v.Number)) {

@@ -23,13 +23,13 @@ func warnOfOneClient(a *cli.App, name string, clients []string) {
 
 // warnIfLocked warns of a key that is not deleted, but that nobody can use, or not by its name.
 func warnIfLocked(a *cli.App, key api.Key) {
-	if !slices.ContainsFunc(key.Versions, describe.IsKept) {
+	if !slices.ContainsFunc(key.Versions, describe.IsUndeleted) {
 		return
 	}
 	if len(key.Clients) > 0 && len(key.AbsentClients) == len(key.Clients) {
 		a.Say("warning: nobody can use %s: its named clients are gone, or were never added. Name another one: nodectl key set %[1]s --client CLIENT", key.Name)
 	}
-	if !describe.IsKept(key.Versions[len(key.Versions)-1]) {
+	if !describe.IsUndeleted(key.Versions[len(key.Versions)-1]) {
 		a.Say("warning: the newest version of %s is deleted, so a use must name an older one until the key is rotated: nodectl key rotate %[1]s", key.Name)
 	}
 }
@@ -44,7 +44,7 @@ func EffectOnKey(ctx context.Context, ask func(ctx context.Context, route string
 		return ""
 	}
 	if !slices.ContainsFunc(key.Versions,
-		func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsKept(v) }) {
+		func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsUndeleted(v) }) {
 		return fmt.Sprintf("%s is the last version: without it %s cannot be rotated, and its name cannot be used for another key", ref, key.Name)
 	}
 	if uint32(number) != key.Newest {

@@ -27,7 +27,7 @@ const (
 
 // preferLeader sends the requests of a long plan of changes to the leader, which learns of commits first.
 func (r *Run) preferLeader(ctx context.Context) {
-	if rest := r.plan.Steps[r.next:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].InRound() {
+	if rest := r.plan.Steps[r.next:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].IsBatchableChange() {
 		return
 	}
 	status, _ := r.Client.ClusterStatus(ctx) // without an answer the plan is only slower
@@ -42,7 +42,7 @@ func (r *Run) preferLeader(ctx context.Context) {
 func (r *Run) postpone(step *plan.Step, c api.Ceremony) bool {
 	// Only a ceremony whose other approvers wait for the author can be postponed: nobody completes it meanwhile.
 	o, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || r.postponed == nil || !step.InRound() || !gate.NeedsAuthorApproval(step, c, o) {
+	if err != nil || r.postponed == nil || !step.IsBatchableChange() || !gate.NeedsAuthorApproval(step, c, o) {
 		return false
 	}
 	r.postponed[step] = c
@@ -109,7 +109,7 @@ func (v *view) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
 	}
 	for _, s := range step.Plan.Steps[step.Index:] {
 		c, ok := s.Terms.(*plan.KeyChange)
-		if !ok || s.First != step.First {
+		if !ok || s.GroupStart != step.GroupStart {
 			break
 		}
 		offPage := c.After.Name < name || page.Next != "" && c.After.Name > page.Next

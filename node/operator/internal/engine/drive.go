@@ -31,7 +31,7 @@ type begunStep struct {
 func (r *Run) drive(ctx context.Context) error {
 	for steps := r.plan.Steps; r.next < len(steps); {
 		end := r.next + 1
-		for end < len(steps) && steps[end].First == steps[r.next].First {
+		for end < len(steps) && steps[end].GroupStart == steps[r.next].GroupStart {
 			end++
 		}
 		if _, ok := steps[r.next].Terms.(plan.Dependent); ok {

@@ -65,7 +65,7 @@ func parseForReview(content []byte) (*Reviewed, error) {
 	rebuilds := plan.Find[*plan.Import](p.Steps) != nil
 	for _, step := range p.Steps {
 		next := newRunner(step.Terms)
-		if rebuilds && step.InRound() {
+		if rebuilds && step.IsBatchableChange() {
 			next = restoreRunner{next}
 		}
 		p.runners = append(p.runners, next)

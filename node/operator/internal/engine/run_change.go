@@ -19,7 +19,7 @@ import (
 type policyRunner struct{ *plan.PolicyChange }
 
 func (c *policyRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
-	return c.InForce(ctx, v.Client)
+	return c.IsApplied(ctx, v.Client)
 }
 
 func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {

@@ -53,7 +53,7 @@ func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 		return false, err
 	}
 	c, o, err := s.show(ctx, v.Engine, status.DKEK.Escrow.Ceremony)
-	if o == nil || step.Rekeyed && o.Source.KCV.String() == step.Plan.Doc.KCV { // other terms, or the former DKEK
+	if o == nil || step.AfterNewDKEK && o.Source.KCV.String() == step.Plan.Doc.KCV { // other terms, or the former DKEK
 		return false, err
 	}
 	for _, p := range s.People {

@@ -69,7 +69,7 @@ func (s *provisionRunner) done(ctx context.Context, v *view, step *plan.Step) (b
 		return true, err
 	}
 	// After a later deal the device no longer has the DKEK in force, but this step must stay done.
-	refilledLater := !step.Rekeyed && step.Plan.Steps[len(step.Plan.Steps)-1].Rekeyed
+	refilledLater := !step.AfterNewDKEK && step.Plan.Steps[len(step.Plan.Steps)-1].AfterNewDKEK
 	return wire.IsFilled(st, s.Node) || refilledLater && wire.RekeyIsPast(st, step.Plan.Doc.KCV, api.RekeyDeal), err
 }
 

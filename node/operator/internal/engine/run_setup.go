@@ -68,7 +68,7 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 	// The policy may have changed since, as at the end of a rebuild. The first operators must have signed that:
 	// otherwise the file keeps the first set, whose digest differs.
 	unsaved := trust.Store{Client: e.Client, File: &file, Say: e.Say}
-	if _, err := unsaved.Operators(ctx); session.IsIncomplete(ctx, err) {
+	if _, err := unsaved.Operators(ctx); session.IsQueryFailure(ctx, err) {
 		return err
 	} else if pinned, err := e.Client.OperatorList(ctx); err != nil || pinned.Digest != file.Operators.Digest {
 		return cmp.Or(err, errors.New("the node is in a cluster with other operators: "+

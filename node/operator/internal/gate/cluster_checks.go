@@ -77,8 +77,8 @@ func (g *Gate) hasRecentPrecheck(c api.Ceremony) bool {
 // of the first step in the group, or of step itself if it is in no group.
 func (g *Gate) awaitEarlierSteps(ctx context.Context, step *plan.Step) (numDone int, _ error) {
 	ready, err := g.Env.Poll(ctx, LagTimeout, func() (_ bool, err error) {
-		numDone, err = g.Env.SyncCompletedSteps(ctx, step.First)
-		return numDone >= step.First, err
+		numDone, err = g.Env.SyncCompletedSteps(ctx, step.GroupStart)
+		return numDone >= step.GroupStart, err
 	})
 	if err == nil && !ready {
 		return numDone, fmt.Errorf("%s must be done first", g.Plan.Steps[numDone])
@@ -143,7 +143,7 @@ func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *
 	if !isCurrent {
 		return fmt.Errorf("it uses the shares of epoch %d, which are not in force", req.Source.Epoch)
 	}
-	if step.Rekeyed {
+	if step.AfterNewDKEK {
 		// An earlier step has introduced a new DKEK. A plan cannot know the check value of a DKEK
 		// that it generates, so the journal records the first one seen and rejects any other.
 		return g.Env.RecordNewKCV(kcv)
@@ -207,7 +207,7 @@ func (g *Gate) Precheck(ctx context.Context, ceremonies []api.Ceremony) {
 		// Stop early enough that the first results are still valid when they are used.
 		outOfTime := checkedAt.Sub(start) > precheckTTL/2
 		step, req, err := g.checkAgainstPlan(c, nil)
-		if err != nil || !step.InRound() || outOfTime {
+		if err != nil || !step.IsBatchableChange() || outOfTime {
 			return
 		}
 		if err := g.checkAgainstCluster(ctx, step, c, req); err != nil {

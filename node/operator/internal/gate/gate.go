@@ -128,7 +128,7 @@ func (g *Gate) Authorise(ctx context.Context, c api.Ceremony, expected *plan.Ste
 		return err
 	}
 	err = g.checkAgainstCluster(ctx, step, c, req)
-	if session.IsIncomplete(ctx, err) || errors.Is(err, ErrApprovalsClosed) {
+	if session.IsQueryFailure(ctx, err) || errors.Is(err, ErrApprovalsClosed) {
 		return err // a query failed or the signature is not needed; neither is a mismatch
 	}
 	if err != nil {

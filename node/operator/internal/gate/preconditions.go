@@ -207,7 +207,7 @@ func (g *Gate) confirmPreviousPolicy(ctx context.Context, step *plan.Step, chang
 			return true, nil
 		}
 		// Other approvers may have completed the step in the meantime.
-		return change.InForce(ctx, g.Session.Client)
+		return change.IsApplied(ctx, g.Session.Client)
 	})
 }
 

@@ -78,7 +78,7 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 			return "", err
 		}
 		for _, version := range key.Versions {
-			if describe.IsKept(version) {
+			if describe.IsUndeleted(version) {
 				actual.Add(&key, &version)
 			}
 		}

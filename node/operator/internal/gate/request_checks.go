@@ -185,9 +185,9 @@ func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
 		return errors.New("it deals other shares than it names as its source")
 	case req.Source == (fsm.SharingRef{}):
 		return nil // the ceremony uses no existing shares
-	case usesNewDKEK != step.Rekeyed:
+	case usesNewDKEK != step.AfterNewDKEK:
 		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", req.Source.KCV)
-	case req.Source.Epoch < doc.Epoch || (req.Source.Epoch > doc.Epoch && !step.Reshared):
+	case req.Source.Epoch < doc.Epoch || (req.Source.Epoch > doc.Epoch && !step.AfterNewSharing):
 		return fmt.Errorf("it uses the shares of epoch %d, and the plan starts at epoch %d",
 			req.Source.Epoch, doc.Epoch)
 	}

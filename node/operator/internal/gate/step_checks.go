@@ -96,7 +96,7 @@ func checkCreateStep(terms *plan.Create, step *plan.Step, req *fsm.CeremonyReque
 // checkProvisionStep checks that the member to provision is the only recipient of shares, and that
 // the plan does not remove it.
 func checkProvisionStep(terms *plan.Provision, step *plan.Step, req *fsm.CeremonyRequest) error {
-	target, err := step.Plan.Staying(terms.Node)
+	target, err := step.Plan.StayingMembers(terms.Node)
 	return cmp.Or(err, verify.Recipients(req, plan.EndpointsOf(target)...))
 }
 
@@ -115,12 +115,12 @@ func checkReshareStep(
 	}
 	for _, recipient := range recipients {
 		member, _ := step.Plan.Member(recipient.Node.Node.String()) // CheckParticipants rejects unknown nodes
-		if plan.MovesToHost(member.DeviceKind, recipient.DeviceKind) {
+		if plan.ExposesDKEKToHost(member.DeviceKind, recipient.DeviceKind) {
 			return errors.New("the host of " + member.Name + " would combine the shares itself, and not in a card")
 		}
 	}
 
-	holders, _ := step.Plan.Staying(terms.Holders...) // cannot fail: plan.Parse has validated the IDs
+	holders, _ := step.Plan.StayingMembers(terms.Holders...) // cannot fail: plan.Parse has validated the IDs
 	want := verify.SharingSpec{
 		Holders:    plan.EndpointsOf(holders),
 		ShareFiles: plan.SourceOf(step).Parts(),
@@ -136,7 +136,7 @@ func checkReshareStep(
 // run at the two planned members, one of which writes the wrapped keys while the other checks them,
 // and it must name the planned former DKEK.
 func checkRewrapStep(terms *plan.Rewrap, step *plan.Step, req *fsm.CeremonyRequest) error {
-	hosts, _ := step.Plan.Staying(terms.Writer, terms.Checker) // cannot fail: plan.Parse has validated the IDs
+	hosts, _ := step.Plan.StayingMembers(terms.Writer, terms.Checker) // cannot fail: plan.Parse has validated the IDs
 	return cmp.Or(verify.Rewrap(req, plan.EndpointsOf(hosts)),
 		verify.Equal("former DKEK", req.Rewrap.Former.KCV.String(), terms.Former))
 }
@@ -174,7 +174,7 @@ func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error 
 // starts from the approval rule and the clients shown in the review. The previous number of copies
 // is left to [Gate.confirmPreviousKeySettings].
 func checkKeyStep(change *plan.KeyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
-	previousClients := wire.ListOf(req.KeyPolicy.Before.Clients, dkek.Fingerprint.String) // joined with "; "
+	previousClients := wire.JoinFunc(req.KeyPolicy.Before.Clients, dkek.Fingerprint.String) // joined with "; "
 	return cmp.Or(
 		verify.KeyPolicyChange(req, change.Request(step)),
 		checkRuleMatchesReview(req, change.Rule),

@@ -39,8 +39,8 @@ func (s *Sequence) Position() *Sequence { return s }
 // LaterSteps returns the following steps of the plan that have the same subject.
 func (s *Sequence) LaterSteps() []Change { return s.later }
 
-// InRound reports whether a step is a change of a client, key or rule.
-func (step *Step) InRound() bool {
+// IsBatchableChange reports whether a step is a change of a client, key or rule.
+func (step *Step) IsBatchableChange() bool {
 	_, ok := step.Terms.(Change)
 	return ok && step.Group != "" // a change of the policy has no group
 }
@@ -49,7 +49,7 @@ func (step *Step) InRound() bool {
 func (s *Sequence) facts(step *Step, shown review.Step) Facts {
 	group := fmt.Sprint("round ", s.Round)
 	if step.Index > 0 && step.Plan.Steps[step.Index-1].Group == group {
-		first := step.Plan.Steps[step.Index-1].First
+		first := step.Plan.Steps[step.Index-1].GroupStart
 		shown.Details = append(shown.Details, fmt.Sprintf("runs together with step %d, and may end before it", first+1))
 	}
 	return Facts{
@@ -147,8 +147,8 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 		verify.Equal("present number of approvals", c.ApprovalsBefore, step.Operators.Approvals))
 }
 
-// InForce reports whether the member that answers has the new policy.
-func (c *PolicyChange) InForce(ctx context.Context, member *client.Client) (bool, error) {
+// IsApplied reports whether the member that answers has the new policy.
+func (c *PolicyChange) IsApplied(ctx context.Context, member *client.Client) (bool, error) {
 	set, err := member.OperatorList(ctx)
 	if err != nil || set.Approvals != c.ApprovalsAfter {
 		return false, err

@@ -59,7 +59,7 @@ func (c *ClientChange) Explain() review.Step {
 	if c.HasAuthOrEnd() {
 		s.Field("ends", describe.ClientEnd(old.EndsAt), describe.ClientEnd(next.EndsAt))
 	}
-	s.Field("prefixes", wire.ListOf(old.Prefixes, prefix), wire.ListOf(next.Prefixes, prefix))
+	s.Field("prefixes", wire.JoinFunc(old.Prefixes, prefix), wire.JoinFunc(next.Prefixes, prefix))
 	s.Field("verbs", wire.VerbSet(old.Verbs).String(), wire.VerbSet(next.Verbs).String())
 	for _, keys := range limitKeys(old, next) {
 		s.Field("limit on "+keys, wire.LimitTerms(old.Limit(keys)), wire.LimitTerms(next.Limit(keys)))

@@ -20,15 +20,17 @@ var errReshared = errors.New("the shares were replaced outside the plan")
 
 // checkEpoch returns an error after an unplanned reshare, since gate.CheckSourceSharing would then refuse the step.
 func (step *Step) checkEpoch(st api.Status) error {
-	if st.DKEK.Epoch > step.Plan.Doc.Epoch && !step.Reshared {
+	if st.DKEK.Epoch > step.Plan.Doc.Epoch && !step.AfterNewSharing {
 		return errReshared
 	}
 	return nil
 }
 
-// MovesToHost reports whether a plan names a kind of device that combines shares itself, while the host does that for
+// ExposesDKEKToHost reports whether a plan names a kind of device that combines shares itself, while the host does that for
 // the actual kind.
-func MovesToHost(planned, actual string) bool { return hostCombines(actual) && !hostCombines(planned) }
+func ExposesDKEKToHost(planned, actual string) bool {
+	return hostCombines(actual) && !hostCombines(planned)
+}
 
 // hostCombines reports whether an honest host has the whole DKEK when it fills a kind of device. "" is any kind.
 func hostCombines(kind string) bool {
@@ -39,7 +41,7 @@ func hostCombines(kind string) bool {
 func (s ShareTerms) CheckFeasible(st api.Status, step *Step) error {
 	for _, holder := range s.Holders {
 		m, _ := step.Plan.Member(holder)
-		if kind := wire.DeviceOf(st, holder).Kind; kind != "" && MovesToHost(m.DeviceKind, kind) {
+		if kind := wire.DeviceOf(st, holder).Kind; kind != "" && ExposesDKEKToHost(m.DeviceKind, kind) {
 			return fmt.Errorf("%s has another kind of device than the plan names", m.Name)
 		}
 	}

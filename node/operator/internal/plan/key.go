@@ -80,7 +80,7 @@ func keySettings(k *api.KeyCreateRequest) map[string]string {
 	texts := maps.Clone(defaultKeySettings)
 	texts["clients"] = cmp.Or(strings.Join(k.Clients, ", "), texts["clients"])
 	texts["legacy"] = fmt.Sprint(k.Legacy)
-	texts["labels"] = wire.ListOf(slices.Sorted(maps.Keys(k.Labels)),
+	texts["labels"] = wire.JoinFunc(slices.Sorted(maps.Keys(k.Labels)),
 		func(name string) string { return fmt.Sprintf("%s=%q", name, k.Labels[name]) })
 	if k.Copies != 0 {
 		texts["copies"] = fmt.Sprint(k.Copies)

@@ -71,7 +71,7 @@ type Provision struct {
 }
 
 func (s *Provision) Describe(step *Step) (Facts, error) {
-	target, err := step.Plan.Staying(s.Node)
+	target, err := step.Plan.StayingMembers(s.Node)
 	return Facts{
 		Text:     "load the DKEK and the keys into the device of " + describe.Names(EndpointsOf(target)),
 		SeesDKEK: exposedHosts(target), Ceremony: fsm.CeremonyProvision,
@@ -94,7 +94,7 @@ type ShareTerms struct {
 }
 
 func (s ShareTerms) facts(step *Step, what string) (Facts, error) {
-	members, err := step.Plan.Staying(s.Holders...)
+	members, err := step.Plan.StayingMembers(s.Holders...)
 	if n := len(s.Holders); err != nil || s.Threshold <= n/2 || s.Threshold > n {
 		return Facts{}, cmp.Or(err, fmt.Errorf("the threshold %d is no majority of %d holders", s.Threshold, n))
 	}

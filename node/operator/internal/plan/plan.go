@@ -50,7 +50,7 @@ func (p *Plan) readSteps() error {
 		if err := plandoc.Decode(encoded.Terms, s); err != nil {
 			return session.Invalid("step %d (%s): %w", i+1, encoded.Kind, err)
 		}
-		p.Steps = append(p.Steps, &Step{Terms: s, Plan: p, Index: i, First: i})
+		p.Steps = append(p.Steps, &Step{Terms: s, Plan: p, Index: i, GroupStart: i})
 	}
 	linkChanges(p.Steps)
 	return p.describeSteps()
@@ -61,13 +61,13 @@ func (p *Plan) describeSteps() (err error) {
 	before := &Step{}
 	for i, step := range p.Steps {
 		step.Operators = p.Sets[len(p.Sets)-1]
-		step.Rekeyed = before.Rekeyed || before.NewDKEK
-		step.Reshared = before.Reshared || before.reshares || step.Rekeyed
+		step.AfterNewDKEK = before.AfterNewDKEK || before.NewDKEK
+		step.AfterNewSharing = before.AfterNewSharing || before.reshares || step.AfterNewDKEK
 		if step.Facts, err = step.Describe(step); err != nil {
 			return session.Invalid("step %d (%s): %w", i+1, p.Doc.Steps[i].Kind, err)
 		}
 		if step.Group != "" && step.Group == before.Group {
-			step.First = before.First
+			step.GroupStart = before.GroupStart
 		}
 		if s, ok := step.Terms.(governingStep); ok {
 			next := s.OperatorsAfter(step.Operators)
@@ -101,8 +101,8 @@ func (p *Plan) Member(id string) (plandoc.Member, error) {
 	return plandoc.Member{}, fmt.Errorf("node %.40q is not in the plan", id)
 }
 
-// Staying returns the members with these IDs, which must be distinct and must not leave.
-func (p *Plan) Staying(ids ...string) (members []plandoc.Member, _ error) {
+// StayingMembers returns the members with these IDs, which must be distinct and must not leave.
+func (p *Plan) StayingMembers(ids ...string) (members []plandoc.Member, _ error) {
 	for _, id := range ids {
 		m, err := p.Member(id)
 		if err != nil || m.Leaves || slices.Contains(members, m) {

@@ -27,7 +27,7 @@ func (s RekeyTerms) BackupName() string { return "before-rekey-" + s.Former + ".
 // EscrowsNewDKEK reports whether the plan makes an escrow after it has replaced the DKEK.
 func (p *Plan) EscrowsNewDKEK() bool {
 	return slices.ContainsFunc(p.Steps, func(step *Step) bool {
-		return step.Rekeyed && step.Ceremony == fsm.CeremonyEscrow
+		return step.AfterNewDKEK && step.Ceremony == fsm.CeremonyEscrow
 	})
 }
 
@@ -55,7 +55,7 @@ type Rewrap struct {
 }
 
 func (s *Rewrap) Describe(step *Step) (Facts, error) {
-	hosts, err := step.Plan.Staying(s.Writer, s.Checker)
+	hosts, err := step.Plan.StayingMembers(s.Writer, s.Checker)
 	if err != nil {
 		return Facts{}, err
 	}

@@ -67,7 +67,7 @@ func (s *Source) describe(step *Step, facts *Facts) error {
 			return fmt.Errorf("%.64q is not the name of a person", name)
 		}
 	}
-	_, err := step.Plan.Staying(ids...)
+	_, err := step.Plan.StayingMembers(ids...)
 	return cmp.Or(err, checkKCV(s.KCV))
 }
 

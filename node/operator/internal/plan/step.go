@@ -111,13 +111,13 @@ func (w Waiting) Error() string { return string(w) }
 type Step struct {
 	Terms
 	Facts
-	Plan  *Plan
-	Index int
-	First int // the index of the first step of its group
+	Plan       *Plan
+	Index      int
+	GroupStart int // the index of the first step of its group
 
-	Operators fsm.OperatorSet // who approves it; without the cluster's ID
-	Reshared  bool            // an earlier step deals a sharing
-	Rekeyed   bool            // an earlier step generates a DKEK
+	Operators       fsm.OperatorSet // who approves it; without the cluster's ID
+	AfterNewSharing bool            // an earlier step deals a sharing
+	AfterNewDKEK    bool            // an earlier step generates a DKEK
 }
 
 func (step *Step) String() string {

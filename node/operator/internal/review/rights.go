@@ -135,11 +135,11 @@ func (x *explainer) explainRights(after, before *fsm.ClientPermissions) {
 		{"its fingerprint", func(r *fsm.ClientPermissions) string { return r.Fingerprint.String() }},
 		{"role", func(r *fsm.ClientPermissions) string { return string(r.Role) }},
 		{"prefixes", func(r *fsm.ClientPermissions) string {
-			return wire.ListOf(r.Prefixes, func(prefix string) string { return cmp.Or(prefix, "EVERY KEY") })
+			return wire.JoinFunc(r.Prefixes, func(prefix string) string { return cmp.Or(prefix, "EVERY KEY") })
 		}},
 		{"verbs", func(r *fsm.ClientPermissions) string { return r.Verbs.String() }},
 		{"limits", func(r *fsm.ClientPermissions) string {
-			return wire.ListOf(r.Limits, func(l fsm.UseLimit) string { return wire.LimitText(apiform.Limit(l)) })
+			return wire.JoinFunc(r.Limits, func(l fsm.UseLimit) string { return wire.LimitText(apiform.Limit(l)) })
 		}},
 	} {
 		x.row(row.name, cmp.Or(row.text(after), "none"))

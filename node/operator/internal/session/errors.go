@@ -65,8 +65,8 @@ func Block(guard Guard, remedy string, err error) error {
 	return &Blocked{Guard: guard, Err: hints.With(remedy, err)}
 }
 
-// IsIncomplete reports whether a check failed because it got no answer, and not because it found a difference.
-func IsIncomplete(ctx context.Context, err error) bool {
+// IsQueryFailure reports whether a check failed because it got no answer, and not because it found a difference.
+func IsQueryFailure(ctx context.Context, err error) bool {
 	return err != nil &&
 		(ctx.Err() != nil || errors.As(err, new(*api.Error)) || errors.As(err, new(*client.UnreachableError)))
 }

@@ -43,7 +43,7 @@ func (v *Verbs) attach(
 			err = v.checkRepeat(ctx, set, c, want, own)
 		}
 		// Without an answer this may still be the same request, so no second ceremony is opened.
-		if session.IsIncomplete(ctx, err) && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		if session.IsQueryFailure(ctx, err) && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 			return api.Ceremony{}, nil, err
 		} else if err != nil {
 			differences[listed.ID] = err

@@ -183,7 +183,7 @@ func (v *Verbs) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony
 // blocked by it. withdraw only denies the ID that was drawn here: another ceremony may be
 // another operator's, which the node shows instead.
 func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, examineErr error) error {
-	if session.IsIncomplete(ctx, examineErr) {
+	if session.IsQueryFailure(ctx, examineErr) {
 		return hints.With(stillOpenHint(c), examineErr)
 	}
 	hint := "see with nodectl ceremony show " + c.ID +

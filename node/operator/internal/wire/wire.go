@@ -174,8 +174,8 @@ func FirstOf[T any](list []T, fits func(T) bool) (none T) {
 	return none
 }
 
-// ListOf joins the texts of some items with semicolons.
-func ListOf[T any](items []T, text func(T) string) string {
+// JoinFunc joins the texts of some items with semicolons.
+func JoinFunc[T any](items []T, text func(T) string) string {
 	texts := make([]string, len(items))
 	for i, item := range items {
 		texts[i] = text(item)
