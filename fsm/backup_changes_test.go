@@ -97,7 +97,8 @@ func TestABackupFollowsNoForgedChange(t *testing.T) {
 	}
 	// A later backup knows which set followed, and takes no other one in its place.
 	fork2 := fsm.OperatorSetRecord{Open: fork, Approvals: []fsm.Approval{l.approval(other, l.alice, fsm.DomainApproval)}}
-	if _, _, err := l.parsed().WithSignedChanges(&fsm.SignedChanges{Governs: []fsm.OperatorSetRecord{fork2}}, a.id); !errors.As(err, &refused) || refused.Code != fsm.Conflict {
+	if _, _, err := l.parsed().WithSignedChanges(&fsm.SignedChanges{Governs: []fsm.OperatorSetRecord{fork2}}, a.id); !errors.As(err, &refused) ||
+		refused.Code != fsm.Conflict {
 		t.Errorf("a fork of the chain: %v", err)
 	}
 	next := newPerson("next")

@@ -123,7 +123,10 @@ func TestCreateIsCheckedWhole(t *testing.T) {
 			*o.Plan = *l.plan(nil, 2, holders...)
 			l.addRecipients(o, holders...)
 		})},
-		{"a recipient too many", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { l.addRecipients(o, append(l.nodes[:3:3], newPerson("stranger"))...) })},
+		{"a recipient too many", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) {
+			l.addRecipients(o,
+				append(l.nodes[:3:3], newPerson("stranger"))...)
+		})},
 		{"a recipient under another key", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) {
 			double := newPerson("double")
 			double.id = l.nodes[2].id
@@ -135,7 +138,8 @@ func TestCreateIsCheckedWhole(t *testing.T) {
 		{"an import without share files", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Plan.Origin = dkek.Imported })},
 		{"an import with share files for one dealer", fsm.BadRequest, a, a, imported(func(o *fsm.CeremonyRequest) { o.Files = o.Files[:1] })},
 		{"an import with no file for a dealer", fsm.BadRequest, a, a, imported(func(o *fsm.CeremonyRequest) { o.Files[1] = 0 })},
-		{"an import with more files than one dealer takes", fsm.BadRequest, a, a, imported(func(o *fsm.CeremonyRequest) { o.Files[1] = fsm.MaxShareFiles + 1 })},
+		{"an import with more files than one dealer takes", fsm.BadRequest, a, a,
+			imported(func(o *fsm.CeremonyRequest) { o.Files[1] = fsm.MaxShareFiles + 1 })},
 		{"an import by a stranger", fsm.NotAllowed, a, a, imported(func(o *fsm.CeremonyRequest) {
 			o.Plan.Dealers, o.Files = []dkek.Holder{newPerson("stranger").holder()}, []int{2}
 		})},
@@ -681,7 +685,8 @@ func TestAReshareEndsWhatGathersFromTheSharingBefore(t *testing.T) {
 		return o
 	}
 	overtaken, reported, drill := provision(b), provision(c), l.drill()
-	l.self(a, &fsm.Release{Ceremony: overtaken.Ceremony, Holder: a.id, Recipient: b.id, Purpose: fsm.ReleaseGather, KeyHash: l.recipient(overtaken, b).KeyHash()})
+	l.self(a, &fsm.Release{Ceremony: overtaken.Ceremony, Holder: a.id, Recipient: b.id, Purpose: fsm.ReleaseGather,
+		KeyHash: l.recipient(overtaken, b).KeyHash()})
 	l.self(c, l.proof(reported, before, c, quorum, labKCV))
 	l.self(a, l.openCommand(drill, a)) // nobody has approved it
 	export := l.open(fsm.CeremonyExport, a)

@@ -134,7 +134,8 @@ func TestGoldenStatements(t *testing.T) {
 		n := byte(0)
 		fill(v.Elem(), "", &n)
 		if o, ok := v.Interface().(*fsm.CeremonyRequest); ok {
-			if whole, err := fsm.EncodeCeremonyRequest(o); err != nil || !bytes.HasSuffix(whole, golden["Fields of a CeremonyRequest since command version 6"]) {
+			if whole, err := fsm.EncodeCeremonyRequest(o); err != nil ||
+				!bytes.HasSuffix(whole, golden["Fields of a CeremonyRequest since command version 6"]) {
 				t.Errorf("an Open with all fields encodes to\n%x, %v", whole, err)
 			}
 			o.Rule, o.Use, o.Change = nil, nil, nil // the others are as released
@@ -145,7 +146,8 @@ func TestGoldenStatements(t *testing.T) {
 			}
 		}
 		if s, ok := v.Interface().(*fsm.RecoverStatement); ok {
-			if whole, err := fsm.EncodeRecoverStatement(s); err != nil || !bytes.HasSuffix(whole, golden["Fields of a RecoverStatement since command version 7"]) {
+			if whole, err := fsm.EncodeRecoverStatement(s); err != nil ||
+				!bytes.HasSuffix(whole, golden["Fields of a RecoverStatement since command version 7"]) {
 				t.Errorf("a RecoverStatement with all fields encodes to\n%x, %v", whole, err)
 			}
 			s.Wait, s.LogKey = 0, "" // the others are as released

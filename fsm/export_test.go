@@ -58,7 +58,8 @@ func CheckDerived(v *View) error {
 	if !maps.Equal(got, listed) {
 		return fmt.Errorf("the lists have %q, want %q", got, listed)
 	}
-	if got, want := v.versionCounts, counter.finish(); got.liveKeys != want.liveKeys || !maps.Equal(got.byClass, want.byClass) || !maps.Equal(got.nearLimit, want.nearLimit) {
+	if got, want := v.versionCounts, counter.finish(); got.liveKeys != want.liveKeys || !maps.Equal(got.byClass, want.byClass) ||
+		!maps.Equal(got.nearLimit, want.nearLimit) {
 		return fmt.Errorf("the census is %+v, want %+v", got, want)
 	}
 	return nil

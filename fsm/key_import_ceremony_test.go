@@ -27,7 +27,8 @@ func (l *lab) withShares(o *fsm.CeremonyRequest) *fsm.CeremonyRequest {
 }
 
 func gathers(l *lab, o *fsm.CeremonyRequest, from person) *fsm.Release {
-	return &fsm.Release{Ceremony: o.Ceremony, Holder: from.id, Recipient: l.nodes[0].id, Purpose: fsm.ReleaseGather, KeyHash: l.recipient(o, l.nodes[0]).KeyHash()}
+	return &fsm.Release{Ceremony: o.Ceremony, Holder: from.id, Recipient: l.nodes[0].id, Purpose: fsm.ReleaseGather,
+		KeyHash: l.recipient(o, l.nodes[0]).KeyHash()}
 }
 
 func TestAnImportWithoutApprovalsGetsNoShare(t *testing.T) {

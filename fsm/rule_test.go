@@ -238,7 +238,8 @@ func TestRulesInSnapshots(t *testing.T) {
 		t.Fatal(err)
 	}
 	read := fsm.New()
-	if err := read.Restore(&file); err != nil || !read.State().Rule("k").RequiresApproval() || read.Digest() != l.machine.Digest() || read.Digest() == (dkek.Hash{}) {
+	if err := read.Restore(&file); err != nil || !read.State().Rule("k").RequiresApproval() || read.Digest() != l.machine.Digest() ||
+		read.Digest() == (dkek.Hash{}) {
 		t.Errorf("%v, %+v", err, read.State().Rule("k"))
 	}
 }

@@ -19,6 +19,7 @@ func Final(err error) bool {
 	var behind *replog.BehindMarkError
 	var foreign *replog.ForeignLogError
 	var damaged *replog.DamagedLogError
-	return !errors.As(err, &system) && (errors.Is(err, replog.ErrRemoved) || errors.Is(err, replog.ErrRestoreAbandoned) || errors.Is(err, recovery.ErrSplitBrain) ||
+	return !errors.As(err, &system) && (errors.Is(err, replog.ErrRemoved) || errors.Is(err, replog.ErrRestoreAbandoned) ||
+		errors.Is(err, recovery.ErrSplitBrain) ||
 		errors.As(err, &rolledBack) || errors.As(err, &behind) || errors.As(err, &foreign) || errors.As(err, &damaged))
 }

@@ -137,7 +137,8 @@ func (n *Node) letIn(ctx context.Context, request transport.JoinRequest) (joinAn
 		if err := n.members.CheckJoinConflict(asked.Member); err != nil {
 			return joinAnswer{}, err
 		}
-		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{Member: asked.Member, Token: dkek.Fingerprint(request.TokenFingerprint), Signed: asked.Signed}); err != nil {
+		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{Member: asked.Member, Token: dkek.Fingerprint(request.TokenFingerprint),
+			Signed: asked.Signed}); err != nil {
 			return joinAnswer{}, err
 		}
 	} else if err := n.local.AwaitAudit(ctx); err != nil {
@@ -174,7 +175,8 @@ func (n *Node) tokenIsKnown(ctx context.Context, token dkek.Fingerprint) error {
 
 // newMember returns how this node introduces itself.
 func (n *Node) newMember() fsm.NewMember {
-	return fsm.NewMember{ID: n.local.ID(), Name: n.local.Name(), Public: n.local.CurrentKey().SPKI, Addr: n.local.AdvertiseAddress(), ReadsTo: n.local.MaxCommandVersion()}
+	return fsm.NewMember{ID: n.local.ID(), Name: n.local.Name(), Public: n.local.CurrentKey().SPKI, Addr: n.local.AdvertiseAddress(),
+		ReadsTo: n.local.MaxCommandVersion()}
 }
 
 // ready returns an error if this node cannot enter a cluster.

@@ -31,6 +31,7 @@ func FuzzJoinAnswers(f *testing.F) {
 			t.Fatalf("%+v is accepted", join.Chain)
 		}
 	}, joinAnswer{[]members.SeedNode{{Node: "n"}}, []fsm.OperatorSetRecord{{Number: 1, Set: set}}},
-		local.StatusReport{State: api.StateSealed, RestoreProgress: &local.RestoreProgress{Total: 1, Done: 2, Failed: 3, Unable: 1, Full: true}}, api.DeviceDetails{Label: "l"},
+		local.StatusReport{State: api.StateSealed, RestoreProgress: &local.RestoreProgress{Total: 1, Done: 2, Failed: 3, Unable: 1, Full: true}},
+		api.DeviceDetails{Label: "l"},
 		api.Ack{Index: 1})
 }

@@ -32,7 +32,8 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Stopped{recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logFolder(), Network: config.Network, ListenAddress: config.Listen}, n.release}
+	s := &Stopped{recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logFolder(), Network: config.Network, ListenAddress: config.Listen},
+		n.release}
 	if config.Memory != nil {
 		s.inside.MemoryStores = &config.Memory.log
 	} else {

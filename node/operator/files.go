@@ -62,7 +62,8 @@ func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
 	}
 	plan := &f.Sharing.Plan
 	return EscrowInfo{
-		Cluster: plan.Cluster.String(), ClusterName: f.ClusterName, Person: f.PersonName, Recipient: f.Person().Recipient,
+		Cluster: plan.Cluster.String(), ClusterName: f.ClusterName, Person: f.PersonName,
+		Recipient: f.Person().Recipient,
 		Threshold: plan.Threshold, People: f.Names(), KCV: plan.KCV.String(), Epoch: plan.Epoch,
 		Made: time.UnixMilli(f.Time).UTC(), Ceremony: hex.EncodeToString(f.Ceremony[:]),
 		Sharing: f.SharingHash().String(),

@@ -3,16 +3,21 @@ package repotest
 import (
 	"io/fs"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"unicode/utf8"
 )
 
 const (
-	maxColumns         = 160
-	maxOperatorColumns = 120 // in node/operator, except for its tests
-	tabColumns         = 4
+	maxColumns       = 160
+	maxNarrowColumns = 120 // in narrowDirs, except for tests
+	tabColumns       = 4
 )
+
+// narrowDirs matches the files of the security core and of node/operator.
+var narrowDirs = regexp.MustCompile(`^(internal/secret|dkek|transport|fsm|node/operator|` +
+	`node/internal/(local|replog|share|approval|ceremony|keys|device|recovery|members))/`)
 
 // No line of Go is wider than its limit. Files in testdata are left as they were recorded.
 func TestLinesAreNotTooWide(t *testing.T) {
@@ -29,8 +34,8 @@ func TestLinesAreNotTooWide(t *testing.T) {
 		}
 		files++
 		limit := maxColumns
-		if strings.HasPrefix(filepath.ToSlash(path), "node/operator/") && !strings.HasSuffix(path, "_test.go") {
-			limit = maxOperatorColumns
+		if narrowDirs.MatchString(filepath.ToSlash(path)) && !strings.HasSuffix(path, "_test.go") {
+			limit = maxNarrowColumns
 		}
 		for i, line := range strings.Split(read(t, path), "\n") {
 			if columns := utf8.RuneCountInString(line) + (tabColumns-1)*strings.Count(line, "\t"); columns > limit {

@@ -226,7 +226,8 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 			v := clustertest.FirstVersion(writer, "ec")
 			wrong := slices.Clone(v.Material.Blob)
 			wrong[len(wrong)-1]++
-			_, err := clustertest.LocalOf(writer.Node).ProposeAsSelf(t.Context(), &fsm.Rewrapped{Ceremony: id, Items: []fsm.RewrappedBlob{{Version: v.Ref(), Blob: wrong}}})
+			_, err := clustertest.LocalOf(writer.Node).ProposeAsSelf(t.Context(),
+				&fsm.Rewrapped{Ceremony: id, Items: []fsm.RewrappedBlob{{Version: v.Ref(), Blob: wrong}}})
 			clustertest.Must(t, err)
 		})
 		if row := clustertest.Ended(r.Cluster, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "ec@1") {

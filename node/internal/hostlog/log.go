@@ -215,7 +215,8 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 		}
 	}
 	if len(stamped) > replog.MaxCommandSize {
-		return replog.AppliedCommand{}, &replog.RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", replog.ErrTooLarge, len(stamped), replog.MaxCommandSize)}
+		return replog.AppliedCommand{}, &replog.RefusedError{Cause: fmt.Errorf("%w: %d bytes, at most %d", replog.ErrTooLarge, len(stamped),
+			replog.MaxCommandSize)}
 	}
 	index, result, err := l.appendToHost(ctx, stamped)
 	switch stopped, is := result.(replog.NotAppliedResult); {

@@ -44,7 +44,8 @@ func answerMembers[Q, A any](s *Server, method string, answer func(ctx context.C
 
 func (s *Server) report() local.StatusReport {
 	n, health := s.node, s.Health()
-	w := local.StatusReport{LogUnwritable: n.DiskErr() != nil, State: health.State, Problem: health.Missing, BuildVersion: buildVersion(), APIAddress: n.APIAddress(),
+	w := local.StatusReport{LogUnwritable: n.DiskErr() != nil, State: health.State, Problem: health.Missing, BuildVersion: buildVersion(),
+		APIAddress:  n.APIAddress(),
 		ClockMillis: n.Now().UnixMilli(), MaxCommandVersion: n.MaxCommandVersion()}
 	if err := s.lifecycle.SpaceErr(); err != nil && w.State == api.StateOpen && w.Problem == "" {
 		w.Problem = api.Plain(err.Error())

@@ -101,8 +101,9 @@ func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Reke
 	cluster, _ := view.Cluster()
 	counts := view.RekeyCounts()
 	r := &api.Rekey{
-		FormerKCV: former.KCV.String(), ReplacedAt: new(local.FromLogTime(cluster.Replaced)), NotRewrapped: counts.NotRewrapped, FormerBlobs: counts.FormerBlobs,
-		EscrowDue: facts.EscrowDue(), FormerHolders: facts.Former.Holders(safety.Away), FormerThreshold: facts.Former.Threshold,
+		FormerKCV: former.KCV.String(), ReplacedAt: new(local.FromLogTime(cluster.Replaced)), NotRewrapped: counts.NotRewrapped,
+		FormerBlobs: counts.FormerBlobs,
+		EscrowDue:   facts.EscrowDue(), FormerHolders: facts.Former.Holders(safety.Away), FormerThreshold: facts.Former.Threshold,
 	}
 	for _, m := range view.MembersWithFormerDKEK() {
 		r.NotRefilled = append(r.NotRefilled, m.Name)

@@ -131,13 +131,14 @@ func openUses(ctx context.Context, r *request, q *api.KeyUsesRequest) (api.Cerem
 	}
 	asking := keys.ApprovalOptions{Reason: options.Reason, Expires: options.Expires}
 	uses := keys.OperationsRequest{Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Options: asking}
-	id, err := r.server.keys.RequestOperationApproval(ctx, r.view, r.asCaller(), uses, func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error) {
-		info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, fill)
-		if err != nil {
-			return nil, err
-		}
-		return info.Terms, nil
-	})
+	id, err := r.server.keys.RequestOperationApproval(ctx, r.view, r.asCaller(), uses,
+		func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error) {
+			info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, fill)
+			if err != nil {
+				return nil, err
+			}
+			return info.Terms, nil
+		})
 	if err != nil {
 		return api.Ceremony{}, err
 	}

@@ -126,7 +126,8 @@ func reshareDue(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string
 		switch {
 		case !ok:
 			gone = append(gone, local.MemberName(view, h.Node))
-		case !approval.HasRotationChain(view, h.Node, h.Fingerprint, m.Fingerprint): // no node accepts a share from it: see requestAndVerifyShare in package ceremony
+		case !approval.HasRotationChain(view, h.Node, h.Fingerprint, m.Fingerprint):
+			// no node accepts a share from it: see requestAndVerifyShare in package ceremony
 			lost = append(lost, m.Name)
 		case m.LostShareOf(&proven.Plan):
 			broken = append(broken, m.Name)

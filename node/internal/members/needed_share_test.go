@@ -102,7 +102,8 @@ func TestAHolderIsRemovedOnceTheOthersHaveGoodShares(t *testing.T) {
 		past := clustertest.LocalOf(c.Leader().Node) // as if the node had checked before the loss was reported
 		caller, err := c.Leader().CallerOf(operator)
 		clustertest.Must(t, err)
-		if _, err := past.Propose(t.Context(), past.NewCommand(clustertest.LocalCaller(caller), local.NewRequestID(), removal)); !errors.Is(err, fsm.WrongState) {
+		if _, err := past.Propose(t.Context(), past.NewCommand(clustertest.LocalCaller(caller), local.NewRequestID(), removal)); !errors.Is(err,
+			fsm.WrongState) {
 			t.Fatalf("the state takes the removal: %v", err)
 		}
 		if _, err := past.ProposeAsSelf(t.Context(), &fsm.MemberRemove{Node: past.ID(), AcceptLoss: true}); !errors.Is(err, fsm.NotAllowed) {

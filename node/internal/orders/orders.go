@@ -138,8 +138,9 @@ func (o *Orders) use(s *fsm.DeviceStatement) error {
 		return o.Node.ExpiredError(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
 	case s.Expires-now > fsm.MaxDeviceCommandTTL.Milliseconds():
 		return &fsm.Error{
-			Code:    fsm.BadRequest,
-			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right", words.Duration(fsm.MaxDeviceCommandTTL)),
+			Code: fsm.BadRequest,
+			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right",
+				words.Duration(fsm.MaxDeviceCommandTTL)),
 		}
 	}
 	return o.record(usedOrder{s.Request, s.Expires})

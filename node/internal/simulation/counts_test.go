@@ -25,7 +25,8 @@ func (w *world) compareCounts(m *member) string {
 	}
 	counts := clustertest.APIOf(m.Node).Status(w.ctx(), view, false).Keys
 	if counts.Versions != there || counts.Pending != pending || view.VersionsPerNode()[m.ID()] != held {
-		return fmt.Sprintf("%v counts %+v and %d in its device: want %d versions, %d pending and %d", m, counts, view.VersionsPerNode()[m.ID()], there, pending, held)
+		return fmt.Sprintf("%v counts %+v and %d in its device: want %d versions, %d pending and %d", m, counts, view.VersionsPerNode()[m.ID()], there,
+			pending, held)
 	}
 	if m.blank {
 		return ""

@@ -102,7 +102,9 @@ func (s *escrowRunner) attend(ctx context.Context, r *Run, step *plan.Step) erro
 }
 
 // collectDue collects the files of an approved ceremony that are now up to the caller, whose name is self.
-func (s *escrowRunner) collectDue(ctx context.Context, r *Run, c api.Ceremony, o *fsm.CeremonyRequest, self string) error {
+func (s *escrowRunner) collectDue(
+	ctx context.Context, r *Run, c api.Ceremony, o *fsm.CeremonyRequest, self string,
+) error {
 	if id := o.Ceremony.String(); s.attended != id {
 		s.attended, s.approved, s.stored = id, time.Now(), nil
 	}

@@ -88,7 +88,8 @@ func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.CeremonyReq
 func SaveEscrowFile(o *fsm.CeremonyRequest, name, path string, content []byte) error {
 	verify := func(read []byte) error {
 		f, err := escrow.Parse(read)
-		if err == nil && (f.PersonName != name || f.Ceremony != o.Ceremony || f.Sharing.Plan.Hash() != o.Escrow.Plan.Hash()) {
+		if err == nil && (f.PersonName != name || f.Ceremony != o.Ceremony ||
+			f.Sharing.Plan.Hash() != o.Escrow.Plan.Hash()) {
 			err = fmt.Errorf("it is a file of %s in escrow %x", f.PersonName, f.Ceremony)
 		}
 		return err

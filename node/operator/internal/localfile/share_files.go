@@ -130,7 +130,9 @@ func EnterShares(
 }
 
 // findAwaitingShares returns the ceremony of this kind in which the node waits for count shares.
-func findAwaitingShares(ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int) (*fsm.CeremonyRequest, error) {
+func findAwaitingShares(
+	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int,
+) (*fsm.CeremonyRequest, error) {
 	what, command := "import", "import"
 	if kind == fsm.CeremonyReshare {
 		what, command = "reshare from share files", "reshare"

@@ -26,8 +26,8 @@ func (step *Step) checkEpoch(st api.Status) error {
 	return nil
 }
 
-// ExposesDKEKToHost reports whether a plan names a kind of device that combines shares itself, while the host does that for
-// the actual kind.
+// ExposesDKEKToHost reports whether a plan names a kind of device that combines shares itself,
+// while the host does that for the actual kind.
 func ExposesDKEKToHost(planned, actual string) bool {
 	return hostCombines(actual) && !hostCombines(planned)
 }

@@ -46,7 +46,8 @@ type Explanation struct {
 
 // Ceremony describes the request o of the ceremony c, with the recipients that o names.
 func Ceremony(
-	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement,
+	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.CeremonyRequest,
+	recipients []*fsm.RecipientStatement,
 ) (_ Explanation, err error) {
 	kind := kinds[o.Kind]
 	x := &explainer{session: s, open: o, recipients: recipients}

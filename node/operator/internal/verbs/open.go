@@ -143,7 +143,9 @@ func (v *Verbs) checkUpToDate(ctx context.Context) error {
 }
 
 // match returns the request of a ceremony, and an error if that is not what was asked for. It asks no questions.
-func (v *Verbs) match(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) (*fsm.CeremonyRequest, error) {
+func (v *Verbs) match(
+	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent,
+) (*fsm.CeremonyRequest, error) {
 	o, err := v.verifyOpen(ctx, set, c)
 	if err != nil {
 		return nil, err
