@@ -53,10 +53,42 @@ func (k QuarantinedKey) AdoptedIn(view *fsm.View) bool {
 	return k.Public == fsm.FingerprintOf(version.Material.Public)
 }
 
+// A heldKey is a quarantined key version together with the members that hold a copy of it.
+type heldKey struct {
+	QuarantinedKey
+	holders []string
+}
+
+// mayHavePublic reports whether k may be the key with the given fingerprint. A zero fingerprint is unknown, and
+// matches any other.
+func (k *heldKey) mayHavePublic(public dkek.Fingerprint) bool {
+	var unknown dkek.Fingerprint
+	return k.Public == public || k.Public == unknown || public == unknown
+}
+
+// heldKeys merges the members' reports of the same key. A request that was repeated may have created several keys,
+// so objects with different public keys are not copies of each other. Symmetric keys cannot be told apart in this way.
+func (f Facts) heldKeys() (keys []*heldKey) {
+	byRequest := map[fsm.RequestID][]*heldKey{}
+	for _, d := range f.Devices {
+		for _, key := range d.Quarantine.Keys {
+			known := byRequest[key.Request]
+			i := slices.IndexFunc(known, func(k *heldKey) bool { return k.mayHavePublic(key.Public) })
+			if i < 0 {
+				i, known = len(known), append(known, &heldKey{QuarantinedKey: key})
+				byRequest[key.Request] = known
+				keys = append(keys, known[i])
+			}
+			held := known[i]
+			held.Public = cmp.Or(held.Public, key.Public)
+			held.holders = distinct(append(held.holders, d.Node.String()))
+		}
+	}
+	return keys
+}
+
 // Quarantined groups the quarantined key versions by the members that hold them.
 func (f Facts) Quarantined() (groups []api.QuarantinedKeys) {
-	var keys []QuarantinedKey
-	holders := map[fsm.RequestID][]string{}
 	group := func(nodes []string) *api.QuarantinedKeys {
 		i := slices.IndexFunc(groups, func(g api.QuarantinedKeys) bool { return slices.Equal(g.Nodes, nodes) })
 		if i < 0 {
@@ -65,19 +97,14 @@ func (f Facts) Quarantined() (groups []api.QuarantinedKeys) {
 		return &groups[i]
 	}
 	for _, d := range f.Devices {
-		for _, key := range d.Quarantine.Keys {
-			if holders[key.Request] == nil {
-				keys = append(keys, key)
-			}
-			holders[key.Request] = distinct(append(holders[key.Request], d.Node.String()))
-		}
 		if d.Quarantine.Truncated {
 			group([]string{d.Node.String()}).More = true
 		}
 	}
-	slices.SortStableFunc(keys, func(a, b QuarantinedKey) int { return cmp.Compare(a.Label, b.Label) })
+	keys := f.heldKeys()
+	slices.SortStableFunc(keys, func(a, b *heldKey) int { return cmp.Compare(a.Label, b.Label) })
 	for _, key := range keys {
-		if g := group(holders[key.Request]); len(g.Labels) < maxLabels {
+		if g := group(key.holders); len(g.Labels) < maxLabels {
 			g.Labels = append(g.Labels, api.OneLine(key.Label))
 		} else {
 			g.More = true

@@ -19,6 +19,12 @@ func TestLastCopies(t *testing.T) {
 	}
 	truncated := holding(1)
 	truncated.Truncated = true
+	// A repeated request may have created different keys, which only their public keys tell apart.
+	withPublic := func(public byte) safety.Quarantine {
+		q := holding(1)
+		q.Keys[0].Public = dkek.Fingerprint{public}
+		return q
+	}
 	for name, test := range map[string]struct {
 		leaving, staying safety.Quarantine
 		state            string // of the device that stays
@@ -30,6 +36,9 @@ func TestLastCopies(t *testing.T) {
 		"another key with that label": {holding(1), holding(101), "ready", "k1"},
 		"the other device is gone":    {holding(1), holding(1), "gone", "k1"},
 		"too many to compare":         {truncated, truncated, "ready", "..."},
+		"another key of that request": {withPublic(1), withPublic(2), "ready", "k1"},
+		"the same public key":         {withPublic(1), withPublic(1), "ready", ""},
+		"a copy without a public key": {withPublic(1), holding(1), "ready", ""},
 	} {
 		facts := safety.Facts{Devices: []safety.Device{
 			{Node: dkek.NodeID{1}, Device: fsm.Device{State: "ready"}, Answers: true, Quarantine: test.leaving},
