@@ -2,6 +2,7 @@ package recovery_test
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -134,4 +135,51 @@ func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
 			t.Error("a client that the backup lacks was exempted")
 		}
 	})
+}
+
+// A member knows of a removal only from the plan, and its restore is interrupted once the log is replaced.
+func TestAnInterruptedRestoreRecordsTheRemovedClients(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	for _, finishedBy := range []string{"repeating", "starting"} {
+		test := func(t *testing.T) {
+			c := nodetest.Start(t, 3)
+			behind, knowing := c.Members[0], c.Members[2]
+			behind.Crash()
+			addTokens(c, "stolen")
+			file := clustertest.Backup(t, c)
+			removeClients(c, "stolen")
+			clustertest.LoseLogs(c)
+			options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.KnownTo(t, c, c.Members)}
+			plan := must(clustertest.PlanRestore(t, c, knowing, file, options))
+			approvals := clustertest.SignedBy(t, plan, c.Operators...)
+
+			errCrash := errors.New("crash")
+			clustertest.OnChange(behind.Config.Memory, func(name string) error {
+				if name == "members" { // written right after the log is replaced
+					return errCrash
+				}
+				return nil
+			})
+			if err := clustertest.Restore(t, c, behind, file, plan, approvals); !errors.Is(err, errCrash) {
+				t.Fatalf("the restore was not interrupted: %v", err)
+			}
+			clustertest.OnChange(behind.Config.Memory, nil)
+
+			if finishedBy == "repeating" {
+				clustertest.Must(t, clustertest.Restore(t, c, behind, file, plan, approvals))
+			} else {
+				clustertest.Must(t, clustertest.Restore(t, c, knowing, file, plan, approvals))
+				knowing.Start()
+				behind.Start()
+				c.Leader()
+				virtualtime.Sleep(time.Second)
+				c.CrashAll(knowing, behind)
+			}
+			if later := must(clustertest.PlanRestore(t, c, behind, file, options)); len(later.RemovedClients) != 1 {
+				t.Error("a later plan brings the removed client back")
+			}
+		}
+		t.Run(finishedBy, func(t *testing.T) { synctest.Test(t, test) })
+	}
 }

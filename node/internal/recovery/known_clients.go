@@ -224,15 +224,36 @@ func trackClients(n *local.Node, membership *local.Membership) {
 	})
 }
 
+// addRemoved appends to k.Removed those of fingerprints that it does not have yet.
+func (k *knownClients) addRemoved(fingerprints []string) {
+	for _, fingerprint := range fingerprints {
+		if !slices.Contains(k.Removed, fingerprint) {
+			k.Removed = append(k.Removed, fingerprint)
+		}
+	}
+}
+
+// recordPlannedRemovals adds the removals in plan to [knownClientsFile]. A restore calls it before it
+// replaces the log, because after a crash the node may be started with the new log, and a start does not
+// have the plan. The rest of the record is left unchanged, since the old log may yet stay in place.
+//
+// A failure is only logged, because it must not make the restore fail.
+func recordPlannedRemovals(n *local.Node, plan *Plan) {
+	known, err := readKnownClients(n)
+	if err != nil {
+		return // replacing the file now would suppress the warning about it, if a new plan has to be made
+	}
+	known.addRemoved(plan.RemovedClients)
+	if err := known.write(n); err != nil {
+		n.Logger().Warn("the list of clients that a further restore needs cannot be written", "reason", err)
+	}
+}
+
 // recordRestoredClients updates [knownClientsFile] after a restore, with the restored state view and the
 // removals in plan. A failure is only logged, because it must not make the restore fail.
 func recordRestoredClients(n *local.Node, view *fsm.View, plan *Plan) {
 	known, _ := readKnownClients(n) // if the file is unreadable, start with an empty record
-	for _, fingerprint := range plan.RemovedClients {
-		if !slices.Contains(known.Removed, fingerprint) {
-			known.Removed = append(known.Removed, fingerprint)
-		}
-	}
+	known.addRemoved(plan.RemovedClients)
 	known = known.updatedFrom(view)
 
 	// By signing the plan, the operators have reinstated any removed client that is present in view.

@@ -358,7 +358,7 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	if err != nil {
 		return err
 	}
-	done, err := s.finishIfAlreadyRestored(statement)
+	done, err := s.finishIfAlreadyRestored(plan, statement)
 	if done || err != nil {
 		return err
 	}
@@ -394,6 +394,7 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	if err := s.prepareFencing(notice{plan.Statement, approvals}); err != nil {
 		return err
 	}
+	recordPlannedRemovals(s.Node, plan)
 	if err := s.replaceLog(newView, statement); err != nil {
 		return err
 	}
@@ -575,7 +576,7 @@ func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reins
 //
 // It returns an error if the node has reached the statement's incarnation, but its log does not show
 // this restore. Restoring would then undo whatever the node has done in that incarnation, such as voting.
-func (s *StoppedNode) finishIfAlreadyRestored(statement *fsm.RecoverStatement) (bool, error) {
+func (s *StoppedNode) finishIfAlreadyRestored(plan *Plan, statement *fsm.RecoverStatement) (bool, error) {
 	applied, err := s.readAppliedIndex()
 	if err != nil {
 		return false, err
@@ -585,7 +586,7 @@ func (s *StoppedNode) finishIfAlreadyRestored(statement *fsm.RecoverStatement) (
 		for record := range replayed.state.State().Audit(0) { // all records that the state retains
 			atStatement := record.Index == statement.Index && record.Time == statement.Time
 			if record.Action == fsm.AuditActionRestore && atStatement {
-				err := s.finishInterruptedRestore(replayed.state.State(), statement)
+				err := s.finishInterruptedRestore(replayed.state.State(), plan, statement)
 				return true, err
 			}
 		}
@@ -601,9 +602,14 @@ func (s *StoppedNode) finishIfAlreadyRestored(statement *fsm.RecoverStatement) (
 	return false, nil
 }
 
-// finishInterruptedRestore completes [StoppedNode.replaceLog] if a crash occurred after the new log was
-// in place, but before the applied index file was updated. Otherwise it does nothing.
-func (s *StoppedNode) finishInterruptedRestore(view *fsm.View, statement *fsm.RecoverStatement) error {
+// finishInterruptedRestore performs the steps that a crash has prevented after the new log was in place:
+// it records the restored clients, and completes [StoppedNode.replaceLog]. It skips a step whose file
+// already has the new incarnation, because the node may have run and updated that file since.
+func (s *StoppedNode) finishInterruptedRestore(view *fsm.View, plan *Plan, statement *fsm.RecoverStatement) error {
+	if known, _ := readKnownClients(s.Node); known.Incarnation < statement.Incarnation {
+		recordRestoredClients(s.Node, view, plan)
+	}
+
 	applied, err := s.readAppliedIndex()
 	if err != nil || applied.Incarnation >= statement.Incarnation {
 		return err
