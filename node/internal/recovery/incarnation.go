@@ -204,13 +204,7 @@ func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.A
 
 	var outdated []string
 	for _, m := range local.SortedMembers(previous) {
-		if m.ID == n.ID() {
-			continue
-		}
-		// m.ReadsTo is the highest command version that the member supports, as recorded in the state. The
-		// member's own report takes precedence, because the restore may have downgraded its build too.
-		maxVersion := cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo)
-		if maxVersion < fsm.PrehashedSince {
+		if m.ID != n.ID() && maxVersionAfterHostRestore(n, m) < fsm.PrehashedSince {
 			outdated = append(outdated, m.Name)
 		}
 	}
@@ -223,6 +217,13 @@ func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.A
 			"and a build that refuses such a signature may run at %s: upgrade and start these members, and try again",
 			strings.Join(outdated, ", ")),
 	}
+}
+
+// maxVersionAfterHostRestore returns the highest command version that m, a member in the previous state,
+// supports. The member's last report takes precedence over the version in that state, because the restore
+// of the host program may have downgraded its build too.
+func maxVersionAfterHostRestore(n *local.Node, m *fsm.Member) uint64 {
+	return cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo)
 }
 
 // restoredHostView returns the restored state, and a description of how far this node had advanced before

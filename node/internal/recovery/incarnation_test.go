@@ -213,3 +213,26 @@ func TestAHostsBackupFromBeforeAChangeOfPolicy(t *testing.T) {
 		resume(t, c, later)
 	})
 }
+
+// The restore of the host has put a member back on a build that rejects a statement with Wait.
+func TestAResumeRestartsNoWaitsIfAMemberWasDowngraded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		clustertest.Must(t, c.Leader().DeleteKey(t.Context(), "kept", time.Hour))
+		restore := backUpHost(t, c)
+		createKey(t, c, "lost")
+		restore()
+		downgraded := c.Follower()
+		clustertest.LocalOf(downgraded.Node).SetMaxVersionForTest(6)
+		virtualtime.Sleep(time.Second) // until cached reports have expired
+
+		plan := must(c.Leader().PlanNewIncarnation(t.Context(), ""))
+		_, statement, err := node.ParseRecoveryPlan(must(plan.Encode()))
+		clustertest.Must(t, err)
+		if statement.Wait != 0 {
+			t.Errorf("the statement has Wait %d, which %s rejects", statement.Wait, downgraded.Name)
+		}
+		wantNote(t, plan.Notes, "an older build may run at "+downgraded.Name)
+	})
+}

@@ -75,9 +75,7 @@ func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []str
 func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	var outdated []string
 	for _, m := range local.SortedMembers(n.View()) { // the state from before the host program was restored
-		// Both values are the highest command version that the member supports: the first as recorded in
-		// the state, the second as last reported by the member.
-		if m.ID != n.ID() && max(m.ReadsTo, n.MemberStatus(m.ID).MaxCommandVersion) < deletionWaitSince {
+		if m.ID != n.ID() && maxVersionAfterHostRestore(n, m) < deletionWaitSince {
 			outdated = append(outdated, m.Name)
 		}
 	}
