@@ -88,7 +88,7 @@ func (s *StoppedNode) planRestore(ctx context.Context, backup *fsm.Backup, optio
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkOldClusterStopped(ctx, draft.backup.Machine.State(), noRestoreTerm); err != nil {
+	if _, err := s.checkOldClusterStopped(ctx, draft.backup.Machine.State(), noRestoreTerm); err != nil {
 		return nil, err
 	}
 	return s.buildRestorePlan(draft, s.newRestoreStatement(draft, options.Reason))
@@ -469,15 +469,15 @@ func (s *StoppedNode) checkRestoreIsSafe(
 		return err
 	}
 
-	if err := s.checkOldClusterStopped(ctx, view, statement.Term); err != nil {
+	restoredMemberRuns, err := s.checkOldClusterStopped(ctx, view, statement.Term)
+	if err != nil {
 		return err
 	}
-	if tooOldErr := checkDeletionWaitLeft(s.Node, statement); tooOldErr != nil {
-		// The plan leaves too little time to cancel pending deletions. But if other members are already
-		// running with this restore, it is too late to refuse it, and this node may join them.
-		allStopped := s.checkOldClusterStopped(ctx, view, noRestoreTerm) == nil
-		if allStopped {
-			return tooOldErr
+	// If another member is already running with this restore, it is too late to refuse a plan that leaves
+	// too little time to cancel pending deletions, and this node may join that member.
+	if !restoredMemberRuns {
+		if err := checkDeletionWaitLeft(s.Node, statement); err != nil {
+			return err
 		}
 	}
 
@@ -637,12 +637,16 @@ const noRestoreTerm = 0
 //
 // Unless restoreTerm is noRestoreTerm, it tolerates members whose log ends in that Raft term or a later one.
 // They have already carried out the restore that begins at restoreTerm, and were started before this node.
-func (s *StoppedNode) checkOldClusterStopped(ctx context.Context, view *fsm.View, restoreTerm uint64) error {
+// restoredMemberRuns reports whether such a member responded.
+func (s *StoppedNode) checkOldClusterStopped(
+	ctx context.Context, view *fsm.View, restoreTerm uint64,
+) (restoredMemberRuns bool, err error) {
 	if err := s.startTransport(state.New(s.Node.Identity().Cluster)); err != nil {
-		return err
+		return false, err
 	}
 	others := s.otherKnownMembers(view)
 	errs := make([]error, len(others))
+	restored := make([]bool, len(others))
 	var wg sync.WaitGroup
 	for i, m := range others {
 		wg.Go(func() {
@@ -650,6 +654,7 @@ func (s *StoppedNode) checkOldClusterStopped(ctx context.Context, view *fsm.View
 			end, err := queryLogEnd(ctx, s.Node, peer)
 			isRunning := err == nil || isFromRunningPeer(err)
 			isRestored := err == nil && restoreTerm != noRestoreTerm && end.Term >= restoreTerm
+			restored[i] = isRestored
 			if isRunning && !isRestored {
 				errs[i] = fmt.Errorf("%s answers at %s: "+
 					"if a majority of the members runs, the cluster lives and needs no restore; "+
@@ -658,7 +663,8 @@ func (s *StoppedNode) checkOldClusterStopped(ctx context.Context, view *fsm.View
 		})
 	}
 	wg.Wait()
-	return errors.Join(append(errs, ctx.Err())...) // if ctx is done, the absence of responses proves nothing
+	errs = append(errs, ctx.Err()) // if ctx is done, the absence of responses proves nothing
+	return slices.Contains(restored, true), errors.Join(errs...)
 }
 
 // signedChangeNotes returns notes that describe changes, which must have been applied to backup.
