@@ -134,7 +134,8 @@ func (s *StoppedNode) resolveLostMembers(
 //
 // Recover replaces the log with one that begins a new incarnation, with this node's state but without
 // the lost members. The old log is preserved next to the new one. The caller should then start the
-// node. If the plan has already been carried out, Recover does nothing and returns nil.
+// node. If the plan has already been carried out, Recover does nothing and returns nil. It fails if
+// another plan was carried out instead.
 func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.Approval) error {
 	statement, err := fsm.VerifyRecoverStatement(s.PinnedOperators.Current(), plan.Statement, approvals)
 	if err != nil {
@@ -152,7 +153,7 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return err
 	}
 	if replayed.state.Incarnation() == statement.Incarnation && replayed.end.Index >= statement.Index {
-		return nil // the log has already been replaced
+		return checkSameRecovery(replayed.state.State(), statement) // the log has already been replaced
 	}
 	if replayed.state.State().Digest() != statement.State {
 		return errors.New("node: recover: this node's state is not the one that the plan was made of: make a new plan")
@@ -176,6 +177,25 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return fmt.Errorf("node: recover: %w", err)
 	}
 	return nil
+}
+
+// checkSameRecovery returns an error if the audit records in view show that its incarnation was begun by a
+// plan other than that of statement. If the records from statement.Index have been evicted, it cannot tell,
+// and returns nil, so that repeating an old recovery does not become an error.
+func checkSameRecovery(view *fsm.View, statement *fsm.RecoverStatement) error {
+	hasEarlierRecords := false
+	for record := range view.Audit(0) { // all records that the state retains
+		atStatement := record.Index == statement.Index && record.Time == statement.Time
+		if record.Action == fsm.AuditActionRecover && atStatement {
+			return nil
+		}
+		hasEarlierRecords = hasEarlierRecords || record.Index < statement.Index
+	}
+	if !hasEarlierRecords {
+		return nil
+	}
+	return fmt.Errorf("node: recover: nothing was changed: another plan has already begun incarnation %d here: "+
+		"start this node, or make a new plan", statement.Incarnation)
 }
 
 // writeRecoveredState applies a recovery to st, and makes the result the beginning of this node's log.

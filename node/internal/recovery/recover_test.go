@@ -423,3 +423,26 @@ func startRefused(t *testing.T, m *nodetest.Member, why string) {
 		t.Fatalf("want %q: %v", why, err)
 	}
 }
+
+// Two plans are signed for the same node and incarnation. Only the one that was carried out can be repeated.
+func TestRecoverRefusesASecondPlanForTheSameIncarnation(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		c.CrashAll()
+		s := clustertest.OpenStopped(t, c, c.Members[0])
+		defer s.Close()
+		options := node.RecoverOptions{Lost: []string{"node-1", "node-2"}}
+		first := must(s.PlanRecovery(t.Context(), options))
+		virtualtime.Sleep(time.Second)
+		second := must(s.PlanRecovery(t.Context(), options))
+
+		clustertest.Must(t, s.Recover(t.Context(), first, clustertest.SignedBy(t, first, c.Operators...)))
+		err := s.Recover(t.Context(), second, clustertest.SignedBy(t, second, c.Operators...))
+		if !strings.Contains(fmt.Sprint(err), "another plan") {
+			t.Errorf("the second plan: %v", err)
+		}
+		clustertest.Must(t, s.Recover(t.Context(), first, clustertest.SignedBy(t, first, c.Operators...)))
+	})
+}
