@@ -162,9 +162,12 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return fmt.Errorf("node: recover: %w", err)
 	}
 
-	// Collecting the signatures takes time, during which a lost member may have come back. A silent
-	// removed voter is no obstacle here: the statement cannot list it as lost, even if the plan's
-	// options did.
+	// Collecting the signatures takes time, during which a lost member may have come back.
+	//
+	// Two checks of PlanRecovery are not repeated: those for a silent removed voter, and for members that
+	// are known to have been ahead. The statement records neither that a removed voter was declared lost
+	// nor AcceptLoss, so they would refuse plans that the operators have knowingly signed. As a result, a
+	// removed voter that gained entries after the plan was made, and then went silent, is not noticed.
 	surveyed, err := s.surveyAndCheckMembers(ctx, replayed, statement.Lost)
 	if err != nil {
 		return err
