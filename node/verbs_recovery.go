@@ -37,7 +37,7 @@ func (s *Stopped) Recover(ctx context.Context, plan *RecoveryPlan, approvals []f
 type RestoreOptions struct {
 	Lost []string // members of the backup, by name or ID, that never come back
 	// Back are members of the backup, by name or ID, that were removed after the backup
-	// was made and have since become members again.
+	// was made, and that the restore is to reinstate.
 	Back   []string
 	Reason string // for the audit record
 	// AcceptLoss continues even if this node knows of log entries that the backup does not have.
