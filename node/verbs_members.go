@@ -21,7 +21,8 @@ func (n *Node) Reconnect(ctx context.Context, addr string) (dkek.NodeID, error) 
 // members that were away. It is refused while a ceremony involves this node, and while
 // some member does not know the previous rotation. After an error that wraps
 // [ErrOutcomeUnknown], and after a crash, the node finishes the rotation by itself. After
-// any other error, nothing has changed.
+// any other error, nothing has changed, unless ctx is done or an earlier rotation was
+// unfinished. In those two cases the node may also finish the rotation by itself.
 func (n *Node) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 	return n.members.RotateNodeKey(ctx)
 }

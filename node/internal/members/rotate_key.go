@@ -147,12 +147,15 @@ func (m *Manager) finishRotationLocked(ctx context.Context) error {
 }
 
 // adoptNextKeyIfCommitted makes NextKey the current key if view lists it as this node's key.
+//
+// It can fail only after the rotation has been committed, so an error wraps [replog.ErrOutcomeUnknown].
+// NextKey is then the only key that the other members admit, and must not be discarded.
 func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 	self, ok := view.Member(m.node.ID())
 	if !ok {
 		return nil
 	}
-	return m.node.UpdateIdentity(func(identity *local.Identity) bool {
+	err := m.node.UpdateIdentity(func(identity *local.Identity) bool {
 		if identity.NextKey == nil || identity.NextKey.Fingerprint != self.Fingerprint {
 			return false
 		}
@@ -162,6 +165,10 @@ func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 		m.node.Logger().Info("the node's key is rotated", "fingerprint", identity.Key.Fingerprint)
 		return true
 	})
+	if err != nil {
+		return replog.WrapOutcomeUnknown(fmt.Errorf("the new key is committed, but not in use yet: %w", err))
+	}
+	return nil
 }
 
 // dropPreviousKey discards PreviousKey if every other member confirms that it has saved the current

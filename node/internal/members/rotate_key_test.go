@@ -7,9 +7,11 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -289,4 +291,43 @@ func rotateBack(ctx context.Context, n *node.Node, to dkek.Fingerprint) error {
 	}
 	_, err = clustertest.LocalOf(n).ProposeAsSelf(ctx, &fsm.MemberRotateKey{Signed: signed, Possession: signed.Signature})
 	return err
+}
+
+// Once the rotation is committed, the other members admit only the new key. The node must retain that
+// key even if the write that makes it the current one fails.
+func TestCommittedKeySurvivesAFailedWrite(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		m := c.Leader()
+		old := m.Fingerprint()
+
+		// The first write stores the next key. Later ones fail, until RotateNodeKey has had one failure.
+		diskErr := errors.New("disk error")
+		var writes, failuresLeft atomic.Int32
+		failuresLeft.Store(math.MaxInt32)
+		clustertest.OnChange(m.Config.Memory, func(name string) error {
+			if name == "identity" && writes.Add(1) > 1 && failuresLeft.Add(-1) >= 0 {
+				return diskErr
+			}
+			return nil
+		})
+		clustertest.OnCrashPoint(m.Node, func(_ context.Context, point string) error {
+			if point == "rotation committed" {
+				synctest.Wait() // lets the background attempt to adopt the key fail first
+				failuresLeft.Store(1)
+			}
+			return nil
+		})
+
+		_, err := m.RotateNodeKey(t.Context())
+		if !errors.Is(err, diskErr) || !errors.Is(err, node.ErrOutcomeUnknown) {
+			t.Errorf("got %v, want the disk error and an unknown outcome", err)
+		}
+		if keys := clustertest.NodeKeys(m.Node); keys != 2 {
+			t.Fatalf("the node has %d keys, want the old and the committed one", keys)
+		}
+		c.Eventually("the key is rotated", func() bool { return m.Fingerprint() != old })
+		clustertest.KnownToAll(c, m)
+	})
 }
