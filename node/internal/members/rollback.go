@@ -298,23 +298,30 @@ func (m *Manager) startPeerIndexLoops(log replog.Log) {
 	m.node.StartChangeLoop(nil, peerIndexFlushInterval, func(context.Context) { m.pruneAndFlushPeerIndexes() })
 }
 
-// retryRollbackChecks runs a rollback check with each member in the local state that has not responded
-// to one yet, and reports whether any of them still has not. If a check finds a rollback or a second
-// process, it stops the node and returns false.
+// retryRollbackChecks runs a rollback check with each known member that has not responded to one yet,
+// and reports whether any of them still has not. If a check finds a rollback or a second process, it
+// stops the node and returns false.
 //
 // Such a late check can miss a rollback, because a leader may already have resent the lost entries.
 func (m *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) bool {
+	// The state alone is not enough: without a snapshot, it is empty until a leader reaches this node.
+	members := m.Directory.knownMembers()
+	if _, isOwnGroup := log.(RaftGroup); !isOwnGroup {
+		// A host program may restart with an empty log and refill it, which would look like a rollback.
+		members = MemberListOf(m.node.View()).Members
+	}
+
 	incomplete := false
-	for member := range m.node.View().Members() {
-		if member.ID == m.node.ID() || m.rollbackChecks.canSkip(member.ID) {
+	for _, member := range members {
+		if member.Node == m.node.ID() || m.rollbackChecks.canSkip(member.Node) {
 			continue
 		}
-		response, err := m.queryPeerIndex(ctx, MemberIdentity{member.ID, member.Fingerprint, member.Addr})
+		response, err := m.queryPeerIndex(ctx, member)
 		if err != nil {
 			incomplete = true
 			continue
 		}
-		m.rollbackChecks.markResponded(member.ID)
+		m.rollbackChecks.markResponded(member.Node)
 
 		// The log is growing, so read its end only now. An earlier value could be lower than an index
 		// that this node has acknowledged in the meantime, which would look like a rollback.

@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -142,6 +144,29 @@ func TestOneMemberThatRemembersIsEnough(t *testing.T) {
 			m.Start()
 			metAndStopped(c, m)
 		})
+	})
+}
+
+// A follower sends no Raft requests, so only the background checks query it after the start. They must
+// do so even if the node starts with an empty state.
+func TestRollbackCheckIsRetriedWithAnEmptyState(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
+		followers := clustertest.Others(c, c.Leader())
+		m, witness := followers[0], followers[1]
+		id := raft.ServerID(m.ID().String())
+		virtualtime.Sleep(time.Second)
+		m.Crash()
+		clustertest.MembersOf(witness.Node).PeerIndexes.Advance(id, 1000)
+		c.Network.Isolate(m.Host)
+		m.Start()
+		virtualtime.Sleep(time.Second)
+		if index := m.View().Index(); index != 0 {
+			t.Fatalf("the state is at index %d, want an empty state", index)
+		}
+		metAndStopped(c, m)
 	})
 }
 
