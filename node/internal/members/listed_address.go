@@ -3,11 +3,9 @@ package members
 import (
 	"context"
 	"errors"
-	"slices"
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
@@ -19,27 +17,23 @@ import (
 // members of older releases depend on it. Current members also learn addresses directly from each
 // other (see [addressExchange]). This file updates the listed address after the node has moved.
 
-// syncListedAddress proposes the node's advertised address until the local member table lists it, or
-// until ctx is done. It runs once each time the node starts.
+// syncListedAddress proposes the node's advertised address whenever the node is listed with another one,
+// until ctx is done. It does not return at the first match, because the local state may be stale, and
+// a log entry that is applied later may change the address.
 func (m *Manager) syncListedAddress(ctx context.Context) {
 	startupList := m.Directory.StartupList.Load() // the members as saved by the previous run, or nil
 	warnThrottle := throttle.Log{Every: time.Hour}
 	ticker := time.NewTicker(reconcileInterval)
 	defer ticker.Stop()
 	for {
-		view := m.node.View()
-		self, isListed := view.Member(m.node.ID())
-		if isListed && self.Addr == m.node.AdvertiseAddress() {
-			return
-		}
-
-		// The state can be empty until a leader reaches this node. In that case only the startup
-		// list shows that the node has moved.
-		if isListed || startupList.hasMoved(m.node.ID(), m.node.AdvertiseAddress()) {
+		// The state can be empty or stale until a leader reaches this node. In that case only the
+		// startup list shows that the node has moved, and the directory returns its entry.
+		self, isListed := m.Directory.MemberByID(m.node.ID())
+		if isListed && self.Addr != m.node.AdvertiseAddress() {
 			// If another member still has the advertised address, addr is a different spelling of
 			// it. Once that spelling is listed, there is nothing to do until the address is free.
-			addr := uniqueAddress(addressOwners(view), m.node.ID().String(), m.node.AdvertiseAddress())
-			if !isListed || self.Addr != addr {
+			addr := uniqueAddress(addressOwners(m.node.View()), m.node.ID().String(), m.node.AdvertiseAddress())
+			if self.Addr != addr {
 				err := m.proposeAddress(ctx, addr, startupList)
 				if err != nil && ctx.Err() == nil && warnThrottle.DueError(addr, err) {
 					m.node.Logger().Warn("members: the new address is not announced yet",
@@ -86,14 +80,6 @@ func uniqueAddress(owners map[string]string, id, addr string) string {
 		}
 		addr = addr[:portStart] + "0" + addr[portStart:]
 	}
-}
-
-// hasMoved reports whether l lists the member id with an address other than addr. l may be nil.
-func (l *MemberList) hasMoved(id dkek.NodeID, addr string) bool {
-	if l == nil {
-		return false
-	}
-	return slices.ContainsFunc(l.Members, func(m MemberIdentity) bool { return m.Node == id && m.Addr != addr })
 }
 
 // proposeAddress commits addr as this node's listed address.
