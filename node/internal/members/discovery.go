@@ -110,13 +110,15 @@ func MemberListOf(view *fsm.View) MemberList {
 // discoverMembers requests the member list from each other member. It returns the members whose keys
 // are missing from this node's state, but that a majority of the other members lists identically.
 //
-// The Index of the result is the lowest among the responses. Once the state has reached that index,
-// the directory ignores the result.
+// Each of those members is confirmed up to the highest index at or beyond which a majority lists it.
+// A single response can therefore neither raise that index, nor lower it if there is a majority
+// without that response. A member is omitted if the state has reached its index, since it may have
+// been removed. The Index of the result is the lowest index of the remaining members. Once the state
+// has reached it, the directory ignores the result.
 func (m *Manager) discoverMembers(ctx context.Context) MemberList {
 	view := m.node.View()
 	others := m.otherMembers()
-	votes := map[MemberIdentity]int{}
-	lowestIndex := uint64(math.MaxUint64)
+	votes := map[MemberIdentity][]uint64{} // the indexes of the responses that list each member
 	for _, other := range others {
 		var list MemberList
 		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(memberCallTimeout))
@@ -126,20 +128,25 @@ func (m *Manager) discoverMembers(ctx context.Context) MemberList {
 			continue
 		}
 
-		lowestIndex = min(lowestIndex, list.Index)
 		counted := map[MemberIdentity]bool{} // repeating an entry must not earn it more votes
 		for _, member := range list.Members {
 			if !counted[member] {
 				counted[member] = true
-				votes[member]++
+				votes[member] = append(votes[member], list.Index)
 			}
 		}
 	}
 
-	reported := MemberList{Index: lowestIndex}
-	for member, count := range votes {
-		if _, known := view.MemberByFingerprint(member.Fingerprint); !known && count > len(others)/2 {
+	majority := len(others)/2 + 1
+	reported := MemberList{Index: math.MaxUint64}
+	for member, indexes := range votes {
+		if _, known := view.MemberByFingerprint(member.Fingerprint); known || len(indexes) < majority {
+			continue
+		}
+		slices.Sort(indexes)
+		if confirmedIndex := indexes[len(indexes)-majority]; confirmedIndex > view.Index() {
 			reported.Members = append(reported.Members, member)
+			reported.Index = min(reported.Index, confirmedIndex)
 		}
 	}
 	return reported

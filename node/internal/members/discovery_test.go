@@ -80,6 +80,48 @@ func TestMemberIsCountedOnce(t *testing.T) {
 	})
 }
 
+// The index in a single response neither cancels nor extends what a majority reports.
+func TestOneIndexDoesNotDecideDiscovery(t *testing.T) {
+	t.Parallel()
+	const ahead = 1 << 63
+	newcomer := members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: dkek.Fingerprint{1}, Addr: "new.example:1"}
+	type response struct {
+		index uint64
+		lists bool // whether the response lists the newcomer
+	}
+	for name, tc := range map[string]struct {
+		responses [3]response
+		admitted  bool
+	}{
+		"one missed the join":      {[3]response{{ahead, true}, {ahead, true}, {1, false}}, true},
+		"one understates":          {[3]response{{ahead, true}, {ahead, true}, {0, true}}, true},
+		"one lags, one overstates": {[3]response{{1, true}, {ahead, true}, {ahead, false}}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := nodetest.StartWith(t, 4, nodetest.Options{Blank: true})
+				m := c.Leader()
+				for i, other := range clustertest.Others(c, m) {
+					list := members.MemberListOf(other.View())
+					list.Index = tc.responses[i].index
+					if tc.responses[i].lists {
+						list.Members = append(list.Members, newcomer)
+					}
+					local.Handle(clustertest.LocalOf(other.Node), members.MethodListMembers,
+						func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
+							return list, nil
+						})
+				}
+				meetStranger(m.Node)
+				virtualtime.Sleep(10 * time.Second)
+				if got := letsIn(m.Node, newcomer.Fingerprint); got != tc.admitted {
+					t.Errorf("admitted = %v, want %v", got, tc.admitted)
+				}
+			})
+		})
+	}
+}
+
 // lieAboutMembers makes the node answer requests for the members with an additional one.
 func lieAboutMembers(n *node.Node, also dkek.Fingerprint) {
 	local.Handle(clustertest.LocalOf(n), members.MethodListMembers, func(context.Context, *fsm.Member, local.Empty) (members.MemberList, error) {
