@@ -116,13 +116,13 @@ func (m *Manager) finishRotationLocked(ctx context.Context) error {
 	if err := m.adoptNextKeyIfCommitted(view); err != nil {
 		return err
 	}
-	if m.node.Identity().NextKey == nil {
+	identity := m.node.Identity() // read once, because reconcileKey may adopt NextKey at any time
+	if identity.NextKey == nil {
 		return nil // the rotation was already committed
 	}
 
 	// The old key's signature authorises the rotation. The new key's signature proves that this node
 	// possesses that key.
-	identity := m.node.Identity()
 	signed, err := fsm.SignStatement(identity.Key.Signer, fsm.DomainRotate, &fsm.RotateStatement{
 		Cluster: m.node.ClusterID(),
 		Node:    m.node.ID(),
