@@ -41,13 +41,14 @@ type SubShare struct {
 	data *Secret
 }
 
-// Deal splits a dealer's secret of [Size] bytes into one sub-share for each holder in plan. What
-// the caller passes as dealerSecret depends on the plan:
+// Deal splits a dealer's secret of [Size] bytes into one sub-share for each holder in the dealing
+// plan. What the caller passes as dealerSecret depends on the plan:
 //
 //   - To generate a new DKEK, pass nil. Deal generates a random secret and wipes it after splitting.
 //   - To reshare or escrow a DKEK, pass the dealer's partial of the previous sharing, as returned by
 //     [ComputePartial].
-//   - To deal from share files, as in an import, pass the secret that was entered at this dealer.
+//   - To deal from the share files of a DKEK that was created outside the cluster, as in an import,
+//     pass the result of [CombineXORShares] for the files that were entered at this dealer.
 //
 // The caller must wipe dealerSecret and the result.
 func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {

@@ -9,7 +9,7 @@ import (
 )
 
 // A card can combine DKEK shares only by XOR, whereas Shamir shares are combined by Lagrange
-// interpolation. Interpolation is a weighted sum, and addition in GF(2^8) is XOR. The host therefore
+// interpolation. Interpolation is a weighted sum, and addition in GF(2^8) is XOR. The node therefore
 // applies the weights, which turns each share into a partial, and the device XORs the partials.
 //
 // The weights depend on which holders take part. In this file, a quorum is such a set of exactly t
@@ -122,7 +122,7 @@ func CombinePartials(plan *Plan, partials []*Secret, wantKCV KCV) (*Secret, erro
 		sum.Wipe()
 		return nil, &ShareError{Op: op, Reason: WrongKCV}
 	}
-	if KCVOf(sum).OfZeros() {
+	if KCVOf(sum).OfZeros() { // the check value of the all-zero key, which anyone can guess
 		sum.Wipe()
 		return nil, &ShareError{Op: op, Reason: AllZero}
 	}

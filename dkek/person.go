@@ -93,8 +93,8 @@ func SortPeople(ceremonyID [16]byte, people []Person) {
 	})
 }
 
-// ValidateEscrowPeople checks that p is a valid plan for an escrow to people, who must be listed in the order of
-// p.Holders. If it is not, the error wraps [ErrInvalidPlan].
+// ValidateEscrowPeople checks that p is a valid dealing plan for an escrow to people, who must be
+// listed in the order of p.Holders. If it is not, the error wraps [ErrInvalidPlan].
 //
 // The plan must have a threshold of at least 2, and must name the sharing from which it is dealt.
 // Use [Plan.ValidateEscrowSource] to check the plan against that sharing.
@@ -147,8 +147,8 @@ func validatePeople(people []Person) error {
 	return nil
 }
 
-// ValidateEscrowSource checks that p is a valid plan for an escrow dealt from the sharing source, whose DKEK has
-// the check value kcv. If it is not, the error wraps [ErrInvalidPlan].
+// ValidateEscrowSource checks that p is a valid dealing plan for an escrow dealt from the sharing
+// source, whose DKEK has the check value kcv. If it is not, the error wraps [ErrInvalidPlan].
 //
 // The rules for the DKEK, its origin and the dealers are those of a reshare (see [Plan.Follows]). An
 // escrow does not replace source, however, so it must have the same epoch and attempt.
@@ -163,8 +163,8 @@ func (p *Plan) ValidateEscrowSource(source *Sharing, kcv KCV) error {
 	return p.checkDealersAreQuorum("escrow", source)
 }
 
-// WithSubShare calls f with the plaintext of holder's sub-share, in the encoding described at
-// [SubShare]. It lets the caller encrypt the sub-share to a key that [SubShares.SealFor] does not
+// WithSubShare calls f with the plaintext of holder's sub-share, which is a Shamir point and a salt:
+// y || x || salt. It lets the caller encrypt the sub-share to a key that [SubShares.SealFor] does not
 // support, such as a person's age key. f must not retain the slice or a copy of it.
 func (s *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
 	i := s.plan.HolderIndex(holder)
@@ -173,7 +173,7 @@ func (s *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
 	}
 	called := false
 	s.subShares[i].data.With(func(p []byte) {
-		if len(p) == subShareSize {
+		if len(p) == subShareSize { // p is empty if the sub-share has been wiped
 			called = true
 			f(p)
 		}

@@ -28,7 +28,7 @@ type SetID [8]byte
 // String returns the ID in hexadecimal.
 func (id SetID) String() string { return hex.EncodeToString(id[:]) }
 
-// SplitPlain splits the DKEK key into n shares, any t of which reconstruct it. It requires
+// SplitPlain splits key, a DKEK, into n shares, any t of which reconstruct it. It requires
 // 2 <= t <= n <= 255. An n of zero means [DefaultPlainShares], and a t of zero means
 // [DefaultPlainThreshold].
 func SplitPlain(key *Secret, n, t int) ([]*PlainShare, error) {

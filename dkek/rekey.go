@@ -5,17 +5,17 @@ import (
 	"slices"
 )
 
-// A rekey replaces the DKEK of a running cluster with a newly generated one. Keys that were wrapped
-// under the former DKEK can only be recovered with its shares, so the holders retain those shares
-// until a later reshare retires the former DKEK. [Plan.Former] tracks this: the rekey sets it, each
+// A rekey replaces the DKEK of a running cluster with a newly generated one. Keys that are still
+// wrapped under the former DKEK cannot be unwrapped without it, so the holders retain its shares until
+// a later reshare retires it. The dealing plan tracks this in [Plan.Former]: the rekey sets it, each
 // reshare copies it, and the retiring reshare sets [Former.Retired].
 
 // IsRekey reports whether the plan deals a new DKEK to replace that of a running cluster. Such a plan
 // names a former DKEK, but no previous sharing from which it is dealt.
 func (p *Plan) IsRekey() bool { return p.Former != nil && p.Previous == Hash{} }
 
-// RetainsShares reports whether the holders still retain their shares of the former DKEK. It returns
-// false if f is nil, which means that there is no former DKEK.
+// RetainsShares reports whether the holders must still retain their shares of the former DKEK. It
+// returns false if f is nil, which means that there is no former DKEK.
 func (f *Former) RetainsShares() bool { return f != nil && !f.Retired }
 
 // Equal reports whether f and other are both nil, or have the same fields.
@@ -76,7 +76,7 @@ func (p *Plan) Replaces(previous *Sharing, kcv KCV) error {
 		return err
 	}
 	old := &previous.Plan
-	sameNode := func(a, b Holder) bool { return a.Node == b.Node }
+	sameNode := func(a, b Holder) bool { return a.Node == b.Node } // a holder may have rotated its node key
 	switch {
 	case !p.IsRekey() || p.Cluster != old.Cluster || old.contradictsKCV(kcv):
 		return invalidPlanError("rekey", "it deals no new DKEK for the sharing before it")

@@ -5,8 +5,9 @@ import (
 )
 
 // A ReleaseCollector collects the shares that holders release to a node which needs to load the DKEK
-// into a device. Once a threshold of releases has been verified, the node chooses a quorum of their
-// holders and computes the partial of each. The XOR of those partials is the DKEK.
+// into a device. Once a threshold of releases has been verified, the node chooses exactly a threshold
+// of their holders and computes the partial of each. The XOR of those partials is the DKEK. Such a set
+// of holders is called a quorum here, and is unrelated to a Raft quorum.
 //
 // A threshold of plaintext shares would reveal the DKEK, so the collector stores the releases in
 // encrypted form, and decrypts one only for the duration of a method call.

@@ -89,6 +89,7 @@ func (s *Share) Verify(sharing *Sharing) error {
 
 // verifyCommitments implements [Share.Verify] for a sharing that has already been validated.
 func (s *Share) verifyCommitments(op string, sharing *Sharing) error {
+	// dealer is zero if the failure does not concern a particular sub-share.
 	fail := func(dealer NodeID, reason Reason) error {
 		return &ShareError{Op: op, Holder: s.holder, Dealer: dealer, Reason: reason}
 	}
@@ -139,7 +140,7 @@ func (s *Share) SealRelease(sharing *Sharing, recipient PublicKey, transcript []
 	if err := s.Verify(sharing); err != nil {
 		return SealedShare{}, err
 	}
-	header := newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, s.holder)
+	header := newSealedHeader(KindRelease, &sharing.Plan, NodeID{} /* no dealer */, s.holder)
 	return header.seal(recipient, s.sharingHash, transcript, s.data)
 }
 
@@ -156,7 +157,7 @@ func OpenRelease(
 	if sharing.Plan.HolderIndex(holder) < 0 {
 		return nil, &ShareError{Op: op, Holder: holder, Reason: NotParticipant}
 	}
-	wantHeader := newSealedHeader(KindRelease, &sharing.Plan, NodeID{}, holder)
+	wantHeader := newSealedHeader(KindRelease, &sharing.Plan, NodeID{} /* no dealer */, holder)
 	data, err := sealed.open(op, wantHeader, key, sharing.Hash(), transcript)
 	if err != nil {
 		return nil, err

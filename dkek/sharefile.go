@@ -10,7 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// SealPurpose is the purpose to pass to [secret.NewBox] for the box that encrypts share files.
+// SealPurpose is the label to pass to [secret.NewBox] to derive, from the node's seal secret, the cipher
+// (box) that encrypts share files.
 const SealPurpose = "share"
 
 // A share file stores a node's [Share] on disk, encrypted ("sealed") under the node's seal secret.
@@ -71,7 +72,7 @@ func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 	out = append(out, s.holder[:]...)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(encodedSharing)))
 	out = append(out, encodedSharing...)
-	s.data.With(func(p []byte) { out = append(out, box.Seal(p, out)...) })
+	s.data.With(func(p []byte) { out = append(out, box.Seal(p, out /* additional data */)...) })
 	checksum := sha256.Sum256(out)
 	out = append(out, checksum[:]...)
 

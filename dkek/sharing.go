@@ -1,11 +1,11 @@
 // Package dkek implements threshold sharing of the DKEK (device key encryption key), the 32-byte key
-// that wraps every backup of a key. It lets a cluster generate the DKEK, and load it into a card,
-// without any node assembling the whole key.
+// that encrypts a cluster's keys outside its devices. It lets a cluster generate the DKEK, and load it
+// into a card, without any node assembling the whole key.
 //
 // # Creating shares
 //
-// The nodes first agree on a [Plan], which lists the dealers, the holders and the threshold t. The
-// DKEK is the XOR of one secret per dealer. Each dealer calls [Deal] to split its secret with
+// The nodes first agree on a dealing [Plan], which lists the dealers, the holders and the threshold t.
+// The DKEK is the XOR of one secret per dealer. Each dealer calls [Deal] to split its secret with
 // Shamir's scheme, and encrypts one sub-share to each holder:
 //
 //	dealt, err := dkek.Deal(plan, self, nil)
@@ -114,17 +114,18 @@ func ParseKCV(text string) (KCV, error) {
 
 // An Origin records how a DKEK came to be shared, and therefore who may have known it. A reshare
 // inherits the origin, with two exceptions: a threshold of 1 changes it to [Single], and a reshare
-// from share files changes it as described at [Origin.Typed].
+// from external share files (see [Imported]) changes it to Imported, unless it is Single.
 type Origin string
 
 // The origins of a DKEK.
 const (
 	Dealt    Origin = "dealt"    // generated jointly by all holders, none of which learned it
-	Imported Origin = "imported" // entered from share files, which exist outside the cluster
+	Imported Origin = "imported" // entered from share files that people keep outside the cluster
 	Single   Origin = "single"   // shared with a threshold of 1 at some time, so one host has known it
 )
 
-// A Holder identifies a participant in a [Plan], either a holder or a dealer.
+// A Holder identifies a participant in a [Plan], either a holder or a dealer. In an escrow the holders
+// are people, for whom [Person.Holder] derives both fields.
 type Holder struct {
 	Node        NodeID      `cbor:"1,keyasint"`
 	Fingerprint Fingerprint `cbor:"2,keyasint"` // of the key with which the node signs
@@ -150,11 +151,11 @@ type Plan struct {
 
 	// Dealers lists the nodes that deal a secret, sorted by node ID. A new DKEK is dealt by all
 	// holders, and a reshare by a threshold of the previous holders. If the DKEK is entered from
-	// share files, the dealers are the nodes at which the files are entered.
+	// external share files, the dealers are the nodes at which the files are entered.
 	Dealers []Holder `cbor:"7,keyasint"`
 
-	// Previous is the hash of the previous sharing of the same DKEK. It is zero for the first sharing
-	// of a DKEK.
+	// Previous is the hash of the sharing that a reshare replaces, or from which an escrow is dealt.
+	// It is zero for the first sharing of a DKEK, and therefore also in a rekey.
 	Previous Hash `cbor:"8,keyasint"`
 
 	// KCV is the check value that the DKEK must have. It is zero if the value is not known yet, as

@@ -174,8 +174,8 @@ func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
 		return nil, Wiped
 	}
 
-	// For a key in a token, k.seed is nil. With still calls the function inside secret.Do, with an
-	// empty seed.
+	// For a key in a token, k.seed is nil. k.seed.With then passes an empty seed, but still runs the
+	// function inside secret.Do, which in some builds wipes what the decryption leaves in memory.
 	var plaintext *Secret
 	k.seed.With(func(seed []byte) {
 		privateKey := k.tokenKey

@@ -6,8 +6,8 @@ import (
 	"slices"
 )
 
-// This file validates the public data of a sharing. A [Plan] lists the dealers, the holders and the
-// threshold. Each dealer publishes a [Dealing], and the plan and its dealings form a [Sharing]. The
+// This file validates the public data of a sharing. A dealing [Plan] lists the dealers, the holders and
+// the threshold. Each dealer publishes a [Dealing], and the plan and its dealings form a [Sharing]. The
 // Validate methods check one value for consistency. [Plan.Follows] and [Plan.FollowsTyped] check the
 // plan of a reshare against the sharing that it replaces.
 
@@ -51,6 +51,7 @@ func (p *Plan) Validate() error {
 		// With a threshold of 1 each holder knows the DKEK, which the origin must record.
 		return fail("threshold 1 makes the origin %q", Single)
 	case p.Threshold > 1 && isFirstSharing && p.Origin == Single:
+		// With a higher threshold, Single can only be inherited from an earlier sharing.
 		return fail("origin %q with threshold %d, and no sharing before it", Single, p.Threshold)
 	case !isFirstSharing && p.KCV == KCV{}:
 		return fail("a reshare needs the key check value of its DKEK")
@@ -141,8 +142,9 @@ func (p *Plan) checkDealersAreQuorum(planKind string, previous *Sharing) error {
 	return nil
 }
 
-// FollowsTyped checks that p is a valid plan for a reshare from share files. In such a reshare the
-// dealers' secrets are entered ("typed in") by people, instead of being derived from shares of previous.
+// FollowsTyped checks that p is a valid plan for a reshare from share files that people keep outside
+// the cluster. In such a reshare the dealers' secrets are entered ("typed in") from those files, instead
+// of being derived from shares of previous.
 //
 // It is like [Plan.Follows], with two differences. Any node may be a dealer, because the check value
 // will show whether the files contain the right DKEK. The origin changes as described at [Origin.Typed].
@@ -153,8 +155,9 @@ func (p *Plan) FollowsTyped(previous *Sharing, kcv KCV) error {
 	return p.checkEpochAndFormer(previous, previous.Plan.Former)
 }
 
-// Typed returns the origin that a DKEK has after a reshare from share files. The files show that the
-// DKEK exists outside the cluster, so the result is [Imported], unless o is [Single], which is permanent.
+// Typed returns the origin that a DKEK has after a reshare from share files that people have typed in.
+// The files show that the DKEK exists outside the cluster, so the result is [Imported], unless o is
+// [Single], which is permanent.
 func (o Origin) Typed() Origin {
 	if o == Single {
 		return Single

@@ -8,10 +8,10 @@ import (
 
 // CombineXORShares returns the XOR of shares, each of which must be [Size] bytes long.
 //
-// These are not Shamir shares. They come from the share files of an existing DKEK, which is the XOR
-// of all its shares. To import that DKEK, each dealer combines the shares that were entered at its
-// node and passes the result to [Deal]. If all shares were entered at one node, the result is the
-// DKEK itself.
+// These are not Shamir shares, and do not come from a node's [ShareFile]. They come from the share
+// files of a DKEK that was created outside the cluster, and that is the XOR of all its shares. To import
+// that DKEK, each dealer combines the shares that were entered at its node and passes the result to
+// [Deal]. If all shares were entered at one node, the result is the DKEK itself.
 //
 // A repeated share would cancel itself out, and is rejected as [Duplicate]. An all-zero result is
 // rejected as [AllZero]. The caller must wipe the shares and the result.

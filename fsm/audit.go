@@ -19,7 +19,7 @@ import (
 // ones itself. The row key is Seq, as 8 big-endian bytes.
 type AuditRecord struct {
 	Seq    uint64 `cbor:"1,keyasint"` // sequence number, starting at 1 and without gaps
-	Index  uint64 `cbor:"2,keyasint"` // log index of the command
+	Index  uint64 `cbor:"2,keyasint"` // index of the command in the Raft log
 	Time   int64  `cbor:"3,keyasint"` // log time, in Unix milliseconds
 	Actor  Actor  `cbor:"4,keyasint"` // the requester, and the node that proposed the command
 	Action string `cbor:"5,keyasint"` // what was done, such as "key create"
@@ -77,9 +77,9 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 		return
 	}
 
-	// The common attributes are repeated in each continuation record, so that a search for an actor,
-	// a key or a ceremony's requester (subject.Requester) finds those records too.
-	name, role := t.identify(t.command.Actor.Who)
+	// The attributes in common are repeated in each continuation record, so that a search for an actor,
+	// a key or a ceremony's requester finds those records too. Those in rest appear only once.
+	name, role := t.identify(t.command.Actor.Who) // Who is the requester's fingerprint
 	common := newAttrs(subject.ActorName, name)
 	rest := make(auditAttrs, 0, 8).
 		with("actor_role", role).
@@ -96,7 +96,7 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 		}
 	}
 
-	packed, rest := packAuditDetail(detail, common, rest, 0)
+	packed, rest := packAuditDetail(detail, common, rest, 0 /* minOthers */)
 	t.appendAuditRecord(action, target, packed)
 
 	// Each continuation record refers to the record that was just appended. It takes at least one of
@@ -107,7 +107,7 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 			with(subject.Action, strings.ReplaceAll(action, " ", "."))
 	}
 	for len(rest) > 0 {
-		packed, rest = packAuditDetail("", common, rest, 1)
+		packed, rest = packAuditDetail("", common, rest, 1 /* minOthers */)
 		t.appendAuditRecord("audit more", target, packed)
 	}
 }
@@ -120,14 +120,15 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 // A detail fits if it is within [MaxAuditDetailLen] as stored, and within [MaxAuditDetailJSONLen]
 // when it is encoded as JSON.
 func packAuditDetail(text string, common, others auditAttrs, minOthers int) (string, auditAttrs) {
-	// Space is reserved for the attribute "more". Its leading tab takes two bytes in JSON.
+	// Reserve space for the attribute "more". Its leading tab is counted twice, because it takes two
+	// bytes in JSON.
 	const reserved = len("\t\tmore=100000")
 
 	detail := append(make([]byte, 0, 256), text...)
 	for _, attr := range common {
 		detail = subject.Append(detail, attr)
 	}
-	jsonLen := subject.Size(detail)
+	jsonLen := subject.Size(detail) // an upper bound on the length after JSON escaping
 	for i, attr := range others {
 		extended := subject.Append(detail, attr)
 		jsonLen += subject.Size(extended[len(detail):])
@@ -158,7 +159,7 @@ func (t *txn) appendAuditRecord(action, target, detail string) {
 	record.Hash = record.Digest()
 	t.nextMeta.AuditSeq, t.nextMeta.AuditHead = record.Seq, record.Hash
 	t.putRow(record)
-	t.trimTable(TableAudit, byPrimaryKey, MaxAuditRecords, nil)
+	t.trimTable(TableAudit, byPrimaryKey, MaxAuditRecords, nil /* any row may be removed */)
 }
 
 // VerifyAuditChain verifies that records are consecutive and form an unbroken hash chain. previous

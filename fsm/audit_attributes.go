@@ -16,7 +16,7 @@ import (
 //	newAttrs("serial", serial).with("reason", reason)
 //
 // Audit records are part of the replicated state, which every build must reproduce from the same
-// log. The names, order and formatting of attributes must therefore not change once their command
+// Raft log. The names, order and formatting of attributes must therefore not change once their command
 // version has been released. docs/reference/audit-records.md lists them.
 type auditAttrs []subject.Attr
 
@@ -153,6 +153,7 @@ func (d *Device) auditAttrs() auditAttrs {
 	return newAttrs("device_kind", d.Kind).with("serial", d.Serial)
 }
 
+// auditAttrs identifies the join token and gives its expiry.
 func (tok *Token) auditAttrs() auditAttrs {
 	return newAttrs("fingerprint", tok.Fingerprint.String()).with("expires", formatUnixMilli(tok.Expires))
 }
@@ -227,8 +228,9 @@ func (r KeyRule) auditAttrs() auditAttrs {
 		with("excludes_asker", valueIf(r.ExcludesAsker, "true"))
 }
 
-// auditAttrs describes the policy's settings, except for Rebuilding and RequireAudit. No value is
-// empty, so every policy yields the same names in the same order. [txn.diffProposal] relies on that.
+// auditAttrs describes the cluster's policy, except for Rebuilding and RequireAudit. No value is empty
+// (an empty p.Legacy is formatted as "[]"), so every policy yields the same names in the same order.
+// [txn.diffProposal] relies on that to compare two policies by index.
 func (p Policy) auditAttrs() auditAttrs {
 	return newAttrs("copies", formatInt(p.CopiesOrDefault())).
 		with("stale_for_ms", formatInt(p.StaleTime().Milliseconds())).
@@ -238,9 +240,9 @@ func (p Policy) auditAttrs() auditAttrs {
 		with("dual_control", strconv.FormatBool(p.DualControl))
 }
 
-// clusterAttrs describes the whole cluster: its operators, members and policy. The record of each
-// [VersionRaise] includes these attributes, because a cluster normally starts at command version 1,
-// at which the record of its creation cannot have any.
+// clusterAttrs describes the whole cluster: its operators, members and policy. A cluster normally
+// starts at command version 1, so the record of its creation has no attributes. To make up for that,
+// the record of each [VersionRaise] to [auditAttrsSince] or above includes this description.
 func (t *txn) clusterAttrs() auditAttrs {
 	cluster := t.cluster()
 	attrs := newAttrs("command_version", formatInt(cluster.Version)).
@@ -260,6 +262,7 @@ func (t *txn) clusterAttrs() auditAttrs {
 
 // recoveryAttrs describes a recovery or a restore, and the cluster that results from it. The
 // attribute "lost" lists the members that are removed, and "back" those that a restore reinstates.
+// "entries_lost" is the number of Raft log entries that a restore is known to discard.
 func (t *txn) recoveryAttrs(statement *RecoverStatement, approvals []Approval) auditAttrs {
 	attrs := newAttrs("reason", statement.Reason).
 		with("approved_by", t.formatSigners(approvals)...).

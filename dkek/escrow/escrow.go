@@ -2,8 +2,8 @@
 //
 // An escrow is a sharing of the DKEK among n people, any t of whom can recover it without the cluster.
 // Several nodes act as dealers, and a person's share consists of one sub-share from each. A dealer
-// calls [Seal] to encrypt a sub-share to the person's age key (https://age-encryption.org). One node
-// then collects the ciphertexts in a [File] and calls [File.Encode].
+// calls [Seal] to encrypt a sub-share to the person's age key (https://age-encryption.org). For each
+// person, one node then collects the ciphertexts in a [File] and calls [File.Encode].
 //
 // To recover the DKEK, t people each compute a partial from their own file. The XOR of the t partials
 // is the DKEK:
@@ -161,7 +161,8 @@ func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Share, error) {
 }
 
 // decryptSubShare decrypts an age file into locked memory. It returns nil if decryption fails or the
-// plaintext is longer than a sub-share. The caller must verify the result and wipe it.
+// plaintext is longer than a sub-share. The result may be too short, so the caller must verify it, and
+// must also wipe it.
 func decryptSubShare(ciphertext []byte, identity age.Identity) *dkek.Secret {
 	var plaintext *dkek.Secret
 	secret.Do(func() {
@@ -191,17 +192,17 @@ func decryptSubShare(ciphertext []byte, identity age.Identity) *dkek.Secret {
 // owner, and each of them must use the same set of names. The caller must wipe the result, which is
 // [dkek.Size] bytes long.
 func (f *File) ComputePartial(share *dkek.Share, names []string) (*dkek.Secret, error) {
-	var quorum []dkek.NodeID
+	var participants []dkek.NodeID
 	for _, name := range names {
 		i := slices.IndexFunc(f.People, func(p dkek.Person) bool { return p.Name == name })
 		if i < 0 {
 			return nil, fmt.Errorf("escrow: %.80q has no share of this escrow: those who have one are %s",
 				name, strings.Join(f.Names(), ", "))
 		}
-		if slices.Contains(quorum, f.Sharing.Plan.Holders[i].Node) {
+		if slices.Contains(participants, f.Sharing.Plan.Holders[i].Node) {
 			return nil, fmt.Errorf("escrow: %s is named twice", name)
 		}
-		quorum = append(quorum, f.Sharing.Plan.Holders[i].Node)
+		participants = append(participants, f.Sharing.Plan.Holders[i].Node)
 	}
 
 	switch threshold := f.Sharing.Plan.Threshold; {
@@ -211,7 +212,7 @@ func (f *File) ComputePartial(share *dkek.Share, names []string) (*dkek.Secret, 
 		return nil, fmt.Errorf("escrow: %d people are named, and it takes %d: name exactly that many",
 			len(names), threshold)
 	}
-	return dkek.ComputePartial(f.Sharing, quorum, share)
+	return dkek.ComputePartial(f.Sharing, participants, share)
 }
 
 // Names returns the sorted names of all people who hold a share of the escrow.

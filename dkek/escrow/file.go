@@ -119,7 +119,7 @@ func (f *File) validate() error {
 	if err := f.Sharing.Validate(); err != nil {
 		return err
 	}
-	// Escrows checks that the holders of the sharing are exactly these people.
+	// The holders of the sharing must be exactly these people, in the same order.
 	if err := f.Sharing.Plan.ValidateEscrowPeople(f.Ceremony, f.People); err != nil {
 		return err
 	}
