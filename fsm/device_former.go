@@ -14,8 +14,8 @@ const formerDevicesSince = 8
 // member was removed or reported a different device. Whoever has such a device may be able to unwrap
 // the cluster's keys (see [FormerDevice.Exposure]).
 //
-// The device is unresolved until a member reports it again, or an operator records with
-// [DeviceRetire] that it was wiped or lost. The row is then removed, unless the device has been
+// The device is unresolved until a member reports it again, or an operator records that it was wiped
+// or lost ([DeviceRetire], [DeviceLost]). The row is then removed, unless the device has been
 // recorded as lost.
 //
 // Rows are not evicted. Once a limit on their number is reached, further devices are merely counted
@@ -67,8 +67,9 @@ func (t *txn) recordFormerDevice(m *Member) {
 		return
 	}
 	if t.clusterVersion() >= ExposureSince && !t.isClusterDKEK(device.KCV) {
-		// The device may have been provisioned since the member's last report. Provisions from before
-		// the device was last wiped or replaced (m.Emptied) do not count.
+		// The member's last report shows no DKEK of the cluster, but the device may have been provisioned
+		// since. Provisions from before the log index m.Emptied, at which the device was last wiped or
+		// replaced, do not count.
 		provisioned := *device
 		provisioned.KCV = t.newestPossibleKCV(m.ID, device.Serial, device.KCV, m.Emptied)
 		device = &provisioned
@@ -113,13 +114,14 @@ func (t *txn) formerDeviceKCV(node dkek.NodeID, device *Device, rowSerial string
 	if t.clusterVersion() < ExposureSince {
 		return device.KCV
 	}
-	// A member's report of an older DKEK must not erase the record that the device had the current one.
+	// A member's report of an older DKEK must not erase the record that the device had the current one
+	// (that of the proven sharing). Only a staged DKEK can be newer than the current one.
 	existing, ok := t.formerDevice(rowSerial)
 	if ok && existing.KCV == t.cluster().Proven.KCV && !t.isStagedDKEK(device.KCV) {
 		return existing.KCV
 	}
 	// Take unreported provisions into account now, since their ceremonies are eventually evicted.
-	return t.newestPossibleKCV(node, device.Serial, device.KCV, 0)
+	return t.newestPossibleKCV(node, device.Serial, device.KCV, 0 /* sinceIndex: all provisions */)
 }
 
 // isClusterDKEK reports whether kcv is the check value of a past, current or upcoming DKEK of the
@@ -149,9 +151,9 @@ func (t *txn) canListFormerDevice(node dkek.NodeID) bool {
 // recordDeviceReturn resolves the former device, if any, that m has just reported as its device.
 // m.Device must not be nil.
 //
-// The report must show either that the device has no DKEK, or which DKEK it has. A device that is
-// locked or does not respond shows neither. If it were resolved, it could leave again without being
-// recorded, because it has no check value.
+// It does nothing unless the report shows that the device has no DKEK, or which DKEK it has. A device
+// that is locked or does not respond shows neither. If it were resolved, it could leave again
+// unrecorded, because recordFormerDevice would find no check value in the member's row.
 func (t *txn) recordDeviceReturn(m *Member) {
 	device := m.Device
 	former, ok := t.formerDevice(device.Serial)
@@ -178,11 +180,11 @@ func (t *txn) resolveFormerDevice(d FormerDevice) {
 // DeviceRetire is the command by which an operator records what became of a [FormerDevice]: it was
 // wiped or destroyed, or it is lost. The state cannot verify this claim.
 type DeviceRetire struct {
-	// Serial identifies the device. If it is empty, the command covers all devices in the overflow row.
+	// Serial identifies the device. If it is empty, the command applies to all devices in the overflow row.
 	Serial string `cbor:"1,keyasint,omitempty"`
 
-	// Index must equal [FormerDevice.Index]. This keeps the command from covering a device that left
-	// after the operator read the list of former devices.
+	// Index must equal [FormerDevice.Index]. The command therefore fails if, since the operator read
+	// the list of former devices, the device has left again or the overflow row has gained a device.
 	Index uint64 `cbor:"2,keyasint"`
 
 	Lost   bool   `cbor:"3,keyasint,omitempty"` // false if the device was wiped or destroyed

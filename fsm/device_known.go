@@ -104,6 +104,7 @@ func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (
 		inState, listed := v.formerDevice(d.Serial)
 		lossMissing := d.Lost != "" && !v.recordsDeviceAsLost(d.Serial)
 		departureRecorded := listed && d.Index == inState.Index
+		// Unless k is newer than v, a device that v does not list may have been resolved since k was updated.
 		deviceMissing := k.newerThan(v) && !tracked[d.Serial] && !departureRecorded
 		if listed && d.KCV != inState.KCV {
 			// The device may have been provisioned again since v. Treat it like a member's device,
@@ -124,7 +125,7 @@ func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (
 // with the restore.
 func (b *Backup) WithDevices(devices []FormerDevice, statement *RecoverStatement) (*Backup, error) {
 	view := b.Machine.State()
-	t := newTxn(view, view.Index(), Command{})
+	t := newTxn(view, view.Index(), Command{}) // edits the state directly, without a log entry
 	for _, d := range devices {
 		if d.Index == 0 || d.Index > statement.Index {
 			d.Index, d.Time = statement.Index, statement.Time

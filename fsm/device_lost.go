@@ -41,14 +41,16 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 }
 
 // restoreOverflowCountSince is the first command version in which a restore carries over the number of
-// unlisted devices. A backup of an earlier version counts them as at most one more device, because the
-// result is part of the digest in a recovery plan, on which all releases must agree.
+// unlisted devices from a node's copy of the overflow row. If the backup has an earlier command
+// version, that copy adds at most one device to the count. This cannot be corrected, because a recovery
+// plan contains the digest of the resulting state, which old and new builds must compute alike.
 const restoreOverflowCountSince = 13
 
 // mergeFormerDevice adds d to the former devices, or merges it into the existing row with the same
-// serial number. d comes from outside the replicated state: from an operator, or from a node's own
-// records during a restore. A merge does not clear a recorded loss, and does not replace the row's
-// DKEK with an older one. d.Open is ignored unless d is an overflow row: see [restoreOverflowCountSince].
+// serial number. d comes from outside the replicated state: from an operator, or from a node's
+// [KnownDevices] during a restore. A merge does not clear a recorded loss, and does not replace the
+// row's DKEK with an older one. d.Open is ignored unless d is an overflow row: see
+// [restoreOverflowCountSince].
 func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost, d.Kept} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
@@ -96,7 +98,7 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 		merged.Open = 0
 	}
 	if knownUnlisted > 0 {
-		// The node's copy continues the count in the backup, so a sum would count devices twice.
+		// The node's count already includes devices that the backup counts, so a sum would count them twice.
 		merged.Open = max(merged.Open, knownUnlisted)
 	} else if d.Lost == "" {
 		merged.Open++

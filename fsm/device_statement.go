@@ -12,12 +12,12 @@ const (
 	ActDelete DeviceAct = "delete" // delete a quarantined object
 )
 
-// A DeviceStatement is a command that instructs one node to act on its device. An operator signs it
-// in the signature domain [DomainDevice].
+// A DeviceStatement instructs one node to act on its device. An operator signs it in the signature
+// domain [DomainDevice], which keeps the signature from being valid for other kinds of statement.
 //
-// The statement does not go through the log. The node verifies the signature itself, and so does not
-// have to trust the leader or the members that forward the statement. It executes each statement at
-// most once.
+// The statement does not go through the Raft log. The node verifies the signature itself, and so does
+// not have to trust the leader or the members that forward the statement. It executes each statement
+// at most once.
 type DeviceStatement struct {
 	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
 	Incarnation uint64         `cbor:"2,keyasint"`
@@ -42,10 +42,10 @@ func (s *DeviceStatement) Encode() ([]byte, error) { return marshalCanonical(s) 
 // caller must still check that the statement is meant for its node, device and incarnation, and that
 // it has neither expired nor been used before.
 //
-// One operator's signature suffices, however many approvals a ceremony requires. The command releases
-// no share, and erases at most the content of one device, which can be restored except for
-// quarantined objects. Under dual control, the node additionally requires an approved ceremony
-// before it erases anything (see [DeviceStatement.Permit]).
+// One operator's signature suffices, however many approvals a ceremony requires. The statement releases
+// no share, and erases at most the content of one device. A provision can load that content again,
+// except for quarantined objects. Under dual control, the node additionally requires an approved
+// ceremony before it erases anything (see [DeviceStatement.Permit]).
 func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (*DeviceStatement, error) {
 	operator, ok := set.Find(approval.Operator)
 	if !ok {

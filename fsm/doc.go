@@ -39,9 +39,9 @@
 // the operators that it has pinned on its own disk. See [VerifyOperatorChange] and
 // [VerifyApprovals].
 //
-// Compatibility: later releases retain the part of this package that testdata/api.txt lists, which
-// is what programs can reach through the API of a node. The rest is exported for the components of
-// a node, and may change.
+// Compatibility: later releases retain the part of this package that the repository's
+// testdata/api.txt lists, which is what programs can reach through the API of a node. The rest is
+// exported for the components of a node, and may change.
 //
 // # Commands and transactions
 //
@@ -76,8 +76,9 @@
 //
 // A command that is not accepted is refused: apply returns an [*Error], which is created by the
 // function refuse. A refusal is a regular result of the state machine. It has the same [Code] on
-// every node, and is normally recorded so that a retry receives it too. The code is part of the
-// digest, so even the order of a command's checks must not change within a command version.
+// every node, and is normally recorded so that a retry receives it too. The recorded Code is part of
+// the state's digest, and depends on which check fails first. The order of a command's checks must
+// therefore not change within a command version.
 //
 // Most internal functions return *Error instead of error. An exported function that returns error
 // tests such a result for nil first, because a nil *Error would become a non-nil error.

@@ -124,13 +124,14 @@ type Version struct {
 	// Since command version 8.
 	Deleted *Attribution `cbor:"13,keyasint,omitempty"`
 
-	// Former is the previous blob of a version that was rewrapped under a new DKEK. It is retained
+	// Former is the previous blob of a version that a rekey rewrapped under a new DKEK. It is retained
 	// until [DropFormer] or [Destroy] removes it. Since command version 10.
 	Former *FormerBlob `cbor:"14,keyasint,omitempty"`
 
-	// Born is the original check value: that of the first DKEK that wrapped the version. It is zero
-	// if no DKEK other than that of Material.KCV is known to have wrapped it. An import, which does
-	// not know the original, may store an estimate or [unknownOlderKCV]. Since command version 10.
+	// Born is the check value of the first DKEK that wrapped the version. It shows whether a device
+	// with an old DKEK can still obtain the key from an old backup. It is zero if no DKEK other than
+	// that of Material.KCV is known to have wrapped the version. An import, which does not know the
+	// first DKEK, may store an estimate or [unknownOlderKCV]. Since command version 10.
 	Born dkek.KCV `cbor:"15,keyasint,omitzero"`
 }
 
@@ -200,8 +201,8 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 
 	switch {
 	case m.KCV != current.KCV && !t.importsFormerBlob:
-		// During a rekey, some devices still have the former DKEK. Their refusal is not recorded as
-		// the request's result, so that a retry can succeed on a device with the new DKEK.
+		// During a rekey, some devices still have the former DKEK. A key from such a device is refused,
+		// but the refusal is not recorded, so that a retry can succeed on a device with the new DKEK.
 		t.skipResultRecord = t.IsFormer(m.KCV)
 		return refuse(Conflict,
 			"key is wrapped under a DKEK with check value %v, the cluster's is %v", m.KCV, current.KCV)

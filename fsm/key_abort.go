@@ -48,14 +48,15 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(BadRequest, "an abort names the request of another command")
 	}
 
-	// If the state was restored from a backup, or is older than the object, it may be missing a key
-	// that was in fact created. The node then quarantines the object instead of deleting it.
+	// If the cluster was recovered or restored since the object was generated, or the state is older
+	// than the object, the state may be missing a key that was in fact created. The Abort is refused,
+	// and the node quarantines the object instead of deleting it.
 	if cmd.Incarnation != t.cluster().Incarnation {
 		return Value{}, refuse(Conflict,
 			"the object was made in incarnation %d, this is %d: keep it aside",
 			cmd.Incarnation, t.cluster().Incarnation)
 	}
-	if cmd.Index > t.nextMeta.Index {
+	if cmd.Index > t.nextMeta.Index { // still the index of the previous log entry
 		return Value{}, refuse(Conflict,
 			"the object was made at index %d, this state is at %d: keep it aside", cmd.Index, t.nextMeta.Index)
 	}
@@ -67,7 +68,7 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 		if existing.Node != cmd.Node {
 			return Value{}, refuse(WrongState, "request %v was aborted by node %v", cmd.Request, existing.Node)
 		}
-		return Value{}, nil
+		return Value{}, nil // this node has already aborted the request
 	}
 	if t.rowCount(TableAborts) >= MaxAborts {
 		return Value{}, refuse(TooMany, "%d aborts at most", MaxAborts)

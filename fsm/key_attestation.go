@@ -24,8 +24,8 @@ type Attestation struct {
 	Format    string      `cbor:"5,keyasint"` // format of Statement, such as hsm.AttestationCVC
 	Statement []byte      `cbor:"6,keyasint"`
 
-	// Issuers is the hash of an [IssuerChain] row. That row has a single element, which contains
-	// all of the device's certificates.
+	// Issuers is the hash of an [IssuerChain] row. The Certificates of that row have a single element,
+	// which contains all of the device's certificates.
 	Issuers []byte `cbor:"7,keyasint"`
 }
 
@@ -86,7 +86,7 @@ func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 // A version accepts [MaxAttestations] in total. Its maker, the node whose device generated or
 // imported it, is exempt from that limit, so that other members cannot crowd out its statement. In
 // addition, each member is limited to one attestation, or to [MaxAttestationsPerMember] if the
-// version originates outside the cluster.
+// version originates outside the cluster ([Version.Foreign]).
 func (v *View) attestationLimitReached(version *Version, node dkek.NodeID) bool {
 	rows := v.attestationRows(version.Ref())
 	if len(rows) >= MaxAttestations && node != version.Material.Maker {
@@ -174,13 +174,14 @@ func (b *KeyAttest) apply(t *txn) (Value, *Error) {
 	}
 
 	node := t.command.Actor.Node
-	byOperator := t.requireMember() != nil // the caller is either a member or an operator
+	byOperator := t.requireMember() != nil // only members and operators pass the first check
 	version, ok := t.Version(b.Version.Key, b.Version.N)
 	switch {
 	case !ok || version.Material.Fingerprint() != b.Public:
 		return Value{}, refuse(NotFound, "no version %s with this public key", t.versionNameOf(b.Version))
 	case byOperator && !version.Foreign():
-		// The operator could otherwise use up the single attestation that the maker is allowed.
+		// The attestation would count as that of the proposing node. An operator could thus use up the
+		// single attestation that is allowed to the node whose device generated the version.
 		return Value{}, refuse(NotAllowed,
 			"%s is not imported: only a node stores its attestation", t.versionNameOf(b.Version))
 	case b.IsStoredIn(&t.View):

@@ -162,7 +162,7 @@ func (b *KeyCertificate) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(Conflict, "the certificate is for another key than %s", name)
 	}
 
-	previous := t.removeCertificate(version.Ref())
+	previous := t.removeCertificate(version.Ref()) // nil if the version had none
 	if len(b.Chain) == 0 {
 		if previous != nil {
 			t.audit("key certificate remove", name, "", previous.auditAttrs())

@@ -12,7 +12,8 @@ import (
 // file has the queries about those client lists.
 
 // clientNotListedSuffix is the end of the error message for a caller that is missing from a key's
-// client list. The text must not change, because errors are stored in the replicated state.
+// client list. The text must not change, because [IsClientNotListed] must also recognise the errors
+// that other builds have sent or have stored in the replicated state.
 const clientNotListedSuffix = " is only for the clients that its policy names, and this client is not one of them"
 
 // IsClientNotListed reports whether err refuses a caller because the caller is missing from the
@@ -34,8 +35,8 @@ func (v *View) Admits(policy KeyPolicy, caller dkek.Fingerprint) bool {
 	return v.inClientList(policy.Clients, caller) && v.AuthOf(caller) != AuthLogin
 }
 
-// AbsentClients returns the entries of a client list that do not identify a possible user of
-// a key, such as those of removed clients and of logins.
+// AbsentClients returns the entries of a client list that admit nobody who could use a key, such as
+// the fingerprints of removed clients and of logins.
 func (v *View) AbsentClients(listed []dkek.Fingerprint) []dkek.Fingerprint {
 	return slices.DeleteFunc(slices.Clone(listed), v.isListedClientPresent)
 }
@@ -59,7 +60,7 @@ func (v *View) isListedClientPresent(fingerprint dkek.Fingerprint) bool {
 // NamedClients returns the distinct fingerprints in the client lists of all keys, in ascending
 // order. It performs one index lookup for each fingerprint, however many keys list it.
 func (v *View) NamedClients() (clients []dkek.Fingerprint) {
-	from := indexKeysByClient
+	from := indexKeysByClient // the prefix of all entries of this index
 	for {
 		client, ok := v.firstIndexedClient(from)
 		if !ok {
@@ -72,7 +73,7 @@ func (v *View) NamedClients() (clients []dkek.Fingerprint) {
 }
 
 // firstIndexedClient returns the client of the first index entry at or after from. It returns false
-// if there is no such entry, or if the entry belongs to another index than that of keys by client.
+// if there is no such entry, or if the entry belongs to a different index (all indexes share one table).
 func (v *View) firstIndexedClient(from string) (dkek.Fingerprint, bool) {
 	for entry := range v.tables.scanFrom(tableIndexes, byPrimaryKey, from) {
 		rest, ok := strings.CutPrefix(string(entry), indexKeysByClient)

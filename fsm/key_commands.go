@@ -68,7 +68,7 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	}
 
 	// A dry run by Validate can skip the writes, unless a later step needs the new rows. Setting a
-	// schedule needs them, and so might an enclosing command.
+	// schedule needs them, and so might another command that applies b as one of its steps.
 	isWholeCommand := t.command.Body == b
 	if t.validateOnly && isWholeCommand && b.RotateEvery == 0 {
 		return Value{Number: 1}, nil
@@ -104,6 +104,7 @@ func (b *KeyCreate) validate(t *txn) *Error {
 	if err := validateKeyName(t.clusterVersion(), b.Name); err != nil {
 		return err
 	}
+	// The name must not differ only in case from one that is in use.
 	if err := t.CheckSpelling(b.Name); err != nil {
 		return err
 	}
@@ -114,7 +115,7 @@ func (b *KeyCreate) validate(t *txn) *Error {
 		return refuse(BadRequest, "usage of a key of type %s: one or more of %s", b.Type, SupportedVerbs(b.Type))
 	}
 
-	// A legacy type, such as RSA-1024, must be permitted by both the command and the cluster.
+	// A legacy type, such as RSA-1024, must be permitted by both the command and the cluster's policy.
 	if b.Type.Legacy() {
 		if !b.Legacy {
 			return refuse(NotAllowed, "a key of type %s needs the legacy permission", b.Type)
@@ -134,9 +135,8 @@ func (b *KeyCreate) validate(t *txn) *Error {
 	return b.Material.validate(t, b.Type)
 }
 
-// checkRequestUnused checks that the command's request ID can still create a version. It cannot if
-// it has already created one, or after an [Abort], upon which a node deletes the key that its
-// device generated for the request.
+// checkRequestUnused checks that the command's request has neither created a version nor been
+// aborted. After an [Abort], a node deletes the key that its device generated for the request.
 func (t *txn) checkRequestUnused() *Error {
 	if _, ok := t.Aborted(t.command.Request); ok {
 		return refuse(Conflict, "request %v was aborted", t.command.Request)
@@ -243,8 +243,8 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		if version.State.Deleted() {
 			return false
 		}
-		// A program may have disabled the version with a KeyMarkedState. Its mark is cleared, so
-		// that the program does not later enable a version that an operator has also disabled.
+		// A program may have disabled the version with a KeyMarkedState, and tagged it with a mark in
+		// order to enable it later. Clear the mark, or the program would also undo this command.
 		version.State, version.Mark = newState, ""
 		return true
 	})
@@ -252,8 +252,9 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !b.Disable {
-		// If the approval is missing, the updates above are discarded with the transaction.
-		operation := key.Change(ActionEnable, b.Version, 0, t.caller())
+		// key.Change only describes the operation that must have been approved. If it was not, the
+		// updates above are discarded with the transaction.
+		operation := key.Change(ActionEnable, b.Version, 0 /* deleteWait */, t.caller())
 		if err := t.consumeRuleApproval(operation); err != nil {
 			return Value{}, err
 		}

@@ -103,7 +103,8 @@ func (v *View) Coverage(id KeyID, n uint64) []dkek.NodeID {
 }
 
 // VersionsPerNode returns the number of versions that each node's device holds. It uses the
-// precomputed counts of [View.Census], and does not scan the versions.
+// precomputed counts of [View.Census], and does not scan the versions. The census groups versions
+// into classes by their properties, which include the nodes whose devices hold them.
 func (v *View) VersionsPerNode() map[dkek.NodeID]int {
 	counts := make(map[dkek.NodeID]int)
 	for class, count := range v.Census() {
@@ -142,7 +143,7 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
-	// This command is frequent, so borrowVersion decodes into scratch instead of allocating rows.
+	// This command is frequent, so borrowVersion decodes each row into scratch instead of allocating.
 	scratch := new(Version)
 	toAdd := make([]VersionRef, 0, len(b.Add))
 	for i, ref := range refs {

@@ -36,8 +36,8 @@ func (v *View) TakesVersions(key *Key) bool {
 }
 
 // canHaveSchedule reports whether key can have a rotation schedule. It is like
-// [View.TakesVersions], but accepts any live (not yet destroyed) version, because a pending
-// deletion may still be cancelled.
+// [View.TakesVersions], but does not count a Pending version as deleted, because its deletion may
+// still be cancelled.
 func (v *View) canHaveSchedule(key *Key) bool {
 	if v.newestVersionState(key).Live() {
 		return true

@@ -95,14 +95,14 @@ type KeyDelete struct {
 
 func (b *KeyDelete) minVersion() uint64 { return b.Ranges.minVersion() }
 
-// Operation returns the operation that must be approved for caller to perform this deletion, if key
-// has an approval rule.
+// Operation describes this deletion as the [KeyUse] that must be approved for caller if key has an
+// approval rule.
 func (b *KeyDelete) Operation(key *Key, caller dkek.Fingerprint) *KeyUse {
 	operation := key.Change(ActionDelete, b.Version, b.After, caller)
 	if b.Ranges != "" {
 		operation.Ranges = b.Ranges
-		// Newest invalidates an approval for all versions once the key is rotated. Ranges do not
-		// need that, because they cannot include a later version.
+		// b.Version is 0, so key.Change has set Newest, as for a deletion of all versions. That makes a
+		// rotation invalidate the approval. Ranges do not need it: they cannot include a later version.
 		operation.Newest = 0
 	}
 	return operation
@@ -128,6 +128,7 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	}
 
 	deletedBy := t.callerAttribution()
+	// The string completes the error message "no version of ... is".
 	err = t.updateVersionRanges(key, b.Version, b.Ranges, "left to delete", func(version *Version) bool {
 		if version.State.Deleted() {
 			return false
@@ -135,7 +136,7 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 		version.Before = version.State
 		version.State = Pending
 		version.DeleteAfter = t.now + waitMillis
-		version.Mark = "" // a KeyMarkedState must not enable a deleted version
+		version.Mark = "" // or a KeyMarkedState with this mark would enable the deleted version
 		version.Deleted = deletedBy
 		return true
 	})
@@ -179,6 +180,7 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
+	// The string completes the error message "no version of ... is".
 	err = t.updateVersionRanges(key, b.Version, b.Ranges, "pending deletion", func(version *Version) bool {
 		if version.State != Pending {
 			return false

@@ -77,8 +77,9 @@ func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
 		return err
 	}
 
-	// If the approval is missing, the updates above are discarded with the transaction.
-	operation := key.Change(ActionEnable, b.Change.Version, 0, t.caller())
+	// key.Change only describes the operation that must have been approved. If it was not, the
+	// updates above are discarded with the transaction.
+	operation := key.Change(ActionEnable, b.Change.Version, 0 /* deleteWait */, t.caller())
 	if err := t.consumeRuleApproval(operation); err != nil {
 		return err
 	}
@@ -93,7 +94,7 @@ func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
 // example because an operator disabled the version too.
 func (t *txn) clearDisableMarks() {
 	var marked []Version
-	for version := range t.AllVersions(VersionRef{}) {
+	for version := range t.AllVersions(VersionRef{} /* from the start */) {
 		if version.Mark != "" {
 			marked = append(marked, *version)
 		}

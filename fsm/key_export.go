@@ -13,7 +13,8 @@ import (
 // from elsewhere.
 //
 // Once the ceremony is approved, the recipient can fetch the blob from a node, repeatedly, until
-// the ceremony expires. The node records each fetch by closing the ceremony as a success.
+// the ceremony expires. For each fetch, the node proposes to close the ceremony as a success. The first
+// such command closes it, and each of them adds an audit record.
 type KeyExport struct {
 	Key  KeyID       `cbor:"1,keyasint"`
 	Name string      `cbor:"2,keyasint"` // name of the key
@@ -51,7 +52,8 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	case !version.State.Live():
 		return nil, refuse(WrongState, "%s is %s", versionName(export.Name, export.N), version.State)
 	case v.RewrapDue() && (version.Former != nil || v.IsFormer(version.Material.KCV)):
-		// A rekey is in progress. The version's blob under the new DKEK may be missing or unchecked.
+		// A rekey is in progress. The version has been rewrapped, but the new blob may be unchecked
+		// (version.Former is the old one), or the version is still wrapped under the former DKEK.
 		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey",
 			versionName(export.Name, export.N))
 	case sha256.Sum256(version.Material.Blob) != export.Blob:
@@ -78,7 +80,7 @@ func (t *txn) checkKeyExportReady(ceremony *Ceremony) *Error {
 	if ceremony.Approved == 0 { // log index of the approval
 		return refuse(WrongState, "ceremony %v is not approved", ceremony.ID)
 	}
-	request, err := parseCeremonyRequest(ceremony.Open)
+	request, err := parseCeremonyRequest(ceremony.Open) // Open is the encoded request
 	if err != nil {
 		return err
 	}

@@ -18,8 +18,8 @@ import (
 //     somebody else's key, for example from a backup, could use that key under a name of its own.
 //   - A key that is recognised as an existing version is refused, even if that version is
 //     destroyed. Otherwise an old file could undo the destruction.
-//   - An import cannot follow a version that the cluster generated. Otherwise one operator could
-//     replace a key that has never left the cluster with one that is known outside.
+//   - The import is refused if the key's newest version was generated in the cluster. Otherwise one
+//     operator could replace a key that has never left the cluster with one that is known outside.
 type KeyImport struct {
 	Name string      `cbor:"1,keyasint"`
 	Type hsm.KeyType `cbor:"2,keyasint"`
@@ -162,7 +162,8 @@ func (b *KeyImport) storeVersion(t *txn, key *Key, adopted bool) {
 		version.State = Disabled
 	}
 
-	// Born records that an earlier DKEK than the one in Material may have wrapped the key.
+	// Born, the check value of the first DKEK that wrapped the version, is set if that may be an earlier
+	// DKEK than the one in Material. current.Plan.Former is the DKEK that the last rekey replaced, if any.
 	current, _ := t.ProvenSharing() // Material.validate has checked that it exists
 	switch {
 	case b.Older:
@@ -250,7 +251,7 @@ func (v *View) checkImportAsNewest(key *Key) *Error {
 	switch {
 	case !ok || !v.TakesVersions(key):
 		return refuse(WrongState, "key %s is deleted", key.Name)
-	case !newest.Foreign():
+	case !newest.Foreign(): // it was generated in this cluster
 		return refuse(WrongState,
 			"%s was made in this cluster, and an import cannot replace it: import the key under a name of its own",
 			versionName(key.Name, key.Newest))
@@ -327,6 +328,7 @@ func (v *View) findSameKey(material *Material, origin *Imported) (found *Version
 		}
 		return ok
 	}
+	// The arguments after match only narrow the search.
 	found, _ = v.FindVersion(match, material.Public, origin.Source[:], origin.Mark)
 	return found, keyName
 }
@@ -347,6 +349,7 @@ func (v *Version) isSameKeyAs(material *Material, origin *Imported) bool {
 // KnownKey returns the version with the given public key (a DER SubjectPublicKeyInfo), even if that
 // version is destroyed. The boolean reports whether there is one.
 func (v *View) KnownKey(public []byte) (*Version, bool) {
+	// An empty origin matches no version, so only the public key is compared.
 	version, _ := v.findSameKey(&Material{Public: public}, new(Imported))
 	return version, version != nil
 }

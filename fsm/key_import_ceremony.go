@@ -83,7 +83,7 @@ func (v *View) ImportsLeft(terms *ImportTerms) []ImportedKey {
 func (r *CeremonyRequest) validateKeyImport(commandVersion uint64) *Error {
 	terms := r.Import
 	switch {
-	case terms.Alone && r.Source != (SharingRef{}):
+	case terms.Alone && r.Source != (SharingRef{}): // r.Source is the sharing whose shares are released
 		return refuse(BadRequest, "shares move only with approvals")
 	case len(terms.Keys) == 0 || len(terms.Keys) > MaxImportKeys:
 		return refuse(BadRequest, "%d keys in one import: want 1 to %d", len(terms.Keys), MaxImportKeys)
@@ -122,6 +122,7 @@ func (t *txn) prepareKeyImport(request *CeremonyRequest, ceremony *Ceremony) *Er
 	if _, ok := t.Operator(request.Import.By); !ok {
 		return refuse(NotAllowed, "only an operator imports keys")
 	}
+	// The name must not differ only in case from one that is in use.
 	if err := t.CheckSpelling(request.Import.Name); err != nil {
 		return err
 	}
@@ -142,7 +143,7 @@ func (t *txn) prepareKeyImport(request *CeremonyRequest, ceremony *Ceremony) *Er
 // checkAllImported checks that all keys of an import ceremony are in the state, which is the
 // condition for closing the ceremony as a success.
 func (t *txn) checkAllImported(ceremony *Ceremony) *Error {
-	request, err := parseCeremonyRequest(ceremony.Open)
+	request, err := parseCeremonyRequest(ceremony.Open) // Open is the encoded request
 	if err != nil {
 		return err
 	}

@@ -8,8 +8,8 @@ import "strings"
 // otherwise escape the rule that was meant for it.
 
 // ExtendedNamesSince is the first command version that allows upper-case letters in key names, and
-// "_" and "." in client names. In earlier command versions, the checks must also return their
-// earlier messages, because errors are stored in the replicated state.
+// "_" and "." in client names. In earlier command versions, the checks refuse those characters with
+// the same messages as older builds do.
 const ExtendedNamesSince = 12
 
 // ValidateKeyName checks that name matches [a-z0-9][A-Za-z0-9._/-]{0,127}. A cluster accepts
@@ -35,8 +35,8 @@ func validateKeyName(commandVersion uint64, name string) *Error {
 // ValidateClientName checks that name matches [a-z0-9][a-z0-9._-]{0,62}. A cluster accepts "_" and
 // "." only from command version [ExtendedNamesSince].
 //
-// A client with [RoleApprover] must satisfy the stricter [ValidateName], as operators do, because
-// approval rules list the two side by side.
+// A client with [RoleApprover] must satisfy the stricter [ValidateName]. An approval rule names both
+// operators and such clients as its approvers, so their names have the same syntax.
 func ValidateClientName(role Role, name string) *Error {
 	return validateClientName(CommandVersion, role, name)
 }
@@ -53,20 +53,21 @@ func validateClientName(commandVersion uint64, role Role, name string) *Error {
 	return nil
 }
 
-// CheckSpelling returns an error if name differs only in case from the name of a key, even a
-// destroyed one, or from a name whose rule requires approvals. An exact match is not an error.
+// CheckSpelling checks for case conflicts. It returns an error if name differs only in case from the
+// name of a key, even a destroyed one, or from a name whose rule requires approvals. An exact match is
+// not an error.
 func (v *View) CheckSpelling(name string) *Error {
 	if v.clusterVersion() < ExtendedNamesSince {
 		return nil // all names are in lower case
 	}
 
-	// The index has only the names that contain upper-case letters, so the lower-case variant is
-	// always a candidate.
+	// The state indexes keys and rules by their lower-cased names, but only if the name contains an
+	// upper-case letter. The all-lower-case variant is therefore added by hand.
 	variants := []string{strings.ToLower(name)}
-	for key := range scanIndex[*Key](v, TableKeys, caseVariantIndexPrefix(TableKeys, name), "") {
+	for key := range scanIndex[*Key](v, TableKeys, caseVariantIndexPrefix(TableKeys, name), "" /* start */) {
 		variants = append(variants, key.Name)
 	}
-	for rule := range scanIndex[*RuleRecord](v, TableRules, caseVariantIndexPrefix(TableRules, name), "") {
+	for rule := range scanIndex[*RuleRecord](v, TableRules, caseVariantIndexPrefix(TableRules, name), "" /* start */) {
 		variants = append(variants, rule.Name)
 	}
 
@@ -86,8 +87,8 @@ func (v *View) CheckSpelling(name string) *Error {
 
 // checkCaseConflict applies [View.CheckSpelling] to the key name for which c sets a rule.
 //
-// A change that removes a rule is exempt. A restore can leave a rule next to a key whose name
-// differs only in case, and it must be possible to resolve that conflict.
+// A change that removes a rule is exempt. A restore from a backup can leave a rule next to a key
+// whose name differs only in case, and it must be possible to resolve that conflict.
 func (c *RuleChange) checkCaseConflict(v *View) *Error {
 	if c.Rule.Approvals == 0 { // the change removes the rule
 		return nil
@@ -96,8 +97,8 @@ func (c *RuleChange) checkCaseConflict(v *View) *Error {
 }
 
 // caseVariantIndexPrefix returns the prefix of the index entries for those rows of table whose
-// names contain upper-case letters and equal name when case is ignored. The final zero byte keeps
-// longer names from matching the prefix.
+// names contain upper-case letters and equal name when case is ignored. The table's number is
+// encoded as one byte. The final zero byte keeps longer names from matching the prefix.
 func caseVariantIndexPrefix(table Table, name string) string {
 	return indexMixedCaseNames + string(rune(table)) + strings.ToLower(name) + "\x00"
 }

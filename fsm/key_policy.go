@@ -130,7 +130,7 @@ func (t *txn) keyForPolicyChange(change *KeyPolicyChange) (*Key, *Error) {
 }
 
 // enactKeyPolicyChange stores the new policy of a fully approved ceremony, and closes the ceremony.
-// It also voids the open ceremonies that the new policy makes obsolete.
+// It also voids (cancels) the open ceremonies that the key's new policy makes obsolete.
 func (t *txn) enactKeyPolicyChange(approved *CeremonyRequest, ceremony *Ceremony) *Error {
 	change := approved.KeyPolicy
 	key, err := t.keyForPolicyChange(change)
@@ -146,7 +146,7 @@ func (t *txn) enactKeyPolicyChange(approved *CeremonyRequest, ceremony *Ceremony
 		t.ceremonyAttrs(ceremony.Open).with("approved_by", t.formatSigners(ceremony.Approvals)...))
 
 	for _, other := range t.listOpenCeremonies() {
-		request, err := parseCeremonyRequest(other.Open)
+		request, err := parseCeremonyRequest(other.Open) // Open is the encoded request
 		if err != nil || request.KeyName() != key.Name {
 			continue
 		}
@@ -164,7 +164,7 @@ func (t *txn) isVoidedByKeyPolicy(request *CeremonyRequest, key *Key) bool {
 	if request.KeyPolicy != nil {
 		return true
 	}
-	operation := request.Use
+	operation := request.Use // By is its requester
 	return operation != nil && t.authoriseByKey(operation.By, operation.Action.Verb(), key) != nil
 }
 

@@ -89,7 +89,7 @@ func validatePublicKey(public []byte, keyType hsm.KeyType) *Error {
 
 // isSPKIOfType reports whether spki is a well-formed SubjectPublicKeyInfo for the given key type.
 func isSPKIOfType(spki []byte, keyType hsm.KeyType) bool {
-	oid := keyTypes[keyType].oid
+	oid := keyTypes[keyType].oid // the curve or ML-DSA parameter set, as DER bytes in a string
 	switch keyType.Family() {
 	case hsm.FamilyEd25519:
 		key, ok := bytes.CutPrefix(spki, ed25519SPKIPrefix)
