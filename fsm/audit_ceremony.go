@@ -19,7 +19,7 @@ import (
 // (see [auditAttrs]). docs/reference/audit-records.md lists them.
 
 // auditCeremony appends an audit record whose target is the ceremony c. The record has the
-// attributes that describe the ceremony, followed by extra.
+// attributes that describe the ceremony's encoded request, c.Open, followed by extra.
 func (t *txn) auditCeremony(action string, c *Ceremony, detail string, extra ...auditAttrs) {
 	t.audit(action, c.ID.String(), detail, t.ceremonyAttrs(c.Open), slices.Concat(extra...))
 }
@@ -52,7 +52,8 @@ func (t *txn) keyExportAttrs(req *CeremonyRequest) auditAttrs {
 }
 
 // rewrapAttrs describes a rewrap, which wraps the keys under the new DKEK after a rekey. A rewrap
-// reconstructs the DKEKs in a host's memory, which the attribute host_has_dkek points out.
+// reconstructs both DKEKs in a host's memory, which the attribute host_has_dkek points out. Its
+// writer is the node that commits the new wrapped keys.
 func (t *txn) rewrapAttrs(req *CeremonyRequest) auditAttrs {
 	return newAttrs("writer", t.formatNode(req.Rewrap.Writer)).
 		with("former_kcv", req.Rewrap.Former.KCV.String()).
@@ -71,7 +72,7 @@ func (*txn) rekeyAttrs(req *CeremonyRequest) auditAttrs {
 	return nil
 }
 
-// operatorChangeAttrs describes a proposed change of the operators or the policy.
+// operatorChangeAttrs describes a proposed change of the operators or the cluster's policy.
 func (t *txn) operatorChangeAttrs(req *CeremonyRequest) auditAttrs {
 	added, removed, settings := t.diffProposal(req)
 	attrs := newAttrs("operator_added", formatOperators(added)...).with("operator_removed", formatOperators(removed)...)
@@ -112,6 +113,7 @@ func (t *txn) operatorSetRecordFor(req *CeremonyRequest) *OperatorSetRecord {
 // auditAttrs describes the key operation for which approval is requested.
 func (u *KeyUse) auditAttrs() auditAttrs {
 	// The request names a single version (u.N), ranges of versions, or neither, which means all.
+	// An attribute whose value is "" is omitted, and valueIf returns "" if its condition is false.
 	versions := string(u.Ranges)
 	if u.N == 0 && u.Ranges == "" {
 		versions = "1-" + formatInt(u.Newest)
@@ -120,7 +122,7 @@ func (u *KeyUse) auditAttrs() auditAttrs {
 		with("version", valueIf(u.N != 0, formatInt(u.N))).
 		with("versions", versions).
 		with("count", valueIf(u.Count != 0, formatInt(u.Count))).
-		with("wait_ms", valueIf(u.After != 0, formatInt(u.After)))
+		with("wait_ms", valueIf(u.After != 0, formatInt(u.After))) // the waiting period of a deletion
 	// A request to enable or delete versions (the verb Manage) has no fingerprint of key material.
 	if u.Action.Verb() != Manage {
 		attrs = attrs.with("key_fingerprint", u.Material.String())
@@ -148,9 +150,9 @@ func (t *txn) permitAttrs(p *Permit) auditAttrs {
 		return slices.Concat(
 			attrs.with("client", p.Client.Name),
 			p.Client.auditAttrs(),
-			p.Before.auditAttrs().withFormerPrefix(),
+			p.Before.auditAttrs().withFormerPrefix(), // the client's permissions before the change, if any
 		)
-	case p.Token != nil:
+	case p.Token != nil: // a join token
 		return attrs.with("token", p.Token.Name).with("lifetime_s", formatInt(p.Token.Seconds))
 	case p.Delete != nil:
 		return append(attrs.with(subject.Key, p.Delete.Name), p.Delete.auditAttrs()...)
@@ -246,8 +248,8 @@ func (t *txn) ceremonyOpenAttrs(c *Ceremony, req *CeremonyRequest) auditAttrs {
 	attrs := newAttrs("expires", formatUnixMilli(req.Expires)).
 		with("approvals_needed", formatInt(t.Needed(c, req, operators)))
 
-	// The possible approvers are the operators and the clients that the key's rule names. A key that
-	// occurs in both groups is listed once.
+	// The possible approvers are the operators and, in a ceremony about a key, the clients that its
+	// approval rule names. A signer who occurs in both groups is listed once.
 	signers := withRuleClients(operators, t.RuleOf(req)).Operators
 	for i, signer := range signers {
 		if !signer.keyIsIn(signers[:i]) && t.Awaits(c, signer.Fingerprint()) {
@@ -258,7 +260,7 @@ func (t *txn) ceremonyOpenAttrs(c *Ceremony, req *CeremonyRequest) auditAttrs {
 	attrs = attrs.with("recipient", t.formatNodes(c.Recipients...)...).
 		with("writer", t.formatNodes(req.Quorum...)...) // the holders that write the files of a DKEK export
 	switch {
-	case req.Plan != nil: // the creation of the DKEK, or a reshare
+	case req.Plan != nil: // only the creation of the DKEK and a reshare have this dealing plan
 		attrs = attrs.with("epoch", formatInt(req.Plan.Epoch)).
 			with("threshold", formatInt(req.Plan.Threshold)).
 			with("from_files", valueIf(len(req.Files) > 0, "true"))

@@ -107,7 +107,7 @@ type Backup struct {
 //
 // The error wraps [ErrBackup], or [ErrUnknownKind] if the file requires a newer build.
 func ReadBackup(r io.Reader) (*Backup, error) {
-	b, err := readBackup(r, nil)
+	b, err := readBackup(r, nil) // load every row
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
@@ -121,11 +121,11 @@ type BackupSummary struct {
 
 	// State is the backup's state without the rows of keys, their versions and related data, request
 	// results, and audit records. Its digest and row counts are those of the complete state. Its
-	// [View.Census] classifies versions by their own rows alone, such as by state and DKEK, and not
-	// by key type or by the devices that hold them.
+	// [View.Census], which counts key versions by class, distinguishes only what a version's own row
+	// records, such as its state and DKEK, and not key types or the devices that hold a version.
 	State *View
 
-	// Versions is the number of key versions in each state.
+	// Versions is the number of key versions in each state of their life cycle, such as [Enabled].
 	Versions map[VersionState]int
 }
 
@@ -160,7 +160,7 @@ func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*Backu
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
-	b.Machine.State().versionCounts.byClass = countByClass
+	b.Machine.State().versionCounts.byClass = countByClass // the reader did not count the skipped versions
 	return &BackupSummary{
 		BackupStatement: b.BackupStatement,
 		Sets:            b.Sets,
@@ -268,7 +268,7 @@ func (b *Backup) verify(signed *Signed) error {
 
 	// The first set was created with the cluster and has no approvals. Each later set is derived from
 	// the request that its predecessor approved, because record.Set itself is not signed.
-	for record := range view.OperatorChanges(0) {
+	for record := range view.OperatorChanges(0 /* from the first */) {
 		set := record.Set
 		if len(b.Sets) > 0 {
 			approved, err := VerifyOperatorChange(b.Sets[len(b.Sets)-1], record)

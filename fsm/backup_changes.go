@@ -10,8 +10,8 @@ import (
 
 // Restoring a backup as it is would undo the changes made since, and so could reinstate a removed
 // operator, a replaced node key or a removed client. Nodes therefore record such changes outside
-// their logs, and reapply them to the backup before it is restored. This file contains the methods
-// of [Backup] for that purpose. Each returns a modified copy of the backup.
+// their Raft logs, and reapply them to the backup before it is restored, with
+// [Backup.WithSignedChanges] and [Backup.WithoutClients]. Both return a modified copy of the backup.
 
 // SignedChanges holds the changes that carry their own signatures, and can therefore be verified and
 // reapplied to an older backup by [Backup.WithSignedChanges].
@@ -31,7 +31,7 @@ func SignedChangesOf(v *View) *SignedChanges {
 	for record := range v.OperatorChanges(2) { // set 1 was created with the cluster, and is not a change
 		changes.Governs = append(changes.Governs, *record)
 	}
-	for change := range v.MemberChanges(0) {
+	for change := range v.MemberChanges(0 /* from the oldest */) {
 		if change.Action == MemberChangeRotate && change.Signed != nil {
 			changes.Rotations = append(changes.Rotations, *change.Signed)
 		}
@@ -160,7 +160,7 @@ func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*Op
 		// The backup predates the command version that has required auditing. Raise the version,
 		// or the restored cluster would refuse the proposal that turns the setting off again.
 		t.updateCluster(func(c *Cluster) { c.Version = RequireAuditSince })
-		t.backfillRemovedClients() // as VersionRaise does
+		t.backfillRemovedClients() // from the audit records, as the command VersionRaise does
 	}
 
 	set := t.cluster().Operators

@@ -18,7 +18,7 @@ import (
 
 // ReadBackupPartial is like [ReadBackup], but leaves most keys in the file. It loads only those that
 // a restore may need to update: the versions that are deleted, are pending deletion or have a
-// [Version.Mark], and the keys of those versions.
+// [Version.Mark] (a tag left by the program that disabled them), and the keys of those versions.
 //
 // The row counts, the digest and the snapshots of the returned state are those of the complete
 // state. Writing a snapshot reads the omitted rows from file, which must therefore remain open, and
@@ -108,7 +108,7 @@ func (s *BackupSummary) Parts(file io.ReaderAt, versionsPerPart int, names ...st
 				lastName: lastName,
 				selected: map[KeyID]bool{},
 			}
-			view, err := s.snapshotIn(file, nil).readAndCheckHash(part.skip)
+			view, err := s.snapshotIn(file, nil /* isOmitted */).readAndCheckHash(part.skip)
 			if !yield(view, err) {
 				return
 			}

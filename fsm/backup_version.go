@@ -61,7 +61,8 @@ func (v *View) compatibleWithVersion6() bool {
 		return false // a table that version 6 does not have contains rows
 	}
 
-	// In each of these tables, the fields that were added after version 6 must be unset.
+	// In each of these tables, the fields that were added after version 6 must be unset. A field named
+	// Open holds an encoded ceremony request.
 	return allRowsMatch(v, func(c *Cluster) bool { return c.Replaced == 0 && !c.RewrapDue }) &&
 		allRowsMatch(v, func(m *Member) bool { return m.Invited == nil }) &&
 		allRowsMatch(v, func(t *Token) bool { return t.Made == nil }) &&
@@ -76,6 +77,7 @@ func (v *View) compatibleWithVersion6() bool {
 
 // keysCompatibleWithVersion6 reports whether command version 6 supports the type of every key and the
 // numbering of its versions, which must run from 1 to at most [MaxVersionsPerKey] without gaps.
+// Reserved numbers, which rotations skip, are not supported either.
 func (v *View) keysCompatibleWithVersion6() bool {
 	var versionsIfNoGaps uint64
 	for key := range scanRows[*Key](v, TableKeys, byPrimaryKey, "") {

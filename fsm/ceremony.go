@@ -11,14 +11,16 @@ import (
 // device or changing the operators. It passes through these steps:
 //
 //  1. A member, called the opener, submits a signed [CeremonyRequest] with [CeremonyOpen].
-//  2. Operators sign the request ([CeremonyApprove]) or object to it ([CeremonyDeny]).
+//  2. Operators, or a key's approvers, sign the request ([CeremonyApprove]) or object to it
+//     ([CeremonyDeny]).
 //  3. Once there are enough approvals, the nodes carry out the action and record their progress,
 //     for example with [Release] and [DeviceProof].
 //  4. A member records the outcome with [CeremonyClose].
 //
 // A ceremony that only changes the replicated state, such as a change of operators, skips the last
-// two steps: its final approval enacts and closes it. [ceremonyKindSpec] describes how the kinds of
-// ceremony differ.
+// two steps: its final approval enacts and closes it. One that permits a key operation, or a change
+// under dual control, is closed when that permission is used up. [ceremonyKindSpec] describes how the
+// kinds of ceremony differ.
 
 // An Outcome describes how a ceremony ended.
 type Outcome string
@@ -46,7 +48,7 @@ const (
 )
 
 // A Ceremony is the row that records the request, approvals, progress and outcome of a ceremony.
-// Its key in a [Change] is the 16-byte ID. Its times are log times in Unix milliseconds.
+// Its primary key, as reported in a [Change], is the 16-byte ID. Its times are log times in Unix milliseconds.
 type Ceremony struct {
 	ID   CeremonyID   `cbor:"1,keyasint"`
 	Kind CeremonyKind `cbor:"2,keyasint"`
@@ -83,15 +85,16 @@ type Ceremony struct {
 
 	// Recipients are the nodes that the request names to receive shares or imported keys.
 	Recipients []dkek.NodeID `cbor:"20,keyasint,omitempty"`
-	// Holders are the nodes that may release shares. In an escrow, they also include the nodes that
-	// write the files.
+	// Holders are, in a create or a reshare, the dealers and the holders of the new sharing. In an
+	// escrow, they are the dealers and the nodes that write the files. In other ceremonies, they are
+	// the nodes that may release shares.
 	Holders []dkek.NodeID `cbor:"21,keyasint,omitempty"`
 
 	// Files holds a [FileStatement] for each file written in an escrow or an export of the DKEK.
 	Files []Signed `cbor:"22,keyasint,omitempty"`
 	// Dealings holds the [DealingStatement]s of an escrow.
 	Dealings []Signed `cbor:"23,keyasint,omitempty"`
-	// Used holds the [UseInput.Sum] of each input for which a [CeremonyKeyUse] has been used.
+	// Used holds the hash ([UseInput.Sum]) of each input for which a [CeremonyKeyUse] has been used.
 	Used []dkek.Hash `cbor:"24,keyasint,omitempty"`
 
 	// Objections holds the reasons for the denials: Objections[i] belongs to Denials[i]. The slice
@@ -103,8 +106,8 @@ func (*Ceremony) table() Table           { return TableCeremonies }
 func (c *Ceremony) primaryKey() string   { return string(c.ID[:]) }
 func (c *Ceremony) secondaryKey() string { return uint64Key(c.Opened) }
 
-// dependsOnNode reports whether the node is a recipient or a holder in c, or is the opener of a
-// ceremony that cannot continue without its opener.
+// dependsOnNode reports whether the node is in c.Recipients or c.Holders, or has opened c and the
+// kind of c does not have outlivesOpener set. Such a node must not rotate its key while c is open.
 func (c *Ceremony) dependsOnNode(id dkek.NodeID) bool {
 	if c.Opener == id && !c.Kind.spec().outlivesOpener {
 		return true
@@ -167,7 +170,7 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if hasSigner(c.Approvals, b.Approval.Operator) {
-		return Value{}, nil
+		return Value{}, nil // a repeated approval
 	}
 	if c.deniedBy(b.Approval.Operator) {
 		return Value{}, refuse(WrongState,

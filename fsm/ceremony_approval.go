@@ -20,7 +20,7 @@ import (
 //
 // A request for a key operation, a key export, a key import or a permit names the only caller who may
 // use the approval, and that caller is the requester. For other kinds, it is the operator in set whom
-// the opener named in r.Purpose. A remark that follows the name is ignored.
+// the opener named in r.Purpose. A remark, which is text in parentheses after the name, is ignored.
 func (r *CeremonyRequest) Requester(set OperatorSet) dkek.Fingerprint {
 	withoutRemark := *r
 	withoutRemark.Purpose = RequesterPurpose(marker.Requester(r.Purpose))
@@ -115,8 +115,8 @@ func (r *CeremonyRequest) countMissingApprovals(set OperatorSet, rule *RuleRecor
 	// overlap is the number of further approvals that can count for both groups.
 	overlap := min(operatorGap.missing, approverGap.missing)
 	if overlap > 0 && rule.Rule.minVersion() >= ApproversSince {
-		// The rule names clients or excludes the requester, so there may be too few candidates who
-		// are in both groups.
+		// A rule needs that command version if it names clients or excludes the requester. There may
+		// then be too few candidates who are in both groups.
 		inBoth := 0
 		for _, candidate := range approverGap.candidates {
 			if candidate.keyIsIn(operatorGap.candidates) {
@@ -135,7 +135,7 @@ func (v *View) Needed(c *Ceremony, req *CeremonyRequest, set OperatorSet) int {
 	rule := v.RuleOf(req)
 	switch {
 	case c.Cited, req.Import != nil && req.Import.Alone:
-		// The ceremony inherited its approval, or is a key import that needs none.
+		// The ceremony inherited its approval (Cited), or is a key import that needs none (Alone).
 		return 0
 	case !rule.RequiresApproval():
 		return set.Approvals
@@ -149,7 +149,7 @@ func (v *View) Needed(c *Ceremony, req *CeremonyRequest, set OperatorSet) int {
 // whether c has expired.
 func (v *View) Awaits(c *Ceremony, signer dkek.Fingerprint) bool {
 	if c.Outcome != OutcomeOpen || c.Approved != 0 || c.deniedBy(signer) {
-		return false
+		return false // c is closed or already approved, or signer has denied it
 	}
 	cluster, ok := v.Cluster()
 	req, err := parseCeremonyRequest(c.Open)

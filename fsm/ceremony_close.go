@@ -68,7 +68,7 @@ func (cmd *CeremonyClose) apply(t *txn) (Value, *Error) {
 	if c.Outcome != OutcomeOpen {
 		// The key of a completed export is being fetched again. If any member could propose this,
 		// it could replay one signed statement to record any number of fetches.
-		if err := t.requireNode(stmt.Node); err != nil {
+		if err := t.requireNode(stmt.Node); err != nil { // the signer must be the proposer
 			return Value{}, err
 		}
 		t.auditKeyExport(c, stmt.Detail)
@@ -137,8 +137,8 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 				return err
 			}
 		}
-		// Once every holder has its share, the dealers are no longer needed. A dealer that restarts
-		// with a stale state does not know this, and must not abort the ceremony.
+		// Once the sharing is staged, every new holder has its share and the dealers are no longer needed.
+		// A dealer that restarts with a stale state does not know this, and must not abort the ceremony.
 		sharing, err := t.sharingDealtBy(c)
 		if err == nil && sharing.Status == SharingStaged && !slices.Contains(c.Recipients, stmt.Node) {
 			return refuse(WrongState,
@@ -153,7 +153,7 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 //
 // The opener may do so. So may the members that have part of the ceremony only in memory, and
 // would lose it in a restart: the recipients, which have a decryption key, and in a create, reshare
-// or escrow the nodes in c.Holders, which deal shares or write files.
+// or escrow the nodes that deal shares or write files, which c.Holders includes.
 func (c *Ceremony) MayGiveUp(id dkek.NodeID) bool {
 	if id == c.Opener || slices.Contains(c.Recipients, id) {
 		return true
@@ -221,8 +221,9 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 			sharing.Plan.Epoch, sharing.Plan.Attempt)
 	}
 
-	// Each holder must have reported itself. After a create, its own device must have the DKEK.
-	// After a reshare, it erases its old share only if it has itself reported on the new sharing.
+	// The reports of some holders can suffice as proof, but each holder must have sent its own. After
+	// a create, its own device must have the DKEK. After a reshare, it erases its old share only if it
+	// has itself reported on the new sharing.
 	reporters := c.reporters()
 	for _, id := range c.Recipients {
 		if !reporters[id] {
@@ -332,7 +333,7 @@ const carryReshareDueSince = 3
 
 // findReshareDueReason returns the value of [Cluster.ReshareDue] for a sharing that has just become
 // current. That is "", unless an unsuccessful ceremony released shares of this very sharing to a
-// node that never reported on them. Those shares are unaccounted for, and have now become valid.
+// node that did not report in that ceremony. Those shares are unaccounted for, and are now valid.
 func (t *txn) findReshareDueReason(current *SharingRow) string {
 	if t.clusterVersion() < carryReshareDueSince {
 		return ""
@@ -344,6 +345,7 @@ func (t *txn) findReshareDueReason(current *SharingRow) string {
 		}
 		reporters := c.reporters()
 		for _, release := range c.Releases {
+			// ReleaseGather is the release of a whole share, as opposed to a dealt sub-share.
 			if release.Purpose == ReleaseGather && !reporters[release.Recipient] {
 				return c.reshareDueReason()
 			}
@@ -353,7 +355,8 @@ func (t *txn) findReshareDueReason(current *SharingRow) string {
 }
 
 // closeSupersededCeremonies is called when a sharing has just become current. It voids the open
-// ceremonies that take shares from a different sharing, since holders no longer release those.
+// ceremonies that still need shares of a different sharing. If the reshare that dealt the current
+// sharing is still open, it closes that reshare as a success.
 func (t *txn) closeSupersededCeremonies(current *SharingRow) {
 	for _, c := range t.listOpenCeremonies() {
 		req, err := parseCeremonyRequest(c.Open)
@@ -365,7 +368,8 @@ func (t *txn) closeSupersededCeremonies(current *SharingRow) {
 			t.closeCeremony(c, OutcomeSuccess, "a drill has proven it")
 			continue
 		}
-		// A ceremony that is already complete needs no more shares, and can be closed normally.
+		// A ceremony that already passes its success check needs no more shares. It is left for a member
+		// to close, provided that its source had been the current sharing and was not merely staged.
 		source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
 		wasCurrent := ok && (source.Status == SharingSuperseded || source.Status == SharingFormer)
 		if wasCurrent && t.checkSuccessOutcome(c) == nil {

@@ -45,7 +45,7 @@ func (s OperatorSet) findByPurpose(purpose string) (Operator, bool) {
 // as long as those who have not denied them are enough to approve them:
 //
 //   - an operator change that removes any operator's key;
-//   - a change of an approval rule that drops the signer as an approver, but retains a rule.
+//   - a change of an approval rule that drops the signer as an approver, but still requires approvals.
 //
 // The operator who requested such a ceremony can still close it with a single denial.
 type CeremonyDeny struct {
@@ -122,6 +122,7 @@ func (t *txn) staysOpenAfterDenial(c *Ceremony, denier Operator) bool {
 		return false
 	}
 	set := t.cluster().Operators
+	// The second condition excludes a client whom the rule lists under the requesting operator's name.
 	if t.requestingOperatorName(req) == denier.Name && denier.keyIsIn(set.Operators) {
 		return false // the requester withdraws the request
 	}
@@ -146,7 +147,8 @@ func (t *txn) staysOpenAfterDenial(c *Ceremony, denier Operator) bool {
 }
 
 // removesOperator reports whether an operator change omits the key of any current operator. It
-// ignores who denies the change, because the operator being removed may have stolen a second key.
+// ignores who denies the change, because the operator being removed may have stolen another
+// operator's key, and could veto the change with that.
 func (t *txn) removesOperator(req *CeremonyRequest, _ Operator) bool {
 	current := t.cluster().Operators.Operators
 	return slices.ContainsFunc(current, func(op Operator) bool { return !op.keyIsIn(req.Proposal.Operators) })
@@ -160,6 +162,7 @@ func (t *txn) removesApprover(req *CeremonyRequest, denier Operator) bool {
 	if !current.RequiresApproval() || req.Change.Rule.Approvals <= 0 {
 		return false
 	}
+	// Named lists all approvers of a rule, both operators and clients.
 	return denier.keyIsIn(current.Rule.Named()) && !denier.keyIsIn(req.Change.Rule.Named())
 }
 

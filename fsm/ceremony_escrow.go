@@ -10,7 +10,8 @@ import (
 // An Escrow holds the terms of a [CeremonyEscrow], which deals shares of the DKEK to people instead
 // of nodes. Each person receives a file that is encrypted to their own key.
 //
-// The dealers are a threshold of the holders of the current sharing. After the approval:
+// The dealers are a threshold of the nodes that hold the current sharing, which is called the
+// escrow's source. After the approval:
 //
 //  1. Each dealer splits its partial into one sub-share for each person, and publishes its dealing
 //     (the commitments to those sub-shares) with a [DealingRecord].
@@ -20,8 +21,9 @@ import (
 //
 // No device proves these shares. They do not replace the current sharing, and get no [SharingRow].
 type Escrow struct {
-	// Plan is the dealing plan. Its holders are the people, and its dealers are identified by their
-	// current node keys. Its epoch and attempt are those of the sharing that the dealers hold.
+	// Plan is the dealing plan. Unlike in other dealing plans, Plan.Holders are people and not nodes.
+	// Plan.Dealers are nodes, identified by their current node keys. An escrow has no epoch of its own:
+	// Plan.Epoch and Plan.Attempt are those of the source, and Plan.Previous is the source's hash.
 	Plan dkek.Plan `cbor:"1,keyasint"`
 	// People lists the people in the same order as Plan.Holders.
 	People []EscrowPerson `cbor:"2,keyasint"`
@@ -34,7 +36,7 @@ type EscrowPerson struct {
 	// tool. This package checks only its syntax. The operators' program and the dealers check that
 	// it is a valid key.
 	Recipient string `cbor:"2,keyasint"`
-	// Writer is the holder that writes the person's file.
+	// Writer is the node that writes the person's file. It must hold a share of the source.
 	Writer dkek.NodeID `cbor:"3,keyasint"`
 }
 
@@ -68,9 +70,11 @@ func (e *Escrow) Writes(id dkek.NodeID) bool {
 // that r names. It ignores the command version.
 func (r *CeremonyRequest) validateEscrow(uint64) *Error {
 	plan := &r.Escrow.Plan
+	// Whose returns the people's names and public keys.
 	if err := plan.ValidateEscrowPeople(r.Ceremony, r.Escrow.Whose()); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
+	// In the dealing plan of an escrow, all four fields describe the source (see Escrow.Plan).
 	planSource := SharingRef{Epoch: plan.Epoch, Attempt: plan.Attempt, Hash: plan.Previous, KCV: plan.KCV}
 	if planSource != r.Source || plan.Cluster != r.Cluster {
 		return refuse(BadRequest, "the plan of the escrow is of another sharing than its source")
@@ -78,20 +82,21 @@ func (r *CeremonyRequest) validateEscrow(uint64) *Error {
 	return nil
 }
 
-// prepareEscrow checks an escrow request against the state, and sets c.Holders to its dealers and
-// writers. All of them must be members that hold a share of the current sharing, and no other escrow
-// may be open.
+// prepareEscrow checks an escrow request against the state, and records the nodes that take part,
+// the dealers and the writers, in c.Holders. All of them must be members that hold a share of the
+// current sharing, and no other escrow may be open.
 func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok || current.Ref() != req.Source {
 		return refuse(Conflict, "the Open's source is not the sharing in force")
 	}
-	source := current.Sharing()
+	source := current.Sharing() // the public description, without the row's status and progress
 	if err := req.Escrow.Plan.ValidateEscrowSource(&source, current.KCV); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
 
 	for _, dealer := range req.Escrow.Plan.Dealers {
+		// m.Holder returns the member's node ID and the fingerprint of its current node key.
 		if m, ok := t.Member(dealer.Node); !ok || m.Holder() != dealer {
 			return refuse(NotAllowed, "dealer %v is not a member with this key", dealer.Node)
 		}
@@ -118,7 +123,8 @@ func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
 }
 
 // recordEscrowDealing verifies a dealer's statement and stores it in the row of an escrow ceremony.
-// stmt is the decoded form of signed. A dealer may repeat its statement, but not change it.
+// stmt is the decoded form of signed. A dealer may repeat its statement, but not change it. The caller
+// must have checked that stmt.Ceremony is an escrow.
 func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error {
 	c, err := t.requireLiveCeremony(stmt.Ceremony)
 	if err != nil {
@@ -146,6 +152,8 @@ func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error 
 		return refuse(BadRequest, "%v", err)
 	}
 
+	// Look for an earlier statement by this dealer. The stored statements were decoded and verified
+	// when they were recorded, so decoding them does not fail.
 	for _, existing := range c.Dealings {
 		var existingStmt DealingStatement
 		if existing.decodeUnverified(&existingStmt) != nil || existingStmt.Dealing.Dealer != dealer.ID {
@@ -197,8 +205,8 @@ func (c *Ceremony) Escrowed(req *CeremonyRequest) *dkek.Sharing {
 }
 
 // checkEscrowRelease checks a release with the purpose [ReleaseEscrow], which must go from a dealer
-// to a writer. All dealings must have been recorded first, so that every file belongs to the same
-// sharing. req is the request of c.
+// (release.Holder) to a writer (release.Recipient). All dealings must have been recorded first, so
+// that every file belongs to the same sharing. req is the request of c.
 func (t *txn) checkEscrowRelease(release *Release, c *Ceremony, req *CeremonyRequest) *Error {
 	current, ok := t.ProvenSharing()
 	switch {
@@ -206,11 +214,11 @@ func (t *txn) checkEscrowRelease(release *Release, c *Ceremony, req *CeremonyReq
 		return refuse(NotAllowed, "node %v is not a dealer to people in ceremony %v", release.Holder, c.ID)
 	case !req.Escrow.Writes(release.Recipient):
 		return refuse(NotAllowed, "node %v writes no file in ceremony %v", release.Recipient, c.ID)
-	case release.KeyHash != dkek.Hash{}:
+	case release.KeyHash != dkek.Hash{}: // sub-shares are encrypted to the people's keys, not to the writer's
 		return refuse(BadRequest, "a release to people names no key: the Open names their keys")
 	case !ok || current.Ref() != req.Source:
 		return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
-	case c.Escrowed(req) == nil:
+	case c.Escrowed(req) == nil: // the recorded dealings do not form a complete sharing yet
 		return refuse(WrongState, "not all dealers have dealt")
 	}
 	return nil
@@ -223,7 +231,7 @@ func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
 		return err
 	}
 	for _, person := range req.Escrow.People {
-		if c.FileFor(person.Name) == (dkek.Hash{}) {
+		if c.FileFor(person.Name) == (dkek.Hash{}) { // no file hash is recorded
 			return refuse(WrongState, "the file of %s is not written", person.Name)
 		}
 	}
@@ -231,7 +239,8 @@ func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
 }
 
 // checkEscrowIncomplete returns an error if all files have been recorded. It prevents a complete
-// escrow from being closed as failed or lost.
+// escrow from being closed with [OutcomeFailed] or [OutcomeLost], for example by a dealer that has
+// restarted and no longer has its sub-shares in memory.
 func (t *txn) checkEscrowIncomplete(c *Ceremony) *Error {
 	if t.checkEscrowComplete(c) == nil {
 		return refuse(WrongState, "all files of ceremony %v are written: nothing is lost", c.ID)

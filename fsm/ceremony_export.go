@@ -8,15 +8,16 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// This file implements [CeremonyExport], which exports the DKEK. The request names a quorum, that
-// is, as many holders as the sharing's threshold. Once the ceremony is approved, each of them commits
-// a [Release] to itself, writes its partial to a password-protected file on its own host, and commits
-// a [FileWritten]. The XOR of the partials is the DKEK. No share passes from one node to another.
+// This file implements [CeremonyExport], which exports the DKEK. The request names a quorum, which
+// here means as many holders as the sharing's threshold, and not a Raft majority. Once the ceremony is
+// approved, each of them commits a [Release] to itself, writes its partial to a password-protected file
+// on its own host, and commits a [FileWritten]. The XOR of the partials is the DKEK. No share passes
+// from one node to another.
 //
 // An [Escrow], which deals shares to people, records its files with the same command.
 
-// prepareDKEKExport checks a request to export the DKEK, and sets c.Holders to its quorum. The source
-// must be the current sharing, and no other export of the DKEK may be open.
+// prepareDKEKExport checks a request to export the DKEK, and sets c.Holders to its quorum. The request
+// must name the current sharing as its source, and no other export of the DKEK may be open.
 func (t *txn) prepareDKEKExport(req *CeremonyRequest, c *Ceremony) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok || current.Ref() != req.Source {
@@ -187,7 +188,7 @@ func (c *Ceremony) Written() map[dkek.NodeID]bool {
 
 // FileOf returns the SHA-256 of the file that a node has recorded in an export, or the zero hash if
 // there is none.
-func (c *Ceremony) FileOf(id dkek.NodeID) dkek.Hash { return c.FileBy(id, "") }
+func (c *Ceremony) FileOf(id dkek.NodeID) dkek.Hash { return c.FileBy(id, "" /* no person */) }
 
 // FileFor returns the SHA-256 of the file that was recorded for a person in an escrow, or the zero
 // hash if there is none.

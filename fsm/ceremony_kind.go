@@ -72,16 +72,16 @@ type ceremonyKindSpec struct {
 	// approval rule. The rule's approvers are then required in addition to the operators.
 	alwaysNeedsOperators bool
 
-	// outlivesOpener is set if the ceremony relies only on the approvers' signatures, so that it
-	// can continue without the member that opened it.
+	// outlivesOpener is set if the ceremony can continue after the member that opened it has rotated
+	// its key or been removed. A kind that has an enact hook survives the removal in any case.
 	outlivesOpener bool
 
-	// holdersMayGiveUp is set if the holders have part of the ceremony only in memory, and may
-	// therefore close it as failed or lost. See [Ceremony.MayGiveUp].
+	// holdersMayGiveUp is set if the nodes in [Ceremony.Holders] have part of the ceremony only in
+	// memory, and may therefore close it as failed or lost. See [Ceremony.MayGiveUp].
 	holdersMayGiveUp bool
 
-	// separateQuotaSince is the first command version in which the kind has a limit of its own and
-	// does not count towards [MaxOpenCeremonies]. If it is 0, the kind counts in every version.
+	// separateQuotaSince is the first command version in which open ceremonies of the kind have a limit
+	// of their own, and do not count towards [MaxOpenCeremonies]. If it is 0, they count in every version.
 	separateQuotaSince uint64
 
 	// validate checks the form of the kind-specific fields at the given command version. It has no
@@ -112,8 +112,8 @@ type ceremonyKindSpec struct {
 	onSuccess func(t *txn, c *Ceremony, detail string)
 
 	// retentionClass returns the class in which the ceremony competes for space when old ceremonies
-	// are evicted. It overrides [Ceremony.classByApproval] for the kinds that clients can request,
-	// or that can become approved without the usual number of operators.
+	// are evicted. If it is nil, the class depends only on whether the ceremony was approved
+	// (see [Ceremony.classByApproval]).
 	retentionClass func(*Ceremony) retentionClass
 }
 
@@ -198,7 +198,7 @@ func init() {
 			name:                 "key-import",
 			minVersion:           PrivateImportSince,
 			requiredFields:       fieldKeyImport,
-			shareFlow:            flowToOneNode,
+			shareFlow:            flowToOneNode, // one recipient, which does not always need shares
 			alwaysNeedsOperators: true,
 			validate:             (*CeremonyRequest).validateKeyImport,
 			prepare:              (*txn).prepareKeyImport,

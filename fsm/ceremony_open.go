@@ -12,8 +12,11 @@ import (
 // prepare hooks (see [ceremonyKindSpec]) of a create, reshare, provision, drill and operator change.
 //
 // A request's Source is the existing sharing from which the ceremony takes shares, and its Plan
-// describes the new sharing that it deals. The "proven" sharing is the current one. In error
-// messages, a request is called an "Open".
+// is the dealing plan of the new sharing. [View.ProvenSharing] returns the current sharing. In error
+// messages and field names, a request is called an "Open".
+//
+// Requests identify a node by a [dkek.Holder], whether or not it has a share. That is its ID and the
+// fingerprint of its node key, as [Member.Holder] returns them.
 
 // apply opens the ceremony. The result's Number is the epoch of the sharing that the ceremony deals
 // or, if it deals none, the epoch of its source.
@@ -42,6 +45,7 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 		Expires:   req.Expires,
 	}
 	for _, recipient := range recipients {
+		// recipient.Node is a dkek.Holder, and recipient.Node.Node is its node ID.
 		if m, ok := t.Member(recipient.Node.Node); !ok || m.Holder() != recipient.Node {
 			return Value{}, refuse(NotAllowed, "recipient %v is not a member with this key", recipient.Node.Node)
 		}
@@ -153,16 +157,16 @@ func (t *txn) prepareReshare(req *CeremonyRequest, c *Ceremony) *Error {
 			return obstacles[0]
 		}
 	}
-	if err := req.Follows(&source); err != nil {
+	if err := req.Follows(&source); err != nil { // the dealing plan must be a valid continuation of source
 		return refuse(BadRequest, "%v", err)
 	}
-	if req.Retire != (dkek.KCV{}) {
+	if req.Retire != (dkek.KCV{}) { // the reshare also retires the former DKEK
 		if err := t.checkCanRetireDKEK(req.Plan); err != nil {
 			return err
 		}
 	}
 
-	if req.Cites != nil {
+	if req.Cites != nil { // the request names a parent provision
 		if err := t.checkParentProvision(req); err != nil {
 			return err
 		}
@@ -229,7 +233,7 @@ func (t *txn) hasSuccessor(provision CeremonyID) bool { return t.Successor(provi
 func (v *View) Successor(provision CeremonyID) *Ceremony {
 	for c := range v.CeremoniesExceptKeyUses() {
 		if !c.Cited {
-			continue
+			continue // c did not inherit its approval
 		}
 		req, err := parseCeremonyRequest(c.Open)
 		if err == nil && req.Cites != nil && req.Cites.Ceremony == provision {
@@ -243,7 +247,7 @@ func (v *View) Successor(provision CeremonyID) *Ceremony {
 // will make the given node a holder. The approval covers the holders' keys, so that node must not
 // rotate its key in the meantime.
 func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
-	// Before parentMustSucceedSince, a provision that is still open is ignored.
+	// Before parentMustSucceedSince, only a provision that has succeeded counts, and an open one does not.
 	eligible := c.Outcome == OutcomeSuccess ||
 		(c.Outcome == OutcomeOpen && t.clusterVersion() >= parentMustSucceedSince)
 	if c.Kind != CeremonyProvision || !eligible || t.now > c.Expires {
@@ -268,8 +272,8 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 	if plan.Cluster != cluster.ID {
 		return refuse(Conflict, "plan of another cluster")
 	}
-	// Opening a ceremony needs no approval. If a plan could skip numbers, a single request could
-	// exhaust them.
+	// Opening a ceremony needs no approval. If a dealing plan could skip epochs or attempts, a single
+	// request could use up all remaining numbers.
 	isNextAttempt := plan.Epoch == cluster.Epoch && plan.Attempt == cluster.Attempt+1
 	isNextEpoch := plan.Epoch == cluster.Epoch+1 && plan.Attempt == 1
 	if !isNextAttempt && !isNextEpoch {
@@ -386,7 +390,7 @@ func ceremonyInProgressError(other *Ceremony, activity string) *Error {
 		"%s in ceremony %v: wait for its end, or end it (nodectl ceremony deny %v)", activity, other.ID, other.ID)
 }
 
-// checkOperatorChangeRequest checks a request to change the operators or the policy.
+// checkOperatorChangeRequest checks a request to change the operators or the cluster's policy.
 func (t *txn) checkOperatorChangeRequest(req *CeremonyRequest, _ *Ceremony) *Error {
 	proposed := OperatorSet{
 		Cluster:   req.Cluster,

@@ -87,7 +87,8 @@ type CeremonyRequest struct {
 	// Rewrap identifies the sharing of the former DKEK in a rewrap, and the recipient that writes
 	// the new wrapped keys. Since version 10.
 	Rewrap *RewrapTerms `cbor:"28,keyasint,omitempty"`
-	// KeyPolicy holds the key's old and new policy in a [CeremonyKeyPolicy]. Since version 11.
+	// KeyPolicy holds the old and new settings of a key, its allowed clients and its number of copies,
+	// in a [CeremonyKeyPolicy]. Since version 11.
 	KeyPolicy *KeyPolicyChange `cbor:"29,keyasint,omitempty"`
 
 	// AcceptOutage may be set in a provision, or in a reshare that deals a new DKEK. Read it through
@@ -129,7 +130,7 @@ var kindSpecificFields = []struct {
 	minVersion uint64 // the command version that introduced the field
 	isSet      func(*CeremonyRequest) bool
 
-	// keyName returns the name of the key that the field refers to, or "" if there is none.
+	// keyName returns the field's value for [CeremonyRequest.KeyName], or "" if it provides none.
 	// It may be called only if the field is set.
 	keyName func(*CeremonyRequest) string
 
@@ -280,7 +281,8 @@ var kindSpecificFields = []struct {
 func noKeyName(*CeremonyRequest) string              { return "" }
 func noRequester(*CeremonyRequest) *dkek.Fingerprint { return nil }
 
-// KeyName returns the name of the key that the ceremony is about, or "" if there is none.
+// KeyName returns the name of the key that the ceremony is about, and whose approval rule therefore
+// applies. It returns "" if there is none, and for every permit, even one that allows deleting a key.
 func (r *CeremonyRequest) KeyName() string {
 	for _, f := range kindSpecificFields {
 		if f.isSet(r) && f.keyName(r) != "" {
@@ -356,7 +358,7 @@ type Cite struct {
 	Hash     dkek.Hash  `cbor:"2,keyasint"` // [HashCeremonyRequest] of the parent's request
 }
 
-// A Proposal holds the operators and the policy that a [CeremonyOperatorChange] installs.
+// A Proposal holds the operators and the cluster's policy that a [CeremonyOperatorChange] installs.
 //
 // A proposal that turns off one of three safeguards must confirm this with the matching Ends field.
 // No other proposal may set that field.
