@@ -25,7 +25,8 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 		return err
 	}
 
-	// Only a ceremony about a key may refer to an approval rule, and a key operation must do so.
+	// Only a ceremony about a key may refer to an approval rule, and one that approves a key operation
+	// (r.Use) must do so.
 	ruleUnexpected := r.Rule != nil && r.KeyName() == ""
 	ruleMissing := r.Use != nil && r.Rule == nil
 	switch {
@@ -71,8 +72,8 @@ func (r *CeremonyRequest) validateSample() *Error {
 	return nil
 }
 
-// validateNoFileRecipients rejects recipients in the kinds of ceremony that write shares to files:
-// an escrow and an export of the DKEK.
+// validateNoFileRecipients rejects recipient nodes in the kinds of ceremony that write shares to files
+// instead: an escrow and an export of the DKEK.
 func (r *CeremonyRequest) validateNoFileRecipients() *Error {
 	if r.Kind.spec().shareFlow == flowToFiles && len(r.Recipients) > 0 {
 		return refuse(BadRequest, "an %s sends no shares to devices", r.Kind)
@@ -110,6 +111,7 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	require(shareFilesSince, len(r.Files) > 0)
 	require(rulesSince, r.Rule != nil)
 	require(ApproversSince, r.Change != nil && r.Change.Rule.minVersion() == ApproversSince)
+	// Former, in a dealing plan, refers to the DKEK that a rekey replaced.
 	require(RekeySince, r.Plan != nil && r.Plan.Former != nil)
 	require(RekeySince, r.Escrow != nil && r.Escrow.Plan.Former != nil)
 	require(RekeySince, r.Retire != dkek.KCV{})
@@ -145,7 +147,7 @@ func (r *CeremonyRequest) validateSharing(uint64) *Error {
 // dealers read their secrets from share files. The request must be unambiguous about this, so that
 // the operators approve where the DKEK comes from.
 func (r *CeremonyRequest) validateShareFiles() *Error {
-	isFirstSharing := r.Plan.Previous == dkek.Hash{}
+	isFirstSharing := r.Plan.Previous == dkek.Hash{} // Previous is the hash of the same DKEK's preceding sharing
 	importsDKEK := isFirstSharing && r.Plan.Origin == dkek.Imported
 	if len(r.Files) == 0 && !importsDKEK {
 		return nil // no share files are involved
@@ -157,9 +159,10 @@ func (r *CeremonyRequest) validateShareFiles() *Error {
 	case !planMatchesKind || r.Plan.Origin == dkek.Dealt: // Dealt means generated at random
 		return refuse(BadRequest, "share files belong to a create that imports, or a reshare from files")
 	case r.Cites != nil:
-		// The approvals of a parent provision do not cover the use of share files.
+		// The reshare inherits the approvals of a provision, which do not cover the use of share files.
 		return refuse(BadRequest, "a reshare from share files has approvals of its own")
 	case !isFirstSharing && (r.Plan.KCV != r.Source.KCV || r.Plan.Previous != r.Source.Hash):
+		// r.Source is the sharing that the reshare replaces.
 		return refuse(BadRequest, "a reshare from share files is of the DKEK in force")
 	case len(r.Files) != len(r.Plan.Dealers):
 		return refuse(BadRequest, "share files for %d dealers, and there are %d", len(r.Files), len(r.Plan.Dealers))
@@ -182,7 +185,7 @@ func (r *CeremonyRequest) validateRecipientsMatchPlan() *Error {
 		if err := signed.decodeUnverified(&stmt); err != nil {
 			return err
 		}
-		recipients = append(recipients, stmt.Node)
+		recipients = append(recipients, stmt.Node) // the node's ID and the fingerprint of its node key
 	}
 	if !slices.Equal(recipients, r.Plan.Holders) {
 		return refuse(BadRequest, "recipients: want exactly the new holders")

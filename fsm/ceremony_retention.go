@@ -38,7 +38,7 @@ func (c *Ceremony) retentionClass() retentionClass {
 
 // classByApproval returns the class of a ceremony whose kind has no classification of its own.
 func (c *Ceremony) classByApproval() retentionClass {
-	if c.Approved == 0 {
+	if c.Approved == 0 { // the log index of the approval
 		return classUnapproved
 	}
 	return classApproved
@@ -130,6 +130,7 @@ func (t *txn) newEvidenceTracker() *evidenceTracker {
 			continue
 		}
 		e.referenced[sharing.Ceremony] = true
+		// Cited means that c inherited its approval from a parent, which its request (c.Open) names.
 		if c, ok := t.Ceremony(sharing.Ceremony); ok && c.Cited {
 			if req, err := parseCeremonyRequest(c.Open); err == nil {
 				e.referenced[req.Cites.Ceremony] = true // the parent
@@ -173,13 +174,14 @@ func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 	if err != nil {
 		return false
 	}
-	// A provision may have replaced a holder. While that holder is still a member, nodes rely on the
-	// provision to leave it out of new sharings.
+	// A provision can announce a reshare (its Successor) that replaces a holder. While the replaced
+	// node is still a member, nodes rely on the provision to leave that node out of new sharings.
 	if req.Successor != nil && c.Outcome == OutcomeSuccess {
 		_, isMember := e.t.Member(req.Successor.Replaced)
 		return isMember
 	}
-	// The next reshare of the current sharing consults the failed ones to avoid their dealers.
+	// The next reshare of the current sharing (Cluster.Proven) consults the failed reshares of that
+	// sharing to avoid their dealers.
 	isFailedReshare := c.Kind == CeremonyReshare && c.Outcome == OutcomeFailed
 	return isFailedReshare && len(c.Releases) > 0 && req.Source == e.t.cluster().Proven
 }
@@ -219,7 +221,7 @@ func (t *txn) evictOldSharings() {
 func (v *View) firstSharings() map[dkek.KCV]SharingRef {
 	first := map[dkek.KCV]SharingRef{}
 	for s := range v.Sharings() {
-		if _, seen := first[s.KCV]; !seen && s.Proven != 0 {
+		if _, seen := first[s.KCV]; !seen && s.Proven != 0 { // the log index at which s became current
 			first[s.KCV] = s.Ref()
 		}
 	}
@@ -231,6 +233,7 @@ func (v *View) firstSharings() map[dkek.KCV]SharingRef {
 func (t *txn) awaitsShareErasure(s *SharingRow) bool {
 	return slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool {
 		_, isMember := t.Member(h.Node)
+		// A dropped sharing never became current, so it may have reached only some of its holders.
 		receivedShare := s.Status == SharingSuperseded || slices.Contains(s.Acked, h.Node)
 		return isMember && receivedShare && !slices.Contains(s.Erased, h.Node)
 	})

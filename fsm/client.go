@@ -27,7 +27,7 @@ const (
 // fingerprint.
 type Client struct {
 	// Fingerprint identifies the client. Depending on Auth, it is the hash of the client's public key,
-	// of its token, or of the login binding with which it was added.
+	// of its client token, or of the [LoginBinding] with which it was added.
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 	Name        string           `cbor:"2,keyasint"` // unique among the clients
 	Role        Role             `cbor:"3,keyasint"`
@@ -46,7 +46,8 @@ type Client struct {
 
 	// The following fields were introduced in command version 8.
 
-	// Acts holds the attributions: who added the client, and who last extended its access.
+	// Acts holds the attributions: who added the client, and who last extended its access other than
+	// by relaxing a usage limit.
 	Acts ClientActs `cbor:"8,keyasint,omitzero"`
 	// Public is an approver's public key, as a DER SubjectPublicKeyInfo. Other roles have none.
 	Public []byte `cbor:"9,keyasint,omitempty"`
@@ -55,7 +56,8 @@ type Client struct {
 
 	// Auth is the client's authentication method.
 	Auth ClientAuth `cbor:"10,keyasint,omitempty"`
-	// Login specifies which JWTs can log in as the client. It is nil unless Auth is [AuthLogin].
+	// Login is the client's binding, which specifies which JWTs can log in as the client. It is nil
+	// unless Auth is [AuthLogin].
 	Login *LoginBinding `cbor:"11,keyasint,omitempty"`
 	// Ends is the expiry: the log time, in Unix milliseconds, from which the client has no access.
 	// Zero means that the client never expires.
@@ -170,9 +172,9 @@ func (b *ClientAdd) checkUnique(t *txn) *Error {
 	if err := t.checkIdentityUnused(b.Fingerprint); err != nil {
 		return err
 	}
-	// The fingerprint of a new login is also the hash of its binding. Another client may have been
-	// changed to the same binding while keeping a different fingerprint.
-	if err := t.checkLoginUnique(b.Fingerprint, b.Fingerprint); err != nil {
+	// The fingerprint of a new login is also the hash of its binding. The checks above miss a client
+	// that was changed to the same binding, because that client keeps its original fingerprint.
+	if err := t.checkLoginUnique(b.Fingerprint /* bindingHash */, b.Fingerprint /* self */); err != nil {
 		return err
 	}
 	for existing := range t.Clients() {
@@ -200,7 +202,7 @@ func (b *ClientAdd) validate(version uint64) *Error {
 	}
 
 	switch {
-	case len(b.Public) > 0:
+	case len(b.Public) > 0: // only an approver has a public key
 		return b.validateApprover()
 	case b.Role == RoleAuditor && (len(b.Prefixes) > 0 || b.Verbs != 0):
 		return refuse(BadRequest, "an auditor has no prefixes and no verbs")
@@ -225,7 +227,7 @@ func (b *ClientAdd) validate(version uint64) *Error {
 }
 
 // ClientRemove is the command with which an operator removes a client. Removing an approver also
-// cancels the open ceremonies that it has approved, or whose proposed rule names it.
+// cancels the open ceremonies that it has approved, or that propose an approval rule which names it.
 type ClientRemove struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 }
@@ -241,7 +243,7 @@ func (b *ClientRemove) apply(t *txn) (Value, *Error) {
 	if !ok {
 		return Value{}, refuse(NotFound, "no such client")
 	}
-	t.removeClient(client, "")
+	t.removeClient(client, "" /* detail */)
 	t.voidApproverCeremonies(client)
 	return Value{}, nil
 }

@@ -22,7 +22,7 @@ const LoginOptionsSince = 12
 // ClientAuth is the method by which a [Client] authenticates. It is fixed when the client is added.
 //
 // The method also determines the fingerprint that identifies the client. That is a hash of the
-// client's public key, of its token ([TokenFingerprint]) or of its login binding
+// client's public key, of its client token ([TokenFingerprint]) or of its login binding
 // ([LoginBinding.Fingerprint]).
 type ClientAuth string
 
@@ -48,8 +48,8 @@ const (
 
 // TokenFingerprint returns the fingerprint of a client token. The hash includes a fixed label and
 // the cluster's ID, so the result differs from the fingerprint of any key, and from that of the same
-// token in another cluster. A cluster that was rebuilt from another one therefore also looks tokens
-// up under the IDs in [Cluster.RebuiltFrom].
+// token in another cluster. To recognise the client tokens of the clusters from which it was rebuilt,
+// a cluster therefore also hashes a token with each ID in [Cluster.RebuiltFrom].
 func TokenFingerprint(cluster dkek.ClusterID, token string) dkek.Fingerprint {
 	input := append(make([]byte, 0, 128), "keycustodian v1 client token\x00"...)
 	input = append(input, cluster[:]...)
@@ -109,8 +109,8 @@ func (l *LoginBinding) Fingerprint() dkek.Fingerprint {
 func (l *LoginBinding) ClaimNames() []string { return slices.Sorted(maps.Keys(l.Claims)) }
 
 // Validate returns an [Error] if the state machine would refuse the binding. It is for programs that
-// check a binding before they submit it. If the claim patterns are too broad, its message gives more
-// current advice than that of the state machine, which is replicated and so cannot be reworded.
+// check a binding before they submit it. If the claim patterns are too broad, it replaces the state
+// machine's message, whose advice is out of date but is replicated and so cannot be reworded.
 func (l *LoginBinding) Validate() error {
 	switch err := l.validate(); err {
 	case nil:

@@ -35,7 +35,7 @@ func (c *Client) CheckEnd(now int64) error {
 	if err := c.checkNotExpired(now); err != nil {
 		return err
 	}
-	return nil
+	return nil // a nil *Error would become a non-nil error
 }
 
 // checkNotExpired implements [Client.CheckEnd].
@@ -56,8 +56,8 @@ func (t *txn) checkClientNotExpired(fingerprint dkek.Fingerprint) *Error {
 }
 
 // authorise checks that the caller may perform verb on the named key. It shadows [View.authorise],
-// which checks a client's expiry against the log time before this command, in order to check the
-// expiry against the time of the command as well.
+// which checks a client's expiry against the log time before this command. That alone would admit a
+// client that has expired since the previous command.
 func (t *txn) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Error {
 	if err := t.checkClientNotExpired(caller); err != nil {
 		return err

@@ -92,7 +92,7 @@ func (h *UseHours) validate() *Error {
 	case !fromInRange || !untilInRange || h.From == h.Until:
 		return refuse(BadRequest,
 			"hours: want a beginning from 00:00 to 23:59, and another time from 00:01 to 24:00 as the end")
-	case !isValidName(strings.ToLower(h.Zone), maxZoneNameLen, "/_+-") || !isASCII(h.Zone):
+	case !isValidName(strings.ToLower(h.Zone), maxZoneNameLen, "/_+-" /* also allowed */) || !isASCII(h.Zone):
 		// isASCII is needed because ToLower maps a few non-ASCII letters to ASCII ones.
 		return refuse(BadRequest, "time zone %.40q: want a name such as Europe/Berlin or UTC", h.Zone)
 	}
@@ -201,6 +201,7 @@ func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 // cryptographic operation, and a prefix that overlaps the limit's keys. The keys need not exist yet.
 func (c *Client) isAffectedBy(limit *UseLimit) bool {
 	return c.Verbs&KeyVerbs != 0 && slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
+		// The limit's keys lie within the prefix, or the prefix lies within the limit's keys.
 		return hasPrefixFold(limit.Keys, prefix) || limit.Covers(prefix)
 	})
 }

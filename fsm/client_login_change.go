@@ -16,7 +16,7 @@ import (
 // The fields must match those of api.LoginChange, because callers convert between the two types.
 type LoginChange struct {
 	// Keys, JWKSURL and DiscoveryURL are the alternative sources of the issuer's keys. If any of them
-	// is set, all three replace the corresponding fields of the binding.
+	// is set, all three replace the corresponding fields of the binding, which clears the old source.
 	Keys         [][]byte `cbor:"1,keyasint,omitempty"`
 	JWKSURL      string   `cbor:"2,keyasint,omitempty"`
 	DiscoveryURL string   `cbor:"3,keyasint,omitempty"`
@@ -57,7 +57,8 @@ func (l *LoginBinding) ChangeTo(target *LoginBinding) *LoginChange {
 	return change
 }
 
-// Equal reports whether l and other have the same contents, or are both nil.
+// Equal reports whether l and other have the same contents, or are both nil. It is safe if only one is
+// nil, because a nil binding has a fingerprint too.
 func (l *LoginBinding) Equal(other *LoginBinding) bool {
 	return l == other || l.Fingerprint() == other.Fingerprint()
 }

@@ -43,8 +43,8 @@ func (r *ClientPermissions) hasAuthOrExpiry() bool {
 	return hasAuth || hasExpiry
 }
 
-// hasLoginOptions reports whether r has a login that requires [LoginOptionsSince]. It returns false
-// if r is nil.
+// hasLoginOptions reports whether r has a login that requires [LoginOptionsSince], because it uses a
+// field of that version or has been changed since it was added. It returns false if r is nil.
 func (r *ClientPermissions) hasLoginOptions() bool {
 	return r != nil && (r.Login.HasOptions() || r.hasChangedLogin())
 }

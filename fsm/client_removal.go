@@ -43,12 +43,12 @@ func (r *RemovedClient) secondaryKey() string { return uint64Key(r.Index) + r.pr
 // records. It then omits removals whose records are no longer in the state.
 func (v *View) RemovedClients() (removed []*RemovedClient) {
 	if v.clusterVersion() >= removedClientsSince {
-		return slices.Collect(scanRows[*RemovedClient](v, TableRemovedClients, byPrimaryKey, ""))
+		return slices.Collect(scanRows[*RemovedClient](v, TableRemovedClients, byPrimaryKey, "" /* start */))
 	}
 
 	// The audit records are in chronological order, so the last removal of each client wins.
 	lastRemoval := map[string]*RemovedClient{}
-	for record := range v.Audit(0) {
+	for record := range v.Audit(0 /* from the oldest */) {
 		if record.Action != "client remove" {
 			continue
 		}
@@ -88,7 +88,7 @@ func (t *txn) removeClient(c *Client, detail string) {
 func (t *txn) recordRemovedClient(removal *RemovedClient) {
 	if t.clusterVersion() >= removedClientsSince {
 		t.putRow(removal)
-		t.trimTable(TableRemovedClients, bySecondaryKey, maxRemovedClients, nil)
+		t.trimTable(TableRemovedClients, bySecondaryKey, maxRemovedClients, nil /* any row may go */)
 	}
 }
 
@@ -107,6 +107,7 @@ func (t *txn) clearRemovedClient(fingerprint dkek.Fingerprint) auditAttrs {
 // version has the table of removals and the previous one did not, it populates the table from the
 // audit records.
 func (t *txn) backfillRemovedClients() {
+	// t.before is the state before the raise. recordRemovedClient checks the new version.
 	if t.before.clusterVersion() < removedClientsSince {
 		for _, removal := range t.before.RemovedClients() {
 			t.recordRemovedClient(removal)

@@ -140,7 +140,9 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 		return nil, nil, err
 	}
 
-	// The result must pass the same checks as a client that is added with these values.
+	// The result must pass the same checks as a client that is added with these values. Auth and Login
+	// are left out: applyLoginChange has validated a changed binding, whose hash need not be the
+	// fingerprint as it must be for a new client.
 	equivalentAdd := ClientAdd{
 		Name:        before.Name,
 		Fingerprint: before.Fingerprint,

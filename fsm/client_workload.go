@@ -58,12 +58,12 @@ func (w Workload) validate() *Error {
 }
 
 // auditAttrs describes w for an audit record, or returns nil if w is zero. The names of the
-// attributes begin with role, as in "actor_subject" and "actor_workload".
-func (w Workload) auditAttrs(role string) auditAttrs {
+// attributes begin with prefix, as in "actor_subject" and "actor_workload".
+func (w Workload) auditAttrs(prefix string) auditAttrs {
 	if w.IsZero() {
 		return nil
 	}
-	return newAttrs(role+"_subject", w.Subject).with(role+"_workload", w.ID.String())
+	return newAttrs(prefix+"_subject", w.Subject).with(prefix+"_workload", w.ID.String())
 }
 
 // workload returns the workload that requested the ceremony, or the zero value. Only two kinds of
@@ -79,9 +79,9 @@ func (r *CeremonyRequest) workload() Workload {
 	return Workload{}
 }
 
-// requireWorkload refuses a login's request for approval if it names no workload although the command
-// version supports that, because every workload of the login could use the approval. An honest member
-// can propose such a request if it verified the session just before the command version was raised.
+// requireWorkload refuses, from [WorkloadsSince] on, a login's request for approval that names no
+// workload, because every workload of the login could use the approval. An honest member can propose
+// such a request if it verified the session just before the command version was raised.
 func (t *txn) requireWorkload(use *KeyUse) *Error {
 	if t.clusterVersion() >= WorkloadsSince && use.Workload.IsZero() && t.AuthOf(use.By) == AuthLogin {
 		return refuse(WrongState, "a login's request for approval must name its workload: "+

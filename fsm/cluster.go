@@ -21,8 +21,8 @@ type Cluster struct {
 	Policy      Policy         `cbor:"5,keyasint"`
 	Operators   OperatorSet    `cbor:"6,keyasint"`
 
-	// Epoch and Attempt are the high-water mark of the numbers that identify a sharing of the DKEK.
-	// The next sharing must have a higher pair, so that no pair is used twice.
+	// Epoch and Attempt are the highest pair of numbers that has identified a sharing of the DKEK so
+	// far. The next sharing must have a higher pair, so that no pair is used twice.
 	Epoch   uint64 `cbor:"7,keyasint"`
 	Attempt uint64 `cbor:"8,keyasint"`
 
@@ -62,7 +62,7 @@ func (*Cluster) primaryKey() string { return clusterRowKey }
 // approve.
 type Policy struct {
 	// Copies is the number of devices that must hold a new key before its creation is acknowledged,
-	// unless the key's own policy specifies a number. 0 means [DefaultCopies].
+	// unless the key's own [KeyPolicy] specifies a number. 0 means [DefaultCopies].
 	Copies int `cbor:"1,keyasint,omitempty"`
 
 	// StaleFor is how long, in milliseconds, a node that cannot reach a quorum continues to perform
@@ -235,7 +235,7 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 
 // VersionRaise is the command that raises the cluster's command version by one, which enables the
 // commands and fields of the new version. Every member must have reported that it supports that
-// version ([Member.ReadsTo]). A member or an operator can request the command.
+// version ([Member.ReadsTo] is its highest). A member or an operator can request the command.
 type VersionRaise struct {
 	Version uint64 `cbor:"1,keyasint"`
 }

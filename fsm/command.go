@@ -10,8 +10,8 @@ import "github.com/keycustodian/keycustodian/dkek"
 const CommandVersion = 13
 
 // MaxAutoUpgradeVersion is the highest command version to which the leader raises a cluster
-// automatically after its members have been upgraded. Later versions must be enabled by an
-// operator, because older releases cannot read the cluster's backups afterwards.
+// without an operator's consent, once its members have been upgraded. An operator must enable later
+// versions, because older releases cannot read the cluster's backups afterwards.
 const MaxAutoUpgradeVersion = 10
 
 // CommandVersion returns the cluster's current command version, or 0 if there is no cluster yet.

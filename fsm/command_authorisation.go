@@ -14,11 +14,17 @@ import (
 //
 // The methods of txn apply these checks to the command that is being applied. The state machine
 // does not authenticate the caller of a command. It relies on the member that proposed the command,
-// which records both itself and the caller in the command's [Actor].
+// which records both itself and the caller in the command's [Actor]. The require methods all check
+// that the proposer is a member, and differ in who the caller may be:
+//
+//   - requireProposer: anybody
+//   - requireMember: the proposer itself
+//   - requireNode: the proposer itself, which must be one particular member
+//   - requireOperator: an operator
 
 // May returns an [Error] unless the caller may perform verb on the named key. If no such key
 // exists, it checks only the caller's permissions for the name. Operators and members (which act
-// for their host programs) may do everything that the key's usage and policy allow.
+// for their host programs) may do everything that the key's usage and [KeyPolicy] allow.
 //
 // May checks a client's expiry against the log time, which can lag behind the clock; see
 // [View.Now].
@@ -26,7 +32,7 @@ func (v *View) May(caller dkek.Fingerprint, verb Verbs, name string) error {
 	if err := v.authorise(caller, verb, name); err != nil {
 		return err
 	}
-	return nil
+	return nil // a nil *Error would become a non-nil error
 }
 
 // MayUse is like [View.May], but takes a key that has already been looked up.
@@ -53,13 +59,16 @@ func (v *View) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Erro
 	return v.authoriseByKey(caller, verb, key)
 }
 
-// authoriseByKey checks that the key's usage includes verb and that its policy admits the caller.
-// Both restrictions apply only to the cryptographic operations in [KeyVerbs].
+// authoriseByKey checks that the key's usage includes verb, which may be a set of several verbs, and
+// that its [KeyPolicy] admits the caller. Both restrictions apply only to the cryptographic operations
+// in [KeyVerbs].
 func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Error {
-	if operations := verb & KeyVerbs; operations&^key.Usage != 0 {
+	if operations := verb & KeyVerbs; operations&^key.Usage != 0 { // some operation is not in the usage
 		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, operations)
 	}
 	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, caller) {
+		// A key with a client list admits no login, even a listed one, because any member can create
+		// a session for a login.
 		if v.AuthOf(caller) == AuthLogin {
 			return refuse(NotAllowed, "key %s names its clients, so no login can use it", key.Name)
 		}
@@ -79,7 +88,7 @@ func (v *View) inClientList(clients []dkek.Fingerprint, caller dkek.Fingerprint)
 	if !ok || member.Former == (dkek.Fingerprint{}) {
 		return false // not a member, or a member that has no previous node key
 	}
-	for change := range v.MemberChanges(0) {
+	for change := range v.MemberChanges(0 /* from the oldest */) {
 		if change.Node == member.ID && slices.Contains(clients, change.Fingerprint) {
 			return true
 		}
@@ -197,6 +206,7 @@ func (t *txn) requireOperator() *Error {
 	if _, err := t.requireProposer(); err != nil {
 		return err
 	}
+	// There is no need for t.caller, which differs from Actor.Who only if that is a node key.
 	if _, ok := t.Operator(t.command.Actor.Who); !ok {
 		return refuse(NotAllowed, "only an operator may do this")
 	}

@@ -31,7 +31,8 @@ type lastingEffect struct {
 // Effects that LastingChanges does not report.
 var (
 	// effectNone is for commands that leave nothing to review. Most are commands that a node issues by
-	// itself, or steps of a ceremony: removing an operator cancels all open ceremonies.
+	// itself, or steps of a ceremony. A removed operator leaves no ceremony unfinished, because the
+	// removal cancels all open ones.
 	effectNone = &lastingEffect{}
 
 	// effectAttributedInRow is for changes whose author is stored in the affected row, as an
@@ -55,6 +56,7 @@ var (
 		auditActions: []string{"member remove"},
 		advice:       "add a node, see docs/tasks/members.md#add-a-node",
 	}
+	// effectDeviceRetired is an operator's claim that a device was wiped, is lost or is being kept.
 	effectDeviceRetired = &lastingEffect{
 		name:         "retired device",
 		auditActions: []string{"device erased", "device lost", "device kept"},
@@ -162,7 +164,7 @@ var (
 		name:         "schedule",
 		auditActions: []string{"key schedule"},
 		advice:       "nodectl key schedule",
-		stillApplies: targetVersionIn(Enabled, Disabled, Pending),
+		stillApplies: targetVersionIn(Enabled, Disabled, Pending), // a pending deletion can still be cancelled
 		newestOnly:   true,
 	}
 )
@@ -184,7 +186,7 @@ func effectsByAction() map[string]*lastingEffect {
 // and the fingerprint must match. Records from before command version 8 have no fingerprint
 // attribute, and are matched by name alone.
 func targetClientExists(v *View, record *AuditRecord) bool {
-	fingerprint := subject.Value(record.Detail, "fingerprint")
+	fingerprint := subject.Value(record.Detail, "fingerprint") // an attribute in the detail text, or ""
 	for client := range v.Clients() {
 		if client.Name == record.Target && (fingerprint == "" || fingerprint == client.Fingerprint.String()) {
 			return true

@@ -23,76 +23,86 @@ const (
 	KindMemberRemove    Kind = 14
 	KindMemberAddress   Kind = 15
 	KindMemberRotateKey Kind = 16
-	KindMemberReport    Kind = 17
-	KindDeviceRetire    Kind = 74
-	KindDeviceLost      Kind = 84
-	KindDeviceKeep      Kind = 88
+	KindMemberReport    Kind = 17 // a member reports its own status
+	KindDeviceRetire    Kind = 74 // record that a device that left the cluster was wiped or is lost
+	KindDeviceLost      Kind = 84 // record a device as lost, even one that the state does not list
+	KindDeviceKeep      Kind = 88 // record that a device that left the cluster is kept without being wiped
 
-	// Clients, and an operator's acceptance of responsibility for an earlier change.
+	// Clients, and the responsibility for them.
 	KindClientAdd    Kind = 20
 	KindClientRemove Kind = 21
 	KindClientLimit  Kind = 22
 	KindClientSet    Kind = 23
-	KindAccept       Kind = 24
+	KindAccept       Kind = 24 // take responsibility for a client or a pending key deletion of a removed operator
 
 	// Ceremonies and their steps.
 	KindCeremonyOpen    Kind = 30
 	KindCeremonyApprove Kind = 31
 	KindCeremonyDeny    Kind = 32
-	KindRelease         Kind = 33
+	KindRelease         Kind = 33 // a holder records that it is about to send a share
 	KindDealingRecord   Kind = 34
 	KindShareAck        Kind = 35
-	KindDeviceProof     Kind = 36
+	KindDeviceProof     Kind = 36 // a node reports the check value that it obtained from the shares
 	KindCeremonyClose   Kind = 37
 	KindOldShareErased  Kind = 38
-	KindFileWritten     Kind = 39
+	KindFileWritten     Kind = 39 // a file of an export or an escrow has been written
 
 	// The life cycle of keys.
 	KindKeyCreate      Kind = 50
 	KindKeyRotate      Kind = 51
-	KindKeyState       Kind = 52
-	KindKeyDelete      Kind = 53
+	KindKeyState       Kind = 52 // enable or disable key versions
+	KindKeyDelete      Kind = 53 // start the waiting period before key versions are destroyed
 	KindKeyUndelete    Kind = 54
 	KindKeyLabels      Kind = 55
-	KindDestroy        Kind = 56
-	KindDestroyConfirm Kind = 57
-	KindDestroyExcept  Kind = 58
+	KindDestroy        Kind = 56 // remove the wrapped keys once that period is over
+	KindDestroyConfirm Kind = 57 // a node confirms that its device does not hold the destroyed versions
+	KindDestroyExcept  Kind = 58 // waive that confirmation for unreachable devices
 	KindKeyImport      Kind = 59
 
-	// Nodes' reports on the keys in their devices, approval rules, and version numbers of imports.
-	KindCover        Kind = 60
-	KindCoverReset   Kind = 61
-	KindAbort        Kind = 62
-	KindAbortConfirm Kind = 63
-	KindKeyWeak      Kind = 64
-	KindRuleRestore  Kind = 65
-	KindKeyUsed      Kind = 66
-	KindKeyImportAt  Kind = 67
-	KindKeyReserve   Kind = 68
+	// Reports by nodes on the keys in their devices.
+	KindCover        Kind = 60 // the device has gained or lost key versions
+	KindCoverReset   Kind = 61 // the device was wiped
+	KindAbort        Kind = 62 // cancel a request to create a key
+	KindAbortConfirm Kind = 63 // the object of the cancelled request has been deleted from the device
+	KindKeyWeak      Kind = 64 // a flaw in the device makes the key versions that it generated guessable
 
-	// Key changes that carry a mark or a reason, and the use of a dual-control permit.
-	KindKeyMarkedState Kind = 69
-	KindPermitUsed     Kind = 70
-	KindKeyReasoned    Kind = 73
+	// Approval rules of keys.
+	KindRuleRestore Kind = 65 // reinstate a rule that was lost by restoring an older backup
+	KindKeyUsed     Kind = 66 // record the input of an approved key operation
+
+	// Gaps in the version numbers of a key.
+	KindKeyImportAt Kind = 67 // import a version under any unused number
+	KindKeyReserve  Kind = 68 // make rotations skip version numbers
+
+	// Variants of KeyState and KeyDelete, and permits under dual control.
+	KindKeyMarkedState Kind = 69 // disable versions under a tag (the mark), or enable those that have the tag
+	KindPermitUsed     Kind = 70 // consume the permit for a command to a device
+	KindKeyReasoned    Kind = 73 // KeyState or KeyDelete, with a reason for the audit record
 
 	// Certificates, rotation schedules and attestations of keys.
 	KindKeyCertificate Kind = 75
 	KindKeySchedule    Kind = 76
-	KindKeyRotateDue   Kind = 77
+	KindKeyRotateDue   Kind = 77 // perform a scheduled rotation
 	KindKeyAttest      Kind = 85
 
 	// Rewrapping keys after a rekey.
-	KindRewrapped  Kind = 78
-	KindDropFormer Kind = 79
+	KindRewrapped  Kind = 78 // store keys that are wrapped under the current DKEK
+	KindDropFormer Kind = 79 // remove their copies that are wrapped under the former DKEK
 )
 
 // kindSpecs describes each kind of command. The type argument of newKindSpec is the body type. Its
 // arguments are, in order:
 //
-//   - the command version that introduced the kind
-//   - whether a node may propose the command while auditing is failing (see [auditClass])
-//   - whether a key's approval rule can apply to the command (see [ruleClass])
-//   - the effects that remain after the requesting operator is removed (see [lastingEffect])
+//   - The command version that introduced the kind. A constant such as ExposureSince is named after
+//     a feature that arrived in the same version.
+//   - Whether a node may propose the command while it cannot deliver audit records to a required
+//     audit sink, an external destination for them (see [auditClass]).
+//   - Whether a key's approval rule can apply to the command (see [ruleClass]).
+//   - What to list for review if the requester turns out to be untrustworthy (see [lastingEffect]).
+//     [LastingChanges] uses this to show what a removed operator has left behind, including the
+//     changes by clients that got their access from that operator (hence effectDeletedByClient).
+//     Nothing is listed for effectNone, or for effectAttributedInRow, which means that the changed
+//     row itself names its author.
 var kindSpecs = map[Kind]kindSpec{
 	KindInit:         newKindSpec[Init](1, exemptMaintenance, noKeyRule, effectNone),
 	KindVersionRaise: newKindSpec[VersionRaise](1, exemptMaintenance, noKeyRule, effectNone),
@@ -105,11 +115,13 @@ var kindSpecs = map[Kind]kindSpec{
 	KindMemberRemove:  newKindSpec[MemberRemove](1, exemptIfProtective, noKeyRule, effectMemberRemoved),
 	KindMemberAddress: newKindSpec[MemberAddress](1, exemptMaintenance, noKeyRule, effectNone),
 
-	// A node must switch to its new key as soon as the rotation is committed, so it waits for the
-	// audit sinks only after that.
+	// A node must switch to its new node key as soon as the rotation is committed. The proposal
+	// therefore does not wait for the audit sinks; the node waits for them after the switch.
 	KindMemberRotateKey: newKindSpec[MemberRotateKey](1, exemptMaintenance, noKeyRule, effectNone),
 
 	KindMemberReport: newKindSpec[MemberReport](1, exemptMaintenance, noKeyRule, effectNone),
+
+	// effectDeviceRetired covers every claim about a device's fate: wiped, lost or kept.
 	KindDeviceRetire: newKindSpec[DeviceRetire](formerDevicesSince, exemptIfProtective, noKeyRule,
 		effectDeviceRetired),
 	KindDeviceLost: newKindSpec[DeviceLost](ExposureSince, exemptProtective, noKeyRule, effectDeviceRetired),
@@ -177,7 +189,7 @@ type kindSpec struct {
 	minVersion uint64      // the command version that introduced the kind
 	auditClass auditClass
 	ruleClass  ruleClass
-	effects    []*lastingEffect // what remains after the requesting operator is removed
+	effects    []*lastingEffect // what to review after the requesting operator is removed; unordered
 }
 
 // An auditClass determines whether a node may propose a command while a required audit sink (an
@@ -190,8 +202,9 @@ const (
 	auditRequired auditClass = iota
 	// exemptMaintenance commands keep the cluster running, and are allowed. See [IsMaintenance].
 	exemptMaintenance
-	// exemptProtective commands limit damage, for example by revoking access, and can be allowed.
-	// See [IsProtective].
+	// exemptProtective commands limit damage, for example by revoking access. The proposing node
+	// allows them if it can warn the requester that the audit record is outstanding, and the
+	// requester is not a client. See [IsProtective].
 	exemptProtective
 	// exemptIfProtective commands count as protective for some arguments, such as disabling a key
 	// but not enabling it. The body decides, and must implement [maybeProtective].
@@ -199,7 +212,8 @@ const (
 )
 
 // A ruleClass specifies whether the approval rule of a key can require approvals for a command.
-// For ceremony requests, kindSpecificFields specifies that instead.
+// It does not cover ceremonies, which fall under a rule if their request names a key (see
+// [CeremonyRequest.KeyName]).
 type ruleClass bool
 
 const (
@@ -209,8 +223,8 @@ const (
 	keyRuleApplies ruleClass = true
 )
 
-// newKindSpec returns the spec of the kind whose body has the type *B. The first effect is a
-// separate parameter so that it cannot be forgotten. A kind without effects passes effectNone.
+// newKindSpec returns the spec of the kind whose body has the type *B. One effect is a separate
+// parameter so that the effects cannot be forgotten. A kind without effects passes effectNone.
 func newKindSpec[B any, P interface {
 	*B
 	Body
@@ -253,7 +267,7 @@ func bodyMinVersion(body Body) uint64 {
 
 // IsMaintenance reports whether body is a maintenance command, which a node proposes regardless of
 // the audit sinks. A node needs these commands to start or recover a cluster, to remain a member,
-// and to report what has happened to it. None of them lets anybody use or obtain a key.
+// and to report what has happened to it. None of them is a key operation or releases a share.
 func IsMaintenance(body Body) bool {
 	return body != nil && kindSpecs[body.Kind()].auditClass == exemptMaintenance
 }

@@ -10,7 +10,7 @@ import (
 // that a client requests is never protective. c.Time must be set.
 //
 // A node normally refuses changes while it cannot write to a required audit sink, an external
-// destination for its audit records. Protective commands are exempt, so that an attacker cannot
+// destination for its audit records. It can exempt protective commands, so that an attacker cannot
 // block the operators' response by filling up the sink.
 //
 // IsProtective only classifies the command. It does not check that the command would be accepted.
@@ -42,8 +42,8 @@ func (b *KeyReasoned) isProtective(*txn) bool    { return b.State != nil && b.St
 
 func (b *DeviceRetire) isProtective(*txn) bool { return b.Lost }
 
-// The following commands are protective if an operator requests them. The removal of a member is
-// not if it accepts the loss of a share that is still needed.
+// The following commands are protective if an operator requests them. The exception is the removal
+// of a member with AcceptLoss, which proceeds even if too few readable shares remain.
 
 func (*KeyUndelete) isProtective(t *txn) bool    { return t.requireOperator() == nil }
 func (*CeremonyDeny) isProtective(t *txn) bool   { return t.requireOperator() == nil }
@@ -52,7 +52,8 @@ func (b *MemberRemove) isProtective(t *txn) bool { return t.requireOperator() ==
 // isProtective reports whether the update leaves the client with no more access than it had.
 func (b *ClientSet) isProtective(t *txn) bool { return !b.widensAccessAt(&t.View, t.now) }
 
-// isProtective reports whether the ceremony to be opened does nothing but remove operators.
+// isProtective reports whether the ceremony to be opened does nothing but remove operators. b.Open is
+// its encoded request.
 func (b *CeremonyOpen) isProtective(t *txn) bool { return t.onlyRemovesOperators(b.Open) }
 
 // isProtective reports whether the ceremony to be approved does nothing but remove operators.
@@ -76,7 +77,7 @@ func (b *ClientLimit) isProtective(t *txn) bool {
 
 // onlyRemovesOperators reports whether an encoded ceremony request proposes to remove at least one
 // operator, without adding or renaming an operator, lowering the number of required approvals, or
-// changing the policy.
+// changing the cluster's [Policy].
 func (v *View) onlyRemovesOperators(encodedReq []byte) bool {
 	req, err := parseCeremonyRequest(encodedReq)
 	cluster, ok := v.Cluster()

@@ -23,7 +23,8 @@ import (
 // provisioned with a newer DKEK afterwards. In case of doubt, the assessment assumes the worse case.
 
 // ExposureSince is the first command version in which a cluster can record exposure that it has not
-// observed itself, with [DeviceLost] and with the fields Older and Weak of [KeyImport].
+// observed itself, with [DeviceLost] and with the fields Older and Weak of [KeyImport]. Older means
+// that an earlier DKEK has wrapped the imported key, and Weak that the key has a known weakness.
 const ExposureSince = 11
 
 // unknownOlderKCV stands for an unknown DKEK that precedes the current one. It is recorded as the
@@ -59,20 +60,22 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 		return Exposure{KCV: current.KCV, OpensKeys: true}
 	}
 	exposure := Exposure{KCV: d.KCV, Replaced: true}
-	former := current.Plan.Former
+	former := current.Plan.Former // describes the former DKEK; nil if the dealing plan names none
 	if uncertain && former != nil && !v.leftBeforeRekeyTo(d, former.KCV) {
 		exposure.KCV = former.KCV
 	}
 
 	// A key version does not count if it has been destroyed, or if the first DKEK that wrapped it is
-	// newer than the device's. The census groups the versions by these properties.
+	// newer than the device's. Census yields one class for each group of versions with equal
+	// properties. predatesFormer means that the device's DKEK is older than the former one.
 	predatesFormer := former != nil && d.KCV != former.KCV && !uncertain
 	for class := range v.Census() {
 		firstKCV := cmp.Or(class.Born, class.KCV) // Born is zero if the first DKEK is that of class.KCV
 		if !class.State.Live() || firstKCV == current.KCV {
 			continue
 		}
-		// A version that was adopted from a device may be older than firstKCV suggests.
+		// An adopted version was imported from a device that had retained it from an earlier
+		// incarnation, so a DKEK older than firstKCV may have wrapped it.
 		if predatesFormer && firstKCV == former.KCV && !class.Adopted {
 			continue
 		}
@@ -83,7 +86,8 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 
 // mayHaveNewerDKEK reports whether the former device d may have a newer DKEK than d.KCV.
 func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
-	// The row without a serial number stands for several devices, but has only one check value.
+	// The row without a serial number counts the devices for which the table had no room. It can stand
+	// for several devices, but has only one check value.
 	if d.Serial == "" {
 		return true
 	}
@@ -91,7 +95,7 @@ func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
 	if v.Incarnation() > 1 && !isZeroNodeID(d.Node) {
 		return true
 	}
-	return v.newestPossibleKCV(d.Node, d.Serial, d.KCV, 0) != d.KCV
+	return v.newestPossibleKCV(d.Node, d.Serial, d.KCV, 0 /* sinceIndex */) != d.KCV
 }
 
 // withNewestKCV returns a copy of d. If d was recorded as lost but is in use by a member again, the
@@ -99,7 +103,7 @@ func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
 // such a device like any other, but the KCV in its row is not updated until it leaves again.
 func (v *View) withNewestKCV(d *FormerDevice) *FormerDevice {
 	updated := *d
-	if d.Lost == "" || d.Serial == "" {
+	if d.Lost == "" || d.Serial == "" { // not recorded as lost, or not a single device
 		return &updated
 	}
 	for m := range v.Members() {
@@ -175,7 +179,7 @@ func (v *View) isStagedDKEK(kcv dkek.KCV) bool {
 func (v *View) leftBeforeRekeyTo(d *FormerDevice, kcv dkek.KCV) bool {
 	for sharing := range v.Sharings() {
 		if sharing.KCV == kcv && sharing.Plan.IsRekey() {
-			return d.Index < sharing.Proven // the log index at which the sharing became current
+			return d.Index < sharing.Proven // the log indexes at which d left and the sharing became current
 		}
 	}
 	return false
