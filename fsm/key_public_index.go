@@ -31,7 +31,7 @@ func (v *View) PublicIndex() *PublicIndex {
 		entries:   make([]publicIndexEntry, 0, count),
 	}
 	scratch := new(Version)
-	for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, "") {
+	for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, "" /* start */) {
 		// borrow decodes the row into scratch without copying its byte slices.
 		version := stored.borrow(scratch).(*Version)
 		index.byRequest[version.Request] = int32(len(index.entries))

@@ -45,7 +45,7 @@ func (v *View) Schedule(id KeyID) (*Schedule, bool) {
 func (v *View) DueRotations(now int64) iter.Seq2[*Key, *Schedule] {
 	return func(yield func(*Key, *Schedule) bool) {
 		// The secondary key sorts the schedules by due time.
-		for schedule := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {
+		for schedule := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "" /* start */) {
 			if schedule.Due > now {
 				return
 			}
@@ -94,7 +94,7 @@ func (b *KeySchedule) apply(t *txn) (Value, *Error) {
 	}
 	newest, hasNewest := t.Version(key.ID, key.Newest)
 	switch {
-	case b.Every == oldInterval:
+	case b.Every == oldInterval: // nothing changes, so the due time stays too
 		return Value{}, nil
 	case b.Every == 0:
 		t.removeRow(&Schedule{Key: key.ID})
@@ -155,8 +155,8 @@ func (t *txn) restartSchedule(id KeyID) {
 	}
 }
 
-// removeScheduleIfObsolete removes the schedule of a key if the key can no longer be rotated now
-// that the given version has been destroyed.
+// removeScheduleIfObsolete removes the schedule of the key to which a destroyed version belongs, if
+// that key can never be rotated again.
 func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 	if _, ok := t.Schedule(destroyed.Key); !ok {
 		return

@@ -17,14 +17,14 @@ import (
 // importIdentifiers returns the values under which an imported version is indexed. Some of them may
 // be empty. v.Imported must not be nil.
 func (v *Version) importIdentifiers() [6][]byte {
-	var formerBlob []byte // the blob from before a rekey
+	var formerBlob []byte // the wrapped key from before a rekey
 	if v.Former != nil {
 		formerBlob = v.Former.Blob
 	}
 	return [6][]byte{
-		v.Imported.Source[:],
-		v.Imported.Mark,
-		v.Imported.Wrapped,
+		v.Imported.Source[:], // hash of what was submitted for import
+		v.Imported.Mark,      // a symmetric key's MAC of a fixed message
+		v.Imported.Wrapped,   // hash of the ciphertext in a PKCS #11 blob
 		v.Material.Public,
 		v.Material.Blob,
 		formerBlob,
@@ -63,8 +63,9 @@ func (v *View) ImportedWith(identifiers ...[]byte) iter.Seq[*Version] {
 	}
 }
 
-// GeneratedVersions yields the versions whose Imported field is nil. Once the subtrees without such
-// versions are known, its cost depends on the number of results, not on the size of the table.
+// GeneratedVersions yields the versions that were not imported. The first walk over the table marks
+// the subtrees without such versions. After that, the cost depends on the number of results, not on
+// the size of the table.
 func (v *View) GeneratedVersions() iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
 		root := v.tables[TableVersions][byPrimaryKey]

@@ -137,8 +137,8 @@ func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 		return nil
 	}
 
-	// The version comes from outside the cluster, so the key must have come from outside too. The
-	// key's oldest version shows where it came from.
+	// The version comes from outside the cluster, where others may know it, so it must not become
+	// part of a key that the cluster generated. The key's oldest version shows the key's origin.
 	if oldest, ok := v.oldestKeyVersion(key.ID); ok && !oldest.Foreign() {
 		return refuse(WrongState, "key %s was made in this cluster, and takes no version from outside: "+
 			"import the key under a name of its own", keyImport.Name)

@@ -165,7 +165,7 @@ func (t *txn) updateVersionRanges(
 		}
 		return update(version)
 	}
-	if _, err := t.updateVersions(key, 0, updateIfSelected); err != nil {
+	if _, err := t.updateVersions(key, 0 /* all versions */, updateIfSelected); err != nil {
 		return refuse(WrongState, "no version of %s is %s", r.formatRef(key.Name, 0), wantState)
 	}
 	return nil

@@ -6,9 +6,9 @@ import "github.com/keycustodian/keycustodian/dkek"
 // it generates guessable. It stores the reason in [Version.Weak] of each listed version, so that
 // the record outlasts the device.
 //
-// The command fails unless every listed version has the device's serial number in its [Material].
-// It skips versions that the device imported rather than generated, and those that are destroyed or
-// already marked as weak.
+// The command fails unless every listed version originates in this device, according to the serial
+// number in its [Material]. It skips versions that the device imported rather than generated, and
+// those that are destroyed or already marked as weak.
 type KeyWeak struct {
 	Node   dkek.NodeID  `cbor:"1,keyasint"` // the proposing node
 	Serial string       `cbor:"2,keyasint"` // serial number of the node's device

@@ -56,9 +56,9 @@ const (
 	MaxLabels           = 32          // labels of one key
 	MaxLabelKeyLen      = 64          // the name of a label
 	MaxLabelValueLen    = 256         // the value of a label
-	MaxMarkLen          = 64          // the mark with which a program disables a version ([KeyMarkedState])
+	MaxMarkLen          = 64          // the tag that a program attaches to a version it disables ([KeyMarkedState])
 	MaxKeyClients       = 32          // clients that the policy of one key can name
-	MaxAborts           = 10_000      // aborted requests whose cleanup is not confirmed yet ([Aborted])
+	MaxAborts           = 10_000      // aborted key creations that a device has yet to clean up ([Aborted])
 
 	// Certificates and imports of keys.
 

@@ -54,8 +54,8 @@ type Change struct {
 	Removed bool
 }
 
-// New returns a machine with an empty state. It refuses all other commands until it has applied an
-// [Init] or has been restored from the snapshot of a cluster.
+// New returns a machine with an empty state. Until it has applied an [Init] or has been restored
+// from the snapshot of a cluster, it refuses every command other than Init.
 func New() *Machine {
 	m := &Machine{}
 	m.view.Store(emptyView())
@@ -98,6 +98,7 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 	}
 	// An older build cannot decode a command that needs a later command version than the
 	// cluster's, and skips it. This build must do the same, even if it knows the command.
+	// isInitTooNew covers a second Init with newer settings, which minVersion does not count.
 	if decodeErr != nil || t.isInitTooNew() || command.minVersion() > version {
 		return m.skipEntryLocked(t, decodeErr), nil
 	}
@@ -108,7 +109,7 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 	}
 
 	value, refusal := t.checkAndApply()
-	shouldRecord := !t.skipResultRecord
+	shouldRecord := !t.skipResultRecord // read now, because t is replaced after a refusal
 	if refusal != nil {
 		// Discard whatever the command wrote before it was refused.
 		t = newTxn(before, index, command)

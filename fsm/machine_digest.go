@@ -39,7 +39,7 @@ const rowHashDomain = "keycustodian v1 row\x00"
 // hashRow returns the SHA-256 hash of rowHashDomain, the table number (one byte) and the CBOR
 // encoding of r. It overwrites scratch, and leaves the hashed bytes there for the caller.
 //
-// The message of a recorded refusal is not hashed, so that releases which word a refusal
+// The message of a recorded refusal is not hashed, so that builds which word a refusal
 // differently still have the same digest.
 func hashRow(r row, scratch *bytes.Buffer) dkek.Hash {
 	if request, ok := r.(*requestRow); ok && request.Message != "" {
@@ -55,8 +55,8 @@ func hashRow(r row, scratch *bytes.Buffer) dkek.Hash {
 	return sha256.Sum256(scratch.Bytes())
 }
 
-// hash is like [hashRow] for a stored row of the given table. A packed row already is its CBOR
-// encoding, and is hashed without being decoded.
+// hash is like [hashRow] for a stored row of the given table. A table stores a row either decoded
+// or packed, that is, as its CBOR encoding. A packed row is hashed without being decoded.
 func (s storedRow) hash(table Table, scratch *bytes.Buffer) dkek.Hash {
 	if s.decoded != nil {
 		return hashRow(s.decoded, scratch)
@@ -98,7 +98,7 @@ const digestHistorySize = 4096
 
 // A digestHistory is a ring buffer of the digests after the most recently applied log entries. It
 // lets two nodes compare their states at the same index although one of them is ahead. The history
-// is local to a node and is not part of a snapshot, so it is empty after a restore.
+// is local to a node and is not part of a snapshot, so it is empty after [Machine.Restore].
 type digestHistory struct {
 	entries [digestHistorySize]struct {
 		index  uint64 // log index; 0 in an unused entry

@@ -72,12 +72,12 @@ func (t *txn) recordResult(contentHash [8]byte, value Value, refusal *Error) {
 		r.Code, r.Message = refusal.Code, refusal.Message
 	}
 	t.putRow(r)
-	t.trimTable(TableRequests, bySecondaryKey, MaxRetainedRequests, nil)
+	t.trimTable(TableRequests, bySecondaryKey, MaxRetainedRequests, nil /* canRemove */)
 }
 
-// commandContentHash returns the first 8 bytes of a SHA-256 hash of the command's kind, requester,
-// body and, if it has one, workload ID. The time and the proposing node are omitted, because they
-// can differ in a retry.
+// commandContentHash returns the first 8 bytes of a SHA-256 hash of the command's kind, requester
+// (Actor.Who), body and, if it has one, [Workload] ID. The time and the proposing node are omitted,
+// because they can differ in a retry.
 func commandContentHash(c Command, encodedBody []byte) [8]byte {
 	hash := sha256.New()
 	hash.Write([]byte{byte(c.Body.Kind())})

@@ -96,7 +96,8 @@ func (t *Tail) mayAccess(r row) bool {
 	case *Key:
 		return t.mayContain([]byte(strings.ToLower(r.Name))) || t.mayContain(r.ID[:])
 	case *Version:
-		// Recover clears every [Version.Mark], and updates deletions that have not completed.
+		// Recover clears every [Version.Mark], the tag with which a program disabled a version, and
+		// may postpone deletions that have not completed.
 		deletionIncomplete := r.State.Deleted() && r.State != Destroyed
 		return r.Mark != "" || deletionIncomplete || t.mayContain(r.Request[:])
 	}
@@ -107,11 +108,12 @@ func (t *Tail) mayAccess(r row) bool {
 // in tail nor a [Recover] can access. m must be a new machine, and the caller must not apply any
 // other commands to it.
 //
-// The row counts, the [View.Census], the digest and the snapshots of the machine are those of the
-// complete state. Writing a snapshot reads source again, and fails if its content has changed.
+// The row counts, the version counts ([View.Census]), the digest and the snapshots of the machine are
+// those of the complete state. Writing a snapshot reads source again, and fails if its content has
+// changed.
 func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 	if tail.needsAllKeys {
-		return source(m.Restore)
+		return source(m.Restore) // source calls Restore with a reader of the snapshot
 	}
 	neededKeys := map[KeyID]bool{}
 	backing := &backingSnapshot{
@@ -123,18 +125,18 @@ func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 		},
 	}
 
-	// The first pass determines the needed keys and counts the versions. It skips every row.
+	// The first pass determines the needed keys and counts the versions. It loads no rows.
 	counter := newVersionCountsBuilder()
 	_, err := backing.readAndCheckHash(func(r row) bool {
 		if ceremony, ok := r.(*Ceremony); ok {
-			// Recover closes open ceremonies, so treat the keys named in a ceremony's request as part
-			// of the tail. This happens in time, because ceremonies precede keys in a snapshot.
+			// Recover closes open ceremonies, so treat the keys named in a ceremony's request (Open)
+			// as part of the tail. One pass is enough, because ceremonies precede keys in a snapshot.
 			tail.addCBORStrings(ceremony.Open)
 		} else if id, belongsToKey := owningKeyID(r); belongsToKey && tail.mayAccess(r) {
 			neededKeys[id] = true
 		}
 		counter.addRow(r)
-		return true
+		return true // skip the row
 	})
 	if err != nil {
 		return fmt.Errorf("fsm: restore: %w", err)

@@ -39,9 +39,9 @@ type txn struct {
 	// DKEK instead of the current one. See [KeyImport.Former].
 	importsFormerBlob bool
 	// skipResultRecord prevents a refusal from being recorded under the request ID, so that the
-	// request can be retried with a different body. It is set for a new key that is wrapped under
-	// the former DKEK: that body will not become acceptable, but another device may generate one
-	// that is.
+	// request can be retried with a different body. It is set if, after a rekey, a device that still
+	// has the former DKEK has wrapped a new key. That wrapped key is refused, but a device with the
+	// current DKEK can still serve the same request.
 	skipResultRecord bool
 	// validateOnly is set if the caller needs to know only whether the command is refused. The body
 	// may then return after its last check, without writing anything.
@@ -120,7 +120,8 @@ func (t *txn) putRow(r row) {
 	t.nextMeta.Counts[table]++
 
 	// hashRow has left the row's encoding in t.scratch, after the domain and the table number. The
-	// table stores that encoding if unpackRow can decode it, and otherwise r itself.
+	// table stores that encoding if unpackRow can decode it, and otherwise r itself. The encoding of
+	// a recorded refusal omits its message, so unpackRow deliberately rejects it.
 	encoded := t.scratch.Bytes()[len(rowHashDomain)+1:]
 	stored := storedRow{packed: encoded}
 	spare := newRow(table) // a row to decode into, first for this test and then for the old row
@@ -141,7 +142,7 @@ func (t *txn) putRow(r row) {
 	if cluster, ok := r.(*Cluster); ok {
 		t.View.clusterRow = cluster
 	}
-	t.recordChange(table, key, false)
+	t.recordChange(table, key, false /* removed */)
 }
 
 // removeRow removes the row that has the table and primary key of r. It does nothing if there is no
@@ -154,8 +155,8 @@ func (t *txn) removeRow(r row) {
 	}
 	oldRow := removed.borrow(newRow(table))
 	t.untrackRow(removed, oldRow)
-	t.updateIndexes(key, oldRow, nil)
-	t.recordChange(table, key, true)
+	t.updateIndexes(key, oldRow, nil /* new row */)
+	t.recordChange(table, key, true /* removed */)
 }
 
 // untrackRow takes a replaced or removed row out of its table's hash sum, row count and secondary
@@ -182,14 +183,15 @@ func (t *txn) rowCount(table Table) int { return int(t.nextMeta.Counts[table]) }
 
 // trimTable removes rows from the start of a table, in the given order, until at most limit rows
 // remain. If canRemove is not nil, the rows for which it returns false are skipped, and the table
-// may remain above the limit. Every row for which it returns true is removed.
+// may remain above the limit. canRemove is not called again once enough rows have been found, so a
+// result of true means that the row will be removed.
 func (t *txn) trimTable(table Table, order keyOrder, limit int, canRemove func(row) bool) {
 	var toRemove []row
 	excess := t.rowCount(table) - limit
 	if excess <= 0 {
 		return
 	}
-	for r := range scanRows[row](&t.View, table, order, "") {
+	for r := range scanRows[row](&t.View, table, order, "" /* start */) {
 		if canRemove == nil || canRemove(r) {
 			toRemove = append(toRemove, r)
 		}

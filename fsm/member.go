@@ -41,7 +41,7 @@ type Member struct {
 
 	// Former is the fingerprint of the member's previous node key, or zero if the key has not been
 	// rotated. Commands that the member proposed under that key may still be in flight, and are
-	// accepted as its own. The previous key grants no other access.
+	// accepted as its own.
 	Former dkek.Fingerprint `cbor:"13,keyasint,omitzero"`
 }
 
@@ -210,7 +210,7 @@ func (t *txn) checkIdentityUnused(fingerprint dkek.Fingerprint) *Error {
 			return refuse(Exists, "removed member %s had this key", removed.Name)
 		}
 	}
-	for change := range t.MemberChanges(0) {
+	for change := range t.MemberChanges(0 /* from */) {
 		if change.Fingerprint == fingerprint {
 			return refuse(Exists, "node %v had this key before: make a new one", change.Node)
 		}
@@ -230,7 +230,7 @@ func (t *txn) appendMemberChange(change MemberChange) {
 	t.updateCluster(func(cluster *Cluster) { cluster.Changes++ })
 	change.Number, change.Index = t.cluster().Changes, t.logIndex
 	t.putRow(&change)
-	t.trimTable(TableChanges, byPrimaryKey, MaxMemberChanges, nil)
+	t.trimTable(TableChanges, byPrimaryKey, MaxMemberChanges, nil /* canRemove */)
 }
 
 // MemberAdd is the command that adds a node to the cluster as a non-voter. An existing member
@@ -280,7 +280,7 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(TooMany, "%d non-voters at most", MaxNonvoters)
 	}
 
-	member.Invited = token.Made
+	member.Invited = token.Made // who created the join token
 	t.putRow(member)
 	t.removeRow(token)
 	t.appendMemberChange(MemberChange{

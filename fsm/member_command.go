@@ -10,13 +10,14 @@ import (
 // This file contains the commands that remove or update an existing [Member].
 
 // MemberRemove is the command that removes a member. An operator or the member itself can request
-// it. If the cluster runs on the log of a host program ([Cluster.Hosted]), the host program decides
-// on the membership, and any member can use this command to report a removal.
+// it. If the cluster is replicated through its host program's log instead of its own Raft log
+// ([Cluster.Hosted]), the host program decides on the membership, and any member can use this command
+// to report a removal.
 //
 // The command is refused for the last voter. It is also refused if fewer holders of the current
 // sharing would remain than its threshold, because the DKEK could then no longer be reconstructed.
-// From command version 11 on, holders that have reported their share as lost are not counted,
-// unless AcceptLoss is set.
+// From command version 11 on, holders that have reported that they cannot read their share are not
+// counted, unless AcceptLoss is set.
 type MemberRemove struct {
 	Node   dkek.NodeID `cbor:"1,keyasint"`
 	Reason string      `cbor:"2,keyasint,omitempty"`
@@ -128,7 +129,7 @@ func (t *txn) checkRemainingShares(m *Member) *Error {
 }
 
 // LostShareOf reports whether, according to its latest report, the member cannot read its share of
-// the sharing that plan describes.
+// the sharing that the dealing plan describes.
 func (m *Member) LostShareOf(plan *dkek.Plan) bool {
 	if m.Share == nil || m.Share.OK {
 		return false
@@ -150,11 +151,12 @@ func (t *txn) removeMember(m *Member, reason string) {
 		Time:        t.now,
 		Reason:      reason,
 	})
-	t.trimTable(TableRemoved, bySecondaryKey, MaxRemovedMembers, nil)
+	t.trimTable(TableRemoved, bySecondaryKey, MaxRemovedMembers, nil /* canRemove */)
 	t.appendMemberChange(MemberChange{Action: MemberChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
 
 	// A removed member can no longer confirm that it has erased a destroyed key, or the object of
-	// an aborted key creation, from its device. Stop waiting for these confirmations.
+	// an aborted key creation, from its device. Stop waiting for these confirmations. A tombstone
+	// lists the nodes that have yet to erase a destroyed version.
 	for _, tombstone := range slices.Collect(t.TombstonesAwaiting(m.ID)) {
 		t.confirmDestruction(tombstone, m.ID)
 	}
@@ -334,7 +336,7 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 
 	// Update the list of devices that have left the cluster with a DKEK (see [FormerDevice]).
 	if b.Device != nil {
-		t.recordDeviceReturn(&updated)
+		t.recordDeviceReturn(&updated) // the reported device may be one of them
 	}
 	if deviceReplaced {
 		t.recordFormerDevice(old)

@@ -10,7 +10,7 @@ import (
 // registers the token with [TokenCreate], and [MemberAdd] consumes it.
 //
 // The token is a secret from which a signing key is derived. The state stores only the fingerprint
-// of the public key, so reading the state is not enough to join. That 32-byte fingerprint is also
+// of its public key, so reading the state is not enough to join. That 32-byte fingerprint is also
 // the row key ([Change.Key]).
 type Token struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`

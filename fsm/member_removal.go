@@ -40,7 +40,8 @@ func (t *txn) voidOrphanedCeremonies() {
 		}
 	}
 
-	// A ceremony cannot prove a sharing that has been dropped.
+	// A ceremony cannot prove a sharing that has been dropped. subjectSharing returns the sharing that
+	// a ceremony deals, or else the one whose shares it uses.
 	for _, c := range t.listOpenCeremonies() {
 		if sharing, err := t.subjectSharing(c); err == nil && sharing.Status == SharingDropped {
 			t.closeCeremony(c, OutcomeVoid, "a holder of the shares that it was to prove was removed: reshare")
@@ -56,13 +57,15 @@ func (t *txn) voidOrphanedCeremonies() {
 func (t *txn) requiredNodes(c *Ceremony) []dkek.NodeID {
 	spec := c.Kind.spec()
 	if spec.outlivesOpener || spec.enact != nil {
-		return nil // this kind of ceremony depends on its approvals, not on particular nodes
+		// No particular node is needed: the ceremony relies only on the approvers' signatures
+		// (outlivesOpener), or the state machine carries it out at the final approval (enact).
+		return nil
 	}
 
 	required := append([]dkek.NodeID{c.Opener}, c.Recipients...)
-	switch spec.shareFlow {
+	switch spec.shareFlow { // where this kind of ceremony sends shares
 	case flowToOneNode, flowToHostMemory:
-		return required // any threshold of holders can contribute
+		return required // any threshold of holders is enough, so none is required individually
 	case flowToNewHolders:
 		if sharing, err := t.sharingDealtBy(c); err == nil && sharing.Status != SharingDealing {
 			return required // the dealers have finished

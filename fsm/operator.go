@@ -92,7 +92,8 @@ func (s OperatorSet) validate() *Error {
 
 // Approval is a signature by one operator or approver. Typically it signs the exact bytes of a
 // [CeremonyRequest] under [DomainApproval], or those of a [RecoverStatement] under [DomainRecover].
-// Denials and signed device commands use the same type, with domains of their own.
+// The [Domain] keeps a signature for one purpose from being valid for another. Denials and signed
+// device commands use the same type, with domains of their own.
 type Approval struct {
 	Operator  dkek.Fingerprint `cbor:"1,keyasint"` // the signer
 	Signature []byte           `cbor:"2,keyasint"`

@@ -40,7 +40,7 @@ type Attribution struct {
 	AcceptedBy *Author `cbor:"2,keyasint,omitempty"`
 }
 
-// ClientActs holds the attributions of a client.
+// ClientActs records who added a client and who granted its access.
 type ClientActs struct {
 	// Added records who added the client.
 	Added *Attribution `cbor:"1,keyasint,omitempty"`

@@ -4,8 +4,8 @@ import "slices"
 
 // The state machine enacts an approved change of the operators, the cluster's policy or a key's
 // approval rule even if it changes no value, and voids the open ceremonies that depend on the
-// previous one. The comparisons in this file let callers detect such a redundant change before
-// anybody signs it.
+// previous operators, policy or rule. The comparisons in this file let callers detect such a redundant
+// change before anybody signs it.
 
 // Changes reports whether p differs from the given operator set and policy. Renaming an operator
 // counts as a change. Replacing a zero setting with its explicit default does not.

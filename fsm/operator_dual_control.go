@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Under dual control, a change that grants access or destroys something must first be approved by
+// Under dual control, certain changes that grant access or destroy something must first be approved by
 // [OperatorSet.Approvals] operators. [Permit] lists these changes. They take three steps:
 //
 //  1. A node calls [MissingPermit] to find out which permit the caller's command needs.
@@ -43,7 +43,7 @@ func (t *txn) applyUnderDualControl() (Value, *Error) {
 			return Value{}, refuse(Unapproved, "dual control: to %s needs the approval of %s",
 				permit, words.Count(t.cluster().Operators.Approvals, "operator"))
 		}
-		t.closeCeremony(ceremony, OutcomeSuccess, "")
+		t.closeCeremony(ceremony, OutcomeSuccess, "" /* detail */)
 	}
 	return value, nil
 }
@@ -64,7 +64,7 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 			fingerprint := dkek.Fingerprint(change.Key)
 			before := t.before.clientPermissions(fingerprint)
 			after := t.clientPermissions(fingerprint)
-			if after != nil && !after.isSubsetOf(before) {
+			if after != nil && !after.isSubsetOf(before) { // the client is new, or has gained access
 				permits = append(permits, &Permit{By: caller, Client: after.forPermit(t.command.Body), Before: before})
 			}
 		case TableTokens:
@@ -78,15 +78,15 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 	if wrapper, ok := body.(*KeyReasoned); ok {
 		body = wrapper.Inner() // the wrapper only adds a reason for the audit record
 	}
-	// Deleting a key needs a permit if the waiting period is shorter than the policy's. An After of 0
-	// selects the policy's period.
+	// Deleting a key needs a permit if its waiting period, After, is shorter than the cluster policy's.
+	// An After of 0 selects the policy's period.
 	if b, ok := body.(*KeyDelete); ok && b.After != 0 && b.After < t.cluster().Policy.DeleteTime().Milliseconds() {
 		key, _ := t.Key(b.Name)
 		deletion := b.Operation(key, caller)
 		deletion.Workload = t.command.Workload
 		permits = append(permits, &Permit{By: caller, Delete: deletion})
 	}
-	// Removing a member needs a permit if the command accepts that too few good shares may remain.
+	// Removing a member needs a permit if the command accepts that too few readable shares may remain.
 	if b, ok := body.(*MemberRemove); ok && b.AcceptLoss {
 		member, _ := t.before.Member(b.Node)
 		permits = append(permits, &Permit{By: caller, Remove: &RemoveTerms{Node: member.ID, Name: member.Name}})
@@ -105,8 +105,8 @@ func joinTokenTerms(token *Token, now int64) *TokenTerms {
 	return terms
 }
 
-// Permitting returns an open ceremony that covers the requested permit, is approved, and has not
-// expired by the log time now. It returns nil if there is none.
+// Permitting returns an open ceremony whose permit allows the requested change (see [Permit.Covers]),
+// and that is approved and has not expired by the log time now. It returns nil if there is none.
 func (v *View) Permitting(requested *Permit, now int64) *Ceremony {
 	for ceremony := range v.OpenCeremonies() {
 		if ceremony.Kind != CeremonyPermit || !ceremony.Live(now) {
@@ -149,6 +149,7 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		if err := t.authorise(permit.By, Manage, permit.Delete.Name); err != nil {
 			return err
 		}
+		// A login must name which of its programs is the requester, or all of them could use the permit.
 		if err := t.requireWorkload(permit.Delete); err != nil {
 			return err
 		}

@@ -43,7 +43,7 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 		}
 		settled := map[changeKey]bool{} // changes whose older records are irrelevant
 
-		for _, record := range slices.Backward(slices.Collect(v.Audit(0))) {
+		for _, record := range slices.Backward(slices.Collect(v.Audit(0 /* from */))) {
 			effect := effects[record.Action]
 			id := changeKey{effect, record.Target}
 			if effect == nil || effect.name == "" || settled[id] { // effects without a name are not listed
@@ -72,7 +72,8 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 			}
 		}
 
-		for schedule := range scanRows[*Schedule](v, TableSchedules, byPrimaryKey, "") {
+		// Yield the schedules for which the loop above found no audit record.
+		for schedule := range scanRows[*Schedule](v, TableSchedules, byPrimaryKey, "" /* start */) {
 			key, ok := v.KeyByID(schedule.Key)
 			if !ok || settled[changeKey{effectKeySchedule, key.Name}] {
 				continue
@@ -87,7 +88,8 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 
 // requesterFingerprint returns the fingerprint, in hexadecimal, of whoever requested the change that r
 // records. That is normally the record's actor. In a ceremony, however, the actor merely performed the
-// last step, and an attribute of the form "name:fingerprint" identifies the requester.
+// last step, and an attribute of the form "name:fingerprint" identifies the requester. subject.Value
+// extracts an attribute from the record's detail, and returns "" if it is absent.
 func (r *AuditRecord) requesterFingerprint() string {
 	if _, fingerprint, ok := strings.Cut(subject.Value(r.Detail, subject.Requester), ":"); ok {
 		return fingerprint
@@ -115,8 +117,9 @@ func (v *View) matchingAuthors(matches func(*Attribution) bool) map[string]Autho
 
 	// Removing a client must not hide what it did, so find the removed clients in the audit records.
 	clientNames := map[string]string{} // by fingerprint, for the clients that an author added or changed
-	for record := range v.Audit(0) {
+	for record := range v.Audit(0 /* from */) {
 		actor := record.Actor.Who.String()
+		// The role matters because a removed client's key may later have become an operator's.
 		if name, ok := clientNames[actor]; ok && subject.Value(record.Detail, "actor_role") != AuthorRoleOperator {
 			if _, exists := v.Client(record.Actor.Who); !exists {
 				authors[actor] = Author{Fingerprint: record.Actor.Who, Name: name, Role: AuthorRoleClient}

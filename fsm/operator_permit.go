@@ -27,15 +27,15 @@ type Permit struct {
 	// Token permits creating a join token.
 	Token *TokenTerms `cbor:"4,keyasint,omitempty"`
 
-	// Delete permits deleting a key with a shorter waiting period than the policy's. See
-	// [KeyDelete.Operation].
+	// Delete permits deleting a key with a shorter waiting period than the cluster policy's. It is
+	// a [KeyUse] with [ActionDelete], because approval rules describe a deletion in the same way.
 	Delete *KeyUse `cbor:"5,keyasint,omitempty"`
 
 	// Device permits wiping a device, or deleting a quarantined object from it.
 	Device *DeviceTerms `cbor:"6,keyasint,omitempty"`
 
-	// Remove permits removing a member even if too few good shares remain. It requires command
-	// version 11.
+	// Remove permits removing a member even if fewer holders than the threshold could then still
+	// read their shares of the DKEK. It requires command version 11.
 	Remove *RemoveTerms `cbor:"7,keyasint,omitempty"`
 }
 
@@ -88,8 +88,12 @@ func (s *DeviceStatement) Permit(operator dkek.Fingerprint) *Permit {
 
 // Covers reports whether an approval of p allows the requested change. It returns false if p is nil.
 //
-// The two permits must be identical, with two exceptions. The lifetimes of a join token may differ by
-// up to a minute, and the workload of a deletion need only be covered by the approved [Workload].
+// The two permits must be identical, with two exceptions:
+//
+//   - The lifetimes of a join token may differ by up to a minute.
+//   - If a login requests a deletion, the permit names the [Workload], that is, which of the programs
+//     that share the login made the request. Only the workloads' IDs are compared, and an approved
+//     permit that names no workload is valid for all of them.
 func (p *Permit) Covers(requested *Permit) bool {
 	if p == nil {
 		return false
@@ -137,15 +141,20 @@ func (p *Permit) String() string {
 	return fmt.Sprintf("delete the object in slot %d of device %s", p.Device.Slot, p.Device.Serial)
 }
 
-// changesLogin reports whether the permit changes the login binding of an existing client: the two
-// bindings differ, and at least one is not the binding with which the client was added. p.Client and
-// p.Before must not be nil.
+// changesLogin reports whether the permit changes an existing client's [LoginBinding], which specifies
+// the JWTs that can log in as that client. p.Client and p.Before must not be nil.
+//
+// hasChangedLogin reports whether a binding differs from the one with which the client was added. If
+// a real client's two bindings differ, that is true of at least one. The test therefore excludes only
+// inconsistent permits, such as one whose Client has the original binding and whose Before has none.
+// Builds from before [LoginOptionsSince] accept those too, and String must return the same text there.
 func (p *Permit) changesLogin() bool {
 	return (p.Client.hasChangedLogin() || p.Before.hasChangedLogin()) && !p.Client.Login.Equal(p.Before.Login)
 }
 
 // validate checks that the permit describes exactly one change, and that the change is well formed at
-// the given command version.
+// the given command version. Whether that version supports each field is checked elsewhere, for the
+// ceremony request as a whole.
 func (p *Permit) validate(version uint64) *Error {
 	changeCount := 0
 	for _, isSet := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil} {
@@ -159,8 +168,8 @@ func (p *Permit) validate(version uint64) *Error {
 
 	switch {
 	case p.Client != nil:
-		// Before is either nil, which is valid, or describes a client that is not new.
-		if err := p.Before.validate(version, false); err != nil {
+		// For a new client, Before is nil, which validate accepts.
+		if err := p.Before.validate(version, false /* isNew */); err != nil {
 			return err
 		}
 		isNew := p.Before == nil
@@ -184,6 +193,7 @@ func (p *Permit) validate(version uint64) *Error {
 		if p.Device.Act != ActWipe && p.Device.Act != ActDelete {
 			return refuse(BadRequest, "device: want %s or %s", ActWipe, ActDelete)
 		}
+		// The two texts are checked as one, so only their total length is limited.
 		return validateText("device", p.Device.Kind+p.Device.Serial, 2*MaxShortTextLen)
 	}
 }
