@@ -7,8 +7,9 @@ import (
 )
 
 // A Table identifies one of the tables of which the replicated state consists. All rows of a table
-// have the same type (see newRow). Snapshots and digests depend on the numbers of the tables, so
-// these never change. The number 0 is reserved for the indexes (see tableIndexes).
+// have the same type (see newRow). Snapshots and the hash of the state ([View.Digest]) depend on the
+// numbers of the tables, so these never change. The number 0 is reserved for the indexes (see
+// tableIndexes).
 type Table uint8
 
 const (
@@ -18,24 +19,24 @@ const (
 	TableChanges    Table = 4  // the history of membership changes
 	TableTokens     Table = 5  // join tokens
 	TableClients    Table = 6  // clients and their permissions
-	TableGoverns    Table = 7  // the history of the operator set and the policy
+	TableGoverns    Table = 7  // the history of the operator set and the cluster's policy
 	TableSharings   Table = 8  // sharings of the DKEK
 	TableCeremonies Table = 9  // open and closed ceremonies
 	TableKeys       Table = 10 // keys, without their versions
 	TableVersions   Table = 11 // key versions, with the wrapped keys
 	TableTombstones Table = 12 // destroyed key versions, and the nodes that have yet to erase them
 	TableCoverage   Table = 13 // which devices hold each key version
-	TableAborts     Table = 14 // aborted requests whose objects have yet to be deleted from a device
+	TableAborts     Table = 14 // aborted key creations whose objects have yet to be deleted from a device
 	TableRequests   Table = 15 // the results of recent requests, for recognising retries
 	TableAudit      Table = 16 // recent audit records
 	TableRules      Table = 17 // the history of the keys' approval rules; since command version 6
 
 	// Since command version 8.
-	TableFormerDevices Table = 18 // devices that left the cluster while they held the DKEK
+	TableFormerDevices Table = 18 // devices that left the cluster with a DKEK, or were recorded as lost
 
 	// Since command version 9.
 	TableCertificates Table = 19 // the certificates of key versions
-	TableIssuers      Table = 20 // issuer chains, which certificates and attestations share
+	TableIssuers      Table = 20 // X.509 issuer chains, which certificates and attestations share
 	TableSchedules    Table = 21 // the rotation schedules of keys
 
 	// Since command version 11.
@@ -47,7 +48,8 @@ const (
 	lastTable = TableRemovedClients
 )
 
-// tableNames contains the name of each table, indexed by its number.
+// tableNames contains the name of each table, indexed by its number. "root" is a placeholder for
+// the reserved number 0.
 var tableNames = [lastTable + 1]string{
 	"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
 	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules",
@@ -137,7 +139,7 @@ type stateMeta struct {
 	Index  uint64                  // the log index of the last applied entry
 	Time   int64                   // the log time, in Unix milliseconds
 	Counts [lastTable + 1]uint64   // the number of rows in each table
-	Sums   [lastTable + 1]tableSum // the sum of the row hashes of each table, for the digest
+	Sums   [lastTable + 1]tableSum // the sum of the row hashes of each table, for [View.Digest]
 	// AuditSeq and AuditHead are the sequence number and hash of the latest audit record. The next
 	// record is chained to them, whether or not the latest record is still in its table.
 	AuditSeq  uint64

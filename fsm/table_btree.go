@@ -102,7 +102,7 @@ func (n *btreeNode) withEntry(key string, value storedRow) (*btreeNode, storedRo
 	root, old := n.replaceEntry(key, btreeEntry{key: []byte(key), storedRow: value})
 	if root.isOverfull() {
 		// The tree grows by one level: the two halves become the children of a new root.
-		root = emptyTree.splice(0, 0, root.split(nil)...)
+		root = emptyTree.splice(0, 0, root.split(nil /* lowerBound */)...)
 	}
 	return root, old
 }
@@ -110,7 +110,7 @@ func (n *btreeNode) withEntry(key string, value storedRow) (*btreeNode, storedRo
 // withoutEntry returns the root of a new tree that does not contain key, and the row that key had
 // before, if any.
 func (n *btreeNode) withoutEntry(key string) (*btreeNode, storedRow) {
-	root, old := n.replaceEntry(key)
+	root, old := n.replaceEntry(key) // without a replacement, this removes the entry
 	for len(root.children) == 1 {
 		root = root.children[0]
 	}

@@ -17,7 +17,8 @@ type btreeBuilder struct {
 	data    []byte       // the buffer for the keys and packed rows of those entries
 }
 
-// add appends a row. It copies the bytes of a packed row, so the caller may reuse its buffer.
+// add appends a row. It copies the bytes of a packed (CBOR-encoded) row, so the caller may reuse its
+// buffer.
 func (b *btreeBuilder) add(key string, stored storedRow) {
 	// Start a new leaf if the entry would make the current one too large. See [btreePage] for the
 	// layout from which the size follows.

@@ -33,10 +33,10 @@ type VersionClass struct {
 	// DeletedByClient reports whether a deletion is pending that a client requested.
 	DeletedByClient bool
 	// KCV is the check value of the DKEK under which the version is wrapped. FormerKCV is that of
-	// the former DKEK if the version still has its blob from before a rekey, and otherwise zero.
+	// the former DKEK if the version still has its wrapped key from before a rekey, and otherwise zero.
 	KCV, FormerKCV dkek.KCV
-	// Born is the check value of the first DKEK that wrapped the version, if that differs from KCV.
-	// See [Version.Born].
+	// Born is the check value of the first DKEK that wrapped the version, or zero if no DKEK other
+	// than that of KCV is known to have done so. An import may only estimate it; see [Version.Born].
 	Born dkek.KCV
 	// Adopted reports whether the version was imported from a device that had retained it from an
 	// earlier incarnation of the cluster.
@@ -58,7 +58,8 @@ func (c VersionClass) Holders() iter.Seq[dkek.NodeID] {
 }
 
 // Census returns an iterator over the classes of key versions and the number of versions in each,
-// in no particular order. It does not scan the versions.
+// in no particular order. It does not scan the versions. In a view from [ReadBackupPartial], the
+// counts cover only the rows that were loaded.
 func (v *View) Census() iter.Seq2[VersionClass, int] { return maps.All(v.versionCounts.byClass) }
 
 // LiveKeys returns the number of keys that have at least one live version.
@@ -103,6 +104,7 @@ func (c versionCounts) withChanges(changes []Change, before, after *View) versio
 	maps.Copy(classes, c.byClass)
 	c.byClass = classes
 
+	// A member's cutoff is the log index up to which the records that it holds a version are obsolete.
 	oldCutoffs, newCutoffs := before.holdingsValidAfter(), after.holdingsValidAfter()
 	c.dropObsoleteHolders(oldCutoffs, newCutoffs)
 

@@ -29,8 +29,8 @@ type versionCountsBuilder struct {
 
 	// awaitingCoverage is the queue of uncounted versions, in ascending order of key ID and number.
 	awaitingCoverage []uncountedVersion
-	// liveVersions is the number of live (not destroyed) versions that have been counted so far for
-	// the key at the head of the queue.
+	// liveVersions is the number of live (enabled, disabled or pending deletion) versions that have been
+	// counted so far for the key at the head of the queue.
 	liveVersions int
 }
 

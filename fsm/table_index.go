@@ -57,7 +57,7 @@ func indexKeysOf(r row) (keys []string) {
 		} else if r.Outcome == OutcomeDenied {
 			add(indexDeniedKeyUses)
 		}
-		if r.Outcome == OutcomeSuccess {
+		if r.Outcome == OutcomeSuccess { // only key-use ceremonies have recorded inputs
 			for _, inputHash := range r.Used {
 				add(indexKeyUsesByInput + string(inputHash[:]))
 			}
@@ -137,7 +137,8 @@ func (t *txn) updateIndexes(primaryKey string, before, after row) {
 }
 
 // scanIndex returns an iterator over the rows of table that are indexed under indexPrefix. It
-// begins with the first entry whose key is not less than indexPrefix+start.
+// begins with the first entry whose key is not less than indexPrefix+start, so an empty start
+// selects them all.
 func scanIndex[T row](v *View, table Table, indexPrefix, start string) iter.Seq[T] {
 	return func(yield func(T) bool) {
 		for key, ref := range v.tables.scanFrom(tableIndexes, byPrimaryKey, indexPrefix+start) {

@@ -10,9 +10,10 @@ import (
 )
 
 // This file contains a fast CBOR decoder for the rows of the largest tables: keys, key versions,
-// coverage and request results. To save memory and garbage collection work, these rows are stored
-// packed, that is, as their CBOR encoding (see [storedRow]). They are decoded on every read, and
-// the CBOR library would take about ten times as long for that.
+// coverage (which devices hold each version) and request results. To save memory and garbage
+// collection work, most of these rows are stored packed, that is, as their CBOR encoding (see
+// [storedRow]). They are decoded on every read, and the CBOR library would take about ten times as
+// long for that.
 //
 // A row is a CBOR map from field numbers to values, in ascending order of the numbers. The field
 // numbers in this file are those in the cbor tags of the row types. The decoder knows only the
@@ -20,7 +21,8 @@ import (
 // new field therefore needs no change here.
 //
 // The encoder omits an optional field that is zero or empty. If such a value is present, the
-// encoding is not canonical, which is why the decoder requires optional values to be non-zero.
+// encoding is not canonical, which is why the decoder requires optional values to be non-zero:
+// it passes a minimum of 1 to readUint and readArrayLen.
 
 // unpackRow decodes encoded into dst, and reports whether it succeeded. It accepts a subset of what
 // [unmarshalCanonical] accepts, and produces the same row.

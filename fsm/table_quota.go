@@ -83,8 +83,8 @@ func (v *View) openCeremonyQuota() Quota {
 const lifetimeQuotaRemedy = "the count never goes down; " +
 	"a new cluster can take over the keys (nodectl key import-backup)"
 
-// operatorChangeQuota returns the quota of changes to the operator set or the policy. The initial
-// set counts as one change.
+// operatorChangeQuota returns the quota of changes to the operator set or the cluster's policy. The
+// initial set counts as one change.
 func (v *View) operatorChangeQuota() Quota {
 	return Quota{
 		What:   "changes of operators",

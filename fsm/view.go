@@ -48,7 +48,8 @@ func getRowBy[T row](v *View, table Table, order keyOrder, key string) (T, bool)
 }
 
 // scanRows returns an iterator over the rows of a table in the given order, beginning with the
-// first row whose key is not less than start. T must be the row type of the table, or row itself.
+// first row whose key is not less than start. An empty start selects all rows. T must be the row
+// type of the table, or row itself.
 func scanRows[T row](v *View, table Table, order keyOrder, start string) iter.Seq[T] {
 	return func(yield func(T) bool) {
 		for _, stored := range v.tables.scanFrom(table, order, start) {
@@ -158,8 +159,8 @@ func (v *View) Operator(fingerprint dkek.Fingerprint) (Operator, bool) {
 	return Operator{}, false
 }
 
-// OperatorChanges returns an iterator over the history of the operator set and the policy, in
-// ascending order, beginning with the record numbered from. Record 1 is the initial set.
+// OperatorChanges returns an iterator over the history of the operator set and the cluster's policy,
+// in ascending order, beginning with the record numbered from. Record 1 is the initial set.
 func (v *View) OperatorChanges(from uint64) iter.Seq[*OperatorSetRecord] {
 	return scanRows[*OperatorSetRecord](v, TableGoverns, byPrimaryKey, uint64Key(from))
 }
@@ -265,9 +266,9 @@ func (v *View) AllVersions(after VersionRef) iter.Seq[*Version] {
 	}
 }
 
-// VersionsWith returns an iterator over the key versions in which a field, such as the public key,
-// equals one of the given values. Empty values are ignored. The iterator can also yield versions
-// that do not match, so the caller must check each one.
+// VersionsWith returns an iterator over the key versions in which a byte string or text field, such
+// as the public key, equals one of the given values. Empty values are ignored. The iterator can also
+// yield versions that do not match, so the caller must check each one.
 //
 // It scans all versions, but is much faster than [View.AllVersions] because it searches their
 // encodings and decodes only the candidates.
@@ -297,7 +298,8 @@ func (v *View) Tombstones() iter.Seq[*Tombstone] {
 }
 
 // Aborted returns the record that a request to create a key was aborted. The record is removed when
-// the node confirms that it has deleted the request's object from its device.
+// the node confirms that it has deleted the request's object from its device, when that node is
+// removed from the cluster, or by a [Recover] that defers erasures (see [RecoverStatement.Wait]).
 func (v *View) Aborted(id RequestID) (*Aborted, bool) {
 	return getRow[*Aborted](v, TableAborts, string(id[:]))
 }

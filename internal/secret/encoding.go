@@ -14,7 +14,7 @@ import (
 // help to guess a PIN.
 const secretPlaceholder = "[secret]"
 
-// Format implements [fmt.Formatter]. It prints a placeholder whatever the verb, even for %#v and %x.
+// Format implements [fmt.Formatter]. It prints a placeholder, even for %#v and %x.
 func (*Bytes) Format(f fmt.State, _ rune) { io.WriteString(f, secretPlaceholder) }
 
 // String implements [fmt.Stringer] by returning a placeholder.

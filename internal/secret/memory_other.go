@@ -9,6 +9,7 @@ package secret
 func allocatePages(n int) []byte { return make([]byte, n) }
 
 // free wipes the memory that [allocatePages] returned, and leaves it to the garbage collector.
+// Despite the name of the type, nothing is mapped on this system.
 func (m *mapping) free() {
 	Wipe(m.data)
 	m.data = nil

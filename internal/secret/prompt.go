@@ -80,9 +80,10 @@ func promptLine(terminal *os.File, label string) ([]byte, error) {
 // the four lines of digits of its paper copy (see [FormatPaperCopy]) one at a time. Each line of a
 // paper copy has a checksum, and promptKey prompts for the line again until the checksum matches.
 //
-// A paper copy may also be pasted whole, so promptKey skips comment lines. If it gives up before the
-// end of a copy, it discards the unread input, which the shell would otherwise display, run as
-// commands and save in its history.
+// A paper copy may also be pasted whole, so promptKey skips comment lines. If a line is empty or
+// cannot be read, or the first line is a short one that is not from a copy, promptKey gives up. On
+// Linux it then discards the unread input, which the shell would otherwise display, run as commands
+// and save in its history.
 func promptKey(terminal *os.File, secretName string) (accepted []byte, err error) {
 	// Keep echo off between the lines too, because several lines may be pasted at once.
 	restoreEcho := disableEcho(int(terminal.Fd()))
@@ -111,7 +112,7 @@ func promptKey(terminal *os.File, secretName string) (accepted []byte, err error
 		}
 		Wipe(input)
 
-		if decodePaperLine(line, digits, nil) {
+		if decodePaperLine(line, digits, nil /* only validate */) {
 			if accepted == nil {
 				// Allocate the full size, since growing the slice would leave an unwiped copy.
 				accepted = make([]byte, 0, 2*paperCopySize)

@@ -18,7 +18,7 @@ import (
 // Redacted is the placeholder that replaces input which may be a secret.
 const Redacted = "[redacted]"
 
-// minSecretLen is the length of the shortest PIN that PKCS #11 tokens accept. Shorter input is
+// minSecretLen is a common minimum length for the PIN of a PKCS #11 token. Shorter input is
 // assumed not to be a secret.
 const minSecretLen = 4
 

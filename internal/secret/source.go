@@ -32,7 +32,8 @@ const maxSourceSize = 4096
 //
 // The returned Source normalises text, so that the secret does not depend on the editor that saved
 // it: it decodes UTF-16 and Latin-1, and strips a byte-order mark and surrounding white space.
-// [Alternatives] returns the text as the first release read it. An empty secret is an error.
+// Input that is blank or cannot be decoded loses at most a final line break. [Alternatives] returns
+// the text without this normalisation, if that differs. An empty secret is an error.
 //
 // secretName describes the secret in prompts and errors, for example "PIN". A user may have passed
 // the secret itself as spec, so errors redact spec in the same way as [RedactSource].
@@ -93,7 +94,7 @@ func fileSource(path, secretName string, redact func(path string) string) Source
 }
 
 // readSecretFile reads the secret in the file at path. On Unix it rejects a regular file whose mode
-// grants any access to other users.
+// grants any access to users other than its owner and group.
 func readSecretFile(path string, redact func(path string) string) (*Bytes, error) {
 	file, err := os.Open(path)
 	if err != nil {

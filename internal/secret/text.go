@@ -10,8 +10,9 @@ import (
 
 // A PIN or passphrase should work whichever editor saved it. Editors add byte-order marks and line
 // breaks, and some write UTF-16 or Latin-1, so this file normalises the text of a secret. The first
-// release did not, and a PIN that it set may include those extra bytes. The original bytes are
-// therefore retained as [Alternatives], which callers can try if the normalised secret is rejected.
+// version of this program did not, and a PIN that it set may include those extra bytes. The original
+// bytes are therefore retained as [Alternatives], which callers can try if the normalised secret is
+// rejected.
 
 // rawPasswordSize is the length in bytes of the password that OpenSC's sc-hsm-tool generates when it
 // splits a password among several custodians. Such a password is binary, so its last byte may happen
@@ -20,7 +21,7 @@ const rawPasswordSize = 8
 
 // parseSecretText returns the secret in input, which was read from a file or typed at a prompt. It
 // converts text to UTF-8, and strips a byte-order mark and surrounding white space. If the input
-// cannot be decoded as text or is blank, it strips only a final line break.
+// cannot be decoded as text or is blank, it strips at most a final line break.
 //
 // Other interpretations of the input that differ from the result become its [Alternatives].
 // parseSecretText does not modify input, which the caller must wipe.
@@ -105,7 +106,7 @@ func isBlankRune(r rune) bool {
 // as a byte-order mark.
 //
 // Callers must not encrypt new data under a blank passphrase. A [Source] still returns one, because
-// the first release accepted blank passphrases and its files must remain readable.
+// the first version of this program accepted blank passphrases and its files must remain readable.
 func IsBlank(text []byte) bool {
 	decoded := textfile.Plain(bytes.Clone(text))
 	defer Wipe(decoded)
@@ -115,8 +116,8 @@ func IsBlank(text []byte) bool {
 // Alternatives returns other interpretations of the input from which a [Source] read b, the most
 // likely first. It returns nil if there are none. The alternatives belong to b and are wiped with it.
 //
-// The first release removed only a final line break from the input, so a PIN or passphrase that it
-// set may include the white space or byte-order mark of its file.
+// The first version of this program removed only a final line break from the input, so a PIN or
+// passphrase that it set may include the white space or byte-order mark of its file.
 func Alternatives(b *Bytes) []*Bytes {
 	if b == nil {
 		return nil

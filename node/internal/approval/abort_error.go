@@ -26,7 +26,7 @@ func (e *AbortError) Error() string { return "node: ceremony: " + e.Detail }
 func HasRotationChain(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
 	current := from                             // the end of the chain so far
 	publicKeys := map[dkek.Fingerprint][]byte{} // the member's keys that the history has shown so far
-	for change := range view.MemberChanges(0) {
+	for change := range view.MemberChanges(0 /* from the oldest */) {
 		if current == to {
 			break
 		}

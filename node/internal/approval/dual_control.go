@@ -10,8 +10,9 @@ import (
 // action needs a permit: a ceremony that describes the action, and that enough operators have approved.
 
 // DualControl reports whether this node has pinned the dual control setting, that is, stored it on its
-// own disk. The node pins the setting when it sees it enabled in the replicated state. It unpins it only
-// when the pinned operators have signed a policy without it, so a malicious leader cannot turn it off.
+// own disk. The node pins the setting when the pinned operators have signed a cluster policy with it, or
+// when a replicated state with the same operator set number shows it enabled. It unpins it only when
+// the pinned operators have signed a policy without it, so a malicious leader cannot turn it off.
 func (p *PinnedOperators) DualControl() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

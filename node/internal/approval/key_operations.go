@@ -11,13 +11,14 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// If a key has an approval rule, operations with it need an approved ceremony. Such a ceremony permits
-// either one specific input, or a number of inputs that the requester chooses. The replicated state
-// counts the inputs, but a malicious leader could reset that count. Each node therefore verifies the
-// approvals itself, and also counts on its own disk the inputs that it has processed.
+// A key's approval rule can require an approved ceremony for operations with the key, other than those
+// that need only the public key. Such a ceremony permits either one specific input, or a number of
+// inputs that the requester chooses. The replicated state counts the inputs, but a malicious leader
+// could reset that count. Each node therefore verifies the approvals itself and, for a ceremony of the
+// second kind, also counts on its own disk the inputs that it has processed.
 
-// usedInputsDir is the directory that holds these counts. It has one file for each ceremony, which
-// contains the concatenated hashes ([fsm.UseInput.Sum]) of the inputs.
+// usedInputsDir is the directory that holds these counts. It has one file for each counted ceremony,
+// which contains the concatenated hashes ([fsm.UseInput.Sum]) of the inputs.
 //
 // A file is named EXPIRY-HASH, after the ceremony's expiry time in Unix milliseconds and the hash of its
 // request. The time is padded with zeros, so that the names sort by expiry.
@@ -53,7 +54,8 @@ func (r *PinnedRules) VerifyApproval(
 
 // RecordOperation records on disk that this node is about to process input under an approved request.
 // It returns an error if the node has already processed as many different inputs as the request permits.
-// A repeated input is not counted again. request.Use must not be nil.
+// A repeated input is not counted again, and nothing is recorded if the request permits only one
+// specific input. request.Use, which describes the permitted operations, must not be nil.
 func (r *PinnedRules) RecordOperation(request *fsm.CeremonyRequest, requestHash dkek.Hash, input *fsm.UseInput) error {
 	if request.Use.Input != nil {
 		return nil // the request permits one specific input, so there is nothing to count
