@@ -67,8 +67,10 @@ type RecoverStatement struct {
 	Wait int64 `cbor:"11,keyasint,omitempty"`
 
 	// LogKey, if set, gives the statement a different purpose. Instead of a recovery, it authorises
-	// the host programs to use the named key for their own log. Nodes check such a statement
-	// themselves. [Recover] rejects it, and its Incarnation is 0, which no state accepts.
+	// the host programs to use the named key for their own Raft log, even if the key is disabled or
+	// needs approvals, which cannot be obtained while that log is down. If the key has an approval
+	// rule, its approvers sign instead of the operators. Nodes check such a statement themselves.
+	// [Recover] rejects it, and its Incarnation is 0, which no state accepts.
 	LogKey string `cbor:"12,keyasint,omitempty"`
 }
 
@@ -175,6 +177,7 @@ func (t *txn) beginIncarnation(s *RecoverStatement, lostMembers []*Member) {
 
 	// A hosted cluster stays on the host program's log only if the host program itself was restored.
 	// In every other case, the cluster has its own log from now on.
+	// The statement for a restored host program names no backup file.
 	hostWasRestored := s.Restore != nil && s.Restore.Backup == dkek.Hash{}
 	t.updateCluster(func(c *Cluster) {
 		c.Incarnation = s.Incarnation
@@ -190,7 +193,9 @@ func (t *txn) beginIncarnation(s *RecoverStatement, lostMembers []*Member) {
 	if s.Wait > 0 {
 		t.deferErasures(s.Wait)
 	}
-	t.clearDisableMarks()       // a discarded log entry may have cleared a [Version.Mark]
+	// A program tags the versions that it disables ([Version.Mark]), so that it can enable them again. A
+	// discarded log entry may have removed a tag, for example because an operator disabled the version too.
+	t.clearDisableMarks()
 	t.rescheduleAfterRecovery() // adjusts the scheduled key rotations to the new log time
 }
 

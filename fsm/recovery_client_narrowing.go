@@ -15,7 +15,7 @@ import (
 //
 // To prevent this, each node saves the latest row of every client in a local file. A restore then
 // narrows each client in the backup: it reduces the client's access to what both the backup and the
-// later row allow.
+// later row allow. [NarrowedClient.Widens] describes the exceptions.
 
 // Encode returns the deterministic CBOR encoding of the client's row, which is the form in which
 // [Backup.WithNarrowedClients] takes later rows.
@@ -50,8 +50,8 @@ func (v *View) NarrowedClients(laterRows [][]byte) []NarrowedClient {
 // audit records attribute the changes to restoringNode.
 //
 // The rows must be encoded by [Client.Encode]. Rows that cannot be decoded, or whose client is not in
-// the backup, are skipped. A client is removed if it would have no permissions left, if the result is
-// invalid, or if the backup's command version cannot represent the result.
+// the backup, are skipped. A client is removed if its role has changed, if it is a user that would have
+// no permissions left, if the result is invalid, or if the backup's command version cannot represent it.
 func (b *Backup) WithNarrowedClients(laterRows [][]byte, restoringNode dkek.NodeID) (*Backup, []NarrowedClient) {
 	t := b.newTxnAs(restoringNode)
 	narrowed := t.narrowClients(laterRows)
@@ -101,9 +101,9 @@ func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
 	return narrowed
 }
 
-// narrowedTo returns a copy of c with the permissions that c and later have in common, and with the
-// issuer keys of later. It returns c itself if that changes nothing. An error means that the client
-// cannot be narrowed and must be removed.
+// narrowedTo returns a copy of c with the permissions that c and later have in common, the earlier
+// expiry, the stricter limits, the shorter session length, and the issuer keys of later. It returns c
+// itself if that changes nothing. An error means that the client cannot be narrowed and must be removed.
 func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	narrowed := *c
 	narrowed.Verbs &= later.Verbs
@@ -158,7 +158,7 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 // limits. It considers only these fields, because they are the ones that narrowing can introduce.
 func (c *Client) minVersion() uint64 {
 	switch {
-	case c.FirstLogin != nil: // the login binding has been changed
+	case c.FirstLogin != nil: // set once the login's issuer keys or session length have been changed
 		return LoginOptionsSince
 	case c.Ends != 0:
 		return ClientAuthSince
@@ -200,7 +200,8 @@ func stricterLimits(old, later []UseLimit) []UseLimit {
 }
 
 // narrowingChange returns the change that gives l the issuer keys of later, and the shorter of the two
-// session lengths. It returns nil if that would change nothing, or if either binding is nil.
+// session lengths. It returns nil if that would change nothing, or if either binding is nil, as it is
+// for a client that is not a login.
 func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 	if l == nil || later == nil {
 		return nil

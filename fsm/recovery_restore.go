@@ -34,7 +34,7 @@ type RestoreTerms struct {
 	Epoch uint64 `cbor:"3,keyasint"`
 
 	// Sharing, if not nil, is the hash of a sharing that became current after the backup was made.
-	// The restore makes it current again, since the shares of its predecessors are erased.
+	// The restore makes it current again, since the shares of its predecessors may have been erased.
 	Sharing *dkek.Hash `cbor:"4,keyasint,omitempty"`
 
 	// Back lists the members that were removed after the backup, and that the restore reinstates.
@@ -105,8 +105,8 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 		neededKCV = former.KCV
 	}
 
-	// Each dealing plan refers to the DKEK that the last rekey replaced. Without a further rekey, this
-	// reference stays the same, except that the DKEK may be marked as retired.
+	// A dealing plan's Former refers to the DKEK that the last rekey replaced, if there was one. Without
+	// a further rekey, it stays the same, except that the DKEK may be marked as retired.
 	sameFormer := later.Former.Equal(atBackup.Plan.Former) || later.Former.Equal(atBackup.Plan.Former.AsRetired())
 
 	if laterKCV == neededKCV && sameFormer {
@@ -211,7 +211,8 @@ func (t *txn) applyRestoreTerms(terms *RestoreTerms, sharings []*SharingRow) {
 // implements [RecoverStatement.Wait].
 func (t *txn) deferErasures(waitMillis int64) {
 	// A discarded entry may have cancelled a pending deletion. Restart each waiting period, with
-	// waitMillis or with the time that was remaining, whichever is longer.
+	// waitMillis or with the time that was remaining, whichever is longer. t.now is the log time of
+	// the new incarnation, while t.nextMeta.Time is still that of the previous one.
 	var pending []Version
 	for version := range t.PendingVersions() {
 		pending = append(pending, *version)

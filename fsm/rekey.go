@@ -8,8 +8,8 @@ import (
 )
 
 // A rekey replaces the DKEK, which wraps the blobs of all key versions. The replaced DKEK is called
-// the former DKEK. A rekey cannot be aborted, so it creates everything new before it destroys
-// anything old:
+// the former DKEK. A rekey cannot be aborted once its first step has succeeded, so it creates
+// everything new before it destroys anything old:
 //
 //  1. Deal: a reshare ceremony deals shares of a new DKEK. The holders retain their old shares.
 //  2. Rewrap: a ceremony gives each version a blob under the new DKEK (see RewrapTerms). Until it
@@ -40,8 +40,9 @@ func (v *View) IsFormer(kcv dkek.KCV) bool {
 	return ok && former.KCV == kcv
 }
 
-// RewrapDue reports whether a rewrap has yet to succeed. Until it has, a version's blob under the
-// current DKEK may be missing or unchecked.
+// RewrapDue reports whether a rewrap has yet to succeed. One becomes due when a rekey finds keys to
+// rewrap, or when a key is imported under the former DKEK. While it is due, a version's blob under
+// the current DKEK may be missing or unchecked.
 func (v *View) RewrapDue() bool { return v.clusterRow != nil && v.clusterRow.RewrapDue }
 
 // NeedsFormer reports whether keys still depend on the former DKEK. They do while a rewrap is due
@@ -72,20 +73,20 @@ type RekeyCounts struct {
 	Older        int // versions for which View.IsOlder is true
 }
 
-// RekeyCounts returns the current counts. It uses the precomputed totals of [View.Census], and does
-// not scan the versions.
+// RekeyCounts returns the current counts. It does not scan the versions, but uses [View.Census], which
+// has a precomputed total for each class of versions with the same properties.
 func (v *View) RekeyCounts() (counts RekeyCounts) {
 	for class, count := range v.Census() {
 		if !class.State.Live() || v.clusterRow == nil {
 			continue
 		}
-		notRewrapped := class.KCV != v.clusterRow.Proven.KCV
+		notRewrapped := class.KCV != v.clusterRow.Proven.KCV // Proven refers to the current sharing
 		if notRewrapped {
 			counts.NotRewrapped += count
 		} else if class.FormerKCV != (dkek.KCV{}) {
 			counts.FormerBlobs += count
 		}
-		if notRewrapped || class.Born != (dkek.KCV{}) {
+		if notRewrapped || class.Born != (dkek.KCV{}) { // the condition of IsOlder
 			counts.Older += count
 		}
 	}
@@ -126,6 +127,7 @@ func (r *CeremonyRequest) validateRekey() *Error {
 		return refuse(BadRequest,
 			"a DKEK is replaced or retired only by a reshare of the holders, with approvals of its own")
 	}
+	// Source is the sharing that the reshare succeeds.
 	if replaces && formerSharingRef(r.Plan.Former) != r.Source {
 		return refuse(BadRequest, "a new DKEK replaces that of the source")
 	}
@@ -156,7 +158,7 @@ func (r *CeremonyRequest) Follows(previous *dkek.Sharing) error {
 	case r.Retire != dkek.KCV{}:
 		return r.Plan.Retires(previous, r.Source.KCV)
 	case len(r.Files) > 0:
-		return r.Plan.FollowsTyped(previous, r.Source.KCV)
+		return r.Plan.FollowsTyped(previous, r.Source.KCV) // "typed": people enter the shares from their files
 	}
 	return r.Plan.Follows(previous, r.Source.KCV)
 }

@@ -21,7 +21,7 @@ import (
 //     can then be closed as a success.
 //
 // A rewrapped version retains its former blob for the devices that still have the former DKEK.
-// DropFormer removes that blob once there are no such devices.
+// DropFormer removes that blob once the rewrap has succeeded and there are no such devices.
 
 // RewrapTerms is the part of a ceremony request that is specific to a [CeremonyRewrap]. The
 // request's Source names the sharing of the current DKEK.
@@ -38,7 +38,9 @@ type FormerBlob struct {
 
 // IsRewrappable reports whether a host that has the DKEK can decrypt blobs of the given format, and
 // so rewrap them. It cannot decrypt those of a YubiHSM.
-func IsRewrappable(kind string) bool { return kind == hsm.BlobSmartCardHSM || kind == hsm.BlobPKCS11 }
+func IsRewrappable(format string) bool {
+	return format == hsm.BlobSmartCardHSM || format == hsm.BlobPKCS11
+}
 
 // BlobUnder returns v's blob under the DKEK with the given check value, or nil if it has none.
 func (v *Version) BlobUnder(kcv dkek.KCV) []byte {
@@ -52,7 +54,7 @@ func (v *Version) BlobUnder(kcv dkek.KCV) []byte {
 }
 
 // Under reports whether the versions in class c have a blob under the DKEK with the given check
-// value.
+// value. A class groups the versions that agree in properties such as their state and their DKEKs.
 func (c VersionClass) Under(kcv dkek.KCV) bool {
 	if !c.State.Live() || kcv == (dkek.KCV{}) { // a zero FormerKCV means that there is no former blob
 		return false
@@ -68,6 +70,7 @@ func (t *txn) prepareRewrap(request *CeremonyRequest, ceremony *Ceremony) *Error
 	case !ok || !t.RewrapDue():
 		return refuse(WrongState, "no rewrap is due")
 	case request.Source != t.cluster().Proven || request.Rewrap.Former != former.Ref():
+		// Proven refers to the current sharing. Messages call a ceremony request "the Open".
 		return refuse(Conflict, "the Open does not name the sharing in force and the former one")
 	case !slices.Contains(ceremony.Recipients, request.Rewrap.Writer):
 		return refuse(BadRequest, "the writer is no recipient")
@@ -89,8 +92,8 @@ func (t *txn) prepareRewrap(request *CeremonyRequest, ceremony *Ceremony) *Error
 	return nil
 }
 
-// parseRewrapTerms returns the rewrap terms from the encoded request of ceremony, or an error if
-// the ceremony is not a rewrap.
+// parseRewrapTerms returns the rewrap terms from ceremony.Open, the encoded ceremony request. It
+// returns an error if the ceremony is not a rewrap.
 func parseRewrapTerms(ceremony *Ceremony) (*RewrapTerms, *Error) {
 	request, err := parseCeremonyRequest(ceremony.Open)
 	if err != nil {
@@ -148,7 +151,7 @@ func (t *txn) completeRewrap() {
 	for _, ceremony := range t.listOpenCeremonies() {
 		sharing, err := t.subjectSharing(ceremony)
 		usesFormerShares := err == nil && sharing.Status == SharingFormer
-		if usesFormerShares && t.checkSuccessOutcome(ceremony) != nil {
+		if usesFormerShares && t.checkSuccessOutcome(ceremony) != nil { // incomplete or expired
 			t.closeCeremony(ceremony, OutcomeVoid,
 				"it takes shares of the former DKEK, and the keys are rewrapped: open it again")
 		}
@@ -168,8 +171,9 @@ type RewrappedBlob struct {
 	Version VersionRef `cbor:"1,keyasint"`
 	Blob    []byte     `cbor:"2,keyasint"`
 
-	// Wrapped is the new value of [Imported.Wrapped], a hash of the ciphertext that changes with
-	// the DKEK. It must be set if and only if the version has such a hash.
+	// Wrapped is the new value of [Imported.Wrapped]: a hash of the ciphertext in the blob, by which
+	// nodes detect that some imported keys are imported again. It changes with the DKEK, and must be
+	// set if and only if the version has such a hash.
 	Wrapped []byte `cbor:"3,keyasint,omitempty"`
 }
 
@@ -227,7 +231,7 @@ func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.
 	case len(item.Blob) != len(formerBlob) || !bytes.HasPrefix(item.Blob, currentKCV[:]):
 		return refuse(BadRequest,
 			"the new blob of %s has another length, or not the check value of the DKEK", t.versionNameOf(item.Version))
-	case len(item.Wrapped) != len(version.WrappedHash()):
+	case len(item.Wrapped) != len(version.WrappedHash()): // a new hash is required exactly if there is an old one
 		return refuse(BadRequest,
 			"%s keeps the hash of its wrapped key, and no other version gets one", t.versionNameOf(item.Version))
 	}
@@ -241,6 +245,7 @@ func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.
 		updated.Born = formerKCV
 	}
 	if len(item.Wrapped) > 0 {
+		// Replace only the hash. The other fields identify the imported key, whatever the DKEK.
 		updated.Imported = &Imported{
 			Source:  version.Imported.Source,
 			Mark:    version.Imported.Mark,

@@ -23,9 +23,10 @@ const rulesSince = 6
 //
 //   - signing, decrypting, deriving a secret and computing a MAC
 //   - enabling, deleting or exporting the key, and importing a private key under its name
-//   - changing the key's policy, or the rule itself
+//   - changing the key's own policy, or the rule itself
 //
-// The zero value requires no approvals.
+// An export, an import and a change of the key's policy also need the usual number of operator
+// approvals. The zero value requires no approvals.
 type KeyRule struct {
 	// Approvals is the number of distinct approvers who must sign a request.
 	Approvals int `cbor:"1,keyasint,omitempty"`
@@ -49,8 +50,8 @@ func (r KeyRule) Among(set OperatorSet) []Operator {
 	})
 }
 
-// validate checks that the rule is well formed, that r.Approvers are operators in set, and that an
-// operator would be able to obtain the required approvals.
+// validate checks that the rule is well formed, that r.Approvers are operators in set, and that at
+// least one operator would be able to obtain the required approvals.
 func (r KeyRule) validate(set OperatorSet) *Error {
 	allApprovers := r.Named()
 	if r.Approvals == 0 && len(allApprovers) == 0 && !r.ExcludesAsker {
@@ -65,6 +66,7 @@ func (r KeyRule) validate(set OperatorSet) *Error {
 			return refuse(NotAllowed, "approver %.63q is no operator", approver.Name)
 		}
 	}
+	// If every operator is an approver and the requester does not count, one more approver is needed.
 	if r.Spare(allApprovers, set) < 0 {
 		return refuse(BadRequest,
 			"no operator could get the approval of %s, not even to change the rule: name more approvers", r)
@@ -146,7 +148,7 @@ func (v *View) Rule(name string) (newest *RuleRecord) {
 	if v.Count(TableRules) == 0 {
 		return nil
 	}
-	for record := range v.Rules(name, 0) {
+	for record := range v.Rules(name, 0 /* from */) {
 		newest = record
 	}
 	return newest

@@ -78,8 +78,9 @@ func (r KeyRule) Spare(active []Operator, set OperatorSet) int {
 	return spare - 1
 }
 
-// validateClients checks the number of approvers, and that the rule's clients are well formed and
-// distinct from the operators. It does not check that the clients exist.
+// validateClients checks the number of approvers, and that the rule's clients are well formed. No
+// client may have the key of an operator in set, or the name of one in r.Approvers. It does not check
+// that the clients exist.
 func (r KeyRule) validateClients(set OperatorSet) *Error {
 	if len(r.Named()) > MaxOperators {
 		return refuse(BadRequest, "%d approvers at most", MaxOperators)
@@ -107,7 +108,7 @@ func (b *ClientAdd) validateApprover() *Error {
 	return err
 }
 
-// voidApproverCeremonies cancels the open ceremonies that a removed client has approved, and those
+// voidApproverCeremonies voids the open ceremonies that a removed client has approved, and those
 // that propose a rule which names the client. It does nothing unless the client was an approver.
 func (t *txn) voidApproverCeremonies(removed *Client) {
 	if removed.Role != RoleApprover {

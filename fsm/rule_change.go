@@ -86,7 +86,9 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 	return request.Change.checkCaseConflict(&t.View)
 }
 
-// checkApproverEligible returns an error if the signer's approval cannot count towards the request.
+// checkApproverEligible returns an error if the key's rule alone decides about the request, and the
+// signer's approval does not count under that rule.
+//
 // The caller must already have checked that signer is an operator or one of the rule's clients.
 func (t *txn) checkApproverEligible(request *CeremonyRequest, signer Operator) *Error {
 	record := t.RuleOf(request)
@@ -103,7 +105,7 @@ func (t *txn) checkApproverEligible(request *CeremonyRequest, signer Operator) *
 }
 
 // String describes how many approvals the rule requires and from whom, as in "2 of alice, bob, carol".
-// The text is stored in the replicated state, in audit records and errors, so it must not change.
+// The text is stored in audit records, which are part of the replicated state, so it must not change.
 func (r KeyRule) String() string {
 	if r.Approvals == 0 {
 		return "no approvals"
@@ -127,13 +129,13 @@ func (t *txn) applyRuleChange(request *CeremonyRequest, ceremony *Ceremony) *Err
 	if err := request.Change.checkCaseConflict(&t.View); err != nil {
 		return err
 	}
-	// Close the ceremony first, or verifyAndAppendRule would cancel it along with the others.
+	// Close the ceremony first, or verifyAndAppendRule would void it along with the others.
 	t.closeCeremony(ceremony, OutcomeSuccess, "")
 	return t.verifyAndAppendRule(t.cluster().Operators, request.Change.Name, ceremony.Open, ceremony.Approvals)
 }
 
 // verifyAndAppendRule verifies a signed request to change the rule of the named key, and appends the
-// new rule to the key's chain. It cancels the open ceremonies about that key, because they refer to
+// new rule to the key's chain. It voids the open ceremonies about that key, because they refer to
 // the previous rule.
 func (t *txn) verifyAndAppendRule(set OperatorSet, keyName string, rawRequest []byte, approvals []Approval) *Error {
 	record, err := verifyRuleChange(set, t.Rule(keyName), rawRequest, approvals)

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// If a key has an approval rule ([KeyRule]), a caller needs approval to use, enable or delete it:
+// If a key has an approval rule ([KeyRule]), a caller needs approval for each [KeyAction] on it:
 //
 //  1. A node opens a ceremony of kind [CeremonyKeyUse] for the caller. Its request contains a
 //     [KeyUse], which describes what the caller wants to do.
@@ -87,7 +87,7 @@ type UseInput struct {
 	// Digest is the digest to be signed, for a signature with a named hash function. For any other
 	// operation it is the SHA-256 of the message, the ciphertext or the peer's SubjectPublicKeyInfo.
 	Digest []byte `cbor:"1,keyasint"`
-	// Hash and Scheme are the API's names for the operation's hash function and scheme.
+	// Hash and Scheme name the operation's hash function and scheme, with the API's names if it has any.
 	Hash   string `cbor:"2,keyasint,omitempty"`
 	Scheme string `cbor:"3,keyasint,omitempty"`
 	// Additional is the SHA-256 of the operation's additional data or label, if it has any.
@@ -102,7 +102,7 @@ func (i *UseInput) Sum() dkek.Hash {
 }
 
 // Fingerprint returns the hash by which people identify a key version. It is the SHA-256 of the public
-// key or, for an AES key, of [Material.Check]. A version has only one of the two.
+// key or, for a symmetric key, of [Material.Check]. A version has only one of the two.
 func (m *Material) Fingerprint() dkek.Fingerprint {
 	return FingerprintOf(slices.Concat(m.Public, m.Check))
 }

@@ -16,9 +16,9 @@ import (
 //  3. Each holder builds its share from the sub-shares, stores it, and confirms this with a
 //     [ShareAck]. When all holders have done so, the sharing is staged.
 //  4. Nodes load shares into devices and report the result with [DeviceProof]. Once the reports
-//     prove the sharing and the ceremony succeeds, the sharing becomes the current one.
+//     prove the sharing and the ceremony, or a later drill, succeeds, the sharing becomes current.
 //  5. After a later sharing has replaced it, each holder erases its share and confirms this with
-//     [OldShareErased].
+//     [OldShareErased]. After a rekey, this waits until the former DKEK is retired.
 
 // A SharingStatus is a stage in the life of a sharing.
 type SharingStatus string
@@ -34,6 +34,9 @@ const (
 
 // A SharingRow holds the public description and the progress of one sharing. Its key in a [Change]
 // is the epoch followed by the attempt, each as 8 big-endian bytes.
+//
+// If a restore reinstates a sharing that the backup does not contain, its row has no ceremony, no
+// signed statements and no acknowledgements.
 type SharingRow struct {
 	Plan     dkek.Plan     `cbor:"1,keyasint"`
 	Ceremony CeremonyID    `cbor:"2,keyasint"` // the ceremony that deals the sharing
@@ -275,9 +278,9 @@ func (cmd *OldShareErased) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// activateSharing makes s the current sharing. It demotes the sharings that s replaces, closes the
-// ceremonies that depend on them, and evicts old sharings if there are too many. It does not check
-// that s is proven.
+// activateSharing makes s the current sharing. It demotes the sharing that s replaces, drops other
+// staged sharings, and closes the ceremonies that still need shares of another sharing. It does not
+// check that s is proven.
 func (t *txn) activateSharing(s *SharingRow) {
 	previous, _ := t.ProvenSharing() // nil if s is the first sharing
 	for _, other := range slices.Collect(t.Sharings()) {
@@ -303,8 +306,8 @@ func (t *txn) activateSharing(s *SharingRow) {
 	t.putRow(&current)
 	t.closeSupersededCeremonies(&current)
 
-	// A reshare is due if shares were released in a ceremony that did not succeed. Shares of older
-	// sharings cannot be combined with the new ones, so only releases of the new sharing still count.
+	// A reshare becomes due when an unsuccessful ceremony leaves released shares unaccounted for. Shares
+	// of older sharings cannot be combined with the new ones, so only releases of the new sharing still count.
 	reason := t.findReshareDueReason(&current)
 	t.updateCluster(func(c *Cluster) { c.Proven, c.ReshareDue = current.Ref(), reason })
 

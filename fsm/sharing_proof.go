@@ -23,7 +23,7 @@ type DeviceProof struct {
 }
 
 // A ReportStatement is a node's statement that the shares of a quorum yielded a DKEK with a certain
-// check value.
+// check value. A rewrap combines the shares in the host's memory, and names a placeholder device.
 type ReportStatement struct {
 	Cluster      dkek.ClusterID `cbor:"1,keyasint"`
 	Ceremony     CeremonyID     `cbor:"2,keyasint"`
@@ -161,7 +161,8 @@ func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) 
 }
 
 // describeKCVSource returns a phrase, to follow the check value of s in a message, that states
-// whether the value comes from the dealing plan or from the first report.
+// whether the value comes from the dealing plan or from the first report. If s has it from neither,
+// as after a restore, the phrase names no source.
 func (t *txn) describeKCVSource(s *SharingRow) string {
 	if s.Plan.KCV != (dkek.KCV{}) {
 		return "is the sharing's"

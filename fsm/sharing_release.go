@@ -32,8 +32,8 @@ type ReleaseRecord struct {
 // release is on record. The holder must propose the command itself, and the ceremony must be open,
 // approved and unexpired when the command is applied.
 //
-// The result's Number is the log index of the release. A repeated Release changes nothing, and
-// returns the index of the first.
+// The result's Number is the log index of the release. A repeated Release is checked again. If it
+// passes, it changes nothing and returns the index of the first.
 type Release struct {
 	Ceremony  CeremonyID     `cbor:"1,keyasint"`
 	Holder    dkek.NodeID    `cbor:"2,keyasint"`
@@ -106,10 +106,12 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 	if i < 0 || recipients[i].KeyHash() != release.KeyHash {
 		return refuse(NotAllowed, "node %v with this key is no recipient of ceremony %v", release.Recipient, c.ID)
 	}
+	// Both sides are a node ID with a fingerprint, so this fails if the recipient has rotated its node key.
 	if m, ok := t.Member(release.Recipient); !ok || m.Holder() != recipients[i].Node {
 		return refuse(NotAllowed, "recipient %v is not a member with its key any more", release.Recipient)
 	}
 
+	// This is the new sharing of a create or a reshare, and otherwise the source of the ceremony's shares.
 	sharing, err := t.subjectSharing(c)
 	if err != nil {
 		return err

@@ -33,12 +33,12 @@ const (
 	DomainDeny      Domain = "deny"      // a CeremonyRequest, by an operator or approver who denies it
 	DomainDealing   Domain = "dealing"   // a [DealingStatement], by the dealer
 	DomainAck       Domain = "ack"       // an [AckStatement], by the holder of the new share
-	DomainReport    Domain = "report"    // a [ReportStatement], by the node that owns the device
+	DomainReport    Domain = "report"    // a [ReportStatement], by the node that combined the shares
 	DomainClose     Domain = "close"     // a [CloseStatement], by the member that closes the ceremony
 	DomainJoin      Domain = "join"      // a [JoinStatement], by the joining node
 	DomainRotate    Domain = "rotate"    // a [RotateStatement], with both the old and the new node key
 	DomainFile      Domain = "file"      // a [FileStatement], by the node that wrote the file
-	DomainRecover   Domain = "recover"   // a [RecoverStatement], by an operator
+	DomainRecover   Domain = "recover"   // a [RecoverStatement], by an operator, or an approver of its LogKey
 	DomainDevice    Domain = "device"    // a [DeviceStatement], by an operator
 	DomainBackup    Domain = "backup"    // a [BackupStatement], by the node that wrote the backup
 	DomainRelease   Domain = "release"   // the ciphertext in which shares are released, by their holder
@@ -162,8 +162,7 @@ func (s Signed) DecodeUnverified(dst any) error {
 
 func (s Signed) decodeUnverified(dst any) *Error {
 	if err := unmarshalCanonical(s.Statement, dst); err != nil {
-		// The refusal omits err, because refusals are stored in the replicated state, and the text
-		// of err can differ between versions of the CBOR library.
+		// The refusal omits err, whose text can differ between versions of the CBOR library.
 		return refuse(BadRequest, "a signed statement is malformed")
 	}
 	return nil

@@ -148,7 +148,8 @@ func writeTable(w *bufio.Writer, scratch *bytes.Buffer, v *View, table Table) er
 	return nil
 }
 
-// writeStoredRow writes a row as one chunk. A packed row is already encoded, and is written as it is.
+// writeStoredRow writes a row as one chunk. A packed row, which the table stores as CBOR, is
+// written as it is.
 func writeStoredRow(w *bufio.Writer, scratch *bytes.Buffer, stored storedRow) error {
 	if stored.decoded != nil {
 		return writeChunk(w, scratch, stored.decoded)
@@ -186,12 +187,12 @@ var ErrCorruptSnapshot = errors.New("snapshot is damaged")
 // digests, and lets a machine that has stopped with [Result.Fatal] apply commands again.
 //
 // Restore reads and verifies the whole snapshot first, and leaves the machine unchanged if that
-// fails. The error wraps [ErrUnknownKind] if this build does not support the snapshot's format or
-// command version, and otherwise [ErrCorruptSnapshot].
+// fails. The error wraps [ErrUnknownKind] if the header names a snapshot format or command version
+// that this build does not support, and otherwise [ErrCorruptSnapshot].
 func (m *Machine) Restore(r io.Reader) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	v, err := readSnapshot(r, nil)
+	v, err := readSnapshot(r, nil /* shouldSkip */)
 	if err != nil {
 		return fmt.Errorf("fsm: restore: %w", err)
 	}
@@ -368,7 +369,7 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 		secondary   sortingBtreeBuilder
 		scratch     bytes.Buffer
 	)
-	spare := newRow(table)
+	spare := newRow(table) // reused for decoding, to avoid an allocation for each row
 	for i := range count {
 		encoded, err := s.readChunk(MaxSnapshotRowBytes)
 		if err != nil {
@@ -402,7 +403,7 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 			secondary.add(r.secondaryKey(), stored.secondaryRef(key))
 		}
 		for _, indexKey := range indexKeysOf(r) {
-			b.indexes.add(indexKey, storedRow{packed: []byte(key)})
+			b.indexes.add(indexKey, storedRow{packed: []byte(key)}) // an index entry holds the row's primary key
 		}
 		b.versionCounts.addRow(r)
 	}
@@ -416,8 +417,8 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 }
 
 // decodeRow decodes a row of the same type as spare. It returns the form in which a table stores
-// the row, and the row itself. If the row can be stored packed, it is decoded into spare, and both
-// results alias encoded.
+// the row, and the row itself. If the row can be stored packed, that is as CBOR, it is decoded into
+// spare, and both results alias encoded.
 func decodeRow(encoded []byte, spare row) (storedRow, row, error) {
 	if unpackRow(encoded, spare, aliasBytes) {
 		return storedRow{packed: encoded}, spare, nil
