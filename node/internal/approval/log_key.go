@@ -24,8 +24,8 @@ import (
 // logKeySigners returns who must sign an exemption for the named key. If the key's pinned rule requires
 // approvals, they are its active approvers. Otherwise they are the pinned operators.
 //
-// stateHash identifies the key, the pinned operators, and the rule if it requires approvals. A statement
-// contains this hash, and so becomes invalid when any of them changes.
+// stateHash covers the key's ID, the pinned operator set, and the rule if it requires approvals. A
+// statement contains this hash, and so becomes invalid when any of them changes.
 func (r *PinnedRules) logKeySigners(
 	view *fsm.View, name string,
 ) (signers fsm.OperatorSet, stateHash dkek.Hash, err error) {
@@ -50,8 +50,8 @@ func (r *PinnedRules) logKeySigners(
 	return signers, sha256.Sum256(slices.Concat(key.ID[:], operatorsHash[:], ruleHash[:])), nil
 }
 
-// NewLogKeyStatement returns an unsigned statement that exempts the named key, and a rule that describes
-// who must sign it.
+// NewLogKeyStatement returns an unsigned statement that exempts the named key, and a description of who
+// must sign it, in the form of a rule.
 func (r *PinnedRules) NewLogKeyStatement(
 	view *fsm.View, name, reason string,
 ) (*fsm.RecoverStatement, fsm.KeyRule, error) {
@@ -73,8 +73,8 @@ func (r *PinnedRules) NewLogKeyStatement(
 // CheckLogKeyStatement checks that statement is still valid, and returns who must have signed it. It
 // does not verify any signature.
 //
-// A statement is invalid if the key, its rule or the operators have changed, or if its time differs
-// from this node's clock by more than [fsm.MaxCeremonyTTL].
+// A statement becomes invalid when the stateHash of [PinnedRules.logKeySigners] changes, or when its time
+// differs from this node's clock by more than [fsm.MaxCeremonyTTL].
 func (r *PinnedRules) CheckLogKeyStatement(view *fsm.View, statement *fsm.RecoverStatement) (fsm.OperatorSet, error) {
 	if statement.LogKey == "" {
 		return fsm.OperatorSet{}, errors.New("the plan is not about a key of the log")

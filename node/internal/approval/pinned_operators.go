@@ -9,6 +9,8 @@
 // Start with [PinnedOperators], whose method [PinnedOperators.VerifyCurrentApproval] authorises the
 // ceremonies that move shares. [PinnedRules] does the same for the approval rules of individual keys.
 //
+// An operator set is a numbered list of the operators, with the number of approvals that they must give.
+//
 // The package maintains these invariants:
 //
 //   - The first pinned operator set comes from the creation of the cluster or from a join token. Each
@@ -57,13 +59,14 @@ type operatorsRecord struct {
 // Hooks connects [PinnedOperators] to other records on the node's disk. The zero value is sufficient for
 // reading the operators of a node that is not running.
 type Hooks struct {
-	// CitedByOther reports whether this node has released a share on the approvals of provision to any
-	// ceremony except reshare. Those approvals must not authorise more than one reshare.
+	// A reshare can inherit the approvals of a provision ceremony, but only one reshare may do so.
+	// CitedByOther reports whether this node has already released a share in a ceremony that inherited
+	// the approvals of the given provision, and that is not the given reshare.
 	CitedByOther func(provision, reshare fsm.CeremonyID) bool
 
 	// BeforeChange, if not nil, is called just before new operator sets from view are pinned. The sets
-	// up to the number lastVerified have been verified, and any later ones are invalid. It must not call
-	// methods of PinnedOperators, whose mutex is held.
+	// up to the number lastVerified have been verified, and any later ones may be forged. It must not
+	// call methods of PinnedOperators, whose mutex is held.
 	BeforeChange func(view *fsm.View, lastVerified uint64)
 }
 
@@ -168,7 +171,7 @@ func parseOperatorSets(plaintext []byte) ([]fsm.OperatorSet, error) {
 // saveInitialLocked is like saveLocked, with dual control off. If the cluster uses dual control,
 // verifyAndPin pins that setting once the node has the replicated state.
 func (p *PinnedOperators) saveInitialLocked(sets []fsm.OperatorSet) error {
-	return p.saveLocked(sets, false)
+	return p.saveLocked(sets, false /* dualControl */)
 }
 
 // saveLocked writes sets and dualControl to disk and, if that succeeds, stores them in p. The caller
@@ -333,7 +336,8 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 		dualControl = request.Proposal.Policy.DualControl
 	}
 	// Nobody signs the policy with which a cluster is created, so an unsigned state is allowed to turn
-	// dual control on. It cannot turn it off.
+	// dual control on. It cannot turn it off. The set numbers must match, or a stale view would turn dual
+	// control on again after a signed change has turned it off.
 	cluster, ok := view.Cluster()
 	if ok && cluster.Policy.DualControl && cluster.Operators.Number == sets[len(sets)-1].Number {
 		dualControl = true

@@ -26,8 +26,8 @@ const (
 	// parsePinnedRule.
 	rulesDir = "rules"
 
-	// ruleSyncInterval is how often the node retries rules that it could not pin, or could not reinstate
-	// in the replicated state. It is also the timeout for reinstating the rules of one key.
+	// ruleSyncInterval is how often syncAllRules runs if no change wakes it. It is also the timeout for
+	// reinstating the rules of one key in the replicated state.
 	ruleSyncInterval = 2 * time.Second
 )
 
@@ -196,7 +196,7 @@ func (r *PinnedRules) addToIndexes(pinned *pinnedRule) {
 //
 //   - the key ID and the ID of the creating request, by which a loaded key is found in the device,
 //   - the public key, or the check value of a symmetric key, and
-//   - the blob, and the blob under the former DKEK if there is one.
+//   - the blob (wrapped key), and the blob under the former DKEK if there is one.
 //
 // Two versions that have any of these hashes in common are treated as belonging to the same key.
 func versionHashes(v *fsm.Version) []dkek.Hash {
@@ -218,8 +218,8 @@ func versionHashes(v *fsm.Version) []dkek.Hash {
 	return hashes
 }
 
-// hasUnverifiedBlob reports whether v's blob comes from a rewrap that has not completed. In a rewrap,
-// one member wraps the keys under a new DKEK, and a second member verifies the new blobs afterwards.
+// hasUnverifiedBlob reports whether v's blob may come from a rewrap that has not completed. In a rewrap,
+// one member wraps the keys under a new DKEK, and normally a second member then verifies the new blobs.
 func hasUnverifiedBlob(view *fsm.View, v *fsm.Version) bool {
 	return v.Former != nil && view.RewrapDue()
 }
@@ -246,8 +246,8 @@ func canonicalPublicKey(spki []byte) []byte {
 	return spki
 }
 
-// RuleFor returns the rule that this node enforces for a version of a key, or nil if the key has never
-// had one. It first pins any new rules and versions of the key in view.
+// RuleFor returns the rule that this node enforces for a version of a key, or nil if the key has none,
+// either pinned or in view. It first pins any new rules and versions of the key in view.
 //
 // An error means that the version must not be used. Either the pinning failed, or the version or a
 // different capitalisation of the name belongs to another key that requires approval.
@@ -280,8 +280,8 @@ func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version
 }
 
 // checkCaseConflictLocked returns an error if name differs only in case from the name of another key
-// whose pinned rule requires approval. Such a pair can result only from a restore or from a malicious
-// leader. The caller must hold r.mu.
+// whose pinned rule requires approval. The state machine rejects such a name, but not if a restore has
+// removed the rule from the state, and a malicious leader can bypass it. The caller must hold r.mu.
 func (r *PinnedRules) checkCaseConflictLocked(name string) error {
 	for _, other := range r.namesByLowerCase[strings.ToLower(name)] {
 		if other != name && r.byName[other].latest().RequiresApproval() {
@@ -293,7 +293,7 @@ func (r *PinnedRules) checkCaseConflictLocked(name string) error {
 }
 
 // verifyAndPin verifies and pins the new rules and versions that view has for the named key. It returns
-// what is pinned for the key afterwards, which is nil if the key has never had a rule.
+// what is pinned for the key afterwards, which is nil if neither this node nor view has a rule for it.
 func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, error) {
 	r.mu.RLock()
 	pinned := r.byName[name]
@@ -352,7 +352,7 @@ func needsPinning(pinned *pinnedRule, view *fsm.View, name string) bool {
 // check of the newest version alone could overlook. That happens in two ways: an import fills a gap in
 // the version numbers, or a rekey (the replacement of the DKEK) gives existing versions new blobs.
 func (p *pinnedRule) missesOlderVersion(view *fsm.View, key *fsm.Key) bool {
-	mayHaveGaps := key.Reserved > 0
+	mayHaveGaps := key.Reserved > 0 // set by the commands that can skip version numbers
 	sharing, _ := view.ProvenSharing()
 	wasRekeyed := sharing != nil && sharing.Plan.Former != nil
 	if !mayHaveGaps && !wasRekeyed {
@@ -370,8 +370,9 @@ func (p *pinnedRule) missesOlderVersion(view *fsm.View, key *fsm.Key) bool {
 		if !v.State.Live() {
 			continue // a destroyed version has no blob
 		}
-		wasRewrapped := v.Born != (dkek.KCV{}) // Born identifies the original DKEK, if that has changed
-		if wasRewrapped && !hasUnverifiedBlob(view, v) && !p.hashSet[sha256.Sum256(v.Material.Blob)] {
+		// Born is the check value of an earlier DKEK that wrapped v. A rewrap sets it, as do some imports.
+		hadEarlierDKEK := v.Born != (dkek.KCV{})
+		if hadEarlierDKEK && !hasUnverifiedBlob(view, v) && !p.hashSet[sha256.Sum256(v.Material.Blob)] {
 			return true
 		}
 		if !mustScanAll {
@@ -424,7 +425,8 @@ func (r *PinnedRules) extendLocked(pinned *pinnedRule, view *fsm.View, name stri
 		return nil, errors.New("its first rule is missing")
 	}
 
-	// Do not let this key take over a version that another key's rule protects.
+	// Do not let this key take over a version that another key's rule protects. If nothing has been added,
+	// as in the first scan after a restart, any overlap is pinned already and is not an error here.
 	hashes := keyHashesToPin(view, name)
 	extended.addHashes(hashes)
 	for _, hash := range hashes {
@@ -516,7 +518,8 @@ func (r *PinnedRules) keysWithRules(view *fsm.View) []string {
 }
 
 // restoreToLog proposes those rules in pinned that are missing from the replicated state, as they are
-// after a restore from an older backup. It does nothing if the state is up to date or ahead.
+// after a restore from an older backup. It first calls cancelPendingDeletions. It does nothing if the
+// state has the newest pinned rule, or one with a higher number.
 func (r *PinnedRules) restoreToLog(ctx context.Context, pinned *pinnedRule) error {
 	newest := pinned.latest()
 	inState := r.node.View().Rule(newest.Name).Ref() // nil if the state has no rule for the key

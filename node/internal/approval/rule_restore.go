@@ -14,9 +14,9 @@ import (
 
 // If the cluster is restored from a backup that is older than a key's approval rule, the replicated
 // state loses that rule. The members that have pinned the rule on their own disks (see [PinnedRules])
-// still enforce it, and propose it again with its original signatures. Until that has succeeded, the
-// state machine would allow actions on the key that the rule forbids. This file detects that situation,
-// so that callers can repair it or wait.
+// still enforce it, and reinstate it: they propose it again with its original signatures. Until that has
+// succeeded, the state machine would allow actions on the key that the rule forbids. This file detects
+// that situation, so that callers can reinstate the rule or wait.
 
 // MethodRuleMissing is the peer call that asks a member for the result of [PinnedRules.IsRuleMissing].
 // Its request is a [RuleMissingRequest], and its response is a bool.
@@ -33,8 +33,8 @@ type RuleMissingRequest struct {
 	MatchSuffix bool `cbor:"3,keyasint,omitempty"`
 }
 
-// missingFromView returns the pinned rules of the named key if view does not contain the newest of them.
-// It returns nil if view does, or if nothing is pinned for the key.
+// missingFromView returns what is pinned for the named key, if view does not contain the newest pinned
+// rule. It returns nil if view does, or if nothing is pinned for the key.
 func (r *PinnedRules) missingFromView(view *fsm.View, name string) *pinnedRule {
 	r.mu.RLock()
 	pinned := r.byName[name]
@@ -43,7 +43,7 @@ func (r *PinnedRules) missingFromView(view *fsm.View, name string) *pinnedRule {
 		return nil
 	}
 	newest := pinned.latest()
-	for record := range view.Rules(name, newest.Number) {
+	for record := range view.Rules(name, newest.Number) { // the rules from that number onwards
 		if *record.Ref() == *newest.Ref() {
 			return nil
 		}
@@ -58,11 +58,11 @@ func (r *PinnedRules) IsRuleMissing(view *fsm.View, name string) bool {
 }
 
 // predatesIncarnation reports whether rule was approved in an earlier incarnation than that of view. A
-// restore explains why such a rule is missing. If a rule of the current incarnation is missing from an
+// restore can explain why such a rule is missing. If a rule of the current incarnation is missing from an
 // up-to-date view, a leader has forged the state.
 func predatesIncarnation(view *fsm.View, rule *fsm.RuleRecord) bool {
 	cluster, ok := view.Cluster()
-	request, err := fsm.ParseCeremonyRequest(rule.Open)
+	request, err := fsm.ParseCeremonyRequest(rule.Open) // the signed request that set the rule
 	return ok && err == nil && request.Incarnation < cluster.Incarnation
 }
 
@@ -79,9 +79,11 @@ func RuleNotRestoredError(name string) error {
 }
 
 // RestoreIfMissing ensures that the replicated state has the newest rule that this node has pinned for
-// the named key, if any. If a restore has removed the rule, it proposes the rule again, and returns
-// [RuleNotRestoredError] if the rule is still missing afterwards. If the rule is missing for any other
-// reason, the error has the code [fsm.NotAllowed].
+// the named key, if any. Unlike [PinnedRules.IsRuleMissing], it also covers a rule that requires no approval.
+//
+// If a missing rule is from an earlier incarnation, RestoreIfMissing tries to reinstate it, and returns
+// [RuleNotRestoredError] if it is still missing afterwards. No restore can explain the loss of a rule of
+// the current incarnation, so the error then has the code [fsm.NotAllowed].
 //
 // view must be up to date, since a stale view could lack a rule merely because it is stale.
 func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name string) error {
@@ -98,7 +100,8 @@ func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name
 	}
 
 	if err := r.restoreToLog(ctx, pinned); err != nil {
-		// Another member may have reinstated the rule first. Catch up with the log before checking.
+		// Another member may have reinstated the rule first. So ignore err, catch up with the log, and let
+		// the check below decide.
 		_, _ = r.node.LatestView(ctx)
 	}
 	if r.missingFromView(r.node.View(), name) != nil {
@@ -155,7 +158,7 @@ func (r *PinnedRules) cancelPendingDeletions(ctx context.Context, rule *fsm.Rule
 		return nil
 	}
 	for version := range view.Versions(key.ID) {
-		if version.State != fsm.Pending {
+		if version.State != fsm.Pending { // Pending means scheduled for deletion
 			continue
 		}
 		_, err := r.node.ProposeAsSelf(ctx, &fsm.KeyUndelete{Name: key.Name, Version: version.N})

@@ -14,7 +14,7 @@ import (
 // ceremony as approved in the replicated state, so that mark alone must not cause a share to move.
 type VerifiedCeremony struct {
 	Row         *fsm.Ceremony        // the ceremony in the replicated state; its outcome and progress are unverified
-	Request     *fsm.CeremonyRequest // parsed from Row.Open, the bytes that the operators signed
+	Request     *fsm.CeremonyRequest // parsed from Row.Open, the signed encoding of the request
 	RequestHash dkek.Hash            // the hash of those bytes
 
 	// approvalsHash identifies the approvals that were verified. If the ceremony inherits the approvals
@@ -26,7 +26,7 @@ type VerifiedCeremony struct {
 // [PinnedOperators.VerifyPastApproval], it requires that:
 //
 //   - the member that opened the ceremony has signed the request,
-//   - the parent ceremony, if there is one, has succeeded, and
+//   - the parent ceremony, if the request inherits the approvals of one, has succeeded, and
 //   - the request belongs to the current incarnation and to the newest pinned operator set.
 //
 // It does not check whether the ceremony is still open or has expired.
@@ -218,8 +218,8 @@ func DealingPlanOf(request *fsm.CeremonyRequest) *dkek.Plan {
 // holder binds them into the encryption and the signature, so that its response is useless for any other
 // release. They are not transmitted: each side builds them from what it has verified itself.
 //
-// subjectHash is the hash of the sharing that the share belongs to. For a dealer's sub-share, it is the
-// hash of the dealing plan.
+// subjectHash is the hash of the sharing that the share belongs to. For a sub-share that a dealer sends to
+// a new holder, it is the hash of the dealing plan. For an escrow, see [VerifiedCeremony.EscrowTranscript].
 func (c *VerifiedCeremony) ReleaseTranscript(
 	purpose fsm.ReleasePurpose, holder, recipient dkek.NodeID, subjectHash dkek.Hash,
 ) ([]byte, error) {

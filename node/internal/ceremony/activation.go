@@ -35,8 +35,9 @@ func (r *runner) succeedIfHoldersAvailable(
 // holdersBlockingActivation returns nil if the staged sharing may be activated, and otherwise the
 // names of its unavailable holders.
 //
-// Activation is allowed if all holders are available. It is also allowed if a threshold of them are,
-// and the cluster could then survive the loss of at least as many further holders as it can now.
+// Activation is allowed if all holders are available. If the cluster already has a current sharing, a
+// threshold of them is enough, provided that the cluster could then survive the loss of at least as many
+// further holders as it can now.
 func (m *Manager) holdersBlockingActivation(ctx context.Context, view *fsm.View, staged *fsm.SharingRow) []string {
 	available := m.queryAvailableHolders(ctx, staged)
 	if len(available) == len(staged.Plan.Holders) {

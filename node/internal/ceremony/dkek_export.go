@@ -60,11 +60,11 @@ func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, e
 
 // ExportShare returns the ID of the open export and the contents of this node's share file, which
 // is its partial encrypted under key. The key is derived from a password that the node never sees
-// (see [keyblob.NewShareKey]). The caller must wipe it.
+// (see [keyblob.NewShareKey]). The caller must wipe key.
 //
 // The release is recorded before the file is produced, and the audit trail records that caller has
-// fetched the file. ExportShare can be called again until a file is recorded with
-// [Manager.RecordFileWritten].
+// fetched the file. While the export is open, ExportShare can be called again until this node's file is
+// recorded with [Manager.RecordFileWritten].
 func (m *Manager) ExportShare(
 	ctx context.Context, caller local.Caller, key *hsm.Secret,
 ) (fsm.CeremonyID, []byte, error) {
@@ -141,7 +141,7 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the operators approved no file of this node's"}
 		case max(view.Time(), localTime) > verified.Request.Expires:
 			return nil, node.ExpiredError(view, "ceremony "+row.ID.String(), verified.Request.Expires)
-		case row.Written()[node.ID()]:
+		case row.Written()[node.ID()]: // Written returns the set of nodes that have recorded a file
 			return nil, &fsm.Error{
 				Code: fsm.Exists,
 				Message: fmt.Sprintf("%s has recorded its file in this export already, with SHA-256 %v: keep that one",

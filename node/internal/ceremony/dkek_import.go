@@ -223,8 +223,8 @@ func (m *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.Cer
 }
 
 // dealEnteredSecret splits the XOR of the entered shares into sub-shares, and stores them for the
-// runner. It returns an error if this node has already dealt in the ceremony: a dealing cannot be
-// replaced.
+// runner. It returns an error if view lacks the new sharing, or if this node has already dealt in the
+// ceremony: a dealing cannot be replaced.
 func (m *Manager) dealEnteredSecret(view *fsm.View, verified *approval.VerifiedCeremony, secret *dkek.Secret) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -28,6 +28,6 @@
 //     destroys one that is still needed, the node closes the ceremony as lost. It never does so
 //     because another node claims to have lost something.
 //   - Before it loads shares into an HSM, the node checks that the approved request names that HSM.
-//   - A node closes a ceremony that activates a new sharing only while enough holders confirm that
-//     they can read their new shares.
+//   - If the success of a ceremony can make a new sharing the current one, a node closes it as a
+//     success only after enough holders have confirmed that they can read their new shares.
 package ceremony

@@ -32,8 +32,8 @@ import (
 const MethodEscrow = "share.escrow"
 
 // OpenEscrow opens an escrow after which any options.Threshold of the people can reconstruct the
-// DKEK. A person whose Writer is zero is assigned to this node if it is a holder, and otherwise to
-// the first dealer.
+// DKEK. A person whose Writer is zero is assigned to this node if it is a holder of the current sharing,
+// and otherwise to the first dealer.
 func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options Options) (*Info, error) {
 	if len(people) > dkek.MaxHolders {
 		return nil, local.BadRequest("%d people: %d at most", len(people), dkek.MaxHolders)
@@ -68,6 +68,7 @@ func (m *Manager) planEscrow(
 	if err != nil {
 		return err
 	}
+	// An escrow does not replace the source sharing, so its dealing plan reuses that epoch and attempt.
 	plan := dkek.Plan{
 		Cluster:   req.Cluster,
 		Epoch:     source.Plan.Epoch,
@@ -90,8 +91,8 @@ func (m *Manager) planEscrow(
 		}
 	}
 
-	// The people are the holders of the plan, under IDs that are derived for this ceremony. A plan
-	// must list its holders in order of ID.
+	// In this dealing plan, the people take the place of the holders. Who().Holder returns a person's
+	// entry, whose Node is an ID that is derived for this ceremony. The entries must be in order of ID.
 	slices.SortFunc(people, func(a, b fsm.EscrowPerson) int {
 		idA, idB := a.Who().Holder(req.Ceremony).Node, b.Who().Holder(req.Ceremony).Node
 		return bytes.Compare(idA[:], idB[:])
@@ -101,7 +102,7 @@ func (m *Manager) planEscrow(
 	}
 	req.Escrow = &fsm.Escrow{Plan: plan, People: people}
 
-	// Escrows validates the plan against the list of people, which Whose returns.
+	// Whose returns the people as a list of dkek.Person.
 	if err := plan.ValidateEscrowPeople(req.Ceremony, req.Escrow.Whose()); err != nil {
 		return &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
 	}
@@ -130,7 +131,7 @@ func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremo
 		}
 	}
 
-	sharing := row.Escrowed(req) // nil until all dealings are recorded
+	sharing := row.Escrowed(req) // the people's sharing; nil unless all dealings are recorded and valid
 	switch {
 	case sharing == nil:
 		r.setActivity("waiting for the dealers")

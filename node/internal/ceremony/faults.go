@@ -25,7 +25,7 @@ import (
 // misbehaviourEnv is the environment variable that names a control file. The file is read at each
 // opportunity to misbehave, and its entire content selects one of the following.
 //
-// When the node releases its share:
+// When the node releases its share through [MethodRelease]:
 //
 //   - "a changed bit": it flips a bit of the encrypted share.
 //   - "another epoch": it labels the share with the next epoch.
@@ -36,7 +36,7 @@ import (
 //
 // When the node is a dealer, which publishes a commitment (a hash) of each sub-share that it deals:
 //
-//   - "another sub-share": it sends a sub-share that does not match its commitment.
+//   - "another sub-share": when a new DKEK is generated, it sends a sub-share that does not match its commitment.
 //   - "an old sub-share": it replays the sub-share that it sent in an earlier ceremony, signed anew.
 //   - "points of no polynomial": in a create, it commits to inconsistent sub-shares, and then reports
 //     the check value that other nodes have found.
@@ -60,7 +60,7 @@ func currentMisbehaviour() string {
 	return string(content)
 }
 
-// injectMisbehaviour replaces the handlers that send shares with ones that obey the control file, and
+// injectMisbehaviour replaces three handlers that send shares with ones that obey the control file, and
 // installs a failpoint hook that does the same for the node's own steps in a ceremony.
 func (m *Manager) injectMisbehaviour() {
 	node := &maliciousNode{manager: m}
@@ -183,9 +183,9 @@ func (c *replayCache) recordAndFindPrevious(entry replayEntry) (previous ShareRe
 	return previous, found
 }
 
-// tamperWithResponse records response in cache, and then modifies it as misbehaviour specifies. Unless
-// the misbehaviour concerns the signature, it signs the result, so that the recipient has to detect
-// the change by other means.
+// tamperWithResponse records response in cache, and then modifies it as misbehaviour specifies. Except
+// for "no signature" and "an old release as it was", it signs the modified response, so that the
+// recipient has to detect the change by other means.
 func (m *Manager) tamperWithResponse(
 	misbehaviour string, purpose fsm.ReleasePurpose, from *fsm.Member, request ShareRequest,
 	response *ShareResponse, cache *replayCache,
@@ -322,7 +322,7 @@ func (m *Manager) dealRandomSecret() error {
 // not lie on the same Shamir polynomial as the rest. That one belongs to another holder.
 func (m *Manager) dealInconsistentShares() error {
 	return m.forEachDealing(fsm.CeremonyCreate, func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
-		forged, err := dkek.Deal(request.Plan, m.node.ID(), nil)
+		forged, err := dkek.Deal(request.Plan, m.node.ID(), nil /* a new random secret */)
 		if err != nil {
 			return err
 		}
@@ -344,7 +344,7 @@ func (m *Manager) replaceDealing(row *fsm.Ceremony, forged *dkek.SubShares) {
 
 // reportCopiedKCV reports the check value from the replicated state as if this node's device had
 // computed it. In a reshare, that value is known in advance. In a create, it is known once another
-// node has reported it.
+// node has reported it. If this node is a dealer in either, the error includes errSkipCombine.
 func (m *Manager) reportCopiedKCV(ctx context.Context) error {
 	report := func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
 		sharing, ok := m.node.View().Sharing(request.Plan.Epoch, request.Plan.Attempt)

@@ -155,7 +155,8 @@ type Info struct {
 	Steps []Step
 	// Doing is this node's most recent activity in the ceremony, as text for display.
 	Doing string
-	// Trouble is the error of this node's most recent step, or "" if there was none.
+	// Trouble is the error of this node's most recent step, or "". Errors are suppressed while the node's
+	// state may be old. Doing and Trouble are both empty once the ceremony's runner has exited.
 	Trouble string
 	// Successor is the reshare that followed this provision, or zero if there is none.
 	Successor fsm.CeremonyID
