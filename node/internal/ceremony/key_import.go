@@ -117,12 +117,12 @@ func (m *Manager) SendImportKeys(ctx context.Context, id fsm.CeremonyID, encrypt
 	call := importKeysRequest{Ceremony: id, AppliedIndex: view.Index(), Sealed: encrypted}
 	recipient := row.Recipients[0]
 	if recipient == m.node.ID() {
-		_, err = m.handleImportKeys(ctx, nil, call)
+		_, err = m.handleImportKeys(ctx, nil /* caller, unused */, call)
 		return err
 	}
 	err = m.callMember(ctx, recipient, MethodImportKeys, call, new(local.Empty))
 	if err != nil && ctx.Err() == nil && !local.IsPeerResponse(err) {
-		return local.NoResponseError(view, recipient, false, err)
+		return local.NoResponseError(view, recipient, false /* hasSideEffects */, err)
 	}
 	return err
 }
@@ -192,6 +192,7 @@ func (m *Manager) decryptImportKeys(
 	if err != nil {
 		return nil, local.BadRequest("%v", err)
 	}
+	// Source is the hash that identifies a key.
 	isSameKey := func(got plainkey.Key, want fsm.ImportedKey) bool { return got.Source == want.Source }
 	if !slices.EqualFunc(keys, request.Import.Keys, isSameKey) {
 		plainkey.Wipe(keys...)
@@ -252,11 +253,12 @@ func (r *runner) stepKeyImport(
 			return abortIfPermanent(fmt.Errorf("%s@%d: %w", terms.Name, key.Version, err))
 		}
 	}
-	return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")
+	return r.closeCeremony(ctx, fsm.OutcomeSuccess, "" /* detail */)
 }
 
-// abortIfPermanent converts err to an [approval.AbortError], which makes the ceremony fail, if a
-// retry would produce the same error. It returns any other err, including nil, unchanged.
+// abortIfPermanent converts err to an [approval.AbortError], which makes the ceremony fail, if it is
+// a definite refusal (an [fsm.Error] with a known outcome) or [hsm.ErrUnsupported]. It returns any
+// other err, including nil, unchanged.
 func abortIfPermanent(err error) error {
 	isRefusal := errors.As(err, new(*fsm.Error)) && !errors.Is(err, replog.ErrOutcomeUnknown)
 	if isRefusal || errors.Is(err, hsm.ErrUnsupported) {
@@ -267,7 +269,7 @@ func abortIfPermanent(err error) error {
 
 // wrapImportKeys verifies the approvals of an import, and returns its keys wrapped under the DKEK.
 // It returns nil, nil while the keys or the approvals have yet to arrive. Once the keys are wrapped,
-// it wipes the ceremony's secrets, so that no plaintext key or share of it remains in memory.
+// it wipes the ceremony's secrets: the decryption key, and any shares of the DKEK that were gathered.
 func (r *runner) wrapImportKeys(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
 ) (wrapped []wrappedKey, err error) {

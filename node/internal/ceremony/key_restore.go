@@ -26,14 +26,14 @@ import (
 type keyTest func(ctx context.Context, d *scratchDevice, view *fsm.View) (string, error)
 
 // restoreAnyKey is a [keyTest] that passes as soon as one key is restored, which proves that the
-// device has the right DKEK. It also passes if there are no keys.
+// device has the right DKEK. It also passes if no live key version is wrapped under that DKEK.
 //
 // The test is needed if the shares may come from share files. The check value has only 64 bits, so a
 // person who enters such files, and who may know the DKEK, could search for a different DKEK with the
 // same check value.
 //
 // A key that cannot be restored proves nothing, because a single malicious member can commit bogus
-// keys. The test therefore continues with the next key, and fails only if none is restored.
+// keys. The test therefore continues with the next key, and aborts the ceremony only if none is restored.
 func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (string, error) {
 	versions, err := d.testableVersions(view)
 	if err != nil || len(versions) == 0 {
@@ -41,7 +41,7 @@ func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (strin
 	}
 
 	// A bogus key could also be wrapped under the attacker's DKEK, and would then pass. If the node's
-	// own device has the real DKEK, count only the keys that it accepts too.
+	// own device has the real DKEK and supports some of the keys, count only those that it accepts too.
 	versions, canCrossCheck := d.manager.ownDevice.FilterHoldable(ctx, view, d.kcv, versions)
 	for version := range device.LookupVersions(view, versions) {
 		if canCrossCheck {
@@ -82,7 +82,7 @@ func (d *scratchDevice) deviceFaultError(err error) error {
 // Its summary lists those that the device rejected. If mustRestoreAll is true, any rejection makes
 // the ceremony fail.
 func sampleKeyTest(sampleSize int, mustRestoreAll bool) keyTest {
-	return sampleKeyTestExcept(sampleSize, mustRestoreAll, nil)
+	return sampleKeyTestExcept(sampleSize, mustRestoreAll, nil /* isExcused */)
 }
 
 // sampleKeyTestExcept is like [sampleKeyTest], but drops a version from the sample if it cannot be

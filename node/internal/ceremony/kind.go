@@ -137,10 +137,11 @@ func ProvisionsDevices(kind fsm.CeremonyKind) bool {
 	return kindSpecs[kind].destination == intoOwnDevice
 }
 
-// MayEndDrill reports whether the success of a kind of ceremony can void an open drill. No drill is
-// scheduled while such a ceremony is open.
+// MayEndDrill reports whether a scheduled drill must wait for an open ceremony of the given kind,
+// because that ceremony, or a reshare that follows it, could void the drill.
 func MayEndDrill(kind fsm.CeremonyKind) bool { return kindSpecs[kind].mayEndDrill }
 
-// IsClientRequest reports whether a client's request can open a kind of ceremony. Such ceremonies
-// have their own quotas, and do not count towards [fsm.MaxOpenCeremonies].
+// IsClientRequest reports whether a kind of ceremony is the approval of a key operation or a permit,
+// which a client's request can open. Such ceremonies have their own quotas, so the scheduling of drills
+// does not count them towards [fsm.MaxOpenCeremonies].
 func IsClientRequest(kind fsm.CeremonyKind) bool { return kindSpecs[kind].clientRequest }

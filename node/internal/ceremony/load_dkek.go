@@ -17,16 +17,17 @@ import (
 //
 // Here, a quorum is a set of as many holders as the sharing's threshold. Each of their shares yields
 // one partial, and the XOR of the partials is the DKEK. A device that can compute this XOR itself
-// receives the partials one at a time, so that the DKEK never exists in the host's memory. For any
-// other device, the host combines the partials and imports the result as a single share.
+// (Combines, in its capabilities) receives the partials one at a time, so that the host does not have
+// to compute the DKEK. For any other device, the host combines the partials and imports the result as
+// a single share. With a threshold of 1, the only partial is the DKEK.
 
 // loadDKEKIntoDevice loads the DKEK into this node's own device, using the shares of quorum in
 // r.gathered, and returns the DKEK's check value. The caller must compare that with the expected one.
 //
 // Normally the device is erased first. A call after a failure erases it again, so no half-finished
 // import is ever continued. There are two exceptions, in which the device is not erased: it already
-// has the DKEK that is being imported, along with other programs' keys, or it can change its DKEK in
-// place during a rekey.
+// has the DKEK that is being imported, along with keys that are to be adopted, or it can change its
+// DKEK in place during a rekey.
 func (r *runner) loadDKEKIntoDevice(
 	ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID,
 ) (dkek.KCV, error) {
@@ -41,7 +42,7 @@ func (r *runner) loadDKEKIntoDevice(
 		// Compute the check value from the shares instead.
 		var kcv dkek.KCV
 		const combine = true
-		err := feedQuorum(r.gathered, quorum, combine, dkek.KCV{}, func(combined *dkek.Secret) error {
+		err := feedQuorum(r.gathered, quorum, combine, dkek.KCV{} /* unchecked */, func(combined *dkek.Secret) error {
 			kcv = dkek.KCVOf(combined)
 			return nil
 		})
@@ -132,6 +133,7 @@ func (r *runner) eraseDeviceAndImportDKEK(
 // as lost. After a theft, the plan continues with a rekey to replace that DKEK.
 func reprovisionFollows(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	for former := range view.FormerDevices() {
+		// Exposure names the DKEK that the device must be assumed to contain.
 		if former.Lost != "" && former.Exposure(view).KCV == request.Source.KCV {
 			return marker.HasStep(request.Reason)
 		}

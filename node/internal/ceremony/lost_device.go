@@ -61,8 +61,8 @@ func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
 		return nil
 	}
 
-	// This ceremony starts a rekey. That cannot be undone, and it cannot finish until every member's
-	// device has the new DKEK, so check all of those devices now.
+	// This ceremony starts a rekey. That cannot be undone, and it goes on to load the new DKEK into
+	// the members' own devices, so check all of those devices now.
 	for _, member := range local.SortedMembers(view) {
 		if member.Device == nil {
 			continue

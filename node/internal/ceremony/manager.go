@@ -16,18 +16,18 @@ import (
 )
 
 const (
-	// PeerCallTimeout limits one call to another node.
+	// PeerCallTimeout is the usual limit on one call to another node.
 	PeerCallTimeout = 10 * time.Second
 
 	// stepInterval is how often a runner steps if nothing wakes it, and also the minimum delay
 	// after a step that failed.
 	stepInterval = time.Second
 
-	// catchUpTimeout is how long a holder waits for its replicated state to catch up with that of
-	// the node that requests its share.
+	// catchUpTimeout is how long a node waits for its replicated state to catch up with that of a
+	// caller that requests a share or delivers the keys of an import.
 	catchUpTimeout = 2 * time.Second
 
-	// preparedKeyTTL is how long a recipient key is retained if its ceremony is not opened.
+	// preparedKeyTTL is the age after which a recipient key may be wiped if its ceremony was not opened.
 	preparedKeyTTL = 10 * time.Minute
 
 	// maxRecipientKeys limits the number of recipient keys in memory, including those of open

@@ -20,8 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. Each
-// OpenX method passes it a fill function, which sets the fields of the ceremony request that are
+// This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. An
+// OpenX method supplies a fill function, which sets the fields of the ceremony request that are
 // specific to its kind. An open ceremony then waits for approvals, and is carried out by a [runner]
 // on each node.
 
@@ -46,14 +46,15 @@ type Options struct {
 
 	// Node is the recipient in a provision, drill or key import. Zero means this node.
 	Node dkek.NodeID
-	// Successor, in a provision, adds a subsequent reshare to Holders, which the same approvals cover.
+	// Successor, in a provision, announces a subsequent reshare among Holders, which the same approvals
+	// cover. It implies NewDKEK.
 	Successor bool
 	// Replaces, in a provision, is the holder that the subsequent reshare drops. It implies Successor.
 	Replaces dkek.NodeID
 
 	// Sharing, in a drill, is the sharing to test. Zero means the current one.
 	Sharing fsm.SharingRef
-	// Sample, in a drill, is the number of keys to test. 0 means defaultDrillSampleSize.
+	// Sample, in a drill, is the number of key versions to test. 0 means defaultDrillSampleSize.
 	Sample int
 
 	// NewDKEK, in a provision during a rekey, loads the new DKEK even if the keys have yet to be
@@ -68,7 +69,7 @@ type Options struct {
 	AcceptOutage, AllowCollection bool
 }
 
-// defaultDrillSampleSize is the number of keys that a drill tests if [Options.Sample] is 0.
+// defaultDrillSampleSize is the number of key versions that a drill tests if [Options.Sample] is 0.
 const defaultDrillSampleSize = 10
 
 // OpenCreate opens the ceremony that generates the cluster's first DKEK, deals its shares, and
@@ -105,7 +106,7 @@ func planGeneratedDKEK(view *fsm.View, options Options) (*dkek.Plan, error) {
 
 // OpenReshare opens a ceremony that replaces all shares with new shares of the same DKEK.
 func (m *Manager) OpenReshare(ctx context.Context, options Options) (*Info, error) {
-	return m.OpenReshareWithParent(ctx, options, nil)
+	return m.OpenReshareWithParent(ctx, options, nil /* parent */)
 }
 
 // OpenReshareWithParent is like [Manager.OpenReshare]. If parent is not nil, it refers to the
@@ -239,7 +240,8 @@ func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, sour
 	}
 
 	// A drill can wait for holders that are merely unreachable. So the holders are queried only if
-	// the state shows that too few shares are left even when all members respond.
+	// the state shows that too few shares are left even when all members respond. Lost describes such
+	// a loss, and is "" if there is none.
 	if ok && survey.Stored(view).Lost() != "" {
 		if err := m.checkSharesAvailable(ctx, sharing); err != nil {
 			return err
@@ -430,7 +432,7 @@ func (m *Manager) prepareRecipients(
 		prepare.ImportedKCV = kcv[:]
 	}
 
-	// A recipient's own device is erased to load the DKEK, so no other member may be using it.
+	// A recipient's own device is normally erased to load the DKEK, so no other member may be using it.
 	if !prepare.Scratch && !prepare.KeyImport && !prepare.InHostMemory {
 		if err := device.CheckRecipientsNotShared(m.node.View(), recipients, req); err != nil {
 			return nil, err
@@ -509,6 +511,7 @@ func newDealingPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
 		Holders:   holders,
 	}
 
+	// If view no longer contains the last attempt, it is unknown whether shares of it remain.
 	lastAttemptKnown, sharesMayRemain := false, false
 	for sharing := range view.Sharings() {
 		if sharing.Plan.Epoch != cluster.Epoch {

@@ -20,8 +20,8 @@ import (
 func (m *Manager) checkProvisionOutage(
 	ctx context.Context, view *fsm.View, target dkek.NodeID, req *fsm.CeremonyRequest,
 ) error {
-	// Until the keys have been rewrapped under the new DKEK, another check refuses to erase the
-	// device.
+	// Until the keys have been rewrapped under the new DKEK, a device that has the former DKEK is not
+	// erased at all: Device.CheckDKEKErasable refuses that.
 	if _, rekeying := view.FormerSharing(); !rekeying || view.RewrapDue() {
 		return nil
 	}
@@ -38,8 +38,9 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	if !rekeying {
 		return nil
 	}
-	// HasDKEK is false if the device fails to respond, which must not bypass the check. So the cached
-	// result of the last probe counts too, unless this runner may have erased the device since.
+	// HasDKEK is false if the device fails to respond. So the cached result of the last probe
+	// (HasFormerDKEK) counts too, unless this runner may have erased the device since. If that probe
+	// failed as well, the check is skipped.
 	hadFormerDKEK := r.manager.device.HasFormerDKEK(r.node.View()) && !r.ownDevice.initialiseStarted
 	hasFormerDKEK := hadFormerDKEK || r.manager.device.HasDKEK(ctx, former.KCV)
 	if !hasFormerDKEK {
@@ -65,7 +66,7 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 // the outage, and is "" if there is none.
 //
 // If the nodes use a host program's Raft log (facts.Hosted), req cannot accept an outage: the
-// provision needs that log, and the log may need one of the keys.
+// provision needs that log, and the host program may need one of the keys to run it.
 func checkOutageAccepted(facts safety.Facts, outage string, req *fsm.CeremonyRequest) error {
 	if outage == "" || (facts.OutageAcceptable() && req.AcceptsOutage()) {
 		return nil

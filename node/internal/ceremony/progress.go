@@ -13,7 +13,7 @@ import (
 // the functions that compute them to the kinds of ceremony.
 //
 // In both, a report is a recipient's signed statement of the check value that it obtained from a
-// quorum of shares. A recipient commits it when it has finished its work.
+// quorum of shares, that is, from as many as the threshold. In a key import there are no reports.
 
 // An addStepFunc adds one node's task to a list of steps. Its arguments become the fields of a [Step].
 type addStepFunc func(id dkek.NodeID, task string, done bool)

@@ -57,7 +57,7 @@ func (r *runner) describeRejectedShares() string {
 }
 
 // provisionOwnDevice loads the DKEK into this node's device, checks that the device can restore a
-// key, and commits a report.
+// key (if there is any that it could load), and commits a report.
 func (r *runner) provisionOwnDevice(
 	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony,
 	row *fsm.Ceremony, sharingRow *fsm.SharingRow,
@@ -92,7 +92,7 @@ func (r *runner) provisionOwnDevice(
 	if err := r.manager.device.ReportIfChanged(ctx); err != nil {
 		return err
 	}
-	return r.commitReport(ctx, sharingRow, quorum, kcv, info, false)
+	return r.commitReport(ctx, sharingRow, quorum, kcv, info, false /* isScratch */)
 }
 
 // gatherAndLoadDKEK checks this node's device, gathers any quorum of sharing, and loads the DKEK
@@ -103,7 +103,7 @@ func (r *runner) gatherAndLoadDKEK(
 	if err := r.checkMayProvision(ctx, verified.Request); err != nil {
 		return nil, dkek.KCV{}, err
 	}
-	quorum, err := r.gatherShares(ctx, view, verified, sharing, nil)
+	quorum, err := r.gatherShares(ctx, view, verified, sharing, nil /* any quorum */)
 	if err != nil {
 		return nil, dkek.KCV{}, err
 	}
@@ -188,7 +188,8 @@ func (r *runner) runDrill(
 // The current sharing is tested with any one quorum, and the drill fails if a key in the sample
 // cannot be restored. A staged sharing, which is not current yet, is tested with all of its
 // [dkek.ProofQuorums]. Keys of the sample that cannot be restored are then only listed in the
-// summary, so that a key that one member has fabricated cannot block the sharing.
+// summary, so that a key that one member has fabricated cannot block the sharing. The drill still fails
+// if [restoreAnyKey] or one of the [runner.retirementKeyTests] does.
 func (r *runner) proveDrillQuorums(
 	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharingRow *fsm.SharingRow,
 ) (summary string, err error) {

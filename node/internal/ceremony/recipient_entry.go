@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
 
-// This file implements two calls between members, both of which are used to open a ceremony.
+// This file implements two calls between members that are needed to open a ceremony.
 //
 // With [MethodPrepare], the opener obtains an entry from each recipient, that is, from each node
 // that is to receive shares or keys. An entry is a signed [fsm.RecipientStatement]. It names a new
@@ -39,7 +39,7 @@ type PrepareRequest struct {
 	Incarnation uint64         `cbor:"2,keyasint"`
 
 	// Epoch and Attempt identify the new sharing in a create or reshare. In other ceremonies, they
-	// identify the sharing whose shares are released.
+	// identify the sharing whose shares are released, if there is one.
 	Epoch   uint64 `cbor:"3,keyasint"`
 	Attempt uint64 `cbor:"4,keyasint"`
 
@@ -65,8 +65,8 @@ func (m *Manager) handlePrepare(ctx context.Context, _ *fsm.Member, req PrepareR
 }
 
 // prepareEntry generates and stores a recipient key for a ceremony, and returns the entry that
-// announces it, signed with the node key. A repeated request for the same ceremony gets the same
-// entry, unless the node key has been rotated in between.
+// announces it, signed with the node key. A repeated request for the same ceremony checks the device
+// again, and then gets the same entry, unless the recipient key has been wiped or the node key rotated.
 func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Signed, error) {
 	nodeKey := m.node.CurrentKey()
 	self := nodeKey.Holder(m.node.ID())
@@ -192,9 +192,9 @@ func deviceRefusalError(ctx context.Context, err error) error {
 }
 
 // checkDeviceNeedsDKEK returns an error if this node's device already has the cluster's DKEK,
-// because sending shares to it would be a risk without benefit. It also returns an error if the
-// node cannot log in to the device, which may then hold the DKEK and every key, and must not be
-// erased unseen.
+// because sending shares to it would be a risk without benefit. It also returns an error if a
+// problem with the PIN prevents a login to the device, which may then hold the DKEK and every key, and
+// must not be erased unseen. It returns nil if the cluster has no DKEK yet.
 //
 // The check applies only before a ceremony is opened. A provision that is already open and finds the
 // DKEK in the device is handled by [runner.provisionOwnDevice].

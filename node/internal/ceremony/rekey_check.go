@@ -30,10 +30,10 @@ import (
 //
 // Step 1 cannot be undone, and no key can be created from then until step 3 is under way. This file
 // therefore looks for obstacles in advance. It queries the members about their shares and devices,
-// and has them rehearse a rewrap in their scratch devices.
+// and for each kind of hardware device has one member rehearse a rewrap in its scratch device (a trial).
 
 // MethodRekeyCheck is the peer call that asks a member what would prevent its device from being
-// provisioned with a new DKEK.
+// provisioned with a new DKEK, or asks it to run a trial.
 const MethodRekeyCheck = "rekey.check"
 
 // rekeyCheckRequest is the request of [MethodRekeyCheck].
@@ -61,7 +61,8 @@ type RekeyCheck struct {
 	// Obstacles lists the problems that block the rekey, with advice on what to do.
 	Obstacles []string
 	// Writer and Checker are the members that would rewrap the keys and verify the result. They are
-	// zero if no rewrap lies ahead, or if no members qualify. A single-member cluster has no Checker.
+	// zero if no rewrap lies ahead, if no members qualify, or if the command version is too low for a
+	// rekey. A single-member cluster has no Checker.
 	Writer, Checker dkek.NodeID
 	// Outages is the subset of Obstacles that operators can override by accepting that some keys
 	// are temporarily unavailable.
@@ -128,6 +129,7 @@ func (m *Manager) checkNextRekeyStep(
 		return m.checkRekeyReprovision(ctx, view)
 	default:
 		// Step 2 is next. Problems with step 3 are only warnings, so that they do not delay it.
+		// Stops describes where the rekey would stop later, and Refills what is left of step 3.
 		facts := m.survey.WithKeyNames(view)
 		check.Warnings = append(facts.Stops(), facts.Refills().Outages...)
 		if err := m.checkRewrapShares(ctx, view); err != nil {
@@ -166,6 +168,7 @@ func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (ch
 		// People hold escrow or share files of the former DKEK, but none of the new one.
 		check.Warnings = []string{safety.EscrowStop}
 	}
+	// Warn of hardware that already fails to load keys, and of devices that are recorded as lost.
 	check.Warnings = slices.Concat(check.Warnings, remaining.Failing(), remaining.Lost)
 
 	for _, d := range slices.Concat(remaining.Software, remaining.Hardware) {
@@ -208,7 +211,7 @@ func (m *Manager) findRekeyObstacles(
 	}
 	current, ok := view.ProvenSharing()
 	if !ok || current.Plan.Former.RetainsShares() {
-		// There is no DKEK, or the previous rekey is unfinished. obstacles already says so.
+		// There is no DKEK, or the previous rekey is unfinished, so obstacles is not empty.
 		return obstacles, nil, nil
 	}
 
