@@ -33,7 +33,7 @@ const (
 	// command stays below [fsm.MaxCommandBytes].
 	maxRewrapBatchBytes = 60 << 10
 
-	// rewrapItemOverhead is the number of bytes that are allowed for each item in addition to its blob.
+	// rewrapItemOverhead is the number of bytes that are budgeted for each item in addition to its blob.
 	rewrapItemOverhead = 72
 
 	// maxListedVersions limits how many key versions the outcome of a failed rewrap lists by name.
@@ -140,6 +140,7 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 // stepRewrap advances an approved rewrap. The runner calls it repeatedly, so it returns nil when it
 // has to wait.
 //
+// The ceremony's recipients, which receive the shares, are the writer and the checker.
 // The writer commits the new blobs, and then a signed report that it has finished. After that report,
 // the checker verifies the blobs and commits its own report. In its next step it closes the ceremony.
 func (r *runner) stepRewrap(
@@ -159,8 +160,8 @@ func (r *runner) stepRewrap(
 	case r.hasReported(row):
 		r.wipeSecrets()
 		if view.RekeyCounts().NotRewrapped > 0 {
-			// A key that a restore had lost was recovered from a device during the rewrap. It is
-			// still wrapped under the former DKEK.
+			// A key was adopted during the rewrap: a restore had dropped it from the replicated
+			// state, and it was added again from a device. It is still wrapped under the former DKEK.
 			return &approval.AbortError{Detail: "a key was adopted meanwhile: open it again"}
 		}
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")
@@ -187,7 +188,7 @@ func (r *runner) stepRewrap(
 		}
 		return nil
 	}
-	quorum, err := r.withBothDKEKs(ctx, view, verified, doOwnPart)
+	shareHolders, err := r.withBothDKEKs(ctx, view, verified, doOwnPart)
 	if err != nil {
 		return err
 	}
@@ -195,7 +196,7 @@ func (r *runner) stepRewrap(
 	sharing, _ := view.Sharing(request.Source.Epoch, request.Source.Attempt) // withBothDKEKs has found it
 
 	const isScratch = true // the node's own device was not used
-	return r.commitReport(ctx, sharing, quorum, request.Source.KCV, hostDeviceInfo, isScratch)
+	return r.commitReport(ctx, sharing, shareHolders, request.Source.KCV, hostDeviceInfo, isScratch)
 }
 
 // withBothDKEKs gathers shares of the former and the new DKEK, and passes both DKEKs to use. They are
@@ -255,7 +256,8 @@ func computeRewrappedBlob(
 	if item.Blob, err = keyblob.Rewrap(formerDKEK, newDKEK, formerBlob); err != nil {
 		return item, false, err
 	}
-	// Some imported versions store a hash of their wrapped key, which changes with the DKEK.
+	// Some imported versions store a hash of their wrapped key, which changes with the DKEK. Despite
+	// its name, item.Wrapped is that hash.
 	if version.WrappedHash() != nil {
 		item.Wrapped = keyblob.ShortKeyHash(item.Blob)
 	}
@@ -328,7 +330,7 @@ func (r *runner) verifyRewrappedBlobs(ctx context.Context, formerDKEK, newDKEK *
 	var failed failedVersions
 	view := r.node.View()
 	visited := 0
-	for version := range view.AllVersions(fsm.VersionRef{}) {
+	for version := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
 		if visited%fsm.MaxBatchItems == 0 {
 			if err := r.checkStillLive(ctx, r.node.View()); err != nil {
 				return err

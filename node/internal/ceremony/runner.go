@@ -41,7 +41,7 @@ type runner struct {
 
 	mu           sync.Mutex // protects the following fields
 	activity     string     // what the runner is doing or waiting for, for display
-	lastErr      error      // the error of the last step, or nil
+	lastErr      error      // of the last step; nil if it succeeded or may have seen an old state
 	failingSince time.Time  // when the current series of failures began, if lastErr is not nil
 }
 
@@ -53,8 +53,9 @@ func (r *runner) wake() {
 	}
 }
 
-// run performs a step whenever the runner is woken, and otherwise once per stepInterval. It returns
-// when no work is left or ctx is done, and then wipes the ceremony's secrets.
+// run performs a step whenever the runner is woken, and otherwise once per stepInterval. After a failed
+// step, it pauses for at least stepInterval. It returns when no work is left or ctx is done, and then
+// wipes the ceremony's secrets.
 func (r *runner) run(ctx context.Context) {
 	ticker := time.NewTicker(stepInterval)
 	defer ticker.Stop()
@@ -87,8 +88,8 @@ func (r *runner) run(ctx context.Context) {
 	}
 }
 
-// wipeSecrets wipes the ceremony's secrets from memory: the gathered shares, the recipient key and
-// the dealt sub-shares.
+// wipeSecrets wipes the ceremony's secrets from memory: the gathered shares, the dealt sub-shares
+// and the recipient key, with which this node decrypts the shares that it receives.
 func (r *runner) wipeSecrets() {
 	r.gathered.wipe()
 	r.gatheredFormer.wipe()
@@ -129,8 +130,8 @@ func (r *runner) setActivity(activity string) {
 // step performs this node's next step in the ceremony, and reports whether the runner can exit.
 //
 // If the kind's [stepFunc] returns an [approval.AbortError] or [ErrLost], step closes the ceremony
-// as failed or lost, provided that this node's role allows it to. Any other error is returned, and
-// leads to a retry.
+// as failed or lost, provided that this node's role allows it to ([fsm.Ceremony.MayGiveUp]). Otherwise
+// the error is returned and leads to a retry, unless the ceremony was closed during the step.
 func (r *runner) step(ctx context.Context) (done bool, err error) {
 	view := r.node.View()
 	row, ok := view.Ceremony(r.id)
@@ -140,7 +141,7 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 	if row.Outcome != fsm.OutcomeOpen {
 		return r.stepAfterClose(ctx, view, row)
 	}
-	req, err := fsm.ParseCeremonyRequest(row.Open)
+	req, err := fsm.ParseCeremonyRequest(row.Open) // row.Open is the encoded ceremony request
 	if err != nil {
 		return false, err
 	}
@@ -178,8 +179,8 @@ func (r *runner) closeAsExpired(
 	// Wipe first, because a node that is cut off from the cluster cannot close the ceremony.
 	r.wipeSecrets()
 
-	// A wrong clock is the best explanation, if there is one. Query the members again, since a
-	// clock may have been set a moment ago.
+	// If a member's clock is wrong, give that as the reason for the expiry, and otherwise list the
+	// unfinished steps. Query the members' status again, since a clock may have been set a moment ago.
 	r.node.RefreshReports(ctx, view)
 	detail := cmp.Or(r.node.ClockWarnings(), r.manager.describeUnfinishedSteps(view, row, req))
 	return r.closeCeremony(ctx, fsm.OutcomeExpired, detail)
@@ -196,7 +197,7 @@ func onceApproved(next stepFunc) stepFunc {
 		switch {
 		case keyGone && !r.hasReported(row) && !r.isAlreadyProvisioned(ctx, row, req):
 			return r.confirmKeyLost(ctx)
-		case row.Approved == 0:
+		case row.Approved == 0: // not approved yet
 			r.setActivity("waiting for approvals")
 			return nil
 		}
@@ -204,9 +205,9 @@ func onceApproved(next stepFunc) stepFunc {
 	}
 }
 
-// confirmKeyLost is called when this node's recipient key is gone. It returns [ErrLost], unless the
-// latest state shows that the key is no longer needed. After a restart, the local state may not yet
-// contain a report that the node had already committed.
+// confirmKeyLost is called when this node's recipient key is gone. It returns [ErrLost] if the
+// latest state confirms that the key is still needed. The local state is not enough: after a restart,
+// it may not yet contain a report that the node had already committed.
 func (r *runner) confirmKeyLost(ctx context.Context) error {
 	view, err := r.node.LatestView(ctx)
 	if err != nil {
@@ -219,7 +220,8 @@ func (r *runner) confirmKeyLost(ctx context.Context) error {
 }
 
 // hasReported reports whether this node has committed a report in the ceremony, that is, a signed
-// statement of the check value that it obtained from a quorum of shares.
+// statement of the check value that it obtained from a quorum of shares. In this file, a quorum is a
+// set of holders whose number equals the sharing's threshold, not a Raft majority.
 func (r *runner) hasReported(row *fsm.Ceremony) bool { return hasReportFrom(row.Reports, r.node.ID()) }
 
 // isAlreadyProvisioned reports whether the ceremony is a provision and this node's device already
@@ -252,7 +254,8 @@ func (r *runner) closeCeremony(ctx context.Context, outcome fsm.Outcome, detail 
 //  1. Each dealer splits a secret into sub-shares, and commits its dealing.
 //  2. Each holder collects its sub-shares, stores them as its share, and acknowledges that. When all
 //     holders have done so, the sharing is staged.
-//  3. Each holder proves a quorum of the new shares in a device, and commits a report.
+//  3. Each holder that has a device for it proves a quorum of the new shares, and commits a report.
+//     To prove a quorum is to load its shares into a device and obtain the expected check value.
 //  4. The leader closes the ceremony.
 func (r *runner) stepCreateOrReshare(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest,
@@ -312,7 +315,7 @@ func (r *runner) stepCreateOrReshare(
 		return r.closeCeremony(ctx, fsm.OutcomeUnproven, "no scratch device at "+strings.Join(names, ", ")+
 			": the shares of before stay until a drill at each has proven the new ones")
 	}
-	return r.succeedIfHoldersAvailable(ctx, view, sharing, "")
+	return r.succeedIfHoldersAvailable(ctx, view, sharing, "" /* detail */)
 }
 
 // checkDeviceBeforeDeal checks, in a create, that the DKEK can be loaded into this recipient's
@@ -367,16 +370,17 @@ func (m *Manager) holdersWithoutProofDevice(view *fsm.View, req *fsm.CeremonyReq
 }
 
 // assignedProofQuorum returns the quorum of new shares that a holder must prove, or nil if id is
-// not a holder. Every holder proves one, because it erases its old share only after it has obtained
-// the check value itself.
+// not a holder. Every holder is assigned one, because it erases its old share only after it has
+// obtained the check value itself.
 //
 // A dealer that dealt inconsistently may also lie in its report, so the reports of the other
 // holders alone must expose it. The [dkek.ProofQuorums] are therefore assigned round-robin, which
 // gives each of them at least two provers.
 //
-// The exception is an odd number of holders with the lowest threshold, which leaves the last quorum
-// with a single prover. The second prover of the first quorum then proves an extra quorum instead.
-// It contains the last holders of the first and the last quorum, and so can stand in for either.
+// The exception is an odd number of holders with a bare majority as the threshold, which leaves the
+// last quorum with a single prover. The second prover of the first quorum then proves an extra quorum
+// instead. The extra quorum contains the last holder of the first quorum and the last holder of the
+// last quorum, and so can stand in for either.
 // With holders A to E and a threshold of 3, they prove ABC, ABD, ABE, ACE and ABD in that order,
 // where ACE is the extra quorum.
 func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {

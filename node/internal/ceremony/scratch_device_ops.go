@@ -12,8 +12,9 @@ import (
 )
 
 // A scratchDevice is an open scratch device: a device that holds the DKEK only temporarily, while the
-// node compares its check value and tests keys in it. It is either a token from the node's
-// configuration or a software device in memory. See [ScratchManager].
+// node compares its check value and tests keys in it. It is either a token, that is, a card or
+// other device that the node's configuration names, or a software device in memory. See
+// [ScratchManager].
 //
 // A device from [ScratchManager.lockAndOpen] holds the manager's lock, and must be released with
 // [scratchDevice.eraseAndClose].
@@ -29,8 +30,8 @@ type scratchDevice struct {
 func (d *scratchDevice) name() string { return d.info.Kind + " " + d.info.Serial }
 
 // checkMayProvision returns an error if the configured scratch token is unusable, or is not the one
-// that request names. A node calls it before it gathers shares, so that none is released in vain. If
-// no token is configured there is nothing to check, since a device in memory is created on demand.
+// that request names. A node calls it before it gathers shares, so that none is released in vain. It
+// checks nothing if no token is configured.
 func (s *ScratchManager) checkMayProvision(ctx context.Context, request *fsm.CeremonyRequest) error {
 	if s.openToken == nil {
 		return nil
@@ -94,7 +95,8 @@ func (d *scratchDevice) loadDKEK(ctx context.Context, gathered *gatheredShares, 
 		_, err := d.ImportShare(ctx, secret)
 		return err
 	}
-	// The zero check value disables the comparison in feedQuorum.
+	// feedQuorum passes importShare the partial of each holder, or else the combined DKEK. The zero
+	// KCV tells it not to compare the check value.
 	if err := feedQuorum(gathered, quorum, combineInHost, dkek.KCV{}, importShare); err != nil {
 		return err
 	}
@@ -150,11 +152,11 @@ func (d *scratchDevice) markMayHoldDKEK() error {
 	if !d.isPersistent() {
 		return nil
 	}
-	return d.manager.setPendingErasure(d.info.Serial, true)
+	return d.manager.setPendingErasure(d.info.Serial, true /* mayHoldDKEK */)
 }
 
 // initialise erases the device, sets its label and user PIN, and configures it for a DKEK of
-// shareCount shares.
+// shareCount shares. A PKCS #11 token that its owner has initialised retains its PIN, which must match.
 func (d *scratchDevice) initialise(ctx context.Context, shareCount int) error {
 	pin, err := d.PIN(ctx)
 	if err != nil {
@@ -184,7 +186,7 @@ func (d *scratchDevice) initialise(ctx context.Context, shareCount int) error {
 	if err != nil || !d.isPersistent() {
 		return err
 	}
-	// pin is now the token's user PIN, even if the token has rejected it in the past.
+	// pin is now known to be the token's user PIN, even if the token has rejected it in the past.
 	return d.manager.ownDevice.RejectedPINs().ClearUserPIN(d.info.Serial, pin)
 }
 
@@ -214,5 +216,5 @@ func (d *scratchDevice) eraseIfNeeded(ctx context.Context) error {
 		return fmt.Errorf("node: scratch device %s was not erased, and may hold the DKEK: it is tried again: %w",
 			d.name(), err)
 	}
-	return d.manager.setPendingErasure(d.info.Serial, false)
+	return d.manager.setPendingErasure(d.info.Serial, false /* mayHoldDKEK */)
 }

@@ -20,8 +20,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// ScratchLabel is the label that marks a token as a scratch device. A configured scratch token is
-// used only if it is blank or has this label, and it receives the label whenever it is erased.
+// ScratchLabel is the label that marks a token (a card or other configured device) as a scratch device.
+// A configured scratch token is used only if it is blank or has this label, and it receives the label
+// whenever the node erases it.
 const ScratchLabel = "keycustodian scratch"
 
 const (
@@ -32,7 +33,7 @@ const (
 	// scratchEraseInterval is how often the node retries the erasure of such a token.
 	scratchEraseInterval = time.Minute
 
-	// scratchLockTimeout is how long a caller waits for a scratch device that is in use. A short wait is
+	// scratchLockTimeout is how long lockAndOpen waits for a scratch device that is in use. A short wait is
 	// worthwhile, because the current user may only be reading the serial number, or erasing the device
 	// after a ceremony. It is well below PeerCallTimeout, so that a remote caller receives
 	// errScratchBusy before its call times out.
@@ -66,7 +67,7 @@ const inMemorySerial = "memory"
 // ScratchManager manages a node's scratch device.
 //
 // To prove that shares are correct, a node must load them into a device, which erases that device's
-// contents. It uses a scratch device for this, so that its own device can stay in service. The scratch
+// contents. If its own device is to stay in service, it uses a scratch device for this. The scratch
 // device is the token named in the node's configuration. If there is none, and the node's own device
 // is a software device, then the host has the DKEK anyway, and a software device in memory is used.
 // Otherwise the node has no scratch device.
@@ -80,7 +81,7 @@ type ScratchManager struct {
 	// openToken opens the configured scratch token. It is nil if none is configured.
 	openToken func(context.Context) (hsm.Token, error)
 
-	// lock is held while the scratch device is open. Take locks it, and Give unlocks it.
+	// lock is held while the scratch device is open.
 	lock wait.Lock
 
 	// NewMemoryDevice returns a blank software device in memory. Tests replace it.
@@ -260,10 +261,12 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 			"give its URI a pin-source and a so-pin-source", d.name())
 	}
 
-	// If a device cannot combine shares, its host has to combine them in memory. That is acceptable for
-	// a scratch device only if the host does the same for the node's own device, as with a PKCS #11
-	// token. A card combines shares itself, so its host must not see the DKEK. A software scratch device
-	// exposes the DKEK too. None of this matters if the node's own device is software.
+	// Unless the node's own device is software, whose host has the DKEK anyway, two kinds of scratch
+	// device are refused because they would expose the DKEK to the host:
+	//
+	//   - a software device;
+	//   - a device that cannot combine shares, so that the host has to combine them in memory, if the
+	//     node's own device can. An example is a PKCS #11 token at a node whose own device is a card.
 	newlyCombinesInHost := !d.Capabilities().Combines && s.ownDevice.Capabilities().Combines
 	exposesDKEK := devicekind.Named(d.info.Kind).Software || newlyCombinesInHost
 	if !s.ownDevice.ProbeIsSoftware(ctx) && exposesDKEK {
@@ -303,7 +306,8 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 }
 
 // checkNoForeignObjects returns an error if the token d holds objects, which must belong to another
-// program. It skips a token that may hold the DKEK, because that token has to be erased in any case.
+// program. It skips a token that may hold the DKEK, because that token has to be erased in any case,
+// and a token that cannot be listed with the configured PIN.
 func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDevice) error {
 	if pending, err := s.pendingErasures(); err != nil || slices.Contains(pending, d.info.Serial) {
 		return err
@@ -319,8 +323,7 @@ func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDe
 		return d.login(ctx, pin)
 	})
 	if device.IsPINError(err) {
-		// The objects cannot be listed with the configured PIN. Rely on the caller's check that the
-		// token is blank or labelled as a scratch device.
+		// Rely on the caller's check that the token is blank or labelled as a scratch device.
 		return nil
 	}
 	if err != nil {

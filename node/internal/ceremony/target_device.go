@@ -81,7 +81,7 @@ func (r *runner) checkTargetDevice(ctx context.Context, req *fsm.CeremonyRequest
 // checkMayProvision returns an error if the DKEK may not or cannot be loaded into this node's own
 // device. It is called before shares are requested, since every share that is sent is a risk.
 //
-// Once gathering has begun, only [runner.checkTargetDevice] applies. Aborting for a missing PIN
+// Once shares are being gathered, only [runner.checkTargetDevice] applies. Aborting for a missing PIN
 // would then waste the shares that were sent, whereas the PIN can still be corrected.
 func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest) error {
 	if err := r.checkTargetDevice(ctx, req); err != nil {
@@ -91,12 +91,14 @@ func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest
 		return nil
 	}
 
-	// Two kinds of device are not erased: one that already has the imported DKEK and other
-	// programs' objects, and one that can switch from the former DKEK to the new one in place.
+	// Two kinds of device are not erased, and so need no check of their PINs: one that already has
+	// the imported DKEK and keys that are to be adopted into the cluster, and a software device that
+	// can switch from the former DKEK to the new one in place.
 	if r.manager.device.IsPreservedByImport(ctx, importedKCV(req)) {
 		return nil
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
+		// The device has the former DKEK, so its state is Ready. A rekey may still need that DKEK.
 		return r.manager.device.CheckDKEKErasable(ctx, hsm.Info{State: hsm.Ready, Serial: r.manager.device.Serial()})
 	}
 

@@ -19,7 +19,8 @@ import (
 )
 
 const (
-	// attestationDir is the subdirectory of the node's data directory that holds the statements.
+	// attestationDir is the subdirectory of the node's data directory that holds the statements, in
+	// which cards attest that they generated a key. See [AttestationStore].
 	attestationDir = "attestations"
 
 	// statementFilePrefix is followed by the hexadecimal fingerprint of a public key to form the name
@@ -29,8 +30,9 @@ const (
 	// cardChainFileID identifies the file inside a card that holds the card's own certificate chain.
 	cardChainFileID = "2F02"
 
-	// unsignedRequestHolder is the holder name in the certificate requests that this program's card
-	// driver and key export write. They have the format of a statement, but no card has signed them.
+	// unsignedRequestHolder is the subject (the certificate holder) of the certificate requests that
+	// this program's card driver and key export write. They have the format of a statement, but no
+	// card has signed them.
 	unsignedRequestHolder = "UTKCUST00001"
 
 	// cardReadTimeout limits the time spent reading all statements from a card.
@@ -43,7 +45,7 @@ const (
 // attests that the key originated in the card. The card never signs that statement again, so it must
 // not be lost. The store first writes each statement to a file, and commits it to the replicated
 // state as soon as the cluster accepts it. The file is retained until the key version is destroyed,
-// because a restore can return the cluster to a state without the statement.
+// because a restore from a backup can return the cluster to a state without the statement.
 type AttestationStore struct {
 	node   *local.Node
 	device *Device
@@ -164,7 +166,8 @@ func (a *AttestationStore) warnUnusableFile(name string, err error) {
 
 // saveFromCard saves the statements that exist only in the card, whose serial number is given. Older
 // releases left statements there, and they would be lost with their keys. It is therefore called
-// before a key is deleted or the card is erased. The card is read once, not on every call.
+// before a key is deleted or the card is erased. The card is not read again unless it was
+// unavailable or ctx ended during the read.
 //
 // It returns an error if the statements cannot be written to disk, or if ctx is done. A failure of
 // the card is only logged, because keys must remain usable and a faulty card must remain erasable.

@@ -85,7 +85,7 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 	versions := lookupVersionSeq(view, maps.Keys(touched.refs))
 	basis := attestationBasis(view)
 	if touched.all || basis != a.basis {
-		versions = view.AllVersions(fsm.VersionRef{})
+		versions = view.AllVersions(fsm.VersionRef{} /* from the start */)
 	}
 	for v := range versions {
 		if a.hasStatement(v.Material.Public) {
@@ -123,7 +123,9 @@ func (a *AttestationStore) processPending(ctx context.Context, view *fsm.View) (
 	return readErr
 }
 
-// commitOrRemove commits the saved statement of a live version, or removes that of a destroyed one.
+// commitOrRemove commits the saved statement of a live version. It removes the statement of a destroyed
+// version, provided that this node generated the version or that it was imported.
+//
 // It returns nil if there is nothing to do: there is no usable statement, the cluster already has
 // it, or the cluster would not accept it from this node.
 func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) error {
@@ -150,7 +152,7 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 
 	view := a.node.View()
 	if !view.TakesAttestation(v, a.node.ID()) {
-		return nil
+		return nil // the cluster would refuse the command
 	}
 	statement, err := a.readStatement(public)
 	if err != nil {

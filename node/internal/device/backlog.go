@@ -31,8 +31,8 @@ type backlog struct {
 type backlogState uint8
 
 const (
-	// backlogNeedsCopies is for a new version that fewer devices hold than its policy requires. Its
-	// creator is waiting, so another key may be evicted to make room for it.
+	// backlogNeedsCopies is for a new version that has fewer copies in devices than its key requires.
+	// Its creator may be waiting for them, so another key may be evicted to make room for it.
 	backlogNeedsCopies backlogState = iota
 	// backlogUnproven is for a version that was found in the device and only has to be proven.
 	backlogUnproven
@@ -70,7 +70,7 @@ type backlogQueue struct {
 
 // A backlogItem is a version in a queue.
 type backlogItem struct {
-	sortKey int64 // lowest first; [loader.reconcileVersion] derives it from a time
+	sortKey int64 // lowest first; the negated creation time or, after a failure, the time of that failure
 	ref     fsm.VersionRef
 }
 

@@ -27,15 +27,15 @@ const (
 	maxTouched = 1 << 16
 
 	// newKeyEvictionWindow is how long after the creation of a version the loader may evict another
-	// key for it, so that the version reaches the number of copies that its policy requires.
+	// key for it, so that the version reaches the number of copies that its key requires.
 	newKeyEvictionWindow = 10 * time.Minute
 )
 
 // A touchedSet is a set of key versions that have changed and must be examined again. The zero
 // value is an empty set.
 type touchedSet struct {
-	refs map[fsm.VersionRef]bool
-	all  bool // any version may have changed, whatever refs contains
+	refs map[fsm.VersionRef]bool // only the keys matter
+	all  bool                    // any version may have changed, whatever refs contains
 }
 
 // add adds a version to the set. A full set degrades to "all", which bounds its memory.
@@ -104,9 +104,9 @@ func (s *SlotTable) countProven() int {
 // A backlogBasis holds the inputs that affect all versions at once. If any of them changes, the
 // backlog is rebuilt.
 type backlogBasis struct {
-	// memberAdded is the log index at which this node joined, and memberEmptied the one at which its
-	// device was last wiped or replaced. These and the cluster's incarnation determine whether the
-	// node's earlier reports of the keys in its device still count.
+	// These determine whether the node's earlier reports of the keys in its device still count: the
+	// cluster's incarnation, the log index at which this node joined, and the log index at which its
+	// device was last wiped or replaced.
 	incarnation, memberAdded, memberEmptied uint64
 
 	defaultCopies int      // copies required for a key that does not specify a number
@@ -158,7 +158,7 @@ func (l *loader) updateBacklog() *fsm.View {
 			// The device was erased, so keys that failed or did not fit deserve another attempt.
 			clear(l.failed)
 			clear(l.full)
-			l.publishRefused()
+			l.publishRefused() // the list of versions that the device refused is now empty
 		}
 		l.basis = basis
 		l.rebuildBacklog(view, changed)
@@ -166,7 +166,8 @@ func (l *loader) updateBacklog() *fsm.View {
 	}
 
 	// A changed version may identify an object in the device that so far belonged to no known key.
-	// Recognise such objects first, so that their keys are not loaded a second time.
+	// Recognise such objects first, so that their keys are not loaded a second time. An object is
+	// identified by its tag, which holds the ID of the request that created it, or else by its key.
 	if len(changed) > 0 {
 		slots.reclassifyTagged(view)
 		// reclassifyUntagged visits every version, so call it only if a changed version matches.
@@ -178,7 +179,7 @@ func (l *loader) updateBacklog() *fsm.View {
 
 	for ref := range touched.refs {
 		if _, alsoChanged := changed[ref]; !alsoChanged {
-			l.reconcileRef(view, ref, false)
+			l.reconcileRef(view, ref, false /* isNew */)
 		}
 	}
 	for ref, isNew := range changed {
@@ -209,7 +210,7 @@ func (l *loader) rebuildBacklog(view *fsm.View, isNew map[fsm.VersionRef]bool) {
 	l.lastFullCompare = time.Now()
 	l.capabilities = l.device.token.Capabilities()
 	l.wasFull = false
-	for v := range view.AllVersions(fsm.VersionRef{}) {
+	for v := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
 		mayDefer := isNew[v.Ref()] || previous.hasInState(v.Ref(), backlogDeferred)
 		l.reconcileVersion(view, v, mayDefer)
 	}
@@ -226,7 +227,7 @@ func (l *loader) rebuildBacklog(view *fsm.View, isNew map[fsm.VersionRef]bool) {
 func (l *loader) requeueUpTo(view *fsm.View, state backlogState, maxSortKey int64) {
 	// Collect the versions first, because reconcileRef modifies the backlog.
 	for _, ref := range slices.Collect(l.backlog.versionsUpTo(state, maxSortKey)) {
-		l.reconcileRef(view, ref, false)
+		l.reconcileRef(view, ref, false /* isNew */)
 	}
 }
 
@@ -301,7 +302,7 @@ func (l *loader) reconcileVersion(view *fsm.View, v *fsm.Version, mayDefer bool)
 	case presence == presenceUnproven:
 		class.state = backlogUnproven
 	case mayDefer && v.Material.Maker != l.node.ID() && !l.mayBlockRekey(view):
-		class.state = backlogDeferred
+		class.state = backlogDeferred // Maker is the node that generated or imported the version
 	}
 	l.backlog.put(ref, class, sortKey)
 }
@@ -325,12 +326,14 @@ func (l *loader) needsCopiesUrgently(view *fsm.View, key *fsm.Key, v *fsm.Versio
 	if !isRecent || len(view.Coverage(v.Key, v.N)) >= required {
 		return false
 	}
-	return !l.roomMadeFor[v.Ref()]
+	return !l.roomMadeFor[v.Ref()] // v has not yet been loaded with permission to evict
 }
 
 // CountLiveVersions returns the number of versions that are not destroyed, and how many of them
 // cannot be loaded by a device with the given capabilities and DKEK check value.
 func CountLiveVersions(view *fsm.View, capabilities hsm.Capabilities, kcv dkek.KCV) (total, unloadable int) {
+	// Census groups the versions into classes with the same properties. Under reports whether the
+	// versions of a class are wrapped under the given DKEK.
 	for class, count := range view.Census() {
 		if !class.State.Live() {
 			continue

@@ -88,11 +88,11 @@ func (c *coverageChanges) popBatch(view *fsm.View, self dkek.NodeID, limit int) 
 	return add, drop
 }
 
-// RecordHeld queues a report to the cluster that the device holds a version and has proven it.
-func (r *Reconciler) RecordHeld(ref fsm.VersionRef) { r.coverage.record(ref, true) }
+// RecordHeld queues a report to the cluster that the device holds a version, ready for use.
+func (r *Reconciler) RecordHeld(ref fsm.VersionRef) { r.coverage.record(ref, true /* held */) }
 
 // recordNotHeld queues a report to the cluster that the device no longer holds a version.
-func (r *Reconciler) recordNotHeld(ref fsm.VersionRef) { r.coverage.record(ref, false) }
+func (r *Reconciler) recordNotHeld(ref fsm.VersionRef) { r.coverage.record(ref, false /* held */) }
 
 // coverageLoop proposes the queued changes in batches, and retries failed proposals. It runs until
 // the node stops.
@@ -160,7 +160,7 @@ func (r *Reconciler) proposeCoverage(ctx context.Context, add, drop []fsm.Versio
 
 // requeueCoverage queues the versions of a failed proposal again. The device may have changed since
 // then, so it looks up their current presence. It skips versions that are unproven or being loaded,
-// because those are queued when their proof is done.
+// because those are queued when the device has proven them.
 func (r *Reconciler) requeueCoverage(refs ...[]fsm.VersionRef) {
 	for _, ref := range slices.Concat(refs...) {
 		if presence := r.device.slots.presenceOf(ref); presence == presenceProven || presence == presenceAbsent {

@@ -51,7 +51,7 @@ func (c *CreationTracker) isInFlight(request fsm.RequestID) bool {
 }
 
 // WasAttempted reports whether an attempt for the request is running, or an earlier attempt by this
-// process ended without seeing the request committed.
+// process got as far as RecordAttempt and ended without seeing the request committed.
 func (c *CreationTracker) WasAttempted(request fsm.RequestID) bool {
 	return c.isInFlight(request) || c.hasUnresolvedAttempt(request)
 }

@@ -24,7 +24,8 @@ import (
 // how soon it needs to run again, or 0 for the default interval.
 
 // proposeDueDestroys proposes a Destroy of the versions whose waiting period is over. It does nothing
-// unless this node is the leader. On success, it returns the time until the next version is due.
+// unless this node is the leader. On success, it returns the time until the next version is due, or 0
+// if there is none.
 func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, error) {
 	if !r.membership.Log.IsLeader() {
 		return 0, nil
@@ -36,7 +37,8 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 	view := r.node.View()
 	for v := range view.PendingVersions() { // earliest deadline first
 		if key, ok := view.KeyByID(v.Key); ok && r.rules.IsRuleMissing(view, key.Name) {
-			// This node has pinned an approval rule for the key that the state is missing, so the
+			// This node has pinned an approval rule for the key, but the replicated state does not
+			// have it, as after a restore from an older backup. The version is skipped, because its
 			// deletion may have been accepted without the approvals that the rule requires.
 			continue
 		}
@@ -49,8 +51,8 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 
 	for batch := range slices.Chunk(due, fsm.MaxBatchItems/2) {
 		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		// This read fails if the host program was restored from a backup. The restored state could
-		// contain deletions that were cancelled after the backup.
+		// An embedded node may use its host program's Raft log. This read fails if that log was
+		// restored from a backup, whose state could contain deletions that were cancelled later.
 		_, err := r.node.LatestView(proposeCtx)
 		if err == nil {
 			_, err = r.node.ProposeAsSelf(proposeCtx, &fsm.Destroy{Items: batch})
@@ -104,12 +106,12 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 		return 0, err
 	}
 	// Persist that the Destroy was applied, so that the node cannot delete a key and then restart
-	// from a log without the Destroy.
+	// from a Raft log without the Destroy.
 	if err := r.membership.Log.SyncAppliedIndex(destroyIndex); err != nil {
 		return 0, err
 	}
-	// Some cards overwrite the tag that holds the request ID. Such objects must be identified first,
-	// or a deletion would be confirmed while the key is still in the device.
+	// Some cards overwrite an object's tag, which holds the request ID. Such objects must be identified
+	// first, or a deletion would be confirmed while the key is still in the device.
 	if d.CheckUsable() == nil {
 		if err := d.slots.ScanIfNeeded(ctx); err != nil {
 			return time.Second, err
