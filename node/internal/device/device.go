@@ -44,7 +44,7 @@ type Device struct {
 	reconciler *Reconciler
 	token      hsm.Token      // the HSM, wrapped in a meteredDevice, and the sources of its PINs
 	rawDevice  hsm.Device     // the HSM without that wrapper, which hides optional interfaces
-	hardware   atomic.Bool    // whether the last probe found something other than a software device
+	hardware   atomic.Bool    // see IsHardware
 	generating atomic.Int32   // number of keys that the HSM is generating
 	queue      *balance.Queue // key operations that wait for a hardware device
 	creations  *CreationTracker
@@ -60,7 +60,7 @@ type Device struct {
 	soPINRejection atomic.Pointer[hsm.PINError]
 
 	health         atomic.Pointer[Health] // result of the last probe; nil before the first
-	probeLock      wait.Lock              // held during a probe, and while the DKEK is being modified
+	probeLock      wait.Lock              // held by a probe, or to exclude one, as during a change of the DKEK
 	eraseCount     atomic.Uint64          // number of attempts to erase the HSM
 	dkekChangeMu   sync.RWMutex           // held by ChangeDKEK for writing, by unwrapVersion for reading
 	probeRequests  chan struct{}          // wakes probeLoop; has a buffer of one
@@ -161,7 +161,8 @@ func (d *Device) HasDerivedPINs() bool { return d.token.PINDerived }
 // Health returns the result of the last probe, or nil if no probe has completed yet.
 func (d *Device) Health() *Health { return d.health.Load() }
 
-// IsHardware reports whether the last probe found something other than a software device.
+// IsHardware reports whether the last probe found something other than a software device. A device
+// of unknown kind counts as hardware. The result is false before the first probe.
 func (d *Device) IsHardware() bool { return d.hardware.Load() }
 
 // Start starts probing the device in the background. The node must be a member of a cluster,
@@ -282,9 +283,9 @@ func IsDeviceError(err error) bool {
 // Probe queries the device's state, logging in if necessary, and caches the result for
 // [Device.Health].
 //
-// If the device does not respond, Probe returns both a Health and the error. If it responds but
-// cannot be used, the error is nil and [Health.Err] holds the reason. If the probe is interrupted
-// by ctx, the Health is nil and nothing is cached.
+// If the device does not respond to the first query (Info), Probe returns both a Health and the
+// error. If it responds but cannot be used, the error is nil and [Health.Err] holds the reason. If
+// the probe is interrupted by ctx, the Health is nil and nothing is cached.
 func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return nil, err
@@ -317,7 +318,7 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	}
 
 	switch state := h.Info.State; {
-	case !d.token.Capabilities().Wraps():
+	case !d.token.Capabilities().Wraps(): // keys could not leave the device, and would have no backup
 		h.Err = hsm.ErrWrapsNothing
 	case state == hsm.Ready || state == hsm.SharesMissing:
 		h.DKEK, h.Err = withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
@@ -342,7 +343,7 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 
 // lastKnownInfo returns what is known about a device that does not respond. This is its last
 // response or, if it has not responded since the node started, its identity as recorded in the
-// replicated state. In the second case the State field is empty.
+// replicated state, unless that may be stale. Without a response, the State field is empty.
 func (d *Device) lastKnownInfo() hsm.Info {
 	if last := d.health.Load(); last != nil && last.Info.State != "" {
 		info := last.Info
@@ -360,7 +361,7 @@ func (d *Device) lastKnownInfo() hsm.Info {
 }
 
 // recordHealth publishes the result of a probe, and logs when the device fails or recovers. It
-// invalidates the slot table if the device is unusable or its serial number or DKEK has changed.
+// invalidates the slot table if h.Err is set, or the device's serial number or DKEK has changed.
 func (d *Device) recordHealth(h *Health) {
 	d.hardware.Store(!devicekind.Named(h.Info.Kind).Software)
 	last := d.health.Swap(h)

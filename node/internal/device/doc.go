@@ -5,7 +5,7 @@
 // under the DKEK (device key encryption key). The device acts as a cache of these keys. It may be
 // too small to hold them all, it may be unplugged or replaced at any time, and it may contain
 // objects of other programs. This package loads keys into the device, evicts them when it is full,
-// and deletes those that were destroyed, without touching objects that it cannot account for.
+// and deletes those that were destroyed, without deleting objects that it cannot account for.
 //
 // Start with [Device], which probes the HSM and performs operations in it. [SlotTable] tracks what
 // each slot holds and loads keys on demand. [Reconciler] loads and deletes keys in the background.
@@ -22,6 +22,7 @@
 //     do with it. DESIGN.md lists the cases in which the node deletes an object.
 //   - A PIN is recorded on disk before it is tried. A rejected PIN is not sent again unless a new
 //     PIN has been set since, and no PIN is tried if the device reports a single remaining try.
+//     These checks are skipped for the SO-PIN with which a blank device is initialised.
 //
 // Other packages access the node's device through this package. The exception is package node,
 // which uses the [hsm.Token] directly to open it, to check whether it was used before, to reseal it

@@ -17,8 +17,9 @@ import (
 // a request creates at most one key, so the committed version shows that the duplicate will never
 // become one.
 
-// classifyDuplicateLocked classifies an object that is known not to be the key that it was taken for,
-// and returns the updated content of its slot. The caller must hold s.mu.
+// classifyDuplicateLocked classifies an object that appeared to be a key version but is a different
+// key, and returns the updated content of its slot. content.state must be slotQuarantined, and the
+// caller must hold s.mu.
 //
 // The object counts as a duplicate, which may be deleted, only if this node can have created it in
 // the cluster's current incarnation. Otherwise it is quarantined.
@@ -37,10 +38,11 @@ func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, content SlotContent)
 
 // isOtherKey reports whether a tagged object holds a different key than version, which the request in
 // its tag created. After a restore, a repeated request creates a second key. The object may then be
-// the only copy of the first one, which was acknowledged too.
+// the only copy of the first key, on which a client may rely.
 //
-// If there are no public keys to compare and the slot table cannot tell, an object from another
-// incarnation is proven in the device. It counts as a different key unless the proof succeeds.
+// If the object has no public key to compare and the slot table cannot tell, an object from the
+// current incarnation is assumed to be the version's key. One from another incarnation is proven in
+// the device, and counts as a different key unless the proof succeeds.
 func (d *Device) isOtherKey(
 	ctx context.Context, view *fsm.View, object hsm.Object, tag ObjectTag, version *fsm.Version,
 ) bool {
@@ -134,8 +136,8 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 // proof in the device shows that the object is a different key. The caller must have claimed the
 // slot, and deleteDuplicate releases it.
 //
-// If in doubt, it releases the slot as unknown, so that the next scan of the device classifies the
-// object again.
+// An object that is newer than the Raft log is quarantined instead. In other cases of doubt, the slot
+// is released as unknown, so that the next scan of the device classifies the object again.
 func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup taggedSlot) error {
 	d := r.device
 	version, ok := view.VersionByRequest(dup.tag.request)

@@ -75,14 +75,15 @@ func BlobKindForPlaintext(blobKinds []string) string {
 	return ""
 }
 
-// membersSupportingType returns the names of the members whose devices can generate and wrap keys of
-// the given type.
+// membersSupportingType returns the names of the members whose devices can hold and wrap keys of the
+// given type.
 func membersSupportingType(view *fsm.View, keyType hsm.KeyType) []string {
-	return MembersThatCanGenerate(view, keyType, 1)
+	return MembersThatCanGenerate(view, keyType, 1 /* minEligible */)
 }
 
-// MembersThatCanGenerate returns the names of the members whose devices can generate a key of the
-// given type, and can wrap it so that at least minEligible members are eligible for it.
+// MembersThatCanGenerate returns the names of the members whose devices support the given key type,
+// and can wrap such a key so that at least minEligible members are eligible for it. Members do not
+// report which types their devices can hold but not generate, so such a member is included too.
 func MembersThatCanGenerate(view *fsm.View, keyType hsm.KeyType, minEligible int) []string {
 	var names []string
 	for _, m := range local.SortedMembers(view) {
@@ -122,8 +123,8 @@ func DescribeEligibility(view *fsm.View, keyType hsm.KeyType, blobKind string) s
 	return phrase + ", not of " + strings.Join(ineligible, ", ")
 }
 
-// RequiredCopies returns how many devices must hold each version of a key. The key's own policy takes
-// precedence over the cluster's.
+// RequiredCopies returns how many devices must hold each version of a key. The key's own setting takes
+// precedence over the cluster's policy.
 func RequiredCopies(view *fsm.View, key *fsm.Key) int {
 	if key.Policy.Copies > 0 {
 		return key.Policy.Copies

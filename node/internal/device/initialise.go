@@ -14,17 +14,18 @@ import (
 // [Device.ImportShare] then passes it the shares one at a time.
 
 // Initialise erases the device, sets its label, and prepares it for a DKEK with the given number of
-// shares. The caller must have made sure that no key is lost; see [Device.CheckSafeToErase].
+// shares. A PKCS #11 token that its owner has initialised retains its PIN and the objects of other
+// programs. The caller must have made sure that no key is lost; see [Device.CheckSafeToErase].
 //
-// Initialise consumes an SO-PIN that an operator has entered, and does not send one that the device
-// has rejected before. It calls beforeErase immediately before it sends the command. If it fails
-// without having called beforeErase, the device has not been erased.
+// Initialise consumes an SO-PIN that an operator has entered. Unless the device is blank, it does not
+// send one that the device has rejected before. It calls beforeErase immediately before it sends the
+// command. If it fails without having called beforeErase, the device has not been erased.
 func (d *Device) Initialise(ctx context.Context, label string, shares int, beforeErase func()) error {
 	// A fenced node was left out of a recovery, and may hold the only copy of a key.
 	if err := d.node.FencedErr(); err != nil {
 		return err
 	}
-	// A card may hold the only copies of its keys' attestations.
+	// A card may hold the only copies of its attestations, its signed statements that it generated a key.
 	info, err := d.token.Info(ctx)
 	if err == nil && info.State == hsm.Ready {
 		err = d.attestations.saveFromCard(ctx, info.Serial)
@@ -71,7 +72,8 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 
-	// The user PIN has been set, so earlier rejections no longer apply.
+	// Initialising normally sets the user PIN, so discard the earlier rejections. They are also
+	// discarded for a device that needs no SO-PIN, although it retains its PIN.
 	return d.rejectedPINs.clearUserPINs(d.querySerial(ctx))
 }
 

@@ -178,7 +178,7 @@ func (d *Device) examineForAdoption(
 	entry.Derives = allowsECDH && object.Type.Family() == hsm.FamilyEC
 	entry.Fingerprint = fsm.FingerprintOf(identity).String()
 	entry.Certificate = IsStorableCertificate(identity, details.Certificate)
-	return "", err
+	return "", err // set if the card failed during the MAC or the signature
 }
 
 // isOperationRefused reports whether err shows that an operation does not work with a particular key,

@@ -63,7 +63,7 @@ func (d *Device) createWithEviction(
 }
 
 // Wrap returns the key in a claimed slot, wrapped under the DKEK. blobKind selects the format from
-// [hsm.Capabilities.BlobKinds].
+// [hsm.Capabilities.BlobKinds], or is "" for the device's default.
 func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, blobKind string) ([]byte, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, blobKind) })
 }

@@ -28,7 +28,8 @@ func (d *Device) Sync(ctx context.Context) error {
 
 // CheckKeyType returns an error if the device cannot generate keys of the given type. If isImport is
 // true, it is enough that the device can hold such keys. The error lists the types that the device
-// can generate, and the other members on which such a key can be created.
+// can generate, and the other members whose devices support keyType. For a device that supports no
+// type at all, it is that of [Device.CannotGenerateError].
 func (d *Device) CheckKeyType(keyType hsm.KeyType, isImport bool) error {
 	capabilities := d.token.Capabilities()
 	if capabilities.Makes(keyType) || (isImport && capabilities.Supports(keyType)) {
@@ -161,7 +162,7 @@ func (d *Device) PerformOperation(ctx context.Context, key *loadedKey, op Operat
 			return device.Decrypt(ctx, key.Slot, op.Input, options)
 		})
 
-	case fsm.Encrypt:
+	case fsm.Encrypt: // AES-GCM
 		return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
 			return device.Seal(ctx, key.Slot, op.Input, op.AdditionalData)
 		})

@@ -121,7 +121,7 @@ func (d *Device) LoadAndProve(ctx context.Context, view *fsm.View, version *fsm.
 func ShuffledLoadableVersions(view *fsm.View, capabilities hsm.Capabilities, kcv dkek.KCV) (refs []fsm.VersionRef) {
 	// Usually all versions are loadable, which saves looking up the key of each.
 	_, unloadable := CountLiveVersions(view, capabilities, kcv)
-	for version := range view.AllVersions(fsm.VersionRef{}) {
+	for version := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
 		if !version.State.Live() {
 			continue
 		}
@@ -144,6 +144,8 @@ func canHoldVersion(view *fsm.View, capabilities hsm.Capabilities, version *fsm.
 // capabilities cannot hold, among the live versions wrapped under the DKEK with check value kcv. If
 // the device supports a type but not its blob format, the name includes the format.
 func UnsupportedKeyTypes(view *fsm.View, capabilities hsm.Capabilities, kcv dkek.KCV) (names []string) {
+	// Census groups the versions into classes by state, key type, blob format, DKEK and other fields.
+	// Under reports whether a class is live and has blobs under the given DKEK.
 	for class := range view.Census() {
 		switch {
 		case !class.Under(kcv) || capabilities.CanHold(class.Type, class.BlobKind):

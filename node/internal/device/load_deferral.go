@@ -17,8 +17,8 @@ const (
 // waiting for it. Such loads are therefore deferred until the burst is over, or for at most
 // maxLoadDeferral. A single new version is not a burst.
 //
-// Urgent loads bypass the deferral: those for a key operation, and those of a version that has fewer
-// copies than its policy requires.
+// Urgent loads bypass the deferral, such as those for a key operation, and those of a new version that
+// is in fewer devices than [RequiredCopies] specifies.
 type loadDeferral struct {
 	firstCreatedAt time.Time // when the oldest deferred version was seen
 	lastCreatedAt  time.Time // when the newest version was seen

@@ -29,7 +29,8 @@ const (
 	// maxRoomMadeFor limits the size of loader.roomMadeFor.
 	maxRoomMadeFor = 10_000
 
-	// maxReportedRefusals limits the number of refused versions that the node reports to the others.
+	// maxReportedRefusals limits how many versions the node reports to other nodes as refused by its
+	// device (see IsKeyRejected).
 	maxReportedRefusals = 100
 )
 
@@ -52,7 +53,8 @@ type loader struct {
 	deferral        loadDeferral     // delays loads during a burst of key creations
 	running         bool             // whether loadBacklog is running
 
-	// failed holds the last failure of each version that could not be loaded.
+	// failed holds the last failure of each version that could not be loaded. A lack of room is
+	// recorded in full instead.
 	failed map[fsm.VersionRef]failedLoad
 
 	// roomMadeFor holds the versions that were loaded with permission to evict. Each version gets
@@ -62,7 +64,7 @@ type loader struct {
 	// full holds the key types that did not fit into the device, or anyKeyType if nothing fits.
 	full map[hsm.KeyType]fullObservation
 
-	wasFull         bool      // whether full had entries when the current run began
+	wasFull         bool      // whether full had entries when this run began; reset by rebuildBacklog
 	storageFailedAt time.Time // last failure of the device's storage; zero after a successful load
 }
 
@@ -108,9 +110,9 @@ const anyKeyType hsm.KeyType = ""
 
 // LoadProgress describes how many of the cluster's key versions the device has loaded.
 type LoadProgress struct {
-	Total  int // versions in the cluster that are not destroyed
+	Total  int // versions that are not destroyed, except those that this node is still creating
 	Done   int // versions that are loaded and proven
-	Failed int // versions that could not be loaded or proven, and will be retried
+	Failed int // versions that failed to load and will be retried; for a lack of room, see Room
 
 	// Unable counts the versions that the device cannot hold, because it does not support their key
 	// type or blob format, or because they have no blob under its DKEK. Other devices serve them.
@@ -132,6 +134,7 @@ func (l *loader) reconcile(ctx context.Context) (time.Duration, error) {
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return time.Second, err
 	}
+	// A symmetric key that has lost its tag is recognised by a MAC, and then need not be loaded again.
 	mustRetryIdentify := d.slots.identifySymmetricKeys(ctx)
 
 	l.wasFull = len(l.full) > 0
@@ -206,12 +209,13 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 }
 
 // nextToLoad returns the next version to load, or false if none is ready. Versions with too few
-// copies come first, then those that are already in the device and only need a proof, and then the
-// rest, newest first.
+// copies normally come first, then those that are already in the device and only need a proof, and
+// then the rest, newest first.
 func (l *loader) nextToLoad() (fsm.VersionRef, backlogClass, bool) {
 	priorities := []backlogState{backlogNeedsCopies, backlogUnproven}
 	if l.device.slots.countProven() == 0 {
-		// A version with too few copies may need an eviction, and only proven keys are evicted.
+		// A version with too few copies may need an eviction, and only proven keys are evicted. So
+		// prove one first.
 		slices.Reverse(priorities)
 	}
 	for _, state := range priorities {
@@ -276,8 +280,8 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 	// room. Any other version is marked as attempted, so that this run does not pick it again.
 	// reconcileVersion then removes it if it is loaded, or moves it if it has failed.
 	if !noRoom || class.state == backlogNeedsCopies || class.state == backlogUnproven {
-		l.backlog.put(ref, backlogClass{backlogAttempted, key.Type}, 0)
-		l.reconcileVersion(view, version, false)
+		l.backlog.put(ref, backlogClass{backlogAttempted, key.Type}, 0 /* sortKey */)
+		l.reconcileVersion(view, version, false /* mayDefer */)
 	}
 	return err
 }
@@ -404,7 +408,7 @@ func (l *loader) retryStorageFailures(view *fsm.View) {
 	for ref, f := range l.failed {
 		if f.storageFailure {
 			l.clearFailure(ref)
-			l.reconcileRef(view, ref, false)
+			l.reconcileRef(view, ref, false /* isNew */)
 		}
 	}
 }

@@ -190,7 +190,7 @@ func (d *Device) UnblockPIN(ctx context.Context, soPIN, newPIN *hsm.Secret) erro
 			return err
 		},
 		func() error {
-			err := d.recordPINChange(ctx, newPIN, nil)
+			err := d.recordPINChange(ctx, newPIN, nil /* oldPIN is unknown */)
 			if useConfiguredPIN {
 				// Discard the copy that recordPINChange retained. It would override the source, whose
 				// PIN can change, for example when the seal secret is replaced.

@@ -69,8 +69,8 @@ func (m meteredDevice) List(ctx context.Context) ([]hsm.Object, error) {
 // searching, it falls back to listing all objects, so the caller must be prepared for more than it
 // asked for.
 func (m meteredDevice) search(
-	ctx context.Context, query func(hsm.Searcher,
-	) ([]hsm.Object, error)) ([]hsm.Object, error) {
+	ctx context.Context, query func(hsm.Searcher) ([]hsm.Object, error),
+) ([]hsm.Object, error) {
 	return meterCall(ctx, m, "list", func() ([]hsm.Object, error) {
 		if device, ok := m.Device.(hsm.Searcher); ok {
 			if objects, err := query(device); !errors.Is(err, hsm.ErrUnsupported) {

@@ -183,8 +183,8 @@ func (s *SlotTable) hasUnexaminedSymmetricKey() bool {
 // onlyCopiesFor returns the value of the OnlyCopies field for next, a new report of the device to the
 // cluster. previous is the last report, or nil.
 //
-// If the device has not been scanned, for example because it is unplugged or locked, the previous
-// value is retained, provided that it refers to the same device and DKEK.
+// If this process has no list for the device, for example because it has been unplugged or locked
+// since the start, the previous value is retained, provided that it refers to the same device and DKEK.
 func (d *Device) onlyCopiesFor(view *fsm.View, next, previous *fsm.Device) string {
 	// The field was introduced in the same command version as the DeviceKeep command.
 	if view.CommandVersion() < fsm.MinCommandVersion(fsm.KindDeviceKeep) {

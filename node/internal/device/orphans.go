@@ -70,7 +70,7 @@ func (r *Reconciler) sweepOrphans(ctx context.Context) (time.Duration, error) {
 }
 
 // awaitOrphanSweep waits briefly for sweepOrphans to resolve the remaining orphans and duplicates.
-// Until then, each looks like the only copy of a key, and so prevents the device from being erased.
+// Until then, each may look like the only copy of a key, and so prevent the device from being erased.
 func (d *Device) awaitOrphanSweep(ctx context.Context) {
 	// The task may first have to sit out a pause of up to maxTaskDelay.
 	ctx, cancel := context.WithTimeout(ctx, 2*maxTaskDelay)
@@ -87,7 +87,8 @@ func (d *Device) awaitOrphanSweep(ctx context.Context) {
 // the device. That is the case if:
 //
 //   - the node is fenced, which means that a recovered cluster runs without it;
-//   - its host program was restored from a backup, and operators have yet to approve that; or
+//   - the program that embeds it was restored from a backup, and operators have yet to start a new
+//     incarnation; or
 //   - it cannot confirm its state by a linearizable read, which is needed once after each start.
 func (r *Reconciler) checkMayDelete(ctx context.Context) error {
 	if err := r.node.FencedErr(); err != nil {
@@ -106,13 +107,13 @@ func (r *Reconciler) checkMayDelete(ctx context.Context) error {
 	return nil
 }
 
-// isNewerThanLog reports whether an earlier process created the tagged object at a log index beyond
-// the end of the log with which this process started.
+// isNewerThanLog reports whether the index in tag is beyond the end of the Raft log with which this
+// process started, and no unresolved attempt by this process to create the key explains that.
 //
-// A node tags objects only with indexes that are in its log, so the log must have been restored from
-// an old copy. The object may have become a key in the part that was lost, and must not be deleted.
-// A comparison with the current index would miss this, because new commands advance that index past
-// the one in the tag.
+// A node tags objects only with indexes that are in its log. So if an earlier process created the
+// object, the log must have been restored from an old copy. The object may have become a key in the
+// part that was lost, and must not be deleted. A comparison with the current index would miss this,
+// because new commands advance that index past the one in the tag.
 func (r *Reconciler) isNewerThanLog(tag ObjectTag) bool {
 	return tag.index > r.membership.Log.LastIndexAtOpen() && !r.device.creations.hasUnresolvedAttempt(tag.request)
 }
@@ -245,7 +246,7 @@ func (d *Device) deleteByRequests(
 		d.slots.ReleaseEmpty(object.Slot)
 	}
 
-	// Make the deletions durable before checking what is left.
+	// Make the deletions durable before checking what is left. A blank device has nothing to sync.
 	if err := d.Sync(ctx); err != nil && !isBlank {
 		return nil, errors.Join(append(errs, err)...)
 	}

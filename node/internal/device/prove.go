@@ -29,7 +29,8 @@ import (
 // or contain a different key. Nor does an object's tag. So the device must use the key, and the node
 // checks the result against the public key or the check value in the state.
 
-// ErrWrongKey indicates that an object in the device is definitely not the expected key.
+// ErrWrongKey indicates that an object in the device is not the expected key, or gave a result
+// that this key would not give. It is not used if the device fails to perform the operation.
 var ErrWrongKey = errors.New("node: the object in the device is not this key")
 
 // proofDomain is the prefix of every message that is signed for a proof. It prevents the signature
@@ -232,7 +233,7 @@ func VerifySignature(public crypto.PublicKey, input, signature []byte, options h
 		return options.Scheme == hsm.EdDSA && len(signature) == ed25519.SignatureSize &&
 			ed25519.Verify(public, input, signature)
 	case *mldsa.PublicKey:
-		return options.Scheme == hsm.MLDSA && mldsa.Verify(public, input, signature, nil) == nil
+		return options.Scheme == hsm.MLDSA && mldsa.Verify(public, input, signature, nil /* no context */) == nil
 	case *rsa.PublicKey:
 		if options.Scheme == hsm.PSS {
 			pssOptions := &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}

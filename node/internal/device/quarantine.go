@@ -20,8 +20,9 @@ import (
 var errContentUnknown = errors.New("node: the content of the device is not known")
 
 // QuarantinedKeys returns the keys in the device that a node created, but that are missing from the
-// replicated state. Objects of other programs are not included. It returns an error if it cannot
-// determine the contents of the device.
+// replicated state, up to [survey.MaxQuarantined]. Objects of other programs and of aborted requests
+// are not included, and a device without a complete DKEK counts as empty. It returns an error if it
+// cannot determine the contents of the device.
 //
 // If inspect is false, it only reads the [SlotTable], which is cheap. If inspect is true, it first
 // scans the device if the table is out of date. A device with a DKEK that is unknown to the cluster

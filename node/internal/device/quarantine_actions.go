@@ -117,6 +117,9 @@ func (s *SlotTable) claimQuarantined(slot hsm.Slot, allowForeignCopy bool) (cont
 // DeleteQuarantined deletes a quarantined object or certificate, a superseded certificate, or another
 // program's copy of a key. It refuses to delete a key that is stored with a quarantined certificate,
 // because the certificate would be deleted with it. The caller must have authorised the deletion.
+//
+// If the device is unusable or cannot be scanned, only an object that findOnlyCopies returns can be
+// deleted, and a certificate does not prevent that.
 func (d *Device) DeleteQuarantined(ctx context.Context, slot hsm.Slot) error {
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return d.deleteFromUnusableDevice(ctx, slot, err)
