@@ -83,7 +83,8 @@ func (d *Device) Utilisation() Utilisation {
 	}
 
 	u.Waiting, u.InFlight, u.Concurrency = end.queue.Waiting, end.queue.Inside, end.queue.Width
-	// The capacity is the concurrency divided by the mean duration of an operation.
+	// The capacity is the concurrency divided by the mean duration of an operation. Done counts the
+	// operations that the queue has timed, and Took is their total duration.
 	if busyTime := end.queue.Took - start.queue.Took; busyTime > 0 {
 		u.Capacity = float64(u.Concurrency) * float64(end.queue.Done-start.queue.Done) / busyTime.Seconds()
 	}

@@ -41,11 +41,11 @@ func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 		return 0, nil
 	}
 
-	// Read the view after the flag, so that the view is complete if the flag says so.
+	// The order matters: a view that was read first could predate the catch-up that isCaughtUp reports.
 	isCaughtUp := !r.node.StateMayBeIncomplete()
 	view := r.node.View()
 	var weak []fsm.VersionRef
-	for version := range view.AllVersions(fsm.VersionRef{}) {
+	for version := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
 		generatedHere := version.Imported == nil && version.Material.Serial == info.Serial
 		alreadyMarked := version.Weak != ""
 		if !generatedHere || alreadyMarked || !version.State.Live() {

@@ -14,9 +14,9 @@ import (
 // again. Wiping a blank device does nothing.
 //
 // serial is the serial number of the device that the operator intends to wipe. Wipe refuses if the
-// node has a different device, if another member uses the same device, or if a key would be lost. It
-// also calls checkCanReprovision, which must return an error if the cluster could not provision the
-// device again.
+// node has a different device, if the device cannot wrap keys, if another member uses the same device,
+// or if [Device.CheckSafeToErase] fails, for example because a key would be lost. It also calls
+// checkCanReprovision, which must return an error if the cluster could not provision the device again.
 func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision func(context.Context) error) error {
 	info, err := d.token.Info(ctx)
 	if err != nil {

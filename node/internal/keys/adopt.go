@@ -27,10 +27,11 @@ import (
 //
 // This file lets an operator delete a quarantined object or adopt it. Adoption wraps the object
 // under the DKEK and imports the resulting blob (see import.go). It must not become a way around an
-// approval rule. Rules are bound to key names, so a version of a key that requires approvals can be
-// adopted only under that key's name.
+// approval rule. Rules are bound to key names, so an object that is recognised as a version of a key
+// that requires approvals can be adopted only under that key's name.
 
-// DeleteQuarantined deletes the quarantined object in a slot of this node's device.
+// DeleteQuarantined deletes the quarantined object in a slot of this node's device. For the other
+// objects that it can delete, see [device.Device.DeleteQuarantined].
 func (k *Keys) DeleteQuarantined(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
 	if err := k.authoriseQuarantineAction(caller); err != nil {
 		return err
@@ -41,8 +42,8 @@ func (k *Keys) DeleteQuarantined(ctx context.Context, caller local.Caller, slot 
 // Adopt turns the quarantined object in a slot into a key version, and returns the key. The object
 // is subject to the checks of an import, and the version is recorded as imported.
 //
-// ref specifies the target as NAME or NAME@VERSION. It may be empty for a lost version, which then
-// returns to its key under its original number.
+// ref specifies the target as NAME or NAME@VERSION. It may be empty for a lost version whose key name
+// this node can determine. The version then returns to that key under its original number.
 //
 // Adopt can return a key together with an error. The object has then been adopted, but its audit
 // record or its certificate may not be stored yet, and the call should be repeated.
@@ -144,7 +145,7 @@ func (k *Keys) importQuarantined(
 //
 // A restore can drop a key's approval rule from the state, and this node may not have pinned that
 // rule. So if ref might give a lost version a different name, the other members are queried. The call
-// fails if one of them has pinned a rule for the original key that the state is still missing.
+// fails if one reports that it has pinned a rule for the original key that the state is missing.
 func (k *Keys) latestViewForAdoption(ctx context.Context, object hsm.Object, ref string) (*fsm.View, error) {
 	view, err := k.node.LatestView(ctx)
 	if err != nil {
@@ -235,9 +236,9 @@ func (k *Keys) checkLabelAllowsName(view *fsm.View, lost device.LostVersion, new
 	return nil
 }
 
-// widenAdoptedUsage changes spec to permit all operations that the key's type supports, if the default
-// usage might forbid something that the key has been used for. public is the DER encoding of the
-// object's public key, if it has one.
+// widenAdoptedUsage changes spec to permit all operations that the key's type supports, in two cases in
+// which the default usage might forbid something that the key has been used for. public is the DER
+// encoding of the object's public key, if it has one.
 func (k *Keys) widenAdoptedUsage(view *fsm.View, spec *ImportSpec, public []byte) error {
 	if _, exists := view.Key(spec.Name); spec.isLostVersion && !exists {
 		// The whole key was lost, and with it the record of its usage.
@@ -265,7 +266,7 @@ func (k *Keys) widenAdoptedUsage(view *fsm.View, spec *ImportSpec, public []byte
 // It returns nil and no error if the object has yet to be imported under spec.Version.
 //
 // It returns an error if spec.Version differs from the object's original number although that number
-// is free, and if spec.Version denotes a different key or a destroyed version.
+// is free, or if spec.Version denotes a different key or a destroyed version.
 func (k *Keys) findAdoptedLostVersion(
 	ctx context.Context, view *fsm.View, object hsm.Object, lost device.LostVersion, spec ImportSpec,
 ) (*fsm.Version, error) {

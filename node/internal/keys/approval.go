@@ -82,8 +82,9 @@ var ruleActionByVerb = map[fsm.Verbs]fsm.KeyAction{
 	fsm.MAC:     fsm.ActionMAC,
 }
 
-// ruleRequiringApproval returns the key's rule if it requires approvals for verb, and otherwise
-// nil. It returns an error if view contradicts the rules that this node has pinned.
+// ruleRequiringApproval returns the key's rule if it requires approvals and verb is not Encrypt, and
+// otherwise nil. It does not exempt Verify, although a verification needs no approvals. It returns
+// an error if the rule cannot be pinned, or if view contradicts the rules that this node has pinned.
 func (k *Keys) ruleRequiringApproval(view *fsm.View, key *fsm.Key, version *fsm.Version,
 	verb fsm.Verbs) (*fsm.RuleRecord, error) {
 	rule, err := k.rules.RuleFor(view, key, version)
@@ -194,7 +195,8 @@ func (k *Keys) proposeKeyUsed(ctx context.Context, caller local.Caller, id fsm.C
 	input *fsm.UseInput) (closed bool, err error) {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	_, err = k.node.Propose(ctx, k.node.NewCommand(caller, fsm.RequestID{}, &fsm.KeyUsed{Ceremony: id, Input: *input}))
+	_, err = k.node.Propose(ctx,
+		k.node.NewCommand(caller, fsm.RequestID{} /* generate one */, &fsm.KeyUsed{Ceremony: id, Input: *input}))
 	if errors.Is(err, fsm.WrongState) {
 		if view, viewErr := k.node.LatestView(ctx); viewErr == nil {
 			ceremony, ok := view.Ceremony(id)
@@ -242,6 +244,7 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 
 		now := k.currentLogTime(view)
 		ceremony, request := findKeyUseCeremony(view, requested, options.Reason, now)
+		// ceremony.Approved is the log index at which the ceremony was approved, or 0 if it has not been.
 		if ceremony != nil && ceremony.Approved == 0 && ceremony.ID != attachedTo {
 			k.storeAndOfferAttachment(ctx, ceremony.ID, options.Attach)
 			attachedTo = ceremony.ID
@@ -253,7 +256,7 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 		case k.isRuleRemoved(view, requested.Name):
 			return view, nil, nil
 		case ceremony == nil && hadCeremony:
-			refusalErr = keyUseEndedError(requested)
+			refusalErr = keyUseEndedError(requested) // for example, the ceremony has expired
 		case ceremony == nil:
 			err := k.openKeyUseCeremony(ctx, options, requested)
 			if errors.Is(err, errRuleMissing) {
@@ -347,6 +350,7 @@ func findKeyUseCeremony(view *fsm.View, requested *fsm.KeyUse, reason string,
 	rule := view.Rule(requested.Name).Ref()
 	candidates := slices.AppendSeq(slices.Collect(view.OpenCeremonies()), view.DeniedUses())
 	if requested.Input != nil {
+		// A retry must also find a ceremony that has closed because it recorded this input.
 		candidates = slices.AppendSeq(candidates, view.UsesOf(requested.Input.Sum()))
 	}
 	slices.SortFunc(candidates, func(a, b *fsm.Ceremony) int { return cmp.Compare(a.Opened, b.Opened) })
@@ -356,12 +360,12 @@ func findKeyUseCeremony(view *fsm.View, requested *fsm.KeyUse, reason string,
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
 		}
-		request, err := fsm.ParseCeremonyRequest(c.Open)
+		request, err := fsm.ParseCeremonyRequest(c.Open) // c.Open is the encoded request
 		if err != nil || request.Use == nil || !request.Use.Covers(requested) {
 			continue
 		}
 		sameRule := rule != nil && *request.Rule == *rule
-		sameOperators := request.Govern.Number == cluster.Operators.Number
+		sameOperators := request.Govern.Number == cluster.Operators.Number // Govern names an operator set
 		if !sameRule || !sameOperators || request.Incarnation != cluster.Incarnation {
 			continue
 		}

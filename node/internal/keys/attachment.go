@@ -95,7 +95,7 @@ func (k *Keys) openSigningInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInpu
 	if !ok || ceremony.Outcome != fsm.OutcomeOpen || now > ceremony.Expires {
 		return nil, 0
 	}
-	request, err := fsm.ParseCeremonyRequest(ceremony.Open)
+	request, err := fsm.ParseCeremonyRequest(ceremony.Open) // ceremony.Open is the encoded request
 	if err != nil || request.Use == nil || request.Use.Action != fsm.ActionSign {
 		return nil, 0
 	}

@@ -11,8 +11,8 @@ import (
 )
 
 // An attestation is a statement, signed by a card, that a key pair was generated inside that card.
-// When the cluster generates a key, the generating node stores the attestation. The attestation of
-// an imported key has to be supplied separately.
+// If a card attests a key that the cluster generates, the card's node stores the attestation. That
+// of an imported key has to be supplied separately.
 
 // AddAttestation stores the attestation of an imported version, without verifying its signature.
 // ref is NAME@VERSION, or NAME for the newest version.
@@ -40,8 +40,9 @@ func (k *Keys) AddAttestation(
 // ExplainNoAttestation explains why version has no attestation. It returns a machine-readable code
 // for the field Absent of api.Attestation, and a reason to show to the user.
 func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason string) {
-	// The serial number is that of the device that generated or imported the version. For an adopted
-	// version it is the importing device, whose kind does not explain a missing attestation.
+	// The serial number is that of the device that generated or imported the version. If the version was
+	// lost and then adopted (version.Adopted), the generating device is no longer known, so the kind
+	// does not explain a missing attestation.
 	serial := version.Material.Serial
 	kind := deviceKindBySerial(view, serial)
 
@@ -50,7 +51,7 @@ func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason st
 		return "symmetric", "devices sign statements only for key pairs"
 	case !version.State.Live():
 		return "destroyed", "the version is destroyed, which also removes its statement"
-	case version.Foreign():
+	case version.Foreign(): // imported, other than by the adoption of a lost version
 		return "imported", "the version was imported without a statement"
 	case kind != "" && !version.Adopted && !devicekind.Named(kind).Attests:
 		return "device", fmt.Sprintf("it was made in device %s, and devices of kind %s give no statement", serial, kind)

@@ -12,16 +12,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// A key's policy can require that several devices hold a new version before its creation is
-// acknowledged. Once the version is committed, the other nodes load its wrapped key in the background.
-// The replicated state records which devices hold a version, and calls this the version's coverage.
+// A key's own policy, or else the cluster's, can require that several devices hold a new version
+// before its creation is acknowledged. Once the version is committed, the other nodes load its wrapped
+// key in the background. The replicated state records which devices hold a version, and calls this the
+// version's coverage.
 
 // copiesTimeout limits how long a creation waits for other devices, whose nodes may be down. After a
 // timeout, the caller can resume waiting by retrying with the same request ID.
 const copiesTimeout = 30 * time.Second
 
 // awaitCopies waits until the required number of devices hold version, which was committed under the
-// request ID of plan. If that takes too long or ctx is done, it returns an [OutcomeUnknownError].
+// request ID of plan. If that takes too long or ctx is done, it returns an [OutcomeUnknownError]. It
+// does not wait if only one copy is required, or if the version has been destroyed.
 func (k *Keys) awaitCopies(ctx context.Context, plan *versionPlan, version *fsm.Version) error {
 	ctx, cancel := context.WithTimeout(ctx, copiesTimeout)
 	defer cancel()

@@ -36,7 +36,8 @@ type versionPlan struct {
 	key fsm.Key
 
 	// number is the expected version number, which goes into the object's label in the device. The
-	// committed number differs if a concurrent rotation is committed first.
+	// committed number differs if a concurrent rotation is committed first. It is 0 for the retry of a
+	// rotation that is known to be committed.
 	number uint64
 
 	// mayResume is set if an earlier attempt at this request may have left a generated object in the
@@ -54,8 +55,9 @@ type versionPlan struct {
 }
 
 // Create generates a new key in this node's device. If it returns nil, the wrapped key has been proven
-// and committed by a quorum, the generating device has stored the key durably, and as many devices
-// hold the key as its policy requires.
+// and committed by a quorum, and the required number of devices hold the key (see [Keys.awaitCopies]).
+// A call that generates the key also waits until the device has stored it durably, but a retry that
+// finds the key committed does not.
 //
 // After an [OutcomeUnknownError], the caller should retry with the request ID from that error.
 func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error {
@@ -222,8 +224,8 @@ func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (
 		return plan, check(k.node.LatestView)
 	}
 
-	// Otherwise try the local state first. Check again if a stale state may have caused the failure,
-	// or if the request may be a retry.
+	// Otherwise try the local state first. If that check fails, repeat it with the latest state if a
+	// stale state may be the cause, or if the request may be a retry.
 	err := check(k.node.AwaitLoadedView)
 	if err != nil && (hasCallerID || local.IsStateRefusal(err)) {
 		err = check(k.node.LatestView)
@@ -304,14 +306,14 @@ func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCr
 			Message: fmt.Sprintf("there is a key %s already: names are not used again", body.Name),
 		}
 	}
-	if err := view.CheckSpelling(body.Name); err != nil {
+	if err := view.CheckSpelling(body.Name); err != nil { // rejects a name that differs only in case
 		return err
 	}
 	return nil
 }
 
 // createVersion carries out plan, in the steps listed at the top of this file, and returns the
-// committed version. If the request has already been committed, it performs only the last step.
+// committed version. If this node's state shows the request as committed, it performs only the last step.
 func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Version, error) {
 	if err := k.node.DiskErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
@@ -374,7 +376,7 @@ func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Versi
 
 // finishCreation waits until a committed version can be acknowledged: the required audit sinks must
 // have its record, and enough devices must hold it. It also tries to commit the version's attestation.
-// Retries pass through it too, so they give the same guarantees as a first attempt.
+// A retry of a committed request passes through it too, and so waits for the same conditions.
 func (k *Keys) finishCreation(ctx context.Context, plan *versionPlan, version *fsm.Version) error {
 	// The caller may have reused the request ID, for example that of a creation for an import.
 	if !plan.source.matchesVersion(version) {
@@ -409,8 +411,9 @@ func (k *Keys) checkProvenDKEK(ctx context.Context) error {
 //
 //   - If the request is committed, [Keys.retainOrDiscardObject] decides.
 //   - If the proposal has definitely failed, the object is deleted.
-//   - If the outcome is unknown, the object stays in the device as an orphan. A retry can continue
-//     with it. Otherwise the device's background reconciler finds out whether it became a key.
+//   - If the outcome is unknown, the object stays in the device as an orphan (an object without a
+//     committed version). The retry of a generation can continue with it. Otherwise the device's
+//     background reconciler finds out whether it became a key.
 func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *uncommittedKey) (*fsm.Version, error) {
 	// Stop the reconciler from loading a second copy of the key as soon as it is committed.
 	k.device.Creations().SetCommitting(plan.requestID, true)
@@ -468,8 +471,8 @@ func (k *Keys) discardObject(ctx context.Context, plan *versionPlan, created *un
 }
 
 // retainOrDiscardObject registers the created object as this device's copy of the committed version.
-// It deletes the object instead if another attempt committed a different key, or if the object's label
-// has the wrong version number.
+// It deletes the object instead if another attempt committed a different key. If the object's label
+// may have the wrong version number, it deletes the object and tries to load the key from its blob.
 func (k *Keys) retainOrDiscardObject(
 	ctx context.Context, plan *versionPlan, created *uncommittedKey, version *fsm.Version,
 ) {

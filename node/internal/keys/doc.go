@@ -1,15 +1,18 @@
 // Package keys creates, imports, manages and uses the cluster's keys on one node.
 //
-// A key has a name and numbered versions. The replicated state stores each version as a blob: the key
-// material, wrapped under the DKEK (device key encryption key). To use a version, a node loads its blob
-// into a slot of its device (HSM). This package keeps the two sides consistent, although a proposal to
-// Raft can time out, a node's state can be stale, and a restore can drop versions that devices still
-// hold.
+// A key has a name and numbered versions. The replicated state stores each version as a wrapped key,
+// which the code calls a blob: the key material, encrypted under the DKEK (device key encryption key).
+// To use a version, a node loads its blob into a slot of its device (HSM). This package keeps the state
+// and the device consistent, although a proposal to Raft can time out, a node's state can be stale, and
+// a restore from a backup can drop versions that devices still hold.
 //
-// Start with [Keys], of which an unsealed node has one:
+// Each key has a policy of its own ([fsm.KeyPolicy]), distinct from the cluster's. It can set the
+// required number of copies, and restrict the key to specific clients.
 //
-//   - [Keys.Create], [Keys.Rotate], [Keys.ImportKey] and [Keys.Adopt] add versions. The steps that they
-//     share are described in create.go.
+// Start with [Keys], of which a node has one once it is unsealed (has its seal secret):
+//
+//   - [Keys.Create], [Keys.Rotate], [Keys.ImportKey] and [Keys.Adopt] add versions. Adopt takes its
+//     key from a quarantined object in the device. The steps that they share are described in create.go.
 //   - [Keys.Perform] signs, decrypts or performs another operation. It can forward the operation to
 //     another node if this node's device is unable to perform it or would be slower.
 //   - [Keys.Get] and [Keys.List] look keys up. [Keys.SetDisabled] and [Keys.ScheduleDeletion] take them
@@ -21,7 +24,8 @@
 // The package maintains these invariants:
 //
 //   - A new version is acknowledged only after its blob has been proven to contain the key, the blob
-//     has been committed, and as many devices hold the version as the key's policy requires.
+//     has been committed, and the required number of devices hold the version (unless it has been
+//     destroyed in the meantime).
 //   - All attempts with the same request ID yield at most one version, so a caller can safely retry
 //     after an [OutcomeUnknownError].
 //   - An import is refused if its key is recognised as an existing version, even a destroyed one.

@@ -21,8 +21,8 @@ import (
 // This file checks, before a version is created, that enough devices will be able to hold it.
 
 // chooseBlobKind sets plan.blobKind to the kind, among those that this node's device writes, for which
-// the most devices are eligible. It returns an error if fewer devices could hold the version than the
-// key's policy requires copies.
+// the most devices are eligible. It returns an error if several copies are required and too few devices
+// are eligible, or if [checkEnoughReprovisioned] fails.
 func (k *Keys) chooseBlobKind(view *fsm.View, plan *versionPlan) error {
 	var eligible []dkek.NodeID
 	plan.blobKind, eligible = device.BestBlobKind(view, plan.key.Type, k.device.Capabilities().BlobKinds)
@@ -98,11 +98,12 @@ func (k *Keys) suggestOtherDevices(plan *versionPlan, err error) error {
 
 // checkEnoughReprovisioned returns a [device.ErrRekey] if a rekey is in progress, and too few of the
 // eligible devices have been provisioned with the new DKEK. A device that still has the former DKEK
-// cannot load a version that is wrapped under the new one.
+// cannot load a version that is wrapped under the new one. An import under the former DKEK is exempt.
 //
 // Normally the required number of copies is enough. However, a generated key that is restricted to
-// specific clients or has an approval rule needs all eligible devices. Its operations are not
-// forwarded, so a node with the former DKEK could not serve them at all.
+// specific clients or has an approval rule needs all eligible devices. Other nodes refuse its
+// clients' forwarded operations, or those that need approval, so a node with the former DKEK could not
+// serve them.
 func checkEnoughReprovisioned(view *fsm.View, plan *versionPlan, eligible []dkek.NodeID, copies int) error {
 	if _, rekeying := view.FormerSharing(); !rekeying || plan.source.isUnderFormerDKEK() {
 		return nil

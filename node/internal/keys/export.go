@@ -52,7 +52,7 @@ func (k *Keys) ExportTerms(
 		switch {
 		case err != nil:
 			return err
-		case !keyblob.TypeOf(key.Type.Family()).OfVendor():
+		case !keyblob.TypeOf(key.Type.Family()).OfVendor(): // not a type that a SmartCard-HSM reads
 			return local.BadRequest(
 				"key %s is of type %s, which no SmartCard-HSM supports, so nothing could read its file",
 				key.Name, key.Type)
@@ -147,7 +147,7 @@ func (k *Keys) verifyExportApproval(
 		}
 	}
 
-	version, err := view.Exported(export)
+	version, err := view.Exported(export) // fails unless view has exactly the approved version and blob
 	if err != nil {
 		return nil, nil, err
 	}
@@ -182,7 +182,8 @@ func precheckExportCeremony(view *fsm.View, id fsm.CeremonyID) error {
 //
 // OpenSC finds the public key of a key pair in a certificate or certificate request in the file. If
 // the version has no usable certificate, the key must sign a request. The private key is not available
-// outside a device, so a key pair is loaded into this node's device.
+// outside a device, so a key pair is loaded into this node's device, even if it turns out that no
+// request is needed.
 func (k *Keys) buildExportFile(
 	ctx context.Context, view *fsm.View, export *fsm.KeyExport, version *fsm.Version,
 ) ([]byte, error) {

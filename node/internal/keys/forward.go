@@ -20,8 +20,8 @@ import (
 //
 // The receiving node trusts the forwarding member only to identify the original caller. It checks
 // that caller's permissions itself, and never forwards the operation again. For two kinds of key, a
-// member's word is not enough: a key with an approval rule is not used for forwarded operations at
-// all, and a key that is restricted to specific clients is used only for the member itself.
+// member's word is not enough: it refuses an operation that needs approvals under the key's rule, and
+// it uses the secret of a key that is restricted to specific clients only for the member itself.
 
 const (
 	// MethodForward is the peer RPC that performs a key operation in the receiving node's device.
@@ -97,9 +97,9 @@ func (k *Keys) forwardTimeoutFor(maxCost time.Duration) time.Duration {
 	return max(k.node.ScaleTimeout(forwardTimeout), 2*maxCost)
 }
 
-// forwardOperation sends req to the target's node, and updates this node's estimate of the target's
-// load. Unless maxCost is 0, the node may decline if the operation would cost its device more than
-// that (see [balance.Load.Cost]). The busy result reports that it did so.
+// forwardOperation sends req to the target's node, and uses the response to update this node's
+// estimate of the target's load. Unless maxCost is 0, the node may decline if the operation would cost
+// its device more than that (see [balance.Load.Cost]). The busy result reports that it did so.
 func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req ForwardRequest,
 	maxCost time.Duration) (resp ForwardResponse, busy bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, k.forwardTimeoutFor(maxCost))
@@ -169,8 +169,9 @@ func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, req ForwardR
 		k.OperationLog.Record(ctx, caller, from, req.Key, req.Version, verb, opErr)
 	}
 
-	// An honest member forwards such an operation if its state is out of date, and the caller may
-	// well have the permission. Unlike ErrForbidden, ErrNotHere lets the caller try another node.
+	// An honest member forwards an unforwardable operation if its state does not yet show the key's
+	// rule or restriction, and the caller may well have the permission. Unlike ErrForbidden, ErrNotHere
+	// lets the caller try another node.
 	if errors.Is(err, errNotForwardable) {
 		return resp, fmt.Errorf("%w: %v", local.ErrNotHere, err)
 	}
@@ -262,7 +263,7 @@ func (k *Keys) performForwardedRandom(ctx context.Context, caller local.Caller,
 	if err != nil {
 		return resp, err
 	}
-	if err := k.node.Authorise(view, caller, fsm.Random, ""); err != nil {
+	if err := k.node.Authorise(view, caller, fsm.Random, "" /* no key */); err != nil {
 		return resp, err
 	}
 

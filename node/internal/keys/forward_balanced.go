@@ -13,8 +13,8 @@ import (
 // To choose the fastest device for a key operation, a node needs to know the load of the other
 // members' devices. It learns that from their responses to forwarded operations, and by polling
 // members to which it is currently sending none. This knowledge can be out of date, so a forwarded
-// operation carries the cost of the best alternative, and a member whose device would cost more
-// declines it. A cost is an estimated duration, weighted as described at [balance.Load.Cost].
+// operation can carry the cost of the best alternative, and a member whose hardware device would cost
+// more declines it. A cost is an estimated duration, weighted as described at [balance.Load.Cost].
 
 // BalancedRequest is the request of [MethodBalancedForward].
 type BalancedRequest struct {
@@ -60,7 +60,7 @@ func durationFromMicros(micros int64) time.Duration {
 }
 
 // handleBalancedForward serves [MethodBalancedForward]. It performs the operation unless this node's
-// device is too busy, and reports the device's load in either case.
+// device is too busy. Unless it returns an error, the response includes the device's load.
 func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member,
 	req BalancedRequest) (BalancedResponse, error) {
 	start := time.Now()
@@ -130,7 +130,7 @@ func (k *Keys) handleDeviceLoad(ctx context.Context, _ *fsm.Member, req DeviceLo
 	if !k.device.IsHardware() {
 		return BalancedResponse{}, nil
 	}
-	load := k.localDeviceLoad(balance.Work{})
+	load := k.localDeviceLoad(balance.Work{}) // the fields used below do not depend on the work
 	return BalancedResponse{
 		WaitMicros:    load.Wait.Microseconds(),
 		OverdueMicros: load.Overdue.Microseconds(),

@@ -23,7 +23,7 @@ import (
 //
 //   - ReleaseEmpty, if the slot is still empty.
 //   - DeleteAndRelease, to delete the object in it.
-//   - ReleaseOrphan, to keep an object for which a proposal may still be committed.
+//   - ReleaseOrphan, to keep an object for which a proposal may still be committed (an orphan).
 //   - RegisterKey, once the object has become a committed version.
 //
 // If the device's Generate or Unwrap method fails, it releases the slot itself.

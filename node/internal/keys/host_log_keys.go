@@ -20,15 +20,16 @@ const hostLogVerbs = fsm.Encrypt | fsm.Decrypt | fsm.Derive | fsm.MAC
 // encrypt that log with one of the cluster's keys. Disabling or deleting such a key, or giving it an
 // approval rule, would lock the host out: undoing the change, or approving an operation, needs the log.
 //
-// The node therefore rejects such changes to the keys that the host has configured. If the host has
-// configured none, the node observes which keys it uses, and protects those from a rule and from a
-// policy that excludes a member. If the host is locked out all the same, a signed exemption lets it
-// use the key; see [HostLogKeys.AddExemption].
+// The node therefore protects the keys that the host has configured: it refuses to give them a rule
+// or a key policy that excludes a member, and to disable or delete their newest version. If the host has
+// configured none, the node observes which keys it uses, and protects those only from such a rule or
+// policy. If the host is locked out all the same, a signed exemption lets it use the key; see
+// [HostLogKeys.AddExemption].
 type HostLogKeys struct {
 	// configured has the key names from node.Config.LogKeys.
 	configured []string
-	// KeepStateCalled is set once the host has called node.Node.KeepState, which shows that its log
-	// depends on some key.
+	// KeepStateCalled is set once the host has called node.Node.KeepState while the node is a member.
+	// That call saves the state for use before the log has started, which suggests that the log needs a key.
 	KeepStateCalled atomic.Bool
 
 	// observed is the set of the names of keys that the host has used and may need for its log. It is
@@ -127,8 +128,8 @@ func (l *HostLogKeys) AddExemption(statement *fsm.RecoverStatement) {
 }
 
 // hasLogKeyExemption reports whether caller is the host, and a valid exemption lets it use the key
-// version with verb. An exemption lapses when its statement expires, or when the key's rule or the
-// operators change.
+// version with verb. An exemption lapses when its statement expires, or when the key, its rule or
+// the operators change.
 func (k *Keys) hasLogKeyExemption(view *fsm.View, caller local.Caller, key *fsm.Key, version *fsm.Version,
 	verb fsm.Verbs) bool {
 	if !isHostLogOperation(caller, verb) || !version.State.Live() {
