@@ -14,11 +14,11 @@ import (
 )
 
 const (
-	// reconcileInterval is how long an idle task waits at most before it runs again.
+	// reconcileInterval is the longest wait between two runs of a task, not counting the pause below.
 	reconcileInterval = 30 * time.Second
 
-	// reconcileRetryDelay is how long a failed task waits at most before it runs again. It is short
-	// because most failures are caused by a missing leader, and an election does not take long.
+	// reconcileRetryDelay replaces reconcileInterval after a failed run. It is short because a typical
+	// cause is that Raft has no leader, and an election does not take long.
 	reconcileRetryDelay = 2 * time.Second
 
 	// After each run, a task pauses for taskDelayFactor times the duration of the run, so that a
@@ -87,8 +87,8 @@ func newReconciler(d *Device) *Reconciler {
 }
 
 // Start starts the background tasks, which run until the node stops. The reconciler consults rules
-// before it destroys a key that may require approvals, and s before it drops the keys that are
-// wrapped under a former DKEK.
+// before it proposes to destroy a key version, and uses s to verify the shares before it proposes to
+// drop the blobs (wrapped keys) under a former DKEK.
 func (r *Reconciler) Start(m *local.Membership, rules *approval.PinnedRules, s *survey.Survey) {
 	r.membership, r.rules, r.survey = m, rules, s
 
@@ -111,7 +111,8 @@ func (r *Reconciler) Start(m *local.Membership, rules *approval.PinnedRules, s *
 // tables of the replicated state changes or wakeCh receives a value. The name is used for logging.
 //
 // The duration that run returns is how soon it needs to be called again in the absence of such an
-// event. Zero means reconcileInterval. If run fails, the error is logged and the call is retried.
+// event. Zero means reconcileInterval, which is also the upper limit. If run fails, the error is
+// logged and the call is retried.
 func (r *Reconciler) startTask(
 	name string, run func(context.Context) (time.Duration, error), wakeCh chan struct{}, tables ...fsm.Table,
 ) {
@@ -170,8 +171,8 @@ func wakeTask(wakeCh chan struct{}) {
 	}
 }
 
-// WakeUp schedules a run of every task. It may be called with any other lock held, and does nothing
-// if r is nil.
+// WakeUp schedules a run of every task that startTask has started. It may be called with any lock
+// but r.wakeMu held, and does nothing if r is nil.
 func (r *Reconciler) WakeUp() {
 	if r == nil {
 		return
@@ -183,6 +184,6 @@ func (r *Reconciler) WakeUp() {
 	}
 }
 
-// RefusedVersions returns up to maxReportedRefusals key versions that the device rejected when the
-// reconciler last tried to load them. The caller must not modify the slice.
+// RefusedVersions returns up to maxReportedRefusals key versions whose last load by the reconciler
+// failed because of the key itself (see [IsKeyRejected]). The caller must not modify the slice.
 func (r *Reconciler) RefusedVersions() []fsm.VersionRef { return *r.refused.Load() }

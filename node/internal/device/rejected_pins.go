@@ -139,11 +139,13 @@ func (a pinAttempt) samePIN(other pinAttempt) bool {
 	return a.Kind == other.Kind && a.Serial == other.Serial && a.Hash == other.Hash
 }
 
-// SendIfSafe calls send, which must send pin to device. It returns an error without calling send if
-// the PIN is recorded as rejected, or if the device reports fewer than two remaining tries.
+// SendIfSafe calls send, which must send pin to device. It refuses to call send if the PIN is recorded
+// as rejected, if an earlier attempt with an unknown outcome may have used a try, or if the device
+// reports fewer than two remaining tries.
 //
 // The attempt is written to disk first, so that a wrong PIN is not sent twice even if the node
-// crashes before the device responds.
+// crashes before the device responds. The SO-PIN of a blank device is neither checked nor recorded,
+// because such a device adopts any SO-PIN.
 func (r *RejectedPINs) SendIfSafe(
 	ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret, send func() error,
 ) error {
@@ -270,13 +272,13 @@ func (r *RejectedPINs) recordPending(attempt pinAttempt) error {
 		}
 	}
 	r.mu.Unlock()
-	return r.putOrRemove(attempt, false)
+	return r.putOrRemove(attempt, false /* remove */)
 }
 
 // recordRejected records the attempt's PIN as rejected.
 func (r *RejectedPINs) recordRejected(attempt pinAttempt) error {
 	attempt.Rejected = true
-	return r.putOrRemove(attempt, false)
+	return r.putOrRemove(attempt, false /* remove */)
 }
 
 // removeAttempt removes the record of the attempt's PIN, if there is one.
@@ -292,8 +294,9 @@ func (r *RejectedPINs) ClearUserPIN(serial string, pin *hsm.Secret) error {
 	return r.removeAttempt(attempt)
 }
 
-// clearUserPINs removes the attempts with user PINs for one device. It is called after a new PIN has
-// been set in that device. If the file cannot be read, clearUserPINs discards the whole file.
+// clearUserPINs removes the attempts with user PINs for one device. It is called after that device
+// has been initialised or its PIN has been set. If the file cannot be read, clearUserPINs discards the
+// whole file.
 func (r *RejectedPINs) clearUserPINs(serial string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -13,10 +13,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// A rekey replaces the cluster's DKEK. While it is in progress, each device has either the current or
-// the former DKEK, and both kinds of device serve key operations. A device can load the key versions
-// that have a blob (a wrapped key) under its own DKEK. Only devices with the current DKEK generate
-// keys.
+// A rekey replaces the cluster's DKEK. While it is in progress, each usable device has either the
+// current or the former DKEK, and both kinds of device serve key operations. A device can load the key
+// versions that have a blob (a wrapped key) under its own DKEK. Only devices with the current DKEK
+// generate keys.
 //
 // The rekey includes a rewrap, which gives every version a blob under the current DKEK and checks
 // that blob. Until the rewrap is complete, [fsm.View.RewrapDue] is true.
@@ -24,7 +24,8 @@ import (
 // ErrRekey is returned if the device cannot create or load a key because a rekey is in progress.
 var ErrRekey = errors.New("node: the DKEK is being replaced")
 
-// kcv returns the last known check value of the device's DKEK, or zero before the first probe.
+// kcv returns the cached check value of the device's DKEK. It is zero before the first probe, and if
+// the last probe could not read a check value.
 func (d *Device) kcv() dkek.KCV {
 	if health := d.health.Load(); health != nil {
 		return dkek.KCV(health.DKEK.KCV)
@@ -163,10 +164,10 @@ func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 		return &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
 	case kcv == former.KCV && !d.CanRekeyInPlace(ctx):
-		// Erasing the device may leave some keys unavailable until it is provisioned again. If the
-		// nodes run on a host program's log, that could be a deadlock: provisioning needs the log,
-		// and the host program may need one of those keys to run it. This applies to a plain wipe
-		// too.
+		// Erasing the device may leave some keys unavailable until it is provisioned again; Outage
+		// then describes that. If the cluster uses a host program's replicated log instead of its own
+		// (Hosted), that could be a deadlock: provisioning needs that log, and the host program may
+		// need one of those keys to run it. This applies to a plain wipe too.
 		facts := survey.Reported(d.node, view)
 		if outage := facts.Outage(d.node.ID()); facts.Hosted && outage != "" {
 			return &approval.AbortError{Detail: outage + ": " + facts.OutageRemedy()}
@@ -176,7 +177,7 @@ func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 }
 
 // CheckCanReprovision returns an error if the device would have to be erased to receive a new DKEK,
-// and its PINs or its contents prevent that. It does not erase anything.
+// and [Device.CheckInitPINs] or [Device.CheckSafeToErase] fails. It does not erase the device.
 func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {

@@ -13,9 +13,9 @@ import (
 // only on the leader. The returned duration is how soon it needs to run again, or 0 for the default
 // interval.
 //
-// During a rekey, a key version has two blobs (wrapped keys): one under the current DKEK, and a
-// former blob under the DKEK that is being replaced. This task removes the former blobs from the
-// replicated state. That cannot be undone, so it waits until:
+// A key version that a rekey has rewrapped has two blobs (wrapped keys): one under the current DKEK,
+// and a former blob under the DKEK that is being replaced. This task removes the former blobs from
+// the replicated state. That cannot be undone, so it waits until:
 //
 //   - all keys are rewrapped, and no member's device has the former DKEK;
 //   - enough shares of the current DKEK are available, since otherwise the former blobs may be the
@@ -31,17 +31,17 @@ func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration,
 		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
 			return 0, nil
 		}
-		// Present describes the shares of the current DKEK.
+		// Present is the current DKEK. It is Usable if a threshold of its shares is available.
 		if !r.membership.Log.IsLeader() || !survey.Reported(r.node, view).Present.Usable() {
 			return reconcileRetryDelay, nil
 		}
 		for ceremony := range view.OpenCeremonies() {
-			if ceremony.Kind == fsm.CeremonyProvision && ceremony.Approved != 0 {
+			if ceremony.Kind == fsm.CeremonyProvision && ceremony.Approved != 0 { // log index of the approval
 				return 0, nil
 			}
 		}
 		if !sharesVerified {
-			// The holders' reports can be a day old, so have them read their shares now.
+			// The members' reports on their shares can be a day old, so have them read the shares now.
 			if !r.survey.Verified(ctx, view).Present.Usable() {
 				return reconcileRetryDelay, nil
 			}

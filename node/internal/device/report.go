@@ -64,8 +64,8 @@ func (h *Health) failedToLogIn() bool {
 // deviceRow returns the description of the device for the replicated state. previous is the
 // description that the state has now, or nil.
 //
-// Values that the probe could not determine are copied from previous. Otherwise a device that is
-// merely unplugged or locked would look like a different device.
+// If the device is gone or locked, values such as its check value are copied from previous. Otherwise
+// a device that is merely unplugged would look like a different device.
 func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm.Device {
 	switch {
 	case h.Info.State == "" && previous != nil:
@@ -209,8 +209,9 @@ func (d *Device) ProbeStatus(ctx context.Context) (Status, error) {
 	}
 
 	// An unusable device is not scanned, so list it directly. The objects that exist only in this
-	// device count as quarantined. While the state is incomplete, however, an object that a node
-	// created may still turn out to be one of the cluster's keys, and counts as undetermined.
+	// device count as quarantined. While the node is catching up with the replicated state,
+	// however, they may still turn out to belong to the cluster, and count as undetermined. The
+	// exception is an object that has no tag and matches no key version (reasonForeign).
 	if status.Err != nil {
 		if objects, err := d.listObjects(ctx); err == nil {
 			onlyCopies := d.findOnlyCopies(ctx, view, objects)
@@ -230,7 +231,7 @@ func (d *Device) RestoreProgress() LoadProgress {
 	p := *d.reconciler.progress.Load()
 	if erased {
 		p.Done, p.Failed = 0, 0
-		p.Room = true
+		p.Room = true // an erased device is not full
 	}
 	return p
 }

@@ -24,8 +24,8 @@ func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 		return d.CannotGenerateError()
 	}
 
-	// An inventory of this device means that the cluster will adopt its keys. The device will then
-	// not be initialised, so the remaining checks do not apply.
+	// A stored inventory (a list of the existing keys) of this device means that the cluster will adopt
+	// those keys. The device will then not be initialised, so the remaining checks do not apply.
 	inventory, err := d.ReadInventory()
 	if err != nil {
 		return err

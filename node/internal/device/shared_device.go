@@ -31,7 +31,7 @@ func membersWithDevice(view *fsm.View, kind, serial string) (members []*fsm.Memb
 	return members
 }
 
-// CheckNotShared returns an error if a member other than owner also has the device with the given
+// CheckNotShared returns an error if membersWithDevice finds a member other than owner for the given
 // kind and serial number. The device must then not be initialised.
 //
 // replaced, if not zero, is the member that owner replaces in a ceremony. It is ignored, because the

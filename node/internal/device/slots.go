@@ -30,7 +30,7 @@ const (
 	evictionSampleSize = 64
 
 	// maxEvictRetries and evictRetryDelay are the number of attempts and the delay between them when
-	// a key has to be evicted but no suitable key is available yet.
+	// evictConflicting waits for its key to become idle, or evictForMemory for any key to be loaded.
 	maxEvictRetries = 20
 	evictRetryDelay = 20 * time.Millisecond
 
@@ -39,7 +39,7 @@ const (
 	// which a deletion frees no memory would be emptied.
 	maxMemoryEvictions = 16
 
-	// maxProofAttempts is the number of keys that ensureProvenKey tries to prove.
+	// maxProofAttempts is the maximum number of keys that ensureProvenKey tries to prove.
 	maxProofAttempts = 4
 
 	// deleteTimeout limits a deletion, which continues even if its caller's context is cancelled.
@@ -64,7 +64,7 @@ var errDeviceFull = errors.New("node: the device is full")
 // A key counts as loaded once it is proven, which means that the device has shown the object to be
 // the key that the replicated state describes. An operation that uses a loaded key holds a reference
 // to it, from [SlotTable.AcquireKey] to [SlotTable.ReleaseKey]. A loaded key without references may
-// be evicted to make room, since it can be loaded again from its blob.
+// be evicted to make room, since it can be loaded again from its blob (its wrapped key).
 //
 // When the device fails or changes, [SlotTable.Invalidate] discards the table's content until the
 // next scan. Claims and references survive this. Otherwise a slow operation could find a different
@@ -85,9 +85,9 @@ type SlotTable struct {
 	capacity       int        // highest slot number that may be allocated
 	changeSeq      uint64     // incremented by each change of a slot and by Invalidate
 
-	// keySlots and otherSlots together describe the slots that are not empty. Nearly all of those
-	// hold a loaded or unproven key and are in keySlots, whose entries contain no pointers for the
-	// garbage collector to follow. Use contentLocked, setLocked and unsetLocked to access both.
+	// keySlots and otherSlots hold the table's entries; a slot without one counts as empty. Nearly all
+	// entries are for a loaded or unproven key and are in keySlots, where they contain no pointers for
+	// the garbage collector to follow. Use contentLocked, setLocked and unsetLocked to access both.
 	keySlots   keySlotTable
 	otherSlots map[hsm.Slot]*SlotContent
 
@@ -175,7 +175,8 @@ type SlotContent struct {
 	reason    string         // explains slotQuarantined and slotForeignCopy to the operator
 
 	// provisional marks a quarantined object whose classification may change when the replicated
-	// state catches up, typically because no key is known yet for its request.
+	// state catches up, typically because no key is known yet for its request. It may also be set for
+	// an orphan or a duplicate.
 	provisional bool
 
 	// importMAC identifies a symmetric key that has no tag. See [untaggedObject].
@@ -206,7 +207,7 @@ func newSlotTable(d *Device) *SlotTable {
 	return s
 }
 
-// resetLocked clears the bookkeeping that the next scan rebuilds. The caller is responsible for
+// resetLocked clears the bookkeeping about the device's content. The caller is responsible for
 // s.loaded and s.otherSlots.
 func (s *SlotTable) resetLocked() {
 	s.orphanCounts = make(map[fsm.RequestID]int)
@@ -513,8 +514,8 @@ func (s *SlotTable) releaseUnknown(slot hsm.Slot) {
 }
 
 // markUnexpectedObjects takes objects that were listed outside a scan, and marks their slots as
-// unknown if the table shows them as empty. Another program has filled such slots since the last
-// scan.
+// unknown if the table shows them as empty. Another program may have filled such a slot since the
+// last scan.
 func (s *SlotTable) markUnexpectedObjects(objects []QuarantinedObject) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -537,9 +538,9 @@ func (s *SlotTable) markUnknownLocked(slot hsm.Slot) {
 // returns a reference to the loaded key, which the caller must pass to ReleaseKey. It fails if the
 // table was invalidated after the slot was claimed.
 //
-// The version may already be loaded in another slot, if its creation raced with a load of its blob.
-// RegisterKey then returns that key, and the caller's object becomes a spare for the reconciler to
-// delete.
+// The version may already be loaded in another slot, for example if its creation raced with a load of
+// its blob. RegisterKey then returns that key, and the caller's object becomes a spare for the
+// reconciler to delete.
 func (s *SlotTable) RegisterKey(slot hsm.Slot, version *fsm.Version, tag ObjectTag) (*loadedKey, error) {
 	return s.registerKey(slot, version.Ref(), tag, hashMaterial(version))
 }
@@ -555,7 +556,7 @@ func (s *SlotTable) registerKey(
 	}
 
 	if existing := s.loaded.get(ref); existing != nil && existing.Slot != slot {
-		existing.refCount.Add(1) // cannot be negative, since taking a key out of use requires s.mu
+		existing.refCount.Add(1) // not negative: a key leaves s.loaded, under s.mu, when taken out of use
 		existing.lastUsed.Store(s.lruClock.Add(1))
 		s.setLocked(slot, SlotContent{state: slotSpare, Tag: tag, ref: ref, Object: hsm.Object{Slot: slot}})
 		s.device.reconciler.WakeUp()

@@ -12,8 +12,8 @@ import (
 )
 
 // This file evicts keys from the device to make room for another key. An evicted key is not lost,
-// since it can be loaded again from its blob in the replicated state. There are three reasons to
-// evict:
+// since it can be loaded again from its blob (wrapped key) in the replicated state. There are three
+// reasons to evict:
 //
 //   - the device has no free slot (evictLRU);
 //   - it has a free slot, but not enough memory (evictForMemory);
@@ -110,8 +110,8 @@ func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool 
 		if victim != nil {
 			withdrawn = s.withdrawIfIdleLocked(victim)
 		}
-		// The slot is claimed while the conflicting key is being loaded. The reconciler may start
-		// such a load as soon as the key has been evicted.
+		// A claimed slot may mean that the conflicting key is being loaded, for example by the
+		// reconciler after an earlier eviction. The key can be evicted once that load has finished.
 		other := s.otherSlots[clash.Slot]
 		loading := other != nil && other.state == slotClaimed
 		s.mu.Unlock()
@@ -205,7 +205,7 @@ func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
 		if !hasKey || !hasVersion {
 			continue
 		}
-		if loaded, err := s.AcquireKey(ctx, key, version, false); err == nil {
+		if loaded, err := s.AcquireKey(ctx, key, version, false /* mayEvict */); err == nil {
 			s.ReleaseKey(loaded)
 			break
 		}

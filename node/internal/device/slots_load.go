@@ -13,9 +13,10 @@ import (
 )
 
 // This file loads keys into the device on demand. A load claims a slot, which gives it exclusive
-// ownership, and unwraps the key's blob into that slot. If a scan has already found an object that
-// appears to be the key, the load claims that object's slot instead. In both cases it then proves
-// the key with [Device.ProveKey], and registers it in the [SlotTable] for other operations to use.
+// ownership, and unwraps the key's blob (wrapped key) into that slot. If a scan has already found an
+// object that appears to be the key, the load claims that object's slot instead. In both cases it then
+// proves the key, that is, has the device show that the object is the expected key ([Device.ProveKey]).
+// Finally, it registers the key in the [SlotTable] for other operations to use.
 
 // errOutcomeUnknown indicates that a deletion failed, and that the object may or may not still be
 // in its slot.
@@ -162,7 +163,7 @@ func (s *SlotTable) loadAndProve(
 		switch {
 		case inDevice && errors.Is(err, ErrWrongKey):
 			// The object is a different key, for example from another attempt at the same request.
-			// Record it as a duplicate and start again, which now loads the blob.
+			// Record it as a duplicate or quarantine it, and start again without it.
 			s.releaseAsDuplicate(version, slot, tag)
 			return s.loadAndProve(ctx, key, version, mayEvict)
 		case inDevice:
@@ -246,7 +247,7 @@ func (s *SlotTable) allocateAndUnwrap(
 		return 0, err
 	}
 
-	slot, err := s.Allocate(ctx, mayEvict, 0)
+	slot, err := s.Allocate(ctx, mayEvict, 0 /* ownClaims */)
 	if err != nil {
 		return 0, err
 	}
@@ -322,7 +323,7 @@ func (d *Device) deleteObject(ctx context.Context, slot hsm.Slot) error {
 		return err
 	}
 	// Save the attestations that exist only in the card. An error is ignored, because a failing disk
-	// must not keep a destroyed key in the device. What was read from the card is saved later.
+	// must not keep a destroyed key in the device. The next call tries again to save what was read.
 	_ = d.attestations.saveFromCard(context.WithoutCancel(ctx), d.Serial())
 
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), deleteTimeout)

@@ -126,6 +126,7 @@ func (d *Device) listAndMatchKeys(ctx context.Context) (objects []hsm.Object, ke
 		if len(summary.Public) > 0 {
 			ref, matched = publicIndex().Match(tag.request, summary.Public)
 		} else {
+			// The summary of an RSA key has no public part either. It does not match, and is read in full.
 			ref, matched = findSymmetricVersion(view, tag.request, summary.Type)
 		}
 		if matched {
@@ -294,7 +295,7 @@ func (s *SlotTable) classifyLocked(view *fsm.View, object hsm.Object) SlotConten
 		return c
 	}
 	if !publicKeyMayMatch(object, version) {
-		// The request was attempted more than once, and another attempt's key was committed.
+		// Typically, the request was attempted more than once, and another attempt's key was committed.
 		return s.classifyDuplicateLocked(view, c)
 	}
 	return s.classifyKeyLocked(c)
@@ -430,7 +431,7 @@ type ObjectSummary struct {
 	Slots    int // the table's capacity; 0 if the device has not been scanned
 	Loaded   int // proven keys
 	Unproven int // keys that are not proven yet, and spare copies of keys
-	Orphans  int // this node's objects that did not become a key, and are waiting to be deleted
+	Orphans  int // orphans and duplicates: this node's objects that are not, or not yet, a committed key
 
 	// Quarantined lists the objects that are left alone until an operator decides.
 	Quarantined []QuarantinedObject
@@ -444,7 +445,8 @@ type ObjectSummary struct {
 	Undetermined int
 }
 
-// A QuarantinedObject describes an object that the node leaves alone until an operator decides.
+// A QuarantinedObject describes an object that the node leaves alone until an operator decides. The
+// entries of [ObjectSummary.ForeignCopies] have this type too.
 type QuarantinedObject struct {
 	Slot        hsm.Slot
 	Type        hsm.KeyType

@@ -79,8 +79,8 @@ func (d *Device) recordSOPINResult(err error) {
 }
 
 // EnterSOPIN stores a copy of soPIN for the next [Device.Initialise] or [Device.UnblockPIN]. It
-// refuses an SO-PIN that is malformed or that the device has rejected before. It does not send the
-// SO-PIN, so success does not mean that the SO-PIN is correct.
+// refuses an SO-PIN that fails [hsm.CheckSOPIN] or, unless the device is blank, that the device has
+// rejected before. It does not send the SO-PIN, so success does not mean that the SO-PIN is correct.
 func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	const action = "enter SO-PIN"
 	if err := hsm.CheckSOPIN(d.rawDevice, soPIN); err != nil {

@@ -24,10 +24,10 @@ func (r *Reconciler) deleteSpares(ctx context.Context) error {
 
 // deleteSpare deletes one spare. The caller must have claimed its slot, and deleteSpare releases it.
 //
-// So far, the object has only been matched to its version by metadata. It could be a different key,
-// of which there is no backup, so it is deleted only after a proof that it is the version's key. If
-// no proof is possible, the slot is released as unknown, and the next scan of the device classifies
-// the object again.
+// A scan matches an object to its version only by metadata. The object could be a different key, of
+// which there is no backup, so it is deleted only after the device has proven it to be the version's
+// key. If no proof is possible, the slot is released as unknown, and the next scan of the device
+// classifies the object again.
 func (r *Reconciler) deleteSpare(ctx context.Context, spare SlotContent) error {
 	d := r.device
 	view := r.node.View()

@@ -65,7 +65,7 @@ func matchVersions(view *fsm.View, objects []untaggedObject) map[hsm.Slot]*fsm.V
 
 // matchVersionsAmong is like matchVersions, but considers only the given versions.
 func matchVersionsAmong(versions iter.Seq[*fsm.Version], objects []untaggedObject) map[hsm.Slot]*fsm.Version {
-	// A key has either a public key or an import MAC, so the concatenation is whichever one it has.
+	// No key has both a public key and an import MAC, so the concatenation is whichever one it has.
 	slotsByID := make(map[string][]hsm.Slot)
 	for _, object := range objects {
 		if id := string(object.public) + string(object.importMAC); id != "" {
@@ -209,7 +209,7 @@ func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
 			continue
 		}
 
-		// Each object is examined only once, so the state must be complete by then.
+		// The object is not examined again until the next scan, so the state must be complete.
 		if s.device.node.StateMayBeIncomplete() {
 			return true
 		}
@@ -235,9 +235,9 @@ func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
 // matchSymmetricKey returns the import MAC of the symmetric key in a slot, and the matching version
 // or nil.
 //
-// All imported versions record a MAC of the same message, so one MAC suffices to find a match among
-// them. A version that the cluster generated only records a MAC of a message of its own. Those
-// versions cost one MAC each, and are compared only if includeGenerated is set.
+// Imported symmetric versions all record a MAC of the same message, so one MAC suffices to find a
+// match among them. A version that the cluster generated only records a MAC of a message of its own.
+// Those versions cost one MAC each, and are compared only if includeGenerated is set.
 func (d *Device) matchSymmetricKey(
 	ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType, includeGenerated bool,
 ) (importMAC []byte, match *fsm.Version, err error) {
@@ -328,15 +328,15 @@ func (s *SlotTable) slotsForRequests(
 
 // FinishAdoption ends the quarantine of an object whose key the cluster has adopted as version.
 //
-// If a node created the object, it is deleted, because the adoption has made a new copy of the key.
-// Another program's object stays, since that program may still look it up by its label or ID. It
-// counts as that program's copy of the version from now on.
+// An object with a node's tag is passed to [Device.DeleteQuarantined], because the adoption has made a
+// new copy of the key. An untagged object stays, since another program may still look it up by its
+// label or ID. It counts as that program's copy of the version from now on.
 func (d *Device) FinishAdoption(ctx context.Context, object hsm.Object, version *fsm.Version) error {
 	if _, tagged := parseTag(object.Tag); tagged {
 		return d.DeleteQuarantined(ctx, object.Slot)
 	}
 
-	c, err := d.slots.claimQuarantined(object.Slot, false) // it must not be a foreign copy already
+	c, err := d.slots.claimQuarantined(object.Slot, false /* allowForeignCopy */)
 	if err != nil {
 		return err
 	}

@@ -22,10 +22,11 @@ type UnusablePINError struct {
 }
 
 // CheckInitPINs checks the PINs with which device would be initialised, and returns an
-// [UnusablePINError] if one is missing, is malformed, was rejected before or has too few tries left.
+// [UnusablePINError] if one cannot be read or is not acceptable, for example malformed. It also
+// returns one if the PIN that the device would verify was rejected before or has too few tries left.
 //
-// It sends neither PIN to the device, because a wrong SO-PIN permanently uses up one of the device's
-// tries. A nil result therefore does not mean that the PINs are correct.
+// It sends neither PIN to the device, because a wrong SO-PIN can permanently use up one of the
+// device's tries. A nil result therefore does not mean that the PINs are correct.
 func (r *RejectedPINs) CheckInitPINs(ctx context.Context, device hsm.Device, pinSource, soPINSource hsm.Source) error {
 	pin, err := pinSource(ctx)
 	defer pin.Wipe()
@@ -61,8 +62,8 @@ func (r *RejectedPINs) CheckInitPINs(ctx context.Context, device hsm.Device, pin
 // Unwrap returns the cause of the error.
 func (e *UnusablePINError) Unwrap() error { return e.err }
 
-// Error describes the problem as a clause in which "it" refers to the device. Callers prefix it with
-// the name of the device.
+// Error describes the problem as a clause in which "it" refers to the device. Callers put it after
+// a mention of the device.
 func (e *UnusablePINError) Error() string {
 	name := "new PIN"
 	switch {
@@ -88,9 +89,9 @@ func (e *UnusablePINError) Error() string {
 		return "its " + name + " has too few tries left"
 	}
 
-	// The PIN's source failed. Its error may quote a file path, and an operator may have configured
-	// the PIN itself in place of that path. This message can end up in the replicated log, so it
-	// includes only the system error.
+	// Typically, the PIN's source failed. Its error may quote a file path, and an operator may have
+	// configured the PIN itself in place of that path. This message can end up in the replicated log,
+	// so it includes only the system error.
 	message := "its " + name + " cannot be read"
 	var errno syscall.Errno
 	if errors.As(e.err, &errno) {
