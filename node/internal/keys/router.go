@@ -45,7 +45,7 @@ const (
 // A routeTarget is a device to which an operation can be routed.
 type routeTarget struct {
 	member           *fsm.Member   // the device's owner; nil for this node's own device
-	work             balance.Work  // the kind of work that the operation is for this device
+	work             balance.Work  // classifies the operation, for estimating its duration
 	tried            bool          // an attempt was started; reset if the member declines it
 	wasBusy          bool          // the member has declined once, and may not decline again
 	expectedDuration time.Duration // the estimate made when the last attempt started
@@ -83,10 +83,13 @@ type attemptOutcome struct {
 // If the caller has already tried this node's device, localErr is the error from that attempt, and
 // only peers are tried. Otherwise localErr is nil.
 //
-// The result's Node is the node whose response was final, even if that was an error. If every attempt
-// fails, the error wraps [local.ErrNotHere] and the error of each attempt. However, if the input was
-// too large for every device that was tried, it is just the local device's error.
-// Once ctx is done, the next outcome is returned, or the error of ctx if that is a busy response.
+// A success or a final error, such as a missing permission, is returned at once, and the result's Node is
+// the node that produced it. If every attempt fails with an error that is not final, the error wraps
+// [local.ErrNotHere] and the error of each attempt. However, if the input was too large for every device
+// that was tried, it is just the local device's error.
+//
+// Once ctx is done, the outcome of the next attempt to complete is returned. If a peer declined that
+// attempt, the error is that of ctx.
 func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	baseResult OperationResult, localErr error) (OperationResult, error) {
 	r := &operationRouter{keys: k, auth: auth, op: op.cloneInputs(), baseResult: baseResult}
@@ -147,7 +150,8 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 		r.targets = []*routeTarget{{work: auth.workFor(r.op.Verb, r.op.Input, k.node.ID())}}
 	}
 
-	// Peers would reject the operation, because they cannot verify who the caller is.
+	// Peers would reject the operation, because they cannot verify who the caller is. The host program
+	// is the exception: it acts under this node's key, which peers authenticate.
 	if caller.Kind != local.CallerSelf && isRestrictedToClients(auth.key) {
 		switch {
 		case localErr == nil:
@@ -181,8 +185,8 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 
 	for _, peer := range k.forwardCandidates(auth) {
 		r.targets = append(r.targets, &routeTarget{member: peer, work: auth.workFor(r.op.Verb, r.op.Input, peer.ID)})
-		// A peer that was slow or busy receives no operations, so only a poll shows that it has
-		// recovered. BeginAsking reports whether such a poll is due.
+		// A peer that was slow or busy may receive no more operations, and then only a poll shows that
+		// it has recovered. BeginAsking reports whether such a poll is due.
 		if k.peerLoads.BeginAsking(peer.ID) {
 			go k.pollDeviceLoad(peer.ID, auth.view.Index())
 		}
@@ -204,7 +208,7 @@ func (a *authorisedOp) isBlockedByRekey() bool {
 	}
 	for m := range a.view.Members() {
 		dev := m.Device
-		if !dev.CanHold(a.key.Type, a.version.Material.BlobKind) {
+		if !dev.CanHold(a.key.Type, a.version.Material.BlobKind) { // also if dev is nil
 			continue
 		}
 		hasClusterDKEK := dev.KCV == proven.KCV || a.view.IsFormer(dev.KCV)
@@ -241,7 +245,8 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 		return call, true
 	}
 
-	// Normally the peer may decline if its device costs more than the best alternative.
+	// Normally the peer may decline if its device costs more than maxCost, the cost of the best
+	// alternative. If there is no alternative, maxCost is 0, which forbids the peer to decline.
 	switch {
 	case target.wasBusy || r.busyResponses >= maxForwardAttempts:
 		maxCost = 0 // the peer must accept the operation, however long it takes
@@ -250,6 +255,7 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 		// that it declines and reports its speed than that the operation is performed twice.
 		maxCost = min(maxCost, call.hedgeDelay)
 	}
+	// Count the operation in the peer's estimated load. Took is its duration when it was last measured.
 	k.peerLoads.Sent(target.member.ID, load.Took)
 	call.run = r.remoteCall(target, maxCost, call.hedgeDelay)
 	return call, true
@@ -283,7 +289,7 @@ func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load
 		load := localLoad
 		if isPeer {
 			load = k.peerLoads.Load(target.member.ID, target.work, fastest)
-			load.RoundTrip += minForwardGain
+			load.RoundTrip += minForwardGain // biases the choice towards the local device
 		}
 
 		// A small difference in cost does not count. The earlier target then wins, which is the local
@@ -364,7 +370,7 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 }
 
 // checkResponse returns an error if the peer's device rejected the input, or if the peer returned an
-// invalid signature. The final result reports that every other device would reject the input too.
+// invalid signature. final is true if every other device would reject the input too.
 func (r *operationRouter) checkResponse(resp ForwardResponse) (err error, final bool) {
 	if inputErr, ok := inputErrors[resp.InputError]; ok {
 		err = &hsm.Error{Op: r.op.Verb.String(), Device: text.Printable(resp.DeviceSerial), Err: inputErr}
@@ -378,8 +384,8 @@ func (r *operationRouter) checkResponse(resp ForwardResponse) (err error, final 
 }
 
 // isRestrictedToClients reports whether the policy of key, which may be nil, lists the only clients
-// that may use it. Such a client's operations are not forwarded, because any member could falsely
-// claim to act for that client.
+// that may use it. Operations with such a key are not forwarded on a caller's behalf, because any
+// member could falsely claim to act for a listed client.
 func isRestrictedToClients(key *fsm.Key) bool { return key != nil && len(key.Policy.Clients) > 0 }
 
 // forwardCandidates returns the other members whose devices can perform the operation, in random
@@ -425,6 +431,7 @@ func (a *authorisedOp) workFor(verb fsm.Verbs, input []byte, id dkek.NodeID) bal
 	if a.key == nil { // a request for random bytes
 		return balance.Work{Verb: verb}
 	}
+	// Load means that the device must first unwrap the key, which takes extra time.
 	work := balance.Work{Verb: verb, Type: a.key.Type, Load: !a.isHeldBy(id)}
 	if a.key.Type.Symmetric() && verb != fsm.MAC {
 		// A card's time for AES-GCM grows with the length of the input.
@@ -449,7 +456,7 @@ func (k *Keys) parallelism(localOnly bool) int {
 	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)
 	}
-	total := k.device.Queue().Load(balance.Work{}).Width
+	total := k.device.Queue().Load(balance.Work{}).Width // operations at a time, for any kind of work
 	if localOnly {
 		return total
 	}

@@ -13,9 +13,9 @@ import (
 // An approval rule specifies who must approve the operations with a key. This file prepares two kinds
 // of ceremony: one that changes a key's rule, and one that approves a number of operations in advance.
 //
-// A restore can drop a rule from the replicated state. Nodes pin rules on their own disks and put the
-// missing ones back. While a node knows that a key's rule is missing, it prepares neither kind of
-// ceremony for that key.
+// Restoring a backup can drop a rule from the replicated state. Nodes therefore pin rules on their own
+// disks, and propose the dropped ones again. While the state lacks a key's pinned rule that requires
+// approvals, the node prepares neither kind of ceremony for that key.
 
 // A RuleRequest describes the approval rule that a key is to have.
 type RuleRequest struct {
@@ -23,7 +23,7 @@ type RuleRequest struct {
 	Approvals int    // number of approvals required; 0 removes the requirement
 
 	// Approvers names the operators, and the clients with the approver role, who may approve. An empty
-	// list selects all current operators.
+	// list selects all current operators, unless Approvals is 0.
 	Approvers []string
 
 	// ExcludesRequester prevents the requester's own approval from counting.
@@ -38,7 +38,8 @@ func (k *Keys) RuleTerms(
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
-	// Approvals depend on the host program's log, so a key that this log needs must not require any.
+	// A host program may encrypt its log with a key, while this node records approvals in that same log.
+	// If that key required approvals, the program could not read its log to start again.
 	if err := k.HostLogKeys.checkRuleAllowed(change.Key); err != nil && change.Approvals > 0 {
 		return nil, err
 	}
@@ -59,7 +60,7 @@ func (k *Keys) RuleTerms(
 	if err := k.awaitRuleRestored(ctx, change.Key); err != nil {
 		return nil, err
 	}
-	// awaitRuleRestored ignores a rule that requires no approvals. Such a rule has to be restored too,
+	// awaitRuleRestored ignores a rule that requires no approvals. Such a rule has to be proposed again too,
 	// because the rules of a key form a chain, and the new rule must follow the pinned one.
 	if err := k.rules.RestoreIfMissing(ctx, k.node.View(), change.Key); err != nil {
 		return nil, err
@@ -120,7 +121,8 @@ type OperationsRequest struct {
 // RequestOperationApproval returns the ID of a ceremony in which the requested operations can be
 // approved for caller. It does not wait for the approvals.
 //
-// If view has an open ceremony for the same request, that one is reused. Otherwise open is called. It
+// If request.Ceremony is a new ID, but view has an open ceremony for the same operations, that one is
+// reused or causes an error (see [Keys.findRepeatedCeremony]). Otherwise the open callback is called. It
 // must open a ceremony whose request is completed by fill, or find the existing ceremony with the ID
 // request.Ceremony, and return that ceremony's request.
 func (k *Keys) RequestOperationApproval(
@@ -151,6 +153,7 @@ func (k *Keys) RequestOperationApproval(
 		return fsm.CeremonyID{}, err
 	}
 	// The caller chose the ID, and must not get to read somebody else's ceremony by reusing its ID.
+	// Use describes the operations to approve, and By is their requester.
 	if opened.Use == nil || opened.Use.By != caller.Fingerprint {
 		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.Exists, Message: "another ceremony has this request ID"}
 	}
@@ -158,8 +161,8 @@ func (k *Keys) RequestOperationApproval(
 }
 
 // operationsTerms returns a function that completes the ceremony request for count operations by
-// caller, with inputs of the caller's choice. That function fails if the caller has no permission for
-// the operation, or if the key requires no approvals.
+// caller, with inputs of the caller's choice. ref is NAME or NAME@VERSION. Among other things, the
+// returned function checks that the caller has permission, and that the key requires approvals.
 func (k *Keys) operationsTerms(
 	caller local.Caller, ref string, verb fsm.Verbs, count int,
 ) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {

@@ -12,10 +12,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// A restore from an older backup can remove a key's approval rule from the replicated state, which
-// would then permit what the rule forbids. Members therefore pin rules: each one stores the rules
-// that it has verified on its own disk, and proposes them again after a restore. The functions in
-// this file delay a request until the rule of its key is back in the state.
+// Returning the cluster to an older backup can remove a key's approval rule from the replicated state,
+// which would then permit what the rule forbids. Members therefore pin rules: each one stores the rules
+// that it has verified on its own disk, and proposes those that the state has lost. In this file, that
+// repair is called restoring the rule, and a request is delayed until the rule of its key is restored.
 
 // rulePollInterval is how often a waiting caller checks whether a rule has been restored.
 const rulePollInterval = time.Second
@@ -28,21 +28,21 @@ func (k *Keys) awaitRuleRestored(ctx context.Context, name string) error {
 	start := time.Now()
 	for {
 		err := k.ensureRuleInLog(ctx, name)
+		// CodeNoQuorum is the code of approval.RuleNotRestoredError.
 		retryable := errors.Is(err, &api.Error{Code: api.CodeNoQuorum})
 		if !retryable || time.Since(start) >= options.Wait {
 			return err
 		}
-		// With a nil channel, awaitStateChange simply sleeps.
-		if waitErr := k.awaitStateChange(ctx, nil, rulePollInterval); waitErr != nil {
+		if waitErr := k.awaitStateChange(ctx, nil /* no channel: just sleep */, rulePollInterval); waitErr != nil {
 			return err
 		}
 	}
 }
 
-// ensureRuleInLog checks that the latest state is not missing a pinned rule that requires approvals
-// for the named key. If this node has pinned the missing rule, it proposes the rule again. If the
-// rule is still missing afterwards, or only another member has pinned it, the error is an
-// [approval.RuleNotRestoredError], whose code is [api.CodeNoQuorum].
+// ensureRuleInLog checks that the latest replicated state has the named key's pinned rule, if that rule
+// requires approvals. If the state has lost a rule that this node has pinned, the node tries to restore
+// it; see [approval.PinnedRules.RestoreIfMissing] for the errors. If only another member has pinned the
+// lost rule, the error is an [approval.RuleNotRestoredError].
 func (k *Keys) ensureRuleInLog(ctx context.Context, name string) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
@@ -52,20 +52,21 @@ func (k *Keys) ensureRuleInLog(ctx context.Context, name string) error {
 		return err
 	case k.rules.IsRuleMissing(view, name):
 		return k.rules.RestoreIfMissing(ctx, view, name)
-	case k.rules.PeerReportsRuleMissing(ctx, view, name, false): // match the whole name, not a suffix
+	case k.rules.PeerReportsRuleMissing(ctx, view, name, false /* matchSuffix */):
 		return approval.RuleNotRestoredError(name)
 	}
 
-	// The state may still be missing a pinned rule that requires no approvals, such as the record of
-	// a rule's removal. That need not block the request. Try to restore it now all the same, because
-	// restoring it later would void the ceremonies that have been opened for the key by then.
+	// The checks above ignore a lost rule that requires no approvals, such as the record of a rule's
+	// removal. That need not block the request. Try to restore it now all the same: a ceremony for the key
+	// refers to the key's current rule, so restoring the rule later would void those opened by then.
 	_ = k.rules.RestoreIfMissing(ctx, view, name)
 	return nil
 }
 
 // latestViewForChange returns the latest state, confirmed by a quorum, for a check that precedes a
 // proposal. It wraps errors in [replog.ErrNotAppended], which tells the caller that nothing was
-// changed. Only [replog.ErrHostRestored] is returned as it is.
+// changed. [replog.ErrHostRestored] (the host program's log was rolled back, so changes are refused)
+// implies that already, and is returned as it is.
 func (k *Keys) latestViewForChange(ctx context.Context) (*fsm.View, error) {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()

@@ -13,7 +13,8 @@ import (
 // IsAbsentFromHostLog reports whether the host log has no server for m. An absent member receives no
 // log entries and has no vote, even if it responds to RPCs. It resumes when its server is added again.
 //
-// The result is false if this node runs its own Raft group.
+// The result is false if this node runs its own Raft group, or if it does not know the names of all
+// servers of the host log.
 func (n *Node) IsAbsentFromHostLog(m *fsm.Member) bool {
 	log, hosted := n.HostLog()
 	return hosted && log.IsServerMissing(m.Name)

@@ -13,7 +13,8 @@ import (
 // An audit sink is a destination to which a node writes audit records of key operations and of changes
 // to the replicated state. A sink can be configured as required. An audited operation is then reported
 // as successful only after that sink has accepted its record, and is refused while the sink is failing.
-// In addition, the cluster's policy can demand that every node has a required sink.
+// ([Node.mayAuditLate] lists the exceptions.) In addition, the cluster's policy can demand that every
+// node has a required sink.
 //
 // This file enforces those rules. The sinks themselves are implemented in package audit.
 
@@ -40,7 +41,7 @@ type AuditSinks interface {
 	Err() error
 
 	// RecordOperations writes a record of each operation, and waits until every required sink has
-	// accepted them. A refusal that repeats an earlier one is counted instead of being recorded.
+	// accepted them. A refusal that repeats an earlier one may be counted instead of being recorded.
 	RecordOperations(ctx context.Context, ops ...AuditedOperation) error
 
 	// AwaitChangeRecords waits until every required sink has accepted the records of all changes
@@ -165,9 +166,9 @@ type lateAuditKey struct{}
 // permissions (see [fsm.IsProtective]), succeeds even while a required sink is failing. Otherwise
 // an attacker who fills up a sink could not be locked out.
 //
-// After such a command, [Node.Propose] sets *pending to whether the audit record is still
-// outstanding. The caller must report that in its response. Passing nil cancels an exemption that
-// ctx has inherited.
+// After such a command, if the node is auditing, [Node.Propose] sets *pending to whether the audit
+// record is still outstanding. The caller must report that in its response. Passing nil cancels an
+// exemption that ctx has inherited.
 func WithLateAudit(ctx context.Context, pending *bool) context.Context {
 	return context.WithValue(ctx, lateAuditKey{}, pending)
 }

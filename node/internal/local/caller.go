@@ -85,7 +85,7 @@ func (n *Node) checkMayUseKeys(view *fsm.View, caller Caller) error {
 		// with the log time only, which stands still while the log is idle, so check this node's
 		// clock too.
 		if client, ok := view.Client(caller.Fingerprint); ok && client.Ends != 0 {
-			return client.CheckEnd(view.Now(n.Now()))
+			return client.CheckEnd(view.Now(n.Now())) // view.Now is the later of the two times
 		}
 		return nil
 	case CallerSelf, CallerMember, CallerOperator:

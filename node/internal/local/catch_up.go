@@ -36,10 +36,11 @@ func (n *Node) hostStateErr() error {
 }
 
 // HostRestoredErr returns a [hostlog.HostRestoredError] if the host program was restored from a
-// backup and the operators have not yet started a new incarnation. Otherwise it returns nil.
+// backup and the operators have not yet started a new incarnation. It returns nil otherwise, and also
+// while the node cannot tell yet.
 func (n *Node) HostRestoredErr() error {
 	if log, hosted := n.HostLog(); hosted {
-		return log.HostRestoredErr() // a getter: "put back" means restored from a backup
+		return log.HostRestoredErr()
 	}
 	return nil
 }

@@ -104,7 +104,8 @@ func (n *Node) ClockComparison(view *fsm.View) ClockComparison {
 // which is in Unix milliseconds and is 0 if the state is empty.
 func (c *ClockComparison) computeSkew(logTime int64) {
 	if len(c.members) == 0 {
-		// The node is not a member yet. Use its own clock alone, whose offset is zero.
+		// The view does not list this node, as before it has joined or loaded its state. Use its own
+		// clock alone, whose offset is zero.
 		c.members = []memberClock{{}}
 	}
 

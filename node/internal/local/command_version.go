@@ -14,8 +14,9 @@ import (
 // the next one, the leader raises the version, and older builds can no longer run as members.
 //
 // The leader does this automatically only up to the enabled version ([Node.enabledVersion]). Later
-// versions require an operator to call [Node.UpgradeCommandVersion]. A request that depends on a
-// newer format first waits for its version with [Node.AwaitCommandVersion].
+// versions require an operator to call [Node.UpgradeCommandVersion], except in a cluster that has just
+// been created. A request that depends on a newer format first waits for its version with
+// [Node.AwaitCommandVersion].
 
 const (
 	// versionCheckInterval is how often the leader checks whether it can raise the command version.
@@ -129,7 +130,7 @@ func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, feature 
 
 // UpgradeNewCluster raises a cluster that this node has just created to the highest command version
 // that the node supports. It waits for the automatic raises, and then performs the remaining ones
-// itself.
+// itself, unless the cluster turns out to have a DKEK already.
 func (n *Node) UpgradeNewCluster(ctx context.Context) error {
 	lastAutomatic := min(n.MaxCommandVersion(), fsm.MaxAutoUpgradeVersion)
 	if err := n.awaitVersionLocally(ctx, lastAutomatic, "all commands of this build"); err != nil {

@@ -13,7 +13,7 @@ import (
 // in package replog. The state machine rejects a command with an *fsm.Error, and a device reports a
 // failure with an *hsm.Error.
 var (
-	// ErrSealed indicates that the node is missing a secret that it needs to operate: either its
+	// ErrSealed indicates that the node cannot operate yet, typically because it lacks its correct
 	// seal secret, which decrypts its files, or the PIN of its device.
 	ErrSealed = errors.New("node: sealed")
 
@@ -41,9 +41,9 @@ var (
 	ErrInUse = datadir.ErrInUse
 )
 
-// ErrStateNotLoaded indicates that the node's copy of the replicated state is still empty. After a
-// start, a member applies its log only once a leader has told it how much of the log is committed.
-// The error therefore wraps [replog.ErrNoLeader].
+// ErrStateNotLoaded indicates that the node's copy of the replicated state is still empty or
+// incomplete. After a start, a member applies its log only once a leader has told it how much of the
+// log is committed. The error therefore wraps [replog.ErrNoLeader].
 var ErrStateNotLoaded = fmt.Errorf("node: this node has read nothing of its cluster's state since it started: %w",
 	replog.ErrNoLeader)
 

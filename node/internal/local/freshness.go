@@ -17,7 +17,7 @@ import (
 
 // A node authorises key operations from its local copy of the replicated state, so that it can keep
 // serving while it is cut off from the quorum. That copy may be missing a revocation, however, so
-// the policy limits how old it may be ([fsm.Policy.StaleTime], called the staleness limit here).
+// the cluster's policy limits how old it may be ([fsm.Policy.StaleTime], here called the staleness limit).
 //
 // The age of the state is the time since a quorum last confirmed it. A confirmation is a successful
 // proposal or read barrier ([Node.LatestView]). Either one proves that the local state contains
@@ -132,8 +132,8 @@ func (n *Node) AwaitCatchUp(ctx context.Context) {
 // nextConfirmDelay returns the delay until the next background confirmation.
 //
 // That is normally [confirmInterval]. But if the node uses its host program's log, each read barrier
-// may append an entry to that log, and the delay is then extended to a 60th of the staleness limit. As
-// a result, a node that is cut off may stop serving that much earlier, but not later.
+// may append an entry to that log, and the delay is then a 60th of the staleness limit, if that is longer.
+// As a result, a node that is cut off may stop serving that much earlier, but not later.
 func (n *Node) nextConfirmDelay() time.Duration {
 	cluster, ok := n.View().Cluster()
 	log, hosted := n.HostLog()

@@ -9,8 +9,8 @@ import (
 )
 
 // gossipState records which members are alive according to the gossip protocol, a failure detector
-// that runs independently of Raft. The information is only a hint, for choosing which member to try
-// first and for status displays.
+// that runs independently of Raft. The information is only a hint, for metrics and as the fallback
+// of [Node.IsReachable].
 //
 // In the gossip protocol, a member's name is its node ID in hexadecimal.
 type gossipState struct {

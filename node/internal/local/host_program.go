@@ -16,9 +16,10 @@ import (
 // key operation needs a read barrier, and the barrier needs the next log entry.
 //
 // So if RecentView fails although the host's log has a leader, RecentViewForHost falls back to the
-// local state, however old it is. This gives the program no new power, since it shares its memory with
-// the node anyway. Without a leader there is no next entry and thus no deadlock, and the result of
-// RecentView stands. A member that was cut off or removed therefore still stops using keys.
+// local state, however old it is, provided that it has been loaded ([Node.hostMayUseStaleState]). This
+// gives the program no new power, since it shares its memory with the node anyway. Without a leader
+// there is no next entry and thus no deadlock, and the result of RecentView stands. A member that was
+// cut off or removed from the host's log therefore still stops using keys.
 //
 // The fallback also applies to a fenced node, so the caller must check [Node.FencedErr] first.
 func (n *Node) RecentViewForHost(ctx context.Context) (*fsm.View, time.Duration, error) {

@@ -93,8 +93,9 @@ func (n *Node) RecordDeviceHasDKEK() { n.deviceHasDKEK = true }
 
 // NotJoinedError returns the error for a request that arrives before [Node.EnterCluster].
 //
-// If the node belongs to a cluster and is merely still starting, the error wraps
-// [replog.ErrNoLeader], so that the request is retried. Otherwise it matches [ErrNoCluster].
+// If the identity that was read at startup names a cluster, the node is merely still starting, and the
+// error wraps [replog.ErrNoLeader], so that the request is retried. Otherwise, and also before the
+// identity has been read, it matches [ErrNoCluster].
 func (n *Node) NotJoinedError() error {
 	if n.clusterAtStart.Load() != nil {
 		return fmt.Errorf("%w: the node starts, and has yet to enter its cluster", replog.ErrNoLeader)

@@ -69,7 +69,7 @@ type Config struct {
 // A new Node is sealed: it cannot decrypt its files yet. It is then given, in this order, its seal
 // secret ([Node.SetSealSecret]), its identity ([Node.InitIdentity]), its network port
 // ([Node.Listen]) and its cluster ([Node.EnterCluster]). Requests can arrive at any of these
-// stages, which is why most fields are atomic.
+// stages, which is why many fields are atomic.
 type Node struct {
 	// These fields are set before any goroutine uses the node, and do not change afterwards.
 	config     Config
@@ -95,12 +95,12 @@ type Node struct {
 	identity          Identity
 	currentKey        atomic.Pointer[NodeKey] // identity.Key, readable without identityMu
 	maxCommandVersion atomic.Uint64           // fsm.CommandVersion, unless a test overrides it
-	savedVersion      atomic.Uint64           // command version in enabledVersionFile; 0 if there is none
+	savedVersion      atomic.Uint64           // command version in enabledVersionFile; 0 if none is known
 
 	clusterAtStart atomic.Pointer[dkek.ClusterID] // nil if the node was in no cluster when it started
 	membership     atomic.Pointer[Membership]     // nil until EnterCluster
 	freshness      freshnessTracker               // when a quorum last confirmed the local state
-	hostFallbackAt atomic.Pointer[time.Time]      // when RecentViewForHost last gave up on a read barrier
+	hostFallbackAt atomic.Pointer[time.Time]      // when RecentViewForHost last fell back after an error
 	barrierBatch   barrierBatcher                 // read barriers of BatchedLatestView
 	gossip         gossipState                    // which members are alive, according to gossip
 	reports        reportCache                    // the other members' most recent status reports
@@ -220,7 +220,8 @@ func (n *Node) Go(loop func(ctx context.Context)) {
 }
 
 // StartChangeLoop starts a goroutine that calls step after each receive from changed, and also once
-// per interval, until the node closes. The periodic call lets step retry work that failed.
+// per interval, until the node closes. The periodic call lets step retry work that failed. If changed
+// is nil, there are only the periodic calls.
 func (n *Node) StartChangeLoop(changed <-chan struct{}, interval time.Duration, step func(ctx context.Context)) {
 	n.Go(func(ctx context.Context) {
 		tick := wait.Tick(interval) // fires once, unlike time.Tick

@@ -17,7 +17,7 @@ import (
 const ProposeRetryDelay = 50 * time.Millisecond
 
 // NewRequestID returns a random request ID. The state machine remembers the request IDs of the
-// commands that it has applied, which makes it safe to retry a command.
+// commands that it has recently applied, which makes it safe to retry a command.
 func NewRequestID() (id fsm.RequestID) {
 	rand.Read(id[:])
 	return id
@@ -34,13 +34,13 @@ func (n *Node) ProposeAsSelf(ctx context.Context, body fsm.Body) (fsm.Result, er
 }
 
 // Propose appends a command to the replicated log, and waits until it has been applied on this
-// node. It retries until ctx is done, but gives up if there is no leader or a disk has failed.
+// node. It retries transient failures (see [isRetryableProposeError]) until ctx is done.
 // Unless the command is exempt from auditing ([fsm.IsMaintenance]), Propose also waits for its
 // audit record.
 //
 // Callers distinguish these errors:
 //
-//   - An [*fsm.Error] means that the state machine rejected the command.
+//   - An [*fsm.Error] means that the state machine, or the leader's validation, rejected the command.
 //   - [replog.ErrOutcomeUnknown] means that the command may have been applied, or may be applied later.
 //   - [replog.ErrNotAppended], if the error is not also ErrOutcomeUnknown, means that the command
 //     did not reach the log.
@@ -82,8 +82,8 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 			return fsm.Result{}, n.explainRefusal(ctx, fsmErr)
 		}
 		// A ResultError means that the host program did not pass on the state machine's result. If
-		// that happens with Init, the cluster's first command, the program has never worked, and a
-		// retry would fail in the same way.
+		// that happens with Init, the cluster's first command, the program has probably been wired up
+		// wrongly, and a retry would fail in the same way.
 		if _, isInit := command.Body.(*fsm.Init); isInit && errors.As(err, new(*hostlog.ResultError)) {
 			return fsm.Result{}, operr.Wrap(err, "propose")
 		}

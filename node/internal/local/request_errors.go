@@ -16,9 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// This file contains helpers for request handlers, mostly to construct and classify errors. Two
-// error types carry a code: [fsm.Error], which the state machine also uses to reject commands, and
-// [api.Error], which is the form in which the HTTP API sends errors to its clients.
+// This file contains helpers for request handlers, mostly to construct and classify errors. They
+// construct two types of error, each with a code: [fsm.Error], which the state machine also uses to
+// reject commands, and [api.Error], the form in which the HTTP API sends errors to its clients.
 
 // BadRequest returns an [fsm.Error] with the code [fsm.BadRequest] and a formatted message. It is
 // for a request that no node would accept, such as one with a value out of range.
@@ -86,6 +86,7 @@ func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err er
 		apiErr.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
 	}
 	if errors.As(err, new(*transport.FingerprintError)) {
+		// hints.Emptied gives the advice for a member that has lost its data directory.
 		apiErr.Hint = "a node with another key answers at its address; " +
 			hints.Emptied(name, "nodectl --addr unix:SOCKET ") +
 			"; for other causes see nodectl cluster diagnose"
