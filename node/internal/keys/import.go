@@ -22,19 +22,20 @@ import (
 
 // An import creates a key version from a blob, which is a key wrapped under the cluster's DKEK. This
 // node's device unwraps the blob. From there on, the key is treated like a generated one: it is
-// wrapped again, proven and committed (see create.go). Adoptions of quarantined objects and imports of
-// plaintext keys also use the code in this file.
+// wrapped again, proven and committed (see create.go). Imports of plaintext keys also use the code in
+// this file, and so do adoptions, which turn a quarantined object in a device into a key version.
 //
 // What a file claims about its key is not authenticated. It is used to refuse an import early, and is
 // compared with the key after unwrapping.
 //
-// A key that the cluster has or once had is refused. Otherwise an old file could bring back a
-// destroyed key, or give a key a second name to which its approval rule does not apply.
+// A key that is recognised as an existing version, even a destroyed one, is refused. Otherwise an old
+// file could bring back a destroyed key, or give a key a second name to which its approval rule does
+// not apply.
 
 // ImportSpec describes an import.
 type ImportSpec struct {
 	// Spec describes the key. Type may be empty if the file specifies it. If the import adds a version
-	// to an existing key, only Name, Type and RequestID may be set.
+	// to an existing key, only Name, Type and RequestID may be set. RotateEvery must always be zero.
 	Spec
 
 	// File is the output of "sc-hsm-tool --wrap-key", or a bare blob.
@@ -47,14 +48,15 @@ type ImportSpec struct {
 	// Disabled imports the version in the disabled state.
 	Disabled bool
 
-	// KeepNumber allows Version to be any unused number. The key is created if it does not exist.
+	// KeepNumber allows Version to be any unused number from 1 up. A missing key is created.
 	KeepNumber bool
 
 	// Reserved makes later rotations skip the version numbers up to and including it. It requires
 	// KeepNumber.
 	Reserved uint64
 
-	// Older records that an earlier DKEK once wrapped the key. See [fsm.KeyImport].
+	// Older records that an earlier DKEK once wrapped the key, so that whoever has that DKEK may be
+	// able to obtain the key.
 	Older bool
 
 	// Weak records why the key can be guessed. It is empty if no weakness is known.
@@ -113,8 +115,8 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 	return version.N, nil
 }
 
-// planImport performs the checks that are possible before the key is unwrapped, and returns the plan
-// for the import. It takes the key from source, and ignores spec.File.
+// planImport performs the checks that are possible before the key is unwrapped, and returns the
+// [versionPlan] for the import. It takes the key from source, and ignores spec.File.
 func (k *Keys) planImport(
 	ctx context.Context, caller local.Caller, spec ImportSpec, source *importSource,
 ) (plan *versionPlan, err error) {
@@ -152,7 +154,7 @@ func (k *Keys) planImport(
 		return nil, err
 	}
 	// A restore may have dropped this key from the state. If it required approvals, this node may
-	// still have pinned it, and it must not come back under a different name.
+	// still have pinned it. It must not come back under a different name, which would bypass its rule.
 	public, _ := device.MarshalPublicKey(file.Public) // nil if the file has no public key
 	candidate := &fsm.Version{Material: fsm.Material{Public: public, Blob: file.Blob}}
 	if pinnedName, ok := k.rules.FindVersionOwner(candidate); ok && pinnedName != spec.Name {
@@ -310,7 +312,7 @@ func (k *Keys) planImportAtNumber(view *fsm.View, caller local.Caller, spec Impo
 	if _, isRetry := view.VersionByRequest(spec.RequestID); isRetry {
 		return plan, nil // an earlier attempt at this request has taken the number
 	}
-	return plan, view.FreeNumber(&template)
+	return plan, view.FreeNumber(&template) // checks that the import may take the number
 }
 
 // planImportAsNext plans an import as the next version of an existing key.
@@ -336,7 +338,7 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 			Code:    fsm.WrongState,
 			Message: fmt.Sprintf("the next version of key %s is %d, not %d", key.Name, key.Next(), spec.Version),
 		}
-	case !isRetry && !view.TakesVersions(key):
+	case !isRetry && !view.TakesVersions(key): // a deletion prevents new versions
 		return nil, newestDeletedError(view, key, newest)
 	case !isRetry && !newest.Foreign():
 		// The cluster generated the newest version. One operator must not be able to supersede it
@@ -365,8 +367,8 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 	return plan, nil
 }
 
-// checkImportable checks that the source is wrapped under the right DKEK, and is not recognisable as a
-// key that the cluster has or had.
+// checkImportable checks that the source is wrapped under the current DKEK, unless underFormerDKEK is
+// set, and that it is not recognisable as a version in view, even a destroyed one.
 func checkImportable(view *fsm.View, source *importSource) error {
 	file := source.file
 	proven, ok := view.ProvenSharing()
@@ -440,8 +442,9 @@ func duplicateKeyError(view *fsm.View, existing *fsm.Version) error {
 // determined without unwrapping it. It compares public keys if the file has one, and blobs otherwise.
 func findVersionByFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 	// A PKCS #11 blob does not authenticate its key type. An operator who imported a plaintext key
-	// could relabel its blob as another type, and so obtain a second key whose bytes they know,
-	// without the approvals for a plaintext import. The hash of the ciphertext reveals this.
+	// could relabel its blob as an HMAC key, and so obtain a second key whose bytes they know, without
+	// the approvals for a plaintext import. The hash of the ciphertext, which is stored as
+	// Imported.Wrapped, reveals this. ShortKeyHash returns nil for a blob that cannot be relabelled so.
 	if ciphertextHash := keyblob.ShortKeyHash(file.Blob); ciphertextHash != nil {
 		for version := range view.ImportedWith(ciphertextHash) {
 			if bytes.Equal(version.Imported.Wrapped, ciphertextHash) {
@@ -451,7 +454,7 @@ func findVersionByFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 	}
 
 	if der, err := device.MarshalPublicKey(file.Public); err == nil && der != nil {
-		return view.KnownKey(der)
+		return view.KnownKey(der) // the version with this public key
 	}
 	hasSameBlob := func(v *fsm.Version) bool { return bytes.Equal(v.BlobUnder(dkek.KCV(file.KCV)), file.Blob) }
 	return view.FindVersion(hasSameBlob, file.Blob)
@@ -510,7 +513,7 @@ func (k *Keys) computeAndCheckImportMAC(ctx context.Context, plan *versionPlan, 
 		return nil
 	}
 
-	// All imported versions store the MAC of the same message, so one MAC covers them all.
+	// Imported symmetric versions store the MAC of one fixed message, so one MAC covers them all.
 	plan.source.importMAC, err = k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.ImportCheckMessage())
 	if err != nil {
 		return fmt.Errorf("compare with the imported keys: %w", err)

@@ -38,9 +38,9 @@ type Keys struct {
 	rules           *approval.PinnedRules
 
 	openCeremony CeremonyOpener   // opens a ceremony in order to collect approvals
-	OperationLog operationLog     // counts key operations, and writes the counts to the node's log
+	OperationLog operationLog     // counts key operations, and writes the counts to the node's logger
 	LastUses     *lastuse.Tracker // records when keys were last used
-	HostLogKeys  HostLogKeys      // the keys that the host program needs for its own log
+	HostLogKeys  HostLogKeys      // the keys with which the host program encrypts its Raft log
 	Limits       *limit.Limits    // enforces the rate limits of clients
 
 	// The next three fields serve to choose the device that performs a key operation.
@@ -48,9 +48,9 @@ type Keys struct {
 	latencyDeviation balance.Deviation // how much longer than expected operations usually take
 	legacyPeers      legacyPeerSet     // members that do not support MethodBalancedForward
 
-	lostSkips    lostSkipCache   // members that need not be queried for lost versions
+	lostSkips    lostSkipCache   // members that need not be queried for versions lost in a restore
 	attachments  attachmentStore // the messages to be signed, for approvers to inspect
-	slotPairLock wait.Lock       // held by the one creation that is waiting for its two slots
+	slotPairLock wait.Lock       // lets only one creation at a time wait for its two device slots
 }
 
 // Config holds the dependencies and settings of [Keys].
@@ -60,7 +60,7 @@ type Config struct {
 	Rules           *approval.PinnedRules
 	OpenCeremony    CeremonyOpener
 
-	// HostLogKeys names the keys that the host program has declared necessary for its own log.
+	// HostLogKeys names the keys that the host program has declared necessary for its own Raft log.
 	HostLogKeys []string
 
 	// ErrorCode returns the API code under which an error is reported to callers. The operation log
@@ -169,7 +169,7 @@ type VersionDetails struct {
 	KCV      dkek.KCV      // check value of the DKEK that wraps the version
 	Imported dkek.Hash     // the fsm.Imported.Source of an imported version; otherwise zero
 	Weak     string        // why the key can be guessed; empty if no weakness is known
-	Mark     string        // the tag with which the version was disabled; see fsm.KeyMarkedState
+	Mark     string        // the tag with which it was disabled, if any; see Keys.SetDisabledWithMark
 	Older    bool          // an earlier DKEK wraps it, or may once have; see fsm.View.IsOlder
 }
 
@@ -354,6 +354,7 @@ func FormatVersionRef(name string, version uint32) string { return fmt.Sprintf("
 
 // Find is like [FindVersion], but searches this node's current state. That state may be stale, so
 // before Find reports that the key or version does not exist, it searches the latest state as well.
+// If it cannot obtain the latest state, it returns a [local.UnconfirmedError] instead.
 func (k *Keys) Find(ctx context.Context, ref string) (key *fsm.Key, version *fsm.Version, err error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, nil, err

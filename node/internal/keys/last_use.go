@@ -53,7 +53,7 @@ func (k *Keys) recordLastUse(caller local.Caller, op *Operation, version uint64,
 }
 
 // QueryLastUses queries all members for the last use and the last refusal of a key's versions. ref is
-// NAME@VERSION for one version, or NAME for all that [versionsToDisplay] selects.
+// NAME@VERSION for one version, or NAME for all (old destroyed ones are omitted if there are many).
 //
 // The result reveals who else uses the key. An ordinary client (the role [api.User]) therefore needs
 // the permission to manage the key, which includes deleting it. Other roles need only be allowed to

@@ -21,7 +21,7 @@ type Filter struct {
 	// [fsm.View.IsOlder].
 	Older bool
 
-	// Client selects keys whose policy lists the client with this fingerprint.
+	// Client selects keys that are restricted to specific clients, of which this is one.
 	Client dkek.Fingerprint
 }
 
@@ -38,8 +38,8 @@ func (k *Keys) Get(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *
 	}
 	key, version, err := FindVersion(view, ref)
 	if client, ok := view.Client(caller.Fingerprint); err == nil && ok && client.Role == fsm.RoleUser {
-		// If the version is pending deletion, the lookup may be the only sign that the client still
-		// needs it, because an agent that sees that state does not attempt the operation.
+		// LookedUp records only lookups of a version that is pending deletion. Such a lookup may be the
+		// only sign that the client still needs it, because an agent then does not attempt the operation.
 		k.LastUses.LookedUp(caller, key.Name, version)
 	}
 	return key, version, err
@@ -59,8 +59,8 @@ func (k *Keys) List(
 		return nil, "", err
 	}
 	if caller.Kind == local.CallerSocket {
-		// The local administrator has no access to keys. Return that error rather than an empty page.
-		return nil, "", k.node.Authorise(view, caller, fsm.List, "")
+		// A caller on the unix socket has no access to keys. Return that error rather than an empty page.
+		return nil, "", k.node.Authorise(view, caller, fsm.List, "" /* keyName */)
 	}
 
 	for key := range k.Visible(view, caller, filter) {
@@ -149,8 +149,8 @@ func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (o
 	return outermost
 }
 
-// matches reports whether key meets the criteria f.Label and f.Older. [Keys.Visible] applies the other
-// criteria when it selects the candidates.
+// matches reports whether key meets the criteria f.Label and f.Older. [Keys.Visible] applies Prefix,
+// After and Client when it selects the candidates.
 func (f Filter) matches(view *fsm.View, key *fsm.Key) bool {
 	if !matchesLabel(key, f.Label) {
 		return false

@@ -9,13 +9,14 @@ import (
 
 // LookUpForOperation looks up a key for a caller that is about to use it with verb. ref is NAME, which
 // selects the newest version, or NAME@VERSION. The caller must have permission either to use the key
-// with verb or to list it.
+// with verb or to list it. For Verify, the permission for MAC is also enough.
 //
 // If the selected version is enabled, it is the only element of versions. If it is not enabled, that
-// is not an error, and versions also contains the key's other versions.
+// is not an error, and versions also contains the key's other versions (see [versionsToDisplay]).
 //
-// Like an operation, the lookup normally uses this node's own state and needs no quorum. It consults
-// the latest state only to confirm a refusal, or to confirm that the version is not enabled.
+// The lookup normally uses this node's own state and needs no quorum. It consults the latest state
+// only to confirm a refusal, or to confirm that the version is not enabled. In both cases, it fails if
+// it cannot obtain that state.
 func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref string, verb fsm.Verbs) (
 	key *fsm.Key, versions []*fsm.Version, err error) {
 	name, _, err := SplitVersion(ref)

@@ -14,7 +14,8 @@ import (
 
 // A restore or recovery starts a new incarnation of the cluster, whose state may be missing the most
 // recently created key versions. Devices may still hold these lost versions as quarantined objects,
-// labelled NAME@VERSION, and an operator can adopt them (see adopt.go).
+// labelled NAME@VERSION, and an operator can adopt them, that is, add them to the state again (see
+// adopt.go).
 //
 // Stored ciphertexts refer to a version by name and number, so these should not be given to a
 // different key. Before a node creates a version, it therefore queries all members for lost versions
@@ -129,8 +130,8 @@ func (k *Keys) handleLostVersions(
 }
 
 // queryLostVersions queries the members, including this node, for lost versions of the named key. A
-// version appears once for each device that holds it. Members that fail to respond are ignored, so a
-// caller must check ctx.Err before it relies on an empty result.
+// version appears once for each device that holds it. Members in k.lostSkips are not queried, and
+// failed queries are ignored, so a caller must check ctx.Err before it relies on an empty result.
 func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
 	cluster, ok := view.Cluster()
 	if !ok || cluster.Incarnation == 1 { // there has been no restore or recovery
@@ -149,7 +150,7 @@ func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name strin
 
 		var err error
 		if member.ID == k.node.ID() {
-			response, err = k.handleLostVersions(queryCtx, nil, request)
+			response, err = k.handleLostVersions(queryCtx, nil /* calling member */, request)
 		} else {
 			err = k.node.CallMember(queryCtx, member.ID, MethodLostVersions, request, &response)
 		}
@@ -175,8 +176,8 @@ func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name strin
 }
 
 // checkLostVersionConflict returns an error if the planned version would take the name of a lost key,
-// or the number of a lost version of an existing key. There is no conflict if the planned version is
-// itself the lost one, or if its request has already been committed.
+// or the number of a lost version of an existing key. There is no conflict if the planned version has
+// the number and the public key of a lost one, or if its request has already been committed.
 //
 // publicHash is the SHA-256 of the planned version's public key. If that key is not known, pass a
 // value that is the hash of no public key, such as zero.

@@ -20,7 +20,7 @@ import (
 // which makes retries idempotent. If the caller passes a zero ID, a new one is generated.
 
 // SetDisabled disables key versions, or enables them if disable is false. ref is NAME@VERSION, or NAME
-// for all versions of the key.
+// for all versions of the key that are not deleted.
 func (k *Keys) SetDisabled(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, disable bool,
 ) error {
@@ -29,9 +29,10 @@ func (k *Keys) SetDisabled(
 	})
 }
 
-// SetDisabledWithMark is like [Keys.SetDisabled], but disabling tags the versions with mark, and
-// enabling affects only the versions that still have that mark. A program can thus undo its own change
-// without enabling a version that somebody else has disabled. See [fsm.KeyMarkedState].
+// SetDisabledWithMark is like [Keys.SetDisabled], but disabling tags the versions that were enabled
+// with mark, a short string, and enabling affects only the versions that still have that mark. A
+// program can thus undo its own change without enabling a version that somebody else has disabled.
+// See [fsm.KeyMarkedState].
 func (k *Keys) SetDisabledWithMark(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref, mark string, disable bool,
 ) error {
@@ -180,7 +181,7 @@ func (k *Keys) proposeChange(
 		return err
 	}
 	if caller.Kind == local.CallerSocket {
-		// The local administrator has no access to keys, so Authorise returns an error.
+		// A caller on the unix socket has no access to keys, so Authorise returns an error.
 		return k.node.Authorise(k.node.View(), caller, fsm.Manage, name)
 	}
 
@@ -203,8 +204,8 @@ func (k *Keys) proposeChange(
 // CheckChange applies two checks that the state machine cannot, because they depend on what nodes know
 // locally. It returns nil for a command that does not enable, disable or delete key versions.
 //
-//   - If the host program has declared a key necessary for its own log, the key's newest version must
-//     not be disabled or deleted, since the program could then neither write nor start.
+//   - If the host program has declared that it encrypts its own Raft log with a key, the key's newest
+//     version must not be disabled or deleted, since the program could then neither write nor start.
 //   - A key must not be enabled or deleted while the state is missing its approval rule after a
 //     restore, since the state machine would then require no approvals.
 func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {

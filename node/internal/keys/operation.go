@@ -59,13 +59,13 @@ type OperationResult struct {
 	Output  []byte
 	Valid   bool          // for Verify, whether the signature is valid
 	Age     time.Duration // how far out of date the state that authorised the operation may have been
-	Node    dkek.NodeID   // the node that performed or rejected the operation
+	Node    dkek.NodeID   // the node that performed or rejected the operation; may be zero after an error
 }
 
 // A RouteTrace lets a caller observe how an operation waits for a device.
 type RouteTrace struct {
 	// OnEstimate, if not nil, is called with the expected duration of an operation before the first
-	// attempt, when the node chooses among several devices. [Keys.PerformBatch] also calls it.
+	// attempt of [Keys.routeToFastest]. [Keys.PerformBatch] also calls it.
 	OnEstimate func(time.Duration)
 	// QueuedUnforwardable is an output. It reports that the operation had to queue for this node's
 	// device, and could not be forwarded because the key is restricted to specific clients.
@@ -86,7 +86,8 @@ func (k *Keys) Perform(ctx context.Context, caller local.Caller, op Operation) (
 }
 
 // PerformWithVersion is like [Keys.Perform], but op.Key is just a name, and the version number is
-// passed separately. Here and in the functions below, number 0 selects the newest version.
+// passed separately. Here and in the functions below, number 0 selects the newest version
+// (for an exception after a restore, see [Keys.chooseEncryptionVersion]).
 func (k *Keys) PerformWithVersion(ctx context.Context, caller local.Caller, op Operation,
 	number uint64) (OperationResult, error) {
 	if err := k.CheckReady(); err != nil {
@@ -102,9 +103,9 @@ func (k *Keys) performAndAudit(ctx context.Context, caller local.Caller, op Oper
 	if err := k.node.AuditErr(); err != nil {
 		return OperationResult{}, err
 	}
-	result, err := k.performWithRotationRetry(ctx, caller, op, number, nil, nil)
+	result, err := k.performWithRotationRetry(ctx, caller, op, number, nil /* trace */, nil /* cache */)
 	k.logResults(ctx, caller, &op, number, []ItemResult{{result, err}})
-	return k.AuditResult(ctx, caller, nil, op.Key, number, op.Verb, result, err)
+	return k.AuditResult(ctx, caller, nil /* forwardedBy */, op.Key, number, op.Verb, result, err)
 }
 
 // performWithRotationRetry performs op, and retries it once if it may have failed because this node
@@ -121,8 +122,9 @@ func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller
 	return result, err
 }
 
-// logResults records results in the operation log, and updates the record of the key's last use.
-// Consecutive successes on the same node are recorded together, which makes large batches cheaper.
+// logResults updates the record of the key's last use, and counts results in the operation log, except
+// those that came from another member. Consecutive successes on the same node are recorded together,
+// which makes large batches cheaper.
 func (k *Keys) logResults(ctx context.Context, caller local.Caller, op *Operation, number uint64,
 	results []ItemResult) {
 	for len(results) > 0 {
@@ -135,7 +137,8 @@ func (k *Keys) logResults(ctx context.Context, caller local.Caller, op *Operatio
 		}
 		k.recordLastUse(caller, op, first.Version, first.Err)
 		if k.wasHandledLocally(first.OperationResult) {
-			row := k.OperationLog.newRow(caller, nil, op.Key, cmp.Or(first.Version, number), op.Verb, first.Err)
+			row := k.OperationLog.newRow(
+				caller, nil /* forwardedBy */, op.Key, cmp.Or(first.Version, number), op.Verb, first.Err)
 			k.OperationLog.add(ctx, row, count)
 		}
 		results = results[count:]
@@ -196,14 +199,14 @@ func (k *Keys) routeWithStartupRetry(ctx context.Context, caller local.Caller, a
 
 // routeOnce performs an authorised operation, and returns result with the output added. It uses this
 // node's device directly, unless that is hardware and slow or busy enough that another member's might
-// be faster. If the local device fails, it falls back to the others. With op.Here, it uses only the
-// local device.
+// be faster. If the local device fails and [canRetryOnOtherDevice] allows it, it falls back to the
+// others. With op.Here, it uses only the local device.
 func (k *Keys) routeOnce(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	result OperationResult) (OperationResult, error) {
 	if !op.Here && k.device.IsHardware() {
 		work := auth.workFor(op.Verb, op.Input, k.node.ID())
 		if k.localDeviceLoad(work).Cost() > minForwardGain {
-			return k.routeToFastest(ctx, caller, auth, op, result, nil)
+			return k.routeToFastest(ctx, caller, auth, op, result, nil /* localErr */)
 		}
 	}
 	err := k.queueAndOperate(ctx, auth, &op, &result)
@@ -266,8 +269,8 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 	}
 	result.Version = version.N
 
-	// A program that embeds this node and needs the key to read its own log can be exempted from the
-	// version's state and from the key's rule. See [HostLogKeys].
+	// A program that embeds this node and needs the key to read its own Raft log can be exempted from
+	// the key's rule, and from the requirement that the version is enabled. See [HostLogKeys].
 	exempt := k.hasLogKeyExemption(view, caller, key, version, op.Verb)
 	if version.State != fsm.Enabled && !exempt {
 		message := fmt.Sprintf("%s@%d is %s", key.Name, version.N, version.State)
@@ -304,7 +307,7 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 		op.Here = true // other nodes would not honour the exemption
 	}
 	if rule != nil && k.isHostBeforeLogStart(caller) {
-		// Approvals are collected through the log, so waiting for them would be futile.
+		// Approvals are collected through the Raft log, which has not started, so waiting would be futile.
 		message := fmt.Sprintf("key %s needs the approval of %s", key.Name, rule.Rule)
 		return nil, result, k.wrongStateError(caller, message)
 	}
@@ -410,7 +413,7 @@ func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Opera
 	}
 
 	for attempt := 0; ; attempt++ {
-		loaded, err := dev.Slots().AcquireKey(ctx, auth.key, auth.version, true) // may evict other keys
+		loaded, err := dev.Slots().AcquireKey(ctx, auth.key, auth.version, true /* mayEvict */)
 		if err != nil {
 			return err
 		}
@@ -446,7 +449,8 @@ func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Opera
 }
 
 // classifyTurnEnd tells the device's queue whether the duration of an operation that ended with err
-// is a measurement of the device's speed. [balance.Failed] means that it is not.
+// is a measurement of the device's speed ([balance.Done]), only a lower bound ([balance.Cancelled]), or
+// meaningless ([balance.Failed]).
 func (k *Keys) classifyTurnEnd(ctx context.Context, err error) balance.End {
 	switch {
 	case k.device.IsGenerating():
@@ -504,7 +508,7 @@ func (k *Keys) authoriseAndRouteRandom(ctx context.Context, caller local.Caller,
 		return result, err
 	}
 	err = k.node.DecideWithRecheck(ctx, view, func(view *fsm.View) error {
-		return k.node.Authorise(view, caller, fsm.Random, "")
+		return k.node.Authorise(view, caller, fsm.Random, "" /* keyName */)
 	})
 	if err != nil {
 		return result, err
@@ -544,7 +548,7 @@ func (k *Keys) isHostBeforeLogStart(caller local.Caller) bool {
 
 // recentViewFor returns the view against which caller's operations are authorised, and how far out of
 // date it may be. Normally the view must be as recent as the cluster's policy requires. That is
-// relaxed for the program that embeds this node, which may need a key before its log can advance.
+// relaxed for the program that embeds this node, which may need a key before its Raft log can advance.
 func (k *Keys) recentViewFor(ctx context.Context, caller local.Caller) (*fsm.View, time.Duration, error) {
 	// A node is fenced if the cluster was recovered without it. It then misses all revocations, so not
 	// even the embedding program may use keys.

@@ -19,8 +19,8 @@ const (
 	// the state does not change. It is short because an authorisation can also lapse with time alone:
 	// the client may expire, or the state may become stale.
 	authCacheTTL = 100 * time.Millisecond
-	// partialBatchTimeout is the time after which a partial batch stops and returns the results that
-	// it has. Otherwise a slow device could exceed the request's deadline, and all would be lost.
+	// partialBatchTimeout is the time after which a partial batch starts no further items.
+	// Otherwise a slow device could exceed the request's deadline, and all results would be lost.
 	partialBatchTimeout = time.Second
 	// auditChunkSize is how many items are performed before their audit records are written. It bounds
 	// the delay of a record, and the number of results that are discarded if an audit sink fails.
@@ -35,8 +35,8 @@ type Batch struct {
 	Operation // its Input and Additional are replaced by those of each item
 	Items     []api.Item
 	// Partial means that the caller accepts results for only some of the items. An invalid item then
-	// does not stop the batch, and the caller's rate limits are charged item by item. The batch stops
-	// after [partialBatchTimeout].
+	// does not stop the batch, and the caller's rate limits are charged item by item. No further item
+	// is started after [partialBatchTimeout].
 	Partial bool
 }
 
@@ -54,8 +54,8 @@ type ItemResult struct {
 // returned only after every required audit sink has accepted its record. If auditing fails, the last
 // result has the audit error, and the results that were not recorded are discarded.
 //
-// trace may be nil. If b has several items, [RouteTrace.OnEstimate] is called after the first one with
-// the expected duration of the rest.
+// trace may be nil. If the batch continues after the first item, [RouteTrace.OnEstimate] is then called
+// with the expected duration of the rest.
 func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
 	trace *RouteTrace) ([]ItemResult, error) {
 	if err := k.CheckReady(); err != nil {
@@ -90,7 +90,7 @@ func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
 		performed = run.performItems(ctx, performed, min(audited+chunkSize, len(b.Items)), workers)
 		chunk := run.results[audited:performed]
 		k.logResults(ctx, caller, &b.Operation, number, chunk)
-		if err := k.auditOrWipeResults(ctx, caller, nil, name, number, b.Verb, chunk); err != nil {
+		if err := k.auditOrWipeResults(ctx, caller, nil /* forwardedBy */, name, number, b.Verb, chunk); err != nil {
 			return append(run.results[:audited], ItemResult{Err: err}), nil
 		}
 		audited = performed
@@ -161,7 +161,8 @@ func (b *batchRun) performItems(ctx context.Context, start, end, workers int) in
 	if start == end || b.stopped.Load() {
 		return start
 	}
-	return start + batch.Run(end-start, workers, func(i int) bool { return b.performItem(ctx, start+i, nil) })
+	return start + batch.Run(end-start, workers,
+		func(i int) bool { return b.performItem(ctx, start+i, nil /* trace */) })
 }
 
 // performItem performs item i and stores its result. If the batch must not proceed to further items,
@@ -212,7 +213,7 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 	entry := cache.Load()
 	if entry != nil && entry.auth.view == k.node.View() && time.Since(entry.checkedAt) < authCacheTTL {
 		err := op.normalise(entry.auth.key)
-		// Return a copy of the authorisation, because the caller modifies it.
+		// Return a copy of the authorisation, because authoriseAndRoute modifies it.
 		return new(entry.auth), entry.baseResult, err
 	}
 

@@ -30,12 +30,13 @@ func MaxInputLen(verb fsm.Verbs) int {
 
 // isLegacyHash reports whether hash may be used only with a key that has the legacy permission
 // ([fsm.Key.Legacy]). That includes 0, meaning no hash: with PKCS #1 v1.5, the caller could then sign
-// arbitrary bytes, such as an MD5 and a SHA-1 digest.
+// arbitrary bytes, such as the concatenation of an MD5 and a SHA-1 digest.
 func isLegacyHash(hash crypto.Hash) bool {
 	return hash == 0 || hash == crypto.MD5 || hash == crypto.SHA1 || hash == crypto.MD5SHA1
 }
 
-// ValidateSize returns an error if op's input or additional data exceeds the limit for all keys.
+// ValidateSize returns an error if op's input or additional data exceeds the limit that applies to
+// every type of key.
 func (op *Operation) ValidateSize() error {
 	if limit := MaxInputLen(op.Verb); len(op.Input) > limit {
 		return local.BadRequest("input longer than %d bytes", limit)
@@ -90,7 +91,8 @@ func (op *Operation) normalise(key *fsm.Key) error {
 }
 
 // involvesHash reports whether op is an RSA or ECDSA signature operation, or uses OAEP. These are the
-// operations for which a legacy hash requires the legacy permission.
+// operations for which a legacy hash requires the legacy permission. HMAC is not among them, because
+// normaliseMAC accepts no legacy hash for it.
 func (op *Operation) involvesHash(key *fsm.Key) bool {
 	switch key.Type.Family() {
 	case hsm.FamilyRSA:
@@ -106,7 +108,8 @@ func (op *Operation) involvesHash(key *fsm.Key) bool {
 // encoding with an uncompressed point. That is the form that approvers are shown and that every member
 // can parse. An invalid key is left as it is, for the device to reject.
 func (op *Operation) normalisePeerKey(key *fsm.Key) {
-	// The input is either a SubjectPublicKeyInfo, which Standard converts, or a bare point.
+	// The input is either a SubjectPublicKeyInfo, which Standard converts, or a bare point, which
+	// Standard returns unchanged and ParsePoint parses. keytype.Named returns the properties of a type.
 	op.Input = publickey.Standard(op.Input)
 	if peer, err := publickey.ParsePoint(keytype.Named(key.Type).Curve, op.Input); err == nil {
 		if point, err := peer.Bytes(); err == nil {
@@ -186,6 +189,7 @@ func (op *Operation) normaliseEncryption(key *fsm.Key) error {
 
 // performWithPublicKey performs op if it needs no device, that is, if it verifies a signature or
 // encrypts to a public key. For any other operation, handled is false. op must have been normalised.
+// public is nil for a symmetric key, which normalise does not allow to verify.
 func (op *Operation) performWithPublicKey(public crypto.PublicKey) (result OperationResult, handled bool, err error) {
 	switch {
 	case op.Verb == fsm.Verify:

@@ -34,7 +34,7 @@ func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propo
 	if err := k.AwaitPermit(ctx, missingPermit); err != nil {
 		return err
 	}
-	// Check again: during the wait, the host program may have come to need the key for its log.
+	// The state may have changed during the wait. For example, a restore may have dropped the key's rule.
 	if err := k.CheckChange(ctx, command.Body); err != nil {
 		return err
 	}
@@ -44,10 +44,11 @@ func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propo
 // AwaitPermit waits until a change needs no further approval. missingPermit must return the permit
 // that the change still needs in the given state, or nil if it needs none.
 //
-// AwaitPermit opens a ceremony for the permit, unless one is already open. It returns an error if the
-// ceremony is denied or ends without approval. It waits no longer than the [ApprovalOptions] in ctx
-// specify, and then returns an error with the code [api.CodeUnapproved]. The ceremony stays open in
-// that case, so the caller can retry once it is approved.
+// AwaitPermit opens a ceremony for the permit, unless [findPermitCeremony] finds an open or a denied
+// one. It returns an error if the ceremony is denied or ends without approval. It waits for approvals
+// no longer than the [ApprovalOptions] in ctx specify, and then returns an error with the code
+// [api.CodeUnapproved]. The ceremony stays open in that case, so the caller can retry once it is
+// approved.
 func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *fsm.Permit) error {
 	options := approvalOptionsFrom(ctx)
 	start := time.Now()
@@ -104,9 +105,10 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 	}
 }
 
-// findPermitCeremony returns an open ceremony that covers permit. If there is none, it returns one
-// that was requested with the same reason and denied under the current operator set, so that a retry
-// does not put the same request to the operators again. Otherwise it returns nil.
+// findPermitCeremony returns an open ceremony whose permit allows the same change as permit. If there
+// is none, it returns one that was requested with the same reason and denied under the current
+// operator set, so that a retry does not put the same request to the operators again. Otherwise it
+// returns nil.
 //
 // It ignores ceremonies that have expired at the time now, in Unix milliseconds.
 func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
@@ -115,7 +117,7 @@ func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now i
 		if c.Kind != fsm.CeremonyPermit || now > c.Expires {
 			continue
 		}
-		request, err := fsm.ParseCeremonyRequest(c.Open)
+		request, err := fsm.ParseCeremonyRequest(c.Open) // Open is the encoded request
 		if err != nil || !request.Permit.Covers(permit) {
 			continue
 		}

@@ -9,12 +9,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// A key's policy specifies which clients may use the key, and how many devices must hold each new
-// version. Changing it takes a ceremony, whose request shows the approvers the old and the new policy.
+// A key policy ([fsm.KeyPolicy], not the policy of the cluster) specifies which callers may use one
+// key, and how many devices must hold each new version. Changing it takes a ceremony, whose request
+// shows the approvers the old and the new key policy.
 
-// PolicyTerms returns a function that completes the ceremony request for changing the policy of the
-// named key. That function applies edit to the policy in the state that it is given, and records the
-// old policy, the new policy and the key's approval rule in the request.
+// PolicyTerms returns a function that fills in the terms of a ceremony request for changing the policy
+// of the named key. That function applies edit to the key's policy in view, records the old policy,
+// the new policy and the key's approval rule in request, and calls [Keys.checkPolicyChange].
 func (k *Keys) PolicyTerms(
 	ctx context.Context, name string, edit fsm.KeyPolicyEdit,
 ) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
@@ -28,7 +29,7 @@ func (k *Keys) PolicyTerms(
 	if err != nil {
 		return nil, err
 	}
-	// A restore may have dropped the key's approval rule from the state.
+	// The request names the key's approval rule, which a restore may have dropped from the state.
 	if err := k.awaitRuleRestored(ctx, name); err != nil {
 		return nil, err
 	}
@@ -48,9 +49,12 @@ func (k *Keys) PolicyTerms(
 	}, nil
 }
 
-// checkPolicyChange rejects two harmful changes. One raises the number of copies beyond what the
-// devices can hold, so that the key could no longer be rotated. The other takes a member's access to
-// the key away, although this node's host program may need that key for its own log.
+// checkPolicyChange rejects two harmful changes of a key's policy:
+//
+//   - Requiring more copies than there are eligible devices. The key could no longer be rotated.
+//   - Excluding a member from a key with which this node's host program may encrypt its own Raft log
+//     (see [HostLogKeys]). The members' host programs share that log, so the excluded member's program
+//     could no longer read it, and could not start.
 func (k *Keys) checkPolicyChange(view *fsm.View, key *fsm.Key, newPolicy fsm.KeyPolicy) error {
 	updated := *key
 	updated.Policy = newPolicy
@@ -64,7 +68,8 @@ func (k *Keys) checkPolicyChange(view *fsm.View, key *fsm.Key, newPolicy fsm.Key
 
 	for _, member := range local.SortedMembers(view) {
 		if view.Admits(key.Policy, member.Fingerprint) && !view.Admits(newPolicy, member.Fingerprint) {
-			// The outcome depends only on the key, so the first member that loses access decides.
+			// checkNotNeeded fails if the host program may need the key for its log. Its second argument
+			// is only text for the error, so the other members would give the same outcome.
 			return k.HostLogKeys.checkNotNeeded(key.Name, fmt.Sprintf(
 				"the program of %s could not start again, unless the key names %v", member.Name, member.Fingerprint))
 		}

@@ -36,9 +36,9 @@ type PrivateImportRequest struct {
 	Recipient dkek.NodeID
 }
 
-// PlanPrivateImport returns the recipient and the ceremony terms for a private import. It rejects an
-// import that is bound to fail, before any key or share of the DKEK is sent. The caller must be an
-// operator or the host program.
+// PlanPrivateImport returns the recipient and the ceremony terms for a private import. It makes the
+// checks that need no key material, so that a bad request fails before any key or share of the DKEK is
+// sent. The caller must be an operator or the host program.
 func (k *Keys) PlanPrivateImport(
 	ctx context.Context, caller local.Caller, request PrivateImportRequest,
 ) (*fsm.Member, *fsm.ImportTerms, error) {
@@ -61,7 +61,7 @@ func (k *Keys) PlanPrivateImport(
 	if len(request.Keys) == 0 || len(request.Keys) > fsm.MaxImportKeys {
 		return nil, nil, local.BadRequest("%d keys in one import: want 1 to %d", len(request.Keys), fsm.MaxImportKeys)
 	}
-	// A restore may have dropped the key's approval rule from the state.
+	// The import is subject to the key's approval rule, which a restore may have dropped from the state.
 	if err := k.awaitRuleRestored(ctx, request.Name); err != nil {
 		return nil, nil, err
 	}
@@ -258,7 +258,7 @@ func (k *Keys) ImportWrapped(
 	// A bare blob may not reveal these, but this node has seen the plaintext key.
 	file.Type, file.Public = terms.Type, public
 
-	spec := importSpecFromTerms(terms, key, !keyExists)
+	spec := importSpecFromTerms(terms, key, !keyExists /* withSettings */)
 	source := &importSource{file: file, hash: key.Source, wasPlaintext: true}
 	plan, err := k.planImport(ctx, caller, spec, source)
 	if err != nil {

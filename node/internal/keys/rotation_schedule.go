@@ -26,7 +26,7 @@ const (
 )
 
 // SetRotationSchedule schedules the named key for automatic rotation, which is due when its newest
-// version reaches the age interval. An interval of zero removes the schedule.
+// version is as old as interval. An interval of zero removes the schedule.
 func (k *Keys) SetRotationSchedule(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, interval time.Duration,
 ) error {
@@ -36,6 +36,7 @@ func (k *Keys) SetRotationSchedule(
 	if err := k.checkRotationSchedule(ctx, interval); err != nil {
 		return err
 	}
+	// A schedule applies to the whole key, so the callback ignores the parsed name and version number.
 	return k.proposeChange(ctx, caller, requestID, name, func(string, uint64) fsm.Body {
 		return &fsm.KeySchedule{Name: name, Every: interval.Milliseconds()}
 	})
@@ -47,6 +48,7 @@ func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration
 	millis := interval.Milliseconds()
 	if millis == 0 {
 		// An interval below a millisecond must be rejected as too short, not taken for "no schedule".
+		// Its nanoseconds serve for that: read as milliseconds, they are under the minimum of an hour.
 		millis = int64(interval)
 	}
 	if err := fsm.ValidateRotationInterval(millis); err != nil {
@@ -59,6 +61,7 @@ func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration
 // this node's turn. After a failure, the node leaves that key alone for the duration of one turn.
 func (k *Keys) startRotationScheduler() {
 	failedAt := map[fsm.KeyID]time.Time{}
+	// With a nil channel, no change triggers the loop, and it runs only at the interval.
 	k.node.StartChangeLoop(nil, rotationCheckInterval, func(ctx context.Context) {
 		for id, t := range failedAt {
 			if time.Since(t) >= rotationTurnDuration {
@@ -70,7 +73,8 @@ func (k *Keys) startRotationScheduler() {
 }
 
 // rotateDueKeys performs the due rotations for which it is this node's turn. It skips the keys in
-// failedAt, and adds those whose rotation fails.
+// failedAt, and adds those whose rotation fails. It does nothing without a quorum, or while the cluster
+// is being rebuilt from a backup.
 func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Time) {
 	view := k.node.View()
 	for key, schedule := range view.DueRotations(k.currentLogTime(view)) {
@@ -80,6 +84,7 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 		if _, failed := failedAt[key.ID]; failed {
 			continue
 		}
+		// MayRotate is false if the key has reached a limit on its versions.
 		if !k.hasRotationTurn(view, key, schedule) || !view.MayRotate(key) {
 			continue
 		}
