@@ -21,7 +21,7 @@ import (
 // Resealing can be interrupted by a crash and run again. Every step is idempotent, and at any
 // moment each file can be decrypted with either the old or the new secret. A file that neither
 // secret decrypts must have been damaged beforehand. It is left unchanged, so that its owner
-// reports the damage.
+// reports the damage. The exception is the identity file, whose damage makes the reseal fail.
 type Resealer struct {
 	Files                datadir.Files
 	Logger               *slog.Logger

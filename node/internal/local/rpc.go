@@ -18,9 +18,9 @@ import (
 )
 
 // This file implements typed RPCs between nodes. Package transport authenticates the peers and
-// carries the bytes. This layer encodes requests and responses as CBOR, and maps errors to codes
-// and back, so that [errors.Is] works across a call. Use [Handle] to serve a method and
-// [Node.CallMember] to call it.
+// carries the bytes. This layer encodes requests and responses as CBOR, and maps known errors to
+// codes and back, so that [errors.Is] works for them across a call. Use [Handle] to serve a method
+// and [Node.CallMember] to call it.
 
 // WireEncoder and WireDecoder convert the bodies of RPCs to and from deterministic CBOR. Decoding
 // is strict: in particular, an unknown field is an error.
@@ -46,7 +46,7 @@ func mustMode[M any](mode M, err error) M {
 // and transport define further codes.
 //
 // An error can match several entries, and the first one is sent. The entries that tell what became
-// of a command therefore come before those that tell why it failed.
+// of a proposed command therefore come before those that tell why it failed.
 var wireErrorCodes = []struct {
 	code string
 	base error // the sentinel error

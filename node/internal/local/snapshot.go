@@ -9,7 +9,7 @@ import (
 // id. Only the sender and the recipient know of a transfer, so it returns false if this node is
 // neither, or if no transfer is in progress.
 //
-// It also returns false if the node uses its host program's log instead of its own Raft group,
+// It also returns false if the node uses its host program's Raft log instead of its own,
 // because a host program does not report on its snapshots.
 func (n *Node) SnapshotProgress(id dkek.NodeID) (replog.SnapshotProgress, bool) {
 	if m := n.membership.Load(); m != nil {

@@ -14,7 +14,7 @@ import (
 
 // Members poll each other for a [StatusReport], which has information that is not in the replicated
 // state, such as a member's health and its clock. [Node.RefreshReports] polls the members and
-// caches their reports. The other methods in this file read that cache, and make no network calls.
+// caches their reports. The other exported methods in this file make no network calls.
 
 const (
 	// reportTTL is how long the result of a poll is reused before the member is polled again.
@@ -34,6 +34,7 @@ const (
 //
 // Members reject a response with an unknown field. Newer fields must therefore stay empty until the
 // cluster's command version shows that every member knows them; their comments name the condition.
+// A sealed member leaves RestoreProgress empty, and also BlockedCeremonies and the fields after it.
 type StatusReport struct {
 	State        string `cbor:"1,keyasint"` // "open", "sealed" or "unready", as in api.Health
 	BuildVersion string `cbor:"2,keyasint"` // version of the member's binary
@@ -41,7 +42,8 @@ type StatusReport struct {
 	AppliedIndex uint64 `cbor:"4,keyasint"` // index of the last log entry that the member has applied
 
 	// Problem describes what a sealed or unready member is waiting for. A member that is open can
-	// use it for a warning, such as that its disk has no space for some file.
+	// use it for a warning, such as that its disk has no space for some file. While the member is
+	// being sent a snapshot, Problem may describe the progress of that transfer instead.
 	Problem string `cbor:"5,keyasint,omitempty"`
 
 	// RestoreProgress is the member's progress in loading the cluster's keys into its device. It is
@@ -61,8 +63,9 @@ type StatusReport struct {
 	// It is sent only if [CanSendV4Fields] is true.
 	BlockedCeremonies []BlockedCeremony `cbor:"10,keyasint,omitempty"`
 
-	// RefusedVersions lists key versions that the member's device refused to load, although it
-	// supports their key type and wrapping format. It is sent only if [CanSendV4Fields] is true.
+	// RefusedVersions lists a limited number of key versions that the member's device refused to
+	// load, although it supports their key type and wrapping format.
+	// It is sent only if [CanSendV4Fields] is true.
 	RefusedVersions []fsm.VersionRef `cbor:"11,keyasint,omitempty"`
 
 	// ScheduledRemovals lists the members that this member, as the leader, is going to remove.
@@ -83,7 +86,8 @@ type StatusReport struct {
 	NoQuorum bool `cbor:"15,keyasint,omitempty"`
 }
 
-// ShareBelongsTo reports whether the share on whose health a member has reported is part of sharing.
+// ShareBelongsTo reports whether share, a member's report on the health of its share of the DKEK,
+// refers to sharing.
 func ShareBelongsTo(share *fsm.ShareHealth, sharing *fsm.SharingRow) bool {
 	return share.Epoch == sharing.Plan.Epoch && share.Attempt == sharing.Plan.Attempt
 }
@@ -122,11 +126,11 @@ func CanSendV4Fields(view *fsm.View) bool {
 // RestoreProgress counts how many of the key versions that a device should hold have been loaded
 // into it. It is converted to api.Restored, and so must have the same fields.
 type RestoreProgress struct {
-	Total  int  `cbor:"1,keyasint"`           // all versions
+	Total  int  `cbor:"1,keyasint"`           // versions that are not destroyed
 	Done   int  `cbor:"2,keyasint"`           // versions that are loaded and proven
 	Failed int  `cbor:"3,keyasint"`           // versions that failed to load, and will be retried
-	Unable int  `cbor:"4,keyasint,omitempty"` // versions whose type or wrapping the device does not support
-	Full   bool `cbor:"5,keyasint,omitempty"` // the device has no space for another key
+	Unable int  `cbor:"4,keyasint,omitempty"` // versions with an unsupported type or format, or another DKEK
+	Full   bool `cbor:"5,keyasint,omitempty"` // a version did not fit, or conflicts with a key in the device
 }
 
 // reportCache holds the results of polling the other members.
@@ -142,7 +146,7 @@ type cachedReport struct {
 	responded   bool          // the member responded to the latest poll, possibly with an error
 	lagging     bool          // see Node.IsLagging
 	respondedAt time.Time     // when the member last responded; zero if it never has
-	clockOffset time.Duration // how far the clock in Report is ahead of this node's clock
+	clockOffset time.Duration // how far the clock in Report, if any, is ahead of this node's clock
 }
 
 // RefreshReports polls the other members in view concurrently, and caches their reports. It skips a
@@ -157,13 +161,14 @@ func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxA
 	var lastJoinIndex uint64 // log index at which the newest member was added
 	anyDue := false
 	for m := range view.Members() {
+		// The cap ensures that no member is required to be further ahead than view.
 		lastJoinIndex = max(lastJoinIndex, min(m.Added, view.Index()))
 		if !anyDue && m.ID != n.ID() {
 			anyDue = n.reports.needsRefresh(m.ID, maxAge)
 		}
 	}
 	if !anyDue {
-		return // every request that reads a key gets here, so avoid starting goroutines
+		return // many API requests get here, so avoid starting goroutines
 	}
 
 	retryDeadline := time.Now().Add(n.ScaleTimeout(reportTimeout) / 2)
@@ -207,9 +212,9 @@ func (n *Node) pollMemberStatus(ctx context.Context, view *fsm.View, id dkek.Nod
 	return lagging
 }
 
-// isPeerError reports whether err is an error response from another member, which shows that the
-// member is reachable. For example, a member that has not caught up yet responds that it does not
-// know this node.
+// isPeerError reports whether err is a [PeerError]. Such an error is a response, and so shows that
+// the member is reachable. For example, a member that has not caught up yet responds that it does
+// not know this node.
 func isPeerError(err error) bool {
 	var peerErr *PeerError
 	return errors.As(err, &peerErr)
@@ -301,8 +306,8 @@ func (n *Node) DeviceRefusesVersion(id dkek.NodeID, ref fsm.VersionRef) bool {
 func (n *Node) IsLagging(id dkek.NodeID) bool { return n.CachedReport(id).lagging }
 
 // CanParticipate reports whether a member can take part in a commit. It must be reachable, not
-// lagging and able to write its log. If the cluster uses a host program's log, it must also have a
-// server there.
+// lagging and able to write its log. If the nodes share the Raft log of their host program, that
+// log's configuration must also include a server for the member.
 func (n *Node) CanParticipate(id dkek.NodeID) bool {
 	m, isMember := n.View().Member(id)
 	if !n.IsReachable(id) || n.IsLagging(id) || n.MemberStatus(id).LogUnwritable {

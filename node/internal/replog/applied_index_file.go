@@ -39,7 +39,8 @@ func (p Position) Before(q Position) bool {
 //
 // Its purpose is to detect that the log was lost or replaced with an older copy. A node that ran on
 // such a log could repeat or contradict an action that it has already taken. The file is therefore
-// stored outside the log's directory, and compared with the log at startup.
+// stored outside the log's directory. A [Raft] compares it with its log at startup, and package
+// hostlog compares it with the state once that has caught up with the host program's log.
 //
 // [AppliedIndexFile.Advance] updates the position in memory, and [AppliedIndexFile.Sync] writes it
 // to disk. An AppliedIndexFile is safe for concurrent use.
@@ -168,8 +169,8 @@ func (e *BehindMarkError) Error() string {
 // is held in memory only.
 //
 // hasState indicates whether the node has used its log before. If it has not, a missing file is
-// created. If it has, a missing file is an error, because the data directory must have been tampered
-// with or only partly restored.
+// created. If it has, a missing file is an error, because a new file would hide a rollback of the
+// log.
 func OpenAppliedIndexFile(path string, hasState bool, lastIndex uint64) (*AppliedIndexFile, error) {
 	if path == "" {
 		return &AppliedIndexFile{}, nil

@@ -47,7 +47,9 @@ type memberBacklog struct {
 	matchIndex uint64
 
 	// appliedBytesLimit is the value of [backlogTracker.appliedBytes] above which the backlog is too
-	// large. It increases as the member accepts entries.
+	// large. It starts at that counter's value plus the snapshot's size and backlogMarginBytes. A new
+	// command increases the counter, and an entry that the member accepts increases the limit, so the
+	// counter passes the limit when the backlog has grown by more than the snapshot and the margin.
 	appliedBytesLimit int64
 }
 
@@ -115,6 +117,7 @@ func (b *backlogTracker) outgoingSnapshot(id string) *snapshotTransfer {
 // grow without bound or fill the disk. It returns the first index that the remaining backlogs need,
 // or [math.MaxUint64] if none remain.
 func (l *Raft) pruneBacklogs() uint64 {
+	// The disk counts as short of space well before it is full, so that the next snapshot still fits.
 	hasSpace := l.stores.snapshots.hasAmpleSpace(l.stores.snapshots.diskSpace())
 	b := &l.tracker.backlogs
 	b.mu.Lock()

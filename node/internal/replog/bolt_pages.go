@@ -70,7 +70,8 @@ type pageChecker struct {
 }
 
 // checkBoltPages validates every page that is reachable from the root of the bbolt file at path. It
-// returns a [DamagedLogError] for the first damaged page.
+// returns a [DamagedLogError] for the first damaged page that it reaches. If bbolt cannot open the
+// file, for example because both meta pages are invalid, bbolt's error is returned unchanged.
 func checkBoltPages(path string) (err error) {
 	defer func() {
 		// bbolt is used here to read the meta pages, and may panic if they are damaged.

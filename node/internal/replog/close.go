@@ -20,7 +20,8 @@ type shutdownState struct {
 // The context of the first call limits the slow steps: when it is done, a leadership transfer is
 // abandoned, and a snapshot that is being written or restored is aborted. Close then waits for up to
 // ten more heartbeat timeouts. If the shutdown is still incomplete, Close returns an error that
-// wraps the cause of ctx, and the shutdown continues in the background.
+// wraps the cause of ctx, and the shutdown continues in the background. If ctx has no deadline,
+// [RaftConfig.RequestTimeout] applies.
 func (l *Raft) Close(ctx context.Context) error {
 	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
@@ -99,8 +100,8 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 	}
 }
 
-// drainRequests waits for the Raft futures in progress, and prevents new ones. Raft may never
-// complete a future that is still queued when it shuts down.
+// drainRequests prevents new Raft futures, and waits up to a grace period for those in progress.
+// Raft may never complete a future that is still queued when it shuts down.
 //
 // The grace period is long enough even for a leader that has lost its quorum. Such a leader steps
 // down when its lease expires, and then fails all of its futures.

@@ -17,6 +17,7 @@ func (l *Raft) appliedIndexIfLeader(term uint64) uint64 {
 	// Read the index before checking the term. If a later term began between a check and the read,
 	// the index could refer to another leader's entries.
 	index := l.AppliedIndex()
+	// A new leader sets leaderTerm once it has applied the entries of earlier terms.
 	if l.leaderTerm.Load() == nil || !l.HasLeaderRole() || l.raft.CurrentTerm() != term {
 		return 0
 	}
@@ -70,7 +71,8 @@ func (l *Raft) commitNoticeLoop(p *trackingPipeline) {
 // sendCommitNotice sends a commit notice through p, if it would tell the follower something new.
 //
 // It sends nothing until the follower has accepted the last request. The pipeline holds only two
-// outstanding requests, and a notice should not take the place of new entries.
+// outstanding requests ([raft.DefaultMaxRPCsInFlight]), and a notice should not take the place of
+// new entries.
 func (l *Raft) sendCommitNotice(p *trackingPipeline) error {
 	p.sendLock <- struct{}{} // acquire the lock, which is a channel
 	defer p.sendLock.Unlock()

@@ -112,9 +112,10 @@ func (l *Raft) hasElectionStarted(oldLeaderID string, term uint64) bool {
 // hashicorp/raft can block all elections.
 //
 // A candidate that campaigns because of a TimeoutNow request does not revert to follower when it
-// receives a heartbeat, but it does record the sender as its leader. It then rejects the pre-votes of
-// other members for as long as it remains a candidate, because it has a leader. If that leader is
-// gone and the candidate's own log is too short to win, the cluster may never elect anyone.
+// receives a heartbeat of its own term, but it does record the sender as its leader. It then rejects
+// the pre-votes of other members for as long as it remains a candidate, because it has a leader. If
+// that leader is gone and the candidate's own log is too short to win, the cluster may never elect
+// anyone.
 //
 // So when such a candidate is asked for a pre-vote, it campaigns again, which clears its leader.
 func (l *Raft) campaignIfStuckCandidate(rpc raft.RPC) {

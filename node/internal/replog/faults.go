@@ -211,7 +211,8 @@ func (m failpointMachine) Apply(index uint64, command []byte) (any, error) {
 	return result, err
 }
 
-// commandName returns the name of an encoded command's type in package fsm, such as "KeyCreate".
+// commandName returns the name of an encoded command's type in package fsm, such as "KeyCreate", or
+// a placeholder if the command cannot be decoded.
 func commandName(command []byte) string {
 	decoded, err := fsm.Decode(command)
 	if err != nil {

@@ -38,7 +38,7 @@ type fsmAdapter struct {
 	// These fields are used only during startup and by Raft's state machine goroutine, and so need
 	// no lock.
 	stopErr    error // the Machine's fatal error; once it is set, no more entries are applied
-	restoreErr error // the result of the last Restore, saved because Raft only logs it
+	restoreErr error // the result of the last Restore, saved because at startup Raft only logs it
 }
 
 // ApplyBatch implements [raft.BatchingFSM]. Raft passes it commands and configurations in log order,

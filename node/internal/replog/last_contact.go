@@ -11,8 +11,8 @@ import (
 //
 // For a leader, that is normally the current time, because a leader without a quorum steps down when
 // its lease expires. The result can therefore be too recent by the length of the lease. For any
-// other member, it is Raft's own last contact: when the member last accepted a request from a
-// leader, granted a vote or stepped down.
+// other member, and once the log has stopped, it is Raft's own last contact: when the member last
+// accepted a request from a leader, granted a vote or stepped down.
 //
 // The result is the zero time if this member has not known a leader since the log was opened.
 func (l *Raft) LastContact() time.Time {

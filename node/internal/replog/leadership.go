@@ -48,7 +48,7 @@ func isTakeoverContext(ctx context.Context) bool { return ctx.Value(takeoverKey{
 
 // leadershipLoop runs [Raft.runLeaderTerm] whenever this node is the leader, until l.stopLoops is
 // closed. Raft sends true on notify when the node becomes the leader, and false when it steps down.
-// The loop keeps receiving from notify at every stage, because Raft's main loop blocks on that send.
+// The loop keeps receiving from notify at every stage, because Raft's main loop blocks if it is full.
 func (l *Raft) leadershipLoop(notify <-chan bool) {
 	isLeader := false
 	for {

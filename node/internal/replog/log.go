@@ -11,9 +11,9 @@ import (
 // member's [Machine], which the comments below call the local state. [Raft] implements Log with a
 // Raft group of the node's own. Package hostlog implements it with the log of a host program.
 //
-// All methods are safe for concurrent use. A method that takes a context stops waiting when the
-// context is done. The methods that propose or read apply a default timeout if the context has no
-// deadline.
+// All methods are safe for concurrent use. Except for Close, a method that takes a context stops
+// waiting when the context is done. The methods that propose or read apply a default timeout if the
+// context has no deadline.
 type Log interface {
 	// Propose appends a command, and waits until it has been applied to the local state. If this
 	// member is not the leader, the command is forwarded. Each command contains a request ID that
@@ -23,14 +23,14 @@ type Log interface {
 	//
 	//   - [ErrNotAppended]: it is not in the log, and may be retried.
 	//   - [ErrOutcomeUnknown]: it may be in the log, so a retry must use the same bytes.
-	//   - [RefusedError]: the leader rejected it as invalid.
+	//   - [RefusedError]: it was rejected, normally by the leader as invalid, and is not in the log.
 	//
 	// The log of a host program can also return other errors, such as [ErrHostRestored].
 	Propose(ctx context.Context, command []byte) (AppliedCommand, error)
 
 	// ProposeAsLeader is like Propose, but never forwards the command. The leader uses it for
 	// commands that other members have forwarded. On any other member, it returns an error that
-	// wraps [ErrNotAppended] and a [NotLeaderError].
+	// wraps [ErrNotAppended] and the reason, normally a [NotLeaderError].
 	ProposeAsLeader(ctx context.Context, command []byte) (AppliedCommand, error)
 
 	// ReadBarrier waits until the local state includes every command that any member acknowledged
@@ -64,8 +64,8 @@ type Log interface {
 	AppliedChanged() <-chan struct{}
 
 	// WaitApplied waits until the local state includes the entry at index, which must be an index
-	// returned by Propose or ReadIndex. It fails with [ErrDisk] if this member is missing the entry
-	// and is unable to store it.
+	// returned by Propose or ReadIndex. A [Raft] fails with [ErrDisk] if this member is missing the
+	// entry and is unable to store it.
 	WaitApplied(ctx context.Context, index uint64) error
 
 	// SyncAppliedIndex durably records in the [AppliedIndexFile] that the entry at index has been
@@ -81,18 +81,20 @@ type Log interface {
 	// opened. Whatever the node did in earlier runs was based on entries up to that index.
 	LastIndexAtOpen() uint64
 
-	// LastContact returns the last time at which this member was in contact with a majority, either
-	// as the leader or through the leader. It returns the zero time if there has been no such contact
-	// since the log was opened.
+	// LastContact estimates the last time at which this member was in contact with a majority, either
+	// as the leader or through the leader. The estimate can be somewhat too recent: a host program's
+	// log, for example, counts as in contact for as long as it knows a leader. The result is the zero
+	// time if this member has not known a leader since the log was opened.
 	LastContact() time.Time
 
 	// CurrentAsOf returns the time up to which the local state can be considered current. It is the
-	// same as LastContact, except that it stops advancing while this member cannot store what the
-	// leader sends.
+	// same as LastContact, except that it stops advancing while DiskErr reports that this member
+	// cannot store what the leader sends.
 	CurrentAsOf() time.Time
 
 	// DiskErr returns an error that wraps [ErrDisk] if a disk failure currently prevents this member
-	// from taking part in changes. Otherwise it returns nil.
+	// from taking part in changes. Otherwise it returns nil. A host program's log always returns nil
+	// here and from SnapshotWriteErr, because the program monitors its own disk.
 	DiskErr() error
 
 	// SnapshotWriteErr returns the reason why this member cannot write a snapshot of its own state,

@@ -24,7 +24,8 @@ import (
 func (l *Raft) AddMember(ctx context.Context, peer Peer) error {
 	submit := func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error) {
 		for _, server := range configuration.Servers {
-			// Raft identifies candidates by address, so two members must not share one.
+			// Two members must not share an address. Raft would refuse that too, but its error would be
+			// reported as an unknown outcome.
 			if string(server.Address) == peer.Addr && string(server.ID) != peer.ID {
 				return nil, fmt.Errorf("%w: address %s belongs to node %s", ErrNotAppended, peer.Addr, server.ID)
 			}
@@ -69,8 +70,8 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 // last voter.
 //
 // Unlike the other changes, a removal does not wait for the remaining members to learn of it. When
-// several nodes are removed in a row, the next one may already have stopped. It must leave the
-// configuration before the leader steps down for lack of a quorum.
+// several nodes are removed in a row, the next one may already have stopped. That node must be
+// removed before the leader steps down for lack of a quorum.
 func (l *Raft) RemoveMember(ctx context.Context, id string) error {
 	submit := func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error) {
 		server, ok := findRaftServer(configuration, id)
@@ -120,6 +121,7 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 		return operr.Wrap(err, "%s", change.op)
 	}
 	if l.leaderTerm.Load() == nil {
+		// This node is not the leader, or has not yet applied the entries of earlier terms.
 		return fmt.Errorf("node: %s: %w", change.op, WrapNotAppended(l.notLeaderError()))
 	}
 
@@ -160,7 +162,8 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 }
 
 // waitForPropagation waits for up to two heartbeat timeouts until the other servers in configuration
-// have applied the change at index. An index of 0 means that nothing was changed.
+// have applied the change at index. An index of 0 means that nothing was changed. configuration is
+// the one from before the change, so a newly added member is not waited for.
 //
 // The change is already committed, but that does not mean that every voter has it. A voter that has
 // missed a promotion refuses to vote for the promoted member. If the leader failed at that moment,
@@ -229,7 +232,8 @@ func (l *Raft) waitCaughtUp(ctx context.Context, peer Peer) error {
 }
 
 // TransferLeadership transfers leadership to a voter that has applied everything that is committed.
-// It fails if there is no such voter, or if a transfer has already been started in this term (see
+// This node must be the leader, and must have applied the entries of earlier terms. The call fails if
+// there is no such voter, or if a transfer has already been started in this term (see
 // [transferGuard]). It takes at most three heartbeat timeouts.
 func (l *Raft) TransferLeadership(ctx context.Context) error {
 	leadership := l.leaderTerm.Load()
@@ -330,7 +334,7 @@ func (g *transferGuard) recordRefusal(now time.Time, electionTimeout time.Durati
 	return now.Sub(g.firstRefusalAt) > 3*electionTimeout
 }
 
-// resetRefusals ends the current run of refusals. It is called when Raft has accepted a write.
+// resetRefusals ends the current run of refusals. It is called when a command has been committed.
 func (g *transferGuard) resetRefusals() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
