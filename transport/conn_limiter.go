@@ -24,7 +24,8 @@ type connLimits struct {
 
 	// The number of waiting connections, in total and from one source, at which the grace period
 	// drops to zero. If no connection can be evicted even then, further ones are refused (see
-	// [connLimiter.hasTooManyWaitersLocked]). If maxWaiting is zero, none is refused.
+	// [connLimiter.hasTooManyWaitersLocked]). If maxWaiting is zero, none is refused, and
+	// eviction at the total limit has no grace period.
 	maxWaiting, maxWaitingPerSource int
 
 	// gracePeriod is the longest time for which an idle connection is protected from eviction.
@@ -36,7 +37,8 @@ type connLimits struct {
 // If it simply refused new connections when full, an attacker could lock everybody out by holding
 // connections open. Instead, a new connection waits until a slot is released, or until it can evict
 // (close) the oldest connection that has been idle for the grace period. If the new connection's
-// source is at its own limit, the evicted connection must come from that source.
+// source is at its own limit, the evicted connection must come from that source. Unless
+// evictOnlyIdle is set, every admitted connection counts as idle.
 //
 // The grace period lets a burst of honest clients finish their work. It shrinks as more connections
 // wait, so that a flood cannot build up a long queue (see [connLimiter.evictOldestLocked]). Free

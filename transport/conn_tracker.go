@@ -13,7 +13,9 @@ import (
 // [Server.Close] can close all of them and [Server.Disconnect] those of one peer.
 //
 // A connection is added before its TLS handshake. After the handshake it is assigned an owner,
-// which is the fingerprint of the key at the other end. It removes itself when it is closed.
+// which is the fingerprint of the key at the other end. It removes itself when it is closed. The
+// connection of [Peers.CallRemoved] never gets an owner, and mere probes of an address, such as
+// [Server.ProbeMemberKey], are not tracked at all.
 type connTracker struct {
 	mu      sync.Mutex
 	closed  bool // closeAll has been called
@@ -25,10 +27,10 @@ type connTracker struct {
 type connClass int
 
 const (
-	classUnknown  connClass = iota // no owner yet; limited by Server.handshakes if incoming
-	classStranger                  // API, with an unregistered key or none; limited by Server.strangerConns
+	classUnknown  connClass = iota // no owner; limited by Server.handshakes if incoming
+	classStranger                  // API, with an unknown key or none; limited by Server.strangerConns
 	classJoiner                    // join request; limited by Server.unverifiedJoins
-	classClient                    // API, with a registered key; limited by Server.clientConns
+	classClient                    // API, with a registered key or a member's; limited by Server.clientConns
 	classMember                    // Raft, peer RPC or gossip; limited by maxConnsPerMember
 )
 

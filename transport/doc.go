@@ -1,10 +1,11 @@
 // Package transport connects the nodes of a cluster to each other and to their clients.
 //
 // A node serves Raft, requests from other nodes (peer RPC), gossip, join requests and its HTTP API
-// on one port. Every connection uses TLS 1.3, and ALPN selects the protocol. There is no
-// certificate authority: a node has a self-signed certificate, and is identified by the
-// [Fingerprint] of its public key. A [Directory] tells the package which fingerprints belong to
-// members of the cluster. The package does not interpret the requests that it carries.
+// on one port, unless [Config.APIListen] gives the API its own. These connections use TLS 1.3, and
+// ALPN selects the protocol. There is no certificate authority: a node has a self-signed
+// certificate, and is identified by the [Fingerprint] of its public key. A [Directory] tells the
+// package which fingerprints belong to members of the cluster. The package does not interpret the
+// requests that it carries.
 //
 // Start with [NewIdentity] and [Listen], which returns a [Server]. Then pass [Server.Raft] to
 // hashicorp/raft, register peer RPC methods with [Peers.Handle], serve [Server.APIListener] with
@@ -37,6 +38,6 @@
 // node. [NewShared] lets an embedded node use the port of that program.
 //
 // Compatibility: later versions preserve the declarations of this package that are listed in
-// testdata/api.txt, which are those that programs reach through the API of a node. The rest exists
-// for the components of a node, and may change.
+// testdata/api.txt at the root of the module. They are those that programs reach through the Go API
+// of a node. The rest exists for the components of a node, and may change.
 package transport

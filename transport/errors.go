@@ -12,7 +12,8 @@ var (
 	ErrNotMember = errors.New("transport: not a member")
 	// ErrTooLarge is returned if a request body exceeds [MaxBodySize]. The request was not sent.
 	ErrTooLarge = errors.New("transport: body larger than 1 MiB")
-	// ErrClosed is returned by calls on a [Server] that has been closed.
+	// ErrClosed reports that a call or dial failed because the [Server] has been closed. One that
+	// the closing interrupts may fail with another error, such as [context.Canceled].
 	ErrClosed = errors.New("transport: closed")
 )
 

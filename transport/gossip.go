@@ -15,7 +15,7 @@ import (
 
 // GossipConfig configures a [Gossip]. Meta and Logger are optional.
 type GossipConfig struct {
-	// Name identifies this node in gossip. It is the node's ID in hexadecimal, and never changes.
+	// Name identifies this node in gossip. In practice it is the node's ID in hexadecimal.
 	Name string
 
 	// Meta is the metadata that this node publishes to the other members, in practice its address.
@@ -95,7 +95,7 @@ type Gossip struct {
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
 
-	mu    sync.Mutex
+	mu    sync.Mutex      // guards meta and alive
 	meta  []byte          // the metadata that this node currently publishes
 	alive map[string]bool // the names of the other members that are considered alive
 }
@@ -130,7 +130,7 @@ func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 	listConfig.Events = gossipDelegate{g}
 	listConfig.Alive = gossipDelegate{g}
 	listConfig.LogOutput = nil // memberlist rejects a configuration with both LogOutput and Logger
-	listConfig.Logger = log.New(debugLogWriter{config.Logger}, "", 0)
+	listConfig.Logger = log.New(debugLogWriter{config.Logger}, "" /* prefix */, 0 /* flags */)
 
 	list, err := memberlist.Create(listConfig)
 	if err != nil {
@@ -165,7 +165,8 @@ func (g *Gossip) UpdateMeta(meta []byte) error {
 func (g *Gossip) HealthScore() int { return g.list.GetHealthScore() }
 
 // Leave announces that this node is leaving, so that the other members need not detect its absence
-// by probing. It waits until the announcement has been broadcast or the timeout expires.
+// by probing. It waits until the announcement has been broadcast or the timeout expires. A timeout
+// of zero never expires. Leave panics if it is called after [Gossip.Close].
 func (g *Gossip) Leave(timeout time.Duration) error {
 	if err := g.list.Leave(timeout); err != nil {
 		return fmt.Errorf("transport: gossip: leave: %w", err)

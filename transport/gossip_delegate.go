@@ -27,7 +27,8 @@ func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 		}
 	}
 
-	// Within memberlist, a node's address is a placeholder that is derived from its name.
+	// Within memberlist, a node's address is a placeholder that is derived from its name (see
+	// [placeholderAddr]). memberlist would treat a claim with any other address as a conflict.
 	want := placeholderFor(node.Name)
 	if !node.Addr.Equal(want.ip()) || node.Port != placeholderPort {
 		return fmt.Errorf("transport: gossip: %q: not its address", node.Name)
@@ -60,7 +61,8 @@ func (d gossipDelegate) NotifyLeave(node *memberlist.Node) {
 	g.enqueueEvent(PeerDead, node.Name, node.Meta)
 }
 
-// NotifyUpdate is called when a node's metadata has changed.
+// NotifyUpdate is called when a node's metadata has changed. Unlike the two methods above, it does
+// not update Gossip.alive, so it needs no lock.
 func (d gossipDelegate) NotifyUpdate(node *memberlist.Node) {
 	if node.Name != d.gossip.config.Name {
 		d.gossip.enqueueEvent(PeerMetaChanged, node.Name, node.Meta)

@@ -43,7 +43,7 @@ func (r *gossipReader) readPushPull() error {
 		return errInvalidGossipMessage
 	}
 	for range header.Nodes {
-		// Vsn lists the node's protocol versions. memberlist panics if some are missing.
+		// Vsn lists the node's protocol versions. memberlist can panic if some are missing.
 		var node struct{ Vsn []uint8 }
 		if err := r.decodeStruct(&node); err != nil {
 			return err
@@ -71,7 +71,7 @@ func (r *gossipReader) decodeStruct(dst any) error {
 // readMap reads one value and checks that it is a map, which is how memberlist encodes a struct.
 func (r *gossipReader) readMap() error {
 	start := len(r.consumed)
-	if err := r.readValue(0); err != nil {
+	if err := r.readValue(0 /* depth */); err != nil {
 		return err
 	}
 	if _, _, valuesPerItem := parseMsgpackPrefix(r.consumed[start]); valuesPerItem != valuesPerMapItem {

@@ -101,8 +101,9 @@ func (t *gossipTransport) DialTimeout(addr string, _ time.Duration) (net.Conn, e
 }
 
 // WriteToAddress queues a packet for the peer named in addr, and returns the time at which it did
-// so. As with UDP, delivery is not guaranteed: the packet is silently dropped if the queue is full
-// or the peer is unreachable.
+// so. As with UDP, delivery is not guaranteed: the packet is silently dropped if the queue is full,
+// or the peer is unreachable or not a member. It fails for an oversized packet, and after Shutdown
+// for a packet to a member.
 func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address) (time.Time, error) {
 	if len(packet) > maxGossipPacketSize {
 		return time.Time{}, fmt.Errorf("transport: gossip: packet of %d bytes", len(packet))

@@ -34,8 +34,8 @@ const (
 )
 
 // gossipVersionCount is the number of protocol versions in the state of a node: the minimum,
-// maximum and current version of both memberlist and its delegate. memberlist indexes all six
-// without checking that they are present.
+// maximum and current version of both memberlist and its delegate. When memberlist merges
+// the state from a push/pull message, it assumes that a list which is not empty has all six.
 const gossipVersionCount = 6
 
 var errInvalidGossipMessage = errors.New("transport: gossip: a message that no member sends")

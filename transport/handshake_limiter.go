@@ -22,14 +22,14 @@ type handshakeLimiter struct {
 //
 // The stages are separate so that connections which send nothing cannot displace handshakes in
 // progress. Such connections are cheap, so preHello admits many, and evicts the oldest at once when
-// it is full. postHello admits fewer, and makes new connections wait.
+// it is full. postHello normally admits fewer, and makes new connections wait.
 type handshakeStages struct{ preHello, postHello *connLimiter }
 
 func newHandshakeLimiter() *handshakeLimiter {
-	newPools := func() handshakeStages {
+	newStages := func() handshakeStages {
 		return handshakeStages{newConnLimiter(preHelloLimits), newConnLimiter(postHelloLimits)}
 	}
-	return &handshakeLimiter{strangers: newPools(), members: newPools(), memberHosts: newHostLRU(maxMemberHosts)}
+	return &handshakeLimiter{strangers: newStages(), members: newStages(), memberHosts: newHostLRU(maxMemberHosts)}
 }
 
 // A pendingHandshake is an incoming connection whose handshake is not complete yet.
@@ -54,7 +54,8 @@ func (l *handshakeLimiter) admit(ctx context.Context, conn net.Conn) (*pendingHa
 }
 
 // moveToPostHello moves the connection to the second stage once its ClientHello has arrived. If
-// that stage is full, it waits for a slot, and fails if it gets none in time.
+// that stage is full, it waits for a slot, and fails if it gets none in time or if too many
+// connections are waiting already.
 func (h *pendingHandshake) moveToPostHello(ctx context.Context) error {
 	h.slot.release()
 	slot, err := h.postHello.acquire(ctx, h.conn, h.source)

@@ -37,7 +37,7 @@ func DeriveJoinTokenKey(secret []byte) (ed25519.PrivateKey, error) {
 	if len(secret) != JoinTokenSecretSize {
 		return nil, fmt.Errorf("transport: token: secret of %d bytes, want %d", len(secret), JoinTokenSecretSize)
 	}
-	seed, err := hkdf.Key(sha256.New, secret, nil, joinTokenHKDFInfo, ed25519.SeedSize)
+	seed, err := hkdf.Key(sha256.New, secret, nil /* salt */, joinTokenHKDFInfo, ed25519.SeedSize)
 	if err != nil {
 		return nil, fmt.Errorf("transport: token: %w", err)
 	}
@@ -106,8 +106,8 @@ type wireJoinResponse struct {
 }
 
 // joinProofMessage returns the message that the joiner signs with the token's key. It includes the
-// result of [joinChannelBinding], so the signature cannot be replayed on another connection. That
-// value does not depend on the client's certificate, so the joiner's fingerprint is included too.
+// result of [joinChannelBinding], so the signature cannot be replayed on another connection. The
+// binding does not depend on the joiner's certificate, so the joiner's fingerprint is included too.
 func joinProofMessage(binding []byte, joiner Fingerprint, body []byte) []byte {
 	digest := sha256.Sum256(body)
 	return slices.Concat([]byte(joinProofDomain), binding, joiner[:], digest[:])
@@ -117,7 +117,7 @@ func joinProofMessage(binding []byte, joiner Fingerprint, body []byte) []byte {
 // ends can compute (RFC 8446, section 7.5).
 func joinChannelBinding(conn *tls.Conn) ([]byte, error) {
 	state := conn.ConnectionState()
-	return state.ExportKeyingMaterial(joinExporterLabel, nil, 32)
+	return state.ExportKeyingMaterial(joinExporterLabel, nil /* context */, 32)
 }
 
 // Join sends a join request to the seed node and returns the body of its response. It verifies the

@@ -3,7 +3,8 @@ package transport
 import "time"
 
 // This file collects the size limits, timeouts and connection limits of the package. Sizes are in
-// bytes. Most are part of the wire format: see transport/DESIGN.md, "Between nodes".
+// bytes, and most of them are part of the wire format: see transport/DESIGN.md, "Between nodes".
+// A [Server] lengthens some of the timeouts for a slow network: see [ScaleTimeout].
 const (
 	// MaxBodySize is the maximum size of the body of a request or response, in peer RPC and in a
 	// join.
@@ -34,8 +35,9 @@ const (
 	maxGossipDepth = 4
 
 	// handshakeTimeout is how long a caller may take to send its ClientHello, and then again to
-	// complete the TLS handshake. It also limits the write of the admission byte (see welcomeByte),
-	// and the sending of one gossip packet.
+	// complete the TLS handshake, unless apiHandshakeTimeout applies. It also limits the write of the
+	// byte that tells a caller whether it is admitted (see welcomeByte), and the sending of one
+	// gossip packet.
 	handshakeTimeout = 2 * time.Second
 	// apiHandshakeTimeout is how long a caller of the API may take to complete the handshake after
 	// its ClientHello. It is long because a person may have to touch a hardware key. The connection
@@ -62,7 +64,7 @@ const (
 	peerIdleTimeout = 5 * time.Minute
 
 	// slotWaitTimeout is how long a new connection waits for a slot in a full connLimiter. It
-	// matches the time after which the caller gives up its dial.
+	// matches the time after which another node gives up its dial, if that timeout is not scaled.
 	slotWaitTimeout = dialTimeout
 	// evictionGracePeriod is how long a connection is normally protected from being closed in
 	// favour of a new one. It is meant to exceed the time that even a busy honest client needs for
@@ -80,7 +82,7 @@ const (
 
 	// acceptBacklog is how many connections a queueListener holds until they are accepted.
 	acceptBacklog = 1024
-	// maxRPCConnsPerPeer is how many outgoing connections the peer RPC calls to one member share.
+	// maxRPCConnsPerPeer is how many pooled connections the calls of Peers.Call to one member share.
 	// Without a limit, many calls that start at the same moment would each open a connection.
 	maxRPCConnsPerPeer = 4
 	// maxPeerHeaderBytes limits the size of the HTTP headers of a peer RPC request or response.
@@ -139,8 +141,8 @@ var (
 		gracePeriod:          evictionGracePeriod,
 	}
 
-	// clientLimits applies to API connections of callers with a registered key. The source is the
-	// fingerprint of the key.
+	// clientLimits applies to API connections of callers with a registered key or a member's. The
+	// source is the fingerprint of the key.
 	clientLimits = connLimits{
 		maxAdmitted:          capByFileLimit(2048),
 		maxAdmittedPerSource: capByFileLimit(512),
@@ -150,8 +152,9 @@ var (
 	}
 )
 
-// The limits on the connections of a [TokenListener], before and after they have carried a request
-// with a valid client token. One host may use half of the first, and one client half of the second.
+// Upper bounds on the connections of a [TokenListener], before and after they have carried a request
+// with a valid client token. [tokenListenerLimits] lowers them if the open file limit is low. One
+// host may use half of the first resulting limit, and one client half of the second.
 const (
 	maxUnauthenticatedConns = 1024 // the same number may wait for a slot
 	maxAuthenticatedConns   = 4096
@@ -161,12 +164,12 @@ var (
 	unauthenticatedLimits = tokenListenerLimits(maxUnauthenticatedConns, maxUnauthenticatedConns)
 	// A connection that waits for an authenticated slot still holds its unauthenticated one, so it
 	// needs no separate allowance for waiting.
-	authenticatedLimits = tokenListenerLimits(maxAuthenticatedConns, 0)
+	authenticatedLimits = tokenListenerLimits(maxAuthenticatedConns, 0 /* waiting */)
 )
 
 // tokenListenerLimits returns the limits for one limiter of a [TokenListener], and allows each
-// source half of them. Both arguments are capped at 1/32 of the open file limit, which is half of
-// what capByFileLimit allows, so that about a third of the file descriptors still remains free.
+// source half of them. Both arguments are capped at 1/32 of the open file limit, by doubling them
+// before [capByFileLimit] and halving the result. The lower cap leaves file descriptors for other uses.
 func tokenListenerLimits(admitted, waiting int) connLimits {
 	admitted = capByFileLimit(2*admitted) / 2
 	waiting = capByFileLimit(2*waiting) / 2

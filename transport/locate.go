@@ -11,7 +11,8 @@ import (
 
 // A Locator is a [Directory] that can know several addresses for each member. A member's address can
 // change, possibly while this node is not running, so a single stored address may be stale. If the
-// Directory of a [Server] is a Locator, the server tries these addresses when it dials a member.
+// Directory of a [Server] is a Locator, the server tries these addresses when it dials a member,
+// except in [Peers.CallAt], which must reach one particular address.
 //
 // Like those of a Directory, the methods must not block.
 type Locator interface {
@@ -70,7 +71,7 @@ func (s *Server) dialAnyAddr(ctx context.Context, peer Peer, protocol string) (*
 				results <- dialResult{addr, conn, err}
 			}()
 		}
-		result, ok := awaitDialResult(results, started < len(addrs))
+		result, ok := awaitDialResult(results, started < len(addrs) /* hasMoreAddrs */)
 		if !ok {
 			continue // no result yet, so try the next address too
 		}

@@ -17,8 +17,8 @@ const memoryWindow = 256 << 10
 // for tests.
 //
 // Write appends data directly to the inbox of the other end, marked with an arrival time that
-// simulates latency. Read returns the data once that time has come, provided that the hosts are not
-// partitioned. All mutable fields are guarded by memory.mu.
+// simulates latency. Read returns the data once that time has come, provided that no partition or
+// hung host holds it back. All mutable fields are guarded by memory.mu.
 type memoryConn struct {
 	memory        *Memory
 	host          string // name of the host that this end is on

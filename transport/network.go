@@ -25,7 +25,8 @@ type tcpNetwork struct{}
 
 // deadConnTimeout is how long the remote host may fail to acknowledge data or keep-alive probes
 // before the kernel aborts an outgoing connection. Gossip depends on this: it never reads from the
-// connection on which it sends packets, so it would not notice the failure by itself.
+// connection on which it sends packets, so it would not notice the failure by itself. On systems
+// other than Linux, the timeout covers only keep-alive probes.
 const deadConnTimeout = 10 * time.Second
 
 // keepAliveConfig returns the TCP keep-alive settings for incoming connections. The kernel aborts
@@ -43,7 +44,7 @@ func (tcpNetwork) Listen(addr string) (net.Listener, error) {
 func (tcpNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
 	if err == nil {
-		deadconn.After(conn, deadConnTimeout)
+		deadconn.After(conn, deadConnTimeout) // sets socket options; does not wait
 	}
 	return conn, err
 }

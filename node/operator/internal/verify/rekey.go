@@ -100,10 +100,11 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 }
 
 // ClassifyForReprovision divides the devices that still have the former DKEK into software,
-// hardware and unavailable ones. status must show a rekey.
+// hardware and unavailable ones. It also fills in Failures and Loading, for [KeyLoadingProgress].
+// status must show a rekey.
 //
-// The result does not predict which keys would become unavailable while a device is erased. The
-// nodes check for such outages themselves.
+// Do not use the result's Outages and Lost, because the facts that they need are not supplied here.
+// The nodes themselves check which keys would become unavailable while a device is erased.
 func ClassifyForReprovision(status api.Status) safety.Refills {
 	parseKCV := func(text string) (kcv dkek.KCV) {
 		decoded, _ := hex.DecodeString(text) // text is empty for a device without a DKEK
@@ -111,7 +112,7 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 		return kcv
 	}
 	facts := safety.Facts{
-		Present: safety.DKEK{KCV: parseKCV(status.DKEK.KCV)},
+		Present: safety.DKEK{KCV: parseKCV(status.DKEK.KCV)}, // the new DKEK
 		Former: safety.DKEK{
 			KCV:       parseKCV(status.DKEK.Rekey.FormerKCV),
 			Threshold: status.DKEK.Rekey.FormerThreshold,
@@ -130,7 +131,8 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 
 // KeyLoadingProgress describes the hardware devices that are still loading their keys after being
 // reprovisioned, or returns "" if there are none. It returns an error if a hardware device has no
-// DKEK or has failed to load a key. In both cases, no further device should be erased yet.
+// DKEK, or has the new one and has failed to load a key. After a description or an error, no further
+// device should be erased yet. The devices of members that do not respond are ignored.
 //
 // Once no working hardware device is left to erase, it returns "" and nil. status must show a rekey.
 func KeyLoadingProgress(status api.Status) (string, error) {
@@ -144,10 +146,10 @@ func KeyLoadingProgress(status api.Status) (string, error) {
 }
 
 // EscrowDueMatcher returns a function that reports whether a warning in check, a node's assessment
-// of a rekey, is the one that the rekey will pause until the new DKEK has an escrow.
+// of a rekey, announces that the rekey will pause until the new DKEK has an escrow.
 func EscrowDueMatcher(check api.RekeyCheck) func(warning string) bool {
 	return func(warning string) bool {
-		return causes.OfWarning(check.WarningCauses, "", warning) == api.CauseEscrowDue
+		return causes.OfWarning(check.WarningCauses, "" /* topic */, warning) == api.CauseEscrowDue
 	}
 }
 
@@ -178,7 +180,7 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 	if projection == nil {
 		return nil
 	}
-	if projection.LostKeys() == "" {
+	if projection.LostKeys() == "" { // no key loses its last working device, but quarantined keys may
 		if lastCopies := projection.LastCopies(); lastCopies != "" {
 			return session.Block(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
 				errors.New("the plan removes members that may have "+lastCopies))
@@ -187,7 +189,7 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 	}
 
 	err := fmt.Errorf("%s has the last working device for %s", memberName, projection.LostKeys())
-	if projection.AwaitsRewrap() {
+	if projection.AwaitsRewrap() { // some keys are still wrapped only under the former DKEK
 		return session.Block(session.GuardDevices, "run nodectl dkek rekey, and then this command again",
 			fmt.Errorf("%w, and a device with the new DKEK cannot load keys yet: rewrap the keys first", err))
 	}

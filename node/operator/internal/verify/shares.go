@@ -39,9 +39,9 @@ type DKEKChange struct {
 	RetiredKCV string // the check value of the former DKEK that the reshare retires, or ""
 }
 
-// DealingPlan checks that the create or reshare in req deals the sharing that want describes.
-// Without this check, a node could have all shares dealt to itself. members lists all members of
-// the cluster.
+// DealingPlan checks that req deals the sharing that want describes. req must be a create, which
+// deals the cluster's first sharing, or a reshare. Without this check, a node could have all shares
+// dealt to itself. members lists all members of the cluster.
 func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingSpec) error {
 	change := DKEKChange{Rekey: req.Plan.IsRekey()}
 	if req.Retire != (dkek.KCV{}) {
@@ -59,7 +59,7 @@ func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingS
 	}
 
 	// Share files that were not requested must be rejected. In a create, the node that supplied them
-	// would know the DKEK. In a reshare, they would mark the DKEK as imported.
+	// would know the DKEK. In a reshare, they could mark the DKEK as imported.
 	switch {
 	case len(want.ShareFiles) > 0:
 		return checkShareFileCounts(req, members, want.ShareFiles)
@@ -131,7 +131,7 @@ func SuccessorReshare(req *fsm.CeremonyRequest, members []api.Endpoint, replaced
 		return fmt.Errorf("the node does not add the reshare that drops %s", replaced.Name)
 	}
 	remaining := slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return m.ID == replaced.ID })
-	return checkHolders(req.Successor.Holders, req.Successor.Threshold, remaining, 0)
+	return checkHolders(req.Successor.Holders, req.Successor.Threshold, remaining, 0 /* minThreshold */)
 }
 
 // Recipients checks that the nodes to which req sends shares are exactly targets. It compares both

@@ -36,7 +36,8 @@ import (
 //   - req must belong to the ceremony with the given ID.
 //   - It must name the cluster and the operator set that are pinned, which operators specifies.
 //   - Each new holder, each recipient of shares, and each dealer of share files or of an escrow
-//     must be a member in the cluster file, with the same node key.
+//     must be a member in the cluster file, with the same node key. This check is skipped if store
+//     has no cluster file, as can be the case on a node's socket.
 //   - Each person in an escrow must have a well-formed name and encryption key.
 func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string, req *fsm.CeremonyRequest) error {
 	switch {
@@ -49,8 +50,8 @@ func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string
 			req.Govern.Number, operators.Number)
 	}
 
-	nodes := wire.HoldersOf(req)
-	if len(req.Files) > 0 { // the DKEK comes from share files, which are entered at the dealers
+	nodes := wire.HoldersOf(req) // the holders of the new sharing, if any
+	if len(req.Files) > 0 {      // the DKEK comes from share files, which are entered at the dealers
 		nodes = append(nodes, req.Plan.Dealers...)
 	}
 	if req.Escrow != nil {
@@ -73,7 +74,7 @@ func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string
 	}
 
 	if req.Escrow != nil {
-		for _, person := range req.Escrow.Whose() {
+		for _, person := range req.Escrow.Whose() { // the people who receive shares
 			if err := escrow.CheckRecipient(person); err != nil {
 				return err
 			}
@@ -101,8 +102,8 @@ func Equal[T comparable](name string, got, want T) error {
 }
 
 // An ExpiryError reports that, by the local clock, a ceremony has already expired or lasts longer
-// than requested. For a ceremony that was just opened, this means that a clock is wrong or that the
-// node is malicious.
+// than requested. For a ceremony that was just opened, this suggests that a clock is wrong or that
+// the node is malicious.
 type ExpiryError struct {
 	message string
 	excess  time.Duration // how much longer than requested the ceremony lasts; 0 if it has expired
@@ -121,7 +122,7 @@ func NotExpired(req *fsm.CeremonyRequest, skew time.Duration) error {
 }
 
 // Expiry is like [NotExpired], but also returns an [*ExpiryError] if req expires more than lifetime
-// plus skew from now. An approval stays valid until the ceremony expires, so a node must not be
+// plus skew from now. An approval can be used until the ceremony expires, so a node must not be
 // able to extend that time.
 func Expiry(req *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
 	remaining := time.Until(time.UnixMilli(req.Expires))
