@@ -48,8 +48,8 @@ func (e LogEnd) Before(other LogEnd) bool {
 	return e.Index < other.Index
 }
 
-// openReadOnly opens the stores for reading. It returns [ErrLogMissing] if they do not exist or are
-// empty.
+// openReadOnly opens the stores for reading. It returns [ErrLogMissing] if they are empty, or if
+// l.Dir is missing or cannot be examined.
 func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 	if l.Dir != "" {
 		if _, err := os.Stat(l.Dir); err != nil {
@@ -73,10 +73,10 @@ func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 
 // Replay restores the newest snapshot into machine, and applies all the entries that follow it,
 // whether or not they were committed. It calls onConfiguration with each Raft configuration that it
-// encounters, in order. It returns the end of the log, and the highest term that the node has seen.
+// encounters, in order. It returns the end of the log, and Raft's stored current term.
 //
 // Like [OpenRaft], Replay rejects stores that are damaged, that belong to another node or cluster, or
-// that end before the position in the [AppliedIndexFile].
+// that end before the index in the [AppliedIndexFile].
 func (l *OfflineLog) Replay(
 	machine Machine, onConfiguration func(raft.Configuration),
 ) (end LogEnd, currentTerm uint64, err error) {
@@ -91,10 +91,12 @@ func (l *OfflineLog) Replay(
 	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
 		return end, 0, err
 	}
+	// The stores are read-only, so this deletes nothing. It only finds the last valid entry.
 	lastIndex, _, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 	if err != nil {
 		return end, 0, err
 	}
+	// Opening the file fails if the log ends before the index that the file records.
 	if _, err := OpenAppliedIndexFile(l.appliedIndexPath(), hasState, lastIndex); err != nil {
 		return end, 0, err
 	}
@@ -224,7 +226,7 @@ type InitialSnapshot struct {
 func (l *OfflineLog) Replace(snapshot InitialSnapshot) error {
 	if l.Dir == "" {
 		memory := new(MemoryStores)
-		if err := l.buildStores("", memory, snapshot); err != nil {
+		if err := l.buildStores("" /* dir */, memory, snapshot); err != nil {
 			return err
 		}
 		*l.Memory = *memory
@@ -242,7 +244,7 @@ func (l *OfflineLog) replaceOnDisk(snapshot InitialSnapshot) error {
 	if err := os.RemoveAll(buildDir); err != nil {
 		return err
 	}
-	if err := l.buildStores(buildDir, nil, snapshot); err != nil {
+	if err := l.buildStores(buildDir, nil /* memory */, snapshot); err != nil {
 		removeErr := os.RemoveAll(buildDir) // it may have filled the disk
 		return errors.Join(err, removeErr)
 	}

@@ -31,7 +31,8 @@ func (e *ForeignLogError) Error() string {
 
 // checkOrRecordOwner returns a [ForeignLogError] unless the stores belong to this node and cluster.
 // hasState is the result of [raftStores.hasState]. If the stores have neither state nor an owner,
-// they are new, and this node is recorded as their owner.
+// they are new, and this node is recorded as their owner. Otherwise the newest snapshot must belong
+// to this cluster too.
 func (c *RaftConfig) checkOrRecordOwner(stores *raftStores, hasState bool) error {
 	self := c.ID + " " + c.ClusterID
 	owner, err := stores.stable.Get([]byte(keyOwner))

@@ -32,7 +32,7 @@ func (t *trackingTransport) recordResponse(id raft.ServerID,
 	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) {
 	if index := committedMatchIndex(request); index > 0 && response.Success && response.Term == request.Term {
 		t.onPeerIndex(id, index)
-		t.backlogs.recordAccepted(id, request)
+		t.backlogs.recordAccepted(id, request) // compaction may now delete the entries that the member has
 	}
 }
 
@@ -51,7 +51,7 @@ func (t *trackingTransport) recordRequest(rpc raft.RPC) {
 func (t *trackingTransport) Consumer() <-chan raft.RPC { return t.inbound }
 
 // forwardRequests passes incoming requests from the wrapped transport to Raft, until stop is closed.
-// Each request goes through three hooks, in this order:
+// Each request goes through three hooks, in this order, unless an earlier one stops it:
 //
 //   - reject returns true if it has responded to the request itself. Raft does not see the request.
 //   - checkSender returns false if the log must stop. forwardRequests then returns.
@@ -72,7 +72,7 @@ func (t *trackingTransport) forwardRequests(stop <-chan struct{},
 				return
 			}
 			t.recordRequest(rpc)
-			rpc = addCandidateID(rpc)
+			rpc = addCandidateID(rpc) // so that Raft records a vote under the node ID as well as the address
 			rpc = rewrite(rpc)
 			select {
 			case <-stop:
@@ -161,7 +161,7 @@ func (p *trackingPipeline) AppendEntries(request *raft.AppendEntriesRequest,
 	if !p.waitToSend(request) {
 		return nil, nil
 	}
-	p.sendLock <- struct{}{} // acquire the lock, which Give releases
+	p.sendLock <- struct{}{} // acquire the lock, which is a channel
 	defer p.sendLock.Unlock()
 	p.lastSent = request
 	return p.AppendPipeline.AppendEntries(request, response)

@@ -38,7 +38,7 @@ func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedComma
 	if err := waiter.StartAndWait(ctx, &l.futureGate, submit); err != nil {
 		return AppliedCommand{}, l.classifyAppendError(err)
 	}
-	l.transferGuard.resetRefusals()
+	l.transferGuard.resetRefusals() // the write succeeded, so no leadership transfer is stuck
 
 	result := waiter.Future.Response()
 	if notApplied, ok := result.(NotAppliedResult); ok {
@@ -51,7 +51,7 @@ func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedComma
 // stampAndValidate returns the command as stamped by [RaftConfig.Stamp], which adds the leader's time
 // and validates the command against the leader's state.
 //
-// A rejection by Stamp is final only if that state included every committed entry. A follower can
+// A rejection by Stamp is reliable only if that state included every committed entry. A follower can
 // apply an entry before the leader does, so a valid command may depend on an entry that its author
 // has seen and the leader has yet to apply. In that case, the leader catches up and tries once more.
 func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, error) {
@@ -68,12 +68,14 @@ func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, er
 
 	if leadership == nil {
 		// This node's leadership has just ended, so its state may be stale and the caller should try
-		// the next leader. A command of the takeover is meant for this leader only.
+		// the next leader. A command from [RaftConfig.OnLeadershipGained], which prepares a newly elected
+		// leader (the takeover), is meant for this leader only.
 		if !isTakeoverContext(ctx) {
 			return nil, WrapNotAppended(l.notLeaderError())
 		}
 		return nil, &RefusedError{Cause: err}
 	}
+	// target is the applied index at which the state includes every entry up to commitIndex.
 	target := leadership.applyTarget(commitIndex)
 	if appliedIndex >= target {
 		return nil, &RefusedError{Cause: err}
@@ -127,7 +129,7 @@ var ErrTakingOver = errors.New("the leader is still taking over")
 func (l *Raft) classifyAppendError(err error) error {
 	switch {
 	case errors.Is(err, errGateClosed):
-		return err
+		return err // already wraps ErrNotAppended
 	case errors.Is(err, raft.ErrNotLeader):
 		return WrapNotAppended(l.notLeaderError())
 	case errors.Is(err, raft.ErrEnqueueTimeout):

@@ -40,14 +40,14 @@ type RaftConfig struct {
 	ClusterID string        // the cluster ID in hex
 	Dir       string        // the directory of Raft's stores; if empty, they are in memory, for tests
 	Memory    *MemoryStores // if Dir is empty, optional in-memory stores that survive a restart
-	Transport raftTransport // closed by [Raft.Close]
+	Transport raftTransport // closed by [Raft.Close], if it implements [raft.WithClose]
 	Machine   Machine       // the state machine to which committed commands are applied
 	Peers     PeerClient    // sends the requests that are not Raft messages, such as forwarded proposals
 	Logger    *slog.Logger  // if nil, nothing is logged
 
 	// Stamp returns a copy of command that includes the leader's time, or an error if the command is
-	// invalid. The leader calls it just before appending the command. It must not modify or retain
-	// its argument. If Stamp is nil, commands are appended unchanged.
+	// invalid. The leader calls it before appending the command, and may call it again after an error.
+	// It must not modify or retain its argument. If Stamp is nil, commands are appended unchanged.
 	Stamp func(command []byte, now time.Time) ([]byte, error)
 
 	// OnLeadershipGained, if not nil, is called when this node has become the leader and has applied
@@ -118,7 +118,8 @@ type RaftConfig struct {
 	SnapshotInterval time.Duration
 
 	// TrailingLogs is the number of entries that remain in the log when it is compacted after a
-	// snapshot. The default, which is also the minimum, is 10240.
+	// snapshot. More may remain for a member that is catching up from a snapshot. The default, which
+	// is also the minimum, is 10240.
 	TrailingLogs uint64
 }
 
@@ -142,7 +143,7 @@ type Raft struct {
 	transferGuard   transferGuard      // limits leadership transfers to one in each term
 
 	batcher    commandBatcher[raft.ApplyFuture] // groups concurrent commands
-	futureGate wait.Gate                        // counts the futures in progress, for which Close waits
+	futureGate wait.Gate                        // lets Close wait briefly for the futures in progress
 
 	// A newly elected leader first applies all earlier entries, and sets leaderTerm. It then calls
 	// config.OnLeadershipGained, and sets takeoverDone. Both are cleared when its leadership ends.
@@ -163,7 +164,7 @@ type Raft struct {
 var _ Log = (*Raft)(nil)
 
 // OpenRaft opens the stores and starts Raft. It fails if the stores are damaged, belong to another
-// node or cluster, or end before an entry that this node has already applied.
+// node or cluster, or end before the applied index that is recorded in the [AppliedIndexFile].
 //
 // A node with empty stores does not belong to a group yet. Either call [Raft.Bootstrap], or have the
 // leader of an existing group add it.
@@ -185,7 +186,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	// snapshot is opened again during startup.
 	stores.snapshots.starting.Store(true)
 	defer stores.snapshots.starting.Store(false)
-	config.installFaultHooks(stores)
+	config.installFaultHooks(stores) // does nothing unless fault injection is compiled in
 
 	appliedFile, lastIndex, err := config.prepareStores(stores)
 	if err != nil {
@@ -313,7 +314,8 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 
 // startLoops starts the background goroutines, which run until l.stopLoops is closed.
 func (l *Raft) startLoops(alignedLog *snapshotAlignedLog, leaderNotify <-chan bool) {
-	// Before Raft receives a request from another member, these components inspect or rewrite it.
+	// Before Raft receives a request other than a heartbeat from another member, these components
+	// inspect or rewrite it.
 	rewrite := func(rpc raft.RPC) raft.RPC {
 		l.stores.snapshots.recordIncoming(rpc)
 		l.campaignIfStuckCandidate(rpc)
@@ -415,7 +417,8 @@ func (c *RaftConfig) hashicorpConfig(logger hclog.Logger, notify chan<- bool) *r
 	conf.ElectionTimeout = c.HeartbeatTimeout
 	conf.LeaderLeaseTimeout = c.LeaderLeaseTimeout
 
-	// Buffer up to 64 commands, so that commandBatcher can submit a whole batch at once.
+	// Send up to 64 entries in one request. BatchApplyCh makes Raft also buffer that many commands, so
+	// that commandBatcher can submit a batch without waiting for Raft to receive each command.
 	conf.MaxAppendEntries = 64
 	conf.BatchApplyCh = true
 
@@ -463,7 +466,7 @@ func (l *Raft) Bootstrap(ctx context.Context) error {
 }
 
 // fail stops the log permanently, and reports cause to [RaftConfig.OnFatal]. It does nothing if the
-// log has already stopped. Raft itself keeps running until [Raft.Close] is called.
+// log has already stopped. It does not shut Raft down, which is left to [Raft.Close].
 func (l *Raft) fail(cause error) {
 	wasRunning := l.markStopped(cause)
 	if wasRunning && l.config.OnFatal != nil {

@@ -32,7 +32,7 @@ type slogSink struct {
 }
 
 // peerFromLogArgs returns the member that a record is about, given the record's alternating keys and
-// values. It returns "" if it finds none.
+// values. It returns "" if the record has neither of the keys "peer" and "server-id".
 func peerFromLogArgs(args []any) string {
 	for i := 0; i+1 < len(args); i += 2 {
 		if args[i] == "peer" || args[i] == "server-id" {

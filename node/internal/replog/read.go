@@ -32,9 +32,12 @@ func (l *Raft) ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (
 		return 0, err
 	}
 	leadership := l.leaderTerm.Load()
+	// leadership is also nil while a newly elected leader is still applying the entries of earlier terms.
 	if leadership == nil || l.raft.State() != raft.Leader {
 		return 0, l.notLeaderError()
 	}
+	// The commit index may be that of one of Raft's internal entries, which no state machine applies.
+	// applyTarget converts it to an index that a member can wait for.
 	index := leadership.applyTarget(l.raft.CommitIndex())
 
 	// Only responses to requests that are sent from now on count for this round.

@@ -20,8 +20,8 @@ import (
 //   - If the log has no entry at that index, any earlier entries are deleted. They are left over
 //     from before a leader sent the snapshot.
 //
-// Unless the log has diverged, the entries after the snapshot are retained, because the node has
-// acknowledged them. If one of them is missing or damaged, the error is a [DamagedLogError].
+// Unless the log has diverged, the entries after the snapshot are retained, because the node may
+// have acknowledged them. If one of them is missing or damaged, the error is a [DamagedLogError].
 func reconcileLogWithSnapshot(
 	path string, log raft.LogStore, snapshots raft.SnapshotStore,
 ) (last uint64, dropped string, err error) {

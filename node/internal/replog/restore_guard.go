@@ -33,7 +33,7 @@ var errRestorePending = errors.New(
 // other restored members, and rejects requests that have a lower term than the restore.
 type restoreGuard struct {
 	raftTransport
-	log *Raft
+	log *Raft // the replicated log that uses this transport
 
 	// restoreEnd returns the term and index of the restore's snapshot, if the log ended with a
 	// restore when it was opened. Otherwise it returns the zero LogEnd.
@@ -44,7 +44,7 @@ type restoreGuard struct {
 func newRestoreGuard(l *Raft) (*restoreGuard, error) {
 	snapshots, err := l.stores.snapshots.List()
 	// EndsWithRestore examines the state machine, which is still empty, so the call is deferred until
-	// the result is needed. Raft loads the snapshot before it uses the transport.
+	// the result is needed. Raft loads the snapshot before it sends or handles any request.
 	restoreEnd := sync.OnceValue(func() LogEnd {
 		if len(snapshots) == 0 || l.config.EndsWithRestore == nil || !l.config.EndsWithRestore(l.lastIndexAtOpen) {
 			return LogEnd{}
@@ -122,7 +122,7 @@ func (g *restoreGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 // lower term than the restore. It reports whether it did so, in which case rpc must not be passed to
 // Raft. Raft's own rejection would contain the restore's term, which the sender would adopt.
 //
-// If such a request comes from a leader, a majority is running without the restore, so
+// If such a request comes from a leader, a majority has elected it without the restore, so
 // refuseIfPreRestore also stops the log with [ErrRestoreAbandoned].
 func (g *restoreGuard) refuseIfPreRestore(rpc raft.RPC) bool {
 	var term uint64 // remains 0 for a request that carries no term

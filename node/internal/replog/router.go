@@ -199,6 +199,9 @@ func (r *Router) remoteLeader() (Peer, bool) {
 // classifyForwardError returns the error to report for a forwarded proposal that failed with err.
 // If err already states what became of the command, it is returned unchanged. Any other error, such
 // as a broken connection, proves nothing about the command, and is wrapped in [ErrOutcomeUnknown].
+//
+// [ErrHostRestored] is also returned unchanged. It means that the leader refuses changes because the
+// log of its host program was rolled back.
 func classifyForwardError(err error) error {
 	if errors.Is(err, ErrNotAppended) || errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrHostRestored) {
 		return err
@@ -322,8 +325,8 @@ func (r *Router) AwaitLeader(ctx context.Context) bool {
 // comes first.
 //
 // It returns false if ctx is done, or if r.leaderWaitTimeout has elapsed. That timeout runs from
-// start, or from the loss of the leader if that was earlier. During a long outage, requests therefore
-// fail immediately.
+// start or, if there has been no leader since before start, from the loss of the leader. During a long
+// outage, requests therefore fail immediately.
 func (r *Router) waitBeforeRetry(ctx context.Context, start time.Time) bool {
 	leaderChanged := r.leaderChanged.Next()
 	waitingSince := start
@@ -398,8 +401,8 @@ func WrapOutcomeUnknown(cause error) error {
 	return fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)
 }
 
-// A RefusedError reports that the leader rejected a command as invalid. The command was not
-// appended, and should not be retried.
+// A RefusedError reports that the leader rejected a command, for example as invalid or too large.
+// The command was not appended, and should not be retried.
 type RefusedError struct{ Cause error }
 
 func (e *RefusedError) Error() string { return "refused: " + e.Cause.Error() }

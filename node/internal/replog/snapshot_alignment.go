@@ -42,8 +42,9 @@ func (s *snapshotAlignedLog) alignWithSnapshot(index, term uint64) error {
 // LastIndex implements [raft.LogStore]. The result is at least the index of the restored snapshot.
 //
 // Raft decides whether a snapshot is due by subtracting its newest snapshot's index from this one.
-// If the log ended just before the snapshot, the unsigned difference would wrap around, and Raft
-// would take a new snapshot at every check.
+// If the log ended one entry before the snapshot, the unsigned difference would wrap around to
+// [math.MaxUint64]. That is the threshold with which Raft's own schedule is disabled, so Raft would
+// take a new snapshot at every check.
 func (s *snapshotAlignedLog) LastIndex() (uint64, error) {
 	last, err := s.tailRepairLog.LastIndex()
 	if end := s.boundary.Load(); end != nil && err == nil {
@@ -68,8 +69,8 @@ func (s *snapshotAlignedLog) correctAppendEntries(rpc raft.RPC) raft.RPC {
 
 	// Raft checks the entry that precedes the new ones against its log. If that entry is the last one
 	// in the snapshot, the log may not have it or may have had a conflicting entry there. Raft would
-	// reject the request, and the leader would send the snapshot again and again. The snapshot has
-	// just been found to match, so set the previous index to 0, which makes Raft skip the check.
+	// reject the request, and the leader would send the snapshot again and again. So compare the entry
+	// with the snapshot here. If they match, set the previous index to 0, which makes Raft skip its check.
 	if end := s.boundary.Load(); end != nil && request.PrevLogEntry == end.index && request.PrevLogTerm == end.term {
 		corrected.PrevLogEntry, corrected.PrevLogTerm = 0, 0
 	}

@@ -10,15 +10,15 @@ import (
 // disabled in favour of one that also considers sizes.
 
 const (
-	// A snapshot is not due until the log has grown by snapshotEntryThreshold entries, or by
-	// snapshotByteThreshold bytes of commands.
+	// By default, a snapshot is not due until the log has grown by snapshotEntryThreshold entries, or
+	// by snapshotByteThreshold bytes of commands.
 	snapshotEntryThreshold = 8192
 	snapshotByteThreshold  = 8 << 20
 
 	// maxSnapshotAmplification limits the bytes of snapshots that are written per byte of commands.
-	// A snapshot is not due until the new commands amount to the size of the previous snapshot
-	// divided by this factor. A lower value would save writes but slow down startup, which applies
-	// all the commands that follow the snapshot.
+	// By default, a snapshot is not due until the new commands amount to the size of the previous
+	// snapshot divided by this factor. A lower value would save writes but slow down startup, which
+	// applies all the commands that follow the snapshot.
 	maxSnapshotAmplification = 32
 )
 

@@ -27,7 +27,7 @@ import (
 // snapshots.
 type snapshotSpaceGuard struct {
 	statDisk    func() *api.Disk                            // measures the disk; if nil, space is unlimited
-	incoming    atomic.Pointer[raft.InstallSnapshotRequest] // the most recent request from a leader, or nil
+	incoming    atomic.Pointer[raft.InstallSnapshotRequest] // the most recent one received, or nil
 	failure     atomic.Pointer[snapshotFailure]             // nil until a snapshot fails, and after a success
 	writeFailed *wait.Signal                                // if not nil, fires when a snapshot fails
 }
@@ -187,8 +187,8 @@ func (s *spaceCheckedSink) recheckSpace(n int64) error {
 }
 
 // recordFailure converts err to an error that names the snapshot, records that error in the store,
-// and returns it. If the disk is full, the error states how much space was available and how much is
-// needed.
+// and returns it. If the disk is full and its size is known, the error states how much space was
+// available and how much is needed.
 func (s *spaceCheckedSink) recordFailure(err error) error {
 	if disk := s.store.diskSpace(); datadir.IsFull(err) && disk != nil {
 		// The space that was available is what the snapshot used before the disk filled up.
@@ -211,6 +211,7 @@ func (s *spaceCheckedSink) Close() error {
 // returns nil.
 func (l *Raft) incomingSnapshotFailure() *snapshotFailure {
 	failure := l.stores.snapshots.failure.Load()
+	// The comparison also excludes this member's own snapshot, whose incomingIndex is 0.
 	if failure == nil || l.raft.LastIndex() >= failure.incomingIndex {
 		return nil
 	}

@@ -19,8 +19,9 @@ import (
 
 // A snapshotStore wraps a [raft.SnapshotStore], on disk or in memory, and changes it in three ways:
 //
-//   - List returns only the newest snapshot. If Raft could not restore that one, it would otherwise
-//     fall back to an older one, and then panic at the gap between that snapshot and the log.
+//   - List returns only the newest snapshot, however many the wrapped store lists. Raft falls back
+//     to an older listed snapshot if it cannot restore the newest, and would then panic at any gap
+//     between that snapshot and the log.
 //   - Open attaches the snapshot's metadata to the reader. [fsmAdapter.Restore] needs the metadata,
 //     but Raft passes it only the reader.
 //   - Create refuses to fill the disk; see [snapshotSpaceGuard].

@@ -32,8 +32,9 @@ type Stats struct {
 type Member struct {
 	Peer
 	Voter bool
-	// LastContact is when the member last acknowledged this node as leader. It is zero if the member
-	// has not done so, if this node is not the leader, and for this node itself.
+	// LastContact is when the member last accepted a heartbeat from this node as leader, or entries
+	// that were sent outside a pipeline. It is zero if the member has not done so since the log was
+	// opened, if this node is not the leader, and for this node itself.
 	LastContact time.Time
 }
 

@@ -25,6 +25,8 @@ import (
 //   - a [monitoredLog], which records failed writes;
 //   - a [ChecksummedLog], which detects damaged entries;
 //   - a bbolt file, or a store in memory.
+//
+// [OpenRaft] and [openStoresReadOnly] each add further layers on top.
 type raftStores struct {
 	log          raft.LogStore   // the top of the stack
 	monitored    *monitoredLog   // a layer of log
@@ -81,7 +83,7 @@ func openStoresWithMode(dir string, memory *MemoryStores, logger hclog.Logger, r
 		memory.Init()
 		snapshots := &snapshotStore{SnapshotStore: memory.Snapshots}
 		snapshots.statDisk = memory.DiskSpace
-		return newRaftStores(memory.Log, snapshots, "", noClose)
+		return newRaftStores(memory.Log, snapshots, "" /* path */, noClose)
 	}
 
 	path := filepath.Join(dir, "log.db")
@@ -158,7 +160,7 @@ func (c *cachedLog) StoreLogs(entries []*raft.Log) error {
 }
 
 // openBoltStore validates and opens the bbolt file at path. Unless readOnly is set, it creates the
-// file if necessary. If the file is damaged, the error is a [DamagedLogError].
+// file if necessary. If it finds the file damaged, the error is a [DamagedLogError].
 func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err error) {
 	defer func() {
 		// For some kinds of damage, bbolt panics instead of returning an error.
@@ -222,7 +224,7 @@ func wrapBoltOpenError(path string, err error) error {
 		errors.Is(err, bbolterrors.ErrChecksum),
 		errors.Is(err, bbolterrors.ErrVersionMismatch):
 		return &DamagedLogError{Path: path, Cause: err}
-	case errors.Is(err, syscall.ENODEV), errors.Is(err, syscall.EINVAL): // returned by mmap
+	case errors.Is(err, syscall.ENODEV), errors.Is(err, syscall.EINVAL): // assumed to come from mmap
 		return fmt.Errorf("node: open log %s: %w (%w)", path, ErrMmapUnsupported, err)
 	}
 	return fmt.Errorf("node: open log: %w", err)

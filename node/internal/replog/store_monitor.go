@@ -12,9 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// ErrDisk means that this node cannot write its log because its disk is full or failing. While it
-// cannot store entries, the node continues with the state that it has, and rejects changes. It
-// normally recovers by itself once a write succeeds.
+// ErrDisk means that this node cannot write its log, or a snapshot that the leader sends, because its
+// disk is full or failing. While it cannot store entries, the node continues with the state that it
+// has, and rejects changes. It normally recovers by itself once a write succeeds.
 var ErrDisk = errors.New("the log cannot be written on this node's disk")
 
 // A diskFailure describes a series of consecutive failed writes to the log.
@@ -30,8 +30,8 @@ type diskFailure struct {
 // change through it would wait for an entry that the node cannot store.
 type monitoredLog struct {
 	raft.LogStore
-	failure     atomic.Pointer[diskFailure] // nil if the last write succeeded
-	writeFailed wait.Signal                 // fires when a write fails
+	failure     atomic.Pointer[diskFailure] // set by recordResult; cleared by the next successful write
+	writeFailed wait.Signal                 // fires when a failure is recorded, here or for a snapshot
 	fail        func(error)                 // stops the log permanently; nil until Raft is about to start
 }
 
