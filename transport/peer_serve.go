@@ -51,7 +51,7 @@ func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
 	if r.Method != http.MethodPost || r.URL.RawQuery != "" {
 		return nil, &RemoteError{CodeMalformed, "a request is a POST without a query"}
 	}
-	body, err := io.ReadAll(http.MaxBytesReader(nil, r.Body, MaxBodySize))
+	body, err := io.ReadAll(http.MaxBytesReader(nil /* ResponseWriter */, r.Body, MaxBodySize))
 	var tooLargeErr *http.MaxBytesError
 	if errors.As(err, &tooLargeErr) {
 		return nil, &RemoteError{CodeTooLarge, "the request is larger than 1 MiB"}

@@ -100,8 +100,8 @@ func (c *inboundRaftConn) Read(p []byte) (int, error) {
 // Close stops Accept and closes all outgoing streams. It does not close the [Server].
 //
 // Raft's own transport does not close a stream on which it is waiting for a response, and Raft
-// cannot shut down until that wait is over. Without this, an unresponsive member would delay the
-// shutdown.
+// cannot shut down until that wait is over. If the streams stayed open, an unresponsive member would
+// delay the shutdown.
 func (l *RaftLayer) Close() error {
 	l.cancel()
 	return l.listener.Close()

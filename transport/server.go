@@ -35,17 +35,17 @@ type Config struct {
 	APIListen string
 
 	// APICertificate is an optional conventional certificate for API clients, such as browsers,
-	// that verify a host name instead of the node's key. It is presented to such a client if it is
-	// valid for the requested name. A client that connects to an IP address sends no name, and gets
-	// the certificate if it lists any IP address. All other clients get the certificate of
-	// Identity. [Server.SetAPICertificate] can replace it later.
+	// that verify a host name instead of the node's key. Such a client gets the certificate if it
+	// supports its algorithms and requests a name for which it is valid. A client that connects to
+	// an IP address sends no name, so the certificate need only list some IP address. All other
+	// clients get the certificate of Identity. [Server.SetAPICertificate] can replace APICertificate.
 	APICertificate *tls.Certificate
 
 	// Directory tells the server which keys belong to members and clients.
 	Directory Directory
 
-	// RoundTrip is the longest expected round-trip time to a member. Network timeouts are scaled to
-	// it with [ScaleTimeout]. Zero means [DefaultRoundTrip].
+	// RoundTrip is the longest expected round-trip time to a member. Short network timeouts, such as
+	// those of dials and pings, are scaled to it with [ScaleTimeout]. Zero means [DefaultRoundTrip].
 	RoundTrip time.Duration
 
 	// Logger receives the server's log. Refused connections are logged at level Debug. If nil,
@@ -226,7 +226,7 @@ func (s *Server) ConnState(conn net.Conn, state http.ConnState) {
 }
 
 // Disconnect immediately closes the incoming and outgoing connections of all protocols with the
-// holder of the key f. Call it after f has been removed from the [Directory]. Otherwise the peer
+// peer whose key is f. Call it after f has been removed from the [Directory]. Otherwise the peer
 // may have reconnected before Disconnect returns.
 //
 // A connection opened by [Peers.CallRemoved] is not affected.
@@ -313,8 +313,8 @@ func (s *Server) serveConn(conn *trackedConn, tlsConfig *tls.Config, handshake *
 	defer cancel()
 
 	// The timer first limits the wait for the ClientHello, and then the rest of the handshake. It
-	// is stopped in between, while the connection waits for a slot, since the caller is not to
-	// blame for that delay.
+	// is stopped in between, while moveToPostHello waits until few enough handshakes are in progress,
+	// since the caller is not to blame for that delay.
 	timer := time.AfterFunc(s.scaleTimeout(handshakeTimeout), cancel)
 	defer timer.Stop()
 	conn.onClientHello = func(isAPI bool) error {
@@ -359,6 +359,7 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 		if !s.config.Directory.IsMember(caller) {
 			return s.rejectNonMember(tlsConn, caller)
 		}
+		// Count this host's future handshakes separately, so that a flood from other hosts cannot block them.
 		s.handshakes.memberHosts.add(hostOf(conn.RemoteAddr()))
 		if err := writeAdmissionByte(tlsConn, welcomeByte); err != nil {
 			return err

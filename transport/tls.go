@@ -146,7 +146,7 @@ func (s *Server) dialWithEitherKey(
 
 // dialAndAwaitWelcome connects to peer as identity, and waits for the byte with which peer admits
 // this node (see [welcomeByte]). It verifies peer's key, but does not check that peer is a member.
-// The NetConn method of the result returns a *trackedConn that has no owner yet.
+// The result's NetConn is a *trackedConn without an owner, so [Server.Disconnect] cannot find it yet.
 func (s *Server) dialAndAwaitWelcome(
 	ctx context.Context, identity *Identity, peer Peer, protocol string,
 ) (*tls.Conn, error) {
@@ -190,6 +190,7 @@ func (s *Server) dialMemberAs(ctx context.Context, identity *Identity, peer Peer
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
 	}
+	// Count this host's incoming handshakes separately, so that a flood from other hosts cannot block them.
 	s.handshakes.memberHosts.add(hostOf(conn.RemoteAddr()))
 	return tlsConn, nil
 }

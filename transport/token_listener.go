@@ -13,7 +13,7 @@ import (
 // counts against the limit for unauthenticated connections. When that limit is reached, the oldest
 // of them are evicted (closed) to admit new ones. After a request with a valid token, the server
 // calls [TokenConn.MarkAuthenticated] to move the connection to the second limit, where callers
-// without a token cannot displace it.
+// without a token cannot displace it. A slot is a connection's place within one of the limits.
 type TokenListener struct {
 	net.Listener
 	unauthenticated, authenticated *connLimiter
@@ -70,7 +70,8 @@ func (c *TokenConn) moveTo(limiter *connLimiter, source string) error {
 }
 
 // Read reads from the connection. The first call waits for a slot among the unauthenticated
-// connections. If it gets none in time, that call and all later ones fail.
+// connections. If it gets none in time, or too many connections are waiting already, that call and
+// all later ones fail.
 func (c *TokenConn) Read(b []byte) (int, error) {
 	if err := c.admitOnce(); err != nil {
 		return 0, err
@@ -89,6 +90,7 @@ func (c *TokenConn) RemoteHost() string { return hostOf(c.RemoteAddr()) }
 
 // MarkAuthenticated records that the connection is serving a request with a valid token of the
 // named client. The connection is then protected from eviction until [TokenConn.MarkIdle] is called.
+// Both methods may be called only after a successful Read.
 //
 // The first successful call assigns the connection to that client for good. If the client or the
 // listener has reached its limit, that call evicts an idle connection. If all of them are busy, it

@@ -9,9 +9,9 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// This file contains the encodings that the package itself defines. Join messages and the error
-// responses of peer RPC are encoded in CBOR. A join message is sent as a frame, which is a
-// four-byte big-endian length followed by that many bytes.
+// This file contains the encoding of join messages and of the error responses of peer RPC. Both use
+// CBOR. A join message is sent as a frame, which is a four-byte big-endian length followed by that
+// many bytes.
 
 // strictDecMode returns the CBOR decoding mode for messages from other nodes. It rejects indefinite
 // lengths, duplicate or unknown fields, tags, and text that is not UTF-8. The messages are small

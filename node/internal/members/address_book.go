@@ -18,8 +18,8 @@ import (
 // list of [addressEntry] in deterministic CBOR.
 const addressBookFile = "addresses"
 
-// Together, these limits keep a malicious member from making the others dial arbitrarily many hosts
-// by announcing one new address after another.
+// A malicious member could make the others dial many hosts by announcing one new address after
+// another. Together, these limits bound the rate at which it can do so.
 const (
 	// maxAddrsPerMember is the largest number of addresses that the book holds for one member.
 	maxAddrsPerMember = 4
@@ -28,8 +28,8 @@ const (
 	minAddressTTL = time.Minute
 )
 
-// maxAddressEntries limits the entries that are loaded from addressBookFile, and the statements that
-// are processed from one message. It is one more than the largest possible number of members.
+// maxAddressEntries is one more than the largest possible number of members. An addressBookFile with
+// more entries is ignored, and no more statements than this are processed from one message.
 const maxAddressEntries = fsm.MaxVoters + fsm.MaxNonvoters + 1
 
 // An AddressStatement is a member's announcement of its own address. The member signs it, so other
@@ -144,8 +144,9 @@ func (b *addressBook) ensureEntryLocked(id dkek.NodeID) *addressEntry {
 // CandidateAddrs returns the addresses at which to look for a member, the most likely first.
 //
 // listedAddr is the member's address according to the member table, or "". If the book does not have
-// it yet, it is added, provided that there is room. It goes last, because nothing shows whether it
-// is older or newer than the other addresses.
+// it yet, it is added, which may evict another address (see [addressEntry.makeRoom]). If all of them
+// are too recent to be evicted, it is left out. It goes last, because nothing shows whether it is
+// older or newer than the other addresses.
 func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -163,7 +164,7 @@ func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string
 }
 
 // recordAddr records that a member was reached at addr, so that this address is tried first in
-// future. A new address is ignored if there is no room for it.
+// future. A new address is ignored if [addressEntry.makeRoom] cannot make room for it.
 func (b *addressBook) recordAddr(id dkek.NodeID, addr string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

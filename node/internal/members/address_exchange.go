@@ -29,7 +29,7 @@ const (
 	exchangeTimeout = 3 * time.Second
 
 	// The delay between attempts with one target starts at minExchangeInterval, and doubles up to
-	// maxExchangeInterval.
+	// maxExchangeInterval. It starts again whenever the address book gains a statement.
 	minExchangeInterval = time.Second
 	maxExchangeInterval = 10 * time.Second
 )
@@ -104,7 +104,7 @@ func (x *addressExchange) run(ctx context.Context) {
 	tick := wait.Tick(minExchangeInterval) // fires once, unlike time.Tick
 	for {
 		if x.mayAnnounce.Load() {
-			if err := x.ensureOwnStatement(0); err != nil {
+			if err := x.ensureOwnStatement(0 /* afterSequence */); err != nil {
 				x.node.Logger().Error("addresses: this node cannot sign where it is", "reason", err)
 			}
 		}
@@ -205,6 +205,9 @@ func (x *addressExchange) mergeStatements(list AddressList, sender dkek.Fingerpr
 // verifyAndMerge adds a received statement to the book if it is new and was signed by the member that
 // it names. It reports whether there is now something new to pass on. sender is the key of the peer
 // that sent the statement.
+//
+// A statement of this node itself is not added. If it is newer than the one in the book, the node
+// signs a later one, provided that announcing is enabled.
 func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fingerprint) bool {
 	var statement AddressStatement
 	if err := received.Signed.DecodeUnverified(&statement); err != nil {
@@ -264,7 +267,7 @@ func (x *addressExchange) startDueExchanges(ctx context.Context) {
 		anyUnconfirmed = anyUnconfirmed || unconfirmed
 	}
 
-	// This node's previous addresses are included because a member may have swapped places with it.
+	// This node's previous addresses are included because a member may have taken one of them over.
 	ownAddrs := x.book.CandidateAddrs(x.node.ID(), x.node.AdvertiseAddress())
 	for _, addr := range append(ownAddrs, x.configuredAddrs...) {
 		if anyUnconfirmed && addr != x.node.AdvertiseAddress() {
@@ -289,7 +292,8 @@ func (x *addressExchange) exchangeWithMember(ctx context.Context, member MemberI
 }
 
 // exchangeAtAddr exchanges statements with whichever member is at addr. Any successful exchange counts
-// as acknowledged. If addr comes from the configuration, a failure is logged as a warning.
+// as acknowledged. If addr comes from the configuration, each distinct failure is logged as a warning,
+// unless addr leads to this node or the attempt was cancelled.
 func (x *addressExchange) exchangeAtAddr(ctx context.Context, addr string) (acked bool, err error) {
 	_, err = x.identifyAndExchange(ctx, addr)
 	if err == nil {
@@ -325,7 +329,8 @@ func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, r
 	if target.inFlight || backingOff {
 		return unconfirmed
 	}
-	// A target that is up to date is contacted again only while this node has no quorum.
+	// A target that is up to date is contacted again only while this node has no quorum, in case the
+	// cause is a member that has moved.
 	if target.ackedRevision == revision && x.node.HasQuorum() {
 		return unconfirmed
 	}

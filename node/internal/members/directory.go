@@ -55,8 +55,8 @@ type directory struct {
 	// trustedSeedNodes to decide whom to admit.
 	SeedNodes atomic.Pointer[[]SeedNode]
 
-	// CaughtUpBefore is true if the state listed this node as a member in an earlier run. It is not
-	// set when the current process catches up.
+	// CaughtUpBefore is true if MemberListFile listed this node when it was loaded, which shows that
+	// the state did so in an earlier run. It is not set when the current process catches up.
 	CaughtUpBefore atomic.Bool
 
 	// StartupList is the content of MemberListFile when the node started, or nil if there was none.
@@ -168,8 +168,8 @@ func (d *directory) MemberAt(addr string) (transport.Fingerprint, bool) {
 }
 
 // trustedSeedNodes returns the seed nodes until the state lists this node for the first time, and
-// then discards them. They are not trusted again even if a later run starts with an empty state,
-// because a seed node may have been removed from the cluster since.
+// then discards them. If a later run starts with an empty state, d.CaughtUpBefore keeps them from
+// being trusted again, because a seed node may have been removed from the cluster since.
 func (d *directory) trustedSeedNodes() []SeedNode {
 	seeds := d.SeedNodes.Load()
 	if seeds == nil || d.CaughtUpBefore.Load() {
@@ -196,8 +196,8 @@ func (d *directory) SaveSeedNodes(seeds []SeedNode) error {
 	return nil
 }
 
-// MemberListFile is the file in the data directory that stores the latest [MemberList] that this node
-// has seen, in deterministic CBOR. A restarted node needs it to know which peers to admit before
+// MemberListFile is the file in the data directory that stores the [MemberList] of this node's
+// state, in deterministic CBOR. A restarted node needs it to know which peers to admit before
 // its log has been replayed.
 const MemberListFile = "members"
 

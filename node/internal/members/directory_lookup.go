@@ -18,7 +18,7 @@ var _ transport.Locator = (*directory)(nil)
 //  1. The startup list, which the node saved in its previous run, if it is newer than the state.
 //  2. The state.
 //  3. The seed nodes from the node's join response, until the node has caught up.
-//  4. The list that a majority of the other members recently reported, if it is newer than the state.
+//  4. The new members that a majority of the others recently reported, until the state has caught up.
 //
 // Each node ID appears once, with the key and address from the first source that lists it.
 func (d *directory) knownMembers() []MemberIdentity {
@@ -68,7 +68,7 @@ func (d *directory) memberByFingerprint(f dkek.Fingerprint) (MemberIdentity, boo
 		return member, true
 	}
 	// After a key rotation, the sources can have different keys for one member. knownMembers returns
-	// only one of those keys, so search the sources themselves.
+	// only one of those keys, so search the state and the two lists directly.
 	return d.findInStateOrNewerLists(f)
 }
 

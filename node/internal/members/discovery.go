@@ -55,7 +55,8 @@ func (m MemberIdentity) transportPeer() transport.Peer {
 }
 
 // startMemberDiscovery registers the handler for [MethodListMembers], and starts a goroutine that
-// runs a round of discovery after each call of [directory.SignalUnknownPeer].
+// runs a round of discovery when [directory.SignalUnknownPeer] is called. Calls that arrive during a
+// round, or within [discoveryInterval] after it, together cause one more round.
 func (m *Manager) startMemberDiscovery() {
 	local.Handle(m.node, MethodListMembers, func(context.Context, *fsm.Member, local.Empty) (MemberList, error) {
 		return MemberListOf(m.node.View()), nil
@@ -81,9 +82,10 @@ func (m *Manager) startMemberDiscovery() {
 // expireReportedList waits for [reportedListTTL] and then removes reported from the directory. It
 // returns early if ctx is done, or if a newer list has replaced reported.
 //
-// When the list expires, its members are disconnected. One of them may be sending this node a Raft
-// snapshot that takes longer than the TTL. While a snapshot is arriving, expireReportedList therefore
-// triggers a new round of discovery in the second half of the TTL, so that the list is renewed.
+// When the list expires, those of its members that the directory does not otherwise know are
+// disconnected. One of them may be sending this node a Raft snapshot that takes longer than the TTL.
+// While a snapshot is arriving, expireReportedList therefore triggers a new round of discovery in the
+// second half of the TTL, so that the list is renewed.
 func (m *Manager) expireReportedList(ctx context.Context, reported *MemberList) {
 	defer m.Directory.reportedList.CompareAndSwap(reported, nil)
 	start := time.Now()
@@ -110,11 +112,13 @@ func MemberListOf(view *fsm.View) MemberList {
 // discoverMembers requests the member list from each other member. It returns the members whose keys
 // are missing from this node's state, but that a majority of the other members lists identically.
 //
-// Each of those members is confirmed up to the highest index at or beyond which a majority lists it.
-// A single response can therefore neither raise that index, nor lower it if there is a majority
-// without that response. A member is omitted if the state has reached its index, since it may have
-// been removed. The Index of the result is the lowest index of the remaining members. Once the state
-// has reached it, the directory ignores the result.
+// Each response carries a log index. A member's confirmed index is the highest one that a majority
+// has reached while listing that member. If four are queried, and they list it at the indexes 5, 7, 8
+// and 900, the confirmed index is 7. One liar among them cannot move it outside the honest range.
+//
+// If this node's state has reached a member's confirmed index and still does not list it, the member
+// may have been removed, so it is omitted. The Index of the result is the lowest confirmed index of
+// the remaining members. Once the state has reached it, the directory ignores the result.
 func (m *Manager) discoverMembers(ctx context.Context) MemberList {
 	view := m.node.View()
 	others := m.otherMembers()

@@ -39,8 +39,8 @@ const (
 
 // A digestResponse is the response of [MethodStateDigest].
 type digestResponse struct {
-	// Known is false if the member has no digest for the requested index, because it has not
-	// applied that entry yet or retains only later digests.
+	// Known is false if the member has no digest for the requested index. It has digests only for
+	// the most recent entries that it has applied since its start or since it loaded a snapshot.
 	Known  bool      `cbor:"1,keyasint,omitempty"`
 	Digest dkek.Hash `cbor:"2,keyasint"`
 }
@@ -62,7 +62,7 @@ func (m *Manager) startDivergenceChecks(machine *state.State) {
 
 // stopIfDiverged compares the digest of this node's current state with each other member's digest at
 // the same log index, and logs every mismatch. If a majority of all members reports a different
-// digest, it saves a backup and stops the node.
+// digest, it tries to save a backup, and stops the node.
 func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 	view := machine.State()
 	index := view.Index()

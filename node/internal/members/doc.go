@@ -13,14 +13,15 @@
 //   - [addressExchange], with which members find each other after their addresses have changed.
 //   - [Manager.CheckRollback] and [Manager.CheckNoDuplicateProcess], which run before Raft starts.
 //   - [Manager.RotateNodeKey], which replaces the key with which the node authenticates itself.
-//   - [PeerLogClient] and [RaftStreamLayer], which carry the log's traffic to the other members.
+//   - [PeerLogClient] and [RaftStreamLayer], which carry the replicated log's traffic between members.
 //
 // DESIGN.md describes the protocols and their limits. The package maintains these invariants:
 //
 //   - A member is identified by its node key. An address is only a hint, and a signed address is
 //     accepted only if the member that it names has signed it.
 //   - In the node's own Raft group, the leader changes the configuration to match the member table,
-//     and handles removals first. With a host program's log, the table follows the log's servers.
+//     and handles removals first. If an embedded node uses its host program's Raft log instead, the
+//     table follows that log's list of servers.
 //   - A process signs a statement of its address only after the search for a second process with its
 //     key has found none.
 //   - After a key rotation, the node retains its previous key until every other member has saved the

@@ -111,7 +111,8 @@ func (m *Manager) CheckNoDuplicateProcess(ctx context.Context) error {
 }
 
 // selfAtStart returns this node's own entry in the startup list, the list of members that the node
-// saved in its previous run. It returns false if there is no such list or entry.
+// saved in its previous run. It returns false if there is no such entry or list, or if the list has
+// been discarded because the state has caught up with it.
 func (d *directory) selfAtStart() (MemberIdentity, bool) {
 	if list := d.StartupList.Load(); list != nil {
 		for _, member := range list.Members {
@@ -124,7 +125,8 @@ func (d *directory) selfAtStart() (MemberIdentity, bool) {
 }
 
 // findInStateOrNewerLists returns the member whose node key is f. It searches the replicated state
-// first. Since the state may be stale, it then falls back to [directory.findInReportedOrStartupList].
+// first. Since the state may be stale, it then searches the members that the others have reported and
+// those saved in the previous run; see [directory.findInReportedOrStartupList].
 func (d *directory) findInStateOrNewerLists(f dkek.Fingerprint) (MemberIdentity, bool) {
 	if member, ok := d.node.View().MemberByFingerprint(f); ok {
 		return MemberIdentity{member.ID, member.Fingerprint, member.Addr}, true

@@ -17,7 +17,8 @@ import (
 
 // An embedded node can replicate its state through the log of its host program, the host log. The
 // host program then decides which servers that log has and which of them vote. Servers and members
-// are matched by name, and a member without a server is called absent.
+// are matched by name, and a member without a server is called absent. No member counts as absent
+// while the host program lists no servers, or lists one whose name it does not know.
 //
 // The leader updates the member table of the replicated state to follow the host log. It promotes a
 // member whose server has become a voter, and removes a member that has been absent for too long.
@@ -29,7 +30,8 @@ const hostReconcileTimeout = 10 * time.Second
 // leader.
 //
 // A leader can see a change of the host log's servers that is never committed. A change is therefore
-// proposed only if it is due both before and after a read barrier.
+// proposed only if it is due both before and after a read barrier, a linearisable read that succeeds
+// only with a quorum.
 func (m *Manager) reconcileWithHostLog(ctx context.Context, log *hostlog.Log) error {
 	dueBeforeBarrier := m.dueMemberChanges(ctx, log)
 	if len(dueBeforeBarrier) == 0 {
@@ -78,9 +80,9 @@ func (m *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[me
 		}
 	}
 
-	// A removal must be based on verified facts, for which the holders read their shares again. That
-	// is too expensive to repeat every second while a removal is blocked, so it is done only if the
-	// members' ordinary status reports would allow a removal.
+	// A removal must be based on verified facts, for which the reachable holders read their shares
+	// again. That is too expensive to repeat every second while a removal is blocked, so it is done
+	// only if the members' ordinary status reports would allow a removal.
 	var facts safety.Facts
 	if len(overdue) > 0 {
 		m.node.RefreshReports(ctx, view)

@@ -13,7 +13,8 @@ import (
 // majority of the members that it knows (see [Manager.startMemberDiscovery]), but too few of them may
 // be left. The leader then transfers the leadership, so that the member gets a leader that it knows.
 //
-// The leader notices refusals through the echoes ([MethodEcho]) that it periodically sends to each member.
+// The leader notices refusals through echoes, the empty RPCs ([MethodEcho]) that it periodically sends
+// to each other member.
 
 const (
 	// echoRefusalThreshold is the number of consecutive echoes that a member must refuse before the
@@ -41,7 +42,7 @@ func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 	refuserName := ""
 	hasSuccessor := false
 	for member := range view.Members() {
-		if member.Added >= self.Added {
+		if member.Added >= self.Added { // Added is the log index of the join
 			continue // the member did not join before this node
 		}
 		responding, refusing := m.roundTrips.memberStatus(member.ID)
