@@ -41,7 +41,7 @@ type tailRepairLog struct {
 	raftLastIndex      uint64        // index of the last entry in the log, as far as Raft knows
 	truncated          []*raft.Log   // deleted entries that Raft still counts as present, in order
 	hasTruncated       atomic.Bool   // whether truncated is non-empty
-	lastWriteUncertain bool          // whether the last write failed, and so may or may not have taken effect
+	lastWriteUncertain bool          // whether the last write or truncation failed; it may still have taken effect
 	discardThrough     atomic.Uint64 // entries up to this index are obsolete but not yet deleted; 0 if none
 }
 
@@ -54,8 +54,8 @@ func newTailRepairLog(stores *raftStores) (*tailRepairLog, error) {
 	return &tailRepairLog{LogStore: stores.log, monitored: stores.monitored, raftLastIndex: lastIndex}, nil
 }
 
-// GetLog implements [raft.LogStore]. If the entry has been truncated, GetLog first writes the
-// truncated entries back.
+// GetLog implements [raft.LogStore]. If index is at or after the first truncated entry, GetLog first
+// writes the truncated entries back.
 func (t *tailRepairLog) GetLog(index uint64, entry *raft.Log) error {
 	if index <= t.discardThrough.Load() {
 		return raft.ErrLogNotFound

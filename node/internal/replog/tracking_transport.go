@@ -12,7 +12,8 @@ import (
 )
 
 // A trackingTransport wraps the transport of hashicorp/raft in order to learn what the library does
-// not expose: when each member last acknowledged this leader, and which entries each member has.
+// not expose: when each member last acknowledged this leader, and which entries each member has. It
+// also carries the state of other components that act on Raft's requests.
 //
 // The acknowledgements make reads linearizable. Before a leader serves a read, a quorum must confirm
 // that it is still the leader. Raft's VerifyLeader is not enough for that, because it counts every
@@ -31,15 +32,15 @@ type trackingTransport struct {
 	idleThrottle      idleThrottle                         // holds back redundant requests of an idle leader
 	runCommitNotifier func(*trackingPipeline)              // if not nil, runs in a goroutine for each pipeline
 	acksChanged       wait.Signal                          // fires when acks is updated
-	lastDeposition    atomic.Pointer[deposition]           // nil until a member reports a later term
+	lastDeposition    atomic.Pointer[deposition]           // when this node last found itself deposed, or nil
 
 	mu        sync.Mutex // guards the following fields, and writes to lastDeposition
 	readRound uint64     // the number of the current round
 	acks      map[raft.ServerID]memberAck
 }
 
-// A memberAck describes the most recent request that a member accepted from this node as leader,
-// not counting requests in a pipeline.
+// A memberAck describes the most recent request that a member accepted from this node as leader.
+// Requests in a pipeline do not count, because the round in which they were sent is not recorded.
 type memberAck struct {
 	term       uint64    // the term of the request
 	round      uint64    // the round in which the request was sent
@@ -75,14 +76,14 @@ func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAd
 
 	stopTimer := t.idleThrottle.startResponseTimer(id)
 	err := t.raftTransport.AppendEntries(id, target, request, response)
-	stopTimer(err == nil && response.Success)
+	stopTimer(err == nil && response.Success /* accepted */)
 	if err == nil && response.Term > request.Term {
-		t.recordDeposition(request.Term)
+		t.recordDeposition(request.Term) // the member is in a later term, so this leader is deposed
 	}
 	if err != nil || !response.Success || response.Term != request.Term {
 		return err
 	}
-	t.recordResponse(id, request, response)
+	t.recordResponse(id, request, response) // records which entries the member has
 
 	// Requests to one member can run concurrently. The late response to an older request must not
 	// replace the acknowledgement of a newer one.
@@ -106,8 +107,9 @@ func (t *trackingTransport) startReadRound() uint64 {
 }
 
 // hasQuorumAck reports whether a majority of the voters in servers has acknowledged a request that
-// was sent in the given term, and in the given round or a later one. The members in confirmedIDs,
-// such as this node, count without an acknowledgement.
+// was sent in the given term, and in the given round or a later one. The members in confirmedIDs
+// count without an acknowledgement: this node, and the member that requested the read if it is in
+// the same term.
 func (t *trackingTransport) hasQuorumAck(servers []raft.Server, term, round uint64, confirmedIDs ...string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -147,7 +149,8 @@ func (t *trackingTransport) RequestPreVote(id raft.ServerID, target raft.ServerA
 	return retryOnStaleConn(func() error { return t.raftTransport.RequestPreVote(id, target, request, response) })
 }
 
-// retryOnStaleConn calls send, and calls it again if it fails within connRefusedTimeout.
+// retryOnStaleConn calls send, and calls it again if it fails quickly: within connRefusedTimeout,
+// which here just distinguishes a dead connection from a member that does not respond.
 //
 // After a member has restarted, the pooled connections to its previous process are dead, and a
 // request on one of them fails immediately. Each failure discards one connection, so there are
@@ -163,5 +166,5 @@ func retryOnStaleConn(send func() error) (err error) {
 	return err
 }
 
-// MaxIdleStreams is the maximum number of idle Raft connections that are pooled for each member.
+// MaxIdleStreams is the maximum number of idle Raft connections (streams) that are pooled for each member.
 const MaxIdleStreams = 3

@@ -12,7 +12,7 @@ import (
 
 // Keys in Raft's stable store.
 const (
-	// hashicorp/raft reads and writes a vote under these two keys. They never reach the disk.
+	// hashicorp/raft reads and writes a vote under these two keys. A voteStore maps both to keyVote.
 	keyVoteTerm      = "LastVoteTerm"
 	keyVoteCandidate = "LastVoteCand"
 
@@ -29,7 +29,7 @@ const (
 // in memory until the candidate arrives, and writes both as one record.
 type voteStore struct {
 	raft.StableStore
-	fail func(error) // stops the log permanently; nil if the store is not used by a running log
+	fail func(error) // stops the [Raft] permanently; nil until one is about to start with this store
 
 	mu          sync.Mutex // guards pendingTerm
 	pendingTerm uint64     // the term of a vote whose candidate has not been set yet, or 0
@@ -49,9 +49,9 @@ func (v *voteStore) SetUint64(key []byte, value uint64) error {
 	return nil
 }
 
-// failAndExitOnError handles the result of writing the current term. After a failure, it stops the
-// log and terminates the calling goroutine, which is normally Raft's main loop. If Raft received the
-// error, it would panic and crash the whole process, which may be a host program with other work.
+// failAndExitOnError handles the result of writing the current term. After a failure, it calls v.fail
+// and exits the calling goroutine, which is normally Raft's main loop. If Raft received the error, it
+// would panic and crash the whole process, which may be a host program with other work.
 //
 // If v.fail is nil, it just returns err.
 func (v *voteStore) failAndExitOnError(err error) error {

@@ -30,8 +30,8 @@ const (
 	maxRecordSize      = 4 << 10    // in bytes, sealed, without the length prefix
 )
 
-// A Release records that this node sent out a share. It is synced to disk before the share is
-// encrypted for the recipient.
+// A Release records that this node sent out a share. It is synced to disk before the share leaves
+// the node.
 //
 // It is converted to the public type node.ReleaseNote, so the two must have the same fields.
 type Release struct {
@@ -40,11 +40,11 @@ type Release struct {
 	Recipient dkek.Holder        `cbor:"3,keyasint"`
 	Purpose   fsm.ReleasePurpose `cbor:"4,keyasint"`
 	Key       dkek.Hash          `cbor:"5,keyasint"` // hash of the recipient's HPKE key; zero for export and escrow
-	Epoch     uint64             `cbor:"6,keyasint"`
+	Epoch     uint64             `cbor:"6,keyasint"` // of the share; in a create or reshare, of the new sharing
 	Attempt   uint64             `cbor:"7,keyasint"`
 	Index     uint64             `cbor:"8,keyasint"` // Raft log index of the fsm.Release command
 	Time      int64              `cbor:"9,keyasint"` // Unix milliseconds, by this node's clock
-	// Cites is the provision whose approvals authorised the release, or zero if the ceremony had
+	// Cites is the provision ceremony whose approvals authorised the release, or zero if Ceremony had
 	// approvals of its own. Operators can approve a provision and a subsequent reshare together.
 	Cites fsm.CeremonyID `cbor:"10,keyasint"`
 }
@@ -75,9 +75,9 @@ func OpenReleaseJournal(n *local.Node) (*ReleaseJournal, error) {
 
 // load reads the journal file and truncates it after the last valid record.
 //
-// An invalid final record is taken to be an append that was interrupted, in which case the share
-// was never sent, and is discarded silently. Any other damage is recorded in j.damageErr, and the
-// original file is copied to damagedJournalFile.
+// An invalid final record that could be an interrupted append (see parseJournal) is discarded
+// silently, since its share would not have been sent. Any other damage is recorded in j.damageErr,
+// and the original file is copied to damagedJournalFile.
 //
 // The caller must hold j.mu, unless j is not yet in use.
 func (j *ReleaseJournal) load() error {
@@ -93,13 +93,14 @@ func (j *ReleaseJournal) load() error {
 	if err != nil {
 		return fmt.Errorf("node: releases: %w", err)
 	}
-	records, validLen, reachedEnd := parseJournal(j.box, j.node.ID(), content)
+	records, validLen, undamaged := parseJournal(j.box, j.node.ID(), content)
 	switch {
 	case validLen == len(content) && !j.needsReload:
 		// The file is intact.
-	case reachedEnd:
-		// Rewrite the file even if every record is valid. After a failed sync, a later successful
-		// sync does not guarantee that the earlier data is on disk.
+	case undamaged:
+		// An append was interrupted or has failed, so drop what it left. Rewrite the file even if every
+		// record is valid: after a failed sync, a later successful sync does not guarantee that the
+		// earlier data is on disk.
 		if err := j.node.Files().Write(journalFile, content[:validLen]); err != nil {
 			return fmt.Errorf("node: releases: %w", err)
 		}
@@ -121,9 +122,10 @@ func (j *ReleaseJournal) load() error {
 	return nil
 }
 
-// recreateLostFile replaces a missing journal file with an empty one. Every node creates the file
-// before its identity, so a missing file has been lost. An empty damagedJournalFile, unless one
-// already exists, marks the loss so that it is still reported after a restart.
+// recreateLostFile replaces a missing journal file with an empty one. A new node creates the journal
+// before it writes its identity file, so a node that has an identity but no journal has lost it. An
+// empty damagedJournalFile, unless one already exists, marks the loss so that it is still reported
+// after a restart.
 func (j *ReleaseJournal) recreateLostFile() error {
 	j.damageErr = fmt.Errorf("node: releases: the file %q is missing, "+
 		"so only the replicated log shows which shares this node released: "+
@@ -143,10 +145,10 @@ func (j *ReleaseJournal) recreateLostFile() error {
 }
 
 // parseJournal decodes records up to the first invalid one, and returns them with the number of
-// bytes that they occupy. reachedEnd reports whether the remaining bytes, if any, could be a single
-// interrupted append: an incomplete record that, going by its length prefix, ends at or beyond the
-// end of content.
-func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Release, validLen int, reachedEnd bool) {
+// bytes that they occupy. undamaged reports whether the remaining bytes, if any, could be a single
+// interrupted append: an incomplete record whose length prefix is cut off, or is within maxRecordSize
+// and makes the record end at or beyond the end of content.
+func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Release, validLen int, undamaged bool) {
 	for rest := content; len(rest) > 0; rest = content[validLen:] {
 		if len(rest) < 4 {
 			return records, validLen, true
@@ -158,6 +160,8 @@ func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Re
 		end := 4 + int(size)
 		release, err := openRecord(box, id, len(records), rest[4:min(end, len(rest))])
 		if err != nil || len(rest) < end {
+			// The record is invalid, or shorter than its prefix states. It can be an interrupted append
+			// only if nothing follows it, and it is not a complete record behind a corrupted prefix.
 			isLast := len(rest) <= end
 			return records, validLen, isLast && !startsWithRecord(box, id, len(records), rest[4:])
 		}
@@ -237,9 +241,9 @@ func (j *ReleaseJournal) Record(release Release) error {
 	return nil
 }
 
-// CitedByOther reports whether this node has released a share on the approvals of provision to any
-// ceremony except the given one. Package approval uses it to ensure that those approvals authorise
-// only one reshare.
+// CitedByOther reports whether this node has used the approvals of the given provision ceremony to
+// release a share in a ceremony other than the given one. Package approval uses it to ensure that
+// those approvals authorise only one reshare.
 func (j *ReleaseJournal) CitedByOther(provision, ceremony fsm.CeremonyID) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -259,7 +263,7 @@ func (j *ReleaseJournal) MissingRecords(view *fsm.View, maxIndex uint64) []error
 		recorded[release.Index] = true
 	}
 	var missing []error
-	for c := range view.CeremoniesExceptKeyUses() {
+	for c := range view.CeremoniesExceptKeyUses() { // approvals of key operations release no shares
 		for _, release := range c.Releases {
 			if release.Holder != j.node.ID() || release.Index > maxIndex || recorded[release.Index] {
 				continue

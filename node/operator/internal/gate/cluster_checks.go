@@ -15,7 +15,7 @@ import (
 
 // This file checks that a planned ceremony is due: the earlier steps of the plan are done, its own
 // step is not, and it is in the replicated log and awaits approval. A single node may be malicious,
-// so a majority must confirm each of these facts: see [Environment.MajorityConfirms].
+// so a majority must confirm these facts. See [Environment] for the details and exceptions.
 
 const (
 	// LagTimeout is how long to wait for lagging members to catch up before a check fails.
@@ -73,8 +73,8 @@ func (g *Gate) hasRecentPrecheck(c api.Ceremony) bool {
 // awaitEarlierSteps waits up to LagTimeout until the steps that must precede step are done. It
 // returns how many consecutive steps at the start of the plan are done.
 //
-// Adjacent steps can form a group, within which they may run in any order. step.First is the index
-// of the first step in the group, or of step itself if it is in no group.
+// Adjacent steps can form a group, within which they may run in any order. step.GroupStart is the
+// index of the first step in the group, or of step itself if it is in no group.
 func (g *Gate) awaitEarlierSteps(ctx context.Context, step *plan.Step) (numDone int, _ error) {
 	ready, err := g.Env.Poll(ctx, LagTimeout, func() (_ bool, err error) {
 		numDone, err = g.Env.SyncCompletedSteps(ctx, step.GroupStart)
@@ -151,8 +151,8 @@ func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *
 	return nil
 }
 
-// awaitCeremonyInLog waits up to LagTimeout until a majority has c in its log, with exactly the
-// same request (c.Open), and shows it as awaiting approval. It returns [ErrApprovalsClosed] if a
+// awaitCeremonyInLog waits up to LagTimeout until a majority has c in its Raft log, with exactly
+// the same request (c.Open), and shows it as awaiting approval. It returns [ErrApprovalsClosed] if a
 // majority has the same request but shows the ceremony in another state.
 //
 // This ensures that the state machine has validated the fields that the plan leaves to a node, such
@@ -170,9 +170,9 @@ func (g *Gate) awaitCeremonyInLog(ctx context.Context, c api.Ceremony) error {
 		})
 	}
 	found, err := g.Env.Poll(ctx, LagTimeout, func() (bool, error) {
-		open, err := majorityShows(true)
+		open, err := majorityShows(true /* wantOpen */)
 		if !open {
-			if closed, _ := majorityShows(false); closed {
+			if closed, _ := majorityShows(false /* wantOpen */); closed {
 				return false, ErrApprovalsClosed
 			}
 		}
@@ -194,8 +194,9 @@ type precheckKey struct{ id, request string }
 // This is only an optimisation. Each signature is a write, after which followers delay their
 // responses until they learn of the commit, so alternating between queries and signatures is slow.
 //
-// Precheck stops at the first ceremony that fails a check or whose step is not a change of a
-// client, key or rule. It reports no error, because Authorise checks the remaining ones in full.
+// Precheck skips a batch of one. It stops when half of precheckTTL has passed, and at the first
+// ceremony that fails a check or whose step is not a change of a client, key or rule. It reports no
+// error, because Authorise checks the remaining ceremonies in full.
 func (g *Gate) Precheck(ctx context.Context, ceremonies []api.Ceremony) {
 	g.precheckedAt = map[precheckKey]time.Time{}
 	if len(ceremonies) < 2 {
@@ -206,7 +207,7 @@ func (g *Gate) Precheck(ctx context.Context, ceremonies []api.Ceremony) {
 		checkedAt := time.Now()
 		// Stop early enough that the first results are still valid when they are used.
 		outOfTime := checkedAt.Sub(start) > precheckTTL/2
-		step, req, err := g.checkAgainstPlan(c, nil)
+		step, req, err := g.checkAgainstPlan(c, nil /* any step */)
 		if err != nil || !step.IsBatchableChange() || outOfTime {
 			return
 		}

@@ -75,9 +75,10 @@ type Gate struct {
 // An Environment gives a [Gate] access to the cluster's members and to the approver's journal, the
 // local record of their progress through the plan. Package engine implements it.
 type Environment interface {
-	// MajorityConfirms calls confirms for one member after another, and reports whether it returned
-	// true for more than half of them. Requests that use the context passed to confirms go to that
-	// one member. MajorityConfirms returns an error if the result depends on calls that failed.
+	// MajorityConfirms calls confirms for one member after another, until the result is certain, and
+	// reports whether it returned true for more than half of the members. Requests that use the context
+	// passed to confirms go to that one member. MajorityConfirms returns an error if the result depends
+	// on calls that failed.
 	//
 	// The members that count are those in the approver's cluster file that stay in the cluster
 	// according to the plan. While there are none, all members in the file count.
@@ -89,9 +90,13 @@ type Environment interface {
 
 	// SyncCompletedSteps returns how many consecutive steps at the start of the plan are done. If
 	// fewer than want are known to be done, it first queries the members and updates the journal.
+	//
+	// Most steps count as done once a majority shows them so. The exceptions, such as a step that only
+	// the author can verify, are listed in node/operator/DESIGN.md.
 	SyncCompletedSteps(ctx context.Context, want int) (int, error)
 
-	// IsStepPending reports whether both a majority and the journal show step as not done.
+	// IsStepPending reports whether both a majority and the journal show step as not done. The
+	// exceptions of SyncCompletedSteps apply here too.
 	IsStepPending(ctx context.Context, step *plan.Step) (bool, error)
 
 	// RecordSignedStep durably records next as the ceremony that is signed for step. It first calls
@@ -121,7 +126,8 @@ func (g *Gate) Approve(ctx context.Context, c api.Ceremony, expected *plan.Step)
 // journal. If expected is not nil, c must belong to that step. Authorise may prompt the approver.
 //
 // The error wraps [ErrPlanDiffers] if c does not match the plan. It is [ErrApprovalsClosed] if c
-// needs no more approvals, and a [plan.Waiting] if the caller should retry later.
+// needs no more approvals, and a [plan.Waiting] if c must wait for the author or for a device. The
+// errors of queries, of [Gate.CheckPreconditions] and of the prompt are returned unchanged.
 func (g *Gate) Authorise(ctx context.Context, c api.Ceremony, expected *plan.Step) error {
 	step, req, err := g.checkAgainstPlan(c, expected)
 	if err != nil {

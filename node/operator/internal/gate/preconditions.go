@@ -23,6 +23,8 @@ import (
 // example, a device may have been recorded as lost since the plan was written, or the plan's author
 // may have misstated the setting that a step replaces. This file checks such conditions. A single
 // node may be malicious, so its report is not enough: see [Environment.MajorityConfirms].
+//
+// "The review" is the description of the plan that each approver reads before accepting it.
 
 // CheckPreconditions returns an error if the cluster's state does not allow step to run now. Some
 // kinds of step have no preconditions.
@@ -62,9 +64,10 @@ func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, req *fsm
 	return nil
 }
 
-// AwaitMajorityStatus waits until a majority of the members reports a cluster status that passes
-// check. Members may lag, so it retries for [LagTimeout], and then returns the most recent error
-// from check.
+// AwaitMajorityStatus waits until a majority (see [Environment.MajorityConfirms]) reports a cluster
+// status that passes check. Members may lag, so it retries for [LagTimeout], and then returns the
+// most recent error from check. If the result depends on a member that does not respond, it returns
+// that query's error instead, once [Environment.Poll] has stopped retrying.
 func (g *Gate) AwaitMajorityStatus(ctx context.Context, check func(api.Status) error) error {
 	var lastCheckErr error
 	passed, err := g.Env.Poll(ctx, LagTimeout, func() (bool, error) {
@@ -137,8 +140,8 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, rea
 }
 
 // checkCanReprovision checks that a rekey may now load the new DKEK into the device of terms.Node,
-// which erases the device if it is hardware. It applies the same safeguards as a rekey without a
-// plan. The error is a [plan.Waiting] while another device is still loading its keys.
+// which erases the device if it is hardware. The error is a [plan.Waiting] if a hardware device is
+// next, but another device is still loading its keys.
 func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) error {
 	if err := verify.SharesNotLost(status); err != nil {
 		return err
@@ -147,6 +150,7 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 	if err := verify.NoLostDeviceGetsDKEK(status, reason, isTarget); err != nil {
 		return err
 	}
+	// terms.Former is the check value of the DKEK that the planned rekey replaces.
 	if !wire.RekeyIsPast(status, terms.Former, api.RekeyRewrap) {
 		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",
 			errors.New("the keys must be rewrapped first"))
@@ -243,7 +247,7 @@ func (g *Gate) confirmPreviousKeySettings(
 		return err
 	}
 	if reviewed == actual || reviewed == change.After.Copies {
-		return nil // the review was right, or the step does not change the number of copies
+		return nil // the review was right, or it shows no change in the number of copies
 	}
 
 	// The two numbers may still be equivalent, because 0 selects the number in the cluster's policy.

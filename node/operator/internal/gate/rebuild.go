@@ -44,6 +44,7 @@ func (g *Gate) checkRebuildMode(ctx context.Context) error {
 
 // checkRebuildComplete checks that a majority has exactly the planned keys, every planned rule,
 // and no unplanned client. It is the precondition of step, the [plan.Resume] that ends rebuild mode.
+// If the check fails and step is no longer pending, the error is [ErrApprovalsClosed].
 func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error {
 	var lastDiff string
 	// Each comparison queries one member, and describes a difference from the plan or returns "".
@@ -135,7 +136,8 @@ func (g *Gate) diffClients(ctx context.Context) (string, error) {
 // checkResumeStep checks the ceremony request that ends rebuild mode. It must propose the planned
 // policy, keep the operators and the required number of approvals, and not turn dual control off.
 func checkResumeStep(terms *plan.Resume, step *plan.Step, req *fsm.CeremonyRequest) error {
-	// Passing the proposal's own policy makes Changes compare only the operators and approvals.
+	// Changes compares the proposal's operators, number of approvals and policy with its arguments. It
+	// is passed the proposal's own policy, which cannot differ, because ProposedPolicy checks that part.
 	if proposal := req.Proposal; proposal.Changes(step.Operators, proposal.Policy) || proposal.EndsDualControl {
 		return errors.New("it proposes other operators or approvals, or ends dual control")
 	}

@@ -112,7 +112,7 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 // holders and the recipients of shares.
 //
 //   - Each must be a member in the plan, with the node key that the plan has for it.
-//   - A stolen member must not take part at all.
+//   - A member that the plan marks as stolen must not take part at all.
 //   - Any other member that the plan removes may open the ceremony or deal, but not receive shares.
 //   - A create or provision must load the DKEK into the planned devices, where the plan names them.
 func CheckParticipants(step *plan.Step, req *fsm.CeremonyRequest) error {
@@ -126,7 +126,7 @@ func CheckParticipants(step *plan.Step, req *fsm.CeremonyRequest) error {
 		}
 	}
 
-	receivers := wire.HoldersOf(req)
+	receivers := wire.HoldersOf(req) // the holders of a new sharing, if req deals or announces one
 	for _, recipient := range recipients {
 		receivers = append(receivers, recipient.Node)
 	}
@@ -177,7 +177,6 @@ func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
 	resharesDKEK := req.Plan != nil && !dealsNewDKEK
 	usesNewDKEK := req.Source.KCV.String() != doc.KCV
 
-	// step.Rekeyed and step.Reshared report whether an earlier step deals a new DKEK or a new sharing.
 	switch {
 	case dealsNewDKEK != step.NewDKEK:
 		return errors.New("only one of the ceremony and the step generates a new DKEK")

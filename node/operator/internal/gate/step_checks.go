@@ -19,12 +19,15 @@ import (
 // This file compares a ceremony request, which an untrusted node wrote, with the terms of the plan
 // step that the approver reviewed. The checks send no requests. Where a function combines several
 // of them with cmp.Or, it returns the first error.
+//
+// Two kinds of plan appear here. Package plan and step.Plan are about the operators' plan, whose
+// description for the approvers is "the review". req.Plan is the dealing plan of a new sharing.
 
 var errStepHasNoCeremony = errors.New("the step has no ceremony")
 
 // CheckStepTerms checks the parts of req that are specific to the kind of step: the recipients of
-// shares, and each field that is listed in step.Fields. It rejects every request for a kind of step
-// that has no case here.
+// shares, and the optional fields that [CheckCommonFields] permits for the step. It rejects every
+// request for a kind of step that has no case here.
 //
 // req must have passed [CheckCommonFields]. That ensures that it is of the step's ceremony kind, so
 // the pointer fields that belong to that kind are not nil.
@@ -55,7 +58,7 @@ func CheckStepTerms(step *plan.Step, req *fsm.CeremonyRequest) error {
 		return checkReshareStep(terms.ShareTerms, step, req, verify.DKEKChange{RetiredKCV: terms.Former})
 	case *plan.Rewrap:
 		return checkRewrapStep(terms, step, req)
-	case *plan.Resume: // ends a rebuild
+	case *plan.Resume: // lets a cluster that was rebuilt from a backup start to use its keys
 		return checkResumeStep(terms, step, req)
 	case *plan.PolicyChange:
 		return checkPolicyStep(terms, step, req)
@@ -82,6 +85,7 @@ func checkJoinStep(terms *plan.Join, step *plan.Step, req *fsm.CeremonyRequest) 
 // (terms.From) must have the planned check value. A generated DKEK must have as many dealers as
 // holders, since each dealer contributes randomness to the key.
 func checkCreateStep(terms *plan.Create, step *plan.Step, req *fsm.CeremonyRequest) error {
+	// Parts lists how many share files are entered at which member. It returns nil if terms.From is nil.
 	err := cmp.Or(
 		verify.DealingPlan(req, plan.EndpointsOf(step.Plan.Doc.Members),
 			verify.SharingSpec{ShareFiles: terms.From.Parts()}),
@@ -114,13 +118,16 @@ func checkReshareStep(
 		return err
 	}
 	for _, recipient := range recipients {
-		member, _ := step.Plan.Member(recipient.Node.Node.String()) // CheckParticipants rejects unknown nodes
-		if plan.ExposesDKEKToHost(member.DeviceKind, recipient.DeviceKind) {
-			return errors.New("the host of " + member.Name + " would combine the shares itself, and not in a card")
+		planned, _ := step.Plan.Member(recipient.Node.Node.String()) // CheckParticipants rejects unknown nodes
+		if plan.ExposesDKEKToHost(planned.DeviceKind, recipient.DeviceKind) {
+			return errors.New("the host of " + planned.Name + " would combine the shares itself, and not in a card")
 		}
 	}
 
-	holders, _ := step.Plan.StayingMembers(terms.Holders...) // cannot fail: plan.Parse has validated the IDs
+	// StayingMembers cannot fail here: plan.Parse makes the same call, and rejects the plan if it fails.
+	holders, _ := step.Plan.StayingMembers(terms.Holders...)
+	// A reshare can read the DKEK from people's files instead of the holders' shares. Parts then lists
+	// how many files are entered at which member, and is nil otherwise.
 	want := verify.SharingSpec{
 		Holders:    plan.EndpointsOf(holders),
 		ShareFiles: plan.SourceOf(step).Parts(),
@@ -136,7 +143,8 @@ func checkReshareStep(
 // run at the two planned members, one of which writes the wrapped keys while the other checks them,
 // and it must name the planned former DKEK.
 func checkRewrapStep(terms *plan.Rewrap, step *plan.Step, req *fsm.CeremonyRequest) error {
-	hosts, _ := step.Plan.StayingMembers(terms.Writer, terms.Checker) // cannot fail: plan.Parse has validated the IDs
+	// StayingMembers cannot fail here: plan.Parse makes the same call, and rejects the plan if it fails.
+	hosts, _ := step.Plan.StayingMembers(terms.Writer, terms.Checker)
 	return cmp.Or(verify.Rewrap(req, plan.EndpointsOf(hosts)),
 		verify.Equal("former DKEK", req.Rewrap.Former.KCV.String(), terms.Former))
 }
@@ -146,7 +154,8 @@ func checkRewrapStep(terms *plan.Rewrap, step *plan.Step, req *fsm.CeremonyReque
 func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
 	proposal := req.Proposal
 	wantOperators := change.OperatorsAfter(step.Operators)
-	// Passing the proposal's own policy makes Changes compare only the operators and approvals.
+	// Changes compares the proposal's operators, number of approvals and policy with its arguments. It
+	// is passed the proposal's own policy, which cannot differ, because ProposedPolicy checks that part.
 	if proposal.Changes(wantOperators, proposal.Policy) || proposal.EndsDualControl != change.EndsDualControl() {
 		return errors.New("it proposes other operators, approvals or dual control than the step")
 	}
@@ -157,6 +166,8 @@ func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.Ceremo
 // must match the step both after the change (Permit.Client) and before it (Permit.Before).
 func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error {
 	before, after := wire.ClientOf(req.Permit.Before), wire.ClientOf(req.Permit.Client)
+	// Matches compares a client's identity and role with those in change, and its permissions with the
+	// second argument. For a new client, before and change.Before are both nil, which matches.
 	if !change.Matches(after, change.After) || !change.Matches(before, change.Before) {
 		return fmt.Errorf("it permits to %s, with other terms than the step", api.OneLine(req.Permit.String()))
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// This file checks the ceremonies that change, export or import a key. In each function, req is the
+// This file checks the ceremonies that change, export or import a key. In each check, req is the
 // ceremony request that an untrusted node has written for the operator to sign, and must be of the
 // matching kind. The other arguments describe what the operator requested.
 

@@ -28,7 +28,8 @@ type GuardedRequest interface {
 		api.TokenCreateRequest | api.KeyDeleteRequest | api.MemberRemoveRequest | api.WipeRequest | api.AsideRequest
 }
 
-// PermitMatches reports whether permit allows the change in request and nothing more.
+// PermitMatches reports whether permit allows the change in request and nothing more, except that
+// the lifetime of a join token may differ by up to a minute. It does not check the requester, permit.By.
 //
 // For a change to an existing client, the expected result is computed from the previous permissions
 // in permit.Before, which are not verified here. If the node has misstated them, the state machine
@@ -83,7 +84,8 @@ func newClientMatches(client *fsm.ClientPermissions, req api.ClientAddRequest) b
 	if !sameIdentity || !sameAccess {
 		return false
 	}
-	return clientExpiryMatches(client, 0, req.EndsAt, req.ValidForSeconds) && limitsMatch(client, nil, req.Limits...)
+	return clientExpiryMatches(client, 0 /* no expiry by default */, req.EndsAt, req.ValidForSeconds) &&
+		limitsMatch(client, nil /* no previous limits */, req.Limits...)
 }
 
 // updatedClientMatches reports whether after is the result of applying req to a client whose
@@ -118,6 +120,7 @@ func credentialMatches(client *fsm.ClientPermissions, req api.ClientAddRequest) 
 		// the fingerprint of a new login is derived from it.
 		return client.Fingerprint == (*fsm.LoginBinding)(req.Login).Fingerprint()
 	}
+	// Standard normalises the encoding of an elliptic curve key, on which the fingerprint depends.
 	return client.Fingerprint == fsm.FingerprintOf(publickey.Standard(req.Public))
 }
 
@@ -192,6 +195,7 @@ func permitMatchesDeviceCommand(permit *fsm.Permit, statement []byte) bool {
 	if err := signed.DecodeUnverified(&command); err != nil {
 		return false
 	}
+	// Permit returns the permit that the command needs. If it needs none, that is nil and covers nothing.
 	return command.Permit(permit.By).Covers(permit)
 }
 
