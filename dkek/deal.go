@@ -66,7 +66,7 @@ func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 		return nil, fmt.Errorf("dkek: deal: no secret was given: " +
 			"a reshare needs the dealer's partial, and an import the share that was typed in")
 	case dealerSecret != nil && isFirstSharing && plan.Origin == Dealt:
-		// The origin Dealt promises that nobody knows the DKEK, so no secret may come from outside.
+		// The origin Dealt promises that the dealers generated the DKEK, so no secret may come from outside.
 		return nil, fmt.Errorf("dkek: deal: origin %q means that the secret is drawn here: none may be given", Dealt)
 	case dealerSecret == nil:
 		dealerSecret = secret.Random(Size)

@@ -127,7 +127,7 @@ func (e *ShareError) Error() string {
 func (e *ShareError) Unwrap() error { return e.Reason }
 
 // ErrInvalidPlan is wrapped by errors which report that a [Plan] or a [Sharing] is inconsistent, or
-// is not a valid successor of the previous sharing.
+// is not a valid successor of the previous sharing. An invalid [Dealing] causes a [*ShareError] instead.
 var ErrInvalidPlan = errors.New("invalid plan")
 
 // reasonOf returns the Reason that err wraps, or [DecryptionFailed] if it wraps none. It is used to

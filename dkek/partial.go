@@ -88,9 +88,9 @@ func tooFewSharesError(op string, have, want int) error {
 	return &ShareError{Op: op, Reason: TooFewShares, Detail: fmt.Sprintf("%d of %d", have, want)}
 }
 
-// CombinePartials returns the DKEK, computed as the XOR of the t partials of one quorum. It is for
-// devices that cannot combine partials themselves. The result exposes the whole DKEK in the memory
-// of this process, so the caller must wipe it after use and report the exposure.
+// CombinePartials returns the DKEK, computed as the XOR of the t partials of one quorum. Use it only
+// where no device can combine the partials. The result exposes the whole DKEK in the memory of this
+// process, so the caller must wipe it after use and report the exposure.
 //
 // The result must have the check value wantKCV, or the error wraps [WrongKCV]. Pass zero only if the
 // check value is not known yet. An all-zero DKEK is rejected as [AllZero].

@@ -52,7 +52,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// A Secret is a byte string in locked memory. It can be wiped, and cannot be printed or encoded.
+// A Secret is a byte string that can be wiped, and cannot be printed or encoded. It is stored in
+// locked memory where the system allows.
 type Secret = secret.Bytes
 
 // Size is the length in bytes of a DKEK, of a partial and of a dealer's secret.
@@ -64,8 +65,8 @@ type ClusterID [16]byte
 // A NodeID is the random identifier of a node. It never changes, even if the node's key does.
 type NodeID [16]byte
 
-// A Fingerprint identifies a public key. It is the SHA-256 hash of the key's DER-encoded
-// SubjectPublicKeyInfo.
+// A Fingerprint is a SHA-256 hash that identifies a key or a credential. For the key of a node or an
+// operator, it is the hash of the DER-encoded SubjectPublicKeyInfo.
 type Fingerprint [32]byte
 
 // A Hash is a SHA-256 hash.
@@ -119,9 +120,9 @@ type Origin string
 
 // The origins of a DKEK.
 const (
-	Dealt    Origin = "dealt"    // generated jointly by all holders, none of which learned it
+	Dealt    Origin = "dealt"    // generated jointly by all holders, without revealing it to any of them
 	Imported Origin = "imported" // entered from share files that people keep outside the cluster
-	Single   Origin = "single"   // shared with a threshold of 1 at some time, so one host has known it
+	Single   Origin = "single"   // shared with a threshold of 1 at some time, so one share has sufficed
 )
 
 // A Holder identifies a participant in a [Plan], either a holder or a dealer. In an escrow the holders
@@ -146,12 +147,12 @@ type Plan struct {
 
 	Origin Origin `cbor:"5,keyasint"`
 
-	// Holders lists the 1 to MaxHolders nodes that receive a share, sorted by node ID.
+	// Holders lists the 1 to MaxHolders nodes (in an escrow, people) that receive a share, sorted by ID.
 	Holders []Holder `cbor:"6,keyasint"`
 
 	// Dealers lists the nodes that deal a secret, sorted by node ID. A new DKEK is dealt by all
-	// holders, and a reshare by a threshold of the previous holders. If the DKEK is entered from
-	// external share files, the dealers are the nodes at which the files are entered.
+	// holders, and a reshare or an escrow by a threshold of the existing holders. If the DKEK is entered
+	// from external share files, the dealers are the nodes at which the files are entered.
 	Dealers []Holder `cbor:"7,keyasint"`
 
 	// Previous is the hash of the sharing that a reshare replaces, or from which an escrow is dealt.
@@ -163,7 +164,7 @@ type Plan struct {
 	KCV KCV `cbor:"9,keyasint"`
 
 	// Former identifies the DKEK that this DKEK replaced in a rekey. It is nil for the first DKEK of
-	// a cluster. Each reshare carries it over from the previous plan.
+	// a cluster, and nodes leave it nil in an escrow. Each reshare carries it over from the previous plan.
 	Former *Former `cbor:"10,keyasint,omitempty"`
 }
 

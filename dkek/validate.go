@@ -73,7 +73,7 @@ func (p *Plan) Validate() error {
 			return fail("node %v has one key as a holder and another as a dealer", dealer.Node)
 		}
 	}
-	// Every holder must contribute to a generated DKEK, so that none has to trust another's randomness.
+	// The origin Dealt requires every holder to contribute, so that none has to trust another's randomness.
 	if isFirstSharing && p.Origin == Dealt && !slices.Equal(p.Dealers, p.Holders) {
 		return fail("the first DKEK is dealt by all holders")
 	}
@@ -133,7 +133,7 @@ func (p *Plan) checkDealersAreQuorum(planKind string, previous *Sharing) error {
 	// Compare node IDs and not fingerprints, because a node may have rotated its key since it received
 	// its share. The plan, which the operators approve, states each dealer's current key, and the
 	// caller checks those keys against the cluster's members. Impersonating a dealer gains nothing:
-	// dealers receive no secrets, and dealing anything but the true partial changes the check value.
+	// that role receives no secrets, and a dealing that changes the DKEK also changes the check value.
 	for _, dealer := range p.Dealers {
 		if old.HolderIndex(dealer.Node) < 0 {
 			return invalidPlanError(planKind, "dealer %v is not a holder of the sharing before it", dealer.Node)

@@ -11,9 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// An AuditRecord is an entry in the cluster's audit log, and describes one accepted change. Each
-// record contains the hash of its predecessor, so that a modified or missing record can be detected
-// (see [VerifyAuditChain]).
+// An AuditRecord is an entry in the cluster's audit log, to which one accepted command may append
+// several. Each record contains the hash of its predecessor, so that a modified or missing record can
+// be detected (see [VerifyAuditChain]).
 //
 // The replicated state retains the newest [MaxAuditRecords] records, and each node archives older
 // ones itself. The row key is Seq, as 8 big-endian bytes.

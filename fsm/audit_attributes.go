@@ -240,8 +240,8 @@ func (p Policy) auditAttrs() auditAttrs {
 		with("dual_control", strconv.FormatBool(p.DualControl))
 }
 
-// clusterAttrs describes the whole cluster: its operators, members and policy. A cluster normally
-// starts at command version 1, so the record of its creation has no attributes. To make up for that,
+// clusterAttrs describes the whole cluster: its operators, members and policy. If a cluster starts
+// at command version 1, the record of its creation has no attributes. To make up for that,
 // the record of each [VersionRaise] to [auditAttrsSince] or above includes this description.
 func (t *txn) clusterAttrs() auditAttrs {
 	cluster := t.cluster()

@@ -1,7 +1,7 @@
 // Package escrow implements the file in which a person keeps a share of the DKEK.
 //
 // An escrow is a sharing of the DKEK among n people, any t of whom can recover it without the cluster.
-// Several nodes act as dealers, and a person's share consists of one sub-share from each. A dealer
+// One or more nodes act as dealers, and a person's share consists of one sub-share from each. A dealer
 // calls [Seal] to encrypt a sub-share to the person's age key (https://age-encryption.org). For each
 // person, one node then collects the ciphertexts in a [File] and calls [File.Encode].
 //
@@ -160,9 +160,9 @@ func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Share, error) {
 	return dkek.NewShare(f.Sharing, holder, subShares)
 }
 
-// decryptSubShare decrypts an age file into locked memory. It returns nil if decryption fails or the
-// plaintext is longer than a sub-share. The result may be too short, so the caller must verify it, and
-// must also wipe it.
+// decryptSubShare decrypts an age file into locked memory. If the file is invalid or its plaintext has
+// the wrong length, the result is nil or shorter than a sub-share. The caller must therefore verify the
+// result, and must also wipe it.
 func decryptSubShare(ciphertext []byte, identity age.Identity) *dkek.Secret {
 	var plaintext *dkek.Secret
 	secret.Do(func() {

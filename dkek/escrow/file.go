@@ -139,7 +139,7 @@ func (f *File) validate() error {
 	return nil
 }
 
-// opRead is the [dkek.ShareError.Op] of errors about a malformed file.
+// opRead is the [dkek.ShareError.Op] of the errors that this package creates for a malformed file.
 const opRead = "read escrow file"
 
 // Parse decodes and validates an escrow file. It rejects data that is damaged, has an unsupported
