@@ -21,9 +21,9 @@ import (
 
 // This file implements the recovery of a cluster that has permanently lost its quorum.
 //
-// One surviving node is stopped. It makes a plan from its own log, the operators sign the plan, and the
-// node replaces its log with a snapshot from which the lost members are removed. The other survivors
-// keep running, and receive that snapshot through Raft once the node has been started again.
+// One surviving node is stopped. It makes a recovery [Plan] from its own Raft log, the operators sign the
+// plan's statement, and the node replaces its log with a snapshot from which the lost members are removed.
+// The other survivors keep running, and receive that snapshot through Raft once the node has been started again.
 
 // peerQueryTimeout limits the wait for another member's response to a query.
 const peerQueryTimeout = 5 * time.Second
@@ -85,7 +85,7 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 			strings.Join(aheadNotes, "; "))
 	}
 
-	// The new log begins beyond the log of every survivor, so that its snapshot replaces them entirely.
+	// The new log begins beyond the log of every survivor, so that its snapshot replaces their logs entirely.
 	statement.Index = surveyed.highestEnd.Index + 1
 	statement.Term = max(replayed.highestTerm, surveyed.highestEnd.Term) + 1
 	waitNotes := restartDeletionWaits(view, statement) // may set statement.Wait
@@ -93,7 +93,7 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 	const hadLaterIncarnation = false // a recovery continues from the latest incarnation
 	notes := slices.Concat(surveyed.notes, waitNotes, destroyedVersionNotes(view, hadLaterIncarnation), aheadNotes)
 	notes = append(notes, currentHoldersNote(view, lost))
-	if view.NeedsFormer() { // some keys have yet to be rewrapped after a rekey
+	if view.NeedsFormer() { // a rekey is unfinished, and keys still depend on the former DKEK
 		former, _ := view.FormerSharing()
 		const advice = "Bring back a holder of it first, if you can"
 		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost, advice)...)
@@ -113,7 +113,7 @@ func (s *StoppedNode) resolveLostMembers(
 		hasName := func(m *fsm.Member) bool { return m.Name == name || strings.EqualFold(m.ID.String(), name) }
 		if i := slices.IndexFunc(removedVoters, hasName); i >= 0 {
 			lostRemovedVoters = append(lostRemovedVoters, removedVoters[i].ID)
-			// If the name occurs again, it refers to a current member that has taken it over.
+			// A current member may have the same name. A second occurrence in names then refers to that member.
 			removedVoters = slices.Delete(removedVoters, i, i+1)
 			continue
 		}
@@ -134,8 +134,8 @@ func (s *StoppedNode) resolveLostMembers(
 //
 // Recover replaces the log with one that begins a new incarnation, with this node's state but without
 // the lost members. The old log is preserved next to the new one. The caller should then start the
-// node. If the plan has already been carried out, Recover does nothing and returns nil. It fails if
-// another plan was carried out instead.
+// node. If the log is already in the plan's incarnation, Recover changes nothing, and fails if the audit
+// records show that another plan began that incarnation.
 func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.Approval) error {
 	statement, err := fsm.VerifyRecoverStatement(s.PinnedOperators.Current(), plan.Statement, approvals)
 	if err != nil {
@@ -164,10 +164,10 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 
 	// Collecting the signatures takes time, during which a lost member may have come back.
 	//
-	// Two checks of PlanRecovery are not repeated: those for a silent removed voter, and for members that
-	// are known to have been ahead. The statement records neither that a removed voter was declared lost
-	// nor AcceptLoss, so they would refuse plans that the operators have knowingly signed. As a result, a
-	// removed voter that gained entries after the plan was made, and then went silent, is not noticed.
+	// Two checks of PlanRecovery are not repeated: those of silentRemovedVoter and of membersAheadNotes.
+	// The statement records neither that a removed voter was declared lost nor AcceptLoss, so these checks
+	// would refuse plans that the operators have knowingly signed. As a result, a removed voter that gained
+	// entries after the plan was made, and then went silent, is not noticed.
 	surveyed, err := s.surveyAndCheckMembers(ctx, replayed, statement.Lost)
 	if err != nil {
 		return err
@@ -183,8 +183,8 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 }
 
 // checkSameRecovery returns an error if the audit records in view show that its incarnation was begun by a
-// plan other than that of statement. If the records from statement.Index have been evicted, it cannot tell,
-// and returns nil, so that repeating an old recovery does not become an error.
+// plan other than that of statement. If view retains no record from before statement.Index, the recovery's
+// own record may have been evicted too. It then returns nil, so that repeating an old recovery is not an error.
 func checkSameRecovery(view *fsm.View, statement *fsm.RecoverStatement) error {
 	hasEarlierRecords := false
 	for record := range view.Audit(0) { // all records that the state retains
@@ -223,7 +223,7 @@ func (s *StoppedNode) writeRecoveredState(st *state.State, statement *fsm.Recove
 // A memberSurvey is the result of querying the members before a recovery.
 type memberSurvey struct {
 	// highestEnd holds the highest term and the highest index among the survivors, including this node.
-	// The two values may come from different members.
+	// The two values may come from different members. For this node, Raft's current term counts too.
 	highestEnd replog.LogEnd
 
 	// notes describe, for [Plan.Notes], what will become of each member.
@@ -236,7 +236,8 @@ type memberSurvey struct {
 
 // surveyAndCheckMembers queries each of the other members for the end of its log. It returns an error
 // if a lost member is running, if a survivor does not respond or is ahead of this node, or if the
-// survivors are a majority of the voters.
+// survivors are a majority of the voters. A removed voter that does not respond is not an error; see
+// [memberSurvey.silentRemovedVoter].
 func (s *StoppedNode) surveyAndCheckMembers(
 	ctx context.Context, replayed *replayResult, lost []dkek.NodeID,
 ) (*memberSurvey, error) {
@@ -340,20 +341,21 @@ func currentHoldersNote(view *fsm.View, lost []dkek.NodeID) string {
 	if current, ok := view.ProvenSharing(); ok {
 		return remainingHoldersNote(view, &current.Plan, lost)
 	}
-	return remainingHoldersNote(view, nil, lost)
+	return remainingHoldersNote(view, nil /* no DKEK yet */, lost)
 }
 
 // remainingHoldersNote returns a note that names the holders of a sharing who remain without the lost
-// members, and states whether they are enough to provision a device. A holder that has reported its
-// share as lost is not counted. dealingPlan describes the sharing, and is nil if there is no DKEK.
+// members, and states whether they are enough to provision a device. A holder that is no longer a member,
+// or has reported its share as lost, is not counted. dealingPlan describes the sharing, and is nil if there
+// is no DKEK.
 func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.NodeID) string {
 	if dealingPlan == nil {
 		return "there is no DKEK yet"
 	}
 
-	// In a restore, the sharing may be newer than view. What view records about the present and the
-	// former DKEK is therefore overridden with the values from dealingPlan.
-	facts := survey.Stored(view)
+	// In a restore, the sharing may be newer than view. The shares of the current DKEK (Present) and the
+	// check value of the former DKEK are therefore taken from dealingPlan.
+	facts := survey.Stored(view) // what view records about shares and keys
 	facts.Present = survey.Shares(view, dealingPlan)
 	if dealingPlan.Former != nil {
 		facts.Former.KCV = dealingPlan.Former.KCV
@@ -361,7 +363,7 @@ func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.No
 	facts = facts.Without(lost...)
 
 	holders := facts.Present.Holders(safety.Good)
-	if !facts.Present.Usable() {
+	if !facts.Present.Usable() { // fewer holders than the threshold
 		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: "+
 			"no device can be filled any more; %s",
 			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, facts.Advice())

@@ -22,7 +22,7 @@ import (
 func (s *StoppedNode) applyRecoverCommand(
 	machine *fsm.Machine, statement *fsm.RecoverStatement, body *fsm.Recover,
 ) error {
-	planner, ok := machine.State().Member(statement.Node)
+	planner, ok := machine.State().Member(statement.Node) // the member that made the recovery plan
 	if !ok {
 		return fmt.Errorf("node %v, which the operators named, is no member in that state", statement.Node)
 	}
@@ -71,8 +71,8 @@ func (s *StoppedNode) replaceLog(view *fsm.View, statement *fsm.RecoverStatement
 }
 
 // writeIndexAndMembers updates two files that are stored outside the log but must agree with it: the
-// applied index file, by which a start detects a lost or outdated log, and the member list, which
-// determines the peers that a starting node admits.
+// applied index file, by which a start detects a lost or outdated log, and the member list, from which
+// a starting node knows its peers until its state has caught up.
 func (s *StoppedNode) writeIndexAndMembers(view *fsm.View, statement *fsm.RecoverStatement) error {
 	position := replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}
 	if err := s.offlineLog().WriteAppliedIndex(position); err != nil {

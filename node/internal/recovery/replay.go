@@ -46,7 +46,7 @@ func (s *StoppedNode) offlineLog() *replog.OfflineLog {
 // replayLog applies the node's snapshot and log to a new state. Like a normal start, it fails if the
 // node was removed, or if its stores are damaged or belong to another node.
 //
-// To save memory, the state omits the keys that neither the log entries nor a recovery can access.
+// To save memory, the state may omit the keys that neither the log entries nor a recovery can access.
 // They are copied from the old snapshot when the state is written (see [fsm.Machine.RestoreFor]).
 func (s *StoppedNode) replayLog() (*replayResult, error) {
 	if err := s.Node.CheckNotRemoved(); err != nil {
@@ -54,7 +54,7 @@ func (s *StoppedNode) replayLog() (*replayResult, error) {
 	}
 	r := &replayResult{state: state.New(s.Node.Identity().Cluster), raftVoters: map[string]bool{}}
 
-	// The first pass collects the commands that follow the snapshot, which determine the keys to load.
+	// The first pass collects the tail: the commands after the snapshot, which determine the keys to load.
 	// The second pass loads the snapshot and applies the commands. The data directory is locked, so
 	// the log cannot change in between.
 	tail := fsm.Tail{}
@@ -112,8 +112,8 @@ func (p partialRestorer) Restore(io.Reader) error {
 // replayIfIncarnationReached is like replayLog, but returns nil unless the log can be replayed and has
 // reached the given incarnation.
 func (s *StoppedNode) replayIfIncarnationReached(incarnation uint64) *replayResult {
-	// A new incarnation begins with a snapshot, so the snapshot's header is enough to rule out an
-	// older log without loading it into memory.
+	// A new incarnation begins with a snapshot, so the snapshot's header is enough to rule out a
+	// log of an earlier incarnation without loading the state into memory.
 	if progress, err := s.inspectLog(); err == nil && progress.incarnation < incarnation {
 		return nil
 	}
@@ -135,14 +135,14 @@ func (r *replayResult) setRaftVoters(configuration raft.Configuration) {
 }
 
 // isVoter reports whether m is a voter in the replicated state or in Raft's configuration. The two
-// differ briefly while a member is being promoted.
+// can differ, for example while a member is being promoted.
 func (r *replayResult) isVoter(m *fsm.Member) bool { return m.Voter || r.raftVoters[m.ID.String()] }
 
 // removedVoters returns the members that the state has removed, but that are still voters in Raft's
 // configuration, because the log ends in the middle of their removal.
 //
-// A recovery must take them into account. If the removal was committed, the member has stopped, and
-// its vote is missing. Otherwise it may have entries that this node does not have.
+// A recovery must take them into account. Such a member may have stopped, although Raft still counts it
+// towards the quorum. It may also have entries that this node does not have.
 func (r *replayResult) removedVoters() (voters []*fsm.Member) {
 	for removed := range r.state.State().RemovedMembers() {
 		if r.raftVoters[removed.ID.String()] {

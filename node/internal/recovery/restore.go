@@ -22,8 +22,8 @@ import (
 // This file implements the restore of a cluster from a backup, for use when the members' logs are lost
 // or unusable.
 //
-// All members are stopped. One of them makes a plan, the operators sign it, and each remaining member
-// then carries out that same plan, which replaces its log with a snapshot of the backup's state.
+// All members are stopped. One of them makes a [Plan], the operators sign its statement, and each remaining
+// member then carries out that same plan, which replaces its Raft log with a snapshot of the backup's state.
 //
 // A backup is older than the cluster that it replaces, so restoring it as it is could reinstate removed
 // operators, members or clients. Each node records such changes in files outside its log (see
@@ -34,8 +34,8 @@ import (
 //
 // The highest known index can be too low, because the applied index is persisted only once a second.
 // The gap is far larger than the number of entries that a log gains in that time. A member that keeps
-// its old log therefore has no entries beyond the start of the new one, and does not conclude that the
-// restored members were rolled back.
+// its old log therefore normally has no entries beyond the start of the new one, and does not conclude that
+// the restored members were rolled back.
 const restoreIndexGap = 1 << 16
 
 // RestoreOptions are the options of [StoppedNode.PlanRestore].
@@ -63,11 +63,12 @@ type RestoreOptions struct {
 }
 
 // PlanRestore returns an unsigned plan for making backup the cluster's state. It does not modify the
-// log. The requirements are:
+// log. The main requirements are:
 //
 //   - The backup belongs to this cluster, and has this node as a member.
-//   - With the signed changes that this node has recorded, the backup has this node's pinned operators
-//     and its current node key.
+//   - The backup has this node's pinned operators and its current node key, once the signed changes that
+//     this node has recorded are applied. Those are changes of the operators, the policy and the node keys.
+//   - options.Lost or options.Back names each member of the backup that is known to have been removed since.
 //   - This node's shares are consistent with the sharing that will be current after the restore.
 //   - No other member responds, since a running cluster needs no restore.
 //   - options.AcceptLoss is set if this node knows of log entries after the backup.
@@ -113,7 +114,7 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 		return nil, err
 	}
 
-	// Reapply the changes that the restore must not undo. Each step returns a modified copy of backup.
+	// Reapply the changes that the restore must not undo. Both apply methods return a modified copy of backup.
 	backup, signedChanges, err := s.applySignedChanges(backup, nil, nil) // there is no plan or statement yet
 	if err != nil {
 		return nil, err
@@ -155,7 +156,7 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 			"or give up what was acknowledged since: --accept-loss",
 			backup.Index, formatUnixMilli(backup.Time), progress.describe())
 	}
-	selection, err := selectSharing(s.Node, view, nil)
+	selection, err := selectSharing(s.Node, view, nil /* no plan yet */)
 	if err != nil {
 		return nil, err
 	}
@@ -177,7 +178,7 @@ func (s *StoppedNode) newRestoreStatement(draft *restoreDraft, reason string) *f
 	backup, progress := draft.backup, draft.progress
 	now := s.Node.Now().UnixMilli()
 
-	// The new term must exceed that of every old log, including the logs that this node cannot read.
+	// The new Raft term must exceed that of every old log, including the logs that this node cannot read.
 	// Otherwise a member that kept its old log could win an election and undo the restore. The time in
 	// milliseconds serves as a term that no cluster reaches through elections.
 	term := max(progress.term, uint64(max(now, 0))) + 1
@@ -206,7 +207,7 @@ func (s *StoppedNode) buildRestorePlan(draft *restoreDraft, statement *fsm.Recov
 	backup, selection := draft.backup, draft.selection
 	view := backup.Machine.State()
 
-	// Each of these steps may modify statement, and returns notes on what it found.
+	// Each of these three steps may modify statement, and returns notes on what it found.
 	waitNotes := restartDeletionWaits(view, statement)
 	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, view, draft.lost, "after the backup")
 	if err != nil {
@@ -272,7 +273,7 @@ func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
 	for client := range view.Clients() {
 		switch {
 		case client.Auth == fsm.AuthKey || client.Expired(now):
-			// The client is not listed.
+			// The client uses its own key rather than a token or a login, or it no longer works.
 		case client.Ends == 0: // it never expires
 			notes = append(notes, fmt.Sprintf("%s %s works, with no end", client.Auth, client.Name))
 		default:
@@ -340,7 +341,8 @@ func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []s
 // next to the new one. The caller must not use backup afterwards.
 //
 // Every remaining member must carry out the same plan, and then be started. The restore takes effect
-// once a majority of the voters has done so. Repeating a restore on the same node is not an error.
+// once a majority of the voters has done so. Repeating a restore on the same node is not an error, as long
+// as the node's state still has the audit record of that restore.
 func (s *StoppedNode) Restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, backup *fsm.Backup) error {
 	if err := s.restore(ctx, plan, approvals, backup); err != nil {
 		return fmt.Errorf("node: restore: %w", err)
@@ -380,8 +382,8 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	newView := backup.Machine.State()
 
 	// Update the node's files. The restored cluster reuses the numbers of the audit records that came after
-	// the backup, so the files with those records are moved out of the way. The essential steps precede
-	// replaceLog, because once the log is replaced, a call that is repeated after a crash returns early.
+	// the backup, so the files with those records are moved out of the way. Once the log is replaced, a call
+	// that is repeated after a crash runs only finishInterruptedRestore, so all other steps precede replaceLog.
 	if err := audit.ArchiveDiscardedRecords(s.Node.Files(), originalView, statement.Incarnation); err != nil {
 		return err
 	}
@@ -410,6 +412,7 @@ func (s *StoppedNode) verifyRestorePlan(
 ) (*fsm.Backup, *fsm.RecoverStatement, error) {
 	// The plan is signed by the current operators, who may have been appointed after the backup was
 	// made. The plan's operator changes must therefore be applied before its signatures can be verified.
+	// Each of those changes has signatures of its own, which applySignedChanges verifies.
 	var unverified fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: plan.Statement}).DecodeUnverified(&unverified); err != nil {
 		return nil, nil, err
@@ -424,7 +427,7 @@ func (s *StoppedNode) verifyRestorePlan(
 	if err := s.checkOperatorsAndNodeKey(backup); err != nil {
 		return nil, nil, err
 	}
-	operators := backup.Sets[len(backup.Sets)-1]
+	operators := backup.Sets[len(backup.Sets)-1] // the newest operator set
 	statement, err := fsm.VerifyRecoverStatement(operators, plan.Statement, approvals)
 	if err != nil {
 		return nil, nil, err
@@ -473,14 +476,15 @@ func (s *StoppedNode) checkRestoreIsSafe(
 	if err != nil {
 		return err
 	}
-	// If another member is already running with this restore, it is too late to refuse a plan that leaves
-	// too little time to cancel pending deletions, and this node may join that member.
+	// An old plan leaves the operators too little time to cancel pending key deletions. But if another member
+	// is already running with this restore, it is too late to refuse the plan, and this node may join it.
 	if !restoredMemberRuns {
 		if err := checkDeletionWaitLeft(s.Node, statement); err != nil {
 			return err
 		}
 	}
 
+	// The plan's restrictions of clients must not grant access that this node has no record of.
 	return plan.checkWidenedClients(s.Node, backup, statement.Node)
 }
 
@@ -572,7 +576,7 @@ func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reins
 }
 
 // finishIfAlreadyRestored reports whether this node's log already contains the restore that statement
-// describes. If so, it also writes any files that a crash during that restore left out of date.
+// describes. If so, it also calls [StoppedNode.finishInterruptedRestore], in case that restore crashed.
 //
 // It returns an error if the node has reached the statement's incarnation, but its log does not show
 // this restore. Restoring would then undo whatever the node has done in that incarnation, such as voting.
@@ -603,8 +607,9 @@ func (s *StoppedNode) finishIfAlreadyRestored(plan *Plan, statement *fsm.Recover
 }
 
 // finishInterruptedRestore performs the steps that a crash has prevented after the new log was in place:
-// it records the restored clients, and completes [StoppedNode.replaceLog]. It skips a step whose file
-// already has the new incarnation, because the node may have run and updated that file since.
+// it records the restored clients, and completes [StoppedNode.replaceLog]. It skips a step if the record of
+// the clients or the applied index file, respectively, already has the new incarnation, because the node
+// may have run and updated the files since.
 func (s *StoppedNode) finishInterruptedRestore(view *fsm.View, plan *Plan, statement *fsm.RecoverStatement) error {
 	if known, _ := readKnownClients(s.Node); known.Incarnation < statement.Incarnation {
 		recordRestoredClients(s.Node, view, plan)
@@ -633,7 +638,9 @@ func (s *StoppedNode) otherKnownMembers(view *fsm.View) []members.MemberIdentity
 // noRestoreTerm is the argument that makes [StoppedNode.checkOldClusterStopped] tolerate no running member.
 const noRestoreTerm = 0
 
-// checkOldClusterStopped queries the other known members, and returns an error if any of them is running.
+// checkOldClusterStopped queries the other known members, and returns an error if any of them responds.
+// The transport calls only the node keys that this node knew when it last ran, so a member that only view
+// lists counts as stopped.
 //
 // Unless restoreTerm is noRestoreTerm, it tolerates members whose log ends in that Raft term or a later one.
 // They have already carried out the restore that begins at restoreTerm, and were started before this node.
@@ -680,7 +687,7 @@ func signedChangeNotes(backup *fsm.Backup, changes *fsm.SignedChanges) []string 
 			"the present ones stay in force (set %d: %s; %d must approve)",
 			set.Number, strings.Join(names, ", "), set.Approvals))
 	}
-	if n := len(changes.Rotations); n > 0 {
+	if n := len(changes.Rotations); n > 0 { // rotations of node keys
 		notes = append(notes, fmt.Sprintf(
 			"members' keys were rotated %s after the backup was made: the present keys stay in force",
 			words.Count(n, "time")))
@@ -711,7 +718,7 @@ func (s *StoppedNode) memberNotes(backup *fsm.Backup, lost, reinstated []dkek.No
 	notes = append(notes, fmt.Sprintf(
 		"carry the plan out at each of these, and start them: %d of %d voters have to run", voters/2+1, voters))
 
-	// The member list from when this node last ran shows who joined after the backup.
+	// A member that this node knew when it last ran, and that is not in the backup, presumably joined since.
 	if stored := s.Members.Directory.StartupList.Load(); stored != nil {
 		for _, m := range stored.Members {
 			if _, ok := view.Member(m.Node); !ok {

@@ -22,7 +22,10 @@ import (
 //
 // This file determines that sharing. Its evidence is what the node has stored outside the log: its
 // shares, the proofs of the sharings that became current, and a list of the sharings on which it has
-// signed a report. A proof contains the public data of its sharing, and needs a report from every holder.
+// signed a report. A report states that a threshold of shares yielded a certain check value in a device. A
+// proof contains the public data of its sharing, and needs a report from every holder.
+//
+// [PlanNewIncarnation] uses this file too. For it, "the backup" is the state of the restored host program.
 
 // A sharingSelection identifies the sharing that will be current after a restore, and describes this
 // node's own shares.
@@ -47,11 +50,11 @@ type sharingSelection struct {
 	ownShareErr error
 
 	held     map[share.Name]share.HeldShare // the shares on this node's disk
-	reported map[share.Name]bool            // the sharings on which this node has signed a report
+	reported map[share.Name]bool            // the sharings on which this node may have signed a report
 }
 
-// selectSharing selects the sharing that will be current after the cluster is restored to view. That is
-// the sharing with the highest epoch among the following:
+// selectSharing selects the sharing that will be current after the cluster is restored to view, the state
+// in the backup. That is the sharing with the highest epoch among the following:
 //
 //   - the current sharing in view;
 //   - the newest sharing of which this node has a proof;
@@ -136,7 +139,7 @@ func (s *sharingSelection) loadFormerSharing(
 ) error {
 	ref := s.newer.Plan.Former // identifies the last sharing of the replaced DKEK
 	if s.newerKCV == atBackup.KCV || ref.Hash == atBackup.Hash {
-		return nil
+		return nil // the DKEK was not replaced, or the backup already has its last sharing
 	}
 	s.former = store.FindSharing(share.Name{Epoch: ref.Epoch, Attempt: ref.Attempt}, ref.Hash)
 	if s.former == nil && planned != nil {
@@ -150,8 +153,9 @@ func (s *sharingSelection) loadFormerSharing(
 	return nil
 }
 
-// addToTerms records the selected sharing in terms, if it is later than the one in view. It returns the
-// value for [Plan.Sharing], and notes on any reshare or rekey that affects the restore.
+// addToTerms records the selected sharing in terms, the part of the statement that describes a restore, if
+// that sharing is later than the one in view. It returns the value for [Plan.Sharing], and notes on any
+// reshare or rekey that affects the restore.
 //
 // lost lists the members that the restore removes. afterBackup is the phrase with which the notes refer
 // to the time after the backup.
@@ -248,8 +252,8 @@ func loadLocalShares(n *local.Node) (*share.Store, *sharingSelection, error) {
 //
 // If the share is unreadable, or the node has no shares at all, the cluster merely has one holder fewer,
 // and checkOwnShare records the reason in s.ownShareErr. If the node has only shares of other sharings,
-// it returns an error. The node has then presumably erased its share after a reshare, and the other
-// holders may have done the same.
+// or its share of that name has a different hash, it returns an error. The node has then presumably replaced
+// its share in a reshare, and the other holders may have done the same.
 func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error {
 	if s.currentPlan.HolderIndex(self) < 0 {
 		return nil
@@ -271,12 +275,12 @@ func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error
 	return nil
 }
 
-// uncertainSharingNotes returns a note for each sharing that is later than the selected one, and that may
-// have become current without this node's knowledge. If one did, other holders may have erased their
-// shares of the selected sharing. self is this node's ID.
+// uncertainSharingNotes returns a note for each sharing on which this node has reported, that is later than
+// the selected one, and that view does not show as dropped. If such a sharing became current without this
+// node's knowledge, other holders may have erased their shares of the selected sharing. self is this node's ID.
 //
-// A sharing becomes current only after every holder has reported on it. Of the sharings of which this node
-// has a share, only those on which it has reported are therefore in doubt.
+// Holders erase their old shares only once they have a proof, which needs a report from every holder. A later
+// share on which this node has not reported is therefore no cause for doubt.
 func (s *sharingSelection) uncertainSharingNotes(view *fsm.View, self dkek.NodeID) (notes []string) {
 	if s.currentPlan == nil {
 		return nil
