@@ -99,6 +99,7 @@ func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		behind, damaged, knowing := c.Members[0], c.Members[1], c.Members[2]
+		virtualtime.Sleep(time.Second) // until every member has written its record of the clients
 		behind.Crash()
 		addTokens(c, "stolen")
 		file := clustertest.Backup(t, c)
@@ -116,6 +117,9 @@ func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
 		b, err := fsm.ReadBackup(bytes.NewReader(file))
 		clustertest.Must(t, err)
 		plan := planAt(behind)
+		if len(plan.RemovedClients) != 0 {
+			t.Error("a member that is behind the backup treats a new client as removed")
+		}
 		s := clustertest.OpenStopped(t, c, knowing)
 		wantNote(t, s.NotesOn(plan, b), "nodectl client remove stolen")
 		clustertest.Must(t, s.Close())

@@ -142,14 +142,11 @@ func (k *knownClients) updatedFrom(view *fsm.View) *knownClients {
 	return next
 }
 
-// removedSince returns the clients in view that were removed later.
+// removedSince returns the clients in view that were removed later. k must be newer than view.
 //
 // If k and view have the same incarnation, a client's absence from k.Present proves its removal, even if
 // this node was down or ran an older release at the time. Otherwise the client must also be in k.Removed.
 func (k *knownClients) removedSince(view *fsm.View) (removed []*fsm.Client) {
-	if !k.newerThan(view) {
-		return nil
-	}
 	for client := range view.Clients() {
 		fingerprint := client.Fingerprint.String()
 		if k.isPresent(fingerprint) {
