@@ -28,8 +28,9 @@ const reconcileInterval = time.Second
 // hold up a task for long.
 const memberCallTimeout = 2 * time.Second
 
-// A RaftGroup is a replicated log whose servers the node manages itself. A node that uses the log
-// of its host program has no RaftGroup, because the host program adds and removes the servers.
+// A RaftGroup is a replicated log whose servers, the participants in Raft, the node manages itself.
+// A node that uses the log of its host program has no RaftGroup, because the host program adds and
+// removes the servers.
 //
 // See [replog.Raft] for the methods.
 type RaftGroup interface {
@@ -99,7 +100,8 @@ func (m *Manager) Start(membership *local.Membership) {
 	m.startRoundTripProbes()
 	m.startKeyReconciler(membership)
 	if group, ok := membership.Log.(RaftGroup); ok {
-		m.node.StartChangeLoop(nil, echoInterval, func(ctx context.Context) { m.stepDownIfRefused(ctx, group) })
+		m.node.StartChangeLoop(nil /* periodic only */, echoInterval,
+			func(ctx context.Context) { m.stepDownIfRefused(ctx, group) })
 	}
 }
 
@@ -123,7 +125,7 @@ func (m *Manager) startTableWatchers(membership *local.Membership) {
 // reconcileIfLeader makes the member table and the log's servers agree, if this node is the leader.
 // In the node's own Raft group, the configuration is changed to match the table. With a host
 // program's log, the table is changed to match the log. A failure is logged, and the next call
-// tries again.
+// tries again. removals receives a value when a member may have been removed from the table.
 func (m *Manager) reconcileIfLeader(ctx context.Context, log replog.Log, removals <-chan struct{}) {
 	hostLog, hosted := log.(*hostlog.Log)
 	if hosted && !hostLog.HasLeaderRole() {

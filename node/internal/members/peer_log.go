@@ -52,7 +52,7 @@ type ProposeResponse struct {
 	Index    uint64     `cbor:"1,keyasint"`           // log index of the command
 	Err      *fsm.Error `cbor:"2,keyasint,omitempty"` // set if the state machine rejected the command
 	Value    fsm.Value  `cbor:"3,keyasint"`           // what the command returned
-	Repeated bool       `cbor:"4,keyasint,omitempty"` // this is the stored result of an earlier attempt
+	Repeated bool       `cbor:"4,keyasint,omitempty"` // not applied: the request ID already had a result
 }
 
 // A LogIndex is a request or response that consists of a log index.
@@ -72,8 +72,8 @@ type PeerLogClient struct {
 }
 
 // ForwardProposal sends an encoded command to the leader, and returns its result once the leader has
-// applied it. If the leader rejects the command without appending it, the error is a
-// [*replog.RefusedError].
+// applied it. If the leader responds with an [fsm.Error] instead of appending the command, as for one
+// that it cannot decode, the error is a [*replog.RefusedError].
 func (c PeerLogClient) ForwardProposal(ctx context.Context, leader replog.Peer,
 	command []byte) (replog.AppliedCommand, error) {
 	var response ProposeResponse

@@ -107,13 +107,14 @@ func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) erro
 //   - The last copy of a quarantined key; see [checkLastCopies].
 //
 // With removal.AcceptLoss, an operator can accept the last two, as long as a threshold of holders
-// remain members.
+// remain members. Under dual control, that needs command version [fsm.AcceptLossSince].
 func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm.MemberRemove) error {
 	leaving, ok := view.Member(removal.Node)
 	if !ok {
 		return nil // the state machine rejects the command, or repeats its result if this is a retry
 	}
 	facts := m.survey.Verified(ctx, view) // makes the reachable holders read their shares again
+	// loss is nil if the removal does not cost the ability to provision a device or to serve a key.
 	loss := facts.Removal(leaving.ID)
 	if m.node.CountsForQuorum(leaving) {
 		if err := m.checkQuorumWithout(view, leaving); err != nil {
@@ -126,7 +127,7 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 
 	refusal := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.What, loss.Remedy)
 	// AcceptLoss also gives up the last copies of keys, so the operator must learn of them now.
-	if copies := facts.LastCopies(leaving.ID); copies != "" {
+	if copies := facts.LastCopies(leaving.ID); copies != "" { // copies describes them for the message
 		refusal += ". It may also have " + copies
 	}
 	switch {

@@ -22,14 +22,15 @@ import (
 //
 // The directory itself cannot show a rollback. Instead, the other members record the highest committed
 // entry that they know this node to have stored (see [peerIndexes]). In a rollback check, the node
-// requests that index from a member and compares it with the end of its own log. Followers do not
-// track each other, so often only the leader has the index, and every member has to be queried.
+// requests that index from a member and compares it with the end of its own log. Followers exchange
+// no entries with each other, so often only the leader has a recent index, and every member has to be
+// queried.
 //
 // A check must come early: once a leader has resent the lost entries, nothing shows the rollback.
 // Members that have not responded are therefore queried at three points:
 //
 //   - Before Raft starts, by [Manager.CheckRollback].
-//   - Before their first Raft request is accepted, by [Manager.CheckRollbackWith].
+//   - Before their first Raft request other than a heartbeat is accepted, by [Manager.CheckRollbackWith].
 //   - In the background, by [Manager.retryRollbackChecks].
 
 const (
@@ -37,7 +38,8 @@ const (
 	// the response is a [peerIndexResponse].
 	MethodPeerIndex = "member.mark"
 
-	// rollbackCheckTimeout is the longest time for which [Manager.CheckRollback] delays a start.
+	// rollbackCheckTimeout limits how long [Manager.CheckRollback] delays a start. It is scaled up for
+	// a slow network.
 	rollbackCheckTimeout = 3 * time.Second
 
 	// connRefusedGracePeriod is how long a starting node polls a member before it takes a refused
@@ -112,6 +114,8 @@ func (m *Manager) HandlePeerIndex() error {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
 		}
 		var response peerIndexResponse
+		// The state may be stale, so the lookup falls back to the member list that the other members
+		// have reported, and to the one from this node's previous run.
 		if caller, ok := m.Directory.findInStateOrNewerLists(dkek.Fingerprint(from)); ok {
 			response.Index = m.PeerIndexes.Get(caller.Node)
 			addrs := m.Directory.AddressBook.CandidateAddrs(caller.Node, caller.Addr)
@@ -174,12 +178,13 @@ type rollbackPollResult struct {
 // new node, all checks are skipped.
 //
 // It returns an error if a member reports a rollback or a second process, or that this node has been
-// removed. The others may have recovered the cluster without this node, and its vote could then form
-// a second cluster with other removed members that come back.
+// removed. In the last case, the others may have recovered the cluster without this node, whose vote
+// could then form a second cluster with other removed members that come back. A node that is already
+// fenced ignores reports of its removal.
 //
-// It returns nil once all members have responded, or once a majority has and the rest are not
-// running. It also returns nil after [rollbackCheckTimeout] or when ctx is done, so that a cluster
-// can start even if most members are down or are started one at a time.
+// It returns nil once all other members have responded, or once more than half of them have and the
+// rest are not running. It also returns nil after [rollbackCheckTimeout] or when ctx is done, so that
+// a cluster can start even if most members are down or are started one at a time.
 func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 	if lastIndex == 0 {
 		m.rollbackChecks.markStartedEmpty()
@@ -295,7 +300,8 @@ func (m *Manager) startPeerIndexLoops(log replog.Log) {
 			}
 		}
 	})
-	m.node.StartChangeLoop(nil, peerIndexFlushInterval, func(context.Context) { m.pruneAndFlushPeerIndexes() })
+	m.node.StartChangeLoop(nil /* periodic only */, peerIndexFlushInterval,
+		func(context.Context) { m.pruneAndFlushPeerIndexes() })
 }
 
 // retryRollbackChecks runs a rollback check with each known member that has not responded to one yet,
@@ -308,6 +314,7 @@ func (m *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) bool 
 	members := m.Directory.knownMembers()
 	if _, isOwnGroup := log.(RaftGroup); !isOwnGroup {
 		// A host program may restart with an empty log and refill it, which would look like a rollback.
+		// Query only the members in the state, of which there are none while the log is empty.
 		members = MemberListOf(m.node.View()).Members
 	}
 
@@ -347,7 +354,7 @@ func (m *Manager) pruneAndFlushPeerIndexes() {
 
 // OtherMembersAtStart returns the other members from the list that this node saved in its previous
 // run. If there is no such list, it returns the seed nodes from the node's join response. Call it
-// before the state has caught up, because the directory then discards both.
+// before the state has caught up, because the member directory d then discards both.
 func (d *directory) OtherMembersAtStart() []MemberIdentity {
 	var others []MemberIdentity
 	if list := d.StartupList.Load(); list != nil {

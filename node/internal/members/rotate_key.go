@@ -21,7 +21,7 @@ import (
 //
 //  1. The node generates a key and stores it as NextKey.
 //  2. It commits an [fsm.MemberRotateKey] command, which is signed with both keys.
-//  3. Once the member table lists the new key, NextKey becomes Key, and the old key PreviousKey.
+//  3. Once the member table lists the new key, Key becomes PreviousKey, and NextKey becomes Key.
 //  4. Once every other member has saved the new key, the node discards PreviousKey.
 //
 // PreviousKey is needed because a member that lags behind admits only the old key, and may depend on
@@ -82,7 +82,7 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 			return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: nothing was changed: %w", err)
 		}
 	}
-	if err := m.node.Failpoint(ctx, "next key written"); err != nil {
+	if err := m.node.Failpoint(ctx, "next key written"); err != nil { // tests can interrupt the node here
 		return dkek.Fingerprint{}, err
 	}
 

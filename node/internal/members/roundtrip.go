@@ -23,7 +23,7 @@ const (
 	// echoInterval is how often each member is sent an echo.
 	echoInterval = 5 * time.Second
 
-	// echoTimeout limits an echo. Unlike other timeouts, it is not scaled by the configured round-trip
+	// echoTimeout limits an echo. Unlike most RPC timeouts, it is not scaled by the configured round-trip
 	// time, because an echo must succeed even if that setting is too low.
 	echoTimeout = 10 * time.Second
 
@@ -58,7 +58,7 @@ func (m *Manager) startRoundTripProbes() {
 	local.HandleAnyPeer(m.node, MethodEcho, func(context.Context, dkek.Fingerprint, local.Empty) (local.Empty, error) {
 		return local.Empty{}, nil
 	})
-	m.node.StartChangeLoop(nil, echoInterval, func(ctx context.Context) {
+	m.node.StartChangeLoop(nil /* periodic only */, echoInterval, func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, echoTimeout)
 		defer cancel()
 		var wg sync.WaitGroup

@@ -156,7 +156,8 @@ func appendSignedChanges(n *local.Node, view *fsm.View, lastVerified uint64) err
 // While a plan is being made, planned and statement are nil, and the changes are those that this node has
 // recorded. For an existing plan, they are the plan's changes and its statement. In that case it is an
 // error if the plan omits a change that this node has recorded, because the restore would then reinstate
-// old operators, an old policy or an old node key.
+// old operators, an old policy or an old node key. If this node's record is unreadable, that is logged,
+// and the record counts as empty.
 func (s *StoppedNode) applySignedChanges(
 	backup *fsm.Backup, planned *fsm.SignedChanges, statement *fsm.RecoverStatement,
 ) (*fsm.Backup, *fsm.SignedChanges, error) {
@@ -173,7 +174,8 @@ func (s *StoppedNode) applySignedChanges(
 	if err != nil {
 		return nil, nil, err
 	}
-	// Any recorded change that still has an effect on the result is one that the plan omits.
+	// Any recorded change that still has an effect on the result is one that the plan omits. Governs are
+	// the changes of the operators and the policy.
 	_, omitted, err := updated.WithSignedChanges(recorded, statement.Node)
 	if err != nil {
 		return nil, nil, err

@@ -14,10 +14,11 @@ import (
 // A backup still contains the clients that were removed after it was made, and the permissions and JWT
 // issuer keys that were revoked since. This file prevents a restore from bringing them back.
 //
-// Each node records the latest rows of the clients outside its log (see [knownClients]). The node that
-// makes a restore plan compares that record with the backup, and lists the differences in the plan. Each
-// member then removes or narrows those clients in the backup. To narrow a client is to reduce its access to
-// what both the backup and its later row allow. A login also gets the issuer keys of its later row.
+// A client's row is its entry in the replicated state. Each node records the latest rows outside its log
+// (see [knownClients]). The node that makes a restore plan compares that record with the backup, and lists
+// the differences in the plan. Each member then removes or narrows those clients in the backup. To narrow a
+// client is to reduce its access to what both the backup and its later row allow. A login also gets the
+// issuer keys of its later row.
 
 // clientChanges describes how the clients have changed since a given state, as far as this node knows.
 type clientChanges struct {
@@ -94,6 +95,7 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 	// These clients are not in the backup, but the restored state should remember their removal too.
 	plan.RemovedClients = append(plan.RemovedClients, changes.addedAndRemoved...)
 
+	// NarrowedClients returns the clients that the rows would change. It does not modify view.
 	for _, narrowed := range view.NarrowedClients(changes.newerRows) {
 		if slices.Contains(reinstated, narrowed.Name) {
 			notes = append(notes, widenedClientWarning(narrowed))
@@ -156,9 +158,10 @@ func (p *Plan) applyClientChanges(backup *fsm.Backup, planner dkek.NodeID) (*fsm
 // checkWidenedClients returns an error if a row in p.NarrowedClients could give a client more access than
 // it has in backup, unless this node has recorded the same row itself.
 //
-// Narrowing can increase access in two ways: by replacing issuer keys, and by replacing a usage limit with
-// one that is not stricter. The operators see only unauthenticated notes about these rows. Without this
-// check, the node that made the plan could therefore install an issuer key of its own.
+// Narrowing can increase access in two ways: by replacing issuer keys, and by dropping a usage limit or
+// replacing it with one that is not at least as strict. The operators see only unauthenticated notes about
+// these rows. Without this check, the node that made the plan could therefore install an issuer key of its
+// own.
 func (p *Plan) checkWidenedClients(n *local.Node, backup *fsm.Backup, planner dkek.NodeID) error {
 	recordedRows := clientChangesSince(n, backup.Machine.State()).newerRows
 	backup, _ = p.applyClientRemovals(backup, planner)

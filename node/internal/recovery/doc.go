@@ -11,18 +11,18 @@
 // Each of these begins a new incarnation of the cluster, in three steps: a node makes a [Plan], the
 // operators sign it offline, and the plan is carried out.
 //
-// Two parts of the package work in the background of a running node. The [ChangeRecorder] records
-// changes that a future restore must not undo, and the [Fencer] stops members that were declared lost
-// but are still running. [PlanLogKeyUse] reuses the plan format for a host program that is locked out
-// of its own log.
+// Parts of the package work in the background of a running node. The [ChangeRecorder] and
+// [TrackRemovals] record changes that a future restore or resume must not undo, and the [Fencer] stops
+// members that were declared lost but are still running. [PlanLogKeyUse] reuses the plan format for a
+// host program that is locked out of its own log.
 //
 // The package maintains these invariants:
 //
-//   - A plan is carried out only if it is signed by enough of the node's pinned operators, or of
-//     operators whose appointment the node can verify from those.
+//   - A node carries out a plan for a new incarnation only if it is signed by enough of the node's
+//     pinned operators, or of operators whose appointment the node can verify from those.
 //   - A recovery or restore completes its checks before it modifies the log, and preserves the old log
 //     next to the new one.
-//   - The new log begins at a higher index and term than the old log of every member that takes part.
+//   - That new log begins at a higher index and term than the old log of every member that takes part.
 //   - A restore does not reinstate operators, a policy or a node key that the restoring node knows to
 //     have been replaced.
 //

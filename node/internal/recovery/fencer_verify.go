@@ -74,9 +74,9 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 // declares this node lost and is still current.
 //
 // The signatures show only that the operators approved a plan. They may have abandoned it, or carried
-// it out on a copy of the recovering node's data directory. Such a plan is recognised by what has become
-// of the recovering node: either it was removed from this node's cluster, or it has responded to a status
-// query since the plan was made. A recovered node would not respond, as it does not admit lost members.
+// it out on a copy of the recovering node's data directory. Such a plan is refused if the recovering node
+// is no longer a member of this node's cluster, or has responded to a status query since the plan was
+// made. A recovered node would not respond, as it does not admit lost members.
 func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, statement *fsm.RecoverStatement) error {
 	recoveringNode, isMember := view.Member(statement.Node)
 

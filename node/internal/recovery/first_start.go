@@ -84,9 +84,10 @@ func (s *StoppedNode) writeRecoveryRecord(
 // before Raft starts. lastIndex is the index at which the node's log ends.
 //
 // If the log has not advanced since a recovery or restore, CheckFirstStart probes the previous members.
-// It returns an error that wraps [ErrSplitBrain] if a lost member is running, or if a survivor of a
-// recovery has written further entries. There is no such error if a member shows that a restore has
-// already taken effect, because the new cluster then exists with or without this node.
+// It returns an error that wraps [ErrSplitBrain] if a lost member is running at its last known address,
+// or if the old log of a survivor of a recovery has grown to the index at which the new one begins. There
+// is no such error if a member shows that a restore has already taken effect, because the new cluster then
+// exists with or without this node.
 //
 // Once the log has advanced, CheckFirstStart deletes the record of the recovery or restore.
 func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error {
@@ -127,8 +128,8 @@ func (r recoveryRecord) probeMember(
 
 	if slices.Contains(r.Lost, m.Node) {
 		// The transport does not call a node that is no longer a member, but it can report which key is
-		// presented at an address. The key of a non-member is reported in the error. It is the regular
-		// result only if a crash has left the old member list in place.
+		// presented at an address. ProbeMemberKey reports a non-member's key in the error. It returns m's
+		// key as its result if m still counts as a member, because a crash left the old member list in place.
 		presented, err := n.Server().ProbeMemberKey(ctx, peer.Addr)
 		if keyErr, ok := errors.AsType[*transport.FingerprintError](err); ok {
 			presented = keyErr.Got

@@ -30,8 +30,8 @@ import (
 // PlanNewIncarnation returns an unsigned plan for resuming the cluster with the restored state. It fails
 // unless this node has noticed that the host program was restored. It does not modify the state.
 //
-// The plan declares the members that were removed after the backup lost. It leaves the clients and devices
-// as they are in the backup, so its notes list the changes that the operators have to repeat.
+// The plan lists as lost the members that are reported as removed after the backup. It leaves the clients
+// and devices as they are in the backup, so its notes list the changes that the operators have to repeat.
 func PlanNewIncarnation(
 	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, reason string,
 ) (*Plan, error) {
@@ -47,7 +47,8 @@ func PlanNewIncarnation(
 			"made after the last change of operators or policy", cluster.Operators.Number, pinned.Number)
 		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: message}, op)
 	}
-	selection, err := selectSharing(n, view, nil)
+	// Select the sharing that will be current: that of the restored state, or a later one proven to this node.
+	selection, err := selectSharing(n, view, nil /* no sharing from a plan */)
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
@@ -76,7 +77,8 @@ func PlanNewIncarnation(
 		notes = append(notes, remainingHoldersNote(view, selection.currentPlan, statement.Lost))
 	}
 
-	// Whether statement.Wait can be set depends on the command versions that the members report.
+	// statement.Wait restarts the waiting periods of pending key deletions. Whether it can be set depends
+	// on the command versions that the members report.
 	n.RefreshReports(ctx, n.View())
 	waitNotes := restartWaitsIfSupported(n, view, statement)
 	notes = append(notes, waitNotes...)
@@ -88,6 +90,7 @@ func PlanNewIncarnation(
 	notes = append(notes, undoneRevocationsNote)
 	notes = append(notes, forgottenDeviceWarnings(n, view, statement)...)
 
+	// "since" is the word with which the notes refer to the time after the backup.
 	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, view, statement.Lost, "since")
 	if err != nil {
 		return nil, operr.Wrap(err, op)
@@ -104,7 +107,8 @@ func PlanNewIncarnation(
 }
 
 // declareRemovedMembersLost adds to statement.Lost the members of the restored state that are reported
-// as removed. removalReporters maps each removed member to the names of the members that report this.
+// as removed, except for the statement's own node. removalReporters maps each removed member to the names
+// of the members that report this.
 //
 // It returns notes on those removals, and on the other differences in membership between the restored
 // state and the previous one.
@@ -223,7 +227,7 @@ func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.A
 // supports. The member's last report takes precedence over the version in that state, because the restore
 // of the host program may have downgraded its build too.
 func maxVersionAfterHostRestore(n *local.Node, m *fsm.Member) uint64 {
-	return cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo)
+	return cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo) // ReadsTo is the version in the state
 }
 
 // restoredHostView returns the restored state, and a description of how far this node had advanced before

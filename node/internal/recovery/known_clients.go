@@ -17,12 +17,13 @@ import (
 
 // knownClientsFile is the name of the file that holds a [knownClients], as JSON.
 //
-// The file is neither sealed nor signed. Even so, tampering with one node's copy cannot give a client more
-// access than it has in the backup, because the other members accept such a change only if their own
-// copies confirm it (see [Plan.checkWidenedClients]).
+// The file is neither sealed nor signed. If a tampered copy leads to a plan that gives a client more
+// access than it has in the backup, each other member refuses that plan unless its own copy confirms the
+// change (see [Plan.checkWidenedClients]).
 const knownClientsFile = "known-clients"
 
-// maxRemovedClients limits the length of [knownClients.Removed]. The oldest entries are dropped first.
+// maxRemovedClients is the length to which [knownClients.updatedFrom] trims [knownClients.Removed]. The
+// oldest entries are dropped first.
 const maxRemovedClients = 10 * fsm.MaxClients
 
 // knownClients is a node's own record of the cluster's clients. It is stored outside the log, so that
@@ -234,7 +235,8 @@ func (k *knownClients) addRemoved(fingerprints []string) {
 // replaces the log, because after a crash the node may be started with the new log, and a start does not
 // have the plan. The rest of the record is left unchanged, since the old log may yet stay in place.
 //
-// A failure is only logged, because it must not make the restore fail.
+// It does nothing if the file is missing or unreadable. A failed write is only logged, because it must not
+// make the restore fail.
 func recordPlannedRemovals(n *local.Node, plan *Plan) {
 	known, err := readKnownClients(n)
 	if err != nil {

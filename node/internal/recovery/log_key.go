@@ -29,8 +29,9 @@ func PlanLogKeyUse(view *fsm.View, rules *approval.PinnedRules, keyName, reason 
 }
 
 // VerifyLogKeyPlan verifies a plan from [PlanLogKeyUse] and returns its statement. It fails if the plan
-// has expired, if the key, its rule or the operators have changed since the plan was made, or if
-// approvals does not contain the required signatures.
+// has expired, or if approvals does not contain the required signatures. It also fails if, since the
+// plan was made, the name has passed to another key, the operators have changed, or a rule that
+// requires approvals was added to the key, changed or removed.
 func VerifyLogKeyPlan(
 	view *fsm.View, rules *approval.PinnedRules, plan *Plan, approvals []fsm.Approval,
 ) (*fsm.RecoverStatement, error) {

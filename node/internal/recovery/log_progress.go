@@ -19,16 +19,16 @@ import (
 type logProgress struct {
 	incarnation uint64 // highest incarnation that this node is known to have reached
 	Index       uint64 // highest log index that this node or another member is known to have reached
-	term        uint64 // this node's Raft term, or 0 if it cannot be read
+	term        uint64 // this node's Raft term, or 0 if it cannot be read or the log is forged
 	indexSource string // evidence for Index, as the start of a sentence: "this node's log ends at"
-	readErr     error  // the error from reading this node's own log, if any
+	readErr     error  // set if this node's own log is unreadable or forged (see forgedThreshold)
 }
 
 // ReadLogProgress determines how far the cluster's log had advanced. It consults the applied index file,
 // the log itself, the stored member list and the indexes that other members are known to have reached.
 //
-// An unreadable log is not an error. An unreadable applied index file is, because that file may be the
-// only evidence left. It is written once a second, so the result may omit the last second's entries.
+// An unreadable log is not an error. A missing or unreadable applied index file is, because that file may
+// be the only evidence left. It is written once a second, so the result may omit the last second's entries.
 func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 	applied, err := s.readAppliedIndex()
 	if err != nil {
