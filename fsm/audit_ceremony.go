@@ -10,10 +10,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// This file describes ceremonies in the audit log. Every record about a ceremony repeats the main
-// points of its [CeremonyRequest] as name=value attributes, so that the record can be understood on
-// its own. [txn.ceremonyAttrs] builds the attributes that all ceremonies have, and adds those of the
-// ceremony's kind, for which it calls a function such as [txn.keyExportAttrs].
+// This file describes ceremonies in the audit log. Since [auditAttrsSince], the record of each step
+// of a ceremony repeats the main points of its [CeremonyRequest] as name=value attributes, so that the
+// record can be understood on its own. [txn.ceremonyAttrs] builds the attributes that all ceremonies
+// have, and adds those of the ceremony's kind, for which it calls a function such as [txn.keyExportAttrs].
 //
 // The attributes are part of the replicated state, so their names, values and order must not change
 // (see [auditAttrs]). docs/reference/audit-records.md lists them.

@@ -1,9 +1,11 @@
 package fsm
 
 // Nodes send their audit records to external destinations, called sinks. If the cluster's policy
-// has [Policy.RequireAudit], a node refuses key operations and audited changes unless it has a working
-// sink that is configured as required. Sinks are local settings, so each node enforces this for itself.
-// The replicated state stores the setting, and ensures that a [Proposal] cannot turn it off unnoticed.
+// has [Policy.RequireAudit], a node on which no sink is configured as required refuses key operations
+// and audited changes, with the exceptions described at [IsProtective] and [OnlyEndsRequireAudit].
+//
+// Sinks are local settings, so each node enforces this for itself. The replicated state stores the
+// setting, and ensures that a [Proposal] cannot turn it off unnoticed.
 
 // RequireAuditSince is the first command version that has [Policy.RequireAudit].
 const RequireAuditSince = 13

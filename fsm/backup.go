@@ -102,8 +102,9 @@ type Backup struct {
 // member of the state that it contains, and that each operator set was approved by its predecessor.
 //
 // This shows only that the file is consistent in itself. An attacker who forges a whole file can
-// also forge its members and its first operators. To authenticate the backup, call [Backup.HasSet]
-// with a trusted operator set, such as the one that a node has pinned.
+// also forge its members and its first operators. To authenticate the operators, call [Backup.HasSet]
+// with a trusted operator set, such as the one that a node has pinned. That does not authenticate the
+// rest of the state, because a forger can copy the genuine history of operator sets.
 //
 // The error wraps [ErrBackup], or [ErrUnknownKind] if the file requires a newer build.
 func ReadBackup(r io.Reader) (*Backup, error) {
@@ -129,8 +130,8 @@ type BackupSummary struct {
 	Versions map[VersionState]int
 }
 
-// VerifyBackup is like [ReadBackup], but returns only a summary. Its memory use does not grow with
-// the number of keys.
+// VerifyBackup is like [ReadBackup], but returns only a summary. It does not hold the keys and their
+// versions in memory.
 func VerifyBackup(r io.Reader) (*BackupSummary, error) {
 	return ScanBackup(r, func(*Key) {}, func(*Version) {})
 }

@@ -87,8 +87,8 @@ const maxBackupParts = 16
 // the backup file from which s was read. The iteration ends after the first error.
 //
 // Each batch is a view that contains some of the keys, the rows that belong to those keys, and the
-// issuer chains of all certificates. Before it yields a view, Parts reads the whole file and checks
-// it against the signed hash.
+// issuer chains of all certificates. Approval rules are not included: they are in s.State. Before it
+// yields a view, Parts reads the whole file and checks it against the signed hash.
 //
 // A view has about versionsPerPart key versions, or more if there would otherwise be more than 16
 // views. If names are given, Parts yields a single view with just the keys of those names.

@@ -6,8 +6,8 @@ import "github.com/keycustodian/keycustodian/dkek"
 //
 // When a cluster is upgraded from 0.2.0, its leader automatically raises the command version to 10
 // ([MaxAutoUpgradeVersion]), and the nodectl of 0.2.0 rejects a backup of that version. As long as
-// the state uses no feature of versions 7 to 10, the writer of a backup therefore labels it as
-// version 6, and the reader changes the version back to 10.
+// the state uses no feature of versions 7 to 10, and every member supports a version above 10, the
+// writer of a backup therefore labels it as version 6. The reader changes the version back to 10.
 //
 // The reader recognises a relabelled backup by its members: the cluster is at version 6 although
 // every member supports a version above 10. Release 0.3.0 and earlier, which do not relabel backups,

@@ -33,7 +33,8 @@ const (
 	// OutcomeUnproven means that every holder received its share in a reshare, but some holder had
 	// no device in which to prove the new sharing. A drill can still prove it.
 	OutcomeUnproven Outcome = "unproven"
-	// OutcomeFailed means that a participating node gave up because of an error.
+	// OutcomeFailed means that a participating node gave up because of an error, or that the opener
+	// withdrew a scheduled drill.
 	OutcomeFailed Outcome = "failed"
 	// OutcomeLost means that a participating node lost a secret that it had only in memory. For
 	// example, a recipient restarted and can no longer decrypt the shares that are sent to it.

@@ -13,7 +13,9 @@ import (
 //   - The approvers that a key's approval rule names, if the ceremony is about that key. They may be
 //     operators or clients, and [KeyRule.Approvals] of them must approve.
 //
-// A ceremony needs either group or both. The approval of someone who is in both counts for both.
+// A ceremony needs either group or both, unless it is approved when it is opened (see [View.Needed]).
+// The approval of someone who is in both groups counts for both.
+//
 // In the functions below, rule is the approval rule that the request refers to, or nil.
 
 // Requester returns the fingerprint of whoever requested the ceremony, or zero if r names nobody.

@@ -12,7 +12,7 @@ import (
 // Most of the consequences concern sharings. A create or a reshare deals a new sharing, which is
 // "staged" once every holder has its share. Recipients then load shares into their devices and
 // report the resulting check value (KCV), either in the same ceremony or in a later drill. When a
-// ceremony succeeds and those reports prove the sharing, it becomes the current one.
+// ceremony succeeds and [txn.canActivateSharing] holds, the sharing becomes the current one.
 
 // CeremonyClose is the command that closes a ceremony. The outcome must be one of these:
 //
@@ -332,8 +332,8 @@ func (c *Ceremony) reshareDueReason() string {
 const carryReshareDueSince = 3
 
 // findReshareDueReason returns the value of [Cluster.ReshareDue] for a sharing that has just become
-// current. That is "", unless an unsuccessful ceremony released shares of this very sharing to a
-// node that did not report in that ceremony. Those shares are unaccounted for, and are now valid.
+// current. That is "", unless an unsuccessful ceremony released whole shares of this very sharing to
+// a node that did not report in that ceremony. Those shares are unaccounted for, and are now valid.
 func (t *txn) findReshareDueReason(current *SharingRow) string {
 	if t.clusterVersion() < carryReshareDueSince {
 		return ""

@@ -13,12 +13,13 @@ import (
 const vetoOverrideSince = 7
 
 // RequesterPurpose returns the [CeremonyRequest.Purpose] with which a node records that it opened a
-// ceremony on behalf of the named caller. An operator who is named in this way can have one operator
-// change open regardless of other operators' changes, and can withdraw it by denying it.
+// ceremony on behalf of the named caller. Since command version 7, an operator who is named in this way
+// can have one operator change open regardless of other operators' changes, and can withdraw it by
+// denying it.
 func RequesterPurpose(name string) string { return marker.AskedForBy(name) }
 
 // requestingOperatorName returns the name of the operator who requested a ceremony, according to the
-// purpose that its opener wrote. It returns "" if the purpose names no current operator.
+// purpose that its opener wrote. It returns "" if [OperatorSet.findByPurpose] finds no current operator.
 func (t *txn) requestingOperatorName(req *CeremonyRequest) string {
 	operator, _ := t.cluster().Operators.findByPurpose(req.Purpose)
 	return operator.Name
@@ -156,7 +157,7 @@ func (t *txn) removesOperator(req *CeremonyRequest, _ Operator) bool {
 
 // removesApprover reports whether a change of a key's approval rule drops denier as an approver,
 // and the new rule still requires approvals. Removing the rule altogether does not count: that drops
-// every approver, so none of them could veto it.
+// every approver, so counting it would leave none of them a veto.
 func (t *txn) removesApprover(req *CeremonyRequest, denier Operator) bool {
 	current := t.RuleOf(req)
 	if !current.RequiresApproval() || req.Change.Rule.Approvals <= 0 {

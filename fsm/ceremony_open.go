@@ -15,8 +15,8 @@ import (
 // is the dealing plan of the new sharing. [View.ProvenSharing] returns the current sharing. In error
 // messages and field names, a request is called an "Open".
 //
-// Requests identify a node by a [dkek.Holder], whether or not it has a share. That is its ID and the
-// fingerprint of its node key, as [Member.Holder] returns them.
+// A [dkek.Holder] in a request identifies a node, whether or not it has a share. It consists of the
+// node's ID and the fingerprint of its node key, as [Member.Holder] returns them.
 
 // apply opens the ceremony. The result's Number is the epoch of the sharing that the ceremony deals
 // or, if it deals none, the epoch of its source.

@@ -70,7 +70,7 @@ type CeremonyRequest struct {
 	Escrow *Escrow `cbor:"21,keyasint,omitempty"`
 
 	// Rule identifies the newest approval rule of the key that the ceremony is about. It is nil if
-	// there is no such key, or if the key has never had a rule. Since version 6.
+	// the ceremony is not about a key, or if the key's name has never had a rule. Since version 6.
 	Rule *RuleRef `cbor:"22,keyasint,omitempty"`
 	// Use describes the operation that a [CeremonyKeyUse] permits. Since version 6.
 	Use *KeyUse `cbor:"23,keyasint,omitempty"`
@@ -123,8 +123,7 @@ const (
 
 // kindSpecificFields describes the fields in a [requestFieldSet].
 //
-// Validation visits the entries in order and returns the first error, which becomes part of the
-// replicated state. Neither the order nor the messages may therefore change.
+// Validation visits the entries in order and returns the first error.
 var kindSpecificFields = []struct {
 	field      requestFieldSet
 	minVersion uint64 // the command version that introduced the field
@@ -332,6 +331,7 @@ type RecipientStatement struct {
 	Public []byte `cbor:"7,keyasint"`
 
 	// DeviceKind and DeviceSerial identify the device that the node will use, or are [NoDevice].
+	// The serial is a placeholder if there is no persistent device, as in a rewrap.
 	DeviceKind   string `cbor:"8,keyasint,omitempty"`
 	DeviceSerial string `cbor:"9,keyasint,omitempty"`
 	// Certificate is the certificate of that device, if it has one.
