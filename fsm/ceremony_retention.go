@@ -181,7 +181,7 @@ func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 		return isMember
 	}
 	// The next reshare of the current sharing (Cluster.Proven) consults the failed reshares of that
-	// sharing to avoid their dealers.
+	// sharing, to avoid dealers that produced a wrong check value.
 	isFailedReshare := c.Kind == CeremonyReshare && c.Outcome == OutcomeFailed
 	return isFailedReshare && len(c.Releases) > 0 && req.Source == e.t.cluster().Proven
 }

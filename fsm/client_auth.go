@@ -63,7 +63,7 @@ func TokenFingerprint(cluster dkek.ClusterID, token string) dkek.Fingerprint {
 //
 // The fields must match those of api.LoginBinding, because callers convert between the two types.
 type LoginBinding struct {
-	// Issuer and Audience are the values that the JWT's iss and aud claims must have.
+	// The JWT's iss claim must equal Issuer, and its aud claim must include Audience.
 	Issuer   string `cbor:"1,keyasint"`
 	Audience string `cbor:"2,keyasint"`
 
@@ -108,9 +108,9 @@ func (l *LoginBinding) Fingerprint() dkek.Fingerprint {
 // ClaimNames returns the names in l.Claims, sorted.
 func (l *LoginBinding) ClaimNames() []string { return slices.Sorted(maps.Keys(l.Claims)) }
 
-// Validate returns an [Error] if the state machine would refuse the binding. It is for programs that
-// check a binding before they submit it. If the claim patterns are too broad, it replaces the state
-// machine's message, whose advice is out of date but is replicated and so cannot be reworded.
+// Validate returns an [Error] if the binding is invalid. It is for programs that check a binding before
+// they submit it, and omits the checks that depend on the cluster's state. If the claim patterns are too
+// broad, it replaces the state machine's message, whose advice is out of date.
 func (l *LoginBinding) Validate() error {
 	switch err := l.validate(); err {
 	case nil:
@@ -123,8 +123,8 @@ func (l *LoginBinding) Validate() error {
 	}
 }
 
-// validate checks that the binding is complete and within the limits, and that its claims restrict
-// who can log in.
+// validate checks that the binding is complete and within the limits, and that its claims are not
+// recognisably too broad.
 func (l *LoginBinding) validate() *Error {
 	claimCount := len(l.Claims) + len(l.ClaimPatterns)
 	hasKeys := len(l.Keys) > 0
@@ -165,7 +165,7 @@ func (l *LoginBinding) validate() *Error {
 }
 
 // validateClaim checks the name of a claim together with its exact value or one of its patterns. It
-// refuses an empty name or value, and the standard claims that do not identify the caller.
+// refuses an empty name or value, and the claims iss, aud, exp, nbf and iat, which identify no caller.
 func validateClaim(name, value string) *Error {
 	if err := validateText("a claim's name", name, MaxKeyNameLen); err != nil {
 		return err

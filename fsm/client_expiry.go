@@ -8,7 +8,7 @@ import (
 
 // A client can have an expiry time, which is stored in [Client.Ends]. No command runs when that time
 // arrives: the client's row remains, and each access check compares the expiry with the current
-// time. All times in this file are in Unix milliseconds.
+// time. Expiry times are in Unix milliseconds.
 //
 // A command specifies an expiry either as an absolute time (its Ends field) or as a duration in
 // milliseconds from the time at which the command is applied (its ValidFor field).

@@ -70,8 +70,8 @@ func isCallerControlledClaim(claim string) bool {
 	return slices.Contains([]string{"ref", "ref_type", "ref_protected", "event_name"}, strings.TrimPrefix(claim, "/"))
 }
 
-// matchesAnyOwner reports whether a pattern for the sub claim of a GitHub or GitLab repository has a
-// star where the owner's name begins, as in "repo:*:environment:prod" or "*:ref:refs/heads/main".
+// matchesAnyOwner reports whether a pattern for the sub claim of a GitHub or GitLab repository
+// recognisably omits the owner's name, as in "repo:*:environment:prod" or "*:ref:refs/heads/main".
 func matchesAnyOwner(pattern string) bool {
 	beforeStar, afterStar, hasStar := strings.Cut(pattern, "*")
 	if !hasStar {
@@ -84,8 +84,8 @@ func matchesAnyOwner(pattern string) bool {
 }
 
 // matchesAnybody reports whether a claim with these patterns is known not to restrict who can log in.
-// That is the case if the caller controls the claim, if a pattern consists only of stars and
-// punctuation, or if the claim is sub and a pattern names no owner.
+// That is the case if the caller controls the claim, if a pattern has a star but no letter or digit,
+// or if the claim is sub and a pattern matches every owner at a well-known issuer.
 func matchesAnybody(claim string, patterns []string) bool {
 	isNameChar := func(r rune) bool { return r > unicode.MaxASCII || unicode.IsLetter(r) || unicode.IsDigit(r) }
 	isBareWildcard := func(p string) bool { return strings.Contains(p, "*") && !strings.ContainsFunc(p, isNameChar) }
@@ -103,14 +103,13 @@ func matchesAnybody(claim string, patterns []string) bool {
 
 // errPatternsTooBroad is the error for a binding in which no claim restricts who can log in.
 //
-// Its example does not match newer GitHub repositories, whose subjects contain IDs. The text cannot be
-// corrected, because [Machine.Apply] stores it in the replicated state. [LoginBinding.Validate]
-// returns a better message for users.
+// Its example does not match newer GitHub repositories, whose subjects contain IDs.
+// [LoginBinding.Validate] returns a better message for users.
 var errPatternsTooBroad = refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
 	"name an owner, a namespace or a group, as in repo:acme/*")
 
 // validatePatterns checks that the binding's patterns are well formed, and that at least one of its
-// claims, exact or with patterns, restricts who can log in.
+// claims, exact or with patterns, appears to restrict who can log in.
 func (l *LoginBinding) validatePatterns() *Error {
 	isRestricted := false
 	for _, name := range l.ClaimNames() {

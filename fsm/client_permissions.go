@@ -116,8 +116,9 @@ func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 		validateExpiry(r.Ends, r.ValidFor))
 }
 
-// isSubsetOf reports whether r describes the same client as before and allows nothing that before
-// does not. For a new client, before is nil and the result is false.
+// isSubsetOf reports whether r is known to allow nothing beyond before, the same client's previous
+// permissions. Any change to a login's binding makes the result false. So does a nil before, which
+// stands for a new client.
 func (r *ClientPermissions) isSubsetOf(before *ClientPermissions) bool {
 	if before == nil {
 		return false

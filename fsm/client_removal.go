@@ -37,7 +37,8 @@ func (r *RemovedClient) primaryKey() string { return string(r.Fingerprint[:]) }
 func (r *RemovedClient) secondaryKey() string { return uint64Key(r.Index) + r.primaryKey() }
 
 // RemovedClients returns the clients that were removed and have not been added again, sorted by
-// fingerprint.
+// fingerprint. Removals that have been evicted are omitted. A login whose binding was changed can
+// appear twice, under the hashes of its first and last bindings.
 //
 // Below command version 13 there is no table of removals, so the result is derived from the audit
 // records. It then omits removals whose records are no longer in the state.

@@ -20,8 +20,9 @@ const WorkloadsSince = 13
 // The zero value means that the caller is not a login, or that the command version was below
 // [WorkloadsSince].
 type Workload struct {
-	// ID is the [SubjectID] of the JWT's complete subject. If that subject is missing or unknown, ID
-	// is unique to one session. An approval is matched to a workload by ID alone.
+	// ID is the [SubjectID] of the JWT's complete subject. If that subject is missing or ambiguous, ID
+	// is unique to one session. A program that embeds a node has no session, and uses the ID of the
+	// empty subject. An approval is matched to a workload by ID alone.
 	ID dkek.Hash `cbor:"1,keyasint"`
 	// Subject is the JWT's subject for display, which may be truncated or sanitised. It is untrusted
 	// text.
@@ -49,7 +50,7 @@ func (w Workload) minVersion() uint64 {
 	return WorkloadsSince
 }
 
-// validate checks that w is either zero, or has an ID and a subject that is safe to display.
+// validate checks that w is either zero, or has an ID and a subject that passes [validateText].
 func (w Workload) validate() *Error {
 	if !w.IsZero() && w.ID == (dkek.Hash{}) {
 		return refuse(BadRequest, "a workload must have an ID")

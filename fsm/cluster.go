@@ -22,15 +22,16 @@ type Cluster struct {
 	Operators   OperatorSet    `cbor:"6,keyasint"`
 
 	// Epoch and Attempt are the highest pair of numbers that has identified a sharing of the DKEK so
-	// far. The next sharing must have a higher pair, so that no pair is used twice.
+	// far. The next sharing must have a higher pair, so that no pair is used twice. A restore
+	// advances Epoch beyond the epochs that the discarded log entries may have used.
 	Epoch   uint64 `cbor:"7,keyasint"`
 	Attempt uint64 `cbor:"8,keyasint"`
 
 	// Proven identifies the current sharing. It is zero until the DKEK has been created.
 	Proven SharingRef `cbor:"9,keyasint"`
 
-	// ReshareDue explains why the shares should be replaced, for example because a failed ceremony
-	// released some of them. It is empty if no reshare is due.
+	// ReshareDue is set if the shares should be replaced because an unsuccessful ceremony released some
+	// of them. It describes that ceremony.
 	ReshareDue string `cbor:"10,keyasint,omitempty"`
 
 	// Changes is the number of membership changes so far (see [MemberChange]).
@@ -46,7 +47,7 @@ type Cluster struct {
 	RewrapDue bool `cbor:"13,keyasint,omitempty"`
 
 	// Replaced is the log time of the last rekey in Unix milliseconds, or 0 if there has been none.
-	// It requires command version 10.
+	// A rekey that a restore reinstates gets the time of the restore. The field requires command version 10.
 	Replaced int64 `cbor:"14,keyasint,omitempty"`
 
 	// RebuiltFrom lists the IDs of the earlier clusters that this one replaces, newest first. The

@@ -10,8 +10,9 @@ import "github.com/keycustodian/keycustodian/dkek"
 const CommandVersion = 13
 
 // MaxAutoUpgradeVersion is the highest command version to which the leader raises a cluster
-// without an operator's consent, once its members have been upgraded. An operator must enable later
-// versions, because older releases cannot read the cluster's backups afterwards.
+// for the first time without an operator's consent, once its members have been upgraded. In an existing
+// cluster, an operator must enable later versions, because older releases cannot read its backups
+// afterwards. A new cluster is raised to the latest version when it is created.
 const MaxAutoUpgradeVersion = 10
 
 // CommandVersion returns the cluster's current command version, or 0 if there is no cluster yet.

@@ -14,13 +14,14 @@ import (
 //
 // The methods of txn apply these checks to the command that is being applied. The state machine
 // does not authenticate the caller of a command. It relies on the member that proposed the command,
-// which records both itself and the caller in the command's [Actor]. The require methods all check
-// that the proposer is a member, and differ in who the caller may be:
+// which records both itself and the caller in the command's [Actor]. The following methods all
+// check that the proposer is a member, and differ in who the caller may be:
 //
 //   - requireProposer: anybody
 //   - requireMember: the proposer itself
 //   - requireNode: the proposer itself, which must be one particular member
 //   - requireOperator: an operator
+//   - requireMemberOrOperator: the proposer itself, or an operator
 
 // May returns an [Error] unless the caller may perform verb on the named key. If no such key
 // exists, it checks only the caller's permissions for the name. Operators and members (which act

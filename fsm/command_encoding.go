@@ -18,8 +18,8 @@ const EnvelopeFormat = 1
 
 // ErrUnknownKind means that this build is too old for the data that it was given: a command has an
 // unknown format or kind, a snapshot or a backup has an unknown format, or the cluster's command
-// version is above [CommandVersion]. In the last case the node must stop, because its state would
-// diverge if it skipped commands that the other nodes apply.
+// version is above [CommandVersion]. If the error is in [Result.Fatal], the node must stop, because its
+// state would diverge if it skipped commands that the other nodes apply.
 var ErrUnknownKind = errors.New("fsm: command of an unknown format or kind: this build is too old for the log")
 
 // A commandMessage is the CBOR map that follows the envelope of a command. It contains the fields

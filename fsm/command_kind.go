@@ -266,8 +266,8 @@ func bodyMinVersion(body Body) uint64 {
 }
 
 // IsMaintenance reports whether body is a maintenance command, which a node proposes regardless of
-// the audit sinks. A node needs these commands to start or recover a cluster, to remain a member,
-// and to report what has happened to it. None of them is a key operation or releases a share.
+// the audit sinks. A node needs such commands, for example, to start or recover a cluster, to remain a
+// member, and to report what has happened to it. None of them is a key operation or releases a share.
 func IsMaintenance(body Body) bool {
 	return body != nil && kindSpecs[body.Kind()].auditClass == exemptMaintenance
 }

@@ -49,14 +49,14 @@ func (*KeyUndelete) isProtective(t *txn) bool    { return t.requireOperator() ==
 func (*CeremonyDeny) isProtective(t *txn) bool   { return t.requireOperator() == nil }
 func (b *MemberRemove) isProtective(t *txn) bool { return t.requireOperator() == nil && !b.AcceptLoss }
 
-// isProtective reports whether the update leaves the client with no more access than it had.
+// isProtective reports whether the update is invalid, or is known to give the client no more access.
 func (b *ClientSet) isProtective(t *txn) bool { return !b.widensAccessAt(&t.View, t.now) }
 
-// isProtective reports whether the ceremony to be opened does nothing but remove operators. b.Open is
-// its encoded request.
+// isProtective reports whether the ceremony to be opened removes operators, as defined by
+// [View.onlyRemovesOperators]. b.Open is its encoded request.
 func (b *CeremonyOpen) isProtective(t *txn) bool { return t.onlyRemovesOperators(b.Open) }
 
-// isProtective reports whether the ceremony to be approved does nothing but remove operators.
+// isProtective reports whether the ceremony to be approved removes operators, in the same sense.
 func (b *CeremonyApprove) isProtective(t *txn) bool {
 	c, ok := t.Ceremony(b.Ceremony)
 	return ok && t.onlyRemovesOperators(c.Open)

@@ -87,7 +87,7 @@ func isValidHostPort(address string) bool {
 }
 
 // validateText checks that text has at most maxLen bytes of valid UTF-8 without control characters,
-// which makes it safe to print in a terminal. field describes the text in the refusal.
+// and thus no terminal escape sequences. field describes the text in the refusal.
 func validateText(field, text string, maxLen int) *Error {
 	if len(text) > maxLen {
 		return refuse(BadRequest, "%s is longer than %d bytes", field, maxLen)

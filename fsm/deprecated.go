@@ -87,7 +87,7 @@ func (s Signed) Peek(into any) error { return s.DecodeUnverified(into) }
 // Deprecated: Use [View.ProvenSharing].
 func (v *View) Proven() (*SharingRow, bool) { return v.ProvenSharing() }
 
-// Former returns the last sharing of the former DKEK.
+// Former returns the last sharing of the former DKEK, unless that DKEK has been retired.
 //
 // Deprecated: Use [View.FormerSharing].
 func (v *View) Former() (*SharingRow, bool) { return v.FormerSharing() }

@@ -86,8 +86,8 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 
 // mayHaveNewerDKEK reports whether the former device d may have a newer DKEK than d.KCV.
 func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
-	// The row without a serial number counts the devices for which the table had no room. It can stand
-	// for several devices, but has only one check value.
+	// The row without a serial number counts the devices that are not listed individually. It can
+	// stand for several devices, but has only one check value.
 	if d.Serial == "" {
 		return true
 	}
@@ -100,7 +100,7 @@ func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
 
 // withNewestKCV returns a copy of d. If d was recorded as lost but is in use by a member again, the
 // copy has the check value of the newest DKEK that the device may have by now. A rekey provisions
-// such a device like any other, but the KCV in its row is not updated until it leaves again.
+// such a device like any other, but does not update the KCV in its row.
 func (v *View) withNewestKCV(d *FormerDevice) *FormerDevice {
 	updated := *d
 	if d.Lost == "" || d.Serial == "" { // not recorded as lost, or not a single device
@@ -118,8 +118,8 @@ func (v *View) withNewestKCV(d *FormerDevice) *FormerDevice {
 }
 
 // newestPossibleKCV returns the check value of the newest DKEK that a node's device may have. This is
-// kcv, the value that the node reported, unless a provision ceremony has released shares of a newer
-// DKEK for that device. The node may have loaded those shares without reporting it.
+// kcv, the value that the node reported, unless a provision ceremony in the state has released shares
+// of a newer DKEK for that device. The node may have loaded those shares without reporting it.
 //
 // Ceremonies that were closed before the log index sinceIndex are ignored; 0 includes all of them.
 func (v *View) newestPossibleKCV(node dkek.NodeID, serial string, kcv dkek.KCV, sinceIndex uint64) dkek.KCV {
@@ -148,7 +148,8 @@ const (
 	dkekRankStaged
 )
 
-// dkekRank returns a number by which DKEKs can be compared. A newer DKEK has a higher rank.
+// dkekRank returns a number by which DKEKs can be compared. A newer DKEK has a higher rank, except
+// that all DKEKs older than the former one have the same rank.
 func (v *View) dkekRank(kcv dkek.KCV) int {
 	// The current DKEK is tested first, because an ordinary reshare stages a sharing of it too.
 	current, ok := v.ProvenSharing()
