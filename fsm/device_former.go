@@ -12,11 +12,12 @@ const formerDevicesSince = 8
 
 // A FormerDevice is the row of a device that left the cluster while it contained a DKEK, because its
 // member was removed or reported a different device. Whoever has such a device may be able to unwrap
-// the cluster's keys (see [FormerDevice.Exposure]).
+// the cluster's keys (see [FormerDevice.Exposure]). [DeviceLost] and [Backup.WithDevices] add such
+// rows too.
 //
-// The device is unresolved until a member reports it again, or an operator records that it was wiped
-// or lost ([DeviceRetire], [DeviceLost]). The row is then removed, unless the device has been
-// recorded as lost.
+// The device is unresolved until a member reports it again and can tell which DKEK it has, if any, or
+// until an operator records that it was wiped or lost ([DeviceRetire], [DeviceLost]). The row is then
+// removed, unless the device has been recorded as lost.
 //
 // Rows are not evicted. Once a limit on their number is reached, further devices are merely counted
 // in the overflow row, which has an empty Serial. The row key ([Change.Key]) is Serial followed by a
@@ -26,7 +27,7 @@ type FormerDevice struct {
 	Kind   string      `cbor:"2,keyasint,omitempty"` // see [Device.Kind]
 	Node   dkek.NodeID `cbor:"3,keyasint,omitzero"`  // member that had the device, if known
 	Name   string      `cbor:"4,keyasint,omitempty"` // name of that member
-	KCV    dkek.KCV    `cbor:"5,keyasint"`           // check value of the device's DKEK
+	KCV    dkek.KCV    `cbor:"5,keyasint"`           // check value of its presumed DKEK; see [Exposure.KCV]
 	Index  uint64      `cbor:"6,keyasint"`           // log index at which it left, or was reported by [DeviceLost]
 	Time   int64       `cbor:"7,keyasint"`           // log time of that event, in Unix milliseconds
 
@@ -59,8 +60,10 @@ func (v *View) formerDevice(serial string) (*FormerDevice, bool) {
 }
 
 // recordFormerDevice records that m.Device has left the cluster, if it may contain one of the
-// cluster's DKEKs. m is the member's old row. The caller must already have removed or replaced that
-// row, or the device would appear to be still in use.
+// cluster's DKEKs and has not moved to another member. It does nothing before [formerDevicesSince].
+//
+// m is the member's old row. The caller must already have removed or replaced that row, or the device
+// would appear to be still in use.
 func (t *txn) recordFormerDevice(m *Member) {
 	device := m.Device
 	if t.clusterVersion() < formerDevicesSince || device == nil {

@@ -86,7 +86,7 @@ func (v *View) recordsDeviceAsLost(serial string) bool {
 
 // MissingAfterRestore returns the devices in k whose existence, latest departure or loss the cluster
 // would forget if it were restored to the state v. lostMembers are the members that the restore
-// removes.
+// removes. Unless k was updated from a later state than v, only missing losses count.
 func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (missing []FormerDevice) {
 	// The restored state tracks its members' devices itself. The exception is the device of a lost
 	// member, if the command version is too old for the removal to record a former device.

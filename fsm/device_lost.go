@@ -13,8 +13,8 @@ import (
 // device may have belonged to another cluster with the same DKEK, may have been forgotten in a
 // restore, or may have been retired as wiped by mistake.
 type DeviceLost struct {
-	// Serial identifies the device. If it is empty, the loss is recorded in the overflow row, which
-	// stands for the former devices that are not listed individually.
+	// Serial identifies the device. If it is empty, or the device cannot get a row of its own, the loss
+	// is recorded in the overflow row, which stands for the devices that are not listed individually.
 	Serial string `cbor:"1,keyasint,omitempty"`
 
 	KCV    dkek.KCV `cbor:"2,keyasint"` // check value of the newest DKEK that the device may have

@@ -25,8 +25,8 @@
 // The package maintains these invariants:
 //
 //   - Nodes that have applied the same commands have the same [Machine.Digest].
-//   - A retry of a request changes nothing and returns the first result, as long as that result is
-//     among the latest [MaxRetainedRequests].
+//   - A retry of a request changes nothing and returns the first result, provided that the result
+//     was recorded and is among the latest [MaxRetainedRequests].
 //   - The log time ([View.Time]) never decreases, except at a [Recover].
 //   - Every build skips a log entry that is not a valid command at the cluster's command version.
 //     A build that does not support that version stops.
@@ -50,8 +50,8 @@
 // transaction, t *txn, which embeds a private copy of the View. The method checks the requester's
 // permissions and the preconditions, and then writes with t.putRow and t.removeRow. The rows that it
 // reads through t include its own writes. t.now is the log time of the command, and t.logIndex is
-// its position in the log. If apply succeeds, the transaction becomes the next View. Otherwise it
-// is discarded, so apply never has to undo a write.
+// its position in the log. If the command is accepted, the transaction becomes the next View.
+// Otherwise it is discarded, so apply never has to undo a write.
 //
 // # Rows and tables
 //
@@ -74,11 +74,11 @@
 //
 // # Refusals
 //
-// A command that is not accepted is refused: apply returns an [*Error], which is created by the
-// function refuse. A refusal is a regular result of the state machine. It has the same [Code] on
-// every node, and is normally recorded so that a retry receives it too. The recorded Code is part of
-// the state's digest, and depends on which check fails first. The order of a command's checks must
-// therefore not change within a command version.
+// A command that is not accepted is refused with an [*Error], which is created by the function
+// refuse. A refusal is a regular result of the state machine, and is normally recorded so that a
+// retry receives it too. The recorded [Code] is part of the state's digest, so it must be the same on
+// every node. It depends on which check fails first. The order of a command's checks must therefore
+// not change within a command version.
 //
 // Most internal functions return *Error instead of error. An exported function that returns error
 // tests such a result for nil first, because a nil *Error would become a non-nil error.

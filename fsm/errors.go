@@ -17,7 +17,7 @@ const (
 	NotFound Code = "not_found"
 	// Exists means that a name, ID or address is already in use.
 	Exists Code = "exists"
-	// NotAllowed means that the requester is not authorised, or that a signature is invalid.
+	// NotAllowed means that the requester or the action is not permitted, or that a signature is invalid.
 	NotAllowed Code = "not_allowed"
 	// Conflict means that the command contradicts what the state has recorded.
 	Conflict Code = "conflict"
@@ -46,7 +46,7 @@ func Codes() []Code {
 func (c Code) Error() string { return string(c) }
 
 // An Error is a refusal: the reason why the state machine does not accept a command. All nodes
-// refuse a command with the same Code, but the Message can differ between releases.
+// record the same Code for a refused command, but the Message can differ between releases.
 type Error struct {
 	Code    Code   `cbor:"1,keyasint"`
 	Message string `cbor:"2,keyasint"`

@@ -124,8 +124,8 @@ type Version struct {
 	// Since command version 8.
 	Deleted *Attribution `cbor:"13,keyasint,omitempty"`
 
-	// Former is the previous blob of a version that a rekey rewrapped under a new DKEK. It is retained
-	// until [DropFormer] or [Destroy] removes it. Since command version 10.
+	// Former is the previous blob of a version that a rekey rewrapped under a new DKEK. Both
+	// [DropFormer] and [Destroy] remove it. Since command version 10.
 	Former *FormerBlob `cbor:"14,keyasint,omitempty"`
 
 	// Born is the check value of the first DKEK that wrapped the version. It shows whether a device
@@ -157,7 +157,7 @@ func versionRowKey(id KeyID, n uint64) string {
 }
 
 // Material is the key material of a version, as produced by the device that generated or imported
-// it.
+// it. A rewrap after a rekey replaces Blob and KCV.
 type Material struct {
 	Public   []byte `cbor:"1,keyasint,omitempty"` // DER SubjectPublicKeyInfo; empty for a symmetric key
 	Blob     []byte `cbor:"2,keyasint,omitempty"` // private or secret key, wrapped under the DKEK

@@ -22,8 +22,8 @@ type Aborted struct {
 func (*Aborted) table() Table         { return TableAborts }
 func (a *Aborted) primaryKey() string { return string(a.Request[:]) }
 
-// Abort is the command that cancels a request to create a key. Of the request and its Abort,
-// whichever is committed first takes effect, and the other is refused.
+// Abort is the command that cancels a request to create a key. It is refused if the request has
+// already created one. Once the Abort is accepted, the request is refused.
 type Abort struct {
 	// Request is the ID of the request to cancel.
 	Request RequestID `cbor:"1,keyasint"`

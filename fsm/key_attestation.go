@@ -202,7 +202,7 @@ func (b *KeyAttest) apply(t *txn) (Value, *Error) {
 		Statement: b.Statement,
 		Issuers:   issuers,
 	})
-	// A member's own attestation is part of creating the key, which has its own audit record.
+	// A member's own attestation is not audited. The version's creation or import has a record.
 	if byOperator {
 		t.audit("key attestation", t.versionNameOf(b.Version), "", version.Material.auditAttrs())
 	}

@@ -18,7 +18,7 @@ const clientNotListedSuffix = " is only for the clients that its policy names, a
 
 // IsClientNotListed reports whether err refuses a caller because the caller is missing from the
 // key's client list. It matches the message, because the stored format of an [Error] has no field
-// for the cause.
+// for the cause. It is false for the refusal of a login, which has a different message.
 func IsClientNotListed(err *Error) bool {
 	return err.Code == NotAllowed && strings.HasSuffix(err.Message, clientNotListedSuffix)
 }
@@ -36,7 +36,8 @@ func (v *View) Admits(policy KeyPolicy, caller dkek.Fingerprint) bool {
 }
 
 // AbsentClients returns the entries of a client list that admit nobody who could use a key, such as
-// the fingerprints of removed clients and of logins.
+// the fingerprints of removed clients and of logins. A client is not absent merely because it has
+// expired or has no permission for the key.
 func (v *View) AbsentClients(listed []dkek.Fingerprint) []dkek.Fingerprint {
 	return slices.DeleteFunc(slices.Clone(listed), v.isListedClientPresent)
 }

@@ -26,8 +26,9 @@ func (v *View) KeyDeleted(key *Key) bool {
 	return true
 }
 
-// TakesVersions reports whether the states of key's versions allow a new version to be added. It
-// does not check the limits on versions; [View.MayRotate] does.
+// TakesVersions reports whether the states of key's versions allow a new version to be added. An
+// import that adopts a lost version or fills a gap is exempt. TakesVersions does not check the limits
+// on versions; [View.MayRotate] does.
 func (v *View) TakesVersions(key *Key) bool {
 	if v.clusterVersion() < RotateAfterDeleteSince {
 		return !v.newestVersionState(key).Deleted()

@@ -60,8 +60,8 @@ func (b *KeyMarkedState) disable(t *txn, key *Key) *Error {
 }
 
 // enable enables those of the selected versions that have the mark. If the key has an approval
-// rule, this consumes an approved ceremony. If no version has the mark, enable succeeds without
-// changing anything, and needs no approval.
+// rule, this consumes an approved ceremony. If the selected versions exist but none has the mark,
+// enable succeeds without changing anything, and needs no approval.
 func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
 	_, err := t.updateVersions(key, b.Change.Version, func(version *Version) bool {
 		if version.Mark != b.Mark {

@@ -29,7 +29,8 @@ type KeyExport struct {
 
 // Exported returns the version that export specifies. It returns an error if the state does not
 // have exactly that version and blob, for example because the version has been destroyed or the
-// export is from another cluster. It does not check that the export is approved.
+// export is from another cluster. It also fails while the version awaits the completion of a rewrap.
+// It does not check that the export is approved.
 func (v *View) Exported(export *KeyExport) (*Version, error) {
 	version, err := v.findExportVersion(export)
 	if err != nil {
@@ -52,7 +53,7 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	case !version.State.Live():
 		return nil, refuse(WrongState, "%s is %s", versionName(export.Name, export.N), version.State)
 	case v.RewrapDue() && (version.Former != nil || v.IsFormer(version.Material.KCV)):
-		// A rekey is in progress. The version has been rewrapped, but the new blob may be unchecked
+		// A rewrap is due. The version has been rewrapped, but the new blob may be unchecked
 		// (version.Former is the old one), or the version is still wrapped under the former DKEK.
 		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey",
 			versionName(export.Name, export.N))

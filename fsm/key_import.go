@@ -12,14 +12,15 @@ import (
 // next version of an existing one. The key arrives as a blob, wrapped under the cluster's DKEK. The
 // proposing node has already unwrapped it in its device, wrapped it again and tested it.
 //
-// Three restrictions apply:
+// Besides the checks of the name, settings and material, these restrictions apply:
 //
 //   - The caller must be a member or an operator. Otherwise a client that obtained the blob of
 //     somebody else's key, for example from a backup, could use that key under a name of its own.
 //   - A key that is recognised as an existing version is refused, even if that version is
 //     destroyed. Otherwise an old file could undo the destruction.
-//   - The import is refused if the key's newest version was generated in the cluster. Otherwise one
-//     operator could replace a key that has never left the cluster with one that is known outside.
+//   - The import is refused if the key's newest version is the cluster's own (see
+//     [Version.Foreign]). Otherwise one operator could replace a key that has never left the cluster
+//     with one that is known outside.
 type KeyImport struct {
 	Name string      `cbor:"1,keyasint"`
 	Type hsm.KeyType `cbor:"2,keyasint"`
@@ -83,7 +84,7 @@ func ImportCheckMessage() []byte { return []byte("keycustodian v1 imported key\x
 // Kind implements [Body].
 func (*KeyImport) Kind() Kind { return KindKeyImport }
 
-// minVersion returns the lowest command version that supports the fields that are set.
+// minVersion returns the command version that the optional fields require, or 1 if they require none.
 func (b *KeyImport) minVersion() uint64 {
 	if b.Older || b.Weak != "" {
 		return ExposureSince
@@ -162,8 +163,8 @@ func (b *KeyImport) storeVersion(t *txn, key *Key, adopted bool) {
 		version.State = Disabled
 	}
 
-	// Born, the check value of the first DKEK that wrapped the version, is set if that may be an earlier
-	// DKEK than the one in Material. current.Plan.Former is the DKEK that the last rekey replaced, if any.
+	// Born, the check value of the first DKEK that wrapped the version, is unknown here, and can only be
+	// estimated. current.Plan.Former is the DKEK that the last rekey replaced, if any.
 	current, _ := t.ProvenSharing() // Material.validate has checked that it exists
 	switch {
 	case b.Older:
@@ -251,7 +252,7 @@ func (v *View) checkImportAsNewest(key *Key) *Error {
 	switch {
 	case !ok || !v.TakesVersions(key):
 		return refuse(WrongState, "key %s is deleted", key.Name)
-	case !newest.Foreign(): // it was generated in this cluster
+	case !newest.Foreign(): // it was generated in this cluster, or adopted
 		return refuse(WrongState,
 			"%s was made in this cluster, and an import cannot replace it: import the key under a name of its own",
 			versionName(key.Name, key.Newest))

@@ -138,7 +138,8 @@ func readSubjectPublicKey(spki, algorithmID []byte) (key []byte, ok bool) {
 }
 
 // isValidRSAPublicKey reports whether in is a DER RSAPublicKey (RFC 8017) with an odd modulus of
-// exactly the given number of bits, and a positive, odd exponent of at most 8 bytes.
+// exactly the given number of bits, and a positive, odd exponent of at most 8 bytes. It tolerates
+// leading zeros in the exponent.
 func isValidRSAPublicKey(in []byte, bits int) bool {
 	fields, rest, ok := readDERElement(in, derTagSequence)
 	if !ok || len(rest) > 0 {
