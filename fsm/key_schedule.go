@@ -156,7 +156,7 @@ func (t *txn) restartSchedule(id KeyID) {
 }
 
 // removeScheduleIfObsolete removes the schedule of the key to which a destroyed version belongs, if
-// that key can never be rotated again.
+// that key can no longer have one. See [View.canHaveSchedule].
 func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 	if _, ok := t.Schedule(destroyed.Key); !ok {
 		return

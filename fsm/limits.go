@@ -19,7 +19,7 @@ const (
 	MaxBlobBytes            = 4 << 10  // a wrapped key
 	MaxPublicKeyBytes       = 2 << 10  // a DER SubjectPublicKeyInfo, except that of an ML-DSA key
 	MaxErrorMessageLen      = 256      // the message of a refusal; longer ones are truncated
-	MaxReasonLen            = 1 << 10  // a reason, a detail or other free text
+	MaxReasonLen            = 1 << 10  // a long text, such as a ceremony's reason or detail
 	MaxShortTextLen         = 256      // a short text, such as a ceremony's purpose or a device's label
 	MaxAddressLen           = 256      // a member's host:port
 	MaxBatchItems           = 1000     // the number of key versions that one command can list
@@ -58,7 +58,7 @@ const (
 	MaxLabelValueLen    = 256         // the value of a label
 	MaxMarkLen          = 64          // the tag that a program attaches to a version it disables ([KeyMarkedState])
 	MaxKeyClients       = 32          // clients that the policy of one key can name
-	MaxAborts           = 10_000      // aborted key creations that a device has yet to clean up ([Aborted])
+	MaxAborts           = 10_000      // aborted key creations that await cleanup, on all devices ([Aborted])
 
 	// Certificates and imports of keys.
 
@@ -70,7 +70,7 @@ const (
 
 	MaxAttestationBytes      = 4 << 10 // the statement, and separately its certificate chain
 	MaxAttestations          = 32      // per key version; the member that created the version is exempt
-	MaxAttestationsPerMember = 4       // per member and imported version; for other versions the limit is 1
+	MaxAttestationsPerMember = 4       // per member and [Version.Foreign] version; for others the limit is 1
 
 	// Ceremonies and sharings. The two retention limits are soft: rows that are still needed are
 	// not evicted.

@@ -12,8 +12,8 @@ import (
 // A Machine is one node's copy of the replicated state. It applies the commands of the log, and
 // publishes the state after each of them as an immutable [View].
 //
-// One goroutine at a time may call Apply or Restore. The other methods may be called concurrently
-// with them.
+// One goroutine at a time may call Apply, Restore or RestoreFor. The other methods may be called
+// concurrently with them.
 type Machine struct {
 	mu       sync.Mutex           // serialises writers, and guards fatalErr and digests
 	fatalErr error                // why the machine has stopped, or nil; see [Result.Fatal]
@@ -28,8 +28,8 @@ type Machine struct {
 type Result struct {
 	// Index is the log index of the entry.
 	Index uint64
-	// Err is the reason why the command was refused, or nil if it was accepted. Its code is the
-	// same on every node.
+	// Err is the reason why the command was refused, or nil if it was accepted or Fatal is set. Its
+	// code is the same on every node, except that builds can differ on an entry that they skip.
 	Err *Error
 	// Value is the return value of an accepted command.
 	Value Value

@@ -97,7 +97,7 @@ func (t *Tail) mayAccess(r row) bool {
 		return t.mayContain([]byte(strings.ToLower(r.Name))) || t.mayContain(r.ID[:])
 	case *Version:
 		// Recover clears every [Version.Mark], the tag with which a program disabled a version, and
-		// may postpone deletions that have not completed.
+		// may postpone or complete the deletions that are in progress.
 		deletionIncomplete := r.State.Deleted() && r.State != Destroyed
 		return r.Mark != "" || deletionIncomplete || t.mayContain(r.Request[:])
 	}

@@ -48,8 +48,8 @@ type txn struct {
 	validateOnly bool
 }
 
-// newTxn starts a transaction that applies c to v at the given log index. The log time does not
-// decrease, even if the clock of the leader that stamped c is behind.
+// newTxn starts a transaction that applies c to v at the given log index. Its log time is not before
+// that of v, even if the clock of the leader that stamped c is behind. Only [Recover] sets it back.
 func newTxn(v *View, index uint64, c Command) *txn {
 	return &txn{
 		View:     *v,

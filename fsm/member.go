@@ -9,7 +9,7 @@ import (
 
 // This file defines the rows that describe the cluster's membership, and the commands by which a
 // node joins. A node joins as a non-voter ([MemberAdd]) and is promoted later ([MemberPromote]).
-// The commands that change or remove an existing member are in member_command.go.
+// Most commands that change or remove an existing member are in member_command.go.
 
 // A Member is the row of one node of the cluster. Its row key ([Change.Key]) is the 16-byte ID.
 type Member struct {
@@ -22,8 +22,8 @@ type Member struct {
 	ReadsTo     uint64           `cbor:"7,keyasint"`           // highest command version that the member supports
 	Added       uint64           `cbor:"8,keyasint"`           // log index at which the member was added
 
-	// Invited identifies who created the join token that the member used. It is recorded from
-	// command version 8 on.
+	// Invited identifies who created the join token that the member used. It is nil for the first
+	// member, and if the token was created before command version 8.
 	Invited *Attribution `cbor:"20,keyasint,omitempty"`
 
 	// Device and Share are the latest reports of the member about its device and its share of the
@@ -35,7 +35,7 @@ type Member struct {
 	// encrypts its share and its node key on disk. It is empty if the member has reported none.
 	SealKept string `cbor:"11,keyasint,omitempty"`
 
-	// Emptied is the log index at which the member's device was last replaced or wiped, or 0.
+	// Emptied is the log index at which the member last reported a replaced or wiped device, or 0.
 	// Earlier records that the device holds a key (see [Holding]) no longer count.
 	Emptied uint64 `cbor:"12,keyasint,omitempty"`
 

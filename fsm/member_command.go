@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// This file contains the commands that remove or update an existing [Member].
+// This file contains most of the commands that remove or update an existing [Member].
 
 // MemberRemove is the command that removes a member. An operator or the member itself can request
 // it. If the cluster is replicated through its host program's log instead of its own Raft log
@@ -108,8 +108,8 @@ func (t *txn) checkRemainingHolders(m *Member) *Error {
 // shares than the threshold would remain without it. A share counts as readable unless its holder
 // has reported it as lost. The check applies from [AcceptLossSince] on.
 //
-// The node that received the request has already made a more thorough check, but it cannot see a
-// removal that another node proposes concurrently.
+// The node that received the request normally makes a more thorough check first, but it cannot see
+// a removal that another node proposes concurrently.
 func (t *txn) checkRemainingShares(m *Member) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok || !current.hasHolder(m.ID) || t.clusterVersion() < AcceptLossSince {
@@ -199,7 +199,7 @@ func (b *MemberAddress) apply(t *txn) (Value, *Error) {
 // MemberRotateKey is the command that replaces the node key of the proposing member.
 //
 // Ceremony requests identify their participants by node key. The command is therefore refused
-// while the member takes part in an open ceremony, and while it is a designated holder in a reshare
+// while an open ceremony depends on the member, and while it is a designated holder in a reshare
 // that was approved together with a provision (see [Successor]) and is still to come.
 type MemberRotateKey struct {
 	// Signed is a [RotateStatement], signed with the old key.

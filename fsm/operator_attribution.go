@@ -9,8 +9,8 @@ import (
 // When an operator is removed, the clients that they added and the key deletions that they
 // scheduled remain in effect. So that the remaining operators can review such changes, the rows
 // record who made them, in an [Attribution]. An operator can then either undo a change or take
-// responsibility for it with [Accept]. The join tokens of a removed operator are revoked
-// automatically.
+// responsibility for it with [Accept]. Join tokens that are attributed to a removed operator are
+// revoked automatically.
 
 // authorsSince is the first command version in which rows record an [Attribution].
 const authorsSince = 8

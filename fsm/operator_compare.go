@@ -8,7 +8,7 @@ import "slices"
 // change before anybody signs it.
 
 // Changes reports whether p differs from the given operator set and policy. Renaming an operator
-// counts as a change. Replacing a zero setting with its explicit default does not.
+// counts as a change. Replacing a zero Copies, StaleFor or DeleteWait with its default does not.
 func (p *Proposal) Changes(set OperatorSet, policy Policy) bool {
 	sameOperator := func(a, b Operator) bool { return sameOperatorKey(a, b) && a.Name == b.Name }
 	return p.Approvals != set.Approvals ||

@@ -149,7 +149,8 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		if err := t.authorise(permit.By, Manage, permit.Delete.Name); err != nil {
 			return err
 		}
-		// A login must name which of its programs is the requester, or all of them could use the permit.
+		// From WorkloadsSince on, a login must name which of its programs is the requester, or all of
+		// them could use the permit.
 		if err := t.requireWorkload(permit.Delete); err != nil {
 			return err
 		}

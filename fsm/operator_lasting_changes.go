@@ -20,11 +20,11 @@ type LastingChange struct {
 }
 
 // LastingChanges iterates, newest first, over the lasting changes made by certain operators and by the
-// clients that they added or granted permissions to. The function matches selects the operators: it
-// reports whether an attribution, which may be nil, refers to one of them.
+// clients that they are responsible for. The function matches selects the operators: it reports
+// whether an attribution, which may be nil, refers to one of them.
 //
-// Each combination of effect and target is yielded at most once. Changes whose own row attributes them
-// to an operator, such as the addition of a client, are omitted.
+// Each combination of effect and target is yielded at most once. Some changes, such as the addition of
+// a client, are omitted, because the [Attribution] in their own row identifies the operator.
 //
 // The changes are found in the audit records of the state, so those older than the oldest retained
 // record are missed. Rotation schedules are an exception. They continue to act by themselves, and an
@@ -88,8 +88,8 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 
 // requesterFingerprint returns the fingerprint, in hexadecimal, of whoever requested the change that r
 // records. That is normally the record's actor. In a ceremony, however, the actor merely performed the
-// last step, and an attribute of the form "name:fingerprint" identifies the requester. subject.Value
-// extracts an attribute from the record's detail, and returns "" if it is absent.
+// last step. From [auditAttrsSince] on, an attribute of the form "name:fingerprint" then identifies the
+// requester. subject.Value extracts an attribute from the record's detail, and returns "" if it is absent.
 func (r *AuditRecord) requesterFingerprint() string {
 	if _, fingerprint, ok := strings.Cut(subject.Value(r.Detail, subject.Requester), ":"); ok {
 		return fingerprint
@@ -97,8 +97,9 @@ func (r *AuditRecord) requesterFingerprint() string {
 	return r.Actor.Who.String()
 }
 
-// matchingAuthors returns the past and present operators that matches selects, and the clients that
-// have or had permissions from them. The map is keyed by hexadecimal fingerprint.
+// matchingAuthors returns the past and present operators that matches selects, and the clients whose
+// [ClientActs] it selects. It adds the removed clients that, according to the retained audit records,
+// those operators added or changed. The map is keyed by hexadecimal fingerprint.
 func (v *View) matchingAuthors(matches func(*Attribution) bool) map[string]Author {
 	authors := map[string]Author{}
 	for record := range v.OperatorChanges(1) { // operator sets are numbered from 1

@@ -118,7 +118,7 @@ func (p *Permit) Covers(requested *Permit) bool {
 }
 
 // String describes the change as a short verb phrase, such as "add client ci". The text is stored in
-// the replicated state, for example in errors, so it must not change.
+// the replicated state, for example in audit records, so it must not change.
 func (p *Permit) String() string {
 	switch {
 	case p.Client != nil && p.Before == nil:
