@@ -17,9 +17,9 @@ import (
 // shares. A PKCS #11 token that its owner has initialised retains its PIN and the objects of other
 // programs. The caller must have made sure that no key is lost; see [Device.CheckSafeToErase].
 //
-// Initialise consumes an SO-PIN that an operator has entered. Unless the device is blank, it does not
-// send one that the device has rejected before. It calls beforeErase immediately before it sends the
-// command. If it fails without having called beforeErase, the device has not been erased.
+// Initialise consumes an SO-PIN that an operator has entered. It sends the SO-PIN only if
+// [RejectedPINs.SendIfSafe] allows it. It calls beforeErase immediately before it sends the command.
+// If it fails without having called beforeErase, the device has not been erased.
 func (d *Device) Initialise(ctx context.Context, label string, shares int, beforeErase func()) error {
 	// A fenced node was left out of a recovery, and may hold the only copy of a key.
 	if err := d.node.FencedErr(); err != nil {

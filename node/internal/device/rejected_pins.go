@@ -13,6 +13,7 @@ import (
 	"sync"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -144,8 +145,8 @@ func (a pinAttempt) samePIN(other pinAttempt) bool {
 // reports fewer than two remaining tries.
 //
 // The attempt is written to disk first, so that a wrong PIN is not sent twice even if the node
-// crashes before the device responds. The SO-PIN of a blank device is neither checked nor recorded,
-// because such a device adopts any SO-PIN.
+// crashes before the device responds. An SO-PIN that the device cannot reject is neither checked nor
+// recorded; see [cannotRejectSOPIN].
 func (r *RejectedPINs) SendIfSafe(
 	ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret, send func() error,
 ) error {
@@ -173,9 +174,20 @@ func (r *RejectedPINs) SendIfSafe(
 	return err // the outcome is unknown, so the attempt remains on record
 }
 
+// cannotRejectSOPIN reports whether the device that info describes is blank and will not verify soPIN.
+//
+// Most blank devices adopt the SO-PIN that they are given. A PKCS #11 token, however, is also reported
+// as blank if it has an SO-PIN but no user PIN, and a wrong SO-PIN may then cost a try. An empty SO-PIN
+// costs none: it is the placeholder for a token that needs no SO-PIN, and is not sent.
+func cannotRejectSOPIN(info hsm.Info, soPIN *hsm.Secret) bool {
+	if info.State != hsm.Blank {
+		return false
+	}
+	return !devicekind.Named(info.Kind).ChecksSOPINWhenBlank || soPIN.Len() == 0
+}
+
 // checkMaySend returns an error if pin must not be sent to device. Otherwise it returns the attempt
-// to record before sending. The attempt is zero for the SO-PIN of a blank device, which adopts the
-// SO-PIN instead of checking it.
+// to record before sending. The attempt is zero for an SO-PIN that the device cannot reject.
 func (r *RejectedPINs) checkMaySend(
 	ctx context.Context, device hsm.Device, kind PINKind, pin *hsm.Secret,
 ) (pinAttempt, error) {
@@ -183,7 +195,7 @@ func (r *RejectedPINs) checkMaySend(
 	if err != nil {
 		return pinAttempt{}, err
 	}
-	if kind == SOPINKind && info.State == hsm.Blank {
+	if kind == SOPINKind && cannotRejectSOPIN(info, pin) {
 		return pinAttempt{}, nil
 	}
 	triesLeft, lastPINCorrect := readPINTries(ctx, device, kind)

@@ -79,15 +79,15 @@ func (d *Device) recordSOPINResult(err error) {
 }
 
 // EnterSOPIN stores a copy of soPIN for the next [Device.Initialise] or [Device.UnblockPIN]. It
-// refuses an SO-PIN that fails [hsm.CheckSOPIN] or, unless the device is blank, that the device has
-// rejected before. It does not send the SO-PIN, so success does not mean that the SO-PIN is correct.
+// refuses an SO-PIN that fails [hsm.CheckSOPIN] or that the device has rejected before, unless
+// [cannotRejectSOPIN] holds. It does not send the SO-PIN, so success does not mean that it is correct.
 func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	const action = "enter SO-PIN"
 	if err := hsm.CheckSOPIN(d.rawDevice, soPIN); err != nil {
 		return fmt.Errorf("node: SO-PIN: %w", err)
 	}
-	// A blank device adopts the SO-PIN that it is given, so earlier rejections do not apply.
-	if h := d.health.Load(); h != nil && h.Info.State != hsm.Blank {
+	// Earlier rejections do not apply to a device that adopts the SO-PIN that it is given.
+	if h := d.health.Load(); h != nil && !cannotRejectSOPIN(h.Info, soPIN) {
 		rejected, err := d.rejectedPINs.wasRejected(SOPINKind, h.Info.Serial, soPIN)
 		if err != nil {
 			return operr.Wrap(err, action)
