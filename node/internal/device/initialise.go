@@ -72,9 +72,12 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 
-	// Initialising normally sets the user PIN, so discard the earlier rejections. They are also
-	// discarded for a device that needs no SO-PIN, although it retains its PIN.
-	return d.rejectedPINs.clearUserPINs(d.querySerial(ctx))
+	// Initialising sets the user PIN, which makes the earlier rejections obsolete. A device that needs
+	// no SO-PIN retains its PIN, so the PINs that it has rejected are still wrong.
+	if hsm.NeedsSOPIN(d.rawDevice) {
+		return d.rejectedPINs.clearUserPINs(d.querySerial(ctx))
+	}
+	return nil
 }
 
 // markErased takes the device out of use until a probe finds a complete DKEK in it. The caller must

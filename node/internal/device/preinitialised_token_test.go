@@ -174,3 +174,20 @@ func TestAnOwnersTokenWithAWrongPIN(t *testing.T) {
 		c.Done(opened.ID)
 	})
 }
+
+// An owner's token retains its PIN when it is initialised, so a PIN that it has rejected is still wrong.
+func TestInitialisingAnOwnersTokenRetainsRejectedPINs(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m, token := nodetest.Start(t, 1).NewMember(), newOwnersToken()
+		m.Config.Device = token.token(ownersPIN)
+		m.Start()
+		d, wrongPIN := clustertest.DeviceOf(m.Node), clustertest.SecretOf("custodian:passwort")
+		_ = d.EnterPIN(t.Context(), wrongPIN)
+		clustertest.Must(t, d.Initialise(t.Context(), "label", 1, func() {}))
+		err := d.EnterPIN(t.Context(), wrongPIN)
+		if sent := token.wrong.Load(); sent != 1 || !errors.Is(err, node.ErrPINRejected) {
+			t.Errorf("the wrong PIN was sent %d times: %v", sent, err)
+		}
+	})
+}
