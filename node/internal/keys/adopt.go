@@ -323,11 +323,14 @@ func (k *Keys) findEarlierAdoption(ctx context.Context, slot hsm.Slot, ref strin
 		return nil, nil
 	}
 	view := k.node.View()
+	version, ok := view.Version(original.Key, original.N)
+	if !ok {
+		return nil, nil // a restore has dropped the version, and the slot table does not reflect that yet
+	}
 	key, ok := view.KeyByID(original.Key)
 	if ok && (ref == key.Name || ref == FormatVersionRef(key.Name, uint32(original.N))) {
 		return key, k.node.AwaitAudit(ctx)
 	}
-	version, _ := view.Version(original.Key, original.N)
 	return nil, operr.Wrap(duplicateKeyError(view, version), "adopt the object in slot %d", slot)
 }
 

@@ -157,3 +157,25 @@ func sameKey(f *clustertest.Fixture, m *nodetest.Member, live, other string) boo
 	}
 	return bytes.Equal(check, versions[1].Material.Check)
 }
+
+// Just after a restore, the slot table can still list an object as the copy of a version that the restore
+// has dropped. An adoption must then neither panic nor report that the object is adopted already.
+func TestAdoptingTheCopyOfADroppedVersion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Members[0]
+		f.Create(m, "k", hsm.ECDSAP256)
+		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
+		slot := strangers(f, hsm.ECDSAP256, clustertest.BlobOf(t, file))[0]
+		key, _ := m.View().Key("k")
+		dropped := &fsm.Version{Key: key.ID, N: 2}
+		clustertest.Must(t, clustertest.DeviceOf(m.Node).FinishAdoption(t.Context(), hsm.Object{Slot: slot}, dropped))
+		synctest.Wait()
+		for _, ref := range []string{"k@2", "other"} {
+			if _, err := m.AdoptAside(t.Context(), m.Self(), slot, ref); !errors.Is(err, fsm.NotFound) {
+				t.Errorf("adopting it as %s: %v", ref, err)
+			}
+		}
+	})
+}
