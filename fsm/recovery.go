@@ -43,14 +43,14 @@ type Recover struct {
 // only. Since applying it changes that state, it cannot be used twice.
 type RecoverStatement struct {
 	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
-	Incarnation uint64         `cbor:"2,keyasint"`           // new incarnation, above any that a member has seen
+	Incarnation uint64         `cbor:"2,keyasint"`           // new incarnation, above that of the state
 	Node        dkek.NodeID    `cbor:"3,keyasint"`           // member that performs the recovery
 	Lost        []dkek.NodeID  `cbor:"4,keyasint,omitempty"` // members to remove
 	Reason      string         `cbor:"5,keyasint,omitempty"`
 	State       dkek.Hash      `cbor:"6,keyasint"` // digest of the state to which the command applies
 
 	// Index and Term are the Raft log position that each node assigns to the command. Index is above
-	// any index that a member has seen. Both are zero if the command goes into a host program's log.
+	// the remaining members' logs. Both are zero if the command goes into a host program's log.
 	Index uint64 `cbor:"7,keyasint"`
 	Term  uint64 `cbor:"8,keyasint"`
 
@@ -69,8 +69,9 @@ type RecoverStatement struct {
 	// LogKey, if set, gives the statement a different purpose. Instead of a recovery, it authorises
 	// the host programs to use the named key for their own Raft log, even if the key is disabled or
 	// needs approvals, which cannot be obtained while that log is down. If the key has an approval
-	// rule, its approvers sign instead of the operators. Nodes check such a statement themselves.
-	// [Recover] rejects it, and its Incarnation is 0, which no state accepts.
+	// rule, its approvers sign instead of the operators. State is then a hash that identifies the key
+	// and the signers. Nodes check such a statement themselves. [Recover] rejects it, and its
+	// Incarnation is 0, which no state accepts.
 	LogKey string `cbor:"12,keyasint,omitempty"`
 }
 

@@ -13,9 +13,9 @@ import (
 // backup was made. It would also bring back the JWT issuer keys that a login had at that time, which
 // may have been replaced because they were stolen.
 //
-// To prevent this, each node saves the latest row of every client in a local file. A restore then
-// narrows each client in the backup: it reduces the client's access to what both the backup and the
-// later row allow. [NarrowedClient.Widens] describes the exceptions.
+// To prevent this, each node saves the latest row of every client in a local file. By default, a
+// restore from a backup file then narrows each client: it reduces the client's access to what both the
+// backup and the later row allow. [NarrowedClient.Widens] describes when a client can gain access.
 
 // Encode returns the deterministic CBOR encoding of the client's row, which is the form in which
 // [Backup.WithNarrowedClients] takes later rows.
@@ -102,8 +102,9 @@ func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
 }
 
 // narrowedTo returns a copy of c with the permissions that c and later have in common, the earlier
-// expiry, the stricter limits, the shorter session length, and the issuer keys of later. It returns c
-// itself if that changes nothing. An error means that the client cannot be narrowed and must be removed.
+// expiry, the limits that [stricterLimits] selects, the shorter session length, and the issuer keys of
+// later. It returns c itself if that changes nothing. An error means that the client cannot be narrowed
+// and must be removed.
 func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	narrowed := *c
 	narrowed.Verbs &= later.Verbs

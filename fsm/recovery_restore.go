@@ -26,11 +26,11 @@ type RestoreTerms struct {
 	Backup dkek.Hash `cbor:"1,keyasint"`
 
 	// Loses is the number of log entries that the restore discards: those after the backup's index,
-	// as far as they are known. A member that knows of more entries refuses to take part.
+	// as far as they are known. A member refuses to restore a backup file if it knows of more entries.
 	Loses uint64 `cbor:"2,keyasint"`
 
-	// Epoch is the highest epoch for which a member has a share or a proof. Future sharings get higher
-	// epochs, so that no number identifies two sharings.
+	// Epoch is the highest epoch for which the node that planned the restore has a share, a report or
+	// a proof. Future sharings get higher epochs, so that no number identifies two sharings.
 	Epoch uint64 `cbor:"3,keyasint"`
 
 	// Sharing, if not nil, is the hash of a sharing that became current after the backup was made.
@@ -98,8 +98,8 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 		return refuse(Conflict, "the sharing is not of the DKEK in force")
 	}
 
-	// The keys need the DKEK that was current at the time of the backup. If they had not yet been
-	// rewrapped after a rekey, they need the former DKEK instead.
+	// The keys need the DKEK that was current at the time of the backup. If a rewrap was due, some
+	// may still need the former DKEK, so the check is made for that DKEK instead.
 	neededKCV := atBackup.KCV
 	if former, ok := v.FormerSharing(); ok && v.RewrapDue() {
 		neededKCV = former.KCV

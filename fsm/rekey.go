@@ -13,7 +13,8 @@ import (
 //
 //  1. Deal: a reshare ceremony deals shares of a new DKEK. The holders retain their old shares.
 //  2. Rewrap: a ceremony gives each version a blob under the new DKEK (see RewrapTerms). Until it
-//     succeeds, a rewrap is "due", and the keys depend on the shares of the former DKEK.
+//     succeeds, a rewrap is "due", and the keys depend on the shares of the former DKEK. A cluster
+//     without keys skips this step.
 //  3. Reprovision: each device gets the new DKEK.
 //  4. Drop: DropFormer removes the blobs under the former DKEK.
 //  5. Retire: another reshare tells the holders to erase their shares of the former DKEK.
@@ -193,7 +194,7 @@ func (v *View) RekeyObstacles() (obstacles []*Error) {
 }
 
 // rewrapObstacles returns an error for each member whose device uses a blob format that cannot be
-// rewrapped (see [IsRewrappable]), and one more if any key versions are stored in such a format.
+// rewrapped (see [IsRewrappable]), and one more if any key versions have a blob in such a format.
 func (v *View) rewrapObstacles() (obstacles []*Error) {
 	isUnreadable := func(blobKind string) bool { return !IsRewrappable(blobKind) }
 	for member := range v.Members() {

@@ -240,7 +240,7 @@ func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.
 	updated.Former = &FormerBlob{KCV: formerKCV, Blob: formerBlob}
 	updated.Material.Blob = item.Blob
 	updated.Material.KCV = currentKCV
-	// Born records the first DKEK that wrapped the version, so later rekeys leave it unchanged.
+	// If Born is already set, it stands for a DKEK that may have wrapped the version even earlier.
 	if version.Born == (dkek.KCV{}) {
 		updated.Born = formerKCV
 	}

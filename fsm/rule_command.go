@@ -1,8 +1,8 @@
 package fsm
 
 // A key's approval rule ([KeyRule]) applies to the commands that enable or delete the key, and the
-// state machine refuses them without an approval. The functions in this file let a node find out
-// beforehand whether a command needs one, so that it can request the approval first.
+// state machine enforces it for them. The functions in this file let a node find out beforehand
+// whether a command needs an approval, so that it can request the approval first.
 
 // RuleKeyName returns the name of the key that a command enables or deletes, whether or not that key
 // has an approval rule. For any other command, and for a nil body, it returns "".

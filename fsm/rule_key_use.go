@@ -17,6 +17,8 @@ import (
 //  3. The caller consumes the approval. Before a cryptographic operation, the node records the
 //     input with a [KeyUsed] command. A command that enables or deletes the key consumes the approval
 //     itself, by calling [txn.consumeRuleApproval].
+//
+// The approvers can exempt a key that a host program needs for its log: see [RecoverStatement.LogKey].
 
 // KeyAction is an action on a key that a [KeyUse] can permit.
 type KeyAction string
@@ -49,7 +51,7 @@ func (a KeyAction) Verb() Verbs {
 }
 
 // KeyUse describes an action by one caller on one key. An approved ceremony of kind [CeremonyKeyUse]
-// permits that action until the approval is used up or the ceremony expires.
+// permits that action until the approval is used up, or the ceremony expires or is closed.
 type KeyUse struct {
 	// Key and Name identify the key.
 	Key  KeyID  `cbor:"1,keyasint"`

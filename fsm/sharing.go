@@ -50,7 +50,7 @@ type SharingRow struct {
 	// Hash is the [dkek.Sharing.Hash]. It is zero until all dealings are recorded.
 	Hash dkek.Hash `cbor:"6,keyasint"`
 	// KCV is the check value of the DKEK. It is copied from Plan when all dealings are recorded. If
-	// the plan has none, as for a newly generated DKEK, the first report sets it.
+	// the plan has none, as for a newly generated DKEK, the first report or a restore sets it.
 	KCV dkek.KCV `cbor:"7,keyasint"`
 
 	// Acks holds the holders' signed [AckStatement]s.

@@ -16,8 +16,9 @@ import (
 // but holders do not trust it: before erasing an older share, they check the signatures themselves
 // with [VerifyReports] and [VerifyAcks].
 
-// DeviceProof is the command that records a report by a recipient of a ceremony. The report is added
-// to the ceremony and, if it is about a staged sharing, to that sharing.
+// DeviceProof is the command that records a report by a recipient of a ceremony. A duplicate
+// changes nothing. A report about a staged sharing is also added to that sharing, unless the sharing
+// already has an equivalent one or has reached its limit of reports.
 type DeviceProof struct {
 	Signed Signed `cbor:"1,keyasint"` // a [ReportStatement], signed under [DomainReport]
 }
@@ -94,7 +95,7 @@ func isDuplicateReport(recorded []Signed, report *ReportStatement) bool {
 }
 
 // reportLimitReached reports whether recorded has no room for another report by the given node.
-// Each node has its own limit, so that it cannot crowd out the reports of the others.
+// Besides the overall limit, each node has its own, so that one node cannot crowd out the others.
 func reportLimitReached(recorded []Signed, id dkek.NodeID) bool {
 	count := 0
 	for _, signed := range recorded {

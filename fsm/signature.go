@@ -16,7 +16,7 @@ import (
 // are stored and forwarded in exactly the bytes that were signed. This file creates and verifies
 // those signatures.
 //
-// Each exported function that verifies or decodes has an unexported counterpart for use in
+// Each exported function here that verifies or decodes has an unexported counterpart for use in
 // commands, which returns *Error. The exported function converts a nil *Error to a nil error.
 
 // A Domain names the purpose of a signature. It is part of the signed bytes, so a signature that
@@ -82,8 +82,8 @@ func SignMessage(signer crypto.Signer, domain Domain, message []byte) ([]byte, e
 // ECDSA P-256 key, as a DER SubjectPublicKeyInfo. In the domains in which operators and approvers
 // sign, VerifyMessage also accepts the signatures of [SignPrehashed].
 //
-// The error is an [*Error]. Its code is [BadRequest] if the key is malformed or the signature is
-// too long, and [NotAllowed] if the signature is invalid.
+// The error is an [*Error]. Its code is [BadRequest] if the key is malformed or unsupported or the
+// signature is too long, and [NotAllowed] if the signature is invalid.
 func VerifyMessage(publicKey []byte, domain Domain, message, signature []byte) error {
 	if err := verifyMessage(publicKey, domain, message, signature); err != nil {
 		return err
@@ -151,8 +151,8 @@ func (s Signed) VerifyAndDecode(domain Domain, publicKey []byte, dst any) error 
 	return nil
 }
 
-// DecodeUnverified decodes the statement into dst without verifying the signature. A caller uses it
-// to find out who the signer claims to be, and thus which key to verify the signature with.
+// DecodeUnverified decodes the statement into dst without verifying the signature. A caller may use
+// it, for example, to find out who the signer claims to be, and thus which key to verify with.
 func (s Signed) DecodeUnverified(dst any) error {
 	if err := s.decodeUnverified(dst); err != nil {
 		return err
