@@ -29,8 +29,8 @@ type backingSnapshot struct {
 	corruptErr error          // wrapped by the error if a reread fails: ErrBackup or ErrCorruptSnapshot
 }
 
-// owningKeyID returns the ID of the key to which r belongs, if r is in one of the tables that a
-// partial view may omit rows from. For any other row, the boolean result is false.
+// owningKeyID returns the ID of the key to which r belongs, if r is a key or describes one of its
+// versions. For any other row, including a key's [Schedule], the boolean result is false.
 func owningKeyID(r row) (KeyID, bool) {
 	switch r := r.(type) {
 	case *Key:

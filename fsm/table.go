@@ -24,7 +24,7 @@ const (
 	TableCeremonies Table = 9  // open and closed ceremonies
 	TableKeys       Table = 10 // keys, without their versions
 	TableVersions   Table = 11 // key versions, with the wrapped keys
-	TableTombstones Table = 12 // destroyed key versions, and the nodes that have yet to erase them
+	TableTombstones Table = 12 // destroyed key versions, and the nodes that have yet to confirm that
 	TableCoverage   Table = 13 // which devices hold each key version
 	TableAborts     Table = 14 // aborted key creations whose objects have yet to be deleted from a device
 	TableRequests   Table = 15 // the results of recent requests, for recognising retries

@@ -67,7 +67,7 @@ func (p btreePage) locate(key string) (from, to int) {
 }
 
 // splice returns a new page in which the entries in the range [from, to) are replaced by the given
-// entries. The value of each new entry is its packed (CBOR-encoded) row, or empty if it has none.
+// entries. The value of each new entry is its packed field (see [storedRow]), which may be empty.
 func (p btreePage) splice(from, to int, entries []btreeEntry) btreePage {
 	dataBefore := p[p.offset(0):p.offset(2*from)]
 	dataAfter := p[p.offset(2*to):]

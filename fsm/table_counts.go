@@ -58,8 +58,8 @@ func (c VersionClass) Holders() iter.Seq[dkek.NodeID] {
 }
 
 // Census returns an iterator over the classes of key versions and the number of versions in each,
-// in no particular order. It does not scan the versions. In a view from [ReadBackupPartial], the
-// counts cover only the rows that were loaded.
+// in no particular order. It does not scan the versions. In a view from [ReadBackupPartial] or
+// [BackupSummary.Parts], the counts cover only the rows that were loaded.
 func (v *View) Census() iter.Seq2[VersionClass, int] { return maps.All(v.versionCounts.byClass) }
 
 // LiveKeys returns the number of keys that have at least one live version.
@@ -246,7 +246,7 @@ func (v *View) holdingsValidAfter() map[dkek.NodeID]uint64 {
 	return cutoffs
 }
 
-// baseVersionClass returns a class in which only the state of v and the properties of its wrapped
+// baseVersionClass returns a class in which only State, Adopted and the properties of v's wrapped
 // key are set.
 func baseVersionClass(v *Version) VersionClass {
 	class := VersionClass{

@@ -188,7 +188,8 @@ func (v *View) WeakVersions() iter.Seq[*Version] {
 }
 
 // TombstonesAwaiting returns an iterator over the tombstones of the destroyed key versions for
-// which node has yet to confirm that its device no longer holds them.
+// which node has yet to confirm that its device no longer holds them. It omits those for which an
+// operator has waived that confirmation.
 func (v *View) TombstonesAwaiting(node dkek.NodeID) iter.Seq[*Tombstone] {
 	return scanIndex[*Tombstone](v, TableTombstones, indexTombstonesByNode+string(node[:]), "")
 }

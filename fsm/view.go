@@ -24,8 +24,8 @@ type View struct {
 	// versionCounts holds statistics on the key versions. In the View that a [txn] embeds, they
 	// describe the state before the command.
 	versionCounts versionCounts
-	// unloadedRows is nil unless the view is partial, that is, has left some keys in a snapshot
-	// file to save memory. It then refers to that file. See [ReadBackupPartial].
+	// unloadedRows is the snapshot in which [ReadBackupPartial] or [Machine.RestoreFor] has left
+	// rows to save memory. It is nil in other views, even in those of [BackupSummary.Parts].
 	unloadedRows *backingSnapshot
 }
 
@@ -73,7 +73,8 @@ func (v *View) Digest() dkek.Hash {
 	return v.meta.digest()
 }
 
-// Count returns the number of rows in a table, or 0 if the table is unknown.
+// Count returns the number of rows in a table, or 0 if the table is unknown. In a partial view, it
+// includes the rows that were not loaded.
 func (v *View) Count(table Table) int {
 	if table > lastTable {
 		return 0

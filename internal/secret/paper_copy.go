@@ -95,8 +95,8 @@ func paperLineChecksum(line int, keyPart []byte) uint16 {
 	return uint16(crc32.Update(crc, crc32.IEEETable, keyPart))
 }
 
-// parsePaperCopy returns the key in a paper copy. Its errors identify the mistyped lines by number,
-// and do not quote them.
+// parsePaperCopy returns the key in a paper copy. Its errors report a wrong length or the numbers of
+// the mistyped lines, and do not quote the text.
 func parsePaperCopy(text []byte) (*Bytes, error) {
 	digits := extractPaperDigits(text)
 	defer Wipe(digits)

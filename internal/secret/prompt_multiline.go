@@ -11,9 +11,9 @@ import (
 // WithMultilinePrompt wraps source so that, if it prompts on the terminal, it reads several lines
 // instead of one. A source that does not prompt, such as a file, behaves as before.
 //
-// The prompt prints instructions and then reads one line for each label. After each line it calls
-// validate with all lines entered so far, each terminated by a newline. If the line is empty or
-// validate returns an error, the prompt prints the error and reads that line again.
+// The prompt prints instructions and then reads one line for each label. For each non-empty line it
+// calls validate with the accepted lines and the new one, each terminated by a newline. If the line
+// is empty or validate fails, the prompt prints an error and reads that line again.
 func WithMultilinePrompt(
 	source Source, instructions string, labels []string, validate func(input []byte) error,
 ) Source {

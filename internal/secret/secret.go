@@ -15,7 +15,7 @@
 // A Bytes has these properties:
 //
 //   - On Linux its memory is outside the Go heap, locked against swapping and excluded from core
-//     dumps. If locking fails, the memory is used anyway and [HasUnlockedMemory] reports it.
+//     dumps. If mapping or locking fails, it uses unlocked memory, and [HasUnlockedMemory] reports that.
 //   - fmt and log/slog print a placeholder for it. The JSON, gob, XML, CBOR and text encoders fail.
 //   - [Bytes.Wipe] overwrites its memory.
 //
@@ -56,7 +56,7 @@ type mapping struct {
 
 // New returns a secret of n zero bytes.
 //
-// On Linux each secret has its own memory pages, which isolates it from other secrets. A secret
+// On Linux each non-empty secret has its own memory pages, which isolates it from other secrets. It
 // therefore costs about four system calls, and at least one page (typically 4 KiB) of the
 // RLIMIT_MEMLOCK allowance. Thousands of secrets are fine if the limit permits. Beyond the limit, New
 // uses unlocked memory; see [HasUnlockedMemory].
@@ -173,8 +173,8 @@ func (b *Bytes) Equal(other *Bytes) bool {
 
 // Wipe overwrites and frees the secret and its [Alternatives].
 //
-// Wipe waits for With calls in progress to return. Calls that start while it waits already see an
-// empty secret. A second Wipe has no further effect, and may return before the first has finished.
+// Wipe waits for calls of b.With in progress to return. Calls that start during that wait already see
+// an empty secret. A second Wipe has no further effect, and may return before the first has finished.
 func (b *Bytes) Wipe() {
 	if b == nil {
 		return

@@ -33,10 +33,10 @@ const maxSourceSize = 4096
 // The returned Source normalises text, so that the secret does not depend on the editor that saved
 // it: it decodes UTF-16 and Latin-1, and strips a byte-order mark and surrounding white space.
 // Input that is blank or cannot be decoded loses at most a final line break. [Alternatives] returns
-// the text without this normalisation, if that differs. An empty secret is an error.
+// the input with at most that line break removed, if that differs. An empty secret is an error.
 //
 // secretName describes the secret in prompts and errors, for example "PIN". A user may have passed
-// the secret itself as spec, so errors redact spec in the same way as [RedactSource].
+// the secret itself as spec, so errors avoid quoting the parts of spec that may be a secret.
 func ParseSource(spec, secretName string) (Source, error) {
 	kind, arg, _ := strings.Cut(spec, ":")
 	switch {

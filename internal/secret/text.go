@@ -64,7 +64,7 @@ func mayBeRawSecretEndingInCR(input []byte) bool {
 // western Europe call "ANSI". In that case it wipes text. Otherwise it returns text unchanged.
 //
 // Text appears to be Latin-1 if it is not valid UTF-8, has no control characters other than tabs
-// and line breaks, and is at least two thirds ASCII.
+// and line breaks, and is at least two thirds ASCII, not counting surrounding white space.
 func decodeIfLatin1(text []byte) []byte {
 	nonASCII := 0
 	for _, c := range text {

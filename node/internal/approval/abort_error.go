@@ -21,8 +21,8 @@ func (e *AbortError) Error() string { return "node: ceremony: " + e.Detail }
 // has replaced it through a chain of rotations by the member id.
 //
 // Each rotation must be signed with the key that it replaces, so a malicious leader cannot forge a
-// chain. The result is false if part of the chain has been evicted from the membership history, which
-// retains [fsm.MaxMemberChanges] entries.
+// chain. The result is false if a rotation, or the entry that introduced the key from, has been evicted
+// from the membership history, which retains [fsm.MaxMemberChanges] entries.
 func HasRotationChain(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
 	current := from                             // the end of the chain so far
 	publicKeys := map[dkek.Fingerprint][]byte{} // the member's keys that the history has shown so far

@@ -11,7 +11,7 @@ import (
 
 // DualControl reports whether this node has pinned the dual control setting, that is, stored it on its
 // own disk. The node pins the setting when the pinned operators have signed a cluster policy with it, or
-// when a replicated state with the same operator set number shows it enabled. It unpins it only when
+// when a replicated state with the same operator set number shows it enabled. A member unpins it only when
 // the pinned operators have signed a policy without it, so a malicious leader cannot turn it off.
 func (p *PinnedOperators) DualControl() bool {
 	p.mu.Lock()

@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// A key's approval rule can require an approved ceremony for operations with the key, other than those
-// that need only the public key. Such a ceremony permits either one specific input, or a number of
+// A key's approval rule can require an approved ceremony for operations with the key, other than
+// encryption and verification. Such a ceremony permits either one specific input, or a number of
 // inputs that the requester chooses. The replicated state counts the inputs, but a malicious leader
 // could reset that count. Each node therefore verifies the approvals itself and, for a ceremony of the
 // second kind, also counts on its own disk the inputs that it has processed.
