@@ -4,7 +4,7 @@
 // The state machine checks approvals too, but a malicious Raft leader can send a node a forged state
 // with other operators, or without a key's approval rule. Each node therefore pins the operators and the
 // rules: it verifies their signatures and stores them on its own disk. Before it releases a share or
-// uses a key that has a rule, it verifies the approvals against these pinned copies.
+// performs an operation that needs approval, it verifies the approvals against these pinned copies.
 //
 // Start with [PinnedOperators], whose method [PinnedOperators.VerifyCurrentApproval] authorises the
 // ceremonies that move shares. [PinnedRules] does the same for the approval rules of individual keys.

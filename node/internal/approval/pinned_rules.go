@@ -323,7 +323,7 @@ func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, er
 }
 
 // needsPinning reports whether view may have rules or versions of the named key that are not in pinned,
-// which may be nil. It runs for each key operation, so it avoids scanning all versions where it can.
+// which may be nil. Key operations call it, so it avoids scanning all versions where it can.
 func needsPinning(pinned *pinnedRule, view *fsm.View, name string) bool {
 	rule := view.Rule(name)
 	if pinned == nil {
@@ -518,8 +518,8 @@ func (r *PinnedRules) keysWithRules(view *fsm.View) []string {
 }
 
 // restoreToLog proposes those rules in pinned that are missing from the replicated state, as they are
-// after a restore from an older backup. It first calls cancelPendingDeletions. It does nothing if the
-// state has the newest pinned rule, or one with a higher number.
+// after a restore from an older backup. Before proposing them, it calls cancelPendingDeletions. It does
+// nothing if the state has the newest pinned rule, or one with a higher number.
 func (r *PinnedRules) restoreToLog(ctx context.Context, pinned *pinnedRule) error {
 	newest := pinned.latest()
 	inState := r.node.View().Rule(newest.Name).Ref() // nil if the state has no rule for the key

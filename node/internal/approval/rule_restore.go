@@ -59,7 +59,8 @@ func (r *PinnedRules) IsRuleMissing(view *fsm.View, name string) bool {
 
 // predatesIncarnation reports whether rule was approved in an earlier incarnation than that of view. A
 // restore can explain why such a rule is missing. If a rule of the current incarnation is missing from an
-// up-to-date view, a leader has forged the state.
+// up-to-date view, something else has happened: a leader may have forged the state, or a host program may
+// have rolled back its log.
 func predatesIncarnation(view *fsm.View, rule *fsm.RuleRecord) bool {
 	cluster, ok := view.Cluster()
 	request, err := fsm.ParseCeremonyRequest(rule.Open) // the signed request that set the rule
@@ -82,8 +83,8 @@ func RuleNotRestoredError(name string) error {
 // the named key, if any. Unlike [PinnedRules.IsRuleMissing], it also covers a rule that requires no approval.
 //
 // If a missing rule is from an earlier incarnation, RestoreIfMissing tries to reinstate it, and returns
-// [RuleNotRestoredError] if it is still missing afterwards. No restore can explain the loss of a rule of
-// the current incarnation, so the error then has the code [fsm.NotAllowed].
+// [RuleNotRestoredError] if it is still missing afterwards. Any other missing rule cannot be reinstated,
+// and the error then has the code [fsm.NotAllowed].
 //
 // view must be up to date, since a stale view could lack a rule merely because it is stale.
 func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name string) error {

@@ -10,8 +10,8 @@ import (
 )
 
 // A VerifiedCeremony is a ceremony whose approvals this node has verified itself, against its pinned
-// operators and over the exact bytes of the ceremony request. A malicious Raft leader could mark any
-// ceremony as approved in the replicated state, so that mark alone must not cause a share to move.
+// operators and over the exact bytes that they signed. A malicious Raft leader could mark any ceremony
+// as approved in the replicated state, so that mark alone must not cause a share to move.
 type VerifiedCeremony struct {
 	Row         *fsm.Ceremony        // the ceremony in the replicated state; its outcome and progress are unverified
 	Request     *fsm.CeremonyRequest // parsed from Row.Open, the signed encoding of the request
@@ -215,8 +215,8 @@ func DealingPlanOf(request *fsm.CeremonyRequest) *dkek.Plan {
 }
 
 // ReleaseTranscript returns the bytes that identify one release of a share from holder to recipient. The
-// holder binds them into the encryption and the signature, so that its response is useless for any other
-// release. They are not transmitted: each side builds them from what it has verified itself.
+// holder's signature covers them, as does the encryption except in an escrow, so that the response is useless
+// for any other release. They are not transmitted: each side builds them from what it has verified itself.
 //
 // subjectHash is the hash of the sharing that the share belongs to. For a sub-share that a dealer sends to
 // a new holder, it is the hash of the dealing plan. For an escrow, see [VerifiedCeremony.EscrowTranscript].

@@ -13,10 +13,10 @@ import (
 // This file decides whether it is safe to activate a new sharing, that is, to make it the current one.
 //
 // A new sharing is staged once every holder has stored its share. The success of the create or
-// reshare that dealt it, or of a later drill, can then activate it, after which the holders erase
-// the shares that it replaces. A holder may have failed since it stored its share, so the holders
-// are queried once more just before the ceremony is closed. A holder is available if it responds
-// and can read its share.
+// reshare that dealt it, or of a later drill, can then activate it. Except in a rekey, the holders
+// then erase the shares that it replaces. A holder may have failed since it stored its share, so the
+// holders are queried once more just before the ceremony is closed. A holder is available if it
+// responds and can read its share.
 
 // succeedIfHoldersAvailable closes the ceremony as a success, with the given detail, if enough
 // holders of the staged sharing are available. Otherwise it returns nil and leaves the ceremony

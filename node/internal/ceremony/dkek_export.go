@@ -62,9 +62,9 @@ func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, e
 // is its partial encrypted under key. The key is derived from a password that the node never sees
 // (see [keyblob.NewShareKey]). The caller must wipe key.
 //
-// The release is recorded before the file is produced, and the audit trail records that caller has
-// fetched the file. While the export is open, ExportShare can be called again until this node's file is
-// recorded with [Manager.RecordFileWritten].
+// The release is recorded before the file is produced, and the node's audit sinks, if any, record that
+// caller has fetched the file. While the export is open, ExportShare can be called again until this
+// node's file is recorded with [Manager.RecordFileWritten].
 func (m *Manager) ExportShare(
 	ctx context.Context, caller local.Caller, key *hsm.Secret,
 ) (fsm.CeremonyID, []byte, error) {

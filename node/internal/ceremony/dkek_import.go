@@ -188,8 +188,8 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 	}
 	defer combined.Wipe()
 
-	// If this node is the only dealer, combined is the whole DKEK, and a wrong file can be detected
-	// now. With several dealers, that is not possible until the new shares are tested in devices.
+	// If this node is the only dealer, combined is the whole DKEK, and a known check value exposes a
+	// wrong file now. With several dealers, that is not possible until the new shares are tested in devices.
 	canCheckKCV := len(req.Plan.Dealers) == 1 && req.Plan.KCV != (dkek.KCV{})
 	if canCheckKCV && dkek.KCVOf(combined) != req.Plan.KCV {
 		return refuse(fsm.Conflict, "check value %v, and %v was approved: a share is missing, or is of another DKEK",

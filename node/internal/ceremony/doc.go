@@ -1,7 +1,7 @@
 // Package ceremony opens ceremonies and carries out this node's part in them.
 //
-// A ceremony is a sensitive action that needs signed approvals, usually from the operators. Most of
-// the code here serves the ceremonies that move shares of the DKEK (device key encryption key):
+// A ceremony is a sensitive action that normally needs signed approvals, usually from the operators.
+// Most of the code here serves the ceremonies that move shares of the DKEK (device key encryption key):
 //
 //   - A create generates or imports the DKEK, and deals its shares to the holders.
 //   - A reshare replaces all shares. In a rekey, it replaces the DKEK itself.
@@ -9,6 +9,7 @@
 //   - A drill tests shares and wrapped keys in a scratch device, which is erased afterwards.
 //   - An export writes the DKEK to share files, and an escrow deals shares of it to people.
 //   - A rewrap wraps the keys under the new DKEK after a rekey.
+//   - A key import brings in plaintext keys. It gathers shares if the keys are wrapped in the host's memory.
 //
 // The replicated state (package fsm) records each ceremony's request, approvals and progress. A
 // malicious Raft leader can forge that state, so it only tells a node when to act. Whether the node
@@ -23,7 +24,8 @@
 //
 //   - Before a share leaves this node, the node verifies the approvals against its pinned operators,
 //     commits a record of the release, and writes that record to its own disk.
-//   - A share that is sent to another node is encrypted to a key that the approved request names.
+//   - A share that is sent to another node is encrypted to the recipient key that the ceremony request
+//     names or, in an escrow, to the public key of a person.
 //   - A recipient's decryption key and a dealer's sub-shares are stored only in memory. If a restart
 //     destroys one that is still needed, the node closes the ceremony as lost. It never does so
 //     because another node claims to have lost something.

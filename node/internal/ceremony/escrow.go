@@ -296,8 +296,8 @@ func (m *Manager) committedEscrowSubShares(
 	return subShares, nil
 }
 
-// BuildEscrowFile returns the contents of the named person's escrow file, and records in the audit
-// trail that caller has fetched it. This node must be the person's writer. Until a file is recorded
+// BuildEscrowFile returns the contents of the named person's escrow file. The node's audit sinks, if
+// any, record that caller has fetched it. This node must be the person's writer. Until a file is recorded
 // with [Manager.RecordFileWritten], each call returns a different encryption of the same share.
 func (m *Manager) BuildEscrowFile(
 	ctx context.Context, caller local.Caller, id fsm.CeremonyID, name string,

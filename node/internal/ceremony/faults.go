@@ -41,8 +41,8 @@ import (
 //   - "points of no polynomial": in a create, it commits to inconsistent sub-shares, and then reports
 //     the check value that other nodes have found.
 //   - "another check value": in a create, it tries to be the first to report, with an invented value.
-//   - "another secret": in a reshare, it deals a random secret instead of its partial, and still
-//     reports the correct check value.
+//   - "another secret": in an ordinary reshare, it deals a random secret instead of its partial, and
+//     still reports the correct check value.
 //   - "another part for a person": in an escrow, it encrypts a sub-share that does not match its
 //     commitment.
 const misbehaviourEnv = "KEYCUSTODIAN_LIE"
@@ -131,7 +131,7 @@ func (n *maliciousNode) handleEscrow(
 //
 //   - "dealt": the node has generated its sub-shares, but has not yet committed their hashes.
 //   - "acknowledged": the node has stored its new share, and has committed an acknowledgement.
-//   - "gathered": the node has collected shares, and is about to combine them.
+//   - "gathered": the node has collected the shares of a quorum.
 func (m *Manager) misbehaveAtFailpoint(ctx context.Context, failpoint string) error {
 	switch currentMisbehaviour() + ", " + failpoint {
 	case "another secret, dealt":
@@ -343,8 +343,8 @@ func (m *Manager) replaceDealing(row *fsm.Ceremony, forged *dkek.SubShares) {
 }
 
 // reportCopiedKCV reports the check value from the replicated state as if this node's device had
-// computed it. In a reshare, that value is known in advance. In a create, it is known once another
-// node has reported it. If this node is a dealer in either, the error includes errSkipCombine.
+// computed it. It does not report while that value is unknown, as it is for a newly generated DKEK until
+// another node has reported. If this node is a dealer in a create or reshare, the error includes errSkipCombine.
 func (m *Manager) reportCopiedKCV(ctx context.Context) error {
 	report := func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
 		sharing, ok := m.node.View().Sharing(request.Plan.Epoch, request.Plan.Attempt)
