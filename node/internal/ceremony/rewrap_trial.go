@@ -38,7 +38,7 @@ type rewrapTrialKey struct {
 
 // requestRewrapTrial asks a member to run a trial in its scratch device. It returns messages for the
 // operators: an obstacle to the rekey if the trial or the call failed, and a warning for each key type
-// that the trial had to skip.
+// that the member reports as skipped.
 func (m *Manager) requestRewrapTrial(ctx context.Context, member *fsm.Member) (obstacles, warnings []string) {
 	ctx, cancel := context.WithTimeout(ctx, rewrapTrialTimeout)
 	defer cancel()

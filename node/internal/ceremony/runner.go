@@ -34,7 +34,7 @@ type runner struct {
 	// These fields carry results from one step to the next. Only the runner's goroutine uses them.
 	gathered       *gatheredShares // the shares received so far, or nil
 	gatheredFormer *gatheredShares // likewise for the former DKEK, in a rewrap
-	rejectedShares []string        // "holder: reason" for each invalid share that was received
+	rejectedShares []string        // "holder: reason" for each share that gatherShareFrom recorded as invalid
 	ownDevice      ownDeviceState
 	drillResult    *string // the summary of a drill; nil until all its reports are committed
 	keyImport      keyImportState
@@ -378,9 +378,9 @@ func (m *Manager) holdersWithoutProofDevice(view *fsm.View, req *fsm.CeremonyReq
 // gives each of them at least two provers.
 //
 // The exception is an odd number of holders with a bare majority as the threshold, which leaves the
-// last quorum with a single prover. The second prover of the first quorum then proves an extra quorum
-// instead. The extra quorum contains the last holder of the first quorum and the last holder of the
-// last quorum, and so can stand in for either.
+// last quorum with a single prover. Unless there is only one holder, the second prover of the first
+// quorum then proves an extra quorum instead. The extra quorum contains the last holder of the first
+// quorum and the last holder of the last quorum, and so can stand in for either.
 // With holders A to E and a threshold of 3, they prove ABC, ABD, ABE, ACE and ABD in that order,
 // where ACE is the extra quorum.
 func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {

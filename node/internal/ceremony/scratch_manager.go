@@ -51,11 +51,11 @@ var (
 			"configure a scratch device of the same kind here, or have it proven at a node that has one; " +
 			"a software device also counts as hardware while it does not answer")
 
-	// errScratchBusy means that the scratch device was still in use after scratchLockTimeout.
+	// errScratchBusy means that the scratch device was still in use when lockAndOpen stopped waiting.
 	errScratchBusy = errors.New("node: the scratch device is in use for another proof: try again when that has ended")
 
-	// errScratchOwnerUnknown means that the node could not reach a quorum to confirm that the token is
-	// not a member's own device. Its text continues a message that begins with the token's name.
+	// errScratchOwnerUnknown means that the node could not confirm that the token is not a member's own
+	// device, typically for lack of a quorum. Its text continues a message that begins with the token's name.
 	errScratchOwnerUnknown = errors.New("is not used until this node knows that it is no member's device: " +
 		"try again when this node reaches the others")
 )

@@ -54,7 +54,8 @@ func (m *Manager) latestViewIfSuperseded(ctx context.Context, view *fsm.View) (*
 // changed since view, the result advises opening the ceremony again. Otherwise the result is err.
 //
 // The request cannot be retried automatically. Its recipients have signed statements that name the
-// ceremony's ID and the sharing, and a recipient signs only one such statement for each ID.
+// ceremony's ID and the sharing, and a recipient that is asked again for the same ID normally returns
+// the same statement.
 func (m *Manager) explainConflict(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, err error) error {
 	stateErr, ok := errors.AsType[*fsm.Error](err)
 	if !ok || stateErr.Code != fsm.Conflict || req.Source == (fsm.SharingRef{}) {

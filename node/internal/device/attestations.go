@@ -53,7 +53,7 @@ type AttestationStore struct {
 
 	cardReadLock     wait.Lock         // guards the following two fields
 	lastReadSerial   string            // serial number of the last card that saveFromCard has read
-	unsavedCardFiles map[string][]byte // files read from that card, until they are saved to disk
+	unsavedCardFiles map[string][]byte // files from the last read of a card, until they are saved to disk
 
 	// commitLock keeps a key creation and the background task from proposing the same statement.
 	commitLock wait.Lock
@@ -164,10 +164,9 @@ func (a *AttestationStore) warnUnusableFile(name string, err error) {
 	a.node.Logger().Warn("device: a file with an attestation cannot be used", "file", name, "reason", err)
 }
 
-// saveFromCard saves the statements that exist only in the card, whose serial number is given. Older
-// releases left statements there, and they would be lost with their keys. It is therefore called
-// before a key is deleted or the card is erased. The card is not read again unless it was
-// unavailable or ctx ended during the read.
+// saveFromCard saves the statements that exist only in the card, whose serial number is given. They
+// would be lost with their keys, so it is called before a key is deleted or a card with a DKEK is
+// erased. It does not read the card that [AttestationStore.readCardFiles] last recorded as read.
 //
 // It returns an error if the statements cannot be written to disk, or if ctx is done. A failure of
 // the card is only logged, because keys must remain usable and a faulty card must remain erasable.

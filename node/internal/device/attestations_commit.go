@@ -126,8 +126,8 @@ func (a *AttestationStore) processPending(ctx context.Context, view *fsm.View) (
 // commitOrRemove commits the saved statement of a live version. It removes the statement of a destroyed
 // version, provided that this node generated the version or that it was imported.
 //
-// It returns nil if there is nothing to do: there is no usable statement, the cluster already has
-// it, or the cluster would not accept it from this node.
+// It returns nil if there is nothing to do, for example because there is no usable statement, the
+// cluster already has it, or the cluster would not accept it from this node.
 func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) error {
 	public := v.Material.Public
 	createdHere := v.Material.Maker == a.node.ID() // generated or imported by this node
@@ -178,9 +178,9 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 	return err
 }
 
-// isSignedByAnotherCard reports whether a statement does not name the card of its certificate chain
-// as its signer. This happens because other programs copy a key's statement into every card into
-// which they unwrap the key.
+// isSignedByAnotherCard reports whether a statement names no signer, or another one than the card of
+// its certificate chain. The latter happens if another program copies a key's statement into a card
+// into which it unwraps the key.
 func isSignedByAnotherCard(attestation *hsm.Attestation) bool {
 	_, err := cvc.CheckStatement(attestation.Statement, attestation.Chain)
 	return errors.Is(err, cvc.ErrNotAttested)

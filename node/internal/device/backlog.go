@@ -12,7 +12,7 @@ import (
 )
 
 // A backlog is the work list of the [loader], the background task that loads keys into the device.
-// It contains the live (not destroyed) key versions that the device could hold, but that have not
+// It contains the live (not destroyed) key versions that the device could load, but that have not
 // yet been loaded and proven to work there.
 //
 // The backlog has one sorted queue for each combination of state and key type. The loader can thus

@@ -315,8 +315,8 @@ func (l *loader) mayBlockRekey(view *fsm.View) bool {
 }
 
 // needsCopiesUrgently reports whether v is a new version whose creator may still be waiting for
-// more devices to hold it. The loader evicts other keys only for such a version, and only once.
-// Otherwise, the key operations that clients request determine which keys a full device holds.
+// more devices to hold it. The loader evicts other keys only for such a version, until it has
+// loaded it once. Otherwise, key operations determine which keys a full device holds.
 func (l *loader) needsCopiesUrgently(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
 	required := RequiredCopies(view, key)
 	if required < 2 {

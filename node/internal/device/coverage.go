@@ -61,7 +61,7 @@ func (c *coverageChanges) recordIfDifferent(view *fsm.View, self dkek.NodeID, re
 	}
 }
 
-// popBatch removes up to limit pending changes, and returns them as the versions to add to and to
+// popBatch removes pending changes, and returns up to limit of them as the versions to add to and to
 // drop from the coverage of the node self. It discards changes that view already reflects, and
 // those of unknown or destroyed versions.
 func (c *coverageChanges) popBatch(view *fsm.View, self dkek.NodeID, limit int) (add, drop []fsm.VersionRef) {

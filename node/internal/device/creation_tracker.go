@@ -50,8 +50,8 @@ func (c *CreationTracker) isInFlight(request fsm.RequestID) bool {
 	return ok
 }
 
-// WasAttempted reports whether an attempt for the request is running, or an earlier attempt by this
-// process got as far as RecordAttempt and ended without seeing the request committed.
+// WasAttempted reports whether an attempt for the request is running, or the request was passed to
+// RecordAttempt but not yet to MarkResolved.
 func (c *CreationTracker) WasAttempted(request fsm.RequestID) bool {
 	return c.isInFlight(request) || c.hasUnresolvedAttempt(request)
 }
@@ -113,8 +113,8 @@ func (c *CreationTracker) RecordAttempt(request fsm.RequestID, isImport bool) (m
 	return isRetry && !wasImport && !isImport
 }
 
-// MarkResolved discards the record that RecordAttempt made. It is called once the request is known to
-// be committed.
+// MarkResolved discards the record that RecordAttempt made. An attempt calls it if it finds the
+// request committed after its proposal.
 func (c *CreationTracker) MarkResolved(request fsm.RequestID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -51,8 +51,8 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 
 	for batch := range slices.Chunk(due, fsm.MaxBatchItems/2) {
 		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		// An embedded node may use its host program's Raft log. This read fails if that log was
-		// restored from a backup, whose state could contain deletions that were cancelled later.
+		// An embedded node may use its host program's Raft log. This read fails if the node detects that
+		// the log was restored from a backup, which could contain deletions that were cancelled later.
 		_, err := r.node.LatestView(proposeCtx)
 		if err == nil {
 			_, err = r.node.ProposeAsSelf(proposeCtx, &fsm.Destroy{Items: batch})
@@ -95,8 +95,8 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 		return 0, nil
 	}
 
-	// An unusable device can neither delete nor list objects. A blank one is the exception: it is
-	// known to hold nothing, so the deletions can be confirmed.
+	// Nothing is deleted from an unusable device or confirmed for it. A blank one is the exception:
+	// it is known to hold nothing, so the deletions can be confirmed.
 	health := d.health.Load()
 	isBlank := health != nil && health.Info.State == hsm.Blank
 	if d.CheckUsable() != nil && !isBlank {
@@ -148,7 +148,8 @@ func (s *SlotTable) markDestroyed(ref fsm.VersionRef) {
 
 // collectDestroyed returns the destroyed versions that are known to be in the device: those passed to
 // markDestroyed, and those of which the device has a spare (a second copy). A version may be listed
-// more than once. It also discards the marks of versions that have left the device.
+// more than once. It also discards the marks of versions that are no longer listed as proven or
+// unproven.
 func (s *SlotTable) collectDestroyed(view *fsm.View) (versions []*fsm.Version) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
