@@ -315,6 +315,17 @@ func queryLogEnd(ctx context.Context, n *local.Node, peer transport.Peer) (replo
 	return end, err
 }
 
+// queryLogEndOfNonMember is like [queryLogEnd] for a peer that the transport does not accept as a member.
+// It uses a connection that carries only this query, so the peer gains no access to this node.
+func queryLogEndOfNonMember(ctx context.Context, n *local.Node, peer transport.Peer) (replog.LogEnd, error) {
+	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(peerQueryTimeout))
+	defer cancel()
+	peer.Addr = local.NormaliseAddress(peer.Addr)
+	var end replog.LogEnd
+	err := local.CallWith(ctx, n.Server().Peers().CallRemoved, peer, members.MethodLogEnd, local.Empty{}, &end)
+	return end, err
+}
+
 // isFromRunningPeer reports whether err, the result of a call, shows that the peer is running: it
 // either responded with an error, or proved its key and then did not admit this node.
 func isFromRunningPeer(err error) bool {

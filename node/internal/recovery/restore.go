@@ -639,12 +639,12 @@ func (s *StoppedNode) otherKnownMembers(view *fsm.View) []members.MemberIdentity
 const noRestoreTerm = 0
 
 // checkOldClusterStopped queries the other known members, and returns an error if any of them responds.
-// The transport calls only the node keys that this node knew when it last ran, so a member that only view
-// lists counts as stopped.
+// That includes the members that only view lists, which this node did not know when it last ran.
 //
 // Unless restoreTerm is noRestoreTerm, it tolerates members whose log ends in that Raft term or a later one.
 // They have already carried out the restore that begins at restoreTerm, and were started before this node.
-// restoredMemberRuns reports whether such a member responded.
+// restoredMemberRuns reports whether such a member responded. A member that only view lists does not count
+// for this result, because it may have been removed since, and its key stolen.
 func (s *StoppedNode) checkOldClusterStopped(
 	ctx context.Context, view *fsm.View, restoreTerm uint64,
 ) (restoredMemberRuns bool, err error) {
@@ -658,10 +658,15 @@ func (s *StoppedNode) checkOldClusterStopped(
 	for i, m := range others {
 		wg.Go(func() {
 			peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: m.Addr}
-			end, err := queryLogEnd(ctx, s.Node, peer)
+			isTrusted := s.Members.Directory.IsMember(peer.Fingerprint)
+			query := queryLogEnd
+			if !isTrusted {
+				query = queryLogEndOfNonMember
+			}
+			end, err := query(ctx, s.Node, peer)
 			isRunning := err == nil || isFromRunningPeer(err)
 			isRestored := err == nil && restoreTerm != noRestoreTerm && end.Term >= restoreTerm
-			restored[i] = isRestored
+			restored[i] = isRestored && isTrusted
 			if isRunning && !isRestored {
 				errs[i] = fmt.Errorf("%s answers at %s: "+
 					"if a majority of the members runs, the cluster lives and needs no restore; "+
