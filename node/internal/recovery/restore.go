@@ -723,8 +723,9 @@ func (s *StoppedNode) memberNotes(backup *fsm.Backup, lost, reinstated []dkek.No
 	notes = append(notes, fmt.Sprintf(
 		"carry the plan out at each of these, and start them: %d of %d voters have to run", voters/2+1, voters))
 
-	// A member that this node knew when it last ran, and that is not in the backup, presumably joined since.
-	if stored := s.Members.Directory.StartupList.Load(); stored != nil {
+	// A member that this node knew when it last ran, and that is not in the backup, joined since. That holds only
+	// if the stored list is newer than the backup. In an older list, it is a member that was removed before.
+	if stored := s.Members.Directory.StartupList.Load(); stored != nil && stored.Index > backup.Index {
 		for _, m := range stored.Members {
 			if _, ok := view.Member(m.Node); !ok {
 				notes = append(notes, fmt.Sprintf(

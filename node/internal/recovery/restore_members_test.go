@@ -76,3 +76,27 @@ func TestAMemberThatOnlyTheBackupListsCannotVouchForAStalePlan(t *testing.T) {
 		}
 	})
 }
+
+// A node whose member list is older than the backup does not mistake a removed member for a new one.
+func TestRestoreDoesNotReportARemovedMemberAsJoined(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		stale := c.Follower()
+		removed := c.Add()
+		virtualtime.Sleep(5 * time.Second) // the members store their member lists
+		stale.Crash()
+		operator := c.Operators[0].Public().Fingerprint()
+		clustertest.Must(t, c.Leader().ProposeAs(t.Context(), operator, &fsm.MemberRemove{Node: removed.ID()}))
+		<-removed.Done()
+		file := clustertest.Backup(t, c)
+		settled(c)
+
+		plan, err := clustertest.PlanRestore(t, c, stale, file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.Must(t, err)
+		if notes := strings.Join(plan.Notes, "\n"); strings.Contains(notes, "joined after the backup") {
+			t.Errorf("the plan's notes are:\n%s", notes)
+		}
+	})
+}
