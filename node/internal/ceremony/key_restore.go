@@ -25,7 +25,7 @@ import (
 // a summary for the operators, which may be empty.
 type keyTest func(ctx context.Context, d *scratchDevice, view *fsm.View) (string, error)
 
-// restoreAnyKey is a [keyTest] that passes as soon as one key is restored, which proves that the
+// restoreAnyKey is a [keyTest] that passes as soon as one key is restored, as evidence that the
 // device has the right DKEK. It also passes if no live key version is wrapped under that DKEK.
 //
 // The test is needed if the shares may come from share files. The check value has only 64 bits, so a
@@ -72,7 +72,7 @@ func noKeyRestoredError(err error) error {
 		"no key comes back under these shares, though their check value is right: nothing has changed: %v", err)}
 }
 
-// deviceFaultError wraps an error that was caused by the device and not by the shares or the key.
+// deviceFaultError wraps an error other than the rejection of a key, typically a fault of the device.
 // The result does not make the ceremony fail, so the step is retried.
 func (d *scratchDevice) deviceFaultError(err error) error {
 	return fmt.Errorf("node: scratch device %s failed while a key was restored in it: %w", d.name(), err)

@@ -161,7 +161,7 @@ func (r *runner) changeDKEKInPlace(ctx context.Context, request *fsm.CeremonyReq
 	})
 }
 
-// withCombinedDKEK combines the shares of quorum in this host's locked memory, verifies that the DKEK
+// withCombinedDKEK combines the shares of quorum in this host's memory, verifies that the DKEK
 // has the check value wantKCV, and passes it to use. The DKEK is wiped when use returns.
 func withCombinedDKEK(
 	gathered *gatheredShares, quorum []dkek.NodeID, wantKCV dkek.KCV, use func(*dkek.Secret) error,

@@ -7,13 +7,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// refuseLostDevices returns an error if a ceremony would load a DKEK into a device that an operator
+// refuseLostDevices returns an error if a ceremony that releases shares targets a device that an operator
 // has recorded as lost, and that a thief may therefore have had. Such a record can be false, so the
 // approvers can override it with a marker in the request's reason (see [safety.LostDevices.Check]).
 //
 // The node that opens the ceremony calls refuseLostDevices. Each holder calls it again before it
-// releases a share, because the loss may be recorded after the opening, and because the opener may
-// run an older version of the program without this check.
+// releases a share to a recipient, because the loss may be recorded after the opening, and because the
+// opener may run an older version of the program without this check.
 //
 // Each member reports its own device's serial number. The check therefore prevents mistakes, but
 // does not stop a compromised member that reports a false one.
@@ -47,7 +47,7 @@ func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
 		return nil
 	}
 
-	// Each recipient states which device it will use: its own device or its scratch device.
+	// Each recipient states which device it will use, if any: its own device or its scratch device.
 	for _, signed := range request.Recipients {
 		var recipient fsm.RecipientStatement
 		if err := signed.DecodeUnverified(&recipient); err != nil {

@@ -20,12 +20,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. An
-// OpenX method supplies a fill function, which sets the fields of the ceremony request that are
+// This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. Its
+// caller supplies a fill function, which sets the fields of the ceremony request that are
 // specific to its kind. An open ceremony then waits for approvals, and is carried out by a [runner]
 // on each node.
 
-// Options holds the settings of a ceremony to be opened. Every field is optional.
+// Options holds the settings of a ceremony to be opened. Every field is optional, except for
+// Threshold in an escrow.
 //
 // It is converted from the public type node.CeremonyOptions, so the two must have the same fields.
 type Options struct {
@@ -54,7 +55,7 @@ type Options struct {
 
 	// Sharing, in a drill, is the sharing to test. Zero means the current one.
 	Sharing fsm.SharingRef
-	// Sample, in a drill, is the number of key versions to test. 0 means defaultDrillSampleSize.
+	// Sample, in a drill, is the maximum number of key versions to sample. 0 means defaultDrillSampleSize.
 	Sample int
 
 	// NewDKEK, in a provision during a rekey, loads the new DKEK even if the keys have yet to be
@@ -69,7 +70,7 @@ type Options struct {
 	AcceptOutage, AllowCollection bool
 }
 
-// defaultDrillSampleSize is the number of key versions that a drill tests if [Options.Sample] is 0.
+// defaultDrillSampleSize is the size of a drill's sample of key versions if [Options.Sample] is 0.
 const defaultDrillSampleSize = 10
 
 // OpenCreate opens the ceremony that generates the cluster's first DKEK, deals its shares, and
@@ -281,7 +282,7 @@ func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal,
 
 // Open opens a ceremony of the given kind. It builds a request from the latest replicated state,
 // calls fill to set the kind-specific fields, collects a signed entry from each recipient, and
-// signs and commits the request.
+// signs and commits the request. For a permit, fill also replaces the kind.
 //
 // If fill fails because a reshare has superseded the sharing in its view, Open may call it again
 // with a newer view and a new request.

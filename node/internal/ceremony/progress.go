@@ -110,8 +110,8 @@ func provisionProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyReque
 		return &api.Progress{Step: "gathering shares", Done: gathered, Total: source.Plan.Threshold}
 	}
 
-	// A drill of a staged sharing (one that is not current yet) reports on several quorums. If the
-	// sharing has become current meanwhile, such a drill is recognised by its several reports.
+	// A drill of a staged sharing (one that is not current yet) reports on each proof quorum. If the
+	// sharing has become current meanwhile, such a drill is recognised by having several reports.
 	total := 1
 	if source.Status == fsm.SharingStaged || len(row.Reports) > 1 {
 		total = len(dkek.ProofQuorums(&source.Plan))

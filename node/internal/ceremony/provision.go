@@ -47,7 +47,7 @@ func (r *runner) stepProvisionOrDrill(
 	return r.closeCeremony(ctx, fsm.OutcomeSuccess, r.describeRejectedShares())
 }
 
-// describeRejectedShares lists the holders that sent an invalid share, for the detail of the
+// describeRejectedShares lists the entries of r.rejectedShares, for the detail of the
 // ceremony's outcome. It returns "" if there are none.
 func (r *runner) describeRejectedShares() string {
 	if len(r.rejectedShares) == 0 {
@@ -118,7 +118,7 @@ func (r *runner) gatherAndLoadDKEK(
 // [provisionRecord], as deterministic CBOR.
 const provisionRecordFile = "filling"
 
-// A provisionRecord states whose shares were most recently loaded into this node's device.
+// A provisionRecord states whose shares this node most recently began to load into its device.
 //
 // The node's report must name that quorum, even if the node restarts between loading and reporting.
 // The releases in the replicated state do not identify it: a released share may have been rejected,
@@ -185,9 +185,9 @@ func (r *runner) runDrill(
 // proveDrillQuorums tests a sharing and a sample of the keys in the scratch device, and commits a
 // report for each quorum that it tests. It returns a summary of the sample's results.
 //
-// The current sharing is tested with any one quorum, and the drill fails if a key in the sample
-// cannot be restored. A staged sharing, which is not current yet, is tested with all of its
-// [dkek.ProofQuorums]. Keys of the sample that cannot be restored are then only listed in the
+// The current sharing is tested with any one quorum, and the drill fails if the device rejects
+// a key of the sample. A staged sharing, which is not current yet, is tested with all of its
+// [dkek.ProofQuorums]. Keys of the sample that the device rejects are then only listed in the
 // summary, so that a key that one member has fabricated cannot block the sharing. The drill still fails
 // if [restoreAnyKey] or one of the [runner.retirementKeyTests] does.
 func (r *runner) proveDrillQuorums(

@@ -21,8 +21,8 @@ import (
 // With [MethodPrepare], the opener obtains an entry from each recipient, that is, from each node
 // that is to receive shares or keys. An entry is a signed [fsm.RecipientStatement]. It names a new
 // encryption key and the device that the recipient will use. The entries become part of the
-// ceremony request, so the operators approve exactly where the secrets go. A recipient refuses to
-// provide an entry if it can already tell that the ceremony would fail.
+// ceremony request, so the operators approve exactly where the secrets go. A recipient may refuse
+// to provide an entry, for example if its device cannot take the DKEK.
 //
 // With [MethodShareState], a node finds out which holders could supply their shares at the moment.
 
@@ -159,8 +159,8 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 	if err := m.checkDeviceNeedsDKEK(ctx); err != nil {
 		return info, err
 	}
-	// Two kinds of device are not erased: one that already has the imported DKEK and other programs'
-	// objects, and one that can switch from the former DKEK to the new one in place.
+	// Two kinds of device are not erased: one that already has the imported DKEK and keys that are to
+	// be adopted, and one that can switch from the former DKEK to the new one in place.
 	if len(req.ImportedKCV) == len(dkek.KCV{}) && m.device.IsPreservedByImport(ctx, dkek.KCV(req.ImportedKCV)) {
 		return info, nil
 	}

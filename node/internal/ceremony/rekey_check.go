@@ -61,8 +61,8 @@ type RekeyCheck struct {
 	// Obstacles lists the problems that block the rekey, with advice on what to do.
 	Obstacles []string
 	// Writer and Checker are the members that would rewrap the keys and verify the result. They are
-	// zero if no rewrap lies ahead, if no members qualify, or if the command version is too low for a
-	// rekey. A single-member cluster has no Checker.
+	// zero if no rewrap lies ahead, if they cannot be selected, or if the command version is too low for
+	// a rekey. A single-member cluster has no Checker.
 	Writer, Checker dkek.NodeID
 	// Outages is the subset of Obstacles that operators can override by accepting that some keys
 	// are temporarily unavailable.
@@ -91,6 +91,8 @@ func (c *RekeyCheck) addOutageObstacles(facts safety.Facts, acceptOutage bool) {
 // CheckRekey reports what would block a new rekey, or the next step of one that is in progress.
 // writer and checker have the same meaning as in [Manager.OpenRewrap]. The check may erase scratch
 // devices, but does not modify the members' own devices.
+//
+// Step 5 is not checked. If only that step is left, it is reported as an obstacle to a new rekey.
 func (m *Manager) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
 	view, err := m.node.LatestView(ctx)
 	if err != nil {
@@ -105,7 +107,7 @@ func (m *Manager) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (
 	return check, cmp.Or(err, ctx.Err())
 }
 
-// checkNextRekeyStep determines from view which step of a rekey comes next, and checks that step.
+// checkNextRekeyStep performs the check of [Manager.CheckRekey] on one view.
 func (m *Manager) checkNextRekeyStep(
 	ctx context.Context, view *fsm.View, writer, checker dkek.NodeID,
 ) (check RekeyCheck) {
@@ -241,7 +243,7 @@ func (m *Manager) findRekeyObstacles(
 				"in which a rewrap could be tried: configure one (scratch)", kind))
 			continue
 		}
-		// A trial is slow and wears the device, so it runs only if nothing else blocks the rekey.
+		// A trial is slow and wears the device, so it runs only if no obstacle has been found so far.
 		if len(obstacles) == 0 {
 			trialObstacles, trialWarnings := m.requestRewrapTrial(ctx, candidates[0])
 			obstacles = append(obstacles, trialObstacles...)
