@@ -19,9 +19,8 @@ import (
 )
 
 const (
-	// probeInterval is the longest time between two probes of the device. A probe runs sooner after
-	// a change to the cluster, its sharings or its members, after a call of RequestProbe, and when
-	// the driver signals that the device was unplugged.
+	// probeInterval is the longest pause between two rounds of probeLoop. A round starts sooner after,
+	// for example, a change to the cluster, its sharings or its members, or a call of RequestProbe.
 	probeInterval = time.Minute
 
 	// probeRetryDelay is the delay after a probe to which the device did not respond. It doubles
@@ -159,6 +158,7 @@ func (d *Device) Capabilities() hsm.Capabilities { return d.token.Capabilities()
 func (d *Device) HasDerivedPINs() bool { return d.token.PINDerived }
 
 // Health returns the result of the last probe, or nil if no probe has completed yet.
+// [Device.Initialise] and [Device.ChangeDKEK] amend that result without a probe.
 func (d *Device) Health() *Health { return d.health.Load() }
 
 // IsHardware reports whether the last probe found something other than a software device. A device

@@ -37,7 +37,7 @@ func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, content SlotContent)
 }
 
 // isOtherKey reports whether a tagged object holds a different key than version, which the request in
-// its tag created. After a restore, a repeated request creates a second key. The object may then be
+// its tag created. After a restore, a repeated request can create a second key. The object may then be
 // the only copy of the first key, on which a client may rely.
 //
 // If the object has no public key to compare and the slot table cannot tell, an object from the
@@ -156,7 +156,7 @@ func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup ta
 	}
 
 	if !version.State.Live() {
-		// All objects of a destroyed version's request are deleted, so no proof is needed. Persist
+		// The object is either a duplicate or the destroyed key, so no proof is needed. Persist
 		// that the Destroy was applied, so that the node cannot restart from a log without it.
 		if err := r.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
 			d.slots.releaseUnknown(dup.slot)

@@ -62,8 +62,9 @@ func (d *Device) createWithEviction(
 	}
 }
 
-// Wrap returns the key in a claimed slot, wrapped under the DKEK. blobKind selects the format from
-// [hsm.Capabilities.BlobKinds], or is "" for the device's default.
+// Wrap returns the key in slot, wrapped under the DKEK. blobKind selects the format from
+// [hsm.Capabilities.BlobKinds], or is "" for the device's default. The caller must ensure that the
+// slot is not reused meanwhile, usually by claiming it.
 func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, blobKind string) ([]byte, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]byte, error) { return device.Wrap(ctx, slot, blobKind) })
 }

@@ -65,7 +65,7 @@ func (d *Device) HasDKEK(ctx context.Context, kcv dkek.KCV) bool {
 }
 
 // CheckNotLocked returns an error if the device is ready, but a problem with its PIN keeps the node
-// from logging in. It ignores all other failures.
+// from reading its DKEK status. It ignores all other failures.
 func (d *Device) CheckNotLocked(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {

@@ -64,7 +64,7 @@ type loader struct {
 	// full holds the key types that did not fit into the device, or anyKeyType if nothing fits.
 	full map[hsm.KeyType]fullObservation
 
-	wasFull         bool      // whether full had entries when this run began; reset by rebuildBacklog
+	wasFull         bool      // whether full had entries when this run began; reset by a rebuild or loadBacklog
 	storageFailedAt time.Time // last failure of the device's storage; zero after a successful load
 }
 
@@ -112,7 +112,7 @@ const anyKeyType hsm.KeyType = ""
 type LoadProgress struct {
 	Total  int // versions that are not destroyed, except those that this node is still creating
 	Done   int // versions that are loaded and proven
-	Failed int // versions that failed to load and will be retried; for a lack of room, see Room
+	Failed int // versions that failed to load and will be retried; for a lack of room or a conflict, see Room
 
 	// Unable counts the versions that the device cannot hold, because it does not support their key
 	// type or blob format, or because they have no blob under its DKEK. Other devices serve them.

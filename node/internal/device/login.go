@@ -17,7 +17,8 @@ import (
 // [RejectedPINs.SendIfSafe].
 
 var (
-	// ErrPINRejected indicates that a PIN was not sent because the device has rejected it before.
+	// ErrPINRejected indicates that a PIN was not sent because it counts as wrong: the device has
+	// rejected it or may have, or it was replaced by [Device.ChangePIN].
 	ErrPINRejected = errors.New("node: the device rejected this PIN before, so it was not sent again: " +
 		"enter the right one (device enter pin), or set a new one (device pin unblock)")
 
@@ -37,6 +38,7 @@ var (
 )
 
 // IsPINError reports whether err concerns a PIN, for example one that is missing, wrong or blocked.
+// It returns false for [ErrNoSOPIN] and [ErrPINDerived].
 func IsPINError(err error) bool {
 	for _, target := range []error{
 		ErrPINRejected, ErrPINLastTry, ErrNoPIN,
@@ -50,9 +52,9 @@ func IsPINError(err error) bool {
 	return errors.As(err, &wrongPINErr)
 }
 
-// RedactPINPath returns a form of err that is safe to log or display. If err is a failure to read a
-// secret from a file, the result omits the path, because the user may have configured the PIN itself
-// in place of the path. Other errors are returned unchanged.
+// RedactPINPath returns a form of err that is safe to log or display. If err wraps both
+// [hsm.ErrNoSecret] and an [fs.PathError], the result omits the path, because the user may have
+// configured the PIN itself in place of the path. Other errors are returned unchanged.
 func RedactPINPath(err error) error {
 	var pathErr *fs.PathError
 	if !errors.Is(err, hsm.ErrNoSecret) || !errors.As(err, &pathErr) {
@@ -104,8 +106,8 @@ func (d *Device) Login(ctx context.Context) error {
 	return nil
 }
 
-// fetchPIN returns the PIN that was entered or set since the node started, or else the PIN from the
-// configured source. The caller must wipe the result.
+// fetchPIN returns a copy of d.enteredPIN or, if that is nil, the PIN from the configured source.
+// The caller must wipe the result.
 func (d *Device) fetchPIN(ctx context.Context) (*hsm.Secret, error) {
 	if entered := d.enteredPIN.Load(); entered != nil {
 		return entered.Clone(), nil

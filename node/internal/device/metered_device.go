@@ -19,7 +19,7 @@ import (
 type meteredDevice struct {
 	hsm.Device
 
-	// observe is called after each operation, with the name under which it appears in the metrics.
+	// observe is called for each recorded operation, with the name under which it appears in the metrics.
 	observe func(operation string, failed bool, elapsed time.Duration)
 }
 

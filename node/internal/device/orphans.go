@@ -163,8 +163,8 @@ func (r *Reconciler) resolveOrphan(ctx context.Context, view *fsm.View, orphan t
 	return err
 }
 
-// deleteAborted deletes the objects of the requests that this node has aborted. For each request of
-// which the device then lists no object, it proposes an [fsm.AbortConfirm].
+// deleteAborted deletes the objects of the requests that this node has aborted and is no longer working
+// on. For each such request that then has no object in the device, it proposes an [fsm.AbortConfirm].
 func (r *Reconciler) deleteAborted(ctx context.Context) error {
 	var aborts []*fsm.Aborted
 	for abort := range r.node.View().Aborts() {

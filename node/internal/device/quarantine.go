@@ -19,14 +19,14 @@ import (
 // errContentUnknown is returned if the node cannot tell yet which keys are quarantined.
 var errContentUnknown = errors.New("node: the content of the device is not known")
 
-// QuarantinedKeys returns the keys in the device that a node created, but that are missing from the
+// QuarantinedKeys returns the quarantined keys that a node created, but that are missing from the
 // replicated state, up to [survey.MaxQuarantined]. Objects of other programs and of aborted requests
 // are not included, and a device without a complete DKEK counts as empty. It returns an error if it
 // cannot determine the contents of the device.
 //
 // If inspect is false, it only reads the [SlotTable], which is cheap. If inspect is true, it first
 // scans the device if the table is out of date. A device with a DKEK that is unknown to the cluster
-// has no valid table, and is then listed directly.
+// cannot be scanned, and is then listed directly.
 func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Quarantine, err error) {
 	if d.node.StateMayBeIncomplete() {
 		// The node is still catching up, so committed keys could appear to be missing.

@@ -13,9 +13,9 @@ import (
 )
 
 // An object in the device is quarantined ("kept aside" in messages) if the cluster cannot account for
-// it, for example because another program created it. The node leaves such an object untouched. This
-// file implements what an operator can do with it: delete it, or wrap it so that the cluster can
-// adopt it as a key.
+// it, for example because another program created it. The node deletes such an object by itself only
+// if it belongs to an aborted request or a destroyed version (see matchRequest). This file implements
+// what an operator can do with it: delete it, or wrap it so that the cluster can adopt it as a key.
 
 // reasonForeign is the reason shown for a quarantined object that has no valid [ObjectTag], the mark
 // that a node puts on the objects it creates.
@@ -29,9 +29,8 @@ func notQuarantinedError(slot hsm.Slot) error {
 // would be lost if the device were erased. It may compute MACs or signatures in the device to
 // identify keys.
 //
-// It does not need the [SlotTable], so it also works for a device without the cluster's DKEK, for
-// which the table is not valid. In such a device, the result serves as the list of quarantined
-// objects.
+// It does not need the [SlotTable], so it also works for a device without the cluster's DKEK, which
+// cannot be scanned. In such a device, the result serves as the list of quarantined objects.
 func (d *Device) findOnlyCopies(
 	ctx context.Context, view *fsm.View, objects []hsm.Object,
 ) (onlyCopies []QuarantinedObject) {
