@@ -82,7 +82,7 @@ type pinAttempt struct {
 	Rejected bool `json:"rejected"`
 
 	// TriesLeft is the number of tries that remained before the attempt, or -1 if the device does not
-	// report it.
+	// report it. It is meaningful only if Rejected is false.
 	TriesLeft int `json:"left"`
 
 	// lastPINCorrect is true if the device reported, before the attempt, that it had seen no wrong PIN
@@ -167,7 +167,7 @@ func (r *RejectedPINs) SendIfSafe(
 	case errors.As(err, &wrongPINErr):
 		saveErr := r.recordRejected(attempt)
 		return errors.Join(err, saveErr)
-	case err == nil || errors.As(err, &hsmErr): // any other hsm.Error means that no try was used
+	case err == nil || errors.As(err, &hsmErr): // any other hsm.Error means that this PIN cost no try
 		saveErr := r.removeAttempt(attempt)
 		return errors.Join(err, saveErr)
 	}
@@ -306,9 +306,8 @@ func (r *RejectedPINs) ClearUserPIN(serial string, pin *hsm.Secret) error {
 	return r.removeAttempt(attempt)
 }
 
-// clearUserPINs removes the attempts with user PINs for one device. It is called after that device
-// has been initialised or its PIN has been set. If the file cannot be read, clearUserPINs discards the
-// whole file.
+// clearUserPINs removes the attempts with user PINs for one device. It is called after that device's
+// user PIN has been set. If the file cannot be read, clearUserPINs discards the whole file.
 func (r *RejectedPINs) clearUserPINs(serial string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -18,8 +18,8 @@ import (
 // versions that have a blob (a wrapped key) under its own DKEK. Only devices with the current DKEK
 // generate keys.
 //
-// The rekey includes a rewrap, which gives every version a blob under the current DKEK and checks
-// that blob. Until the rewrap is complete, [fsm.View.RewrapDue] is true.
+// The rekey includes a rewrap, which gives every live version a blob under the current DKEK and checks
+// that blob. [fsm.View.RewrapDue] reports whether a rewrap is outstanding.
 
 // ErrRekey is returned if the device cannot create or load a key because a rekey is in progress.
 var ErrRekey = errors.New("node: the DKEK is being replaced")
@@ -176,12 +176,12 @@ func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 	return nil
 }
 
-// CheckCanReprovision returns an error if the device would have to be erased to receive a new DKEK,
-// and [Device.CheckInitPINs] or [Device.CheckSafeToErase] fails. It does not erase the device.
+// CheckCanReprovision returns an error if the device is ready, would have to be erased to receive a new
+// DKEK, and [Device.CheckInitPINs] or [Device.CheckSafeToErase] fails. It does not erase the device.
 func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {
-		// A missing or blank device is replaced in the usual way, and is no obstacle to a rekey.
+		// A device that is missing or not ready is replaced in the usual way, and is no obstacle to a rekey.
 		return nil
 	}
 	if _, canChange := d.rawDevice.(hsm.DKEKChanger); canChange && devicekind.Named(info.Kind).Software {

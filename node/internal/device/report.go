@@ -64,8 +64,8 @@ func (h *Health) failedToLogIn() bool {
 // deviceRow returns the description of the device for the replicated state. previous is the
 // description that the state has now, or nil.
 //
-// If the device is gone or locked, values such as its check value are copied from previous. Otherwise
-// a device that is merely unplugged would look like a different device.
+// If the device that previous describes is gone or locked, values such as its check value are copied
+// from previous. Otherwise a device that is merely unplugged would look like a different device.
 func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm.Device {
 	switch {
 	case h.Info.State == "" && previous != nil:
@@ -79,8 +79,8 @@ func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm
 	}
 
 	capabilities := d.token.Capabilities()
-	// Omit key types that are newer than the cluster's command version, because members that run an
-	// older release would reject the report.
+	// Omit key types that are newer than the cluster's command version, because the cluster would
+	// reject the report.
 	types := slices.DeleteFunc(slices.Clone(capabilities.Types), func(t hsm.KeyType) bool {
 		return !fsm.SupportsKeyType(view, t)
 	})

@@ -16,6 +16,7 @@ import (
 
 // membersWithDevice returns the members that last reported the device with the given kind and serial
 // number. It omits a member that reported the device as gone, since the device may have been moved.
+// An empty or all-zero serial number matches no member.
 func membersWithDevice(view *fsm.View, kind, serial string) (members []*fsm.Member) {
 	if strings.Trim(serial, "0") == "" {
 		return nil // some PKCS #11 modules give every token an empty or all-zero serial number
@@ -81,7 +82,7 @@ func ReplacedMember(request *fsm.CeremonyRequest) dkek.NodeID {
 	return request.Successor.Replaced
 }
 
-// SharedDeviceWarnings returns one warning for each device that several members have reported.
+// SharedDeviceWarnings returns one warning for each device for which membersWithDevice finds several members.
 func SharedDeviceWarnings(view *fsm.View) (warnings []string) {
 	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil {

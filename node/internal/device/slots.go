@@ -25,8 +25,8 @@ const (
 	minReservedSlots   = 64
 	reservationDivisor = 128
 
-	// evictionSampleSize is the number of idle keys that are compared to choose one for eviction.
-	// With no more idle keys than this, the choice is exactly the least recently used one.
+	// evictionSampleSize is the number of idle, evictable keys that are compared to choose one.
+	// With no more such keys than this, the choice is exactly the least recently used one.
 	evictionSampleSize = 64
 
 	// maxEvictRetries and evictRetryDelay are the number of attempts and the delay between them when
@@ -57,7 +57,7 @@ var errDeviceFull = errors.New("node: the device is full")
 // A SlotTable tracks what each slot of the device holds, and is the only allocator of slots. It is
 // filled by a scan, which lists the device's objects ([SlotTable.ScanIfNeeded]).
 //
-// An operation that adds or deletes an object first claims the slot, for example with
+// An operation that adds or deletes a key in a usable device first claims the slot, for example with
 // [SlotTable.Allocate]. It ends the claim by stating what the slot now holds: nothing
 // ([SlotTable.ReleaseEmpty]), a key ([SlotTable.RegisterKey]), another object, or unknown content.
 //
@@ -101,7 +101,7 @@ type SlotTable struct {
 	unknownCount    int                             // number of slots in slotUnknown
 	unproven        map[fsm.VersionRef]hsm.Slot     // the slots in slotUnproven, by version
 	pendingLoads    map[fsm.VersionRef]*pendingLoad // loads in progress
-	reserved        slotReservation                 // the slots in which this node may create objects
+	reserved        slotReservation                 // the slots that this node has reserved
 	fileErr         error                           // first damage found in the reservation file
 	free            []hsm.Slot                      // reserved slots that are empty, without duplicates
 	slotFreed       chan struct{}                   // closed and replaced to wake the waiters
@@ -207,7 +207,7 @@ func newSlotTable(d *Device) *SlotTable {
 	return s
 }
 
-// resetLocked clears the bookkeeping about the device's content. The caller is responsible for
+// resetLocked clears most of the bookkeeping about the device's content. The caller is responsible for
 // s.loaded and s.otherSlots.
 func (s *SlotTable) resetLocked() {
 	s.orphanCounts = make(map[fsm.RequestID]int)

@@ -23,7 +23,7 @@ import (
 // out of use, and its slot is claimed, which gives the evicting operation exclusive ownership. Then
 // the object is deleted from the device without the lock.
 
-// tryMakeRoom evicts a key if the device refused an object with deviceErr because it is out of
+// tryMakeRoom tries to evict a key if the device refused an object with deviceErr because it is out of
 // memory or holds a conflicting key. It reports whether it did, in which case the caller should
 // offer the object again.
 func (s *SlotTable) tryMakeRoom(ctx context.Context, deviceErr error) bool {
@@ -91,7 +91,7 @@ func isClashError(err error) bool {
 	return errors.As(err, &clash)
 }
 
-// evictConflicting evicts the conflicting key if deviceErr is an [hsm.ClashError]. If that key is in
+// evictConflicting tries to evict the conflicting key if deviceErr is an [hsm.ClashError]. If that key is in
 // use or being loaded, it waits for a limited time. It reports whether it evicted the key, in which
 // case the failed operation should be retried.
 func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool {

@@ -220,8 +220,7 @@ func (s *SlotTable) claimUnproven(ref fsm.VersionRef) (hsm.Slot, ObjectTag, bool
 	return slot, tag, true
 }
 
-// hasOrphan reports whether the device holds an orphan of request, that is, an object that was
-// created for request but has not been matched to a committed key.
+// hasOrphan reports whether the table has an object of request in the state slotOrphan.
 func (s *SlotTable) hasOrphan(request fsm.RequestID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

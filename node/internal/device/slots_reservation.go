@@ -19,13 +19,14 @@ const slotsFile = "slots"
 // not be written. The device was not changed.
 var ErrSlotReservation = errors.New("node: slots of the device cannot be reserved")
 
-// A slotReservation is the set of device slots in which this node may create objects. It is stored
-// as JSON in the reservation file.
+// A slotReservation is the set of device slots that this node has set aside for its objects. It is
+// stored as JSON in the reservation file.
 //
 // A device can contain objects from other programs or other nodes, which this node must not delete.
-// The node therefore writes a slot to the file before it first uses the slot, and treats an unknown
-// object in any other slot as someone else's. Slots are reserved in batches, from the lowest number
-// upwards, skipping those that are occupied.
+// The node therefore writes an empty slot to the file before it first uses the slot, and treats an
+// unknown object in any other slot as someone else's. Slots are reserved in batches, from the lowest
+// number upwards, skipping those that are occupied. The slot of an evicted key may be reused even if
+// it is not reserved.
 type slotReservation struct {
 	Format int    `json:"format"` // version of the file format; must be 1
 	Serial string `json:"serial"` // serial number of the device

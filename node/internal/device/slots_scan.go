@@ -17,7 +17,7 @@ import (
 // This file fills the [SlotTable] by scanning the device: it lists the objects and classifies each
 // one against the replicated state. A node stores an [ObjectTag] with every object that it creates.
 // The tag names the request that created the key, which leads to the key's version in the state. An
-// object that matches a version starts as unproven, and is proven before its first use.
+// object that matches a version must still be proven before its first use.
 //
 // Listing can be slow, so other operations continue during a scan, and the listing may be stale
 // when it arrives. Each entry of the table therefore carries a sequence number (changeSeq), and a
@@ -370,6 +370,7 @@ func publicKeyMayMatch(object hsm.Object, version *fsm.Version) bool {
 }
 
 // Summary returns a summary of the device's objects, or the zero value if the table is not valid.
+// The lists in the summary are sorted by slot.
 func (s *SlotTable) Summary() ObjectSummary {
 	stateIncomplete := s.device.node.StateMayBeIncomplete()
 	s.mu.Lock()
@@ -426,9 +427,9 @@ func (c *SlotContent) toQuarantinedObject(slot hsm.Slot) QuarantinedObject {
 	}
 }
 
-// An ObjectSummary summarises the content of a device. Its lists are sorted by slot.
+// An ObjectSummary summarises the content of a device.
 type ObjectSummary struct {
-	Slots    int // the table's capacity; 0 if the device has not been scanned
+	Slots    int // the table's capacity; 0 if the table is not valid
 	Loaded   int // proven keys
 	Unproven int // keys that are not proven yet, and spare copies of keys
 	Orphans  int // orphans and duplicates: this node's objects that are not, or not yet, a committed key

@@ -13,7 +13,8 @@ import (
 
 // This file manages the SO-PIN (security officer's PIN), which is needed to initialise the device
 // and to unblock its user PIN. The SO-PIN comes from a source in the device's URI (so-pin-source),
-// or an operator enters it. An entered SO-PIN is held in memory and is discarded when it is used.
+// or an operator enters it. A software device can also derive it from the seal secret. An entered
+// SO-PIN is held in memory and is discarded when it is used, but see [Device.RetainSOPIN].
 
 var (
 	// ErrNoSOPIN indicates that the SO-PIN is required, but none was entered and no source is
@@ -21,7 +22,7 @@ var (
 	ErrNoSOPIN = errors.New("the SO-PIN is needed: give the device's URI a so-pin-source, or enter it")
 
 	// ErrSOPINRejected indicates that an SO-PIN was not sent because the device has rejected it
-	// before. It also matches [ErrPINRejected].
+	// before, or may have. It also matches [ErrPINRejected].
 	ErrSOPINRejected = error(soPINError{ErrPINRejected,
 		"the device rejected this SO-PIN before, so it was not sent again: " +
 			"enter the right one (nodectl device enter so-pin)"})
@@ -79,8 +80,9 @@ func (d *Device) recordSOPINResult(err error) {
 }
 
 // EnterSOPIN stores a copy of soPIN for the next [Device.Initialise] or [Device.UnblockPIN]. It
-// refuses an SO-PIN that fails [hsm.CheckSOPIN] or that the device has rejected before, unless
-// [cannotRejectSOPIN] holds. It does not send the SO-PIN, so success does not mean that it is correct.
+// refuses an SO-PIN that fails [hsm.CheckSOPIN]. It also refuses one that the last probed device has
+// rejected before, unless [cannotRejectSOPIN] holds. It does not send the SO-PIN, so success does not
+// mean that it is correct.
 func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	const action = "enter SO-PIN"
 	if err := hsm.CheckSOPIN(d.rawDevice, soPIN); err != nil {

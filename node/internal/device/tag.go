@@ -15,7 +15,7 @@ const (
 	maxIncarnation = 1 << 32
 )
 
-// An ObjectTag is the metadata that a node stores with each object that it creates in a device.
+// An ObjectTag is the metadata that a node stores with each object that it creates in its own device.
 //
 // When the node later lists the device, the tag links the object to its key version in the
 // replicated state. If there is no such version, the incarnation and the index show whether the

@@ -12,7 +12,7 @@ import (
 )
 
 // A node writes a tag ([ObjectTag]) into every object that it creates in its device. An object
-// without a tag can nevertheless hold one of the cluster's keys, for two reasons:
+// without a tag can nevertheless hold one of the cluster's keys, for example because:
 //
 //   - Some cards overwrite the description of a key, which contains the tag.
 //   - When the cluster adopts another program's key, that program's object stays in the device.
@@ -237,7 +237,8 @@ func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
 //
 // Imported symmetric versions all record a MAC of the same message, so one MAC suffices to find a
 // match among them. A version that the cluster generated only records a MAC of a message of its own.
-// Those versions cost one MAC each, and are compared only if includeGenerated is set.
+// If includeGenerated is set and no imported version matches, it therefore goes on to compare the key
+// with the symmetric versions one by one, at the cost of one MAC each.
 func (d *Device) matchSymmetricKey(
 	ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType, includeGenerated bool,
 ) (importMAC []byte, match *fsm.Version, err error) {
@@ -285,10 +286,10 @@ func (d *Device) matchListedObjects(
 	return matches
 }
 
-// slotsForRequests finds this node's copies of the versions that the given requests created, and
-// returns the request for each of their slots. It relies on the table and not on tags, so it also
-// finds objects whose tag was overwritten. anyUntagged reports whether the table has no tag for one
-// of the slots.
+// slotsForRequests finds the loaded, unproven and spare copies of the versions that the given requests
+// created, and returns the request for each of their slots. It relies on the table and not on tags, so
+// it also finds objects whose tag was overwritten. anyUntagged reports whether the table has no tag for
+// one of the slots.
 func (s *SlotTable) slotsForRequests(
 	view *fsm.View, requests map[fsm.RequestID]bool,
 ) (requestBySlot map[hsm.Slot]fsm.RequestID, anyUntagged bool) {
