@@ -48,7 +48,8 @@ type ImportSpec struct {
 	// Disabled imports the version in the disabled state.
 	Disabled bool
 
-	// KeepNumber allows Version to be any unused number from 1 up. A missing key is created.
+	// KeepNumber allows Version to be any unused number that [fsm.View.FreeNumber] accepts. A missing
+	// key is created.
 	KeepNumber bool
 
 	// Reserved makes later rotations skip the version numbers up to and including it. It requires
@@ -91,8 +92,8 @@ func newFileSource(file *keyfile.Key) *importSource {
 // ImportKey imports the wrapped key in spec.File, with the same guarantees as [Keys.Create], and
 // returns the number of the new version. The caller must be an operator or the host program.
 //
-// If the file contains a certificate, ImportKey tries to store that too. A failure to do so is logged,
-// but does not fail the import.
+// If the file contains a certificate, ImportKey tries to store that too. The import succeeds even if
+// the certificate is not stored.
 func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSpec) (uint64, error) {
 	if err := k.CheckReady(); err != nil {
 		return 0, err
@@ -397,7 +398,7 @@ func checkImportable(view *fsm.View, source *importSource) error {
 }
 
 // checkAESSizeKnown guards against importing an AES key under the wrong size, after which no software
-// device could load it. A bare blob does not show whether its key has 192 or 256 bits, and a card
+// device could load it. A bare blob may not show whether its key has 192 or 256 bits, and a card
 // cannot tell either. So if this node's device is hardware and another member's device can tell, the
 // import is refused with the advice to use that member.
 //

@@ -25,7 +25,7 @@ import (
 )
 
 // Keys creates, manages and uses the cluster's keys on behalf of one node. It uses a slot of the
-// node's device only while it has allocated that slot, or has acquired the key in it.
+// node's device only while it has claimed that slot, or has acquired the key in it.
 //
 // A sealed node has no Keys. See [Keys.CheckReady].
 type Keys struct {

@@ -49,7 +49,8 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 		return nil, nil, err
 	}
 
-	// If the version is pending deletion, this records that a client still wants it.
+	// If the version is pending deletion, this records that the caller still wants it, unless the caller
+	// requested the deletion.
 	k.LastUses.LookedUp(caller, name, version)
 	return key, versions, nil
 }

@@ -18,14 +18,15 @@ import (
 // adopt.go).
 //
 // Stored ciphertexts refer to a version by name and number, so these should not be given to a
-// different key. Before a node creates a version, it therefore queries all members for lost versions
-// of the key. This is best effort: versions held only by members that do not respond are missed.
+// different key. After a restore or recovery, a node therefore queries the members for lost versions
+// of a key before it adds a new one. This is best effort: versions held only by members that do not
+// respond are missed.
 
 const (
 	// MethodLostVersions is the peer call that lists the lost versions of a key in a member's device.
 	MethodLostVersions = "key.lost"
 
-	// lostQueryTimeout is how long a node waits for the responses to MethodLostVersions.
+	// lostQueryTimeout is the timeout of MethodLostVersions, before it is scaled for slow networks.
 	lostQueryTimeout = 2 * time.Second
 
 	// lostSkipTTL is how long a member is not queried again after it timed out or reported no lost

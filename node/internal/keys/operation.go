@@ -160,7 +160,7 @@ func (k *Keys) wasRotated(ctx context.Context, name string, version uint64) bool
 }
 
 // wasHandledLocally reports whether result did not come from another member. If it did, that member
-// has entered the operation in its own operation log.
+// is responsible for counting the operation in its operation log.
 func (k *Keys) wasHandledLocally(result OperationResult) bool {
 	return result.Node == k.node.ID() || result.Node == dkek.NodeID{}
 }
@@ -186,7 +186,7 @@ func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, op Op
 
 // routeWithStartupRetry calls [Keys.routeOnce]. Just after the node has started or been unsealed, its
 // device appears to be absent until it has been probed. If op fails for that reason, the function
-// waits for the first probe and tries once more.
+// waits for the first probe and, if that completes in time, tries once more.
 func (k *Keys) routeWithStartupRetry(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	baseResult OperationResult) (OperationResult, error) {
 	unprobed := k.device.Health() == nil
@@ -219,7 +219,7 @@ func (k *Keys) routeOnce(ctx context.Context, caller local.Caller, auth *authori
 // An authorisedOp records that a caller has permission for an operation with a key version. It does
 // not imply that the approvals which rule requires have been given.
 type authorisedOp struct {
-	view    *fsm.View       // the state in which the permission was checked
+	view    *fsm.View       // the state in which key and version were found; also used for routing
 	key     *fsm.Key        // nil for a request for random bytes
 	version *fsm.Version    // nil for a request for random bytes
 	rule    *fsm.RuleRecord // nil if the operation requires no approvals
@@ -437,7 +437,7 @@ func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Opera
 			continue
 		}
 		if (errors.Is(err, hsm.ErrNoKey) || errors.Is(err, device.ErrWrongKey)) && attempt == 0 {
-			// Another program has emptied the key's slot, or put a different key there.
+			// Another program may have emptied the key's slot, or put a different key there.
 			dev.Slots().InvalidateKey(loaded)
 			continue
 		}

@@ -11,7 +11,7 @@ import (
 
 // AuditResult sends the record of a key operation to this node's audit sinks, if it has any. It
 // returns result and opErr, the outcome of the operation, once every required sink has accepted the
-// record.
+// record. A repeated refusal may be counted instead of being recorded.
 //
 // If the record cannot be written, AuditResult wipes result.Output and returns the audit error. It
 // then withholds opErr too, because even a failed decryption reveals something to the caller.
@@ -27,7 +27,7 @@ func (k *Keys) AuditResult(ctx context.Context, caller local.Caller, forwardedBy
 	return result, opErr
 }
 
-// auditOrWipeResults writes one audit record for each result, and waits once for the required sinks
+// auditOrWipeResults submits one audit record for each result, and waits once for the required sinks
 // to accept them all. If that fails, it wipes the outputs of all results. The other parameters are as
 // for [Keys.AuditResult].
 func (k *Keys) auditOrWipeResults(ctx context.Context, caller local.Caller, forwardedBy *fsm.Member, keyName string,

@@ -26,7 +26,7 @@ const (
 	// the delay of a record, and the number of results that are discarded if an audit sink fails.
 	auditChunkSize = 128
 	// minWorkPerWorker is the least amount of work that justifies starting a goroutine. The work is
-	// extrapolated from the first item, which takes longer than the others.
+	// extrapolated from the first item, which usually takes longer than the others.
 	minWorkPerWorker = 1500 * time.Microsecond
 )
 
@@ -100,8 +100,8 @@ func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
 	}
 }
 
-// needsApprovals reports whether the key has a rule that requires approvals for op. It serves to keep
-// a partial batch from opening an approval ceremony for each of its items.
+// needsApprovals reports whether the key has a rule that requires approvals, and op is not an
+// encryption. It serves to keep a partial batch from opening an approval ceremony for each of its items.
 //
 // It is not a security check, because each item is checked against the rule when it is performed. It
 // can therefore ignore errors, which the first item will report.
@@ -227,7 +227,7 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 		return auth, result, err
 	}
 
-	// Nothing is cached for a caller with limits, because they must count each item. Nor is anything
+	// Nothing is cached for a caller with limits, which may have to count each item. Nor is anything
 	// cached for the program that embeds this node, whose exemption for a log key (see [HostLogKeys])
 	// can lapse at any time.
 	if !limit.Applies(auth.view, caller) && caller.Kind != local.CallerSelf {

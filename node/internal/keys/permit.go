@@ -14,7 +14,8 @@ import (
 // Under dual control, some changes, such as adding a client or deleting a key early, need the approval
 // of several operators. An fsm.Permit describes one such change, and the operators approve it in a
 // permit ceremony. The state machine checks the approved permit and consumes it when it applies the
-// change. The code in this file opens the ceremony and waits for the approvals.
+// change. For a change to a device, the node consumes the permit with fsm.PermitUsed. The code in this
+// file opens the ceremony and waits for the approvals.
 
 // ProposeWithPermit calls propose, which must propose command. If the command needs a permit, it
 // obtains one with [Keys.AwaitPermit] first. It calls propose a second time if the first call reveals
@@ -98,7 +99,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 		if waitLeft <= 0 {
 			return permitPendingError(view, ceremony, permit, untilExpiry)
 		}
-		// The extra millisecond ensures that the ceremony counts as expired after the wait.
+		// Add a millisecond, because a ceremony counts as expired only after ceremony.Expires.
 		if err := k.awaitStateChange(ctx, changed, min(waitLeft, untilExpiry+time.Millisecond)); err != nil {
 			return fmt.Errorf("node: ceremony %v still waits for approvals: %w", ceremony.ID, err)
 		}

@@ -51,7 +51,7 @@ func (k *Keys) PolicyTerms(
 
 // checkPolicyChange rejects two harmful changes of a key's policy:
 //
-//   - Requiring more copies than there are eligible devices. The key could no longer be rotated.
+//   - Raising the number of copies above that of the eligible devices. The key could no longer be rotated.
 //   - Excluding a member from a key with which this node's host program may encrypt its own Raft log
 //     (see [HostLogKeys]). The members' host programs share that log, so the excluded member's program
 //     could no longer read it, and could not start.

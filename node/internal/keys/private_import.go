@@ -201,10 +201,10 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 	return slices.MaxFunc(candidates, func(a, b *fsm.Member) int { return preference(a) - preference(b) }), nil
 }
 
-// CheckImportApprovals verifies that an import ceremony has the approvals that the key's rule
-// requires. If the terms claim that the import needs no approvals ([fsm.ImportTerms.Alone]), it
-// verifies that claim instead. Because a malicious leader can forge view, it uses the rule and the
-// dual control setting that this node has pinned.
+// CheckImportApprovals verifies that an import ceremony has the approvals that the operator set and
+// the key's rule require. If the terms claim that the import needs no approvals ([fsm.ImportTerms.Alone]),
+// it verifies that claim instead. Because a malicious leader can forge view, it uses the operators, the
+// rule and the dual control setting that this node has pinned.
 func (k *Keys) CheckImportApprovals(view *fsm.View, ceremony *fsm.Ceremony, terms *fsm.ImportTerms) error {
 	// The versions do not exist yet, so the rule is looked up by name alone.
 	rule, err := k.rules.RuleFor(view, &fsm.Key{Name: terms.Name}, new(fsm.Version))

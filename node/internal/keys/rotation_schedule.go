@@ -25,8 +25,9 @@ const (
 	RotationGracePeriod = 6 * rotationTurnDuration
 )
 
-// SetRotationSchedule schedules the named key for automatic rotation, which is due when its newest
-// version is as old as interval. An interval of zero removes the schedule.
+// SetRotationSchedule schedules the named key for automatic rotation, which is normally due when its
+// newest version is as old as interval. No rotation is performed while that version is not enabled. An
+// interval of zero removes the schedule.
 func (k *Keys) SetRotationSchedule(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, interval time.Duration,
 ) error {
@@ -84,7 +85,7 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 		if _, failed := failedAt[key.ID]; failed {
 			continue
 		}
-		// MayRotate is false if the key has reached a limit on its versions.
+		// MayRotate is false if a limit on versions has been reached.
 		if !k.hasRotationTurn(view, key, schedule) || !view.MayRotate(key) {
 			continue
 		}
@@ -100,7 +101,7 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 }
 
 // currentLogTime estimates the log time that a command would get now, in Unix milliseconds. It is this
-// node's clock, but no earlier than the time in view, because log time does not go back.
+// node's clock, but no earlier than the time in view, because a slow clock does not set log time back.
 func (k *Keys) currentLogTime(view *fsm.View) int64 {
 	return max(view.Time(), k.node.Now().UnixMilli())
 }
