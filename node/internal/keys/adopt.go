@@ -246,8 +246,8 @@ func (k *Keys) widenAdoptedUsage(view *fsm.View, spec *ImportSpec, public []byte
 		spec.Legacy = spec.Type.Legacy()
 	}
 
-	// If the cluster was set up from a card with existing keys, the node has an inventory of that
-	// card. The owner of a key that allows ECDH may have data that only ECDH can decrypt.
+	// If the cluster was set up from a card with existing keys, that card's node has an inventory
+	// of it. The owner of a key that allows ECDH may have data that only ECDH can decrypt.
 	inventory, err := k.device.ReadInventory()
 	if err != nil {
 		return err
@@ -349,9 +349,9 @@ func HasImportedVersion(view *fsm.View, ref string) bool {
 	})
 }
 
-// explainWrapFailure adds context to an error from wrapping the object in slot. If the error means
-// that the device will not wrap the object under the cluster's DKEK, so that it cannot be adopted, the
-// result also tells the operator what to do instead.
+// explainWrapFailure adds context to an error from wrapping the object in slot, except to an
+// [fsm.NotFound]. If the error means that the device will not wrap the object under the cluster's DKEK,
+// so that it cannot be adopted, the result also tells the operator what to do instead.
 func (k *Keys) explainWrapFailure(slot hsm.Slot, err error) error {
 	if errors.Is(err, fsm.NotFound) {
 		return err

@@ -74,7 +74,7 @@ type CeremonyOpener func(ctx context.Context, options ApprovalOptions,
 
 // ruleActionByVerb maps each operation that is subject to approval rules to its action in a
 // ceremony. Verification and encryption are exempt: they either need only the public key, or
-// encrypt under a nonce that the device generates.
+// encrypt under a nonce that the caller cannot choose.
 var ruleActionByVerb = map[fsm.Verbs]fsm.KeyAction{
 	fsm.Sign:    fsm.ActionSign,
 	fsm.Decrypt: fsm.ActionDecrypt,

@@ -11,10 +11,11 @@ import (
 )
 
 // An attestation is a statement, signed by a card, that a key pair was generated inside that card.
-// If a card attests a key that the cluster generates, the card's node stores the attestation. That
-// of an imported key has to be supplied separately.
+// If a card attests a key that the cluster generates, the card's node stores the attestation. An
+// import does not store one, but it can be supplied separately.
 
-// AddAttestation stores the attestation of an imported version, without verifying its signature.
+// AddAttestation stores the attestation of a version, without verifying its signature. An operator may
+// do so only for a version that originates outside the cluster (see [fsm.Version.Foreign]).
 // ref is NAME@VERSION, or NAME for the newest version.
 func (k *Keys) AddAttestation(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, attestation hsm.Attestation,

@@ -12,7 +12,8 @@ import (
 // same signature, because either can be passed to [Keys.authoriseOrUsePublicKey].
 
 // checkAndChargeLimits returns an error if op would violate one of the caller's limits, and otherwise
-// counts op against them.
+// counts op against them. A request that consists of several operations is checked and counted as a
+// whole, with its first operation.
 //
 // An operation that requires approvals is only checked against the allowed hours, and is not counted.
 // Its caller repeats the request until it is approved, and the approval itself limits the number of

@@ -133,7 +133,7 @@ func (k *Keys) rotate(
 		return 0, operr.Wrap(local.BadRequest("rotate wants a key's name, without a version"), "rotate key")
 	}
 
-	// The retry of a committed rotation needs no new number, and succeeds even if the key has since
+	// The retry of a committed rotation needs no new number, and is not refused if the key has since
 	// been deleted.
 	_, isRetry := view.VersionByRequest(requestID)
 	if !isRetry && !view.TakesVersions(key) {

@@ -63,8 +63,8 @@ func fewerCopiesCommand(view *fsm.View, plan *versionPlan, copies int) string {
 }
 
 // suggestOtherDevices adds to err, the error from creating the planned version, the names of the other
-// members whose devices could generate the key. It returns err unchanged if there are none, if the
-// version is imported, or if this node's device is not the cause.
+// members whose devices are ready, have the current DKEK and support the key's type. It returns err
+// unchanged if there are none, if the version is imported, or if this node's device is not the cause.
 func (k *Keys) suggestOtherDevices(plan *versionPlan, err error) error {
 	if plan.source != nil {
 		return err

@@ -27,10 +27,10 @@ const (
 	// MethodForward is the peer RPC that performs a key operation in the receiving node's device.
 	MethodForward = "key.use"
 	// MethodBalancedForward is like [MethodForward], but the receiving node reports the load of its
-	// device, and may decline if the device is busy. Older releases do not support it.
+	// device, and may decline if the device is busy. Release 0.1.0 does not support it.
 	MethodBalancedForward = "key.pass-on"
-	// MethodDeviceLoad is the peer RPC that returns the load of the receiving node's device. Older
-	// releases do not support it.
+	// MethodDeviceLoad is the peer RPC that returns the load of the receiving node's device. Release
+	// 0.1.0 does not support it.
 	MethodDeviceLoad = "key.load"
 
 	// forwardTimeout is the base timeout of a forwarded operation. See [Keys.forwardTimeoutFor].
@@ -50,7 +50,7 @@ type ForwardRequest struct {
 	Scheme     string           `cbor:"8,keyasint,omitempty"` // an [hsm.Scheme]
 	RandomLen  int              `cbor:"9,keyasint,omitempty"` // number of bytes, if Verb is [fsm.Random]
 	// StateIndex is the log index of the state in which the forwarding node authorised the operation.
-	// The receiving node waits until it has applied that index.
+	// The receiving node normally waits until it has applied that index (see [Keys.awaitStateIndex]).
 	StateIndex uint64 `cbor:"10,keyasint,omitempty"`
 }
 

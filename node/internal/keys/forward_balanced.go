@@ -12,7 +12,7 @@ import (
 
 // To choose the fastest device for a key operation, a node needs to know the load of the other
 // members' devices. It learns that from their responses to forwarded operations, and by polling
-// members to which it is currently sending none. This knowledge can be out of date, so a forwarded
+// members that it avoids as slow or busy. This knowledge can be out of date, so a forwarded
 // operation can carry the cost of the best alternative, and a member whose hardware device would cost
 // more declines it. A cost is an estimated duration, weighted as described at [balance.Load.Cost].
 

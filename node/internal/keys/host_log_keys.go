@@ -22,14 +22,15 @@ const hostLogVerbs = fsm.Encrypt | fsm.Decrypt | fsm.Derive | fsm.MAC
 //
 // The node therefore protects the keys that the host has configured: it refuses to give them a rule
 // or a key policy that excludes a member, and to disable or delete their newest version. If the host has
-// configured none, the node observes which keys it uses, and protects those only from such a rule or
-// policy. If the host is locked out all the same, a signed exemption lets it use the key; see
+// configured none, the node observes which keys it may be using for its log, and protects those only from
+// such a rule or policy. If the host is locked out all the same, a signed exemption lets it use the key; see
 // [HostLogKeys.AddExemption].
 type HostLogKeys struct {
 	// configured has the key names from node.Config.LogKeys.
 	configured []string
-	// KeepStateCalled is set once the host has called node.Node.KeepState while the node is a member.
-	// That call saves the state for use before the log has started, which suggests that the log needs a key.
+	// KeepStateCalled is set once the host has called node.Node.KeepState while the node is a member
+	// that runs on the host's log. That call saves the state for use before the log has started, which
+	// suggests that the log needs a key.
 	KeepStateCalled atomic.Bool
 
 	// observed is the set of the names of keys that the host has used and may need for its log. It is
@@ -128,8 +129,8 @@ func (l *HostLogKeys) AddExemption(statement *fsm.RecoverStatement) {
 }
 
 // hasLogKeyExemption reports whether caller is the host, and a valid exemption lets it use the key
-// version with verb. An exemption lapses when its statement expires, or when the key, its rule or
-// the operators change.
+// version with verb. An exemption lapses when its statement expires, or when the key's rule or the
+// operators change. It does not apply to a destroyed version.
 func (k *Keys) hasLogKeyExemption(view *fsm.View, caller local.Caller, key *fsm.Key, version *fsm.Version,
 	verb fsm.Verbs) bool {
 	if !isHostLogOperation(caller, verb) || !version.State.Live() {
