@@ -30,8 +30,8 @@ func (n *Node) MarkSealed(err error) error {
 	return err
 }
 
-// MarkUnsealed records that the node is no longer sealed. All of the node's components must have
-// been constructed by then, because requests can reach them from that moment on.
+// MarkUnsealed records that the node is no longer sealed. Requests can reach the node's components
+// from that moment on, so they must have been constructed. The log is opened later.
 func (n *Node) MarkUnsealed() { n.sealedErr.Store(nil) }
 
 // SetSealSecret sets the node's seal secret. The node takes ownership of it. No method returns the
@@ -65,6 +65,6 @@ func (n *Node) FinishReseal(r *Resealer) error {
 	return nil
 }
 
-// WipeSealSecret erases the seal secret from memory, if the node has one. It is called at the end
-// of a shutdown, when no component needs the secret any more.
+// WipeSealSecret erases the seal secret from memory, if the node has one. It must not be called
+// while a component still needs the secret.
 func (n *Node) WipeSealSecret() { n.sealSecret.Load().Wipe() }

@@ -126,7 +126,7 @@ func CanSendV4Fields(view *fsm.View) bool {
 // RestoreProgress counts how many of the key versions that a device should hold have been loaded
 // into it. It is converted to api.Restored, and so must have the same fields.
 type RestoreProgress struct {
-	Total  int  `cbor:"1,keyasint"`           // versions that are not destroyed
+	Total  int  `cbor:"1,keyasint"`           // versions that are neither destroyed nor being created
 	Done   int  `cbor:"2,keyasint"`           // versions that are loaded and proven
 	Failed int  `cbor:"3,keyasint"`           // versions that failed to load, and will be retried
 	Unable int  `cbor:"4,keyasint,omitempty"` // versions with an unsupported type or format, or another DKEK

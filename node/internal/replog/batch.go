@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// maxBatchDelay is the longest time for which a command is queued before it is submitted to Raft. The
-// limit matters only if commits take longer than this, for example because members are far apart.
+// maxBatchDelay is how long a queued command waits for the commands in flight. The limit matters only
+// if commits take longer than this, for example because members are far apart.
 const maxBatchDelay = 5 * time.Millisecond
 
 // A commandBatcher groups concurrent proposals so that Raft commits them in batches. A whole batch
@@ -18,7 +18,7 @@ const maxBatchDelay = 5 * time.Millisecond
 // Raft batches only the few commands that arrive while the leader is writing to its log.
 //
 // If no command is in flight, a new command is submitted at once. Otherwise it is queued. The queue
-// is submitted when all in-flight commands have completed, or after maxBatchDelay at the latest.
+// is submitted when all in-flight commands have completed, or else after maxBatchDelay.
 //
 // F is the type of Raft's future for a command. It is a parameter so that tests can use their own.
 type commandBatcher[F raft.Future] struct {

@@ -6,9 +6,9 @@ import "github.com/hashicorp/raft"
 //
 // A Raft leader sends its commit index along with the next entry or, if there is none, when a timer
 // expires after 50 to 100 ms. A command that was proposed at a follower would take that much longer
-// to be applied there. So once the leader has no more commands in flight, it sends each follower a
-// commit notice: an AppendEntries request with no entries and the new commit index. Raft's timer
-// could have sent the same request, so followers need no special support for it.
+// to be applied there. So once the leader has no more commands in flight, it sends a commit notice
+// on each replication pipeline: an AppendEntries request with no entries and the new commit index.
+// Raft's timer could have sent the same request, so followers need no special support for it.
 
 // appliedIndexIfLeader returns this node's applied index, up to which the log is certainly committed,
 // if the node is the leader in the given term. It returns 0 if it is not, or if it has not yet applied

@@ -71,7 +71,7 @@ func (l *Raft) fastFailoverLoop() {
 
 // campaignIfLeaderExited handles the disconnect of a member during the given term. If that member is
 // the leader and its process has exited, it waits for this node's turn, and then campaigns unless an
-// election is already under way. It reports whether it campaigned.
+// election is already under way. It reports whether it called [Raft.campaign].
 func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, disconnected transport.Fingerprint) bool {
 	leader, hasLeader := l.Leader()
 	leaderFingerprint, ok := l.config.ExitDetector.MemberFingerprint(raft.ServerID(leader.ID))

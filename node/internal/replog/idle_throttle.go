@@ -29,11 +29,11 @@ type idleThrottle struct {
 	sendHeld        wait.Signal   // fired to send all held requests
 
 	mu sync.Mutex // guards the following fields
-	// responsive records whether each member accepted its last heartbeat in time, and has not
-	// rejected a request since.
+	// responsive records whether each member accepted its last request outside the pipeline, usually
+	// a heartbeat, in time, and has not rejected a request since.
 	responsive map[raft.ServerID]bool
 	// confirmedCommit is the commit index that each member has confirmed on its pipeline. The entry
-	// is deleted whenever Raft issues another request, so each hold needs a new confirmation.
+	// is deleted whenever Raft issues another request there, so each hold needs a new confirmation.
 	confirmedCommit map[raft.ServerID]uint64
 }
 

@@ -144,7 +144,7 @@ type Machine interface {
 type PeerClient interface {
 	// ForwardProposal calls [Log.ProposeAsLeader] on the leader. If the command was certainly not
 	// appended, for example because there was no connection, the error must wrap [ErrNotAppended].
-	// The log treats any other error as [ErrOutcomeUnknown], except for a [RefusedError] and
+	// A [Router] treats any other error as [ErrOutcomeUnknown], except for a [RefusedError] and
 	// [ErrHostRestored].
 	ForwardProposal(ctx context.Context, leader Peer, command []byte) (AppliedCommand, error)
 
@@ -188,7 +188,8 @@ var (
 	// ErrOutcomeUnknown means that a proposed command may have been appended, or may yet be.
 	ErrOutcomeUnknown = errors.New("outcome unknown: repeat the same request")
 
-	// ErrNoLeader means that no leader is known, or that the known leader cannot be reached.
+	// ErrNoLeader means that no leader is known, or that the known leader cannot be reached. The log
+	// of a host program also uses it if the leader's state is older than this member's.
 	ErrNoLeader = errors.New("no leader: a majority of the members is not in reach")
 
 	// ErrRemoved means that this node is no longer a member of the cluster.
@@ -208,6 +209,7 @@ var (
 )
 
 // A NotLeaderError is returned by a member that receives a request which only the leader can serve.
+// A newly elected leader may also return it until it has applied the entries of earlier terms.
 type NotLeaderError struct {
 	Leader Peer // the current leader; zero if none is known
 }
@@ -224,10 +226,10 @@ func (e *NotLeaderError) Is(target error) bool {
 	return target == ErrNotLeader || (target == ErrNoLeader && e.Leader == Peer{})
 }
 
-// ErrNotLeader matches every [NotLeaderError], including one that was received from another member.
+// ErrNotLeader matches every [NotLeaderError]. Unlike that type, it can be part of an RPC response.
 var ErrNotLeader = errors.New("this node does not lead")
 
 // ErrHostRestored means that the host program's log was rolled back, for example to a backup, so
-// that the node refuses changes. It matches a hostlog.HostRestoredError, including one that was
-// received from another member.
+// that the node refuses changes. It matches a hostlog.HostRestoredError. Unlike that type, it can be
+// part of an RPC response.
 var ErrHostRestored = errors.New("the host's log was put back")

@@ -56,9 +56,9 @@ func (l rollingDeadlineLayer) Dial(addr raft.ServerAddress, timeout time.Duratio
 
 // A rollingDeadlineConn is a connection that extends its deadline while a request makes progress.
 //
-// Raft sets a single deadline for a request and its response. Over a slow link, a large request
-// would miss that deadline on every attempt. A rollingDeadlineConn overrides it with a new deadline
-// for each chunk of the request, and another for the response.
+// Raft sets a deadline for a request as a whole. Over a slow link, a large request would miss that
+// deadline on every attempt. A rollingDeadlineConn overrides it with a new deadline for each chunk
+// of the request, and another for the response.
 type rollingDeadlineConn struct {
 	net.Conn
 	timeout time.Duration // the minimum time that each deadline allows
