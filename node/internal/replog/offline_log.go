@@ -27,7 +27,8 @@ type OfflineLog struct {
 	Logger        *slog.Logger
 }
 
-// ErrLogMissing means that the stores of an [OfflineLog] do not exist or are empty.
+// ErrLogMissing means that the stores of an [OfflineLog] are empty, or that their directory is missing
+// or cannot be examined.
 var ErrLogMissing = errors.New("it is gone")
 
 // keyCurrentTerm is the key under which Raft records its current term in the stable store.
@@ -72,8 +73,9 @@ func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 }
 
 // Replay restores the newest snapshot into machine, and applies all the entries that follow it,
-// whether or not they were committed. It calls onConfiguration with each Raft configuration that it
-// encounters, in order. It returns the end of the log, and Raft's stored current term.
+// whether or not they were committed. A log that has diverged from the snapshot is ignored. Replay
+// calls onConfiguration with each Raft configuration that it encounters, in order. It returns the end
+// of the log, and Raft's stored current term.
 //
 // Like [OpenRaft], Replay rejects stores that are damaged, that belong to another node or cluster, or
 // that end before the index in the [AppliedIndexFile].

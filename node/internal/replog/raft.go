@@ -87,10 +87,10 @@ type RaftConfig struct {
 	// must exit. It is called at most once, in its own goroutine. [Raft.Close] does not cause a call.
 	OnFatal func(error)
 
-	// HeartbeatTimeout is how long a follower waits to hear from the leader before it starts an
-	// election. It also serves as the election timeout. If it is shorter than the longest pause of a
-	// machine, the leader changes needlessly. The default is 500 ms, with which a silent leader is
-	// replaced in about a second.
+	// HeartbeatTimeout is how long the leader may be silent before a follower starts an election, which
+	// it does after a further random delay. It also serves as the election timeout. If it is shorter
+	// than the longest pause of a machine, the leader changes needlessly. The default is 500 ms, with
+	// which a silent leader is replaced in about a second.
 	HeartbeatTimeout time.Duration
 
 	// ExitDetector, if not nil, lets a follower notice that the leader's process has exited, and
@@ -101,12 +101,12 @@ type RaftConfig struct {
 	// must not exceed HeartbeatTimeout. The default is four fifths of HeartbeatTimeout.
 	LeaderLeaseTimeout time.Duration
 
-	// LeaderWaitTimeout is how long a request waits for a leader. The default is four times
-	// HeartbeatTimeout.
+	// LeaderWaitTimeout is the longest time that a request waits for a leader. The default is four
+	// times HeartbeatTimeout.
 	LeaderWaitTimeout time.Duration
 
-	// RequestTimeout limits a request whose context has no deadline. For the default, see
-	// [DefaultRequestTimeout].
+	// RequestTimeout limits a request whose context has no deadline. Regardless of any deadline, it also
+	// limits the wait to enqueue an entry in Raft. For the default, see [DefaultRequestTimeout].
 	RequestTimeout time.Duration
 
 	// SnapshotAfter is the number of new entries after which a snapshot is due. If it is 0, the
@@ -117,9 +117,9 @@ type RaftConfig struct {
 	// of up to the same length is added. The default is 30 seconds.
 	SnapshotInterval time.Duration
 
-	// TrailingLogs is the number of entries that remain in the log when it is compacted after a
-	// snapshot. More may remain for a member that is catching up from a snapshot. The default, which
-	// is also the minimum, is 10240.
+	// TrailingLogs is the number of recent entries that compaction after a snapshot leaves in the log.
+	// More may remain, for example for a member that is catching up from a snapshot. The default,
+	// which is also the minimum, is 10240.
 	TrailingLogs uint64
 }
 
@@ -312,7 +312,7 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 	return nil
 }
 
-// startLoops starts the background goroutines, which run until l.stopLoops is closed.
+// startLoops starts the background goroutines. Closing l.stopLoops stops them.
 func (l *Raft) startLoops(alignedLog *snapshotAlignedLog, leaderNotify <-chan bool) {
 	// Before Raft receives a request other than a heartbeat from another member, these components
 	// inspect or rewrite it.

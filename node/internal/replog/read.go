@@ -25,8 +25,8 @@ type ReadRequester struct {
 //
 // It first reads the commit index, and then confirms that no later leader can have committed
 // anything. For that, a quorum must acknowledge requests that this node sent afterwards in its
-// current term. A requester that is in the same term counts towards the quorum, because its request
-// proves the same as an acknowledgement: it knew of no later term after the read began.
+// current term. A requester that is a voter in the same term counts towards the quorum, because its
+// request proves the same as an acknowledgement: it knew of no later term after the read began.
 func (l *Raft) ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (uint64, error) {
 	if err := l.Err(); err != nil {
 		return 0, err

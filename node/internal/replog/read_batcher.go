@@ -24,7 +24,7 @@ type readBatcher struct {
 
 // A readBatch is a group of reads that share one fetch.
 type readBatch struct {
-	run     func()             // performs the fetch; called by timer, or by whoever stops timer early
+	run     func()             // performs the fetch; called by timer, or earlier by finishFetch
 	timer   *time.Timer        // fires after maxBatchDelay
 	waiters int                // the number of reads that are still waiting
 	cancel  context.CancelFunc // cancels the fetch
@@ -33,7 +33,8 @@ type readBatch struct {
 	err     error
 }
 
-// readIndex returns the result of a fetch that began after readIndex was called.
+// readIndex returns the result of a fetch that began after readIndex was called. It stops waiting
+// when ctx is done.
 func (b *readBatcher) readIndex(ctx context.Context) (uint64, error) {
 	batch := b.joinNextBatch()
 	if batch == nil {

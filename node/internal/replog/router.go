@@ -22,8 +22,8 @@ type RouterBackend interface {
 	// HasLeaderRole reports whether this member is the leader, even if it has only just been elected
 	// and is not ready for commands yet.
 	HasLeaderRole() bool
-	// AppendAsLeader timestamps, validates and appends a command, and waits until it is applied.
-	// It fails if this member is not the leader.
+	// AppendAsLeader appends a command, normally after timestamping and validating it, and waits
+	// until it is applied. It fails if this member is not the leader.
 	AppendAsLeader(ctx context.Context, command []byte) (AppliedCommand, error)
 	// ReadIndexAsLeader returns the index that a member must have applied before it serves a
 	// linearizable read. It fails if this member is not the leader.
@@ -321,8 +321,7 @@ func (r *Router) AwaitLeader(ctx context.Context) bool {
 }
 
 // waitBeforeRetry reports whether a request that began at start should be tried again. Before it
-// returns true, it waits for a change of leader or for a tenth of the heartbeat timeout, whichever
-// comes first.
+// returns true, it waits for a change of leader, for at most a tenth of the heartbeat timeout.
 //
 // It returns false if ctx is done, or if r.leaderWaitTimeout has elapsed. That timeout runs from
 // start or, if there has been no leader since before start, from the loss of the leader. During a long
@@ -401,7 +400,7 @@ func WrapOutcomeUnknown(cause error) error {
 	return fmt.Errorf("%w: %w", ErrOutcomeUnknown, cause)
 }
 
-// A RefusedError reports that the leader rejected a command, for example as invalid or too large.
+// A RefusedError reports that a command was rejected, normally by the leader as invalid or too large.
 // The command was not appended, and should not be retried.
 type RefusedError struct{ Cause error }
 

@@ -127,8 +127,8 @@ func (s *fileSnapshotSink) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// Close makes the snapshot durable and then deletes older snapshots. If the snapshot cannot be
-// completed, Close removes it.
+// Close makes the snapshot durable and then deletes all snapshots but the newest, by term and index.
+// If the snapshot cannot be completed, Close removes it.
 func (s *fileSnapshotSink) Close() error {
 	if s.closed {
 		return nil

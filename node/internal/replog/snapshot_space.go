@@ -117,7 +117,7 @@ func (s *snapshotStore) hasAmpleSpace(disk *api.Disk) bool {
 const bytesPerSpaceCheck = 1 << 20
 
 // A spaceCheckedSink is a [raft.SnapshotSink] that fails instead of using up the disk's reserve. It
-// records its outcome in the store.
+// records a failed write or a successful Close in the store, but not a cancellation.
 type spaceCheckedSink struct {
 	raft.SnapshotSink
 	store              *snapshotStore

@@ -17,13 +17,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
-// A snapshotStore wraps a [raft.SnapshotStore], on disk or in memory, and changes it in three ways:
+// A snapshotStore wraps a [raft.SnapshotStore], on disk or in memory, and changes its behaviour:
 //
 //   - List returns only the newest snapshot, however many the wrapped store lists. Raft falls back
 //     to an older listed snapshot if it cannot restore the newest, and would then panic at any gap
 //     between that snapshot and the log.
 //   - Open attaches the snapshot's metadata to the reader. [fsmAdapter.Restore] needs the metadata,
-//     but Raft passes it only the reader.
+//     but Raft passes it only the reader. During startup, Open also skips repeated checksum checks.
 //   - Create refuses to fill the disk; see [snapshotSpaceGuard].
 type snapshotStore struct {
 	raft.SnapshotStore

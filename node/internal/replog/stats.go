@@ -18,9 +18,9 @@ type Stats struct {
 	Term             uint64   // the current Raft term
 	Leader           Peer     // zero if no leader is known
 	AppliedIndex     uint64   // the last entry that the state machine has applied
-	CommitIndex      uint64   // the last entry that this member knows to be committed
+	CommitIndex      uint64   // the commit index; can be below AppliedIndex after a snapshot is restored
 	LastIndex        uint64   // the last entry in the log or the newest snapshot
-	LastTerm         uint64   // the term of the entry at LastIndex
+	LastTerm         uint64   // the term of the log's last entry or of the newest snapshot, whichever is later
 	SnapshotIndex    uint64   // the last entry in the newest snapshot, or 0 if there is none
 	PendingBatches   int      // batches of committed entries that are waiting to be applied
 	SnapshotRestores uint64   // snapshots restored since the log was opened, including one at startup

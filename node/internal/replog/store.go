@@ -40,7 +40,7 @@ type raftStores struct {
 // openStores opens the stores in dir, and creates them if necessary. If dir is "", it uses the
 // given MemoryStores instead, or new ones if memory is nil. The directory contains:
 //
-//	log.db                      a bbolt file with the log, the term and the vote
+//	log.db                      a bbolt file with the log, the term, the vote and the owner
 //	snapshots/TERM-INDEX-TIME/  a snapshot, consisting of meta.json and state.bin
 func openStores(dir string, memory *MemoryStores, logger hclog.Logger) (*raftStores, error) {
 	if dir != "" {
@@ -48,7 +48,7 @@ func openStores(dir string, memory *MemoryStores, logger hclog.Logger) (*raftSto
 			return nil, fmt.Errorf("node: open log: %w", err)
 		}
 		// The directory may already exist with a more permissive mode. It must keep other users out,
-		// because earlier releases wrote world-readable snapshots into it.
+		// because release 0.1.0 wrote world-readable snapshots into it.
 		if err := os.Chmod(dir, 0o700); err != nil {
 			return nil, fmt.Errorf("node: open log: %w", err)
 		}
