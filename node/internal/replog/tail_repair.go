@@ -41,7 +41,7 @@ type tailRepairLog struct {
 	raftLastIndex      uint64        // index of the last entry in the log, as far as Raft knows
 	truncated          []*raft.Log   // deleted entries that Raft still counts as present, in order
 	hasTruncated       atomic.Bool   // whether truncated is non-empty
-	lastWriteUncertain bool          // whether the last write or truncation failed; it may still have taken effect
+	lastWriteUncertain bool          // whether a write or truncation has failed since the last successful write
 	discardThrough     atomic.Uint64 // entries up to this index are obsolete but not yet deleted; 0 if none
 }
 

@@ -129,7 +129,7 @@ func (t *trackingTransport) hasQuorumAck(servers []raft.Server, term, round uint
 }
 
 // lastContact returns when the member last acknowledged this node as leader, or the zero time if it
-// has not done so since the log was opened.
+// has not done so since the log was opened. Responses in a pipeline do not count.
 func (t *trackingTransport) lastContact(id raft.ServerID) time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()

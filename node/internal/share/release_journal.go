@@ -20,8 +20,9 @@ import (
 // node ID and the record's position in the file (8 bytes, big-endian, from 0), so a record that
 // was modified or moved does not decrypt.
 //
-// The format does not reveal records that are missing from the end of the file.
-// [ReleaseJournal.MissingRecords] finds those, as long as the replicated state still has them.
+// The format does not reveal records that are missing from the end of the file, and a modified last
+// record can pass for an interrupted append. [ReleaseJournal.MissingRecords] finds those releases, as
+// long as the replicated state still has them.
 const (
 	journalFile        = "releases"
 	damagedJournalFile = "releases-damaged" // a copy of a damaged journal; empty if it was lost
@@ -146,8 +147,8 @@ func (j *ReleaseJournal) recreateLostFile() error {
 
 // parseJournal decodes records up to the first invalid one, and returns them with the number of
 // bytes that they occupy. undamaged reports whether the remaining bytes, if any, could be a single
-// interrupted append: an incomplete record whose length prefix is cut off, or is within maxRecordSize
-// and makes the record end at or beyond the end of content.
+// interrupted append: a record whose length prefix is cut off, or one that does not decrypt and whose
+// length is within maxRecordSize and reaches the end of content.
 func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Release, validLen int, undamaged bool) {
 	for rest := content; len(rest) > 0; rest = content[validLen:] {
 		if len(rest) < 4 {

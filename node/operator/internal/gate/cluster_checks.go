@@ -19,6 +19,7 @@ import (
 
 const (
 	// LagTimeout is how long to wait for lagging members to catch up before a check fails.
+	// [Environment.Poll] can retry a failed query for longer.
 	LagTimeout = 10 * time.Second
 	// precheckTTL is how long a result of [Gate.Precheck] remains valid.
 	precheckTTL = time.Second
@@ -71,7 +72,7 @@ func (g *Gate) hasRecentPrecheck(c api.Ceremony) bool {
 }
 
 // awaitEarlierSteps waits up to LagTimeout until the steps that must precede step are done. It
-// returns how many consecutive steps at the start of the plan are done.
+// returns how many consecutive steps at the start of the plan are known to be done.
 //
 // Adjacent steps can form a group, within which they may run in any order. step.GroupStart is the
 // index of the first step in the group, or of step itself if it is in no group.

@@ -85,11 +85,12 @@ type Environment interface {
 	MajorityConfirms(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error)
 
 	// Poll calls try repeatedly until it returns true. It returns false if try still returns false
-	// after timeout. Transient errors are retried for a while, and other errors are returned.
+	// after timeout (0 means no limit). Transient errors are retried for a while, regardless of
+	// timeout, and other errors are returned.
 	Poll(ctx context.Context, timeout time.Duration, try func() (bool, error)) (bool, error)
 
-	// SyncCompletedSteps returns how many consecutive steps at the start of the plan are done. If
-	// fewer than want are known to be done, it first queries the members and updates the journal.
+	// SyncCompletedSteps returns how many consecutive steps at the start of the plan are known to be
+	// done. If those are fewer than want, it first queries the members and updates the journal.
 	//
 	// Most steps count as done once a majority shows them so. The exceptions, such as a step that only
 	// the author can verify, are listed in node/operator/DESIGN.md.
@@ -125,9 +126,10 @@ func (g *Gate) Approve(ctx context.Context, c api.Ceremony, expected *plan.Step)
 // Authorise returns nil if the ceremony c may be signed now, in which case it has recorded c in the
 // journal. If expected is not nil, c must belong to that step. Authorise may prompt the approver.
 //
-// The error wraps [ErrPlanDiffers] if c does not match the plan. It is [ErrApprovalsClosed] if c
-// needs no more approvals, and a [plan.Waiting] if c must wait for the author or for a device. The
-// errors of queries, of [Gate.CheckPreconditions] and of the prompt are returned unchanged.
+// The error wraps [ErrPlanDiffers] if c does not match the plan, or if a local failure prevents the
+// comparison. It is [ErrApprovalsClosed] if c is found to need no more approvals, and a [plan.Waiting]
+// if c must wait for the author or for a device. Query failures (see [session.IsQueryFailure]) and the
+// errors of [Gate.CheckPreconditions] and of the prompt are returned unchanged.
 func (g *Gate) Authorise(ctx context.Context, c api.Ceremony, expected *plan.Step) error {
 	step, req, err := g.checkAgainstPlan(c, expected)
 	if err != nil {

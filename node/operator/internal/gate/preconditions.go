@@ -126,7 +126,7 @@ func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error
 // checkCanProvision checks that the device to provision neither holds the former DKEK nor is
 // recorded as lost. The plan's reason can override such a record: see [verify.DeviceNotLost].
 //
-// Provisioning a device that holds the former DKEK would erase it. That takes a [plan.Refill] step,
+// Provisioning a device that holds the former DKEK can erase it. That takes a [plan.Refill] step,
 // whose review announces the erasure and whose preconditions guard it.
 func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, reason string) error {
 	return g.AwaitMajorityStatus(ctx, func(status api.Status) error {

@@ -44,7 +44,7 @@ func (g *Gate) checkRebuildMode(ctx context.Context) error {
 
 // checkRebuildComplete checks that a majority has exactly the planned keys, every planned rule,
 // and no unplanned client. It is the precondition of step, the [plan.Resume] that ends rebuild mode.
-// If the check fails and step is no longer pending, the error is [ErrApprovalsClosed].
+// If there is a difference and step is no longer pending, the error is [ErrApprovalsClosed].
 func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error {
 	var lastDiff string
 	// Each comparison queries one member, and describes a difference from the plan or returns "".
@@ -71,7 +71,7 @@ func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error 
 }
 
 // diffKeys describes how one member's key versions differ from those that the plan imports, or
-// returns "" if they match. It ignores versions that are deleted or pending deletion.
+// returns "" if they match. Only enabled and disabled versions count.
 func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 	var actual verify.KeyVersionSet
 	for key, err := range g.Session.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
