@@ -39,7 +39,8 @@ func clientPinsNodeKey(hello *tls.ClientHelloInfo) bool {
 func (s *Server) SetAPICertificate(cert *tls.Certificate) { s.apiCert.Store(cert) }
 
 // selectAPICertificate returns the certificate to present to an API client: the conventional
-// certificate if the client can use it, and otherwise the node's own.
+// certificate if there is one that suits the client, and the client does not pin the node key.
+// Otherwise it returns the node's own.
 func (s *Server) selectAPICertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	cert := s.apiCert.Load()
 	if cert != nil && !clientPinsNodeKey(hello) && certificateSuitsClient(cert, hello) {

@@ -29,7 +29,7 @@ type connClass int
 const (
 	classUnknown  connClass = iota // no owner; limited by Server.handshakes if incoming
 	classStranger                  // API, with an unknown key or none; limited by Server.strangerConns
-	classJoiner                    // join request; limited by Server.unverifiedJoins
+	classJoiner                    // join request; limited by Server.unverifiedJoins until verified
 	classClient                    // API, with a registered key or a member's; limited by Server.clientConns
 	classMember                    // Raft, peer RPC or gossip; limited by maxConnsPerMember
 )

@@ -26,6 +26,7 @@
 //     which the Directory lists as a member's. Peer RPC repeats the lookup for every request.
 //   - Once the Directory has dropped a member and [Server.Disconnect] has returned, that member
 //     cannot use Raft, peer RPC or gossip, even on a connection that was being set up at the time.
+//     It can only respond to [Peers.CallRemoved].
 //   - A dial reaches the holder of the requested fingerprint, or fails.
 //   - Handshakes from hosts at which a member has been seen have their own limits, so a flood of
 //     connections from other hosts does not lock the members out.

@@ -12,8 +12,8 @@ var (
 	ErrNotMember = errors.New("transport: not a member")
 	// ErrTooLarge is returned if a request body exceeds [MaxBodySize]. The request was not sent.
 	ErrTooLarge = errors.New("transport: body larger than 1 MiB")
-	// ErrClosed reports that a call or dial failed because the [Server] has been closed. One that
-	// the closing interrupts may fail with another error, such as [context.Canceled].
+	// ErrClosed reports that a call or dial failed because the [Server] has been closed. Such a call
+	// or dial may also fail with another error, such as [context.Canceled].
 	ErrClosed = errors.New("transport: closed")
 )
 
@@ -97,7 +97,8 @@ func isValidName(name string, maxLen int) bool {
 }
 
 // A FingerprintError reports that the node at an address presented a different key from the
-// expected one. Either the address is wrong or stale, or the connection was intercepted.
+// expected one. The address or the expected key may be wrong or stale, or the connection may have
+// been intercepted.
 type FingerprintError struct {
 	Addr string
 	Want Fingerprint // zero if no particular key was expected, as in Server.ProbeMemberKey

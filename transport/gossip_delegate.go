@@ -28,7 +28,7 @@ func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 	}
 
 	// Within memberlist, a node's address is a placeholder that is derived from its name (see
-	// [placeholderAddr]). memberlist would treat a claim with any other address as a conflict.
+	// [placeholderAddr]). Any other address would conflict with the one that the node itself claims.
 	want := placeholderFor(node.Name)
 	if !node.Addr.Equal(want.ip()) || node.Port != placeholderPort {
 		return fmt.Errorf("transport: gossip: %q: not its address", node.Name)

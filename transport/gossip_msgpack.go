@@ -126,8 +126,8 @@ const (
 // https://github.com/msgpack/msgpack/blob/master/spec.md.
 //
 // If lengthBytes is positive, that many bytes follow and hold the length in big-endian order. If it
-// is 0, the length is returned directly. It is -1 for formats that memberlist does not write.
-// valuesPerItem is 0 unless the value is an array or a map.
+// is 0, the length is returned directly. It is -1 for floats, extensions and the unused prefix 0xc1,
+// which memberlist does not write. valuesPerItem is 0 unless the value is an array or a map.
 func parseMsgpackPrefix(prefix byte) (lengthBytes, length, valuesPerItem int) {
 	// Within a family such as uint 8, 16, 32 and 64, each successive prefix doubles the size.
 	switch {

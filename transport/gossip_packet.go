@@ -95,8 +95,8 @@ func (s *gossipSender) send(packet []byte) {
 	}
 
 	// When ctx is done, interrupt the write by setting a deadline in the past. This enforces the
-	// timeout, and keeps a peer that does not read from blocking Shutdown. The callback runs in
-	// another goroutine, so it must not access s.conn.
+	// timeout, and keeps a peer that does not read from blocking Shutdown for ever. The callback
+	// runs in another goroutine, so it must not access s.conn.
 	conn := s.conn
 	stop := context.AfterFunc(ctx, func() { conn.SetWriteDeadline(time.Unix(1, 0)) })
 	defer stop()

@@ -58,9 +58,9 @@ func newGossipTransport(ctx context.Context, s *Server, config GossipConfig) *go
 // A placeholderAddr is the IPv6 address that represents a node within memberlist. It is derived
 // from the node's name, and is never dialled.
 //
-// memberlist requires an IP address for each node, and treats a change of address as a conflict
-// between two nodes. The members' real addresses are unsuitable, because they may be DNS names and
-// may change.
+// memberlist requires an IP address for each node, and treats a new address for a live node as a
+// conflict between two nodes. The members' real addresses are unsuitable, because they may be DNS
+// names and may change.
 type placeholderAddr [16]byte
 
 // placeholderPort is the port of every placeholder address.

@@ -44,7 +44,7 @@ func NewIdentity(key crypto.Signer) (*Identity, error) {
 		SerialNumber: big.NewInt(1),
 		// The name helps people who inspect the certificate. Peers ignore it.
 		Subject: pkix.Name{CommonName: "keycustodian " + fingerprint.String()[:16]},
-		// The dates are fixed, so that a wrong clock cannot invalidate the certificate. This value
+		// The dates are fixed, so that the certificate does not depend on the clock. This value
 		// of NotAfter means "no expiry" (RFC 5280, section 4.1.2.5).
 		NotBefore:   time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC),
 		NotAfter:    time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),

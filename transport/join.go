@@ -123,8 +123,8 @@ func joinChannelBinding(conn *tls.Conn) ([]byte, error) {
 // Join sends a join request to the seed node and returns the body of its response. It verifies the
 // seed node's key before it sends the request, and never sends the token's secret.
 //
-// If the seed node refuses, the error is a *[RemoteError]. If a different key is presented at the
-// seed node's address, the error wraps a *[FingerprintError].
+// If the seed node responds with a refusal, the error is a *[RemoteError]. If a different key is
+// presented at the seed node's address, the error wraps a *[FingerprintError].
 func Join(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 	response, err := doJoin(ctx, attempt)
 	var remoteErr *RemoteError
@@ -134,7 +134,7 @@ func Join(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 	return response, err
 }
 
-// doJoin implements [Join], which adds the address to its errors.
+// doJoin implements [Join], which adds the address to errors other than a *[RemoteError].
 func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 	if len(attempt.Body) > MaxBodySize {
 		return nil, ErrTooLarge

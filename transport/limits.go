@@ -82,8 +82,9 @@ const (
 
 	// acceptBacklog is how many connections a queueListener holds until they are accepted.
 	acceptBacklog = 1024
-	// maxRPCConnsPerPeer is how many pooled connections the calls of Peers.Call to one member share.
-	// Without a limit, many calls that start at the same moment would each open a connection.
+	// maxRPCConnsPerPeer limits the pooled connections of Peers.Call to one member. Without a limit,
+	// many calls that start at the same moment would each open a connection. net/http exceeds the
+	// limit if the open connections cannot accept more requests.
 	maxRPCConnsPerPeer = 4
 	// maxPeerHeaderBytes limits the size of the HTTP headers of a peer RPC request or response.
 	maxPeerHeaderBytes = 8 << 10
@@ -108,10 +109,10 @@ const (
 	gossipRejoinInterval = 5 * time.Second
 )
 
-// The limits on incoming connections other than the members' established ones. Each value
-// configures a [connLimiter], which evicts old connections to admit new ones. A source is a remote
-// host unless stated otherwise. The two handshake limits apply twice: once to the hosts at which a
-// member has been seen, and once to all other hosts.
+// The limits on incoming handshakes, join connections and API connections. Each value configures a
+// [connLimiter], which evicts old connections to admit new ones. A source is a remote host unless
+// stated otherwise. The two handshake limits apply twice: once to the hosts at which a member has
+// recently been seen, and once to all other hosts.
 var (
 	// preHelloLimits applies to connections whose ClientHello has not arrived yet. An honest client
 	// sends it at once, so there is no grace period: a new connection evicts the oldest.
@@ -183,6 +184,6 @@ func tokenListenerLimits(admitted, waiting int) connLimits {
 }
 
 // capByFileLimit returns connections, or 1/16 of the process's open file limit if that is less.
-// The capped limits in this file add up to at most 10.5/16, which leaves about a third of the file
+// The capped totals in this file add up to at most 10.5/16, which leaves about a third of the file
 // descriptors for files and for the members' connections.
 func capByFileLimit(connections int) int { return min(connections, openFileLimit()/16) }

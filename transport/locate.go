@@ -19,7 +19,7 @@ type Locator interface {
 	Directory
 
 	// Locate returns the addresses at which the member with the key f may be found, the most likely
-	// first. They are tried before the address in a [Peer].
+	// first. They are tried before the address in a [Peer], up to a total of eight addresses.
 	Locate(f Fingerprint) []string
 
 	// RecordAddr records that a dial has reached the member with the key f at addr.

@@ -123,14 +123,15 @@ func (m *Memory) Drop(a, b string) {
 }
 
 // Hang simulates a suspended process or a dead switch port. The host's connections stay open, but
-// traffic between it and other hosts is held back, and dials block, until [Memory.Resume] is called.
+// traffic between it and other hosts is held back, and dials between them block, until
+// [Memory.Resume] or [Memory.HealAll] is called.
 func (m *Memory) Hang(host string) { m.updateAndWake(func() { m.hung[host] = true }) }
 
 // Resume undoes [Memory.Hang].
 func (m *Memory) Resume(host string) { m.updateAndWake(func() { delete(m.hung, host) }) }
 
-// Crash closes the host's listeners and resets its connections, as the kernel does when a process
-// is killed. The host may listen again afterwards.
+// Crash simulates a killed process: it closes the host's listeners and resets its connections.
+// The host may listen again afterwards.
 func (m *Memory) Crash(host string) {
 	m.updateAndWake(func() {
 		for addr, l := range m.listeners {
