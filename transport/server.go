@@ -191,7 +191,7 @@ func (s *Server) Fingerprint() Fingerprint { return s.identities.Load().current.
 // SetIdentities replaces this node's key for future connections.
 //
 // While the node key is being rotated, some members know only the old key and some only the new
-// one. The server presents alternate to callers that request it, and retries a dial with alternate
+// one. The server presents alternate to nodes that request it, and retries a dial with alternate
 // if a member rejects current. Outside a rotation, alternate is nil.
 //
 // Open connections are not affected. Each member closes them once it stops trusting their key.
@@ -206,7 +206,7 @@ func (s *Server) Raft() *RaftLayer { return s.raft }
 func (s *Server) Peers() *Peers { return s.peers }
 
 // APIListener returns the listener to pass to [http.Server.Serve]. It yields TLS connections whose
-// handshake is complete, and which have negotiated HTTP/2 or HTTP/1.1.
+// handshake is complete, and which carry HTTP/2 or HTTP/1.1.
 //
 // Anybody can connect, so handlers must identify the caller with PeerFingerprint(*r.TLS) and
 // authorise it. Closing the listener stops the API, but not the server's other protocols.

@@ -20,7 +20,7 @@ import (
 const welcomeByte = 1
 
 // removedByte is the admission byte that tells the caller that it has been removed from the
-// cluster. Without it, a removed member would retry for ever.
+// cluster. Without it, the caller could not tell its removal from a temporary rejection.
 const removedByte = 2
 
 // ErrNotAdmitted is returned by a dial if the peer is running and has proven that it holds the

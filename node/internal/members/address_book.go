@@ -143,10 +143,10 @@ func (b *addressBook) ensureEntryLocked(id dkek.NodeID) *addressEntry {
 
 // CandidateAddrs returns the addresses at which to look for a member, the most likely first.
 //
-// listedAddr is the member's address according to the member table, or "". If the book does not have
-// it yet, it is added, which may evict another address (see [addressEntry.makeRoom]). If all of them
-// are too recent to be evicted, it is left out. It goes last, because nothing shows whether it is
-// older or newer than the other addresses.
+// listedAddr is an address that the caller has for the member, usually from the member table, or "".
+// If the book does not have it yet, it is appended, because nothing shows whether it is older or newer
+// than the other addresses. That may evict one of them (see [addressEntry.makeRoom]). If all are too
+// recent to be evicted, listedAddr is left out.
 func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -78,7 +78,7 @@ type exchangeTarget struct {
 // new address of its own until [addressExchange.EnableAnnouncing] is called.
 func (m *Manager) StartAddressExchange(clusterID dkek.ClusterID) {
 	if x := m.AddressExchange.Load(); x != nil && x.clusterID == clusterID {
-		return // already running, because a failed join is being retried
+		return // already running, for example because a failed join is being retried
 	}
 	x := &addressExchange{
 		node:            m.node,
@@ -202,12 +202,12 @@ func (x *addressExchange) mergeStatements(list AddressList, sender dkek.Fingerpr
 	}
 }
 
-// verifyAndMerge adds a received statement to the book if it is new and was signed by the member that
-// it names. It reports whether there is now something new to pass on. sender is the key of the peer
+// verifyAndMerge offers a received statement to the book if it is new and was signed by the member that
+// it names. It reports whether there may now be something new to pass on. sender is the key of the peer
 // that sent the statement.
 //
-// A statement of this node itself is not added. If it is newer than the one in the book, the node
-// signs a later one, provided that announcing is enabled.
+// A statement of this node itself is not added. If it is authentic and newer than the one in the book,
+// the node signs a later one, provided that announcing is enabled.
 func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fingerprint) bool {
 	var statement AddressStatement
 	if err := received.Signed.DecodeUnverified(&statement); err != nil {
@@ -365,8 +365,8 @@ func (x *addressExchange) exchangeWith(ctx context.Context, call peerCallFunc, p
 	var response AddressList
 	if err := call(ctx, peer, MethodExchangeAddresses, x.addressList(), &response); err != nil {
 		if local.IsUnknownMethod(err) {
-			// The peer runs an older release, and takes addresses from the member table. Count this
-			// as an acknowledgement, since a retry would not help.
+			// Typically the peer runs an older release, and takes addresses from the member table.
+			// Count this as an acknowledgement, since a retry would not help such a peer.
 			return true, nil
 		}
 		return false, err

@@ -12,7 +12,7 @@ import (
 
 var _ transport.Locator = (*directory)(nil)
 
-// knownMembers returns the members that this node knows of, including the node itself. The local
+// knownMembers returns the members that this node knows of, which may include itself. The local
 // copy of the replicated state can be empty or stale, so the result merges four sources:
 //
 //  1. The startup list, which the node saved in its previous run, if it is newer than the state.

@@ -11,7 +11,7 @@
 //
 //   - [Manager.Propose], which checks that the removal of a member is safe.
 //   - [addressExchange], with which members find each other after their addresses have changed.
-//   - [Manager.CheckRollback] and [Manager.CheckNoDuplicateProcess], which run before Raft starts.
+//   - [Manager.CheckRollback] and [Manager.CheckNoDuplicateProcess], which check that the node may start.
 //   - [Manager.RotateNodeKey], which replaces the key with which the node authenticates itself.
 //   - [PeerLogClient] and [RaftStreamLayer], which carry the replicated log's traffic between members.
 //

@@ -95,8 +95,8 @@ func (m *Manager) findDuplicateProcess(ctx context.Context, member MemberIdentit
 }
 
 // CheckNoDuplicateProcess returns a [*RunningTwiceError] if another process responds with this node's
-// key at the node's current address or at a previous one. It must be called before the node starts
-// to take part in the log.
+// key at the node's current address or at a previous one in the address book. It must be called before
+// the node starts to take part in the log.
 func (m *Manager) CheckNoDuplicateProcess(ctx context.Context) error {
 	self := MemberIdentity{m.node.ID(), m.node.Fingerprint(), m.node.AdvertiseAddress()}
 	previous, _ := m.Directory.selfAtStart() // if there is none, CandidateAddrs ignores the empty address

@@ -21,9 +21,10 @@ import (
 // while the host program lists no servers, or lists one whose name it does not know.
 //
 // The leader updates the member table of the replicated state to follow the host log. It promotes a
-// member whose server has become a voter, and removes a member that has been absent for too long.
+// member whose server has become a voter, and removes a member that has been absent for too long,
+// unless [Manager.RemovalBlocker] objects.
 
-// hostReconcileTimeout limits the read barrier and the proposals of [Manager.reconcileWithHostLog].
+// hostReconcileTimeout limits [Manager.reconcileWithHostLog], from its read barrier on.
 const hostReconcileTimeout = 10 * time.Second
 
 // reconcileWithHostLog proposes the promotions and removals that are due. It must be called on the

@@ -84,10 +84,10 @@ func uniqueAddress(owners map[string]string, id, addr string) string {
 
 // proposeAddress commits addr as this node's listed address.
 //
-// A leader of an older release dials only the listed address, so this node may not hear from it at
-// all. If no leader is known, proposeAddress therefore sends the command to each member of
-// startupList in turn, until one accepts it as the leader. The attempts share one request ID, so
-// the command takes effect at most once. startupList may be nil.
+// A leader whose release predates the address exchange dials only the listed address, so this node
+// may not hear from it at all. If no leader is known and startupList is not nil, proposeAddress
+// therefore sends the command to each other member of that list in turn, until one accepts it as the
+// leader. The attempts share one request ID, so the command takes effect at most once.
 func (m *Manager) proposeAddress(ctx context.Context, addr string, startupList *MemberList) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
