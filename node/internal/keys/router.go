@@ -23,14 +23,14 @@ import (
 // file routes the operation to the device that is expected to complete it first.
 //
 // Devices are compared by cost, an estimated duration that penalises a device with other work (see
-// [balance.Load.Cost]). The cheapest device is tried first. If it fails, or its node declines because
-// it is busier than was known, the next one is tried. If it is merely slow, the next one is tried in
-// parallel (a hedged request), and the first success is returned.
+// [balance.Load.Cost]). The cheapest device is tried first. If it fails where another might succeed,
+// or its node declines because it is busier than was known, the next one is tried. If it is merely slow,
+// the next one is tried in parallel (a hedged request), and the first success is returned.
 
 const (
 	// MinHedgeDelay is the minimum time for which a node waits for a device before it also tries the
-	// next one. A healthy node responds within this time over a healthy link. The actual delay is
-	// longer if the operation is expected to be slow.
+	// next one. The actual delay is longer if the device is expected to be slow or busy, or if
+	// operations usually take longer than estimated.
 	MinHedgeDelay = balance.Soon
 	// maxForwardAttempts limits the attempts for one operation in two ways. After this many failures,
 	// no further peer is tried. After this many busy responses, peers may no longer decline.
@@ -450,8 +450,8 @@ func (k *Keys) localDeviceLoad(work balance.Work) balance.Load {
 }
 
 // parallelism estimates how many operations the cluster's devices can perform at a time. With
-// localOnly, it counts only this node's device. If this node has a software device, which does not
-// forward operations to balance load, the result is the number of usable processors.
+// localOnly, it counts only this node's device. If that is a software device or has not been probed
+// yet, the node does not forward operations to balance load, and the result is GOMAXPROCS.
 func (k *Keys) parallelism(localOnly bool) int {
 	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)

@@ -60,8 +60,8 @@ func (k *Keys) RuleTerms(
 	if err := k.awaitRuleRestored(ctx, change.Key); err != nil {
 		return nil, err
 	}
-	// awaitRuleRestored ignores a rule that requires no approvals. Such a rule has to be proposed again too,
-	// because the rules of a key form a chain, and the new rule must follow the pinned one.
+	// awaitRuleRestored succeeds even if a rule that requires no approvals is still missing. That rule is
+	// needed too, because the rules of a key form a chain, and the new rule must follow the pinned one.
 	if err := k.rules.RestoreIfMissing(ctx, k.node.View(), change.Key); err != nil {
 		return nil, err
 	}

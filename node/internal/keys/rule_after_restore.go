@@ -15,7 +15,7 @@ import (
 // Returning the cluster to an older backup can remove a key's approval rule from the replicated state,
 // which would then permit what the rule forbids. Members therefore pin rules: each one stores the rules
 // that it has verified on its own disk, and proposes those that the state has lost. In this file, that
-// repair is called restoring the rule, and a request is delayed until the rule of its key is restored.
+// repair is called restoring the rule. A request that depends on a lost rule waits for it, or fails.
 
 // rulePollInterval is how often a waiting caller checks whether a rule has been restored.
 const rulePollInterval = time.Second
@@ -41,8 +41,8 @@ func (k *Keys) awaitRuleRestored(ctx context.Context, name string) error {
 
 // ensureRuleInLog checks that the latest replicated state has the named key's pinned rule, if that rule
 // requires approvals. If the state has lost a rule that this node has pinned, the node tries to restore
-// it; see [approval.PinnedRules.RestoreIfMissing] for the errors. If only another member has pinned the
-// lost rule, the error is an [approval.RuleNotRestoredError].
+// it; see [approval.PinnedRules.RestoreIfMissing] for the errors. If only another member reports the
+// rule as lost, the error is an [approval.RuleNotRestoredError].
 func (k *Keys) ensureRuleInLog(ctx context.Context, name string) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()

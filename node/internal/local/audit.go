@@ -54,8 +54,8 @@ type AuditSinks interface {
 type AuditedOperation struct {
 	Caller      Caller
 	ForwardedBy string    // name of the member that forwarded the operation to this node, if any
-	ForwardedTo string    // name of the member to which this node forwarded the operation, if any
-	Key         string    // NAME or NAME@VERSION; empty if no key is involved, as for random bytes
+	ForwardedTo string    // name of the other member whose result this node returned, if any
+	Key         string    // NAME, NAME@VERSION or "(not a name)"; empty if there is no key or it is unknown
 	Verb        fsm.Verbs // the action, such as sign
 	IsLogin     bool      // the operation is a login, which has no key and no verb
 	Reason      string    // justification supplied by the caller

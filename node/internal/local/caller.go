@@ -36,7 +36,7 @@ type Caller struct {
 	Kind        CallerKind
 	Fingerprint dkek.Fingerprint // identifies the caller in the state; zero for CallerSocket
 	Name        string           // human-readable name
-	Workload    fsm.Workload     // for a login, which of the programs that share it is calling; else zero
+	Workload    fsm.Workload     // which of the programs that share a login is calling, if known; else zero
 }
 
 // LookupCaller returns the operator, client or member with the given fingerprint. If there is none,

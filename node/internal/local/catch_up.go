@@ -82,7 +82,7 @@ func (n *Node) IsCatchingUp() bool {
 
 // ExplainNoDKEK returns the error to report when the caller has found no proven DKEK in the local
 // state. The error matches [ErrNoDKEK] only if a quorum has confirmed the state since the node
-// started. Otherwise it says that the node is in no cluster or has not caught up.
+// started. Otherwise it comes from [Node.NotJoinedError] or [Node.NotCaughtUpError].
 func (n *Node) ExplainNoDKEK() error {
 	switch {
 	case n.membership.Load() == nil:

@@ -25,7 +25,7 @@ const (
 	clockPollInterval = 10 * time.Second
 
 	// clockSkewTolerance is the largest skew that causes no warning. It is well above the error
-	// that network delay introduces, and well below the lifetime of a ceremony or join token.
+	// that network delay introduces, and well below the usual lifetime of a ceremony or join token.
 	clockSkewTolerance = 10 * time.Second
 
 	// maxClockOffset bounds the offset that a member can claim, so that the sum or difference of
@@ -40,7 +40,7 @@ type memberClock struct {
 	offset   time.Duration
 }
 
-// ClockComparison is a comparison of the members' clocks at one moment. It is used to warn about
+// ClockComparison is a comparison of the members' clocks at one moment. It is used to report
 // wrong clocks, and to choose expiry times in [Node.ComputeExpiry]. It plays no part in deciding
 // whether something has expired: a node checks that against the log time and its own clock.
 type ClockComparison struct {

@@ -119,7 +119,7 @@ func (n *Node) AwaitKindSupport(ctx context.Context, kind fsm.Kind, feature stri
 // quorum. Waiting helps when the leader is about to raise the version, as just after a node has joined.
 //
 // It fails with [fsm.WrongState] if operators have not enabled the version, or if the version stops
-// rising because some member does not support it. The message names feature, a phrase such as
+// rising, as when a member is down or does not support it. The message names feature, a phrase such as
 // "dual control", as what is unavailable.
 func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, feature string) error {
 	if _, err := n.LatestView(ctx); err != nil {

@@ -17,27 +17,29 @@ var (
 	// seal secret, which decrypts its files, or the PIN of its device.
 	ErrSealed = errors.New("node: sealed")
 
-	// ErrNoCluster indicates that the node has neither created nor joined a cluster.
+	// ErrNoCluster indicates that the node has neither created nor joined a cluster. A node that is
+	// still starting may report it too.
 	ErrNoCluster = errors.New("node: in no cluster yet: init one, or join one by token")
 
 	// ErrHasCluster indicates that the node cannot create or join a cluster, because it is in one.
 	ErrHasCluster = errors.New("node: in a cluster already: a node joins another one only with an empty data folder")
 
 	// ErrStale indicates that the node has been out of contact with a quorum for longer than the
-	// policy allows, so that its state is too old to authorise key operations.
+	// policy allows, so that its state is too old to authorise key operations. Health checks also
+	// report it if no quorum has confirmed the state since the node started.
 	ErrStale = errors.New("node: no contact to a quorum for longer than the policy allows")
 
 	// ErrNoDKEK indicates that the cluster has no proven DKEK yet.
 	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: run dkek create, or dkek import for existing keys")
 
-	// ErrNotHere indicates that a key is unavailable: this node's device cannot use it, and the
-	// operation could not be forwarded to a node whose device can.
+	// ErrNotHere indicates that an operation could be performed neither in this node's device nor by
+	// forwarding it. It may still succeed if the caller sends it to another node.
 	ErrNotHere = errors.New("node: no device that holds this key was reached")
 
 	// ErrForbidden indicates that the caller is unknown, or that its role does not allow the request.
 	ErrForbidden = errors.New("node: not allowed")
 
-	// ErrInUse indicates that another process has the data directory open.
+	// ErrInUse indicates that the data directory is already open, typically in another process.
 	ErrInUse = datadir.ErrInUse
 )
 

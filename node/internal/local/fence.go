@@ -8,8 +8,9 @@ import (
 
 // When a cluster has lost its majority, the operators can recover it from the surviving members and
 // declare the others lost. A lost node may later turn out to be running after all. Once it has verified
-// that the recovered cluster runs without it, the node fences itself: it stops serving, but retains its
-// data so that keys can be rescued from it. Package recovery performs the verification.
+// that the recovered cluster runs without it, the node fences itself: it refuses key operations and
+// changes, but retains its data so that keys can be rescued from it. Package recovery performs the
+// verification.
 
 // FencedFile is the name of an empty file whose existence records that the node is fenced.
 const FencedFile = "fenced"

@@ -31,12 +31,12 @@ const (
 	// confirmTimeout is how long a background confirmation may take.
 	confirmTimeout = 5 * time.Second
 
-	// quickConfirmTimeout is how long a key operation waits for a confirmation before it is
-	// refused. It is also the delay between background attempts until the first one succeeds.
+	// quickConfirmTimeout is how long a confirmation may take if a key operation is waiting
+	// for it. It is also the delay between background attempts until the first one succeeds.
 	quickConfirmTimeout = time.Second
 
 	// catchUpTimeout is how long an unseal request waits for the commands that the node has missed.
-	// A leader backs off for up to 10 seconds between attempts to reach a member that was down.
+	// A leader backs off for up to about 10 seconds between attempts to reach a member that was down.
 	catchUpTimeout = 20 * time.Second
 
 	// leaderPollInterval is how often confirmAfterRestore checks whether a leader has been elected.
@@ -292,8 +292,8 @@ func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 	return view, nil
 }
 
-// hasLeader reports whether the node knows a leader. After a start, this is true before the
-// leader's first entry is applied, whereas [Node.HasQuorum] may become true only later.
+// hasLeader reports whether the node knows a leader. After a start, this can be true before
+// [Node.HasQuorum] is.
 func (n *Node) hasLeader() bool {
 	_, ok := n.Leader()
 	return ok

@@ -59,7 +59,7 @@ func GenerateNodeKey() (*NodeKey, error) {
 }
 
 // Identity holds a node's permanent ID, its cluster and its node key. The key signs the node's TLS
-// handshakes and its statements in ceremonies.
+// handshakes and its statements, such as those in ceremonies.
 //
 // The key can be rotated. The members do not all learn of a rotation at the same moment, so the
 // node has two keys while one is in progress: first Key and NextKey, then Key and PreviousKey.

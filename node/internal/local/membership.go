@@ -18,7 +18,7 @@ import (
 type Membership struct {
 	ID    dkek.ClusterID
 	State *state.State // the local copy of the replicated state
-	Log   replog.Log   // nil if package recovery has opened the files of a stopped node
+	Log   replog.Log   // nil until it is open, and for a stopped node that package recovery uses
 }
 
 // EnterCluster sets the node's membership. From then on, requests can reach the state and the log.
@@ -86,9 +86,9 @@ func (n *Node) ClusterIDAtStart() (dkek.ClusterID, bool) {
 	return dkek.ClusterID{}, false
 }
 
-// RecordDeviceHasDKEK records that the node's device holds a DKEK and keys, although the node is in no
-// cluster. The likely cause is that the real data directory is not mounted, and [Node.NotJoinedError]
-// then says so. RecordDeviceHasDKEK must be called before [Node.MarkUnsealed].
+// RecordDeviceHasDKEK records that the node's device holds a DKEK and may hold keys, although the node is
+// in no cluster. The likely cause is that the real data directory is not mounted, and
+// [Node.NotJoinedError] then says so. RecordDeviceHasDKEK must be called before [Node.MarkUnsealed].
 func (n *Node) RecordDeviceHasDKEK() { n.deviceHasDKEK = true }
 
 // NotJoinedError returns the error for a request that arrives before [Node.EnterCluster].

@@ -66,7 +66,7 @@ type Config struct {
 
 // Node holds the state that is shared by all components of a running node.
 //
-// A new Node is sealed: it cannot decrypt its files yet. It is then given, in this order, its seal
+// A new Node is sealed: it cannot decrypt its files yet. A normal start gives it, in this order, its seal
 // secret ([Node.SetSealSecret]), its identity ([Node.InitIdentity]), its network port
 // ([Node.Listen]) and its cluster ([Node.EnterCluster]). Requests can arrive at any of these
 // stages, which is why many fields are atomic.
@@ -89,7 +89,7 @@ type Node struct {
 
 	// These fields are set while the node is being unsealed, and do not change afterwards.
 	server        *transport.Server
-	deviceHasDKEK bool // the node is in no cluster, yet its device holds a DKEK and keys
+	deviceHasDKEK bool // the node is in no cluster, yet its device holds a DKEK and may hold keys
 
 	identityMu        sync.Mutex // guards identity and the identity file
 	identity          Identity
@@ -276,8 +276,8 @@ func NormaliseAddress(addr string) string {
 }
 
 // RemovedFile is the name of the file which records that this node was removed from its cluster. It
-// contains the log index of the removal, in decimal. Without the file, a removed node that is
-// restarted would wait for ever, because the other members no longer replicate the log to it.
+// contains the log index of the removal, in decimal. A removed node that is restarted cannot rely on
+// its log to show the removal, because the other members no longer replicate the log to it.
 const RemovedFile = "removed"
 
 // RemovedError returns the error of a node that was removed from its cluster at the given log

@@ -44,6 +44,7 @@ func (n *Node) ProposeAsSelf(ctx context.Context, body fsm.Body) (fsm.Result, er
 //   - [replog.ErrOutcomeUnknown] means that the command may have been applied, or may be applied later.
 //   - [replog.ErrNotAppended], if the error is not also ErrOutcomeUnknown, means that the command
 //     did not reach the log.
+//   - [replog.ErrHostRestored] means that the host program's log was rolled back, so changes are refused.
 //   - [ErrNoCluster] means that the node has no log yet.
 func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	if !fsm.IsMaintenance(command.Body) {

@@ -14,7 +14,7 @@ const QuorumTimeout = 3 * time.Second
 // ReplicationAge returns the time since the local log was last known to be up to date with a
 // majority of the voters. It returns false if that has not been the case since the node started.
 //
-// Unlike [Node.ViewAge], it is derived from ordinary Raft traffic and not from read barriers.
+// Unlike [Node.ViewAge], it does not depend on read barriers.
 func (n *Node) ReplicationAge() (time.Duration, bool) {
 	return n.timeSinceLogEvent(replog.Log.CurrentAsOf)
 }
@@ -37,7 +37,8 @@ func (n *Node) timeSinceLogEvent(eventTime func(replog.Log) time.Time) (time.Dur
 }
 
 // HasQuorum reports whether this node has been in contact with a majority of the voters within
-// [QuorumTimeout], scaled by [Node.ScaleTimeout]. For a follower, contact with the leader counts.
+// [QuorumTimeout], scaled by [Node.ScaleTimeout]. For a follower, contact with the leader counts. With
+// a host log, the contact lasts for as long as that log reports a leader.
 func (n *Node) HasQuorum() bool {
 	age, ok := n.timeSinceLogEvent(replog.Log.LastContact)
 	return ok && age < n.ScaleTimeout(QuorumTimeout)
@@ -46,7 +47,7 @@ func (n *Node) HasQuorum() bool {
 // AwaitQuorum is like [Node.HasQuorum], but if the node has had no contact with a majority since it
 // started, it waits for the first election and reports whether there is a leader. This keeps
 // requests from failing merely because they arrive just after a start. [replog.Log.AwaitLeader]
-// limits the wait.
+// limits the wait. There is no wait while the host log has yet to be attached.
 func (n *Node) AwaitQuorum(ctx context.Context) bool {
 	if m := n.membership.Load(); m != nil && m.Log.LastContact().IsZero() {
 		select {

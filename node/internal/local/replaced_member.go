@@ -12,8 +12,8 @@ import (
 // that node takes the lost member's place as a holder. The lost member stays in the member table
 // until operators remove it, and messages should advise them to remove it, not to give it a share.
 //
-// The result is also "" if id is no longer a member or is a holder of the current sharing, or if there
-// is no proven sharing.
+// The result is also "" if id is no longer a member or is a holder of the current sharing, if there is
+// no proven sharing, or if the state no longer has the provision ceremony.
 func ReplacementName(view *fsm.View, id dkek.NodeID) (name string) {
 	sharing, hasSharing := view.ProvenSharing()
 	_, isMember := view.Member(id)
