@@ -164,9 +164,9 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 
 	// Collecting the signatures takes time, during which a lost member may have come back.
 	//
-	// Two checks of PlanRecovery are not repeated: those of silentRemovedVoter and of membersAheadNotes.
-	// The statement records neither that a removed voter was declared lost nor AcceptLoss, so these checks
-	// would refuse plans that the operators have knowingly signed. As a result, a removed voter that gained
+	// The statement records neither that a removed voter was declared lost nor AcceptLoss. PlanRecovery's checks
+	// of silentRemovedVoter and membersAheadNotes are therefore not repeated: they would refuse plans that the
+	// operators have knowingly signed. A removed voter that responds now counts as a survivor. One that gained
 	// entries after the plan was made, and then went silent, is not noticed.
 	surveyed, err := s.surveyAndCheckMembers(ctx, replayed, statement.Lost)
 	if err != nil {
@@ -226,7 +226,7 @@ type memberSurvey struct {
 	// The two values may come from different members. For this node, Raft's current term counts too.
 	highestEnd replog.LogEnd
 
-	// notes describe, for [Plan.Notes], what will become of each member.
+	// notes describe, for [Plan.Notes], what will become of each lost or surviving member.
 	notes []string
 
 	// silentRemovedVoter is a member whose removal is incomplete (see [replayResult.removedVoters]), and

@@ -43,8 +43,8 @@ func (s *StoppedNode) offlineLog() *replog.OfflineLog {
 	}
 }
 
-// replayLog applies the node's snapshot and log to a new state. Like a normal start, it fails if the
-// node was removed, or if its stores are damaged or belong to another node.
+// replayLog applies the node's snapshot and log to a new state. It fails if the node was removed or
+// has no state of the cluster yet, and if its stores are missing, damaged or another node's.
 //
 // To save memory, the state may omit the keys that neither the log entries nor a recovery can access.
 // They are copied from the old snapshot when the state is written (see [fsm.Machine.RestoreFor]).
@@ -83,7 +83,7 @@ type tailCollector struct {
 	tail *fsm.Tail
 }
 
-// Restore checks that the snapshot belongs to this cluster, but does not load it.
+// Restore returns an error if the snapshot's header names another cluster. It does not load the snapshot.
 func (t tailCollector) Restore(snapshot io.Reader) error { return t.CheckSnapshotCluster(snapshot) }
 
 // Apply adds command to the tail, but does not apply it.
@@ -93,7 +93,7 @@ func (t tailCollector) Apply(_ uint64, command []byte) (any, error) {
 }
 
 // A partialRestorer is the [replog.Machine] for the second pass of replayLog. It behaves like the
-// embedded State, except that it loads only those keys that tail or a recovery may access.
+// embedded State, except that it may omit the keys that neither tail nor a recovery can access.
 type partialRestorer struct {
 	*state.State
 	tail fsm.Tail

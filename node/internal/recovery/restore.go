@@ -296,7 +296,7 @@ func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
 // This node may know more than the node that made the plan. The notes point out, in particular, the client
 // changes and devices that the plan omits, and the later sharings that may have become current.
 //
-// If the plan cannot be applied to backup, the result is nil. [StoppedNode.Restore] reports the reason.
+// If computing the notes fails, the result is nil. Rejecting a bad plan is left to [StoppedNode.Restore].
 func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []string {
 	var statement fsm.RecoverStatement
 	err := fsm.Signed{Statement: plan.Statement}.DecodeUnverified(&statement)
@@ -341,8 +341,9 @@ func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []s
 // next to the new one. The caller must not use backup afterwards.
 //
 // Every remaining member must carry out the same plan, and then be started. The restore takes effect
-// once a majority of the voters has done so. Repeating a restore on the same node is not an error, as long
-// as the node's state still has the audit record of that restore.
+// once a majority of the voters has done so. Repeating a restore on the same node is not an error, unless
+// the node has since dropped the restore's audit record, or learnt of changes that the plan does not have,
+// such as new operators or a removed member.
 func (s *StoppedNode) Restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, backup *fsm.Backup) error {
 	if err := s.restore(ctx, plan, approvals, backup); err != nil {
 		return fmt.Errorf("node: restore: %w", err)
@@ -507,10 +508,9 @@ func (s *StoppedNode) checkSameCluster(backup *fsm.Backup) error {
 
 // checkOperatorsAndNodeKey checks that the backup's history of operator sets includes the set that this
 // node has pinned, which authenticates that history. It also checks that the backup has this node as a
-// member, with the node key that it has now.
+// member, with a node key that it still has.
 //
-// The caller must have applied the signed changes to backup (see [StoppedNode.applySignedChanges]). A
-// change that is still missing is one of which neither this node nor the plan has a record.
+// The caller must have applied the signed changes to backup (see [StoppedNode.applySignedChanges]).
 func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	n := s.Node
 	newest := backup.Sets[len(backup.Sets)-1]
@@ -642,7 +642,7 @@ const noRestoreTerm = 0
 // That includes the members that only view lists, which this node did not know when it last ran.
 //
 // Unless restoreTerm is noRestoreTerm, it tolerates members whose log ends in that Raft term or a later one.
-// They have already carried out the restore that begins at restoreTerm, and were started before this node.
+// They are taken to be running with the restore that begins at restoreTerm.
 // restoredMemberRuns reports whether such a member responded. A member that only view lists does not count
 // for this result, because it may have been removed since, and its key stolen.
 func (s *StoppedNode) checkOldClusterStopped(

@@ -22,7 +22,7 @@ import (
 //
 // This file determines that sharing. Its evidence is what the node has stored outside the log: its
 // shares, the proofs of the sharings that became current, and a list of the sharings on which it has
-// signed a report. A report states that a threshold of shares yielded a certain check value in a device. A
+// signed a report. A report states that a threshold of shares yielded a certain check value. A
 // proof contains the public data of its sharing, and needs a report from every holder.
 //
 // [PlanNewIncarnation] uses this file too. For it, "the backup" is the state of the restored host program.

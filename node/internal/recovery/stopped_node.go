@@ -29,8 +29,8 @@ type StoppedNode struct {
 }
 
 // startTransport enables calls to other members, authenticated with this node's key. It makes st the
-// node's state. The transport refuses to call unknown nodes, and learns the members from st or, if that
-// is older, from the stored member list. startTransport may be called more than once.
+// node's state, which is one of the sources from which the transport learns the members. Another is the
+// stored member list. startTransport may be called more than once.
 //
 // The transport cannot be started without a listener, but no handlers are registered on it.
 func (s *StoppedNode) startTransport(st *state.State) error {
