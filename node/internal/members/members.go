@@ -64,7 +64,7 @@ type Manager struct {
 
 	// These fields are used only with a host program's log. A member is absent while that log has
 	// no server for it.
-	removeAfter time.Duration // how long a member may be absent before the leader removes it
+	removeAfter time.Duration // how long a member must be absent before the leader may remove it
 	absences    absenceTracker
 }
 
@@ -72,7 +72,7 @@ type Manager struct {
 // directory. If either file cannot be read, New logs a warning and continues without its content.
 //
 // configuredAddrs are addresses at which other members may be. removeAfter is how long a member's
-// server may be missing from a host program's log before the member is removed.
+// server must be missing from a host program's log before the leader may remove the member.
 func New(node *local.Node, survey *survey.Survey, configuredAddrs []string, removeAfter time.Duration) *Manager {
 	indexes, err := OpenPeerIndexes(node.Files())
 	if err != nil {
@@ -226,8 +226,8 @@ const pendingResponseTimeout = 20 * time.Second
 
 // DelayDisconnect lets an operator receive the response to a request that may remove that same
 // operator, such as the last approval of the removal. The caller must call done when the request
-// has completed. The operator's connections stay open until shortly after that, but a removed
-// operator's further requests on them are still refused.
+// has completed. The operator's connections stay open until shortly after that, or until
+// [pendingResponseTimeout] expires. A removed operator's further requests on them are still refused.
 //
 // If fingerprint is not an operator's key, DelayDisconnect has no effect.
 func (m *Manager) DelayDisconnect(fingerprint dkek.Fingerprint) (done func()) {

@@ -38,7 +38,7 @@ const (
 	MethodReadIndexInTerm = "log.read-in-term"
 
 	// MethodHostTerm is the RPC method that returns the Raft term of a member's host program, as a
-	// [LogTerm]. Only members that use their host program's log serve it, and older releases do not.
+	// [LogTerm]. Only members that use their host program's log serve it.
 	MethodHostTerm = "log.host-term"
 )
 
@@ -147,8 +147,8 @@ func (c PeerLogClient) HostTerm(ctx context.Context, peer replog.Peer) (uint64, 
 	return response.Term, err
 }
 
-// call performs an RPC to the member with the ID peer.ID. If that member is unknown, or if a node
-// with a different key is at its address, the request is not sent. The error then wraps
+// call performs an RPC to the member with the ID peer.ID. If that member is unknown, or if the dial
+// fails because of a different key, the request is not sent. The error then wraps
 // [replog.ErrNotAppended], which tells the log that a proposal has had no effect.
 func (c PeerLogClient) call(ctx context.Context, peer replog.Peer, method string, request, response any) error {
 	member, ok := c.Directory.memberByServerID(raft.ServerID(peer.ID))
@@ -206,7 +206,7 @@ func (m *Manager) serveProposal(ctx context.Context, log replog.Log, from *fsm.M
 			Message: fmt.Sprintf("node %s proposes in the name of node %s", from.ID, command.Actor.Node),
 		}
 	}
-	// A node is fenced if the cluster was recovered without it. It may still lead the old Raft
+	// A fenced node knows that the cluster was recovered without it. It may still lead the old Raft
 	// group, but must not accept changes there.
 	if err := m.node.FencedErr(); err != nil {
 		return ProposeResponse{}, replog.WrapNotAppended(err)

@@ -29,8 +29,8 @@ func (m *Manager) Leave(ctx context.Context, reason string) error {
 	return err
 }
 
-// Propose commits a command, like [local.Node.Propose]. If the command removes a member, Propose
-// first checks that the cluster can do without that member (see [Manager.checkRemoval]), even if the
+// Propose commits a command, like [local.Node.Propose]. For an [fsm.MemberRemove], Propose
+// first checks that the cluster can do without the member (see [Manager.checkRemoval]), even if the
 // member itself is the requester.
 func (m *Manager) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	if removal, ok := command.Body.(*fsm.MemberRemove); ok {
@@ -106,8 +106,9 @@ func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) erro
 //   - The ability to provision a device or to serve a key; see [safety.Facts.Removal].
 //   - The last copy of a quarantined key; see [checkLastCopies].
 //
-// With removal.AcceptLoss, an operator can accept the last two, as long as a threshold of holders
-// remain members. Under dual control, that needs command version [fsm.AcceptLossSince].
+// With removal.AcceptLoss, an operator can accept the last two, but cannot remove a holder if fewer
+// holders than the threshold would remain members. Under dual control, accepting the second loss needs
+// command version [fsm.AcceptLossSince].
 func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm.MemberRemove) error {
 	leaving, ok := view.Member(removal.Node)
 	if !ok {
@@ -146,8 +147,8 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
 }
 
-// checkQuorumWithout returns an error if leaving currently takes part in commits, and a majority of
-// the other voters does not. It relies on the cached status reports, which the caller must have
+// checkQuorumWithout returns an error if leaving currently takes part in commits, and there are other
+// voters, of which at most half do. It relies on the cached status reports, which the caller must have
 // refreshed.
 func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error {
 	voters, available := 0, 0 // not counting leaving

@@ -32,6 +32,8 @@ import (
 //   - Before Raft starts, by [Manager.CheckRollback].
 //   - Before their first Raft request other than a heartbeat is accepted, by [Manager.CheckRollbackWith].
 //   - In the background, by [Manager.retryRollbackChecks].
+//
+// A node that uses its host program's log runs only the background checks.
 
 const (
 	// MethodPeerIndex is the RPC method of a rollback check. The request is a [PeerIndexRequest], and
@@ -46,8 +48,8 @@ const (
 	// connection to mean that the member is not running.
 	connRefusedGracePeriod = time.Second
 
-	// PollInterval is the delay between attempts when a starting or joining node waits for another
-	// member or for its host program's log.
+	// PollInterval is the delay between attempts when a start or a join has to wait for another
+	// member or for the host program's log.
 	PollInterval = 200 * time.Millisecond
 
 	// The delay between rounds of background checks starts at minRollbackRetryDelay, and doubles up
@@ -173,7 +175,7 @@ type rollbackPollResult struct {
 	startErr    error // the reason why this node must not start
 }
 
-// CheckRollback runs a rollback check with each member that this node knew in its previous run. It
+// CheckRollback runs a rollback check with each member from [directory.OtherMembersAtStart]. It
 // must be called before Raft starts. lastIndex is the end of the node's log. If it is 0, as for a
 // new node, all checks are skipped.
 //
@@ -263,9 +265,10 @@ func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, la
 	}
 }
 
-// CheckRollbackWith runs a rollback check with one member, unless that member has already responded
-// to one. The log calls it before accepting the member's first entries or vote request, because such
-// entries could replace those that this node has lost. lastIndex returns the end of this node's log.
+// CheckRollbackWith runs a rollback check with one member, unless that member is unknown or needs no
+// check (see [rollbackCheckSet]). The log calls it before accepting the member's first entries or vote
+// request, because such entries could replace those that this node has lost. lastIndex returns the end
+// of this node's log.
 //
 // If the member does not respond, CheckRollbackWith logs a warning and returns nil, because a cluster
 // must be able to start without the response.
@@ -304,8 +307,8 @@ func (m *Manager) startPeerIndexLoops(log replog.Log) {
 		func(context.Context) { m.pruneAndFlushPeerIndexes() })
 }
 
-// retryRollbackChecks runs a rollback check with each known member that has not responded to one yet,
-// and reports whether any of them still has not. If a check finds a rollback or a second process, it
+// retryRollbackChecks runs a rollback check with each known member that still needs one, and
+// reports whether any of those queries failed. If a check finds a rollback or a second process, it
 // stops the node and returns false.
 //
 // Such a late check can miss a rollback, because a leader may already have resent the lost entries.

@@ -149,7 +149,7 @@ func (m *Manager) finishRotationLocked(ctx context.Context) error {
 // adoptNextKeyIfCommitted makes NextKey the current key if view lists it as this node's key.
 //
 // It can fail only after the rotation has been committed, so an error wraps [replog.ErrOutcomeUnknown].
-// NextKey is then the only key that the other members admit, and must not be discarded.
+// NextKey is then this node's only valid key, and must not be discarded.
 func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 	self, ok := view.Member(m.node.ID())
 	if !ok {
@@ -172,7 +172,7 @@ func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 }
 
 // dropPreviousKey discards PreviousKey if every other member confirms that it has saved the current
-// key. Otherwise it returns an error that names the members that did not.
+// key. It needs a quorum. If members do not confirm, the error names them.
 //
 // It is not enough that a member has applied the rotation. After a crash, its state can be older
 // again, and it then admits the keys in its [MemberListFile].

@@ -84,8 +84,8 @@ func (r *ChangeRecorder) Start(membership *local.Membership, operators *approval
 // would stay in the file permanently.
 //
 // It must be called before a new operator set is pinned. If the node pinned the set first and then lost
-// its log, it could not restore any backup: each would end at an older set than the pinned one, and the
-// change that connects the two would be missing.
+// its log, it could not plan the restore of an earlier backup: that would end at an older set than the
+// pinned one, and the change that connects the two would be missing.
 func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View, lastVerified uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

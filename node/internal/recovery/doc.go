@@ -22,7 +22,8 @@
 //     pinned operators, or of operators whose appointment the node can verify from those.
 //   - A recovery or restore completes its checks before it modifies the log, and preserves the old log
 //     next to the new one.
-//   - That new log begins at a higher index and term than the old log of every member that takes part.
+//   - That new log begins at a higher index and term than the old log of every member that takes part,
+//     unless that old log is unreadable or forged.
 //   - A restore does not reinstate operators, a policy or a node key that the restoring node knows to
 //     have been replaced.
 //

@@ -89,7 +89,8 @@ func (s *StoppedNode) writeRecoveryRecord(
 // is no such error if a member shows that a restore has already taken effect, because the new cluster then
 // exists with or without this node.
 //
-// Once the log has advanced, CheckFirstStart deletes the record of the recovery or restore.
+// If the log ends at any other index, as it does once it has advanced, CheckFirstStart only deletes the
+// record of the recovery or restore.
 func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error {
 	record, err := readRecoveryRecord(n)
 	switch {

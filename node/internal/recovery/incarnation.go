@@ -24,14 +24,15 @@ import (
 // incarnation. Unlike a recovery, this is done while the nodes are running, and the [fsm.Recover] command
 // is committed through the log like any other.
 //
-// Two states are involved. The restored state is the one that the log now has. Until the new incarnation
-// begins, [local.Node.View] returns the previous state, from before the restore, if the node still has it.
+// Two states are involved. The restored state is the one that the log now has. The previous state is the
+// one from before the restore. If the node still has it, [local.Node.View] returns it until the log catches
+// up with it or the new incarnation begins.
 
 // PlanNewIncarnation returns an unsigned plan for resuming the cluster with the restored state. It fails
 // unless this node has noticed that the host program was restored. It does not modify the state.
 //
-// The plan lists as lost the members that are reported as removed after the backup. It leaves the clients
-// and devices as they are in the backup, so its notes list the changes that the operators have to repeat.
+// The plan lists as lost the other members that are reported as removed after the backup. It leaves the
+// clients and devices as they are in the backup, so its notes list changes that the operators have to repeat.
 func PlanNewIncarnation(
 	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, reason string,
 ) (*Plan, error) {

@@ -22,7 +22,8 @@ import (
 // missing ones to the backup's list.
 
 // knownDevicesFile is the name of the file that holds an [fsm.KnownDevices]. The file is neither sealed
-// nor signed, because the devices that it adds to a state only cause warnings.
+// nor signed, because the devices that it adds to a state gain no access. They cause warnings, and one
+// that is recorded as lost is refused the DKEK unless the operators declare that record false.
 const knownDevicesFile = "known-devices"
 
 // readKnownDevices reads [knownDevicesFile]. If the file does not exist, the record is empty. If the file

@@ -12,7 +12,7 @@ import (
 // undone in the usual way, because that would need a new entry in the same log.
 //
 // The way out is a plan of kind [PlanLogKey]. It is signed offline, like the plan of a recovery, and
-// temporarily lets the host program use the key regardless of the key's rule and status.
+// temporarily lets the host program use the key without approvals, and even if it is disabled.
 
 // PlanLogKeyUse returns an unsigned plan that lets the host program use the named key for its log. If
 // the key's rule requires approvals, its approvers must sign the plan. Otherwise the operators must.

@@ -19,9 +19,9 @@ import (
 type logProgress struct {
 	incarnation uint64 // highest incarnation that this node is known to have reached
 	Index       uint64 // highest log index that this node or another member is known to have reached
-	term        uint64 // this node's Raft term, or 0 if it cannot be read or the log is forged
+	term        uint64 // this node's Raft term, or 0 if it is unreadable or readErr reports a forgery
 	indexSource string // evidence for Index, as the start of a sentence: "this node's log ends at"
-	readErr     error  // set if this node's own log is unreadable or forged (see forgedThreshold)
+	readErr     error  // set if this node's own log is unreadable, or has a forged term or incarnation
 }
 
 // ReadLogProgress determines how far the cluster's log had advanced. It consults the applied index file,

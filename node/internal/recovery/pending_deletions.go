@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// A deleted key version is not destroyed at once. It is first pending deletion for a waiting period,
+// Before a deleted key version is destroyed, it is normally pending deletion for a waiting period,
 // during which the operators can cancel the deletion.
 //
 // A recovery or restore may discard the log entry that cancelled a deletion. The version would then be
@@ -74,7 +74,7 @@ func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []str
 // and the note warns of the consequence.
 func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	var outdated []string
-	for _, m := range local.SortedMembers(n.View()) { // the state from before the host program was restored
+	for _, m := range local.SortedMembers(n.View()) { // normally the state from before the host was restored
 		if m.ID != n.ID() && maxVersionAfterHostRestore(n, m) < deletionWaitSince {
 			outdated = append(outdated, m.Name)
 		}
