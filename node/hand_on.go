@@ -59,7 +59,7 @@ func (n *Node) handOn(ctx context.Context) {
 	if n.handingOn.Acquire(ctx) != nil {
 		return
 	}
-	defer n.handingOn.Unlock()
+	defer n.handingOn.Release()
 	if !n.hostIsLedHere() {
 		return
 	}

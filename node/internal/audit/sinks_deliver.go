@@ -52,7 +52,7 @@ type batch struct {
 func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 	defer func() {
 		_ = o.turn.Acquire(context.Background()) // it fails only if its context ends
-		defer o.turn.Unlock()
+		defer o.turn.Release()
 		o.Close()
 	}()
 	for retry := firstRetry; ctx.Err() == nil; {
@@ -151,7 +151,7 @@ func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error)
 	}()
 	done := make(chan error, 1)
 	go func() {
-		defer o.turn.Unlock()
+		defer o.turn.Release()
 		err := checkReserve(datadir.DiskOf(o.Folder))
 		if err == nil {
 			err = o.Send(ctx, lines)

@@ -198,7 +198,7 @@ func (d *scratchDevice) login(ctx context.Context, pin *hsm.Secret) error {
 // eraseAndClose erases the device if necessary, closes it, and releases the manager's lock. If the
 // erasure fails, the goroutine of [ScratchManager.Start] retries it later.
 func (d *scratchDevice) eraseAndClose(ctx context.Context) error {
-	defer d.manager.lock.Unlock()
+	defer d.manager.lock.Release()
 	eraseErr := d.eraseIfNeeded(ctx)
 	closeErr := d.Token.Close()
 	return errors.Join(eraseErr, closeErr)

@@ -146,12 +146,12 @@ func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
 	}
 	pending, err := s.pendingErasures()
 	if err != nil || len(pending) == 0 {
-		s.lock.Unlock()
+		s.lock.Release()
 		return err
 	}
 	d, err := s.openLocked(ctx)
 	if err != nil {
-		s.lock.Unlock()
+		s.lock.Release()
 		return err
 	}
 
@@ -199,7 +199,7 @@ func (s *ScratchManager) lockAndOpen(ctx context.Context) (*scratchDevice, error
 	}
 	d, err := s.openLocked(ctx)
 	if err != nil {
-		s.lock.Unlock()
+		s.lock.Release()
 	}
 	return d, err
 }

@@ -178,7 +178,7 @@ func (a *AttestationStore) saveFromCard(ctx context.Context, serial string) erro
 	if err := a.cardReadLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer a.cardReadLock.Unlock()
+	defer a.cardReadLock.Release()
 
 	if a.lastReadSerial != serial {
 		a.unsavedCardFiles = a.readCardFiles(ctx, card, serial)

@@ -148,7 +148,7 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 	if err := a.commitLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer a.commitLock.Unlock()
+	defer a.commitLock.Release()
 
 	view := a.node.View()
 	if !view.TakesAttestation(v, a.node.ID()) {

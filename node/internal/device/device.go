@@ -290,7 +290,7 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return nil, err
 	}
-	defer d.probeLock.Unlock()
+	defer d.probeLock.Release()
 
 	h := &Health{ProbedAt: d.node.Now(), Tries: hsm.PINTries{User: -1, SO: -1, UserMax: -1, SOMax: -1}}
 	var err error

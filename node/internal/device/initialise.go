@@ -64,7 +64,7 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 		return err
 	}
 	err = d.rejectedPINs.SendIfSafe(ctx, d.token, SOPINKind, soPIN, erase)
-	d.probeLock.Unlock()
+	d.probeLock.Release()
 	d.recordSOPINResult(err)
 	if err != nil {
 		// If the device refused the command, it still has its keys. A probe puts it back into use.
@@ -112,7 +112,7 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
-	defer d.probeLock.Unlock()
+	defer d.probeLock.Release()
 	defer d.RequestProbe()
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.ImportShare(ctx, share) })
 }

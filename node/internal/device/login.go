@@ -89,7 +89,7 @@ func (d *Device) Login(ctx context.Context) error {
 	if err := d.loginLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer d.loginLock.Unlock()
+	defer d.loginLock.Release()
 	if info, err := d.token.Info(ctx); err == nil && info.LoggedIn {
 		return nil
 	}
@@ -129,12 +129,12 @@ func (d *Device) sendPINAndProbe(
 		return err
 	}
 	if err := d.rejectedPINs.SendIfSafe(ctx, d.token, kind, pin, send); err != nil {
-		d.loginLock.Unlock()
+		d.loginLock.Release()
 		return operr.Wrap(err, "%s", action)
 	}
 	err := onSuccess()
-	d.loginLock.Unlock() // release it first, because Probe may need to log in
-	_, _ = d.Probe(ctx)  // a failure of the device is recorded in its Health
+	d.loginLock.Release() // release it first, because Probe may need to log in
+	_, _ = d.Probe(ctx)   // a failure of the device is recorded in its Health
 	return err
 }
 

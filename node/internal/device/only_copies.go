@@ -144,7 +144,7 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 	health := d.health.Load()
 	summary := d.slots.Summary() // the zero value if the device has not been scanned
 	isComplete := summary.Slots > 0 && summary.Undetermined == 0 && d.slots.isFullyKnown()
-	d.probeLock.Unlock()
+	d.probeLock.Release()
 	if !isComplete {
 		return 0, nil // the next scan of the device wakes this task
 	}

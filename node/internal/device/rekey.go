@@ -102,7 +102,7 @@ func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer d.probeLock.Unlock()
+	defer d.probeLock.Release()
 	defer d.reconciler.WakeUp()
 	defer d.RequestProbe()
 

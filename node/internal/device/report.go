@@ -131,7 +131,7 @@ func (d *Device) ReportIfChanged(ctx context.Context) error {
 	if err := d.reportLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer d.reportLock.Unlock()
+	defer d.reportLock.Release()
 	h := d.health.Load()
 	if h == nil || d.pendingReport(h, d.node.View()) == nil {
 		return nil

@@ -141,7 +141,7 @@ func (s *SlotTable) reserveMore(ctx context.Context) error {
 	if err := s.reserveLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer s.reserveLock.Unlock()
+	defer s.reserveLock.Release()
 
 	s.mu.Lock()
 	// Another call may have done the work while this one waited for reserveLock.

@@ -32,7 +32,7 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	if err := s.scanLock.Acquire(ctx); err != nil {
 		return err
 	}
-	defer s.scanLock.Unlock()
+	defer s.scanLock.Release()
 
 	// An erasure marks the device as unusable and then invalidates the table. Reading in the
 	// opposite order ensures that at least one of the two is noticed.

@@ -175,7 +175,7 @@ func (k *Keys) acquireSlotPair(
 	if err := k.slotPairLock.Acquire(ctx); err != nil {
 		return 0, 0, nil, err
 	}
-	defer k.slotPairLock.Unlock()
+	defer k.slotPairLock.Release()
 
 	if plan.mayResume {
 		slot, resumed = slots.ClaimOrphan(plan.requestID)

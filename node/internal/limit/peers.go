@@ -112,7 +112,7 @@ func (l *Limits) count(ctx context.Context, via dkek.NodeID, q Take) (Taken, err
 		if lags := func() bool { return !p.asked.Load() || m.ID == via && p.silent.Load() && !p.sought.Load() }; lags() {
 			copying.Go(func() {
 				if p.copying.Acquire(ctx) == nil {
-					defer p.copying.Unlock()
+					defer p.copying.Release()
 					if lags() {
 						l.copyFrom(ctx, m.ID, p)
 						p.sought.Store(m.ID == via && p.silent.Load()) // if calls pass one way only, no further use waits
@@ -193,7 +193,7 @@ func (l *Limits) copyAll(ctx context.Context) {
 		select {
 		case p.copying <- struct{}{}:
 			l.node.Go(func(context.Context) {
-				defer p.copying.Unlock()
+				defer p.copying.Release()
 				l.copyFrom(ctx, m.ID, p)
 			})
 		default:

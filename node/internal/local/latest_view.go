@@ -55,7 +55,7 @@ func (n *Node) BatchedLatestView(ctx context.Context) (*fsm.View, error) {
 	if err := batch.lock.Acquire(waitCtx); err != nil {
 		return nil, err
 	}
-	defer batch.lock.Unlock()
+	defer batch.lock.Release()
 
 	// A barrier that started before this call arrived could miss a command that was acknowledged in
 	// between. Run a new barrier, unless a later one has completed while this call waited for the lock.

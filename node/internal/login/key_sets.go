@@ -86,7 +86,7 @@ func (l *Logins) refresh(ctx context.Context, set *keySet) {
 	if set.fetching.Acquire(ctx) != nil {
 		return
 	}
-	defer set.fetching.Unlock()
+	defer set.fetching.Release()
 	now := l.node.Now().Round(0) // the clock by which keys expire, so that they are fetched at once after it jumps
 	if now.Sub(set.asked).Abs() < fetchPause {
 		return

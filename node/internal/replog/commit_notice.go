@@ -75,7 +75,7 @@ func (l *Raft) commitNoticeLoop(p *trackingPipeline) {
 // new entries.
 func (l *Raft) sendCommitNotice(p *trackingPipeline) error {
 	p.sendLock <- struct{}{} // acquire the lock, which is a channel
-	defer p.sendLock.Unlock()
+	defer p.sendLock.Release()
 	if p.lastSent == nil || p.lastSent != p.lastAccepted.Load() {
 		return nil
 	}

@@ -162,7 +162,7 @@ func (p *trackingPipeline) AppendEntries(request *raft.AppendEntriesRequest,
 		return nil, nil
 	}
 	p.sendLock <- struct{}{} // acquire the lock, which is a channel
-	defer p.sendLock.Unlock()
+	defer p.sendLock.Release()
 	p.lastSent = request
 	return p.AppendPipeline.AppendEntries(request, response)
 }

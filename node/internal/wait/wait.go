@@ -47,8 +47,8 @@ func (l Lock) Acquire(ctx context.Context) error {
 	}
 }
 
-// Unlock releases the lock.
-func (l Lock) Unlock() { <-l }
+// Release releases the lock, which the caller must hold.
+func (l Lock) Release() { <-l }
 
 // Signal tells any number of waiters that something changed. A waiter first calls Next, then
 // checks the state, and then waits for the channel.
