@@ -17,6 +17,7 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 	if err := r.validateRekey(); err != nil {
 		return err
 	}
+	// spec describes this kind of ceremony: its fields, where it sends shares, and any check of its own.
 	spec := r.Kind.spec()
 	if spec == unknownCeremonyKind {
 		return refuse(BadRequest, "unknown kind of ceremony %d", r.Kind)
@@ -44,11 +45,12 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 	return nil
 }
 
-// validateFields checks that, of the fields in [kindSpecificFields], r sets those that spec requires
-// and none that spec does not allow. It also runs each field's own check.
+// validateFields checks the fields that only some kinds of ceremony have ([kindSpecificFields]). The
+// request must set those that spec requires, may set the optional ones, and must not set any other.
+// Each field's own check runs too, whether or not the field is set.
 func (r *CeremonyRequest) validateFields(spec *ceremonyKindSpec) *Error {
 	for _, f := range kindSpecificFields {
-		required := spec.requiredFields&f.field != 0
+		required := spec.requiredFields&f.field != 0 // f.field is the field's bit in these sets
 		optional := spec.optionalFields&f.field != 0
 		if !optional && f.isSet(r) != required {
 			return refuse(BadRequest, "%s", f.message)
@@ -72,8 +74,8 @@ func (r *CeremonyRequest) validateSample() *Error {
 	return nil
 }
 
-// validateNoFileRecipients rejects recipient nodes in the kinds of ceremony that write shares to files
-// instead: an escrow and an export of the DKEK.
+// validateNoFileRecipients checks that an escrow or an export of the DKEK has no Recipients. That field
+// lists the nodes that receive shares, and these two kinds of ceremony write shares to files instead.
 func (r *CeremonyRequest) validateNoFileRecipients() *Error {
 	if r.Kind.spec().shareFlow == flowToFiles && len(r.Recipients) > 0 {
 		return refuse(BadRequest, "an %s sends no shares to devices", r.Kind)
@@ -110,6 +112,7 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	}
 	require(shareFilesSince, len(r.Files) > 0)
 	require(rulesSince, r.Rule != nil)
+	// r.Change proposes a new approval rule for a key.
 	require(ApproversSince, r.Change != nil && r.Change.Rule.minVersion() == ApproversSince)
 	// Former, in a dealing plan, refers to the DKEK that a rekey replaced.
 	require(RekeySince, r.Plan != nil && r.Plan.Former != nil)
@@ -132,7 +135,8 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	return version
 }
 
-// validateSharing checks the form of a create or a reshare. It ignores the command version.
+// validateSharing checks a request to deal a new sharing: a create, which gives the cluster its DKEK, or
+// a reshare. It is the spec.validate of both kinds, and does not need its argument, the command version.
 func (r *CeremonyRequest) validateSharing(uint64) *Error {
 	if err := r.validateShareFiles(); err != nil {
 		return err
@@ -159,7 +163,8 @@ func (r *CeremonyRequest) validateShareFiles() *Error {
 	case !planMatchesKind || r.Plan.Origin == dkek.Dealt: // Dealt means generated at random
 		return refuse(BadRequest, "share files belong to a create that imports, or a reshare from files")
 	case r.Cites != nil:
-		// The reshare inherits the approvals of a provision, which do not cover the use of share files.
+		// With Cites, a reshare has no approvals of its own, but inherits those of the provision that
+		// announced it. They do not cover the use of share files.
 		return refuse(BadRequest, "a reshare from share files has approvals of its own")
 	case !isFirstSharing && (r.Plan.KCV != r.Source.KCV || r.Plan.Previous != r.Source.Hash):
 		// r.Source is the sharing that the reshare replaces.
@@ -176,8 +181,10 @@ func (r *CeremonyRequest) validateShareFiles() *Error {
 }
 
 // validateRecipientsMatchPlan checks that the recipients are exactly the holders in the dealing
-// plan, with the same node keys. A reshare that inherits the approval of a provision relies on this:
-// the operators have approved its holders, but have not seen its list of recipients.
+// plan, with the same node keys.
+//
+// This matters for a reshare that inherits the approvals of a provision. The operators have approved its
+// holders, but have not seen its list of recipients, which could otherwise name any node.
 func (r *CeremonyRequest) validateRecipientsMatchPlan() *Error {
 	var recipients []dkek.Holder
 	for _, signed := range r.Recipients {

@@ -7,9 +7,14 @@ import (
 )
 
 // This file limits how many closed ceremonies and obsolete sharings the state retains. The oldest
-// rows are evicted first, with two safeguards. Ceremonies are divided into classes, so that a flood of
-// unapproved requests cannot displace the approved ones. And rows that nodes still need to read are
-// retained regardless of their age.
+// rows are evicted first, with two safeguards:
+//
+//   - Ceremonies are divided into classes, each with a reserved part of the capacity. A flood of
+//     unapproved requests therefore cannot displace all the approved ones.
+//   - Rows that nodes still need to read are retained regardless of their age.
+//
+// A report, in this file, is a node's signed statement that it loaded shares of a sharing into a device
+// and obtained a certain check value. Such reports prove the sharing.
 
 // selectiveEvictionSince is the first command version that has the safeguards described above.
 const selectiveEvictionSince = 7
@@ -18,9 +23,9 @@ const selectiveEvictionSince = 7
 type retentionClass int
 
 const (
-	classClientRequest retentionClass = iota // a client can: key operations, and unapproved permits
-	classUnapproved                          // a single operator or member can
-	classApproved                            // only with the required approvals
+	classClientRequest retentionClass = iota // key operations and unapproved permits, which a client can request
+	classUnapproved                          // other unapproved ceremonies, which a single operator or member can open
+	classApproved                            // ceremonies that obtained the required approvals
 	numRetentionClasses
 )
 
@@ -38,7 +43,7 @@ func (c *Ceremony) retentionClass() retentionClass {
 
 // classByApproval returns the class of a ceremony whose kind has no classification of its own.
 func (c *Ceremony) classByApproval() retentionClass {
-	if c.Approved == 0 { // the log index of the approval
+	if c.Approved == 0 { // Approved is the log index of the approval, or 0 if there is none
 		return classUnapproved
 	}
 	return classApproved
@@ -67,7 +72,9 @@ func (t *txn) evictOldCeremonies() {
 	if t.rowCount(TableCeremonies) <= MaxRetainedCeremonies {
 		return
 	}
-	// The secondary key of a ceremony is the log index at which it was opened.
+	// The secondary key of a ceremony is the log index at which it was opened, so trimTable visits the
+	// oldest first. It removes those for which the callback returns true. isEvictable is false for an open
+	// ceremony, and for a closed one that must stay until it expires so that it cannot be replayed.
 	if t.clusterVersion() < selectiveEvictionSince {
 		t.trimTable(TableCeremonies, bySecondaryKey, MaxRetainedCeremonies, func(r row) bool {
 			return r.(*Ceremony).isEvictable(t.now)
@@ -98,16 +105,16 @@ func (t *txn) evictOldCeremonies() {
 	})
 }
 
-// An evidenceTracker identifies the closed ceremonies that nodes still need to read, mostly as
-// evidence about the current sharing or a staged one. It serves a single eviction pass.
+// An evidenceTracker identifies the closed ceremonies that nodes still need to read. Most of them are
+// evidence for the current sharing or a staged one: they hold the approvals and the reports that a node
+// verifies. A tracker serves a single call of evictOldCeremonies.
 type evidenceTracker struct {
 	t             *txn
 	referenced    map[CeremonyID]bool      // ceremonies on which the proofs of those sharings rely
 	seenReporters map[sharingReporter]bool // reporters in the ceremonies visited so far
 }
 
-// A sharingReporter identifies a node that has loaded shares of a sharing and signed a report of the
-// resulting check value.
+// A sharingReporter identifies a node that has reported on a sharing.
 type sharingReporter struct {
 	sharing dkek.Hash
 	node    dkek.NodeID
@@ -121,8 +128,11 @@ func (s *SharingRow) isStagedOrProven() bool {
 // newEvidenceTracker returns a tracker for the current state.
 //
 // Before a holder erases its old share, it verifies the approvals of the ceremonies behind the new
-// sharing. The tracker therefore retains, for each staged or current sharing, the ceremony that dealt
-// it, the parent from which that ceremony inherited its approval, and the ceremonies of its reports.
+// sharing. For each staged or current sharing, the tracker therefore retains:
+//
+//   - the ceremony that dealt the sharing;
+//   - that ceremony's parent, if it has one: the provision whose approvals it inherited;
+//   - the ceremonies in which the reports in the sharing's row were made.
 func (t *txn) newEvidenceTracker() *evidenceTracker {
 	e := &evidenceTracker{t: t, referenced: map[CeremonyID]bool{}, seenReporters: map[sharingReporter]bool{}}
 	for sharing := range t.Sharings() {
@@ -148,10 +158,12 @@ func (t *txn) newEvidenceTracker() *evidenceTracker {
 
 // visitAndRetain records the reporters in c, and reports whether c must be retained.
 //
-// Ceremonies must be visited oldest first. A node may report on the same sharing in many drills, and
-// only its first report is a reason to retain a ceremony.
+// A node that verifies a sharing needs a report from every holder. If the sharing's row lacks one, the
+// node looks for it in other ceremonies, such as drills. One report per node is enough, so only a node's
+// first report on a sharing is a reason to retain a ceremony. Ceremonies must be visited oldest first.
 func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 	needed := e.referenced[c.ID]
+	// subjectSharing returns the sharing that c dealt, or else the one whose shares c used.
 	if sharing, err := e.t.subjectSharing(c); err == nil && sharing.isStagedOrProven() {
 		for node := range c.reporters() {
 			reporter := sharingReporter{sharing.Hash, node}
@@ -160,8 +172,8 @@ func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 				needed = true
 			}
 		}
-		// If the sharing becomes current, findReshareDueReason must be able to see that a ceremony
-		// released its shares and then failed.
+		// Shares that an unsuccessful ceremony released may be unaccounted for. If the sharing becomes
+		// current, findReshareDueReason looks for such ceremonies to tell whether a reshare is due.
 		if sharing.Status == SharingStaged && c.endedUnsuccessfully() && len(c.Releases) > 0 {
 			needed = true
 		}
@@ -180,8 +192,8 @@ func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 		_, isMember := e.t.Member(req.Successor.Replaced)
 		return isMember
 	}
-	// The next reshare of the current sharing (Cluster.Proven) consults the failed reshares of that
-	// sharing, to avoid dealers that produced a wrong check value.
+	// A reshare can fail because a dealer's contribution yields a wrong check value. To avoid the same
+	// dealers, the next reshare consults the failed reshares of the current sharing (Cluster.Proven).
 	isFailedReshare := c.Kind == CeremonyReshare && c.Outcome == OutcomeFailed
 	return isFailedReshare && len(c.Releases) > 0 && req.Source == e.t.cluster().Proven
 }
@@ -196,7 +208,7 @@ const evictOnActivationSince = 13
 // Since [selectiveEvictionSince], a sharing is retained while a member has yet to erase its share,
 // because both that member and the cluster status learn of the pending erasure from the row.
 //
-// Since [evictOnActivationSince], the first sharing of each DKEK is retained in addition to that limit.
+// Since [evictOnActivationSince], the first sharing of each DKEK is retained, and is not counted.
 // [View.isClusterDKEK] needs it to recognise a device with an old DKEK, and [FormerDevice.Exposure] to
 // tell when a DKEK became current.
 func (t *txn) evictOldSharings() {
@@ -216,8 +228,8 @@ func (t *txn) evictOldSharings() {
 	})
 }
 
-// firstSharings returns, by the check value of each DKEK, its oldest sharing in the state that has been
-// current.
+// firstSharings maps the check value of each DKEK to the first sharing of that DKEK that became current.
+// It considers only the sharings that are still in the state.
 func (v *View) firstSharings() map[dkek.KCV]SharingRef {
 	first := map[dkek.KCV]SharingRef{}
 	for s := range v.Sharings() {

@@ -27,7 +27,7 @@ const (
 // fingerprint.
 type Client struct {
 	// Fingerprint identifies the client. Depending on Auth, it is the hash of the client's public key,
-	// of its client token, or of the [LoginBinding] with which it was added.
+	// of its client token, or of the binding (see Login) with which it was added.
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 	Name        string           `cbor:"2,keyasint"` // unique among the clients
 	Role        Role             `cbor:"3,keyasint"`
@@ -46,8 +46,8 @@ type Client struct {
 
 	// The following fields were introduced in command version 8.
 
-	// Acts holds the attributions: who added the client, and who last extended its access other than
-	// by relaxing a usage limit.
+	// Acts records who added the client, and who last extended its access. Relaxing a usage limit does
+	// not count as an extension.
 	Acts ClientActs `cbor:"8,keyasint,omitzero"`
 	// Public is an approver's public key, as a DER SubjectPublicKeyInfo. Other roles have none.
 	Public []byte `cbor:"9,keyasint,omitempty"`
@@ -68,8 +68,8 @@ type Client struct {
 	// The following fields were introduced in command version 12.
 
 	// FirstLogin is the binding with which the client was added. It is nil until Login is changed.
-	// It is not used to verify JWTs, but lets a node check that Fingerprint is the hash of a
-	// binding, and not that of a key or a token.
+	// After such a change, Fingerprint is still the hash of FirstLogin. The field lets a node confirm
+	// that Fingerprint belongs to a login, and not to a key or a token. JWTs are not verified against it.
 	FirstLogin *LoginBinding `cbor:"14,keyasint,omitempty"`
 	// Shortenings counts how often the login's session length has been reduced. Each session records
 	// the count at its creation, so an increment invalidates all existing sessions.
@@ -156,7 +156,9 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	}
 
 	t.putRow(client)
-	// If the state has a record that this fingerprint was removed, the audit record points that out.
+	// A client with this fingerprint may have been removed before, perhaps because its credential was
+	// stolen. If the state has a record of that, delete the record and mark the client as revived in the
+	// audit record.
 	revivedAttrs := t.clearRemovedClient(b.Fingerprint)
 	t.audit("client add", b.Name, string(b.Role)+" "+b.Verbs.String(), client.auditAttrs(), revivedAttrs)
 	return Value{}, nil
@@ -164,7 +166,8 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 
 // checkUnique checks that the new client's fingerprint and name are not already in use.
 func (b *ClientAdd) checkUnique(t *txn) *Error {
-	// checkIdentityUnused would also refuse this case, but its message refers to a key.
+	// checkIdentityUnused refuses the fingerprint of any client, operator or member, but its message
+	// speaks of a key. A duplicate client token or login gets a more accurate message here.
 	if existing, ok := t.Client(b.Fingerprint); ok && existing.Auth != AuthKey {
 		return refuse(Exists, "client %s has the same %s%s", existing.Name, existing.Auth,
 			valueIf(existing.FirstLogin != nil, ", or was added with it"))
@@ -172,8 +175,9 @@ func (b *ClientAdd) checkUnique(t *txn) *Error {
 	if err := t.checkIdentityUnused(b.Fingerprint); err != nil {
 		return err
 	}
-	// The fingerprint of a new login is also the hash of its binding. The checks above miss a client
-	// that was changed to the same binding, because that client keeps its original fingerprint.
+	// An existing login may have been changed to the binding that the new client has. It has kept its
+	// original fingerprint, so the checks above miss it. The new client's fingerprint is passed twice,
+	// because for a new login it is also the hash of the binding.
 	if err := t.checkLoginUnique(b.Fingerprint /* bindingHash */, b.Fingerprint /* self */); err != nil {
 		return err
 	}
@@ -226,8 +230,9 @@ func (b *ClientAdd) validate(version uint64) *Error {
 	return nil
 }
 
-// ClientRemove is the command with which an operator removes a client. Removing an approver also
-// cancels the open ceremonies that it has approved, or that propose an approval rule which names it.
+// ClientRemove is the command with which an operator removes a client. If the client is an approver, the
+// command also cancels the open ceremonies that the client has approved, and those that propose an
+// approval rule with the client as an approver.
 type ClientRemove struct {
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 }

@@ -48,8 +48,10 @@ const (
 
 // TokenFingerprint returns the fingerprint of a client token. The hash includes a fixed label and
 // the cluster's ID, so the result differs from the fingerprint of any key, and from that of the same
-// token in another cluster. To recognise the client tokens of the clusters from which it was rebuilt,
-// a cluster therefore also hashes a token with each ID in [Cluster.RebuiltFrom].
+// token in another cluster.
+//
+// A rebuilt cluster has a new ID, but its clients still have their old tokens. To recognise them, a node
+// also hashes a token with the IDs of the earlier clusters ([Cluster.RebuiltFrom]).
 func TokenFingerprint(cluster dkek.ClusterID, token string) dkek.Fingerprint {
 	input := append(make([]byte, 0, 128), "keycustodian v1 client token\x00"...)
 	input = append(input, cluster[:]...)
@@ -109,8 +111,10 @@ func (l *LoginBinding) Fingerprint() dkek.Fingerprint {
 func (l *LoginBinding) ClaimNames() []string { return slices.Sorted(maps.Keys(l.Claims)) }
 
 // Validate returns an [Error] if the binding is invalid. It is for programs that check a binding before
-// they submit it, and omits the checks that depend on the cluster's state. If the claim patterns are too
-// broad, it replaces the state machine's message, whose advice is out of date.
+// they submit it, and omits the checks that depend on the cluster's state.
+//
+// For claim patterns that are too broad, it returns a message of its own, because the example in the
+// state machine's message ([errPatternsTooBroad]) is out of date.
 func (l *LoginBinding) Validate() error {
 	switch err := l.validate(); err {
 	case nil:

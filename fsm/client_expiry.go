@@ -55,9 +55,11 @@ func (t *txn) checkClientNotExpired(fingerprint dkek.Fingerprint) *Error {
 	return nil
 }
 
-// authorise checks that the caller may perform verb on the named key. It shadows [View.authorise],
-// which checks a client's expiry against the log time before this command. That alone would admit a
-// client that has expired since the previous command.
+// authorise checks that the caller may perform verb on the named key.
+//
+// It shadows the method of the View that t embeds. [View.authorise] checks a client's expiry against the
+// log time of the previous command, and so would admit a client that has expired since. This method
+// first checks the expiry against the time of the current command.
 func (t *txn) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Error {
 	if err := t.checkClientNotExpired(caller); err != nil {
 		return err
@@ -95,12 +97,12 @@ func (c *Client) setExpiry(now, expiresAt, validFor int64) {
 	}
 }
 
-// forPermit returns a copy of r, the permissions that result from the command body, in the form in
-// which operators approve them under dual control (see [Permit]).
+// forPermit returns a copy of r for a [Permit], in which operators approve a change under dual control.
+// r holds the permissions that the client would have after the command with the given body.
 //
-// If the command specifies the expiry as a duration, the copy has that duration instead of the
-// absolute time. The command is sent again once it has been approved. It then yields a later
-// absolute time, which would not match the permit.
+// A command that needs a permit is sent twice: before the operators approve it, and again afterwards. If
+// it specifies the expiry as a duration, the second attempt yields a later expiry time, which would not
+// match the permit. For such a command, the copy therefore has the duration instead of the time.
 func (r ClientPermissions) forPermit(body Body) *ClientPermissions {
 	switch b := body.(type) {
 	case *ClientAdd:

@@ -95,8 +95,8 @@ func (c *Client) applyLoginChange(v *View, change *LoginChange) *Error {
 	return v.checkLoginUnique(c.Login.Fingerprint(), c.Fingerprint)
 }
 
-// checkLoginUnique returns an error if a client other than self was added with the binding that has
-// the given hash, or has been changed to that binding.
+// checkLoginUnique checks that no other client has the binding with the given hash, either as its current
+// binding or as the one with which it was added. self is the fingerprint of the client to skip.
 //
 // When a cluster is rebuilt, each login is added again with its current binding, and gets the hash of
 // that binding as its fingerprint. Two clients with the same binding would then collide.

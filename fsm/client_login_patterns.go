@@ -113,8 +113,9 @@ var errPatternsTooBroad = refuse(BadRequest, "these patterns admit anybody who g
 func (l *LoginBinding) validatePatterns() *Error {
 	isRestricted := false
 	for _, name := range l.ClaimNames() {
-		// In a binding without patterns, any exact claim is sufficient. Command version 11, which has
-		// no patterns, accepts such bindings, and they must remain valid.
+		// An exact claim restricts who can log in, unless the caller controls its value. In a binding
+		// without patterns, even a caller-controlled claim counts: command version 11, which has no
+		// patterns, accepts such bindings, and they must remain valid.
 		if len(l.ClaimPatterns) == 0 || !isCallerControlledClaim(name) {
 			isRestricted = true
 		}

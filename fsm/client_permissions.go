@@ -105,7 +105,8 @@ func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 	}
 
 	// validateClientAuth requires a login's fingerprint to be the hash of its binding. That need not
-	// hold for an existing client, which keeps its fingerprint when its binding is changed.
+	// hold for an existing client, which keeps its fingerprint when its binding is changed. For such a
+	// client, pass the hash itself, so that this one comparison always succeeds.
 	fingerprint := r.Fingerprint
 	if !isNew && r.Login != nil {
 		fingerprint = r.Login.Fingerprint()
@@ -144,8 +145,8 @@ func limitsAtLeastAsStrict(limits, baseline []UseLimit) bool {
 }
 
 // isAtLeastAsStrict reports whether l selects the same keys as other, and allows no operation that
-// other refuses. A count is comparable only if the period is the same, because the nodes restart
-// their counters when the period changes.
+// other refuses. Counts are compared only if the periods are equal. The nodes restart their counters when
+// the period changes, so even a lower count could then allow additional operations.
 func (l UseLimit) isAtLeastAsStrict(other UseLimit) bool {
 	if l.Keys != other.Keys {
 		return false

@@ -15,9 +15,11 @@ const removedClientsSince = 13
 // maxRemovedClients is the capacity of [TableRemovedClients]. The oldest removals are evicted first.
 const maxRemovedClients = 10 * MaxClients
 
-// RemovedClient records that a client was removed and has not been added again. The client's
-// credential may have been stolen, so nodes use these records to avoid reviving it by accident: when
-// an operator adds the same client token again, or restores a backup that still contains the client.
+// RemovedClient records that a client was removed and has not been added again.
+//
+// The client's credential may have been stolen, so it must not become valid again by accident. That could
+// happen when an operator adds the same client token again, or restores a backup that still contains the
+// client. Nodes use these records to detect both cases.
 //
 // A RemovedClient is a row of [TableRemovedClients], which was introduced in command version 13. Its
 // primary key, as reported in [Change.Key], is the 32-byte fingerprint.

@@ -100,8 +100,9 @@ func (b *ClientSet) apply(t *txn) (Value, *Error) {
 	}
 	t.putRow(after)
 
-	// The audit record has the new values, followed by the previous ones under names that begin with
-	// "former_".
+	// The audit record has the new values, followed by previous ones under names that begin with "former_":
+	// the verbs, the expiry and the prefixes, and the login if the command changes it. The previous limits
+	// are not recorded.
 	previousAttrs := before.permissionAttrs()
 	if b.Login != nil {
 		previousAttrs = append(previousAttrs, before.Login.auditAttrs()...)
@@ -140,9 +141,9 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 		return nil, nil, err
 	}
 
-	// The result must pass the same checks as a client that is added with these values. Auth and Login
-	// are left out: applyLoginChange has validated a changed binding, whose hash need not be the
-	// fingerprint as it must be for a new client.
+	// The result must pass the same checks as a new client, so build a ClientAdd just to validate it.
+	// Auth and Login are left out. A new login's fingerprint must be the hash of its binding, which need not
+	// hold once the binding has been changed. applyLoginChange has already validated a changed binding.
 	equivalentAdd := ClientAdd{
 		Name:        before.Name,
 		Fingerprint: before.Fingerprint,

@@ -20,9 +20,11 @@ const WorkloadsSince = 13
 // The zero value means that the caller is not a login, or that the command version was below
 // [WorkloadsSince].
 type Workload struct {
-	// ID is the [SubjectID] of the JWT's complete subject. If that subject is missing or ambiguous, ID
-	// is unique to one session. A program that embeds a node has no session, and uses the ID of the
-	// empty subject. An approval is matched to a workload by ID alone.
+	// ID identifies the workload. An approval is matched to a workload by ID alone.
+	//
+	// It is normally the [SubjectID] of the JWT's complete subject. If that subject is missing or
+	// ambiguous, ID is unique to one session. A host program that calls its embedded node as a login
+	// presents no JWT, and gets SubjectID("").
 	ID dkek.Hash `cbor:"1,keyasint"`
 	// Subject is the JWT's subject for display, which may be truncated or sanitised. It is untrusted
 	// text.
@@ -80,9 +82,12 @@ func (r *CeremonyRequest) workload() Workload {
 	return Workload{}
 }
 
-// requireWorkload refuses, from [WorkloadsSince] on, a login's request for approval that names no
-// workload, because every workload of the login could use the approval. An honest member can propose
-// such a request if it verified the session just before the command version was raised.
+// requireWorkload checks that a request for approval names a workload if the requester (use.By) is a
+// login. Otherwise every workload of the login could use the approval. The check applies from
+// [WorkloadsSince] on.
+//
+// Even an honest member can fail the check, if it verified the session just before the command version
+// was raised. The error therefore advises a retry.
 func (t *txn) requireWorkload(use *KeyUse) *Error {
 	if t.clusterVersion() >= WorkloadsSince && use.Workload.IsZero() && t.AuthOf(use.By) == AuthLogin {
 		return refuse(WrongState, "a login's request for approval must name its workload: "+

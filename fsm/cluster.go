@@ -22,8 +22,8 @@ type Cluster struct {
 	Operators   OperatorSet    `cbor:"6,keyasint"`
 
 	// Epoch and Attempt are the highest pair of numbers that has identified a sharing of the DKEK so
-	// far. The next sharing must have a higher pair, so that no pair is used twice. A restore
-	// advances Epoch beyond the epochs that the discarded log entries may have used.
+	// far. The next sharing must have a higher pair, so that no pair is used twice. A restore discards
+	// the log entries after the backup, so it advances Epoch beyond the epochs that they may have used.
 	Epoch   uint64 `cbor:"7,keyasint"`
 	Attempt uint64 `cbor:"8,keyasint"`
 
@@ -37,8 +37,9 @@ type Cluster struct {
 	// Changes is the number of membership changes so far (see [MemberChange]).
 	Changes uint64 `cbor:"11,keyasint"`
 
-	// Hosted reports that the cluster has no Raft log of its own. Instead, the log of a host program
-	// carries the commands, and the host program decides on the membership.
+	// Hosted reports that the cluster has no Raft log of its own. Its nodes are embedded in a host program
+	// that has a replicated log already. That log carries the cluster's commands, and the host program
+	// decides on the membership.
 	Hosted bool `cbor:"12,keyasint,omitempty"`
 
 	// RewrapDue reports that some keys may still have to be wrapped under the current DKEK. It is set
@@ -46,8 +47,9 @@ type Cluster struct {
 	// DKEK. A successful [CeremonyRewrap] clears it. It requires command version 10.
 	RewrapDue bool `cbor:"13,keyasint,omitempty"`
 
-	// Replaced is the log time of the last rekey in Unix milliseconds, or 0 if there has been none.
-	// A rekey that a restore reinstates gets the time of the restore. The field requires command version 10.
+	// Replaced is the log time of the last rekey in Unix milliseconds, or 0 if there has been none. If a
+	// restore carries over a rekey that happened after the backup, it is the time of the restore. The
+	// field requires command version 10.
 	Replaced int64 `cbor:"14,keyasint,omitempty"`
 
 	// RebuiltFrom lists the IDs of the earlier clusters that this one replaces, newest first. The
@@ -165,8 +167,8 @@ type Init struct {
 func (*Init) Kind() Kind { return KindInit }
 
 // initialCommandVersion returns the command version at which the new cluster starts: the lowest one
-// that supports its settings. Starting above 1 excludes no additional builds, because a build that
-// lacks the version could not decode this command anyway.
+// that supports its settings. A version above 1 locks out older builds. Nothing is lost by that, because
+// those builds do not know the setting, and so could not decode this command anyway.
 func (b *Init) initialCommandVersion() uint64 {
 	switch {
 	case b.Policy.RequireAudit:
@@ -236,7 +238,8 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 
 // VersionRaise is the command that raises the cluster's command version by one, which enables the
 // commands and fields of the new version. Every member must have reported that it supports that
-// version ([Member.ReadsTo] is its highest). A member or an operator can request the command.
+// version; [Member.ReadsTo] is the highest version that a member has reported. A member or an operator
+// can request the command.
 type VersionRaise struct {
 	Version uint64 `cbor:"1,keyasint"`
 }
@@ -268,7 +271,7 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 
 	// Migrate the existing state to the rules of the new version. Each of these steps checks for
 	// itself whether it applies.
-	t.backfillRemovedClients()
-	t.voidOrphanedCeremonies()
+	t.backfillRemovedClients() // fills the table of removed clients from the audit records
+	t.voidOrphanedCeremonies() // cancels the ceremonies and staged sharings that need a removed member
 	return Value{}, nil
 }

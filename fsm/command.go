@@ -9,10 +9,11 @@ import "github.com/keycustodian/keycustodian/dkek"
 // supports the new version.
 const CommandVersion = 13
 
-// MaxAutoUpgradeVersion is the highest command version to which the leader raises a cluster
-// for the first time without an operator's consent, once its members have been upgraded. In an existing
-// cluster, an operator must enable later versions, because older releases cannot read its backups
-// afterwards. A new cluster is raised to the latest version when it is created.
+// MaxAutoUpgradeVersion is the highest command version that needs no operator's consent. Once all members
+// have been upgraded, the leader raises the cluster up to this version by itself.
+//
+// An operator must enable later versions, because older releases cannot read the cluster's backups
+// afterwards. A new cluster is an exception: it is raised to the latest version when it is created.
 const MaxAutoUpgradeVersion = 10
 
 // CommandVersion returns the cluster's current command version, or 0 if there is no cluster yet.
@@ -52,7 +53,8 @@ type Header struct {
 type Actor struct {
 	// Who is the requester: the fingerprint of an operator, a client or a node.
 	Who dkek.Fingerprint `cbor:"1,keyasint"`
-	// Node is the member that proposed the command. The other nodes rely on it for Who.
+	// Node is the member that proposed the command. The other nodes trust that member to have
+	// authenticated Who.
 	Node dkek.NodeID `cbor:"2,keyasint"`
 }
 
@@ -80,9 +82,9 @@ type Value struct {
 	// Number depends on the kind of command:
 	//
 	//   - For a command that creates, rotates or imports a key, it is the number of the key version.
-	//   - For a [Release], it is the log index at which the release was first recorded.
-	//   - For a [CeremonyOpen], it is the epoch of the sharing that the ceremony deals or else of
-	//     the sharing whose shares it uses, if there is one.
+	//   - For a [Release], it is the log index at which the release of the share was first recorded.
+	//   - For a [CeremonyOpen], it is the epoch of the sharing that the ceremony deals. If the ceremony
+	//     deals none but uses the shares of an existing sharing, it is the epoch of that sharing.
 	//   - For a [Recover], it is the new incarnation.
 	//
 	// For other commands it is 0.

@@ -24,8 +24,9 @@ import (
 //   - requireMemberOrOperator: the proposer itself, or an operator
 
 // May returns an [Error] unless the caller may perform verb on the named key. If no such key
-// exists, it checks only the caller's permissions for the name. Operators and members (which act
-// for their host programs) may do everything that the key's usage and [KeyPolicy] allow.
+// exists, it checks only the caller's permissions for the name. Operators and members may do everything
+// that the key's usage and [KeyPolicy] allow. A member is the caller when, for example, a host program
+// uses a key through its embedded node.
 //
 // May checks a client's expiry against the log time, which can lag behind the clock; see
 // [View.Now].
@@ -68,8 +69,8 @@ func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Er
 		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, operations)
 	}
 	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, caller) {
-		// A key with a client list admits no login, even a listed one, because any member can create
-		// a session for a login.
+		// The key's policy restricts it to a list of clients. Such a key admits no login, even a listed
+		// one. Any member can create a session for a login, and could thus get around the list.
 		if v.AuthOf(caller) == AuthLogin {
 			return refuse(NotAllowed, "key %s names its clients, so no login can use it", key.Name)
 		}
@@ -124,8 +125,8 @@ func (v *View) authoriseByRole(caller dkek.Fingerprint, verb Verbs, name string)
 	if _, ok := v.MemberByFingerprint(caller); ok {
 		return nil
 	}
-	// This error is built only after the member lookup has failed. Formatting it is expensive, and
-	// would otherwise slow down every key operation by a member.
+	// The error for an unknown caller is built only now, although isClient was known earlier. Formatting
+	// it is expensive, and would otherwise slow down every key operation by a member.
 	if !isClient {
 		return refuse(NotAllowed, "fingerprint %v belongs to no member, operator or client", caller)
 	}

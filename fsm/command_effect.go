@@ -12,7 +12,8 @@ import (
 // such as an exported key or a relaxed limit. The remaining operators may want to review and undo such
 // changes, so [LastingChanges] searches the audit records for them.
 //
-// Each kind of command declares its effects in [kindSpecs].
+// Each kind of command declares its effects in [kindSpecs]. An audit record is matched to an effect by
+// its action. The record's target ([AuditRecord.Target]) names what was changed, such as a client or a key.
 type lastingEffect struct {
 	// name describes the effect to the user. If it is empty, LastingChanges does not report the effect.
 	name string
@@ -125,8 +126,8 @@ var (
 		advice:       "nodectl key delete",
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
-	// effectDeletedByClient is a deletion by a client. LastingChanges also reports the changes of the
-	// clients that got their access from the operator.
+	// effectDeletedByClient is a key deletion that a client requested. It is an effect of the operator
+	// who gave that client its access, because LastingChanges also reports the changes by such clients.
 	effectDeletedByClient = &lastingEffect{
 		name:         "deleted key",
 		auditActions: []string{"key delete"},

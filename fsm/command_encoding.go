@@ -63,7 +63,7 @@ var cborModes = sync.OnceValues(func() (cbor.UserBufferEncMode, cbor.DecMode) {
 
 // marshalCanonical returns the core deterministic CBOR encoding of v.
 func marshalCanonical(v any) ([]byte, error) {
-	enc, _ := cborModes()
+	enc, _ := cborModes() // the second result is the decoder
 	var buffer bytes.Buffer
 	if err := enc.MarshalToBuffer(v, &buffer); err != nil {
 		return nil, err

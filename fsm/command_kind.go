@@ -93,16 +93,15 @@ const (
 // kindSpecs describes each kind of command. The type argument of newKindSpec is the body type. Its
 // arguments are, in order:
 //
-//   - The command version that introduced the kind. A constant such as ExposureSince is named after
-//     a feature that arrived in the same version.
+//   - The command version that introduced the kind. A constant such as ExposureSince is just a
+//     version number. It is named after one feature of that version, which need not be this kind.
 //   - Whether a node may propose the command while it cannot deliver audit records to a required
 //     audit sink, an external destination for them (see [auditClass]).
 //   - Whether a key's approval rule can apply to the command (see [ruleClass]).
-//   - What to list for review if the requester turns out to be untrustworthy (see [lastingEffect]).
-//     [LastingChanges] uses this to show what a removed operator has left behind, including the
-//     changes by clients that got their access from that operator (hence effectDeletedByClient).
-//     Nothing is listed for effectNone, or for effectAttributedInRow, which means that the changed
-//     row itself names its author.
+//   - The command's lasting effects (see [lastingEffect]). After an operator has been removed,
+//     [LastingChanges] lists the effects that the operator has left behind, so that the others can
+//     review them. It lists nothing for effectNone. Nor does it for effectAttributedInRow, which means
+//     that the changed row itself names its author.
 var kindSpecs = map[Kind]kindSpec{
 	KindInit:         newKindSpec[Init](1, exemptMaintenance, noKeyRule, effectNone),
 	KindVersionRaise: newKindSpec[VersionRaise](1, exemptMaintenance, noKeyRule, effectNone),
@@ -202,9 +201,9 @@ const (
 	auditRequired auditClass = iota
 	// exemptMaintenance commands keep the cluster running, and are allowed. See [IsMaintenance].
 	exemptMaintenance
-	// exemptProtective commands limit damage, for example by revoking access. The proposing node
-	// allows them if it can warn the requester that the audit record is outstanding, and the
-	// requester is not a client. See [IsProtective].
+	// exemptProtective commands limit damage, for example by revoking access. They are allowed on two
+	// conditions: the requester is not a client, and the proposing node can warn the requester that the
+	// sink has not received the audit record yet. See [IsProtective].
 	exemptProtective
 	// exemptIfProtective commands count as protective for some arguments, such as disabling a key
 	// but not enabling it. The body decides, and must implement [maybeProtective].
@@ -223,8 +222,9 @@ const (
 	keyRuleApplies ruleClass = true
 )
 
-// newKindSpec returns the spec of the kind whose body has the type *B. One effect is a separate
-// parameter so that the effects cannot be forgotten. A kind without effects passes effectNone.
+// newKindSpec returns the spec of the kind whose body has the type *B. P is inferred as *B, and ensures
+// that this type implements [Body]. The first effect is a separate parameter, so that a call that omits
+// the effects does not compile. A kind without effects passes effectNone.
 func newKindSpec[B any, P interface {
 	*B
 	Body

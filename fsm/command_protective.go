@@ -49,7 +49,8 @@ func (*KeyUndelete) isProtective(t *txn) bool    { return t.requireOperator() ==
 func (*CeremonyDeny) isProtective(t *txn) bool   { return t.requireOperator() == nil }
 func (b *MemberRemove) isProtective(t *txn) bool { return t.requireOperator() == nil && !b.AcceptLoss }
 
-// isProtective reports whether the update is invalid, or is known to give the client no more access.
+// isProtective reports whether the update is known to give the client no more access. That includes an
+// invalid update, which the state machine will refuse.
 func (b *ClientSet) isProtective(t *txn) bool { return !b.widensAccessAt(&t.View, t.now) }
 
 // isProtective reports whether the ceremony to be opened removes operators, as defined by

@@ -15,16 +15,20 @@ import (
 // A DKEK is identified by its check value (KCV). From newest to oldest, it can be:
 //
 //   - staged: dealt by a rekey that has not taken effect yet;
-//   - current: that of [View.ProvenSharing], under which new keys are wrapped;
+//   - current: the one under which new keys are wrapped, whose sharing [View.ProvenSharing] returns;
 //   - former: the one that the current DKEK replaced;
 //   - older than the former one.
 //
-// A member's last report about its device can be out of date, since the device may have been
-// provisioned with a newer DKEK afterwards. In case of doubt, the assessment assumes the worse case.
+// The DKEK that is recorded for a device ([FormerDevice.KCV]) normally comes from its member's last
+// report. That report can be out of date, since the device may have been provisioned with a newer DKEK
+// afterwards. In case of doubt, the assessment assumes the newer DKEK, which is the worse case.
 
-// ExposureSince is the first command version in which a cluster can record exposure that it has not
-// observed itself, with [DeviceLost] and with the fields Older and Weak of [KeyImport]. Older means
-// that an earlier DKEK has wrapped the imported key, and Weak that the key has a known weakness.
+// ExposureSince is the first command version in which a cluster can be told of risks to its keys that it
+// has not observed itself:
+//
+//   - [DeviceLost] records a device as lost, even one that the state does not list.
+//   - [KeyImport.Older] states that an earlier DKEK has wrapped the imported key.
+//   - [KeyImport.Weak] states that the imported key has a known weakness.
 const ExposureSince = 11
 
 // unknownOlderKCV stands for an unknown DKEK that precedes the current one. It is recorded as the
@@ -40,14 +44,15 @@ type Exposure struct {
 	// Replaced reports that this DKEK has been replaced, so that no new keys are wrapped under it.
 	Replaced bool
 
-	// OpensKeys reports that the device may be able to unwrap keys of the cluster: either its DKEK has
-	// not been replaced, or it may have wrapped a key version that has not been destroyed.
+	// OpensKeys reports that the device may be able to unwrap keys of the cluster. That is always the
+	// case if its DKEK has not been replaced. Otherwise it is the case if that DKEK may have wrapped a
+	// key version that has not been destroyed since.
 	OpensKeys bool
 }
 
 // Exposure assesses d, which must be one of the former devices in v.
 func (d *FormerDevice) Exposure(v *View) Exposure {
-	d = v.withNewestKCV(d)
+	d = v.withNewestKCV(d) // a lost device may have been found, and have received a newer DKEK
 	current, ok := v.ProvenSharing()
 	if !ok || d.KCV == current.KCV || v.isStagedDKEK(d.KCV) {
 		return Exposure{KCV: d.KCV, OpensKeys: true}
@@ -65,17 +70,22 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 		exposure.KCV = former.KCV
 	}
 
-	// A key version does not count if it has been destroyed, or if the first DKEK that wrapped it is
-	// newer than the device's. Census yields one class for each group of versions with equal
-	// properties. predatesFormer means that the device's DKEK is older than the former one.
+	// It remains to decide whether the replaced DKEK has wrapped any key version that still exists. It has
+	// not wrapped a version whose first DKEK (the first one that wrapped the version) is newer.
+	//
+	// predatesFormer means that the device's DKEK is certainly older than the former one.
 	predatesFormer := former != nil && d.KCV != former.KCV && !uncertain
+	// Census groups the key versions into classes with equal properties, so each class is checked once.
 	for class := range v.Census() {
-		firstKCV := cmp.Or(class.Born, class.KCV) // Born is zero if the first DKEK is that of class.KCV
+		// class.KCV identifies the DKEK that wraps the versions now. class.Born identifies their first
+		// DKEK, and is zero unless that is known to be a different one.
+		firstKCV := cmp.Or(class.Born, class.KCV)
 		if !class.State.Live() || firstKCV == current.KCV {
-			continue
+			continue // destroyed, or newer than every replaced DKEK
 		}
-		// An adopted version was imported from a device that had retained it from an earlier
-		// incarnation, so a DKEK older than firstKCV may have wrapped it.
+		// A version that began under the former DKEK is safe from an older one, unless it is adopted. An
+		// adopted version was lost in a recovery or a restore, and then imported from a device that still
+		// held it. Before that import, a DKEK older than firstKCV may have wrapped it.
 		if predatesFormer && firstKCV == former.KCV && !class.Adopted {
 			continue
 		}
@@ -86,12 +96,13 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 
 // mayHaveNewerDKEK reports whether the former device d may have a newer DKEK than d.KCV.
 func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
-	// The row without a serial number counts the devices that are not listed individually. It can
-	// stand for several devices, but has only one check value.
+	// The state lists only a limited number of former devices. The rest are merely counted, in one row
+	// without a serial number. That row has a single check value, although its devices may differ.
 	if d.Serial == "" {
 		return true
 	}
-	// A recovery or a restore may have discarded log entries in which a member's device was provisioned.
+	// An incarnation above 1 means that there has been a recovery or a restore. If the device belonged to
+	// a member (d.Node), log entries in which it was provisioned may have been discarded then.
 	if v.Incarnation() > 1 && !isZeroNodeID(d.Node) {
 		return true
 	}
@@ -117,18 +128,21 @@ func (v *View) withNewestKCV(d *FormerDevice) *FormerDevice {
 	return &updated
 }
 
-// newestPossibleKCV returns the check value of the newest DKEK that a node's device may have. This is
-// kcv, the value that the node reported, unless a provision ceremony in the state has released shares
-// of a newer DKEK for that device. The node may have loaded those shares without reporting it.
+// newestPossibleKCV returns the check value of the newest DKEK that a node's device may have. Normally
+// this is kcv, the value that the node reported. But a provision ceremony may have released shares of a
+// newer DKEK for the device, and the node may have loaded them without reporting it. If the state has such
+// a ceremony, the result is the check value of that newer DKEK.
 //
 // Ceremonies that were closed before the log index sinceIndex are ignored; 0 includes all of them.
 func (v *View) newestPossibleKCV(node dkek.NodeID, serial string, kcv dkek.KCV, sinceIndex uint64) dkek.KCV {
+	// Approvals of key operations are skipped because they can be numerous.
 	for c := range v.CeremoniesExceptKeyUses() {
 		releasedToNode := c.Kind == CeremonyProvision && len(c.Releases) > 0 && slices.Contains(c.Recipients, node)
 		closedTooEarly := c.Closed != 0 && c.Closed < sinceIndex
 		if !releasedToNode || closedTooEarly {
 			continue
 		}
+		// c.Open is the encoded request, whose Source is the sharing from which the shares came.
 		req, err := parseCeremonyRequest(c.Open)
 		if err != nil || v.dkekRank(req.Source.KCV) <= v.dkekRank(kcv) {
 			continue
@@ -189,7 +203,9 @@ func (v *View) leftBeforeRekeyTo(d *FormerDevice, kcv dkek.KCV) bool {
 // leftBeforeLastRekey reports whether d is known to have left the cluster before the current DKEK
 // replaced its predecessor. It returns false if there has been no rekey.
 func (v *View) leftBeforeLastRekey(d *FormerDevice) bool {
-	// Find the oldest sharing of the current DKEK that took effect and is still in the state.
+	// Find the oldest sharing of the current DKEK that took effect and is still in the state. Normally it is
+	// the one that the last rekey dealt. clusterRow.Proven identifies the current sharing, whereas
+	// sharing.Proven is the log index at which a sharing took effect, or 0. d.Index is that at which d left.
 	for sharing := range v.Sharings() {
 		if sharing.KCV != v.clusterRow.Proven.KCV || sharing.Proven == 0 {
 			continue
@@ -200,9 +216,9 @@ func (v *View) leftBeforeLastRekey(d *FormerDevice) bool {
 		if sharing.Plan.IsRekey() {
 			return true
 		}
-		// If there was a rekey, its own sharing is not in the state, and d may have left between the
-		// rekey and this later sharing. Compare the times instead, unless a recovery has set the log
-		// time back to before the rekey.
+		// This sharing is not that of a rekey. Either there has been none, or its sharing is not in the state
+		// and d may have left before or after it. Compare the times instead of the log indexes. A recovery
+		// can set the log time back, so the times prove nothing if the rekey appears to lie in the future.
 		rekeyTime := v.clusterRow.Replaced // 0 if there has been no rekey
 		return d.Time < rekeyTime && rekeyTime <= v.Time()
 	}
