@@ -15,13 +15,16 @@ const formerDevicesSince = 8
 // the cluster's keys (see [FormerDevice.Exposure]). [DeviceLost] and [Backup.WithDevices] add such
 // rows too.
 //
-// The device is unresolved until a member reports it again and can tell which DKEK it has, if any, or
-// until an operator records that it was wiped or lost ([DeviceRetire], [DeviceLost]). The row is then
-// removed, unless the device has been recorded as lost.
+// A former device starts as unresolved, which means that its fate is unknown. It is resolved when a
+// member reports it as its device again (see recordDeviceReturn), or when an operator records that it
+// was wiped or lost ([DeviceRetire], [DeviceLost]). The row of a resolved device is removed, unless the
+// device has been recorded as lost.
 //
-// Rows are not evicted. Once a limit on their number is reached, further devices are merely counted
-// in the overflow row, which has an empty Serial. The row key ([Change.Key]) is Serial followed by a
-// zero byte.
+// The number of rows is limited, and no row is evicted to make space. A device that cannot get a row of
+// its own is called unlisted. Unlisted devices are merely counted in a shared overflow row, which has an
+// empty Serial.
+//
+// The row key ([Change.Key]) is Serial followed by a zero byte.
 type FormerDevice struct {
 	Serial string      `cbor:"1,keyasint,omitempty"`
 	Kind   string      `cbor:"2,keyasint,omitempty"` // see [Device.Kind]
@@ -41,8 +44,8 @@ type FormerDevice struct {
 	// [DeviceKeep]), or empty. Such a device remains unresolved. It requires command version 13.
 	Kept string `cbor:"10,keyasint,omitempty"`
 
-	// OnlyCopies lists the objects that exist only in this device, as its member last reported them
-	// in [Device.OnlyCopies]. It requires command version 13.
+	// OnlyCopies is a human-readable list of the objects in this device of which the cluster has no
+	// copy. It is the member's last report of [Device.OnlyCopies]. It requires command version 13.
 	OnlyCopies string `cbor:"11,keyasint,omitempty"`
 }
 
@@ -70,9 +73,10 @@ func (t *txn) recordFormerDevice(m *Member) {
 		return
 	}
 	if t.clusterVersion() >= ExposureSince && !t.isClusterDKEK(device.KCV) {
-		// The member's last report shows no DKEK of the cluster, but the device may have been provisioned
-		// since. Provisions from before the log index m.Emptied, at which the device was last wiped or
-		// replaced, do not count.
+		// The member's last report shows no DKEK of the cluster, but the device may have been
+		// provisioned since. If a provision ceremony has released shares for the device, assume that it
+		// has their DKEK. m.Emptied is the log index at which the device was last wiped or replaced, so
+		// ceremonies that were closed before it do not count.
 		provisioned := *device
 		provisioned.KCV = t.newestPossibleKCV(m.ID, device.Serial, device.KCV, m.Emptied)
 		device = &provisioned
@@ -95,7 +99,7 @@ func (t *txn) recordFormerDevice(m *Member) {
 		OnlyCopies: device.OnlyCopies,
 	}
 	if existing, ok := t.formerDevice(device.Serial); ok {
-		record.Lost = existing.Lost
+		record.Lost = existing.Lost // a recorded loss is permanent
 	} else if !t.canListFormerDevice(m.ID) {
 		// Count the device in the overflow row. Its serial number is preserved in the audit log.
 		record = FormerDevice{}
@@ -117,18 +121,20 @@ func (t *txn) formerDeviceKCV(node dkek.NodeID, device *Device, rowSerial string
 	if t.clusterVersion() < ExposureSince {
 		return device.KCV
 	}
-	// A member's report of an older DKEK must not erase the record that the device had the current one
-	// (that of the proven sharing). Only a staged DKEK can be newer than the current one.
+	// The row may already show the current DKEK, whose check value is Proven.KCV. Overwriting that with
+	// an older DKEK would understate what the device can unwrap. The row's value therefore stays, unless
+	// the device has the DKEK of a staged sharing, which is the only kind that can be newer.
 	existing, ok := t.formerDevice(rowSerial)
 	if ok && existing.KCV == t.cluster().Proven.KCV && !t.isStagedDKEK(device.KCV) {
 		return existing.KCV
 	}
-	// Take unreported provisions into account now, since their ceremonies are eventually evicted.
+	// A provision ceremony may have put a newer DKEK into the device than its member reported. Record
+	// that DKEK now, because the ceremony is eventually evicted from the state.
 	return t.newestPossibleKCV(node, device.Serial, device.KCV, 0 /* sinceIndex: all provisions */)
 }
 
 // isClusterDKEK reports whether kcv is the check value of a past, current or upcoming DKEK of the
-// cluster, according to the sharings that are in the state and were not dropped.
+// cluster, according to the sharings that are in the state and were not dropped (abandoned).
 func (v *View) isClusterDKEK(kcv dkek.KCV) bool {
 	for sharing := range v.Sharings() {
 		if sharing.KCV == kcv && sharing.Status != SharingDropped {

@@ -52,7 +52,7 @@ func (k *KnownDevices) UpdatedFrom(v *View) *KnownDevices {
 
 	for d := range v.FormerDevices() {
 		entry := *d
-		entry.KCV = d.Exposure(v).KCV // the device may have a newer DKEK than its row shows
+		entry.KCV = d.Exposure(v).KCV // the DKEK that it is assumed to have, which can be newer than d.KCV
 		updated.Devices = append(updated.Devices, entry)
 	}
 
@@ -85,11 +85,14 @@ func (v *View) recordsDeviceAsLost(serial string) bool {
 }
 
 // MissingAfterRestore returns the devices in k whose existence, latest departure or loss the cluster
-// would forget if it were restored to the state v. lostMembers are the members that the restore
-// removes. Unless k was updated from a later state than v, only missing losses count.
+// would forget if it were restored to the state v. lostMembers are the members that the restore removes.
+//
+// If k is not newer than v, it returns only the devices that k records as lost and v does not. Any other
+// device that is absent from v may have been resolved since k was updated.
 func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (missing []FormerDevice) {
-	// The restored state tracks its members' devices itself. The exception is the device of a lost
-	// member, if the command version is too old for the removal to record a former device.
+	// A device that a member has in v is not forgotten. It either stays with its member, or becomes a
+	// former device when the restore removes the member. Before formerDevicesSince, however, such a
+	// removal records nothing.
 	tracked := map[string]bool{} // by serial number
 	for m := range v.Members() {
 		if m.Device == nil || !v.isClusterDKEK(m.Device.KCV) {
@@ -103,12 +106,11 @@ func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (
 	for _, d := range k.Devices {
 		inState, listed := v.formerDevice(d.Serial)
 		lossMissing := d.Lost != "" && !v.recordsDeviceAsLost(d.Serial)
-		departureRecorded := listed && d.Index == inState.Index
-		// Unless k is newer than v, a device that v does not list may have been resolved since k was updated.
+		departureRecorded := listed && d.Index == inState.Index // Index is the log index of the departure
 		deviceMissing := k.newerThan(v) && !tracked[d.Serial] && !departureRecorded
 		if listed && d.KCV != inState.KCV {
-			// The device may have been provisioned again since v. Treat it like a member's device,
-			// which [Backup.WithDevices] records as leaving at the time of the restore.
+			// k and v show different DKEKs, so the device may have been provisioned again since v. A
+			// zero Index makes [Backup.WithDevices] record it as leaving at the time of the restore.
 			d.Index, d.Time = 0, 0
 		}
 		if lossMissing || deviceMissing {

@@ -40,17 +40,21 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// restoreOverflowCountSince is the first command version in which a restore carries over the number of
-// unlisted devices from a node's copy of the overflow row. If the backup has an earlier command
-// version, that copy adds at most one device to the count. This cannot be corrected, because a recovery
-// plan contains the digest of the resulting state, which old and new builds must compute alike.
+// restoreOverflowCountSince is the first command version in which a restore preserves the number of
+// devices in the overflow row.
+//
+// A node's [KnownDevices] includes a copy of that row, which a restore merges into the backup. If the
+// backup has an earlier command version, the copy counts as one device at most, whatever number it
+// holds. That undercount has to stay: a recovery plan contains the digest of the restored state, so old
+// and new builds must compute the same state.
 const restoreOverflowCountSince = 13
 
 // mergeFormerDevice adds d to the former devices, or merges it into the existing row with the same
-// serial number. d comes from outside the replicated state: from an operator, or from a node's
-// [KnownDevices] during a restore. A merge does not clear a recorded loss, and does not replace the
-// row's DKEK with an older one. d.Open is ignored unless d is an overflow row: see
-// [restoreOverflowCountSince].
+// serial number. A merge does not clear a recorded loss, and does not replace the row's DKEK with an
+// older one.
+//
+// d is either an operator's report of a loss ([DeviceLost]) or, during a restore, an entry of a node's
+// record of the devices that have a DKEK ([KnownDevices]).
 func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost, d.Kept} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
@@ -68,7 +72,7 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 		return refuse(BadRequest, "a former device needs the check value of its DKEK")
 	}
 
-	var knownUnlisted uint64 // the count in d, if d is a node's copy of the overflow row
+	var knownUnlisted uint64 // the number of unresolved devices in d, if d is a copy of the overflow row
 	if d.Serial == "" && t.clusterVersion() >= restoreOverflowCountSince {
 		knownUnlisted = d.Open
 	}
@@ -87,18 +91,19 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 		merged.Time = max(existing.Time, d.Time)
 		merged.Kept = d.Kept
 		merged.OnlyCopies = cmp.Or(d.OnlyCopies, existing.OnlyCopies)
-		if t.dkekRank(d.KCV) > t.dkekRank(existing.KCV) {
+		if t.dkekRank(d.KCV) > t.dkekRank(existing.KCV) { // a higher rank means a newer DKEK
 			merged.KCV = d.KCV
 		}
 	}
 
-	// Open counts the row's unresolved devices, and d is one of them unless it is reported as lost.
-	// Only the overflow row stands for several devices, and so retains its previous count.
+	// Compute Open, the number of the row's devices whose fate is unresolved. A row for a single device
+	// starts from zero, and the overflow row from its existing count. An entry for one device then adds
+	// one, unless that device is lost, which resolves it.
 	if d.Serial != "" {
 		merged.Open = 0
 	}
 	if knownUnlisted > 0 {
-		// The node's count already includes devices that the backup counts, so a sum would count them twice.
+		// The node and the backup may have counted the same devices, so do not add the two counts.
 		merged.Open = max(merged.Open, knownUnlisted)
 	} else if d.Lost == "" {
 		merged.Open++

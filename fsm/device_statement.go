@@ -30,7 +30,7 @@ type DeviceStatement struct {
 	DeviceSerial string      `cbor:"7,keyasint"`
 
 	Act  DeviceAct `cbor:"8,keyasint"`
-	Slot uint32    `cbor:"9,keyasint,omitempty"`  // for ActAdopt and ActDelete: the object's slot
+	Slot uint32    `cbor:"9,keyasint,omitempty"`  // for ActAdopt and ActDelete: the object's location in the device
 	Name string    `cbor:"10,keyasint,omitempty"` // for ActAdopt: the key, as NAME or NAME@VERSION
 }
 
@@ -42,10 +42,10 @@ func (s *DeviceStatement) Encode() ([]byte, error) { return marshalCanonical(s) 
 // caller must still check that the statement is meant for its node, device and incarnation, and that
 // it has neither expired nor been used before.
 //
-// One operator's signature suffices, however many approvals a ceremony requires. The statement releases
-// no share, and erases at most the content of one device. A provision can load that content again,
-// except for quarantined objects. Under dual control, the node additionally requires an approved
-// ceremony before it erases anything (see [DeviceStatement.Permit]).
+// One operator's signature suffices, even if ceremonies require more, because a statement can do only
+// limited harm. It releases no share, and erases at most the content of one device. A provision can load
+// that content again, except for quarantined objects. Under dual control, the node additionally requires
+// an approved ceremony before it erases anything (see [DeviceStatement.Permit]).
 func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (*DeviceStatement, error) {
 	operator, ok := set.Find(approval.Operator)
 	if !ok {

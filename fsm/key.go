@@ -32,8 +32,9 @@ type Key struct {
 	// Newest is the highest number that a version of the key has. Lower numbers may be unused.
 	Newest uint64 `cbor:"9,keyasint"`
 
-	// Reserved makes rotations skip all version numbers up to and including it. See [KeyReserve].
-	// Since command version 7.
+	// Reserved makes rotations skip all version numbers up to and including it. It prevents the reuse of
+	// the numbers of versions that are missing from the state, for example after a restore. See
+	// [KeyReserve]. Since command version 7.
 	Reserved uint64 `cbor:"10,keyasint,omitempty"`
 }
 
@@ -112,12 +113,13 @@ type Version struct {
 	// weakness is known. See [KeyWeak].
 	Weak string `cbor:"10,keyasint,omitempty"`
 
-	// Adopted is set if a recovery or restore lost the version, and it was then imported from a
-	// device that still held it. Since command version 7.
+	// Adopted marks a version that the cluster lost and got back. A recovery or restore dropped the
+	// version from the state, but a device still held it, and it was imported from that device. Since
+	// command version 7.
 	Adopted bool `cbor:"11,keyasint,omitempty"`
 
-	// Mark is the tag that a program attached when it disabled the version, so that it can later
-	// enable just the versions that it disabled. See [KeyMarkedState]. Since command version 8.
+	// Mark is a string that a caller attached when it disabled the version, so that it can later enable
+	// just the versions with that mark. See [KeyMarkedState]. Since command version 8.
 	Mark string `cbor:"12,keyasint,omitempty"`
 
 	// Deleted records who requested the deletion. It is reset if the deletion is cancelled.
@@ -128,10 +130,12 @@ type Version struct {
 	// [DropFormer] and [Destroy] remove it. Since command version 10.
 	Former *FormerBlob `cbor:"14,keyasint,omitempty"`
 
-	// Born is the check value of the first DKEK that wrapped the version. It shows whether a device
-	// with an old DKEK can still obtain the key from an old backup. It is zero if no DKEK other than
-	// that of Material.KCV is known to have wrapped the version. An import, which does not know the
-	// first DKEK, may store an estimate or [unknownOlderKCV]. Since command version 10.
+	// Born is the check value of the first DKEK that wrapped the version. It matters after a rekey:
+	// whoever has that DKEK can still unwrap the version from an old backup.
+	//
+	// Born is zero if the first DKEK is, as far as is known, the one in Material.KCV. An import does not
+	// know the first DKEK, and may store an estimate or the placeholder [unknownOlderKCV]. Since command
+	// version 10.
 	Born dkek.KCV `cbor:"15,keyasint,omitzero"`
 }
 
@@ -186,8 +190,10 @@ func KeyCheckMessage(id RequestID) []byte {
 
 // validate checks that m is acceptable for a new version of a key of the given type. The material
 // must be well formed, come from the proposing node's device in the current incarnation, and be
-// wrapped under the current DKEK. An import can ask for the former DKEK instead: see
-// [KeyImport.Former].
+// wrapped under the current DKEK.
+//
+// The exception is an import with [KeyImport.Former], which sets t.importsFormerBlob. Its material must
+// be wrapped under the former DKEK, and a rewrap under the current one must still be possible.
 func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok {
@@ -201,8 +207,9 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 
 	switch {
 	case m.KCV != current.KCV && !t.importsFormerBlob:
-		// During a rekey, some devices still have the former DKEK. A key from such a device is refused,
-		// but the refusal is not recorded, so that a retry can succeed on a device with the new DKEK.
+		// During a rekey, some devices still have the former DKEK, and a key from such a device is
+		// refused. A refusal is normally recorded and returned to every retry of the request. This one
+		// is not, so that a retry can succeed on a device with the new DKEK.
 		t.skipResultRecord = t.IsFormer(m.KCV)
 		return refuse(Conflict,
 			"key is wrapped under a DKEK with check value %v, the cluster's is %v", m.KCV, current.KCV)

@@ -48,15 +48,16 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(BadRequest, "an abort names the request of another command")
 	}
 
-	// If the cluster was recovered or restored since the object was generated, or the state is older
-	// than the object, the state may be missing a key that was in fact created. The Abort is refused,
-	// and the node quarantines the object instead of deleting it.
+	// An accepted Abort lets the node delete the object, so the state must be able to show that the
+	// request created no key. It cannot if a recovery or restore has happened since the object was
+	// generated, or if the state is older than the object: the log entry that created the key may be
+	// lost. The Abort is then refused, and the node quarantines the object instead.
 	if cmd.Incarnation != t.cluster().Incarnation {
 		return Value{}, refuse(Conflict,
 			"the object was made in incarnation %d, this is %d: keep it aside",
 			cmd.Incarnation, t.cluster().Incarnation)
 	}
-	if cmd.Index > t.nextMeta.Index { // still the index of the previous log entry
+	if cmd.Index > t.nextMeta.Index { // during apply, this is the index of the last entry before this command
 		return Value{}, refuse(Conflict,
 			"the object was made at index %d, this state is at %d: keep it aside", cmd.Index, t.nextMeta.Index)
 	}

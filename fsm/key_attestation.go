@@ -24,8 +24,8 @@ type Attestation struct {
 	Format    string      `cbor:"5,keyasint"` // format of Statement, such as hsm.AttestationCVC
 	Statement []byte      `cbor:"6,keyasint"`
 
-	// Issuers is the hash of an [IssuerChain] row. The Certificates of that row have a single element,
-	// which contains all of the device's certificates.
+	// Issuers is the hash of the [IssuerChain] row that stores the device's certificates. They are
+	// stored together, as the single byte string Certificates[0] of that row.
 	Issuers []byte `cbor:"7,keyasint"`
 }
 
@@ -83,10 +83,10 @@ func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 // attestationLimitReached reports whether the limits that keep the state bounded prevent node from
 // adding an attestation to version.
 //
-// A version accepts [MaxAttestations] in total. Its maker, the node whose device generated or
-// imported it, is exempt from that limit, so that other members cannot crowd out its statement. In
-// addition, each member is limited to one attestation, or to [MaxAttestationsPerMember] if the
-// version originates outside the cluster ([Version.Foreign]).
+// There are two limits. First, a version accepts [MaxAttestations] in total. Its maker, the node whose
+// device generated or imported it, is exempt, so that other members cannot crowd out the maker's
+// statement. Second, each member may normally add only one attestation. If the version originates
+// outside the cluster ([Version.Foreign]), it may add [MaxAttestationsPerMember].
 func (v *View) attestationLimitReached(version *Version, node dkek.NodeID) bool {
 	rows := v.attestationRows(version.Ref())
 	if len(rows) >= MaxAttestations && node != version.Material.Maker {
@@ -105,10 +105,10 @@ func (v *View) attestationLimitReached(version *Version, node dkek.NodeID) bool 
 	return fromNode >= 1
 }
 
-// couldOwnMakerDevice reports whether node could have, or have had, the device that generated
-// version. That is true of the version's maker. It is true of any node if the version was imported,
-// because the generating device is then unknown, or if the maker no longer reports the device,
-// which may have moved to another node.
+// couldOwnMakerDevice reports whether node could have, or have had, the device that generated version.
+// Normally only the version's maker qualifies. Any node does if the version was imported, because the
+// generating device is then unknown. Any node also does if the maker no longer reports the device,
+// because the device may have moved.
 func (v *View) couldOwnMakerDevice(version *Version, node dkek.NodeID) bool {
 	maker, ok := v.Member(version.Material.Maker)
 	makerHasDevice := ok && maker.Device != nil && maker.Device.Serial == version.Material.Serial
@@ -174,14 +174,17 @@ func (b *KeyAttest) apply(t *txn) (Value, *Error) {
 	}
 
 	node := t.command.Actor.Node
-	byOperator := t.requireMember() != nil // only members and operators pass the first check
+	// requireMember succeeds if the node acts on its own behalf. Given the first check above, the only
+	// alternative is that it acts for an operator.
+	byOperator := t.requireMember() != nil
 	version, ok := t.Version(b.Version.Key, b.Version.N)
 	switch {
 	case !ok || version.Material.Fingerprint() != b.Public:
 		return Value{}, refuse(NotFound, "no version %s with this public key", t.versionNameOf(b.Version))
 	case byOperator && !version.Foreign():
-		// The attestation would count as that of the proposing node. An operator could thus use up the
-		// single attestation that is allowed to the node whose device generated the version.
+		// An operator's attestation counts towards the limit of the node that proposes it. For a version
+		// of the cluster's own, that limit is one. An operator could thus use it up before the node has
+		// stored its device's genuine statement.
 		return Value{}, refuse(NotAllowed,
 			"%s is not imported: only a node stores its attestation", t.versionNameOf(b.Version))
 	case b.IsStoredIn(&t.View):
@@ -202,7 +205,7 @@ func (b *KeyAttest) apply(t *txn) (Value, *Error) {
 		Statement: b.Statement,
 		Issuers:   issuers,
 	})
-	// A member's own attestation is not audited. The version's creation or import has a record.
+	// A member's own attestation is not audited, since the version's creation or import already was.
 	if byOperator {
 		t.audit("key attestation", t.versionNameOf(b.Version), "", version.Material.auditAttrs())
 	}

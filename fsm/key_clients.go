@@ -9,7 +9,8 @@ import (
 )
 
 // A key can be restricted to the callers whose fingerprints are listed in KeyPolicy.Clients. This
-// file has the queries about those client lists.
+// file has the queries about those client lists. They use an index, a sorted set of strings that
+// has one entry for each pair of a listed client and a key (see clientIndexPrefix).
 
 // clientNotListedSuffix is the end of the error message for a caller that is missing from a key's
 // client list. The text must not change, because [IsClientNotListed] must also recognise the errors
@@ -35,9 +36,9 @@ func (v *View) Admits(policy KeyPolicy, caller dkek.Fingerprint) bool {
 	return v.inClientList(policy.Clients, caller) && v.AuthOf(caller) != AuthLogin
 }
 
-// AbsentClients returns the entries of a client list that admit nobody who could use a key, such as
-// the fingerprints of removed clients and of logins. A client is not absent merely because it has
-// expired or has no permission for the key.
+// AbsentClients returns the useless entries of a client list, such as the fingerprints of removed
+// clients, and those of logins, which [View.Admits] never accepts. It does not report a client merely
+// because the client has expired or has no permission for the key.
 func (v *View) AbsentClients(listed []dkek.Fingerprint) []dkek.Fingerprint {
 	return slices.DeleteFunc(slices.Clone(listed), v.isListedClientPresent)
 }
@@ -49,7 +50,7 @@ func (v *View) isListedClientPresent(fingerprint dkek.Fingerprint) bool {
 		return client.Auth != AuthLogin
 	}
 	for member := range v.Members() {
-		// inClientList also matches the node keys that the member had earlier.
+		// The entry can be the member's current node key, or one that it had earlier.
 		if v.inClientList([]dkek.Fingerprint{fingerprint}, member.Fingerprint) {
 			return true
 		}

@@ -67,8 +67,9 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
-	// A dry run by Validate can skip the writes, unless a later step needs the new rows. Setting a
-	// schedule needs them, and so might another command that applies b as one of its steps.
+	// In a dry run by Validate, all that matters is whether the command is refused, so the writes can
+	// normally be skipped. They are needed if more checks follow that read the new key. That is the case
+	// if a schedule is to be set, and may be if b is only one step of an enclosing command.
 	isWholeCommand := t.command.Body == b
 	if t.validateOnly && isWholeCommand && b.RotateEvery == 0 {
 		return Value{Number: 1}, nil
@@ -136,7 +137,8 @@ func (b *KeyCreate) validate(t *txn) *Error {
 }
 
 // checkRequestUnused checks that the command's request has neither created a version nor been
-// aborted. After an [Abort], a node deletes the key that its device generated for the request.
+// aborted. An aborted request must not create a version, because after an [Abort] the node deletes
+// the key that its device generated for the request.
 func (t *txn) checkRequestUnused() *Error {
 	if _, ok := t.Aborted(t.command.Request); ok {
 		return refuse(Conflict, "request %v was aborted", t.command.Request)
@@ -184,7 +186,7 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	if err := t.checkNotRebuilding(); err != nil {
 		return Value{}, err
 	}
-	if !t.TakesVersions(key) {
+	if !t.TakesVersions(key) { // a deleted key accepts no new versions
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	}
 	if err := t.checkVersionLimits(key, key.Next()); err != nil {
@@ -243,8 +245,9 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		if version.State.Deleted() {
 			return false
 		}
-		// A program may have disabled the version with a KeyMarkedState, and tagged it with a mark in
-		// order to enable it later. Clear the mark, or the program would also undo this command.
+		// Another caller may have disabled the version with a KeyMarkedState, which leaves a mark by
+		// which that caller can enable it again. Clear the mark, so that doing so cannot undo this
+		// command.
 		version.State, version.Mark = newState, ""
 		return true
 	})

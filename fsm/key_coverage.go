@@ -12,9 +12,9 @@ import (
 //
 // When a device is wiped or replaced, it loses all its keys at once. Updating every row would take
 // a pass over all keys, which a member could trigger repeatedly by alternating between two serial
-// numbers. Instead, each entry carries the log index at which it was recorded, and the member's row
-// has the index at which its device was last emptied. Entries up to that index are stale. They are
-// ignored, and dropped when their row is next written.
+// numbers. Instead, each Holding (one device's entry in a row) carries the log index at which it was
+// recorded. Member.Emptied is the index at which the member's device was last wiped or replaced.
+// Holdings up to that index are stale. They are ignored, and dropped when their row is next written.
 
 // Coverage is the row that lists the nodes whose devices hold one key version. A [Change]
 // identifies the row in the same way as that of the [Version].

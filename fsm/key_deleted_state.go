@@ -26,9 +26,11 @@ func (v *View) KeyDeleted(key *Key) bool {
 	return true
 }
 
-// TakesVersions reports whether the states of key's versions allow a new version to be added. An
-// import that adopts a lost version or fills a gap is exempt. TakesVersions does not check the limits
-// on versions; [View.MayRotate] does.
+// TakesVersions reports whether key can get a new version, as far as deletions are concerned. It does
+// not check the limits on versions; [View.MayRotate] does.
+//
+// Two kinds of [KeyImportAt] do not require this: one that brings back a version which a recovery or
+// restore lost, and one that uses a free number below the newest.
 func (v *View) TakesVersions(key *Key) bool {
 	if v.clusterVersion() < RotateAfterDeleteSince {
 		return !v.newestVersionState(key).Deleted()
@@ -47,8 +49,8 @@ func (v *View) canHaveSchedule(key *Key) bool {
 }
 
 // StalledSchedules returns the keys whose scheduled rotation is due but will not run, because their
-// newest version is deleted. It omits keys of which all versions are deleted. The time now is in
-// Unix milliseconds.
+// newest version is deleted. Such a key retains its schedule, which resumes after a manual rotation.
+// StalledSchedules omits keys of which all versions are deleted. The time now is in Unix milliseconds.
 func (v *View) StalledSchedules(now int64) (stalled []*Key) {
 	// The secondary key sorts the schedules by due time.
 	for schedule := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {

@@ -98,11 +98,14 @@ func (b *KeyDelete) minVersion() uint64 { return b.Ranges.minVersion() }
 // Operation describes this deletion as the [KeyUse] that must be approved for caller if key has an
 // approval rule.
 func (b *KeyDelete) Operation(key *Key, caller dkek.Fingerprint) *KeyUse {
+	// key.Change builds the description. It does not modify the key.
 	operation := key.Change(ActionDelete, b.Version, b.After, caller)
 	if b.Ranges != "" {
 		operation.Ranges = b.Ranges
-		// b.Version is 0, so key.Change has set Newest, as for a deletion of all versions. That makes a
-		// rotation invalidate the approval. Ranges do not need it: they cannot include a later version.
+		// b.Version is 0, which key.Change takes to mean all versions. It has therefore recorded the
+		// newest version number, so that the approval cannot extend to a version that a later rotation
+		// adds. Ranges name their versions explicitly, so their approval can remain valid after a
+		// rotation.
 		operation.Newest = 0
 	}
 	return operation
@@ -128,7 +131,7 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	}
 
 	deletedBy := t.callerAttribution()
-	// The string completes the error message "no version of ... is".
+	// If the callback accepts no version in the ranges, the error is "no version of ... is left to delete".
 	err = t.updateVersionRanges(key, b.Version, b.Ranges, "left to delete", func(version *Version) bool {
 		if version.State.Deleted() {
 			return false
@@ -143,7 +146,8 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	// If the approval is missing, the transaction is discarded together with the updates above.
+	// If the key has an approval rule, use up the ceremony that approved this deletion. If there is
+	// none, the transaction is discarded together with the updates above.
 	if err := t.consumeRuleApproval(b.Operation(key, t.caller())); err != nil {
 		return Value{}, err
 	}
@@ -180,7 +184,7 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
-	// The string completes the error message "no version of ... is".
+	// If the callback accepts no version in the ranges, the error is "no version of ... is pending deletion".
 	err = t.updateVersionRanges(key, b.Version, b.Ranges, "pending deletion", func(version *Version) bool {
 		if version.State != Pending {
 			return false
@@ -309,7 +313,8 @@ func (t *txn) markDestroyedIfConfirmed(tombstone *Tombstone) {
 }
 
 // DestroyConfirm is the command with which a node confirms that its device does not hold the listed
-// versions. The node must have listed the device's objects after it applied the [Destroy].
+// versions. The confirmation must be based on an inspection of the device that the node made after it
+// applied the [Destroy].
 type DestroyConfirm struct {
 	Node   dkek.NodeID  `cbor:"1,keyasint"`
 	Serial string       `cbor:"2,keyasint"` // serial number of the node's device

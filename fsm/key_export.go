@@ -12,9 +12,10 @@ import (
 // No share of the DKEK is released, so the recipient can unwrap the blob only if it has the DKEK
 // from elsewhere.
 //
-// Once the ceremony is approved, the recipient can fetch the blob from a node, repeatedly, until
-// the ceremony expires. For each fetch, the node proposes to close the ceremony as a success. The first
-// such command closes it, and each of them adds an audit record.
+// Once the ceremony is approved, the recipient can fetch the blob from a node, repeatedly, until the
+// ceremony expires. For each fetch, the node proposes the command that closes the ceremony as a success.
+// The first fetch thus closes the ceremony. For an export, that command is also accepted afterwards, so
+// that every fetch gets an audit record.
 type KeyExport struct {
 	Key  KeyID       `cbor:"1,keyasint"`
 	Name string      `cbor:"2,keyasint"` // name of the key
@@ -22,8 +23,8 @@ type KeyExport struct {
 	Type hsm.KeyType `cbor:"4,keyasint"`
 	Blob dkek.Hash   `cbor:"5,keyasint"` // SHA-256 of the blob
 
-	// To is the fingerprint of the only caller that may fetch the blob. It is that of the operator
-	// who requested the export, or that of the node which opened the ceremony for its host program.
+	// To is the fingerprint of the only caller that may fetch the blob: the operator who requested the
+	// export or, if a host program requested it, the embedded node that opened the ceremony.
 	To dkek.Fingerprint `cbor:"6,keyasint"`
 }
 
@@ -53,8 +54,10 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	case !version.State.Live():
 		return nil, refuse(WrongState, "%s is %s", versionName(export.Name, export.N), version.State)
 	case v.RewrapDue() && (version.Former != nil || v.IsFormer(version.Material.KCV)):
-		// A rewrap is due. The version has been rewrapped, but the new blob may be unchecked
-		// (version.Former is the old one), or the version is still wrapped under the former DKEK.
+		// The keys have to be rewrapped from the former DKEK to the current one, and that has not yet
+		// succeeded. This version is affected in one of two ways. Either it already has a new blob,
+		// which may still be unchecked (version.Former is then the old blob), or it is still wrapped
+		// under the former DKEK.
 		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey",
 			versionName(export.Name, export.N))
 	case sha256.Sum256(version.Material.Blob) != export.Blob:
@@ -78,7 +81,7 @@ func (t *txn) checkKeyExportRequest(request *CeremonyRequest, _ *Ceremony) *Erro
 // checkKeyExportReady checks that a node may close a key export as a success, and so hand out the
 // blob. The ceremony must be approved, and the state must still have the approved blob.
 func (t *txn) checkKeyExportReady(ceremony *Ceremony) *Error {
-	if ceremony.Approved == 0 { // log index of the approval
+	if ceremony.Approved == 0 { // Approved is the log index of the approval, or 0 before it
 		return refuse(WrongState, "ceremony %v is not approved", ceremony.ID)
 	}
 	request, err := parseCeremonyRequest(ceremony.Open) // Open is the encoded request

@@ -18,9 +18,9 @@ import (
 //     somebody else's key, for example from a backup, could use that key under a name of its own.
 //   - A key that is recognised as an existing version is refused, even if that version is
 //     destroyed. Otherwise an old file could undo the destruction.
-//   - The import is refused if the key's newest version is the cluster's own (see
-//     [Version.Foreign]). Otherwise one operator could replace a key that has never left the cluster
-//     with one that is known outside.
+//   - A version can be added to an existing key only if the key's newest version also came from
+//     outside (see [Version.Foreign]). Otherwise one operator could replace a key that has never left
+//     the cluster with one that is known outside.
 type KeyImport struct {
 	Name string      `cbor:"1,keyasint"`
 	Type hsm.KeyType `cbor:"2,keyasint"`
@@ -44,9 +44,10 @@ type KeyImport struct {
 	// Disabled imports the version in the disabled state.
 	Disabled bool `cbor:"10,keyasint,omitempty"`
 
-	// Former indicates that Material is wrapped under the former DKEK, the one that a rekey
-	// replaced. This happens when the key was quarantined in a device that still has that DKEK. The
-	// import then makes a rewrap under the current DKEK due. Since command version 10.
+	// Former indicates that Material is wrapped under the former DKEK, the one that a rekey replaced.
+	// This happens when the key was quarantined in a device that still has that DKEK. The import then
+	// sets [Cluster.RewrapDue], to record that a rewrap under the current DKEK is needed. Since command
+	// version 10.
 	Former bool `cbor:"11,keyasint,omitempty"`
 
 	// Older indicates that an earlier DKEK wrapped the key at its origin, so that whoever has that
@@ -67,13 +68,16 @@ type Imported struct {
 	Source dkek.Hash `cbor:"1,keyasint"`
 
 	// Mark identifies a symmetric key, which has no public key to be recognised by. It is the key's
-	// 16-byte MAC of [ImportCheckMessage], and is empty for a key pair.
+	// 16-byte MAC of [ImportCheckMessage]. That message is fixed, so every import of the same key has
+	// the same Mark. It is empty for a key pair, and is unrelated to [Version.Mark].
 	Mark []byte `cbor:"2,keyasint,omitempty"`
 
-	// Wrapped is the SHA-256 of the ciphertext in a PKCS #11 blob. It is set if the key arrived in
-	// plaintext and is short enough to pass as an HMAC key. Such a blob does not authenticate its key
-	// type, so nodes use the hash to detect an import of the same bytes as another type.
-	// Since command version 9.
+	// Wrapped is the SHA-256 of the ciphertext in a PKCS #11 blob. It is set only if the key arrived in
+	// plaintext and is short enough to pass as an HMAC key.
+	//
+	// Such a blob does not authenticate its key type. Whoever knows the plaintext could relabel the blob
+	// as an HMAC key and import it, and would get a second key whose bytes they know. The ciphertext
+	// would be the same, so nodes detect the attempt by this hash. Since command version 9.
 	Wrapped []byte `cbor:"3,keyasint,omitempty"`
 }
 
@@ -163,14 +167,17 @@ func (b *KeyImport) storeVersion(t *txn, key *Key, adopted bool) {
 		version.State = Disabled
 	}
 
-	// Born, the check value of the first DKEK that wrapped the version, is unknown here, and can only be
-	// estimated. current.Plan.Former is the DKEK that the last rekey replaced, if any.
+	// Born is the check value of the first DKEK that wrapped the version, and shows whether an old DKEK
+	// can still expose the key. It normally stays zero, which stands for the DKEK of b.Material. The two
+	// cases below are those in which an earlier DKEK may have wrapped the key.
 	current, _ := t.ProvenSharing() // Material.validate has checked that it exists
 	switch {
 	case b.Older:
-		version.Born = unknownOlderKCV
+		version.Born = unknownOlderKCV // a placeholder, because the command does not name that DKEK
 	case adopted && !b.Former && current.Plan.Former != nil:
-		version.Born = current.Plan.Former.KCV // the version may predate the last rekey
+		// Plan.Former is the DKEK that the last rekey replaced. An adopted version existed in this
+		// cluster before it was lost, possibly before that rekey.
+		version.Born = current.Plan.Former.KCV
 	}
 
 	if b.Former {
@@ -252,7 +259,7 @@ func (v *View) checkImportAsNewest(key *Key) *Error {
 	switch {
 	case !ok || !v.TakesVersions(key):
 		return refuse(WrongState, "key %s is deleted", key.Name)
-	case !newest.Foreign(): // it was generated in this cluster, or adopted
+	case !newest.Foreign(): // it is the cluster's own: generated here, or lost and imported back
 		return refuse(WrongState,
 			"%s was made in this cluster, and an import cannot replace it: import the key under a name of its own",
 			versionName(key.Name, key.Newest))
@@ -316,8 +323,9 @@ func (i *Imported) validate(keyType hsm.KeyType) *Error {
 // with the given material and origin, and the name of that version's key. It returns nil if there
 // is none.
 //
-// It cannot recognise a symmetric key that the cluster generated, which has neither a public key
-// nor an origin. The importing node checks for those by computing MACs in its device.
+// It cannot recognise a symmetric key that the cluster generated, because such a version has neither a
+// public key nor an [Imported] record. The importing node detects those duplicates itself, by computing
+// MACs in its device.
 func (v *View) findSameKey(material *Material, origin *Imported) (found *Version, keyName string) {
 	match := func(candidate *Version) bool {
 		if !candidate.isSameKeyAs(material, origin) {
@@ -329,7 +337,7 @@ func (v *View) findSameKey(material *Material, origin *Imported) (found *Version
 		}
 		return ok
 	}
-	// The arguments after match only narrow the search.
+	// FindVersion uses the three byte strings to preselect candidates cheaply, and match then decides.
 	found, _ = v.FindVersion(match, material.Public, origin.Source[:], origin.Mark)
 	return found, keyName
 }

@@ -53,10 +53,11 @@ type ImportedKey struct {
 	Source dkek.Hash `cbor:"2,keyasint"`
 }
 
-// ImportsAlone reports whether a single operator may import plaintext keys under the given name
-// without approvals, provided that no shares are released. Whoever imports a key knows it, and
-// could use it without anybody's approval. The import therefore needs approvals under dual control,
-// and if the name has an approval rule.
+// ImportsAlone reports whether a single operator may import plaintext keys under the given name without
+// approvals, provided that no shares are released.
+//
+// Whoever imports a plaintext key knows it, and can use it outside the cluster. That would bypass dual
+// control and the name's approval rule. If either of them applies, the import therefore needs approvals.
 func (v *View) ImportsAlone(name string) bool {
 	return !v.DualControl() && !v.Rule(name).RequiresApproval()
 }
@@ -130,7 +131,7 @@ func (t *txn) prepareKeyImport(request *CeremonyRequest, ceremony *Ceremony) *Er
 		if !t.ImportsAlone(request.Import.Name) {
 			return refuse(Conflict, "an import of key %s needs approvals", request.Import.Name)
 		}
-		ceremony.Approved = t.logIndex
+		ceremony.Approved = t.logIndex // a non-zero log index marks the ceremony as approved
 	}
 
 	if request.Source == (SharingRef{}) {
@@ -159,5 +160,6 @@ func (r *CeremonyRequest) keyImportAttrs() auditAttrs {
 	keys := r.Import.Keys
 	return newAttrs("key_type", string(r.Import.Type)).
 		with("versions", formatInt(keys[0].Version)+"-"+formatInt(keys[len(keys)-1].Version)).
+		// With a Source, the recipient reconstructs the DKEK in its host's memory.
 		with("host_has_dkek", valueIf(r.Source != SharingRef{}, "true"))
 }

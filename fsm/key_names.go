@@ -61,8 +61,9 @@ func (v *View) CheckSpelling(name string) *Error {
 		return nil // all names are in lower case
 	}
 
-	// The state indexes keys and rules by their lower-cased names, but only if the name contains an
-	// upper-case letter. The all-lower-case variant is therefore added by hand.
+	// Collect the names that equal name when case is ignored. An index of the state finds those that
+	// contain an upper-case letter. The all-lower-case variant is not indexed, so it is added here
+	// whether or not it is in use.
 	variants := []string{strings.ToLower(name)}
 	for key := range scanIndex[*Key](v, TableKeys, caseVariantIndexPrefix(TableKeys, name), "" /* start */) {
 		variants = append(variants, key.Name)

@@ -55,9 +55,10 @@ type KeyPolicyEdit struct {
 
 // Apply returns the policy that results from applying e to policy.
 //
-// An empty client list admits any caller. To prevent accidents, an amendment can therefore neither
-// start from an empty list, which would lock other callers out, nor produce one, which would let
-// them in. Those changes require Clients and AnyClient respectively.
+// An empty client list admits any caller, so an amendment could have a drastic effect by accident.
+// Adding a client to an empty list would lock all other callers out, and removing the last client would
+// let them all in. Apply refuses both. Use Clients to restrict a key, and AnyClient to lift the
+// restriction.
 func (e KeyPolicyEdit) Apply(policy KeyPolicy) (KeyPolicy, error) {
 	replaces := len(e.Clients) > 0
 	amends := len(e.AddClients)+len(e.RemoveClients) > 0
@@ -115,7 +116,8 @@ func (t *txn) checkKeyPolicyRequest(request *CeremonyRequest, _ *Ceremony) *Erro
 }
 
 // keyForPolicyChange returns the key to which change applies. It returns an error if the key's
-// policy is not the one that the approvers are shown, or if the change would have no effect.
+// policy is not the one that the approvers are shown, or if the change would have no effect. The
+// messages call the ceremony request by its older name, the Open.
 func (t *txn) keyForPolicyChange(change *KeyPolicyChange) (*Key, *Error) {
 	key, ok := t.Key(change.Name)
 	switch {
@@ -164,7 +166,9 @@ func (t *txn) isVoidedByKeyPolicy(request *CeremonyRequest, key *Key) bool {
 	if request.KeyPolicy != nil {
 		return true
 	}
-	operation := request.Use // By is its requester
+	// request.Use is nil unless the ceremony approves a key operation, whose requester is By.
+	// authoriseByKey returns an error if the key's usage or client list rules that operation out.
+	operation := request.Use
 	return operation != nil && t.authoriseByKey(operation.By, operation.Action.Verb(), key) != nil
 }
 
