@@ -23,10 +23,12 @@ type SnapshotSource func(read func(io.Reader) error) error
 
 // A backingSnapshot is the snapshot that holds the rows omitted from a partial view.
 type backingSnapshot struct {
-	source     SnapshotSource
-	hash       dkek.Hash      // expected SHA-256 of the snapshot; if zero, the first read sets it
-	isOmitted  func(row) bool // reports whether a row of the snapshot was omitted from the view
-	corruptErr error          // wrapped by the error if a reread fails: ErrBackup or ErrCorruptSnapshot
+	source    SnapshotSource
+	hash      dkek.Hash      // expected SHA-256 of the snapshot; if zero, the first read sets it
+	isOmitted func(row) bool // reports whether a row of the snapshot was omitted from the view
+	// corruptErr is ErrBackup or ErrCorruptSnapshot, depending on where the snapshot is stored. Once
+	// the hash is known, every error of readAndCheckHash wraps corruptErr.
+	corruptErr error
 }
 
 // owningKeyID returns the ID of the key to which r belongs, if r is a key or describes one of its
@@ -36,7 +38,7 @@ func owningKeyID(r row) (KeyID, bool) {
 	case *Key:
 		return r.ID, true
 	case *Version, *Coverage, *Tombstone, *Certificate, *Attestation:
-		// The primary keys of these rows begin with the key ID, and the conversion drops the rest.
+		// The primary keys of these rows begin with the key ID, and the conversion to an array drops the rest.
 		return KeyID([]byte(r.primaryKey())), true
 	}
 	return KeyID{}, false
@@ -69,6 +71,7 @@ func (s *backingSnapshot) readAndCheckHash(skip func(row) bool) (view *View, err
 // Both sequences are sorted by table and primary key, and so is the output. buffer is scratch space
 // for encoding. After an error, the output must be discarded.
 func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) (mergeErr error) {
+	// nextLoaded returns the rows that v has in memory (the loaded rows), one at a time.
 	nextLoaded, stop := iter.Pull(func(yield func(row) bool) {
 		for table := Table(1); table <= lastTable; table++ {
 			for r := range scanRows[row](v, table, byPrimaryKey, "") {
@@ -91,7 +94,8 @@ func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer,
 		return cmp.Or(cmp.Compare(loaded.table(), r.table()), cmp.Compare(loaded.primaryKey(), r.primaryKey()))
 	}
 
-	// The callback always returns true (skip), so that the read retains no rows in memory.
+	// Read the snapshot again. For each omitted row r, write the loaded rows that sort before r, and
+	// then r. The callback always returns true (skip), so that the read retains no rows in memory.
 	_, readErr := s.readAndCheckHash(func(r row) bool {
 		if !s.isOmitted(r) {
 			return true // v has the current form of this row, unless a command has removed it

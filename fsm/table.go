@@ -24,7 +24,7 @@ const (
 	TableCeremonies Table = 9  // open and closed ceremonies
 	TableKeys       Table = 10 // keys, without their versions
 	TableVersions   Table = 11 // key versions, with the wrapped keys
-	TableTombstones Table = 12 // destroyed key versions, and the nodes that have yet to confirm that
+	TableTombstones Table = 12 // destroyed key versions, and the nodes yet to confirm their erasure
 	TableCoverage   Table = 13 // which devices hold each key version
 	TableAborts     Table = 14 // aborted key creations whose objects have yet to be deleted from a device
 	TableRequests   Table = 15 // the results of recent requests, for recognising retries
@@ -147,9 +147,11 @@ type stateMeta struct {
 }
 
 // numEncodedTables returns the number of tables, counted from table 1, that snapshots and digests
-// include. The tables after TableAudit were added by later command versions. Trailing empty ones
-// are omitted, so that a state that does not use them has the same snapshot and digest as in a
-// release that does not know them.
+// include.
+//
+// The tables up to TableAudit are always included. The others were added by later command versions,
+// so older releases do not know them. As long as the new tables are unused, old and new releases must
+// produce the same snapshot and digest. The count therefore ends at the last new table that has rows.
 func (m *stateMeta) numEncodedTables() int {
 	last := lastTable
 	for last > TableAudit && m.Counts[last] == 0 {

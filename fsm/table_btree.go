@@ -15,9 +15,13 @@ import (
 // A node is split when it grows too large, but nodes are never merged. A node that becomes empty is
 // removed from its parent, so only a root can be empty.
 type btreeNode struct {
-	// page holds the sorted keys. In a leaf, it also holds the rows that are packed, that is, stored
-	// as their encoding. In an inner node, key i is a lower bound of the keys in children[i], except
-	// that key 0 is ignored: the first child receives all keys below key 1.
+	// page holds the sorted keys.
+	//
+	// A leaf stores each row in one of two forms (see [storedRow]). A packed row is the row's CBOR
+	// encoding, and is in page too. A decoded row is a Go value, and is in decodedRows.
+	//
+	// In an inner node, key i is a lower bound of the keys in children[i]. Key 0 is ignored: the
+	// first child receives all keys below key 1.
 	page btreePage
 	// children has one element for each key of an inner node. It is nil in a leaf.
 	children []*btreeNode
@@ -25,8 +29,9 @@ type btreeNode struct {
 	// if it is packed. The slice itself may be nil if all rows are packed.
 	decodedRows []row
 
-	// allImported caches that all key versions in this subtree are imported. It is used only in
-	// TableVersions, by [btreeNode.walkGeneratedVersions], and is the only mutable field.
+	// allImported is the only mutable field, and is used only in TableVersions. When a search for
+	// generated key versions finds only imported ones in this subtree, it sets allImported so that
+	// later searches can skip the subtree. See [btreeNode.walkGeneratedVersions].
 	allImported atomic.Bool
 }
 
@@ -135,8 +140,9 @@ func (n *btreeNode) replaceEntry(key string, replacement ...btreeEntry) (next *b
 	case child == emptyTree:
 		return n.splice(i, i+1), old
 	case len(replacement) > 0 && child.isOverfull():
-		// A leaf with large rows can still be overfull after a split. A removal must not split it
-		// again, because withoutEntry does not handle a root that grows.
+		// Split only when a row is written. A removal can meet an overfull child too, because a leaf
+		// with large rows may remain overfull after a split. Splitting that leaf would add an entry to
+		// its parent and could overfill the root, which withoutEntry does not handle.
 		return n.splice(i, i+1, child.split(n.page.key(i))...), old
 	}
 	// The keys of n are unchanged, so the copy can share its page.

@@ -35,8 +35,8 @@ func (b *btreeBuilder) add(key string, stored storedRow) {
 	b.entries = append(b.entries, btreeEntry{key: b.data[keyStart:valueStart], storedRow: stored})
 }
 
-// flushLeaf turns the pending entries into a leaf. The leaf has its own copy of their bytes, so the
-// buffers can be reused.
+// flushLeaf turns the pending entries into a leaf. Splicing entries into emptyTree creates a new node
+// with its own copy of their bytes, so the buffers can be reused.
 func (b *btreeBuilder) flushLeaf() {
 	b.leaves = append(b.leaves, emptyTree.splice(0, 0, b.entries...))
 	b.entries, b.data = b.entries[:0], b.data[:0]

@@ -17,6 +17,12 @@ import (
 //
 // A version is live if it is enabled, disabled or pending deletion, and thus still has its wrapped
 // key. A key is live if it has a live version.
+//
+// In this file, a holder is a node whose device holds a version, not one that has a share. Each
+// holder has a [Holding] in the version's [Coverage] row, with the log index at which it was recorded.
+// Wiping a device makes all its holdings obsolete, but does not rewrite those rows. Instead, each member
+// has a cutoff: the log index at which it joined, or at which its device was last wiped or replaced.
+// A holding is valid only if its node is a member and it was recorded after that member's cutoff.
 
 // A VersionClass is a combination of properties by which key versions are grouped and counted. See
 // [View.Census].
@@ -35,11 +41,12 @@ type VersionClass struct {
 	// KCV is the check value of the DKEK under which the version is wrapped. FormerKCV is that of
 	// the former DKEK if the version still has its wrapped key from before a rekey, and otherwise zero.
 	KCV, FormerKCV dkek.KCV
-	// Born is the check value of the first DKEK that wrapped the version, or zero if no DKEK other
-	// than that of KCV is known to have done so. An import may only estimate it; see [Version.Born].
+	// Born is the check value of the first DKEK that ever wrapped the version. It is zero if the
+	// version is not known to have had another DKEK than its present one. For an imported version,
+	// it may be an estimate; see [Version.Born].
 	Born dkek.KCV
-	// Adopted reports whether the version was imported from a device that had retained it from an
-	// earlier incarnation of the cluster.
+	// Adopted reports whether a recovery or restore lost the version, which was then imported from a
+	// device that still held it.
 	Adopted bool
 	// holders contains the concatenated IDs of the nodes whose devices hold the version. It is a
 	// string instead of a slice so that a VersionClass can be a map key.
@@ -58,8 +65,9 @@ func (c VersionClass) Holders() iter.Seq[dkek.NodeID] {
 }
 
 // Census returns an iterator over the classes of key versions and the number of versions in each,
-// in no particular order. It does not scan the versions. In a view from [ReadBackupPartial] or
-// [BackupSummary.Parts], the counts cover only the rows that were loaded.
+// in no particular order. It does not scan the versions. [ReadBackupPartial] and
+// [BackupSummary.Parts] load only some of the keys of a backup, and their views count only the
+// loaded versions.
 func (v *View) Census() iter.Seq2[VersionClass, int] { return maps.All(v.versionCounts.byClass) }
 
 // LiveKeys returns the number of keys that have at least one live version.
@@ -104,16 +112,16 @@ func (c versionCounts) withChanges(changes []Change, before, after *View) versio
 	maps.Copy(classes, c.byClass)
 	c.byClass = classes
 
-	// A member's cutoff is the log index up to which the records that it holds a version are obsolete.
 	oldCutoffs, newCutoffs := before.holdingsValidAfter(), after.holdingsValidAfter()
 	c.dropObsoleteHolders(oldCutoffs, newCutoffs)
 
-	// Move each affected version from its old class to its new one. If the trees of the keys and
-	// versions are the same as before, only the holders can differ, which saves the second lookup.
+	// Move each affected version from its old class to its new one. The tables are copy-on-write
+	// trees, so an unchanged root means an unchanged table. If neither keys nor versions changed, the
+	// two classes can differ only in their holders, and the first lookup serves for both.
 	onlyHoldersChanged := before.tables[TableKeys] == after.tables[TableKeys] &&
 		before.tables[TableVersions] == after.tables[TableVersions]
 	liveDelta := map[KeyID]int{} // the change in the number of live versions of each key
-	spare := new(Version)
+	spare := new(Version)        // scratch space for decoding
 	for ref := range affected {
 		class, exists := before.lookUpVersionClass(ref, spare)
 		if exists {
@@ -158,8 +166,8 @@ func addAffectedVersions(affected map[VersionRef]bool, changes []Change, before,
 // at once, although no coverage row changes. The arguments are the results of
 // [View.holdingsValidAfter] before and after the command.
 //
-// It also deletes those members from oldCutoffs, so that a class that is computed from oldCutoffs
-// matches the adjusted classes.
+// It also deletes those members from oldCutoffs. The caller goes on to use oldCutoffs to find the
+// class in which a version is counted, and that class no longer has them among its holders.
 func (c *versionCounts) dropObsoleteHolders(oldCutoffs, newCutoffs map[dkek.NodeID]uint64) {
 	if maps.Equal(oldCutoffs, newCutoffs) {
 		return

@@ -12,15 +12,15 @@ import (
 // no row has to be decoded a second time.
 //
 // The class of a version depends on four tables, which a snapshot contains in this order: members,
-// keys, versions and coverage (the record of which devices hold each version). The builder notes
-// what it needs from the members and keys, and queues the versions. Versions and coverage rows are
-// sorted alike, so it then merges the coverage rows with that queue, and counts each version as it
-// leaves the queue.
+// keys, versions and coverage (the record of which devices hold each version). The builder records
+// what it needs from the members and keys. It cannot count a version before it knows the version's
+// holders, so it queues the versions. The coverage rows then arrive in the same order as the queue,
+// and the builder counts each version when its coverage row arrives or turns out to be missing.
 type versionCountsBuilder struct {
 	versionCounts // the result so far
 
-	// holdingsValidAfter has, for each member, the log index up to which its entries in coverage
-	// rows are obsolete.
+	// holdingsValidAfter has, for each member, the log index at which it joined or its device was last
+	// wiped or replaced. A coverage row's entry for that member counts only if it was recorded later.
 	holdingsValidAfter map[dkek.NodeID]uint64
 
 	keyClasses     interner[keyClassFields] // the distinct combinations of key type and copies

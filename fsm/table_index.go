@@ -25,7 +25,11 @@ import (
 // tableIndexes is the position of that tree in a [tableSet]. No real table has this number.
 const tableIndexes Table = 0
 
-// The names of the indexes. A key-use ceremony is a request to approve an operation with a key.
+// The names of the indexes.
+//
+// A key-use ceremony is a request to approve operations with a key. Once approved, it records the
+// hash of each input, such as a message to sign, for which it is used. A tombstone records that a key
+// version was destroyed, and which nodes have yet to confirm that their devices no longer hold it.
 const (
 	// Indexes of ceremonies.
 	indexOpenCeremonies      = "o" // those that have no outcome yet
@@ -57,7 +61,7 @@ func indexKeysOf(r row) (keys []string) {
 		} else if r.Outcome == OutcomeDenied {
 			add(indexDeniedKeyUses)
 		}
-		if r.Outcome == OutcomeSuccess { // only key-use ceremonies have recorded inputs
+		if r.Outcome == OutcomeSuccess { // r.Used is empty except in a key-use ceremony
 			for _, inputHash := range r.Used {
 				add(indexKeyUsesByInput + string(inputHash[:]))
 			}
@@ -67,10 +71,13 @@ func indexKeysOf(r row) (keys []string) {
 			// A negative time would sort last after the conversion to uint64.
 			add(indexPendingDeletions + uint64Key(uint64(max(r.DeleteAfter, 0))))
 		}
+		// r.Weak is the reason why the version can be guessed, if any.
 		if r.Weak != "" && (r.State == Enabled || r.State == Disabled) {
 			add(indexWeakVersions)
 		}
 		if r.Imported != nil {
+			// These entries help to detect a second import of the same key. The identifiers include
+			// the public key and the wrapped key.
 			for _, identifier := range r.importIdentifiers() {
 				if len(identifier) > 0 {
 					add(importedIndexPrefix(identifier))
@@ -87,6 +94,8 @@ func indexKeysOf(r row) (keys []string) {
 			add(caseVariantIndexPrefix(TableRules, r.Name))
 		}
 	case *Key:
+		// A new name must not differ only in case from an existing one. [View.CheckSpelling] looks up
+		// the all-lower-case name directly, so only the names with capitals need an index.
 		if hasUpperCase(r.Name) {
 			add(caseVariantIndexPrefix(TableKeys, r.Name))
 		}
@@ -131,6 +140,7 @@ func (t *txn) updateIndexes(primaryKey string, before, after row) {
 	}
 	for _, key := range newKeys {
 		if !slices.Contains(oldKeys, key) {
+			// In the index tree, packed holds a primary key instead of an encoded row.
 			t.tables.put(tableIndexes, byPrimaryKey, key, storedRow{packed: []byte(primaryKey)})
 		}
 	}

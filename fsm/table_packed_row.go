@@ -20,9 +20,9 @@ import (
 // common fields. It rejects a row that has any other field, and that row is then stored decoded. A
 // new field therefore needs no change here.
 //
-// The encoder omits an optional field that is zero or empty. If such a value is present, the
-// encoding is not canonical, which is why the decoder requires optional values to be non-zero:
-// it passes a minimum of 1 to readUint and readArrayLen.
+// The decoder accepts only the canonical encoding, which is exactly what the encoder writes. The
+// encoder omits an optional field that is zero or empty, so an optional field that is present must
+// be non-zero. That is why such fields are read with a minimum of 1 in readUint and readArrayLen.
 
 // unpackRow decodes encoded into dst, and reports whether it succeeded. It accepts a subset of what
 // [unmarshalCanonical] accepts, and produces the same row.
@@ -173,9 +173,12 @@ func (u *rowUnpacker) readCoverage(c *Coverage) {
 	u.endMap(fields)
 }
 
-// readRequestRow reads the result of an accepted request. It deliberately fails for a refusal
-// (fields 4 and 5). A packed row is hashed as it is stored, whereas the hash of a refusal must omit
-// the message. See [hashRow].
+// readRequestRow reads the recorded result of a request that was accepted.
+//
+// It deliberately fails for a refused request, whose row has an error code and a message (fields 4
+// and 5), so that such a row is never packed. The bytes of a packed row are also the bytes that are
+// hashed for the state's digest. For a refusal the two must differ: the message has to be stored,
+// but is left out of the hash because its wording can vary between builds. See [hashRow].
 func (u *rowUnpacker) readRequestRow(r *requestRow) {
 	*r = requestRow{}
 	fields := u.beginMap()

@@ -30,8 +30,8 @@ func (q Quota) checkCapacity() *Error {
 	return refuse(TooMany, "%d %s at most: %s", q.Limit, q.What, q.Remedy)
 }
 
-// keyQuota returns the quota of keys. Destroyed keys remain in their table, and count towards the
-// limit below command version liveOnlyLimitsSince.
+// keyQuota returns the quota of keys. Destroyed keys remain in their table. They count towards the
+// limit until the cluster reaches the command version liveOnlyLimitsSince.
 func (v *View) keyQuota() Quota {
 	q := Quota{What: "keys", Limit: MaxKeys}
 	if v.clusterVersion() < liveOnlyLimitsSince {

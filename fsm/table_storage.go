@@ -12,8 +12,10 @@ import (
 // tables. A packed row is stored as its CBOR encoding inside the page of a tree node (see
 // [btreePage]), which saves memory and garbage collection work. Other rows are stored decoded.
 //
-// A storedRow can also be a reference to a row, in which case packed is the row's primary key. The
-// indexes use such references, and so does the secondary key order for packed rows.
+// A storedRow can also be a reference to a row, in which case packed is the row's primary key. Only
+// the tree in which it is stored tells the two apart. A table's primary key tree holds no references.
+// In its secondary key tree (see [keyOrder]) and in the tree of the indexes, packed is always a
+// reference.
 type storedRow struct {
 	packed  []byte // aliases a page, or the caller's buffer until the row is inserted
 	decoded row    // nil for a packed row or a reference

@@ -21,11 +21,12 @@ type View struct {
 	// clusterRow caches the row of TableCluster, which every key operation reads. It is nil until
 	// the cluster has been initialised.
 	clusterRow *Cluster
-	// versionCounts holds statistics on the key versions. In the View that a [txn] embeds, they
-	// describe the state before the command.
+	// versionCounts holds statistics on the key versions. A command writes its rows to a private View
+	// (see [txn]), in which these statistics still describe the state before the command.
 	versionCounts versionCounts
-	// unloadedRows is the snapshot in which [ReadBackupPartial] or [Machine.RestoreFor] has left
-	// rows to save memory. It is nil in other views, even in those of [BackupSummary.Parts].
+	// unloadedRows is normally nil. To save memory, [ReadBackupPartial] and [Machine.RestoreFor] create
+	// a partial view, which omits the rows of most keys. unloadedRows is then the snapshot that has
+	// those rows, and from which they are copied when the view is written as a new snapshot.
 	unloadedRows *backingSnapshot
 }
 
@@ -298,9 +299,11 @@ func (v *View) Tombstones() iter.Seq[*Tombstone] {
 	return scanRows[*Tombstone](v, TableTombstones, byPrimaryKey, "")
 }
 
-// Aborted returns the record that a request to create a key was aborted. The record is removed when
-// the node confirms that it has deleted the request's object from its device, when that node is
-// removed from the cluster, or by a [Recover] that defers erasures (see [RecoverStatement.Wait]).
+// Aborted returns the record that a request to create a key was aborted. Such a request may have
+// left a key object in the device of one node, which has to delete it.
+//
+// The record is removed when that node confirms the deletion or is removed from the cluster. A
+// [Recover] that defers erasures also removes it (see [RecoverStatement.Wait]).
 func (v *View) Aborted(id RequestID) (*Aborted, bool) {
 	return getRow[*Aborted](v, TableAborts, string(id[:]))
 }

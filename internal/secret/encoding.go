@@ -9,7 +9,7 @@ import (
 
 // The methods in this file prevent a secret from leaking when a [Bytes], or a struct that contains
 // one, is logged or serialised by mistake. Formatters print a placeholder, and encoders fail.
-// Neither calls these methods for an unexported field of a struct.
+// The methods are not called for a Bytes in an unexported field of a struct.
 
 // secretPlaceholder is printed in place of a secret. It does not reveal the length, which would
 // help to guess a PIN.

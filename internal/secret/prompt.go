@@ -80,10 +80,13 @@ func promptLine(terminal *os.File, label string) ([]byte, error) {
 // the four lines of digits of its paper copy (see [FormatPaperCopy]) one at a time. Each line of a
 // paper copy has a checksum, and promptKey prompts for the line again until the checksum matches.
 //
-// A paper copy may also be pasted whole, so promptKey skips comment lines. If a line is empty or
-// cannot be read, or the first line is a short one that is not from a copy, promptKey gives up. On
-// Linux it then discards the unread input, which the shell would otherwise display, run as commands
-// and save in its history.
+// A first line that does not have the length of a line of a copy is taken to be the whole key. It is
+// returned as typed, for ReadKey to validate. An empty or unreadable line is an error.
+//
+// The user may also paste a whole paper copy, so promptKey skips comment lines. If promptKey returned
+// in the middle of such a paste, the shell would display the remaining lines, run them as commands
+// and save them in its history. On Linux, promptKey therefore discards the unread input after an
+// error, and after a first line that it takes for the whole key but that is too short to be one.
 func promptKey(terminal *os.File, secretName string) (accepted []byte, err error) {
 	// Keep echo off between the lines too, because several lines may be pasted at once.
 	restoreEcho := disableEcho(int(terminal.Fd()))
@@ -128,8 +131,9 @@ func promptKey(terminal *os.File, secretName string) (accepted []byte, err error
 	return accepted, nil
 }
 
-// isCommentLine reports whether line is a comment of a paper copy. A line of [KeySize] bytes is not,
-// because a raw key may begin with '#'.
+// isCommentLine reports whether line is a comment of a paper copy, which begins with '#'. A raw key
+// may begin with '#' too. A line that is [KeySize] bytes long, with or without its surrounding white
+// space, therefore does not count as a comment.
 func isCommentLine(line []byte) bool {
 	text := bytes.TrimSpace(line)
 	return bytes.HasPrefix(text, []byte("#")) && len(text) != KeySize && len(line) != KeySize

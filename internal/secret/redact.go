@@ -38,7 +38,8 @@ func RedactPath(path string) string {
 	if len(path) < minSecretLen || pathExists(path) || slices.Contains(wellKnownFileNames, filepath.Base(path)) {
 		return path
 	}
-	// The root does not count as the first directory, because base64 text may begin with slashes.
+	// For "/etc/app/x", firstDir is "/etc/". The root does not count as the first directory: it always
+	// exists, and a secret in base64 may begin with slashes.
 	_, rest, hasDir := strings.Cut(strings.TrimLeft(path, "/"), "/")
 	firstDir := strings.TrimSuffix(path, rest)
 	if hasDir && pathExists(firstDir) {

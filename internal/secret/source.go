@@ -32,8 +32,11 @@ const maxSourceSize = 4096
 //
 // The returned Source normalises text, so that the secret does not depend on the editor that saved
 // it: it decodes UTF-16 and Latin-1, and strips a byte-order mark and surrounding white space.
-// Input that is blank or cannot be decoded loses at most a final line break. [Alternatives] returns
-// the input with at most that line break removed, if that differs. An empty secret is an error.
+// Input that is blank or cannot be decoded is not normalised, and loses at most a final line break.
+// An empty secret is an error.
+//
+// If normalising changed the secret, [Alternatives] provides the original bytes, normally without
+// their final line break. A caller can try those if the normalised secret is rejected.
 //
 // secretName describes the secret in prompts and errors, for example "PIN". A user may have passed
 // the secret itself as spec, so errors avoid quoting the parts of spec that may be a secret.
@@ -170,8 +173,10 @@ func readSecret(r io.Reader, name string) (*Bytes, error) {
 	return content, nil
 }
 
-// trimFinalNewline removes one trailing "\n", "\r\n" or "\r" from b. It leaves [KeySize] bytes of
-// binary data unchanged, because one in 256 raw keys happens to end in a newline byte.
+// trimFinalNewline removes one trailing "\n", "\r\n" or "\r" from b.
+//
+// One in 256 raw keys happens to end in a newline byte, which must stay. b is therefore returned
+// unchanged if it looks like a raw key: it has [KeySize] bytes, and those before the last are not text.
 func trimFinalNewline(b []byte) []byte {
 	if len(b) == KeySize && !isText(b[:len(b)-1]) {
 		return b
@@ -200,8 +205,8 @@ func StaticSource(b *Bytes) Source {
 // 32 raw bytes, 64 hexadecimal digits, or a paper copy as written by [FormatPaperCopy]. The caller
 // must wipe the result.
 //
-// ReadKey does not accept 32 hexadecimal digits as raw bytes, because such a key would have only
-// half the strength.
+// Text of 32 hexadecimal digits has the length of a raw key, but only half the strength, so ReadKey
+// rejects it.
 func ReadKey(ctx context.Context, source Source, secretName string) (*Bytes, error) {
 	// If source prompts, let the user type a paper copy line by line.
 	text, err := source(context.WithValue(ctx, promptContextKey{}, promptFunc(promptKey)))
@@ -249,9 +254,12 @@ func ReadKey(ctx context.Context, source Source, secretName string) (*Bytes, err
 }
 
 // cloneRawKeyAlternative recovers a raw key that a Source mistook for text and normalised, for
-// example because the key happens to begin with a UTF-16 byte-order mark. It returns a copy of the
-// first of text's [Alternatives] that consists of [KeySize] bytes of binary data. It returns nil if
-// there is none, or if text is hexadecimal and so was evidently meant as text.
+// example because the key happens to begin with a UTF-16 byte-order mark. The original bytes are then
+// among the [Alternatives] of text.
+//
+// It returns a copy of the first alternative that consists of [KeySize] bytes of binary data, or nil
+// if there is none. It also returns nil if normalising produced hexadecimal digits, because the input
+// then really was text.
 func cloneRawKeyAlternative(text *Bytes) *Bytes {
 	for _, alt := range Alternatives(text) {
 		isRawKey := false

@@ -26,7 +26,7 @@ const rawPasswordSize = 8
 // Other interpretations of the input that differ from the result become its [Alternatives].
 // parseSecretText does not modify input, which the caller must wipe.
 func parseSecretText(input []byte) *Bytes {
-	verbatim := trimFinalNewline(input)
+	verbatim := trimFinalNewline(input) // the secret without normalisation
 	// textfile.Plain decodes UTF-16 and strips a byte-order mark. It may overwrite its argument.
 	decoded := decodeIfLatin1(textfile.Plain(bytes.Clone(input)))
 	defer Wipe(decoded)
@@ -36,13 +36,15 @@ func parseSecretText(input []byte) *Bytes {
 		value = verbatim // the input is binary or blank
 	}
 
+	// Collect the candidates for alternatives. The first undoes the normalisation. The other two are
+	// for a binary secret whose own last byte trimFinalNewline may have mistaken for a line break.
 	candidates := [][]byte{verbatim}
 	if len(input) == rawPasswordSize && !isText(verbatim) {
-		candidates = append(candidates, input) // a final newline may be part of the password
+		candidates = append(candidates, input) // retain the final newline, if any
 	}
 	isBinary := bytes.Equal(value, verbatim) && !isText(verbatim)
 	if isBinary && mayBeRawSecretEndingInCR(input) {
-		candidates = append(candidates, input[:len(input)-1])
+		candidates = append(candidates, input[:len(input)-1]) // retain the "\r", and drop only the "\n"
 	}
 	b := Take(bytes.Clone(value))
 	for _, candidate := range candidates {

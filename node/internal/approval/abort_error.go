@@ -17,17 +17,18 @@ type AbortError struct {
 
 func (e *AbortError) Error() string { return "node: ceremony: " + e.Detail }
 
-// HasRotationChain reports whether the node key with the fingerprint to is the same as the key from, or
-// has replaced it through a chain of rotations by the member id.
+// HasRotationChain reports whether the member with the given ID got from the node key oldKey to the
+// node key newKey through zero or more rotations. In a rotation, a member replaces its own node key.
 //
 // Each rotation must be signed with the key that it replaces, so a malicious leader cannot forge a
-// chain. The result is false if a rotation, or the entry that introduced the key from, has been evicted
-// from the membership history, which retains [fsm.MaxMemberChanges] entries.
-func HasRotationChain(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint) bool {
-	current := from                             // the end of the chain so far
+// chain. The rotations, and the public keys that verify them, come from the membership history. That
+// history retains only [fsm.MaxMemberChanges] entries. A chain cannot be verified once one of its
+// rotations, or the entry with the public key of oldKey, has been evicted. The result is then false.
+func HasRotationChain(view *fsm.View, id dkek.NodeID, oldKey, newKey dkek.Fingerprint) bool {
+	current := oldKey                           // the end of the chain so far
 	publicKeys := map[dkek.Fingerprint][]byte{} // the member's keys that the history has shown so far
 	for change := range view.MemberChanges(0 /* from the oldest */) {
-		if current == to {
+		if current == newKey {
 			break
 		}
 		if change.Node != id {
@@ -38,7 +39,7 @@ func HasRotationChain(view *fsm.View, id dkek.NodeID, from, to dkek.Fingerprint)
 		}
 		publicKeys[change.Fingerprint] = change.Public
 	}
-	return current == to
+	return current == newKey
 }
 
 // isSignedRotation reports whether change replaces the given old key of its member with change.Public,

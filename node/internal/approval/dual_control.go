@@ -9,10 +9,15 @@ import (
 // Under dual control, one operator cannot grant access or take certain other actions alone. Such an
 // action needs a permit: a ceremony that describes the action, and that enough operators have approved.
 
-// DualControl reports whether this node has pinned the dual control setting, that is, stored it on its
-// own disk. The node pins the setting when the pinned operators have signed a cluster policy with it, or
-// when a replicated state with the same operator set number shows it enabled. A member unpins it only when
-// the pinned operators have signed a policy without it, so a malicious leader cannot turn it off.
+// DualControl reports whether dual control is on, according to the setting that this node has pinned on
+// its own disk.
+//
+// The pinned setting follows each cluster policy that the pinned operators sign. On a member, only such
+// a policy can turn dual control off, so a malicious leader cannot do that.
+//
+// Turning it on needs no signature, because nobody signs the policy with which a cluster is created. It
+// is enough that the replicated state shows dual control as on. That state must have the same operator
+// set number as the newest pinned set, or a stale state could undo a signed change.
 func (p *PinnedOperators) DualControl() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -13,9 +13,11 @@ import (
 
 // A key's approval rule can require an approved ceremony for operations with the key, other than
 // encryption and verification. Such a ceremony permits either one specific input, or a number of
-// inputs that the requester chooses. The replicated state counts the inputs, but a malicious leader
-// could reset that count. Each node therefore verifies the approvals itself and, for a ceremony of the
-// second kind, also counts on its own disk the inputs that it has processed.
+// inputs that the requester chooses. An input is, for example, a message to sign.
+//
+// The replicated state records the approvals and counts the inputs, but a malicious leader could show a
+// ceremony as approved, or reset the count. Each node therefore verifies the approvals itself. If the
+// requester chooses the inputs, the node also counts on its own disk those that it has processed.
 
 // usedInputsDir is the directory that holds these counts. It has one file for each counted ceremony,
 // which contains the concatenated hashes ([fsm.UseInput.Sum]) of the inputs.
@@ -25,14 +27,17 @@ import (
 const usedInputsDir = "approved"
 
 // VerifyApproval verifies that a ceremony about a key has the approvals that rule and the pinned
-// operators require, and returns its parsed request. rule must come from [PinnedRules.RuleFor].
+// operators require, and returns its parsed request. rule must come from [PinnedRules.RuleFor], which
+// returns the rule that this node has pinned, so that a malicious leader cannot substitute another.
 //
 // The ceremony must belong to the current incarnation, and must not have expired according to either
 // the log time or this node's clock. The caller must check what the request permits.
 func (r *PinnedRules) VerifyApproval(
 	view *fsm.View, rule *fsm.RuleRecord, row *fsm.Ceremony,
 ) (*fsm.CeremonyRequest, error) {
-	// Pin any new operators first. If that fails, a request that names them is rejected below.
+	// A request names the operator set under which it was opened, and this node may not have pinned
+	// that set yet. The error can be ignored: VerifyRuleApprovals rejects a request that names any
+	// other set than the newest pinned one.
 	_ = r.operators.verifyAndPin(view)
 
 	// row.Open is the encoded request, exactly as the approvers signed it.
