@@ -5,10 +5,12 @@ import "bytes"
 // PublicIndex is an in-memory index of the public keys of all key versions in a [View], by the
 // request that created each version.
 //
-// A node uses it when it lists its device, to match the objects in the device with key versions.
-// For that many lookups, building the index is faster than calling [View.VersionByRequest] for each
-// one. The index keeps the view's storage from being garbage collected, so it should not be
-// retained for longer than the view.
+// A node tags each key that it creates in its device with the ID of the request. When the node lists
+// the device, it uses the index to find the key version for each tag. For that many lookups, building
+// the index is faster than calling [View.VersionByRequest] for each one.
+//
+// The index keeps the view's storage from being garbage collected, so it should not be retained for
+// longer than the view.
 type PublicIndex struct {
 	byRequest map[RequestID]int32 // positions in entries
 	entries   []publicIndexEntry
@@ -32,7 +34,8 @@ func (v *View) PublicIndex() *PublicIndex {
 	}
 	scratch := new(Version)
 	for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, "" /* start */) {
-		// borrow decodes the row into scratch without copying its byte slices.
+		// borrow decodes the row into scratch without copying its byte slices. They point into the
+		// view's storage, so the public key stays valid when scratch is reused.
 		version := stored.borrow(scratch).(*Version)
 		index.byRequest[version.Request] = int32(len(index.entries))
 		index.entries = append(index.entries, publicIndexEntry{ref: version.Ref(), publicKey: version.Material.Public})

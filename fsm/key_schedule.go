@@ -15,11 +15,12 @@ import (
 // schedulesSince is the first command version that supports rotation schedules.
 const schedulesSince = 9
 
-// postRecoveryRotationDelay is the time for which scheduled rotations are held back after a
-// recovery or restore, unless their interval is shorter.
+// postRecoveryRotationDelay is the time for which scheduled rotations are held back after a recovery
+// or restore, unless their interval is shorter.
 //
-// Devices may still hold versions that the recovered state has lost. A rotation avoids reusing the
-// numbers of those versions only if their nodes respond, so the nodes get time to come back.
+// The recovered state may be missing the newest versions of a key, although some devices still hold
+// them. A rotation must not assign the numbers of those versions again. It can learn of them only
+// from the nodes that respond, so the delay gives the nodes time to come back.
 const postRecoveryRotationDelay = 24 * time.Hour
 
 // Schedule is the row that holds the rotation schedule of a key. A [Change] identifies the row by
@@ -94,7 +95,7 @@ func (b *KeySchedule) apply(t *txn) (Value, *Error) {
 	}
 	newest, hasNewest := t.Version(key.ID, key.Newest)
 	switch {
-	case b.Every == oldInterval: // nothing changes, so the due time stays too
+	case b.Every == oldInterval: // nothing changes, so the due time stays as it is
 		return Value{}, nil
 	case b.Every == 0:
 		t.removeRow(&Schedule{Key: key.ID})
@@ -155,8 +156,8 @@ func (t *txn) restartSchedule(id KeyID) {
 	}
 }
 
-// removeScheduleIfObsolete removes the schedule of the key to which a destroyed version belongs, if
-// that key can no longer have one. See [View.canHaveSchedule].
+// removeScheduleIfObsolete is called when a version has been destroyed. It removes the schedule of
+// the version's key if the key now counts as deleted, which [View.canHaveSchedule] decides.
 func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 	if _, ok := t.Schedule(destroyed.Key); !ok {
 		return

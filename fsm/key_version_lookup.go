@@ -14,7 +14,8 @@ import (
 //     scanned. The scan skips the subtrees of the version table that contain only imported
 //     versions, so that a bulk import does not slow down as it proceeds.
 
-// importIdentifiers returns the values under which an imported version is indexed. Some of them may
+// importIdentifiers returns the identifiers of an imported version: the values by which a second
+// import of the same key can be recognised, and under which the version is indexed. Some of them may
 // be empty. v.Imported must not be nil.
 func (v *Version) importIdentifiers() [6][]byte {
 	var formerBlob []byte // the wrapped key from before a rekey
@@ -25,8 +26,8 @@ func (v *Version) importIdentifiers() [6][]byte {
 		v.Imported.Source[:], // hash of what was submitted for import
 		v.Imported.Mark,      // a symmetric key's MAC of a fixed message
 		v.Imported.Wrapped,   // hash of the ciphertext in a PKCS #11 blob
-		v.Material.Public,
-		v.Material.Blob,
+		v.Material.Public,    // the public key
+		v.Material.Blob,      // the wrapped key
 		formerBlob,
 	}
 }
@@ -34,9 +35,11 @@ func (v *Version) importIdentifiers() [6][]byte {
 // importedIndexPrefix returns the prefix of the index entries for the imported versions that have
 // the given identifier.
 //
-// The prefix contains only the start of the identifier's SHA-256, so unrelated versions can share
-// it. An identifier with the length of a SHA-256 is not hashed again. A version can therefore be
-// found by its public key or, equally, by that key's fingerprint.
+// The prefix contains only the start of the identifier's SHA-256, so unrelated versions can share a
+// prefix.
+//
+// An identifier with the length of a SHA-256 is taken to be a hash already. A fingerprint is the
+// SHA-256 of a public key, so a public key and its fingerprint yield the same prefix.
 func importedIndexPrefix(identifier []byte) string {
 	const shortHashSize = 4 // bytes
 	if len(identifier) != sha256.Size {
@@ -81,9 +84,10 @@ func (v *View) GeneratedVersions() iter.Seq[*Version] {
 
 // FindVersion returns a version for which match returns true, and reports whether it found one.
 //
-// The identifiers narrow the search. The candidates include every version that has one of them as
-// its public key, as a blob, or in a field of [Imported], and possibly other versions. The cost is
-// about that of [View.GeneratedVersions].
+// To be fast, FindVersion does not call match for every version. The caller passes as identifiers the
+// values that match looks for. match is called at least for the versions that have one of those
+// values as their public key, as a blob, or in a field of [Imported]. The cost is about that of
+// [View.GeneratedVersions].
 func (v *View) FindVersion(match func(*Version) bool, identifiers ...[]byte) (found *Version, ok bool) {
 	for version := range v.ImportedWith(identifiers...) {
 		if match(version) {
@@ -104,10 +108,12 @@ func (v *View) FindVersion(match func(*Version) bool, identifiers ...[]byte) (fo
 	return found, found != nil
 }
 
-// walkGeneratedVersions calls yield for each generated version in the subtree n of the version
-// table. It also calls yield for the imported versions that follow a generated one in the same
-// leaf. If yield returns false, the walk stops and returns false. Rows are decoded into scratch to
-// avoid allocations.
+// walkGeneratedVersions calls yield for each generated version in the subtree n of the version table.
+// If yield returns false, the walk stops and returns false. Rows are decoded into scratch to avoid
+// allocations.
+//
+// yield must expect some imported versions too: once the walk has found a generated version in a
+// leaf, it passes on the rest of that leaf without decoding it.
 //
 // The walk sets allImported in each tree node that has no generated version beneath it, and later
 // walks skip that node. The flag cannot become stale, because a write copies tree nodes instead of

@@ -14,8 +14,9 @@ const versionGapsSince = 7
 // Next returns the version number that the next rotation of k will assign.
 func (k *Key) Next() uint64 { return max(k.Newest, k.Reserved) + 1 }
 
-// Foreign reports whether the version originates outside the cluster. An adopted version does not:
-// it was the cluster's own before it was lost and imported again. See [KeyImportAt.Adopted].
+// Foreign reports whether the version originates outside the cluster. That is true of an imported
+// version unless it was adopted. To adopt a version is to import it again after a recovery or restore
+// has lost it from the state. See [KeyImportAt.Adopted].
 func (v *Version) Foreign() bool { return v.Imported != nil && !v.Adopted }
 
 // KeyReserve is the command that makes rotations of a key skip version numbers. It is used for the
@@ -71,6 +72,8 @@ func (*KeyImportAt) Kind() Kind { return KindKeyImportAt }
 func (b *KeyImportAt) minVersion() uint64 { return b.Import.minVersion() }
 
 func (b *KeyImportAt) apply(t *txn) (Value, *Error) {
+	// importVersion is shared with KeyImport. It calls prepareKeyRow for the checks that are specific
+	// to this command, and then stores the key's row and the version.
 	return b.Import.importVersion(t, b.prepareKeyRow, b.Adopted)
 }
 
@@ -102,8 +105,9 @@ func (b *KeyImportAt) prepareKeyRow(t *txn) (*Key, *Error) {
 	return &updated, nil
 }
 
-// FreeNumber checks that b may import a version under the number that it specifies. It does not
-// examine the key material, so a node can call it before its device has unwrapped the key.
+// FreeNumber checks that the version number in b is free, and that the key accepts an imported
+// version under that number. It changes nothing. It does not examine the key material, so a node can
+// call it before its device has unwrapped the key.
 func (v *View) FreeNumber(b *KeyImportAt) error {
 	if err := v.checkImportNumber(b); err != nil {
 		return err
@@ -146,6 +150,9 @@ func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 	if keyImport.Version < key.Newest {
 		return nil // the import fills a gap
 	}
+
+	// The import becomes the newest version. That is refused if the key is deleted, or if the version
+	// that it would replace as the newest is the cluster's own.
 	return v.checkImportAsNewest(key)
 }
 

@@ -142,12 +142,12 @@ func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 	return nil
 }
 
-// updateVersionRanges calls update on the selected versions of key, and stores those for which it
-// returns true. A command selects either the versions in r or, as in [txn.updateVersions], version
-// n, where 0 stands for all versions.
+// updateVersionRanges calls update on a copy of each selected version of key, and stores the copies
+// for which update returns true. If r is not empty, it selects the versions, and n must be 0.
+// Otherwise n selects one version, or all versions if n is 0.
 //
-// It is an error if update returns true for no version. For ranges, the message then includes
-// wantState, a description of the versions that update accepts, such as "pending deletion".
+// It is an error if update returns true for no version. If r is not empty, the message then includes
+// wantState, which describes the versions that update accepts, such as "pending deletion".
 func (t *txn) updateVersionRanges(
 	key *Key, n uint64, r VersionRanges, wantState string, update func(*Version) bool,
 ) *Error {

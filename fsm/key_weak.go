@@ -47,7 +47,7 @@ func (b *KeyWeak) apply(t *txn) (Value, *Error) {
 				t.versionNameOf(ref), version.Material.Serial, b.Serial)
 		}
 		if version.Weak != "" || version.Imported != nil || !version.State.Live() {
-			continue
+			continue // already marked, imported or destroyed
 		}
 
 		updated := *version

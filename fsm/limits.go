@@ -66,11 +66,13 @@ const (
 	MaxChainBytes        = 32 << 10 // all certificates of that chain together, in DER
 	MaxImportKeys        = 100      // key versions that one ceremony can import
 
-	// Attestations, which are a device's signed statements about a key.
+	// Attestations, which are a device's signed statements about a key. A member can normally add
+	// only one to a key version. The last limit applies instead if the version originates outside the
+	// cluster.
 
-	MaxAttestationBytes      = 4 << 10 // the statement, and separately its certificate chain
+	MaxAttestationBytes      = 4 << 10 // the statement; its certificate chain has the same limit
 	MaxAttestations          = 32      // per key version; the member that created the version is exempt
-	MaxAttestationsPerMember = 4       // per member and [Version.Foreign] version; for others the limit is 1
+	MaxAttestationsPerMember = 4       // from one member, for such an outside version ([Version.Foreign])
 
 	// Ceremonies and sharings. The two retention limits are soft: rows that are still needed are
 	// not evicted.

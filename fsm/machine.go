@@ -28,8 +28,9 @@ type Machine struct {
 type Result struct {
 	// Index is the log index of the entry.
 	Index uint64
-	// Err is the reason why the command was refused, or nil if it was accepted or Fatal is set. Its
-	// code is the same on every node, except that builds can differ on an entry that they skip.
+	// Err is the reason why the command was refused, or nil if it was accepted or Fatal is set. For a
+	// valid command, the error's code is the same on every node. An entry that is not a valid command
+	// is skipped, and different builds can report different codes for it.
 	Err *Error
 	// Value is the return value of an accepted command.
 	Value Value
@@ -96,9 +97,12 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 		return Result{}, fmt.Errorf("fsm: index %d: %w (command version %d, this build reads %d)",
 			index, ErrUnknownKind, version, CommandVersion)
 	}
-	// An older build cannot decode a command that needs a later command version than the
-	// cluster's, and skips it. This build must do the same, even if it knows the command.
-	// isInitTooNew covers a second Init with newer settings, which minVersion does not count.
+	// Every build must skip the same entries. If a command needs a later command version than the
+	// cluster's, an older build cannot decode it and skips it. This build must therefore skip it too,
+	// even if it knows the command.
+	//
+	// minVersion ignores the settings in an Init, because the first Init may use any of them.
+	// isInitTooNew checks those settings if the cluster exists already.
 	if decodeErr != nil || t.isInitTooNew() || command.minVersion() > version {
 		return m.skipEntryLocked(t, decodeErr), nil
 	}
@@ -109,7 +113,9 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 	}
 
 	value, refusal := t.checkAndApply()
-	shouldRecord := !t.skipResultRecord // read now, because t is replaced after a refusal
+	// The result is normally recorded under the request ID, so that a retry receives it too. Read the
+	// flag now, because t is replaced after a refusal.
+	shouldRecord := !t.skipResultRecord
 	if refusal != nil {
 		// Discard whatever the command wrote before it was refused.
 		t = newTxn(before, index, command)
@@ -186,7 +192,8 @@ func Validate(v *View, c Command) error {
 		return refuse(BadRequest, "command without a body")
 	}
 	t := newTxn(v, v.Index()+1, c)
-	// Dual control inspects the rows that a command has written, so the writes cannot be skipped.
+	// validateOnly lets the command save time by omitting its writes. That is not possible under dual
+	// control, which finds out from the written rows whether the command needs a permit.
 	t.validateOnly = !v.DualControl()
 	if _, repeated := t.previousResult(); repeated {
 		return nil

@@ -39,15 +39,16 @@ const rowHashDomain = "keycustodian v1 row\x00"
 // hashRow returns the SHA-256 hash of rowHashDomain, the table number (one byte) and the CBOR
 // encoding of r. It overwrites scratch, and leaves the hashed bytes there for the caller.
 //
-// The message of a recorded refusal is not hashed, so that builds which word a refusal
-// differently still have the same digest.
+// A requestRow records the result of a command, including the error message if the command was
+// refused. That message is not hashed, so that builds which word it differently still have the same
+// digest.
 func hashRow(r row, scratch *bytes.Buffer) dkek.Hash {
 	if request, ok := r.(*requestRow); ok && request.Message != "" {
 		withoutMessage := *request
 		withoutMessage.Message = ""
 		r = &withoutMessage
 	}
-	enc, _ := cborModes()
+	enc, _ := cborModes() // the second result is the decoder
 	resetRowHashInput(r.table(), scratch)
 	if err := enc.MarshalToBuffer(r, scratch); err != nil {
 		panic(err) // unreachable: no row type has a field that can fail to encode

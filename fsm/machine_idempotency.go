@@ -16,7 +16,8 @@ type requestRow struct {
 	// Index is the log index at which the result was recorded.
 	Index uint64 `cbor:"2,keyasint"`
 	// Content is the [commandContentHash] of the command. It distinguishes a retry from a different
-	// command under the same ID. It is zero in a row that an [Abort] wrote to block the ID.
+	// command under the same ID. It is zero if the request was cancelled with an [Abort], which
+	// stores a refusal under the ID so that the request can no longer succeed.
 	Content [8]byte `cbor:"3,keyasint"`
 	// Code and Message are those of the refusal. Both are empty if the command was accepted.
 	Code    Code   `cbor:"4,keyasint,omitempty"`

@@ -89,15 +89,19 @@ func splitCBORHead(data []byte) (majorType byte, argument uint64, rest []byte) {
 // mayContain reports whether value may be one of the recorded strings. False positives are possible.
 func (t *Tail) mayContain(value []byte) bool { return t.stringChecksums[crc32.ChecksumIEEE(value)] }
 
-// mayAccess reports whether r, a key or one of its versions, shows that the key may be accessed by a
-// command in the tail or by the final [Recover]. It returns false for any other type of row.
+// mayAccess reports whether the key to which r belongs must be loaded, because a command in the tail
+// may access it. The [Recover] command that completes the recovery counts as part of the tail.
+//
+// r is the row of a key or of one of its versions, and a true result for any one of those rows is
+// enough. For other types of row, the result is false.
 func (t *Tail) mayAccess(r row) bool {
 	switch r := r.(type) {
 	case *Key:
 		return t.mayContain([]byte(strings.ToLower(r.Name))) || t.mayContain(r.ID[:])
 	case *Version:
-		// Recover clears every [Version.Mark], the tag with which a program disabled a version, and
-		// may postpone or complete the deletions that are in progress.
+		// Recover changes two kinds of version without naming them. It clears [Version.Mark], a tag
+		// that a program can attach to a version when it disables it. It may also postpone or
+		// complete the deletions that are in progress.
 		deletionIncomplete := r.State.Deleted() && r.State != Destroyed
 		return r.Mark != "" || deletionIncomplete || t.mayContain(r.Request[:])
 	}
@@ -108,9 +112,9 @@ func (t *Tail) mayAccess(r row) bool {
 // in tail nor a [Recover] can access. m must be a new machine, and the caller must not apply any
 // other commands to it.
 //
-// The row counts, the version counts ([View.Census]), the digest and the snapshots of the machine are
-// those of the complete state. Writing a snapshot reads source again, and fails if its content has
-// changed.
+// Although those keys are not loaded, the machine's row counts, version counts ([View.Census]) and
+// digest are those of the complete state. A snapshot that the machine writes is complete too: the
+// machine reads the omitted rows from source again, and fails if the content of source has changed.
 func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 	if tail.needsAllKeys {
 		return source(m.Restore) // source calls Restore with a reader of the snapshot
@@ -125,12 +129,15 @@ func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 		},
 	}
 
-	// The first pass determines the needed keys and counts the versions. It loads no rows.
+	// The first pass determines the needed keys and counts the versions. readAndCheckHash calls the
+	// function for each row, and loads the row unless the result is true, so this pass loads no rows.
+	// It also ensures that every pass reads the same snapshot.
 	counter := newVersionCountsBuilder()
 	_, err := backing.readAndCheckHash(func(r row) bool {
 		if ceremony, ok := r.(*Ceremony); ok {
-			// Recover closes open ceremonies, so treat the keys named in a ceremony's request (Open)
-			// as part of the tail. One pass is enough, because ceremonies precede keys in a snapshot.
+			// Recover closes open ceremonies, so the keys that a ceremony names are needed too. Add
+			// the strings of its encoded request, ceremony.Open, to the tail. Ceremonies precede keys
+			// in a snapshot, so this happens before the first key is examined.
 			tail.addCBORStrings(ceremony.Open)
 		} else if id, belongsToKey := owningKeyID(r); belongsToKey && tail.mayAccess(r) {
 			neededKeys[id] = true

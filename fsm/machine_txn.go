@@ -39,9 +39,9 @@ type txn struct {
 	// DKEK instead of the current one. See [KeyImport.Former].
 	importsFormerBlob bool
 	// skipResultRecord prevents a refusal from being recorded under the request ID, so that the
-	// request can be retried with a different body. It is set if, after a rekey, a device that still
-	// has the former DKEK has wrapped a new key. That wrapped key is refused, but a device with the
-	// current DKEK can still serve the same request.
+	// request can be retried with a different body. This is needed during a rekey. A device that
+	// still has the former DKEK may generate a key, which is then refused. The same request can still
+	// succeed on a device that has the current DKEK.
 	skipResultRecord bool
 	// validateOnly is set if the caller needs to know only whether the command is refused. The body
 	// may then return after its last check, without writing anything.
@@ -119,9 +119,12 @@ func (t *txn) putRow(r row) {
 	t.nextMeta.Sums[table].add(rowHash)
 	t.nextMeta.Counts[table]++
 
-	// hashRow has left the row's encoding in t.scratch, after the domain and the table number. The
-	// table stores that encoding if unpackRow can decode it, and otherwise r itself. The encoding of
-	// a recorded refusal omits its message, so unpackRow deliberately rejects it.
+	// hashRow has left the row's encoding in t.scratch, after the domain and the table number. To
+	// save memory, the table stores a copy of that encoding (the packed form) instead of r, provided
+	// that unpackRow can decode it. unpackRow supports only the most numerous types of row.
+	//
+	// unpackRow also rejects the result of a refused command. hashRow has left the error message out
+	// of that encoding, so packing the row would lose the message.
 	encoded := t.scratch.Bytes()[len(rowHashDomain)+1:]
 	stored := storedRow{packed: encoded}
 	spare := newRow(table) // a row to decode into, first for this test and then for the old row
@@ -136,11 +139,13 @@ func (t *txn) putRow(r row) {
 		t.untrackRow(replaced, oldRow)
 	}
 	if r, ok := r.(secondaryKeyRow); ok {
+		// The table has a second tree, which is sorted by the secondary key and refers to the same
+		// rows.
 		t.tables.put(table, bySecondaryKey, r.secondaryKey(), stored.secondaryRef(key))
 	}
 	t.updateIndexes(key, oldRow, r)
 	if cluster, ok := r.(*Cluster); ok {
-		t.View.clusterRow = cluster
+		t.View.clusterRow = cluster // the view caches this row
 	}
 	t.recordChange(table, key, false /* removed */)
 }

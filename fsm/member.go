@@ -61,7 +61,7 @@ type Device struct {
 	BlobKinds []string      `cbor:"6,keyasint,omitempty"`  // formats of wrapped keys that it reads and writes
 	Types     []hsm.KeyType `cbor:"7,keyasint,omitempty"`  // key types that it supports
 	Slots     uint32        `cbor:"8,keyasint,omitempty"`  // maximum number of keys that it can hold
-	Combines  bool          `cbor:"9,keyasint,omitempty"`  // whether it, not its host, combines DKEK shares
+	Combines  bool          `cbor:"9,keyasint,omitempty"`  // whether DKEK shares are combined inside the device
 	Weakness  string        `cbor:"10,keyasint,omitempty"` // description of a security weakness, if any
 
 	// OnlyCopies is a human-readable list, by type and quoted label, of the objects in the device
@@ -92,9 +92,9 @@ type ShareHealth struct {
 	Text  string `cbor:"5,keyasint,omitempty"` // description of the problem, if any
 }
 
-// Removed is the row of a removed member. While the row exists, no node can join under the same ID
-// or node key, nor, below [AddressReuseSince], use the same address. The state retains the newest
-// [MaxRemovedMembers] rows. The row key ([Change.Key]) is the ID.
+// Removed is the row of a removed member. While the row exists, no node can join under the same ID or
+// node key. Before the command version [AddressReuseSince], the address cannot be reused either. The
+// state retains the newest [MaxRemovedMembers] rows. The row key ([Change.Key]) is the ID.
 type Removed struct {
 	ID          dkek.NodeID      `cbor:"1,keyasint"`
 	Name        string           `cbor:"2,keyasint"`
@@ -180,6 +180,8 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	if err := t.checkAddressUnused(n.Addr, n.ID); err != nil {
 		return nil, err
 	}
+	// The node must support the cluster's command version. For Init, any version from 1 is accepted
+	// here.
 	if cluster, ok := t.Cluster(); (ok && n.ReadsTo < cluster.Version) || n.ReadsTo == 0 {
 		return nil, refuse(WrongState, "node reads command versions up to %d only: upgrade it first", n.ReadsTo)
 	}
@@ -227,7 +229,7 @@ func (t *txn) checkIdentityUnused(fingerprint dkek.Fingerprint) *Error {
 // appendMemberChange fills in the Number and Index of change and appends it to the history of the
 // membership. If the history is full, it evicts the oldest entry.
 func (t *txn) appendMemberChange(change MemberChange) {
-	t.updateCluster(func(cluster *Cluster) { cluster.Changes++ })
+	t.updateCluster(func(cluster *Cluster) { cluster.Changes++ }) // counts all entries, even evicted ones
 	change.Number, change.Index = t.cluster().Changes, t.logIndex
 	t.putRow(&change)
 	t.trimTable(TableChanges, byPrimaryKey, MaxMemberChanges, nil /* canRemove */)

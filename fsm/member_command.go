@@ -9,10 +9,11 @@ import (
 
 // This file contains most of the commands that remove or update an existing [Member].
 
-// MemberRemove is the command that removes a member. An operator or the member itself can request
-// it. If the cluster is replicated through its host program's log instead of its own Raft log
-// ([Cluster.Hosted]), the host program decides on the membership, and any member can use this command
-// to report a removal.
+// MemberRemove is the command that removes a member. An operator or the member itself can request it.
+//
+// Embedded nodes can replicate the state through the log of their host program instead of running
+// Raft themselves ([Cluster.Hosted]). The host program then decides on the membership, and any member
+// can use this command to report a removal.
 //
 // The command is refused for the last voter. It is also refused if fewer holders of the current
 // sharing would remain than its threshold, because the DKEK could then no longer be reconstructed.
@@ -141,7 +142,7 @@ func (m *Member) LostShareOf(plan *dkek.Plan) bool {
 // were waiting for m.
 func (t *txn) removeMember(m *Member, reason string) {
 	t.removeRow(m)
-	t.recordFormerDevice(m)
+	t.recordFormerDevice(m) // its device may still hold the DKEK
 	t.putRow(&Removed{
 		ID:          m.ID,
 		Name:        m.Name,
@@ -154,9 +155,10 @@ func (t *txn) removeMember(m *Member, reason string) {
 	t.trimTable(TableRemoved, bySecondaryKey, MaxRemovedMembers, nil /* canRemove */)
 	t.appendMemberChange(MemberChange{Action: MemberChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
 
-	// A removed member can no longer confirm that it has erased a destroyed key, or the object of
-	// an aborted key creation, from its device. Stop waiting for these confirmations. A tombstone
-	// lists the nodes that have yet to erase a destroyed version.
+	// Each member confirms when it has erased a destroyed key version from its device, and the
+	// version's tombstone lists the members that have yet to do so. Similarly, an Aborted row waits
+	// for a member to erase the object that a cancelled key creation left behind. A removed member
+	// can no longer confirm either, so stop waiting for it.
 	for _, tombstone := range slices.Collect(t.TombstonesAwaiting(m.ID)) {
 		t.confirmDestruction(tombstone, m.ID)
 	}
@@ -165,7 +167,7 @@ func (t *txn) removeMember(m *Member, reason string) {
 			t.removeRow(aborted)
 		}
 	}
-	t.voidOrphanedCeremonies()
+	t.voidOrphanedCeremonies() // those that cannot succeed without m
 }
 
 // MemberAddress is the command that changes a member's network address. Only the member itself can
@@ -198,9 +200,10 @@ func (b *MemberAddress) apply(t *txn) (Value, *Error) {
 
 // MemberRotateKey is the command that replaces the node key of the proposing member.
 //
-// Ceremony requests identify their participants by node key. The command is therefore refused
-// while an open ceremony depends on the member, and while it is a designated holder in a reshare
-// that was approved together with a provision (see [Successor]) and is still to come.
+// Ceremony requests identify their participants by node key, so the command is refused while an open
+// ceremony depends on the member. The approval of a provision can also cover a reshare that is to
+// follow it (see [Successor]). If the member is to be a holder in that reshare, the command is
+// refused while the reshare is waiting to be opened, too.
 type MemberRotateKey struct {
 	// Signed is a [RotateStatement], signed with the old key.
 	Signed Signed `cbor:"1,keyasint"`
@@ -328,7 +331,7 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	}
 	deviceReplaced := b.Device != nil && old.Device != nil && old.Device.Serial != b.Device.Serial
 	if deviceReplaced {
-		updated.Emptied = t.logIndex
+		updated.Emptied = t.logIndex // invalidates the earlier records of which keys the device holds
 		t.audit("device change", updated.Name, old.Device.Serial+" to "+b.Device.Serial,
 			b.Device.auditAttrs().with("former_serial", old.Device.Serial))
 	}

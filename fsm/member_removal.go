@@ -11,8 +11,8 @@ import (
 const removalVoidsSince = 3
 
 // voidOrphanedCeremonies closes the open ceremonies, and drops the staged sharings, that depend on a
-// node that is no longer a member. It runs after a removal, and also after a raise of the command
-// version, to cover the removals from before [removalVoidsSince].
+// node that is no longer a member. It runs after a removal. Below [removalVoidsSince] it does
+// nothing, so it also runs after a raise of the command version, to catch up on earlier removals.
 func (t *txn) voidOrphanedCeremonies() {
 	if t.clusterVersion() < removalVoidsSince {
 		return
@@ -40,8 +40,9 @@ func (t *txn) voidOrphanedCeremonies() {
 		}
 	}
 
-	// A ceremony cannot prove a sharing that has been dropped. subjectSharing returns the sharing that
-	// a ceremony deals, or else the one whose shares it uses.
+	// Dropping a sharing leaves the ceremony that was to prove it unable to succeed, so close that
+	// too. subjectSharing returns the sharing that a ceremony deals, or else the one whose shares it
+	// uses.
 	for _, c := range t.listOpenCeremonies() {
 		if sharing, err := t.subjectSharing(c); err == nil && sharing.Status == SharingDropped {
 			t.closeCeremony(c, OutcomeVoid, "a holder of the shares that it was to prove was removed: reshare")
@@ -57,16 +58,20 @@ func (t *txn) voidOrphanedCeremonies() {
 func (t *txn) requiredNodes(c *Ceremony) []dkek.NodeID {
 	spec := c.Kind.spec()
 	if spec.outlivesOpener || spec.enact != nil {
-		// No particular node is needed: the ceremony relies only on the approvers' signatures
-		// (outlivesOpener), or the state machine carries it out at the final approval (enact).
+		// Two kinds of ceremony need no particular node. If outlivesOpener is set, the ceremony
+		// relies only on the approvers' signatures. If it has an enact function, the state machine
+		// carries it out itself at the final approval.
 		return nil
 	}
 
 	required := append([]dkek.NodeID{c.Opener}, c.Recipients...)
 	switch spec.shareFlow { // where this kind of ceremony sends shares
 	case flowToOneNode, flowToHostMemory:
-		return required // any threshold of holders is enough, so none is required individually
+		// The recipients reconstruct the DKEK. Any threshold of holders is enough for that, so no
+		// holder is required individually.
+		return required
 	case flowToNewHolders:
+		// c.Holders are the dealers of a new sharing. They are required only until they have dealt.
 		if sharing, err := t.sharingDealtBy(c); err == nil && sharing.Status != SharingDealing {
 			return required // the dealers have finished
 		}

@@ -44,8 +44,8 @@ type Attribution struct {
 type ClientActs struct {
 	// Added records who added the client.
 	Added *Attribution `cbor:"1,keyasint,omitempty"`
-	// Granted records who last extended the client's access, initially by adding it. Relaxing a
-	// usage limit does not update Granted.
+	// Granted records who last extended the client's access. At first that is whoever added the
+	// client. Relaxing a usage limit does not update Granted.
 	Granted *Attribution `cbor:"2,keyasint,omitempty"`
 }
 
@@ -131,8 +131,9 @@ func (b *Accept) apply(t *txn) (Value, *Error) {
 	return Value{}, refuse(BadRequest, "want a client or a key, not both")
 }
 
-// acceptClient makes the caller responsible for those attributions of the client for which a
-// removed operator is responsible. It fails if there are none.
+// acceptClient makes the caller responsible for having added the client, for having granted its
+// access, or for both. The caller takes over only from a removed operator, so acceptClient fails if
+// no removed operator is responsible for either.
 func (b *Accept) acceptClient(t *txn) *Error {
 	client, ok := t.Client(b.Client)
 	if !ok {
@@ -151,8 +152,8 @@ func (b *Accept) acceptClient(t *txn) *Error {
 	return nil
 }
 
-// acceptDeletion makes the caller responsible for the pending deletions of the selected versions for
-// which a removed operator is responsible. It fails if there are none.
+// acceptDeletion makes the caller responsible for the deletion of the selected versions. It affects
+// only pending deletions for which a removed operator is responsible, and fails if there are none.
 func (b *Accept) acceptDeletion(t *txn) *Error {
 	key, err := t.authoriseAndGetKey(Manage, b.Key)
 	if err != nil {
@@ -160,7 +161,7 @@ func (b *Accept) acceptDeletion(t *txn) *Error {
 	}
 
 	// updateVersions passes a copy of each selected version, and stores it if the function returns
-	// true. If it stores none, it fails with WrongState.
+	// true. If it stores none, it fails with WrongState. v.Deleted records who deleted the version.
 	var deletedBy []string
 	_, err = t.updateVersions(key, b.Version, func(v *Version) bool {
 		if v.State != Pending || !t.ByFormerOperator(v.Deleted) {

@@ -2,13 +2,13 @@ package fsm
 
 import "slices"
 
-// The state machine enacts an approved change of the operators, the cluster's policy or a key's
-// approval rule even if it changes no value, and voids the open ceremonies that depend on the
-// previous operators, policy or rule. The comparisons in this file let callers detect such a redundant
-// change before anybody signs it.
+// A change of the operators, the cluster's policy or a key's approval rule has a side effect: it
+// voids the open ceremonies that depend on the previous values. That happens even if the new values
+// are the same. The comparisons in this file let callers detect such a redundant change before
+// anybody signs it.
 
 // Changes reports whether p differs from the given operator set and policy. Renaming an operator
-// counts as a change. Replacing a zero Copies, StaleFor or DeleteWait with its default does not.
+// counts as a change. Setting a policy field to its default explicitly does not (see [Policy.equal]).
 func (p *Proposal) Changes(set OperatorSet, policy Policy) bool {
 	sameOperator := func(a, b Operator) bool { return sameOperatorKey(a, b) && a.Name == b.Name }
 	return p.Approvals != set.Approvals ||
@@ -16,8 +16,9 @@ func (p *Proposal) Changes(set OperatorSet, policy Policy) bool {
 		!p.Policy.equal(policy)
 }
 
-// equal reports whether p and other have the same settings. Copies, StaleFor and DeleteWait are
-// compared by their effective values, so that zero equals the default.
+// equal reports whether p and other have the same settings. In the fields Copies, StaleFor and
+// DeleteWait, zero stands for a default. They are therefore compared by their effective values, which
+// CopiesOrDefault, StaleTime and DeleteTime return.
 func (p Policy) equal(other Policy) bool {
 	return p.CopiesOrDefault() == other.CopiesOrDefault() &&
 		p.StaleTime() == other.StaleTime() &&

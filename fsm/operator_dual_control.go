@@ -29,8 +29,9 @@ func (v *View) DualControl() bool {
 }
 
 // applyUnderDualControl applies the command, and then consumes a permit for each of its changes that
-// needs one. If a permit is missing, it returns an error with the code [Unapproved], which causes the
-// transaction's writes to be discarded, and saves the permit for [MissingPermit].
+// needs one. If a change has no approved permit, it returns an error with the code [Unapproved],
+// which causes the transaction's writes to be discarded. It then leaves the permit that would be
+// needed in t.missingPermit, for [MissingPermit].
 func (t *txn) applyUnderDualControl() (Value, *Error) {
 	value, err := t.command.Body.apply(t)
 	if err != nil {
@@ -65,6 +66,8 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 			before := t.before.clientPermissions(fingerprint)
 			after := t.clientPermissions(fingerprint)
 			if after != nil && !after.isSubsetOf(before) { // the client is new, or has gained access
+				// forPermit returns the new permissions in the form that operators approve. If the
+				// command specifies the expiry as a duration, that form has the duration too.
 				permits = append(permits, &Permit{By: caller, Client: after.forPermit(t.command.Body), Before: before})
 			}
 		case TableTokens:
@@ -82,7 +85,7 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 	// An After of 0 selects the policy's period.
 	if b, ok := body.(*KeyDelete); ok && b.After != 0 && b.After < t.cluster().Policy.DeleteTime().Milliseconds() {
 		key, _ := t.Key(b.Name)
-		deletion := b.Operation(key, caller)
+		deletion := b.Operation(key, caller) // describes the deletion for the approvers
 		deletion.Workload = t.command.Workload
 		permits = append(permits, &Permit{By: caller, Delete: deletion})
 	}
@@ -98,20 +101,23 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 func joinTokenTerms(token *Token, now int64) *TokenTerms {
 	lifetimeMillis := token.Expires - now
 	terms := &TokenTerms{Seconds: (lifetimeMillis + 500) / 1000} // rounded to the nearest second
-	// A default name is derived from the token's fingerprint, on which a permit must not depend.
+	// A permit must not depend on the token's fingerprint, because the requester may generate another
+	// token after the approval. The default name is derived from the fingerprint, so it is left out.
 	if token.Name != DefaultTokenName(token.Fingerprint) {
 		terms.Name = token.Name
 	}
 	return terms
 }
 
-// Permitting returns an open ceremony whose permit allows the requested change (see [Permit.Covers]),
-// and that is approved and has not expired by the log time now. It returns nil if there is none.
+// Permitting returns a ceremony whose permit allows the requested change (see [Permit.Covers]), or
+// nil if there is none. The ceremony must be live: open, approved, and not expired at the log time
+// now.
 func (v *View) Permitting(requested *Permit, now int64) *Ceremony {
 	for ceremony := range v.OpenCeremonies() {
 		if ceremony.Kind != CeremonyPermit || !ceremony.Live(now) {
 			continue
 		}
+		// ceremony.Open is the encoded ceremony request, which contains the permit.
 		if request, err := parseCeremonyRequest(ceremony.Open); err == nil && request.Permit.Covers(requested) {
 			return ceremony
 		}
@@ -149,8 +155,8 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		if err := t.authorise(permit.By, Manage, permit.Delete.Name); err != nil {
 			return err
 		}
-		// From WorkloadsSince on, a login must name which of its programs is the requester, or all of
-		// them could use the permit.
+		// Several workloads can share a login. A login's request must name one of them, or else all
+		// of them could use the permit.
 		if err := t.requireWorkload(permit.Delete); err != nil {
 			return err
 		}
@@ -158,8 +164,9 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		return refuse(NotAllowed, "only an operator may %s", permit)
 	}
 
-	// Refuse a duplicate, and enforce the quotas. Each operator has a quota that nobody else can
-	// exhaust, and these ceremonies do not count against the quotas of other kinds.
+	// Refuse a duplicate, and enforce two quotas: one for each requester, and one for all
+	// non-operators together. Operators are subject only to the first, so nobody else can exhaust
+	// their quota.
 	byRequester, byNonOperators := 0, 0
 	for _, ceremony := range t.listOpenCeremonies() {
 		if ceremony.Kind != CeremonyPermit || t.now > ceremony.Expires {
@@ -188,8 +195,11 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 }
 
 // checkEndsDualControl checks that a proposal sets [Proposal.EndsDualControl] if and only if it turns
-// dual control off. A proposal replaces the whole policy, so without this flag, operators whose
-// programs do not know the setting could propose and approve turning it off without noticing.
+// dual control off.
+//
+// A proposal replaces the whole policy. An older program does not know the DualControl setting, and
+// omits it from the policy that it proposes. Without the flag, its operators could thus turn dual
+// control off without noticing.
 func (t *txn) checkEndsDualControl(proposal *Proposal) *Error {
 	if turnsOff := t.DualControl() && !proposal.Policy.DualControl; turnsOff != proposal.EndsDualControl {
 		return refuse(BadRequest, "a proposal sets EndsDualControl if it turns dual control off, and only then")

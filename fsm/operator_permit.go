@@ -90,7 +90,7 @@ func (s *DeviceStatement) Permit(operator dkek.Fingerprint) *Permit {
 //
 // The two permits must be identical, with two exceptions:
 //
-//   - The lifetimes of a join token may differ by up to a minute.
+//   - The approved and the requested lifetime of a join token may differ by up to a minute.
 //   - If a login requests a deletion, the permit names the [Workload], that is, which of the programs
 //     that share the login made the request. Only the workloads' IDs are compared, and an approved
 //     permit that names no workload is valid for all of them.
@@ -144,10 +144,13 @@ func (p *Permit) String() string {
 // changesLogin reports whether the permit changes an existing client's [LoginBinding], which specifies
 // the JWTs that can log in as that client. p.Client and p.Before must not be nil.
 //
-// hasChangedLogin reports whether a binding differs from the one with which the client was added. If
-// a real client's two bindings differ, that is true of at least one. The test therefore excludes only
-// inconsistent permits, such as one whose Client has the original binding and whose Before has none.
-// Builds from before [LoginOptionsSince] accept those too, and String must return the same text there.
+// For a real change, comparing the two bindings would be enough. However, a request can contain an
+// inconsistent permit, for example one in which Client has the original binding and Before has none.
+// Builds from before [LoginOptionsSince] accept such a permit without calling it a change of login.
+// String must return the same text as they do, because the text is stored in the replicated state.
+//
+// The hasChangedLogin calls exclude those permits. They report whether a binding differs from the one
+// with which the client was added, and in a real change at least one of the two does.
 func (p *Permit) changesLogin() bool {
 	return (p.Client.hasChangedLogin() || p.Before.hasChangedLogin()) && !p.Client.Login.Equal(p.Before.Login)
 }
