@@ -13,25 +13,31 @@ import (
 //
 //   - The lost members are removed, even where [MemberRemove] would be refused.
 //   - Open ceremonies are voided.
-//   - A key that a device generated in an earlier incarnation, and that was not committed, can no
-//     longer be committed or aborted.
+//   - If a device has generated a key that is not committed yet, that creation can no longer be
+//     committed or aborted.
 //   - The log time is reset to the time of this command.
 //
-// A single member must not be able to do this, or a node that joined with a stolen join token could
-// remove all the others. The command therefore carries a [RecoverStatement] that the operators have
-// signed. It must be proposed by the node that the statement names, on its own behalf or on that of
+// Both a recovery and a restore can discard log entries: those that only the lost members had, or
+// those after the backup.
+//
+// A single member must not be able to start an incarnation, or a node that joined with a stolen join
+// token could remove all the others. The command therefore carries a [RecoverStatement] that the
+// operators have signed. The node that the statement names must propose the command, for itself or for
 // an operator.
 //
 // Normally the command is not appended to a log. Instead, each node that restarts from the recovered
-// state applies it directly to that state. The exception is a cluster that stays on the log of a host
-// program ([Cluster.Hosted]), which restarts that log itself. There the command is a log entry.
+// state applies it directly to that state.
+//
+// A hosted cluster ([Cluster.Hosted]) has no Raft log of its own: its nodes are embedded, and their
+// commands travel in the log of the host program. If the host program is restored from a backup of its
+// own, it restarts that log itself. Recover is then an ordinary entry in the host program's log.
 type Recover struct {
 	// Statement is the encoded [RecoverStatement], exactly as it was signed.
 	Statement []byte `cbor:"1,keyasint"`
 
 	// Approvals are the operators' signatures of Statement, in the signature domain [DomainRecover].
-	// Prehashed signatures are accepted at every command version, but builds that predate
-	// [PrehashedSince] reject them.
+	// Signatures over a hash of Statement, which [SignPrehashed] creates for smart cards, are accepted
+	// at every command version, but builds that predate [PrehashedSince] reject them.
 	Approvals []Approval `cbor:"2,keyasint"`
 
 	// Sharing is the sharing whose hash is in [RestoreTerms.Sharing], as encoded by [EncodeSharings].
@@ -49,8 +55,9 @@ type RecoverStatement struct {
 	Reason      string         `cbor:"5,keyasint,omitempty"`
 	State       dkek.Hash      `cbor:"6,keyasint"` // digest of the state to which the command applies
 
-	// Index and Term are the Raft log position that each node assigns to the command. Index is above
-	// the remaining members' logs. Both are zero if the command goes into a host program's log.
+	// Index and Term are the Raft log position that each node assigns to the command. Index is greater
+	// than the last log index of any remaining member. Both are zero if the command goes into a host
+	// program's log.
 	Index uint64 `cbor:"7,keyasint"`
 	Term  uint64 `cbor:"8,keyasint"`
 
@@ -60,18 +67,30 @@ type RecoverStatement struct {
 	// Restore is set if the state comes from a backup. It is nil for a recovery from a node's own state.
 	Restore *RestoreTerms `cbor:"10,keyasint,omitempty"`
 
-	// Wait protects keys that the discarded log entries may have saved from erasure. If it is not
-	// zero, pending deletions are postponed until at least Wait milliseconds after Time, and the
-	// records of aborted key creations are removed. It takes effect at every command version, but
-	// builds that predate version 7 reject a statement that sets it.
+	// Wait, if not zero, prevents the erasure of keys that may still be needed. A discarded log entry
+	// may have cancelled the deletion of a key, which is then pending again. Pending deletions are
+	// therefore postponed until at least Wait milliseconds after Time.
+	//
+	// Likewise, the state may tell a node to delete the object that its device generated for an aborted
+	// key creation, although a discarded entry created a key from that object after all. Those
+	// instructions, the [Aborted] rows, are therefore removed.
+	//
+	// Wait takes effect at every command version, but builds that predate version 7 reject a statement
+	// that sets it.
 	Wait int64 `cbor:"11,keyasint,omitempty"`
 
-	// LogKey, if set, gives the statement a different purpose. Instead of a recovery, it authorises
-	// the host programs to use the named key for their own Raft log, even if the key is disabled or
-	// needs approvals, which cannot be obtained while that log is down. If the key has an approval
-	// rule, its approvers sign instead of the operators. State is then a hash that identifies the key
-	// and the signers. Nodes check such a statement themselves. [Recover] rejects it, and its
-	// Incarnation is 0, which no state accepts.
+	// LogKey is empty in every statement that [Recover] accepts. It belongs to a second use of this
+	// type, which has only the offline signing in common with a recovery.
+	//
+	// A host program can encrypt its own log with one of the cluster's keys. If that key is disabled or
+	// gets an approval rule, the log stops working, and without the log the change cannot be undone.
+	// The way out is a statement with the key's name in LogKey. Each node verifies it outside the state
+	// machine, and then temporarily lets its host program use the key. Such a statement differs as
+	// follows:
+	//
+	//   - If the key requires approvals, its approvers sign instead of the operators.
+	//   - State is a hash that identifies the key and the signers.
+	//   - Incarnation is 0, so that the statement cannot start an incarnation.
 	LogKey string `cbor:"12,keyasint,omitempty"`
 }
 
@@ -122,6 +141,8 @@ func verifyRecoverStatement(set OperatorSet, encoded []byte, approvals []Approva
 	return &statement, nil
 }
 
+// apply checks that the operators have signed the statement for exactly this state, and starts the new
+// incarnation. The result's Number is that incarnation.
 func (b *Recover) apply(t *txn) (Value, *Error) {
 	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
@@ -147,6 +168,7 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if current := t.cluster().Incarnation; s.Incarnation <= current || s.Incarnation > MaxIncarnation {
 		return Value{}, refuse(Conflict, "incarnation %d does not follow incarnation %d", s.Incarnation, current)
 	}
+	// Nothing has been written yet, so nextMeta still describes the state before the command.
 	if s.State != t.nextMeta.digest() || s.Time != t.command.Time {
 		return Value{}, refuse(Conflict, "operators approved the recovery of another state, or for another time")
 	}
@@ -176,9 +198,9 @@ func (t *txn) beginIncarnation(s *RecoverStatement, lostMembers []*Member) {
 	// wrong clock may have advanced it by years.
 	t.now = t.command.Time
 
-	// A hosted cluster stays on the host program's log only if the host program itself was restored.
-	// In every other case, the cluster has its own log from now on.
-	// The statement for a restored host program names no backup file.
+	// A restore that names no backup file means that the host program was restored from a backup of its
+	// own. Only then does a hosted cluster stay on the host program's log. In every other case, the
+	// cluster has its own log from now on.
 	hostWasRestored := s.Restore != nil && s.Restore.Backup == dkek.Hash{}
 	t.updateCluster(func(c *Cluster) {
 		c.Incarnation = s.Incarnation
@@ -194,8 +216,10 @@ func (t *txn) beginIncarnation(s *RecoverStatement, lostMembers []*Member) {
 	if s.Wait > 0 {
 		t.deferErasures(s.Wait)
 	}
-	// A program tags the versions that it disables ([Version.Mark]), so that it can enable them again. A
-	// discarded log entry may have removed a tag, for example because an operator disabled the version too.
+	// A client can disable key versions with a mark ([KeyMarkedState]), and later enable those that still
+	// have the mark. An operator who disables such a version too removes the mark, so that the version
+	// stays disabled. That log entry may have been discarded, and the client could then enable the
+	// version. Since the affected versions are unknown, all marks are removed.
 	t.clearDisableMarks()
 	t.rescheduleAfterRecovery() // adjusts the scheduled key rotations to the new log time
 }

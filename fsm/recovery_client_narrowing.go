@@ -13,9 +13,12 @@ import (
 // backup was made. It would also bring back the JWT issuer keys that a login had at that time, which
 // may have been replaced because they were stolen.
 //
-// To prevent this, each node saves the latest row of every client in a local file. By default, a
-// restore from a backup file then narrows each client: it reduces the client's access to what both the
-// backup and the later row allow. [NarrowedClient.Widens] describes when a client can gain access.
+// To prevent this, each node saves the latest row of every client in a local file. A row from that file
+// is called the later row here. By default, a restore from a backup file narrows each client: it reduces
+// the client's access to what both the backup and the later row allow.
+//
+// Issuer keys and usage limits are not intersected in that way, but can be taken from the later row.
+// Narrowing can therefore also give a client new access, which [NarrowedClient.Widens] reports.
 
 // Encode returns the deterministic CBOR encoding of the client's row, which is the form in which
 // [Backup.WithNarrowedClients] takes later rows.
@@ -34,8 +37,9 @@ type NarrowedClient struct {
 	// Later is the encoded later row that caused the change.
 	Later []byte
 	// Widens is set if the client may gain access that it does not have in the backup. That happens if
-	// it gets different issuer keys, or if one of its limits is dropped or replaced by one that is not
-	// at least as strict. The caller must then make sure that Later comes from a trusted source.
+	// it gets different issuer keys, or if one of its usage limits is dropped or replaced by one that
+	// may allow more. Later is not signed, so the caller must then make sure that it comes from a
+	// trusted source.
 	Widens bool
 }
 
@@ -50,10 +54,14 @@ func (v *View) NarrowedClients(laterRows [][]byte) []NarrowedClient {
 // audit records attribute the changes to restoringNode.
 //
 // The rows must be encoded by [Client.Encode]. Rows that cannot be decoded, or whose client is not in
-// the backup, are skipped. A client is removed if its role has changed, if it is a user that would have
-// no permissions left, if the result is invalid, or if the backup's command version cannot represent it.
+// the backup, are skipped. A client is removed instead of narrowed if:
+//
+//   - its role has changed;
+//   - it has [RoleUser], and would have no permissions left;
+//   - the narrowed row is invalid; or
+//   - the backup's command version cannot represent the narrowed row.
 func (b *Backup) WithNarrowedClients(laterRows [][]byte, restoringNode dkek.NodeID) (*Backup, []NarrowedClient) {
-	t := b.newTxnAs(restoringNode)
+	t := b.newTxnAs(restoringNode) // a transaction on the backup's state
 	narrowed := t.narrowClients(laterRows)
 	return b.withCommitted(t), narrowed
 }
@@ -111,7 +119,8 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	if prefixesMatchMore(c.Prefixes, later.Prefixes) {
 		narrowed.Prefixes = intersectPrefixes(c.Prefixes, later.Prefixes)
 	}
-	// Use the earlier expiry. An Ends of zero means that the client never expires.
+	// Use the earlier expiry. An Ends of zero means that the client never expires. EndSet is the time
+	// at which Ends was set.
 	if later.Ends != 0 && (c.Ends == 0 || later.Ends < c.Ends) {
 		narrowed.Ends, narrowed.EndSet = later.Ends, later.EndSet
 	}
@@ -134,7 +143,8 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 		return nil, refuse(WrongState, "its change needs a newer command version than the backup has")
 	}
 
-	// The later row comes from an unsigned file, so the result is validated like a command.
+	// The later row comes from an unsigned file, so the result must pass the same checks as a command
+	// that adds such a client. The command is only validated, not applied.
 	equivalentAdd := ClientAdd{
 		Name:        c.Name,
 		Fingerprint: c.Fingerprint,
@@ -186,6 +196,7 @@ func intersectPrefixes(a, b []string) []string {
 // later limit unless the old one is at least as strict. If the result would have more than
 // [MaxUseLimits] limits, it returns only the later ones, truncated to that number.
 func stricterLimits(old, later []UseLimit) []UseLimit {
+	// Leave out each later limit for which old has one that is at least as strict.
 	merged := slices.DeleteFunc(slices.Clone(later), func(limit UseLimit) bool {
 		return limitsAtLeastAsStrict(old, []UseLimit{limit})
 	})
@@ -203,6 +214,9 @@ func stricterLimits(old, later []UseLimit) []UseLimit {
 // narrowingChange returns the change that gives l the issuer keys of later, and the shorter of the two
 // session lengths. It returns nil if that would change nothing, or if either binding is nil, as it is
 // for a client that is not a login.
+//
+// A login's binding specifies which JWTs can log in as that client. Its issuer keys are either listed
+// in Keys, or fetched from one of two URLs.
 func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 	if l == nil || later == nil {
 		return nil
@@ -218,9 +232,10 @@ func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 }
 
 // hasSameIssuerKeys reports whether two bindings of the same client have the same source of issuer
-// keys. Only that source and the session length can change, so it compares everything except the
-// session length. If l is nil, the result is true. Otherwise other must not be nil.
+// keys. If l is nil, the result is true. Otherwise other must not be nil.
 func (l *LoginBinding) hasSameIssuerKeys(other *LoginBinding) bool {
+	// Two bindings of one client can differ only in that source and in the session length. With returns
+	// a copy of l with the session length of other, so any remaining difference is in the source.
 	return l == nil || l.With(&LoginChange{SessionSeconds: &other.SessionSeconds}).Equal(other)
 }
 

@@ -22,8 +22,8 @@ const MaxRebuiltFrom = 16
 // Rebuilding reports whether [Policy.Rebuilding] is set in the current policy.
 func (v *View) Rebuilding() bool { return v.clusterRow != nil && v.clusterRow.Policy.Rebuilding }
 
-// validateRebuild checks that b names earlier clusters if and only if it starts a rebuild, and that
-// their IDs are valid.
+// validateRebuild checks b.RebuiltFrom, which lists the IDs of the old clusters that the new one
+// replaces. The list must be non-empty if and only if b starts a rebuild.
 func (b *Init) validateRebuild() *Error {
 	namesClusters := len(b.RebuiltFrom) > 0
 	if len(b.RebuiltFrom) > MaxRebuiltFrom || b.Policy.Rebuilding != namesClusters {
@@ -54,12 +54,13 @@ func (v *View) checkNotRebuilding() *Error {
 //     ensures that the approvers are warned.
 func (t *txn) checkRebuildRestrictions(req *CeremonyRequest) *Error {
 	// A dealing plan generates a DKEK unless it starts from a previous sharing or from share files.
+	// Import and Export are set in requests to import unwrapped keys and to export a key.
 	generatesDKEK := req.Plan != nil && req.Plan.Previous == dkek.Hash{} && len(req.Files) == 0
 	if generatesDKEK || req.Import != nil || req.Export != nil {
 		return t.checkNotRebuilding()
 	}
 
-	proposal := req.Proposal
+	proposal := req.Proposal // the new operators and policy, if the request changes them
 	if proposal == nil {
 		return nil
 	}

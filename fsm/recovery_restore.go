@@ -21,16 +21,18 @@ import (
 // RestoreTerms is the part of a [RecoverStatement] that is specific to a restore. Every member that
 // continues in the restored cluster applies the same statement.
 type RestoreTerms struct {
-	// Backup is the [BackupStatement.Hash] of the backup file. It is zero if the host program was
-	// restored from a backup of its own, and the cluster continues on the host program's log.
+	// Backup is the [BackupStatement.Hash] of the backup file. It is zero if there is no such file:
+	// the cluster's commands travel in the log of a host program ([Cluster.Hosted]), and that program
+	// was restored from a backup of its own.
 	Backup dkek.Hash `cbor:"1,keyasint"`
 
 	// Loses is the number of log entries that the restore discards: those after the backup's index,
 	// as far as they are known. A member refuses to restore a backup file if it knows of more entries.
 	Loses uint64 `cbor:"2,keyasint"`
 
-	// Epoch is the highest epoch for which the node that planned the restore has a share, a report or
-	// a proof. Future sharings get higher epochs, so that no number identifies two sharings.
+	// Epoch is the highest epoch of which the node that planned the restore has a trace: a share, or a
+	// report or proof that the sharing works. Future sharings get higher epochs, so that no number
+	// identifies two sharings.
 	Epoch uint64 `cbor:"3,keyasint"`
 
 	// Sharing, if not nil, is the hash of a sharing that became current after the backup was made.
@@ -40,16 +42,18 @@ type RestoreTerms struct {
 	// Back lists the members that were removed after the backup, and that the restore reinstates.
 	Back []dkek.NodeID `cbor:"5,keyasint,omitempty"`
 
-	// KCV is the check value of the DKEK if Sharing is a rekey, and zero otherwise. The dealing plan
-	// of a rekey has no check value, because the new DKEK does not exist yet when the plan is made.
+	// KCV is the check value of the new DKEK if a rekey dealt Sharing, and zero otherwise. Other
+	// sharings have the check value in their dealing plan. That of a rekey has none, because the new
+	// DKEK does not exist yet when the plan is made.
 	KCV dkek.KCV `cbor:"6,keyasint,omitzero"`
 }
 
 // EncodeSharings returns the value for [Recover.Sharing], which is the concatenation of the encoded
 // sharings. current is the sharing that the restore makes current.
 //
-// former is needed only if the backup's DKEK was first reshared and then replaced. It is then the
-// last sharing of that DKEK, which the backup does not contain. Otherwise it is nil.
+// former is normally nil. It is needed if, after the backup, there was first a reshare and then a rekey.
+// The backup's keys then depend on the sharing from that reshare, which the backup does not contain.
+// former is that sharing, the last one of the backup's DKEK.
 func EncodeSharings(current, former *dkek.Sharing) ([]byte, error) {
 	encoded, err := current.Encode()
 	if err != nil || former == nil {
@@ -59,8 +63,8 @@ func EncodeSharings(current, former *dkek.Sharing) ([]byte, error) {
 	return append(encoded, encodedFormer...), err
 }
 
-// ParseSharings decodes the output of [EncodeSharings]. If there is a second sharing, it checks that
-// the first one refers to it as the sharing of its former DKEK.
+// ParseSharings decodes the output of [EncodeSharings]. former is nil if there is only one sharing.
+// Otherwise current must name former as the last sharing of the DKEK that a rekey replaced.
 func ParseSharings(encoded []byte) (current, former *dkek.Sharing, err error) {
 	var first cbor.RawMessage
 	rest, err := cbor.UnmarshalFirst(encoded, &first)
@@ -93,29 +97,32 @@ func (v *View) GoesOnWith(later *dkek.Plan, laterKCV dkek.KCV) error {
 
 // checkSharingCoversKeys is like [View.GoesOnWith], but returns the concrete error type.
 func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Error {
-	atBackup, ok := v.ProvenSharing()
+	atBackup, ok := v.ProvenSharing() // the sharing that was current when the backup was made
 	if !ok || later.Cluster != atBackup.Plan.Cluster {
 		return refuse(Conflict, "the sharing is not of the DKEK in force")
 	}
 
-	// The keys need the DKEK that was current at the time of the backup. If a rewrap was due, some
-	// may still need the former DKEK, so the check is made for that DKEK instead.
+	// The keys normally need the DKEK of that sharing. But the backup may have been made in the middle
+	// of a rekey, before the keys were rewrapped under the new DKEK. They then need the former DKEK.
 	neededKCV := atBackup.KCV
 	if former, ok := v.FormerSharing(); ok && v.RewrapDue() {
 		neededKCV = former.KCV
 	}
 
-	// A dealing plan's Former refers to the DKEK that the last rekey replaced, if there was one. Without
-	// a further rekey, it stays the same, except that the DKEK may be marked as retired.
+	// A dealing plan's Former names the DKEK that the last rekey replaced, and is nil if there was none.
+	// Reshares copy it, or mark it as retired. So sameFormer means that no rekey followed the backup.
 	sameFormer := later.Former.Equal(atBackup.Plan.Former) || later.Former.Equal(atBackup.Plan.Former.AsRetired())
 
 	if laterKCV == neededKCV && sameFormer {
 		return nil // the later sharing is of the needed DKEK itself
 	}
+
+	// If a rekey has replaced the needed DKEK, the holders retain its shares until it is retired. That
+	// rekey may have followed the backup, or have been in progress at the time (sameFormer).
 	retainsNeeded := later.Former.RetainsShares() && later.Former.KCV == neededKCV
 	rekeyedSinceBackup := laterKCV != atBackup.KCV
 	if retainsNeeded && (rekeyedSinceBackup || sameFormer) {
-		return nil // the needed DKEK has been replaced, but the holders still have its shares
+		return nil
 	}
 
 	if later.Former == nil || laterKCV == neededKCV {
@@ -150,6 +157,7 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 	if err != nil {
 		return nil, refuse(BadRequest, "the sharing is malformed")
 	}
+	// The check value is in the terms if a rekey dealt the sharing, and otherwise in the dealing plan.
 	termsHaveKCV := s.Restore.KCV != dkek.KCV{}
 	if later.Hash() != *s.Restore.Sharing || later.Plan.IsRekey() != termsHaveKCV {
 		return nil, refuse(Conflict, "operators approved another sharing")
@@ -164,8 +172,9 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 			later.Plan.Epoch, later.Plan.Attempt, atBackup.Plan.Epoch, atBackup.Plan.Attempt)
 	}
 
-	// If the backup's DKEK has been replaced, the state also needs the last sharing of that DKEK, so
-	// that the keys can be rewrapped. Unless that is the backup's own sharing, b must supply it.
+	// The later sharing is enough if it is of the backup's DKEK, or if a rekey directly replaced the
+	// backup's sharing. Otherwise the backup's DKEK was reshared before it was replaced. Rewrapping the
+	// keys then needs the last sharing of that DKEK, so b must supply it.
 	switch {
 	case laterRow.KCV == atBackup.KCV || formerSharingRef(laterRow.Plan.Former) == atBackup.Ref():
 		return []*SharingRow{laterRow}, nil
@@ -187,8 +196,9 @@ func (v *View) sharingRowFor(sharing *dkek.Sharing, kcv dkek.KCV) *SharingRow {
 	return &row
 }
 
-// applyRestoreTerms makes the given sharings current, one after the other. It also prevents the reuse
-// of join tokens and epochs that the discarded log entries may have used.
+// applyRestoreTerms makes the given sharings current, one after the other. The discarded log entries
+// may have used join tokens and epochs. To prevent their reuse, it also removes all join tokens, and
+// moves the epoch of the next sharing past terms.Epoch.
 func (t *txn) applyRestoreTerms(terms *RestoreTerms, sharings []*SharingRow) {
 	for _, token := range slices.Collect(t.Tokens()) {
 		t.removeRow(token)
@@ -207,8 +217,8 @@ func (t *txn) applyRestoreTerms(terms *RestoreTerms, sharings []*SharingRow) {
 	})
 }
 
-// deferErasures prevents the erasure of keys that the discarded log entries may have saved. It
-// implements [RecoverStatement.Wait].
+// deferErasures implements [RecoverStatement.Wait]. It prevents the erasure of keys that, according to
+// the discarded log entries, may still be needed.
 func (t *txn) deferErasures(waitMillis int64) {
 	// A discarded entry may have cancelled a pending deletion. Restart each waiting period, with
 	// waitMillis or with the time that was remaining, whichever is longer. t.now is the log time of

@@ -20,8 +20,11 @@ import (
 //  5. Retire: another reshare tells the holders to erase their shares of the former DKEK.
 //
 // From step 1 on, the dealing plan of each sharing names the former DKEK in Plan.Former, even after
-// it is retired. This file has the queries about the progress of a rekey, and the checks that order
-// its steps.
+// it is retired. Before the first rekey, Plan.Former is nil. Its method RetainsShares is true only
+// between steps 1 and 5.
+//
+// This file has the queries about the progress of a rekey, and the checks that order its steps. The
+// current sharing is called "proven" in names such as ProvenSharing and Cluster.Proven.
 
 // RekeySince is the first command version in which the DKEK can be replaced.
 const RekeySince = 10
@@ -71,7 +74,7 @@ func (v *View) MembersWithFormerDKEK() (members []*Member) {
 type RekeyCounts struct {
 	NotRewrapped int // versions without a blob under the current DKEK
 	FormerBlobs  int // versions with blobs under both the current and the former DKEK
-	Older        int // versions for which View.IsOlder is true
+	Older        int // versions that an earlier DKEK may expose; see View.IsOlder
 }
 
 // RekeyCounts returns the current counts. It does not scan the versions, but uses [View.Census], which
@@ -81,13 +84,14 @@ func (v *View) RekeyCounts() (counts RekeyCounts) {
 		if !class.State.Live() || v.clusterRow == nil {
 			continue
 		}
-		notRewrapped := class.KCV != v.clusterRow.Proven.KCV // Proven refers to the current sharing
+		notRewrapped := class.KCV != v.clusterRow.Proven.KCV
 		if notRewrapped {
 			counts.NotRewrapped += count
 		} else if class.FormerKCV != (dkek.KCV{}) {
 			counts.FormerBlobs += count
 		}
-		if notRewrapped || class.Born != (dkek.KCV{}) { // the condition of IsOlder
+		// Born is the check value of an earlier DKEK that may have wrapped the versions, or zero.
+		if notRewrapped || class.Born != (dkek.KCV{}) {
 			counts.Older += count
 		}
 	}
@@ -101,7 +105,8 @@ func (v *View) IsOlder(version *Version) bool {
 	if !version.State.Live() || v.clusterRow == nil {
 		return false
 	}
-	// Born is set if an earlier DKEK than the one in Material may have wrapped the version.
+	// Material.KCV identifies the DKEK that wraps the version now. Born is set if an earlier one may
+	// have wrapped it.
 	return version.Born != (dkek.KCV{}) || version.Material.KCV != v.clusterRow.Proven.KCV
 }
 
@@ -146,9 +151,9 @@ func formerSharingRef(former *dkek.Former) SharingRef {
 	return SharingRef{Epoch: former.Epoch, Attempt: former.Attempt, Hash: former.Hash, KCV: former.KCV}
 }
 
-// Follows checks that the dealing plan of a reshare request is a valid successor of the sharing
-// previous. The rules depend on whether the request replaces the DKEK, retires the former DKEK,
-// deals from share files, or is a plain reshare.
+// Follows returns an error unless the dealing plan of a reshare request is a valid successor of the
+// sharing previous. The rules depend on whether the request replaces the DKEK, retires the former
+// DKEK, deals from share files, or is a plain reshare. The plan has one check for each case.
 //
 // Follows does not consult the state, so a dealer can check the request against the sharing to
 // which its own share belongs.
@@ -159,7 +164,8 @@ func (r *CeremonyRequest) Follows(previous *dkek.Sharing) error {
 	case r.Retire != dkek.KCV{}:
 		return r.Plan.Retires(previous, r.Source.KCV)
 	case len(r.Files) > 0:
-		return r.Plan.FollowsTyped(previous, r.Source.KCV) // "typed": people enter the shares from their files
+		// The shares are "typed in" from the files that people keep outside the cluster.
+		return r.Plan.FollowsTyped(previous, r.Source.KCV)
 	}
 	return r.Plan.Follows(previous, r.Source.KCV)
 }
@@ -196,6 +202,7 @@ func (v *View) RekeyObstacles() (obstacles []*Error) {
 // rewrapObstacles returns an error for each member whose device uses a blob format that cannot be
 // rewrapped (see [IsRewrappable]), and one more if any key versions have a blob in such a format.
 func (v *View) rewrapObstacles() (obstacles []*Error) {
+	// To rewrap a blob, a node must be able to decrypt it in its own memory, outside the device.
 	isUnreadable := func(blobKind string) bool { return !IsRewrappable(blobKind) }
 	for member := range v.Members() {
 		if member.Device != nil && slices.ContainsFunc(member.Device.BlobKinds, isUnreadable) {
@@ -228,7 +235,8 @@ func (v *View) hasUnerasedFormerShare(member *Member, former *dkek.Former) bool 
 		if sharing.KCV != former.KCV || slices.Contains(sharing.Erased, member.ID) {
 			continue
 		}
-		// For a sharing that was dropped before it became current, only acknowledged shares count.
+		// Every holder of a sharing is assumed to have a share. A dropped sharing may never have been
+		// dealt completely, so there only the holders that acknowledged their share count.
 		isHolder := sharing.Status != SharingDropped && sharing.hasHolder(member.ID)
 		if isHolder || slices.Contains(sharing.Acked, member.ID) {
 			return true
@@ -238,8 +246,11 @@ func (v *View) hasUnerasedFormerShare(member *Member, former *dkek.Former) bool 
 }
 
 // checkCanRetireDKEK checks that a reshare with the given plan may retire the former DKEK. No key
-// and no member's device may still use that DKEK. Each member that has a share of it must be a
-// holder in the plan, because a node erases such a share only after verifying the retirement itself.
+// and no member's device may still use that DKEK.
+//
+// A node erases its share of the former DKEK only after it has verified the retirement itself, which
+// it does when it takes part in this reshare. Each member that has such a share must therefore be a
+// holder in the plan.
 func (v *View) checkCanRetireDKEK(plan *dkek.Plan) *Error {
 	counts := v.RekeyCounts()
 	switch {
@@ -284,12 +295,13 @@ func (t *txn) recordDKEKChange(previous, next *SharingRow) {
 	}
 	switch {
 	case previous.KCV != next.KCV:
-		// Each destroyed version has one tombstone. The rows are counted rather than read, because a
-		// restore may not have loaded the versions into memory.
+		// The versions table includes destroyed versions, each of which also has one row in the
+		// tombstones table. The rows are counted rather than read, because a restore may not have
+		// loaded the versions into memory.
 		hasLiveVersions := t.rowCount(TableVersions) > t.rowCount(TableTombstones)
 		t.updateCluster(func(c *Cluster) {
 			c.RewrapDue = hasLiveVersions
-			c.Replaced = t.now
+			c.Replaced = t.now // the time of the latest rekey
 		})
 		t.audit("dkek replace", next.KCV.String(), "",
 			newAttrs("kcv", next.KCV.String()).with("former_kcv", previous.KCV.String()))
@@ -317,8 +329,9 @@ func (v *View) countRemainingHolders(sharing *SharingRow, excluded dkek.NodeID) 
 	return count
 }
 
-// checkAdoptUnderFormer checks that a key which is wrapped under the former DKEK may be imported
-// (see [KeyImport.Former]). It may if a rewrap under the current DKEK is still possible.
+// checkAdoptUnderFormer checks that a key which is wrapped under the former DKEK may be imported.
+// Such a key comes from the quarantine of a device that still has that DKEK (see [KeyImport.Former]).
+// It may be imported if a rewrap under the current DKEK is still possible.
 func (v *View) checkAdoptUnderFormer(material *Material) *Error {
 	former, ok := v.FormerSharing()
 	if !ok || former.KCV != material.KCV {

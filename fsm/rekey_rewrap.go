@@ -10,8 +10,8 @@ import (
 )
 
 // After a rekey has replaced the DKEK, the blobs (wrapped keys) of existing key versions are still
-// wrapped under the former DKEK. A rewrap ceremony converts them. It has two recipients, the writer
-// and the checker. In a cluster of one member there is no checker.
+// wrapped under the former DKEK. A rewrap ceremony converts them. Two nodes, its recipients, do the
+// work: the writer and the checker. In a cluster of one member there is no checker.
 //
 //  1. The holders release their shares of both DKEKs to the recipients, which reconstruct the DKEKs
 //     in their hosts' memory.
@@ -143,13 +143,14 @@ func (t *txn) checkRewrapComplete(ceremony *Ceremony) *Error {
 	return nil
 }
 
-// completeRewrap records that a rewrap has succeeded. Shares of the former DKEK are then no longer
-// released, so it voids the open ceremonies that use them, such as the provisioning of a device
-// with that DKEK. A ceremony that already meets its conditions for success stays open.
+// completeRewrap records that a rewrap has succeeded. From then on, holders no longer release shares
+// of the former DKEK. An open ceremony that still needs them, such as the provisioning of a device with
+// that DKEK, could never finish, so completeRewrap voids it. A ceremony that has done its work and only
+// has to be closed stays open.
 func (t *txn) completeRewrap() {
 	t.updateCluster(func(c *Cluster) { c.RewrapDue = false })
 	for _, ceremony := range t.listOpenCeremonies() {
-		sharing, err := t.subjectSharing(ceremony)
+		sharing, err := t.subjectSharing(ceremony) // the sharing that the ceremony deals or uses
 		usesFormerShares := err == nil && sharing.Status == SharingFormer
 		if usesFormerShares && t.checkSuccessOutcome(ceremony) != nil { // incomplete or expired
 			t.closeCeremony(ceremony, OutcomeVoid,
@@ -171,9 +172,10 @@ type RewrappedBlob struct {
 	Version VersionRef `cbor:"1,keyasint"`
 	Blob    []byte     `cbor:"2,keyasint"`
 
-	// Wrapped is the new value of [Imported.Wrapped]: a hash of the ciphertext in the blob, by which
-	// nodes detect that some imported keys are imported again. It changes with the DKEK, and must be
-	// set if and only if the version has such a hash.
+	// Wrapped is not a wrapped key, but the SHA-256 of the ciphertext in Blob. Some imported versions
+	// store that hash in [Imported.Wrapped], so that nodes can detect a second import of the same key.
+	// The ciphertext changes with the DKEK, so Wrapped must be set if and only if the version has such
+	// a hash.
 	Wrapped []byte `cbor:"3,keyasint,omitempty"`
 }
 
@@ -181,7 +183,7 @@ type RewrappedBlob struct {
 func (*Rewrapped) Kind() Kind { return KindRewrapped }
 
 func (b *Rewrapped) apply(t *txn) (Value, *Error) {
-	ceremony, err := t.requireLiveCeremony(b.Ceremony)
+	ceremony, err := t.requireLiveCeremony(b.Ceremony) // open, approved and not expired
 	if err != nil {
 		return Value{}, err
 	}
@@ -212,7 +214,7 @@ func (b *Rewrapped) apply(t *txn) (Value, *Error) {
 }
 
 // storeRewrappedBlob makes item.Blob the blob of its version, and retains the blob under the former
-// DKEK in [Version.Former]. It does nothing if the version is destroyed.
+// DKEK in [Version.Former]. It does nothing if the version is destroyed, that is, no longer "live".
 //
 // The state machine cannot decrypt blobs. It checks only that the new blob has the length of the
 // old one and begins with the check value of the current DKEK. The checker verifies the contents.
@@ -240,7 +242,8 @@ func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.
 	updated.Former = &FormerBlob{KCV: formerKCV, Blob: formerBlob}
 	updated.Material.Blob = item.Blob
 	updated.Material.KCV = currentKCV
-	// If Born is already set, it stands for a DKEK that may have wrapped the version even earlier.
+	// Born is the check value of the first DKEK that wrapped the version, and shows that an old backup
+	// may still expose the key. If Born is already set, it refers to an even earlier DKEK, and stays.
 	if version.Born == (dkek.KCV{}) {
 		updated.Born = formerKCV
 	}

@@ -25,24 +25,29 @@ const rulesSince = 6
 //   - enabling, deleting or exporting the key, and importing a private key under its name
 //   - changing the key's own policy, or the rule itself
 //
-// An export, an import and a change of the key's policy also need the usual number of operator
-// approvals. The zero value requires no approvals.
+// The rule names its approvers, who can be operators or clients. Their approval is normally enough. In
+// two cases, the cluster's usual number of operators must approve as well:
+//
+//   - The action is an export, an import or a change of the key's policy.
+//   - The rule names clients, and the action is not a cryptographic operation. Clients thus cannot, by
+//     themselves, enable or delete the key or replace its rule.
+//
+// The zero value requires no approvals.
 type KeyRule struct {
 	// Approvals is the number of distinct approvers who must sign a request.
 	Approvals int `cbor:"1,keyasint,omitempty"`
-	// Approvers lists the approvers who are operators, sorted by fingerprint. Each counts only while
-	// their key belongs to a current operator.
+	// Approvers lists only those approvers who are operators, sorted by fingerprint. Each counts only
+	// while their key belongs to a current operator.
 	Approvers []Operator `cbor:"2,keyasint,omitempty"`
-	// Clients lists the approvers who are clients with [RoleApprover], sorted by fingerprint. If there
-	// are any, the rule alone decides only about cryptographic operations. Every other action then also
-	// needs the usual number of operator approvals. The field requires command version 8.
+	// Clients lists the other approvers, who are clients with [RoleApprover], sorted by fingerprint. The
+	// type Operator serves here only as a name with a public key. The field requires command version 8.
 	Clients []Operator `cbor:"3,keyasint,omitempty"`
 	// ExcludesAsker excludes the requester: their own approval does not count towards Approvals. The
 	// field requires command version 8.
 	ExcludesAsker bool `cbor:"4,keyasint,omitempty"`
 }
 
-// Among returns the elements of r.Approvers whose keys belong to operators in set.
+// Among returns the approvers in r.Approvers who are still operators, according to set.
 func (r KeyRule) Among(set OperatorSet) []Operator {
 	return slices.DeleteFunc(slices.Clone(r.Approvers), func(approver Operator) bool {
 		_, ok := set.Find(approver.Fingerprint())
@@ -53,7 +58,7 @@ func (r KeyRule) Among(set OperatorSet) []Operator {
 // validate checks that the rule is well formed, that r.Approvers are operators in set, and that at
 // least one operator would be able to obtain the required approvals.
 func (r KeyRule) validate(set OperatorSet) *Error {
-	allApprovers := r.Named()
+	allApprovers := r.Named() // r.Approvers and r.Clients
 	if r.Approvals == 0 && len(allApprovers) == 0 && !r.ExcludesAsker {
 		return nil // the zero rule
 	}
@@ -66,7 +71,9 @@ func (r KeyRule) validate(set OperatorSet) *Error {
 			return refuse(NotAllowed, "approver %.63q is no operator", approver.Name)
 		}
 	}
-	// If every operator is an approver and the requester does not count, one more approver is needed.
+	// Some operator must be able to get a change of the rule approved. Spare returns the number of
+	// approvers beyond those needed for that. After the checks above, it is negative in one case: the
+	// rule needs all of its approvers, every operator is one of them, and the requester does not count.
 	if r.Spare(allApprovers, set) < 0 {
 		return refuse(BadRequest,
 			"no operator could get the approval of %s, not even to change the rule: name more approvers", r)
@@ -81,6 +88,7 @@ func (r KeyRule) validate(set OperatorSet) *Error {
 		}
 	}
 	// The names, keys and order of r.Approvers must meet the same requirements as an operator set.
+	// Approvals: 1 is a placeholder that makes the set valid in other respects.
 	return OperatorSet{Approvals: 1, Operators: r.Approvers}.validate()
 }
 
@@ -99,8 +107,8 @@ type RuleRef struct {
 	Approvals int       `cbor:"3,keyasint,omitempty"` // the rule's [KeyRule.Approvals]
 }
 
-// RuleRecord is one link in the chain of a key's rules. It was approved as the previous rule requires,
-// or by the operators if there is no previous rule or that rule requires no approvals.
+// RuleRecord is one link in the chain of a key's rules. Each rule was approved under the rule before it.
+// If the key required no approvals until then, the operators approved the new rule.
 //
 // A RuleRecord is a row of [TableRules]. Its primary key, as reported in [Change.Key], consists of
 // Name, a zero byte, and Number as 8 big-endian bytes.
@@ -146,7 +154,7 @@ func (v *View) Rules(name string, from uint64) iter.Seq[*RuleRecord] {
 // removed, the result is a record that requires no approvals.
 func (v *View) Rule(name string) (newest *RuleRecord) {
 	if v.Count(TableRules) == 0 {
-		return nil
+		return nil // avoid the scan in a cluster without rules
 	}
 	for record := range v.Rules(name, 0 /* from */) {
 		newest = record
@@ -226,8 +234,9 @@ func verifyRuleApprovals(
 			request.Ceremony, request.KeyName())
 	}
 
-	// Verify each signature without requiring a minimum number. Which signers count depends on the
-	// rule and the request, so the approvals are counted separately afterwards.
+	// Verify that each signature is by an operator or by one of the rule's clients, without requiring a
+	// minimum number. Which signers count depends on the rule and the request, so the approvals are
+	// counted separately afterwards.
 	signers := withRuleClients(set, rule)
 	signers.Approvals = 0
 	if err := signers.verifySignatures(DomainApproval, rawRequest, approvals); err != nil {

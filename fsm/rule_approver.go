@@ -36,16 +36,18 @@ func containsFingerprint(list []Operator, fingerprint dkek.Fingerprint) bool {
 	return slices.ContainsFunc(list, func(o Operator) bool { return o.Fingerprint() == fingerprint })
 }
 
-// Approvers returns the approvers of rule who can still approve at the current log time. These are
-// its operators who are in set, and its clients that have neither expired nor been removed. A
-// client whose key now belongs to an operator in set also counts.
+// Approvers returns the active approvers of rule, those who can still approve at the current log time:
+//
+//   - the rule's operators who are in set;
+//   - the rule's clients that have neither expired nor been removed;
+//   - the rule's clients that have since become operators in set, with the same key.
 func (v *View) Approvers(rule KeyRule, set OperatorSet) []Operator {
 	return v.ApproversAt(rule, set, v.Time())
 }
 
 // ApproversAt is like [View.Approvers], but checks expiry at now, in Unix milliseconds.
 func (v *View) ApproversAt(rule KeyRule, set OperatorSet, now int64) []Operator {
-	active := rule.Among(set)
+	active := rule.Among(set) // the rule's operators who are in set
 	for _, approver := range rule.Clients {
 		if v.isActiveApprover(approver.Fingerprint(), now) || approver.keyIsIn(set.Operators) {
 			active = append(active, approver)
@@ -61,9 +63,9 @@ func (v *View) isActiveApprover(fingerprint dkek.Fingerprint, now int64) bool {
 	return ok && client.Role == RoleApprover && !client.Expired(now)
 }
 
-// Spare returns how many of the active approvers (see [View.Approvers]) the rule can lose while at
-// least one operator in set can still get a request approved, such as a request to change the rule.
-// The result is negative if that is already impossible.
+// Spare returns the number of approvers that the rule has to spare. That many of the active approvers
+// (see [View.Approvers]) can be lost, and some operator in set can still get a request approved, such
+// as a request to change the rule. The result is negative if there are already too few.
 func (r KeyRule) Spare(active []Operator, set OperatorSet) int {
 	spare := len(active) - r.Approvals
 	if !r.ExcludesAsker {
@@ -92,11 +94,12 @@ func (r KeyRule) validateClients(set OperatorSet) *Error {
 		}
 	}
 	// The clients' names, keys and order must meet the same requirements as those of an operator set.
+	// Approvals: 1 is a placeholder that makes the set valid in other respects.
 	return OperatorSet{Approvals: 1, Operators: r.Clients}.validate()
 }
 
-// validateApprover checks a command that adds a client with a public key, which only an approver
-// has. Rules use that key to verify approvals, so it must be a supported signing key.
+// validateApprover checks a [ClientAdd] that contains a public key, which only an approver has. The key
+// is used to verify the client's approvals, so it must be a supported signing key.
 func (b *ClientAdd) validateApprover() *Error {
 	if b.Role != RoleApprover || len(b.Prefixes) > 0 || b.Verbs != 0 {
 		return refuse(BadRequest, "only an approver has a public key, and it has no prefixes and no verbs")
@@ -116,6 +119,7 @@ func (t *txn) voidApproverCeremonies(removed *Client) {
 	}
 	for _, ceremony := range t.listOpenCeremonies() {
 		request, err := parseCeremonyRequest(ceremony.Open)
+		// Change is set in a request that proposes a new rule.
 		proposesRule := err == nil && request.Change != nil
 		namedInProposal := proposesRule && containsFingerprint(request.Change.Rule.Clients, removed.Fingerprint)
 		if hasSigner(ceremony.Approvals, removed.Fingerprint) || namedInProposal {

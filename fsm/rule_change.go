@@ -11,8 +11,8 @@ import (
 // ceremony of kind [CeremonyKeyRule] gets its last approval, or by a [RuleRestore] command.
 
 // checkRequestAgainstRule checks a ceremony request about a key before the ceremony is opened. The
-// request must refer to the key's newest rule, and enough of that rule's approvers must be able to
-// approve it. Requests that are not about a key always pass.
+// request must refer to the key's newest rule, and enough of that rule's approvers must be active, that
+// is, neither removed nor expired. Requests that are not about a key always pass.
 func (t *txn) checkRequestAgainstRule(request *CeremonyRequest) *Error {
 	keyName := request.KeyName()
 	if keyName == "" {
@@ -83,20 +83,24 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 	if err := t.ruleChangeQuota().checkCapacity(); err != nil {
 		return err
 	}
+	// The name must not differ only in case from one that is already in use.
 	return request.Change.checkCaseConflict(&t.View)
 }
 
-// checkApproverEligible returns an error if the key's rule alone decides about the request, and the
-// signer's approval does not count under that rule.
+// checkApproverEligible returns an error if an approval by signer would not count. Some requests need
+// only the approvals that the key's rule specifies. For those, the signer must be one of the rule's
+// approvers, and must not be the requester if the rule excludes the requester. Requests that need the
+// operators' approval always pass.
 //
 // The caller must already have checked that signer is an operator or one of the rule's clients.
 func (t *txn) checkApproverEligible(request *CeremonyRequest, signer Operator) *Error {
 	record := t.RuleOf(request)
 	switch {
 	case request.NeedsOperators(record):
-		return nil // the rule does not decide alone, so operators whom it does not name count too
-	case !signer.keyIsIn(record.Rule.Named()):
+		return nil // operators count even if the rule does not name them
+	case !signer.keyIsIn(record.Rule.Named()): // Named returns all of the rule's approvers
 		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", signer.Name, record.Name, record.Rule)
+	// strictRequester returns the fingerprint of whoever made the request, or zero if that is unknown.
 	case record.Rule.ExcludesAsker && request.strictRequester(t.cluster().Operators) == signer.Fingerprint():
 		return refuse(NotAllowed, "%s cannot approve their own request: key %s needs %s",
 			signer.Name, record.Name, record.Rule)
@@ -174,6 +178,7 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
+	// A rule from the current incarnation cannot have been lost in a restore.
 	if request.Incarnation == 0 || request.Incarnation >= t.cluster().Incarnation {
 		return Value{}, refuse(NotAllowed,
 			"only a rule of an earlier incarnation is put back: others come into force by their ceremony")

@@ -18,7 +18,8 @@ import (
 //     input with a [KeyUsed] command. A command that enables or deletes the key consumes the approval
 //     itself, by calling [txn.consumeRuleApproval].
 //
-// The approvers can exempt a key that a host program needs for its log: see [RecoverStatement.LogKey].
+// A host program may need one of these keys to encrypt its own log, in which it would also have to
+// record the approval. For that case, the approvers can sign an exemption: see [RecoverStatement.LogKey].
 
 // KeyAction is an action on a key that a [KeyUse] can permit.
 type KeyAction string
@@ -59,7 +60,8 @@ type KeyUse struct {
 	// N is the number of the key version. For enabling or deleting, 0 means all versions, unless
 	// Ranges is set.
 	N uint64 `cbor:"3,keyasint,omitempty"`
-	// Material is the [Material.Fingerprint] of version N. It is zero for enabling or deleting.
+	// Material is the [Material.Fingerprint] of version N, which binds the approval to the actual key
+	// and not only to its name and number. It is zero for enabling or deleting.
 	Material dkek.Fingerprint `cbor:"4,keyasint"`
 	Action   KeyAction        `cbor:"5,keyasint"`
 	// By is the fingerprint of the requester, who is the only caller that may use the approval.
@@ -89,7 +91,8 @@ type UseInput struct {
 	// Digest is the digest to be signed, for a signature with a named hash function. For any other
 	// operation it is the SHA-256 of the message, the ciphertext or the peer's SubjectPublicKeyInfo.
 	Digest []byte `cbor:"1,keyasint"`
-	// Hash and Scheme name the operation's hash function and scheme, with the API's names if it has any.
+	// Hash and Scheme name the operation's hash function and its scheme, such as the RSA padding, as
+	// the API names them. They can be empty.
 	Hash   string `cbor:"2,keyasint,omitempty"`
 	Scheme string `cbor:"3,keyasint,omitempty"`
 	// Additional is the SHA-256 of the operation's additional data or label, if it has any.
@@ -104,7 +107,8 @@ func (i *UseInput) Sum() dkek.Hash {
 }
 
 // Fingerprint returns the hash by which people identify a key version. It is the SHA-256 of the public
-// key or, for a symmetric key, of [Material.Check]. A version has only one of the two.
+// key or, for a symmetric key, of [Material.Check], the key's MAC of a fixed message. A version has only
+// one of the two, so the concatenation is just that one.
 func (m *Material) Fingerprint() dkek.Fingerprint {
 	return FingerprintOf(slices.Concat(m.Public, m.Check))
 }
@@ -161,6 +165,7 @@ func (u *KeyUse) validate() *Error {
 	if !waitInRange || (u.After != 0 && u.Action != ActionDelete) {
 		return refuse(BadRequest, "a wait belongs to a deletion: up to %v", words.Duration(MaxDeleteWait))
 	}
+	// Enabling and deleting are the actions that need the verb Manage.
 	if verb == Manage {
 		if u.Count != 0 || u.Input != nil || u.Material != (dkek.Fingerprint{}) {
 			return refuse(BadRequest, "to %s takes no input and no count", u.Action)
@@ -199,6 +204,7 @@ func (t *txn) checkKeyUseRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 	if err := t.authorise(use.By, use.Action.Verb(), use.Name); err != nil {
 		return err
 	}
+	// A login's request must name its workload, or every program that shares the login could use it.
 	if err := t.requireWorkload(use); err != nil {
 		return err
 	}
@@ -329,7 +335,7 @@ func (t *txn) consumeRuleApproval(requested *KeyUse) *Error {
 		if err != nil || request.Use == nil {
 			continue
 		}
-		if ceremony.Live(t.now) && request.Use.Covers(requested) {
+		if ceremony.Live(t.now) && request.Use.Covers(requested) { // Live: approved and not expired
 			t.closeCeremony(ceremony, OutcomeSuccess, "")
 			return nil
 		}

@@ -16,7 +16,8 @@ import (
 //  3. Each holder builds its share from the sub-shares, stores it, and confirms this with a
 //     [ShareAck]. When all holders have done so, the sharing is staged.
 //  4. Nodes load shares into devices and report the result with [DeviceProof]. Once the reports
-//     prove the sharing and the ceremony, or a later drill, succeeds, the sharing becomes current.
+//     prove the sharing, the ceremony can be closed as a success, and the sharing becomes current.
+//     If the ceremony leaves the sharing staged, a later drill can complete this step.
 //  5. After a later sharing has replaced it, each holder erases its share and confirms this with
 //     [OldShareErased]. After a rekey, this waits until the former DKEK is retired.
 
@@ -49,8 +50,8 @@ type SharingRow struct {
 
 	// Hash is the [dkek.Sharing.Hash]. It is zero until all dealings are recorded.
 	Hash dkek.Hash `cbor:"6,keyasint"`
-	// KCV is the check value of the DKEK. It is copied from Plan when all dealings are recorded. If
-	// the plan has none, as for a newly generated DKEK, the first report or a restore sets it.
+	// KCV is the check value of the DKEK. It is copied from Plan when all dealings are recorded. The
+	// plan for a newly generated DKEK has none. KCV is then set by the first report, or by a restore.
 	KCV dkek.KCV `cbor:"7,keyasint"`
 
 	// Acks holds the holders' signed [AckStatement]s.
@@ -89,7 +90,7 @@ func (s *SharingRow) Dealt() bool { return s.Hash != dkek.Hash{} }
 func (s *SharingRow) hasHolder(id dkek.NodeID) bool { return s.Plan.HolderIndex(id) >= 0 }
 
 // sharingDealtBy returns the sharing that c deals. It returns an error if c is neither a create nor
-// a reshare, or if the sharing's row has been evicted.
+// a reshare, or if the sharing is so old that its row has been evicted.
 func (t *txn) sharingDealtBy(c *Ceremony) (*SharingRow, *Error) {
 	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
@@ -282,7 +283,7 @@ func (cmd *OldShareErased) apply(t *txn) (Value, *Error) {
 // staged sharings, and closes the ceremonies that still need shares of another sharing. It does not
 // check that s is proven.
 func (t *txn) activateSharing(s *SharingRow) {
-	previous, _ := t.ProvenSharing() // nil if s is the first sharing
+	previous, _ := t.ProvenSharing() // the current sharing so far; nil if s is the first
 	for _, other := range slices.Collect(t.Sharings()) {
 		demoted := *other
 		switch {
@@ -306,8 +307,10 @@ func (t *txn) activateSharing(s *SharingRow) {
 	t.putRow(&current)
 	t.closeSupersededCeremonies(&current)
 
-	// A reshare becomes due when an unsuccessful ceremony leaves released shares unaccounted for. Shares
-	// of older sharings cannot be combined with the new ones, so only releases of the new sharing still count.
+	// A ceremony that fails after shares were released leaves those shares unaccounted for, and
+	// Cluster.ReshareDue then records why they should be replaced. Shares of older sharings cannot be
+	// combined with those of s, so any earlier reason no longer applies. But shares of s itself may have
+	// been released in such a ceremony while s was staged. If not, reason is empty.
 	reason := t.findReshareDueReason(&current)
 	t.updateCluster(func(c *Cluster) { c.Proven, c.ReshareDue = current.Ref(), reason })
 
@@ -315,7 +318,7 @@ func (t *txn) activateSharing(s *SharingRow) {
 		newAttrs("epoch", formatInt(current.Plan.Epoch)).
 			with("threshold", formatInt(current.Plan.Threshold)).
 			with("holder", t.formatHolders(current.Plan.Holders)...))
-	t.recordDKEKChange(previous, &current)
+	t.recordDKEKChange(previous, &current) // does nothing unless s replaces or retires a DKEK
 
 	if t.clusterVersion() >= evictOnActivationSince {
 		t.evictOldSharings()

@@ -16,15 +16,18 @@ import (
 // but holders do not trust it: before erasing an older share, they check the signatures themselves
 // with [VerifyReports] and [VerifyAcks].
 
-// DeviceProof is the command that records a report by a recipient of a ceremony. A duplicate
-// changes nothing. A report about a staged sharing is also added to that sharing, unless the sharing
-// already has an equivalent one or has reached its limit of reports.
+// DeviceProof is the command that records a report in its ceremony. The reporter must be one of the
+// ceremony's recipients, the nodes to which shares are released. A duplicate changes nothing.
+//
+// A report about a staged sharing is also added to the sharing's row, where it counts towards the
+// proof. That is skipped if the row already has an equivalent report, or has no room for another.
 type DeviceProof struct {
 	Signed Signed `cbor:"1,keyasint"` // a [ReportStatement], signed under [DomainReport]
 }
 
 // A ReportStatement is a node's statement that the shares of a quorum yielded a DKEK with a certain
-// check value. A rewrap combines the shares in the host's memory, and names a placeholder device.
+// check value. The shares are normally combined in the device that the statement names. A rewrap
+// ceremony combines them in the node's memory instead, and its reports name a placeholder device.
 type ReportStatement struct {
 	Cluster      dkek.ClusterID `cbor:"1,keyasint"`
 	Ceremony     CeremonyID     `cbor:"2,keyasint"`
@@ -45,7 +48,7 @@ func (cmd *DeviceProof) apply(t *txn) (Value, *Error) {
 	if err := cmd.Signed.decodeUnverified(&report); err != nil {
 		return Value{}, err
 	}
-	c, err := t.requireLiveCeremony(report.Ceremony)
+	c, err := t.requireLiveCeremony(report.Ceremony) // open, approved and not expired
 	if err != nil {
 		return Value{}, err
 	}
@@ -129,7 +132,7 @@ func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) 
 		return nil, err
 	}
 	switch {
-	case !t.canReleaseShares(sharing):
+	case !t.canReleaseShares(sharing): // for example, it is superseded, dropped or still being dealt
 		return nil, refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 	case report.SharingHash != sharing.Hash:
 		return nil, refuse(Conflict, "report about another sharing")
@@ -140,6 +143,8 @@ func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) 
 			"check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong",
 			report.KCV, reporter.Name, sharing.KCV, t.describeKCVSource(sharing))
 	}
+	// Former names the DKEK that a rekey replaced. The check value of its replacement is unknown until
+	// the first report, but it must be a different one.
 	if sharing.Plan.Former != nil && report.KCV == sharing.Plan.Former.KCV {
 		return nil, refuse(Conflict, "%s's device has the former DKEK, not a new one", reporter.Name)
 	}
@@ -148,7 +153,8 @@ func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) 
 			return nil, err
 		}
 	}
-	// Shares that cancel each other out yield an all-zero DKEK, which is no secret.
+	// Shares that cancel each other out yield an all-zero DKEK, which is no secret. OfZeros recognises
+	// the check value of that DKEK.
 	if report.KCV.OfZeros() {
 		return nil, refuse(Conflict, "%s's device has a DKEK of zeros: the shares cancel each other out", reporter.Name)
 	}
@@ -219,10 +225,12 @@ func validateHolderQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 // QuorumsProveSharing reports whether the given quorums, all of which yielded the same DKEK, prove
 // that every possible quorum yields that DKEK.
 //
-// With a threshold of t, they do if there is a core of t-1 holders that forms one of the quorums with
-// each other holder. The DKEK and the core's shares determine the Shamir polynomial, so each of those
-// quorums shows that one more share lies on it. For example, with holders A to D and a threshold of 3,
-// the quorums ABC and ABD are a proof, and AB is the core.
+// With a threshold of t, the proof needs a core of t-1 holders. For every holder outside the core, the
+// quorums must include the one that consists of the core and that holder. For example, with holders A
+// to D and a threshold of 3, the quorums ABC and ABD are a proof, and AB is the core.
+//
+// This suffices because the DKEK and the core's shares determine the Shamir polynomial. Each of those
+// quorums shows that one more share lies on it.
 func QuorumsProveSharing(plan *dkek.Plan, quorums [][]dkek.NodeID) bool {
 	for _, quorum := range quorums {
 		for omit := range quorum {

@@ -9,6 +9,8 @@ import (
 // A ReleasePurpose identifies what a holder sends in a [Release], and why.
 type ReleasePurpose string
 
+// The purposes. In a new sharing or an escrow, each dealer splits a secret into sub-shares, one for each
+// holder or person. A partial is a holder's contribution to the DKEK, computed from its share.
 const (
 	ReleaseDeal   ReleasePurpose = "deal"   // a dealer's sub-share, for a holder of the new sharing
 	ReleaseGather ReleasePurpose = "gather" // a share, for a recipient that combines shares into the DKEK
@@ -40,8 +42,9 @@ type Release struct {
 	Recipient dkek.NodeID    `cbor:"3,keyasint"`
 	Purpose   ReleasePurpose `cbor:"4,keyasint"`
 
-	// KeyHash identifies the recipient's encryption key in the approved request: see
-	// [RecipientStatement.KeyHash]. It is zero for ReleaseExport and ReleaseEscrow.
+	// KeyHash identifies the key to which the share is encrypted. The recipient announces that key in a
+	// [RecipientStatement], which is part of the approved ceremony request. KeyHash is zero for
+	// ReleaseExport and ReleaseEscrow.
 	KeyHash dkek.Hash `cbor:"5,keyasint"`
 }
 
@@ -52,7 +55,7 @@ func (cmd *Release) apply(t *txn) (Value, *Error) {
 	if err := t.requireNode(cmd.Holder); err != nil {
 		return Value{}, err
 	}
-	c, err := t.requireLiveCeremony(cmd.Ceremony)
+	c, err := t.requireLiveCeremony(cmd.Ceremony) // open, approved and not expired
 	if err != nil {
 		return Value{}, err
 	}
@@ -60,7 +63,8 @@ func (cmd *Release) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
-	// The key hashes need no comparison, because checkRelease accepts only one for each recipient.
+	// Recognise a repeated Release. Its KeyHash is necessarily the same as the first time, because
+	// checkRelease accepts only one for each recipient.
 	for _, existing := range c.Releases {
 		if existing.Holder == cmd.Holder && existing.Recipient == cmd.Recipient && existing.Purpose == cmd.Purpose {
 			return Value{Number: existing.Index}, nil
@@ -98,6 +102,8 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 		return t.checkEscrowRelease(release, c, req)
 	}
 
+	// The request contains a signed statement by each recipient. Its field Node identifies the
+	// recipient by a node ID (Node.Node) and the fingerprint of its node key.
 	recipients, err := req.verifyRecipients()
 	if err != nil {
 		return err
@@ -106,7 +112,8 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 	if i < 0 || recipients[i].KeyHash() != release.KeyHash {
 		return refuse(NotAllowed, "node %v with this key is no recipient of ceremony %v", release.Recipient, c.ID)
 	}
-	// Both sides are a node ID with a fingerprint, so this fails if the recipient has rotated its node key.
+	// m.Holder returns the member's ID and current fingerprint, whether or not it holds a share. The
+	// comparison fails if the recipient has rotated its node key since it signed the statement.
 	if m, ok := t.Member(release.Recipient); !ok || m.Holder() != recipients[i].Node {
 		return refuse(NotAllowed, "recipient %v is not a member with its key any more", release.Recipient)
 	}

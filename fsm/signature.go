@@ -38,7 +38,7 @@ const (
 	DomainJoin      Domain = "join"      // a [JoinStatement], by the joining node
 	DomainRotate    Domain = "rotate"    // a [RotateStatement], with both the old and the new node key
 	DomainFile      Domain = "file"      // a [FileStatement], by the node that wrote the file
-	DomainRecover   Domain = "recover"   // a [RecoverStatement], by an operator, or an approver of its LogKey
+	DomainRecover   Domain = "recover"   // a [RecoverStatement], by an operator or a key's approver
 	DomainDevice    Domain = "device"    // a [DeviceStatement], by an operator
 	DomainBackup    Domain = "backup"    // a [BackupStatement], by the node that wrote the backup
 	DomainRelease   Domain = "release"   // the ciphertext in which shares are released, by their holder

@@ -68,8 +68,9 @@ func isPrehashed(signature []byte) bool {
 // supportedSignature returns the signature of an approval in a command, or nil if the signature is
 // prehashed and the cluster's command version is below [PrehashedSince].
 //
-// Such a cluster may have members with older builds, for which a prehashed signature does not verify.
-// A nil signature fails with the same error, so all members reach the same state.
+// Such a cluster may have members with older builds, which refuse a prehashed signature as invalid. All
+// members must reach the same state, so this build has to refuse it too. The caller goes on to verify
+// the nil signature, which fails with the same error as in those builds.
 func (t *txn) supportedSignature(approval Approval) []byte {
 	if t.clusterVersion() < PrehashedSince && isPrehashed(approval.Signature) {
 		return nil

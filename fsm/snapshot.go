@@ -46,8 +46,9 @@ type SnapshotHeader struct {
 	// AuditSeq and AuditHead are the sequence number and hash of the latest audit record.
 	AuditSeq  uint64    `cbor:"7,keyasint"`
 	AuditHead dkek.Hash `cbor:"8,keyasint"`
-	// Counts[i] is the number of rows in table i+1. Trailing empty tables after [TableAudit] are
-	// omitted.
+	// Counts[i] is the number of rows in table i+1. The tables up to [TableAudit] are always listed.
+	// Later command versions added the others. Of those, trailing empty ones are omitted, so that a
+	// state that does not use them has the same snapshot as in a release that does not know them.
 	Counts []uint64 `cbor:"9,keyasint"`
 	// Digest is the digest of the state. See [View.Digest].
 	Digest dkek.Hash `cbor:"10,keyasint"`
@@ -127,7 +128,8 @@ func (s *Snapshot) writeContents(w *bufio.Writer) error {
 		return err
 	}
 	if s.view.unloadedRows != nil {
-		// The view is partial: some rows must be copied from the snapshot that it was read from.
+		// The view was read from another snapshot, and some rows were left there to save memory (see
+		// readSnapshot). They must be copied from that snapshot, and merged with the rows in memory.
 		return s.view.unloadedRows.writeMergedRows(w, &scratch, s.view)
 	}
 	for table := Table(1); table <= lastTable; table++ {
@@ -164,7 +166,7 @@ func writeStoredRow(w *bufio.Writer, scratch *bytes.Buffer, stored storedRow) er
 
 // writeChunk writes the CBOR encoding of v as one chunk. It overwrites scratch.
 func writeChunk(w *bufio.Writer, scratch *bytes.Buffer, v any) error {
-	enc, _ := cborModes()
+	enc, _ := cborModes() // the second result is the decoder
 	scratch.Reset()
 	if err := enc.MarshalToBuffer(v, scratch); err != nil {
 		return err
@@ -183,8 +185,9 @@ func writeChunk(w *bufio.Writer, scratch *bytes.Buffer, v any) error {
 // altered since it was written.
 var ErrCorruptSnapshot = errors.New("snapshot is damaged")
 
-// Restore replaces the state with the snapshot that it reads from r. It also discards the recorded
-// digests, and lets a machine that has stopped with [Result.Fatal] apply commands again.
+// Restore replaces the state with the snapshot that it reads from r. It also discards the digests of
+// recent states, which the machine retains for comparison with other nodes. A machine that has stopped
+// with [Result.Fatal] can apply commands again afterwards.
 //
 // Restore reads and verifies the whole snapshot first, and leaves the machine unchanged if that
 // fails. The error wraps [ErrUnknownKind] if the header names a snapshot format or command version
@@ -277,8 +280,9 @@ func (s *snapshotReader) readHeader() (SnapshotHeader, error) {
 	return header, nil
 }
 
-// areValidTableCounts reports whether the row counts in a header cover the right tables: all up to
-// TableAudit, no unknown ones, and no trailing empty one after TableAudit.
+// areValidTableCounts reports whether the row counts in a header cover the tables that
+// [SnapshotHeader.Counts] prescribes: all up to TableAudit, no unknown ones, and no trailing empty one
+// after TableAudit.
 func areValidTableCounts(counts []uint64) bool {
 	n := len(counts)
 	if n < int(TableAudit) || n > int(lastTable) {
@@ -385,9 +389,12 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 		}
 		previousKey = key
 
-		// decodeRow accepts only the canonical encoding, so the chunk can be hashed without
-		// encoding the row again. The results of requests are the exception, because the hash of a
-		// refusal omits its message.
+		// Add the row's hash to the state's digest. decodeRow accepts only the canonical encoding, so
+		// the chunk can normally be hashed as it is, without encoding the row again.
+		//
+		// TableRequests stores the results of recent commands, and a result can contain an error
+		// message. The digest omits that message, so that builds can word it differently. These rows
+		// are therefore passed in their stored form, from which hash removes the message.
 		toHash := storedRow{packed: encoded}
 		if table == TableRequests {
 			toHash = stored
@@ -398,12 +405,14 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 			continue
 		}
 
+		// A packed row still aliases the chunk, which the next readChunk overwrites. add copies it.
 		primary.add(key, stored)
 		if r, ok := r.(secondaryKeyRow); ok {
 			secondary.add(r.secondaryKey(), stored.secondaryRef(key))
 		}
 		for _, indexKey := range indexKeysOf(r) {
-			b.indexes.add(indexKey, storedRow{packed: []byte(key)}) // an index entry holds the row's primary key
+			// An index entry only refers to its row, so here packed holds the primary key instead of CBOR.
+			b.indexes.add(indexKey, storedRow{packed: []byte(key)})
 		}
 		b.versionCounts.addRow(r)
 	}
@@ -417,8 +426,10 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 }
 
 // decodeRow decodes a row of the same type as spare. It returns the form in which a table stores
-// the row, and the row itself. If the row can be stored packed, that is as CBOR, it is decoded into
-// spare, and both results alias encoded.
+// the row, and the row itself.
+//
+// Most rows of the large tables are stored packed, that is, as CBOR. Such a row is decoded into spare,
+// and both results alias encoded. Any other row is stored decoded, in newly allocated memory.
 func decodeRow(encoded []byte, spare row) (storedRow, row, error) {
 	if unpackRow(encoded, spare, aliasBytes) {
 		return storedRow{packed: encoded}, spare, nil
