@@ -11,6 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// A dealing [Plan] names the nodes that create a sharing (the dealers), the holders and the threshold.
+//
 // The DKEK is the XOR of one secret per dealer. Each dealer splits its secret with Shamir's scheme
 // into one sub-share per holder, and sends each holder its sub-share in encrypted form. The dealer
 // also publishes a [Dealing], which contains a salted hash of each sub-share, called its commitment.
@@ -47,8 +49,9 @@ type SubShare struct {
 //   - To generate a new DKEK, pass nil. Deal generates a random secret and wipes it after splitting.
 //   - To reshare or escrow a DKEK, pass the dealer's partial of the previous sharing, as returned by
 //     [ComputePartial].
-//   - To deal from the share files of a DKEK that was created outside the cluster, as in an import,
-//     pass the result of [CombineXORShares] for the files that were entered at this dealer.
+//   - To import a DKEK that was created outside the cluster, people enter its share files at the
+//     dealers. Pass the result of [CombineXORShares] for the files that were entered at this dealer.
+//     The same applies to a reshare from such files.
 //
 // The caller must wipe dealerSecret and the result.
 func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
@@ -60,6 +63,8 @@ func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 		return nil, &ShareError{Op: op, Dealer: dealer, Reason: NotParticipant}
 	}
 
+	// plan.Previous identifies the sharing from which this one is dealt, if there is one. plan.Origin
+	// records where the DKEK comes from: Imported from share files, or Dealt (generated) by the dealers.
 	isFirstSharing := plan.Previous == Hash{}
 	switch {
 	case dealerSecret == nil && (!isFirstSharing || plan.Origin == Imported):
@@ -209,8 +214,8 @@ func (s *SubShares) Dealing() Dealing {
 }
 
 // SealFor encrypts holder's sub-share to holderKey, the key that the holder generated for this
-// attempt. transcript is the caller's description of the ceremony. It is bound into the encryption,
-// so the holder must pass the same bytes to [OpenSubShare].
+// attempt. transcript is an opaque byte string that identifies this transfer and its ceremony. It is
+// bound into the encryption, so the holder must pass the same bytes to [OpenSubShare].
 func (s *SubShares) SealFor(holder NodeID, holderKey PublicKey, transcript []byte) (SealedShare, error) {
 	i := s.plan.HolderIndex(holder)
 	if i < 0 {

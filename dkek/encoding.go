@@ -8,8 +8,9 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// Dealing plans, sharings and sealed shares are hashed or signed, so each value must have exactly
-// one encoding. This file implements that canonical encoding, which is deterministic CBOR.
+// Dealing plans, sharings and sealed shares (shares encrypted for another node) are hashed or signed,
+// so each value must have exactly one encoding. This file implements that canonical encoding, which is
+// deterministic CBOR.
 
 // Domain separation prefixes. Each kind of data is hashed with its own prefix, so that a hash of one
 // kind cannot be passed off as a hash of another.

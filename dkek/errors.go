@@ -11,7 +11,8 @@ import (
 // The string values are stable codes that may be sent to other nodes.
 type Reason string
 
-// The reasons for rejecting a share.
+// The reasons for rejecting a share. A share consists of one sub-share from each dealer, and each
+// sub-share is a point (x, y) in Shamir's scheme. A [PlainShare] is a standalone share that a person keeps.
 const (
 	TooFewShares     Reason = "too-few"       // fewer shares or sub-shares were supplied than are required
 	Duplicate        Reason = "duplicate"     // the same share, holder or x coordinate occurs twice

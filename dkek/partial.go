@@ -35,9 +35,12 @@ func ComputePartial(sharing *Sharing, quorum []NodeID, share *Share) (*Secret, e
 
 	// A share consists of one point (x, y) from each dealer. Each dealer chose its own x coordinates,
 	// so each y has its own weight. The partial is the sum of the weighted y values.
+	//
+	// The x coordinates are public, and the sharing lists them in one Dealing per dealer. The y values
+	// are in share.data, which has one sub-share per dealer, each starting with y.
 	partial := secret.New(Size)
 	wiped := false
-	xs := make([]byte, len(quorum))
+	xs := make([]byte, len(quorum)) // the x coordinates that dealer d assigned to the quorum's holders
 	share.data.With(func(subShares []byte) {
 		if len(subShares) == 0 {
 			wiped = true // another goroutine wiped the share after Verify
@@ -143,10 +146,13 @@ func KCVOf(key *Secret) KCV {
 // t of its n holders yield the same DKEK. There are n-t+1 of them. Each consists of the first t-1
 // holders and one of the remaining holders.
 //
-// If these quorums all yield the same check value, then so does every other quorum: the t-1 common
-// points and the value at 0 determine a polynomial, and each remaining point has been shown to lie on
-// it. This argument holds against one dishonest dealer, but not against several that collude. See
-// "Proof quorums" in DESIGN.md.
+// If these quorums all yield the same check value, then so does every other quorum. In Shamir's scheme
+// the shares are points on a polynomial, whose value at 0 is the secret. That value and the t-1 common
+// points determine the polynomial. Each tested quorum shows that one more holder's point lies on it, so
+// together they show that all n points do.
+//
+// This argument holds against one dishonest dealer. Several dealers that collude can choose errors that
+// cancel out in exactly the tested quorums. See "Proof quorums" in DESIGN.md.
 func ProofQuorums(plan *Plan) [][]NodeID {
 	var quorums [][]NodeID
 	for last := plan.Threshold - 1; last < len(plan.Holders); last++ {

@@ -13,7 +13,8 @@ import (
 // An escrow is an additional sharing of the DKEK whose holders are people instead of nodes. It is
 // dealt like a reshare, but does not replace the nodes' sharing. This file maps people to the holders
 // of a dealing plan and validates such plans. Package escrow encrypts the sub-shares with age
-// (https://age-encryption.org) and defines the file that each person keeps.
+// (https://age-encryption.org) and defines the file that each person keeps. It obtains each sub-share
+// from [SubShares.WithSubShare], and after decryption converts it back with [NewSubShare].
 
 // A Person is someone who holds a share of an escrow.
 type Person struct {
@@ -69,7 +70,8 @@ func hasAgeRecipientSyntax(recipient string) bool {
 func containsOnly(s, alphabet string) bool { return strings.Trim(s, alphabet) == "" }
 
 // Holder returns the entry that represents the person in the dealing plan of an escrow. A person has
-// no node ID, so one is derived by hashing the ceremony ID, the recipient and the name.
+// no node ID, so one is derived by hashing the ceremony ID, the recipient and the name. In place of the
+// fingerprint of a node key, the entry has a hash of the recipient alone.
 //
 // The commitment to a sub-share (its published hash) covers the holder's ID. Because that ID depends
 // on the ceremony, shares from two escrows cannot be mixed, even if both were dealt to the same people.
@@ -102,7 +104,8 @@ func (p *Plan) ValidateEscrowPeople(ceremonyID [16]byte, people []Person) error 
 	fail := func(format string, args ...any) error {
 		return fmt.Errorf("dkek: escrow plan: %w: %s", ErrInvalidPlan, fmt.Sprintf(format, args...))
 	}
-	// Validate the people first. Plan.Validate also detects a duplicate key, but cannot report names.
+	// Validate the people first, for the better error message. Plan.Validate would also detect that two
+	// people have the same key, but it does not know their names.
 	if err := validatePeople(people); err != nil {
 		return err
 	}
@@ -111,7 +114,7 @@ func (p *Plan) ValidateEscrowPeople(ceremonyID [16]byte, people []Person) error 
 	}
 
 	switch {
-	case p.Previous == Hash{}:
+	case p.Previous == Hash{}: // Previous is the hash of the sharing from which the escrow is dealt
 		return fail("it names no sharing that it was dealt from")
 	case p.Threshold < 2:
 		return fail("threshold %d: one person alone would have the DKEK", p.Threshold)
@@ -150,8 +153,10 @@ func validatePeople(people []Person) error {
 // ValidateEscrowSource checks that p is a valid dealing plan for an escrow dealt from the sharing
 // source, whose DKEK has the check value kcv. If it is not, the error wraps [ErrInvalidPlan].
 //
-// The rules for the DKEK, its origin and the dealers are those of a reshare (see [Plan.Follows]). An
-// escrow does not replace source, however, so it must have the same epoch and attempt.
+// As in a reshare, p must refer to source by its hash, and keep its cluster, its check value and its
+// [Origin] (the record of how the DKEK was created). The dealers must be exactly a threshold of the
+// holders of source. Unlike a reshare, an escrow does not replace source, so it keeps the same epoch and
+// attempt.
 func (p *Plan) ValidateEscrowSource(source *Sharing, kcv KCV) error {
 	if p.Epoch != source.Plan.Epoch || p.Attempt != source.Plan.Attempt {
 		return invalidPlanError("escrow", "epoch and attempt are %d.%d, and the sharing has %d.%d",
@@ -185,8 +190,8 @@ func (s *SubShares) WithSubShare(holder NodeID, f func(sub []byte)) error {
 }
 
 // NewSubShare is the receiving counterpart of [SubShares.WithSubShare]. It verifies plaintext against
-// the commitment that dealing records for holder, and copies it into a SubShare. The caller must wipe
-// both plaintext and the result.
+// holder's commitment in dealing, the data that the dealer published, and copies it into a SubShare.
+// The caller must wipe both plaintext and the result.
 func NewSubShare(plaintext *Secret, plan *Plan, dealing *Dealing, holder NodeID) (*SubShare, error) {
 	const op = "take sub-share"
 	i := plan.HolderIndex(holder)

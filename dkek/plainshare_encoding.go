@@ -124,9 +124,10 @@ func decodePlainShareText(dst, text []byte) Reason {
 		return BadLength
 	}
 
-	// The dash at the end of the prefix may be replaced by any other separator.
+	// The text must start with the word KCPLAIN, in any case, and a separator. The separator need not be
+	// the dash with which plainTextPrefix ends.
 	text = bytes.TrimSpace(text)
-	wordLen := len(plainTextPrefix) - 1
+	wordLen := len(plainTextPrefix) - 1 // without the dash
 	if len(text) <= wordLen || !bytes.EqualFold(text[:wordLen], []byte(plainTextPrefix[:wordLen])) ||
 		!isSeparator(text[wordLen]) {
 		return BadFormat

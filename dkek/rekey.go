@@ -7,11 +7,15 @@ import (
 
 // A rekey replaces the DKEK of a running cluster with a newly generated one. Keys that are still
 // wrapped under the former DKEK cannot be unwrapped without it, so the holders retain its shares until
-// a later reshare retires it. The dealing plan tracks this in [Plan.Former]: the rekey sets it, each
-// reshare copies it, and the retiring reshare sets [Former.Retired].
+// a later reshare retires it.
+//
+// The dealing plan tracks this in [Plan.Former], which identifies the former DKEK by its check value and
+// its last sharing. The rekey sets the field, and each reshare copies it. The reshare that retires the
+// former DKEK also sets [Former.Retired].
 
 // IsRekey reports whether the plan deals a new DKEK to replace that of a running cluster. Such a plan
-// names a former DKEK, but no previous sharing from which it is dealt.
+// names a former DKEK. So does the plan of every later reshare, but a reshare is dealt from an existing
+// sharing, whose hash is in p.Previous. A rekey is dealt from random secrets, and leaves p.Previous zero.
 func (p *Plan) IsRekey() bool { return p.Former != nil && p.Previous == Hash{} }
 
 // RetainsShares reports whether the holders must still retain their shares of the former DKEK. It
@@ -58,7 +62,9 @@ func (p *Plan) validateFormer() error {
 		return nil
 	}
 
-	// A rekey generates its DKEK, so the check value cannot be known in advance.
+	// In a rekey, all holders generate the new DKEK together. Every holder is therefore a dealer, the DKEK
+	// is not imported, and its check value cannot be known in advance. The former DKEK cannot be retired
+	// yet, because the keys are still wrapped under it.
 	generatedByAllHolders := p.Origin != Imported && p.KCV == KCV{} && slices.Equal(p.Dealers, p.Holders)
 	if f.Retired || !generatedByAllHolders {
 		return errors.New("a new DKEK is drawn by all holders, and keeps the shares of the former one")
@@ -75,6 +81,7 @@ func (p *Plan) Replaces(previous *Sharing, kcv KCV) error {
 	if err := p.Validate(); err != nil {
 		return err
 	}
+	// old.contradictsKCV is true if the old plan specifies a check value, and that value is not kcv.
 	old := &previous.Plan
 	sameNode := func(a, b Holder) bool { return a.Node == b.Node } // a holder may have rotated its node key
 	switch {
@@ -85,11 +92,13 @@ func (p *Plan) Replaces(previous *Sharing, kcv KCV) error {
 	case p.Threshold != old.Threshold || !slices.EqualFunc(p.Holders, old.Holders, sameNode):
 		return invalidPlanError("rekey", "other holders or another threshold: reshare first")
 	}
+	// p must have a later epoch than previous, and name the DKEK of previous as its former DKEK.
 	return p.checkEpochAndFormer(previous, previous.AsFormer(kcv))
 }
 
 // Retires checks that p is a valid plan for a reshare of previous that retires the former DKEK. It
-// is like [Plan.Follows], except that previous must name a former DKEK and p must mark it as retired.
+// applies the rules of an ordinary reshare (see [Plan.Follows]), except that previous must name a former
+// DKEK and p must mark that DKEK as retired. kcv is the check value of the current DKEK.
 func (p *Plan) Retires(previous *Sharing, kcv KCV) error {
 	if previous.Plan.Former == nil {
 		return invalidPlanError("reshare", "there is no former DKEK to retire")

@@ -40,8 +40,9 @@ func NewReleaseCollector(sharing *Sharing, key *RecipientKey) (*ReleaseCollector
 	return &ReleaseCollector{sharing: sharing, key: key, releases: make(map[NodeID]verifiedRelease)}, nil
 }
 
-// Add verifies holder's release with [OpenRelease] and stores its ciphertext. transcript must be the
-// one that the holder passed to [Share.SealRelease].
+// Add decrypts and verifies holder's release, but stores only its ciphertext. transcript is an opaque
+// byte string that identifies the release and its ceremony. It is bound into the encryption, so it must
+// be the one that the holder passed to [Share.SealRelease].
 //
 // If the release is rejected, the error names the holder and the collector is unchanged, so the
 // holder may try again. A second valid release from the same holder is rejected as [Duplicate].

@@ -51,8 +51,11 @@ func newSealedHeader(kind SealedKind, plan *Plan, dealer, holder NodeID) SealedS
 }
 
 // hpkeInfo returns the HPKE info, which binds the ciphertext to its header and its context, so that
-// it cannot be replayed elsewhere. contextHash is the hash of the dealing plan for a sub-share, and
-// the hash of the sharing for a release. transcript is the caller's description of the ceremony.
+// it cannot be replayed elsewhere.
+//
+// For a release, contextHash is the hash of the sharing. For a sub-share, it is the hash of the dealing
+// plan. transcript is an opaque byte string that identifies this transfer and its ceremony. The sender
+// and the recipient each build it themselves.
 //
 // The encoding is unambiguous because only its last field, the transcript, varies in length.
 func (s *SealedShare) hpkeInfo(contextHash Hash, transcript []byte) []byte {

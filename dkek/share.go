@@ -6,7 +6,8 @@ import (
 
 // A Share is one holder's share of the DKEK. It consists of one [SubShare] from each dealer of a
 // [Sharing], stored in locked memory. Every sub-share has been verified against its commitment, the
-// hash that its dealer published in the sharing.
+// hash that its dealer published in the sharing. [Sharing.Dealings] holds these commitments, in one
+// entry per dealer.
 //
 // Its methods are safe for concurrent use. Call [Share.Wipe] when it is no longer needed.
 type Share struct {
@@ -128,11 +129,12 @@ func (s *Share) SharingHash() Hash { return s.sharingHash }
 func (s *Share) Wipe() { s.data.Wipe() }
 
 // SealRelease encrypts the share to recipient, so that its holder can release it to another node.
-// transcript is the caller's description of the ceremony. It is bound into the encryption, so the
-// recipient must pass the same bytes to [OpenRelease].
+// transcript is an opaque byte string that identifies this release and its ceremony. It is bound into
+// the encryption, so the recipient must pass the same bytes to [OpenRelease].
 //
-// The release contains the sub-shares themselves and not a partial (see [ComputePartial]), so that
-// the recipient can verify them against their commitments.
+// The recipient ultimately needs the holder's partial, but a partial cannot be verified against the
+// commitments. The release therefore contains the sub-shares themselves, and the recipient computes the
+// partial (see [ComputePartial]).
 //
 // SealRelease does not check authorisation. The caller must first ensure that the ceremony is
 // approved and that the release has been recorded.

@@ -63,6 +63,7 @@ func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 		return nil, err
 	}
 
+	// A share consists of one sub-share per dealer, and sharing.Dealings has one entry per dealer.
 	sealedSize := len(sharing.Dealings)*subShareSize + secret.BoxOverhead
 	fileSize := shareFileHeaderSize + len(encodedSharing) + sealedSize + checksumSize
 	out := make([]byte, 0, fileSize)
@@ -97,7 +98,8 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	}
 
 	// Verify the checksum before the version and the length, so that a flipped bit in those fields is
-	// not reported as an unsupported format.
+	// not reported as an unsupported format. If the checksum is wrong, the header serves only to choose
+	// the most likely cause.
 	body, checksum := content[:len(content)-checksumSize], content[len(content)-checksumSize:]
 	declaredSize := binary.BigEndian.Uint32(content[shareFileSizeOffset:])
 	if actual := sha256.Sum256(body); !bytes.Equal(actual[:], checksum) {
@@ -172,6 +174,8 @@ func (f *ShareFile) CheckMatches(sharing *Sharing, holder NodeID) error {
 // damage. A file that was tampered with and given a new checksum produces the same error.
 func (f *ShareFile) Open(box *secret.Box) (*Share, error) {
 	const op = "open share file"
+	// secret.Take moves the plaintext into locked memory. In builds that support it, secret.Do wipes the
+	// temporary copies that the decryption leaves behind.
 	var data *Secret
 	secret.Do(func() {
 		if plaintext, err := box.Open(f.sealed, f.additionalData); err == nil {

@@ -12,6 +12,9 @@
 //	defer dealt.Wipe()
 //	sealed, err := dealt.SealFor(holder, holderKey, transcript)
 //
+// transcript is an opaque byte string that identifies the transfer and its ceremony. The holder needs the
+// same bytes to decrypt.
+//
 // Each dealer also publishes a [Dealing], which contains a commitment (a salted hash) for each
 // sub-share. [NewSharing] joins the dealings into a [Sharing]. Each holder decrypts its sub-shares
 // with [OpenSubShare], assembles them with [NewShare], and stores the result with [Share.SealAtRest].
@@ -113,9 +116,11 @@ func ParseKCV(text string) (KCV, error) {
 	return k, nil
 }
 
-// An Origin records how a DKEK came to be shared, and therefore who may have known it. A reshare
-// inherits the origin, with two exceptions: a threshold of 1 changes it to [Single], and a reshare
-// from external share files (see [Imported]) changes it to Imported, unless it is Single.
+// An Origin records how a DKEK came to be shared, and therefore who may have known it.
+//
+// A reshare normally inherits the origin. If its threshold is 1, the origin becomes [Single], and stays
+// so for the life of the DKEK. Any other origin becomes [Imported] if the reshare is dealt from share
+// files that people keep outside the cluster, instead of from the nodes' shares.
 type Origin string
 
 // The origins of a DKEK.
@@ -163,12 +168,13 @@ type Plan struct {
 	// when a new DKEK is generated.
 	KCV KCV `cbor:"9,keyasint"`
 
-	// Former identifies the DKEK that this DKEK replaced in a rekey. It is nil for the first DKEK of
-	// a cluster, and nodes leave it nil in an escrow. Each reshare carries it over from the previous plan.
+	// Former identifies the DKEK that this DKEK replaced in a rekey. Each reshare carries it over from the
+	// previous plan. It is nil for the first DKEK of a cluster, and nodes leave it nil in an escrow.
 	Former *Former `cbor:"10,keyasint,omitempty"`
 }
 
-// Former identifies a previous DKEK, which a rekey has replaced, and the last sharing of that DKEK.
+// Former identifies a DKEK that a rekey has replaced, and the last sharing of that DKEK. The holders
+// retain their shares of that sharing for a time, because keys may still be wrapped under the DKEK.
 type Former struct {
 	Epoch   uint64 `cbor:"1,keyasint"` // of the last sharing
 	Attempt uint64 `cbor:"2,keyasint"` // of the last sharing

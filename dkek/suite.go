@@ -114,8 +114,9 @@ func NewRecipientKey(suite Suite) (*RecipientKey, error) {
 		return nil, err
 	}
 
-	// An hpke.PrivateKey lives on the Go heap and cannot be wiped, so only its serialisation is
-	// retained. In builds that support it, secret.Do erases what crypto/hpke leaves behind.
+	// An hpke.PrivateKey lives on the Go heap and cannot be wiped. Only its serialisation, the seed, is
+	// therefore retained, and secret.Take moves that into locked memory. In builds that support it,
+	// secret.Do wipes the temporary copies that crypto/hpke leaves behind.
 	key := &RecipientKey{suite: suite}
 	secret.Do(func() {
 		var privateKey hpke.PrivateKey
@@ -174,8 +175,9 @@ func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
 		return nil, Wiped
 	}
 
-	// For a key in a token, k.seed is nil. k.seed.With then passes an empty seed, but still runs the
-	// function inside secret.Do, which in some builds wipes what the decryption leaves in memory.
+	// k.seed.With calls the function with the bytes of the seed. It does so inside secret.Do, which in
+	// some builds wipes what the decryption leaves in memory. A key in a token needs that wiping too, so
+	// it takes the same path. Its k.seed is nil, for which With passes an empty slice.
 	var plaintext *Secret
 	k.seed.With(func(seed []byte) {
 		privateKey := k.tokenKey

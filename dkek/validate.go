@@ -10,6 +10,12 @@ import (
 // the threshold. Each dealer publishes a [Dealing], and the plan and its dealings form a [Sharing]. The
 // Validate methods check one value for consistency. [Plan.Follows] and [Plan.FollowsTyped] check the
 // plan of a reshare against the sharing that it replaces.
+//
+// Many rules concern the plan's [Origin], which records who may have known the DKEK:
+//
+//   - [Dealt]: all holders generated the DKEK together, without any of them seeing it.
+//   - [Imported]: the DKEK was entered from share files that people keep outside the cluster.
+//   - [Single]: the DKEK has had a threshold of 1 at some time, so a single share revealed it.
 
 // HolderIndex returns the index of the node in p.Holders, or -1 if it is not a holder.
 func (p *Plan) HolderIndex(id NodeID) int { return indexOfNode(p.Holders, id) }
@@ -34,7 +40,7 @@ func (p *Plan) Validate() error {
 	}
 
 	// The first sharing of a DKEK generates or imports it. Every later one is dealt from an existing
-	// DKEK, whose check value is known.
+	// sharing, whose hash is p.Previous, so its check value is known in advance.
 	isFirstSharing := p.Previous == Hash{}
 	switch {
 	case p.Cluster == ClusterID{}:
@@ -130,10 +136,13 @@ func (p *Plan) checkDealersAreQuorum(planKind string, previous *Sharing) error {
 		return invalidPlanError(planKind, "%d dealers, wants %d", len(p.Dealers), old.Threshold)
 	}
 
-	// Compare node IDs and not fingerprints, because a node may have rotated its key since it received
-	// its share. The plan, which the operators approve, states each dealer's current key, and the
-	// caller checks those keys against the cluster's members. Impersonating a dealer gains nothing:
-	// that role receives no secrets, and a dealing that changes the DKEK also changes the check value.
+	// A node may have rotated its key since it received its share, so its fingerprint in p can differ
+	// from the one in previous. Only the node IDs are therefore compared. The dealers' current keys are
+	// checked elsewhere: the operators approve them with p, and the caller compares them with the keys
+	// of the cluster's members.
+	//
+	// Even a node that impersonated a dealer would gain nothing. A dealer receives no secrets. If it deals
+	// anything but the right partial, the result is another DKEK, which the check value exposes.
 	for _, dealer := range p.Dealers {
 		if old.HolderIndex(dealer.Node) < 0 {
 			return invalidPlanError(planKind, "dealer %v is not a holder of the sharing before it", dealer.Node)
@@ -146,8 +155,9 @@ func (p *Plan) checkDealersAreQuorum(planKind string, previous *Sharing) error {
 // the cluster. In such a reshare the dealers' secrets are entered ("typed in") from those files, instead
 // of being derived from shares of previous.
 //
-// It is like [Plan.Follows], with two differences. Any node may be a dealer, because the check value
-// will show whether the files contain the right DKEK. The origin changes as described at [Origin.Typed].
+// It is like [Plan.Follows], with two differences. First, any node may be a dealer, because the dealers
+// need no shares. The check value will show whether the files contain the right DKEK. Second, the origin
+// normally becomes [Imported] (see [Origin.Typed]).
 func (p *Plan) FollowsTyped(previous *Sharing, kcv KCV) error {
 	if err := p.checkSameDKEKAndOrigin("reshare", previous, kcv, previous.Plan.Origin.Typed()); err != nil {
 		return err

@@ -8,10 +8,11 @@ import (
 
 // CombineXORShares returns the XOR of shares, each of which must be [Size] bytes long.
 //
-// These are not Shamir shares, and do not come from a node's [ShareFile]. They come from the share
-// files of a DKEK that was created outside the cluster, and that is the XOR of all its shares. To import
-// that DKEK, each dealer combines the shares that were entered at its node and passes the result to
-// [Deal]. If all shares were entered at one node, the result is the DKEK itself.
+// It is used to import a DKEK that was created outside the cluster. Such a DKEK is the XOR of all its
+// shares, which people keep in files. These are not Shamir shares, and the files are unrelated to a
+// node's [ShareFile]. People enter the shares at one or more nodes, which act as the dealers. Each dealer
+// combines the shares that it was given and passes the result to [Deal]. If all shares were entered at
+// one node, the result is the DKEK itself.
 //
 // A repeated share would cancel itself out, and is rejected as [Duplicate]. An all-zero result is
 // rejected as [AllZero]. The caller must wipe the shares and the result.

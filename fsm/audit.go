@@ -43,7 +43,7 @@ func (r *AuditRecord) primaryKey() string { return uint64Key(r.Seq) }
 // byte, and the CBOR encoding of the record with Hash set to zero.
 func (r AuditRecord) Digest() dkek.Hash {
 	r.Hash = dkek.Hash{}
-	encoder, _ := cborModes()
+	encoder, _ := cborModes() // the second result is the decoder
 	buffer := bytes.NewBuffer(make([]byte, 0, 512))
 	buffer.WriteString("keycustodian v1 audit\x00")
 	if err := encoder.MarshalToBuffer(&r, buffer); err != nil {
@@ -55,7 +55,7 @@ func (r AuditRecord) Digest() dkek.Hash {
 // auditAttrsSince is the first command version in which audit records have attributes.
 const auditAttrsSince = 8
 
-// audit appends a record of the current command to the audit log. For example:
+// audit appends a record of the current command, the one that t is applying, to the audit log. For example:
 //
 //	t.audit("member remove", m.Name, reason, m.auditAttrs().with("reason", reason))
 //
@@ -77,13 +77,17 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 		return
 	}
 
-	// The attributes in common are repeated in each continuation record, so that a search for an actor,
-	// a key or a ceremony's requester finds those records too. Those in rest appear only once.
-	name, role := t.identify(t.command.Actor.Who) // Who is the requester's fingerprint
+	// Divide the attributes into two lists. The list common names the actor, the key and, in a record
+	// about a ceremony, whoever requested that ceremony. It is repeated in each continuation record, so
+	// that a search for one of those names finds the continuations too. The list rest is written once.
+	//
+	// Package subject defines the names of attributes and their encoding.
+	name, role := t.identify(t.command.Actor.Who) // the actor requested the command; Who is its fingerprint
 	common := newAttrs(subject.ActorName, name)
 	rest := make(auditAttrs, 0, 8).
 		with("actor_role", role).
 		with(subject.NodeName, t.nodeName(t.command.Actor.Node))
+	// If the actor is a login, add actor_subject and actor_workload, which identify the calling program.
 	rest = append(rest, t.command.Workload.auditAttrs("actor")...)
 	for _, attrs := range attrLists {
 		for _, attr := range attrs {
@@ -99,13 +103,14 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 	packed, rest := packAuditDetail(detail, common, rest, 0 /* minOthers */)
 	t.appendAuditRecord(action, target, packed)
 
-	// Each continuation record refers to the record that was just appended. It takes at least one of
-	// the remaining attributes, whatever its size, so that the loop terminates.
+	// Each continuation record refers to the record that was just appended, by its sequence number (now
+	// in t.nextMeta.AuditSeq) and its action. The action is written with dots, as in "key.create".
 	if len(rest) > 0 {
 		common = common.
 			with(subject.Continues, formatInt(t.nextMeta.AuditSeq)).
 			with(subject.Action, strings.ReplaceAll(action, " ", "."))
 	}
+	// Each continuation takes at least one attribute, whatever its size, so that the loop terminates.
 	for len(rest) > 0 {
 		packed, rest = packAuditDetail("", common, rest, 1 /* minOthers */)
 		t.appendAuditRecord("audit more", target, packed)
@@ -145,6 +150,9 @@ func packAuditDetail(text string, common, others auditAttrs, minOthers int) (str
 
 // appendAuditRecord appends a single record to the hash chain. If the table is full, it evicts the
 // oldest record.
+//
+// The end of the chain is tracked in t.nextMeta, the metadata of the state that this transaction
+// produces. Its fields AuditSeq and AuditHead are the sequence number and hash of the latest record.
 func (t *txn) appendAuditRecord(action, target, detail string) {
 	record := &AuditRecord{
 		Seq:      t.nextMeta.AuditSeq + 1,

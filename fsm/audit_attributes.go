@@ -169,7 +169,8 @@ func (c *Client) permissionAttrs() auditAttrs {
 	return attrs
 }
 
-// auditAttrs describes the client's identity, permissions, login settings and usage limits.
+// auditAttrs describes the client's identity, how it authenticates ("auth"), and its permissions, login
+// settings and usage limits.
 func (c *Client) auditAttrs() auditAttrs {
 	attrs := newAttrs("fingerprint", c.Fingerprint.String()).with("role", string(c.Role)).with("auth", string(c.Auth))
 	attrs = append(attrs, c.permissionAttrs()...)
@@ -187,14 +188,15 @@ func labelAttrs(labels []Label) (attrs auditAttrs) {
 	return attrs
 }
 
-// auditAttrs identifies the material of a key version, by the same fingerprint that appears in
-// requests to approve an operation with that version.
+// auditAttrs identifies the key material of one version of a key by its fingerprint, which for a key pair
+// is the hash of the public key. Approvers see the same fingerprint in a request to use that version.
 func (m *Material) auditAttrs() auditAttrs {
 	return newAttrs("key_fingerprint", m.Fingerprint().String())
 }
 
-// keyAttrs describes a key's settings and labels. The attribute only_for lists the clients to which
-// the key is restricted, if any.
+// keyAttrs describes a key's settings and labels. The attribute "copies" is omitted if the key follows
+// the cluster's policy. "legacy" marks a key that may use weak algorithms, such as SHA-1. "only_for"
+// lists the clients to which the key is restricted, if any.
 func (t *txn) keyAttrs(key *Key) auditAttrs {
 	attrs := newAttrs("usage", key.Usage.String()).
 		with("copies", valueIf(key.Policy.Copies != 0, formatInt(key.Policy.Copies))).
@@ -205,8 +207,9 @@ func (t *txn) keyAttrs(key *Key) auditAttrs {
 	return append(attrs, labelAttrs(key.Labels)...)
 }
 
-// changedVersionAttrs lists the versions of key whose state the current command has changed. There
-// is one attribute for each range of consecutive version numbers, such as "1-3".
+// changedVersionAttrs lists the versions of key whose state the current command has changed, for example
+// from enabled to disabled. There is one attribute for each range of consecutive version numbers, such
+// as "1-3".
 func (t *txn) changedVersionAttrs(key *Key) (attrs auditAttrs) {
 	var changed []uint64
 	for version := range t.Versions(key.ID) {
@@ -224,13 +227,16 @@ func (t *txn) changedVersionAttrs(key *Key) (attrs auditAttrs) {
 // requester's own approval is excluded.
 func (r KeyRule) auditAttrs() auditAttrs {
 	return newAttrs("rule_approvals", formatInt(r.Approvals)).
-		with("rule_approver", formatOperators(r.Named())...).
+		with("rule_approver", formatOperators(r.Named())...). // the operators and clients that the rule names
 		with("excludes_asker", valueIf(r.ExcludesAsker, "true"))
 }
 
-// auditAttrs describes the cluster's policy, except for Rebuilding and RequireAudit. No value is empty
-// (an empty p.Legacy is formatted as "[]"), so every policy yields the same names in the same order.
-// [txn.diffProposal] relies on that to compare two policies by index.
+// auditAttrs describes the cluster's policy, except for Rebuilding and RequireAudit, which
+// [txn.clusterAttrs] adds only if they are set.
+//
+// [txn.diffProposal] compares the attributes of two policies by index, so every policy must yield the
+// same names in the same order. No value may therefore be empty, because [auditAttrs.with] would omit its
+// attribute. Even an empty p.Legacy is formatted as "[]".
 func (p Policy) auditAttrs() auditAttrs {
 	return newAttrs("copies", formatInt(p.CopiesOrDefault())).
 		with("stale_for_ms", formatInt(p.StaleTime().Milliseconds())).
@@ -240,9 +246,12 @@ func (p Policy) auditAttrs() auditAttrs {
 		with("dual_control", strconv.FormatBool(p.DualControl))
 }
 
-// clusterAttrs describes the whole cluster: its operators, members and policy. If a cluster starts
-// at command version 1, the record of its creation has no attributes. To make up for that,
-// the record of each [VersionRaise] to [auditAttrsSince] or above includes this description.
+// clusterAttrs describes the whole cluster: its operators, members and policy. The description is
+// recorded when the cluster is created, recovered or restored.
+//
+// Audit records have attributes only from command version [auditAttrsSince] on, so the log of a cluster
+// that was created at a lower version starts without the description. It is therefore recorded again
+// whenever the command version is raised.
 func (t *txn) clusterAttrs() auditAttrs {
 	cluster := t.cluster()
 	attrs := newAttrs("command_version", formatInt(cluster.Version)).
@@ -268,6 +277,8 @@ func (t *txn) recoveryAttrs(statement *RecoverStatement, approvals []Approval) a
 		with("approved_by", t.formatSigners(approvals)...).
 		with("lost", t.formatNodes(statement.Lost...)...)
 	if terms := statement.Restore; terms != nil {
+		// terms.Backup is the hash of the backup file. It is zero if there is no such file, because the
+		// host program of embedded nodes was restored from a backup of its own.
 		attrs = attrs.with("backup", valueIf(terms.Backup != dkek.Hash{}, terms.Backup.String())).
 			with("entries_lost", formatInt(terms.Loses)).
 			with("back", t.formatNodes(terms.Back...)...)

@@ -76,6 +76,8 @@ func Seal(person dkek.Person, ceremonyID [16]byte, dealt *dkek.SubShares) ([]byt
 	if err != nil {
 		return nil, err
 	}
+	// The dealing plan identifies a person by a derived ID, which takes the place of a node ID.
+	// secret.Do calls its argument and, in builds that support it, wipes the temporary memory used.
 	var out bytes.Buffer
 	var encryptErr error
 	subShareErr := dealt.WithSubShare(person.Holder(ceremonyID).Node, func(sub []byte) {
@@ -138,6 +140,7 @@ func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Share, error) {
 			sub.Wipe()
 		}
 	}()
+	// A dealing holds the commitments of one dealer. f.Ciphertexts is in the same order as the dealings.
 	for i := range f.Sharing.Dealings {
 		dealing := &f.Sharing.Dealings[i]
 		plaintext := decryptSubShare(f.Ciphertexts[i], identities[identityIndex])
@@ -160,9 +163,10 @@ func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Share, error) {
 	return dkek.NewShare(f.Sharing, holder, subShares)
 }
 
-// decryptSubShare decrypts an age file into locked memory. If the file is invalid or its plaintext has
-// the wrong length, the result is nil or shorter than a sub-share. The caller must therefore verify the
-// result, and must also wipe it.
+// decryptSubShare decrypts an age file into locked memory. The caller must wipe the result.
+//
+// It normally returns nil if the file is invalid or its plaintext is too long. It can also return
+// fewer bytes than a sub-share has, so the caller must verify the result, as [dkek.NewSubShare] does.
 func decryptSubShare(ciphertext []byte, identity age.Identity) *dkek.Secret {
 	var plaintext *dkek.Secret
 	secret.Do(func() {
@@ -171,15 +175,16 @@ func decryptSubShare(ciphertext []byte, identity age.Identity) *dkek.Secret {
 			return
 		}
 
-		// The buffer is one byte longer than a sub-share, so that ReadFull reads to the end of the age
-		// file. A valid sub-share therefore results in io.ErrUnexpectedEOF.
+		// The buffer is one byte longer than a sub-share, so only an overlong plaintext can fill it. For a
+		// valid sub-share, ReadFull reaches the end of the age file first. Success is therefore indicated
+		// by io.ErrUnexpectedEOF, and not by a nil error.
 		buffer := make([]byte, subShareSize+1)
 		n, err := io.ReadFull(r, buffer)
 		if err != io.ErrUnexpectedEOF {
 			secret.Wipe(buffer)
 			return
 		}
-		plaintext = secret.Take(buffer[:n])
+		plaintext = secret.Take(buffer[:n]) // copies the bytes and wipes the original
 		secret.Wipe(buffer[n:])
 	})
 	return plaintext

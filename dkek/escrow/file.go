@@ -131,7 +131,7 @@ func (f *File) validate() error {
 		return fail("the cluster's name is longer than %d bytes", maxClusterNameLen)
 	case f.personIndex() < 0:
 		return fail("%.80q is not one of its people", f.PersonName)
-	case len(f.Ciphertexts) != len(f.Sharing.Dealings):
+	case len(f.Ciphertexts) != len(f.Sharing.Dealings): // a sharing has one dealing per dealer
 		return fail("%d ciphertexts of %d dealers", len(f.Ciphertexts), len(f.Sharing.Dealings))
 	case slices.ContainsFunc(f.Ciphertexts, func(c []byte) bool { return len(c) == 0 || len(c) > maxCiphertextSize }):
 		return fail("a ciphertext is empty or longer than %d bytes", maxCiphertextSize)
@@ -160,7 +160,8 @@ func Parse(data []byte) (*File, error) {
 	}
 
 	// Verify the checksum before the version and the length, so that a flipped bit in those fields is
-	// not reported as an unsupported format.
+	// not reported as an unsupported format. If the checksum is wrong, the header serves only to choose
+	// the most likely cause.
 	content, checksum := data[:len(data)-checksumSize], data[len(data)-checksumSize:]
 	declaredSize := binary.BigEndian.Uint32(data[fileSizeOffset:])
 	hasMagic := bytes.HasPrefix(data, []byte(fileMagic))
