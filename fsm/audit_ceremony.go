@@ -10,10 +10,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
-// This file describes ceremonies in the audit log. Since [auditAttrsSince], the record of each step
-// of a ceremony repeats the main points of its [CeremonyRequest] as name=value attributes, so that the
-// record can be understood on its own. [txn.ceremonyAttrs] builds the attributes that all ceremonies
-// have, and adds those of the ceremony's kind, for which it calls a function such as [txn.keyExportAttrs].
+// This file describes ceremonies in the audit log. Since command version [auditAttrsSince], the record
+// of each step of a ceremony repeats the main points of its [CeremonyRequest] as name=value attributes,
+// so that the record can be understood on its own. [txn.ceremonyAttrs] builds the attributes that all
+// ceremonies have. For those of the ceremony's kind, it calls a function such as [txn.keyExportAttrs].
+//
+// The method "with" appends an attribute, unless its value is "". Optional attributes therefore use
+// valueIf, which returns "" if its condition is false.
 //
 // The attributes are part of the replicated state, so their names, values and order must not change
 // (see [auditAttrs]). docs/reference/audit-records.md lists them.
@@ -39,6 +42,7 @@ func (t *txn) ceremonyAttrs(encodedReq []byte) auditAttrs {
 		with("ceremony_kind", req.Kind.String()).
 		with(subject.Requester, t.formatRequester(req)).
 		with(subject.Key, req.KeyName())
+	// If several programs share the requester's login, the request may name the one that made it.
 	attrs = append(attrs, req.workload().auditAttrs(subject.Requester)...)
 	if kindAttrs := req.Kind.spec().auditAttrs; kindAttrs != nil {
 		attrs = append(attrs, kindAttrs(t, req)...)
@@ -101,8 +105,9 @@ func (t *txn) formatRequester(req *CeremonyRequest) string {
 	return name + ":" // no operator has this name, so the fingerprint is left empty
 }
 
-// operatorSetRecordFor returns the operators and the policy under which a ceremony was opened, to
-// which req.Govern refers. If the state has no such record, it returns an empty one.
+// operatorSetRecordFor returns the operators and the policy that were current when a ceremony was
+// opened. The request refers to them in req.Govern, and TableGoverns holds their history. If the state
+// has no such record, the result is an empty one.
 func (t *txn) operatorSetRecordFor(req *CeremonyRequest) *OperatorSetRecord {
 	if record, ok := getRow[*OperatorSetRecord](&t.View, TableGoverns, uint64Key(req.Govern.Number)); ok {
 		return record
@@ -113,7 +118,6 @@ func (t *txn) operatorSetRecordFor(req *CeremonyRequest) *OperatorSetRecord {
 // auditAttrs describes the key operation for which approval is requested.
 func (u *KeyUse) auditAttrs() auditAttrs {
 	// The request names a single version (u.N), ranges of versions, or neither, which means all.
-	// An attribute whose value is "" is omitted, and valueIf returns "" if its condition is false.
 	versions := string(u.Ranges)
 	if u.N == 0 && u.Ranges == "" {
 		versions = "1-" + formatInt(u.Newest)
@@ -154,12 +158,12 @@ func (t *txn) permitAttrs(p *Permit) auditAttrs {
 		)
 	case p.Token != nil: // a join token
 		return attrs.with("token", p.Token.Name).with("lifetime_s", formatInt(p.Token.Seconds))
-	case p.Delete != nil:
+	case p.Delete != nil: // the deletion of a key, with a shorter waiting period than the policy's
 		return append(attrs.with(subject.Key, p.Delete.Name), p.Delete.auditAttrs()...)
-	case p.Remove != nil:
+	case p.Remove != nil: // the removal of a member
 		return attrs.with("member", t.formatNode(p.Remove.Node))
 	}
-	device := p.Device
+	device := p.Device // wiping a device, or deleting a quarantined object from it
 	return attrs.with("member", t.formatNode(device.Node)).
 		with("device_kind", device.Kind).
 		with("serial", device.Serial).
@@ -248,8 +252,9 @@ func (t *txn) ceremonyOpenAttrs(c *Ceremony, req *CeremonyRequest) auditAttrs {
 	attrs := newAttrs("expires", formatUnixMilli(req.Expires)).
 		with("approvals_needed", formatInt(t.Needed(c, req, operators)))
 
-	// The possible approvers are the operators and, in a ceremony about a key, the clients that its
-	// approval rule names. A signer who occurs in both groups is listed once.
+	// The possible approvers are the operators and, in a ceremony about a key, the clients that the key's
+	// approval rule names. A signer who occurs in both groups is listed once. Awaits selects the signers
+	// whose approval would count.
 	signers := withRuleClients(operators, t.RuleOf(req)).Operators
 	for i, signer := range signers {
 		if !signer.keyIsIn(signers[:i]) && t.Awaits(c, signer.Fingerprint()) {
@@ -277,9 +282,9 @@ func (t *txn) ceremonyOpenAttrs(c *Ceremony, req *CeremonyRequest) auditAttrs {
 		attrs = attrs.with("approved_in", req.Cites.Ceremony.String())
 	}
 
-	// A phrase in the request's reason can have the same effect as each of these flags (see
-	// [CeremonyRequest.AcceptsOutage]). Such a phrase must not set the attribute, because replaying
-	// the log of an earlier release would then produce different records.
+	// Requests from before these two flags existed express the same with a phrase in their reason, such
+	// as "[outage accepted]". Earlier releases wrote no attribute for such a phrase, and replaying their
+	// logs must produce the same records. The attributes therefore depend on the flags alone.
 	return attrs.with("accept_outage", valueIf(req.AcceptOutage, "true")).
 		with("allow_collection", valueIf(req.AllowCollection, "true"))
 }

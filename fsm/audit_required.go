@@ -1,11 +1,12 @@
 package fsm
 
 // Nodes send their audit records to external destinations, called sinks. If the cluster's policy
-// has [Policy.RequireAudit], a node on which no sink is configured as required refuses key operations
-// and audited changes, with the exceptions described at [IsProtective] and [OnlyEndsRequireAudit].
+// has [Policy.RequireAudit], each node must mark at least one sink as required in its configuration.
+// A node that does not do so refuses key operations and audited changes. The exceptions are described
+// at [IsProtective] and [OnlyEndsRequireAudit].
 //
-// Sinks are local settings, so each node enforces this for itself. The replicated state stores the
-// setting, and ensures that a [Proposal] cannot turn it off unnoticed.
+// Sinks are local settings, so each node enforces this for itself. The replicated state stores
+// RequireAudit, and ensures that a [Proposal] cannot turn it off unnoticed.
 
 // RequireAuditSince is the first command version that has [Policy.RequireAudit].
 const RequireAuditSince = 13

@@ -24,8 +24,9 @@ const (
 	backupFormat = 1
 )
 
-// A BackupStatement is the header of a backup file. The member that writes the file signs it in the
-// signature domain [DomainBackup]. Through Hash, the signature also covers the snapshot.
+// A BackupStatement is the header of a backup file. The member that writes the file signs it under
+// [DomainBackup], a label that distinguishes this signature from those for other purposes. Through
+// Hash, the signature also covers the snapshot.
 type BackupStatement struct {
 	Format      int            `cbor:"1,keyasint"` // version of the file format
 	Cluster     dkek.ClusterID `cbor:"2,keyasint"`
@@ -120,10 +121,12 @@ type BackupSummary struct {
 	BackupStatement
 	Sets []OperatorSet // see [Backup.Sets]
 
-	// State is the backup's state without the rows of keys, their versions and related data, request
-	// results, and audit records. Its digest and row counts are those of the complete state. Its
-	// [View.Census], which counts key versions by class, distinguishes only what a version's own row
-	// records, such as its state and DKEK, and not key types or the devices that hold a version.
+	// State is a part of the backup's state. It omits the keys with their versions and related rows, the
+	// stored results of requests, and the audit records. Its digest and row counts are nevertheless those
+	// of the complete state.
+	//
+	// [View.Census] still counts the omitted versions. It groups them only by what a version's own row
+	// records, such as its state and DKEK. It cannot group them by key type or by device.
 	State *View
 
 	// Versions is the number of key versions in each state of their life cycle, such as [Enabled].
@@ -141,9 +144,9 @@ func VerifyBackup(r io.Reader) (*BackupSummary, error) {
 // the caller must discard what they received if ScanBackup returns an error.
 func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*BackupSummary, error) {
 	countByState := map[VersionState]int{}
-	countByClass := map[VersionClass]int{}
+	countByClass := map[VersionClass]int{} // for the Census of BackupSummary.State
 	b, err := readBackup(r, func(r row) (skip bool) {
-		// The reader reuses the memory of r for the next row, so the callbacks receive copies.
+		// readBackup reuses the memory of r for the next row, so the callbacks receive copies.
 		switch r := r.(type) {
 		case *Version:
 			countByState[r.State]++
@@ -161,7 +164,7 @@ func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*Backu
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
-	b.Machine.State().versionCounts.byClass = countByClass // the reader did not count the skipped versions
+	b.Machine.State().versionCounts.byClass = countByClass // readBackup did not count the skipped versions
 	return &BackupSummary{
 		BackupStatement: b.BackupStatement,
 		Sets:            b.Sets,
@@ -267,8 +270,9 @@ func (b *Backup) verify(signed *Signed) error {
 		return fmt.Errorf("%w: %w", ErrBackup, err)
 	}
 
-	// The first set was created with the cluster and has no approvals. Each later set is derived from
-	// the request that its predecessor approved, because record.Set itself is not signed.
+	// The first operator set was created with the cluster, so it has no approvals to verify. In the later
+	// records, no operator has signed record.Set. The previous operators signed the request to change the
+	// set, so VerifyOperatorChange checks their approvals and returns the set that this request proposes.
 	for record := range view.OperatorChanges(0 /* from the first */) {
 		set := record.Set
 		if len(b.Sets) > 0 {

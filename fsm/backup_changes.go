@@ -16,8 +16,8 @@ import (
 // SignedChanges holds the changes that carry their own signatures, and can therefore be verified and
 // reapplied to an older backup by [Backup.WithSignedChanges].
 type SignedChanges struct {
-	// Governs lists changes of the operators and the policy, oldest first. Only the encoded request
-	// (Open) and the Approvals of each record are used.
+	// Governs lists changes of the operators and the policy, oldest first. Only two fields of each record
+	// are used: Open, which is the encoded ceremony request, and Approvals.
 	Governs []OperatorSetRecord `cbor:"1,keyasint,omitempty"`
 
 	// Rotations lists rotations of node keys, oldest first. Each is a [RotateStatement] that was
@@ -115,7 +115,7 @@ func (t *txn) tryReplayRotation(signed Signed) bool {
 func (t *txn) rotateMemberKey(m *Member, fingerprint dkek.Fingerprint, public []byte, signed Signed) {
 	updated := *m
 	updated.Public, updated.Fingerprint = public, fingerprint
-	updated.Former = m.Fingerprint
+	updated.Former = m.Fingerprint // commands that m proposed under its old key may still be in flight
 	t.putRow(&updated)
 	t.appendMemberChange(MemberChange{
 		Action:      MemberChangeRotate,
@@ -136,8 +136,9 @@ func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*Op
 		return nil, err
 	}
 
-	// req.Govern identifies the operator set that approved the request. If that set has already been
-	// replaced in this state, it must have been replaced by this very request.
+	// req.Govern identifies the operator set that approved the request. If the backup has a later set, it
+	// should already contain this change. The set that follows req.Govern must then have been installed by
+	// this very request. Otherwise the two histories have diverged.
 	if req.Govern.Number < t.cluster().Operators.Number {
 		for successor := range t.OperatorChanges(req.Govern.Number + 1) {
 			if !bytes.Equal(successor.Open, encodedReq) {
@@ -157,10 +158,13 @@ func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*Op
 		return nil, err
 	}
 	if req.Proposal.hasRequireAuditField() && t.clusterVersion() < RequireAuditSince {
-		// The backup predates the command version that has required auditing. Raise the version,
-		// or the restored cluster would refuse the proposal that turns the setting off again.
+		// The change uses Policy.RequireAudit, but the backup's command version predates that setting. At
+		// that version, the restored cluster would refuse any proposal to turn the setting off again, so
+		// the version is raised.
 		t.updateCluster(func(c *Cluster) { c.Version = RequireAuditSince })
-		t.backfillRemovedClients() // from the audit records, as the command VersionRaise does
+		// The new version also has a table of removed clients. Populate it from the audit records, as an
+		// ordinary upgrade does.
+		t.backfillRemovedClients()
 	}
 
 	set := t.cluster().Operators
@@ -196,18 +200,19 @@ func (t *txn) applyOperatorChange(encodedReq []byte, approvals []Approval) *Erro
 	t.auditOperatorChange(encodedReq, approvals)
 
 	if enablesDualControl {
-		t.onDualControlEnabled()
+		t.onDualControlEnabled() // revokes all join tokens and postpones pending deletions
 	}
 	t.removeOperatorKeyClients(proposal.Operators) // a key cannot be both a client's and an operator's
-	t.revokeOrphanedTokens()                       // the join tokens that removed operators created
+	t.revokeOrphanedTokens()                       // the join tokens whose creators are no longer operators
 	return nil
 }
 
 // WithoutClients returns a copy of the backup without the given clients, which were removed after
 // the backup was made. The audit records of the removals are attributed to restoringNode.
 //
-// From command version 13 on, the state remembers removed clients (see [RemovedClient]). The copy
-// then also records the removal of each given client that the backup does not contain.
+// From command version 13 on, the state remembers removed clients (see [RemovedClient]). A given
+// client may be missing from the backup, for example because it was added later. The copy then records
+// its removal all the same.
 func (b *Backup) WithoutClients(removed []dkek.Fingerprint, restoringNode dkek.NodeID) *Backup {
 	t := b.newTxnAs(restoringNode)
 	for _, fingerprint := range removed {

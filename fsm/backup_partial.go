@@ -16,9 +16,12 @@ import (
 // They select rows with a callback that returns true for the rows to skip. The callback sees the
 // rows table by table: first all keys, ordered by name, and later all versions, ordered by key ID.
 
-// ReadBackupPartial is like [ReadBackup], but leaves most keys in the file. It loads only those that
-// a restore may need to update: the versions that are deleted, are pending deletion or have a
-// [Version.Mark] (a tag left by the program that disabled them), and the keys of those versions.
+// ReadBackupPartial is like [ReadBackup], but leaves most keys in the file. It loads only the
+// versions that a restore may need to update, and the keys to which they belong. These versions are:
+//
+//   - those that are deleted or pending deletion (a restore can, for example, postpone a deletion);
+//   - those that have a [Version.Mark], because a restore clears it. A mark is a tag with which a
+//     client program recognises the versions that it has disabled.
 //
 // The row counts, the digest and the snapshots of the returned state are those of the complete
 // state. Writing a snapshot reads the omitted rows from file, which must therefore remain open, and
@@ -53,7 +56,7 @@ func ReadBackupPartial(file io.ReaderAt) (*Backup, error) {
 		}
 		b.Machine.view.Store(view.undoBackupDowngrade())
 	}
-	b.Machine.State().unloadedRows = backing
+	b.Machine.State().unloadedRows = backing // where a snapshot of this state finds the omitted rows
 	return b, nil
 }
 
@@ -83,16 +86,18 @@ func (s BackupStatement) snapshotIn(file io.ReaderAt, isOmitted func(row) bool) 
 // limit keeps the total time linear in the size of the file.
 const maxBackupParts = 16
 
-// Parts iterates over the keys of the backup in batches, in the order of their names. file must be
+// Parts iterates over the keys of the backup in parts, in the order of their names. file must be
 // the backup file from which s was read. The iteration ends after the first error.
 //
-// Each batch is a view that contains some of the keys, the rows that belong to those keys, and the
+// Each part is a view that contains some of the keys, the rows that belong to those keys, and the
 // issuer chains of all certificates. Approval rules are not included: they are in s.State. Before it
 // yields a view, Parts reads the whole file and checks it against the signed hash.
 //
 // A view has about versionsPerPart key versions, or more if there would otherwise be more than 16
 // views. If names are given, Parts yields a single view with just the keys of those names.
 func (s *BackupSummary) Parts(file io.ReaderAt, versionsPerPart int, names ...string) iter.Seq2[*View, error] {
+	// Convert versionsPerPart to a number of keys, using the average number of versions of a key. That
+	// number is raised if the named keys would not fit into one part, or there would be too many parts.
 	numKeys := s.State.Count(TableKeys)
 	versionsPerKey := max(1, s.State.Count(TableVersions)/max(1, numKeys))
 	minKeysPerPart := (numKeys + maxBackupParts - 1) / maxBackupParts
@@ -135,9 +140,9 @@ func (f *backupPartFilter) skip(r row) bool {
 	switch r := r.(type) {
 	case *Key:
 		f.selectIfWanted(r)
-	case *Schedule: // belongs to a key, but owningKeyID does not cover it
+	case *Schedule: // a key's rotation schedule, which owningKeyID does not cover
 		return !f.selected[r.Key]
-	case *IssuerChain: // can be shared by several keys
+	case *IssuerChain: // the CA certificates above a certificate; several keys can share them
 		return false
 	}
 	id, belongsToKey := owningKeyID(r)

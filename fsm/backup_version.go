@@ -5,13 +5,15 @@ import "github.com/keycustodian/keycustodian/dkek"
 // This file keeps backups readable by release 0.2.0 for as long as their content allows.
 //
 // When a cluster is upgraded from 0.2.0, its leader automatically raises the command version to 10
-// ([MaxAutoUpgradeVersion]), and the nodectl of 0.2.0 rejects a backup of that version. As long as
-// the state uses no feature of versions 7 to 10, and every member supports a version above 10, the
-// writer of a backup therefore labels it as version 6. The reader changes the version back to 10.
+// ([MaxAutoUpgradeVersion]), and the nodectl of 0.2.0 rejects a backup of that version. If the state
+// uses no feature of versions 7 to 10, the writer of a backup therefore relabels it as version 6. The
+// reader changes the version back to 10.
 //
-// The reader recognises a relabelled backup by its members: the cluster is at version 6 although
-// every member supports a version above 10. Release 0.3.0 and earlier, which do not relabel backups,
-// support at most version 10.
+// No flag tells the reader that a backup was relabelled. The reader infers it from the highest command
+// version that each member supports, which the state records. If all members support a version above
+// 10, the cluster would not have stayed at version 6. For this to work, the writer relabels a backup
+// only if its members meet that condition. Releases up to 0.3.0, which never relabel, support at most
+// version 10, so their own backups are left as they are.
 
 // backupCompatVersion is the highest command version that release 0.2.0 supports.
 const backupCompatVersion = 6
@@ -27,8 +29,8 @@ func (v *View) downgradeForBackup() *View {
 
 // undoBackupDowngrade reverses [View.downgradeForBackup] for a state that was read from a backup.
 //
-// It also raises the version of a cluster that really was at version 6 with all members upgraded.
-// The leader of such a cluster was about to do the same.
+// A backup may also have been made just after the last member was upgraded, while the cluster really
+// was at version 6. Its version is raised to 10 too, as the cluster's leader was about to do.
 func (v *View) undoBackupDowngrade() *View {
 	if v.atVersionWithUpgradedMembers(backupCompatVersion) {
 		return v.withCommandVersion(MaxAutoUpgradeVersion)
@@ -57,8 +59,10 @@ func (v *View) compatibleWithVersion6() bool {
 		_, err := parseCeremonyRequestAt(backupCompatVersion, encodedReq)
 		return err == nil
 	}
+	// Tables are numbered in the order of their introduction, and TableRules is the last one that version 6
+	// has. A later table is encoded only if it, or a table after it, contains rows.
 	if Table(v.meta.numEncodedTables()) > TableRules {
-		return false // a table that version 6 does not have contains rows
+		return false
 	}
 
 	// In each of these tables, the fields that were added after version 6 must be unset. A field named
@@ -75,10 +79,12 @@ func (v *View) compatibleWithVersion6() bool {
 		allRowsMatch(v, (*Version).compatibleWithVersion6)
 }
 
-// keysCompatibleWithVersion6 reports whether command version 6 supports the type of every key and the
-// numbering of its versions, which must run from 1 to at most [MaxVersionsPerKey] without gaps.
-// Reserved numbers, which rotations skip, are not supported either.
+// keysCompatibleWithVersion6 reports whether command version 6 supports every key. It must support the
+// key's type. The key's versions must be numbered from 1 to at most [MaxVersionsPerKey] without gaps,
+// and the key must not have reserved any version numbers for its rotations to skip.
 func (v *View) keysCompatibleWithVersion6() bool {
+	// A key without gaps has exactly key.Newest versions, and a key with gaps has fewer. Comparing the
+	// totals therefore finds any gap.
 	var versionsIfNoGaps uint64
 	for key := range scanRows[*Key](v, TableKeys, byPrimaryKey, "") {
 		if key.Reserved != 0 || key.Newest > MaxVersionsPerKey || KeyTypeSince(key.Type) > backupCompatVersion {

@@ -20,7 +20,8 @@ import (
 // A ceremony that only changes the replicated state, such as a change of operators, skips the last
 // two steps: its final approval enacts and closes it. One that permits a key operation, or a change
 // under dual control, is closed when that permission is used up. [ceremonyKindSpec] describes how the
-// kinds of ceremony differ.
+// kinds of ceremony differ. A ceremony is often called by its kind: "a create" is the ceremony that
+// creates the first DKEK, and "a reshare" one that replaces the shares.
 
 // An Outcome describes how a ceremony ended.
 type Outcome string
@@ -67,8 +68,9 @@ type Ceremony struct {
 	Approvals []Approval `cbor:"10,keyasint,omitempty"`
 	// Approved is the log index at which the ceremony became approved, or 0 if it has not.
 	Approved uint64 `cbor:"11,keyasint,omitempty"`
-	// Cited reports whether the ceremony inherited its approval from a parent ceremony. That is the
-	// case for a reshare that an approved provision announced as its [Successor].
+	// Cited reports whether the ceremony inherited its approval from a parent ceremony. A provision can
+	// announce a reshare that is to follow it (see [Successor]), so that the operators approve both at
+	// once. That reshare then "cites" the provision as its parent, and needs no approvals of its own.
 	Cited bool `cbor:"12,keyasint,omitempty"`
 	// Denials are the signatures against the request, made under [DomainDeny].
 	Denials []Approval `cbor:"13,keyasint,omitempty"`
@@ -86,9 +88,9 @@ type Ceremony struct {
 
 	// Recipients are the nodes that the request names to receive shares or imported keys.
 	Recipients []dkek.NodeID `cbor:"20,keyasint,omitempty"`
-	// Holders are, in a create or a reshare, the dealers and the holders of the new sharing. In an
-	// escrow, they are the dealers and the nodes that write the files. In other ceremonies, they are
-	// the nodes that may release shares.
+	// Holders are normally the nodes that may release shares. In a create or a reshare, the field lists
+	// the dealers and the holders of the new sharing. In an escrow, it lists the dealers and the nodes
+	// that write the files.
 	Holders []dkek.NodeID `cbor:"21,keyasint,omitempty"`
 
 	// Files holds a [FileStatement] for each file written in an escrow or an export of the DKEK.
@@ -107,8 +109,9 @@ func (*Ceremony) table() Table           { return TableCeremonies }
 func (c *Ceremony) primaryKey() string   { return string(c.ID[:]) }
 func (c *Ceremony) secondaryKey() string { return uint64Key(c.Opened) }
 
-// dependsOnNode reports whether the node is in c.Recipients or c.Holders, or has opened c and the
-// kind of c does not have outlivesOpener set. Such a node must not rotate its key while c is open.
+// dependsOnNode reports whether c relies on the current key of the given node, which therefore must
+// not rotate that key while c is open. A ceremony relies on its Recipients and Holders. Most kinds of
+// ceremony also rely on their opener.
 func (c *Ceremony) dependsOnNode(id dkek.NodeID) bool {
 	if c.Opener == id && !c.Kind.spec().outlivesOpener {
 		return true
@@ -124,10 +127,11 @@ func (c *Ceremony) Live(now int64) bool {
 
 // isEvictable reports whether c may be removed from the state at the log time now.
 //
-// A closed ceremony that has been approved or denied by anyone, or that inherited its approval, is
-// retained until it expires. Otherwise the same request could be opened again, or the parent's
-// approval could be inherited twice. Other closed ceremonies may be removed at once, because any
-// member can open and close any number of them.
+// Only a closed ceremony may be removed. Its row prevents the same request from being opened again,
+// and a parent's approval from being inherited twice. The row is therefore retained until the request
+// expires if anyone has approved or denied the ceremony, or if it inherited its approval. Other rows
+// may be removed at once, because a member could otherwise fill the state by opening and closing
+// ceremonies.
 func (c *Ceremony) isEvictable(now int64) bool {
 	signed := c.Cited || len(c.Approvals) > 0 || len(c.Denials) > 0
 	return c.Outcome != OutcomeOpen && (!signed || c.Expires < now)
@@ -177,6 +181,8 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(WrongState,
 			"%s has denied ceremony %v: to approve the same, open it again", signer.Name, c.ID)
 	}
+	// supportedSignature returns nil, which fails verification, if the signature is in a format that the
+	// cluster's command version does not allow yet.
 	if err := verifyMessage(signer.Public, DomainApproval, c.Open, t.supportedSignature(b.Approval)); err != nil {
 		return Value{}, err
 	}
@@ -184,6 +190,7 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
+	// If a key's approval rule alone decides, an approval that would not count under that rule is refused.
 	if err := t.checkApproverEligible(req, signer); err != nil {
 		return Value{}, err
 	}
@@ -198,6 +205,7 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 		newAttrs("approved_by", t.formatSigners(updated.Approvals)...).
 			with("approved", strconv.FormatBool(updated.Approved != 0)))
 
+	// A kind of ceremony that only changes the replicated state has an enact hook, which makes the change.
 	if enact := c.Kind.spec().enact; updated.Approved != 0 && enact != nil {
 		return Value{}, enact(t, req, &updated)
 	}
@@ -229,8 +237,9 @@ func (t *txn) checkOperatorsNotMembers(operators []Operator) *Error {
 }
 
 // removeOperatorKeyClients removes each client that has the same key as one of the operators.
-// The operator takes precedence, because a single malicious member can add a client, and could
-// otherwise use it to block a change that the operators have signed.
+//
+// One key cannot be both a client's and an operator's. Refusing the operator change instead would let
+// a single malicious member block it, by adding a client with a new operator's key.
 func (t *txn) removeOperatorKeyClients(operators []Operator) {
 	for _, operator := range operators {
 		if client, ok := t.Client(operator.Fingerprint()); ok {

@@ -16,13 +16,16 @@ import (
 // A ceremony needs either group or both, unless it is approved when it is opened (see [View.Needed]).
 // The approval of someone who is in both groups counts for both.
 //
-// In the functions below, rule is the approval rule that the request refers to, or nil.
+// In the functions below, set is the operator set, and rule is the approval rule that the request
+// refers to, or nil. The type [Operator] is just a name and a public key, so it also represents an
+// approver who is a client.
 
 // Requester returns the fingerprint of whoever requested the ceremony, or zero if r names nobody.
 //
 // A request for a key operation, a key export, a key import or a permit names the only caller who may
-// use the approval, and that caller is the requester. For other kinds, it is the operator in set whom
-// the opener named in r.Purpose. A remark, which is text in parentheses after the name, is ignored.
+// use the approval, and that caller is the requester. In other kinds, the member that opened the
+// ceremony can name an operator in r.Purpose, as in "asked for by alice". A remark in parentheses may
+// follow the name, and is ignored.
 func (r *CeremonyRequest) Requester(set OperatorSet) dkek.Fingerprint {
 	withoutRemark := *r
 	withoutRemark.Purpose = RequesterPurpose(marker.Requester(r.Purpose))
@@ -30,8 +33,8 @@ func (r *CeremonyRequest) Requester(set OperatorSet) dkek.Fingerprint {
 }
 
 // strictRequester is like [CeremonyRequest.Requester], except that a purpose with a remark names
-// nobody. Decisions about approvals must use this variant, so that existing log entries produce the
-// same results when they are replayed.
+// nobody. That is how existing log entries were applied, and replaying them must produce the same
+// results. Decisions about approvals must therefore use this variant.
 func (r *CeremonyRequest) strictRequester(set OperatorSet) dkek.Fingerprint {
 	if requester, ok := r.boundRequester(); ok {
 		return requester
@@ -45,12 +48,17 @@ func (r *CeremonyRequest) strictRequester(set OperatorSet) dkek.Fingerprint {
 // NeedsOperators reports whether the operators must approve r. If not, the approvers that rule names
 // decide alone.
 //
-// A rule that names clients as approvers decides alone only about cryptographic operations. People
-// who are not operators thus cannot, by themselves, enable or delete a key or replace its rule.
+// The operators must approve if no rule requires approvals, and always in some kinds of ceremony, such
+// as a key export. In the remaining cases, it depends on whom the rule names:
+//
+//   - If it names only operators, they decide alone.
+//   - If it names any clients, its approvers decide alone about cryptographic operations. To enable or
+//     delete the key, or to replace its rule, they also need the operators.
 func (r *CeremonyRequest) NeedsOperators(rule *RuleRecord) bool {
 	if !rule.RequiresApproval() || r.Kind.spec().alwaysNeedsOperators {
 		return true
 	}
+	// r either replaces the rule (r.Use is nil), or asks for the action in r.Use.
 	managesKey := r.Use == nil || r.Use.Action.Verb() == Manage
 	return len(rule.Rule.Clients) > 0 && managesKey
 }
@@ -102,7 +110,8 @@ func (r *CeremonyRequest) approvalGaps(
 	}
 	if rule.RequiresApproval() {
 		keyRule := rule.Rule
-		approvers := append(keyRule.Among(set), keyRule.Clients...) // its operators, then its clients
+		// Among returns those of the rule's operators who are still in set.
+		approvers := append(keyRule.Among(set), keyRule.Clients...)
 		approvers = r.filterExcludedRequester(set, keyRule, approvers)
 		approverGap = newApprovalGap(keyRule.Approvals, approvers, approvals)
 	}
@@ -114,11 +123,12 @@ func (r *CeremonyRequest) approvalGaps(
 func (r *CeremonyRequest) countMissingApprovals(set OperatorSet, rule *RuleRecord, approvals []Approval) int {
 	operatorGap, approverGap := r.approvalGaps(set, rule, approvals)
 
-	// overlap is the number of further approvals that can count for both groups.
+	// overlap is the number of further approvals that can count for both groups. If all of the rule's
+	// approvers are operators, each of their approvals does.
 	overlap := min(operatorGap.missing, approverGap.missing)
 	if overlap > 0 && rule.Rule.minVersion() >= ApproversSince {
-		// A rule needs that command version if it names clients or excludes the requester. There may
-		// then be too few candidates who are in both groups.
+		// The rule names clients or excludes the requester: these are the two features that require
+		// command version ApproversSince. There may then be too few candidates who are in both groups.
 		inBoth := 0
 		for _, candidate := range approverGap.candidates {
 			if candidate.keyIsIn(operatorGap.candidates) {
@@ -131,8 +141,8 @@ func (r *CeremonyRequest) countMissingApprovals(set OperatorSet, rule *RuleRecor
 }
 
 // Needed returns the total number of approvals that c needs, including those that it already has.
-// It assumes that the remaining ones come from the signers whose approvals count the most. req is the
-// request of c, and set is the operator set that req refers to.
+// It assumes that the remaining ones come, as far as possible, from signers who are in both groups.
+// req is the request of c, and set is the operator set that req refers to.
 func (v *View) Needed(c *Ceremony, req *CeremonyRequest, set OperatorSet) int {
 	rule := v.RuleOf(req)
 	switch {
@@ -141,7 +151,7 @@ func (v *View) Needed(c *Ceremony, req *CeremonyRequest, set OperatorSet) int {
 		return 0
 	case !rule.RequiresApproval():
 		return set.Approvals
-	case req.NeedsOperators(rule):
+	case req.NeedsOperators(rule): // both groups must approve
 		return max(set.Approvals, len(c.Approvals)+req.countMissingApprovals(set, rule, c.Approvals))
 	}
 	return rule.Rule.Approvals

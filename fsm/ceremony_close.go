@@ -9,10 +9,15 @@ import (
 
 // This file checks the outcome with which a member closes a ceremony, and applies its consequences.
 //
-// Most of the consequences concern sharings. A create or a reshare deals a new sharing, which is
-// "staged" once every holder has its share. Recipients then load shares into their devices and
-// report the resulting check value (KCV), either in the same ceremony or in a later drill. When a
-// ceremony succeeds and [txn.canActivateSharing] holds, the sharing becomes the current one.
+// Most of the consequences concern sharings. A create (the ceremony that creates the first DKEK) or a
+// reshare deals a new sharing, which is "staged" once every holder has its share. Each holder then
+// loads a threshold of the shares into a device and reports the resulting check value (KCV), either in
+// the same ceremony or in a later drill. These reports prove the sharing. When a ceremony succeeds and
+// [txn.canActivateSharing] holds, the sharing becomes the current one, and gets the status [SharingProven].
+//
+// The "recipients" of a ceremony are the nodes that receive shares in it. In a create or a reshare,
+// they are the holders of the new sharing. A ceremony's "source" is the existing sharing from which it
+// takes shares.
 
 // CeremonyClose is the command that closes a ceremony. The outcome must be one of these:
 //
@@ -21,8 +26,9 @@ import (
 //   - [OutcomeFailed] or [OutcomeLost], signed by a member for which [Ceremony.MayGiveUp] is true.
 //     While the ceremony's new sharing is staged, the signer must be a recipient.
 //
-// A key export is special: until it expires, it is closed as a success again each time the key is
-// fetched, so that every fetch is audited. The signer must propose such a repetition itself.
+// A key export is special, because the key can be fetched repeatedly until the ceremony expires. For
+// each fetch, a member sends this command again with [OutcomeSuccess], which adds an audit record.
+// Such a repeated command must be proposed by the member that signed it.
 type CeremonyClose struct {
 	Signed Signed `cbor:"1,keyasint"` // a [CloseStatement], signed under [DomainClose]
 }
@@ -66,8 +72,8 @@ func (cmd *CeremonyClose) apply(t *txn) (Value, *Error) {
 	}
 
 	if c.Outcome != OutcomeOpen {
-		// The key of a completed export is being fetched again. If any member could propose this,
-		// it could replay one signed statement to record any number of fetches.
+		// Only a key export gets here after it was closed: its key is being fetched again. If members other
+		// than the signer could propose this, they could replay the statement to record false fetches.
 		if err := t.requireNode(stmt.Node); err != nil { // the signer must be the proposer
 			return Value{}, err
 		}
@@ -100,8 +106,9 @@ func (t *txn) requireClosableCeremony(stmt *CloseStatement) (*Ceremony, *Error) 
 // kcvFailureDetail returns text to append to the detail of a failed create or rekey. It returns ""
 // for any other ceremony, and if no device has reported.
 //
-// The check value of a newly generated DKEK is fixed by the first report. If the ceremony then
-// fails, the first reporter or the member that gave up may have lied, so the text names both.
+// Nobody knows the check value of a newly generated DKEK in advance, so the first report defines it.
+// If another member then gives up, for example because its device shows a different value, either of
+// the two members may have lied. The text therefore names both.
 func (t *txn) kcvFailureDetail(c *Ceremony, gaveUp *Member) string {
 	sharing, err := t.sharingDealtBy(c)
 	if err != nil || len(c.Reports) == 0 {
@@ -206,7 +213,7 @@ func (t *txn) checkSuccessOutcome(c *Ceremony) *Error {
 }
 
 // checkSharingComplete is the success check of a create or a reshare. Every holder must have
-// acknowledged its share and reported, and the reports must prove the new sharing.
+// acknowledged its share and reported a check value, and the reports must prove the new sharing.
 func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 	sharing, err := t.sharingDealtBy(c)
 	if err != nil {
@@ -221,15 +228,17 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 			sharing.Plan.Epoch, sharing.Plan.Attempt)
 	}
 
-	// The reports of some holders can suffice as proof, but each holder must have sent its own. After
-	// a create, its own device must have the DKEK. After a reshare, it erases its old share only if it
-	// has itself reported on the new sharing.
+	// The reports of some holders can suffice as proof, but every holder must have reported anyway. In a
+	// create, the report shows that the holder's own device has the DKEK. In a reshare, a holder erases
+	// its old share only if it has itself reported on the new sharing.
 	reporters := c.reporters()
 	for _, id := range c.Recipients {
 		if !reporters[id] {
 			return refuse(WrongState, "node %v has not reported", id)
 		}
 	}
+
+	// If the sharing replaces or retires a DKEK, the state may have changed since that was found to be safe.
 	return t.checkRekeyActivation(sharing)
 }
 
@@ -273,8 +282,8 @@ func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, extraAt
 	}
 }
 
-// settleSharing activates or drops a sharing if the outcome of c calls for it. c has just been
-// closed, and either dealt the sharing or took shares from it.
+// settleSharing activates a sharing (makes it current) or drops it (abandons it) if the outcome of c
+// calls for that. c has just been closed, and either dealt the sharing or took shares from it.
 func (t *txn) settleSharing(c *Ceremony, sharing *SharingRow) {
 	if !c.Kind.dealsSharing() {
 		// A drill may have supplied the last report that a staged sharing was missing.
@@ -305,14 +314,17 @@ func (t *txn) canActivateSharing(s *SharingRow) bool {
 	return s.hasProvingReports() && s.allHoldersReported() && t.checkRekeyActivation(s) == nil
 }
 
-// makesReshareDue reports whether the closed ceremony c leaves released shares unaccounted for, so
-// that the operators should replace them. c either dealt the sharing or took shares from it.
+// makesReshareDue reports whether the operators should replace the shares because of the closed
+// ceremony c, which either dealt the sharing or took shares from it.
+//
+// If a ceremony ends unsuccessfully after holders have released shares, nobody knows what became of
+// those shares. A reshare makes them useless, because old shares cannot be combined with new ones.
 func (c *Ceremony) makesReshareDue(sharing *SharingRow) bool {
 	if !c.endedUnsuccessfully() || len(c.Releases) == 0 {
 		return false
 	}
-	// A reshare would not affect the shares of a DKEK that c itself was to introduce, or those of
-	// the former DKEK.
+	// A reshare replaces only the shares of the current DKEK. It does not help if the released shares
+	// belong to a new DKEK that c failed to introduce, or to the former DKEK that a rekey has replaced.
 	dealsNewDKEK := c.Kind == CeremonyCreate || (c.Kind.dealsSharing() && sharing.Plan.IsRekey())
 	return !dealsNewDKEK && sharing.Status != SharingFormer
 }
@@ -332,8 +344,12 @@ func (c *Ceremony) reshareDueReason() string {
 const carryReshareDueSince = 3
 
 // findReshareDueReason returns the value of [Cluster.ReshareDue] for a sharing that has just become
-// current. That is "", unless an unsuccessful ceremony released whole shares of this very sharing to
-// a node that did not report in that ceremony. Those shares are unaccounted for, and are now valid.
+// current. The result is normally "", because shares that were released from older sharings no longer
+// matter.
+//
+// However, holders also release shares of the new sharing before it is current, in order to prove it.
+// Such a ceremony may have ended unsuccessfully, without a report from the node that was to receive the
+// shares. Nobody knows what became of them, so the result names that ceremony.
 func (t *txn) findReshareDueReason(current *SharingRow) string {
 	if t.clusterVersion() < carryReshareDueSince {
 		return ""
@@ -368,8 +384,8 @@ func (t *txn) closeSupersededCeremonies(current *SharingRow) {
 			t.closeCeremony(c, OutcomeSuccess, "a drill has proven it")
 			continue
 		}
-		// A ceremony that already passes its success check needs no more shares. It is left for a member
-		// to close, provided that its source had been the current sharing and was not merely staged.
+		// A ceremony that already passes its success check needs no more shares, so it stays open for a
+		// member to close. It is still voided if its source never was the current sharing.
 		source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
 		wasCurrent := ok && (source.Status == SharingSuperseded || source.Status == SharingFormer)
 		if wasCurrent && t.checkSuccessOutcome(c) == nil {

@@ -13,13 +13,15 @@ import (
 const vetoOverrideSince = 7
 
 // RequesterPurpose returns the [CeremonyRequest.Purpose] with which a node records that it opened a
-// ceremony on behalf of the named caller. Since command version 7, an operator who is named in this way
-// can have one operator change open regardless of other operators' changes, and can withdraw it by
-// denying it.
+// ceremony on behalf of the named caller, such as "asked for by alice".
+//
+// Since command version 7, the name matters in an operator change, the ceremony that changes the
+// operators or the policy. Each operator can have one such ceremony open in their name, and can
+// withdraw it by denying it.
 func RequesterPurpose(name string) string { return marker.AskedForBy(name) }
 
 // requestingOperatorName returns the name of the operator who requested a ceremony, according to the
-// purpose that its opener wrote. It returns "" if [OperatorSet.findByPurpose] finds no current operator.
+// purpose that the opening member wrote. It returns "" if that purpose names no current operator.
 func (t *txn) requestingOperatorName(req *CeremonyRequest) string {
 	operator, _ := t.cluster().Operators.findByPurpose(req.Purpose)
 	return operator.Name
@@ -27,8 +29,8 @@ func (t *txn) requestingOperatorName(req *CeremonyRequest) string {
 
 // findByPurpose returns the operator whose [RequesterPurpose] is exactly purpose.
 //
-// A purpose to which the opener has appended a remark matches no operator. That must not change,
-// because existing log entries were applied in this way.
+// The opening member may append a remark in parentheses to the name. Such a purpose matches no operator.
+// That must not change, because existing log entries were applied in this way.
 func (s OperatorSet) findByPurpose(purpose string) (Operator, bool) {
 	for _, operator := range s.Operators {
 		if purpose == RequesterPurpose(operator.Name) {
@@ -70,7 +72,8 @@ func (cmd *CeremonyDeny) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	// c.Open is the encoded request.
+	// c.Open is the encoded request. supportedSignature returns nil, which fails verification, if the
+	// signature is in a format that the cluster's command version does not allow yet.
 	if err := verifyMessage(denier.Public, DomainDeny, c.Open, t.supportedSignature(cmd.Denial)); err != nil {
 		return Value{}, err
 	}
@@ -81,7 +84,8 @@ func (cmd *CeremonyDeny) apply(t *txn) (Value, *Error) {
 	updated := *c
 	updated.Denials = append(slices.Clone(c.Denials), cmd.Denial)
 	if cmd.Reason != "" && t.clusterVersion() >= ApproversSince {
-		// Objections[i] is the reason for Denials[i]. Earlier denials without a reason get "".
+		// The field Objections was introduced in command version ApproversSince. Objections[i] is the
+		// reason for Denials[i], so earlier denials without a reason get "".
 		updated.Objections = make([]string, len(updated.Denials))
 		copy(updated.Objections, c.Objections)
 		updated.Objections[len(c.Denials)] = cmd.Reason
@@ -123,16 +127,19 @@ func (t *txn) staysOpenAfterDenial(c *Ceremony, denier Operator) bool {
 		return false
 	}
 	set := t.cluster().Operators
-	// The second condition excludes a client whom the rule lists under the requesting operator's name.
+	// A key's approval rule may list a client who has the same name as the requesting operator. The name
+	// alone is therefore not enough, and the denier must also have an operator's key.
 	if t.requestingOperatorName(req) == denier.Name && denier.keyIsIn(set.Operators) {
 		return false // the requester withdraws the request
 	}
 
+	// signers is everyone who can sign: the operators and, in a ceremony about a key, its rule's approvers.
 	rule := t.RuleOf(req)
 	signers := set.Operators
 	if rule.RequiresApproval() {
 		signers = slices.Concat(signers, t.ApproversAt(rule.Rule, set, t.now))
 	}
+	// Two kinds of ceremony have this hook, one for each exception: removesOperator and removesApprover.
 	if overridesVeto := req.Kind.spec().overridesVeto; overridesVeto == nil || !overridesVeto(t, req, denier) {
 		return false
 	}
@@ -148,8 +155,8 @@ func (t *txn) staysOpenAfterDenial(c *Ceremony, denier Operator) bool {
 }
 
 // removesOperator reports whether an operator change omits the key of any current operator. It
-// ignores who denies the change, because the operator being removed may have stolen another
-// operator's key, and could veto the change with that.
+// ignores who denies the change. If only denials by the removed operator could be overridden, that
+// operator could still veto the change with a key stolen from another operator.
 func (t *txn) removesOperator(req *CeremonyRequest, _ Operator) bool {
 	current := t.cluster().Operators.Operators
 	return slices.ContainsFunc(current, func(op Operator) bool { return !op.keyIsIn(req.Proposal.Operators) })

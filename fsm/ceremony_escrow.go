@@ -11,13 +11,14 @@ import (
 // of nodes. Each person receives a file that is encrypted to their own key.
 //
 // The dealers are a threshold of the nodes that hold the current sharing, which is called the
-// escrow's source. After the approval:
+// escrow's source. [View.ProvenSharing] returns that sharing. After the approval:
 //
 //  1. Each dealer splits its partial into one sub-share for each person, and publishes its dealing
 //     (the commitments to those sub-shares) with a [DealingRecord].
-//  2. When all dealers have done so, each commits a [Release] and sends the encrypted sub-shares to
-//     the writers, the nodes that write the people's files.
-//  3. The writers record each file with a [FileWritten].
+//  2. When all dealers have done so, each commits a [Release] and sends the sub-shares to the writers,
+//     the nodes that write the people's files. Each sub-share is encrypted to its person's key.
+//  3. A writer puts a person's sub-shares, which together form that person's share, into one file. It
+//     records the file with a [FileWritten].
 //
 // No device proves these shares. They do not replace the current sharing, and get no [SharingRow].
 type Escrow struct {

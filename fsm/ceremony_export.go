@@ -12,14 +12,14 @@ import (
 // here means as many holders as the sharing's threshold, and not a Raft majority. Once the ceremony is
 // approved, each of them commits a [Release] to itself, writes its partial to a password-protected file
 // on its own host, and commits a [FileWritten]. The XOR of the partials is the DKEK. No share passes
-// from one node to another.
+// from one node to another, so the Release serves only to put the export of the partial on record.
 //
-// An [Escrow], which deals shares to people, records its files with the same command.
+// An [Escrow], which deals shares to people, also records its files with FileWritten.
 
 // prepareDKEKExport checks a request to export the DKEK, and sets c.Holders to its quorum. The request
 // must name the current sharing as its source, and no other export of the DKEK may be open.
 func (t *txn) prepareDKEKExport(req *CeremonyRequest, c *Ceremony) *Error {
-	current, ok := t.ProvenSharing()
+	current, ok := t.ProvenSharing() // the current sharing
 	if !ok || current.Ref() != req.Source {
 		return refuse(Conflict, "the Open's source is not the sharing in force")
 	}
@@ -102,7 +102,7 @@ func (cmd *FileWritten) apply(t *txn) (Value, *Error) {
 
 	switch recorded := c.FileBy(stmt.Node, stmt.Person); {
 	case recorded == stmt.FileHash:
-		return Value{}, nil
+		return Value{}, nil // the same file again
 	case recorded != dkek.Hash{}:
 		return Value{}, refuse(Exists,
 			"node %v has recorded another file in ceremony %v, with SHA-256 %v", stmt.Node, c.ID, recorded)

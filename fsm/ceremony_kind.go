@@ -5,7 +5,8 @@ import (
 	"slices"
 )
 
-// A CeremonyKind identifies what a ceremony does.
+// A CeremonyKind identifies what a ceremony does. Comments use the kinds as nouns: "a create" is a
+// ceremony of the kind [CeremonyCreate].
 type CeremonyKind uint8
 
 const (
@@ -72,16 +73,17 @@ type ceremonyKindSpec struct {
 	// approval rule. The rule's approvers are then required in addition to the operators.
 	alwaysNeedsOperators bool
 
-	// outlivesOpener is set if the ceremony can continue after the member that opened it has rotated
-	// its key or been removed. A kind that has an enact hook survives the removal in any case.
+	// outlivesOpener is set if the ceremony does not depend on the member that opened it. That member may
+	// then rotate its key while the ceremony is open, and its removal does not void the ceremony. (Nor
+	// does its removal void a ceremony that has an enact hook.)
 	outlivesOpener bool
 
 	// holdersMayGiveUp is set if the nodes in [Ceremony.Holders] have part of the ceremony only in
 	// memory, and may therefore close it as failed or lost. See [Ceremony.MayGiveUp].
 	holdersMayGiveUp bool
 
-	// separateQuotaSince is the first command version in which open ceremonies of the kind have a limit
-	// of their own, and do not count towards [MaxOpenCeremonies]. If it is 0, they count in every version.
+	// Most kinds share one limit on the number of open ceremonies, [MaxOpenCeremonies]. If
+	// separateQuotaSince is not 0, the kind instead has a limit of its own from that command version on.
 	separateQuotaSince uint64
 
 	// validate checks the form of the kind-specific fields at the given command version. It has no
@@ -111,9 +113,9 @@ type ceremonyKindSpec struct {
 	// onSuccess runs after the ceremony has been closed as a success.
 	onSuccess func(t *txn, c *Ceremony, detail string)
 
-	// retentionClass returns the class in which the ceremony competes for space when old ceremonies
-	// are evicted. If it is nil, the class depends only on whether the ceremony was approved
-	// (see [Ceremony.classByApproval]).
+	// retentionClass classifies the ceremony for the eviction of old ceremonies from the state, which
+	// groups them by who is able to create many of them. If the hook is nil, the class depends only on
+	// whether the ceremony was approved (see [Ceremony.classByApproval]).
 	retentionClass func(*Ceremony) retentionClass
 }
 
@@ -198,7 +200,7 @@ func init() {
 			name:                 "key-import",
 			minVersion:           PrivateImportSince,
 			requiredFields:       fieldKeyImport,
-			shareFlow:            flowToOneNode, // one recipient, which does not always need shares
+			shareFlow:            flowToOneNode, // some imports have this recipient, but release no shares
 			alwaysNeedsOperators: true,
 			validate:             (*CeremonyRequest).validateKeyImport,
 			prepare:              (*txn).prepareKeyImport,

@@ -9,11 +9,15 @@ import (
 )
 
 // This file opens ceremonies. It contains the checks that apply to every [CeremonyRequest], and the
-// prepare hooks (see [ceremonyKindSpec]) of a create, reshare, provision, drill and operator change.
+// "prepare hooks" of five kinds of ceremony: create (which creates the first DKEK), reshare, provision,
+// drill and operator change. A prepare hook performs the checks that are specific to its kind, and can
+// complete the new row (see [ceremonyKindSpec]).
 //
 // A request's Source is the existing sharing from which the ceremony takes shares, and its Plan
-// is the dealing plan of the new sharing. [View.ProvenSharing] returns the current sharing. In error
-// messages and field names, a request is called an "Open".
+// is the dealing plan of the new sharing. Its Govern identifies the operator set that is to approve it.
+// In error messages and field names, a request is called an "Open".
+//
+// The current sharing has the status [SharingProven], and [View.ProvenSharing] returns it.
 //
 // A [dkek.Holder] in a request identifies a node, whether or not it has a share. It consists of the
 // node's ID and the fingerprint of its node key, as [Member.Holder] returns them.
@@ -105,9 +109,12 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	if err := t.openCeremonyQuota().checkCapacity(); err != nil && !t.hasSeparateQuota(req.Kind) {
 		return err
 	}
+	// Some ceremonies, such as a key export, are not allowed while the cluster is being rebuilt.
 	if err := t.checkRebuildRestrictions(req); err != nil {
 		return err
 	}
+	// A request about a key must refer to the key's newest approval rule, and that rule must have enough
+	// approvers left.
 	return t.checkRequestAgainstRule(req)
 }
 
@@ -132,7 +139,8 @@ func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 	if err := req.Plan.Validate(); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
-	// If the DKEK is imported from share files, the dealers are the nodes that are given the files.
+	// Normally all holders deal, so that each contributes to the new DKEK. If the DKEK is instead imported
+	// from share files, the dealers are the nodes that are given the files.
 	if !slices.Equal(req.Plan.Dealers, req.Plan.Holders) && len(req.Files) == 0 {
 		return refuse(BadRequest, "the first sharing is dealt by all holders")
 	}
@@ -176,8 +184,11 @@ func (t *txn) prepareReshare(req *CeremonyRequest, c *Ceremony) *Error {
 }
 
 // parentMustSucceedSince is the first command version in which a provision must have succeeded
-// before its successor is opened. Otherwise the successor's new sharing could void the provision,
-// and nodes do not accept the approvals of a void ceremony.
+// before its successor, the reshare that inherits its approval, is opened.
+//
+// In earlier versions both can be open at once. If the reshare's new sharing then becomes current, it
+// voids the unfinished provision. Nodes do not accept the approvals of a void ceremony, so the reshare
+// loses the approval that it inherited.
 const parentMustSucceedSince = 3
 
 // checkParentProvision checks that the reshare req may inherit the approval of its parent, the
@@ -243,11 +254,12 @@ func (v *View) Successor(provision CeremonyID) *Ceremony {
 	return nil
 }
 
-// pendingSuccessorIncludes reports whether c is a provision whose successor has yet to be opened and
-// will make the given node a holder. The approval covers the holders' keys, so that node must not
-// rotate its key in the meantime.
+// pendingSuccessorIncludes reports whether c is a provision that has announced a reshare with the given
+// node as a holder, and that reshare has yet to be opened. The announcement names each holder's key. If
+// the node rotated its key now, the reshare would no longer match, so the caller refuses the rotation.
 func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
-	// Before parentMustSucceedSince, only a provision that has succeeded counts, and an open one does not.
+	// A provision that has succeeded counts. One that is still open counts only from command version
+	// parentMustSucceedSince on.
 	eligible := c.Outcome == OutcomeSuccess ||
 		(c.Outcome == OutcomeOpen && t.clusterVersion() >= parentMustSucceedSince)
 	if c.Kind != CeremonyProvision || !eligible || t.now > c.Expires {
@@ -261,6 +273,7 @@ func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
 		return false
 	}
 	current, ok := t.ProvenSharing()
+	// The announcement is obsolete if the provision's source is no longer the current sharing.
 	return ok && current.Ref() == req.Source && !t.hasSuccessor(c.ID)
 }
 
@@ -272,8 +285,9 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 	if plan.Cluster != cluster.ID {
 		return refuse(Conflict, "plan of another cluster")
 	}
-	// Opening a ceremony needs no approval. If a dealing plan could skip epochs or attempts, a single
-	// request could use up all remaining numbers.
+	// cluster.Epoch and cluster.Attempt are the numbers of the most recently started sharing, and the plan
+	// must follow them directly. Opening a ceremony needs no approval, so if a plan could skip numbers, a
+	// single member could use up all remaining ones with one request.
 	isNextAttempt := plan.Epoch == cluster.Epoch && plan.Attempt == cluster.Attempt+1
 	isNextEpoch := plan.Epoch == cluster.Epoch+1 && plan.Attempt == 1
 	if !isNextAttempt && !isNextEpoch {
@@ -314,7 +328,7 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 }
 
 // prepareProvisionOrDrill checks a request that sends shares to a single recipient, and sets
-// c.Holders to the holders of its source. It also serves key imports that need shares.
+// c.Holders to the holders of its source. A key import calls it too if its recipient needs shares.
 func (t *txn) prepareProvisionOrDrill(req *CeremonyRequest, c *Ceremony) *Error {
 	source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
 	if !ok || !source.matchesSourceRef(req.Source) {
@@ -404,6 +418,7 @@ func (t *txn) checkOperatorChangeRequest(req *CeremonyRequest, _ *Ceremony) *Err
 	if err := req.Proposal.Policy.validate(); err != nil {
 		return err
 	}
+	// A proposal that turns off dual control or required auditing must confirm this with a separate flag.
 	if err := t.checkEndsDualControl(req.Proposal); err != nil {
 		return err
 	}
@@ -427,9 +442,10 @@ func (t *txn) checkOperatorChangeRequest(req *CeremonyRequest, _ *Ceremony) *Err
 
 // blocksOperatorChange reports whether the open operator change other prevents req from being opened.
 //
-// Since [vetoOverrideSince], each operator may have one change open, and all other callers together
-// may have one. The first change to be approved voids the rest. In earlier command versions, only
-// one change may be open at all.
+// Before command version [vetoOverrideSince], only one change may be open at all, so an operator can
+// block their own removal by leaving a change open. From that version on, each operator may have one
+// change open. Requests that name no operator all have the name "", so only one of them may be open.
+// The first change to be approved voids the rest.
 func (t *txn) blocksOperatorChange(other *Ceremony, req *CeremonyRequest) bool {
 	otherReq, err := parseCeremonyRequest(other.Open)
 	if err != nil || t.clusterVersion() < vetoOverrideSince {

@@ -17,8 +17,9 @@ const CeremonyRequestFormat = 1
 // A request is encoded once. Those exact bytes are signed, stored and hashed, so a decoded request
 // must not be re-encoded for any of these purposes.
 //
-// Most of the fields after Govern belong to particular kinds of ceremony, and must be zero in the
-// others. The versions mentioned below are command versions.
+// The fields up to Govern apply to every kind of ceremony. Each later field applies to the kinds that
+// its comment describes. A kind is used as a noun: "a create" creates the first DKEK, and "a rewrap"
+// wraps the keys under the new DKEK after a rekey. The versions mentioned below are command versions.
 type CeremonyRequest struct {
 	Format      int            `cbor:"1,keyasint"` // must be CeremonyRequestFormat
 	Cluster     dkek.ClusterID `cbor:"2,keyasint"`
@@ -62,7 +63,8 @@ type CeremonyRequest struct {
 	// files, and the DKEK is the XOR of what all dealers deal. Since version 2.
 	Files []int `cbor:"18,keyasint,omitempty"`
 	// Quorum lists the holders that each write their partial to a file in an export of the DKEK. It
-	// has as many entries as the threshold of Source, in ascending order. Since version 2.
+	// is not a Raft majority: it has as many entries as the threshold of Source, in ascending order.
+	// Since version 2.
 	Quorum []dkek.NodeID `cbor:"19,keyasint,omitempty"`
 	// Export identifies the wrapped key in a key export. Since version 2.
 	Export *KeyExport `cbor:"20,keyasint,omitempty"`
@@ -87,15 +89,16 @@ type CeremonyRequest struct {
 	// Rewrap identifies the sharing of the former DKEK in a rewrap, and the recipient that writes
 	// the new wrapped keys. Since version 10.
 	Rewrap *RewrapTerms `cbor:"28,keyasint,omitempty"`
-	// KeyPolicy holds the old and new settings of a key, its allowed clients and its number of copies,
-	// in a [CeremonyKeyPolicy]. Since version 11.
+	// KeyPolicy holds the old and new policy of a key in a [CeremonyKeyPolicy]. That policy specifies
+	// the key's allowed clients and its number of copies. Since version 11.
 	KeyPolicy *KeyPolicyChange `cbor:"29,keyasint,omitempty"`
 
-	// AcceptOutage may be set in a provision, or in a reshare that deals a new DKEK. Read it through
-	// [CeremonyRequest.AcceptsOutage], which explains it. Since version 12.
+	// AcceptOutage allows keys to become temporarily unavailable during a rekey. It may be set in a
+	// provision, or in a reshare that deals a new DKEK. Read it through [CeremonyRequest.AcceptsOutage],
+	// because older requests express it in Reason. Since version 12.
 	AcceptOutage bool `cbor:"30,keyasint,omitempty"`
-	// AllowCollection may be set in an escrow. Read it through [CeremonyRequest.AllowsCollection],
-	// which explains it. Since version 12.
+	// AllowCollection allows operators to download the files of an escrow through a node's API. Read it
+	// through [CeremonyRequest.AllowsCollection], for the same reason. Since version 12.
 	AllowCollection bool `cbor:"31,keyasint,omitempty"`
 }
 
@@ -121,7 +124,9 @@ const (
 	fieldAllowCollection
 )
 
-// kindSpecificFields describes the fields in a [requestFieldSet].
+// kindSpecificFields describes the fields in a [requestFieldSet]. Each kind of ceremony requires some
+// of them, allows some, and forbids the rest (see [ceremonyKindSpec]). Source, Recipients, Files, Rule
+// and Retire are not in the table, because [CeremonyRequest.validate] checks them separately.
 //
 // Validation visits the entries in order and returns the first error.
 var kindSpecificFields = []struct {
@@ -129,7 +134,7 @@ var kindSpecificFields = []struct {
 	minVersion uint64 // the command version that introduced the field
 	isSet      func(*CeremonyRequest) bool
 
-	// keyName returns the field's value for [CeremonyRequest.KeyName], or "" if it provides none.
+	// keyName returns the name of the key whose approval rule applies, or "" if the field names none.
 	// It may be called only if the field is set.
 	keyName func(*CeremonyRequest) string
 
@@ -140,7 +145,8 @@ var kindSpecificFields = []struct {
 	// message is the error text for a request in which the field is missing or not allowed.
 	message string
 
-	// validate, if not nil, is a further check. It runs even if the field is not set.
+	// validate, if not nil, is a further check. It runs even if the field is not set, and can
+	// involve other fields.
 	validate func(*CeremonyRequest) *Error
 }{
 	{
@@ -191,7 +197,8 @@ var kindSpecificFields = []struct {
 		keyName:    noKeyName,
 		requester:  noRequester,
 		message:    "a quorum belongs to export, and only there",
-		validate:   (*CeremonyRequest).validateNoFileRecipients,
+		// A DKEK export writes files, and so must name no Recipients. This check also covers an escrow.
+		validate: (*CeremonyRequest).validateNoFileRecipients,
 	},
 	{
 		field:      fieldEscrow,

@@ -19,8 +19,9 @@ func (r *CeremonyRequest) AcceptsOutage() bool { return r.AcceptOutage || marker
 // AllowsCollection reports whether the operators who requested or approved an escrow may collect its
 // files, that is, download them through a node's API. Otherwise the files stay on the nodes' hosts.
 //
-// The marker is "[plan ID step N]", which identifies the escrow as a step in a signed list of steps.
-// The operator's program that runs such a plan downloads the files itself.
+// The marker is "[plan ID step N]". It shows that the escrow is one step of a plan, a signed list of
+// steps. This implies collection, because the program with which an operator runs a plan downloads the
+// files itself.
 func (r *CeremonyRequest) AllowsCollection() bool {
 	return r.AllowCollection || (r.Kind == CeremonyEscrow && marker.HasStep(r.Reason))
 }
