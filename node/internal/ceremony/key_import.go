@@ -30,8 +30,8 @@ import (
 //  3. Once the ceremony is approved, the recipient decrypts the keys, wraps them under the DKEK and
 //     commits the wrapped keys. See [runner.stepKeyImport].
 //
-// A software device can wrap a plaintext key itself. For any other device, the recipient gathers
-// shares and combines the DKEK in its own memory.
+// A software device can wrap a plaintext key itself. For any other device, the recipient gathers shares,
+// combines the DKEK in the memory of its own process (the host), and wraps the keys there.
 
 // MethodImportKeys is the peer call that delivers the encrypted keys of an import to its recipient.
 const MethodImportKeys = "ceremony.keys"
@@ -73,16 +73,18 @@ type wrappedKey struct {
 
 // OpenKeyImport opens a ceremony in which recipient imports the private keys that terms describes.
 //
-// If the recipient has a software device, no shares are needed, and OpenKeyImport sets terms.Alone
-// to indicate whether the import can proceed without approvals. Otherwise it fails unless enough
-// holders can release their shares.
+// If the recipient has a software device, no shares are needed. One operator may then import the keys
+// without approvals, unless dual control or the key's approval rule applies. OpenKeyImport records in
+// terms.Alone whether that is allowed.
+//
+// For any other device, OpenKeyImport fails unless enough holders can release their shares.
 func (m *Manager) OpenKeyImport(
 	ctx context.Context, recipient *fsm.Member, terms *fsm.ImportTerms, options Options,
 ) (*Info, error) {
 	options.Node = recipient.ID
 	fill := func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		request.Import = terms
-		request.Rule = view.Rule(terms.Name).Ref()
+		request.Rule = view.Rule(terms.Name).Ref() // the approval rule for the key's name, if any
 		if devicekind.Named(recipient.Device.Kind).Software {
 			terms.Alone = view.ImportsAlone(terms.Name)
 			return nil
@@ -121,7 +123,7 @@ func (m *Manager) SendImportKeys(ctx context.Context, id fsm.CeremonyID, encrypt
 		return err
 	}
 	err = m.callMember(ctx, recipient, MethodImportKeys, call, new(local.Empty))
-	if err != nil && ctx.Err() == nil && !local.IsPeerResponse(err) {
+	if err != nil && ctx.Err() == nil && !local.IsPeerResponse(err) { // the recipient is unreachable
 		return local.NoResponseError(view, recipient, false /* hasSideEffects */, err)
 	}
 	return err
@@ -224,8 +226,9 @@ func (r *runner) stepKeyImport(
 	}
 
 	if state.wrapped == nil && r.manager.recipientKeyFor(r.id) == nil {
-		// This node was restarted and has lost the keys. The ceremony can still succeed if all of
-		// them were committed before the restart.
+		// The keys are not wrapped yet, and the key that decrypts them is gone, so this node was
+		// restarted. The ceremony can still succeed if all keys were committed before the restart. If any
+		// are left, confirmKeyLost normally returns [ErrLost], which closes the ceremony as lost.
 		if view, err = r.node.LatestView(ctx); err != nil {
 			return err
 		}
@@ -274,7 +277,7 @@ func (r *runner) wrapImportKeys(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
 ) (wrapped []wrappedKey, err error) {
 	encrypted := r.manager.encryptedImportKeysFor(r.id)
-	if row.Approved == 0 || encrypted == nil {
+	if row.Approved == 0 || encrypted == nil { // Approved is a log index, or 0 before the approval
 		r.setActivity("waiting for approvals, and for the keys")
 		return nil, nil
 	}
@@ -282,7 +285,8 @@ func (r *runner) wrapImportKeys(
 	if err := r.manager.keyImporter.CheckImportApprovals(view, row, request.Import); err != nil {
 		return nil, abortIfPermanent(err)
 	}
-	// An import that is marked Alone needs no approvals, and uses no shares.
+	// An import that is marked Alone needs no approvals, so verified stays nil. It is used only to gather
+	// shares, which such an import does not do.
 	var verified *approval.VerifiedCeremony
 	if !request.Import.Alone {
 		if verified, err = r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id); err != nil {
@@ -304,6 +308,7 @@ func (r *runner) wrapInDeviceOrHost(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
 	verified *approval.VerifiedCeremony, encrypted []byte,
 ) (wrapped []wrappedKey, err error) {
+	// Choose a format of wrapped key that this node's device supports.
 	blobKind := device.BlobKindForPlaintext(r.manager.device.Capabilities().BlobKinds)
 	if request.Source == (fsm.SharingRef{}) {
 		wrap := func(key keyblob.PrivateKey) ([]byte, error) { return r.manager.device.WrapPlain(ctx, key, blobKind) }
@@ -314,6 +319,7 @@ func (r *runner) wrapInDeviceOrHost(
 	if err := r.checkTargetDevice(ctx, request); err != nil {
 		return nil, err
 	}
+	// wrapper holds the wrapping keys that withGatheredDKEK derives from the DKEK.
 	wrapInHost := func(wrapper *keyblob.Keys, _ []dkek.NodeID) (err error) {
 		wrap := wrapper.Wrap
 		if blobKind == hsm.BlobPKCS11 {

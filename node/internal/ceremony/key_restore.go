@@ -17,9 +17,12 @@ import (
 // they also restore keys, which means that they unwrap the cluster's wrapped keys in the scratch
 // device and use them. This file contains those tests.
 //
-// The tests distinguish two kinds of failure. If the device rejects a key ([device.IsKeyRejected]),
-// a retry would not help, and a test may make the ceremony fail with an [approval.AbortError]. If
-// the device itself malfunctions, the test returns an ordinary error, and the step is retried.
+// The tests distinguish two kinds of failure. If the device rejects a key ([device.IsKeyRejected]), a
+// retry would not help, and a test may make the ceremony fail with an [approval.AbortError]. If the
+// device itself malfunctions, the test returns an ordinary error, and the step is retried.
+//
+// Only live key versions are tested. A version is live until its destruction begins, even if it is
+// disabled.
 
 // A keyTest restores keys in a scratch device that has reported the expected check value. It returns
 // a summary for the operators, which may be empty.
@@ -28,9 +31,10 @@ type keyTest func(ctx context.Context, d *scratchDevice, view *fsm.View) (string
 // restoreAnyKey is a [keyTest] that passes as soon as one key is restored, as evidence that the
 // device has the right DKEK. It also passes if no live key version is wrapped under that DKEK.
 //
-// The test is needed if the shares may come from share files. The check value has only 64 bits, so a
-// person who enters such files, and who may know the DKEK, could search for a different DKEK with the
-// same check value.
+// The test is needed if the shares may have been dealt from share files, the parts of a DKEK that people
+// keep outside the cluster. Whoever enters those files may know the DKEK. The check value has only 64
+// bits, so that person could search for a different DKEK with the same check value, and enter that one
+// instead.
 //
 // A key that cannot be restored proves nothing, because a single malicious member can commit bogus
 // keys. The test therefore continues with the next key, and aborts the ceremony only if none is restored.
@@ -40,8 +44,13 @@ func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (strin
 		return "", err
 	}
 
-	// A bogus key could also be wrapped under the attacker's DKEK, and would then pass. If the node's
-	// own device has the real DKEK and supports some of the keys, count only those that it accepts too.
+	// An attacker who has entered a different DKEK could also commit a bogus key that is wrapped under
+	// it, and the scratch device would restore that key. A device with the real DKEK would reject it. So
+	// if possible, each version is first loaded into the node's own device, and is skipped if that device
+	// rejects it.
+	//
+	// canCrossCheck is true if the node's own device has a DKEK with this check value and supports some
+	// of the versions. FilterHoldable then returns only those versions.
 	versions, canCrossCheck := d.manager.ownDevice.FilterHoldable(ctx, view, d.kcv, versions)
 	for version := range device.LookupVersions(view, versions) {
 		if canCrossCheck {
@@ -141,6 +150,8 @@ func (d *scratchDevice) describeUntestableVersions(view *fsm.View) (suffix strin
 	if underOtherDKEK > 0 {
 		suffix += fmt.Sprintf(", %d versions are not wrapped under this DKEK yet", underOtherDKEK)
 	}
+	// unloadable includes the versions under another DKEK. The rest are those that the device does not
+	// support.
 	if unsupported := unloadable - underOtherDKEK; unsupported > 0 {
 		suffix += fmt.Sprintf(
 			", %d versions are of types, or wrapped in ways, that this device does not do", unsupported)
@@ -175,14 +186,16 @@ func (d *scratchDevice) restoreVersion(ctx context.Context, view *fsm.View, vers
 	if err != nil {
 		return err
 	}
-	// The key is loaded into d.Token. The node's own device supplies only its record of rejected PINs.
+	// Although this is a method of the node's own device, the key is loaded into the scratch device,
+	// d.Token. The own device only supplies its record of rejected PINs.
 	return d.manager.ownDevice.ProveInScratch(ctx, d.Token, d.kcv, key, version, public)
 }
 
 // countNotWrappedUnder returns the number of live key versions that have no blob under the DKEK with
 // the given check value.
 func countNotWrappedUnder(view *fsm.View, kcv dkek.KCV) (count int) {
-	for class, n := range view.Census() { // n versions have the properties in class
+	// Census groups the versions into classes with the same properties, and yields the size of each.
+	for class, n := range view.Census() {
 		if class.State.Live() && !class.Under(kcv) {
 			count += n
 		}

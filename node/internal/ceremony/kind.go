@@ -9,8 +9,8 @@ import (
 
 // A kindSpec describes what a node does in one kind of ceremony. Every field is optional.
 type kindSpec struct {
-	// step performs this node's next step. It is nil if the nodes have no work to do, because the
-	// ceremony ends with its final approval, or when the permission that it grants is used.
+	// step performs this node's next step. It is nil if the nodes have no work to do. Such a ceremony
+	// ends with its final approval, or when the permission that it grants is used.
 	step stepFunc
 
 	// destination is where the recipients put the secrets that they receive. It is zero if the
@@ -20,7 +20,8 @@ type kindSpec struct {
 	// singleRecipient is true if the only recipient is the node that [Options.Node] selects.
 	singleRecipient bool
 
-	// listSteps calls add for each task that a node has to perform.
+	// listSteps calls add for each task that is shown in the ceremony's progress. It is nil if step is
+	// nil.
 	listSteps func(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc)
 
 	// progress summarises how far an approved ceremony has got, according to the replicated state.
@@ -137,11 +138,11 @@ func ProvisionsDevices(kind fsm.CeremonyKind) bool {
 	return kindSpecs[kind].destination == intoOwnDevice
 }
 
-// MayEndDrill reports whether a scheduled drill must wait for an open ceremony of the given kind,
-// because that ceremony, or a reshare that follows it, could void the drill.
+// MayEndDrill reports whether a ceremony of the given kind could void an open drill, either by itself or
+// through a reshare that follows it. A scheduled drill is not opened while such a ceremony is open.
 func MayEndDrill(kind fsm.CeremonyKind) bool { return kindSpecs[kind].mayEndDrill }
 
-// IsClientRequest reports whether a kind of ceremony is the approval of a key operation or a permit,
-// which a client's request can open. Such ceremonies have their own quotas, so the scheduling of drills
-// does not count them towards [fsm.MaxOpenCeremonies].
+// IsClientRequest reports whether a client's request can open a ceremony of the given kind. There are two
+// such kinds: the approval of a key operation, and a permit. They have their own quotas, so the scheduler
+// of drills does not count them towards [fsm.MaxOpenCeremonies].
 func IsClientRequest(kind fsm.CeremonyKind) bool { return kindSpecs[kind].clientRequest }

@@ -24,10 +24,13 @@ import (
 // loadDKEKIntoDevice loads the DKEK into this node's own device, using the shares of quorum in
 // r.gathered, and returns the DKEK's check value. The caller must compare that with the expected one.
 //
-// Normally the device is erased first. A call after a failure erases it again, so no half-finished
-// import is ever continued. There are two exceptions, in which the device is not erased: it already
-// has the DKEK that is being imported, along with keys that are to be adopted, or it can change its
-// DKEK in place during a rekey.
+// Normally the device is erased first. A call after a failure erases it again, so no half-finished import
+// is ever continued.
+//
+// The device is not erased in two cases. A ceremony may import a DKEK from share files, and find a device
+// that already has that DKEK and keys from before it joined the cluster. That device is left as it is, so
+// that the cluster can take over (adopt) the keys. And during a rekey, a software device changes its DKEK
+// in place.
 func (r *runner) loadDKEKIntoDevice(
 	ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID,
 ) (dkek.KCV, error) {
@@ -38,8 +41,9 @@ func (r *runner) loadDKEKIntoDevice(
 	}
 
 	if r.manager.device.IsPreservedByImport(ctx, importedKCV(request)) {
-		// The device does not receive the shares, so its check value would prove nothing about them.
-		// Compute the check value from the shares instead.
+		// The device already has the imported DKEK, and is left as it is. It does not receive the shares,
+		// so its check value would prove nothing about them. Compute the check value from the shares
+		// instead.
 		var kcv dkek.KCV
 		const combine = true
 		err := feedQuorum(r.gathered, quorum, combine, dkek.KCV{} /* unchecked */, func(combined *dkek.Secret) error {
@@ -49,14 +53,17 @@ func (r *runner) loadDKEKIntoDevice(
 		return kcv, err
 	}
 
-	// If the DKEK has replaced an earlier one, persist the state first. A node that restarted with a
-	// state from before the rekey would mistake its device for that of another cluster.
+	// Plan.Former is set if this DKEK has replaced another in a rekey. Suppose that the node restarted
+	// with the new DKEK in its device, but with a replicated state from before the rekey. It would
+	// mistake the device for that of another cluster. So write the state to disk before the device is
+	// changed.
 	if r.gathered.sharing.Plan.Former != nil {
 		if err := r.manager.persistState(); err != nil {
 			return dkek.KCV{}, fmt.Errorf("node: the device is not changed before the state is on the disk: %w", err)
 		}
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
+		// changeDKEKInPlace fails unless the shares yield this check value.
 		return request.Source.KCV, r.changeDKEKInPlace(ctx, request, quorum)
 	}
 	return r.eraseDeviceAndImportDKEK(ctx, request, quorum)
@@ -78,7 +85,7 @@ func (r *runner) eraseDeviceAndImportDKEK(
 
 	shareCount := len(quorum)
 	if !r.manager.device.Capabilities().Combines {
-		shareCount = 1
+		shareCount = 1 // the host combines the partials, and imports the DKEK as one share
 	}
 	// Initialise consumes an SO-PIN that an operator has entered, so copy it in case it is needed again.
 	enteredSOPIN := r.manager.device.EnteredSOPIN()
@@ -106,9 +113,10 @@ func (r *runner) eraseDeviceAndImportDKEK(
 	}
 	wantKCV := r.gathered.sharing.Plan.KCV
 	if r.gathered.sharing.Plan.Previous == (dkek.Hash{}) {
-		// This is the first sharing of its DKEK, so wantKCV is set only if the DKEK was imported from
-		// share files. A wrong file must make the ceremony fail, whereas an error from feedQuorum
-		// would be retried. Leave the comparison to the caller.
+		// This sharing has no predecessor, so its DKEK is new. Either it was generated, and wantKCV is
+		// zero already, or it is imported from share files. A wrong file must make the ceremony fail, but
+		// a mismatch that feedQuorum reports would only be retried. So disable that check, and leave the
+		// comparison to the caller.
 		wantKCV = dkek.KCV{}
 	}
 	combine := shareCount == 1
@@ -128,12 +136,17 @@ func (r *runner) eraseDeviceAndImportDKEK(
 	return dkek.KCV(status.KCV), nil
 }
 
-// reprovisionFollows reports whether the device is expected to be provisioned again soon. That is the
-// case if request is a step of an operators' plan, and loads a DKEK that is also in a device recorded
-// as lost. After a theft, the plan continues with a rekey to replace that DKEK.
+// reprovisionFollows reports whether the device is expected to be provisioned again soon, so that its
+// SO-PIN will be needed a second time.
+//
+// That happens after the theft of a device. The operators then run a plan (a signed list of steps) that
+// provisions a replacement and continues with a rekey, which provisions it again. The case is recognised
+// by two signs: request loads a DKEK that is also in a device recorded as lost, and its reason marks it
+// as a step of a plan.
 func reprovisionFollows(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	for former := range view.FormerDevices() {
-		// Exposure names the DKEK that the device must be assumed to contain.
+		// former is a device that has left the cluster. Lost is not empty if it is recorded as lost, and
+		// Exposure names the DKEK that it must be assumed to contain.
 		if former.Lost != "" && former.Exposure(view).KCV == request.Source.KCV {
 			return marker.HasStep(request.Reason)
 		}
@@ -145,6 +158,8 @@ func reprovisionFollows(view *fsm.View, request *fsm.CeremonyRequest) bool {
 // that its keys stay in use.
 func (r *runner) changeDKEKInPlace(ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID) error {
 	ownDevice := r.manager.device
+	// Refuse if the rekey still needs the former DKEK in this device. CheckDKEKErasable uses only the
+	// state and the serial number in the Info. The device is known to have a DKEK, so its state is Ready.
 	if err := ownDevice.CheckDKEKErasable(ctx, hsm.Info{State: hsm.Ready, Serial: ownDevice.Serial()}); err != nil {
 		return err
 	}

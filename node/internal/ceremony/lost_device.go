@@ -7,9 +7,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// refuseLostDevices returns an error if a ceremony that releases shares targets a device that an operator
-// has recorded as lost, and that a thief may therefore have had. Such a record can be false, so the
-// approvers can override it with a marker in the request's reason (see [safety.LostDevices.Check]).
+// refuseLostDevices returns an error if request would give the DKEK to a device that an operator has
+// recorded as lost, and that a thief may therefore have had.
+//
+// Such a record can be false. The approvers override it by signing a request whose reason contains the
+// marker "[device SERIAL is not lost]".
 //
 // The node that opens the ceremony calls refuseLostDevices. Each holder calls it again before it
 // releases a share to a recipient, because the loss may be recorded after the opening, and because the
@@ -23,13 +25,14 @@ func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
 		return nil
 	}
 	if request.Import != nil && request.Source == (fsm.SharingRef{}) {
-		return nil // a key import that releases no shares
+		return nil // a key import without a source sharing, which releases no shares
 	}
 
 	signedReason := request.Reason
 	if request.Cites != nil {
-		// This reshare inherits the approvals of a parent ceremony. The operators have not signed
-		// its own reason, so a marker in that reason must not count.
+		// The request cites a parent ceremony, which means that it is a reshare that inherits the
+		// approvals of that parent. The operators have not signed the reason of the reshare, so a marker
+		// in it must not count.
 		signedReason = ""
 	}
 

@@ -45,10 +45,10 @@ const (
 // A Manager opens ceremonies, runs this node's part of each, and handles other nodes' requests for
 // its shares. It is safe for concurrent use.
 //
-// The Manager also holds two secrets for a ceremony, which must not be written to disk: the key
-// with which this node decrypts what it receives, and the sub-shares that it has dealt. Both are
-// wiped at the latest when the ceremony's [runner] exits or, if the ceremony has no runner, when the
-// Manager sees that it is closed.
+// The Manager also holds two secrets for a ceremony, which must not be written to disk: the recipient
+// key, with which this node decrypts what it receives, and the sub-shares that it has dealt. Both are
+// wiped at the latest when the ceremony's [runner] exits. If the ceremony has no runner, they are wiped
+// when the Manager sees that it is closed.
 type Manager struct {
 	node            *local.Node
 	pinnedOperators *approval.PinnedOperators // verifies approvals
@@ -116,8 +116,8 @@ func (m *Manager) Start(membership *local.Membership) {
 	m.node.Go(func(ctx context.Context) { m.watchCeremonies(ctx, changed) })
 }
 
-// watchCeremonies wakes the runner of each ceremony that may have work left whenever changed is
-// signalled, and starts the runners that are missing. When ctx is done, it wipes all secrets and
+// watchCeremonies waits for signals on changed. After each, it wakes the runner of every ceremony that
+// may have work left, and starts the runners that are missing. When ctx is done, it wipes all secrets and
 // returns.
 func (m *Manager) watchCeremonies(ctx context.Context, changed <-chan struct{}) {
 	for {
@@ -132,8 +132,9 @@ func (m *Manager) watchCeremonies(ctx context.Context, changed <-chan struct{}) 
 		for row := range view.OpenCeremonies() {
 			m.ensureRunner(row.ID).wake()
 		}
-		// A closed provision still needs a runner if the reshare that it announced has yet to be
-		// opened. CeremoniesExceptKeyUses skips the key-use ceremonies, of which there can be very many.
+		// A provision can announce a reshare, its successor, which the same approvals cover. The runner
+		// of the provision opens that reshare, so it is needed even after the provision has closed. The
+		// loop skips the ceremonies that approve key operations, of which there can be very many.
 		for row := range view.CeremoniesExceptKeyUses() {
 			if m.isSuccessorDue(view, row) {
 				m.ensureRunner(row.ID).wake()
@@ -190,10 +191,11 @@ func (m *Manager) wipeAllSecrets() {
 	}
 }
 
-// wipeSecretsOfClosedCeremonies wipes the secrets of the ceremonies that are closed in view and have
-// no runner. No runner is started for a ceremony that opens and closes between two wake-ups of
-// watchCeremonies, as can happen on a node that lags. If there is a runner, it may still be using the
-// secrets, and wipes them itself.
+// wipeSecretsOfClosedCeremonies wipes the secrets of the ceremonies that are closed in view and have no
+// runner.
+//
+// Normally the runner wipes the secrets, once it has finished using them. But on a node that lags, a
+// ceremony can open and close between two wake-ups of watchCeremonies, and then never gets a runner.
 func (m *Manager) wipeSecretsOfClosedCeremonies(view *fsm.View) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

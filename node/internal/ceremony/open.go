@@ -20,10 +20,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. Its
-// caller supplies a fill function, which sets the fields of the ceremony request that are
-// specific to its kind. An open ceremony then waits for approvals, and is carried out by a [runner]
-// on each node.
+// This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. Its caller
+// supplies a function named fill, which fills in the fields of the ceremony request that are specific to
+// its kind. An open ceremony then waits for approvals, and is carried out by a [runner] on each node.
+//
+// A create is the ceremony that gives the cluster its first DKEK. The current sharing is the one that
+// [fsm.View.ProvenSharing] returns. A rekey replaces the DKEK, which is then called the former DKEK. A
+// later ceremony, the rewrap, wraps the existing keys under the new DKEK.
 
 // Options holds the settings of a ceremony to be opened. Every field is optional, except for
 // Threshold in an escrow.
@@ -48,7 +51,8 @@ type Options struct {
 	// Node is the recipient in a provision, drill or key import. Zero means this node.
 	Node dkek.NodeID
 	// Successor, in a provision, announces a subsequent reshare among Holders, which the same approvals
-	// cover. It implies NewDKEK.
+	// cover. That reshare replaces the sharing that the provision uses, which must therefore be the
+	// current one. So during a rekey the device gets the new DKEK, as if NewDKEK were set.
 	Successor bool
 	// Replaces, in a provision, is the holder that the subsequent reshare drops. It implies Successor.
 	Replaces dkek.NodeID
@@ -98,7 +102,7 @@ func planGeneratedDKEK(view *fsm.View, options Options) (*dkek.Plan, error) {
 		return nil, err
 	}
 	plan.Dealers = plan.Holders
-	plan.Origin = dkek.Dealt
+	plan.Origin = dkek.Dealt // generated jointly, so that no holder knows the DKEK
 	if plan.Threshold == 1 {
 		plan.Origin = dkek.Single // each holder alone has the whole DKEK
 	}
@@ -230,19 +234,22 @@ func (m *Manager) OpenDrill(ctx context.Context, options Options) (*Info, error)
 // leaves the rejection of an unknown sharing to the replicated state.
 func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, source fsm.SharingRef) error {
 	sharing, ok := view.Sharing(source.Epoch, source.Attempt)
+	// A drill of a staged sharing tests every holder's share, so all holders must be available. Its
+	// purpose is to prove the sharing rather than the keys, so it does not have to wait for a rewrap.
 	if ok && sharing.Status == fsm.SharingStaged {
 		return m.checkAllHoldersAvailable(ctx, view, sharing)
 	}
-	if view.NeedsFormer() {
+	if view.NeedsFormer() { // keys still depend on the former DKEK
 		return &fsm.Error{
 			Code:    fsm.WrongState,
 			Message: "the keys are not rewrapped yet, so a drill cannot show that they come back: nodectl dkek rekey",
 		}
 	}
 
-	// A drill can wait for holders that are merely unreachable. So the holders are queried only if
-	// the state shows that too few shares are left even when all members respond. Lost describes such
-	// a loss, and is "" if there is none.
+	// A drill can wait for holders that are merely unreachable, so it is refused only if shares are lost.
+	// survey.Stored evaluates the replicated state as if every member were reachable, and Lost returns a
+	// message if too few shares are left even then. Only in that case are the holders queried, to confirm
+	// the shortage.
 	if ok && survey.Stored(view).Lost() != "" {
 		if err := m.checkSharesAvailable(ctx, sharing); err != nil {
 			return err
@@ -255,6 +262,7 @@ func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, sour
 // and the policy with those in proposal. The existing operators approve it.
 func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
 	if proposal.Policy.DualControl {
+		// Dual control needs permits, so the command version must support the command that consumes one.
 		if err := m.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
 			return nil, err
 		}
@@ -280,9 +288,10 @@ func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal,
 	return m.Open(ctx, fsm.CeremonyOperatorChange, options, fill)
 }
 
-// Open opens a ceremony of the given kind. It builds a request from the latest replicated state,
-// calls fill to set the kind-specific fields, collects a signed entry from each recipient, and
-// signs and commits the request. For a permit, fill also replaces the kind.
+// Open opens a ceremony of the given kind. It builds a request from the latest replicated state, and
+// calls fill to set the kind-specific fields. It then adds an entry from each recipient (see
+// [Manager.prepareRecipients]), and signs and commits the request. If fill overwrites the Kind of the
+// request, the ceremony has that kind instead.
 //
 // If fill fails because a reshare has superseded the sharing in its view, Open may call it again
 // with a newer view and a new request.
@@ -336,8 +345,9 @@ func (m *Manager) openWithRecipients(
 		Expires:     m.node.ComputeExpiry(view, cmp.Or(options.Expires, defaultCeremonyTTL), fsm.MaxCeremonyTTL),
 		Govern:      cluster.Operators.Ref(), // the operator set that is to approve the request
 
-		// Older clients grant these permissions with a fixed phrase in the reason. The phrase must
-		// not set the fields, because those clients could then not parse the request.
+		// These two fields are set only from options. An older client instead grants the same permissions
+		// with a marker in Reason, such as "[outage accepted]". Do not derive the fields from such a
+		// marker: that client does not know them, and could not parse the request.
 		AcceptOutage:    options.AcceptOutage,
 		AllowCollection: options.AllowCollection,
 	}
@@ -350,8 +360,9 @@ func (m *Manager) openWithRecipients(
 
 	recipients, err := fill(ctx, view, req)
 	if err != nil && kindSpecs[kind].step != nil {
-		// Kinds with a step function may query the holders, who erase their shares when a reshare
-		// completes. If one has completed since view was read, the error may be spurious.
+		// A kind has a step function if the nodes have work to do in it. For such a kind, fill may have
+		// queried the holders about their shares. If a reshare has completed since view was read, the
+		// holders may have erased those shares, which makes the error spurious. Start again in that case.
 		if _, superseded := m.latestViewIfSuperseded(ctx, view); superseded {
 			return m.openWithRecipients(ctx, kind, options, fill)
 		}
@@ -376,8 +387,9 @@ func (m *Manager) openWithRecipients(
 		return nil, err
 	}
 
-	// If the ceremony can have warnings for its approvers, base them on fresh reports from the
-	// members.
+	// The result of Get can include warnings for the approvers, for example during a rekey. Concerns
+	// reports whether this ceremony can have any. If so, poll the members, so that the warnings are up to
+	// date.
 	if survey.Concerns(view, req) {
 		m.survey.Refresh(ctx, view)
 	}
@@ -402,8 +414,9 @@ func (m *Manager) commitCeremonyRequest(
 	return m.node.Failpoint(ctx, "opened")
 }
 
-// prepareRecipients returns a signed entry from each node that will receive secrets in the
-// ceremony. An entry names the node's encryption key and device.
+// prepareRecipients returns an entry from each recipient, that is, from each node that will receive
+// secrets in the ceremony. An entry is a signed [fsm.RecipientStatement], which names the node's
+// encryption key and device.
 //
 // The recipients are the new holders if req has a dealing plan, and options.Node if the kind has a
 // single recipient. Otherwise they are the nodes in recipients, which may be empty.
@@ -429,6 +442,8 @@ func (m *Manager) prepareRecipients(
 	case spec.singleRecipient:
 		recipients = []dkek.NodeID{cmp.Or(options.Node, m.node.ID())}
 	}
+	// If req imports a DKEK from share files and states its check value, pass that on. A recipient's
+	// device may have that DKEK already, and may then not need to be erased.
 	if kcv := importedKCV(req); kcv != (dkek.KCV{}) && m.node.View().CommandVersion() >= importedKCVSince {
 		prepare.ImportedKCV = kcv[:]
 	}
@@ -493,11 +508,13 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 // newDealingPlan returns a dealing plan with the holders, threshold, epoch and attempt of a new
 // sharing. The caller sets the other fields.
 //
-// A node stores at most one share for each epoch, so the plan normally starts a new epoch. It makes
-// another attempt at the latest epoch only if every holder is sure to erase its share of that
-// epoch. That is so if all attempts were dropped before every holder had acknowledged its share.
-// After that point, a holder may have reported on the sharing, and then retains its share even if
-// the sharing is dropped.
+// A node stores at most one share for each epoch, so the plan normally starts a new epoch. It reuses the
+// latest epoch, with the next attempt number, only if no holder will retain a share of that epoch.
+//
+// A holder erases its share when the sharing is dropped (abandoned before it became current), unless the
+// holder has tested the sharing in a device and signed a report of the result. Those tests begin only
+// when all holders have acknowledged their shares. So the epoch is reused if each of its attempts was
+// dropped with an acknowledgement still missing.
 func newDealingPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
 	cluster, _ := view.Cluster() // has the highest epoch and attempt so far
 	holders, threshold, err := resolveHoldersAndThreshold(view, options)
@@ -521,6 +538,7 @@ func newDealingPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
 		if sharing.Plan.Attempt == cluster.Attempt {
 			lastAttemptKnown = true
 		}
+		// Shares may remain if the attempt was not dropped, or if it got far enough to be tested.
 		if sharing.Status != fsm.SharingDropped || len(sharing.Acked) == len(sharing.Plan.Holders) {
 			sharesMayRemain = true
 		}
@@ -596,16 +614,16 @@ func selectDealers(
 // suspectDealerSets returns the dealers of each reshare of source that failed with a wrong check
 // value. A set of dealers appears once for each such failure.
 func suspectDealerSets(view *fsm.View, source *fsm.SharingRow) (sets [][]dkek.Holder) {
-	for row := range view.CeremoniesExceptKeyUses() { // all ceremonies except those for key operations
+	for row := range view.CeremoniesExceptKeyUses() {
 		if row.Kind != fsm.CeremonyReshare || row.Outcome != fsm.OutcomeFailed || !causes.IsWrongKCV(row.Detail) {
 			continue
 		}
 		// Any member can open a reshare and close it with a false claim of a wrong value. So a
 		// failure counts only if the reshare was approved and shares were released.
-		if row.Approved == 0 || len(row.Releases) == 0 {
+		if row.Approved == 0 || len(row.Releases) == 0 { // Approved is a log index, or 0 before the approval
 			continue
 		}
-		req, err := fsm.ParseCeremonyRequest(row.Open)
+		req, err := fsm.ParseCeremonyRequest(row.Open) // Open is the encoded request
 		if err != nil || req.Plan == nil || req.Source != source.Ref() {
 			continue
 		}

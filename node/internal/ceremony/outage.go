@@ -20,13 +20,15 @@ import (
 func (m *Manager) checkProvisionOutage(
 	ctx context.Context, view *fsm.View, target dkek.NodeID, req *fsm.CeremonyRequest,
 ) error {
-	// Until the keys have been rewrapped under the new DKEK, a device that has the former DKEK is not
-	// erased at all: Device.CheckDKEKErasable refuses that.
+	// The check applies only during a rekey, and only once the keys have been rewrapped under the new
+	// DKEK. Before that, Device.CheckDKEKErasable refuses to erase a device that has the former DKEK.
 	if _, rekeying := view.FormerSharing(); !rekeying || view.RewrapDue() {
 		return nil
 	}
 	m.node.RefreshReports(ctx, view)
 	facts := m.survey.Facts(view)
+	// facts describes the members' devices and the keys that they serve. RefillOutage describes the
+	// outage that a provision ("refill") of target would cause.
 	return checkOutageAccepted(facts, facts.RefillOutage(target), req)
 }
 
@@ -38,9 +40,10 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	if !rekeying {
 		return nil
 	}
-	// HasDKEK is false if the device fails to respond. So the cached result of the last probe
-	// (HasFormerDKEK) counts too, unless this runner may have erased the device since. If that probe
-	// failed as well, the check is skipped.
+	// Determine whether the device has the former DKEK. HasDKEK queries the device, but also returns
+	// false if the query fails. So the cached result of the last probe, HasFormerDKEK, counts as
+	// well. That result is stale if this runner has already begun to erase the device. If neither shows
+	// the former DKEK, the outage check is skipped.
 	hadFormerDKEK := r.manager.device.HasFormerDKEK(r.node.View()) && !r.ownDevice.initialiseStarted
 	hasFormerDKEK := hadFormerDKEK || r.manager.device.HasDKEK(ctx, former.KCV)
 	if !hasFormerDKEK {
@@ -53,10 +56,13 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	}
 	r.node.RefreshReports(ctx, view)
 	facts := r.manager.survey.Facts(view)
+	// OutageNow is stricter than the check at the opening. For example, it does not count on a device
+	// that is still loading its keys.
 	err = checkOutageAccepted(facts, facts.OutageNow(r.node.ID()), req)
 	if outageErr, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
-		// Where an outage can be accepted, the message ends with the command that accepts it. That
-		// command would only wait for this ceremony, so the operator has to deny the ceremony first.
+		// Unless the nodes use a host program's log (see checkOutageAccepted), the message ends with the
+		// command that accepts the outage. While this ceremony is open, that command would only wait for
+		// it. So add that the operator has to deny the ceremony first.
 		outageErr.Message += ", after nodectl ceremony deny " + r.id.String()
 	}
 	return err
@@ -65,8 +71,9 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 // checkOutageAccepted returns an error if there is an outage that is not accepted. outage describes
 // the outage, and is "" if there is none.
 //
-// If the nodes use a host program's Raft log (facts.Hosted), req cannot accept an outage: the
-// provision needs that log, and the host program may need one of the keys to run it.
+// Embedded nodes may store their state in the Raft log of their host program (facts.Hosted). req then
+// cannot accept an outage, because that could deadlock: the provision needs the log, and the host program
+// may need one of the unavailable keys to run the log.
 func checkOutageAccepted(facts safety.Facts, outage string, req *fsm.CeremonyRequest) error {
 	if outage == "" || (facts.OutageAcceptable() && req.AcceptsOutage()) {
 		return nil

@@ -12,8 +12,11 @@ import (
 // each node's tasks (see [Step]), and a summary that names the current phase. [kindSpecs] assigns
 // the functions that compute them to the kinds of ceremony.
 //
-// In both, a report is a recipient's signed statement of the check value that it obtained from a
-// quorum of shares, that is, from as many as the threshold. In a key import there are no reports.
+// Several kinds measure their progress in reports. A report is a recipient's signed statement of the
+// check value that it obtained from a quorum of shares. Here a quorum is as many shares as the threshold.
+//
+// A create is the ceremony that gives the cluster its first DKEK. A rewrap is the ceremony that wraps the
+// keys under the new DKEK in a rekey. A dealing is the public record that a dealer has dealt.
 
 // An addStepFunc adds one node's task to a list of steps. Its arguments become the fields of a [Step].
 type addStepFunc func(id dkek.NodeID, task string, done bool)
@@ -67,7 +70,7 @@ func createOrReshareSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRe
 		add(dealer.Node, "deal", hasDealingFrom(sharing, dealer.Node))
 	}
 	for _, holder := range req.Plan.Holders {
-		add(holder.Node, "hold", slices.Contains(sharing.Acked, holder.Node))
+		add(holder.Node, "hold", slices.Contains(sharing.Acked, holder.Node)) // it has acknowledged its share
 	}
 	for _, holder := range req.Plan.Holders {
 		if assignedProofQuorum(req.Plan, holder.Node) != nil {
@@ -110,8 +113,9 @@ func provisionProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyReque
 		return &api.Progress{Step: "gathering shares", Done: gathered, Total: source.Plan.Threshold}
 	}
 
-	// A drill of a staged sharing (one that is not current yet) reports on each proof quorum. If the
-	// sharing has become current meanwhile, such a drill is recognised by having several reports.
+	// Normally one report is expected. A drill of a staged sharing (one that is not current yet) instead
+	// tests each quorum in ProofQuorums, and reports on each. The sharing may have become current since
+	// that drill began, so several reports also identify such a drill.
 	total := 1
 	if source.Status == fsm.SharingStaged || len(row.Reports) > 1 {
 		total = len(dkek.ProofQuorums(&source.Plan))
@@ -176,8 +180,8 @@ func keyOperationProgress(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyReque
 	return &api.Progress{Step: "waiting to be used", Done: len(row.Used), Total: req.Use.Uses()}
 }
 
-// rewrapSteps lists the tasks of a rewrap. The writer wraps the keys under the new DKEK, and the
-// other recipient, if there is one, checks the results.
+// rewrapSteps lists the tasks of a rewrap. One recipient, the writer, wraps the keys under the new DKEK.
+// The other recipient, if there is one, checks the results. Each commits a report when it has finished.
 func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
 	add(req.Rewrap.Writer, "rewrap", hasReportFrom(row.Reports, req.Rewrap.Writer))
 	for _, id := range row.Recipients {

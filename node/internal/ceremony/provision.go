@@ -47,8 +47,8 @@ func (r *runner) stepProvisionOrDrill(
 	return r.closeCeremony(ctx, fsm.OutcomeSuccess, r.describeRejectedShares())
 }
 
-// describeRejectedShares lists the entries of r.rejectedShares, for the detail of the
-// ceremony's outcome. It returns "" if there are none.
+// describeRejectedShares names the holders whose shares this node rejected as invalid, with the reasons.
+// The text becomes the detail of the ceremony's outcome. It is "" if no share was rejected.
 func (r *runner) describeRejectedShares() string {
 	if len(r.rejectedShares) == 0 {
 		return ""
@@ -69,7 +69,8 @@ func (r *runner) provisionOwnDevice(
 		err    error
 	)
 	if r.isAlreadyProvisioned(ctx, row, verified.Request) {
-		// An earlier step may have loaded the DKEK and then failed or crashed before it could report.
+		// The device has the DKEK already. An earlier step may have loaded it, and then failed or crashed
+		// before it could report. Read from disk whose shares that step used.
 		kcv = verified.Request.Source.KCV
 		quorum, err = r.manager.loadProvisionQuorum(r.id, &sharing.Plan)
 	} else {
@@ -163,8 +164,10 @@ func (m *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dke
 }
 
 // runDrill performs the tests of a drill, unless an earlier step has completed them, and closes the
-// ceremony. The success of a drill can make a staged sharing current, so such a drill stays open
-// until enough holders are available.
+// ceremony.
+//
+// The success of a drill can make a staged sharing current, after which the old shares are erased. Such a
+// drill therefore stays open until enough holders confirm that they can read their new shares.
 func (r *runner) runDrill(
 	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharingRow *fsm.SharingRow,
 ) error {
@@ -185,11 +188,13 @@ func (r *runner) runDrill(
 // proveDrillQuorums tests a sharing and a sample of the keys in the scratch device, and commits a
 // report for each quorum that it tests. It returns a summary of the sample's results.
 //
-// The current sharing is tested with any one quorum, and the drill fails if the device rejects
-// a key of the sample. A staged sharing, which is not current yet, is tested with all of its
-// [dkek.ProofQuorums]. Keys of the sample that the device rejects are then only listed in the
-// summary, so that a key that one member has fabricated cannot block the sharing. The drill still fails
-// if [restoreAnyKey] or one of the [runner.retirementKeyTests] does.
+// The current sharing is tested with any one quorum, and the drill fails if the device rejects a key of
+// the sample.
+//
+// A staged sharing, which is not current yet, is tested with each of its [dkek.ProofQuorums]. Together
+// these show that every quorum yields the same DKEK. A rejected key of the sample is then only listed in
+// the summary, because otherwise one member could block the sharing by committing a bogus key. The other
+// key tests can still make the drill fail.
 func (r *runner) proveDrillQuorums(
 	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharingRow *fsm.SharingRow,
 ) (summary string, err error) {
@@ -214,19 +219,22 @@ func (r *runner) proveDrillQuorums(
 
 		var tests []keyTest
 		if staged {
-			// The sharing may have been dealt from share files, for which a matching check value is
-			// not enough.
+			// The sharing may have been dealt from share files that people entered. They could have
+			// entered a different DKEK with the same check value, so require that some key can be
+			// restored.
 			tests = append(tests, restoreAnyKey)
 		}
 		if i == 0 {
-			// If the sharing retires the former DKEK, the tests for that must precede the first
-			// report, which may already complete the sharing's proof.
+			// If the sharing is the last step of a rekey, its proof lets the holders erase their shares
+			// of the former DKEK. The first report may already complete that proof. So test with the
+			// first quorum that the keys no longer need the former DKEK.
 			retirementTests, err := r.retirementKeyTests(view, sharingRow)
 			if err != nil {
 				return "", err
 			}
 			tests = append(tests, retirementTests...)
 		}
+		// The sample is tested only once. It comes last, so its summary is the one that is returned.
 		if i == len(quorums)-1 {
 			requireAll := !staged
 			tests = append(tests, sampleKeyTest(max(1, verified.Request.Sample), requireAll))

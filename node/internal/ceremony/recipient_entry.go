@@ -20,8 +20,8 @@ import (
 //
 // With [MethodPrepare], the opener obtains an entry from each recipient, that is, from each node
 // that is to receive shares or keys. An entry is a signed [fsm.RecipientStatement]. It names a new
-// encryption key and the device that the recipient will use. The entries become part of the
-// ceremony request, so the operators approve exactly where the secrets go. A recipient may refuse
+// encryption key (the recipient key) and the device that the recipient will use. The entries become part
+// of the ceremony request, so the operators approve exactly where the secrets go. A recipient may refuse
 // to provide an entry, for example if its device cannot take the DKEK.
 //
 // With [MethodShareState], a node finds out which holders could supply their shares at the moment.
@@ -64,9 +64,11 @@ func (m *Manager) handlePrepare(ctx context.Context, _ *fsm.Member, req PrepareR
 	return prepareResponse{entry}, err
 }
 
-// prepareEntry generates and stores a recipient key for a ceremony, and returns the entry that
-// announces it, signed with the node key. A repeated request for the same ceremony checks the device
-// again, and then gets the same entry, unless the recipient key has been wiped or the node key rotated.
+// prepareEntry generates and stores a recipient key for a ceremony, and returns the entry that announces
+// it, signed with the node key.
+//
+// A repeated request for the same ceremony checks the device again, and normally returns the same entry.
+// It gets a new entry if the recipient key has been wiped, or if the node key has been rotated.
 func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Signed, error) {
 	nodeKey := m.node.CurrentKey()
 	self := nodeKey.Holder(m.node.ID())
@@ -132,7 +134,7 @@ func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Sig
 // the DKEK into the node's own device, it also checks that the device needs the DKEK and can take it.
 func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (hsm.Info, error) {
 	if req.InHostMemory {
-		return hostDeviceInfo, nil
+		return hostDeviceInfo, nil // a placeholder that stands for this process's memory
 	}
 	if req.Scratch {
 		info, err := m.scratch.identifyDevice(ctx)
@@ -159,14 +161,18 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 	if err := m.checkDeviceNeedsDKEK(ctx); err != nil {
 		return info, err
 	}
-	// Two kinds of device are not erased: one that already has the imported DKEK and keys that are to
-	// be adopted, and one that can switch from the former DKEK to the new one in place.
+	// A device may already have the DKEK that the ceremony imports, along with keys that the cluster is
+	// to take over. Such a device is left as it is, so there is nothing more to check.
 	if len(req.ImportedKCV) == len(dkek.KCV{}) && m.device.IsPreservedByImport(ctx, dkek.KCV(req.ImportedKCV)) {
 		return info, nil
 	}
+	// During a rekey, a software device changes its DKEK without being erased. Check only that the rekey
+	// no longer needs the former DKEK in it.
 	if m.device.CanRekeyInPlace(ctx) {
 		return info, deviceRefusalError(ctx, m.device.CheckDKEKErasable(ctx, info))
 	}
+	// Any other device will be erased. Check that the PINs for that are available, and that nothing would
+	// be lost.
 	if err := m.checkCanInitialise(ctx); err != nil {
 		return info, err
 	}
@@ -191,10 +197,11 @@ func deviceRefusalError(ctx context.Context, err error) error {
 	return ctx.Err()
 }
 
-// checkDeviceNeedsDKEK returns an error if this node's device already has the cluster's DKEK,
-// because sending shares to it would be a risk without benefit. It also returns an error if a
-// problem with the PIN prevents a login to the device, which may then hold the DKEK and every key, and
-// must not be erased unseen. It returns nil if the cluster has no DKEK yet.
+// checkDeviceNeedsDKEK returns an error if this node's device already has the cluster's DKEK, because
+// sending shares to it would be a risk without benefit. It returns nil if the cluster has no DKEK yet.
+//
+// It also returns an error if a problem with the PIN prevents a login to the device. The device cannot be
+// inspected then, but may still hold the DKEK and every key, so it must not be erased.
 //
 // The check applies only before a ceremony is opened. A provision that is already open and finds the
 // DKEK in the device is handled by [runner.provisionOwnDevice].
@@ -251,9 +258,9 @@ func (m *Manager) requestEntries(
 
 // callMember calls another member, with a timeout based on [PeerCallTimeout].
 //
-// Embedded nodes may use the Raft log of their host program. callMember refuses to call a member
-// whose server is missing from that log, because such a member could respond, but could not record
-// what it does.
+// Embedded nodes may store their state in the Raft log of their host program. If a member's host is not a
+// server of that Raft cluster, the member could still respond, but could not commit a record of what it
+// does. callMember refuses to call such a member.
 func (m *Manager) callMember(ctx context.Context, id dkek.NodeID, method string, req, resp any) error {
 	if member, ok := m.node.View().Member(id); ok && m.node.IsAbsentFromHostLog(member) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
@@ -346,6 +353,7 @@ func (m *Manager) checkSharesAvailable(ctx context.Context, sharing *fsm.Sharing
 // queries the members again, since the advice depends on whether the shares are lost or only
 // unreachable.
 func (m *Manager) shareShortageAdvice(ctx context.Context) string {
+	// Verified has the holders read their shares again. Shortage is "" if enough of them can by now.
 	if facts := m.survey.Verified(ctx, m.node.View()); facts.Shortage() != "" {
 		return facts.Advice()
 	}
@@ -357,6 +365,8 @@ func (m *Manager) shareShortageAdvice(ctx context.Context) string {
 // no substitute for the shares, because a device does not export its DKEK.
 func (m *Manager) CheckCanReprovision(ctx context.Context) error {
 	var shortageErr *fsm.Error
+	// If a reshare completes during the check, the holders erase the shares that it queries. The check is
+	// then repeated with the new sharing.
 	err := m.retryIfSuperseded(ctx, m.node.View(), func(view *fsm.View) bool {
 		if current, ok := view.ProvenSharing(); ok {
 			shortageErr = m.checkSharesAvailable(ctx, current)

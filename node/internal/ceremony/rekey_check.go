@@ -29,8 +29,12 @@ import (
 //  5. The former DKEK is retired: the holders erase their shares of it.
 //
 // Step 1 cannot be undone, and no key can be created from then until step 3 is under way. This file
-// therefore looks for obstacles in advance. It queries the members about their shares and devices,
-// and for each kind of hardware device has one member rehearse a rewrap in its scratch device (a trial).
+// therefore looks for obstacles in advance. It queries the members about their shares and devices. For
+// each kind of hardware device, it also has one member run a trial, which rehearses a rewrap in that
+// member's scratch device.
+//
+// Many checks use [safety.Facts], a summary of the shares, devices and keys that m.survey builds from the
+// replicated state and the members' status reports. Its methods return messages for operators.
 
 // MethodRekeyCheck is the peer call that asks a member what would prevent its device from being
 // provisioned with a new DKEK, or asks it to run a trial.
@@ -74,9 +78,11 @@ type RekeyCheck struct {
 	Warnings []string
 }
 
-// addOutageObstacles adds an obstacle for each outage that step 3 would cause by erasing the last
-// device that serves a key. It adds none if the operators have accepted outages and the cluster
-// allows that. A cluster that uses a host program's log does not, because that log may need a key.
+// addOutageObstacles adds an obstacle for each outage that step 3 would cause by erasing the last device
+// that serves a key. It adds none if the operators have accepted outages and the cluster allows that.
+//
+// Embedded nodes that use their host program's Raft log never allow it. Step 3 needs that log, and the
+// host program may need one of the unavailable keys to run it.
 func (c *RekeyCheck) addOutageObstacles(facts safety.Facts, acceptOutage bool) {
 	if acceptOutage && facts.OutageAcceptable() {
 		return
@@ -92,7 +98,8 @@ func (c *RekeyCheck) addOutageObstacles(facts safety.Facts, acceptOutage bool) {
 // writer and checker have the same meaning as in [Manager.OpenRewrap]. The check may erase scratch
 // devices, but does not modify the members' own devices.
 //
-// Step 5 is not checked. If only that step is left, it is reported as an obstacle to a new rekey.
+// Step 5 is not checked. If only that step is left, CheckRekey checks a new rekey instead, and reports
+// the unfinished one as an obstacle.
 func (m *Manager) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (check RekeyCheck, err error) {
 	view, err := m.node.LatestView(ctx)
 	if err != nil {
@@ -124,14 +131,16 @@ func (m *Manager) checkNextRekeyStep(
 	case !inProgress:
 		check = m.checkRekeyStart(ctx, view, acceptOutage)
 	case view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0:
-		// Only step 5 is left. Report it as an obstacle to the next rekey.
+		// No device has the former DKEK and no blob is wrapped under it, so only step 5 is left.
+		// checkRekeyStart reports that as an obstacle to the next rekey.
 		return m.checkRekeyStart(ctx, view, acceptOutage)
 	case !view.RewrapDue():
 		// Step 3 or 4 is next.
 		return m.checkRekeyReprovision(ctx, view)
 	default:
-		// Step 2 is next. Problems with step 3 are only warnings, so that they do not delay it.
-		// Stops describes where the rekey would stop later, and Refills what is left of step 3.
+		// Step 2 is next. Problems with later steps are only warnings, so that they do not delay it.
+		// Stops describes where the rekey would get stuck, and Outages the keys that step 3 would make
+		// unavailable.
 		facts := m.survey.WithKeyNames(view)
 		check.Warnings = append(facts.Stops(), facts.Refills().Outages...)
 		if err := m.checkRewrapShares(ctx, view); err != nil {
@@ -140,7 +149,7 @@ func (m *Manager) checkNextRekeyStep(
 	}
 
 	// The rewrap still lies ahead, so it needs a writer and a checker.
-	hosts, err := m.selectRewrapHosts(view, writer, checker)
+	hosts, err := m.selectRewrapHosts(view, writer, checker) // the writer, then the checker
 	if err != nil {
 		check.Obstacles = append(check.Obstacles, err.Message)
 	}
@@ -167,12 +176,14 @@ func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (ch
 	const acceptOutage = false
 	check.addOutageObstacles(facts, acceptOutage)
 	if facts.EscrowDue() && !view.MayDropFormer() {
-		// People hold escrow or share files of the former DKEK, but none of the new one.
+		// People outside the cluster hold files with shares of the former DKEK, but none of the new one.
+		// EscrowStop is the warning that the rekey will stop for a new escrow.
 		check.Warnings = []string{safety.EscrowStop}
 	}
 	// Warn of hardware that already fails to load keys, and of devices that are recorded as lost.
 	check.Warnings = slices.Concat(check.Warnings, remaining.Failing(), remaining.Lost)
 
+	// Have each member with a working device that awaits step 3 check that device.
 	for _, d := range slices.Concat(remaining.Software, remaining.Hardware) {
 		member, _ := view.Member(d.Node)
 		callCtx, cancel := context.WithTimeout(ctx, PeerCallTimeout)
@@ -195,8 +206,8 @@ func (m *Manager) checkRekeyStart(ctx context.Context, view *fsm.View, acceptOut
 		check.addOutageObstacles(factsAfterDeal, acceptOutage)
 		check.Warnings = append(check.Warnings, factsAfterDeal.Stops()...)
 	} else if facts := m.survey.Facts(view); facts.Lost() != "" {
-		// The obstacles advise retiring the former DKEK first, but too few shares are left for that.
-		// Report the loss instead.
+		// A rekey is in progress, so the obstacles advise finishing it first. But too many shares are
+		// lost for that, and Lost describes the loss. Report the loss instead.
 		check.Obstacles = []string{facts.Lost() + ": " + facts.Advice()}
 	}
 	return check
@@ -213,7 +224,8 @@ func (m *Manager) findRekeyObstacles(
 	}
 	current, ok := view.ProvenSharing()
 	if !ok || current.Plan.Former.RetainsShares() {
-		// There is no DKEK, or the previous rekey is unfinished, so obstacles is not empty.
+		// There is no DKEK, or the previous rekey has yet to retire its former DKEK. RekeyObstacles has
+		// reported that already, and further checks are pointless.
 		return obstacles, nil, nil
 	}
 
@@ -233,6 +245,7 @@ func (m *Manager) findRekeyObstacles(
 	obstacles = append(obstacles, deviceObstacles...)
 
 	// Before responding, each member has tried to update its device's record in the replicated state.
+	// Read the state again, so that the kinds of device are up to date.
 	if latest, err := m.node.LatestView(ctx); err == nil {
 		view = latest
 	}
@@ -340,11 +353,12 @@ func (m *Manager) handleRekeyCheck(
 	return response, ctx.Err()
 }
 
-// configuredTokenKind returns the value of rekeyCheckResponse.ScratchKind for this node. A token that
-// is busy with another proof still counts as usable, provided that its kind is known.
+// configuredTokenKind returns the kind of this node's configured scratch device (its token), for
+// rekeyCheckResponse.ScratchKind. A device that is busy with another proof cannot be queried. It still
+// counts as usable if its kind is known from an earlier query.
 func (s *ScratchManager) configuredTokenKind(ctx context.Context) string {
 	if s.openToken == nil {
-		return ""
+		return "" // no scratch device is configured
 	}
 	info, err := s.identifyDevice(ctx)
 	if kind := s.lastKind.Load(); kind != nil && errors.Is(err, errScratchBusy) {
