@@ -13,16 +13,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// A host program that embeds a node can supply the Raft log, and can protect that log with one of the
-// cluster's keys. If this log key is disabled or has an approval rule, the program cannot start: it
-// needs the key to open the log, but enabling the key or approving its use requires the log.
+// A host program that embeds a node can supply the Raft log that the node uses, and can protect that log
+// with one of the cluster's keys, the log key. If the log key is disabled or has an approval rule, the
+// program cannot start: it needs the key to open the log, but enabling the key or approving its use
+// requires the log.
 //
 // To break the deadlock, people sign a statement offline that exempts the key for a limited time. The
 // statement is an [fsm.RecoverStatement] with LogKey set, and error messages call it a plan. This file
 // creates and checks such statements. Package recovery verifies the signatures.
 
-// logKeySigners returns who must sign an exemption for the named key. If the key's pinned rule requires
-// approvals, they are its active approvers. Otherwise they are the pinned operators.
+// logKeySigners returns who must sign an exemption for the named key. By default, the signers are the
+// pinned operators. If the key's pinned rule requires approvals, they are the rule's active approvers
+// instead. An [fsm.OperatorSet] describes both cases: Operators lists who may sign, and Approvals is how
+// many of them must.
 //
 // stateHash covers the key's ID, the pinned operator set, and the rule if it requires approvals. A
 // statement contains this hash, and so becomes invalid when any of them changes.
@@ -50,8 +53,8 @@ func (r *PinnedRules) logKeySigners(
 	return signers, sha256.Sum256(slices.Concat(key.ID[:], operatorsHash[:], ruleHash[:])), nil
 }
 
-// NewLogKeyStatement returns an unsigned statement that exempts the named key, and a description of who
-// must sign it, in the form of a rule.
+// NewLogKeyStatement returns an unsigned statement that exempts the named key. It also returns who must
+// sign the statement. That result has the type of an approval rule, but is only a description.
 func (r *PinnedRules) NewLogKeyStatement(
 	view *fsm.View, name, reason string,
 ) (*fsm.RecoverStatement, fsm.KeyRule, error) {

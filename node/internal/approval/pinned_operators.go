@@ -59,14 +59,17 @@ type operatorsRecord struct {
 // Hooks connects [PinnedOperators] to other records on the node's disk. The zero value is sufficient for
 // reading the operators of a node that is not running.
 type Hooks struct {
-	// A reshare can inherit the approvals of a provision ceremony, but only one reshare may do so.
-	// CitedByOther reports whether this node has already released a share in a ceremony that inherited
-	// the approvals of the given provision, and that is not the given reshare.
+	// A reshare can cite a provision ceremony, which means that it inherits the provision's approvals
+	// instead of collecting its own. Only one reshare may do so. CitedByOther reports whether this node
+	// has already released a share in a ceremony that cited provision, other than reshare.
 	CitedByOther func(provision, reshare fsm.CeremonyID) bool
 
-	// BeforeChange, if not nil, is called just before new operator sets from view are pinned. The sets
-	// up to the number lastVerified have been verified, and any later ones may be forged. It must not
-	// call methods of PinnedOperators, whose mutex is held.
+	// BeforeChange, if not nil, is called just before new operator sets are pinned. The node uses it to
+	// save the signed changes on its disk, for a later restore from an older backup.
+	//
+	// lastVerified is the number of the newest set that is about to be pinned. If view has sets with
+	// higher numbers, they failed verification and may be forged. BeforeChange must not call methods of
+	// PinnedOperators, whose mutex is held.
 	BeforeChange func(view *fsm.View, lastVerified uint64)
 }
 
@@ -128,8 +131,8 @@ func (p *PinnedOperators) sealContext() []byte {
 	return append([]byte(operatorsFileMagic), id[:]...)
 }
 
-// unsealAndParse decrypts the contents of the file and returns its operator sets. It also sets
-// p.dualControl.
+// unsealAndParse decrypts the contents of the file and returns its operator sets. The file also has the
+// dual control setting, which unsealAndParse stores directly in p.dualControl.
 func (p *PinnedOperators) unsealAndParse(content []byte) ([]fsm.OperatorSet, error) {
 	sealed, ok := bytes.CutPrefix(content, []byte(operatorsFileMagic))
 	if !ok {
@@ -144,7 +147,7 @@ func (p *PinnedOperators) unsealAndParse(content []byte) ([]fsm.OperatorSet, err
 		return nil, err
 	}
 	p.dualControl = record.DualControl
-	return parseOperatorSets(plaintext)
+	return parseOperatorSets(plaintext) // decodes the record again, and validates its sets
 }
 
 // parseOperatorSets decodes an operatorsRecord and returns its operator sets. There must be at least
@@ -331,13 +334,15 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 			break
 		}
 		sets = append(slices.Clip(sets), next) // Clip keeps append from writing to the array of p.sets
-		// Take the policy from the signed request, which VerifyOperatorChange has parsed successfully.
+		// Each change of the operator set also states the policy. Take it from record.Open, the signed
+		// ceremony request. The parsing cannot fail, because VerifyOperatorChange has done it already.
 		request, _ := fsm.ParseCeremonyRequest(record.Open)
 		dualControl = request.Proposal.Policy.DualControl
 	}
-	// Nobody signs the policy with which a cluster is created, so an unsigned state is allowed to turn
-	// dual control on. It cannot turn it off. The set numbers must match, or a stale view would turn dual
-	// control on again after a signed change has turned it off.
+	// A cluster can be created with dual control on, and nobody signs that first policy. The node
+	// therefore lets the unverified policy in view turn dual control on, but never off. It does so only if
+	// view is at the newest verified operator set. Otherwise a stale view would turn dual control on again
+	// after a signed change has turned it off.
 	cluster, ok := view.Cluster()
 	if ok && cluster.Policy.DualControl && cluster.Operators.Number == sets[len(sets)-1].Number {
 		dualControl = true
@@ -358,7 +363,7 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 func ResealOperatorsFile(resealer *local.Resealer) error {
 	reseal := func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
 		if len(content) < len(operatorsFileMagic) {
-			return nil, local.ErrNeitherSecretOpens
+			return nil, local.ErrNeitherSecretOpens // too short to decrypt with the old or the new secret
 		}
 		magic, sealed := content[:len(operatorsFileMagic)], content[len(operatorsFileMagic):]
 		additionalData := slices.Concat(magic, resealer.NodeID[:]) // as in sealContext

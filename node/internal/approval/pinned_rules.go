@@ -26,8 +26,9 @@ const (
 	// parsePinnedRule.
 	rulesDir = "rules"
 
-	// ruleSyncInterval is how often syncAllRules runs if no change wakes it. It is also the timeout for
-	// reinstating the rules of one key in the replicated state.
+	// ruleSyncInterval is how often syncAllRules runs if no change wakes it. Scaled by
+	// [local.Node.ScaleTimeout], it is also the timeout for reinstating the rules of one key in the
+	// replicated state.
 	ruleSyncInterval = 2 * time.Second
 )
 
@@ -96,10 +97,11 @@ type PinnedRules struct {
 	byName      map[string]*pinnedRule // by key name
 	ownerByHash map[dkek.Hash]string   // version hash to key name, for keys whose rule requires approval
 	syncErrs    map[string]error       // by key name; see SyncErrs
-	// namesByLowerCase groups the names in byName by their lower-case form.
+	// namesByLowerCase groups the names in byName by their lower-case form, for checkCaseConflictLocked.
 	namesByLowerCase map[string][]string
 
-	usedInputsMu sync.Mutex // guards the files in usedInputsDir
+	// usedInputsMu guards the files in usedInputsDir, which count the inputs that each approval was used for.
+	usedInputsMu sync.Mutex
 }
 
 // LoadPinnedRules reads the pinned rules from the data directory of the node that operators belongs to.
@@ -220,6 +222,7 @@ func versionHashes(v *fsm.Version) []dkek.Hash {
 
 // hasUnverifiedBlob reports whether v's blob may come from a rewrap that has not completed. In a rewrap,
 // one member wraps the keys under a new DKEK, and normally a second member then verifies the new blobs.
+// v.Former holds the blob that the rewrap replaced, and RewrapDue is true until the rewrap has succeeded.
 func hasUnverifiedBlob(view *fsm.View, v *fsm.Version) bool {
 	return v.Former != nil && view.RewrapDue()
 }
@@ -249,8 +252,9 @@ func canonicalPublicKey(spki []byte) []byte {
 // RuleFor returns the rule that this node enforces for a version of a key, or nil if the key has none,
 // either pinned or in view. It first pins any new rules and versions of the key in view.
 //
-// An error means that the version must not be used. Either the pinning failed, or the version or a
-// different capitalisation of the name belongs to another key that requires approval.
+// An error means that the version must not be used. There are three causes: the pinning failed, the
+// version belongs to another key that requires approval, or the key's name differs only in case from the
+// name of such a key.
 func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version) (*fsm.RuleRecord, error) {
 	if view.Count(fsm.TableRules) == 0 && !r.anyPinned.Load() {
 		return nil, nil
@@ -279,9 +283,11 @@ func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version
 	return pinned.latest(), nil
 }
 
-// checkCaseConflictLocked returns an error if name differs only in case from the name of another key
-// whose pinned rule requires approval. The state machine rejects such a name, but not if a restore has
-// removed the rule from the state, and a malicious leader can bypass it. The caller must hold r.mu.
+// checkCaseConflictLocked returns an error if name differs only in case from the name of another key whose
+// pinned rule requires approval. The caller must hold r.mu.
+//
+// The state machine normally rejects such a name. The node checks again, because a restore may have
+// removed the rule from the state, and because a malicious leader can bypass the state machine.
 func (r *PinnedRules) checkCaseConflictLocked(name string) error {
 	for _, other := range r.namesByLowerCase[strings.ToLower(name)] {
 		if other != name && r.byName[other].latest().RequiresApproval() {
@@ -302,7 +308,8 @@ func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, er
 		return pinned, nil
 	}
 
-	// A new rule may have been approved by new operators. If they cannot be pinned, operatorSetFor fails.
+	// A new rule may have been approved by a new operator set, so pin the operators first. The error can
+	// be ignored: if the rule needs a set that could not be pinned, extendLocked fails below.
 	_ = r.operators.verifyAndPin(view)
 
 	r.pinMu.Lock()
@@ -337,40 +344,46 @@ func needsPinning(pinned *pinnedRule, view *fsm.View, name string) bool {
 		return false
 	}
 	if pinned.syncedIncarnation != view.Incarnation() {
-		return true
+		return true // the versions have not been scanned since the last start, recovery or restore
 	}
 	if pinned.missesOlderVersion(view, key) {
 		return true
 	}
 
-	// Compare hashes and not numbers. After a restore, a number can denote a different version.
+	// What remains is a rotation, which adds a newest version. Look for that version's hashes and not for
+	// its number, because after a restore the same number can denote a different version.
 	newest, ok := view.Version(key.ID, key.Newest)
 	return ok && !pinned.hasAllHashes(hashesToPin(view, newest))
 }
 
-// missesOlderVersion reports whether view has hashes of a version of key that are not in p, and that a
-// check of the newest version alone could overlook. That happens in two ways: an import fills a gap in
-// the version numbers, or a rekey (the replacement of the DKEK) gives existing versions new blobs.
+// missesOlderVersion reports whether a version of key, not necessarily the newest, has hashes that p has
+// yet to pin. Normally only the newest version can have such hashes. An older one can in two cases: an
+// import has filled a gap in the version numbers, or a rekey (the replacement of the DKEK) has given the
+// existing versions new blobs.
 func (p *pinnedRule) missesOlderVersion(view *fsm.View, key *fsm.Key) bool {
-	mayHaveGaps := key.Reserved > 0 // set by the commands that can skip version numbers
+	mayHaveGaps := key.Reserved > 0 // Reserved is set by the commands that can skip version numbers
 	sharing, _ := view.ProvenSharing()
-	wasRekeyed := sharing != nil && sharing.Plan.Former != nil
+	wasRekeyed := sharing != nil && sharing.Plan.Former != nil // the current DKEK has a predecessor
 	if !mayHaveGaps && !wasRekeyed {
 		return false
 	}
 
-	// Once a rekey has dropped the former blobs, one live version is representative of all: a node that
-	// has missed the rewrap lacks the new blob of that version too.
+	// During a rekey, the versions can be at different stages, so all of them are checked. The rekey is
+	// over when the rewrap has succeeded and the blobs under the former DKEK have been dropped. From then
+	// on, and unless there are gaps, the first version that is not destroyed stands for all: if this node
+	// missed the rewrap, it has not pinned the new blob of that version either.
 	rekeyUnderWay := wasRekeyed && (view.RewrapDue() || view.RekeyCounts().FormerBlobs > 0)
 	mustScanAll := mayHaveGaps || rekeyUnderWay
 	for v := range view.Versions(key.ID) {
+		// The gap case: an imported version is recognised by the ID of the request that created it.
 		if v.Imported != nil && !p.hashSet[sha256.Sum256(v.Request[:])] {
 			return true
 		}
 		if !v.State.Live() {
 			continue // a destroyed version has no blob
 		}
-		// Born is the check value of an earlier DKEK that wrapped v. A rewrap sets it, as do some imports.
+		// The rekey case. Born, if not zero, marks a version that was once wrapped under an earlier DKEK.
+		// A rewrap sets it, as do some imports.
 		hadEarlierDKEK := v.Born != (dkek.KCV{})
 		if hadEarlierDKEK && !hasUnverifiedBlob(view, v) && !p.hashSet[sha256.Sum256(v.Material.Blob)] {
 			return true
@@ -425,8 +438,9 @@ func (r *PinnedRules) extendLocked(pinned *pinnedRule, view *fsm.View, name stri
 		return nil, errors.New("its first rule is missing")
 	}
 
-	// Do not let this key take over a version that another key's rule protects. If nothing has been added,
-	// as in the first scan after a restart, any overlap is pinned already and is not an error here.
+	// Do not let this key take over a version that another key's rule protects. The check applies only if
+	// there is something new to pin. The first scan after a restart, for example, normally adds nothing,
+	// and must not fail because of an overlap that is on disk already.
 	hashes := keyHashesToPin(view, name)
 	extended.addHashes(hashes)
 	for _, hash := range hashes {
@@ -460,7 +474,8 @@ func (r *PinnedRules) operatorSetFor(view *fsm.View, rawRequest []byte) (fsm.Ope
 		return set, nil
 	}
 	if request.Govern.Number < r.operators.oldestSetNumber() && request.Cluster == r.node.ClusterID() {
-		// Return the first record. [fsm.VerifyRuleChange] checks that it is the set that request names.
+		// OperatorChanges iterates from the given number onwards, so its first record should be the set
+		// that request names. The caller checks that with [fsm.VerifyRuleChange].
 		for record := range view.OperatorChanges(request.Govern.Number) {
 			return record.Set, nil
 		}
@@ -481,8 +496,8 @@ func (r *PinnedRules) Start(membership *local.Membership) {
 
 // syncAllRules is one pass of the goroutine of Start. It stores its errors in r.syncErrs.
 func (r *PinnedRules) syncAllRules(ctx context.Context) {
-	// Until a quorum has confirmed the state, a rule may be missing only because this node is still
-	// catching up after its start.
+	// Just after the node has started, its state may lack a rule only because it is still catching up. So
+	// no rule is reinstated until a quorum has confirmed the state.
 	caughtUp := r.node.ConfirmedSinceStart()
 	view := r.node.View()
 	if view.Count(fsm.TableRules) == 0 && !r.anyPinned.Load() {
@@ -517,9 +532,12 @@ func (r *PinnedRules) keysWithRules(view *fsm.View) []string {
 	return slices.Compact(names)
 }
 
-// restoreToLog proposes those rules in pinned that are missing from the replicated state, as they are
-// after a restore from an older backup. Before proposing them, it calls cancelPendingDeletions. It does
-// nothing if the state has the newest pinned rule, or one with a higher number.
+// restoreToLog reinstates the rules in pinned that are missing from the replicated state, as they are
+// after a restore from an older backup. It does nothing if the state has the newest pinned rule, or one
+// with a higher number.
+//
+// It first cancels the deletions of the key's versions that the restored state may have scheduled (see
+// cancelPendingDeletions). It then proposes each missing rule with its original request and signatures.
 func (r *PinnedRules) restoreToLog(ctx context.Context, pinned *pinnedRule) error {
 	newest := pinned.latest()
 	inState := r.node.View().Rule(newest.Name).Ref() // nil if the state has no rule for the key

@@ -28,7 +28,8 @@ type RulePinnedRequest struct {
 	Name string `cbor:"1,keyasint"`
 	// Rule identifies the rule that should be the newest one pinned for the key.
 	Rule fsm.RuleRef `cbor:"2,keyasint"`
-	// VersionHashes identifies the key versions to which the rule should be bound. See [versionHashes].
+	// VersionHashes identifies the key versions that the member should have pinned with the rule. The rule
+	// is then bound to them: it applies even if they appear under another name. See [versionHashes].
 	VersionHashes []dkek.Hash `cbor:"3,keyasint,omitempty"`
 	// AppliedIndex is the caller's applied log index. The member waits until it has applied that index too.
 	AppliedIndex uint64 `cbor:"4,keyasint"`

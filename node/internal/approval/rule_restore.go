@@ -57,10 +57,10 @@ func (r *PinnedRules) IsRuleMissing(view *fsm.View, name string) bool {
 	return r.missingFromView(view, name).latest().RequiresApproval() // both methods accept a nil receiver
 }
 
-// predatesIncarnation reports whether rule was approved in an earlier incarnation than that of view. A
-// restore can explain why such a rule is missing. If a rule of the current incarnation is missing from an
-// up-to-date view, something else has happened: a leader may have forged the state, or a host program may
-// have rolled back its log.
+// predatesIncarnation reports whether rule was approved in an earlier incarnation than that of view, that
+// is, before a recovery or restore. Only then can a restore explain why the rule is missing from an
+// up-to-date view. Otherwise a leader may have forged the state, or a host program that supplies the
+// node's Raft log may have rolled that log back.
 func predatesIncarnation(view *fsm.View, rule *fsm.RuleRecord) bool {
 	cluster, ok := view.Cluster()
 	request, err := fsm.ParseCeremonyRequest(rule.Open) // the signed request that set the rule
@@ -112,8 +112,8 @@ func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name
 }
 
 // PeerReportsRuleMissing reports whether [PinnedRules.IsRuleMissing] is true for the named key on any
-// other member that responds. This node cannot tell by itself, because it may have been offline when the
-// rule was set. For matchSuffix, see [RuleMissingRequest.MatchSuffix].
+// other member that responds. Checking this node alone is not enough: if it was offline when the rule was
+// set, it never pinned the rule. For matchSuffix, see [RuleMissingRequest.MatchSuffix].
 func (r *PinnedRules) PeerReportsRuleMissing(ctx context.Context, view *fsm.View, name string, matchSuffix bool) bool {
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation == 1 {
 		return false // there has been no recovery or restore

@@ -17,8 +17,9 @@ type VerifiedCeremony struct {
 	Request     *fsm.CeremonyRequest // parsed from Row.Open, the signed encoding of the request
 	RequestHash dkek.Hash            // the hash of those bytes
 
-	// approvalsHash identifies the approvals that were verified. If the ceremony inherits the approvals
-	// of a parent, it is the parent's value.
+	// approvalsHash identifies the approvals that were verified, and goes into each
+	// [VerifiedCeremony.ReleaseTranscript]. If the ceremony inherits the approvals of a parent ceremony
+	// (see [PinnedOperators.verifyParentProvision]), it is the parent's value.
 	approvalsHash dkek.Hash
 }
 
@@ -38,6 +39,7 @@ func (p *PinnedOperators) VerifyCurrentApproval(view *fsm.View, id fsm.CeremonyI
 	if err := p.verifyOpener(view, verified.Request, verified.Row); err != nil {
 		return nil, err
 	}
+	// Cites, if not nil, identifies the parent ceremony.
 	if parent := verified.Request.Cites; parent != nil {
 		if row, ok := view.Ceremony(parent.Ceremony); !ok || row.Outcome != fsm.OutcomeSuccess {
 			return nil, fmt.Errorf("node: ceremony %v: provision %v, which it follows, has not succeeded",
@@ -48,7 +50,7 @@ func (p *PinnedOperators) VerifyCurrentApproval(view *fsm.View, id fsm.CeremonyI
 	cluster, ok := view.Cluster()
 	pinned := p.Current()
 	isCurrentIncarnation := ok && verified.Request.Incarnation == cluster.Incarnation
-	isCurrentOperatorSet := verified.Request.Govern == pinned.Ref()
+	isCurrentOperatorSet := verified.Request.Govern == pinned.Ref() // Govern identifies the operator set
 	if !isCurrentIncarnation || !isCurrentOperatorSet {
 		return nil, fmt.Errorf(
 			"node: ceremony %v: opened under operator set %d in incarnation %d, and set %d is pinned here",
@@ -97,7 +99,8 @@ func (p *PinnedOperators) VerifyPastApproval(view *fsm.View, id fsm.CeremonyID) 
 			return !isOperator
 		})
 	}
-	// Use only as many approvals as are required, so that approvalsHash does not change if more arrive.
+	// The holder and the recipient of a share must compute the same approvalsHash, even if one of them has
+	// seen more approvals arrive. So use only the first ones, as many as are required.
 	if len(approvals) > operators.Approvals {
 		approvals = approvals[:operators.Approvals]
 	}
@@ -122,9 +125,9 @@ func (p *PinnedOperators) verifyOpener(view *fsm.View, request *fsm.CeremonyRequ
 // verifyParentProvision verifies a ceremony that inherits the approvals of its parent, and sets
 // child.approvalsHash.
 //
-// When operators approve the provisioning of a device, the request can announce a successor: a reshare
-// that follows, typically to make the provisioned node a holder. Nobody signs the request of that
-// reshare except its opener, so it must match the announcement.
+// A provision's request can announce a successor: a reshare that follows, typically to make the
+// provisioned node a holder. By approving the provision (the parent), the operators also approve that
+// reshare (the child). They never sign the child's own request, so it must match the announcement.
 //
 // Whether the provision succeeded matters only while shares are moving, and is checked by
 // [PinnedOperators.VerifyCurrentApproval].
@@ -141,8 +144,9 @@ func (p *PinnedOperators) verifyParentProvision(view *fsm.View, child *VerifiedC
 	if !ok || row.Kind != fsm.CeremonyProvision {
 		return refuse("there is no such provision")
 	}
-	// Check the parent's request before its approvals. In a forged state, row.Kind may be false, and
-	// requests that cite each other would make VerifyPastApproval recurse without end.
+	// VerifyPastApproval calls this function for any request that has a parent. A forged state could make
+	// two requests name each other as parents, and the recursion would never end. So first check that the
+	// parent has no parent itself. Check its kind again too, since row.Kind is not signed.
 	provision, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return err
@@ -214,9 +218,12 @@ func DealingPlanOf(request *fsm.CeremonyRequest) *dkek.Plan {
 	return request.Plan
 }
 
-// ReleaseTranscript returns the bytes that identify one release of a share from holder to recipient. The
-// holder's signature covers them, as does the encryption except in an escrow, so that the response is useless
-// for any other release. They are not transmitted: each side builds them from what it has verified itself.
+// ReleaseTranscript returns the transcript of one release of a share from holder to recipient: bytes that
+// identify that release and no other. The transcript is not transmitted. Each side builds it from what it
+// has verified itself.
+//
+// The holder's signature on its response covers the transcript, so the response is useless for any other
+// release. Except in an escrow, the encryption of the share is bound to the transcript too.
 //
 // subjectHash is the hash of the sharing that the share belongs to. For a sub-share that a dealer sends to
 // a new holder, it is the hash of the dealing plan. For an escrow, see [VerifiedCeremony.EscrowTranscript].

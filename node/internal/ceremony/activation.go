@@ -12,15 +12,17 @@ import (
 
 // This file decides whether it is safe to activate a new sharing, that is, to make it the current one.
 //
-// A new sharing is staged once every holder has stored its share. The success of the create or
-// reshare that dealt it, or of a later drill, can then activate it. Except in a rekey, the holders
-// then erase the shares that it replaces. A holder may have failed since it stored its share, so the
-// holders are queried once more just before the ceremony is closed. A holder is available if it
-// responds and can read its share.
+// A new sharing is staged once every holder has stored its share. It is activated when the create or
+// reshare that dealt it, or a later drill, is closed as a success. Except in a rekey, the holders then
+// erase their old shares.
+//
+// A holder may have failed since it stored its new share. The cluster would then exchange its old shares
+// for a sharing that already has one missing. The holders are therefore queried once more just before the
+// ceremony is closed. A holder is available if it responds and can read its share.
 
 // succeedIfHoldersAvailable closes the ceremony as a success, with the given detail, if enough
 // holders of the staged sharing are available. Otherwise it returns nil and leaves the ceremony
-// open, so that the next step checks again.
+// open. The runner performs steps until the ceremony is closed, so its next step checks again.
 func (r *runner) succeedIfHoldersAvailable(
 	ctx context.Context, view *fsm.View, staged *fsm.SharingRow, detail string,
 ) error {
@@ -35,16 +37,15 @@ func (r *runner) succeedIfHoldersAvailable(
 // holdersBlockingActivation returns nil if the staged sharing may be activated, and otherwise the
 // names of its unavailable holders.
 //
-// Activation is allowed if all holders are available. If the cluster already has a current sharing, a
-// threshold of them is enough, provided that the cluster could then survive the loss of at least as many
-// further holders as it can now.
+// Activation is allowed if all holders are available. It is also allowed with only a threshold of them, if
+// there is a current sharing and the staged one has at least the same margin. The margin of a sharing is
+// the number of available holders beyond its threshold, that is, how many more it could lose.
 func (m *Manager) holdersBlockingActivation(ctx context.Context, view *fsm.View, staged *fsm.SharingRow) []string {
 	available := m.queryAvailableHolders(ctx, staged)
 	if len(available) == len(staged.Plan.Holders) {
 		return nil
 	}
 
-	// The margin of a sharing is the number of available holders beyond its threshold.
 	stagedMargin := len(available) - staged.Plan.Threshold
 	if current, ok := view.ProvenSharing(); ok && stagedMargin >= 0 {
 		currentMargin := len(m.queryAvailableHolders(ctx, current)) - current.Plan.Threshold

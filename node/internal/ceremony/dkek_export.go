@@ -25,10 +25,12 @@ import (
 // OpenDKEKExport opens an export of the DKEK. options.Holders is the quorum that writes the files. If
 // it is empty, the quorum consists of the first holders that are members and can read their shares.
 func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, error) {
+	// Wait until the cluster's command version supports exports, which came with KindFileWritten.
 	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an export of the DKEK"); err != nil {
 		return nil, err
 	}
 
+	// Open calls fill to set the fields of the request that are specific to an export.
 	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()
 		if !ok {
@@ -62,9 +64,9 @@ func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, e
 // is its partial encrypted under key. The key is derived from a password that the node never sees
 // (see [keyblob.NewShareKey]). The caller must wipe key.
 //
-// The release is recorded before the file is produced, and the node's audit sinks, if any, record that
-// caller has fetched the file. While the export is open, ExportShare can be called again until this
-// node's file is recorded with [Manager.RecordFileWritten].
+// The release is recorded before the file is produced. If the node has audit sinks (destinations for its
+// audit records), they also record that caller has fetched the file. While the export is open, ExportShare
+// can be called again until this node's file is recorded with [Manager.RecordFileWritten].
 func (m *Manager) ExportShare(
 	ctx context.Context, caller local.Caller, key *hsm.Secret,
 ) (fsm.CeremonyID, []byte, error) {
@@ -126,7 +128,7 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 		if row.Kind != fsm.CeremonyExport || !slices.Contains(row.Holders, node.ID()) {
 			continue
 		}
-		if row.Approved == 0 {
+		if row.Approved == 0 { // not approved yet
 			return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("export %v waits for approvals", row.ID)}
 		}
 		verified, err := m.pinnedOperators.VerifyCurrentApproval(view, row.ID)
@@ -163,9 +165,10 @@ func (m *Manager) RecordFileWritten(ctx context.Context, id fsm.CeremonyID, pers
 	if err != nil {
 		return err
 	}
-	// If the file is already recorded, the ceremony may have closed, and the state would reject a
-	// second record. A caller that retries would then discard the very file that counts. So succeed
-	// as soon as the audit sinks have the first record.
+	// A caller that has missed the response retries, although its file is already recorded. The state
+	// would reject a second record, and the ceremony may even have closed. On that error, the caller would
+	// discard the very file that counts. So propose nothing, and succeed as soon as the first record has
+	// been audited. FileBy returns the recorded hash, or zero if there is none.
 	if row, ok := view.Ceremony(id); ok && row.FileBy(m.node.ID(), person) == fileHash && fileHash != (dkek.Hash{}) {
 		return m.node.AwaitAudit(ctx)
 	}
@@ -187,8 +190,9 @@ func (m *Manager) RecordFileWritten(ctx context.Context, id fsm.CeremonyID, pers
 	return err
 }
 
-// stepDKEKExport is the [stepFunc] of an approved export. It waits until every holder in the quorum
-// has recorded its file. The leader then closes the ceremony.
+// stepDKEKExport is the [stepFunc] of an approved export: each node calls it repeatedly while the ceremony
+// is open. It only reports progress until every holder in the quorum has recorded its file. The leader
+// then closes the ceremony.
 func (r *runner) stepDKEKExport(ctx context.Context, _ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 	written := row.Written()
 	switch {

@@ -37,7 +37,7 @@ func (m *Manager) OpenDKEKImport(
 	if err := validateImportParts(m.node.View(), parts); err != nil {
 		return nil, err
 	}
-	// Share files need the command version that introduced KindFileWritten.
+	// Wait until the cluster's command version supports share files, which came with KindFileWritten.
 	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil {
 		return nil, err
 	}
@@ -54,6 +54,7 @@ func (m *Manager) OpenDKEKImport(
 			return err
 		}
 		plan.KCV = kcv
+		// The origin records how the DKEK came to be shared, and therefore who may have known it.
 		plan.Origin = dkek.Imported
 		if plan.Threshold == 1 {
 			plan.Origin = dkek.Single // each holder alone has the whole DKEK
@@ -65,7 +66,8 @@ func (m *Manager) OpenDKEKImport(
 }
 
 // importedKCVSince is the first command version at which all members can decode
-// [PrepareRequest.ImportedKCV].
+// [PrepareRequest.ImportedKCV]. That field tells the future holders the check value of the imported DKEK,
+// so that they can recognise a device that already has this DKEK.
 const importedKCVSince = 12
 
 // importedKCV returns the check value that req specifies for an imported DKEK. It returns zero if
@@ -83,7 +85,7 @@ func (m *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, 
 	if err := validateImportParts(m.node.View(), parts); err != nil {
 		return nil, err
 	}
-	// Share files need the command version that introduced KindFileWritten.
+	// Wait until the cluster's command version supports share files, which came with KindFileWritten.
 	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil {
 		return nil, err
 	}
@@ -93,7 +95,8 @@ func (m *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, 
 		if !ok {
 			return local.NoDKEKError(view)
 		}
-		// Typed adjusts the origin to record that the DKEK exists outside the cluster.
+		// The files show that the DKEK exists outside the cluster. Typed ("typed in") records that: it
+		// changes the origin to Imported, unless the origin is Single, which is permanent.
 		plan, err := planNextSharing(view, source, source.Plan.Origin.Typed(), options)
 		if err != nil {
 			return err
@@ -146,7 +149,9 @@ func setShareFileDealers(view *fsm.View, req *fsm.CeremonyRequest, parts []Impor
 // from files, and returns the ID of that ceremony. There must be exactly as many shares as the
 // operators approved for this node. The caller must wipe them.
 //
-// The resulting sub-shares are stored only in memory. The runner commits the dealing asynchronously.
+// The resulting sub-shares, one for each holder, are stored only in memory. EnterShares then wakes the
+// runner, the goroutine that performs this node's part in the ceremony. The runner commits the dealing
+// (the public commitments to the sub-shares), possibly after EnterShares has returned.
 func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.CeremonyID, error) {
 	view, err := m.node.LatestView(ctx)
 	if err != nil {
@@ -160,7 +165,7 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 		return row.ID, &fsm.Error{Code: code, Message: fmt.Sprintf(format, args...)}
 	}
 
-	if row.Approved == 0 {
+	if row.Approved == 0 { // not approved yet
 		return refuse(fsm.WrongState,
 			"ceremony %v waits for approvals: enter the shares when operators have approved it", row.ID)
 	}

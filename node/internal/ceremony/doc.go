@@ -9,7 +9,8 @@
 //   - A drill tests shares and wrapped keys in a scratch device, which is erased afterwards.
 //   - An export writes the DKEK to share files, and an escrow deals shares of it to people.
 //   - A rewrap wraps the keys under the new DKEK after a rekey.
-//   - A key import brings in plaintext keys. It gathers shares if the keys are wrapped in the host's memory.
+//   - A key import brings in plaintext keys. If the node wraps them in its own memory instead of in a
+//     device, it gathers shares to obtain the DKEK.
 //
 // The replicated state (package fsm) records each ceremony's request, approvals and progress. A
 // malicious Raft leader can forge that state, so it only tells a node when to act. Whether the node
@@ -17,8 +18,12 @@
 //
 // Start with [Manager]. [Manager.Open] builds and commits a ceremony request. Every node then starts
 // a [runner] for the ceremony, which repeatedly reads the state and performs the node's next step.
-// [kindSpecs] lists the step function for each kind of ceremony. [Manager.releaseToNode] handles
-// another node's request for a share. DESIGN.md describes the protocols in full.
+// The function that chooses and performs that step depends on the kind of ceremony, and is listed in
+// [kindSpecs]. [Manager.releaseToNode] handles another node's request for a share. DESIGN.md describes
+// the protocols in full.
+//
+// A node that receives shares in a ceremony is a recipient. It generates a recipient key for that
+// ceremony alone, and the public half becomes part of the request that the operators sign.
 //
 // The package maintains these invariants:
 //

@@ -38,8 +38,8 @@ func (m *Manager) CloseAsFailed(ctx context.Context, id fsm.CeremonyID, detail s
 // checkNoUnapprovedDrill returns an error if a drill at the target node is already waiting for
 // approvals. A zero target means this node.
 //
-// The replicated state would reject a second drill too, but its error advises waiting for the first,
-// which makes no progress until the operators approve it.
+// The replicated state would reject a second drill too, but its error only advises waiting for the first.
+// Waiting does not help if nobody approves the first drill, so this error lists the ways out.
 func (m *Manager) checkNoUnapprovedDrill(view *fsm.View, target dkek.NodeID) error {
 	target = cmp.Or(target, m.node.ID())
 	for row := range view.OpenCeremonies() {

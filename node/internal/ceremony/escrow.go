@@ -32,8 +32,8 @@ import (
 const MethodEscrow = "share.escrow"
 
 // OpenEscrow opens an escrow after which any options.Threshold of the people can reconstruct the
-// DKEK. A person whose Writer is zero is assigned to this node if it is a holder of the current sharing,
-// and otherwise to the first dealer.
+// DKEK. If a person's Writer is zero, this node becomes that person's writer, provided that it is a holder
+// of the current sharing. Otherwise the first dealer does.
 func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options Options) (*Info, error) {
 	if len(people) > dkek.MaxHolders {
 		return nil, local.BadRequest("%d people: %d at most", len(people), dkek.MaxHolders)
@@ -44,6 +44,7 @@ func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, opt
 			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
 		}
 	}
+	// Wait until the cluster's command version supports escrows, which came with KindFileWritten.
 	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an escrow of the DKEK"); err != nil {
 		return nil, err
 	}
@@ -91,8 +92,8 @@ func (m *Manager) planEscrow(
 		}
 	}
 
-	// In this dealing plan, the people take the place of the holders. Who().Holder returns a person's
-	// entry, whose Node is an ID that is derived for this ceremony. The entries must be in order of ID.
+	// A dealing plan lists its holders by node ID, in sorted order. Here the holders are people, who have
+	// no node ID. Who().Holder therefore derives a stand-in ID for each person in this ceremony.
 	slices.SortFunc(people, func(a, b fsm.EscrowPerson) int {
 		idA, idB := a.Who().Holder(req.Ceremony).Node, b.Who().Holder(req.Ceremony).Node
 		return bytes.Compare(idA[:], idB[:])
@@ -109,15 +110,16 @@ func (m *Manager) planEscrow(
 	return nil
 }
 
-// stepEscrow is the [stepFunc] of an approved escrow. It deals if this node is a dealer, and then
-// waits for the files to be recorded. When they all are, the leader closes the ceremony.
+// stepEscrow is the [stepFunc] of an approved escrow: each node calls it repeatedly while the ceremony is
+// open. It deals if this node is a dealer, and then only reports progress until all files are recorded.
+// The leader then closes the ceremony.
 func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 	self := r.node.ID()
 	var pending []string     // the people whose files are not recorded yet
 	var pendingHere []string // those of them for whom this node is the writer
 	for _, person := range req.Escrow.People {
 		if row.FileFor(person.Name) != (dkek.Hash{}) {
-			continue
+			continue // the hash of this person's file is recorded
 		}
 		pending = append(pending, person.Name)
 		if person.Writer == self {
@@ -165,7 +167,8 @@ func (r *runner) dealToPeople(ctx context.Context, view *fsm.View, row *fsm.Cere
 		return err
 	}
 	if subShares == nil {
-		// The replicated state checks only the syntax of the people's public keys.
+		// The replicated state checks only the syntax of the people's public keys. Validate them fully
+		// before dealing, and abort the ceremony if one is unusable.
 		for _, person := range verified.Request.Escrow.People {
 			if err := escrow.CheckRecipient(person.Who()); err != nil {
 				return &approval.AbortError{Detail: err.Error()}
@@ -218,6 +221,7 @@ func (m *Manager) HandleEscrow(ctx context.Context, from *fsm.Member, req Escrow
 	if err != nil {
 		return ShareResponse{}, err
 	}
+	// The signature covers a transcript that identifies this release, so the response cannot be replayed.
 	transcript, err := verified.EscrowTranscript(m.node.ID(), from.ID, sharing, person)
 	if err != nil {
 		return ShareResponse{}, err
@@ -302,8 +306,9 @@ func (m *Manager) committedEscrowSubShares(
 func (m *Manager) BuildEscrowFile(
 	ctx context.Context, caller local.Caller, id fsm.CeremonyID, name string,
 ) ([]byte, error) {
-	// A fenced node, one that a recovery has declared lost, must not hand out shares. A fenced dealer
-	// fails when it proposes its release, but a writer that is not a dealer proposes nothing here.
+	// A fenced node, one that a recovery has declared lost, must not hand out shares. A fenced dealer is
+	// stopped anyway, because it cannot propose the record of its release. A writer that is not a dealer
+	// proposes nothing in this call, and so needs an explicit check.
 	if err := m.node.FencedErr(); err != nil {
 		return nil, err
 	}

@@ -21,6 +21,10 @@ import (
 
 // This file is compiled only with the build tag "faults". It lets end-to-end tests turn a node into a
 // malicious member, in order to check that the honest members detect it.
+//
+// Several misbehaviours concern reports. To prove a new sharing, a node loads a threshold of the new
+// shares into a device, and commits a signed report of the check value that the device computes. A
+// dishonest dealing shows up as a wrong check value, or as reports that disagree.
 
 // misbehaviourEnv is the environment variable that names a control file. The file is read at each
 // opportunity to misbehave, and its entire content selects one of the following.
@@ -193,7 +197,8 @@ func (m *Manager) tamperWithResponse(
 	entry := replayEntry{ceremony: request.Ceremony, purpose: purpose, recipient: from.ID, response: *response}
 	previous, found := cache.recordAndFindPrevious(entry)
 
-	// Of the cases below, one applies to a dealer's sub-share, and all others to a holder's share.
+	// Both handleDeal and handleRelease call this function, but each misbehaviour is meant for only one of
+	// them: "an old sub-share" for a dealer's sub-share, and all other cases below for a holder's share.
 	targetsSubShare := misbehaviour == "an old sub-share"
 	isSubShare := purpose == fsm.ReleaseDeal
 	if targetsSubShare != isSubShare {
@@ -342,9 +347,12 @@ func (m *Manager) replaceDealing(row *fsm.Ceremony, forged *dkek.SubShares) {
 	m.dealtSubShares[row.ID] = forged
 }
 
-// reportCopiedKCV reports the check value from the replicated state as if this node's device had
-// computed it. It does not report while that value is unknown, as it is for a newly generated DKEK until
-// another node has reported. If this node is a dealer in a create or reshare, the error includes errSkipCombine.
+// reportCopiedKCV reports the check value from the replicated state as if this node's device had computed
+// it. For a newly generated DKEK, the state has no check value until another node has reported, and until
+// then reportCopiedKCV reports nothing.
+//
+// If this node is a dealer in a create or reshare, the result includes errSkipCombine even after a
+// successful report, so that the honest code does not continue.
 func (m *Manager) reportCopiedKCV(ctx context.Context) error {
 	report := func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
 		sharing, ok := m.node.View().Sharing(request.Plan.Epoch, request.Plan.Attempt)
@@ -359,8 +367,9 @@ func (m *Manager) reportCopiedKCV(ctx context.Context) error {
 	return errors.Join(reshareErr, createErr)
 }
 
-// reportInventedKCV reports an arbitrary check value in a create. It does so as soon as the sharing is
-// staged, which is when the state machine begins to accept reports.
+// reportInventedKCV reports an arbitrary check value in a create. To be the first, it polls until the
+// sharing is staged (every holder has stored its share), which is when the state machine begins to accept
+// reports.
 func (m *Manager) reportInventedKCV(ctx context.Context) error {
 	return m.forEachDealing(fsm.CeremonyCreate, func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
 		for {
@@ -374,6 +383,7 @@ func (m *Manager) reportInventedKCV(ctx context.Context) error {
 		}
 		err := m.proposeFalseReport(ctx, row, request, dkek.KCV{1, 2, 3})
 		if errors.Is(err, fsm.Conflict) { // an honest node has reported the true value first
+			// Fail the ceremony, as an honest node does if its device finds a different value.
 			return &approval.AbortError{Detail: wrongKCVPrefix + err.Error()}
 		}
 		return err

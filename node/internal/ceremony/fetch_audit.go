@@ -8,9 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// auditFileFetch records that caller is fetching a file that contains a share of the DKEK. It
-// returns the file unchanged once every required audit sink has the record. Otherwise it returns an
-// error and no file, so that a file cannot be handed out unaudited by mistake.
+// auditFileFetch records that caller is fetching a file that contains a share of the DKEK. It returns the
+// file unchanged once every required audit sink (a destination for audit records) has the record.
+// Otherwise it returns an error and no file, so that a file cannot be handed out unaudited by mistake.
 //
 // action is "escrow.fetch" for a person's escrow file, or "share.fetch" for a share file of an
 // export. owner is the name of the person or node whose share the file contains.
@@ -20,6 +20,7 @@ import (
 func (m *Manager) auditFileFetch(
 	ctx context.Context, caller local.Caller, action, owner string, id fsm.CeremonyID, file []byte,
 ) ([]byte, error) {
+	// Refuse at once if a required sink is failing or missing.
 	if err := m.node.AuditErr(); err != nil {
 		return nil, err
 	}

@@ -15,6 +15,7 @@ import (
 // Get returns the ceremony with the given ID. If this node's replicated state does not contain it, Get
 // looks again in the latest state, since the ceremony may just have been opened through another node.
 func (m *Manager) Get(ctx context.Context, id fsm.CeremonyID) (info *Info, err error) {
+	// DecideWithRecheck calls the function again with the latest state if the first call finds nothing.
 	err = m.node.DecideWithRecheck(ctx, m.node.View(), func(view *fsm.View) (err error) {
 		row, ok := view.Ceremony(id)
 		if !ok {
@@ -61,7 +62,8 @@ func (m *Manager) Deny(
 	return err
 }
 
-// buildInfo combines the replicated record of a ceremony with the status of this node's runner.
+// buildInfo combines the replicated record of a ceremony with the status of its runner, the goroutine that
+// performs this node's steps in the ceremony.
 func (m *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 	req, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
@@ -79,7 +81,7 @@ func (m *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 		}
 	}
 	info.Steps = m.listSteps(view, row, req)
-	info.Warnings = m.survey.Warnings(view, row, req)
+	info.Warnings = m.survey.Warnings(view, row, req) // what the approvers should know before they sign
 	if successor := view.Successor(row.ID); successor != nil {
 		info.Successor = successor.ID
 	}
@@ -155,8 +157,9 @@ type Info struct {
 	Steps []Step
 	// Doing is this node's most recent activity in the ceremony, as text for display.
 	Doing string
-	// Trouble is the error of this node's most recent step, or "". Errors are suppressed while the node's
-	// state may be old. Doing and Trouble are both empty once the ceremony's runner has exited.
+	// Trouble is the error of this node's most recent step, or "". It omits the errors of a node that is
+	// still catching up, whose steps are expected to fail. Doing and Trouble are both empty once the
+	// ceremony's runner has exited.
 	Trouble string
 	// Successor is the reshare that followed this provision, or zero if there is none.
 	Successor fsm.CeremonyID
