@@ -42,7 +42,7 @@ type Device struct {
 	node       *local.Node
 	reconciler *Reconciler
 	token      hsm.Token      // the HSM, wrapped in a meteredDevice, and the sources of its PINs
-	rawDevice  hsm.Device     // the HSM without that wrapper, which hides optional interfaces
+	rawDevice  hsm.Device     // the unwrapped HSM, for the optional interfaces that meteredDevice hides
 	hardware   atomic.Bool    // see IsHardware
 	generating atomic.Int32   // number of keys that the HSM is generating
 	queue      *balance.Queue // key operations that wait for a hardware device
@@ -65,13 +65,13 @@ type Device struct {
 	probeRequests  chan struct{}          // wakes probeLoop; has a buffer of one
 	probeScheduled atomic.Bool            // whether a timer is about to request a probe
 
-	sealWeakness func() string // see New
+	sealWeakness func() string // describes what is unsafe about the storage of the seal secret; see New
 	reportLock   wait.Lock     // serialises ReportIfChanged
 	metrics      Metrics
-	samples      sampleWindow // the basis of Utilisation
+	samples      sampleWindow // samples from which Utilisation computes how busy the HSM is
 
-	attestations     *AttestationStore
-	partialInventory atomic.Pointer[api.CardInventory] // the point from which TakeInventory resumes
+	attestations     *AttestationStore                 // a card's signed statements that it generated a key
+	partialInventory atomic.Pointer[api.CardInventory] // what an interrupted TakeInventory had completed
 
 	// onlyCopiesList names the objects that exist nowhere but in this HSM. It is set by
 	// reportOnlyCopies.
@@ -89,8 +89,9 @@ type Health struct {
 	// differs from the cluster's; [Device.CheckUsable] does.
 	Err error
 
-	// Weakness describes why the device protects keys less well than it could, or is empty.
-	// See [hsm.Token.CurrentWeakness].
+	// Weakness is a text for operators on why the device protects keys less well than it could, or is
+	// empty. For some devices it is fixed. For others it can change, and the driver determines it by
+	// inspecting the device. Only those have a non-nil [hsm.Token.Inspect].
 	Weakness string
 }
 
@@ -173,7 +174,8 @@ func (d *Device) Start(m *local.Membership) {
 }
 
 // probeLoop probes the device, scans its slots if necessary and reports changes to the cluster. It
-// repeats this until ctx is done. changed signals a relevant change of the replicated state.
+// repeats this until ctx is done. A scan lists the device's objects to fill the [SlotTable]. changed
+// signals a relevant change of the replicated state.
 func (d *Device) probeLoop(ctx context.Context, m *local.Membership, changed <-chan struct{}) {
 	timer := time.NewTimer(probeInterval)
 	defer timer.Stop()
@@ -225,8 +227,8 @@ func (d *Device) RequestProbe() {
 // observeOperation records a device operation in the metrics.
 //
 // If the driver determines [Health.Weakness] by inspecting the device, adding or deleting a key can
-// change the result. observeOperation then schedules a probe, which all changes in the following
-// second share.
+// change the weakness. observeOperation then schedules a probe for one second later. The delay lets one
+// probe cover many such operations.
 func (d *Device) observeOperation(operation string, failed bool, elapsed time.Duration) {
 	d.metrics.ObserveOperation(operation, failed, elapsed)
 	changesKeys := operation == "generate" || operation == "unwrap" || operation == "delete"
@@ -322,7 +324,7 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 		h.Err = hsm.ErrWrapsNothing
 	case state == hsm.Ready || state == hsm.SharesMissing:
 		h.DKEK, h.Err = withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
-	case state == hsm.NoBackup:
+	case state == hsm.NoBackup: // initialised without a DKEK
 		h.Err = hsm.ErrNoBackup
 	}
 	if h.Err == nil && (h.Info.State != hsm.Ready || h.DKEK.Missing > 0) {
@@ -341,9 +343,9 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	return h, nil
 }
 
-// lastKnownInfo returns what is known about a device that does not respond. This is its last
-// response or, if it has not responded since the node started, its identity as recorded in the
-// replicated state, unless that may be stale. Without a response, the State field is empty.
+// lastKnownInfo returns what is known about a device that does not respond. Normally that is its last
+// response. If the device has not responded since the node started, it is the identity that the
+// replicated state records for the device, and the State field is empty.
 func (d *Device) lastKnownInfo() hsm.Info {
 	if last := d.health.Load(); last != nil && last.Info.State != "" {
 		info := last.Info
@@ -402,7 +404,7 @@ func (d *Device) CheckUsable() error { return d.CheckUsableIn(d.node.View()) }
 func (d *Device) CheckUsableIn(view *fsm.View) error {
 	current, ok := view.ProvenSharing()
 	if !ok {
-		return d.node.ExplainNoDKEK()
+		return d.node.ExplainNoDKEK() // the cluster has no DKEK yet, or this node does not know of it
 	}
 	h := d.health.Load()
 	switch {

@@ -8,14 +8,19 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// If a node fails while it is creating a key, the client retries on another node with the same
-// request ID. Both devices may then hold an object that is tagged with that ID, but only one of the
-// objects becomes the key. The other is called a duplicate.
+// A node tags each object that it creates in its device with the ID of the request and the cluster's
+// incarnation (see [ObjectTag]). If a node fails while it is creating a key, the client retries on
+// another node with the same request ID. Both devices may then hold an object that is tagged with that
+// ID, but only one of the objects becomes the key. The other is called a duplicate. Despite the name, a
+// duplicate holds a different key: only the request is the same.
 //
-// The object of a failed creation is normally deleted after its request has been aborted, but the
-// replicated state refuses to abort a request that has created a key. A duplicate needs no Abort:
-// a request creates at most one key, so the committed version shows that the duplicate will never
-// become one.
+// The object of a failed creation is normally deleted after the node has committed an [fsm.Abort] of its
+// request. That is impossible for a duplicate, because the replicated state refuses to abort a request
+// that has created a key. It is also unnecessary. A request creates at most one key, so the committed
+// version shows that the duplicate will never become one.
+//
+// In this file, a proof is a test in which the device uses an object to show that it is a particular key
+// ([Device.ProveKey]). To claim a slot is to acquire exclusive ownership of it in the [SlotTable].
 
 // classifyDuplicateLocked classifies an object that appeared to be a key version but is a different
 // key, and returns the updated content of its slot. content.state must be slotQuarantined, and the
@@ -28,7 +33,8 @@ func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, content SlotContent)
 		content.state, content.reason = slotQuarantined, reasonForeign
 		return content
 	}
-	// The conditions are the same as for an orphan, an object whose request has no key at all.
+	// classifyOrphanLocked returns slotOrphan if this node reserved the slot for its own objects, and the
+	// tag is from the current incarnation. A duplicate must meet the same conditions.
 	content = s.classifyOrphanLocked(view, content)
 	if content.state == slotOrphan {
 		content.state = slotDuplicate
@@ -36,13 +42,16 @@ func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, content SlotContent)
 	return content
 }
 
-// isOtherKey reports whether a tagged object holds a different key than version, which the request in
-// its tag created. After a restore, a repeated request can create a second key. The object may then be
-// the only copy of the first key, on which a client may rely.
+// isOtherKey reports whether a tagged object holds a different key than version. version is the one that
+// view has for the request in the tag.
 //
-// If the object has no public key to compare and the slot table cannot tell, an object from the
-// current incarnation is assumed to be the version's key. One from another incarnation is proven in
-// the device, and counts as a different key unless the proof succeeds.
+// The two can differ after the cluster was restored from a backup. The restore may have lost the key that
+// the request created, and a repeat of the request then creates a second key. The object may be the only
+// copy of the first key, on which a client may rely.
+//
+// An object with a public key is compared by that key. For any other object, the [SlotTable] or the
+// incarnation decides if possible. The last resort is a proof, and the object then counts as a different
+// key unless the proof succeeds.
 func (d *Device) isOtherKey(
 	ctx context.Context, view *fsm.View, object hsm.Object, tag ObjectTag, version *fsm.Version,
 ) bool {
@@ -57,6 +66,8 @@ func (d *Device) isOtherKey(
 	case state == slotQuarantined:
 		return true
 	case state == slotLoaded || tag.Incarnation == view.Incarnation():
+		// A loaded key is already proven. An object that was created since the last restore is
+		// assumed to be the version's key.
 		return false
 	}
 	public, err := VersionPublicKey(version)
@@ -136,8 +147,9 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 // proof in the device shows that the object is a different key. The caller must have claimed the
 // slot, and deleteDuplicate releases it.
 //
-// An object that is newer than the Raft log is quarantined instead. In other cases of doubt, the slot
-// is released as unknown, so that the next scan of the device classifies the object again.
+// If the Raft log may have lost the entries about the object ([Reconciler.isNewerThanLog]), the object is
+// quarantined instead. In other cases of doubt, the slot is released as unknown, so that the node lists
+// the device and classifies the object again.
 func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup taggedSlot) error {
 	d := r.device
 	version, ok := view.VersionByRequest(dup.tag.request)
@@ -156,8 +168,9 @@ func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup ta
 	}
 
 	if !version.State.Live() {
-		// The object is either a duplicate or the destroyed key, so no proof is needed. Persist
-		// that the Destroy was applied, so that the node cannot restart from a log without it.
+		// The version is destroyed. The object is either a duplicate or the destroyed key, so no proof is
+		// needed. First persist that the Destroy was applied. Otherwise the node could delete the object
+		// and then restart from a log without the Destroy.
 		if err := r.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
 			d.slots.releaseUnknown(dup.slot)
 			return err

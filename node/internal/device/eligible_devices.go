@@ -34,8 +34,8 @@ func EligibleMembers(view *fsm.View, keyType hsm.KeyType, blobKind string) []dke
 func CountEligibleDevices(view *fsm.View, keyType hsm.KeyType, blobKind string) (count int) {
 	for _, id := range EligibleMembers(view, keyType, blobKind) {
 		m, _ := view.Member(id)
-		// Count a device for the first member that has it. The list can be empty if the device is
-		// unplugged or has no unique serial number.
+		// Count a shared device only for the first of its owners. owners is empty if the device is
+		// unplugged or has no unique serial number. Such a device is assumed not to be shared.
 		if owners := membersWithDevice(view, m.Device.Kind, m.Device.Serial); len(owners) == 0 || owners[0].ID == id {
 			count++
 		}
@@ -81,9 +81,11 @@ func membersSupportingType(view *fsm.View, keyType hsm.KeyType) []string {
 	return MembersThatCanGenerate(view, keyType, 1 /* minEligible */)
 }
 
-// MembersThatCanGenerate returns the names of the members whose devices support the given key type,
-// and can wrap such a key so that at least minEligible members are eligible for it. Members do not
-// report which types their devices can hold but not generate, so such a member is included too.
+// MembersThatCanGenerate returns the names of the members whose devices support the given key type, and
+// can wrap such a key so that at least minEligible members are eligible for it.
+//
+// The result can include a member whose device can hold the type but not generate it, because members'
+// reports do not distinguish the two.
 func MembersThatCanGenerate(view *fsm.View, keyType hsm.KeyType, minEligible int) []string {
 	var names []string
 	for _, m := range local.SortedMembers(view) {

@@ -39,8 +39,9 @@ func ListContents(ctx context.Context, device hsm.Device, login func() error) ([
 func (d *Device) listContents(ctx context.Context, info hsm.Info) ([]hsm.Object, error) {
 	switch {
 	case info.State != hsm.Blank && info.State != hsm.SharesMissing:
-		// The device may hold a cluster's keys. They are recognised by their tags, which can be read
-		// reliably only after a login.
+		// The device may hold a cluster's keys. They are recognised by the tags that nodes store with
+		// them ([ObjectTag]). Tags can be read reliably only after a login, which listObjects performs if
+		// needed.
 		return d.listObjects(ctx)
 	case devicekind.Named(info.Kind).Software:
 		// Without a DKEK, the device holds none of a cluster's keys, and no other program has access
@@ -53,13 +54,14 @@ func (d *Device) listContents(ctx context.Context, info hsm.Info) ([]hsm.Object,
 // CheckSafeToErase returns an error if the device must not be erased, or if that cannot be
 // determined. The error is an [approval.AbortError], which aborts a ceremony, in these cases:
 //
-//   - The device holds the only copy of an object. The cluster's keys are safe to erase if their
-//     wrapped keys are committed, and so are the node's objects of destroyed keys and aborted
-//     requests.
+//   - The device holds the only copy of an object. A key whose wrapped key is committed does not count.
+//     Nor does an object that a node created for a key that is now destroyed, or whose creation was
+//     aborted.
 //   - The device could not be given a DKEK again afterwards.
 //   - A rekey still needs the DKEK in the device. See [Device.CheckDKEKErasable].
 func (d *Device) CheckSafeToErase(ctx context.Context) error {
-	// The object of a failed key creation would count as an only copy until it is cleaned up.
+	// A failed key creation leaves an object behind, which would count as an only copy. Wait briefly for
+	// the background task that deletes such objects.
 	d.awaitOrphanSweep(ctx)
 
 	info, err := d.token.Info(ctx)
@@ -77,6 +79,8 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 			"(for a software device, stop the node and delete the file): %w", info.Serial, err)
 	}
 
+	// A driver describes a device's weakness in a text. The prefix TakesNoDKEK means that the device
+	// works now, but that the driver would refuse to load a DKEK into it once it is erased.
 	if weakness := d.token.CurrentWeakness(ctx); strings.HasPrefix(weakness, devicekind.TakesNoDKEK) {
 		return &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s is not erased, and must be replaced with another model: %s", info.Serial, weakness)}
@@ -93,8 +97,9 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 		return err
 	}
 	if onlyCopies := d.findOnlyCopies(ctx, view, objects); len(onlyCopies) > 0 {
-		// Another program may have added these objects since the last scan. The slot table must learn
-		// of them, or the command in the hint would not list them.
+		// The hint names a command that lists the quarantined objects from the [SlotTable]. Another
+		// program may have added these objects after the table was filled, so have the table examine
+		// their slots.
 		d.slots.markUnexpectedObjects(onlyCopies)
 		first := onlyCopies[0]
 		return &approval.AbortError{Detail: fmt.Sprintf(
@@ -110,8 +115,9 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 func (d *Device) onlyCopiesHint(info hsm.Info, onlyCopies []QuarantinedObject) string {
 	adoptOrDelete := "adopt or delete what nodectl device aside --node " + d.node.Name() + " lists"
 	hasForeign := slices.ContainsFunc(onlyCopies, func(o QuarantinedObject) bool { return o.Why == reasonForeign })
-	// Some kinds of device can be shared with other programs if the node does not initialise them. A
-	// device that is already configured that way needs no SO-PIN.
+	// Some kinds of device can be shared with other programs. The setting initialised=yes makes the node
+	// preserve their objects. A device with that setting needs no SO-PIN, so NeedsSOPIN shows that the
+	// setting is not in use yet.
 	if devicekind.Named(info.Kind).SharedWithOthers && hsm.NeedsSOPIN(d.rawDevice) && hasForeign {
 		return "to keep what other programs have there, " +
 			"add initialised=yes to the device's URI and restart its node; otherwise " + adoptOrDelete

@@ -14,18 +14,23 @@ import (
 // [Device.ImportShare] then passes it the shares one at a time.
 
 // Initialise erases the device, sets its label, and prepares it for a DKEK with the given number of
-// shares. A PKCS #11 token that its owner has initialised retains its PIN and the objects of other
-// programs. The caller must have made sure that no key is lost; see [Device.CheckSafeToErase].
+// shares. The caller must have made sure that no key is lost; see [Device.CheckSafeToErase].
 //
-// Initialise consumes an SO-PIN that an operator has entered. It sends the SO-PIN only if
-// [RejectedPINs.SendIfSafe] allows it. It calls beforeErase immediately before it sends the command.
-// If it fails without having called beforeErase, the device has not been erased.
+// A PKCS #11 token that its owner has already initialised is a special case. It needs no SO-PIN
+// ([hsm.NeedsSOPIN] is false), and it retains its user PIN and the objects of other programs.
+//
+// If an operator has entered an SO-PIN, Initialise uses it once and discards it. It sends the SO-PIN only
+// if [RejectedPINs.SendIfSafe] finds no risk of blocking the device.
+//
+// Initialise calls beforeErase immediately before it sends the command. If it fails without having called
+// beforeErase, the device has not been erased.
 func (d *Device) Initialise(ctx context.Context, label string, shares int, beforeErase func()) error {
 	// A fenced node was left out of a recovery, and may hold the only copy of a key.
 	if err := d.node.FencedErr(); err != nil {
 		return err
 	}
-	// A card may hold the only copies of its attestations, its signed statements that it generated a key.
+	// An attestation is a card's signed statement that it generated a key. The card may hold the only
+	// copies of its attestations, so save them before they are erased.
 	info, err := d.token.Info(ctx)
 	if err == nil && info.State == hsm.Ready {
 		err = d.attestations.saveFromCard(ctx, info.Serial)
@@ -59,7 +64,8 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 		d.markErased()
 		return d.token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: shares})
 	}
-	// A concurrent probe could still see the old DKEK, and mark the device as usable again.
+	// Exclude probes, which query the device's state in the background. A probe could still see the old
+	// DKEK after markErased, and mark the device as usable again.
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return err
 	}
@@ -72,8 +78,8 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 		return fmt.Errorf("node: initialise device: %w", err)
 	}
 
-	// Initialising sets the user PIN, which makes the earlier rejections obsolete. A device that needs
-	// no SO-PIN retains its PIN, so the PINs that it has rejected are still wrong.
+	// Initialising normally sets the user PIN, so the record of rejected user PINs is obsolete. A device
+	// that needs no SO-PIN retains its PIN, so the PINs that it has rejected are still wrong.
 	if hsm.NeedsSOPIN(d.rawDevice) {
 		return d.rejectedPINs.clearUserPINs(d.querySerial(ctx))
 	}
@@ -99,7 +105,7 @@ var errProvisioning = errors.New("is being filled")
 // ceremony is provisioning this device. Otherwise it returns nil. Callers use it to explain why the
 // device is temporarily blank.
 func (d *Device) RekeyProvisionErr(view *fsm.View) error {
-	// RefillOf returns 0 if no provision of the node's device is both open and approved.
+	// RefillOf returns 0 unless an open and approved ceremony is provisioning the node's device.
 	if _, rekeying := view.FormerSharing(); !rekeying || survey.RefillOf(view, d.node.ID()) == 0 {
 		return nil
 	}

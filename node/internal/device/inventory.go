@@ -19,8 +19,12 @@ import (
 )
 
 // A new cluster can be set up around a card that another program has already filled with keys. The
-// cluster imports the card's DKEK and adopts the keys, without erasing the card. In preparation, the
-// node takes an inventory: a list of the card's objects that shows which of them can be adopted.
+// cluster imports the card's DKEK and adopts the keys, without erasing the card. To adopt a key, the node
+// has the card wrap it, and imports the wrapped key into the cluster. The original object stays in the
+// card.
+//
+// In preparation, the node takes an inventory: a list of the card's objects that shows which of them can
+// be adopted.
 
 const (
 	// inventoryFile is the file in the data directory that holds the [api.CardInventory] as JSON. It
@@ -28,8 +32,7 @@ const (
 	// from it, whenever they read it.
 	inventoryFile = "inventory"
 
-	// minFreeBytesToAdopt estimates the memory that a card needs for the two copies of a key that an
-	// adoption creates.
+	// minFreeBytesToAdopt estimates the memory that a card needs for two more keys. See hasRoomToAdopt.
 	minFreeBytesToAdopt = 8 << 10
 )
 
@@ -115,8 +118,9 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 // data that belong to no key under higher numbers.
 func isCardKeySlot(info hsm.Info, slot hsm.Slot) bool { return int(slot) <= info.Slots }
 
-// hasRoomToAdopt reports whether a card that holds the given objects has enough slots and memory
-// for the two copies of a key that an adoption creates.
+// hasRoomToAdopt reports whether a card that holds the given objects has enough slots and memory for an
+// adoption. Like any new key, the adopted key needs one slot for itself and one in which its wrapped key
+// is tested.
 func hasRoomToAdopt(info hsm.Info, objects []hsm.Object) bool {
 	freeSlots := info.Slots
 	for _, object := range objects {
@@ -141,11 +145,12 @@ func (d *Device) examineForAdoption(
 		return "", err
 	case object.Type.Family() == "" || (object.Public == nil && !object.Type.Symmetric()):
 		return "its type is unknown or not supported, such as a Brainpool curve", nil
-	case details.Counted:
+	case details.Counted: // the card limits how often the key can be used
 		return "it has a use counter, which its copies would lack", nil
-	case object.Type.Legacy():
+	case object.Type.Legacy(): // a weak type of key
 		return "its type is weak, and needs the legacy permission", nil
 	case !d.Capabilities().Supports(object.Type):
+		// Enrolment is the test that determines which types of key a device can restore.
 		return "the card's enrolment lacks its type", nil
 	}
 
@@ -158,8 +163,9 @@ func (d *Device) examineForAdoption(
 		return "", err
 	}
 
-	// Nodes prove each copy of a key by a MAC or a signature, so the key must permit that operation.
-	// The identity of a key is its public key, or for a symmetric key, the MAC.
+	// Before a node uses a key, it tests the key with a MAC or a signature. The key must therefore permit
+	// that operation. identity is the value from which the key's fingerprint is computed: the public key
+	// or, for a symmetric key, its MAC of a fixed message.
 	identity := objectPublicKeyDER(object)
 	if object.Type.Symmetric() {
 		identity, err = d.ComputeCheckValue(ctx, object.Slot, object.Type, fsm.ImportCheckMessage())
@@ -206,10 +212,10 @@ func hasOnlyForeignObjects(objects []hsm.Object) bool {
 	return len(objects) > 0 && len(filterUntagged(objects)) == len(objects)
 }
 
-// IsPreservedByImport reports whether a ceremony that imports the DKEK with the given check value
-// must leave the device as it is, instead of initialising it. That is the case if the device
-// already has that DKEK and its keys are to be adopted: it has an inventory, or holds only other
-// programs' objects.
+// IsPreservedByImport reports whether a ceremony that imports a DKEK must leave the device as it is,
+// instead of initialising it. imported is the check value of that DKEK. The device is preserved if it
+// already has that DKEK, and its keys are to be adopted. The keys are taken to be awaiting adoption if
+// the node has an inventory of the device, or if the device holds only other programs' objects.
 //
 // It returns false if the device cannot be queried. [Device.CheckSafeToErase] then still protects the
 // objects.

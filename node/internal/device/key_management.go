@@ -13,9 +13,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// This file contains the device calls with which other packages create, import and export keys.
-// Each logs in to the device if necessary. A claimed slot is one that the caller owns exclusively,
-// usually after [SlotTable.Allocate].
+// This file contains the device calls with which other packages create, import and export keys. Each logs
+// in to the device if necessary. A claimed slot is one that the caller owns exclusively, usually after
+// [SlotTable.Allocate]. The caller ends its claim by telling the [SlotTable] what the slot now holds.
+//
+// To evict a key is to delete it from the device in order to make room. It can be loaded again from its
+// wrapped key, which the code calls a blob.
 
 // Generate generates a key in a claimed slot, evicting other keys if it does not fit. On failure,
 // Generate ends the caller's claim.
@@ -42,16 +45,17 @@ func (d *Device) Unwrap(
 	})
 }
 
-// createWithEviction calls create, which puts an object into the claimed slot. If the device is out
-// of memory, or holds a key that conflicts with the object, it evicts a key and tries again. On
-// failure, it ends the claim.
+// createWithEviction calls create, which puts an object into the claimed slot. The device may refuse the
+// object because it is out of memory, or because it holds a conflicting key (in a YubiHSM, one with the
+// same object number). createWithEviction then evicts a key and tries again. On failure, it ends the
+// claim.
 func (d *Device) createWithEviction(
 	ctx context.Context, slot hsm.Slot, create func(hsm.Device) (hsm.Object, error),
 ) (hsm.Object, error) {
 	for {
 		object, err := withLogin(ctx, d, create)
 		if err == nil {
-			d.slots.resetMemoryEvictions()
+			d.slots.resetMemoryEvictions() // restarts the count that limits evictions in a row
 			return object, nil
 		}
 		if retry := d.slots.tryMakeRoom(ctx, err); retry {
@@ -97,8 +101,8 @@ func (d *Device) ProveInScratch(
 	ctx context.Context, token hsm.Token, kcv dkek.KCV, key *fsm.Key, version *fsm.Version, public crypto.PublicKey,
 ) error {
 	const slot = 1
-	// A card that was reset needs a new login. This minimal Device provides it in the same way as
-	// for the node's own device, and shares the record of rejected PINs.
+	// A card loses its login when it is reset. withLogin and ProveKey log in again in that case, but they
+	// require a Device. So wrap token in a Device that has only the fields that a login needs.
 	scratch := &Device{token: token, loginLock: wait.NewLock(), rejectedPINs: d.rejectedPINs}
 	_, err := withLogin(ctx, scratch, func(device hsm.Device) (hsm.Object, error) {
 		return device.Unwrap(ctx, slot, version.BlobUnder(kcv), hsm.Attributes{Type: key.Type, Expected: public})

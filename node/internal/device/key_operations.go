@@ -17,8 +17,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// This file performs key operations, such as signing, in the device ([Device.PerformOperation]). It
-// also contains the checks and the slot handling that package keys needs to create a key.
+// This file performs key operations, such as signing, in the device ([Device.PerformOperation]). It also
+// contains the checks and the slot handling that package keys needs to create a key.
+//
+// A blob is a wrapped key. To claim a slot is to acquire exclusive ownership of it in the [SlotTable].
 
 // Sync waits until all earlier changes to the device are durable.
 func (d *Device) Sync(ctx context.Context) error {
@@ -27,11 +29,11 @@ func (d *Device) Sync(ctx context.Context) error {
 }
 
 // CheckKeyType returns an error if the device cannot generate keys of the given type. If isImport is
-// true, it is enough that the device can hold such keys. The error lists the types that the device
-// can generate, and the other members whose devices support keyType. For a device that supports no
-// type at all, it is that of [Device.CannotGenerateError].
+// true, it is enough that the device can hold such keys. The error lists the types that the device can
+// generate, and the other members whose devices support keyType.
 func (d *Device) CheckKeyType(keyType hsm.KeyType, isImport bool) error {
 	capabilities := d.token.Capabilities()
+	// Makes reports whether the device can generate the type, and Supports whether it can hold it.
 	if capabilities.Makes(keyType) || (isImport && capabilities.Supports(keyType)) {
 		return nil
 	}
@@ -93,9 +95,10 @@ func TranslateFullError(d *Device, err error) error {
 	return fmt.Errorf("device %s needs two free slots for a new key and its proof: %w", d.Serial(), hsm.ErrFull)
 }
 
-// ReleaseOrphan ends the caller's claim on a slot that holds a new key which may or may not have
-// been committed. Such an object is called an orphan. A retry of the request can reuse it with
-// ClaimOrphan. Otherwise the reconciler determines the outcome, and keeps or deletes the object.
+// ReleaseOrphan ends the caller's claim on a slot that holds a new key which may or may not have been
+// committed. Such an object is called an orphan. tag names the request that created it. A retry of the
+// request can reuse the orphan with ClaimOrphan. Otherwise the [Reconciler] finds out in the background
+// whether the key was committed, and keeps or deletes the object.
 func (s *SlotTable) ReleaseOrphan(slot hsm.Slot, tag ObjectTag, object hsm.Object) {
 	s.releaseWithContent(slot, SlotContent{state: slotOrphan, Tag: tag, Object: object})
 }
@@ -108,7 +111,7 @@ func (s *SlotTable) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) 
 	if s.orphanCounts[request] == 0 {
 		return 0, nil
 	}
-	for slot, c := range s.otherSlots {
+	for slot, c := range s.otherSlots { // the slots that do not hold a known key
 		if c.state == slotOrphan && c.Tag.request == request {
 			s.setLocked(slot, SlotContent{state: slotClaimed, Tag: c.Tag})
 			return slot, c
@@ -198,7 +201,7 @@ func (s *SlotTable) InvalidateKey(key *loadedKey) {
 	if s.loaded.get(key.ref) != key {
 		return // already taken out of use
 	}
-	s.device.reconciler.recordNotHeld(key.ref)
+	s.device.reconciler.recordNotHeld(key.ref) // the cluster must stop counting this copy
 	// If other operations are still using the key, the last of them marks the slot as unknown.
 	if inUse := s.invalidateKeyLocked(key); !inUse {
 		s.setLocked(key.Slot, SlotContent{state: slotUnknown})

@@ -14,13 +14,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
-// The replicated state holds a backup of every live (not destroyed) key version: its blob, which is
-// the key wrapped under the DKEK. The functions in this file check that keys can be restored from
-// those backups. Ceremonies use them before they erase a device, and after they have loaded a DKEK
-// into one.
+// The replicated state holds a backup of every live (not destroyed) key version: its blob, which is the
+// key wrapped under the DKEK. The functions in this file check that keys can be restored from those
+// backups. Ceremonies use them before they erase a device, and after they have loaded a DKEK into one.
+//
+// To prove a key is to have the device use it, and to check the result against the replicated state
+// ([Device.ProveKey]).
 
-// isSafeToErase reports whether an object can be erased from the device without losing a key. For an
-// object without a tag ([ObjectTag]), match is the version that has the same key, or nil.
+// isSafeToErase reports whether an object can be erased from the device without losing a key.
+//
+// A node tags the objects that it creates ([ObjectTag]), and the tag leads to the key version. For an
+// object without a tag, the caller must search for a version with the same key, and pass it as match.
+// match is nil if there is none.
 func (d *Device) isSafeToErase(ctx context.Context, view *fsm.View, object hsm.Object, match *fsm.Version) bool {
 	tag, tagged := parseTag(object.Tag)
 	if !tagged {
@@ -31,7 +36,7 @@ func (d *Device) isSafeToErase(ctx context.Context, view *fsm.View, object hsm.O
 
 	// A node created the object, and the tag names the request for which it did so.
 	if isAborted(view, tag) {
-		return true
+		return true // the creation was abandoned, so the object never became a key
 	}
 	version, ok := view.VersionByRequest(tag.request)
 	if !ok || d.isOtherKey(ctx, view, object, tag, version) {
@@ -119,7 +124,8 @@ func (d *Device) LoadAndProve(ctx context.Context, view *fsm.View, version *fsm.
 // The order is random. The state orders versions by key ID, which the proposing member chooses, so a
 // malicious member could otherwise arrange for its own keys to be tested first.
 func ShuffledLoadableVersions(view *fsm.View, capabilities hsm.Capabilities, kcv dkek.KCV) (refs []fsm.VersionRef) {
-	// Usually all versions are loadable, which saves looking up the key of each.
+	// Usually all versions are loadable. In that case the loop skips the check, which would have to look
+	// up the key of each version.
 	_, unloadable := CountLiveVersions(view, capabilities, kcv)
 	for version := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
 		if !version.State.Live() {
@@ -173,9 +179,12 @@ func IsKeyRejected(err error) bool {
 		errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, ErrWrongKey)
 }
 
-// FilterHoldable returns the versions that the node's own device can hold, starting with those that
-// it has already proven, and true. The caller can then use the device to find out which of them are
-// genuine keys under the DKEK with check value kcv.
+// FilterHoldable selects the versions that the node's own device can check. A ceremony that tests keys in
+// a scratch device first loads them into the node's own device, to find out which are genuine keys under
+// the DKEK with check value kcv.
+//
+// FilterHoldable returns the versions that the device can hold, and true. Those that are already loaded
+// and proven come first.
 //
 // If the device does not have that DKEK, or can hold none of the versions, FilterHoldable returns
 // versions unchanged, and false.

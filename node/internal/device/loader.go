@@ -36,10 +36,14 @@ const (
 
 // A loader is the task of the [Reconciler] that loads keys into the device in the background.
 //
-// It maintains a [backlog] of the key versions that the device could hold but has not loaded and
-// proven. Each run ([loader.reconcile]) updates the backlog and works through it in order of
-// priority. The loader evicts other keys only for a new version that has too few copies in the
-// cluster. It remembers failed loads and a full device, so that it does not retry in every run.
+// It maintains a [backlog] of the key versions that the device could hold but has not loaded and proven.
+// To prove a key is to have the device use it, and to check the result. Each run ([loader.reconcile])
+// updates the backlog and works through it in order of priority. The loader remembers failed loads and a
+// full device, so that it does not retry in every run.
+//
+// The backlog has one queue for each class, which is a combination of a key type and a state. The state
+// says what a version is waiting for. For example, backlogNeedsCopies marks a new version that too few
+// devices of the cluster hold. Only for such a version does the loader evict other keys.
 //
 // A loader is used by a single goroutine.
 type loader struct {
@@ -53,18 +57,23 @@ type loader struct {
 	deferral        loadDeferral     // delays loads during a burst of key creations
 	running         bool             // whether loadBacklog is running
 
-	// failed holds the last failure of each version that could not be loaded. A lack of room is
-	// recorded in full instead.
+	// failed holds the last failure of each version that could not be loaded. A lack of room is recorded
+	// in the field full instead.
 	failed map[fsm.VersionRef]failedLoad
 
-	// roomMadeFor holds the versions that were loaded with permission to evict. Each version gets
-	// that permission once, or else a small device would keep evicting new keys for one another.
+	// roomMadeFor holds the versions that were successfully loaded with permission to evict. They do not
+	// get that permission again, or else a small device would keep evicting new keys for one another. See
+	// recordRoomMade for its size limit.
 	roomMadeFor map[fsm.VersionRef]bool
 
 	// full holds the key types that did not fit into the device, or anyKeyType if nothing fits.
 	full map[hsm.KeyType]fullObservation
 
-	wasFull         bool      // whether full had entries when this run began; reset by a rebuild or loadBacklog
+	// wasFull is true if full had entries when this run began. It keeps the progress report from showing
+	// room merely because those entries have expired. It is reset when loadBacklog returns, and when
+	// the backlog is rebuilt.
+	wasFull bool
+
 	storageFailedAt time.Time // last failure of the device's storage; zero after a successful load
 }
 
@@ -134,7 +143,8 @@ func (l *loader) reconcile(ctx context.Context) (time.Duration, error) {
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return time.Second, err
 	}
-	// A symmetric key that has lost its tag is recognised by a MAC, and then need not be loaded again.
+	// A node recognises its keys in the device by a tag, but some cards overwrite the tag. Identify such
+	// symmetric keys by a MAC first, so that they are not loaded a second time.
 	mustRetryIdentify := d.slots.identifySymmetricKeys(ctx)
 
 	l.wasFull = len(l.full) > 0
@@ -177,7 +187,8 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 		if !ok {
 			return 0, nil
 		}
-		// Nobody waits for deferred loads, so they can be reported to the cluster in larger batches.
+		// The node reports to the cluster which keys its device holds (its coverage). Nobody waits for
+		// deferred loads, so the task that sends those reports may collect them in larger batches.
 		onlyDeferred = onlyDeferred && class.state == backlogDeferred
 		l.coverage.onlyDeferredLoads.Store(onlyDeferred)
 		if deviceBusy && !wait.Sleep(ctx, busyLoadDelay) {
@@ -200,6 +211,7 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 			l.storageFailedAt = time.Now()
 			return storageRetryDelay, nil // other versions would fail too
 		}
+		// Stop if the device has failed or changed. It must be usable and be listed again first.
 		if d.CheckUsable() != nil || !d.slots.isValid() {
 			return time.Second, nil
 		}
@@ -254,13 +266,15 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 			l.recordRoomMade(ref)
 		}
 	case errors.Is(err, errDeviceFull):
+		// There is no room for any key, typically because no slot is free.
 		l.full[anyKeyType] = fullObservation{time.Now(), seqBefore}
 	case noRoom:
 		// The device is out of memory, but a smaller type of key may still fit.
 		l.full[key.Type] = fullObservation{time.Now(), seqBefore}
 	case isClashError(err):
-		// The conflicting key is evicted when an operation needs this one. If the loader evicted
-		// it, it would load the two keys alternately for ever.
+		// The device cannot hold this key together with one of its other keys. If the loader evicted that
+		// other key, it would load the two alternately for ever. The eviction is therefore left to an
+		// operation that needs this key.
 		l.recordFailure(ref, failedLoad{at: time.Now(), clash: true})
 	case errors.Is(err, errProvisioning), errors.Is(err, ErrDeviceBlank):
 		// The version will be loaded when the device has a DKEK again.
@@ -276,9 +290,11 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 		l.carryFullObservations(seqBefore, slots.currentChangeSeq())
 	}
 
-	// An ordinary version that did not fit keeps its place, since nextToLoad skips it until there is
-	// room. Any other version is marked as attempted, so that this run does not pick it again.
-	// reconcileVersion then removes it if it is loaded, or moves it if it has failed.
+	// This run must not pick the version again. If it did not fit, nextToLoad normally skips it until
+	// there is room, so it can keep its place. However, nextToLoad does not check for room in the states
+	// backlogNeedsCopies and backlogUnproven. In those states, and after any other outcome, the version
+	// is marked as attempted. reconcileVersion then removes it from the backlog if it is loaded, or
+	// queues it for a retry if it has failed.
 	if !noRoom || class.state == backlogNeedsCopies || class.state == backlogUnproven {
 		l.backlog.put(ref, backlogClass{backlogAttempted, key.Type}, 0 /* sortKey */)
 		l.reconcileVersion(view, version, false /* mayDefer */)
@@ -340,17 +356,18 @@ func (l *loader) publishProgress(view *fsm.View) {
 		At:   l.node.Now(),
 	}
 	p.Total, p.Unable = CountLiveVersions(view, l.capabilities, l.basis.kcv)
-	// The proven keys may include destroyed versions, so the backlog provides a second bound.
+	// countProven alone could overstate Done, because it may include destroyed versions. So limit it to
+	// the number of loadable versions that are not in the backlog.
 	notMissing := p.Total - p.Unable - len(l.backlog.positions)
 	p.Done = max(0, min(l.device.slots.countProven(), notMissing))
 	// A version that this node is still creating must not appear to be missing.
 	p.Total -= counts[backlogCommitting]
 	l.progress.Store(&p)
-	l.progressEraseCount.Store(l.basis.eraseCount)
+	l.progressEraseCount.Store(l.basis.eraseCount) // lets readers detect an erasure since these figures
 }
 
-// recordRoomMade adds ref to l.roomMadeFor. If that set is full, it is simply cleared first, since
-// an entry matters only within newKeyEvictionWindow of the version's creation.
+// recordRoomMade adds ref to l.roomMadeFor. If that set is full, it is simply cleared first. This does
+// little harm, because a version may evict keys only within newKeyEvictionWindow of its creation.
 func (l *loader) recordRoomMade(ref fsm.VersionRef) {
 	if len(l.roomMadeFor) >= maxRoomMadeFor {
 		clear(l.roomMadeFor)

@@ -118,10 +118,12 @@ func (d *Device) fetchPIN(ctx context.Context) (*hsm.Secret, error) {
 	return readPIN(ctx, d.token.PIN, "PIN")
 }
 
-// sendPINAndProbe calls send, which sends pin to the device, if [RejectedPINs.SendIfSafe] allows it.
-// If send succeeds, it calls onSuccess and then probes the device, so that a device that was
-// unusable for lack of a PIN is usable when it returns. Both callbacks run with d.loginLock held.
-// action names the operation in errors.
+// sendPINAndProbe calls send, which sends pin to the device, if [RejectedPINs.SendIfSafe] allows it. If
+// send succeeds, sendPINAndProbe calls onSuccess. Both callbacks run with d.loginLock held. action names
+// the operation in errors.
+//
+// After a successful send it also probes the device, which refreshes the cached [Health]. A device that
+// was unusable for lack of a PIN is therefore usable as soon as the call returns.
 func (d *Device) sendPINAndProbe(
 	ctx context.Context, action string, kind PINKind, pin *hsm.Secret, send, onSuccess func() error,
 ) error {
@@ -227,8 +229,9 @@ func (d *Device) querySerial(ctx context.Context) string {
 // recordPINChange retains newPIN for later logins and clears the records of the user PINs that
 // this device has rejected.
 //
-// If oldPIN is not nil and differs from newPIN, it is then recorded as rejected. Otherwise a source
-// that still returns the old PIN would cost a try after the next restart.
+// It then records oldPIN as rejected, if oldPIN is known and differs from newPIN. The configured source
+// may still return the old PIN. Without the record, the node would send that PIN after its next restart,
+// and lose a try.
 func (d *Device) recordPINChange(ctx context.Context, newPIN, oldPIN *hsm.Secret) error {
 	d.enteredPIN.Swap(newPIN.Clone()).Wipe()
 	d.RequestProbe()

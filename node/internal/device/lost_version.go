@@ -8,9 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// A LostVersion is a key version that still exists in a device, but is missing from the replicated
-// state. This happens when a cluster is restored from a backup that predates the version. An operator
-// can then have the cluster adopt the object under its old name and number.
+// A LostVersion is a key version that still exists in a device, but is missing from the replicated state.
+// This happens when a cluster is restored from a backup that predates the version. An operator can then
+// have the cluster adopt the object, that is, import it under its old name and number.
 //
 // The name and number are recovered from the object's label, which [KeyLabel] formats as NAME@NUMBER.
 // A label that would exceed [hsm.MaxLabel] bytes loses its beginning, so the name may be incomplete.
@@ -54,8 +54,8 @@ func (l LostVersion) KeyName() (string, bool) {
 	return name, len(l.Label) < hsm.MaxLabel
 }
 
-// LostVersions returns the lost versions in the device, in no particular order. It does not query the
-// device, so the caller must first call [SlotTable.ScanIfNeeded].
+// LostVersions returns the lost versions in the device, in no particular order. It reads only the table,
+// so the caller must first fill the table with [SlotTable.ScanIfNeeded].
 func (s *SlotTable) LostVersions(view *fsm.View) (versions []LostVersion) {
 	// The candidates are the objects that the table could not attribute to a key.
 	var candidates []hsm.Object

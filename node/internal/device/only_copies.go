@@ -23,8 +23,9 @@ import (
 //     a certificate can be an only copy even if its key is not.
 //   - It reports the names of the device's only copies to the cluster.
 
-// classifyCertificate describes and classifies the certificate that is stored with a key object.
-// version is the cluster's version of that key, or nil. The returned state is one of:
+// classifyCertificate describes and classifies the certificate that is stored with a key object. version
+// is the cluster's version of that key, or nil. The result reuses the states that the [SlotTable] has for
+// keys. It is one of:
 //
 //   - slotQuarantined, if the cluster does not have the certificate, which is thus an only copy.
 //   - slotForeignCopy, if the cluster has a renewal of it. Operators are shown such a certificate
@@ -63,8 +64,8 @@ func isRenewalOf(nextDER, previousDER []byte) bool {
 	return isLater && certs.SameHolder(next, previous) && bytes.Equal(next.RawIssuer, previous.RawIssuer)
 }
 
-// certificateLocked applies classifyCertificate to the key in keySlot, as the last scan of the device
-// found it. The caller must hold s.mu.
+// certificateLocked applies classifyCertificate to the key in keySlot, as it was when the device was last
+// scanned (listed into the table). The caller must hold s.mu.
 func (s *SlotTable) certificateLocked(keySlot hsm.Slot) (QuarantinedObject, slotState) {
 	key, ok := s.certifiedKeys[keySlot]
 	if !ok || s.isEmptyLocked(keySlot) {
@@ -129,10 +130,13 @@ type onlyCopiesList struct {
 func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error) {
 	d := r.device
 	if r.node.StateMayBeIncomplete() || d.slots.hasUnexaminedSymmetricKey() {
-		return time.Second, nil // copies of the cluster's keys could be mistaken for only copies
+		// The node is still catching up with the log, or has yet to identify a key. Copies of the
+		// cluster's keys could therefore be mistaken for only copies.
+		return time.Second, nil
 	}
 	if d.onlyCopiesList.Load() == nil {
-		// This is the first report, and the device may have been scanned before the log was replayed.
+		// This is the first report. The device may have been scanned before the log was replayed, in
+		// which case keys of the cluster were quarantined as unknown. Classify those objects again.
 		d.slots.reclassifyAll(r.node.View())
 	}
 
@@ -143,6 +147,7 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 	}
 	health := d.health.Load()
 	summary := d.slots.Summary() // the zero value if the device has not been scanned
+	// Undetermined counts the objects that may yet turn out to be keys of the cluster.
 	isComplete := summary.Slots > 0 && summary.Undetermined == 0 && d.slots.isFullyKnown()
 	d.probeLock.Release()
 	if !isComplete {
@@ -161,14 +166,18 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 	if !ok || self.Device == nil {
 		return 0, nil
 	}
+	// Compute the names that a new report would carry if nothing else about the device had changed. The
+	// last report therefore serves as both the next and the previous one.
 	if reported := self.Device; reported.OnlyCopies == d.onlyCopiesFor(view, reported, reported) {
-		return 0, nil // a new report would carry the same names
+		return 0, nil
 	}
 	return 0, d.ReportIfChanged(ctx)
 }
 
-// hasUnexaminedSymmetricKey reports whether the device holds a symmetric key without a tag that
-// [SlotTable.identifySymmetricKeys] has yet to compare with the cluster's keys.
+// hasUnexaminedSymmetricKey reports whether the device holds a symmetric key that has yet to be
+// identified. Nodes normally recognise a key by its [ObjectTag]. If a symmetric key has no tag,
+// [SlotTable.identifySymmetricKeys] computes a MAC with it (importMAC), and compares that with the
+// cluster's keys.
 func (s *SlotTable) hasUnexaminedSymmetricKey() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -183,10 +192,12 @@ func (s *SlotTable) hasUnexaminedSymmetricKey() bool {
 // onlyCopiesFor returns the value of the OnlyCopies field for next, a new report of the device to the
 // cluster. previous is the last report, or nil.
 //
-// If this process has no list for the device, for example because it has been unplugged or locked
-// since the start, the previous value is retained, provided that it refers to the same device and DKEK.
+// This process may have no list for the device, for example because the device has been unplugged or
+// locked since the start. The previous value is then retained, provided that it refers to the same device
+// and DKEK.
 func (d *Device) onlyCopiesFor(view *fsm.View, next, previous *fsm.Device) string {
-	// The field was introduced in the same command version as the DeviceKeep command.
+	// A report must not carry the field until the cluster's command version allows it. The DeviceKeep
+	// command only serves to name that version, since both were introduced together.
 	if view.CommandVersion() < fsm.MinCommandVersion(fsm.KindDeviceKeep) {
 		return ""
 	}

@@ -16,13 +16,17 @@ import (
 // the node crashes in between, or the outcome of the proposal is unknown, the device is left with an
 // orphan: an object whose tag ([ObjectTag]) names a request for which the state has no key.
 //
-// An orphan cannot simply be deleted, because its proposal may still be committed. The node
-// therefore proposes an [fsm.Abort] of the request. Of the creation and the Abort, whichever is
-// committed first takes effect. If that is the Abort, the node deletes the object and confirms the
-// deletion to the cluster.
+// An orphan cannot simply be deleted, because its proposal may still be committed. The node therefore
+// proposes an [fsm.Abort] of the request. Of the creation and the Abort, whichever is committed first
+// takes effect. If that is the Abort, the node deletes the object and confirms the deletion to the
+// cluster.
+//
+// Besides the request ID, a tag records the cluster's incarnation and the node's Raft index at the time
+// when the object was created. They show whether a restore may have removed the object's key from the
+// state.
 
-// A taggedSlot identifies an orphan, or a duplicate: an object whose request was retried and made
-// another object its key.
+// A taggedSlot identifies an orphan or a duplicate. A duplicate is left over when a request is retried,
+// and the object of another attempt becomes the key.
 type taggedSlot struct {
 	slot hsm.Slot
 	tag  ObjectTag
@@ -32,9 +36,11 @@ type taggedSlot struct {
 // [Reconciler.isNewerThanLog].
 const reasonNewerThanLog = "the state is older than this object: the cluster or this node was restored from an old copy"
 
-// isAborted reports whether view has an Abort that applies to the object with the given tag. An object
-// from another incarnation may have become a key before a restore, whatever became of its request
-// when that was repeated.
+// isAborted reports whether view has an Abort that applies to the object with the given tag.
+//
+// An Abort applies only to an object of the current incarnation. An older object may have become a key
+// that a restore then removed from the state. If the request was repeated after the restore and aborted,
+// that Abort says nothing about the older object.
 func isAborted(view *fsm.View, tag ObjectTag) bool {
 	_, aborted := view.Aborted(tag.request)
 	return aborted && tag.Incarnation == view.Incarnation()
@@ -89,7 +95,7 @@ func (d *Device) awaitOrphanSweep(ctx context.Context) {
 //   - the node is fenced, which means that a recovered cluster runs without it;
 //   - the program that embeds it was restored from a backup, and operators have yet to start a new
 //     incarnation; or
-//   - it cannot confirm its state by a linearizable read, which is needed once after each start.
+//   - it has not confirmed its state by a linearizable read since it started, and cannot do so now.
 func (r *Reconciler) checkMayDelete(ctx context.Context) error {
 	if err := r.node.FencedErr(); err != nil {
 		return err
@@ -107,13 +113,16 @@ func (r *Reconciler) checkMayDelete(ctx context.Context) error {
 	return nil
 }
 
-// isNewerThanLog reports whether the index in tag is beyond the end of the Raft log with which this
-// process started, and no unresolved attempt by this process to create the key explains that.
+// isNewerThanLog reports whether the object with the given tag was created at a log index that this
+// node's Raft log has since lost. Such an object must not be deleted.
 //
-// A node tags objects only with indexes that are in its log. So if an earlier process created the
-// object, the log must have been restored from an old copy. The object may have become a key in the
-// part that was lost, and must not be deleted. A comparison with the current index would miss this,
-// because new commands advance that index past the one in the tag.
+// A node tags objects only with indexes that are in its log. A tag beyond the end of the log at startup
+// therefore has two possible explanations. Either this process created the object, in which case the
+// [CreationTracker] has an unresolved attempt for the request. Or the log was restored from an old copy,
+// and the object may have become a key in the part that was lost.
+//
+// A comparison with the current index would miss the second case, because new commands advance that index
+// past the one in the tag.
 func (r *Reconciler) isNewerThanLog(tag ObjectTag) bool {
 	return tag.index > r.membership.Log.LastIndexAtOpen() && !r.device.creations.hasUnresolvedAttempt(tag.request)
 }
@@ -126,11 +135,11 @@ func (r *Reconciler) resolveOrphan(ctx context.Context, view *fsm.View, orphan t
 		return nil
 	}
 	if _, committed := view.VersionByRequest(orphan.tag.request); committed {
-		slots.reclassifyAll(view)
+		slots.reclassifyAll(view) // the request has a key after all, so the object is no orphan
 		return nil
 	}
 	if _, aborted := view.Aborted(orphan.tag.request); aborted {
-		return nil
+		return nil // deleteAborted deletes the object if the Abort is this node's
 	}
 	if r.isNewerThanLog(orphan.tag) {
 		slots.quarantineOrphan(orphan, reasonNewerThanLog)
@@ -213,14 +222,15 @@ func (r *Reconciler) deleteAborted(ctx context.Context) error {
 // is nil if that could not be determined. A non-nil map can come with an error from a failed
 // deletion.
 //
-// The result is confirmed to the cluster, so it rests on the device's own listing and not on the
-// [SlotTable]. The table serves only to identify objects that have no tag.
+// Callers confirm the deletions to the cluster, so the result comes from the device's own listing and not
+// from the [SlotTable]. The table serves only to identify objects that have no tag.
 func (d *Device) deleteByRequests(
 	ctx context.Context, requests map[fsm.RequestID]bool,
 ) (remaining map[fsm.RequestID]bool, err error) {
 	listSeq := d.slots.currentChangeSeq()
 	view := d.node.View()
-	// An object without a tag cannot be searched for, so it takes a full listing to find it.
+	// The device can be searched by tag, but some cards overwrite tags. listAll is true if the table
+	// knows of an untagged object for one of the requests. Only a full listing finds such an object.
 	_, listAll := d.slots.slotsForRequests(view, requests)
 	objects, isBlank, err := d.listForRequests(ctx, requests, listAll)
 	if err != nil {
@@ -262,13 +272,17 @@ func (d *Device) deleteByRequests(
 	return remaining, errors.Join(errs...)
 }
 
-// matchRequest reports whether an object belongs to one of the given requests, and to which. An
-// object without a tag is looked up in requestBySlot. If the request has created a key version, an
-// object with a different public key does not match. If it has not, an object from another
-// incarnation does not match (see isAborted).
+// matchRequest reports whether an object belongs to one of the given requests, and to which. The object's
+// tag names the request. An object without a tag is looked up in requestBySlot.
 //
-// Symmetric keys are not compared, so that a Destroy never depends on a proof. If a request created
-// one before a restore and another after it, the Destroy of the second deletes both.
+// A repeated request can have created several objects, so the request alone is not enough:
+//
+//   - If the request has a key version, an object with a different public key does not match.
+//   - If it has none, an object from another incarnation does not match (see isAborted).
+//
+// A symmetric key has no public key. It could be compared only by using it in the device, and a Destroy
+// must not depend on that. So if a request created one symmetric key before a restore and another after
+// it, the Destroy of the second deletes both.
 func matchRequest(
 	view *fsm.View, object hsm.Object, requests map[fsm.RequestID]bool, requestBySlot map[hsm.Slot]fsm.RequestID,
 ) (request fsm.RequestID, ok bool) {
@@ -382,7 +396,7 @@ func (s *SlotTable) claimForDeletion(slot hsm.Slot, listSeq uint64) bool {
 		}
 		return s.withdrawIfIdleLocked(key) // claims the slot unless the key is in use
 	}
-	s.dropUnprovenAtLocked(slot)
+	s.dropUnprovenAtLocked(slot) // an object that is about to be deleted must not be proven and used
 	s.setLocked(slot, SlotContent{state: slotClaimed})
 	return true
 }

@@ -24,10 +24,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// This file proves keys: it checks that an object in the device really is the key that the
-// replicated state describes. A successful unwrap does not show this, because a blob can be damaged
-// or contain a different key. Nor does an object's tag. So the device must use the key, and the node
-// checks the result against the public key or the check value in the state.
+// This file proves keys: it checks that an object in the device really is the key that the replicated
+// state describes. A successful unwrap does not show this, because a blob (a wrapped key) can be damaged
+// or contain a different key. Nor does the tag that a node stores with the object. So the device must use
+// the key, and the node checks the result against the state.
+//
+// For a key pair, the state has the public key. For a symmetric key, it has a check value, which is a MAC
+// computed with that key. This is unrelated to the check value of the DKEK.
 
 // ErrWrongKey indicates that an object in the device is not the expected key, or gave a result
 // that this key would not give. It is not used if the device fails to perform the operation.

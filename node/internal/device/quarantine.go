@@ -11,10 +11,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// After a cluster is restored from a backup, its devices can hold keys that were created after the
-// backup and that the replicated state therefore does not know. Such keys are quarantined, and may
-// exist nowhere else. Members report them to each other, so that the cluster can tell when the
-// removal of a device would lose the last copy.
+// After a cluster is restored from a backup, its devices can hold keys that were created after the backup
+// and that the replicated state therefore does not know. Such keys are quarantined, and may exist nowhere
+// else. Members report them to each other, so that the cluster can tell when the removal of a device
+// would lose the last copy.
+//
+// A node tags each object that it creates with the ID of the request ([ObjectTag]). A key is missing from
+// the state if the state has no version for that request, or has one with a different key.
 
 // errContentUnknown is returned if the node cannot tell yet which keys are quarantined.
 var errContentUnknown = errors.New("node: the content of the device is not known")
@@ -24,9 +27,10 @@ var errContentUnknown = errors.New("node: the content of the device is not known
 // are not included, and a device without a complete DKEK counts as empty. It returns an error if it
 // cannot determine the contents of the device.
 //
-// If inspect is false, it only reads the [SlotTable], which is cheap. If inspect is true, it first
-// scans the device if the table is out of date. A device with a DKEK that is unknown to the cluster
-// cannot be scanned, and is then listed directly.
+// If inspect is false, it only reads the [SlotTable], the node's cached record of the device's contents.
+// That is cheap. If inspect is true, it first refreshes the table by a scan of the device, if the table
+// is out of date. The table cannot be filled from a device whose DKEK is unknown to the cluster, so the
+// objects of such a device are listed and examined directly.
 func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Quarantine, err error) {
 	if d.node.StateMayBeIncomplete() {
 		// The node is still catching up, so committed keys could appear to be missing.
@@ -54,7 +58,8 @@ func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Qu
 		}
 		return q, err
 	}
-	// Any other failure of the scan matters only if the table is invalid, which this call detects.
+	// Any other failure of the scan matters only if it leaves the table invalid. quarantinedKeys then
+	// returns errContentUnknown.
 	return d.slots.quarantinedKeys(view)
 }
 
@@ -71,8 +76,9 @@ func (s *SlotTable) quarantinedKeys(view *fsm.View) (q safety.Quarantine, _ erro
 		if content.state != slotQuarantined || content.Tag == (ObjectTag{}) {
 			continue
 		}
-		// An object that was quarantined before the state had a version for its request has not been
-		// compared with that version yet, and is most likely its key.
+		// The object may have been quarantined provisionally, because the state had no version for its
+		// request yet. If the version has appeared since, the object is most likely its key, and is left
+		// out. A zero ref shows that the table has not yet compared the two.
 		_, committed := view.VersionByRequest(content.Tag.request)
 		awaitsComparison := committed && content.provisional && content.ref == (fsm.VersionRef{})
 		if !awaitsComparison {
@@ -85,18 +91,20 @@ func (s *SlotTable) quarantinedKeys(view *fsm.View) (q safety.Quarantine, _ erro
 	return q, nil
 }
 
-// addQuarantined adds an object to q, unless it was aborted. The object must not be the key of the
-// version that its request created. If q is full, it sets q.Truncated instead.
+// addQuarantined adds an object to q, unless its creation was aborted. If q is full, it sets q.Truncated
+// instead. The caller must have established that the object is not the key of a version in view.
 func addQuarantined(q *safety.Quarantine, view *fsm.View, tag ObjectTag, object hsm.Object) {
 	switch {
 	case isAborted(view, tag):
-		// The state accounts for the object.
+		// The object never became a key, so nothing is lost with it.
 	case len(q.Keys) == survey.MaxQuarantined:
 		q.Truncated = true
 	default:
 		key := safety.QuarantinedKey{Request: tag.request, Label: text.Printable(object.Label)}
 		if version, ok := view.VersionByRequest(tag.request); ok && key.Label == "" {
-			key.Label = versionName(view, version) // the table drops the label of an object that fails its proof
+			// The table has no label for an object that was tested in the device and turned out not to
+			// be this version's key. Use the version's name instead.
+			key.Label = versionName(view, version)
 		}
 		if public := objectPublicKeyDER(object); public != nil {
 			key.Public = fsm.FingerprintOf(public)

@@ -12,10 +12,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// An object in the device is quarantined ("kept aside" in messages) if the cluster cannot account for
-// it, for example because another program created it. The node deletes such an object by itself only
-// if it belongs to an aborted request or a destroyed version (see matchRequest). This file implements
-// what an operator can do with it: delete it, or wrap it so that the cluster can adopt it as a key.
+// An object in the device is quarantined ("kept aside" in messages) if the cluster cannot account for it,
+// for example because another program created it. The node deletes such an object by itself only if it
+// belongs to an aborted request or a destroyed version (see matchRequest). This file implements what an
+// operator can do with it: delete it, or wrap it so that the cluster can adopt (import) it as a key.
+//
+// The node normally finds these objects by a scan, which lists the device and records the content of each
+// slot in the [SlotTable].
 
 // reasonForeign is the reason shown for a quarantined object that has no valid [ObjectTag], the mark
 // that a node puts on the objects it creates.
@@ -34,6 +37,7 @@ func notQuarantinedError(slot hsm.Slot) error {
 func (d *Device) findOnlyCopies(
 	ctx context.Context, view *fsm.View, objects []hsm.Object,
 ) (onlyCopies []QuarantinedObject) {
+	// untaggedVersions holds, by slot, the version that has the same key as an object without a tag.
 	untaggedVersions := d.matchListedObjects(ctx, view, objects)
 	for _, object := range objects {
 		// A certificate can be an only copy even if its key has a backup.
@@ -51,6 +55,8 @@ func (d *Device) findOnlyCopies(
 		tag, tagged := parseTag(object.Tag)
 		reason := "the cluster has no backup of it"
 		if match := untaggedVersions[object.Slot]; match != nil {
+			// The cluster knows this key, yet it is not safe to erase. That means that the cluster has
+			// destroyed its version, or at least has no backup of it.
 			reason = reasonDestroyed(view, match)
 		} else if !tagged {
 			reason = reasonForeign
@@ -113,20 +119,27 @@ func (s *SlotTable) claimQuarantined(slot hsm.Slot, allowForeignCopy bool) (cont
 	return *c, nil
 }
 
-// DeleteQuarantined deletes a quarantined object or certificate, a superseded certificate, or another
-// program's copy of a key. It refuses to delete a key that is stored with a quarantined certificate,
-// because the certificate would be deleted with it. The caller must have authorised the deletion.
+// DeleteQuarantined deletes the object in slot on behalf of an operator. The caller must have authorised
+// the deletion. The object must be one of these:
 //
-// If the device is unusable or cannot be scanned, only an object that findOnlyCopies returns can be
-// deleted, and a certificate does not prevent that.
+//   - a quarantined object or certificate
+//   - a certificate of which the cluster has a renewal
+//   - another program's copy of one of the cluster's keys
+//
+// Deleting a key also deletes the certificate that is stored with it. DeleteQuarantined therefore refuses
+// to delete a key whose certificate is quarantined.
+//
+// If the device is unusable or cannot be scanned, the rules are simpler. Exactly the objects that
+// findOnlyCopies returns can be deleted, even a key with a certificate.
 func (d *Device) DeleteQuarantined(ctx context.Context, slot hsm.Slot) error {
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return d.deleteFromUnusableDevice(ctx, slot, err)
 	}
 	defer d.reconciler.WakeUp() // to report to the cluster that the object is gone
 
-	// The slot may be that of a certificate, or that of a key which is stored with one. The state is
-	// zero if there is no certificate to consider.
+	// certificateAt finds a certificate by its own slot or by the slot of its key. certState is zero if
+	// there is no certificate, or none that needs protection. It is slotQuarantined if the cluster has
+	// neither the certificate nor a renewal of it.
 	cert, certState := d.slots.certificateAt(slot)
 	if certState != 0 && cert.Slot == slot {
 		// A key's certificate has no entry in the slot table, so there is nothing to claim.
