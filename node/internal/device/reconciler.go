@@ -37,8 +37,8 @@ const (
 //
 // The reconciler deletes an object from the device only in these cases:
 //
-//   - The node has applied a Destroy of the object's key version, or an Abort of the request that
-//     created the object.
+//   - The node has applied a Destroy command for the object's key version.
+//   - The node has applied an Abort command, which cancels the request that created the object.
 //   - The object is a spare: a second copy of a key that the device holds.
 //   - The object is a duplicate: its request was retried, and another object became the key.
 //   - In loading a key, it evicts another key to make room, or cleans up after a failure.
@@ -57,12 +57,14 @@ type Reconciler struct {
 	// coverage holds the changes to the device's keys that have yet to be reported to the cluster.
 	coverage *coverageChanges
 
-	// The loader publishes these values, so that status requests need not wait for it.
+	// The loader, which is the task that loads keys, publishes these values, so that status requests
+	// need not wait for it. progress is stale if the device has been erased since it was computed.
 	progress           atomic.Pointer[LoadProgress]
 	progressEraseCount atomic.Uint64                    // Device.eraseCount to which progress applies
 	refused            atomic.Pointer[[]fsm.VersionRef] // see RefusedVersions
 
-	// stateConfirmed is set once checkMayDelete has completed a linearizable read.
+	// stateConfirmed is set once checkMayDelete has confirmed the node's state by a linearizable read.
+	// Until then the state may be stale, and cannot justify a deletion.
 	stateConfirmed atomic.Bool
 
 	// wakeLoader wakes the task that loads keys, and wakeDeleter the one that deletes destroyed keys.
@@ -86,24 +88,34 @@ func newReconciler(d *Device) *Reconciler {
 	return r
 }
 
-// Start starts the background tasks, which run until the node stops. The reconciler consults rules
-// before it proposes to destroy a key version, and uses s to verify the shares before it proposes to
-// drop the blobs (wrapped keys) under a former DKEK.
+// Start starts the background tasks, which run until the node stops.
+//
+// rules holds the node's own copies of the approval rules, which the task "destroy" consults. s can
+// query the holders of the DKEK's shares, which the task "former blobs" does before it drops blobs.
 func (r *Reconciler) Start(m *local.Membership, rules *approval.PinnedRules, s *survey.Survey) {
 	r.membership, r.rules, r.survey = m, rules, s
 
+	// Load the keys that the device is missing, and delete spares.
 	r.startTask("reconcile", r.loader.reconcile, r.wakeLoader,
 		fsm.TableKeys, fsm.TableVersions, fsm.TableSharings, fsm.TableCoverage, fsm.TableMembers)
+	// Delete the objects that failed key creations have left in the device.
 	r.startTask("sweep", r.sweepOrphans, make(chan struct{}, 1), fsm.TableAborts)
+	// On the leader, propose a Destroy of the key versions whose waiting period before deletion is over.
 	r.startTask("destroy", r.proposeDueDestroys, make(chan struct{}, 1), fsm.TableVersions)
+	// Delete destroyed versions from the device, and confirm that to the cluster.
 	r.startTask("tombstones", r.deleteDestroyed, r.wakeDeleter, fsm.TableTombstones)
+	// Mark the keys that this device generated with firmware whose keys can be guessed.
 	r.startTask("weak keys", r.markWeakKeys, make(chan struct{}, 1),
 		fsm.TableKeys, fsm.TableVersions, fsm.TableMembers, fsm.TableCluster)
+	// On the leader, drop the blobs (wrapped keys) under the former DKEK once a rekey is complete.
 	r.startTask("former blobs", r.proposeDropFormerBlobs, make(chan struct{}, 1),
 		fsm.TableMembers, fsm.TableCluster, fsm.TableCeremonies)
+	// Save and commit the card's attestations: its signed statements that it generated a key.
 	r.startTask("attestations", r.device.attestations.reconcile, r.device.attestations.wakeCh,
 		fsm.TableMembers, fsm.TableCluster)
+	// Report the names of the objects that exist nowhere but in this device.
 	r.startTask("only copies", r.reportOnlyCopies, make(chan struct{}, 1), fsm.TableCertificates, fsm.TableCluster)
+	// Report which keys the device has gained or lost.
 	r.node.Go(r.coverageLoop)
 }
 

@@ -62,8 +62,8 @@ type RejectedPINs struct {
 type rejectedPINsRecord struct {
 	Format int `json:"format"` // version of the file format; must be 1
 
-	// SealedKey is the 32-byte HMAC key, encrypted with the [secret.Box] for rejectedPINsPurpose and
-	// with the node ID as the context.
+	// SealedKey is the 32-byte HMAC key. It is encrypted under a key that is derived from the seal
+	// secret and rejectedPINsPurpose, and is bound to this node by sealContext.
 	SealedKey []byte       `json:"sealed_key"`
 	Attempts  []pinAttempt `json:"marks"`
 }
@@ -71,7 +71,8 @@ type rejectedPINsRecord struct {
 // rejectedPINsPurpose is the label with which the sealing key is derived from the seal secret.
 const rejectedPINsPurpose = "rejected PINs"
 
-// A pinAttempt records that a PIN was, or is about to be, sent to a device.
+// A pinAttempt records that a PIN was, or is about to be, sent to a device. The file and the error
+// messages call it a mark.
 type pinAttempt struct {
 	Kind   PINKind `json:"kind"`
 	Serial string  `json:"serial"` // serial number of the device
@@ -167,7 +168,7 @@ func (r *RejectedPINs) SendIfSafe(
 	case errors.As(err, &wrongPINErr):
 		saveErr := r.recordRejected(attempt)
 		return errors.Join(err, saveErr)
-	case err == nil || errors.As(err, &hsmErr): // any other hsm.Error means that this PIN cost no try
+	case err == nil || errors.As(err, &hsmErr): // the PIN was accepted, or the call failed and cost no try
 		saveErr := r.removeAttempt(attempt)
 		return errors.Join(err, saveErr)
 	}
@@ -176,9 +177,11 @@ func (r *RejectedPINs) SendIfSafe(
 
 // cannotRejectSOPIN reports whether the device that info describes is blank and will not verify soPIN.
 //
-// Most blank devices adopt the SO-PIN that they are given. A PKCS #11 token, however, is also reported
-// as blank if it has an SO-PIN but no user PIN, and a wrong SO-PIN may then cost a try. An empty SO-PIN
-// costs none: it is the placeholder for a token that needs no SO-PIN, and is not sent.
+// Most blank devices have no SO-PIN yet, and accept any as their new one. A PKCS #11 token, however, is
+// also reported as blank if it has an SO-PIN but no user PIN. A wrong SO-PIN may then cost a try.
+//
+// An empty soPIN never costs a try on a blank device. It is the placeholder for a token that needs no
+// SO-PIN, and is not sent.
 func cannotRejectSOPIN(info hsm.Info, soPIN *hsm.Secret) bool {
 	if info.State != hsm.Blank {
 		return false
@@ -236,9 +239,12 @@ func readPINTries(ctx context.Context, device hsm.Device, kind PINKind) (triesLe
 	return tries.User, tries.UserRight
 }
 
-// mustNotResend reports whether an earlier attempt with the same PIN rules out this one. That is the
-// case if the earlier attempt was rejected, or if its outcome is unknown and the device does not
-// show that it used no try.
+// mustNotResend reports whether an earlier attempt with the same PIN rules out this one. It does if
+// the earlier attempt was rejected.
+//
+// If the earlier outcome is unknown, the PIN may be sent again only if the device shows that no try was
+// used. Either the device reports no wrong PIN since the last correct one, or its count of remaining
+// tries has not fallen.
 func (r *RejectedPINs) mustNotResend(attempt pinAttempt) (bool, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -273,8 +279,9 @@ func (r *RejectedPINs) wasRejected(kind PINKind, serial string, pin *hsm.Secret)
 
 // recordPending records an attempt whose PIN is about to be sent.
 //
-// It also marks as rejected all other PINs of the same kind and device whose outcome is unknown. The
-// new attempt may reset the device's count of tries, which is the only evidence of their outcome.
+// An earlier attempt with a different PIN may still have an unknown outcome. The device's count of tries
+// is the only evidence of that outcome, and the new attempt may reset the count. To be safe,
+// recordPending therefore marks all other recorded PINs of the same kind and device as rejected.
 func (r *RejectedPINs) recordPending(attempt pinAttempt) error {
 	r.mu.Lock()
 	for i := range r.attempts {
@@ -395,8 +402,9 @@ func (r *RejectedPINs) decodeLocked(content []byte) error {
 	return nil
 }
 
-// Reseal seals the HMAC key under the new seal secret, both on disk and in memory. If the file
-// cannot be read, Reseal logs the error and leaves the file unchanged.
+// Reseal is called when the node's seal secret is replaced. It seals the HMAC key under the new secret,
+// both on disk and in memory. If the file cannot be read, Reseal logs the error and leaves the file
+// unchanged.
 func (r *RejectedPINs) Reseal(resealer *local.Resealer) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -451,7 +459,7 @@ func ResealRejectedPINs(resealer *local.Resealer) error {
 		func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
 			record, err := parseRejectedPINs(content)
 			if err != nil {
-				return nil, local.ErrNeitherSecretOpens // marks the file as already damaged
+				return nil, local.ErrNeitherSecretOpens // ResealFile logs this and skips the damaged file
 			}
 			sealed, err := local.ResealData(record.SealedKey, resealer.NodeID[:], oldBox, newBox)
 			if sealed == nil {

@@ -18,8 +18,9 @@ import (
 // versions that have a blob (a wrapped key) under its own DKEK. Only devices with the current DKEK
 // generate keys.
 //
-// The rekey includes a rewrap, which gives every live version a blob under the current DKEK and checks
-// that blob. [fsm.View.RewrapDue] reports whether a rewrap is outstanding.
+// The rekey includes a rewrap, which gives every live (not destroyed) version a blob under the current
+// DKEK and then checks that blob. The version retains its previous blob for a while, as
+// [fsm.Version.Former]. [fsm.View.RewrapDue] reports whether a rewrap is outstanding.
 
 // ErrRekey is returned if the device cannot create or load a key because a rekey is in progress.
 var ErrRekey = errors.New("node: the DKEK is being replaced")
@@ -38,7 +39,8 @@ func (d *Device) HasFormerDKEK(view *fsm.View) bool { return view.IsFormer(d.kcv
 
 // blobFor returns the blob of a version that is wrapped under the device's DKEK.
 func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
-	// If the device has just been erased, d.kcv may still return the check value of its old DKEK.
+	// Rule out a blank device first, because d.kcv may still return the check value from before the
+	// erasure. RekeyProvisionErr is the more precise error if a rekey is provisioning the device.
 	if health := d.health.Load(); health != nil && errors.Is(health.Err, ErrDeviceBlank) {
 		if err := d.RekeyProvisionErr(d.node.View()); err != nil {
 			return nil, err
@@ -77,9 +79,9 @@ func (d *Device) isEvictable(ref fsm.VersionRef) bool {
 	if v.BlobUnder(d.kcv()) == nil {
 		return false
 	}
-	// A version with a former blob has been rewrapped, but its new blob may not be checked yet.
-	// Only a device with the former DKEK, which loads the former blob, can rely on loading it
-	// again.
+	// The version has a blob under the device's DKEK. If that is the former DKEK, the blob can be relied
+	// on. If it is the current DKEK and the version also has a former blob, then the blob comes from a
+	// rewrap, and may not have been checked yet.
 	return d.HasFormerDKEK(view) || v.Former == nil
 }
 
@@ -97,8 +99,9 @@ func (d *Device) CanRekeyInPlace(ctx context.Context) bool {
 // ChangeDKEK replaces the device's DKEK with next. The keys in the device remain usable throughout.
 // The caller must have checked [Device.CanRekeyInPlace].
 func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
-	// A concurrent probe would mistake the new check value for a different device, and invalidate the
-	// slot table. For the same reason, the stored health is updated below.
+	// A probe (the periodic query of the device) compares the DKEK's check value with the one in d.health.
+	// If they differ, it assumes a different device and invalidates the slot table. So block probes until
+	// d.health has the new check value.
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return err
 	}
@@ -157,17 +160,21 @@ func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 		return err
 	}
 
-	current, _ := view.ProvenSharing()
+	current, _ := view.ProvenSharing() // the sharing of the current DKEK
 	switch kcv := dkek.KCV(status.KCV); {
 	case view.RewrapDue() && (kcv == former.KCV || kcv == current.KCV):
-		// The keys in the device may not have a working blob under the DKEK that it would receive.
+		// Until the rewrap has succeeded, a key may have no working blob under the current DKEK. The
+		// device could not load such a key again after it has been erased and provisioned.
 		return &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
 	case kcv == former.KCV && !d.CanRekeyInPlace(ctx):
-		// Erasing the device may leave some keys unavailable until it is provisioned again; Outage
-		// then describes that. If the cluster uses a host program's replicated log instead of its own
-		// (Hosted), that could be a deadlock: provisioning needs that log, and the host program may
-		// need one of those keys to run it. This applies to a plain wipe too.
+		// This device must be erased to change its DKEK. Keys that no other device serves are then
+		// unavailable until it is provisioned again. Outage describes those keys, or is empty.
+		//
+		// Such an outage can become a deadlock if the cluster is Hosted, which means that it uses a host
+		// program's replicated log instead of its own. Provisioning needs that log, and the host program
+		// may need one of the unavailable keys to run the log. The check also applies if the device is
+		// only to be wiped.
 		facts := survey.Reported(d.node, view)
 		if outage := facts.Outage(d.node.ID()); facts.Hosted && outage != "" {
 			return &approval.AbortError{Detail: outage + ": " + facts.OutageRemedy()}
@@ -176,8 +183,9 @@ func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 	return nil
 }
 
-// CheckCanReprovision returns an error if the device is ready, would have to be erased to receive a new
-// DKEK, and [Device.CheckInitPINs] or [Device.CheckSafeToErase] fails. It does not erase the device.
+// CheckCanReprovision checks, for a rekey, that the device could be given the new DKEK. Most devices
+// must be erased for that. The PINs for initialising the device must then be available, and the erasure
+// must lose nothing. CheckCanReprovision does not erase the device.
 func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {

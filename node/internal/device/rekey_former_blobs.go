@@ -20,28 +20,30 @@ import (
 //   - all keys are rewrapped, and no member's device has the former DKEK;
 //   - enough shares of the current DKEK are available, since otherwise the former blobs may be the
 //     only ones that can still be unwrapped; and
-//   - no approved provision is running, since the last device has yet to show that it can load a
-//     new blob.
+//   - no approved provision is running. The device that is being provisioned may be the last one to
+//     switch to the current DKEK, and has yet to show that it can load a new blob.
 func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration, error) {
 	sharesVerified := false
 	var cursor fsm.VersionRef // the last version visited
 	// The conditions are checked again before each batch.
 	for {
 		view := r.node.View()
+		// MayDropFormer is the first of the conditions above.
 		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
 			return 0, nil
 		}
-		// Present is the current DKEK. It is Usable if a threshold of its shares is available.
+		// Reported summarises what the members last reported, without querying them. Its field Present
+		// describes the current DKEK, which is Usable if a threshold of its shares is available.
 		if !r.membership.Log.IsLeader() || !survey.Reported(r.node, view).Present.Usable() {
 			return reconcileRetryDelay, nil
 		}
 		for ceremony := range view.OpenCeremonies() {
-			if ceremony.Kind == fsm.CeremonyProvision && ceremony.Approved != 0 { // log index of the approval
+			if ceremony.Kind == fsm.CeremonyProvision && ceremony.Approved != 0 { // Approved is a log index, or 0
 				return 0, nil
 			}
 		}
 		if !sharesVerified {
-			// The members' reports on their shares can be a day old, so have them read the shares now.
+			// The reports can be a day old. Verified has the holders read their shares again now.
 			if !r.survey.Verified(ctx, view).Present.Usable() {
 				return reconcileRetryDelay, nil
 			}

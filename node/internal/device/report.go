@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// This file presents the result of a probe of the device (a [Health]) to two audiences. The cluster
-// receives it as an [fsm.Device], which is stored in the node's row of the replicated member table.
-// An operator receives it as a [Status].
+// A probe queries the state of the device, and its result is a [Health]. This file presents that result
+// to two audiences. The cluster receives it as an [fsm.Device], which is stored in the node's row of the
+// replicated member table. An operator receives it as a [Status].
 
 // These are the device states that are reported in addition to the values of [hsm.State].
 const (
@@ -39,7 +39,8 @@ func (h *Health) state(view *fsm.View) string {
 	if ready && h.failedToLogIn() {
 		return StateLocked
 	}
-	// A device with no missing shares has a check value, so a zero one means that it was not read.
+	// A DKEK status that was read shows either missing shares or a check value. If it shows neither, and
+	// the probe failed, then the status could not be read.
 	dkekUnreadable := h.Err != nil && h.DKEK.Missing == 0 && h.DKEK.KCV == (hsm.KCV{})
 	if errors.Is(h.Err, hsm.ErrGone) || (ready && dkekUnreadable) {
 		return StateGone
@@ -58,6 +59,7 @@ func (h *Health) state(view *fsm.View) string {
 
 // failedToLogIn reports whether a problem with the PIN kept the probe from reading the DKEK status.
 func (h *Health) failedToLogIn() bool {
+	// h.DKEK is zero if it was not read.
 	return IsPINError(h.Err) && !h.Info.LoggedIn && h.DKEK.Shares == 0
 }
 
@@ -96,6 +98,7 @@ func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm
 		Combines:  capabilities.Combines,
 		Weakness:  text.Clip(h.Weakness, fsm.MaxShortTextLen),
 	}
+	// A weakness that was reported earlier takes precedence, as long as the device cannot be examined.
 	inaccessible := row.State == StateGone || row.State == StateLocked
 	if inaccessible && previous != nil && previous.Serial == row.Serial {
 		row.KCV = previous.KCV
@@ -188,7 +191,9 @@ func (d *Device) ProbeStatus(ctx context.Context) (Status, error) {
 	// The order matters: if stateIncomplete is false, a view that is read afterwards is complete.
 	stateIncomplete := d.node.StateMayBeIncomplete()
 	view := d.node.View()
-	d.slots.reclassifyAll(view) // view may contain keys that were unknown at the last scan
+	// The slot table is filled by a scan, which matches the device's objects to the cluster's keys. Match
+	// them again, because view may contain keys that were unknown at the last scan.
+	d.slots.reclassifyAll(view)
 	capabilities := d.token.Capabilities()
 	status := Status{
 		Info:      h.Info,
@@ -203,15 +208,17 @@ func (d *Device) ProbeStatus(ctx context.Context) (Status, error) {
 		Err:       d.CheckUsableIn(view),
 		Objects:   d.slots.Summary(),
 	}
-	// Show a fault of the device even if the cluster has no DKEK, which CheckUsableIn reports first.
+	// If the cluster has no DKEK, CheckUsableIn reports only that. A fault of the device takes precedence.
 	if h.Err != nil && !errors.Is(h.Err, ErrDeviceBlank) {
 		status.Err = h.Err
 	}
 
 	// An unusable device is not scanned, so list it directly. The objects that exist only in this
-	// device count as quarantined. While the node is catching up with the replicated state,
-	// however, they may still turn out to belong to the cluster, and count as undetermined. The
-	// exception is an object that has no tag and matches no key version (reasonForeign).
+	// device count as quarantined.
+	//
+	// While the node is catching up with the replicated state, such an object may still turn out to be
+	// one of the cluster's keys, so it counts as undetermined instead. An object that appears to be
+	// another program's (reasonForeign) counts as quarantined even then.
 	if status.Err != nil {
 		if objects, err := d.listObjects(ctx); err == nil {
 			onlyCopies := d.findOnlyCopies(ctx, view, objects)

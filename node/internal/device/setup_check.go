@@ -9,10 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// CheckReadyForSetup returns an error if the device of a node that is not yet in a cluster could
-// not be provisioned. The device must respond and support at least one key type. Unless its
-// existing keys are to be adopted, it must also be empty, and the PINs for initialising it must be
-// available.
+// CheckReadyForSetup checks that the device could be provisioned. It is for a node that is not yet in
+// a cluster. The device must respond and support at least one key type.
+//
+// Normally the device will be initialised, which erases it. It must then be empty, and the PINs for
+// initialising it must be available. The exception is an adoption, in which the cluster takes over the
+// keys that are already in the device.
 //
 // CheckReadyForSetup does not change the contents of the device.
 func (d *Device) CheckReadyForSetup(ctx context.Context) error {
@@ -42,9 +44,9 @@ func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 		return err
 	}
 
-	// CheckSafeToErase fails with ErrNoCluster if it needs the replicated state, for example to find
-	// out whether the objects in the device have a backup. There is no state yet, so in that case the
-	// device is acceptable only if it is empty.
+	// CheckSafeToErase may need the replicated state, for example to find out whether the objects in
+	// the device have a backup. There is no state yet, so it then fails with ErrNoCluster. Any other
+	// result, including nil, is final. After ErrNoCluster, the device is acceptable only if it is empty.
 	if err := d.CheckSafeToErase(ctx); !errors.Is(err, local.ErrNoCluster) {
 		return err
 	}

@@ -32,11 +32,11 @@ func membersWithDevice(view *fsm.View, kind, serial string) (members []*fsm.Memb
 	return members
 }
 
-// CheckNotShared returns an error if membersWithDevice finds a member other than owner for the given
+// CheckNotShared returns an error if a member other than owner has reported the device with the given
 // kind and serial number. The device must then not be initialised.
 //
-// replaced, if not zero, is the member that owner replaces in a ceremony. It is ignored, because the
-// ceremony states that it has lost its device.
+// replaced, if not zero, is the member that owner replaces in a ceremony. That member's report is
+// ignored, because the ceremony states that the member no longer has its device.
 func CheckNotShared(view *fsm.View, owner, replaced dkek.NodeID, kind, serial string) *fsm.Error {
 	for _, other := range membersWithDevice(view, kind, serial) {
 		if other.ID == owner || other.ID == replaced {
@@ -82,7 +82,7 @@ func ReplacedMember(request *fsm.CeremonyRequest) dkek.NodeID {
 	return request.Successor.Replaced
 }
 
-// SharedDeviceWarnings returns one warning for each device for which membersWithDevice finds several members.
+// SharedDeviceWarnings returns one warning for each device that several members have reported as theirs.
 func SharedDeviceWarnings(view *fsm.View) (warnings []string) {
 	for _, m := range local.SortedMembers(view) {
 		if m.Device == nil {

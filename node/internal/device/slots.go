@@ -29,8 +29,9 @@ const (
 	// With no more such keys than this, the choice is exactly the least recently used one.
 	evictionSampleSize = 64
 
-	// maxEvictRetries and evictRetryDelay are the number of attempts and the delay between them when
-	// evictConflicting waits for its key to become idle, or evictForMemory for any key to be loaded.
+	// maxEvictRetries and evictRetryDelay are the number of attempts and the delay between them when an
+	// eviction has to wait. evictConflicting waits for one particular key to become idle. evictForMemory
+	// waits for any key to be loaded, so that there is one to evict.
 	maxEvictRetries = 20
 	evictRetryDelay = 20 * time.Millisecond
 
@@ -57,9 +58,14 @@ var errDeviceFull = errors.New("node: the device is full")
 // A SlotTable tracks what each slot of the device holds, and is the only allocator of slots. It is
 // filled by a scan, which lists the device's objects ([SlotTable.ScanIfNeeded]).
 //
-// An operation that adds or deletes a key in a usable device first claims the slot, for example with
-// [SlotTable.Allocate]. It ends the claim by stating what the slot now holds: nothing
-// ([SlotTable.ReleaseEmpty]), a key ([SlotTable.RegisterKey]), another object, or unknown content.
+// An operation that adds or deletes a key first claims the slot, for example with [SlotTable.Allocate].
+// The claim gives it exclusive ownership. It ends the claim by stating what the slot now holds: nothing
+// ([SlotTable.ReleaseEmpty]), a key ([SlotTable.RegisterKey]), another object, or unknown content. Only
+// [Device.DeleteQuarantined] deletes a key without a claim, if the device is unusable or cannot be
+// scanned.
+//
+// The device may also hold other programs' objects. To tell its own apart, the node reserves empty slots
+// before it uses them, and lists them in the reservation file in its data directory ([slotReservation]).
 //
 // A key counts as loaded once it is proven, which means that the device has shown the object to be
 // the key that the replicated state describes. An operation that uses a loaded key holds a reference
@@ -85,14 +91,16 @@ type SlotTable struct {
 	capacity       int        // highest slot number that may be allocated
 	changeSeq      uint64     // incremented by each change of a slot and by Invalidate
 
-	// keySlots and otherSlots hold the table's entries; a slot without one counts as empty. Nearly all
-	// entries are for a loaded or unproven key and are in keySlots, where they contain no pointers for
-	// the garbage collector to follow. Use contentLocked, setLocked and unsetLocked to access both.
+	// keySlots and otherSlots hold the table's entries; a slot without one counts as empty. keySlots has
+	// the entries in the states slotLoaded and slotUnproven, and otherSlots has the rest. Nearly all are
+	// in keySlots, whose entries contain no pointers for the garbage collector to follow. Use
+	// contentLocked, setLocked and unsetLocked to access both.
 	keySlots   keySlotTable
 	otherSlots map[hsm.Slot]*SlotContent
 
 	// emptiedDuringScan maps each slot that was emptied during the running scan to the value of
-	// changeSeq at that time. It is nil if no scan is running.
+	// changeSeq at that time. It is nil if no scan is running. The scan's listing may still show the
+	// deleted object, and this tells the scan to ignore it.
 	emptiedDuringScan map[hsm.Slot]uint64
 
 	destroyed       map[fsm.VersionRef]bool         // destroyed versions that may still be in the device
@@ -123,8 +131,11 @@ type loadedKey struct {
 	provenKey
 
 	// refCount is the number of operations that are using the key. It is negative once the key has
-	// been taken out of use: -1 after withdrawIfIdleLocked, and the number of remaining references
-	// minus invalidatedBias after invalidateKeyLocked.
+	// been taken out of use, which happens in two ways:
+	//
+	//   - An idle key is withdrawn, so that it can be deleted (withdrawIfIdleLocked). The count is -1.
+	//   - A key is invalidated, because the device may no longer hold it (invalidateKeyLocked). The count
+	//     is the number of remaining references minus invalidatedBias.
 	refCount atomic.Int32
 
 	lastUsed atomic.Int64 // value of SlotTable.lruClock when the key was last acquired
@@ -150,6 +161,12 @@ func hashMaterial(version *fsm.Version) materialHash {
 }
 
 // A slotState classifies a slot that is not available for allocation.
+//
+// Orphans and duplicates are left over from key creations. A node tags each new object with the ID of
+// the request that creates it ([ObjectTag]), and commits the key to the replicated state afterwards. The
+// object is an orphan if the state has no key for that request. It is a duplicate if the request was
+// retried and a different key was committed. Unlike a spare, a duplicate is thus not a copy of the key.
+// An object that might not be this node's, or is from another incarnation, is quarantined instead.
 type slotState uint8
 
 const (
@@ -179,7 +196,8 @@ type SlotContent struct {
 	// an orphan or a duplicate.
 	provisional bool
 
-	// importMAC identifies a symmetric key that has no tag. See [untaggedObject].
+	// importMAC identifies a symmetric key that has no tag. It is the key's MAC of a fixed message, which
+	// the state records for imported keys. See [untaggedObject].
 	importMAC []byte
 }
 
@@ -314,7 +332,8 @@ func (s *SlotTable) isEmptyLocked(slot hsm.Slot) bool {
 }
 
 // setLocked replaces the entry for slot and stamps it with a new changeSeq. It does not update
-// s.loaded, s.unproven or s.free.
+// s.loaded, s.unproven or s.free. If a key enters or leaves the slot, touchLocked has the reconciler
+// check that version again.
 func (s *SlotTable) setLocked(slot hsm.Slot, content SlotContent) {
 	s.unsetLocked(slot)
 	s.changeSeq++
@@ -400,7 +419,8 @@ func (s *SlotTable) Allocate(ctx context.Context, mayEvict bool, ownClaims int) 
 			return 0, errDeviceFull
 		}
 		if nothingToWaitFor {
-			// Only proven keys are evicted. Just after a scan, the device may be full of unproven ones.
+			// No key is loaded, and no other operation holds a slot. Just after a scan, however, the device
+			// may be full of unproven keys. Only proven keys are evicted, so try to prove one.
 			if ok := s.ensureProvenKey(ctx); !ok {
 				return 0, errDeviceFull
 			}
@@ -410,7 +430,7 @@ func (s *SlotTable) Allocate(ctx context.Context, mayEvict bool, ownClaims int) 
 			return slot, err
 		}
 
-		// No key is idle.
+		// Slot 0 means that no key is idle. Wait for one, or for a free slot.
 		select {
 		case <-freed:
 		case <-ctx.Done():
@@ -430,7 +450,7 @@ func (s *SlotTable) claimFreeLocked() hsm.Slot {
 
 // TryAllocatePair claims two free slots without waiting or evicting. A key creation needs one for
 // the key and one to test the key's blob. ok is false if two slots are not available, or if an
-// earlier attempt at request left an object that the caller may want to reuse.
+// earlier attempt at request left an orphan, which the caller may want to reuse.
 func (s *SlotTable) TryAllocatePair(request fsm.RequestID) (first, second hsm.Slot, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -454,7 +474,7 @@ func (s *SlotTable) countClaimedLocked() int {
 }
 
 // notScannedError returns the error for an allocation from an invalid table. If the device is
-// usable, it also requests a probe, which is followed by a scan.
+// usable, it also requests a probe: a background check of the device, which is followed by a scan.
 func (s *SlotTable) notScannedError() error {
 	if err := s.device.CheckUsable(); err != nil {
 		return err

@@ -66,7 +66,8 @@ func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 // on the empty slot. On failure, the claim is ended, and the key is put back into use if it is
 // certainly still there.
 func (s *SlotTable) deleteWithdrawn(ctx context.Context, victim *loadedKey) error {
-	// The card may hold the only copy of the key's attestation, which would be deleted with the key.
+	// The card may hold the only copy of the key's attestation (its signed statement that it generated the
+	// key), which would be deleted with the key. Save it to disk first, and do not evict if that fails.
 	err := s.device.attestations.saveFromCard(context.WithoutCancel(ctx), s.device.Serial())
 	if err == nil {
 		err = s.device.deleteObject(ctx, victim.Slot)
@@ -79,7 +80,7 @@ func (s *SlotTable) deleteWithdrawn(ctx context.Context, victim *loadedKey) erro
 		}
 		return fmt.Errorf("node: evict a key: %w", err)
 	}
-	s.device.reconciler.recordNotHeld(victim.ref)
+	s.device.reconciler.recordNotHeld(victim.ref) // queues a report to the cluster
 	return nil
 }
 
@@ -150,8 +151,8 @@ func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
 			skippedForRekey = true
 			continue
 		}
-		// A certificate that is stored with the key is deleted with it. It is quarantined if the
-		// cluster has neither a copy nor a renewal of it.
+		// Some devices store a certificate with the key, and delete both together. The certificate's
+		// state is slotQuarantined if the cluster has neither a copy nor a renewal of it.
 		if cert, state := s.certificateLocked(key.Slot); state == slotQuarantined {
 			refusalErr = fmt.Errorf("%w, and an eviction would delete the certificate %q in slot %d: %s",
 				errDeviceFull, cert.Label, cert.Slot, cert.Why)
@@ -177,8 +178,11 @@ func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
 }
 
 // ensureProvenKey tries to prove one of the keys that a scan found in the device, and reports
-// whether the device then holds any proven key. Only proven keys are evicted, so a full device
-// needs this step after a restart, when none of its keys is proven yet.
+// whether the device then holds any proven key. To prove a key is to have the device show that the
+// object really is that key.
+//
+// Only proven keys are evicted, because an unproven object could be a different key that has no blob.
+// A full device therefore needs this step after a restart, when none of its keys is proven yet.
 func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
 	// Recognise the objects that were scanned before the replicated state contained their keys. The
 	// reconciler may not have done so yet.
@@ -229,8 +233,9 @@ func (s *SlotTable) resetMemoryEvictions() {
 func (s *SlotTable) evictForMemory(ctx context.Context) error {
 	s.waiters.Add(1)
 	defer s.waiters.Add(-1)
-	// Only the rounds in which no key is loaded count towards the limit. Retrying those is
-	// worthwhile because a key that is being loaded may soon be available for eviction.
+	// emptyRounds counts the rounds in which no key is loaded, so that there is none to evict. A few such
+	// rounds are worthwhile, because a load may be about to finish. Rounds in which all loaded keys are
+	// in use do not count, so that wait is limited only by ctx.
 	for emptyRounds := 0; emptyRounds < maxEvictRetries; {
 		s.mu.Lock()
 		if s.memoryEvictions >= maxMemoryEvictions {
@@ -260,7 +265,7 @@ func (s *SlotTable) evictForMemory(ctx context.Context) error {
 			return nil
 		}
 
-		// No key is idle.
+		// Slot 0 means that no key is idle.
 		timer := time.NewTimer(evictRetryDelay)
 		select {
 		case <-freed:

@@ -117,9 +117,11 @@ func (s *SlotTable) finishLoad(ref fsm.VersionRef, pending *pendingLoad, err err
 	close(pending.done)
 }
 
-// isFinalLoadError reports whether err, the result of another caller's load, also applies to a
-// caller that waited for that load. It does not if the load may have failed only because its context
-// was done, or because it was not allowed to evict. mayEvict is the waiting caller's permission.
+// isFinalLoadError reports whether a caller that waited for another caller's load should return that
+// load's error, err, instead of trying again. mayEvict is the waiting caller's permission to evict.
+//
+// Trying again is worthwhile if the failure may be specific to the other caller: its context was done,
+// or it needed room and may not have been allowed to evict.
 func isFinalLoadError(err error, mayEvict bool) bool {
 	if err == nil || isContextError(err) || errors.Is(err, errDeviceFull) {
 		return false
@@ -147,8 +149,8 @@ func (s *SlotTable) loadAndProve(
 
 	slot, tag, inDevice := s.claimUnproven(ref)
 	if !inDevice && s.hasOrphan(version.Request) {
-		// An object that was scanned before the replicated state contained its key was classified
-		// as an orphan. It can be recognised now.
+		// An orphan is an object whose tag names a request for which the replicated state had no key at
+		// the time of the scan. The state has the key now, so classify the object again.
 		s.reclassifyAll(d.node.View())
 		slot, tag, inDevice = s.claimUnproven(ref)
 	}
@@ -163,20 +165,20 @@ func (s *SlotTable) loadAndProve(
 		switch {
 		case inDevice && errors.Is(err, ErrWrongKey):
 			// The object is a different key, for example from another attempt at the same request.
-			// Record it as a duplicate or quarantine it, and start again without it.
+			// releaseAsDuplicate marks it for a later deletion or quarantines it. Start again without it.
 			s.releaseAsDuplicate(version, slot, tag)
 			return s.loadAndProve(ctx, key, version, mayEvict)
 		case inDevice:
 			s.releaseUnknown(slot) // the object is unchanged, and the next scan finds it again
 		default:
-			s.DeleteAndRelease(ctx, slot)
+			s.DeleteAndRelease(ctx, slot) // this call unwrapped the object, so nothing is lost
 		}
 		return nil, err
 	}
 
 	loaded, err := s.RegisterKey(slot, version, tag)
 	if err == nil {
-		d.reconciler.RecordHeld(ref)
+		d.reconciler.RecordHeld(ref) // queues a report to the cluster
 	}
 	return loaded, err
 }
@@ -265,7 +267,7 @@ func (s *SlotTable) allocateAndUnwrap(
 			s.releaseAfterError(ctx, slot, err)
 			return 0, operr.Wrap(err, "load %s@%d", key.Name, version.N)
 		}
-		s.resetMemoryEvictions()
+		s.resetMemoryEvictions() // the key fitted, so the limit on consecutive evictions starts again
 		if !publicKeyMayMatch(object, version) {
 			s.DeleteAndRelease(ctx, slot)
 			return 0, fmt.Errorf("%w: %s@%d unwraps to another public key", ErrWrongKey, key.Name, version.N)
@@ -321,8 +323,10 @@ func (d *Device) deleteObject(ctx context.Context, slot hsm.Slot) error {
 	if err := d.node.FencedErr(); err != nil {
 		return err
 	}
-	// Save the attestations that exist only in the card. An error is ignored, because a failing disk
-	// must not keep a destroyed key in the device. The next call tries again to save what was read.
+	// A card deletes a key's attestation (its signed statement that it generated the key) with the key,
+	// so save the attestations to disk first. An error is ignored, because a failing disk must not keep
+	// a destroyed key in the device. Attestations that were read but not saved stay in memory, and the
+	// next deletion tries again to save them.
 	_ = d.attestations.saveFromCard(context.WithoutCancel(ctx), d.Serial())
 
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), deleteTimeout)

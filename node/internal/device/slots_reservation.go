@@ -23,10 +23,13 @@ var ErrSlotReservation = errors.New("node: slots of the device cannot be reserve
 // stored as JSON in the reservation file.
 //
 // A device can contain objects from other programs or other nodes, which this node must not delete.
-// The node therefore writes an empty slot to the file before it first uses the slot, and treats an
-// unknown object in any other slot as someone else's. Slots are reserved in batches, from the lowest
-// number upwards, skipping those that are occupied. The slot of an evicted key may be reused even if
-// it is not reserved.
+// The node therefore records a slot's number in the file while the slot is still empty, before it first
+// uses the slot. An unknown object in any other slot is treated as someone else's.
+//
+// Slots are reserved in batches, from the lowest number upwards, skipping those that are occupied.
+//
+// One of the cluster's keys can also be in an unreserved slot, for example after the file was lost. If
+// that key is evicted, its slot may be reused without being reserved.
 type slotReservation struct {
 	Format int    `json:"format"` // version of the file format; must be 1
 	Serial string `json:"serial"` // serial number of the device
@@ -149,7 +152,7 @@ func (s *SlotTable) reserveMore(ctx context.Context) error {
 		s.mu.Unlock()
 		return nil
 	}
-	invalidatedSeq := s.invalidatedSeq
+	invalidatedSeq := s.invalidatedSeq // changes if the table is invalidated while s.mu is released
 	from := s.reserved.lastSlot() + 1
 	to, numEmpty := s.findBatchLocked(from)
 	if numEmpty == 0 {

@@ -17,7 +17,8 @@ import (
 // This file fills the [SlotTable] by scanning the device: it lists the objects and classifies each
 // one against the replicated state. A node stores an [ObjectTag] with every object that it creates.
 // The tag names the request that created the key, which leads to the key's version in the state. An
-// object that matches a version must still be proven before its first use.
+// object that matches a version is only unproven: before its first use, the device must prove that the
+// object really is that key. [slotState] lists the other classes.
 //
 // Listing can be slow, so other operations continue during a scan, and the listing may be stale
 // when it arrives. Each entry of the table therefore carries a sequence number (changeSeq), and a
@@ -34,8 +35,9 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	}
 	defer s.scanLock.Release()
 
-	// An erasure marks the device as unusable and then invalidates the table. Reading in the
-	// opposite order ensures that at least one of the two is noticed.
+	// The device may be erased during this call. An erasure first marks the device as unusable, and then
+	// invalidates the table. Reading the two in the opposite order ensures that at least one is noticed:
+	// either CheckUsable fails, or the count of invalidations changes after it was read here.
 	invalidations := s.invalidations.Load()
 	if err := s.device.CheckUsable(); err != nil {
 		return err
@@ -55,6 +57,7 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 		s.emptiedDuringScan = nil
 	}()
 
+	// The reservation lists the slots that this node has set aside for its own objects.
 	reservation, damageErr, err := readReservation(s.device.node.Files(), health.Info.Serial)
 	if err != nil {
 		return err
@@ -64,6 +67,7 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 		return fmt.Errorf("node: list the device's keys: %w", err)
 	}
 	view := s.device.node.View()
+	// An object without a tag can still be one of the cluster's keys. Match those by their public keys.
 	untaggedVersions := matchVersions(view, filterUntagged(objects))
 
 	s.mu.Lock()
@@ -108,12 +112,15 @@ type listedKey struct {
 
 // listAndMatchKeys lists the device. Each object is returned in either keys or objects.
 //
-// An [hsm.Searcher] can hold so many objects that reading them all in full is slow, so it offers a
-// cheap summary of each. An object whose summary matches a key version is returned in keys. For
-// other devices, keys is empty.
+// Some devices can hold so many objects that reading them all in full is slow. They implement
+// [hsm.Searcher], which offers a cheap summary of each object. If the summary matches a key version, the
+// object is returned in keys. Otherwise it is read in full and returned in objects. For a device that
+// is not a Searcher, keys is empty.
 func (d *Device) listAndMatchKeys(ctx context.Context) (objects []hsm.Object, keys []listedKey, err error) {
 	view, info := d.node.View(), d.health.Load().Info
-	publicIndex := sync.OnceValue(view.PublicIndex) // built on demand, as it reads all versions
+	// publicIndex finds a version by its request and public key. Building it reads all versions, so that
+	// is done only on demand.
+	publicIndex := sync.OnceValue(view.PublicIndex)
 
 	// collectOrSelect either adds the object to keys, or returns true to have it read in full.
 	collectOrSelect := func(summary hsm.Summary) bool {
@@ -126,7 +133,8 @@ func (d *Device) listAndMatchKeys(ctx context.Context) (objects []hsm.Object, ke
 		if len(summary.Public) > 0 {
 			ref, matched = publicIndex().Match(tag.request, summary.Public)
 		} else {
-			// The summary of an RSA key has no public part either. It does not match, and is read in full.
+			// A summary without a public key is that of a symmetric key or of an RSA key. An RSA key does
+			// not match here, and so is read in full.
 			ref, matched = findSymmetricVersion(view, tag.request, summary.Type)
 		}
 		if matched {
@@ -148,6 +156,7 @@ func (d *Device) searchObjects(
 	ctx context.Context, search func(hsm.Searcher) ([]hsm.Object, error),
 ) ([]hsm.Object, error) {
 	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) {
+		// The node's device is always wrapped in a meteredDevice, whose search method has that fallback.
 		return device.(meteredDevice).search(ctx, search)
 	})
 }
@@ -202,14 +211,15 @@ func (s *SlotTable) applyScanLocked(
 		}
 		s.setLocked(object.Slot, c)
 	}
+	// An unlisted object has vanished, unless its entry is newer than the listing or an operation owns it.
 	for slot := range unlisted {
 		if c := s.contentLocked(slot); c.changeSeq <= startSeq && c.state != slotClaimed {
 			s.removeVanishedLocked(slot, c)
 		}
 	}
 
-	// KeySlot is set for a certificate whose key was deleted. A new key in that slot would overwrite
-	// the certificate.
+	// A certificate can remain in the device after its key was deleted. Its KeySlot is then the empty slot
+	// of that key. A new key in that slot would overwrite the certificate, so block the slot.
 	for _, object := range objects {
 		if object.KeySlot != 0 && s.isEmptyLocked(object.KeySlot) {
 			s.setLocked(object.KeySlot, SlotContent{state: slotBlocked})
@@ -276,8 +286,8 @@ func (s *SlotTable) dropUnprovenLocked(ref fsm.VersionRef) {
 }
 
 // classifyLocked returns the entry for object, based on its tag and on view. An object without a
-// valid tag is quarantined. The caller must store the entry, because s.unproven may already refer
-// to it.
+// valid tag is quarantined. classifyLocked may add the object to s.unproven, so the caller must store
+// the entry in the table to keep the two consistent.
 func (s *SlotTable) classifyLocked(view *fsm.View, object hsm.Object) SlotContent {
 	tag, hasTag := parseTag(object.Tag)
 	c := SlotContent{state: slotQuarantined, Tag: tag, Object: object}
@@ -296,14 +306,16 @@ func (s *SlotTable) classifyLocked(view *fsm.View, object hsm.Object) SlotConten
 	}
 	if !publicKeyMayMatch(object, version) {
 		// Typically, the request was attempted more than once, and another attempt's key was committed.
+		// The losing object is called a duplicate. It is deleted later, or is quarantined if it might not be
+		// this node's or is from another incarnation.
 		return s.classifyDuplicateLocked(view, c)
 	}
 	return s.classifyKeyLocked(c)
 }
 
 // classifyKeyLocked completes the entry for an object that appears to be the key c.ref. The object
-// is a spare if the table already has that key. Otherwise it is unproven, and is added to
-// s.unproven.
+// is a spare (a redundant copy) if the table already has that key. Otherwise it is unproven, and is
+// added to s.unproven.
 func (s *SlotTable) classifyKeyLocked(c SlotContent) SlotContent {
 	if _, found := s.unproven[c.ref]; found || s.loaded.get(c.ref) != nil {
 		c.state = slotSpare
@@ -340,11 +352,11 @@ func (s *SlotTable) reclassifyTagged(view *fsm.View) {
 }
 
 // classifyOrphanLocked completes the entry for a tagged object that is not a key in view. The result
-// is provisional, because view may be stale.
+// is provisional, because view may be stale. c.state must be slotQuarantined.
 //
-// c.state must be slotQuarantined. It changes to slotOrphan, which lets the reconciler abort the
-// request and delete the object, only if the object is in a slot that this node reserved and was
-// created in the cluster's current incarnation.
+// The object is an orphan, a leftover of this node's own key creation, if it is in a slot that this node
+// reserved and was created in the cluster's current incarnation. The reconciler may then abort the
+// request and delete the object. Any other object remains quarantined.
 func (s *SlotTable) classifyOrphanLocked(view *fsm.View, c SlotContent) SlotContent {
 	cluster, ok := view.Cluster()
 	c.provisional = true

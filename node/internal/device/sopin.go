@@ -14,7 +14,8 @@ import (
 // This file manages the SO-PIN (security officer's PIN), which is needed to initialise the device
 // and to unblock its user PIN. The SO-PIN comes from a source in the device's URI (so-pin-source),
 // or an operator enters it. A software device can also derive it from the seal secret. An entered
-// SO-PIN is held in memory and is discarded when it is used, but see [Device.RetainSOPIN].
+// SO-PIN is held in memory and is discarded when it is used. If it will soon be needed again, the caller
+// can put it back with [Device.RetainSOPIN].
 
 var (
 	// ErrNoSOPIN indicates that the SO-PIN is required, but none was entered and no source is
@@ -59,7 +60,7 @@ func (d *Device) fetchSOPIN(ctx context.Context) (*hsm.Secret, error) {
 	if entered := d.enteredSOPIN.Swap(nil); entered != nil {
 		return entered, nil
 	}
-	if d.token.SOPIN != nil {
+	if d.token.SOPIN != nil { // the configured source
 		return readPIN(ctx, d.token.SOPIN, "SO-PIN")
 	}
 	if rejection := d.soPINRejection.Load(); rejection != nil {
@@ -68,8 +69,9 @@ func (d *Device) fetchSOPIN(ctx context.Context) (*hsm.Secret, error) {
 	return nil, ErrNoSOPIN
 }
 
-// recordSOPINResult updates d.soPINRejection from err, the result of an operation that sent the
-// SO-PIN. An error other than a rejection of the SO-PIN leaves it unchanged.
+// recordSOPINResult records whether the device rejected the SO-PIN, so that fetchSOPIN can explain why
+// it is needed again. err is the result of an operation that sent the SO-PIN. Success clears the record,
+// and an unrelated error leaves it unchanged.
 func (d *Device) recordSOPINResult(err error) {
 	var wrongPINErr *hsm.PINError
 	if errors.As(err, &wrongPINErr) && wrongPINErr.SO {
@@ -80,15 +82,14 @@ func (d *Device) recordSOPINResult(err error) {
 }
 
 // EnterSOPIN stores a copy of soPIN for the next [Device.Initialise] or [Device.UnblockPIN]. It
-// refuses an SO-PIN that fails [hsm.CheckSOPIN]. It also refuses one that the last probed device has
-// rejected before, unless [cannotRejectSOPIN] holds. It does not send the SO-PIN, so success does not
-// mean that it is correct.
+// refuses an SO-PIN that is not acceptable, for example malformed, and one that the device has rejected
+// before. It does not send the SO-PIN, so success does not mean that it is correct.
 func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	const action = "enter SO-PIN"
 	if err := hsm.CheckSOPIN(d.rawDevice, soPIN); err != nil {
 		return fmt.Errorf("node: SO-PIN: %w", err)
 	}
-	// Earlier rejections do not apply to a device that adopts the SO-PIN that it is given.
+	// Earlier rejections do not apply to a blank device that accepts any SO-PIN as its new one.
 	if h := d.health.Load(); h != nil && !cannotRejectSOPIN(h.Info, soPIN) {
 		rejected, err := d.rejectedPINs.wasRejected(SOPINKind, h.Info.Serial, soPIN)
 		if err != nil {
@@ -111,7 +112,9 @@ const retainedSOPINTTL = 24 * time.Hour
 func (d *Device) EnteredSOPIN() *hsm.Secret { return d.enteredSOPIN.Load().Clone() }
 
 // RetainSOPIN stores a copy of soPIN as the entered SO-PIN, for at most retainedSOPINTTL. This saves
-// the operator from entering it again when the device has to be initialised twice in succession.
+// the operator from entering it again when the device has to be initialised twice in succession, as
+// when a replacement device is provisioned and a rekey follows.
+//
 // RetainSOPIN does nothing if soPIN is empty, or if another SO-PIN has been entered.
 func (d *Device) RetainSOPIN(soPIN *hsm.Secret) {
 	retained := soPIN.Clone()

@@ -7,9 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// A spare is a second copy of a key version in the same device. One is left behind, for example, if
-// a node is interrupted while it proves a new key by unwrapping it into another slot. Spares waste
-// room, so the reconciler deletes them.
+// A spare is a redundant second copy of a key version in the same device. One is left behind, for
+// example, if a node is interrupted while it tests a new key's blob by unwrapping it into another slot.
+// Spares waste room, so the reconciler deletes them.
 
 // deleteSpares deletes the spares of the versions that have a proven copy in the device.
 func (r *Reconciler) deleteSpares(ctx context.Context) error {
@@ -24,13 +24,17 @@ func (r *Reconciler) deleteSpares(ctx context.Context) error {
 
 // deleteSpare deletes one spare. The caller must have claimed its slot, and deleteSpare releases it.
 //
-// A scan matches an object to its version only by metadata. The object could be a different key, of
-// which there is no backup, so it is deleted only after the device has proven it to be the version's
-// key. If no proof is possible, the slot is released as unknown, and the next scan of the device
-// classifies the object again.
+// A scan of the device matches an object to its version only by metadata. The object could be a
+// different key, of which there is no backup. The device must therefore prove that the object is the
+// version's key. There are three outcomes:
+//
+//   - The proof succeeds, and the object is deleted.
+//   - The object is a different key. It is no longer a spare, and stays in the device for now.
+//   - No proof is possible. The slot is released as unknown, and the next scan classifies it again.
 func (r *Reconciler) deleteSpare(ctx context.Context, spare SlotContent) error {
 	d := r.device
 	view := r.node.View()
+	// ref consists of the key's ID and the version number N. ok is true if view has both version and key.
 	version, ok := view.Version(spare.ref.Key, spare.ref.N)
 	var key *fsm.Key
 	if ok {
@@ -53,7 +57,11 @@ func (r *Reconciler) deleteSpare(ctx context.Context, spare SlotContent) error {
 		d.slots.DeleteAndRelease(ctx, spare.Object.Slot)
 		return nil
 	case errors.Is(err, ErrWrongKey):
-		// The object is a different key, such as one from another attempt at the same request.
+		// The object is a different key. Typically its creation was retried, and another attempt's key
+		// was committed. Such a losing object is called a duplicate, although it is not a copy, and
+		// deleteDuplicates deletes it later. The tag records the request and the incarnation in which the
+		// object was created. If the object might not be this node's or is from another incarnation,
+		// releaseAsDuplicate quarantines it instead.
 		d.slots.releaseAsDuplicate(version, spare.Object.Slot, spare.Tag)
 		return nil
 	}
@@ -67,6 +75,8 @@ func (s *SlotTable) claimSpares() []SlotContent {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var spares []SlotContent
+	// s.loaded holds the proven keys. s.otherSlots holds the entries of all slots but those of the main
+	// copy of a key, so it includes the spares.
 	for slot, content := range s.otherSlots {
 		if content.state == slotSpare && s.loaded.get(content.ref) != nil {
 			spares = append(spares, *content)

@@ -17,9 +17,10 @@ const (
 
 // An ObjectTag is the metadata that a node stores with each object that it creates in its own device.
 //
-// When the node later lists the device, the tag links the object to its key version in the
-// replicated state. If there is no such version, the incarnation and the index show whether the
-// state may simply be older than the object, in which case the object must not be deleted.
+// When the node later lists the device, the tag's request ID links the object to its key version in the
+// replicated state. If there is no such version, the creation may have failed, and the object is garbage.
+// But the state may also have been restored from a backup that is older than the object, which must then
+// not be deleted. The incarnation and the index help to tell the two cases apart.
 //
 // The encoding is the request ID (16 bytes), followed by the incarnation and the index (8 bytes
 // each, big-endian).

@@ -15,11 +15,18 @@ import (
 // without a tag can nevertheless hold one of the cluster's keys, for example because:
 //
 //   - Some cards overwrite the description of a key, which contains the tag.
-//   - When the cluster adopts another program's key, that program's object stays in the device.
+//   - The cluster can adopt a key that another program created in the device, that is, import it as
+//     one of its own keys. That program's object stays in the device.
 //
 // This file matches untagged objects to key versions. A key pair is identified by its public key. A
 // symmetric key has none, so the device has to compute a MAC with it, which is compared with a MAC
-// that the version records.
+// that the version records. There are two such MACs:
+//
+//   - The import MAC (Imported.Mark) exists only for imported keys. Its message is the same for all.
+//   - The check value (Material.Check) exists for every symmetric version. Its message is specific to
+//     the version. It is unrelated to the DKEK's check value.
+//
+// [Device.ComputeCheckValue] computes either of them, depending on the message that it is passed.
 
 // An untaggedObject holds what is needed to identify the key in an object that has no tag.
 type untaggedObject struct {
@@ -94,9 +101,12 @@ func matchVersionsAmong(versions iter.Seq[*fsm.Version], objects []untaggedObjec
 // classifyUntaggedLocked classifies an untagged object, given its matching version or nil, and
 // returns the updated content of its slot. The caller must hold s.mu.
 //
-// The object is this node's own if the cluster generated the key and the node has reserved the slot.
-// An imported key does not qualify even in a reserved slot, because its owner may have put it there.
-// Any other object is another program's copy if its version is live, and is otherwise quarantined.
+// An object without a match is quarantined. A matching object is classified as follows:
+//
+//   - It is this node's own if the cluster generated the key and the node has reserved the slot. An
+//     imported key does not qualify even in a reserved slot, because its owner may have put it there.
+//   - Otherwise it is another program's copy (slotForeignCopy) if the version is live.
+//   - If the version is destroyed, that other program's copy is quarantined.
 func (s *SlotTable) classifyUntaggedLocked(view *fsm.View, c SlotContent, match *fsm.Version) SlotContent {
 	c.state, c.reason = slotQuarantined, reasonForeign
 	if match == nil {
@@ -186,9 +196,11 @@ func (s *SlotTable) reclassifySlotLocked(view *fsm.View, slot hsm.Slot, c SlotCo
 }
 
 // identifySymmetricKeys matches and classifies the untagged symmetric keys that have not been
-// examined yet. Each costs one MAC in the device, and in a slot that this node has reserved, up to
-// one more for every symmetric version. A key with which the device refuses to compute a MAC
-// matches nothing.
+// examined yet. A key with which the device refuses to compute a MAC matches nothing.
+//
+// Every such key is compared with the imported versions, which takes one operation in the device. A key
+// in a slot that this node has reserved may be the node's own, so it is also compared with the generated
+// versions. That takes up to one more operation for each symmetric version.
 //
 // It returns true if it could not finish and must be called again: the node is still catching up
 // with the log, the device is unavailable or rejects the login, or ctx is done.
@@ -235,10 +247,10 @@ func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
 // matchSymmetricKey returns the import MAC of the symmetric key in a slot, and the matching version
 // or nil.
 //
-// Imported symmetric versions all record a MAC of the same message, so one MAC suffices to find a
-// match among them. A version that the cluster generated only records a MAC of a message of its own.
-// If includeGenerated is set and no imported version matches, it therefore goes on to compare the key
-// with the symmetric versions one by one, at the cost of one MAC each.
+// It first compares the import MAC with those of the imported versions, which takes a single operation
+// in the device. A version that the cluster generated has no import MAC. If includeGenerated is set and
+// nothing has matched, matchSymmetricKey therefore tries the check value of each symmetric version in
+// turn, with one operation for each.
 func (d *Device) matchSymmetricKey(
 	ctx context.Context, view *fsm.View, slot hsm.Slot, keyType hsm.KeyType, includeGenerated bool,
 ) (importMAC []byte, match *fsm.Version, err error) {
@@ -329,9 +341,9 @@ func (s *SlotTable) slotsForRequests(
 
 // FinishAdoption ends the quarantine of an object whose key the cluster has adopted as version.
 //
-// An object with a node's tag is passed to [Device.DeleteQuarantined], because the adoption has made a
-// new copy of the key. An untagged object stays, since another program may still look it up by its
-// label or ID. It counts as that program's copy of the version from now on.
+// If the object has a tag, a node created it. It is deleted, because the adoption has made a new copy of
+// the key. An untagged object stays, since another program may still look it up by its label or ID. It
+// counts as that program's copy of the version from now on.
 func (d *Device) FinishAdoption(ctx context.Context, object hsm.Object, version *fsm.Version) error {
 	if _, tagged := parseTag(object.Tag); tagged {
 		return d.DeleteQuarantined(ctx, object.Slot)

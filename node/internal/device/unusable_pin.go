@@ -22,8 +22,10 @@ type UnusablePINError struct {
 }
 
 // CheckInitPINs checks the PINs with which device would be initialised, and returns an
-// [UnusablePINError] if one cannot be read or is not acceptable, for example malformed. It also
-// returns one if the PIN that the device would verify was rejected before or has too few tries left.
+// [UnusablePINError] if one cannot be read or is not acceptable, for example malformed.
+//
+// The device verifies only one of them: normally the SO-PIN, or the user PIN if it keeps that. The error
+// is also an UnusablePINError if that PIN was rejected before or has too few tries left.
 //
 // It sends neither PIN to the device, because a wrong SO-PIN can permanently use up one of the
 // device's tries. A nil result therefore does not mean that the PINs are correct.
@@ -89,9 +91,9 @@ func (e *UnusablePINError) Error() string {
 		return "its " + name + " has too few tries left"
 	}
 
-	// Typically, the PIN's source failed. Its error may quote a file path, and an operator may have
-	// configured the PIN itself in place of that path. This message can end up in the replicated log,
-	// so it includes only the system error.
+	// Typically, the PIN's source failed, and its error may quote a file path. An operator may have
+	// configured the PIN itself in place of that path by mistake. This message can end up in the
+	// replicated log, so it omits the error's text and includes only the errno.
 	message := "its " + name + " cannot be read"
 	var errno syscall.Errno
 	if errors.As(e.err, &errno) {
