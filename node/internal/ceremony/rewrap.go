@@ -40,13 +40,15 @@ const (
 	maxListedVersions = 5
 )
 
-// hostDeviceInfo is a placeholder. The recipients of a ceremony sign statements that name the device
-// into which they load shares, but a rewrap uses no device.
+// hostDeviceInfo is a placeholder. A node that receives shares in a ceremony signs statements that name
+// the device into which it loads them, but a rewrap uses no device.
 var hostDeviceInfo = hsm.Info{Kind: "host", Serial: inMemorySerial}
 
 // OpenRewrap opens a rewrap with the given writer and checker, whose hosts will see both DKEKs and
 // every key. If either ID is zero, a member is chosen as described for [Manager.selectRewrapHosts].
 func (m *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, options Options) (*Info, error) {
+	// fill sets the fields of the request that are specific to a rewrap, and returns the members that
+	// are to receive shares.
 	fill := func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
 		former, ok := view.FormerSharing()
 		if !ok || !view.RewrapDue() {
@@ -60,7 +62,7 @@ func (m *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, o
 			return nil, err
 		}
 
-		current, _ := view.ProvenSharing()
+		current, _ := view.ProvenSharing() // the sharing of the new DKEK
 		request.Source = current.Ref()
 		request.Rewrap = &fsm.RewrapTerms{Former: former.Ref(), Writer: hosts[0]}
 		return sortedNodeIDs(hosts), nil
@@ -148,7 +150,7 @@ func (r *runner) stepRewrap(
 ) error {
 	self, writer := r.node.ID(), request.Rewrap.Writer
 	isWriter := self == writer
-	isChecker := !isWriter || len(row.Recipients) == 1
+	isChecker := !isWriter || len(row.Recipients) == 1 // meaningful only if this node is a recipient
 	switch {
 	case !slices.Contains(row.Recipients, self):
 		r.setActivity("waiting for the writer and the checker")
@@ -157,11 +159,12 @@ func (r *runner) stepRewrap(
 		r.wipeSecrets()
 		r.setActivity("waiting for the checker")
 		return nil
-	case r.hasReported(row):
+	case r.hasReported(row): // this node is the checker, and has verified the blobs
 		r.wipeSecrets()
 		if view.RekeyCounts().NotRewrapped > 0 {
-			// A key was adopted during the rewrap: a restore had dropped it from the replicated
-			// state, and it was added again from a device. It is still wrapped under the former DKEK.
+			// The checker saw no version without a new blob, so one has been added since. That happens
+			// if a key is adopted: a restore had dropped it from the replicated state, and it was added
+			// again from a device. Such a key is still wrapped under the former DKEK.
 			return &approval.AbortError{Detail: "a key was adopted meanwhile: open it again"}
 		}
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")
@@ -200,7 +203,7 @@ func (r *runner) stepRewrap(
 }
 
 // withBothDKEKs gathers shares of the former and the new DKEK, and passes both DKEKs to use. They are
-// wiped when use returns. The result lists the holders whose shares of the new DKEK were combined.
+// wiped when use returns. quorum lists the holders whose shares of the new DKEK were combined.
 func (r *runner) withBothDKEKs(
 	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony,
 	use func(formerDKEK, newDKEK *keyblob.Keys) error,
@@ -256,8 +259,10 @@ func computeRewrappedBlob(
 	if item.Blob, err = keyblob.Rewrap(formerDKEK, newDKEK, formerBlob); err != nil {
 		return item, false, err
 	}
-	// Some imported versions store a hash of their wrapped key, which changes with the DKEK. Despite
-	// its name, item.Wrapped is that hash.
+	// Some imported versions store a hash of the ciphertext in their blob, by which nodes detect a
+	// second import of that key as another type. The ciphertext changes with the DKEK, so the hash is
+	// computed again. WrappedHash returns the stored hash, ShortKeyHash computes the new one, and
+	// item.Wrapped carries the new one to the replicated state.
 	if version.WrappedHash() != nil {
 		item.Wrapped = keyblob.ShortKeyHash(item.Blob)
 	}
@@ -321,7 +326,7 @@ func (r *runner) commitBlobBatch(ctx context.Context, batch *fsm.Rewrapped) erro
 	if _, err := r.node.ProposeAsSelf(proposeCtx, batch); err != nil {
 		return err
 	}
-	return r.node.Failpoint(ctx, "some blobs")
+	return r.node.Failpoint(ctx, "some blobs") // tests can pause or crash the node here
 }
 
 // verifyRewrappedBlobs does the checker's work. It computes every new blob again, and returns an

@@ -12,10 +12,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 )
 
-// During a rekey, a host rewraps every key under the new DKEK in software. Each hardware device is
-// then erased, and must accept those rewrapped keys. A rekey cannot be undone, so this is rehearsed
-// first in a scratch device of the same kind. The rehearsal is called a trial. It uses throwaway keys
-// and DKEKs, and needs no shares.
+// During a rekey, a host rewraps every key in software: it decrypts the wrapped key (the blob) and
+// encrypts it again under the new DKEK. Each hardware device is then erased, and must accept those
+// rewrapped keys. A rekey cannot be undone, so this is rehearsed first in a scratch device of the same
+// kind. The rehearsal is called a trial. It uses throwaway keys and DKEKs, and needs no shares.
 
 const (
 	// rewrapTrialTimeout limits one request for a trial, which covers all key types.
@@ -26,7 +26,7 @@ const (
 	rewrapTrialTTL = time.Hour
 
 	// untestedTypesSince is the first command version in which all members can decode
-	// rekeyCheckResponse.UntestedTypes.
+	// rekeyCheckResponse.UntestedTypes, the list of key types that a trial skipped.
 	untestedTypesSince = 11
 )
 
@@ -92,12 +92,13 @@ func (s *ScratchManager) runRewrapTrial(ctx context.Context, view *fsm.View) (un
 }
 
 // rewrapTrialTypes returns, in sorted order, the key types to test in a scratch device with the given
-// kind and capabilities. These are the types of the live keys that the members' devices of that kind
-// will have to load after the rekey.
+// kind and capabilities. These are the types of the live (not destroyed) keys that the members' devices
+// of that kind will have to load after the rekey.
 //
-// If there are no such keys, it returns a single type, so that the trial still tests something. That
-// type is not a legacy type, one of those devices supports it, and the scratch device can generate it.
-// If no type qualifies, the result is empty.
+// If there are no such keys, it returns a single fallback type, so that the trial still tests something.
+// The fallback must be supported by one of those devices, and the scratch device must be able to
+// generate it (Makes). Weak legacy types, such as RSA under 2048 bits, are excluded. If no type
+// qualifies, the result is empty.
 func rewrapTrialTypes(view *fsm.View, deviceKind string, scratch hsm.Capabilities) []hsm.KeyType {
 	var inUse, fallbacks []hsm.KeyType
 	for member := range view.Members() {
@@ -105,7 +106,8 @@ func rewrapTrialTypes(view *fsm.View, deviceKind string, scratch hsm.Capabilitie
 			continue
 		}
 		fallbacks = append(fallbacks, member.Device.Types...)
-		for class := range view.Census() { // a class stands for all key versions with the same properties
+		// Census groups the key versions into classes with the same properties.
+		for class := range view.Census() {
 			if class.State.Live() && member.Device.CanHold(class.Type, class.BlobKind) {
 				inUse = append(inUse, class.Type)
 			}
@@ -124,8 +126,9 @@ func rewrapTrialTypes(view *fsm.View, deviceKind string, scratch hsm.Capabilitie
 // still works in the device. It erases the device in the process.
 func (d *scratchDevice) probeRewrap(ctx context.Context, keyType hsm.KeyType) error {
 	target := d.Device
-	needDKEK := []*scratchDevice{d}
+	needDKEK := []*scratchDevice{d} // the devices that must receive each throwaway DKEK
 	if shouldGenerateOnHost(d.Capabilities(), keyType) {
+		// A software device generates the key instead, and passes it to d in wrapped form.
 		generator := d.manager.newTemporaryDevice()
 		defer generator.Token.Close()
 		target = hostKeygenDevice{Device: d.Device, generator: generator.Device}

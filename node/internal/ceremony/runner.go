@@ -25,6 +25,9 @@ import (
 // next, and commits the result. A step that fails is retried until the ceremony is closed. Because
 // progress is read from the state, a runner can resume after a restart, provided that it needs no
 // secret that was only in memory (see [ErrLost]).
+//
+// One such secret is the recipient key. A node that receives shares in a ceremony is a recipient. It
+// generates a key for that ceremony alone, and the shares are encrypted to that key.
 type runner struct {
 	manager *Manager
 	node    *local.Node
@@ -34,10 +37,10 @@ type runner struct {
 	// These fields carry results from one step to the next. Only the runner's goroutine uses them.
 	gathered       *gatheredShares // the shares received so far, or nil
 	gatheredFormer *gatheredShares // likewise for the former DKEK, in a rewrap
-	rejectedShares []string        // "holder: reason" for each share that gatherShareFrom recorded as invalid
-	ownDevice      ownDeviceState
-	drillResult    *string // the summary of a drill; nil until all its reports are committed
-	keyImport      keyImportState
+	rejectedShares []string        // "holder: reason" for each invalid share; see gatherShareFrom
+	ownDevice      ownDeviceState  // what has already been done with the node's own device
+	drillResult    *string         // the summary of a drill; nil until all its reports are committed
+	keyImport      keyImportState  // the progress of a ceremony that imports keys
 
 	mu           sync.Mutex // protects the following fields
 	activity     string     // what the runner is doing or waiting for, for display
@@ -74,8 +77,8 @@ func (r *runner) run(ctx context.Context) {
 			continue
 		}
 
-		// Check this before the step. Afterwards the node may have caught up, although the step saw
-		// an old state.
+		// The state is incomplete while the node catches up with the log after a start. Check this
+		// before the step: afterwards the node may have caught up, although the step saw an old state.
 		stateMayBeOld := r.node.StateMayBeIncomplete()
 		done, err := r.step(ctx)
 		if done || ctx.Err() != nil {
@@ -129,9 +132,10 @@ func (r *runner) setActivity(activity string) {
 
 // step performs this node's next step in the ceremony, and reports whether the runner can exit.
 //
-// If the kind's [stepFunc] returns an [approval.AbortError] or [ErrLost], step closes the ceremony
-// as failed or lost, provided that this node's role allows it to ([fsm.Ceremony.MayGiveUp]). Otherwise
-// the error is returned and leads to a retry, unless the ceremony was closed during the step.
+// The work itself is done by a [stepFunc], which depends on the kind of ceremony. An error from that
+// function normally leads to a retry. Two errors are final: an [approval.AbortError] closes the
+// ceremony as failed, and [ErrLost] closes it as lost. Only a node with a role in the ceremony may
+// close it in this way (see [fsm.Ceremony.MayGiveUp]). Any other node retries.
 func (r *runner) step(ctx context.Context) (done bool, err error) {
 	view := r.node.View()
 	row, ok := view.Ceremony(r.id)
@@ -155,7 +159,8 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 		return false, r.closeAsExpired(ctx, view, row, req)
 	}
 
-	// Take the kind from the request, which is signed, and not from the row.
+	// Take the kind from the request, which is signed, and not from the row, which a malicious leader
+	// could forge. A kind has no stepFunc if it leaves the runners no work to do.
 	if stepKind := kindSpecs[req.Kind].step; stepKind != nil {
 		err = stepKind(r, ctx, view, row, req)
 	}
@@ -179,8 +184,9 @@ func (r *runner) closeAsExpired(
 	// Wipe first, because a node that is cut off from the cluster cannot close the ceremony.
 	r.wipeSecrets()
 
-	// If a member's clock is wrong, give that as the reason for the expiry, and otherwise list the
-	// unfinished steps. Query the members' status again, since a clock may have been set a moment ago.
+	// A wrong clock can make a ceremony expire early. So if a member's clock is wrong, give that as the
+	// reason, and otherwise list the unfinished steps. RefreshReports first queries the members' status
+	// again, since a clock may have been set a moment ago.
 	r.node.RefreshReports(ctx, view)
 	detail := cmp.Or(r.node.ClockWarnings(), r.manager.describeUnfinishedSteps(view, row, req))
 	return r.closeCeremony(ctx, fsm.OutcomeExpired, detail)
@@ -188,9 +194,9 @@ func (r *runner) closeAsExpired(
 
 // onceApproved returns a [stepFunc] that calls next once the ceremony is approved.
 //
-// It also detects that this node is a recipient and has lost a recipient key that it still needs. It
-// does so even before the approval, so that the operators do not approve a ceremony that cannot
-// succeed.
+// The returned function also detects that a restart has destroyed this node's recipient key. That is
+// fatal to the ceremony unless the node needs no more shares. The check runs even before the approval,
+// so that the operators do not approve a ceremony that cannot succeed.
 func onceApproved(next stepFunc) stepFunc {
 	return func(r *runner, ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 		keyGone := slices.Contains(row.Recipients, r.node.ID()) && r.manager.recipientKeyFor(r.id) == nil
@@ -248,10 +254,11 @@ func (r *runner) closeCeremony(ctx context.Context, outcome fsm.Outcome, detail 
 	return err
 }
 
-// stepCreateOrReshare is the [stepFunc] of an approved create or reshare. The ceremony has four
-// phases:
+// stepCreateOrReshare is the [stepFunc] of an approved create, which gives the cluster its first DKEK,
+// or of an approved reshare. req.Plan is the dealing plan. The ceremony has four phases:
 //
-//  1. Each dealer splits a secret into sub-shares, and commits its dealing.
+//  1. Each dealer splits a secret into sub-shares, and commits its dealing: the public record of that
+//     split. The sub-shares themselves stay in its memory.
 //  2. Each holder collects its sub-shares, stores them as its share, and acknowledges that. When all
 //     holders have done so, the sharing is staged.
 //  3. Each holder that has a device for it proves a quorum of the new shares, and commits a report.
@@ -271,6 +278,7 @@ func (r *runner) stepCreateOrReshare(
 
 	// Phase 1: deal.
 	if req.Plan.DealerIndex(self) >= 0 {
+		// If the DKEK is read from share files, an operator must first supply them to the dealer.
 		if r.needsShareFiles(req, sharing) {
 			r.setActivity(fmt.Sprintf(
 				"waiting for share files: on this node, nodectl %s FILE...", openCommandFor(req, r.node.Name())))
@@ -311,6 +319,7 @@ func (r *runner) stepCreateOrReshare(
 		r.setActivity("waiting for the leader to end it")
 		return nil
 	}
+	// If some holder could not prove its quorum, the new sharing stays staged until a drill proves it.
 	if names := r.manager.holdersWithoutProofDevice(view, req); len(names) > 0 {
 		return r.closeCeremony(ctx, fsm.OutcomeUnproven, "no scratch device at "+strings.Join(names, ", ")+
 			": the shares of before stay until a drill at each has proven the new ones")
@@ -319,8 +328,10 @@ func (r *runner) stepCreateOrReshare(
 }
 
 // checkDeviceBeforeDeal checks, in a create, that the DKEK can be loaded into this recipient's
-// device. It does nothing in a reshare, or once the check has passed. A dealer whose device fails
-// the check does not deal, and no holder requests a sub-share until all dealers have dealt.
+// device. It does nothing in a reshare, or once the check has passed.
+//
+// Checking this early keeps secrets from being sent in vain. A dealer whose device fails the check does
+// not deal, and no holder requests a sub-share until all dealers have dealt.
 func (r *runner) checkDeviceBeforeDeal(ctx context.Context, view *fsm.View, row *fsm.Ceremony) error {
 	loadsOwnDevice := row.Kind == fsm.CeremonyCreate && slices.Contains(row.Recipients, r.node.ID())
 	if !loadsOwnDevice || r.ownDevice.checkedBeforeDeal || r.hasReported(row) {
@@ -373,16 +384,18 @@ func (m *Manager) holdersWithoutProofDevice(view *fsm.View, req *fsm.CeremonyReq
 // not a holder. Every holder is assigned one, because it erases its old share only after it has
 // obtained the check value itself.
 //
-// A dealer that dealt inconsistently may also lie in its report, so the reports of the other
-// holders alone must expose it. The [dkek.ProofQuorums] are therefore assigned round-robin, which
-// gives each of them at least two provers.
+// [dkek.ProofQuorums] lists the quorums that together prove the sharing. With holders A to E and a
+// threshold of 3, they are ABC, ABD and ABE. One prover for each is not enough, because that prover
+// could be a dealer that dealt inconsistently and then lies in its report. The quorums are therefore
+// assigned to the holders round-robin, which normally gives each quorum at least two provers.
 //
-// The exception is an odd number of holders with a bare majority as the threshold, which leaves the
-// last quorum with a single prover. Unless there is only one holder, the second prover of the first
-// quorum then proves an extra quorum instead. The extra quorum contains the last holder of the first
-// quorum and the last holder of the last quorum, and so can stand in for either.
-// With holders A to E and a threshold of 3, they prove ABC, ABD, ABE, ACE and ABD in that order,
-// where ACE is the extra quorum.
+// If the number of holders is odd and the threshold is a bare majority, round-robin leaves the last
+// quorum with a single prover. In the example, only C would prove ABE. So the second prover of the first
+// quorum, D, proves an extra quorum instead of ABC. The extra quorum, ACE, contains the last holder of
+// both ABC and ABE, and so serves as the second proof of either. The resulting assignment is:
+//
+//	holder:  A    B    C    D    E
+//	quorum:  ABC  ABD  ABE  ACE  ABD
 func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 	quorums := dkek.ProofQuorums(plan)
 	index := plan.HolderIndex(id)
@@ -391,7 +404,7 @@ func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 	}
 	n, t := len(plan.Holders), plan.Threshold
 	oneProverShort := n == 2*len(quorums)-1
-	if oneProverShort && index == len(quorums) {
+	if oneProverShort && index == len(quorums) { // the second prover of the first quorum
 		extra := slices.Clone(quorums[0][:t-2])
 		return append(extra, plan.Holders[t-1].Node, plan.Holders[n-1].Node)
 	}

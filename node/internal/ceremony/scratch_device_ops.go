@@ -40,7 +40,7 @@ func (s *ScratchManager) checkMayProvision(ctx context.Context, request *fsm.Cer
 	if err != nil {
 		return err
 	}
-	return d.eraseAndClose(ctx)
+	return d.eraseAndClose(ctx) // only closes the token, since no share was loaded
 }
 
 // openApproved opens this node's scratch device, and checks that it is the one that the operators
@@ -61,8 +61,9 @@ func (s *ScratchManager) openApproved(ctx context.Context, request *fsm.Ceremony
 	return d, nil
 }
 
-// openWithDKEK is like openApproved, but also loads the DKEK into the device. quorum lists the
-// holders whose gathered shares are used.
+// openWithDKEK is like openApproved, but also loads the DKEK into the device. gathered holds the shares
+// that this node has received, and quorum lists the threshold of holders whose shares are used. It is
+// not a Raft majority.
 func (s *ScratchManager) openWithDKEK(
 	ctx context.Context, request *fsm.CeremonyRequest, gathered *gatheredShares, quorum []dkek.NodeID,
 ) (*scratchDevice, error) {
@@ -95,8 +96,8 @@ func (d *scratchDevice) loadDKEK(ctx context.Context, gathered *gatheredShares, 
 		_, err := d.ImportShare(ctx, secret)
 		return err
 	}
-	// feedQuorum passes importShare the partial of each holder, or else the combined DKEK. The zero
-	// KCV tells it not to compare the check value.
+	// feedQuorum calls importShare with the partial of each holder or, if combineInHost is set, once
+	// with the DKEK. The zero KCV tells it not to compare the check value, which our caller does.
 	if err := feedQuorum(gathered, quorum, combineInHost, dkek.KCV{}, importShare); err != nil {
 		return err
 	}
@@ -132,7 +133,8 @@ func (d *scratchDevice) initialiseForShares(ctx context.Context, shareCount int)
 
 // withPINGuard calls send, which presents pin to the device, unless that could block the device. As
 // with the node's own device, a PIN that the token has rejected is not sent again, and the token's
-// last attempt is not used. A device in memory needs no such protection.
+// last attempt is not used. The record of rejected PINs belongs to ownDevice, but covers scratch tokens
+// too. A device in memory needs no such protection.
 func (d *scratchDevice) withPINGuard(
 	ctx context.Context, kind device.PINKind, pin *hsm.Secret, send func() error,
 ) error {
@@ -156,7 +158,8 @@ func (d *scratchDevice) markMayHoldDKEK() error {
 }
 
 // initialise erases the device, sets its label and user PIN, and configures it for a DKEK of
-// shareCount shares. A PKCS #11 token that its owner has initialised retains its PIN, which must match.
+// shareCount shares. The exception is a PKCS #11 token that its owner has already initialised. Such a
+// token retains its user PIN, which must match the configured one.
 func (d *scratchDevice) initialise(ctx context.Context, shareCount int) error {
 	pin, err := d.PIN(ctx)
 	if err != nil {
@@ -176,8 +179,8 @@ func (d *scratchDevice) initialise(ctx context.Context, shareCount int) error {
 	}
 	err = tryInitialise()
 	if errors.Is(err, hsm.ErrNotLoggedIn) {
-		// Some PKCS #11 tokens require a login first, because only their user can test whether they
-		// can hold a DKEK.
+		// Initialise tests whether the token can hold a DKEK. Some PKCS #11 tokens allow that test only
+		// after a login with the user PIN.
 		if err := d.login(ctx, pin); err != nil {
 			return err
 		}
@@ -186,7 +189,8 @@ func (d *scratchDevice) initialise(ctx context.Context, shareCount int) error {
 	if err != nil || !d.isPersistent() {
 		return err
 	}
-	// pin is now known to be the token's user PIN, even if the token has rejected it in the past.
+	// The token's user PIN is now pin. If the token rejected pin in the past, discard that record, or
+	// withPINGuard would refuse to send pin again.
 	return d.manager.ownDevice.RejectedPINs().ClearUserPIN(d.info.Serial, pin)
 }
 

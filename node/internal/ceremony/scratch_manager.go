@@ -35,8 +35,8 @@ const (
 
 	// scratchLockTimeout is how long lockAndOpen waits for a scratch device that is in use. A short wait is
 	// worthwhile, because the current user may only be reading the serial number, or erasing the device
-	// after a ceremony. It is well below PeerCallTimeout, so that a remote caller receives
-	// errScratchBusy before its call times out.
+	// after a ceremony. The timeout is well below PeerCallTimeout, so that a call from another node
+	// receives errScratchBusy before it times out.
 	scratchLockTimeout = 3 * time.Second
 
 	// scratchEraseTimeout limits the erasure of a token. It is long enough for a slow one.
@@ -67,10 +67,13 @@ const inMemorySerial = "memory"
 // ScratchManager manages a node's scratch device.
 //
 // To prove that shares are correct, a node must load them into a device, which erases that device's
-// contents. If its own device is to stay in service, it uses a scratch device for this. The scratch
-// device is the token named in the node's configuration. If there is none, and the node's own device
-// is a software device, then the host has the DKEK anyway, and a software device in memory is used.
-// Otherwise the node has no scratch device.
+// contents. If the node's own device is to stay in service, the node uses a scratch device for this.
+// Which device that is depends on the node:
+//
+//   - If the node's configuration names a scratch token, that token is used.
+//   - Otherwise, if the node's own device is a software device, a software device in memory is used.
+//     That exposes the DKEK to the host, but the host of a software device has the DKEK anyway.
+//   - Otherwise the node has no scratch device.
 //
 // The manager admits one user at a time, refuses tokens that may hold something of value, and makes
 // sure that a token which received the DKEK is erased again, even after a crash.
@@ -87,7 +90,8 @@ type ScratchManager struct {
 	// NewMemoryDevice returns a blank software device in memory. Tests replace it.
 	NewMemoryDevice func() hsm.Device
 
-	// trialPassedAt records when each rehearsal of a rewrap last succeeded (see
+	// trialPassedAt records when the scratch device last passed a trial for a key type. A trial tests,
+	// before a rekey, that the device accepts keys that were wrapped under a new DKEK in software (see
 	// [ScratchManager.runRewrapTrial]). It is guarded by lock.
 	trialPassedAt map[rewrapTrialKey]time.Time
 
@@ -140,7 +144,8 @@ func (s *ScratchManager) Start() {
 // eraseIfPending erases the scratch token if pendingErasureFile lists it. If the file lists only other
 // tokens, it returns an error and does not erase the one that is plugged in.
 func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
-	// Lock before reading the file. A proof in progress lists the token too, but erases it itself.
+	// Lock before reading the file. The file also lists a token that a proof is using right now, and
+	// that proof erases the token itself before it releases the lock.
 	if err := s.lock.Acquire(ctx); err != nil {
 		return err
 	}
@@ -261,12 +266,12 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 			"give its URI a pin-source and a so-pin-source", d.name())
 	}
 
-	// Unless the node's own device is software, whose host has the DKEK anyway, two kinds of scratch
-	// device are refused because they would expose the DKEK to the host:
+	// The host must not see the DKEK, unless it has the DKEK anyway because the node's own device is
+	// software. So two kinds of scratch device are refused at a node with a hardware device:
 	//
-	//   - a software device;
-	//   - a device that cannot combine shares, so that the host has to combine them in memory, if the
-	//     node's own device can. An example is a PKCS #11 token at a node whose own device is a card.
+	//   - A software device.
+	//   - A device that cannot combine shares itself, such as a PKCS #11 token. The host would have to
+	//     combine them in memory. This is allowed if the host already does so for the node's own device.
 	newlyCombinesInHost := !d.Capabilities().Combines && s.ownDevice.Capabilities().Combines
 	exposesDKEK := devicekind.Named(d.info.Kind).Software || newlyCombinesInHost
 	if !s.ownDevice.ProbeIsSoftware(ctx) && exposesDKEK {
@@ -280,6 +285,7 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 			d.name(), d.info.State, d.info.Label, ScratchLabel)
 	}
 
+	// Refuse the own device of this node or of any other member.
 	view, err := s.viewForOwnerCheck(ctx, d.info.Serial)
 	if err != nil {
 		return fmt.Errorf("node: scratch device %s %w: %w", d.name(), errScratchOwnerUnknown, err)
@@ -305,9 +311,11 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 	return s.checkNoForeignObjects(ctx, d)
 }
 
-// checkNoForeignObjects returns an error if the token d holds objects, which must belong to another
-// program. It skips a token that may hold the DKEK, because that token has to be erased in any case,
-// and a token that cannot be listed with the configured PIN.
+// checkNoForeignObjects returns an error if the token d holds any object. The node erases the token
+// after each proof, so an object in it belongs to another program.
+//
+// Two tokens pass without being checked: one whose erasure is still pending, because it has to be erased
+// in any case, and one that cannot be listed with the configured PIN.
 func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDevice) error {
 	if pending, err := s.pendingErasures(); err != nil || slices.Contains(pending, d.info.Serial) {
 		return err

@@ -15,12 +15,13 @@ import (
 )
 
 // This file checks a device before it receives the DKEK. The operators approve one particular
-// device for each recipient, which the recipient's entry in the ceremony request names. By the time
-// they have done so, the device may have been swapped, or its PINs may have become unavailable.
+// device for each recipient (a node that receives shares). That device is named in the recipient's
+// entry in the ceremony request. By the time of the approval, the device may have been swapped, or
+// its PINs may have become unavailable.
 
 // checkDeviceApproved returns an [approval.AbortError] if the device that info describes is not the
 // one that req names for this node. It compares the kind and the serial, and the certificates if
-// both sides have one. noun is what the error message calls the device, such as "device".
+// both sides have one. noun is "device" or "scratch device", for the error message.
 func checkDeviceApproved(node *local.Node, req *fsm.CeremonyRequest, noun string, info hsm.Info) error {
 	entry, err := req.Recipient(node.ID())
 	if err != nil {
@@ -49,7 +50,7 @@ func openCommandFor(req *fsm.CeremonyRequest, nodeName string) string {
 	switch {
 	case req.Plan != nil && req.Plan.IsRekey():
 		return "dkek rekey"
-	case req.Kind == fsm.CeremonyCreate && len(req.Files) > 0:
+	case req.Kind == fsm.CeremonyCreate && len(req.Files) > 0: // the DKEK is read from share files
 		return "dkek import"
 	}
 	return strings.Replace(kindSpecs[req.Kind].openCommand, "NODE", nodeName, 1)
@@ -81,27 +82,34 @@ func (r *runner) checkTargetDevice(ctx context.Context, req *fsm.CeremonyRequest
 // checkMayProvision returns an error if the DKEK may not or cannot be loaded into this node's own
 // device. It is called before shares are requested, since every share that is sent is a risk.
 //
-// Once shares are being gathered, only [runner.checkTargetDevice] applies. Aborting for a missing PIN
-// would then waste the shares that were sent, whereas the PIN can still be corrected.
+// It is called again if the runner retries its step. If gathering has begun by then, it checks only
+// that the device is still the right one. Aborting for a missing PIN would waste the shares that were
+// already sent, whereas the PIN can still be corrected.
 func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest) error {
 	if err := r.checkTargetDevice(ctx, req); err != nil {
 		return err
 	}
 	if r.gathered != nil {
-		return nil
+		return nil // gathering has begun
 	}
 
-	// Two kinds of device are not erased, and so need no check of their PINs: one that already has
-	// the imported DKEK and keys that are to be adopted into the cluster, and a software device that
-	// can switch from the former DKEK to the new one in place.
+	// A ceremony may import an existing DKEK from share files. If the device already has that DKEK,
+	// and holds keys that the cluster is to take over, the device is left as it is. It is not erased,
+	// so the remaining checks do not apply. importedKCV returns zero for any other ceremony.
 	if r.manager.device.IsPreservedByImport(ctx, importedKCV(req)) {
 		return nil
 	}
+
+	// In a rekey, a software device switches from the former DKEK to the new one without being erased.
+	// It does lose the former DKEK, so check that the rekey no longer needs that DKEK in the device.
 	if r.manager.device.CanRekeyInPlace(ctx) {
-		// The device has the former DKEK, so its state is Ready. A rekey may still need that DKEK.
+		// CheckDKEKErasable reads only these two fields, so the device need not be queried again. Ready
+		// means that it has a complete DKEK, which CanRekeyInPlace has just confirmed.
 		return r.manager.device.CheckDKEKErasable(ctx, hsm.Info{State: hsm.Ready, Serial: r.manager.device.Serial()})
 	}
 
+	// Any other device is erased and initialised, which requires its PINs. An unusable PIN aborts the
+	// ceremony, so it is reported as an AbortError. After an ordinary error, the runner would retry.
 	err := r.manager.checkCanInitialise(ctx)
 	var refusal *fsm.Error
 	if errors.As(err, &refusal) {
@@ -110,9 +118,11 @@ func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest
 	if err != nil {
 		return err
 	}
+	// The erasure must not destroy the only copy of an object, or a DKEK that a rekey still needs.
 	if err := r.manager.device.CheckSafeToErase(ctx); err != nil {
 		return err
 	}
+	// In a rekey, the erasure must not leave keys unavailable either, unless req accepts that outage.
 	return r.checkOutageBeforeErase(ctx, req)
 }
 

@@ -31,8 +31,8 @@ const (
 	cardChainFileID = "2F02"
 
 	// unsignedRequestHolder is the subject (the certificate holder) of the certificate requests that
-	// this program's card driver and key export write. They have the format of a statement, but no
-	// card has signed them.
+	// this program itself writes, in its card driver and in a key export. They have the format of a
+	// statement, but no card has signed them, so they are not saved.
 	unsignedRequestHolder = "UTKCUST00001"
 
 	// cardReadTimeout limits the time spent reading all statements from a card.
@@ -46,6 +46,10 @@ const (
 // not be lost. The store first writes each statement to a file, and commits it to the replicated
 // state as soon as the cluster accepts it. The file is retained until the key version is destroyed,
 // because a restore from a backup can return the cluster to a state without the statement.
+//
+// "Statement" and "attestation" mean the same thing here. A statement reaches the store in two ways.
+// The code that generates a key passes it to [AttestationStore.Save]. A card can also hold statements
+// in files of its own, which [AttestationStore.saveFromCard] copies to disk.
 type AttestationStore struct {
 	node   *local.Node
 	device *Device
@@ -64,7 +68,7 @@ type AttestationStore struct {
 
 	// These fields are owned by the background task.
 	loaded  bool                    // whether loadDir has succeeded
-	basis   string                  // result of attestationBasis in the last run
+	basis   string                  // last result of attestationBasis; a change forces a full pass
 	pending map[fsm.VersionRef]bool // versions whose statement may have to be committed or removed
 }
 
@@ -166,7 +170,10 @@ func (a *AttestationStore) warnUnusableFile(name string, err error) {
 
 // saveFromCard saves the statements that exist only in the card, whose serial number is given. They
 // would be lost with their keys, so it is called before a key is deleted or a card with a DKEK is
-// erased. It does not read the card that [AttestationStore.readCardFiles] last recorded as read.
+// erased.
+//
+// A card is normally read only once. As long as the serial number stays the same, later calls only
+// retry saving the files that could not be written to disk.
 //
 // It returns an error if the statements cannot be written to disk, or if ctx is done. A failure of
 // the card is only logged, because keys must remain usable and a faulty card must remain erasable.
@@ -194,8 +201,9 @@ func (a *AttestationStore) saveFromCard(ctx context.Context, serial string) erro
 }
 
 // readCardFiles returns as many of a card's attestation files as it can read in two attempts, by file
-// ID. It records the card as read, unless the card was unavailable or ctx is done. The caller must
-// hold a.cardReadLock.
+// ID. It sets a.lastReadSerial, so that the card is not read again even if some files were unreadable.
+// The field is left unchanged if the card was unavailable or ctx is done. The caller must hold
+// a.cardReadLock.
 func (a *AttestationStore) readCardFiles(ctx context.Context, card hsm.Attester, serial string) map[string][]byte {
 	readCtx, cancel := context.WithTimeout(ctx, cardReadTimeout)
 	defer cancel()

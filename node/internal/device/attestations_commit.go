@@ -81,6 +81,8 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 		return 0, saveErr
 	}
 
+	// Examine the touched versions, or all of them if any may be affected. Those that have a statement
+	// file become pending.
 	view := a.node.View()
 	versions := lookupVersionSeq(view, maps.Keys(touched.refs))
 	basis := attestationBasis(view)
@@ -118,13 +120,15 @@ func (a *AttestationStore) processPending(ctx context.Context, view *fsm.View) (
 			delete(a.pending, v.Ref())
 		}
 	}
-	// This also drops the pending versions that no longer exist.
+	// Only the unreadable versions remain pending. Replacing the map also drops the versions that no
+	// longer exist, which the loop has skipped.
 	a.pending = unreadable
 	return readErr
 }
 
-// commitOrRemove commits the saved statement of a live version. It removes the statement of a destroyed
-// version, provided that this node generated the version or that it was imported.
+// commitOrRemove commits the saved statement of a live (not destroyed) version. It removes the
+// statement of a destroyed version, provided that this node generated the version or that the version
+// was imported.
 //
 // It returns nil if there is nothing to do, for example because there is no usable statement, the
 // cluster already has it, or the cluster would not accept it from this node.
@@ -135,8 +139,9 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 		return nil
 	}
 	if !v.State.Live() {
-		// A malicious member could claim to have generated a version with any public key, and then
-		// destroy it. That must not remove the statement of the genuine key.
+		// Statement files are named after the public key, not the version. A malicious member could
+		// claim to have generated a version with the public key of a genuine key, and then destroy that
+		// version. So the file is retained if another node claims to have generated v.
 		if createdHere || v.Imported != nil {
 			a.Remove(public)
 		}
@@ -161,6 +166,8 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 	if statement == nil {
 		return nil
 	}
+	// The statement of a key that this node did not generate was found in a card, and may be a mere copy
+	// from another card. Such a copy does not attest that the key originated in the card at hand.
 	generatedHere := createdHere && v.Imported == nil
 	if !generatedHere && isSignedByAnotherCard(statement) {
 		return nil
@@ -178,9 +185,9 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 	return err
 }
 
-// isSignedByAnotherCard reports whether a statement names no signer, or another one than the card of
-// its certificate chain. The latter happens if another program copies a key's statement into a card
-// into which it unwraps the key.
+// isSignedByAnotherCard reports whether a statement was not signed by the card whose certificate chain
+// is stored with it. That includes a statement that names no signer. A different signer appears if
+// another program unwraps a key into a second card, and copies the key's statement there too.
 func isSignedByAnotherCard(attestation *hsm.Attestation) bool {
 	_, err := cvc.CheckStatement(attestation.Statement, attestation.Chain)
 	return errors.Is(err, cvc.ErrNotAttested)

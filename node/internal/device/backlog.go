@@ -13,7 +13,8 @@ import (
 
 // A backlog is the work list of the [loader], the background task that loads keys into the device.
 // It contains the live (not destroyed) key versions that the device could load, but that have not
-// yet been loaded and proven to work there.
+// yet been loaded and proven there. To prove a version is to have the device show that an object in it
+// really is that key.
 //
 // The backlog has one sorted queue for each combination of state and key type. The loader can thus
 // skip a whole class of versions, such as the keys that are too large for the device's remaining
@@ -42,15 +43,15 @@ const (
 	// to end. See [loadDeferral].
 	backlogDeferred
 	// backlogCommitting is for a version that this node has just created. The key is already in the
-	// device and is about to be registered, so it must not be loaded a second time.
+	// device, but not yet registered in the [SlotTable]. It must not be loaded a second time.
 	backlogCommitting
 	// backlogAttempted is for a version that the loader has tried in its current run, without
 	// loading it or recording a failure. It waits for the next run.
 	backlogAttempted
 	// backlogFailed is for a version that recently failed to load or to be proven.
 	backlogFailed
-	// backlogClash is for a version that the device cannot hold together with one of its other keys,
-	// which the loader may not evict.
+	// backlogClash is for a version that conflicts with another key in the device, which the loader may
+	// not evict. In a YubiHSM, for example, two keys conflict if they have the same object number.
 	backlogClash
 
 	numBacklogStates
@@ -70,7 +71,9 @@ type backlogQueue struct {
 
 // A backlogItem is a version in a queue.
 type backlogItem struct {
-	sortKey int64 // lowest first; the negated creation time or, after a failure, the time of that failure
+	// sortKey orders the queue, lowest first. It is normally the negated creation time, so that the
+	// newest version comes first. In backlogFailed and backlogClash, it is the time of the failure.
+	sortKey int64
 	ref     fsm.VersionRef
 }
 

@@ -18,6 +18,9 @@ import (
 // A cluster can have too many versions to compare them all with the device after every change. The
 // replicated state and the [SlotTable], which tracks the device's contents, therefore each record
 // which versions have changed, and the loader normally compares only those.
+//
+// To reconcile a version is to compare it with the device and update its place in the backlog. A key
+// in the device is proven once the device has shown that the object really is that key.
 
 const (
 	// fullCompareInterval is how often all versions are compared with the device in any case.
@@ -104,9 +107,10 @@ func (s *SlotTable) countProven() int {
 // A backlogBasis holds the inputs that affect all versions at once. If any of them changes, the
 // backlog is rebuilt.
 type backlogBasis struct {
-	// These determine whether the node's earlier reports of the keys in its device still count: the
-	// cluster's incarnation, the log index at which this node joined, and the log index at which its
-	// device was last wiped or replaced.
+	// The node reports to the cluster which keys its device holds. If one of these values changes, its
+	// earlier reports may no longer count, and the keys have to be reported again.
+	// memberAdded is the log index at which this node joined, and memberEmptied the one at which it
+	// last reported a wiped or replaced device.
 	incarnation, memberAdded, memberEmptied uint64
 
 	defaultCopies int      // copies required for a key that does not specify a number
@@ -141,6 +145,7 @@ func (l *loader) updateBacklog() *fsm.View {
 	touched := slots.drainTouched()
 	view := l.node.View() // read last, so that it includes all of these changes
 
+	// The deferral postpones loading while keys are created in a burst, so tell it about new ones.
 	created := 0
 	for _, isNew := range changed {
 		if isNew {
@@ -158,16 +163,19 @@ func (l *loader) updateBacklog() *fsm.View {
 			// The device was erased, so keys that failed or did not fit deserve another attempt.
 			clear(l.failed)
 			clear(l.full)
-			l.publishRefused() // the list of versions that the device refused is now empty
+			l.publishRefused() // the list of refused versions is derived from l.failed, so it becomes empty
 		}
 		l.basis = basis
 		l.rebuildBacklog(view, changed)
 		return view
 	}
 
-	// A changed version may identify an object in the device that so far belonged to no known key.
-	// Recognise such objects first, so that their keys are not loaded a second time. An object is
-	// identified by its tag, which holds the ID of the request that created it, or else by its key.
+	// The device may hold an object that matched no key version when the node listed it, for example
+	// because the node had not applied that version yet. If a changed version matches such an object
+	// now, link the two first, or the key would be loaded a second time.
+	//
+	// Most objects are matched by their tag, in which the node stored the ID of the request that created
+	// the key. An untagged object is matched by the key itself, such as its public key.
 	if len(changed) > 0 {
 		slots.reclassifyTagged(view)
 		// reclassifyUntagged visits every version, so call it only if a changed version matches.
@@ -302,7 +310,8 @@ func (l *loader) reconcileVersion(view *fsm.View, v *fsm.Version, mayDefer bool)
 	case presence == presenceUnproven:
 		class.state = backlogUnproven
 	case mayDefer && v.Material.Maker != l.node.ID() && !l.mayBlockRekey(view):
-		class.state = backlogDeferred // Maker is the node that generated or imported the version
+		// Another node (the Maker) has just created the version, and it needs no urgent copy here.
+		class.state = backlogDeferred
 	}
 	l.backlog.put(ref, class, sortKey)
 }
@@ -315,8 +324,10 @@ func (l *loader) mayBlockRekey(view *fsm.View) bool {
 }
 
 // needsCopiesUrgently reports whether v is a new version whose creator may still be waiting for
-// more devices to hold it. The loader evicts other keys only for such a version, until it has
-// loaded it once. Otherwise, key operations determine which keys a full device holds.
+// more devices to hold it.
+//
+// Only for such a version does the loader evict another key. In all other cases, a full device changes
+// its contents on demand, for example when a key operation needs a key that is not loaded.
 func (l *loader) needsCopiesUrgently(view *fsm.View, key *fsm.Key, v *fsm.Version) bool {
 	required := RequiredCopies(view, key)
 	if required < 2 {
@@ -326,7 +337,9 @@ func (l *loader) needsCopiesUrgently(view *fsm.View, key *fsm.Key, v *fsm.Versio
 	if !isRecent || len(view.Coverage(v.Key, v.N)) >= required {
 		return false
 	}
-	return !l.roomMadeFor[v.Ref()] // v has not yet been loaded with permission to evict
+	// Once v has been loaded with permission to evict, it does not get that permission again. Otherwise
+	// a small device would keep evicting new keys for one another.
+	return !l.roomMadeFor[v.Ref()]
 }
 
 // CountLiveVersions returns the number of versions that are not destroyed, and how many of them

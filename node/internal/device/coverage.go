@@ -18,6 +18,9 @@ import (
 // The coverage of a key version is the replicated record of which nodes have it in their devices.
 // Each node maintains its own part of that record by proposing [fsm.Cover] commands. Every command
 // costs a Raft commit, so the node collects changes and proposes them in batches.
+//
+// A version counts as held only once it is proven, that is, once the device has shown that the object
+// in it really is that key.
 
 const (
 	// coverageBatchDelay is how long the node waits for further changes before it proposes a batch.
@@ -35,8 +38,8 @@ type coverageChanges struct {
 	pending map[fsm.VersionRef]bool // whether the device now holds the version
 	wakeCh  chan struct{}           // wakes coverageLoop
 
-	// onlyDeferredLoads is true while the [loader] is running and has so far, in this run, loaded
-	// only versions in the state backlogDeferred.
+	// onlyDeferredLoads selects the longer wait, maxCoverageBatchDelay. The [loader], which loads keys
+	// in the background, sets it for as long as its current run has loaded only deferred keys.
 	onlyDeferredLoads atomic.Bool
 }
 
@@ -141,7 +144,8 @@ func (r *Reconciler) coverageLoop(ctx context.Context) {
 }
 
 // proposeCoverage proposes one batch of changes. The command refers to the device by its serial
-// number, so proposeCoverage first reports the device if the cluster does not know it yet.
+// number, so proposeCoverage first reports the device to the cluster, unless the replicated state
+// already lists that serial number for this node.
 func (r *Reconciler) proposeCoverage(ctx context.Context, add, drop []fsm.VersionRef) error {
 	d := r.device
 	if !d.IsReported() {
@@ -178,8 +182,9 @@ func (r *Reconciler) resetCoverageIfBlank(ctx context.Context) {
 	if health == nil || !errors.Is(health.Err, ErrDeviceBlank) {
 		return
 	}
-	// A device is marked with ErrDeviceBlank just before it is erased. As long as its last known
-	// state is Ready, the erasure may have failed and left the keys in place.
+	// ErrDeviceBlank alone is not enough, because the node sets it just before it erases the device. If
+	// the last known state is still Ready (the device has a DKEK), the erasure may have failed and left
+	// the keys in place. The command below also requires the cluster to know the device's serial number.
 	if health.Info.State == hsm.Ready || !d.IsReported() {
 		return
 	}

@@ -16,8 +16,13 @@ import (
 // behind. The tracker keeps the [Reconciler] from cleaning up such an object. It also serialises
 // the attempts of a client that retries with the same request ID.
 //
-// An attempt calls Begin, then RecordAttempt before it creates the object, SetCommitting around the
-// proposal, MarkResolved if the request is committed, and finally End.
+// A client's request can take several attempts. Each attempt makes these calls, in order:
+//
+//  1. Begin.
+//  2. RecordAttempt, before it creates the object in the device.
+//  3. SetCommitting, before and after it proposes the key.
+//  4. MarkResolved, if the request is committed.
+//  5. End.
 type CreationTracker struct {
 	mu sync.Mutex // guards the maps and their values
 
@@ -25,6 +30,7 @@ type CreationTracker struct {
 	active map[fsm.RequestID]*inFlightCreation
 
 	// unresolved holds the requests that were passed to RecordAttempt, but not yet to MarkResolved.
+	// Such a request may have left an object in the device, and remains here after End.
 	// The value is true if any of the request's attempts was an import.
 	unresolved map[fsm.RequestID]bool
 }
@@ -101,10 +107,10 @@ func (c *CreationTracker) isCommitting(request fsm.RequestID) bool {
 // RecordAttempt records that this process is about to create an object for the request, either by
 // importing a key or by generating one.
 //
-// It reports whether the attempt may reuse an object that an earlier attempt left in the device.
-// That requires an earlier attempt by this process, and that none of the attempts is an import.
-// Otherwise an import could end up with a different key than the one supplied, or a key from outside
-// could pass for a newly generated one.
+// It reports whether the attempt may reuse an object that an earlier attempt left in the device. That is
+// allowed only if this process made the earlier attempt, and all attempts, including this one, generate
+// the key. An import that reused an object could end up with a different key than the one supplied. A
+// generation that reused an imported object would pass off a key from outside as newly generated.
 func (c *CreationTracker) RecordAttempt(request fsm.RequestID, isImport bool) (mayReuse bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -37,9 +37,9 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 	view := r.node.View()
 	for v := range view.PendingVersions() { // earliest deadline first
 		if key, ok := view.KeyByID(v.Key); ok && r.rules.IsRuleMissing(view, key.Name) {
-			// This node has pinned an approval rule for the key, but the replicated state does not
-			// have it, as after a restore from an older backup. The version is skipped, because its
-			// deletion may have been accepted without the approvals that the rule requires.
+			// This node has pinned an approval rule for the key, but the replicated state is missing that
+			// rule, for example after a restore from an older backup. The deletion may thus have been
+			// accepted without the approvals that the rule requires, so skip the version.
 			continue
 		}
 		if v.DeleteAfter > now {
@@ -51,8 +51,9 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 
 	for batch := range slices.Chunk(due, fsm.MaxBatchItems/2) {
 		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		// An embedded node may use its host program's Raft log. This read fails if the node detects that
-		// the log was restored from a backup, which could contain deletions that were cancelled later.
+		// LatestView is called only for its error. An embedded node may share the Raft log of its host
+		// program, which can restore that log from a backup. The restored state could show a deletion as
+		// pending although it was cancelled after the backup. LatestView fails if it detects such a restore.
 		_, err := r.node.LatestView(proposeCtx)
 		if err == nil {
 			_, err = r.node.ProposeAsSelf(proposeCtx, &fsm.Destroy{Items: batch})
@@ -76,7 +77,8 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	d := r.device
 	view := r.node.View()
 
-	// Objects in the device are identified by the ID of the request that created their version.
+	// The node stores a tag with each object in the device. The tag holds the ID of the request that
+	// created the version, so both maps are keyed by that ID.
 	toDelete := make(map[fsm.RequestID]bool)
 	toConfirm := make(map[fsm.RequestID]fsm.VersionRef)
 	destroyIndex := uint64(0) // a log index at or after the Destroy of every version in toDelete
@@ -87,6 +89,7 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 			destroyIndex = max(destroyIndex, tombstone.Index)
 		}
 	}
+	// Add the destroyed versions that are in the device, whether or not a tombstone awaits this node.
 	for _, version := range d.slots.collectDestroyed(view) {
 		toDelete[version.Request] = true
 		destroyIndex = view.Index()
@@ -102,16 +105,19 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	if d.CheckUsable() != nil && !isBlank {
 		return 0, nil
 	}
+	// Do not delete on the basis of a state that may be obsolete, such as that of a fenced node.
 	if err := r.checkMayDelete(ctx); err != nil {
 		return 0, err
 	}
-	// Persist that the Destroy was applied, so that the node cannot delete a key and then restart
-	// from a Raft log without the Destroy.
+	// Record on disk that the Destroy was applied. Otherwise the node could delete a key, and then fail
+	// to notice that it was restarted with an older Raft log, in which the key is not destroyed.
 	if err := r.membership.Log.SyncAppliedIndex(destroyIndex); err != nil {
 		return 0, err
 	}
-	// Some cards overwrite an object's tag, which holds the request ID. Such objects must be identified
-	// first, or a deletion would be confirmed while the key is still in the device.
+	// Some cards overwrite an object's tag. Such an object must first be identified by its key, or a
+	// deletion would be confirmed while the key is still in the device. The scan, which lists the device's
+	// objects, identifies key pairs by their public keys. Symmetric keys need a step of their own.
+	// A blank device, the only unusable one that gets this far, has nothing to identify.
 	if d.CheckUsable() == nil {
 		if err := d.slots.ScanIfNeeded(ctx); err != nil {
 			return time.Second, err
@@ -121,6 +127,7 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 		}
 	}
 
+	// remaining holds the requests that still have an object in the device afterwards.
 	remaining, deleteErr := d.deleteByRequests(ctx, toDelete)
 	if remaining == nil {
 		return time.Second, deleteErr // it is unknown what the device still holds
@@ -148,8 +155,7 @@ func (s *SlotTable) markDestroyed(ref fsm.VersionRef) {
 
 // collectDestroyed returns the destroyed versions that are known to be in the device: those passed to
 // markDestroyed, and those of which the device has a spare (a second copy). A version may be listed
-// more than once. It also discards the marks of versions that are no longer listed as proven or
-// unproven.
+// more than once. It also discards the marks of versions that have left the device.
 func (s *SlotTable) collectDestroyed(view *fsm.View) (versions []*fsm.Version) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -159,13 +165,14 @@ func (s *SlotTable) collectDestroyed(view *fsm.View) (versions []*fsm.Version) {
 		}
 	}
 	for ref := range s.destroyed {
+		// A key in the device is listed in s.unproven until it has been tested, and then in s.loaded.
 		if _, isUnproven := s.unproven[ref]; isUnproven || s.loaded.get(ref) != nil {
 			addIfDestroyed(ref)
 		} else {
 			delete(s.destroyed, ref)
 		}
 	}
-	for _, content := range s.otherSlots {
+	for _, content := range s.otherSlots { // spares are recorded in this part of the table
 		if content.state == slotSpare {
 			addIfDestroyed(content.ref)
 		}
