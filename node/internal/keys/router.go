@@ -22,10 +22,15 @@ import (
 // Several members of a cluster usually have a device that can perform a given key operation. This
 // file routes the operation to the device that is expected to complete it first.
 //
-// Devices are compared by cost, an estimated duration that penalises a device with other work (see
-// [balance.Load.Cost]). The cheapest device is tried first. If it fails where another might succeed,
-// or its node declines because it is busier than was known, the next one is tried. If it is merely slow,
-// the next one is tried in parallel (a hedged request), and the first success is returned.
+// Devices are compared by cost: the estimated duration of the operation, with a penalty if the device
+// has other work (see [balance.Load.Cost]). The cheapest device is tried first. The next one is tried
+// in three cases:
+//
+//   - The attempt fails with an error that another device might not have.
+//   - The other member (the peer) declines. This node's estimate of a peer's load can be out of date, so
+//     the request normally carries a cost limit. A peer whose device would exceed it responds "busy".
+//   - The attempt is still running after its hedge delay. The attempts then run in parallel (a hedged
+//     request), and the first success is returned.
 
 const (
 	// MinHedgeDelay is the minimum time for which a node waits for a device before it also tries the
@@ -54,9 +59,9 @@ type routeTarget struct {
 // An operationRouter holds the state of one call to [Keys.routeToFastest].
 type operationRouter struct {
 	keys       *Keys
-	auth       *authorisedOp
+	auth       *authorisedOp // the authorised key version; it has no key if op requests random bytes
 	op         Operation
-	baseResult OperationResult  // from the authorisation; a local attempt adds the output
+	baseResult OperationResult  // the result so far, to which a local attempt adds the output
 	request    ForwardRequest   // op in the form that is sent to peers
 	publicKey  crypto.PublicKey // for verifying the signatures that peers return
 	targets    []*routeTarget
@@ -78,7 +83,8 @@ type attemptOutcome struct {
 }
 
 // routeToFastest performs op in the device that is expected to complete it first, and falls back to
-// other devices if that one is slow or fails. baseResult is the result of the authorisation.
+// other devices if that one is slow or fails. baseResult holds the parts of the result that are known
+// from the authorisation, such as the key's version number.
 //
 // If the caller has already tried this node's device, localErr is the error from that attempt, and
 // only peers are tried. Otherwise localErr is nil.
@@ -99,6 +105,8 @@ func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *au
 
 	allTooLarge := localErr == nil || errors.Is(localErr, hsm.ErrTooLarge)
 	var peerErrs []error
+	// runHedged calls r.nextCall whenever another attempt is due, and yields the outcomes as they
+	// arrive. Leaving the loop cancels the attempts that are still in flight.
 	for outcome := range runHedged(ctx, r.nextCall) {
 		r.inFlight--
 		if outcome.busy {
@@ -112,6 +120,7 @@ func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *au
 			continue
 		}
 		if outcome.err == nil {
+			// Record how far off the estimate was. nextCall allows for that in later hedge delays.
 			k.latencyDeviation.Add(outcome.elapsed - outcome.target.expectedDuration)
 			return outcome.result, nil
 		}
@@ -141,21 +150,25 @@ func (r *operationRouter) emptyResult() OperationResult {
 }
 
 // prepareTargets sets r.targets to the devices that may be tried, and builds the request for peers.
-// It also starts to poll the load of peers that are being avoided. localErr is as for
-// [Keys.routeToFastest]. If the local device has failed and a restriction of the key or a rekey rules
-// out all peers, prepareTargets returns an error that explains this.
+// localErr is as for [Keys.routeToFastest].
+//
+// If the local device has already failed, two things can rule out all peers: the key is restricted to
+// specific clients, or a rekey keeps their devices from loading it. prepareTargets then returns an error
+// that names the cause.
 func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) error {
 	k, auth := r.keys, r.auth
 	if localErr == nil {
 		r.targets = []*routeTarget{{work: auth.workFor(r.op.Verb, r.op.Input, k.node.ID())}}
 	}
 
-	// Peers would reject the operation, because they cannot verify who the caller is. The host program
-	// is the exception: it acts under this node's key, which peers authenticate.
+	// A peer cannot verify who the original caller is, so it rejects a forwarded operation with a key that
+	// is restricted to specific clients. Only the local device is left. The host program (CallerSelf) is
+	// the exception: it acts under this node's key, which peers authenticate.
 	if caller.Kind != local.CallerSelf && isRestrictedToClients(auth.key) {
 		switch {
 		case localErr == nil:
 			if auth.trace != nil {
+				// Report to the caller whether the restriction makes the operation wait in the local queue.
 				auth.trace.QueuedUnforwardable = k.localDeviceLoad(r.targets[0].work).Wait > 0
 			}
 			return nil
@@ -167,12 +180,13 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 			"ask a node whose device works", local.ErrNotHere, localErr, auth.key.Name)
 	}
 
+	// StateIndex lets a peer catch up with the state in which the operation was authorised.
 	r.request = ForwardRequest{Verb: uint32(r.op.Verb), StateIndex: auth.view.Index()}
 	if caller.Kind != local.CallerSelf {
 		r.request.Caller = caller.Fingerprint
 	}
 	if r.op.Verb == fsm.Random {
-		r.request.RandomLen = len(r.op.Input)
+		r.request.RandomLen = len(r.op.Input) // for random bytes, only the length of Input matters
 	} else {
 		var err error
 		if r.publicKey, err = device.VersionPublicKey(auth.version); err != nil {
@@ -186,7 +200,7 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 	for _, peer := range k.forwardCandidates(auth) {
 		r.targets = append(r.targets, &routeTarget{member: peer, work: auth.workFor(r.op.Verb, r.op.Input, peer.ID)})
 		// A peer that was slow or busy may receive no more operations, and then only a poll shows that
-		// it has recovered. BeginAsking reports whether such a poll is due.
+		// it has recovered. If such a poll is due, BeginAsking marks it as started and returns true.
 		if k.peerLoads.BeginAsking(peer.ID) {
 			go k.pollDeviceLoad(peer.ID, auth.view.Index())
 		}
@@ -208,7 +222,7 @@ func (a *authorisedOp) isBlockedByRekey() bool {
 	}
 	for m := range a.view.Members() {
 		dev := m.Device
-		if !dev.CanHold(a.key.Type, a.version.Material.BlobKind) { // also if dev is nil
+		if !dev.CanHold(a.key.Type, a.version.Material.BlobKind) { // CanHold is false for a nil dev
 			continue
 		}
 		hasClusterDKEK := dev.KCV == proven.KCV || a.view.IsFormer(dev.KCV)
@@ -223,20 +237,21 @@ func (a *authorisedOp) isBlockedByRekey() bool {
 // false if there is currently no device left to try.
 func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 	k := r.keys
-	target, load, maxCost := r.pickTarget()
+	target, load, maxCost := r.pickTarget() // maxCost starts as the cost of the runner-up
 	if target == nil {
 		return hedgedCall[attemptOutcome]{}, false
 	}
 	if trace := r.auth.trace; trace != nil && trace.OnEstimate != nil && r.attempts == 0 {
-		trace.OnEstimate(load.Expected())
+		trace.OnEstimate(load.Expected()) // notifies the caller of the expected duration
 	}
 	r.attempts++
 	r.inFlight++
 	target.tried = true
 	target.expectedDuration = load.Expected()
 
-	// On a busy machine, all operations take longer than estimated. Allow for a multiple of the usual
-	// excess, so that they are not all performed twice.
+	// load.Timeout is about twice the expected duration. On a busy machine, however, all operations take
+	// longer than estimated, and each would be hedged and so performed twice. Add a margin: a multiple of
+	// the usual excess over the estimate.
 	const excessFactor = 4
 	margin := excessFactor * k.latencyDeviation.Usual()
 	call := hedgedCall[attemptOutcome]{hedgeDelay: max(MinHedgeDelay, load.Timeout()) + margin}
@@ -255,7 +270,8 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 		// that it declines and reports its speed than that the operation is performed twice.
 		maxCost = min(maxCost, call.hedgeDelay)
 	}
-	// Count the operation in the peer's estimated load. Took is its duration when it was last measured.
+	// Add the operation to the peer's estimated load, so that concurrent operations do not all pick
+	// that peer. load.Took is the duration of one such operation, as last measured.
 	k.peerLoads.Sent(target.member.ID, load.Took)
 	call.run = r.remoteCall(target, maxCost, call.hedgeDelay)
 	return call, true
@@ -283,7 +299,7 @@ func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load
 		if target.tried || (isPeer && r.failures >= maxForwardAttempts) {
 			continue
 		}
-		if !isPeer && r.inFlight > 0 {
+		if !isPeer && r.inFlight > 0 { // a peer has yet to respond, so this is a hedged attempt
 			return target, localLoad, 0
 		}
 		load := localLoad
@@ -292,8 +308,8 @@ func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load
 			load.RoundTrip += minForwardGain // biases the choice towards the local device
 		}
 
-		// A small difference in cost does not count. The earlier target then wins, which is the local
-		// device or a random peer.
+		// A target replaces the best one so far only if it is clearly cheaper. In a near tie, the order of
+		// r.targets decides: the local device comes first, and the peers follow in random order.
 		cost := load.Cost()
 		tolerance := cost/16 + minForwardGain
 		switch {
@@ -330,7 +346,8 @@ func (r *operationRouter) localCall(target *routeTarget) func(context.Context) a
 }
 
 // remoteCall returns a function that forwards the operation to a peer. Unless maxCost is 0, the peer
-// may decline if its device would cost more than that.
+// may decline if its device would cost more than that. A failure that takes at least hedgeDelay marks the
+// peer as slow.
 func (r *operationRouter) remoteCall(target *routeTarget,
 	maxCost, hedgeDelay time.Duration) func(context.Context) attemptOutcome {
 	return func(ctx context.Context) attemptOutcome {
@@ -350,8 +367,8 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 		}
 
 		if err != nil {
-			// A refusal that is based on the peer's state is final. The next peer's state might be out
-			// of date, and still permit what has been revoked.
+			// If the peer refuses on the basis of its replicated state, do not try another peer. That
+			// one's state might be out of date, and still permit what has been revoked.
 			var stateErr *fsm.Error
 			outcome.final = errors.As(err, &stateErr) || errors.Is(err, local.ErrForbidden)
 		} else if !busy {
@@ -408,8 +425,8 @@ func (k *Keys) forwardCandidates(auth *authorisedOp) []*fsm.Member {
 // canRunOn reports whether the state shows that a member's device can perform the operation.
 // currentKCV is the check value of the cluster's current DKEK.
 func (a *authorisedOp) canRunOn(m *fsm.Member, currentKCV dkek.KCV) bool {
-	// Check this first: the state can show that a new device holds a key before it has that device's
-	// own report, in m.Device.
+	// A member reports the keys in its device separately from the description of that device (m.Device).
+	// For a new device, the keys can reach the state first, so check them before relying on m.Device.
 	if a.isHeldBy(m.ID) {
 		return true
 	}
@@ -450,13 +467,15 @@ func (k *Keys) localDeviceLoad(work balance.Work) balance.Load {
 }
 
 // parallelism estimates how many operations the cluster's devices can perform at a time. With
-// localOnly, it counts only this node's device. If that is a software device or has not been probed
-// yet, the node does not forward operations to balance load, and the result is GOMAXPROCS.
+// localOnly, it counts only this node's device.
+//
+// A node forwards operations to balance load only if it knows that its own device is hardware. On any
+// other node, the result is GOMAXPROCS.
 func (k *Keys) parallelism(localOnly bool) int {
 	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)
 	}
-	total := k.device.Queue().Load(balance.Work{}).Width // operations at a time, for any kind of work
+	total := k.device.Queue().Load(balance.Work{}).Width // operations at a time; independent of the Work
 	if localOnly {
 		return total
 	}

@@ -13,9 +13,12 @@ import (
 // An approval rule specifies who must approve the operations with a key. This file prepares two kinds
 // of ceremony: one that changes a key's rule, and one that approves a number of operations in advance.
 //
+// Package ceremony opens the ceremonies. This file supplies their terms, that is, the fields of the ceremony
+// request that are specific to the kind. It does so through a function that fills in the request.
+//
 // Restoring a backup can drop a rule from the replicated state. Nodes therefore pin rules on their own
-// disks, and propose the dropped ones again. While the state lacks a key's pinned rule that requires
-// approvals, the node prepares neither kind of ceremony for that key.
+// disks, and propose the dropped ones again, which is called restoring the rule. If a dropped rule
+// requires approvals, the node prepares neither kind of ceremony for its key until it has been restored.
 
 // A RuleRequest describes the approval rule that a key is to have.
 type RuleRequest struct {
@@ -44,6 +47,7 @@ func (k *Keys) RuleTerms(
 		return nil, err
 	}
 
+	// Wait until the cluster's command version supports rules, and the features that this rule uses.
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
 		return nil, err
 	}
@@ -60,8 +64,9 @@ func (k *Keys) RuleTerms(
 	if err := k.awaitRuleRestored(ctx, change.Key); err != nil {
 		return nil, err
 	}
-	// awaitRuleRestored succeeds even if a rule that requires no approvals is still missing. That rule is
-	// needed too, because the rules of a key form a chain, and the new rule must follow the pinned one.
+	// The rules of a key form a chain, in which each refers to the one that it replaces. The new rule must
+	// therefore follow the pinned rule, even if that requires no approvals. awaitRuleRestored succeeds
+	// while such a rule is still missing, so insist on it here.
 	if err := k.rules.RestoreIfMissing(ctx, k.node.View(), change.Key); err != nil {
 		return nil, err
 	}
@@ -69,7 +74,7 @@ func (k *Keys) RuleTerms(
 	return func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		rule, err := change.resolveRule(view)
 		request.Change = &fsm.RuleChange{Name: change.Key, Rule: rule}
-		request.Rule = view.Rule(change.Key).Ref()
+		request.Rule = view.Rule(change.Key).Ref() // the rule that is replaced
 		return err
 	}, nil
 }
@@ -81,6 +86,8 @@ func (r RuleRequest) resolveRule(view *fsm.View) (fsm.KeyRule, error) {
 	operators := cluster.Operators.Operators
 	clients := slices.Collect(view.Clients())
 
+	// A KeyRule lists operators in Approvers and clients in Clients. Both lists use the type fsm.Operator,
+	// which here is just a name and a public key.
 	rule := fsm.KeyRule{Approvals: r.Approvals, ExcludesAsker: r.ExcludesRequester}
 	for _, name := range r.Approvers {
 		if i := slices.IndexFunc(operators, func(o fsm.Operator) bool { return o.Name == name }); i >= 0 {
@@ -121,10 +128,12 @@ type OperationsRequest struct {
 // RequestOperationApproval returns the ID of a ceremony in which the requested operations can be
 // approved for caller. It does not wait for the approvals.
 //
-// If request.Ceremony is a new ID, but view has an open ceremony for the same operations, that one is
-// reused or causes an error (see [Keys.findRepeatedCeremony]). Otherwise the open callback is called. It
-// must open a ceremony whose request is completed by fill, or find the existing ceremony with the ID
-// request.Ceremony, and return that ceremony's request.
+// Normally it calls open, which must open a ceremony with the ID request.Ceremony, use fill to complete
+// the ceremony request, and return that request. If a ceremony with the ID exists already, as on a retry,
+// open must return the existing ceremony's request instead.
+//
+// The same operations may also have an open ceremony under another ID. In that case open is not called.
+// That ceremony's ID is returned, or an error if it cannot be reused (see [Keys.findRepeatedCeremony]).
 func (k *Keys) RequestOperationApproval(
 	ctx context.Context, view *fsm.View, caller local.Caller, request OperationsRequest,
 	open func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error),
@@ -136,13 +145,15 @@ func (k *Keys) RequestOperationApproval(
 
 	// Unless the ID belongs to an existing ceremony, look for the same request under a different ID.
 	if _, isRetry := view.Ceremony(request.Ceremony); !isRetry {
+		// The draft serves only for the comparison. An error of fill is left to open, which calls it again.
 		var draft fsm.CeremonyRequest
-		if err := fill(ctx, view, &draft); err == nil { // open calls fill again, and reports a failure
+		if err := fill(ctx, view, &draft); err == nil {
 			id, found, err := k.findRepeatedCeremony(view, draft.Use, request.Options)
 			if err != nil {
 				return fsm.CeremonyID{}, err
 			}
 			if found {
+				// The ceremony's audit record may still be outstanding, and success requires it.
 				return id, k.node.AwaitAudit(ctx)
 			}
 		}
@@ -192,7 +203,7 @@ func (k *Keys) operationsTerms(
 		}
 		request.Use = k.newKeyUse(caller, key, version, action)
 		request.Use.Count = count
-		request.Rule = view.Rule(name).Ref()
+		request.Rule = view.Rule(name).Ref() // the rule under which the operations are approved
 		return nil
 	}, nil
 }

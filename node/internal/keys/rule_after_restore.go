@@ -28,7 +28,7 @@ func (k *Keys) awaitRuleRestored(ctx context.Context, name string) error {
 	start := time.Now()
 	for {
 		err := k.ensureRuleInLog(ctx, name)
-		// CodeNoQuorum is the code of approval.RuleNotRestoredError.
+		// approval.RuleNotRestoredError has no type of its own, and is recognised by its code, CodeNoQuorum.
 		retryable := errors.Is(err, &api.Error{Code: api.CodeNoQuorum})
 		if !retryable || time.Since(start) >= options.Wait {
 			return err
@@ -41,8 +41,10 @@ func (k *Keys) awaitRuleRestored(ctx context.Context, name string) error {
 
 // ensureRuleInLog checks that the latest replicated state has the named key's pinned rule, if that rule
 // requires approvals. If the state has lost a rule that this node has pinned, the node tries to restore
-// it; see [approval.PinnedRules.RestoreIfMissing] for the errors. If only another member reports the
-// rule as lost, the error is an [approval.RuleNotRestoredError].
+// it; see [approval.PinnedRules.RestoreIfMissing] for the errors.
+//
+// This node may have been offline when the rule was set, and so never have pinned it. It therefore also
+// queries the other members. If one reports the rule as lost, the error is an [approval.RuleNotRestoredError].
 func (k *Keys) ensureRuleInLog(ctx context.Context, name string) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
@@ -57,16 +59,17 @@ func (k *Keys) ensureRuleInLog(ctx context.Context, name string) error {
 	}
 
 	// The checks above ignore a lost rule that requires no approvals, such as the record of a rule's
-	// removal. That need not block the request. Try to restore it now all the same: a ceremony for the key
-	// refers to the key's current rule, so restoring the rule later would void those opened by then.
+	// removal. Such a rule need not block the request, so the error is ignored. It is still best restored
+	// now: a ceremony for the key refers to the rule that was current when the ceremony was opened, and
+	// would become void if the lost rule were restored afterwards.
 	_ = k.rules.RestoreIfMissing(ctx, view, name)
 	return nil
 }
 
 // latestViewForChange returns the latest state, confirmed by a quorum, for a check that precedes a
-// proposal. It wraps errors in [replog.ErrNotAppended], which tells the caller that nothing was
-// changed. [replog.ErrHostRestored] (the host program's log was rolled back, so changes are refused)
-// implies that already, and is returned as it is.
+// proposal. Its error tells the caller that nothing was changed. That is normally done by wrapping it in
+// [replog.ErrNotAppended]. [replog.ErrHostRestored] needs no wrapping: it means that the host program was
+// restored from a backup, and that the node refuses all changes.
 func (k *Keys) latestViewForChange(ctx context.Context) (*fsm.View, error) {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()

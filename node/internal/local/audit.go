@@ -167,8 +167,10 @@ type lateAuditKey struct{}
 // an attacker who fills up a sink could not be locked out.
 //
 // After such a command, if the node is auditing, [Node.Propose] sets *pending to whether the audit
-// record is still outstanding. The caller must report that in its response. Passing nil cancels an
-// exemption that ctx has inherited.
+// record is still outstanding. The caller must report that in its response.
+//
+// If pending is nil, WithLateAudit has the opposite effect: protective commands need their record like
+// any other, even if an earlier call had exempted them in ctx.
 func WithLateAudit(ctx context.Context, pending *bool) context.Context {
 	return context.WithValue(ctx, lateAuditKey{}, pending)
 }
@@ -182,7 +184,7 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 		result, err := n.proposeWithRetry(ctx, command)
 		var auditErr error
 		if err == nil {
-			auditErr = n.AwaitAudit(ctx)
+			auditErr = n.AwaitAudit(ctx) // a failure only marks the record as pending
 		}
 		if pendingOut != nil {
 			*pendingOut = auditErr != nil
@@ -203,12 +205,13 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 // mayAuditLate reports whether command may succeed before the required sinks have its record. That
 // is allowed in two cases:
 //
-//   - The command does nothing but help to turn off the policy's audit requirement. A cluster
-//     without a working sink could otherwise never turn it off.
+//   - The command's only purpose is to turn off the policy's audit requirement. A cluster without a
+//     working sink could otherwise never turn it off.
 //   - The command is protective, and the caller can report a pending record. See [WithLateAudit].
 func (n *Node) mayAuditLate(command fsm.Command, canReportPending bool) bool {
 	view := n.View()
-	// IsProtective expects the timestamp that the leader adds later, so give this copy an estimate.
+	// IsProtective reads command.Time, which the leader sets only later. Use this node's clock instead.
+	// command is a copy, so the proposal is not affected.
 	command.Time = n.Now().UnixMilli()
 	return fsm.OnlyEndsRequireAudit(view, command.Body) || (canReportPending && fsm.IsProtective(view, command))
 }

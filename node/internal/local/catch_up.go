@@ -8,9 +8,13 @@ import (
 // up with the leader. Something that is missing from the local state may then exist all the same.
 // The methods in this file detect that situation, and explain it in errors and status reports.
 //
-// An embedded node may receive its state through the log of its host program. If that program is
-// restored from a backup, its log goes back in time. The node then refuses all changes until the
-// operators have signed a plan that starts a new incarnation of the cluster.
+// The state is known to be complete once a quorum has confirmed it, that is, once a proposal or a
+// linearisable read has succeeded on this node ([Node.ConfirmedSinceStart]).
+//
+// An embedded node may receive its state through the log of its host program. The program attaches
+// that log to the node at some point after the start, and the node cannot catch up before then. If the
+// program is restored from a backup, its log goes back in time. The node then refuses all changes until
+// the operators have signed a plan that starts a new incarnation of the cluster.
 
 // NotCaughtUpError returns the most specific reason why the node has not caught up: a problem with
 // the host program's log, [ErrCatchingUp] if the node has a quorum, or else [ErrStateNotLoaded]. It
@@ -52,8 +56,8 @@ func (n *Node) IsHostBackupTooOld() bool {
 	if m == nil || n.HostRestoredErr() == nil {
 		return false
 	}
-	// Query the state machine directly, because n.View may still return the state from before the
-	// restore.
+	// After the restore, n.View may continue to return the earlier state, so that its keys remain usable.
+	// Only the underlying state machine shows what the backup contained.
 	_, hasCluster := m.State.Machine.State().Cluster()
 	return !hasCluster
 }

@@ -13,10 +13,13 @@ import (
 // rolling upgrade, it must stay at a version that every member supports. Once all of them support
 // the next one, the leader raises the version, and older builds can no longer run as members.
 //
-// The leader does this automatically only up to the enabled version ([Node.enabledVersion]). Later
-// versions require an operator to call [Node.UpgradeCommandVersion], except in a cluster that has just
-// been created. A request that depends on a newer format first waits for its version with
-// [Node.AwaitCommandVersion].
+// The leader does this automatically only up to the enabled version ([Node.enabledVersion]), which is
+// initially [fsm.MaxAutoUpgradeVersion]. To go further, an operator must call [Node.UpgradeCommandVersion],
+// except in a cluster that has just been created. Each node then records the higher version in
+// [enabledVersionFile], and treats it as enabled. If a restore from an old backup lowers the version,
+// the leader can thus raise it again by itself.
+//
+// A request that depends on a newer format first waits for its version with [Node.AwaitCommandVersion].
 
 const (
 	// versionCheckInterval is how often the leader checks whether it can raise the command version.
@@ -24,7 +27,8 @@ const (
 	versionCheckInterval = 10 * time.Second
 
 	// versionRetryDelay is the initial delay before a check that failed with errVersionUnconfirmed is
-	// retried. It exceeds reportTTL, so that the retry polls the members and does not use the cache.
+	// retried. It exceeds reportTTL, for which the members' status reports are cached, so that the
+	// retry polls the members again.
 	versionRetryDelay = 2 * reportTTL
 )
 
@@ -34,15 +38,15 @@ var errVersionUnconfirmed = errors.New("a member has not confirmed that it reads
 
 // StartVersionRaiser starts a goroutine that raises the command version as far as possible whenever
 // this node is the leader. On every node, the goroutine also keeps [enabledVersionFile] up to date.
-func (n *Node) StartVersionRaiser(m *Membership) {
-	stateChanged := m.State.Watch(fsm.TableMembers, fsm.TableCluster)
-	log := m.Log
-	n.loadEnabledVersion(m)
+func (n *Node) StartVersionRaiser(membership *Membership) {
+	stateChanged := membership.State.Watch(fsm.TableMembers, fsm.TableCluster)
+	replicatedLog := membership.Log
+	n.loadEnabledVersion(membership)
 	n.Go(func(ctx context.Context) {
 		backoff := versionRetryDelay
 		for {
-			leaderChanged := log.LeaderChanged()
-			n.saveEnabledVersion(m)
+			leaderChanged := replicatedLog.LeaderChanged()
+			n.saveEnabledVersion(membership)
 			err := n.raiseVersionIfLeader(ctx)
 
 			delay := versionCheckInterval
@@ -140,8 +144,9 @@ func (n *Node) UpgradeNewCluster(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// A cluster with a DKEK is not new, and only operators may upgrade it. This case arises if Init is
-	// repeated on a node that has not applied its log yet, and so assumes that Init was interrupted.
+	// A host program may call Init, which creates the cluster, at every start. If the node has not applied
+	// its log by then, Init sees no cluster, assumes that its earlier call was interrupted, and gets here.
+	// A DKEK shows that the cluster is not new after all, so only operators may upgrade it.
 	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 		return nil
 	}
@@ -152,7 +157,7 @@ func (n *Node) UpgradeNewCluster(ctx context.Context) error {
 // awaitVersionLocally is like [Node.AwaitCommandVersion], but watches the local state without first
 // bringing it up to date.
 func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, feature string) error {
-	m, err := n.Membership()
+	membership, err := n.Membership()
 	if err != nil {
 		return err
 	}
@@ -161,7 +166,7 @@ func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, feature 
 
 	var highestSeen uint64
 	for {
-		changed := m.Log.AppliedChanged() // before reading the state, so that no change is missed
+		changed := membership.Log.AppliedChanged() // before reading the state, so that no change is missed
 		cluster, ok := n.View().Cluster()
 		switch {
 		case !ok:

@@ -25,9 +25,10 @@ const leaderClockMargin = time.Second
 // median of the members' clocks. If it counted from this node's clock alone and the leader's clock
 // were ahead, the result could have expired before it is committed.
 //
-// The state machine rejects an expiry that is more than maxTTL after the log time. If the leader's
-// clock is known, the result is therefore capped just below that limit.
+// maxTTL is the state machine's limit: it rejects an expiry that is more than maxTTL after the log time.
+// If the leader's clock is known, the result is therefore capped just below that limit.
 func (n *Node) ComputeExpiry(view *fsm.View, ttl, maxTTL time.Duration) int64 {
+	// clocks.now is this node's time. Adding an offset to it gives the time on another clock.
 	clocks := n.ClockComparison(view)
 
 	// Estimate the log time of the next command. The log time stands still while the log is idle,

@@ -20,9 +20,13 @@ import (
 // the cluster's policy limits how old it may be ([fsm.Policy.StaleTime], here called the staleness limit).
 //
 // The age of the state is the time since a quorum last confirmed it. A confirmation is a successful
-// proposal or read barrier ([Node.LatestView]). Either one proves that the local state contains
-// every command that had been acknowledged when it began. [Node.ConfirmStateLoop] obtains
+// proposal or read barrier (a linearisable read; see [Node.LatestView]). Either one proves that the local
+// state contains every command that had been acknowledged when it began. [Node.ConfirmStateLoop] obtains
 // confirmations in the background, and [Node.RecentView] enforces the limit.
+//
+// An embedded node may replicate its state through the log of its host program, instead of its own Raft
+// log. Confirmations can then be expensive, and are impossible for a while if that program is restored
+// from a backup.
 
 const (
 	// confirmInterval is the normal delay between two background confirmations.
@@ -35,7 +39,7 @@ const (
 	// for it. It is also the delay between background attempts until the first one succeeds.
 	quickConfirmTimeout = time.Second
 
-	// catchUpTimeout is how long an unseal request waits for the commands that the node has missed.
+	// catchUpTimeout is how long [Node.AwaitCatchUp] waits for the commands that the node has missed.
 	// A leader backs off for up to about 10 seconds between attempts to reach a member that was down.
 	catchUpTimeout = 20 * time.Second
 
@@ -132,8 +136,9 @@ func (n *Node) AwaitCatchUp(ctx context.Context) {
 // nextConfirmDelay returns the delay until the next background confirmation.
 //
 // That is normally [confirmInterval]. But if the node uses its host program's log, each read barrier
-// may append an entry to that log, and the delay is then a 60th of the staleness limit, if that is longer.
-// As a result, a node that is cut off may stop serving that much earlier, but not later.
+// may append an entry to that log. To append fewer, the delay then grows to a 60th of the staleness
+// limit, if that is longer. This is safe: the state is older on average, so a node that is cut off
+// reaches the limit sooner, never later.
 func (n *Node) nextConfirmDelay() time.Duration {
 	cluster, ok := n.View().Cluster()
 	log, hosted := n.HostLog()
@@ -144,7 +149,8 @@ func (n *Node) nextConfirmDelay() time.Duration {
 		var id dkek.NodeID
 		return DecodeID(id[:], peer.ID) && n.IsReachable(id)
 	}
-	if log.ReadsAreFree(isReachable) { // a read barrier needs no log entry at present
+	// With some host programs, a read barrier needs no log entry while a majority of the voters is reachable.
+	if log.ReadsAreFree(isReachable) {
 		return confirmInterval
 	}
 	return max(confirmInterval, cluster.Policy.StaleTime()/confirmationsPerStaleLimit)
@@ -166,17 +172,19 @@ func (n *Node) confirmState(ctx context.Context, timeout time.Duration) error {
 // StaleErr returns an error that wraps [ErrStale] if a key operation would probably be refused
 // because the state is too old. It contacts no other member, and so suits health checks.
 //
-// It is meant for a node whose state has been confirmed since the start, or cannot be confirmed
-// because its host program was restored from a backup.
+// It does not detect that the node is still catching up after its start. The caller must rule that out.
 func (n *Node) StaleErr(view *fsm.View) error {
 	cluster, _ := view.Cluster()
 	limit := cluster.Policy.StaleTime()
 	age := n.ViewAge(view)
 	barrierErr := n.freshness.barrierErr.Load()
+	// A key operation tries to confirm an old state before it gives up. If the latest confirmation
+	// succeeded, that one probably would too.
 	if barrierErr == nil || age <= limit {
 		return nil
 	}
-	// Even if the limit is very short, allow time for one more background confirmation to succeed.
+	// A very short limit can pass between two background confirmations. Do not report the state as stale
+	// before the next one has had time to succeed.
 	if age <= n.nextConfirmDelay()+n.ScaleTimeout(confirmTimeout) {
 		return nil
 	}
@@ -203,8 +211,9 @@ func (n *Node) RecentView(ctx context.Context) (*fsm.View, time.Duration, error)
 		return nil, 0, err
 	}
 	if n.isRestorePending() {
-		// The other members may have abandoned the restore, and revoked permissions that the
-		// restored state still grants.
+		// This node's state comes from a backup. The other members may have abandoned that restore and
+		// carried on, revoking permissions that the backup still grants. So require a confirmation,
+		// whatever the age of the state.
 		if err := n.confirmAfterRestore(ctx); err != nil {
 			return nil, 0, err
 		}
@@ -253,8 +262,11 @@ func (n *Node) isRestorePending() bool {
 // AwaitLoadedView returns the local state once the node has loaded as much of it as it can.
 //
 // Just after a start, the node may have applied only part of its log, so that the state is empty or is
-// missing a client or the newest version of a key. AwaitLoadedView therefore performs a read barrier if
-// the state is empty, or if it is unconfirmed and there is a leader that could confirm it.
+// missing a client or the newest version of a key. AwaitLoadedView therefore performs a read barrier,
+// except in two cases in which it returns a non-empty state at once:
+//
+//   - A quorum has confirmed the state since the start.
+//   - There is no leader. A barrier could not succeed, and the node is to keep serving without a quorum.
 //
 // If the barrier fails, the error normally wraps [ErrCatchingUp] or [ErrStateNotLoaded].
 func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
@@ -269,7 +281,8 @@ func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 		var restoredErr *hostlog.HostRestoredError
 		if errors.As(err, &restoredErr) {
 			// The host program was restored from a backup, and no barrier can succeed until the
-			// operators act. Use the state from before the restore, as if there were no quorum.
+			// operators start a new incarnation. Meanwhile, n.View returns the state from before the
+			// restore, if the node has it. Use that, as if there were no quorum.
 			view = n.View()
 			if _, hasState = view.Cluster(); hasState {
 				return view, nil
@@ -279,7 +292,7 @@ func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 		if hasState {
 			return nil, fmt.Errorf("%w: %w", ErrCatchingUp, err)
 		}
-		if hostErr := n.hostStateErr(); hostErr != nil {
+		if hostErr := n.hostStateErr(); hostErr != nil { // the host program's log cannot deliver the state
 			return nil, hostErr
 		}
 		return nil, fmt.Errorf("%w: %w", ErrStateNotLoaded, err)

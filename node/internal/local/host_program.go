@@ -15,16 +15,17 @@ import (
 // log with one of the cluster's keys. Writing the next log entry then needs a key operation, the
 // key operation needs a read barrier, and the barrier needs the next log entry.
 //
-// So if RecentView fails although the host's log has a leader, RecentViewForHost falls back to the
-// local state, however old it is, provided that it has been loaded ([Node.hostMayUseStaleState]). This
-// gives the program no new power, since it shares its memory with the node anyway. Without a leader
-// there is no next entry and thus no deadlock, and the result of RecentView stands. A member that was
-// cut off or removed from the host's log therefore still stops using keys.
+// To break that cycle, RecentViewForHost falls back to the local state, however old it is, if RecentView
+// fails. This gives the program no new power, since it shares its memory with the node anyway.
+//
+// The fallback requires that the state has been loaded, and that the host's log has a leader. Without a
+// leader there is no next entry, and thus no deadlock to avoid. A member that was cut off or removed from
+// the host's log sees no leader, and therefore still stops using keys.
 //
 // The fallback also applies to a fenced node, so the caller must check [Node.FencedErr] first.
 func (n *Node) RecentViewForHost(ctx context.Context) (*fsm.View, time.Duration, error) {
-	// The host's log waits for these operations. For a while after a fallback, do not make each of
-	// them wait for another read barrier to time out.
+	// If RecentView failed a moment ago, it would probably wait for another read barrier to time out, and
+	// the host's log would stall for that long on every key operation. Skip it for a while.
 	fallbackAt := n.hostFallbackAt.Load()
 	fellBackRecently := fallbackAt != nil && time.Since(*fallbackAt) < confirmInterval
 	if fellBackRecently && n.hostMayUseStaleState() {

@@ -62,7 +62,8 @@ func GenerateNodeKey() (*NodeKey, error) {
 // handshakes and its statements, such as those in ceremonies.
 //
 // The key can be rotated. The members do not all learn of a rotation at the same moment, so the
-// node has two keys while one is in progress: first Key and NextKey, then Key and PreviousKey.
+// node has two keys during it. At first the old key is Key and the new one is NextKey. Once the
+// rotation is committed, the new key becomes Key and the old one PreviousKey.
 type Identity struct {
 	Node           dkek.NodeID
 	Cluster        dkek.ClusterID // zero until the node creates or joins a cluster

@@ -58,7 +58,8 @@ func (n *Node) BatchedLatestView(ctx context.Context) (*fsm.View, error) {
 	defer batch.lock.Release()
 
 	// A barrier that started before this call arrived could miss a command that was acknowledged in
-	// between. Run a new barrier, unless a later one has completed while this call waited for the lock.
+	// between. So the last result can be shared only if its barrier started after the arrival, that is,
+	// while this call waited for the lock. Otherwise run a new barrier.
 	if batch.completedSeq <= seqAtArrival {
 		if delay := minBarrierInterval - time.Since(batch.startedAt); delay > 0 {
 			if !wait.Sleep(waitCtx, delay) {
@@ -69,7 +70,8 @@ func (n *Node) BatchedLatestView(ctx context.Context) (*fsm.View, error) {
 		seq := batch.startedSeq.Add(1)
 		_, err := n.latestViewWithTimeout(waitCtx)
 		if err != nil && waitCtx.Err() != nil {
-			// This call was cancelled or ran out of time. Do not pass that failure on to the others.
+			// This call was cancelled or ran out of time. Do not store that failure, so that the next
+			// waiting call runs a barrier of its own.
 			return nil, err
 		}
 		batch.completedSeq, batch.err = seq, err

@@ -18,7 +18,7 @@ import (
 type Membership struct {
 	ID    dkek.ClusterID
 	State *state.State // the local copy of the replicated state
-	Log   replog.Log   // nil until it is open, and for a stopped node that package recovery uses
+	Log   replog.Log   // nil until it is open; stays nil if package recovery works on a stopped node
 }
 
 // EnterCluster sets the node's membership. From then on, requests can reach the state and the log.
@@ -37,8 +37,9 @@ func (n *Node) Membership() (*Membership, error) {
 // use [Node.Membership] instead, whose error explains the refusal.
 func (n *Node) IsMember() bool { return n.membership.Load() != nil }
 
-// HostLog returns the node's log if the node replicates through the log of its host program. It
-// returns false if the node runs its own Raft group or is in no cluster.
+// HostLog returns the node's log if the node is embedded and, instead of running its own Raft group,
+// replicates its state through the log of its host program. It returns false for any other node, and
+// if the node is in no cluster.
 func (n *Node) HostLog() (log *hostlog.Log, hosted bool) {
 	if m := n.membership.Load(); m != nil {
 		log, hosted = m.Log.(*hostlog.Log)

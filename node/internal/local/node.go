@@ -95,7 +95,7 @@ type Node struct {
 	identity          Identity
 	currentKey        atomic.Pointer[NodeKey] // identity.Key, readable without identityMu
 	maxCommandVersion atomic.Uint64           // fsm.CommandVersion, unless a test overrides it
-	savedVersion      atomic.Uint64           // command version in enabledVersionFile; 0 if none is known
+	savedVersion      atomic.Uint64           // command version stored in enabledVersionFile; 0 if none
 
 	clusterAtStart atomic.Pointer[dkek.ClusterID] // nil if the node was in no cluster when it started
 	membership     atomic.Pointer[Membership]     // nil until EnterCluster
@@ -178,8 +178,9 @@ func (n *Node) ScaleTimeout(timeout time.Duration) time.Duration {
 func (n *Node) StopWithError(err error) {
 	if n.stopErr.CompareAndSwap(nil, &err) {
 		n.config.Logger.Error("the node stops", "reason", err)
-		// If the node has been removed from its cluster, persist that, whichever component stopped
-		// it. This must come first, because the process may exit as soon as the channel is closed.
+		// A node that was removed from its cluster must not start again (see RemovedFile). Record a
+		// removal here, so that it does not matter which component stopped the node. Do so before the
+		// channel is closed, because the process may then exit at once.
 		if removed, ok := n.View().Removed(n.ID()); ok {
 			n.recordRemoval(removed.Index)
 		}
@@ -264,9 +265,9 @@ type Empty struct{}
 // NormaliseAddress removes leading zeros from the port of addr, so that "host:07400" becomes
 // "host:7400". An address that cannot be parsed is returned unchanged.
 //
-// Addresses must be unique in the member table and in the Raft configuration. If a member moves to
-// an address that is still listed for another member, package members pads the port with zeros to
-// make the text unique.
+// The zeros come from package members. Addresses must be unique in the member table and in the Raft
+// configuration, but a member can move to an address that is still listed for another member. Its
+// port is then padded with zeros, which gives a different text for the same address.
 func NormaliseAddress(addr string) string {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {

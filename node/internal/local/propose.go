@@ -34,9 +34,11 @@ func (n *Node) ProposeAsSelf(ctx context.Context, body fsm.Body) (fsm.Result, er
 }
 
 // Propose appends a command to the replicated log, and waits until it has been applied on this
-// node. It retries transient failures (see [isRetryableProposeError]) until ctx is done.
-// Unless the command is exempt from auditing ([fsm.IsMaintenance]), Propose also waits for its
-// audit record.
+// node. The log is the node's own Raft log or, for some embedded nodes, the log of the host program.
+// Propose retries transient failures (see [isRetryableProposeError]) until ctx is done.
+//
+// If the node has required audit sinks, Propose also waits until they have the command's audit record.
+// Maintenance commands, which keep the cluster itself running ([fsm.IsMaintenance]), are exempt.
 //
 // Callers distinguish these errors:
 //
@@ -72,19 +74,22 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 		requestedAt := n.freshness.timestamp()
 		applied, err := m.Log.Propose(ctx, encoded)
 		if err == nil {
-			// Like a read barrier, a commit proves that the local state is up to date.
+			// Like a successful LatestView, a commit proves that the local state was up to date at
+			// requestedAt. Record that for Node.ViewAge.
 			n.freshness.recordConfirmation(requestedAt)
 			return n.ResultOf(ctx, applied)
 		}
 
 		// The leader validates a command before appending it, and may reject it at that point.
+		// If the reason is an expiry, explainRefusal adds warnings about wrong clocks to the error.
 		var fsmErr *fsm.Error
 		if errors.As(err, &fsmErr) {
 			return fsm.Result{}, n.explainRefusal(ctx, fsmErr)
 		}
-		// A ResultError means that the host program did not pass on the state machine's result. If
-		// that happens with Init, the cluster's first command, the program has probably been wired up
-		// wrongly, and a retry would fail in the same way.
+		// With a host program's log, the program applies each entry and must hand the state machine's
+		// result back. A ResultError means that it did not, so the outcome is unknown, and the command
+		// would normally be retried. But Init is the cluster's first command. If that fails in this way,
+		// the program has probably been wired up wrongly, and every retry would fail too.
 		if _, isInit := command.Body.(*fsm.Init); isInit && errors.As(err, new(*hostlog.ResultError)) {
 			return fsm.Result{}, operr.Wrap(err, "propose")
 		}
@@ -107,8 +112,8 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 }
 
 // isRetryableProposeError reports whether an attempt that failed with err should be retried. A
-// missing leader is final, because the log itself waits for as long as an election may succeed. A
-// disk failure is final too.
+// missing leader is final, because the log has already waited for as long as an election might succeed.
+// A disk failure is final too.
 func isRetryableProposeError(err error) bool {
 	if errors.Is(err, replog.ErrNoLeader) || errors.Is(err, replog.ErrDisk) {
 		return false

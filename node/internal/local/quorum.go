@@ -14,7 +14,8 @@ const QuorumTimeout = 3 * time.Second
 // ReplicationAge returns the time since the local log was last known to be up to date with a
 // majority of the voters. It returns false if that has not been the case since the node started.
 //
-// Unlike [Node.ViewAge], it does not depend on read barriers.
+// It follows ordinary replication, whereas [Node.ViewAge] is reset only when this node completes a
+// proposal or a linearisable read.
 func (n *Node) ReplicationAge() (time.Duration, bool) {
 	return n.timeSinceLogEvent(replog.Log.CurrentAsOf)
 }
@@ -37,26 +38,27 @@ func (n *Node) timeSinceLogEvent(eventTime func(replog.Log) time.Time) (time.Dur
 }
 
 // HasQuorum reports whether this node has been in contact with a majority of the voters within
-// [QuorumTimeout], scaled by [Node.ScaleTimeout]. For a follower, contact with the leader counts. With
-// a host log, the contact lasts for as long as that log reports a leader.
+// [QuorumTimeout], scaled by [Node.ScaleTimeout]. For a follower, contact with the leader counts.
+//
+// An embedded node may use the log of its host program instead of its own Raft log. It then counts as
+// being in contact for as long as that log reports a leader.
 func (n *Node) HasQuorum() bool {
 	age, ok := n.timeSinceLogEvent(replog.Log.LastContact)
 	return ok && age < n.ScaleTimeout(QuorumTimeout)
 }
 
-// AwaitQuorum is like [Node.HasQuorum], but if the node has had no contact with a majority since it
-// started, it waits for the first election and reports whether there is a leader. This keeps
-// requests from failing merely because they arrive just after a start. [replog.Log.AwaitLeader]
-// limits the wait. There is no wait while the host log has yet to be attached.
+// AwaitQuorum is like [Node.HasQuorum], but keeps requests from failing merely because they arrive just
+// after a start. If the node has had no contact with a majority yet, it waits for the first election, and
+// reports whether there is a leader. [replog.Log.AwaitLeader] limits the wait.
 func (n *Node) AwaitQuorum(ctx context.Context) bool {
 	if m := n.membership.Load(); m != nil && m.Log.LastContact().IsZero() {
 		select {
 		case <-m.Log.Started():
 			return m.Log.AwaitLeader(ctx)
 		default:
-			// The node uses its host program's log, which has not been attached yet. Do not wait:
-			// there is no election until then, and the program may need this very request to
-			// complete before it can attach the log.
+			// The node uses its host program's log, and the program has not started that log yet. Do not
+			// wait: there is no election until then, and the program may need this very request to
+			// complete before it can start the log.
 		}
 	}
 	return n.HasQuorum()

@@ -12,12 +12,12 @@ import (
 // that node takes the lost member's place as a holder. The lost member stays in the member table
 // until operators remove it, and messages should advise them to remove it, not to give it a share.
 //
-// The result is also "" if id is no longer a member or is a holder of the current sharing, if there is
-// no proven sharing, or if the state no longer has the provision ceremony.
+// A replacement is reported only during that time: while id is still a member, but is not a holder of the
+// current sharing. The name comes from the provision ceremony, so the state must still have that.
 func ReplacementName(view *fsm.View, id dkek.NodeID) (name string) {
 	sharing, hasSharing := view.ProvenSharing()
 	_, isMember := view.Member(id)
-	if !hasSharing || !isMember || sharing.Plan.HolderIndex(id) >= 0 {
+	if !hasSharing || !isMember || sharing.Plan.HolderIndex(id) >= 0 { // the index is negative for a non-holder
 		return ""
 	}
 	// CeremoniesExceptKeyUses skips the ceremonies that approve key operations, which can be numerous.
@@ -28,7 +28,7 @@ func ReplacementName(view *fsm.View, id dkek.NodeID) (name string) {
 		// c.Open is the encoded ceremony request. Its Successor describes the reshare that follows.
 		request, err := fsm.ParseCeremonyRequest(c.Open)
 		if err == nil && request.Successor != nil && request.Successor.Replaced == id {
-			name = MemberName(view, c.Recipients[0])
+			name = MemberName(view, c.Recipients[0]) // the node whose device was provisioned
 		}
 	}
 	return name
