@@ -78,7 +78,8 @@ func (l *OfflineLog) openReadOnly() (*raftStores, error) {
 // of the log, and Raft's stored current term.
 //
 // Like [OpenRaft], Replay rejects stores that are damaged, that belong to another node or cluster, or
-// that end before the index in the [AppliedIndexFile].
+// that end before the index in the [AppliedIndexFile]. That file records how far the node has applied
+// its log, so stores that end earlier have been rolled back.
 func (l *OfflineLog) Replay(
 	machine Machine, onConfiguration func(raft.Configuration),
 ) (end LogEnd, currentTerm uint64, err error) {
@@ -88,8 +89,10 @@ func (l *OfflineLog) Replay(
 	}
 	defer func() { err = errors.Join(err, stores.closeLogFile()) }()
 
+	// Raft is not started. The configuration has only the fields that the check of the owner reads.
 	config := &RaftConfig{ID: l.ID, ClusterID: l.ClusterID, Dir: l.Dir, Machine: machine}
 	const hasState = true // openReadOnly has rejected empty stores
+	// Only empty stores get an owner recorded, so this call writes nothing.
 	if err := config.checkOrRecordOwner(stores, hasState); err != nil {
 		return end, 0, err
 	}
@@ -270,7 +273,8 @@ func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot Init
 		return err
 	}
 
-	// Create requires a transport only to encode addresses, which this one leaves unchanged.
+	// Create takes a transport, which a store may use to encode the members' addresses. Nothing is sent,
+	// so a dummy will do.
 	_, transport := raft.NewInmemTransport("")
 	index := snapshot.Position.Index // also serves as the index of the configuration
 	sink, err := stores.snapshots.Create(
@@ -295,7 +299,7 @@ func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot Init
 //
 // [RecoverInterruptedReplace] handles a crash between these steps.
 func swapDirectories(buildDir, dir, archiveDir string) error {
-	fault.Reach("stores built")
+	fault.Reach("stores built") // a failpoint for tests
 	nextDir := dir + ".next"
 	if err := os.Rename(buildDir, nextDir); err != nil {
 		return err
@@ -325,15 +329,15 @@ func swapDirectories(buildDir, dir, archiveDir string) error {
 }
 
 // RecoverInterruptedReplace cleans up after a crash that occurred while [OfflineLog.Replace] was
-// building new stores or moving them to dir. If the move had not begun, or the old stores are still
-// in place, it deletes the new ones. Otherwise it completes the move. It must be called before the
+// building new stores or moving them to dir (see [swapDirectories]). If the new stores are complete
+// and dir is missing, it moves them to dir. Otherwise it deletes them. It must be called before the
 // stores are opened.
 func RecoverInterruptedReplace(dir string) error {
 	if dir == "" {
 		return nil // the stores are in memory
 	}
-	// This directory only wastes space, so a failure must not prevent a start. It may belong to root,
-	// if root ran the recovery that crashed.
+	// Delete unfinished stores. That can fail, for example if root ran the recovery that crashed and so
+	// owns them. They only waste space, so the failure must not prevent a start.
 	_ = os.RemoveAll(dir + ".new")
 
 	nextDir := dir + ".next"
@@ -341,7 +345,7 @@ func RecoverInterruptedReplace(dir string) error {
 		return nil
 	}
 	if _, err := os.Stat(dir); err == nil {
-		return os.RemoveAll(nextDir)
+		return os.RemoveAll(nextDir) // the old stores are still in place
 	}
 	if err := os.Rename(nextDir, dir); err != nil {
 		return err

@@ -8,8 +8,8 @@ import (
 )
 
 // This file prevents a node from starting with Raft stores that were copied from another node or
-// cluster. The node would take the vote in those stores for its own, and their entries for commands
-// that its own cluster had agreed on.
+// cluster. The node would mistake the vote in those stores for one that it had cast itself, and would
+// treat their entries as commands that its own cluster had agreed on.
 
 // keyOwner is the key under which Raft's stable store records the owner of the stores. The value is
 // the node ID and the cluster ID, in hexadecimal and separated by a space.
@@ -30,9 +30,10 @@ func (e *ForeignLogError) Error() string {
 }
 
 // checkOrRecordOwner returns a [ForeignLogError] unless the stores belong to this node and cluster.
+// It also checks that the newest snapshot belongs to this cluster.
+//
 // hasState is the result of [raftStores.hasState]. If the stores have neither state nor an owner,
-// they are new, and this node is recorded as their owner. Otherwise the newest snapshot must belong
-// to this cluster too.
+// they are new, and this node is recorded as their owner.
 func (c *RaftConfig) checkOrRecordOwner(stores *raftStores, hasState bool) error {
 	self := c.ID + " " + c.ClusterID
 	owner, err := stores.stable.Get([]byte(keyOwner))

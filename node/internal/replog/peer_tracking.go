@@ -10,15 +10,16 @@ import (
 )
 
 // This file contains the parts of [trackingTransport], a wrapper around Raft's transport, that
-// intercept incoming requests and outgoing pipelines.
+// intercept incoming requests and outgoing pipelines. A pipeline is a stream on which a leader sends
+// AppendEntries requests to one follower without waiting for each response.
 //
 // From that traffic, the transport learns which committed entries other members have on disk, and
 // reports this to [RaftConfig.OnPeerIndex]. The node uses the information to detect a member whose
 // data directory has been rolled back to an older copy.
 
-// committedMatchIndex returns the highest index that request both covers and shows to be committed,
-// or 0 for a heartbeat. The sender has the log up to that index, and so does a receiver that accepts
-// the request.
+// committedMatchIndex returns the index up to which the sender of request, and any receiver that
+// accepts it, are known to have the same committed entries. That is the index at which the request
+// ends, or the leader's commit index if that is lower. For a heartbeat, it is 0.
 func committedMatchIndex(request *raft.AppendEntriesRequest) uint64 {
 	lastIndex := request.PrevLogEntry
 	if n := len(request.Entries); n > 0 {
@@ -32,7 +33,9 @@ func (t *trackingTransport) recordResponse(id raft.ServerID,
 	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) {
 	if index := committedMatchIndex(request); index > 0 && response.Success && response.Term == request.Term {
 		t.onPeerIndex(id, index)
-		t.backlogs.recordAccepted(id, request) // compaction may now delete the entries that the member has
+		// While a member catches up from a snapshot, the entries that it still needs (its backlog) are
+		// exempt from compaction. The entries in this request no longer have to be.
+		t.backlogs.recordAccepted(id, request)
 	}
 }
 
@@ -128,14 +131,14 @@ func (t *trackingTransport) AppendEntriesPipeline(id raft.ServerID,
 		t.idleThrottle.recordResponse(id, future)
 	})
 	if t.runCommitNotifier != nil {
-		go t.runCommitNotifier(p)
+		go t.runCommitNotifier(p) // OpenRaft sets this to [Raft.commitNoticeLoop]
 	}
 	return p, nil
 }
 
 // A trackingPipeline wraps the pipeline over which a leader streams entries to one follower. It
-// records the responses on their way to Raft, and lets the [idleThrottle] hold back redundant
-// requests.
+// records the responses on their way to Raft. It also lets the [idleThrottle] hold back the empty
+// requests with which an idle leader repeats a commit index that the follower already knows.
 //
 // Besides Raft, [Raft.commitNoticeLoop] sends on the pipeline, in order to tell the follower promptly
 // of a new commit index. It does so only while lastSent equals lastAccepted, which means that no
@@ -179,10 +182,10 @@ func (p *trackingPipeline) Close() error {
 // forwardResponses calls record for each response and passes the response on to Raft, until the
 // pipeline is closed.
 //
-// After the first rejection, it only records responses, which prevents a deadlock. Raft stops
-// receiving responses at that point, but may still be sending, and a send blocks until earlier
-// responses have been received. Raft would then never send to this follower again, and could not
-// shut down.
+// Once the follower has rejected a request, Raft stops receiving responses, but may still be sending
+// requests. A send blocks until the earlier responses have been received. Raft could thus deadlock:
+// it would never send to this follower again, and could not shut down. So after the first rejection,
+// forwardResponses keeps receiving and recording responses, but no longer passes them on.
 func (p *trackingPipeline) forwardResponses(record func(raft.AppendFuture)) {
 	rejected := false
 	for {

@@ -11,6 +11,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// This file appends commands on the leader.
+//
+// A newly elected leader first performs a takeover: it applies the entries of earlier terms, and then
+// calls [RaftConfig.OnLeadershipGained]. That function may propose commands. isTakeoverContext
+// recognises them by a value in their context.
+
 // AppendAsLeader implements [RouterBackend]. It timestamps and validates the command, appends it to
 // the log, and waits until this node has applied it. This node must be the leader.
 //
@@ -38,7 +44,8 @@ func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedComma
 	if err := waiter.StartAndWait(ctx, &l.futureGate, submit); err != nil {
 		return AppliedCommand{}, l.classifyAppendError(err)
 	}
-	l.transferGuard.resetRefusals() // the write succeeded, so no leadership transfer is stuck
+	// The write succeeded, so no leadership transfer is stuck (see classifyAppendError).
+	l.transferGuard.resetRefusals()
 
 	result := waiter.Future.Response()
 	if notApplied, ok := result.(NotAppliedResult); ok {
@@ -51,13 +58,14 @@ func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedComma
 // stampAndValidate returns the command as stamped by [RaftConfig.Stamp], which adds the leader's time
 // and validates the command against the leader's state.
 //
-// A rejection by Stamp is reliable only if that state included every committed entry. A follower can
-// apply an entry before the leader does, so a valid command may depend on an entry that its author
-// has seen and the leader has yet to apply. In that case, the leader catches up and tries once more.
+// A follower can apply a committed entry before the leader does, and then propose a command that
+// depends on that entry. Stamp would wrongly reject the command. So if Stamp fails while the leader
+// has committed entries left to apply, the leader applies them and calls Stamp once more.
 func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, error) {
 	if l.config.Stamp == nil {
 		return command, nil
 	}
+	// Read these before calling Stamp, to tell afterwards whether it may have seen a stale state.
 	leadership := l.leaderTerm.Load()
 	commitIndex := l.raft.CommitIndex()
 	appliedIndex := l.AppliedIndex()
@@ -68,11 +76,11 @@ func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, er
 
 	if leadership == nil {
 		// This node's leadership has just ended, so its state may be stale and the caller should try
-		// the next leader. A command from [RaftConfig.OnLeadershipGained], which prepares a newly elected
-		// leader (the takeover), is meant for this leader only.
+		// the next leader.
 		if !isTakeoverContext(ctx) {
 			return nil, WrapNotAppended(l.notLeaderError())
 		}
+		// A command of the takeover is meant for this leader only, so it must not be retried.
 		return nil, &RefusedError{Cause: err}
 	}
 	// target is the applied index at which the state includes every entry up to commitIndex.
@@ -110,6 +118,7 @@ func (l *Raft) checkMayAppend(ctx context.Context) error {
 	if l.raft.State() != raft.Leader {
 		return l.notLeaderError()
 	}
+	// Unlike Raft's state, IsLeader is true only once the takeover is complete.
 	if !l.IsLeader() && !isTakeoverContext(ctx) {
 		return ErrTakingOver
 	}
@@ -124,8 +133,9 @@ var ErrTakingOver = errors.New("the leader is still taking over")
 // a write that failed may still have reached the disk, and a deposed leader may already have
 // replicated the entry.
 //
-// It also stops the log if err shows that a leadership transfer is stuck, since the leader would
-// otherwise refuse all writes until it is restarted.
+// Raft refuses writes during a leadership transfer, and a bug can keep a transfer in progress for ever.
+// If the refusals last longer than a transfer should, classifyAppendError also stops the log, since
+// only a restart can help.
 func (l *Raft) classifyAppendError(err error) error {
 	switch {
 	case errors.Is(err, errGateClosed):

@@ -51,9 +51,10 @@ type RaftConfig struct {
 	Stamp func(command []byte, now time.Time) ([]byte, error)
 
 	// OnLeadershipGained, if not nil, is called when this node has become the leader and has applied
-	// everything that was committed before. Until it succeeds, commands can be proposed only with
-	// ctx, which is cancelled when the leadership ends. If it fails, the node tries to transfer
-	// leadership, and calls it again for as long as it remains the leader.
+	// everything that was committed before. Until it succeeds, the leader appends only the commands
+	// that the function itself proposes, which it recognises by a value in ctx. ctx is cancelled when
+	// the leadership ends. If the function fails, the node tries to transfer leadership, and calls the
+	// function again for as long as it remains the leader.
 	OnLeadershipGained func(ctx context.Context, term uint64) error
 
 	// OnLeadershipLost, if not nil, is called once after each call of OnLeadershipGained: immediately
@@ -67,7 +68,8 @@ type RaftConfig struct {
 
 	// CheckMember, if not nil, is called before Raft receives the first request, other than a
 	// heartbeat, from each member. lastIndex returns the last index in this node's log. CheckMember
-	// may block. If it returns an error, the log stops.
+	// may block. If it returns an error, the log stops. The node uses it to ask the member whether
+	// this log once had more entries, before new entries can hide such a rollback.
 	CheckMember func(from raft.ServerID, lastIndex func() uint64) error
 
 	// OnPeerIndex, if not nil, is called when another member is seen to have the committed entry at
@@ -126,8 +128,23 @@ type RaftConfig struct {
 // Raft implements [Log] with a hashicorp/raft group that consists of the cluster's own nodes. Create
 // one with [OpenRaft].
 //
-// It wraps the library's transport, log store and state machine in several layers, which observe the
-// library and correct some of its behaviour. In comments, "Raft" without a link means the library.
+// In comments, "Raft" without a link means the library. The library's transport and log store are
+// wrapped in layers that observe it and work around its faults.
+//
+// The layers of the transport, from the library down to the network, are:
+//
+//   - [GuardHeartbeats], which keeps incoming heartbeats from racing with Raft's main loop;
+//   - a [trackingTransport] (the tracker), which records what other members have acknowledged;
+//   - a [restoreGuard], which isolates a node that was restored from a backup;
+//   - [RaftConfig.Transport].
+//
+// The layers of the log store, from the library down to the disk, are:
+//
+//   - a [notifyingLog], which tells the tracker that there are new entries to send;
+//   - a [snapshotAlignedLog], which makes the log continue from the end of a restored snapshot;
+//   - a [tailRepairLog], which puts back the last entries if Raft deleted them and then failed to
+//     write their replacements, and which also carries out compaction;
+//   - the layers of [raftStores], which cache entries, record failed writes and verify checksums.
 type Raft struct {
 	*Router // forwards proposals and reads to the leader
 
@@ -239,12 +256,12 @@ func (c *RaftConfig) prepareStores(stores *raftStores) (*AppliedIndexFile, uint6
 	if err := c.checkOrRecordOwner(stores, hasState); err != nil {
 		return nil, 0, err
 	}
-	lastIndex, dropped, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
+	lastIndex, droppedDescription, err := reconcileLogWithSnapshot(stores.logPath, stores.log, stores.snapshots)
 	if err != nil {
 		return nil, 0, err
 	}
-	if dropped != "" {
-		c.Logger.Warn("dropped part of the log", "dropped", dropped)
+	if droppedDescription != "" {
+		c.Logger.Warn("dropped part of the log", "dropped", droppedDescription)
 	}
 	appliedFile, err := OpenAppliedIndexFile(c.appliedIndexPath(), hasState, lastIndex)
 	if err != nil {
@@ -270,11 +287,17 @@ func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
 	l.receiver = &snapshotReceiver{stop: l.stopLoops, monitored: l.stores.monitored, fail: l.fail}
 
 	l.tracker = newTrackingTransport(l.restoreGuard, c.OnPeerIndex)
+	// As leader, tell each follower of a new commit index at once, without waiting for Raft's timer.
 	l.tracker.runCommitNotifier = l.commitNoticeLoop
+	// An idle leader keeps repeating its commit index to the followers. The idle throttle holds those
+	// requests back, but only for followers that respond to heartbeats within this timeout.
 	l.tracker.idleThrottle.responseTimeout = c.HeartbeatTimeout / 10 // Raft's heartbeat interval
 
-	// Exclude from compaction the entries that members need in order to catch up from a snapshot.
+	// A member that is sent a snapshot also needs the entries that follow it, which are its backlog.
+	// The tracker measures the growth of each backlog by the bytes of commands that this node applies.
 	l.tracker.backlogs.appliedBytes = l.fsm.appliedBytes.Load
+	// Before a compaction, the log store asks for the first index that it must retain. pruneBacklogs
+	// gives up the backlogs that are too costly to keep, and returns the first index of the others.
 	alignedLog.tailRepairLog.firstNeededIndex = l.pruneBacklogs
 
 	// From now on, an unrecoverable error in a store stops the log.
@@ -308,20 +331,25 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 		}
 		return err
 	}
-	guarded.Attach(l.raft)
+	guarded.Attach(l.raft) // the heartbeat guard needs to read Raft's term and role
 	return nil
 }
 
 // startLoops starts the background goroutines. Closing l.stopLoops stops them.
 func (l *Raft) startLoops(alignedLog *snapshotAlignedLog, leaderNotify <-chan bool) {
-	// Before Raft receives a request other than a heartbeat from another member, these components
-	// inspect or rewrite it.
+	// rewrite inspects or changes each incoming request, other than a heartbeat, before Raft gets it.
 	rewrite := func(rpc raft.RPC) raft.RPC {
+		// Record the size of an incoming snapshot, for the check of the disk space.
 		l.stores.snapshots.recordIncoming(rpc)
+		// If this node is a candidate that still believes in a leader, it would reject every pre-vote.
+		// Starting a new election clears that belief.
 		l.campaignIfStuckCandidate(rpc)
+		// Track the transfer of a snapshot, and abort it if it stalls.
 		rpc = l.receiver.intercept(rpc)
+		// Keep Raft from applying uncommitted entries, and from rejecting those that follow a snapshot.
 		return alignedLog.correctAppendEntries(rpc)
 	}
+	// Pass incoming requests to Raft. The restore guard and CheckMember see each one before rewrite.
 	l.loops.Go(func() {
 		l.tracker.forwardRequests(l.stopLoops, l.restoreGuard.refuseIfPreRestore, l.newMemberChecker(), rewrite)
 	})
@@ -330,8 +358,8 @@ func (l *Raft) startLoops(alignedLog *snapshotAlignedLog, leaderNotify <-chan bo
 	events := make(chan raft.Observation, raftEventBufferSize)
 	l.raft.RegisterObserver(raft.NewObserver(events, blocking, isLeaderOrRoleChange))
 
-	l.loops.Go(func() { l.leadershipLoop(leaderNotify) })
-	l.loops.Go(func() { l.monitorLoop(events) })
+	l.loops.Go(func() { l.leadershipLoop(leaderNotify) }) // prepares this node when it is elected
+	l.loops.Go(func() { l.monitorLoop(events) })          // tracks the leader, and persists the applied index
 	l.loops.Go(l.snapshotLoop)
 	if l.config.ExitDetector != nil {
 		l.loops.Go(l.fastFailoverLoop)
@@ -396,8 +424,8 @@ func validateAdvertiseAddress(addr string) error {
 }
 
 // appliedIndexPath returns the path of the [AppliedIndexFile], or "" if the stores are in memory. The
-// file is next to c.Dir instead of inside it, so that it survives if c.Dir is replaced by an older
-// copy, and reveals the rollback.
+// file, which is called "mark" on disk and in messages, is next to c.Dir instead of inside it. It
+// therefore survives if c.Dir is replaced by an older copy, and reveals the rollback.
 func (c *RaftConfig) appliedIndexPath() string {
 	if c.Dir == "" {
 		return ""

@@ -31,8 +31,8 @@ func (l *Raft) ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (
 	if err := l.Err(); err != nil {
 		return 0, err
 	}
+	// leadership is nil unless this node was elected and has applied the entries of earlier terms.
 	leadership := l.leaderTerm.Load()
-	// leadership is also nil while a newly elected leader is still applying the entries of earlier terms.
 	if leadership == nil || l.raft.State() != raft.Leader {
 		return 0, l.notLeaderError()
 	}
@@ -40,8 +40,10 @@ func (l *Raft) ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (
 	// applyTarget converts it to an index that a member can wait for.
 	index := leadership.applyTarget(l.raft.CommitIndex())
 
-	// Only responses to requests that are sent from now on count for this round.
+	// The tracker, which wraps the transport, records each member's latest acknowledgement and the round
+	// in which the request was sent. Start a new round, so that only requests sent from now on count.
 	round := l.tracker.startReadRound()
+	// These members count towards the quorum without an acknowledgement.
 	confirmedIDs := []string{l.config.ID}
 	if requester.Term == leadership.term {
 		confirmedIDs = append(confirmedIDs, requester.ID)
@@ -120,7 +122,8 @@ func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 }
 
 // SyncAppliedIndex ensures that the [AppliedIndexFile] on disk shows the entry at index as applied.
-// It fails if this node has not applied that entry yet.
+// The node then refuses to start with a log that has been rolled back to before that entry.
+// SyncAppliedIndex fails if this node has not applied the entry yet.
 func (l *Raft) SyncAppliedIndex(index uint64) error {
 	if applied := l.AppliedIndex(); applied < index {
 		return fmt.Errorf("node: mark entry %d: only %d are applied", index, applied)

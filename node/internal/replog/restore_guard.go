@@ -43,8 +43,8 @@ type restoreGuard struct {
 // newRestoreGuard wraps the transport of l, which must not have started Raft yet.
 func newRestoreGuard(l *Raft) (*restoreGuard, error) {
 	snapshots, err := l.stores.snapshots.List()
-	// EndsWithRestore examines the state machine, which is still empty, so the call is deferred until
-	// the result is needed. Raft loads the snapshot before it sends or handles any request.
+	// EndsWithRestore examines the state machine, which is still empty. So call it only when the result
+	// is first needed, for a request. By then, Raft has loaded the snapshot into the state machine.
 	restoreEnd := sync.OnceValue(func() LogEnd {
 		if len(snapshots) == 0 || l.config.EndsWithRestore == nil || !l.config.EndsWithRestore(l.lastIndexAtOpen) {
 			return LogEnd{}
@@ -60,8 +60,8 @@ func (g *restoreGuard) isPending() bool {
 	if g.restoreEnd() == (LogEnd{}) {
 		return false
 	}
-	// If the log cannot be read, lastIndex is 0, and the applied index decides. The applied index
-	// also covers the case in which a leader has sent a later snapshot instead of entries.
+	// A leader advances this node either with entries, which raise lastIndex, or with a later snapshot,
+	// which raises the applied index. If the log cannot be read, lastIndex is 0 and has no effect.
 	lastIndex, _ := g.log.stores.log.LastIndex()
 	return max(lastIndex, g.log.fsm.appliedIndex.Load()) <= g.restoreEnd().Index
 }
@@ -120,7 +120,10 @@ func (g *restoreGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 
 // refuseIfPreRestore responds to rpc with an error if a restore is pending and the request has a
 // lower term than the restore. It reports whether it did so, in which case rpc must not be passed to
-// Raft. Raft's own rejection would contain the restore's term, which the sender would adopt.
+// Raft.
+//
+// Raft would reject the request too, but its response would contain the restore's term. The sender
+// would adopt that term, although it has not been restored.
 //
 // If such a request comes from a leader, a majority has elected it without the restore, so
 // refuseIfPreRestore also stops the log with [ErrRestoreAbandoned].

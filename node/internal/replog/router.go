@@ -39,7 +39,9 @@ type RouterBackend interface {
 // its [RouterBackend]. On other members, it forwards them to the leader. During an election, it
 // retries them for a limited time.
 //
-// [Raft] and the log in package hostlog both embed a Router, which implements part of [Log] for them.
+// There are two backends. [Raft] runs a Raft group of the cluster's own. Package hostlog serves a node
+// that is embedded in a host program and shares that program's log. Both embed a Router, which
+// implements part of [Log] for them.
 type Router struct {
 	log               RouterBackend
 	selfID            string        // this member's node ID
@@ -275,6 +277,7 @@ func (r *Router) fetchReadIndex(ctx context.Context) (uint64, error) {
 	}
 	forwardCtx, cancel := r.cancelOnNewLeader(ctx, leader)
 	defer cancel()
+	// If this member is a voter in the leader's term, its request helps to confirm the leadership.
 	index, err := r.peers.ReadIndex(forwardCtx, leader, r.currentTerm())
 	if err == nil {
 		return index, nil
@@ -323,9 +326,9 @@ func (r *Router) AwaitLeader(ctx context.Context) bool {
 // waitBeforeRetry reports whether a request that began at start should be tried again. Before it
 // returns true, it waits for a change of leader, for at most a tenth of the heartbeat timeout.
 //
-// It returns false if ctx is done, or if r.leaderWaitTimeout has elapsed. That timeout runs from
-// start or, if there has been no leader since before start, from the loss of the leader. During a long
-// outage, requests therefore fail immediately.
+// It returns false if ctx is done, or if r.leaderWaitTimeout has elapsed. That timeout normally runs
+// from start. If the leader was lost before start and there is still none, it runs from that loss.
+// During a long outage, requests therefore fail immediately.
 func (r *Router) waitBeforeRetry(ctx context.Context, start time.Time) bool {
 	leaderChanged := r.leaderChanged.Next()
 	waitingSince := start

@@ -7,14 +7,16 @@ import (
 )
 
 // A snapshotAlignedLog is a [raft.LogStore] that continues seamlessly from the most recently restored
-// snapshot.
+// snapshot. To restore a snapshot here means to load it into the state machine, at startup or when
+// the leader has sent it.
 //
 // When a member takes a snapshot itself, the snapshot's last entry is also in its log. That need not
 // be so for a snapshot that the leader sent or that a recovery created: the log may end before that
 // entry, begin after it, or have a conflicting entry at its index. In several places, Raft
 // nevertheless consults only the log. This type works around the consequences.
 type snapshotAlignedLog struct {
-	*tailRepairLog
+	*tailRepairLog // the next layer of the log store, which provides discardPrefix
+
 	boundary atomic.Pointer[snapshotBoundary] // nil until a snapshot has been restored
 }
 
@@ -41,10 +43,10 @@ func (s *snapshotAlignedLog) alignWithSnapshot(index, term uint64) error {
 
 // LastIndex implements [raft.LogStore]. The result is at least the index of the restored snapshot.
 //
-// Raft decides whether a snapshot is due by subtracting its newest snapshot's index from this one.
-// If the log ended one entry before the snapshot, the unsigned difference would wrap around to
-// [math.MaxUint64]. That is the threshold with which Raft's own schedule is disabled, so Raft would
-// take a new snapshot at every check.
+// Raft takes a snapshot when LastIndex minus the index of its newest snapshot reaches a threshold.
+// This package schedules snapshots itself, and sets that threshold to [math.MaxUint64] so that it is
+// never reached. But if the log ended one entry before the snapshot, the unsigned difference would
+// wrap around to exactly that value, and Raft would take a new snapshot at every check.
 func (s *snapshotAlignedLog) LastIndex() (uint64, error) {
 	last, err := s.tailRepairLog.LastIndex()
 	if end := s.boundary.Load(); end != nil && err == nil {
@@ -64,7 +66,7 @@ func (s *snapshotAlignedLog) correctAppendEntries(rpc raft.RPC) raft.RPC {
 
 	// Raft adopts the leader's commit index up to the end of its own log, even if the request shows
 	// only that a shorter prefix of the two logs matches. It could then apply a local entry that was
-	// never committed. Limit the commit index to the prefix that is known to match.
+	// never committed. So limit the commit index to the index at which the request ends.
 	corrected.LeaderCommitIndex = committedMatchIndex(request)
 
 	// Raft checks the entry that precedes the new ones against its log. If that entry is the last one

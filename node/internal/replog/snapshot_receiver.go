@@ -13,7 +13,8 @@ import (
 
 const (
 	// maxRefusalsAfterSnapshot is how many times in a row a node may restore a snapshot and then
-	// reject the entries that follow it. On reaching this count, the node stops its log.
+	// reject the entries that follow it. Each such rejection is a refusal. On reaching this count, the
+	// node stops its log.
 	maxRefusalsAfterSnapshot = 3
 
 	// snapshotStallTimeout is how long a node waits for the next byte of a snapshot.
@@ -137,14 +138,15 @@ func copySnapshotToPipe(pipe *io.PipeWriter, stream io.Reader) {
 }
 
 // recordAppendResponse records Raft's response to an AppendEntries request that follows a snapshot.
-// It stops the log once the node has rejected the entries directly after maxRefusalsAfterSnapshot
-// snapshots in a row.
+// If Raft has rejected the entries that directly follow the snapshot, that counts as a refusal. After
+// maxRefusalsAfterSnapshot refusals with no accepted request in between, the log is stopped.
 //
 // Counting snapshots alone would not do, because a healthy node can also be sent many of them if its
 // link is slow, the leader is busy or its disk is full.
 func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesRequest, result raft.RPCResponse) {
 	response, ok := result.Response.(*raft.AppendEntriesResponse)
-	// The entries of a deposed leader are rejected regardless of what the log contains.
+	// If the terms differ, the sender is a deposed leader. Raft rejects its entries regardless of what
+	// the log contains, so the rejection does not count.
 	if !ok || response.Term != request.Term {
 		return
 	}

@@ -16,9 +16,9 @@ const (
 	snapshotByteThreshold  = 8 << 20
 
 	// maxSnapshotAmplification limits the bytes of snapshots that are written per byte of commands.
-	// By default, a snapshot is not due until the new commands amount to the size of the previous
-	// snapshot divided by this factor. A lower value would save writes but slow down startup, which
-	// applies all the commands that follow the snapshot.
+	// In addition to reaching one of the thresholds, the new commands must amount to the size of the
+	// previous snapshot divided by this factor: 10 MiB after a snapshot of 320 MiB. A lower value would
+	// save writes but slow down startup, which applies all the commands that follow the snapshot.
 	maxSnapshotAmplification = 32
 )
 

@@ -79,8 +79,8 @@ func (g *snapshotSpaceGuard) diskSpace() *api.Disk {
 }
 
 // Create implements [raft.SnapshotStore]. It fails if there is not enough space for an incoming
-// snapshot. The size of this member's own snapshot is not known yet, and is checked later by
-// [spaceCheckedSink.checkSpaceFor].
+// snapshot. The size of this member's own snapshot is not known yet. [fsmSnapshot.Persist] checks it
+// later, by calling [spaceCheckedSink.checkSpaceFor] before it writes the state.
 func (s *snapshotStore) Create(
 	version raft.SnapshotVersion, index, term uint64,
 	configuration raft.Configuration, configurationIndex uint64, transport raft.Transport,
@@ -106,8 +106,8 @@ func (s *snapshotStore) Create(
 }
 
 // hasAmpleSpace reports whether disk has space for a snapshot twice the size of the newest one, in
-// addition to the largest reserve. It returns true if disk is nil, and otherwise false if there is no
-// snapshot to compare with.
+// addition to the largest reserve that [datadir.CheckSpace] can require. A nil disk, whose space is
+// unknown, counts as ample. Any other disk does not until there is a snapshot to compare with.
 func (s *snapshotStore) hasAmpleSpace(disk *api.Disk) bool {
 	size := s.newestInfo().size
 	return disk == nil || (size > 0 && disk.Free >= 2*size+datadir.MaxReserve)
@@ -191,7 +191,8 @@ func (s *spaceCheckedSink) recheckSpace(n int64) error {
 // available and how much is needed.
 func (s *spaceCheckedSink) recordFailure(err error) error {
 	if disk := s.store.diskSpace(); datadir.IsFull(err) && disk != nil {
-		// The space that was available is what the snapshot used before the disk filled up.
+		// Report s.written as the available space: the snapshot used that much before the disk filled
+		// up. The last argument is the snapshot's size, as far as it is known.
 		err = datadir.OutOfSpace(err, disk, s.description, s.written, max(s.totalSize, s.written))
 	}
 	return s.store.recordResult(datadir.NotWritten(s.description, err), s.incomingIndex)
@@ -211,7 +212,8 @@ func (s *spaceCheckedSink) Close() error {
 // returns nil.
 func (l *Raft) incomingSnapshotFailure() *snapshotFailure {
 	failure := l.stores.snapshots.failure.Load()
-	// The comparison also excludes this member's own snapshot, whose incomingIndex is 0.
+	// A member whose log has reached the snapshot's index no longer needs the snapshot. The comparison
+	// also excludes this member's own snapshot, whose incomingIndex is 0.
 	if failure == nil || l.raft.LastIndex() >= failure.incomingIndex {
 		return nil
 	}

@@ -12,7 +12,8 @@ import (
 // Stats describes the state of a member's log, for status reports and metrics. The fields are not
 // read atomically, so they may be slightly inconsistent with each other.
 //
-// The log in package hostlog sets only some of the fields, and can also have the State "detached".
+// A node that shares the log of a host program (package hostlog) sets only some of the fields. Its
+// State is "detached" while it has no access to the host program's Raft.
 type Stats struct {
 	State            string   // the Raft role: "follower", "candidate", "leader" or "shutdown"
 	Term             uint64   // the current Raft term
@@ -32,9 +33,10 @@ type Stats struct {
 type Member struct {
 	Peer
 	Voter bool
-	// LastContact is when the member last accepted a heartbeat from this node as leader, or entries
-	// that were sent outside a pipeline. It is zero if the member has not done so since the log was
-	// opened, if this node is not the leader, and for this node itself.
+	// LastContact is when the member last accepted a request, normally a heartbeat, from this node as
+	// leader. Requests in Raft's pipeline, which streams entries to the member, do not count. It is zero
+	// if there has been no such request since the log was opened, if this node is not the leader, and
+	// for this node itself.
 	LastContact time.Time
 }
 

@@ -27,6 +27,9 @@ import (
 //   - a bbolt file, or a store in memory.
 //
 // [OpenRaft] and [openStoresReadOnly] each add further layers on top.
+//
+// Raft keeps the term and the vote in a key-value store, which it calls the stable store. This package
+// also records the owner there: the node and the cluster to which the stores belong.
 type raftStores struct {
 	log          raft.LogStore   // the top of the stack
 	monitored    *monitoredLog   // a layer of log
@@ -174,6 +177,7 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 
 	info, statErr := os.Stat(path)
 	if statErr == nil && info.Size() > 0 {
+		// Look for damaged pages before bbolt relies on them.
 		if err := checkBoltPages(path); err != nil {
 			return nil, wrapBoltOpenError(path, err)
 		}

@@ -46,9 +46,12 @@ func (m *monitoredLog) StoreLogs(entries []*raft.Log) error {
 	return m.recordResult(m.LogStore.StoreLogs(entries))
 }
 
-// GetLog implements [raft.LogStore]. If bbolt has lost the memory mapping of its file, GetLog records
-// the error as if a write had failed. A follower may have to read an entry before each write, and
-// would then never get as far as the write that reveals the problem.
+// GetLog implements [raft.LogStore].
+//
+// bbolt maps its file into memory, and maps it again when a write makes the file grow. If that fails,
+// the write fails, and all later reads and writes return ErrInvalidMapping. A follower may have to read
+// an entry before each write, and would then never attempt another write. GetLog therefore records
+// that error as if a write had failed, so that recordResult stops the log.
 func (m *monitoredLog) GetLog(index uint64, entry *raft.Log) error {
 	err := m.LogStore.GetLog(index, entry)
 	if errors.Is(err, bbolterrors.ErrInvalidMapping) {
@@ -69,8 +72,8 @@ func (m *monitoredLog) recordResult(err error) error {
 	if previous := m.failure.Load(); previous != nil {
 		since = previous.since
 		if errors.Is(err, bbolterrors.ErrInvalidMapping) && m.fail != nil {
-			// bbolt failed to remap its file after the file grew. It does not retry, so only a
-			// restart can help. Report the previous error, which explains why the mapping failed.
+			// bbolt does not try to map its file again, so only a restart can help. Report the
+			// previous error, which explains why the mapping failed.
 			m.fail(previous.err)
 			return err
 		}
@@ -92,9 +95,10 @@ func (l *Raft) DiskErr() error {
 	return nil
 }
 
-// CurrentAsOf implements [Log]. It returns [Raft.LastContact], or the time at which writes began to
-// fail if that is earlier. A member that cannot write still receives the leader's heartbeats, but
-// its state falls behind.
+// CurrentAsOf implements [Log]. It returns the last time at which this member's state can be assumed
+// to have been up to date. That is normally [Raft.LastContact], when the member last had evidence of a
+// working quorum. But a member that cannot write still receives the leader's heartbeats while
+// its state falls behind. So if writes began to fail earlier, the result is that time.
 func (l *Raft) CurrentAsOf() time.Time {
 	asOf := l.LastContact()
 	if failure := l.stores.monitored.failure.Load(); failure != nil && failure.since.Before(asOf) {
