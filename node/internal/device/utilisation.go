@@ -77,6 +77,8 @@ func (d *Device) Utilisation() Utilisation {
 	window := max(end.at.Sub(start.at), time.Second) // a very short window would inflate the rates
 	u := Utilisation{Rate: (end.operations - start.operations) / window.Seconds()}
 	if !d.hardware.Load() {
+		// The time spent on operations, divided by the time that has passed, is the average number in
+		// flight.
 		u.InFlight = int(math.Round(float64(end.busyTime-start.busyTime) / float64(window)))
 		u.Concurrency = runtime.GOMAXPROCS(0)
 		return u

@@ -21,8 +21,9 @@ type weakScanScope struct {
 	serial, firmware string // of the device
 }
 
-// markWeakKeys is the reconciler task that finds the weak keys that this node's device has generated,
-// and marks them in the replicated state. The marks remain when the device is replaced.
+// markWeakKeys finds the weak keys that this node's device has generated, and marks them in the
+// replicated state. The marks remain when the device is replaced. It is one of the tasks that the
+// [Reconciler] runs in the background.
 //
 // The returned duration is how soon the task needs to run again, or 0 for the default interval.
 func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
@@ -41,14 +42,16 @@ func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 		return 0, nil
 	}
 
-	// The order matters: a view that was read first could predate the catch-up that isCaughtUp reports.
+	// A scan that finds nothing is conclusive only if this node's state has caught up with the
+	// cluster's. Check that before reading the view. In the other order, the node could catch up
+	// between the two calls, and the scan of an incomplete view would count as conclusive.
 	isCaughtUp := !r.node.StateMayBeIncomplete()
 	view := r.node.View()
 	var weak []fsm.VersionRef
 	for version := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
 		generatedHere := version.Imported == nil && version.Material.Serial == info.Serial
 		alreadyMarked := version.Weak != ""
-		if !generatedHere || alreadyMarked || !version.State.Live() {
+		if !generatedHere || alreadyMarked || !version.State.Live() { // Live means not destroyed
 			continue
 		}
 		if key, ok := view.KeyByID(version.Key); ok && slices.Contains(capabilities.HeldOnly, key.Type) {

@@ -34,7 +34,8 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 		return nil
 	}
 
-	// The zero node ID means that no member is being replaced, so all other members count.
+	// Refuse if another member uses the same device. CheckNotShared can ignore a member that is being
+	// replaced. There is none here, hence the zero node ID.
 	sharedErr := CheckNotShared(d.node.View(), d.node.ID(), dkek.NodeID{}, info.Kind, info.Serial)
 	if sharedErr != nil {
 		sharedErr.Message = "nothing was erased: " + sharedErr.Message

@@ -25,10 +25,17 @@ import (
 // an object may belong to another program. It may also be a lost version: a key version that the
 // cluster created, but that a restore or recovery has since dropped from the state.
 //
-// This file lets an operator delete a quarantined object or adopt it. Adoption wraps the object
-// under the DKEK and imports the resulting blob (see import.go). It must not become a way around an
-// approval rule. Rules are bound to key names, so an object that is recognised as a version of a key
-// that requires approvals can be adopted only under that key's name.
+// This file lets an operator delete a quarantined object or adopt it. Adoption wraps the object under
+// the DKEK and imports the resulting blob (see import.go).
+//
+// Adoption must not become a way around an approval rule. Rules are bound to key names, so an object
+// that is recognised as a version of a key that requires approvals can be adopted only under that key's
+// name. There are two ways to recognise it:
+//
+//   - A lost version has the label NAME@VERSION in the device. If that is too long for a label, only
+//     the end of the name is stored.
+//   - When a node pins a key's rule (stores it on its own disk), it also stores hashes that identify
+//     the key's versions. These pinned versions survive a restore.
 
 // DeleteQuarantined deletes the quarantined object in a slot of this node's device. For the other
 // objects that it can delete, see [device.Device.DeleteQuarantined].
@@ -79,7 +86,9 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 // adoptCertificate stores in the cluster the certificate, if any, that the device has for the adopted
 // object in slot. It does nothing unless that object belongs to another program.
 func (k *Keys) adoptCertificate(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
-	ref, _ := k.device.Slots().ForeignCopyAt(slot) // zero if the slot has no such object
+	// Another program's object stays in its slot after adoption, and ForeignCopyAt returns the version
+	// that it has become. For any other slot, ref is zero and matches no version.
+	ref, _ := k.device.Slots().ForeignCopyAt(slot)
 	version, ok := k.node.View().Version(ref.Key, ref.N)
 	if !ok {
 		return nil
@@ -113,6 +122,7 @@ func (k *Keys) importQuarantined(
 	if err != nil {
 		return nil, err
 	}
+	// A lost version that returns to its original key may already have been adopted on another node.
 	if lost, ok := device.AsLostVersion(view, object); ok && spec.isLostVersion {
 		version, err := k.findAdoptedLostVersion(ctx, view, object, lost, spec)
 		if version != nil || err != nil {
@@ -123,8 +133,9 @@ func (k *Keys) importQuarantined(
 	source := newFileSource(file)
 	source.underFormerDKEK = view.IsFormer(dkek.KCV(file.KCV))
 	if source.underFormerDKEK {
-		// The import will make a rewrap under the current DKEK due, and other work has to wait for
-		// that rewrap. It cannot be done unless enough holders of the former DKEK are available.
+		// The device still has the DKEK from before a rekey, so the cluster will have to rewrap this
+		// key under the current DKEK, and other work has to wait for that. The rewrap needs shares of
+		// the former DKEK. Poll the members, and refuse if too few of those shares are available.
 		k.node.RefreshReports(ctx, view)
 		if !survey.Reported(k.node, view).Former.Usable() {
 			return nil, &fsm.Error{
@@ -143,9 +154,10 @@ func (k *Keys) importQuarantined(
 
 // latestViewForAdoption returns the latest state, against which the adoption of object is checked.
 //
-// A restore can drop a key's approval rule from the state, and this node may not have pinned that
-// rule. So if ref might give a lost version a different name, the other members are queried. The call
-// fails if one reports that it has pinned a rule for the original key that the state is missing.
+// Adopting a lost version under a new name is forbidden if its original key has an approval rule.
+// However, the restore may have dropped that rule from the state too, and this node may never have
+// pinned it. So if ref might rename a lost version, the function queries the other members. It fails if
+// one of them has pinned a rule for the original key that is missing from the state.
 func (k *Keys) latestViewForAdoption(ctx context.Context, object hsm.Object, ref string) (*fsm.View, error) {
 	view, err := k.node.LatestView(ctx)
 	if err != nil {
@@ -173,8 +185,9 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 		return spec, err
 	}
 
-	// There are two sources for what the object used to be: its label, if it is a lost version, and
-	// the versions that this node has pinned along with the rules of their keys.
+	// Find out what the object used to be, both from its label and from the pinned versions.
+	// FindVersionOwner needs only one field of its argument to match a pinned version. It returns the
+	// name of that version's key, if the key requires approvals.
 	lost, isLost := device.AsLostVersion(view, object)
 	public, _ := device.MarshalPublicKey(object.Public) // nil for a symmetric key
 	pinnedName, isPinned := k.rules.FindVersionOwner(&fsm.Version{
@@ -203,7 +216,8 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 		}
 	}
 
-	// An object that returns to its original key needs a version number.
+	// An object that returns to its original key needs a version number, from ref or else from its
+	// label. It then counts as a lost version, even if only a pinned version has identified it.
 	switch {
 	case isLost && lost.MatchesKeyName(spec.Name):
 		spec.isLostVersion = true
@@ -214,7 +228,7 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 	case isPinned:
 		spec.isLostVersion = true
 	}
-	spec.KeepNumber = spec.Version != 0
+	spec.KeepNumber = spec.Version != 0 // allow any unused number, not just the next one
 
 	err = k.widenAdoptedUsage(view, &spec, public)
 	return spec, err
@@ -237,17 +251,20 @@ func (k *Keys) checkLabelAllowsName(view *fsm.View, lost device.LostVersion, new
 }
 
 // widenAdoptedUsage changes spec to permit all operations that the key's type supports, in two cases in
-// which the default usage might forbid something that the key has been used for. public is the DER
-// encoding of the object's public key, if it has one.
+// which the key may have been used for key agreement (ECDH). The default usage forbids that for a key
+// that can sign. public is the DER encoding of the object's public key, if it has one.
 func (k *Keys) widenAdoptedUsage(view *fsm.View, spec *ImportSpec, public []byte) error {
 	if _, exists := view.Key(spec.Name); spec.isLostVersion && !exists {
-		// The whole key was lost, and with it the record of its usage.
+		// The whole key was lost, and with it the record of its usage. So was its permission to be of a
+		// legacy type (one that is refused by default), which is granted again if the type needs it.
 		spec.Usage = fsm.SupportedVerbs(spec.Type)
 		spec.Legacy = spec.Type.Legacy()
 	}
 
-	// If the cluster was set up from a card with existing keys, that card's node has an inventory
-	// of it. The owner of a key that allows ECDH may have data that only ECDH can decrypt.
+	// If the cluster was set up from a card with existing keys, that card's node has saved a list of
+	// them, the inventory. If the card allowed ECDH with this key, its owner may have data that only
+	// ECDH can decrypt. This case applies only to an object that becomes a new key without a given
+	// version number, which is when KeepNumber is not set.
 	inventory, err := k.device.ReadInventory()
 	if err != nil {
 		return err
@@ -265,8 +282,9 @@ func (k *Keys) widenAdoptedUsage(view *fsm.View, spec *ImportSpec, public []byte
 // its copy was adopted on another node. If so, it waits for the audit record and returns the version.
 // It returns nil and no error if the object has yet to be imported under spec.Version.
 //
-// It returns an error if spec.Version differs from the object's original number although that number
-// is free, or if spec.Version denotes a different key or a destroyed version.
+// A lost version must return under its original number if that is free. The operator may choose another
+// number only if the original one is taken. It is also an error if spec.Version already denotes a
+// different key or a destroyed version.
 func (k *Keys) findAdoptedLostVersion(
 	ctx context.Context, view *fsm.View, object hsm.Object, lost device.LostVersion, spec ImportSpec,
 ) (*fsm.Version, error) {
@@ -279,13 +297,14 @@ func (k *Keys) findAdoptedLostVersion(
 		return nil, local.BadRequest("it was %s@%d, and keeps that number", spec.Name, lost.N)
 	}
 	if occupant == nil {
-		return nil, nil
+		return nil, nil // the original number is free, and spec.Version is that number
 	}
 	version, ok := view.Version(key.ID, spec.Version)
 	if !ok {
-		return nil, nil
+		return nil, nil // the original number is taken, and the operator has chosen a free one
 	}
 
+	// The requested number is in use. That is acceptable only if it denotes this very key.
 	isSameKey := bytes.Equal(lost.Public, version.Material.Public)
 	if isSameKey && object.Type.Symmetric() {
 		// Both public keys are empty. A symmetric key is identified by its MAC of a known message.

@@ -24,16 +24,20 @@ import (
 // waits for them, or receives an "unapproved" error and repeats its request later. A repeated
 // request is matched to its ceremony by content, so the caller does not have to name the ceremony.
 //
-// A malicious Raft leader can forge the replicated state. Before a cryptographic operation, the
-// node therefore verifies the signatures against the rule that it has pinned, that is, verified and
-// stored on its own disk.
+// A malicious Raft leader can forge the replicated state. Before a cryptographic operation, the node
+// therefore verifies the signatures against the rule that it has pinned, that is, verified and stored
+// on its own disk.
+//
+// A restore from an older backup can drop a rule from the state. Such a rule is called missing. The
+// nodes that have pinned it propose it again, and requests for the key wait for that or fail (see
+// rule_after_restore.go).
 
 // ApprovalOptions control how approvals are requested for a call that requires them.
 type ApprovalOptions struct {
 	Reason  string        // shown to the approvers
 	Expires time.Duration // how long the ceremony stays open; 0 means one hour
 	Wait    time.Duration // how long the call waits for the approvals; 0 means that it does not wait
-	Attach  api.Attach    // which kinds of message to be signed are shown to the approvers
+	Attach  api.Attach    // whether approvers see the message to be signed; see attachment.go
 }
 
 // approvalOptionsKey is the context key for a [timedApprovalOptions].
@@ -83,8 +87,11 @@ var ruleActionByVerb = map[fsm.Verbs]fsm.KeyAction{
 }
 
 // ruleRequiringApproval returns the key's rule if it requires approvals and verb is not Encrypt, and
-// otherwise nil. It does not exempt Verify, although a verification needs no approvals. It returns
-// an error if the rule cannot be pinned, or if view contradicts the rules that this node has pinned.
+// otherwise nil. It returns an error if the rule cannot be pinned, or if view contradicts the rules
+// that this node has pinned.
+//
+// Verify needs no approvals either, but is not exempted here: [Keys.authoriseInView] completes a
+// verification with the public key before it looks up the rule.
 func (k *Keys) ruleRequiringApproval(view *fsm.View, key *fsm.Key, version *fsm.Version,
 	verb fsm.Verbs) (*fsm.RuleRecord, error) {
 	rule, err := k.rules.RuleFor(view, key, version)
@@ -104,6 +111,7 @@ func (op *Operation) approvalInput() *fsm.UseInput {
 			input.Hash = op.Hash.String()
 		}
 	}
+	// The input is already a digest only if it is to be signed, and op names the hash that produced it.
 	if op.Verb != fsm.Sign || op.Hash == 0 {
 		sum := sha256.Sum256(op.Input)
 		input.Digest = sum[:]
@@ -128,9 +136,13 @@ func (k *Keys) newKeyUse(caller local.Caller, key *fsm.Key, version *fsm.Version
 	}
 }
 
-// acquireApproval obtains the approval for op, whose key has a rule, and records op's input against
-// that approval. It returns nil if op may be performed now: either this node has verified the
-// approvers' signatures, or the rule no longer applies.
+// acquireApproval obtains the approval for op, whose key has a rule. It returns nil if op may be
+// performed now: either this node has verified the approvers' signatures, or the rule no longer
+// applies.
+//
+// An approval permits either one specific input, or a number of inputs of the caller's choice.
+// acquireApproval uses up one of these by recording a hash of op's input in the ceremony. A retry with
+// the same input is not counted again.
 //
 // Because it may wait for a long time, it authorises op again and overwrites *auth with the result.
 func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, auth *authorisedOp, op *Operation) error {
@@ -161,6 +173,8 @@ func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, auth *a
 		return k.acquireApproval(ctx, caller, auth, op)
 	}
 
+	// So far, only the replicated state claims that the ceremony is approved. Verify the signatures,
+	// and check that the signed request covers this operation and the key material that will be used.
 	approved, err := k.rules.VerifyApproval(view, auth.rule, ceremony)
 	if err != nil {
 		return err
@@ -218,7 +232,7 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 	start := time.Now()
 	incarnation := k.node.View().Incarnation()
 	var (
-		hadCeremony   bool           // this call has opened a ceremony, or has waited for one
+		hadCeremony   bool           // this call has opened or awaited a ceremony, so it must not open another
 		viewConfirmed bool           // this node has caught up with the latest state since the last wait
 		attachedTo    fsm.CeremonyID // the last ceremony to which the message to be signed was attached
 	)
@@ -228,6 +242,8 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 	}
 
 	for {
+		// Get the channel that signals the next change before reading the state, so that none is
+		// missed.
 		changed := membership.State.Changed()
 		view := k.node.View()
 		if view.Incarnation() != incarnation {
@@ -244,12 +260,15 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 
 		now := k.currentLogTime(view)
 		ceremony, request := findKeyUseCeremony(view, requested, options.Reason, now)
-		// ceremony.Approved is the log index at which the ceremony was approved, or 0 if it has not been.
+		// If the ceremony is not approved yet, let its approvers see the message to be signed, if ctx
+		// carries one. ceremony.Approved is the log index of the approval, or 0 if there has been none.
 		if ceremony != nil && ceremony.Approved == 0 && ceremony.ID != attachedTo {
 			k.storeAndOfferAttachment(ctx, ceremony.ID, options.Attach)
 			attachedTo = ceremony.ID
 		}
 
+		// Decide what to do. A case that sets refusalErr does not return it yet, because view may be
+		// stale. If no case matches, the ceremony is pending and the caller can still wait.
 		waitLeft := options.Wait - time.Since(start)
 		var refusalErr error
 		switch {
@@ -286,8 +305,9 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 			_, err := k.node.BatchedLatestView(ctx)
 			viewConfirmed = err == nil
 			if errors.Is(err, replog.ErrHostRestored) && waitLeft > 0 {
-				// The host program was restored from a backup. The restored state appears just before
-				// the new incarnation does, so wait for the next change instead of failing.
+				// The program that embeds this node was restored from a backup, which leads to a new
+				// incarnation. The restored state can appear just before that incarnation does. Wait
+				// for the next change instead of failing, so that the top of the loop can start over.
 				err = k.awaitStateChange(ctx, changed, waitLeft)
 			}
 			if err != nil {
@@ -408,8 +428,9 @@ func rankKeyUseCeremony(c *fsm.Ceremony, request *fsm.CeremonyRequest, requested
 	return rankNoMatch
 }
 
-// findRepeatedCeremony looks for an open ceremony that a request to approve several operations
-// merely repeats, and returns its ID.
+// findRepeatedCeremony serves a request to approve a number of operations in advance. If an open
+// ceremony already asks for the same operations, the request may be a retry, and findRepeatedCeremony
+// returns that ceremony's ID.
 //
 // The state machine rejects a second open ceremony for the same operations. If the existing one has
 // another reason or a shorter lifetime, or is partly used, it would not give the caller what was
@@ -540,8 +561,10 @@ func (k *Keys) awaitRuleApproval(ctx context.Context, command fsm.Command) error
 	}
 	_, _, err := k.requestAndAwaitApproval(ctx, requested)
 	if err == nil && requested.Action == fsm.ActionDelete && requested.Ranges == "" {
-		// During the wait, the host program may have come to need the version for its own log. It
-		// needs the newest version, which a deletion of ranges cannot include.
+		// During the wait, the program that embeds this node may have come to need the version for its
+		// own Raft log (see [HostLogKeys]), so check that again. The program needs only the newest
+		// version. A deletion by ranges of version numbers cannot include that one, so it is not
+		// checked.
 		err = k.checkNotActiveLogKey(ctx, requested.Name, requested.N)
 	}
 	return err

@@ -78,16 +78,18 @@ func (s *attachmentStore) remove(id fsm.CeremonyID) {
 	delete(s.byCeremony, id)
 }
 
-// WithAttachment returns a context under which a signing request attaches message for its
-// approvers. It overrides [ApprovalOptions.Attach], so that any kind of message is attached.
+// WithAttachment returns a context under which a signing request attaches message for its approvers. By
+// default, a message is attached only if it is of a known kind, such as an X.509 certificate or an SSH
+// login. WithAttachment overrides [ApprovalOptions.Attach], so that any message is attached.
 func WithAttachment(ctx context.Context, message []byte) context.Context {
 	options, _ := ctx.Value(approvalOptionsKey{}).(timedApprovalOptions)
 	options.Attach = api.AttachAll
+	// The context carries two values: the changed options, and the message (see [tobesigned.From]).
 	return tobesigned.With(context.WithValue(ctx, approvalOptionsKey{}, options), message)
 }
 
-// openSigningInput returns the input that a ceremony is to approve for signing, and the time until
-// the ceremony has expired. The input is nil unless the ceremony is open and is about signing one
+// openSigningInput returns the input that an open ceremony is to approve for signing, and how long the
+// ceremony remains valid. The input is nil unless the ceremony is open and is about signing one
 // specific input. Only such a ceremony can have an attachment.
 func (k *Keys) openSigningInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
 	ceremony, ok := view.Ceremony(id)

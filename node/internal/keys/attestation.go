@@ -35,15 +35,18 @@ func (k *Keys) AddAttestation(
 	if err := body.Validate(); err != nil {
 		return err
 	}
+	// proposeChange would pass a name and a version number to the callback, but body is already
+	// complete.
 	return k.proposeChange(ctx, caller, requestID, key.Name, func(string, uint64) fsm.Body { return body })
 }
 
 // ExplainNoAttestation explains why version has no attestation. It returns a machine-readable code
 // for the field Absent of api.Attestation, and a reason to show to the user.
 func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason string) {
-	// The serial number is that of the device that generated or imported the version. If the version was
-	// lost and then adopted (version.Adopted), the generating device is no longer known, so the kind
-	// does not explain a missing attestation.
+	// serial identifies the device that generated or imported the version. An adopted version is one
+	// that a restore or recovery dropped from the state, and that was then imported again from a
+	// device's copy. That device need not be the one that generated it, so its kind does not explain a
+	// missing attestation.
 	serial := version.Material.Serial
 	kind := deviceKindBySerial(view, serial)
 

@@ -8,8 +8,9 @@ import (
 )
 
 // A client can have limits on how many key operations it performs in a period, and on the hours of the
-// day in which it performs them. Package limit enforces them. The two methods in this file have the
-// same signature, because either can be passed to [Keys.authoriseOrUsePublicKey].
+// day in which it performs them. Package limit enforces them. [Keys.authoriseOrUsePublicKey] calls one
+// of the two methods in this file as the last step of authorising an operation. It receives the method
+// as an argument, which is why both have the same signature.
 
 // checkAndChargeLimits returns an error if op would violate one of the caller's limits, and otherwise
 // counts op against them. A request that consists of several operations is checked and counted as a
@@ -22,7 +23,7 @@ func (k *Keys) checkAndChargeLimits(ctx context.Context, caller local.Caller, au
 	if !limit.Applies(auth.view, caller) {
 		return nil
 	}
-	if auth.rule != nil {
+	if auth.rule != nil { // op requires approvals
 		return k.checkAllowedHours(ctx, caller, auth, op)
 	}
 	return k.Limits.Admit(ctx, auth.view, caller, limit.Use{

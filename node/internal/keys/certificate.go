@@ -67,6 +67,8 @@ func (k *Keys) SetCertificate(
 		body.Chain = der
 		body.Subject = text.Clip(api.OneLine(chain[0].Subject.String()), fsm.MaxShortTextLen)
 	}
+	// proposeChange would pass a name and a version number to the callback, but body is already
+	// complete.
 	return k.proposeChange(ctx, caller, requestID, name, func(string, uint64) fsm.Body { return body })
 }
 

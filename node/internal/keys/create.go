@@ -36,8 +36,8 @@ type versionPlan struct {
 	key fsm.Key
 
 	// number is the expected version number, which goes into the object's label in the device. The
-	// committed number differs if a concurrent rotation is committed first. It is 0 for the retry of a
-	// rotation that is known to be committed.
+	// committed number differs if a concurrent rotation is committed first. The field is 0 for the
+	// retry of a rotation that is known to be committed, because such a retry creates no object.
 	number uint64
 
 	// mayResume is set if an earlier attempt at this request may have left a generated object in the
@@ -80,7 +80,10 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	if err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	// The hash is zero because the new key has no public key yet.
+	// A restore or recovery may have dropped a key of this name from the state, while devices still
+	// hold its versions. The name of these lost versions must not go to a different key (see
+	// lost_versions.go). The last argument is the hash of the new version's public key, which does not
+	// exist yet.
 	if err := k.checkLostVersionConflict(ctx, k.node.View(), plan, dkek.Hash{}); err != nil {
 		return operr.Wrap(err, "create key")
 	}
@@ -133,8 +136,8 @@ func (k *Keys) rotate(
 		return 0, operr.Wrap(local.BadRequest("rotate wants a key's name, without a version"), "rotate key")
 	}
 
-	// The retry of a committed rotation needs no new number, and is not refused if the key has since
-	// been deleted.
+	// TakesVersions is false if deletions prevent the key from getting a new version. The retry of a
+	// committed rotation adds no version, so it is not refused for that reason and needs no new number.
 	_, isRetry := view.VersionByRequest(requestID)
 	if !isRetry && !view.TakesVersions(key) {
 		return 0, operr.Wrap(newestDeletedError(view, key, newest), "rotate key")
@@ -144,6 +147,9 @@ func (k *Keys) rotate(
 	}
 	var number uint64
 	if !isRetry {
+		// This is normally the key's next number. It is higher if devices still hold later versions
+		// that a restore or recovery has dropped from the state, because their numbers must not be
+		// reused.
 		number, err = k.reserveLostNumbers(ctx, view, caller, key)
 		if err != nil {
 			return 0, operr.Wrap(err, "rotate key")
@@ -216,9 +222,10 @@ func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (
 	//
 	//   - This node has attempted the request before, and only the latest state shows the outcome.
 	//     (An attempt on another node is detected later, when the version is proposed.)
-	//   - The node has just started, or its host program was restored from a backup. The local state
-	//     may then belong to an old incarnation, and a key made for that one would be refused. The
-	//     state may also be missing keys that are in the device, which could then not be evicted.
+	//   - The node has just started, or its host program was restored from a backup. The local state may
+	//     then belong to an old incarnation. A new key records the incarnation in which it was made, so the
+	//     state machine would refuse it. The local state may also be missing keys that are in the device,
+	//     and the node could not evict those to free a slot.
 	wasAttempted := hasCallerID && k.device.Creations().WasAttempted(plan.requestID)
 	if wasAttempted || !k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil {
 		return plan, check(k.node.LatestView)
@@ -291,6 +298,7 @@ func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCr
 	if !ok {
 		return local.ErrStateNotLoaded
 	}
+	// A legacy key type is refused unless both the request and the cluster's policy allow it.
 	legacyAllowed := body.Legacy && slices.Contains(cluster.Policy.Legacy, body.Type)
 	if body.Type.Legacy() && !legacyAllowed {
 		return &fsm.Error{
@@ -315,6 +323,8 @@ func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCr
 // createVersion carries out plan, in the steps listed at the top of this file, and returns the
 // committed version. If this node's state shows the request as committed, it performs only the last step.
 func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Version, error) {
+	// WrapNotAppended, here and below, marks an error as certain: this attempt has added nothing to the
+	// Raft log.
 	if err := k.node.DiskErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
 	}
@@ -327,7 +337,9 @@ func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Versi
 		return nil, err
 	}
 
-	// Begin waits if another attempt at this request is still running on this node.
+	// Creations tracks the requests for which this node is creating a key. Begin waits if another
+	// attempt at this request is still running on this node. That attempt may yet succeed, so the
+	// outcome is unknown if the wait fails.
 	beginCtx, cancelBegin := local.WithProposeTimeout(ctx)
 	err := k.device.Creations().Begin(beginCtx, plan.requestID)
 	cancelBegin()
@@ -339,6 +351,7 @@ func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Versi
 		return version, k.finishCreation(ctx, plan, version)
 	}
 
+	// Create no key while a required audit sink (a destination of audit records) is failing.
 	if err := k.node.AuditErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
 	}
@@ -378,14 +391,17 @@ func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Versi
 // have its record, and enough devices must hold it. It also tries to commit the version's attestation.
 // A retry of a committed request passes through it too, and so waits for the same conditions.
 func (k *Keys) finishCreation(ctx context.Context, plan *versionPlan, version *fsm.Version) error {
-	// The caller may have reused the request ID, for example that of a creation for an import.
+	// The caller may have reused the ID of another request, for example by sending an import with the
+	// ID of an earlier Create. If plan.source is nil, matchesVersion requires a generated version.
 	if !plan.source.matchesVersion(version) {
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", plan.requestID)}
 	}
 	if err := k.node.AwaitAudit(ctx); err != nil {
 		return &OutcomeUnknownError{Request: plan.requestID, Cause: err}
 	}
-	// The attestation comes last, so that a failing commit does not use up the time for the copies.
+	// The attestation is a card's signed statement that it generated the key, which this node has saved
+	// if there is one. Commit it last, so that a failing commit does not use up the time for the
+	// copies.
 	defer k.device.Attestations().Commit(ctx, version)
 	return k.awaitCopies(ctx, plan, version)
 }
@@ -415,7 +431,9 @@ func (k *Keys) checkProvenDKEK(ctx context.Context) error {
 //     committed version). The retry of a generation can continue with it. Otherwise the device's
 //     background reconciler finds out whether it became a key.
 func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *uncommittedKey) (*fsm.Version, error) {
-	// Stop the reconciler from loading a second copy of the key as soon as it is committed.
+	// The reconciler loads committed versions that the device does not hold. Until the created object
+	// is registered below, it would load a second copy of this one, so tell it that the commit is under
+	// way.
 	k.device.Creations().SetCommitting(plan.requestID, true)
 	defer k.device.Creations().SetCommitting(plan.requestID, false)
 
@@ -440,7 +458,7 @@ func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *un
 	if err == nil {
 		err = fmt.Errorf("committed, but not in this node's state: %w", replog.ErrOutcomeUnknown)
 	}
-	if !local.IsKnownNotAppended(err) { // the outcome is unknown
+	if !local.IsKnownNotAppended(err) { // neither refused nor certainly absent from the log
 		k.device.Slots().ReleaseOrphan(created.slot, created.tag, created.object)
 		k.device.Creations().SetCommitting(plan.requestID, false) // before the reconciler wakes up
 		k.device.Reconciler().WakeUp()
@@ -487,6 +505,7 @@ func (k *Keys) retainOrDiscardObject(
 	if key, ok := k.node.View().KeyByID(version.Key); ok && created.isMislabelled(plan, key, version) {
 		// Another rotation took the number in the label. If a restore loses this version, the label is
 		// the only record of its number, so reload the key from its blob to get the correct label.
+		// AcquireKey loads the key, and ReleaseKey leaves it in the device.
 		slots.DeleteAndRelease(ctx, created.slot)
 		if loaded, err := slots.AcquireKey(ctx, key, version, true /* evict */); err == nil {
 			slots.ReleaseKey(loaded)
@@ -495,6 +514,8 @@ func (k *Keys) retainOrDiscardObject(
 		return
 	}
 
+	// RegisterKey returns the key as being in use, but no operation follows. RecordHeld queues a report
+	// to the cluster that this device holds the version.
 	loaded, err := slots.RegisterKey(created.slot, version, created.tag)
 	if err == nil {
 		slots.ReleaseKey(loaded)

@@ -11,8 +11,8 @@
 //
 // Start with [Keys], of which a node has one once it is unsealed (has its seal secret):
 //
-//   - [Keys.Create], [Keys.Rotate], [Keys.ImportKey] and [Keys.Adopt] add versions. Adopt takes its
-//     key from a quarantined object in the device. The steps that they share are described in create.go.
+//   - [Keys.Create], [Keys.Rotate], [Keys.ImportKey] and [Keys.Adopt] add versions, in the steps that
+//     create.go describes. Adopt takes its key from a quarantined object in the device.
 //   - [Keys.Perform] signs, decrypts or performs another operation. It can forward the operation to
 //     another node if this node's device is unable to perform it or would be slower.
 //   - [Keys.Get] and [Keys.List] look keys up. [Keys.SetDisabled] and [Keys.ScheduleDeletion] take them
@@ -23,9 +23,9 @@
 //
 // The package maintains these invariants:
 //
-//   - A new version is acknowledged only after its blob has been proven to contain the key, the blob
-//     has been committed, and the required number of devices hold the version (unless it has been
-//     destroyed in the meantime).
+//   - A new version is acknowledged only after a device has shown that the blob yields the right key,
+//     the blob has been committed, and the required number of devices hold the version (unless it has
+//     been destroyed in the meantime).
 //   - All attempts with the same request ID yield at most one version, so a caller can safely retry
 //     after an [OutcomeUnknownError].
 //   - An import is refused if its key is recognised as an existing version, even a destroyed one.

@@ -27,6 +27,7 @@ func (k *Keys) chooseBlobKind(view *fsm.View, plan *versionPlan) error {
 	var eligible []dkek.NodeID
 	plan.blobKind, eligible = device.BestBlobKind(view, plan.key.Type, k.device.Capabilities().BlobKinds)
 	copies := device.RequiredCopies(view, &plan.key)
+	// If one copy is enough, this node's device provides it.
 	if copies <= 1 || len(eligible) >= copies {
 		return checkEnoughReprovisioned(view, plan, eligible, copies)
 	}
@@ -67,7 +68,7 @@ func fewerCopiesCommand(view *fsm.View, plan *versionPlan, copies int) string {
 // unchanged if there are none, if the version is imported, or if this node's device is not the cause.
 func (k *Keys) suggestOtherDevices(plan *versionPlan, err error) error {
 	if plan.source != nil {
-		return err
+		return err // the version is imported
 	}
 	deviceIsCause := k.device.CheckUsable() != nil || device.IsDeviceError(err) || k.device.HasFormerDKEK(k.node.View())
 	if !deviceIsCause {
@@ -100,11 +101,15 @@ func (k *Keys) suggestOtherDevices(plan *versionPlan, err error) error {
 // eligible devices have been provisioned with the new DKEK. A device that still has the former DKEK
 // cannot load a version that is wrapped under the new one. An import under the former DKEK is exempt.
 //
-// Normally the required number of copies is enough. However, a generated key that is restricted to
-// specific clients or has an approval rule needs all eligible devices. Other nodes refuse its
-// clients' forwarded operations, or those that need approval, so a node with the former DKEK could not
-// serve them.
+// Normally it is enough if as many devices have the new DKEK as copies are required. A node whose
+// device cannot load the version forwards its operations to another node.
+//
+// That does not work for a key that is restricted to specific clients or has an approval rule, because
+// other nodes refuse such forwarded operations. A new version of such a key is therefore generated only
+// once all eligible devices have the new DKEK.
 func checkEnoughReprovisioned(view *fsm.View, plan *versionPlan, eligible []dkek.NodeID, copies int) error {
+	// The state has a sharing of the former DKEK only during a rekey. plan.source is nil for a
+	// generated key, for which isUnderFormerDKEK returns false.
 	if _, rekeying := view.FormerSharing(); !rekeying || plan.source.isUnderFormerDKEK() {
 		return nil
 	}

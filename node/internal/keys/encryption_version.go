@@ -10,15 +10,21 @@ import (
 // chooseEncryptionVersion returns the number of the key version under which to encrypt new data.
 // Normally that is the requested version, or the newest if requested is 0.
 //
-// The exception concerns a node that runs on the Raft log of a host program. If the host is restored
-// from a backup, the node has two states. Operations continue to use view, the state from before the
-// restore. The log holds the older state of the backup, which takes over once the operators confirm
-// the restore. A version that the older state does not retain is then lost, and with it everything
-// that was encrypted under that version.
+// The exception concerns an embedded node that replicates its state through the Raft log of its host
+// program. If the host is restored from a backup, that log goes back in time, and the node has two
+// states:
 //
-// To prevent this loss, the function falls back to the newest enabled version that is retained. If the
-// caller requested a specific version, or there is no such fallback, it returns an error, provided
-// that the node has detected the restore.
+//   - view is the state from before the restore, which the node has saved. Operations continue to use
+//     it.
+//   - logView is the older state of the backup. It takes over once the operators confirm the restore.
+//
+// A version is called retained if logView has it, and has neither deleted it nor scheduled its
+// deletion. Any other version will be lost, and with it everything that was encrypted under it.
+//
+// If the version is not retained and requested is 0, the function therefore falls back to the newest
+// enabled version that is. If the caller requested a specific version, or there is no fallback, it
+// returns an error. It does so only once the node has detected the restore, because logView also lags
+// behind view while the log is replayed after an ordinary restart.
 func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested uint64) (uint64, error) {
 	membership, err := k.node.Membership()
 	if err != nil {
@@ -26,6 +32,7 @@ func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested u
 	}
 	number := cmp.Or(requested, key.Newest)
 	logView := membership.State.Machine.State() // the state that results from the log alone
+	// LagsBehind reports whether logView is older than view. Normally it is not.
 	if !membership.State.LagsBehind(view) || isVersionRetained(logView, key.ID, number) {
 		return number, nil
 	}

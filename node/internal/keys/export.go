@@ -152,6 +152,8 @@ func (k *Keys) verifyExportApproval(
 		return nil, nil, err
 	}
 	key, _ := view.Key(export.Name) // Exported has checked that the key exists
+	// The operators' signatures were verified above. If the key has an approval rule, the ceremony must
+	// satisfy that too. verified.Row is the ceremony's record in the replicated state.
 	rule, err := k.rules.RuleFor(view, key, version)
 	if err == nil {
 		_, err = k.rules.VerifyApproval(view, rule, verified.Row) // also rejects an expired ceremony
@@ -168,7 +170,7 @@ func precheckExportCeremony(view *fsm.View, id fsm.CeremonyID) error {
 		return local.CeremonyNotFound(id)
 	case row.Kind != fsm.CeremonyKeyExport:
 		return local.BadRequest("ceremony %v is a %s and exports no key", id, row.Kind)
-	case row.Approved == 0 && row.Outcome == fsm.OutcomeOpen: // Approved is the log index of the approval
+	case row.Approved == 0 && row.Outcome == fsm.OutcomeOpen: // Approved is a log index; 0 means not yet
 		return &fsm.Error{
 			Code: fsm.WrongState,
 			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed",
@@ -180,10 +182,10 @@ func precheckExportCeremony(view *fsm.View, id fsm.CeremonyID) error {
 
 // buildExportFile returns the export file for version.
 //
-// OpenSC finds the public key of a key pair in a certificate or certificate request in the file. If
-// the version has no usable certificate, the key must sign a request. The private key is not available
-// outside a device, so a key pair is loaded into this node's device, even if it turns out that no
-// request is needed.
+// OpenSC, which provides sc-hsm-tool, reads the public key of a key pair from a certificate or a
+// certificate request in the file. If the version has no usable certificate, the key must therefore
+// sign a request, which is only possible in a device. [keyfile.Write] decides whether a request is
+// needed, so a key pair is loaded into this node's device in either case.
 func (k *Keys) buildExportFile(
 	ctx context.Context, view *fsm.View, export *fsm.KeyExport, version *fsm.Version,
 ) ([]byte, error) {

@@ -18,10 +18,16 @@ import (
 // A node forwards a key operation to another member if its own device cannot perform it, or would
 // take longer. [Keys.routeToFastest] chooses the member. This file has both sides of the call.
 //
-// The receiving node trusts the forwarding member only to identify the original caller. It checks
-// that caller's permissions itself, and never forwards the operation again. For two kinds of key, a
-// member's word is not enough: it refuses an operation that needs approvals under the key's rule, and
-// it uses the secret of a key that is restricted to specific clients only for the member itself.
+// The receiving node trusts the forwarding member only to identify the original caller. It checks that
+// caller's permissions itself, and never forwards the operation again. For two kinds of key, a member's
+// word is not enough:
+//
+//   - If the operation needs approvals under the key's rule, it is refused.
+//   - If the key is restricted to specific clients, it is used in the device only for the forwarding
+//     member itself, and never on behalf of another caller.
+//
+// Some requests carry a cost. This is an estimate of how long a device would take to complete the
+// operation, in which a busy device is penalised (see forward_balanced.go).
 
 const (
 	// MethodForward is the peer RPC that performs a key operation in the receiving node's device.
@@ -91,8 +97,8 @@ func isDeviceLimitation(err error) bool {
 	return errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, device.ErrRekey)
 }
 
-// forwardTimeoutFor returns the timeout of a forwarded operation that may cost up to maxCost. It is
-// longer than usual if the devices have so much work that the usual timeout would be too short.
+// forwardTimeoutFor returns the timeout of a forwarded operation whose cost may be up to maxCost. A
+// high maxCost means that the devices have long queues, so the timeout grows with it.
 func (k *Keys) forwardTimeoutFor(maxCost time.Duration) time.Duration {
 	return max(k.node.ScaleTimeout(forwardTimeout), 2*maxCost)
 }
@@ -107,12 +113,16 @@ func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req Fo
 	start := time.Now()
 	peer := target.member.ID
 
+	// Use MethodBalancedForward, unless the peer has recently turned out not to support it.
 	if !k.legacyPeers.contains(peer) {
 		var balanced BalancedResponse
 		err = k.node.CallMember(ctx, peer, MethodBalancedForward,
 			BalancedRequest{Request: req, MaxCostMicros: maxCost.Microseconds()}, &balanced)
 		if !local.IsUnknownMethod(err) {
 			if err == nil {
+				// Record the reported load for this class of operation (target.work). The last two
+				// arguments are the duration of the call and the part that the peer spent on it. The
+				// rest is network latency.
 				k.peerLoads.Answered(peer, target.work, balanced.deviceLoad(),
 					time.Since(start), durationFromMicros(balanced.ElapsedMicros))
 			}
@@ -158,20 +168,25 @@ func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, req ForwardR
 		resp = ForwardResponse{}
 	}
 
-	// An input error is sent in the response, from which the forwarding node reconstructs it.
+	// An input error is sent in the response, from which the forwarding node reconstructs it. The call
+	// itself then succeeds, so opErr retains the error for the operation log.
 	opErr := err
 	for name, inputErr := range inputErrors {
 		if errors.Is(err, inputErr) {
 			resp, err = ForwardResponse{InputError: name, DeviceSerial: k.device.Serial()}, nil
 		}
 	}
+	// The operation log is separate from the audit record above. After some failures, the forwarding
+	// node tries another node. Log only a response that ends the operation, so that it is not counted
+	// twice.
 	if isFinalResponse(resp, err) {
 		k.OperationLog.Record(ctx, caller, from, req.Key, req.Version, verb, opErr)
 	}
 
-	// An honest member forwards an unforwardable operation if its state does not yet show the key's
-	// rule or restriction, and the caller may well have the permission. Unlike ErrForbidden, ErrNotHere
-	// lets the caller try another node.
+	// errNotForwardable wraps ErrForbidden, which the caller would take as final. But the caller may
+	// well have the permission: an honest member forwards such an operation if its state does not yet
+	// show the key's rule or restriction. Return ErrNotHere instead, which lets the caller try another
+	// node.
 	if errors.Is(err, errNotForwardable) {
 		return resp, fmt.Errorf("%w: %v", local.ErrNotHere, err)
 	}
@@ -232,8 +247,10 @@ func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, call
 		}
 	}
 
-	// result.Age counts from the last time a quorum confirmed the state, which can be ten seconds ago
-	// on a healthy node. The progress of replication may give a tighter bound.
+	// result.Age is how far this node's state may be out of date. It counts from the last time a quorum
+	// confirmed the state, which can be ten seconds ago on a healthy node. ReplicationAge counts from
+	// the last time the local log was known to be up to date. Both are upper bounds, so report the
+	// smaller.
 	if age, ok := k.node.ReplicationAge(); ok {
 		result.Age = min(result.Age, age)
 	}
@@ -267,6 +284,7 @@ func (k *Keys) performForwardedRandom(ctx context.Context, caller local.Caller,
 		return resp, err
 	}
 
+	// For a request for random bytes, the length of Input specifies how many to generate.
 	op := Operation{Verb: fsm.Random, Input: make([]byte, count)}
 	var result OperationResult
 	err = k.queueAndOperateDetached(ctx, &authorisedOp{view: view}, &op, &result)

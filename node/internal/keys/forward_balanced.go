@@ -12,9 +12,12 @@ import (
 
 // To choose the fastest device for a key operation, a node needs to know the load of the other
 // members' devices. It learns that from their responses to forwarded operations, and by polling
-// members that it avoids as slow or busy. This knowledge can be out of date, so a forwarded
-// operation can carry the cost of the best alternative, and a member whose hardware device would cost
-// more declines it. A cost is an estimated duration, weighted as described at [balance.Load.Cost].
+// members that it avoids as slow or busy.
+//
+// Devices are compared by cost: an estimate of how long the device would take to complete the
+// operation, in which a busy device is penalised (see [balance.Load.Cost]). A node's knowledge of other
+// devices can be out of date, so a forwarded operation can carry the cost of the best alternative. A
+// member whose hardware device would cost more declines the operation.
 
 // BalancedRequest is the request of [MethodBalancedForward].
 type BalancedRequest struct {
@@ -39,7 +42,7 @@ type BalancedResponse struct {
 	// ElapsedMicros is how long the node spent on this request. The forwarding node subtracts it from
 	// the duration of the call to obtain the network latency.
 	ElapsedMicros int64 `cbor:"6,keyasint,omitempty"`
-	// OverdueMicros is by how much the operations in progress in the device are overdue, or 0.
+	// OverdueMicros is how much longer than expected the device's current operations are taking, or 0.
 	OverdueMicros int64 `cbor:"7,keyasint,omitempty"`
 }
 
@@ -106,7 +109,9 @@ const loadPollTimeout = time.Second
 
 // pollDeviceLoad queries the load of a peer that this node is avoiding because it was slow or busy,
 // to find out whether it has recovered. It runs in the background, and no operation waits for it.
-// The caller must have obtained true from [balance.Others.BeginAsking].
+//
+// [balance.Others.BeginAsking] decides whether a poll is due, and must have returned true.
+// pollDeviceLoad passes the result to EndAsking, which makes the next poll possible.
 func (k *Keys) pollDeviceLoad(peer dkek.NodeID, stateIndex uint64) {
 	ctx, cancel := context.WithTimeout(k.node.Context(), k.node.ScaleTimeout(loadPollTimeout))
 	defer cancel()

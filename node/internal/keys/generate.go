@@ -27,6 +27,9 @@ import (
 //   - RegisterKey, once the object has become a committed version.
 //
 // If the device's Generate or Unwrap method fails, it releases the slot itself.
+//
+// The same code serves generation and import. plan.source is the origin of an imported key, and is nil
+// for a generated one.
 
 // An uncommittedKey is an object in the device that is to become a key version.
 type uncommittedKey struct {
@@ -63,14 +66,16 @@ func (k *Keys) createProvenObject(ctx context.Context, plan *versionPlan) (*unco
 	}
 
 	err = k.wrapAndProve(ctx, plan, created, spare)
-	// A card attests a key only when it generates it, so persist the attestation before the commit.
+	// An attestation is a card's signed statement that it generated the key. The card issues it only
+	// once, at generation, so persist it before the commit.
 	if attestation := created.object.Attestation; err == nil && attestation != nil {
 		if err = d.Attestations().Save(created.material.Public, *attestation); err != nil {
-			err = replog.WrapNotAppended(err)
+			err = replog.WrapNotAppended(err) // tells the caller that nothing was proposed
 		}
 	}
 	if err != nil {
 		if resumed != nil {
+			// The earlier attempt's proposal may still be committed, so its object must stay.
 			d.Slots().ReleaseOrphan(slot, created.tag, created.object)
 		} else {
 			d.Slots().DeleteAndRelease(ctx, slot)
@@ -96,7 +101,7 @@ func (k *Keys) generateOrUnwrap(ctx context.Context, plan *versionPlan, slot, sp
 		return &uncommittedKey{slot: slot, tag: tag, object: object}, nil
 	}
 
-	attributes.Expected = plan.source.file.Public
+	attributes.Expected = plan.source.file.Public // the public key that the blob should have, if known
 	object, err := d.Unwrap(ctx, slot, plan.source.file.Blob, attributes)
 	if err != nil {
 		d.Slots().ReleaseEmpty(spare)
@@ -104,6 +109,8 @@ func (k *Keys) generateOrUnwrap(ctx context.Context, plan *versionPlan, slot, sp
 	}
 	err = plan.source.checkMatchesObject(object, plan.key.Type)
 	if err == nil {
+		// Refuse a symmetric key that the cluster has or had. It can be recognised only in a device, by
+		// the MACs that it computes.
 		err = k.computeAndCheckImportMAC(ctx, plan, slot)
 	}
 	if err != nil {
@@ -143,7 +150,8 @@ func (k *Keys) prepareDevice(ctx context.Context, plan *versionPlan) error {
 		}
 	}
 
-	// The state machine accepts key material only from the device that the node has reported.
+	// Each node reports its device's serial number to the replicated state. The state machine accepts
+	// key material only from that device.
 	if !d.IsReported() {
 		if err := d.ReportIfChanged(ctx); err != nil {
 			return fmt.Errorf("report the device: %w", err)
@@ -166,6 +174,8 @@ func (k *Keys) acquireSlotPair(
 	ctx context.Context, plan *versionPlan,
 ) (slot, spare hsm.Slot, resumed *device.SlotContent, err error) {
 	slots := k.device.Slots()
+	// The fast path needs two free slots. It also fails if an earlier attempt has left an object
+	// behind.
 	if slot, spare, ok := slots.TryAllocatePair(plan.requestID); ok {
 		return slot, spare, nil, nil
 	}
@@ -230,6 +240,8 @@ func (k *Keys) wrapAndProve(ctx context.Context, plan *versionPlan, created *unc
 	if err != nil {
 		return err
 	}
+	// The version is not committed yet, so describe it for ProveKey, which tests the copy with an
+	// operation such as a signature.
 	version := &fsm.Version{N: plan.number, Request: plan.requestID, Material: created.material}
 	return d.ProveKey(ctx, spare, &plan.key, version, public)
 }

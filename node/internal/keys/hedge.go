@@ -61,7 +61,9 @@ func runHedged[T any](ctx context.Context, next func() (hedgedCall[T], bool)) it
 					if !yield(c.result) {
 						return
 					}
-					// The result of an older call does not end the wait for this round's call.
+					// If this round's call is still running, continue to wait for it or for its
+					// hedgeDelay, even though an older call has completed. Otherwise start the next
+					// round.
 					roundCallRunning := hedgeDue != nil && c.round != round
 					waiting = roundCallRunning && inFlight > 0
 				case <-hedgeDue:

@@ -20,10 +20,16 @@ const hostLogVerbs = fsm.Encrypt | fsm.Decrypt | fsm.Derive | fsm.MAC
 // encrypt that log with one of the cluster's keys. Disabling or deleting such a key, or giving it an
 // approval rule, would lock the host out: undoing the change, or approving an operation, needs the log.
 //
-// The node therefore protects the keys that the host has configured: it refuses to give them a rule
-// or a key policy that excludes a member, and to disable or delete their newest version. If the host has
-// configured none, the node observes which keys it may be using for its log, and protects those only from
-// such a rule or policy. If the host is locked out all the same, a signed exemption lets it use the key; see
+// The node therefore refuses some changes to these log keys. Which ones depends on how it knows the
+// key:
+//
+//   - The host can name its log keys in its configuration. Such a key cannot get an approval rule, and
+//     its newest version cannot be disabled or deleted. Nor can its list of allowed clients be changed
+//     to exclude a member, whose host shares the log and needs the key too.
+//   - If the host has configured none, the node observes which keys the host may be using for its log.
+//     That is only a guess, so it refuses just the rule and the exclusion of a member.
+//
+// If the host is locked out all the same, a signed exemption lets it use the key; see
 // [HostLogKeys.AddExemption].
 type HostLogKeys struct {
 	// configured has the key names from node.Config.LogKeys.
@@ -50,6 +56,8 @@ func (k *Keys) recordHostLogKey(caller local.Caller, op *Operation) {
 	if !isHostLogOperation(caller, op.Verb) || len(k.HostLogKeys.configured) > 0 {
 		return
 	}
+	// The host may also use keys for other purposes. There are two signs that its log needs one: the
+	// host has prepared for that by calling KeepState, or it is using a key before its log has started.
 	logMayNeedKeys := k.HostLogKeys.KeepStateCalled.Load() || k.isHostBeforeLogStart(caller)
 	if !logMayNeedKeys {
 		return
@@ -121,9 +129,11 @@ func (k *Keys) checkNotActiveLogKey(ctx context.Context, name string, number uin
 	}
 }
 
-// AddExemption lets the host use the key statement.LogKey for its log without approvals, and even if
-// the key is disabled or pending deletion. The caller must have verified the statement's signatures.
-// The exemption is held only in memory.
+// AddExemption lets the host use a key for its log without approvals, and even if the key is disabled
+// or pending deletion. The exemption is held only in memory.
+//
+// statement has the type of a recovery plan, but recovers nothing: its LogKey field names the key to
+// exempt. The caller must have verified the statement's signatures.
 func (l *HostLogKeys) AddExemption(statement *fsm.RecoverStatement) {
 	l.exemptions.Store(statement.LogKey, statement)
 }
