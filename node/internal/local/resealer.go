@@ -119,9 +119,11 @@ func ResealData(sealed, additionalData []byte, oldBox, newBox *secret.Box) ([]by
 	return newBox.Seal(plaintext, additionalData), nil
 }
 
-// ResealIdentity reseals the node keys in [IdentityFile]. It must be called after all other files
-// have been resealed, so that an identity under the new secret implies that no file still needs the
-// old one.
+// ResealIdentity reseals [IdentityFile], which holds the node key. While that key is being replaced,
+// the file can also hold the next or the previous one.
+//
+// ResealIdentity must be called after all other files have been resealed. An identity file under the
+// new secret then proves that no file still needs the old secret.
 func (r *Resealer) ResealIdentity() error {
 	return r.ResealFile(IdentityFile, NodeKeyPurpose, func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
 		var record identityRecord

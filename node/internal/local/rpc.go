@@ -63,8 +63,9 @@ var wireErrorCodes = []struct {
 	{"not-here", ErrNotHere},
 	{"forbidden", ErrForbidden},
 	{"put-back", replog.ErrHostRestored},
-	// ceremony.ErrLost is deliberately omitted. It makes a node abort a ceremony because the node
-	// itself has lost a secret, so a peer's response must not be able to produce it.
+	// ceremony.ErrLost is deliberately omitted. A node that sees that error concludes that it has lost
+	// its own secret for a ceremony, and aborts the ceremony. A peer's response must not be able to
+	// cause that.
 }
 
 // A PeerError is an error in an RPC response, either received from another node or about to be sent.
@@ -180,8 +181,10 @@ func Handle[Req, Resp any](n *Node, method string,
 	HandleAnyPeer(n, method, func(ctx context.Context, from dkek.Fingerprint, request Req) (response Resp, err error) {
 		member, ok := n.awaitMember(ctx, from)
 		if !ok {
-			// The transport also admits peers that are known only from a join response or from
-			// another member, so that Raft can deliver the log. That is not enough for this method.
+			// The transport accepts some peers that the local state does not list: those that this node
+			// knows only from the response to its join request, or from another member. A node that is
+			// catching up needs such peers to send it the Raft log, but must not serve this method to
+			// them.
 			return response, &transport.RemoteError{
 				Code:    transport.CodeNotMember,
 				Message: "this node does not know you yet",

@@ -30,8 +30,9 @@ func (n *Node) MarkSealed(err error) error {
 	return err
 }
 
-// MarkUnsealed records that the node is no longer sealed. Requests can reach the node's components
-// from that moment on, so they must have been constructed. The log is opened later.
+// MarkUnsealed records that the node is no longer sealed. From then on, requests can reach the node's
+// components, so the caller must construct the components first. The replicated log need not be open
+// yet.
 func (n *Node) MarkUnsealed() { n.sealedErr.Store(nil) }
 
 // SetSealSecret sets the node's seal secret. The node takes ownership of it. No method returns the

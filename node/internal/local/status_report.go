@@ -26,15 +26,18 @@ const (
 	// lagRetryDelay is the delay between repeated polls of a member that has begun to lag.
 	lagRetryDelay = reportTimeout / 10
 
-	// statusReportMethod is the name of the RPC method that returns a member's StatusReport.
+	// statusReportMethod is the name of the RPC method that returns a member's StatusReport. Its
+	// handler, which builds the report, is in package httpapi.
 	statusReportMethod = "node.word"
 )
 
 // A StatusReport is a member's description of its own condition, sent in response to a poll.
 //
 // Members reject a response with an unknown field. Newer fields must therefore stay empty until the
-// cluster's command version shows that every member knows them; their comments name the condition.
-// A sealed member leaves RestoreProgress empty, and also BlockedCeremonies and the fields after it.
+// cluster's command version shows that every member knows them. The comment of each such field names
+// the condition.
+//
+// A sealed member does not set RestoreProgress, or any field from BlockedCeremonies onwards.
 type StatusReport struct {
 	State        string `cbor:"1,keyasint"` // "open", "sealed" or "unready", as in api.Health
 	BuildVersion string `cbor:"2,keyasint"` // version of the member's binary
@@ -46,8 +49,9 @@ type StatusReport struct {
 	// being sent a snapshot, Problem may describe the progress of that transfer instead.
 	Problem string `cbor:"5,keyasint,omitempty"`
 
-	// RestoreProgress is the member's progress in loading the cluster's keys into its device. It is
-	// nil until the member has been able to use the device.
+	// RestoreProgress is the member's progress in loading the cluster's keys into its device. Despite
+	// the name, it is not specific to the restore of a backup. It is nil until the member has been able
+	// to use the device.
 	RestoreProgress *RestoreProgress `cbor:"6,keyasint,omitempty"`
 
 	// LogUnwritable is true if the member cannot write its log, and so cannot take part in commits.
@@ -77,11 +81,11 @@ type StatusReport struct {
 	AuditSinkFailing bool `cbor:"13,keyasint,omitempty"`
 
 	// FormerShareMissing is true if the member should have a share of the DKEK from before a rekey,
-	// but cannot read it. The field needs no condition, since there is no rekey before command
-	// version 10.
+	// but cannot read it. A rekey requires command version 10, so the field is never set while the
+	// cluster has a member that is too old to decode it.
 	FormerShareMissing bool `cbor:"14,keyasint,omitempty"`
 
-	// NoQuorum is true if [Node.HasQuorum] is false on the member.
+	// NoQuorum is true if the member has had no recent contact with a majority (see [Node.HasQuorum]).
 	// It is sent only if [CanReportNoQuorum] is true.
 	NoQuorum bool `cbor:"15,keyasint,omitempty"`
 }
@@ -161,7 +165,9 @@ func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxA
 	var lastJoinIndex uint64 // log index at which the newest member was added
 	anyDue := false
 	for m := range view.Members() {
-		// The cap ensures that no member is required to be further ahead than view.
+		// m.Added is the log index at which m was added. A member that has not applied that index
+		// counts as lagging. Cap it, so that no member is required to be further ahead than view
+		// itself.
 		lastJoinIndex = max(lastJoinIndex, min(m.Added, view.Index()))
 		if !anyDue && m.ID != n.ID() {
 			anyDue = n.reports.needsRefresh(m.ID, maxAge)
@@ -172,6 +178,7 @@ func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxA
 	}
 
 	retryDeadline := time.Now().Add(n.ScaleTimeout(reportTimeout) / 2)
+	// The function runs concurrently for each of the other members.
 	n.QueryOtherMembers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {
 		wasLagging := n.IsLagging(id)
 		if !n.reports.needsRefresh(id, maxAge) {
@@ -201,6 +208,8 @@ func (n *Node) pollMemberStatus(ctx context.Context, view *fsm.View, id dkek.Nod
 		return false // the caller gave up, which says nothing about the member
 	}
 
+	// These are the two signs of lagging. They count only while this node has a quorum: otherwise the
+	// problem may lie with the whole cluster, and not with this member.
 	missedLastJoin := report.AppliedIndex < lastJoinIndex
 	behindWithoutQuorum := report.NoQuorum && report.AppliedIndex < view.Index()
 	behind := missedLastJoin || behindWithoutQuorum
@@ -306,8 +315,10 @@ func (n *Node) DeviceRefusesVersion(id dkek.NodeID, ref fsm.VersionRef) bool {
 func (n *Node) IsLagging(id dkek.NodeID) bool { return n.CachedReport(id).lagging }
 
 // CanParticipate reports whether a member can take part in a commit. It must be reachable, not
-// lagging and able to write its log. If the nodes share the Raft log of their host program, that
-// log's configuration must also include a server for the member.
+// lagging and able to write its log.
+//
+// Embedded nodes can use the Raft log of their host program instead of their own. A member must then
+// also be one of the servers in that log's configuration, or it receives no entries and has no vote.
 func (n *Node) CanParticipate(id dkek.NodeID) bool {
 	m, isMember := n.View().Member(id)
 	if !n.IsReachable(id) || n.IsLagging(id) || n.MemberStatus(id).LogUnwritable {
@@ -317,9 +328,9 @@ func (n *Node) CanParticipate(id dkek.NodeID) bool {
 	return !absent
 }
 
-// MajorityCanWrite reports false if so many voters cannot write their logs that the others are not
-// a majority. Nothing can be committed then, even if every member is reachable. It does not
-// consider whether the voters are reachable.
+// MajorityCanWrite reports whether a majority of the voters can write their logs, according to their
+// status reports. If not, nothing can be committed, even if every member is reachable. A voter counts
+// as able to write unless it has reported otherwise, whether or not it is reachable.
 func (n *Node) MajorityCanWrite(view *fsm.View) bool {
 	voters, unwritable := 0, 0
 	for m := range view.Members() {
@@ -334,7 +345,8 @@ func (n *Node) MajorityCanWrite(view *fsm.View) bool {
 }
 
 // IsReachable reports whether a member responded to its latest poll. For a member that was never
-// polled, it falls back to the gossip protocol. This node itself counts as reachable.
+// polled, it falls back to the gossip protocol, with which the members detect each other's failures.
+// This node itself counts as reachable.
 func (n *Node) IsReachable(id dkek.NodeID) bool {
 	if id == n.ID() {
 		return true

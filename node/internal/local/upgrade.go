@@ -19,17 +19,18 @@ import (
 // enabledVersionFile is the name of the file that holds the cluster ID and the highest command
 // version that this node has seen active, if that is above [fsm.MaxAutoUpgradeVersion].
 //
-// Restoring an older backup lowers the cluster's command version, but data that the nodes have
-// pinned on their own disks since then may need the higher one. The file lets the leader raise the
-// version again without an operator.
+// Restoring an older backup lowers the cluster's command version. But the restore does not roll back
+// the data that the nodes have pinned on their own disks, and that data may need the higher version.
+// The version in this file therefore counts as enabled, so that the leader raises the command version
+// again without an operator.
 const enabledVersionFile = "command-version"
 
 // UpgradeCommandVersion raises the cluster's command version to the highest one that this node
 // supports, on behalf of caller, and returns the version that is then active.
 //
-// It fails with [fsm.WrongState] unless every member supports that version. A member that does not
-// respond is judged by the version last recorded for it in the replicated state. It does not block
-// the upgrade merely by being down, because repairing that member may require the new version.
+// It fails with [fsm.WrongState] unless every member supports that version. A member that is down does
+// not in itself block the upgrade, because repairing that member may require the new version. Such a
+// member is judged only by the version last recorded for it in the replicated state.
 func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64, error) {
 	view, err := n.LatestView(ctx)
 	if err != nil {
@@ -40,7 +41,8 @@ func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64
 		return view.CommandVersion(), nil
 	}
 
-	// Bypass the cache of status reports, since a member may just have restarted with another build.
+	// Poll the members for their status reports. A maximum age of 0 bypasses the cache, since a member
+	// may just have restarted with another build.
 	n.refreshReportsOlderThan(ctx, view, 0)
 	var outdated []string
 	for m := range view.Members() {
@@ -75,8 +77,8 @@ func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64
 	return target, nil
 }
 
-// AvailableUpgrade returns the highest command version that all members support, if it takes a call
-// of [Node.UpgradeCommandVersion] to activate it. It returns 0 if that version is already active or
+// AvailableUpgrade returns the highest command version that all members support, if an operator still
+// has to enable it with [Node.UpgradeCommandVersion]. It returns 0 if that version is already active or
 // enabled.
 func (n *Node) AvailableUpgrade(view *fsm.View) uint64 {
 	if common := view.CommonVersion(); common > max(view.CommandVersion(), n.enabledVersion()) {
@@ -108,7 +110,8 @@ func (n *Node) loadEnabledVersion(m *Membership) {
 }
 
 // saveEnabledVersion writes the active command version to [enabledVersionFile], if it is higher
-// than the enabled version. A failure is logged, and the next call tries again.
+// than the enabled version. The goroutine of [Node.StartVersionRaiser] calls it repeatedly on every
+// node, so a failure is only logged, and the next call tries again.
 func (n *Node) saveEnabledVersion(m *Membership) {
 	version := n.View().CommandVersion()
 	if version <= n.enabledVersion() {

@@ -169,8 +169,8 @@ func (e *BehindMarkError) Error() string {
 // is held in memory only.
 //
 // hasState indicates whether the node has used its log before. If it has not, a missing file is
-// created. If it has, a missing file is an error, because a new file would hide a rollback of the
-// log.
+// created. If it has, a missing file is an error: a new file would record index 0, and so would hide a
+// rollback of the log.
 func OpenAppliedIndexFile(path string, hasState bool, lastIndex uint64) (*AppliedIndexFile, error) {
 	if path == "" {
 		return &AppliedIndexFile{}, nil

@@ -39,7 +39,8 @@ type backlogTracker struct {
 
 // A memberBacklog describes what one member still needs in order to catch up.
 type memberBacklog struct {
-	// snapshot is the transfer in progress. It is nil once the InstallSnapshot request has returned.
+	// snapshot reads the snapshot that is being sent, and counts the bytes for progress reports. It is
+	// nil once the InstallSnapshot request has returned.
 	snapshot *snapshotTransfer
 
 	// matchIndex is the last index that the member has, or will have once it has restored the
@@ -47,14 +48,20 @@ type memberBacklog struct {
 	matchIndex uint64
 
 	// appliedBytesLimit is the value of [backlogTracker.appliedBytes] above which the backlog is too
-	// large. It starts at that counter's value plus the snapshot's size and backlogMarginBytes. A new
-	// command increases the counter, and an entry that the member accepts increases the limit, so the
-	// counter passes the limit when the backlog has grown by more than the snapshot and the margin.
+	// large to retain. The backlog's size is not counted directly:
+	//
+	//   - The limit starts at appliedBytes + the snapshot's size + backlogMarginBytes.
+	//   - A new command enlarges the backlog, and adds its size to appliedBytes.
+	//   - A command that the member accepts leaves the backlog, and adds its size to the limit.
+	//
+	// So appliedBytes exceeds the limit once the backlog has grown by more than the snapshot's size
+	// plus the margin.
 	appliedBytesLimit int64
 }
 
-// InstallSnapshot implements [raft.Transport]. It starts a backlog for the member and sends the
-// snapshot. If the member does not install the snapshot, the backlog is dropped again.
+// InstallSnapshot implements [raft.Transport] for the wrapper through which Raft sends its requests to
+// other members. It starts a backlog for the member and sends the snapshot. If the member does not
+// install the snapshot, the backlog is dropped again.
 func (t *trackingTransport) InstallSnapshot(id raft.ServerID, target raft.ServerAddress,
 	request *raft.InstallSnapshotRequest, response *raft.InstallSnapshotResponse, data io.Reader) error {
 	b := &t.backlogs
@@ -117,7 +124,8 @@ func (b *backlogTracker) outgoingSnapshot(id string) *snapshotTransfer {
 // grow without bound or fill the disk. It returns the first index that the remaining backlogs need,
 // or [math.MaxUint64] if none remain.
 func (l *Raft) pruneBacklogs() uint64 {
-	// The disk counts as short of space well before it is full, so that the next snapshot still fits.
+	// Retained entries must not use up the space for the next snapshot. hasAmpleSpace therefore
+	// requires enough free space for a snapshot twice the size of the newest one, plus a reserve.
 	hasSpace := l.stores.snapshots.hasAmpleSpace(l.stores.snapshots.diskSpace())
 	b := &l.tracker.backlogs
 	b.mu.Lock()
@@ -125,6 +133,7 @@ func (l *Raft) pruneBacklogs() uint64 {
 
 	firstNeeded := uint64(math.MaxUint64)
 	for id, backlog := range b.byMember {
+		// l.tracker.lastContact(id) is when the member last acknowledged this node as its leader.
 		var reason string
 		switch {
 		case time.Since(l.tracker.lastContact(id)) > backlogIdleTimeout:

@@ -93,8 +93,9 @@ func checkBoltPages(path string) (err error) {
 		return err
 	}
 	defer db.Close()
-	// In read-only mode, bbolt relies on closing the file to release the lock. But a child process
-	// that has forked and not yet called exec has a copy of the descriptor, which would hold the lock.
+	// bbolt has locked the file. In read-only mode, it does not unlock the file, but relies on closing
+	// the descriptor. If the process has just forked, the child has a copy of the descriptor until it
+	// calls exec, and that copy would keep the file locked. So unlock it explicitly.
 	defer syscall.Flock(int(file.Fd()), syscall.LOCK_UN)
 
 	return db.View(func(tx *bbolt.Tx) error {

@@ -30,11 +30,13 @@ func addCandidateID(rpc raft.RPC) raft.RPC {
 	return rpc
 }
 
-// EncodePeer implements [raft.Transport]. It returns the plain address, which members of older
-// releases need in order to find their leader.
+// EncodePeer implements [raft.Transport] for the wrapper around the node's network transport. Raft
+// calls it to encode the sender's address in each message. It returns the plain address, which members
+// of older releases need in order to find their leader.
 //
-// The wrapped transport would return the node ID instead. It encodes whatever its
-// [raft.ServerAddressProvider] returns, and a node's provider returns the ID, by which it dials.
+// It must not call the wrapped transport, which would encode the result of its
+// [raft.ServerAddressProvider]. A node dials other members by their ID, so that provider returns the ID
+// in place of an address.
 func (t *trackingTransport) EncodePeer(_ raft.ServerID, addr raft.ServerAddress) []byte {
 	return []byte(addr)
 }

@@ -64,8 +64,8 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 	}
 	l.drainRequests()
 
-	// Raft's shutdown waits for its outgoing requests. That includes requests that the idle throttle
-	// is holding back, so release those first.
+	// Raft's shutdown waits for its outgoing requests. On an idle leader, the [idleThrottle] blocks
+	// those that are redundant, in order to save traffic. Pausing the throttle unblocks them.
 	l.tracker.idleThrottle.pause()
 	raftStopped := make(chan struct{})
 	go func() {
@@ -86,13 +86,15 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 		transportErr = closer.Close()
 	}
 
-	// Raft also waits for a snapshot that it is writing or restoring, which can take a long time.
+	// Raft also waits for a snapshot that it is writing or restoring, which can take a long time. Abort
+	// that work once ctx is done.
 	context.AfterFunc(ctx, func() { l.fsm.abortSnapshots.Store(true) })
 
 	// The stores must stay open until Raft and the background loops have stopped using them.
 	<-raftStopped
 	close(l.stopLoops)
 	l.loops.Wait()
+	// Persist the final applied index, against which the next start checks the log.
 	syncErr := l.appliedFile.Sync()
 	storesErr := l.stores.closeLogFile()
 	if err := errors.Join(transportErr, syncErr, storesErr); err != nil {
@@ -100,8 +102,10 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 	}
 }
 
-// drainRequests prevents new Raft futures, and waits up to a grace period for those in progress.
-// Raft may never complete a future that is still queued when it shuts down.
+// drainRequests waits up to a grace period for the operations that have been submitted to Raft, and
+// prevents new ones. Each such operation holds l.futureGate until its future completes, and closing the
+// gate waits for the holders. This must precede Raft's shutdown, because Raft may never complete a
+// future that is still queued at that time.
 //
 // The grace period is long enough even for a leader that has lost its quorum. Such a leader steps
 // down when its lease expires, and then fails all of its futures.

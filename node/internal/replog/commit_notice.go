@@ -5,14 +5,17 @@ import "github.com/hashicorp/raft"
 // This file lets followers learn of a commit without delay.
 //
 // A Raft leader sends its commit index along with the next entry or, if there is none, when a timer
-// expires after 50 to 100 ms. A command that was proposed at a follower would take that much longer
-// to be applied there. So once the leader has no more commands in flight, it sends a commit notice
-// on each replication pipeline: an AppendEntries request with no entries and the new commit index.
-// Raft's timer could have sent the same request, so followers need no special support for it.
+// expires after 50 to 100 ms. A command that was proposed at a follower would take that much longer to
+// be applied there.
+//
+// So once the leader has no more commands in flight (submitted to Raft but not yet complete), it sends
+// each follower a commit notice: an AppendEntries request with no entries and the new commit index. The
+// notice travels on the follower's pipeline, the connection over which Raft streams entries. Raft's
+// timer could have sent the same request, so followers need no special support for it.
 
-// appliedIndexIfLeader returns this node's applied index, up to which the log is certainly committed,
-// if the node is the leader in the given term. It returns 0 if it is not, or if it has not yet applied
-// the entries of earlier terms.
+// appliedIndexIfLeader returns the index that a commit notice of the given term may announce. That is
+// this node's applied index, since whatever has been applied is committed. It returns 0 unless this
+// node is the leader in that term and has applied the entries of earlier terms.
 func (l *Raft) appliedIndexIfLeader(term uint64) uint64 {
 	// Read the index before checking the term. If a later term began between a check and the read,
 	// the index could refer to another leader's entries.
@@ -76,6 +79,7 @@ func (l *Raft) commitNoticeLoop(p *trackingPipeline) {
 func (l *Raft) sendCommitNotice(p *trackingPipeline) error {
 	p.sendLock <- struct{}{} // acquire the lock, which is a channel
 	defer p.sendLock.Release()
+	// p records the last request that was sent, and the last one that the follower has accepted.
 	if p.lastSent == nil || p.lastSent != p.lastAccepted.Load() {
 		return nil
 	}

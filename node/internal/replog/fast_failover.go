@@ -43,7 +43,7 @@ const (
 )
 
 // fastFailoverLoop watches for disconnects, and campaigns if the leader has exited. It campaigns at
-// most once from each term, and runs until l.stopLoops is closed.
+// most once against the leader of each term, and runs until l.stopLoops is closed.
 func (l *Raft) fastFailoverLoop() {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -111,13 +111,17 @@ func (l *Raft) hasElectionStarted(oldLeaderID string, term uint64) bool {
 // campaignIfStuckCandidate is called before Raft receives rpc. It works around a state in which
 // hashicorp/raft can block all elections.
 //
-// A candidate that campaigns because of a TimeoutNow request does not revert to follower when it
-// receives a heartbeat of its own term, but it does record the sender as its leader. It then rejects
-// the pre-votes of other members for as long as it remains a candidate, because it has a leader. If
-// that leader is gone and the candidate's own log is too short to win, the cluster may never elect
-// anyone.
+// The state arises as follows:
 //
-// So when such a candidate is asked for a pre-vote, it campaigns again, which clears its leader.
+//  1. This node becomes a candidate through a TimeoutNow request, which [Raft.campaign] and
+//     leadership transfers use to start an election at once.
+//  2. It receives a heartbeat from a leader of the same term. Raft records the sender as the leader,
+//     but does not revert to follower.
+//  3. That leader fails, and the other members request pre-votes. This node rejects them for as long
+//     as it remains a candidate, because it still has a leader on record.
+//
+// If this node's own log is too short to win, the cluster may never elect anyone. So when a candidate
+// with a leader on record is asked for a pre-vote, it campaigns again, which clears the record.
 func (l *Raft) campaignIfStuckCandidate(rpc raft.RPC) {
 	if _, isPreVote := rpc.Command.(*raft.RequestPreVoteRequest); !isPreVote {
 		return
@@ -170,9 +174,9 @@ func (l *Raft) campaignRank(leaderID string) int {
 // request, which a leader normally sends to its successor in a leadership transfer. If Raft is too
 // busy to take the request soon, campaign does nothing.
 func (l *Raft) campaign(ctx context.Context) {
-	// Raft obeys the request unconditionally, so a late delivery would cause a needless election. The
-	// timeout limits the wait behind other requests. It does not cover the final step, in which
-	// [heartbeatGuard] has taken the request and waits while Raft writes its own term or vote.
+	// Raft obeys the request unconditionally, so a late delivery would cause a needless election. Give
+	// up if other requests keep this one waiting. The timeout cannot rule out every delay: once the
+	// request has left l.tracker.inbound, it may still wait while Raft writes its term or vote to disk.
 	ctx, cancel := context.WithTimeout(ctx, l.config.HeartbeatTimeout/4)
 	defer cancel()
 
@@ -186,7 +190,7 @@ func (l *Raft) campaign(ctx context.Context) {
 		RespChan: make(chan raft.RPCResponse, 1), // buffered, because nothing reads the response
 	}
 	select {
-	case l.tracker.inbound <- request:
+	case l.tracker.inbound <- request: // the channel that carries other members' requests to Raft
 	case <-ctx.Done():
 	}
 }

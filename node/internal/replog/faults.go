@@ -31,7 +31,9 @@ import (
 //   - "cut": the process dies in the middle of the write.
 //   - "lost": the process dies just before the write is durable, as in a power failure.
 
-// installFaultHooks wraps c.Machine and the stores so that tests can inject faults.
+// installFaultHooks wraps c.Machine and the stores so that tests can inject faults. It is called before
+// Raft starts. Each of the stores is itself a wrapper, and the hooks replace the store inside it, so
+// that an injected fault is handled like a real one.
 func (c *RaftConfig) installFaultHooks(stores *raftStores) {
 	c.Machine = failpointMachine{c.Machine}
 	c.applySnapshotEnv()

@@ -21,7 +21,7 @@ type fsmAdapter struct {
 	selfID      raft.ServerID
 	machine     Machine
 	appliedFile *AppliedIndexFile
-	alignLog    func(index, term uint64) error // makes the log continue from a restored snapshot
+	alignLog    func(index, term uint64) error // see restoreMachineAndLog
 	fail        func(error)                    // stops the log permanently
 
 	appliedIndex   atomic.Uint64 // index of the last command or configuration that the state includes
@@ -78,8 +78,9 @@ func (a *fsmAdapter) applyEntry(entry *raft.Log) any {
 		a.failIfRemoved(raft.DecodeConfiguration(entry.Data))
 	}
 
-	// The order matters. As soon as appliedIndex shows the entry, a caller may call SyncAppliedIndex
-	// for it, and the position that is then written to disk must include the entry.
+	// Advance only updates the file's position in memory, and [Log.SyncAppliedIndex] writes that
+	// position to disk. A caller may request that write as soon as appliedIndex shows the entry, so the
+	// position must be advanced first.
 	a.appliedFile.Advance(Position{Incarnation: a.machine.Incarnation(), Index: entry.Index})
 	a.appliedIndex.Store(entry.Index)
 	return result
@@ -137,17 +138,21 @@ func (a *fsmAdapter) Restore(content io.ReadCloser) error {
 	a.restoreCount.Add(1)
 	a.configIndex.Store(meta.ConfigurationIndex)
 	a.appliedFile.Advance(Position{Incarnation: a.machine.Incarnation(), Index: meta.Index})
-	// Do not use meta.Index here. The snapshot may end with one of Raft's internal entries, which
-	// never reach a state machine. If this node, as leader, gave that index to a follower for a read,
-	// the follower would wait until some later command was applied.
+	// appliedIndex must be the index of a command or a configuration, and meta.Index may instead be
+	// that of a no-op or a barrier. A leader can tell a follower to wait for its appliedIndex before a
+	// read. The follower's state machine never sees no-ops and barriers, so a read that waited for one
+	// would block until the next command.
 	a.appliedIndex.Store(max(a.machine.AppliedIndex(), meta.ConfigurationIndex))
 	a.failIfRemoved(meta.Configuration)
 	a.appliedChanged.Fire()
 	return nil
 }
 
-// restoreMachineAndLog restores the Machine from a snapshot, and makes the log continue from that
-// snapshot. It returns the snapshot's metadata.
+// restoreMachineAndLog restores the Machine from a snapshot, and returns the snapshot's metadata.
+//
+// It also aligns the log with the snapshot. A snapshot that came from the leader need not match this
+// node's log. Unless the log contains the snapshot's last entry, a.alignLog discards all entries up to
+// that index.
 func (a *fsmAdapter) restoreMachineAndLog(content io.ReadCloser) (raft.SnapshotMeta, error) {
 	meta, err := snapshotMetaFromReader(content)
 	if err != nil {

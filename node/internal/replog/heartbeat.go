@@ -52,11 +52,14 @@ func GuardHeartbeats(inner raft.Transport) host.RaftTransport {
 // the role without synchronising with the main loop. As a result, a deposed leader can append a
 // command in its successor's term, and a server's term can go backwards.
 //
-// It is not enough to check the term and the role before calling the handler, because the main loop
-// can change both right after the check. The guard therefore passes requests to the main loop one at
-// a time, and calls the handler only while the loop is busy with a request that can change neither:
-// one from the leader that the server already follows. Those are the slow requests, in which a
-// follower writes entries and snapshots. All other heartbeats go through the main loop.
+// It is not enough to check the term and the role before calling the handler, because the main loop can
+// change both right after the check. The guard therefore passes requests to the main loop one at a
+// time, so that it knows what the loop is doing.
+//
+// A request from the leader that the server already follows changes neither the term nor the role. Only
+// while the loop is busy with such a request does the guard pass heartbeats to the handler. That is
+// when the bypass is needed, because these are the slow requests, in which a follower writes entries
+// and snapshots. At all other times, heartbeats go through the main loop.
 type heartbeatGuard struct {
 	raft.Transport
 	raft            atomic.Pointer[raft.Raft] // nil until Attach is called
@@ -87,8 +90,9 @@ func (g *heartbeatGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 		}
 	})
 	// This method can be called more than once, because [raft.GetConfiguration] also calls it, for a
-	// temporary Raft that never runs. A second goroutine would receive the heartbeats that the first
-	// must handle while the main loop is busy.
+	// temporary Raft that never runs. Start only one goroutine. While the first was waiting for the
+	// main loop, a second would take heartbeats from g.heartbeats and queue them behind the slow
+	// request.
 	g.startOnce.Do(func() { go g.run(g.Transport.Consumer()) })
 }
 
@@ -110,9 +114,10 @@ func (g *heartbeatGuard) run(requests <-chan raft.RPC) {
 		case heartbeat := <-g.heartbeats:
 			g.deliver(heartbeat)
 		case request := <-requests:
-			// If the server does not follow the sender yet, no heartbeat could bypass this request,
-			// which may be a snapshot that takes hours. A synthetic heartbeat makes the server a
-			// follower first. Its response is discarded.
+			// The request may be a snapshot that takes hours. Heartbeats can bypass it only if the
+			// server already follows the sender. If the server does not, first deliver a synthetic
+			// heartbeat from that sender, which makes the server its follower. The response to that
+			// heartbeat is discarded.
 			if heartbeat := impliedHeartbeat(request); heartbeat != nil && !g.isFollowerInTerm(heartbeat.Term) {
 				g.deliver(raft.RPC{Command: heartbeat, RespChan: make(chan raft.RPCResponse, 1)})
 			}
@@ -124,9 +129,9 @@ func (g *heartbeatGuard) run(requests <-chan raft.RPC) {
 // deliver passes a request to the main loop, and relays the response to the sender. While it waits
 // for the response, it handles those heartbeats that can change neither the term nor the role.
 func (g *heartbeatGuard) deliver(request raft.RPC) {
-	// The main loop sends its response as part of handling the request, and this channel is
-	// unbuffered. The loop therefore cannot move on to an election or to another request while this
-	// goroutine is in g.handleHeartbeat.
+	// Intercept the response with an unbuffered channel. When the main loop has handled the request, it
+	// blocks until this goroutine receives the response. The loop therefore cannot move on to an
+	// election or to another request while this goroutine is in g.handleHeartbeat.
 	responses := make(chan raft.RPCResponse)
 	replyTo := request.RespChan
 	request.RespChan = responses
@@ -139,7 +144,7 @@ func (g *heartbeatGuard) deliver(request raft.RPC) {
 	// Heartbeats may bypass the main loop only if the request comes from the leader that the server
 	// already follows. Otherwise heartbeats stays nil, and the select below receives none.
 	var heartbeats <-chan raft.RPC
-	current := impliedHeartbeat(request)
+	current := impliedHeartbeat(request) // used only for its term; nil unless a leader sent the request
 	if current != nil && g.isFollowerInTerm(current.Term) {
 		heartbeats = g.heartbeats
 	}

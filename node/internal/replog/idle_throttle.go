@@ -29,11 +29,14 @@ type idleThrottle struct {
 	sendHeld        wait.Signal   // fired to send all held requests
 
 	mu sync.Mutex // guards the following fields
-	// responsive records whether each member accepted its last request outside the pipeline, usually
-	// a heartbeat, in time, and has not rejected a request since.
+	// responsive records whether each member is responding normally. A member becomes responsive when
+	// it accepts a request outside the pipeline, usually a heartbeat, within responseTimeout. It
+	// becomes unresponsive when such a request is late or fails, or when it rejects any request.
 	responsive map[raft.ServerID]bool
-	// confirmedCommit is the commit index that each member has confirmed on its pipeline. The entry
-	// is deleted whenever Raft issues another request there, so each hold needs a new confirmation.
+	// confirmedCommit is the commit index that each member has confirmed, by accepting a request on its
+	// pipeline. A request is held only if the member has such a confirmation. waitToSend consumes the
+	// confirmation, so after a request has been held, the member must confirm again before the next
+	// hold.
 	confirmedCommit map[raft.ServerID]uint64
 }
 
@@ -51,8 +54,9 @@ func (t *idleThrottle) startResponseTimer(id raft.ServerID) (stop func(accepted 
 // setResponsive records whether a member is responsive. When a member becomes unresponsive, the held
 // requests are sent, and none is held for that member until it is responsive again.
 //
-// The requests are useful in that case. They keep up the contact while a heartbeat waits for TCP to
-// retransmit a lost packet, and they give the commit index to a member that has restarted.
+// For an unresponsive member, the empty requests are no longer redundant. If a heartbeat is waiting for
+// TCP to retransmit a lost packet, they keep up the contact. If the member has restarted, they tell it
+// the commit index again.
 func (t *idleThrottle) setResponsive(id raft.ServerID, responsive bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -77,8 +81,8 @@ func (t *idleThrottle) recordResponse(id raft.ServerID, future raft.AppendFuture
 }
 
 // reset drops the held requests and discards all confirmations. It is called when the leader or this
-// node's role changes, because a late request from a leader that has stepped down would delay the
-// next election.
+// node's role changes. If this node has stepped down, a held request must not be sent any more: the
+// recipient would take it as a sign of a live leader, and would put off the next election.
 func (t *idleThrottle) reset() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -103,8 +107,8 @@ func (t *idleThrottle) waitToSend(id raft.ServerID, request *raft.AppendEntriesR
 	// Subscribe before checking, so that no release is missed.
 	drop, send := t.dropHeld.Next(), t.sendHeld.Next()
 
-	// A request is redundant if it has no entries, and the member already knows that everything before
-	// it is committed.
+	// In an empty request, PrevLogEntry is the last entry that the member has been sent. The request is
+	// redundant if the member already knows that the log is committed up to that entry.
 	t.mu.Lock()
 	redundant := len(request.Entries) == 0 && t.responsive[id] && t.confirmedCommit[id] == request.PrevLogEntry
 	delete(t.confirmedCommit, id)
@@ -124,7 +128,8 @@ func (t *idleThrottle) waitToSend(id raft.ServerID, request *raft.AppendEntriesR
 	}
 }
 
-// A notifyingLog wraps Raft's log store in order to tell the [idleThrottle] about new entries.
+// A notifyingLog wraps Raft's log store, a [snapshotAlignedLog], in order to tell the [idleThrottle]
+// about new entries.
 type notifyingLog struct {
 	*snapshotAlignedLog
 	idleThrottle *idleThrottle

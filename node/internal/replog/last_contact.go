@@ -25,8 +25,10 @@ func (l *Raft) LastContact() time.Time {
 		return l.raft.LastContact()
 	}
 	if l.raft.State() == raft.Leader {
-		// Only Raft's main loop makes a leader step down, and that loop may be stuck in a disk write.
-		// Such a leader must not appear up to date once it has been deposed.
+		// Raft's role may be out of date: only Raft's main loop makes a leader step down, and that loop
+		// may be stuck in a disk write. Heartbeats continue meanwhile, and the transport (l.tracker)
+		// records when a response shows that a later term has begun. From that time on, this node must
+		// not appear to be up to date.
 		if deposed := l.tracker.lastDeposition.Load(); deposed != nil && deposed.term == l.raft.CurrentTerm() {
 			return deposed.rejectedAt
 		}

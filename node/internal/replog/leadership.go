@@ -31,7 +31,9 @@ type leaderTerm struct {
 //
 // That is not always commitIndex itself. Raft does not pass its own no-op and barrier entries to the
 // state machine, so a member that waited for the index of one would block until the next write.
-// A leader appends such entries only at the start of its term, up to barrierIndex.
+//
+// A leader appends such entries only at the start of its term, up to barrierIndex. For a commitIndex in
+// that range, the target is the last entry before the barrier that did reach the state machine.
 func (t *leaderTerm) applyTarget(commitIndex uint64) uint64 {
 	if commitIndex <= t.barrierIndex {
 		return t.appliedAtBarrier
@@ -48,7 +50,8 @@ func isTakeoverContext(ctx context.Context) bool { return ctx.Value(takeoverKey{
 
 // leadershipLoop runs [Raft.runLeaderTerm] whenever this node is the leader, until l.stopLoops is
 // closed. Raft sends true on notify when the node becomes the leader, and false when it steps down.
-// The loop keeps receiving from notify at every stage, because Raft's main loop blocks if it is full.
+// The loop keeps receiving from notify at every stage, because Raft's main loop blocks if that channel
+// is full.
 func (l *Raft) leadershipLoop(notify <-chan bool) {
 	isLeader := false
 	for {
@@ -69,7 +72,8 @@ func (l *Raft) leadershipLoop(notify <-chan bool) {
 		stopping := l.waitForStepDown(notify)
 		cancel()
 
-		// The node may be elected again before runLeaderTerm has returned.
+		// Wait for runLeaderTerm to return. The node may be elected again in the meantime, in which
+		// case isLeader becomes true and the next iteration starts a new term at once.
 		isLeader = drainLeaderNotifications(notify, done)
 		if stopping {
 			return
@@ -139,6 +143,8 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 // no barrier after the recorded one.
 func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
 	if l.leaderTerm.Load() == nil {
+		// StartAndWait calls appendBarrier, and waits for the resulting future or for ctx. It leaves
+		// the future in waiter.Future. The gate lets [Raft.Close] wait for the operation.
 		waiter := &FutureWaiter[raft.Future]{}
 		appendBarrier := func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }
 		if err := waiter.StartAndWait(ctx, &l.futureGate, appendBarrier); err != nil {
@@ -192,9 +198,11 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 	}
 }
 
-// refreshLeaderState tells the [Router] whether a leader is known, and stops the log if this node
-// turns out to have been removed from the cluster. It queries Raft instead of relying on events,
-// because Raft drops events when their channel is full.
+// refreshLeaderState records whether a leader is known. The embedded [Router], which forwards requests
+// to the leader, uses that to decide how long they wait for an election. It also stops the log if this
+// node turns out to have been removed from the cluster.
+//
+// It queries Raft instead of relying on events, because Raft drops events when their channel is full.
 func (l *Raft) refreshLeaderState() {
 	leaderAddr, _ := l.raft.LeaderWithID()
 	leaderlessSince := l.SetLeaderKnown(leaderAddr != "")
@@ -244,10 +252,12 @@ func (l *Raft) IsLeader() bool {
 // HasLeaderRole reports whether this node is the leader, even if its takeover is not complete.
 func (l *Raft) HasLeaderRole() bool { return l.raft.State() == raft.Leader }
 
-// NoLeaderError implements [RouterBackend]. It returns an error that matches [ErrNoLeader].
+// NoLeaderError implements [RouterBackend]. It returns the error for a request that has found no
+// leader, which matches [ErrNoLeader]. cause is the error of the attempt to reach a leader, or nil if
+// there was no leader to try.
 func (l *Raft) NoLeaderError(cause error) error {
-	// After a restore from a backup, no leader is elected until a majority has been restored. That
-	// is the most useful explanation if there is no other.
+	// After a restore from a backup, no leader is elected until a majority has been restored. If this
+	// node has been restored and its log has not advanced since, that is the likely cause.
 	if cause == nil && l.restoreGuard.isPending() {
 		cause = errRestorePending
 	}

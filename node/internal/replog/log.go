@@ -8,8 +8,11 @@ import (
 )
 
 // A Log is one member's access to the replicated log. It orders commands and applies them to the
-// member's [Machine], which the comments below call the local state. [Raft] implements Log with a
-// Raft group of the node's own. Package hostlog implements it with the log of a host program.
+// member's [Machine], which the comments below call the local state.
+//
+// There are two implementations. [Raft] runs a Raft group that consists of the cluster's nodes. Package
+// hostlog is for nodes that are embedded in a host program with a Raft log of its own: it appends the
+// commands to that program's log.
 //
 // All methods are safe for concurrent use. Except for Close, a method that takes a context stops
 // waiting when the context is done. The methods that propose or read apply a default timeout if the
@@ -45,8 +48,8 @@ type Log interface {
 	// Leader returns the current leader, and reports whether this member knows of one.
 	Leader() (Peer, bool)
 
-	// AwaitLeader waits briefly for a leader, and reports whether one is known. Like Propose, it does
-	// not wait if there has already been no leader for longer than an election should take.
+	// AwaitLeader waits briefly for a leader, and reports whether one is known. If there has already
+	// been no leader for longer than an election should take, it returns at once, as Propose does.
 	AwaitLeader(ctx context.Context) bool
 
 	// IsLeader reports whether this member is the leader and has finished taking over, so that it is
@@ -69,8 +72,11 @@ type Log interface {
 	WaitApplied(ctx context.Context, index uint64) error
 
 	// SyncAppliedIndex durably records in the [AppliedIndexFile] that the entry at index has been
-	// applied, and fails if it has not. A node calls it before it takes an irreversible action on the
-	// strength of that entry, such as releasing a share or deleting a key from its device.
+	// applied. It fails if the entry has not been applied.
+	//
+	// A node calls it before it takes an irreversible action because of that entry, such as releasing a
+	// share or deleting a key from its device. If the log is later replaced with a copy from before the
+	// entry, the file reveals the rollback.
 	SyncAppliedIndex(index uint64) error
 
 	// Started returns a channel that is closed once the log is available. A host program may start
@@ -149,8 +155,8 @@ type PeerClient interface {
 	ForwardProposal(ctx context.Context, leader Peer, command []byte) (AppliedCommand, error)
 
 	// ReadIndex calls [Log.ReadIndex] on the leader. term is this member's current term, or 0 if it
-	// is unknown; see [ReadRequester]. An error that the leader itself returned must be wrapped with
-	// [MarkRemoteError].
+	// is unknown. A voter that is in the leader's term counts towards the majority that confirms the
+	// leadership. An error that the leader itself returned must be wrapped with [MarkRemoteError].
 	ReadIndex(ctx context.Context, leader Peer, term uint64) (uint64, error)
 
 	// AppliedIndex calls [Log.AppliedIndex] on peer.
@@ -226,10 +232,11 @@ func (e *NotLeaderError) Is(target error) bool {
 	return target == ErrNotLeader || (target == ErrNoLeader && e.Leader == Peer{})
 }
 
-// ErrNotLeader matches every [NotLeaderError]. Unlike that type, it can be part of an RPC response.
+// ErrNotLeader matches every [NotLeaderError]. It exists because an RPC response can carry a sentinel
+// error, as a code, but not that type.
 var ErrNotLeader = errors.New("this node does not lead")
 
 // ErrHostRestored means that the host program's log was rolled back, for example to a backup, so
-// that the node refuses changes. It matches a hostlog.HostRestoredError. Unlike that type, it can be
-// part of an RPC response.
+// that the node refuses changes. A hostlog.HostRestoredError wraps it. As with [ErrNotLeader], an RPC
+// response can carry the sentinel but not that type.
 var ErrHostRestored = errors.New("the host's log was put back")

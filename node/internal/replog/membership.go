@@ -44,6 +44,8 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 	ctx, cancel := l.withDefaultTimeout(ctx)
 	defer cancel()
 	if l.config.Peers == nil {
+		// Without a client for other members, there is no way to find out whether the member has caught
+		// up.
 		return fmt.Errorf("node: promote %s: no way to ask it", id)
 	}
 	prepare := func(configuration raft.Configuration) error {
@@ -58,7 +60,7 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 			return nil, fmt.Errorf("%w: node %s is not a member", ErrNotAppended, id)
 		}
 		if server.Suffrage == raft.Voter {
-			return nil, nil
+			return nil, nil // nothing to do
 		}
 		return l.raft.AddVoter(server.ID, server.Address, prevIndex, l.config.RequestTimeout), nil
 	}
@@ -70,8 +72,9 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 // last voter.
 //
 // Unlike the other changes, a removal does not wait for the remaining members to learn of it. When
-// several nodes are removed in a row, the next one may already have stopped. That node must be
-// removed before the leader steps down for lack of a quorum.
+// several nodes are removed in a row, the next one may already have stopped, and the leader may then be
+// without a quorum. Waiting for that node would use up the short time in which the leader can still
+// remove it, before it has to step down.
 func (l *Raft) RemoveMember(ctx context.Context, id string) error {
 	submit := func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error) {
 		server, ok := findRaftServer(configuration, id)
@@ -105,8 +108,9 @@ type configurationChange struct {
 	// because a timeout during submit is reported as an unknown outcome.
 	prepare func(configuration raft.Configuration) error
 
-	// submit inspects the current configuration, and starts the change by calling Raft with prevIndex.
-	// It returns a nil future if it rejects the change with an error, or if there is nothing to do.
+	// submit inspects the current configuration, and starts the change by calling Raft. It passes on
+	// prevIndex, the log index of the configuration that the change is based on. It returns a nil
+	// future if it rejects the change with an error, or if there is nothing to do.
 	submit func(configuration raft.Configuration, prevIndex uint64) (raft.IndexFuture, error)
 
 	// awaitPropagation specifies whether to wait briefly for the other members to apply the change.
@@ -125,10 +129,13 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 		return fmt.Errorf("node: %s: %w", change.op, WrapNotAppended(l.notLeaderError()))
 	}
 
-	// Raft rejects the change unless prevIndex is the index of its latest configuration. The index
-	// that GetConfiguration reports is always zero, which would disable that check, so use the index
-	// of the last applied configuration. It is read first, so that a concurrent change can only make
-	// it too old, which Raft detects.
+	// The change must not be based on an outdated configuration. Raft checks that: it rejects the
+	// change unless prevIndex is the index of its latest configuration. GetConfiguration cannot supply
+	// prevIndex, because it always reports zero, which disables the check. Use the index of the last
+	// applied configuration instead.
+	//
+	// Read the index before the configuration. If another change comes in between, the index is then
+	// too old, and Raft rejects this change.
 	prevIndex := l.fsm.configIndex.Load()
 	configuration := l.raft.GetConfiguration().Configuration()
 	if change.prepare != nil {
@@ -137,6 +144,8 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 		}
 	}
 
+	// StartAndWait runs the function in a new goroutine, and waits for its future or for ctx. It leaves
+	// the future in waiter.Future. The gate lets [Raft.Close] wait for the operation.
 	waiter := &FutureWaiter[raft.IndexFuture]{}
 	var submitErr error
 	err := waiter.StartAndWait(ctx, &l.futureGate, func() raft.IndexFuture {
@@ -149,6 +158,7 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 	})
 	// Check err first. If ctx is done, submit may still be running, and submitErr must not be read.
 	if err != nil {
+		// classifyAppendError wraps err in ErrNotAppended or ErrOutcomeUnknown.
 		return fmt.Errorf("node: %s: %w", change.op, l.classifyAppendError(err))
 	}
 	if submitErr != nil {
@@ -166,8 +176,8 @@ func (l *Raft) changeConfiguration(ctx context.Context, change configurationChan
 // the one from before the change, so a newly added member is not waited for.
 //
 // The change is already committed, but that does not mean that every voter has it. A voter that has
-// missed a promotion refuses to vote for the promoted member. If the leader failed at that moment,
-// the two might never elect a new one.
+// missed a promotion refuses to vote for the promoted member. If the leader failed at that moment, that
+// voter and the promoted member might never elect a new leader.
 func (l *Raft) waitForPropagation(ctx context.Context, configuration raft.Configuration, index uint64) {
 	if l.config.Peers == nil || index == 0 {
 		return
@@ -213,6 +223,7 @@ func (l *Raft) waitCaughtUp(ctx context.Context, peer Peer) error {
 		if leadership == nil {
 			return WrapNotAppended(l.notLeaderError())
 		}
+		// target is the applied index of a member that has applied everything committed so far.
 		target := leadership.applyTarget(l.raft.CommitIndex())
 		roundStart := time.Now()
 		for {
@@ -280,7 +291,8 @@ func (l *Raft) transferLeadershipTo(ctx context.Context, server raft.Server, ter
 	if !l.transferGuard.tryClaimTerm(term) {
 		return fmt.Errorf("node: transfer leadership: already tried in term %d", term)
 	}
-	// The transfer could otherwise wait for a request that the idle throttle is holding back.
+	// On an idle leader, the [idleThrottle] blocks redundant requests to followers. Pause it, or the
+	// transfer could wait for such a request.
 	l.tracker.idleThrottle.pause()
 	defer l.tracker.idleThrottle.resume()
 
@@ -298,7 +310,8 @@ func (l *Raft) transferLeadershipTo(ctx context.Context, server raft.Server, ter
 // transfer is in progress. After two transfers to a peer that hangs, the transfer can remain in
 // progress indefinitely, so that the leader refuses every write.
 //
-// The guard allows only one transfer in each term, and detects a transfer that is stuck anyway.
+// The guard allows only one transfer in each term. It also detects a transfer that is stuck anyway, and
+// [Raft.classifyAppendError] then stops the log, so that the node can be restarted.
 type transferGuard struct {
 	mu       sync.Mutex
 	lastTerm uint64 // the term of the most recent transfer

@@ -44,8 +44,9 @@ func NewTransport(streams StreamProvider, timeout time.Duration, logger *slog.Lo
 // A rollingDeadlineLayer wraps each outgoing connection in a [rollingDeadlineConn].
 type rollingDeadlineLayer struct{ raft.StreamLayer }
 
-// Dial implements [raft.StreamLayer]. Raft passes the transport's request timeout as timeout, so it
-// also serves as the base of the connection's deadlines.
+// Dial implements [raft.StreamLayer]. Raft has no separate timeout for dialling: timeout is the request
+// timeout that was passed to [NewTransport]. It therefore also serves as the base of the connection's
+// deadlines.
 func (l rollingDeadlineLayer) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	conn, err := l.StreamLayer.Dial(addr, timeout)
 	if err != nil {
@@ -69,9 +70,10 @@ type rollingDeadlineConn struct {
 	writtenSinceRead atomic.Int64
 }
 
-// deadlineFor returns the deadline for the next read or write, given the number of bytes written.
-// The sender cannot observe the progress of bytes that are in a buffer, so the deadline includes the
-// time that they would need on the slowest link.
+// deadlineFor returns the deadline for the next read or write, given the number of bytes of the current
+// request that have been written. Those bytes may still be in a buffer on the way, where the sender
+// cannot observe their progress. The deadline therefore includes the time that they would need on the
+// slowest link.
 func (c *rollingDeadlineConn) deadlineFor(written int64) time.Time {
 	buffered := min(written, maxBufferedBytes)
 	deliveryTime := time.Duration(buffered/minBytesPerSecond) * time.Second
