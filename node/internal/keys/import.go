@@ -21,9 +21,13 @@ import (
 )
 
 // An import creates a key version from a blob, which is a key wrapped under the cluster's DKEK. This
-// node's device unwraps the blob. From there on, the key is treated like a generated one: it is
-// wrapped again, proven and committed (see create.go). Imports of plaintext keys also use the code in
-// this file, and so do adoptions, which turn a quarantined object in a device into a key version.
+// node's device unwraps the blob. From there on, the key is treated like a generated one: it is wrapped
+// again, proven and committed (see create.go).
+//
+// Two other ways of adding a version also use the code in this file. One is the import of a plaintext
+// key, which the node first wraps itself (see private_import.go). The other is adoption, which turns a
+// quarantined object in a device into a key version (see adopt.go). That object may be a lost version:
+// one that belonged to the cluster until a restore or recovery dropped it from the state.
 //
 // What a file claims about its key is not authenticated. It is used to refuse an import early, and is
 // compared with the key after unwrapping.
@@ -38,18 +42,19 @@ type ImportSpec struct {
 	// to an existing key, only Name, Type and RequestID may be set. RotateEvery must always be zero.
 	Spec
 
-	// File is the output of "sc-hsm-tool --wrap-key", or a bare blob.
+	// File is the output of "sc-hsm-tool --wrap-key", or a bare blob, without that format's metadata.
 	File []byte
 
-	// Version is the number of the imported version. Unless KeepNumber is set, 0 or 1 creates a new
-	// key, and any other value must be the next version number of an existing key.
+	// Version is the number that the imported version gets. To create a new key, pass 0 or 1, both of
+	// which yield version 1. To add a version to an existing key, pass that key's next version number.
+	// KeepNumber relaxes these rules.
 	Version uint64
 
 	// Disabled imports the version in the disabled state.
 	Disabled bool
 
-	// KeepNumber allows Version to be any unused number that [fsm.View.FreeNumber] accepts. A missing
-	// key is created.
+	// KeepNumber lets a version keep the number that it had at its origin, so Version need not be the
+	// key's next number. It must still be unused. If the key does not exist, the import creates it.
 	KeepNumber bool
 
 	// Reserved makes later rotations skip the version numbers up to and including it. It requires
@@ -63,8 +68,8 @@ type ImportSpec struct {
 	// Weak records why the key can be guessed. It is empty if no weakness is known.
 	Weak string
 
-	// isLostVersion is set when adopting an object that was a version of this same key until a restore
-	// or recovery dropped it from the state.
+	// isLostVersion is set when an adoption returns a lost version to the key that it belonged to. It is
+	// false for the adoption of any other object.
 	isLostVersion bool
 }
 
@@ -73,12 +78,12 @@ type importSource struct {
 	file *keyfile.Key
 	hash dkek.Hash // identifies what was imported; becomes fsm.Imported.Source
 
-	// importMAC identifies a symmetric key, and becomes fsm.Imported.Mark. It is set by
-	// computeAndCheckImportMAC, once the key is in the device.
+	// importMAC identifies a symmetric key: it is the key's MAC of a fixed message. It is set by
+	// computeAndCheckImportMAC once the key is in the device, and is stored as fsm.Imported.Mark.
 	importMAC []byte
 
 	wasPlaintext    bool // the key arrived unwrapped, so an operator knows it
-	underFormerDKEK bool // the key is being adopted from a device that still has the former DKEK
+	underFormerDKEK bool // the key is being adopted from a device that still has the DKEK from before a rekey
 }
 
 // isUnderFormerDKEK reports whether the key is imported under the former DKEK. s may be nil.
@@ -154,13 +159,19 @@ func (k *Keys) planImport(
 	if err := checkImportable(view, source); err != nil {
 		return nil, err
 	}
-	// A restore may have dropped this key from the state. If it required approvals, this node may
-	// still have pinned it. It must not come back under a different name, which would bypass its rule.
+	// A restore may have dropped a version from the state, so that checkImportable does not recognise it.
+	// If its key has an approval rule, an import under another name would bypass that rule. This node
+	// records on its own disk which versions belong to such keys, and FindVersionOwner searches that
+	// record.
 	public, _ := device.MarshalPublicKey(file.Public) // nil if the file has no public key
 	candidate := &fsm.Version{Material: fsm.Material{Public: public, Blob: file.Blob}}
 	if pinnedName, ok := k.rules.FindVersionOwner(candidate); ok && pinnedName != spec.Name {
 		return nil, ruleBoundNameError(pinnedName)
 	}
+
+	// Stored ciphertexts may still refer to a lost version, so a different key must not take its name and
+	// number. The hash of the public key lets the check recognise an import of the lost version itself.
+	// If public is nil, the hash matches no lost version.
 	if !spec.isLostVersion {
 		if err := k.checkLostVersionConflict(ctx, view, plan, sha256.Sum256(public)); err != nil {
 			return nil, err
@@ -228,7 +239,7 @@ func resolveImportType(file *keyfile.Key, requested hsm.KeyType) (hsm.KeyType, e
 // from a backup, could otherwise use that key under a name of its own. The host program gains nothing
 // that way, because its permissions already cover all names.
 func requireOperatorOrHost(view *fsm.View, caller local.Caller, action string) error {
-	if caller.Kind == local.CallerSelf {
+	if caller.Kind == local.CallerSelf { // the host program
 		return nil
 	}
 	if _, ok := view.Operator(caller.Fingerprint); ok && caller.Kind == local.CallerOperator {
@@ -287,9 +298,11 @@ func (k *Keys) planImportAtNumber(view *fsm.View, caller local.Caller, spec Impo
 		return nil, err
 	}
 
+	// A KeyImportAt command wraps an ordinary KeyImport in its field Import. The template has all that is
+	// known before the key is unwrapped, and buildCommand adds the rest.
 	template := fsm.KeyImportAt{
 		Reserved: spec.Reserved,
-		Adopted:  spec.isLostVersion,
+		Adopted:  spec.isLostVersion, // the command uses this word only for the return of a lost version
 		Import: fsm.KeyImport{
 			Name:     body.Name,
 			Type:     body.Type,
@@ -306,14 +319,15 @@ func (k *Keys) planImportAtNumber(view *fsm.View, caller local.Caller, spec Impo
 	plan.buildCommand = func(material fsm.Material) fsm.Body {
 		command := template
 		command.Import.Material = material
-		command.Import.Import = plan.source.importRecord(material)
+		command.Import.Import = plan.source.importRecord(material) // the inner Import is the key's origin
 		command.Import.Former = plan.source.underFormerDKEK
 		return &command
 	}
 	if _, isRetry := view.VersionByRequest(spec.RequestID); isRetry {
 		return plan, nil // an earlier attempt at this request has taken the number
 	}
-	return plan, view.FreeNumber(&template) // checks that the import may take the number
+	// FreeNumber changes nothing. It returns an error unless the import may take the number.
+	return plan, view.FreeNumber(&template)
 }
 
 // planImportAsNext plans an import as the next version of an existing key.
@@ -339,11 +353,11 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 			Code:    fsm.WrongState,
 			Message: fmt.Sprintf("the next version of key %s is %d, not %d", key.Name, key.Next(), spec.Version),
 		}
-	case !isRetry && !view.TakesVersions(key): // a deletion prevents new versions
+	case !isRetry && !view.TakesVersions(key): // the key accepts no new versions, because of a deletion
 		return nil, newestDeletedError(view, key, newest)
 	case !isRetry && !newest.Foreign():
-		// The cluster generated the newest version. One operator must not be able to supersede it
-		// with a key that is known outside the cluster.
+		// The newest version does not come from outside the cluster. A single operator must not be able
+		// to supersede it with a key that is known outside.
 		return nil, &fsm.Error{
 			Code: fsm.WrongState,
 			Message: fmt.Sprintf("%s@%d was made in this cluster, and an import cannot replace it: "+
@@ -442,11 +456,17 @@ func duplicateKeyError(view *fsm.View, existing *fsm.Version) error {
 // findVersionByFile returns a version that is the same key as the one in file, as far as that can be
 // determined without unwrapping it. It compares public keys if the file has one, and blobs otherwise.
 func findVersionByFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
-	// A PKCS #11 blob does not authenticate its key type. An operator who imported a plaintext key
-	// could relabel its blob as an HMAC key, and so obtain a second key whose bytes they know, without
-	// the approvals for a plaintext import. The hash of the ciphertext, which is stored as
-	// Imported.Wrapped, reveals this. ShortKeyHash returns nil for a blob that cannot be relabelled so.
+	// First, detect a relabelled blob. A PKCS #11 blob does not authenticate its key type. An operator
+	// who has imported a plaintext key could take its blob, change the type to HMAC, and import the
+	// result. They would get a second key whose bytes they know, without the approvals that a plaintext
+	// import needs.
+	//
+	// Relabelling leaves the ciphertext in the blob unchanged. A plaintext import therefore stores the
+	// hash of that ciphertext, in the field Imported.Wrapped. ShortKeyHash computes this hash. It returns
+	// nil unless the blob is a PKCS #11 blob whose key is short enough to pass as an HMAC key.
 	if ciphertextHash := keyblob.ShortKeyHash(file.Blob); ciphertextHash != nil {
+		// ImportedWith searches an index of imported versions by any identifying value. It may also yield
+		// unrelated versions, so each result is checked.
 		for version := range view.ImportedWith(ciphertextHash) {
 			if bytes.Equal(version.Imported.Wrapped, ciphertextHash) {
 				return version, true
@@ -457,6 +477,7 @@ func findVersionByFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 	if der, err := device.MarshalPublicKey(file.Public); err == nil && der != nil {
 		return view.KnownKey(der) // the version with this public key
 	}
+	// FindVersion uses its second argument to narrow the search, and hasSameBlob decides.
 	hasSameBlob := func(v *fsm.Version) bool { return bytes.Equal(v.BlobUnder(dkek.KCV(file.KCV)), file.Blob) }
 	return view.FindVersion(hasSameBlob, file.Blob)
 }
@@ -506,15 +527,19 @@ func (s *importSource) checkMatchesObject(object hsm.Object, wantType hsm.KeyTyp
 // computeAndCheckImportMAC sets plan.source.importMAC for the symmetric key that was unwrapped into
 // slot, and returns an error if the cluster has or had the same key. It does nothing for a key pair.
 //
-// A symmetric key has no public key, and may have been wrapped into a different blob. It is therefore
-// recognised by MACs, which the state retains even for destroyed versions. A version that the plan's
-// own request created does not count as a duplicate.
+// A symmetric key has no public key, and the same key can be wrapped into different blobs. The state
+// therefore stores a MAC made with each symmetric version, and retains it even after the version is
+// destroyed. If the new key yields the same MAC for the same message, it is the same key. The device
+// computes these MACs in ComputeCheckValue. They are unrelated to the check value of the DKEK.
+//
+// A version that the plan's own request created does not count as a duplicate.
 func (k *Keys) computeAndCheckImportMAC(ctx context.Context, plan *versionPlan, slot hsm.Slot) (err error) {
 	if !plan.key.Type.Symmetric() {
 		return nil
 	}
 
-	// Imported symmetric versions store the MAC of one fixed message, so one MAC covers them all.
+	// Compare with the imported versions. Their MACs (Imported.Mark) are all of the same fixed message,
+	// so the device has to compute only one. ImportedWith yields candidates, which must be checked.
 	plan.source.importMAC, err = k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.ImportCheckMessage())
 	if err != nil {
 		return fmt.Errorf("compare with the imported keys: %w", err)
@@ -526,16 +551,17 @@ func (k *Keys) computeAndCheckImportMAC(ctx context.Context, plan *versionPlan, 
 		}
 	}
 
-	// Each generated symmetric version stores the MAC of a message of its own, and so costs one MAC.
+	// Compare with the generated versions. Each has a MAC (Material.Check) of a different message, so the
+	// device has to compute one for each version. A key pair has no such MAC.
 	for version := range view.GeneratedVersions() {
 		if len(version.Material.Check) == 0 || version.Request == plan.requestID {
 			continue
 		}
-		check, err := k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.KeyCheckMessage(version.Request))
+		mac, err := k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.KeyCheckMessage(version.Request))
 		if err != nil {
 			return fmt.Errorf("compare with %v@%d: %w", version.Key, version.N, err)
 		}
-		if bytes.Equal(check, version.Material.Check) {
+		if bytes.Equal(mac, version.Material.Check) {
 			return duplicateKeyError(view, version)
 		}
 	}

@@ -24,10 +24,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// Keys creates, manages and uses the cluster's keys on behalf of one node. It uses a slot of the
-// node's device only while it has claimed that slot, or has acquired the key in it.
+// Keys creates, manages and uses the cluster's keys on behalf of one node. It shares the node's device
+// with other components. Before it uses a slot (a place for one key in the device), it therefore claims
+// that slot, or acquires the key in it, through the device's slot table.
 //
-// A sealed node has no Keys. See [Keys.CheckReady].
+// A node that is still sealed, waiting for its seal secret, has no Keys. See [Keys.CheckReady].
 type Keys struct {
 	node   *local.Node
 	device *device.Device
@@ -46,9 +47,9 @@ type Keys struct {
 	// The next three fields serve to choose the device that performs a key operation.
 	peerLoads        *balance.Others   // the estimated load of the other nodes' devices
 	latencyDeviation balance.Deviation // how much longer than expected operations usually take
-	legacyPeers      legacyPeerSet     // members that do not support MethodBalancedForward
+	legacyPeers      legacyPeerSet     // members whose release is too old for MethodBalancedForward
 
-	lostSkips    lostSkipCache   // members that need not be queried for versions lost in a restore
+	lostSkips    lostSkipCache   // members to skip when searching for versions that a restore dropped
 	attachments  attachmentStore // the messages to be signed, for approvers to inspect
 	slotPairLock wait.Lock       // lets only one creation at a time wait for its two device slots
 }
@@ -100,8 +101,12 @@ func (k *Keys) Start(membership *local.Membership) {
 	k.Limits.Start(membership)
 	k.LastUses.Start()
 	local.Handle(k.node, MethodDeviceLoad, k.handleDeviceLoad)
+
+	// Key operations are authorised against this node's own copy of the state. This loop regularly has a
+	// quorum confirm that the copy is up to date.
 	k.node.Go(k.node.ConfirmStateLoop)
 	k.startRotationScheduler()
+	// The device's utilisation must be sampled at regular intervals, so it shares this loop's timer.
 	k.node.Go(func(ctx context.Context) { k.OperationLog.flushLoop(ctx, k.device.SampleUtilisation) })
 }
 
@@ -164,13 +169,13 @@ type VersionDetails struct {
 	// rekey.
 	LaterHomes []dkek.NodeID
 
-	Awaiting []dkek.NodeID // nodes that have yet to confirm the version's destruction
+	Awaiting []dkek.NodeID // nodes that have yet to confirm that they erased the destroyed version
 	Except   []dkek.NodeID // nodes whose confirmation an operator has waived
 	KCV      dkek.KCV      // check value of the DKEK that wraps the version
-	Imported dkek.Hash     // the fsm.Imported.Source of an imported version; otherwise zero
+	Imported dkek.Hash     // hash that identifies what was imported; zero for a generated version
 	Weak     string        // why the key can be guessed; empty if no weakness is known
 	Mark     string        // the tag with which it was disabled, if any; see Keys.SetDisabledWithMark
-	Older    bool          // an earlier DKEK wraps it, or may once have; see fsm.View.IsOlder
+	Older    bool          // whoever has an earlier DKEK may be able to obtain the key
 }
 
 // RequestID identifies a change, so that a retry does not apply the change twice.
@@ -237,9 +242,10 @@ func findVersionByNumber(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Vers
 	return nil, local.NotFound("key %s has no version %d: the newest is %d", key.Name, number, key.Newest)
 }
 
-// versionsToDisplay returns the versions of key in ascending order, and the number of versions that
-// it omits. To get down to [fsm.MaxVersionsPerKey], it omits destroyed versions, starting with the
-// oldest. It does not omit the newest version or the one with the requested number.
+// versionsToDisplay returns the versions of key in ascending order, and the number of versions that it
+// omits. If the key has more than [fsm.MaxVersionsPerKey] versions, it omits destroyed ones, oldest
+// first, until it reaches that limit. It never omits the newest version or the one with the requested
+// number.
 func versionsToDisplay(view *fsm.View, key *fsm.Key, requested uint64) (shown []*fsm.Version, omitted int) {
 	shown = slices.Collect(view.Versions(key.ID))
 	excess := len(shown) - fsm.MaxVersionsPerKey
@@ -281,11 +287,11 @@ func Describe(
 	versions, omitted := versionsToDisplay(view, key, requested)
 	details.OmittedVersions = omitted
 
-	// Eligibility depends on the blob kind, which is usually the same for all versions of a key.
+	// Which devices are eligible depends on the blob kind, which is usually the same for all versions.
 	eligibleByKind := make(map[string][]dkek.NodeID)
 	for _, v := range versions {
 		entry := describeVersion(view, v)
-		if v.State.Live() {
+		if v.State.Live() { // not destroyed
 			kind := v.Material.BlobKind
 			if _, cached := eligibleByKind[kind]; !cached {
 				eligibleByKind[kind] = device.EligibleMembers(view, key.Type, kind)
@@ -340,8 +346,8 @@ func (k *Keys) CheckReady() error {
 	if k.node.Context().Err() != nil {
 		return replog.ErrClosed
 	}
-	// The state of a removed node no longer lists it as a member. Without this check, its host
-	// program would be rejected as an unknown caller, which would hide the real cause.
+	// A removed node is no longer listed as a member in the replicated state. Without this check, its
+	// host program would be rejected as an unknown caller, which would hide the real cause.
 	if err := k.node.Err(); errors.Is(err, replog.ErrRemoved) {
 		return err
 	}
@@ -352,9 +358,9 @@ func (k *Keys) CheckReady() error {
 // FormatVersionRef returns a key reference of the form NAME@VERSION.
 func FormatVersionRef(name string, version uint32) string { return fmt.Sprintf("%s@%d", name, version) }
 
-// Find is like [FindVersion], but searches this node's current state. That state may be stale, so
-// before Find reports that the key or version does not exist, it searches the latest state as well.
-// If it cannot obtain the latest state, it returns a [local.UnconfirmedError] instead.
+// Find is like [FindVersion], but searches this node's own copy of the state. That copy may be stale. So
+// before Find reports that the key or version does not exist, it catches up with the cluster and searches
+// again. If it cannot catch up, it returns a [local.UnconfirmedError] instead.
 func (k *Keys) Find(ctx context.Context, ref string) (key *fsm.Key, version *fsm.Version, err error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, nil, err

@@ -30,7 +30,7 @@ func (e *notEnabledError) Error() string { return e.refusal.Error() }
 // Unwrap returns the underlying refusal. If the version is pending deletion, it also returns an
 // [api.Error] with a hint on how to proceed, which is what callers of the API receive.
 func (e *notEnabledError) Unwrap() []error {
-	if e.version.State != fsm.Pending {
+	if e.version.State != fsm.Pending { // not pending deletion
 		return []error{e.refusal}
 	}
 	hint := fmt.Sprintf("if the key is still needed, an operator runs nodectl key undelete %s@%d before %s",
@@ -80,5 +80,5 @@ func (k *Keys) QueryLastUses(ctx context.Context, view *fsm.View, caller local.C
 			numbers = append(numbers, version.N)
 		}
 	}
-	return k.LastUses.OfKey(ctx, view, key.Name, numbers), nil
+	return k.LastUses.OfKey(ctx, view, key.Name, numbers), nil // OfKey queries the members
 }

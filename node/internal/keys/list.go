@@ -38,8 +38,9 @@ func (k *Keys) Get(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *
 	}
 	key, version, err := FindVersion(view, ref)
 	if client, ok := view.Client(caller.Fingerprint); err == nil && ok && client.Role == fsm.RoleUser {
-		// LookedUp records only lookups of a version that is pending deletion. Such a lookup may be the
-		// only sign that the client still needs it, because an agent then does not attempt the operation.
+		// An operator should be able to see that a client still needs a version that is pending deletion.
+		// An agent looks a key up first, and does not attempt an operation with such a version, so the
+		// lookup is the only sign. LookedUp records it, and ignores versions in any other state.
 		k.LastUses.LookedUp(caller, key.Name, version)
 	}
 	return key, version, err
@@ -48,9 +49,9 @@ func (k *Keys) Get(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *
 // List returns one page of the keys that [Keys.Visible] yields. next is the value of filter.After for
 // the following page, or "" if this page is the last.
 //
-// unconfirmedErr is the reason why no quorum has confirmed that view is current, or nil if one has. A
-// stale view may be missing keys, so if unconfirmedErr is not nil, List returns an error instead of an
-// empty page.
+// unconfirmedErr is nil if a quorum has confirmed that view is up to date. Otherwise it is the reason why
+// that confirmation failed. An unconfirmed view may be missing keys, so List then returns an error
+// instead of an empty page.
 func (k *Keys) List(
 	view *fsm.View, unconfirmedErr error, caller local.Caller, filter Filter,
 ) (page []*fsm.Key, next string, err error) {
@@ -59,7 +60,7 @@ func (k *Keys) List(
 		return nil, "", err
 	}
 	if caller.Kind == local.CallerSocket {
-		// A caller on the unix socket has no access to keys. Return that error rather than an empty page.
+		// A caller on the unix socket has no access to keys. Return Authorise's refusal, not an empty page.
 		return nil, "", k.node.Authorise(view, caller, fsm.List, "" /* keyName */)
 	}
 
@@ -80,7 +81,8 @@ func (k *Keys) List(
 func (k *Keys) Visible(view *fsm.View, caller local.Caller, filter Filter) iter.Seq[*fsm.Key] {
 	return func(yield func(*fsm.Key) bool) {
 		for _, prefix := range visiblePrefixes(view, caller, filter.Prefix) {
-			// Use an index of the state if the filter allows it.
+			// Use the narrower index by label or by client if the filter allows it. If the filter has both,
+			// the index by client is used, and filter.matches checks the label.
 			candidates := view.Keys(prefix, filter.After)
 			if name, value, hasValue := strings.Cut(filter.Label, "="); hasValue {
 				candidates = view.KeysWith(fsm.Label{Key: name, Value: value}, prefix, filter.After)
@@ -117,9 +119,9 @@ func visiblePrefixes(view *fsm.View, caller local.Caller, prefix string) []strin
 // clientVisiblePrefixes implements [visiblePrefixes] for a client that is not an auditor.
 func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (outermost []string) {
 	if client.Role == fsm.RoleUser && client.Verbs&fsm.List == 0 {
-		return nil
+		return nil // an ordinary client without the permission to list
 	}
-	granted := client.Prefixes
+	granted := client.Prefixes // the client's permissions apply to names with these prefixes
 	if client.Role == fsm.RoleApprover {
 		// An approver may list the keys whose approval rules name it.
 		for rule := range view.NewestRules() {
@@ -139,7 +141,7 @@ func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (o
 		}
 	}
 
-	// Drop the prefixes that a shorter one covers. Sorting places them directly after that one.
+	// Drop the prefixes that a shorter one covers. Sorting places them directly after the shorter one.
 	slices.Sort(narrower)
 	for _, p := range narrower {
 		if n := len(outermost); n == 0 || !strings.HasPrefix(p, outermost[n-1]) {

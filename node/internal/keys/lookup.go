@@ -11,12 +11,13 @@ import (
 // selects the newest version, or NAME@VERSION. The caller must have permission either to use the key
 // with verb or to list it. For Verify, the permission for MAC is also enough.
 //
-// If the selected version is enabled, it is the only element of versions. If it is not enabled, that
-// is not an error, and versions also contains the key's other versions (see [versionsToDisplay]).
+// If the selected version is enabled, it is the only element of versions. A version that is not enabled
+// causes no error. Instead, versions then lists the key's other versions as well (see
+// [versionsToDisplay]).
 //
-// The lookup normally uses this node's own state and needs no quorum. It consults the latest state
-// only to confirm a refusal, or to confirm that the version is not enabled. In both cases, it fails if
-// it cannot obtain that state.
+// The lookup normally uses this node's own copy of the state, and needs no quorum. That copy may be
+// stale. So if the lookup is refused, or finds that the version is not enabled, the node catches up with
+// the cluster and looks again. If it cannot catch up, the lookup fails.
 func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref string, verb fsm.Verbs) (
 	key *fsm.Key, versions []*fsm.Version, err error) {
 	name, _, err := SplitVersion(ref)
@@ -25,8 +26,9 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 	}
 
 	var version *fsm.Version
-	// DecideWithRecheck repeats the lookup with the latest state only after a refusal. notEnabledErr
-	// serves as that refusal for a version that is not enabled, and is then ignored below.
+	// DecideWithRecheck calls the function with this node's state. If the function returns a refusal, it
+	// is called again with the latest state. A version that is not enabled needs that second look too, so
+	// the function returns notEnabledErr for it. That error is not passed on to the caller.
 	var notEnabledErr error
 	err = k.node.DecideWithRecheck(ctx, k.node.View(), func(view *fsm.View) error {
 		err := k.authoriseLookup(view, caller, verb, name)
@@ -49,8 +51,8 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 		return nil, nil, err
 	}
 
-	// If the version is pending deletion, this records that the caller still wants it, unless the caller
-	// requested the deletion.
+	// If the version is pending deletion, record the lookup, so that an operator can see that the version
+	// is still needed. LookedUp ignores a lookup by the caller that requested the deletion.
 	k.LastUses.LookedUp(caller, name, version)
 	return key, versions, nil
 }

@@ -17,10 +17,10 @@ import (
 // labelled NAME@VERSION, and an operator can adopt them, that is, add them to the state again (see
 // adopt.go).
 //
-// Stored ciphertexts refer to a version by name and number, so these should not be given to a
-// different key. After a restore or recovery, a node therefore queries the members for lost versions
-// of a key before it adds a new one. This is best effort: versions held only by members that do not
-// respond are missed.
+// Stored ciphertexts refer to a version by name and number, so the name and number of a lost version
+// should not be given to a different key. After a restore or recovery, a node therefore queries the
+// members for lost versions of a key before it adds a new version. This is best effort: versions held
+// only by members that do not respond are missed.
 
 const (
 	// MethodLostVersions is the peer call that lists the lost versions of a key in a member's device.
@@ -29,9 +29,10 @@ const (
 	// lostQueryTimeout is the timeout of MethodLostVersions, before it is scaled for slow networks.
 	lostQueryTimeout = 2 * time.Second
 
-	// lostSkipTTL is how long a member is not queried again after it timed out or reported no lost
-	// versions at all. Querying it every time would delay each new version. Even a report of none has
-	// to expire, because a device does not list an object while that object is being adopted.
+	// lostSkipTTL is how long a member is skipped after it has timed out, or has reported that it has no
+	// lost versions at all. Querying it every time would delay each new version. A member that reported
+	// none is not skipped for good, because its report may have been incomplete: a device does not list
+	// an object while that object is being adopted.
 	lostSkipTTL = 5 * time.Second
 )
 
@@ -112,10 +113,12 @@ func (k *Keys) handleLostVersions(
 	}
 
 	if k.device.CheckUsable() != nil {
-		// Just after a start, the device may not have been probed yet. If it remains unusable,
-		// ScanIfNeeded returns the reason.
+		// Just after a start, the device counts as unusable until it has been probed (checked for its
+		// state). The probe's error can be ignored: if the device remains unusable, ScanIfNeeded returns
+		// the reason.
 		_, _ = k.device.Probe(ctx)
 	}
+	// LostVersions reads a cached list of the device's objects. ScanIfNeeded fills that cache.
 	if err := k.device.Slots().ScanIfNeeded(ctx); err != nil {
 		return lostVersionsResponse{}, err
 	}
@@ -131,8 +134,10 @@ func (k *Keys) handleLostVersions(
 }
 
 // queryLostVersions queries the members, including this node, for lost versions of the named key. A
-// version appears once for each device that holds it. Members in k.lostSkips are not queried, and
-// failed queries are ignored, so a caller must check ctx.Err before it relies on an empty result.
+// version appears once for each device that holds it. Members in k.lostSkips are not queried.
+//
+// Failed queries are ignored, even if they failed because ctx is done. A caller must therefore check
+// ctx.Err before it relies on an empty result.
 func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
 	cluster, ok := view.Cluster()
 	if !ok || cluster.Incarnation == 1 { // there has been no restore or recovery
@@ -176,9 +181,13 @@ func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name strin
 	return versions
 }
 
-// checkLostVersionConflict returns an error if the planned version would take the name of a lost key,
-// or the number of a lost version of an existing key. There is no conflict if the planned version has
-// the number and the public key of a lost one, or if its request has already been committed.
+// checkLostVersionConflict returns an error if the planned version conflicts with a lost version:
+//
+//   - If the plan creates a new key, it conflicts with any lost version of a key with that name.
+//   - If the key exists, the plan conflicts only with a lost version that has the planned number.
+//
+// There is no conflict if the plan imports the lost version itself, which is recognised by its number and
+// public key. Nor is there one if the plan's request has already been committed.
 //
 // publicHash is the SHA-256 of the planned version's public key. If that key is not known, pass a
 // value that is the hash of no public key, such as zero.
@@ -200,7 +209,7 @@ func (k *Keys) checkLostVersionConflict(
 		}
 	}
 	if conflict == nil {
-		return ctx.Err()
+		return ctx.Err() // if ctx is done, the queries may have missed a conflict
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,

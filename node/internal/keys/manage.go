@@ -20,7 +20,7 @@ import (
 // which makes retries idempotent. If the caller passes a zero ID, a new one is generated.
 
 // SetDisabled disables key versions, or enables them if disable is false. ref is NAME@VERSION, or NAME
-// for all versions of the key that are not deleted.
+// for all versions of the key that are neither pending deletion nor destroyed.
 func (k *Keys) SetDisabled(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, disable bool,
 ) error {
@@ -29,10 +29,10 @@ func (k *Keys) SetDisabled(
 	})
 }
 
-// SetDisabledWithMark is like [Keys.SetDisabled], but disabling tags the versions that were enabled
-// with mark, a short string, and enabling affects only the versions that still have that mark. A
-// program can thus undo its own change without enabling a version that somebody else has disabled.
-// See [fsm.KeyMarkedState].
+// SetDisabledWithMark is like [Keys.SetDisabled], but lets a program undo its own change without enabling
+// a version that somebody else has disabled. mark is a short string that the program chooses. Disabling
+// stores the mark on the versions that were enabled until then. Enabling affects only the versions that
+// still have that mark. See [fsm.KeyMarkedState].
 func (k *Keys) SetDisabledWithMark(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref, mark string, disable bool,
 ) error {
@@ -60,7 +60,7 @@ func (k *Keys) awaitMarkSupport(ctx context.Context) error {
 		return nil
 	}
 	for member := range view.Members() {
-		if member.ReadsTo < minVersion { // ReadsTo is the highest command version that it supports
+		if member.ReadsTo < minVersion { // ReadsTo is the highest command version that the member supports
 			return &fsm.Error{
 				Code: fsm.WrongState,
 				Message: fmt.Sprintf("marks take command version %d: upgrade the members that status names",
@@ -83,9 +83,10 @@ func innerKeyChange(body fsm.Body) fsm.Body {
 	return body
 }
 
-// withReason wraps a [fsm.KeyDelete], or a [fsm.KeyState] that enables versions, so that its audit
-// record includes the reason from the [ApprovalOptions] in ctx. It returns body unchanged for other
-// commands, if there is no reason, or if the cluster's command version cannot record one.
+// withReason adds the caller's reason to a command that deletes or enables versions, so that the audit
+// record includes the reason. It takes the reason from the [ApprovalOptions] in ctx, and wraps body in a
+// [fsm.KeyReasoned]. It returns body unchanged for other commands, if there is no reason, or if the
+// cluster's command version cannot record one.
 func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	reason := approvalOptionsFrom(ctx).Reason
 	cluster, ok := k.node.View().Cluster()
@@ -148,7 +149,8 @@ func (k *Keys) parseVersionRanges(ctx context.Context, ref string) (string, fsm.
 	if ranges == "" {
 		return ref, "", nil
 	}
-	// Check only the syntax. The state machine compares the ranges with the key's versions.
+	// Check only the syntax, by passing an upper bound that no version number reaches. The state machine
+	// compares the ranges with the key's versions.
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
 		return "", "", err
 	}
@@ -193,6 +195,7 @@ func (k *Keys) proposeChange(
 		return err
 	}
 	command.Body = k.withReason(ctx, command.Body)
+	// A permit is the operators' approval under dual control. It is separate from the key's rule.
 	return k.ProposeWithPermit(ctx, command, func() error {
 		ctx, cancel := local.WithProposeTimeout(ctx)
 		defer cancel()
@@ -206,10 +209,11 @@ func (k *Keys) proposeChange(
 //
 //   - If the host program has declared that it encrypts its own Raft log with a key, the key's newest
 //     version must not be disabled or deleted, since the program could then neither write nor start.
-//   - A key must not be enabled or deleted while the state is missing its approval rule after a
-//     restore, since the state machine would then require no approvals.
+//   - A restore can drop a key's approval rule from the state, until a node that has pinned the rule
+//     adds it again. Meanwhile the key must not be enabled or deleted, since the state machine would
+//     require no approvals. CheckChange waits for the rule as long as the [ApprovalOptions] in ctx allow.
 func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
-	name := fsm.RuleKeyName(body) // empty unless the command enables or deletes
+	name := fsm.RuleKeyName(body) // the key's name if the command enables or deletes; otherwise empty
 	subjectToRule := name != ""
 	var version uint64
 	var mayStopNewest bool // the command may make the newest version unusable
@@ -239,8 +243,9 @@ func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 	return nil
 }
 
-// DestroyExcept lets an operator waive the confirmations of the given nodes that a version has been
-// erased from their devices. ref is NAME@VERSION, or NAME for the newest version. See
+// DestroyExcept lets an operator stop waiting for the given nodes when a version is destroyed. Normally,
+// nodes must confirm that they have erased the version from their devices, and DestroyExcept waives the
+// confirmations of these nodes. ref is NAME@VERSION, or NAME for the newest version. See
 // [fsm.DestroyExcept].
 func (k *Keys) DestroyExcept(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string, nodes []dkek.NodeID, reason string,

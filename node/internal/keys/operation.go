@@ -30,6 +30,11 @@ import (
 //
 // An operation normally needs no quorum. It is authorised against this node's copy of the replicated
 // state (a view), provided that the copy is recent enough for the cluster's policy.
+//
+// A host program, which embeds a node, needs special treatment. The node may replicate its state through
+// the host program's Raft log, and the program may encrypt that log with one of the cluster's keys. It
+// must then be able to use that key before the log has started. The host program's caller kind is
+// [local.CallerSelf].
 
 // An Operation is one cryptographic operation with a key.
 //
@@ -86,8 +91,7 @@ func (k *Keys) Perform(ctx context.Context, caller local.Caller, op Operation) (
 }
 
 // PerformWithVersion is like [Keys.Perform], but op.Key is just a name, and the version number is
-// passed separately. Here and in the functions below, number 0 selects the newest version
-// (for an exception after a restore, see [Keys.chooseEncryptionVersion]).
+// passed separately. Here and in the functions below, number 0 normally selects the newest version.
 func (k *Keys) PerformWithVersion(ctx context.Context, caller local.Caller, op Operation,
 	number uint64) (OperationResult, error) {
 	if err := k.CheckReady(); err != nil {
@@ -96,8 +100,9 @@ func (k *Keys) PerformWithVersion(ctx context.Context, caller local.Caller, op O
 	return k.performAndAudit(ctx, caller, op, number)
 }
 
-// performAndAudit performs op and logs the outcome. It returns the result only after every required
-// audit sink has accepted the record.
+// performAndAudit performs op, and logs and audits the outcome. An audit sink is a destination for audit
+// records, and can be configured as required. The result is returned only after every required sink has
+// accepted the record. While such a sink is failing, op is not even attempted.
 func (k *Keys) performAndAudit(ctx context.Context, caller local.Caller, op Operation,
 	number uint64) (OperationResult, error) {
 	if err := k.node.AuditErr(); err != nil {
@@ -108,9 +113,12 @@ func (k *Keys) performAndAudit(ctx context.Context, caller local.Caller, op Oper
 	return k.AuditResult(ctx, caller, nil /* forwardedBy */, op.Key, number, op.Verb, result, err)
 }
 
-// performWithRotationRetry performs op, and retries it once if it may have failed because this node
-// had not yet learned of a rotation. That happens if the caller names no version, and passes a
-// ciphertext or signature that another node made with the new version. trace and cache may be nil.
+// performWithRotationRetry performs op, and retries it once if this node turns out to have missed a
+// rotation of the key. Suppose that the caller names no version, and passes a ciphertext or signature
+// that another node made with the new version. This node would use the previous version, so the
+// decryption or verification would fail.
+//
+// trace may be nil. cache lets the items of a batch share one authorisation, and is otherwise nil.
 func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller, op Operation, number uint64,
 	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
 	result, err := k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
@@ -122,9 +130,9 @@ func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller
 	return result, err
 }
 
-// logResults updates the record of the key's last use, and counts results in the operation log, except
-// those that came from another member. Consecutive successes on the same node are recorded together,
-// which makes large batches cheaper.
+// logResults updates the record of the key's last use, and counts results in the operation log. A result
+// that came from another member is not counted here, because that member counts it. Consecutive successes
+// on the same node are recorded together, which makes large batches cheaper.
 func (k *Keys) logResults(ctx context.Context, caller local.Caller, op *Operation, number uint64,
 	results []ItemResult) {
 	for len(results) > 0 {
@@ -170,14 +178,14 @@ func (k *Keys) wasHandledLocally(result OperationResult) bool {
 func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, op Operation, number uint64,
 	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
 	auth, result, err := k.authoriseWithCache(ctx, caller, &op, number, cache)
-	if err != nil || auth == nil { // without auth, op needed no device and is already complete
+	if err != nil || auth == nil { // without auth, op needed only the public key and is already complete
 		return result, err
 	}
 	if auth.rule != nil {
 		if err := k.acquireApproval(ctx, caller, auth, &op); err != nil {
 			return result, err
 		}
-		// The approval is for this caller, whose identity another node could not verify.
+		// Do not forward op. The approval is for this caller, whose identity another node could not verify.
 		op.Here = true
 	}
 	auth.trace = trace
@@ -197,13 +205,16 @@ func (k *Keys) routeWithStartupRetry(ctx context.Context, caller local.Caller, a
 	return result, err
 }
 
-// routeOnce performs an authorised operation, and returns result with the output added. It uses this
-// node's device directly, unless that is hardware and slow or busy enough that another member's might
-// be faster. If the local device fails and [canRetryOnOtherDevice] allows it, it falls back to the
-// others. With op.Here, it uses only the local device.
+// routeOnce performs an authorised operation, and returns result with the output added. It normally uses
+// this node's device. It considers the devices of other members in two cases, unless op.Here is set:
+//
+//   - This node's device is hardware, and is slow or busy enough that another might be faster.
+//   - This node's device has failed, and [canRetryOnOtherDevice] allows a retry.
 func (k *Keys) routeOnce(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	result OperationResult) (OperationResult, error) {
 	if !op.Here && k.device.IsHardware() {
+		// work classifies op for the estimate of its duration. Cost is roughly how long op would take
+		// here, including its wait in the queue. If that is very short, no other device can save much.
 		work := auth.workFor(op.Verb, op.Input, k.node.ID())
 		if k.localDeviceLoad(work).Cost() > minForwardGain {
 			return k.routeToFastest(ctx, caller, auth, op, result, nil /* localErr */)
@@ -269,8 +280,8 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 	}
 	result.Version = version.N
 
-	// A program that embeds this node and needs the key to read its own Raft log can be exempted from
-	// the key's rule, and from the requirement that the version is enabled. See [HostLogKeys].
+	// The host program would be locked out if it needed this key to read its Raft log, and the key were
+	// disabled or needed approvals. A signed exemption lifts both restrictions for it. See [HostLogKeys].
 	exempt := k.hasLogKeyExemption(view, caller, key, version, op.Verb)
 	if version.State != fsm.Enabled && !exempt {
 		message := fmt.Sprintf("%s@%d is %s", key.Name, version.N, version.State)
@@ -281,7 +292,7 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 			defaultedToNewest: number == 0,
 		}
 	}
-	k.recordHostLogKey(caller, op)
+	k.recordHostLogKey(caller, op) // remembers the key if the host program may be using it for its log
 	if err := op.normalise(key); err != nil {
 		return nil, result, err
 	}
@@ -334,6 +345,8 @@ func (k *Keys) findAuthorisedVersion(view *fsm.View, caller local.Caller, op *Op
 	}
 
 	if op.Verb == fsm.Encrypt {
+		// If the host program was restored from a backup, the version may be about to be lost. New data
+		// must not be encrypted under it, so this may select an older version or fail.
 		if number, err = k.chooseEncryptionVersion(view, key, number); err != nil {
 			return nil, nil, err
 		}
@@ -351,6 +364,8 @@ func (k *Keys) queueAndOperate(ctx context.Context, auth *authorisedOp, op *Oper
 	result *OperationResult) (err error) {
 	dev := k.device
 	if dev.IsHardware() {
+		// A turn is the operation's place in the queue. Take blocks until op may start, and End frees the
+		// place and lets the queue measure the device's speed.
 		var turn *balance.Turn
 		if turn, err = dev.Queue().Take(ctx, auth.workFor(op.Verb, op.Input, k.node.ID())); err != nil {
 			return err
@@ -363,10 +378,10 @@ func (k *Keys) queueAndOperate(ctx context.Context, auth *authorisedOp, op *Oper
 // queueAndOperateDetached is like [Keys.queueAndOperate], for an operation whose ctx is cancelled if
 // another device completes it first.
 //
-// A hardware device continues to work on an operation that it has started, cancelled or not. Once
-// started, the operation therefore keeps its place in the queue until the device responds, or until
-// [forwardTimeout] after ctx is done. This lets the queue detect that the device hangs, and that it
-// has recovered.
+// A hardware device continues to work on an operation that it has started, cancelled or not. A started
+// operation therefore runs under a context that is detached from ctx, and keeps its place in the queue
+// until the device responds. This lets the queue detect that the device hangs, and that it has recovered.
+// Once ctx is done, the device has at most [forwardTimeout] more to respond.
 func (k *Keys) queueAndOperateDetached(ctx context.Context, auth *authorisedOp, op *Operation,
 	result *OperationResult) error {
 	if !k.device.IsHardware() {
@@ -376,7 +391,7 @@ func (k *Keys) queueAndOperateDetached(ctx context.Context, auth *authorisedOp, 
 	if err != nil {
 		return err
 	}
-	turnEnd := balance.Failed
+	turnEnd := balance.Failed // the turn yields no measurement, unless the device responds in time
 	defer func() { turn.End(turnEnd) }()
 	if err := ctx.Err(); err != nil {
 		return err
@@ -385,8 +400,9 @@ func (k *Keys) queueAndOperateDetached(ctx context.Context, auth *authorisedOp, 
 	detachedCtx, cancel := context.WithCancelCause(k.node.Context())
 	defer cancel(nil)
 	stop := context.AfterFunc(ctx, func() {
-		// The cause DeadlineExceeded counts as a failure of the device. A device that is generating a
-		// key is expected to be slow, and is not blamed.
+		// ctx is done. Give the device some more time, and then cancel the operation. With the cause
+		// DeadlineExceeded, the cancellation counts as a failure of the device. A device that is
+		// generating a key is expected to be slow, so it gets a plain cancellation.
 		timedOut := wait.Sleep(detachedCtx, forwardTimeout)
 		if timedOut && !k.device.IsGenerating() {
 			cancel(context.DeadlineExceeded)
@@ -425,7 +441,7 @@ func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Opera
 			Hash:           op.Hash,
 			Scheme:         op.Scheme,
 		})
-		invalidated := loaded.IsInvalidated()
+		invalidated := loaded.IsInvalidated() // the node has learnt meanwhile that the loaded key may be gone
 		dev.Slots().ReleaseKey(loaded)
 		if err == nil {
 			return nil
@@ -471,6 +487,7 @@ func canRetryOnOtherDevice(ctx context.Context, err error) bool {
 	if ctx.Err() != nil || errors.As(err, &stateErr) {
 		return false
 	}
+	// inputErrors has the errors by which a device rejects an input, by name.
 	for name, inputErr := range inputErrors {
 		if name != inputErrorTooLarge && errors.Is(err, inputErr) {
 			return false
@@ -530,8 +547,8 @@ func (k *Keys) randomFromLocalDevice(ctx context.Context, count int) ([]byte, er
 	return out, err
 }
 
-// isHostBeforeLogStart reports whether caller is the program that embeds this node, and that program
-// has not yet started the Raft log on which the node runs. The program may need a key to decrypt that
+// isHostBeforeLogStart reports whether caller is the host program, and that program has not yet started
+// the Raft log through which the node replicates its state. The program may need a key to decrypt that
 // log. Until the log has started, no quorum can confirm this node's state.
 func (k *Keys) isHostBeforeLogStart(caller local.Caller) bool {
 	membership, err := k.node.Membership()
@@ -548,10 +565,10 @@ func (k *Keys) isHostBeforeLogStart(caller local.Caller) bool {
 
 // recentViewFor returns the view against which caller's operations are authorised, and how far out of
 // date it may be. Normally the view must be as recent as the cluster's policy requires. That is
-// relaxed for the program that embeds this node, which may need a key before its Raft log can advance.
+// relaxed for the host program, which may need a key before its Raft log can advance.
 func (k *Keys) recentViewFor(ctx context.Context, caller local.Caller) (*fsm.View, time.Duration, error) {
 	// A node is fenced if the cluster was recovered without it. It then misses all revocations, so not
-	// even the embedding program may use keys.
+	// even the host program may use keys.
 	if err := k.node.FencedErr(); err != nil {
 		return nil, 0, err
 	}
@@ -559,7 +576,7 @@ func (k *Keys) recentViewFor(ctx context.Context, caller local.Caller) (*fsm.Vie
 	case caller.Kind != local.CallerSelf:
 		return k.node.RecentView(ctx)
 	case !k.isHostBeforeLogStart(caller):
-		return k.node.RecentViewForHost(ctx)
+		return k.node.RecentViewForHost(ctx) // may fall back to a stale view, so as not to block the host's log
 	}
 
 	// The log has not started, so no other node can help. Wait for this node's own device, and use the

@@ -9,9 +9,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// AuditResult sends the record of a key operation to this node's audit sinks, if it has any. It
-// returns result and opErr, the outcome of the operation, once every required sink has accepted the
-// record. A repeated refusal may be counted instead of being recorded.
+// AuditResult sends the record of a key operation to this node's audit sinks (the destinations for audit
+// records), if it has any. It waits until every sink that is configured as required has accepted the
+// record. It then returns result and opErr, the outcome of the operation, unchanged. A repeated refusal
+// may be counted instead of being recorded.
 //
 // If the record cannot be written, AuditResult wipes result.Output and returns the audit error. It
 // then withholds opErr too, because even a failed decryption reveals something to the caller.

@@ -34,9 +34,9 @@ const (
 type Batch struct {
 	Operation // its Input and Additional are replaced by those of each item
 	Items     []api.Item
-	// Partial means that the caller accepts results for only some of the items. An invalid item then
-	// does not stop the batch, and the caller's rate limits are charged item by item. No further item
-	// is started after [partialBatchTimeout].
+	// Partial means that the caller accepts results for only some of the items. An invalid item then does
+	// not stop the batch, and the caller's rate limits are charged item by item. No further item is
+	// started after [partialBatchTimeout]. Without Partial, the batch stops at the first error.
 	Partial bool
 }
 
@@ -100,8 +100,9 @@ func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
 	}
 }
 
-// needsApprovals reports whether the key has a rule that requires approvals, and op is not an
-// encryption. It serves to keep a partial batch from opening an approval ceremony for each of its items.
+// needsApprovals reports whether the key has a rule that requires approvals, and op is not an encryption,
+// to which rules do not apply. PerformBatch rejects a partial batch in that case, because the batch would
+// open an approval ceremony for each of its items.
 //
 // It is not a security check, because each item is checked against the rule when it is performed. It
 // can therefore ignore errors, which the first item will report.
@@ -136,10 +137,10 @@ func (b *batchRun) performFirstItem(ctx context.Context, trace *RouteTrace) (wor
 	if !proceed || remainingItems == 0 {
 		return 0
 	}
-	b.version = max(b.version, b.results[0].Version)
+	b.version = max(b.version, b.results[0].Version) // replaces 0 with the version that was used
 
 	remainingWork := time.Since(b.startedAt) * time.Duration(remainingItems)
-	parallelism := k.parallelism(b.Here)
+	parallelism := k.parallelism(b.Here) // how many operations the devices can perform at a time
 	if trace != nil && trace.OnEstimate != nil {
 		trace.OnEstimate(remainingWork / time.Duration(parallelism))
 	}
@@ -148,10 +149,13 @@ func (b *batchRun) performFirstItem(ctx context.Context, trace *RouteTrace) (wor
 		// Keep an item queued behind each one in progress, so that the devices are never idle.
 		return 2 * parallelism
 	case !k.wasHandledLocally(b.results[0].OperationResult):
-		return batch.Parallel // each item is likely to wait for another node to perform it
+		// Each item is likely to wait for another node to perform it. batch.Parallel is the number of
+		// goroutines for items that wait for the network.
+		return batch.Parallel
 	case b.Partial && limit.Applies(k.node.View(), b.caller):
 		return batch.Parallel // each item may wait for another node to count it against a limit
 	}
+	// The items run in this process. Start only as many goroutines as the work justifies.
 	return min(parallelism, int(remainingWork/minWorkPerWorker))
 }
 
@@ -211,6 +215,7 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 		return k.authoriseOrUsePublicKey(ctx, caller, op, number, k.checkAndChargeLimits)
 	}
 	entry := cache.Load()
+	// Any change to the state yields a new view, so equal pointers mean that nothing has changed.
 	if entry != nil && entry.auth.view == k.node.View() && time.Since(entry.checkedAt) < authCacheTTL {
 		err := op.normalise(entry.auth.key)
 		// Return a copy of the authorisation, because authoriseAndRoute modifies it.
@@ -227,9 +232,9 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 		return auth, result, err
 	}
 
-	// Nothing is cached for a caller with limits, which may have to count each item. Nor is anything
-	// cached for the program that embeds this node, whose exemption for a log key (see [HostLogKeys])
-	// can lapse at any time.
+	// Nothing is cached for a caller with rate limits, because each item may have to be counted against
+	// them. Nor is anything cached for the host program. It may be authorised only by an exemption for
+	// the key that encrypts its Raft log (see [HostLogKeys]), and that exemption can lapse at any time.
 	if !limit.Applies(auth.view, caller) && caller.Kind != local.CallerSelf {
 		cache.Store(&batchAuthEntry{*auth, result, start})
 	}

@@ -249,16 +249,18 @@ func (r summaryRow) logAttrs() []slog.Attr {
 	return append(attrs, slog.String("verb", r.verb.String()), slog.String("outcome", outcome))
 }
 
-// isFinalResponse reports whether this node's response to a forwarded operation decides its outcome,
-// so that the forwarding member tries no other node. To avoid counting an operation twice, this node
-// logs it only in that case.
+// isFinalResponse reports whether this node should count an operation that another member forwarded to
+// it, given its response. It should if the response decides the outcome: a success, or a refusal that
+// another node would repeat. After any other error, the forwarding member may try another node, and the
+// operation would be counted twice.
 //
-// [errNotForwardable] counts as final although the member then tries another node. Otherwise a member
-// that lies about its caller might leave no trace.
+// [errNotForwardable], which wraps [local.ErrForbidden], is an exception. It rejects a key that callers
+// must request from this node directly. The member may then try another node, but the attempt is counted
+// all the same. Otherwise a member that lies about its caller might leave no trace.
 func isFinalResponse(resp ForwardResponse, err error) bool {
 	if resp.InputError != "" {
 		return resp.InputError != inputErrorTooLarge // another kind of device may accept a large input
 	}
-	var stateErr *fsm.Error
+	var stateErr *fsm.Error // a refusal based on the replicated state, such as a disabled key
 	return err == nil || errors.As(err, &stateErr) || errors.Is(err, local.ErrForbidden)
 }

@@ -108,8 +108,9 @@ func (op *Operation) involvesHash(key *fsm.Key) bool {
 // encoding with an uncompressed point. That is the form that approvers are shown and that every member
 // can parse. An invalid key is left as it is, for the device to reject.
 func (op *Operation) normalisePeerKey(key *fsm.Key) {
-	// The input is either a SubjectPublicKeyInfo, which Standard converts, or a bare point, which
-	// Standard returns unchanged and ParsePoint parses. keytype.Named returns the properties of a type.
+	// The input has one of two forms, and each of the two steps leaves the other form alone. Standard
+	// converts a SubjectPublicKeyInfo. ParsePoint parses a bare point on the key's curve, which Bytes
+	// then encodes uncompressed.
 	op.Input = publickey.Standard(op.Input)
 	if peer, err := publickey.ParsePoint(keytype.Named(key.Type).Curve, op.Input); err == nil {
 		if point, err := peer.Bytes(); err == nil {
@@ -121,7 +122,7 @@ func (op *Operation) normalisePeerKey(key *fsm.Key) {
 // normaliseMAC validates the parameters of a MAC. On success, op.Hash is set for an HMAC key, by
 // default to the hash of the key's type, and is 0 for an AES key.
 func (op *Operation) normaliseMAC(key *fsm.Key) error {
-	keyHash := keytype.Named(key.Type).Hash // 0 for an AES key
+	keyHash := keytype.Named(key.Type).Hash // the hash of an HMAC key's type; 0 for an AES key
 	op.Hash = cmp.Or(op.Hash, keyHash)
 	switch {
 	case keyHash == 0 && (op.Hash != 0 || op.Scheme != ""):
@@ -154,7 +155,7 @@ func (op *Operation) normaliseSignature(key *fsm.Key) error {
 		}
 	}
 
-	// An unavailable hash is rejected by normalise. Its Size method could panic.
+	// Size can panic for an unavailable hash, so skip such a hash here. normalise rejects it afterwards.
 	if op.Hash != 0 && op.Hash.Available() && len(op.Input) != op.Hash.Size() {
 		return local.BadRequest("a digest of %v has %d bytes, not %d", op.Hash, op.Hash.Size(), len(op.Input))
 	}
@@ -189,7 +190,7 @@ func (op *Operation) normaliseEncryption(key *fsm.Key) error {
 
 // performWithPublicKey performs op if it needs no device, that is, if it verifies a signature or
 // encrypts to a public key. For any other operation, handled is false. op must have been normalised.
-// public is nil for a symmetric key, which normalise does not allow to verify.
+// public is nil for a symmetric key. Verify never gets a nil key, because normalise rejects that case.
 func (op *Operation) performWithPublicKey(public crypto.PublicKey) (result OperationResult, handled bool, err error) {
 	switch {
 	case op.Verb == fsm.Verify:

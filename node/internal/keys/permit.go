@@ -12,14 +12,17 @@ import (
 )
 
 // Under dual control, some changes, such as adding a client or deleting a key early, need the approval
-// of several operators. An fsm.Permit describes one such change, and the operators approve it in a
-// permit ceremony. The state machine checks the approved permit and consumes it when it applies the
-// change. For a change to a device, the node consumes the permit with fsm.PermitUsed. The code in this
-// file opens the ceremony and waits for the approvals.
+// of several operators. An fsm.Permit describes one such change, and the operators approve it in a permit
+// ceremony. The code in this file opens that ceremony and waits for the approvals.
+//
+// The state machine checks the approved permit, and consumes it when it applies the change. A change to a
+// device is not made by the state machine, so there the node consumes the permit with a separate command,
+// fsm.PermitUsed.
 
-// ProposeWithPermit calls propose, which must propose command. If the command needs a permit, it
-// obtains one with [Keys.AwaitPermit] first. It calls propose a second time if the first call reveals
-// that a permit is needed after all.
+// ProposeWithPermit proposes command by calling propose. If this node's state shows that the command
+// needs a permit, it obtains one with [Keys.AwaitPermit] first. That state may be stale, so the cluster
+// may still refuse the command as unapproved. ProposeWithPermit then obtains the permit, and calls
+// propose a second time.
 func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propose func() error) error {
 	missingPermit := func(view *fsm.View) *fsm.Permit {
 		command.Time = k.node.Now().UnixMilli() // MissingPermit does a dry run, which needs a time
@@ -35,7 +38,8 @@ func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propo
 	if err := k.AwaitPermit(ctx, missingPermit); err != nil {
 		return err
 	}
-	// The state may have changed during the wait. For example, a restore may have dropped the key's rule.
+	// The state may have changed during the wait. For example, a restore may have dropped the approval
+	// rule of the key that command changes. So repeat the checks that the state machine cannot make.
 	if err := k.CheckChange(ctx, command.Body); err != nil {
 		return err
 	}
@@ -45,11 +49,11 @@ func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propo
 // AwaitPermit waits until a change needs no further approval. missingPermit must return the permit
 // that the change still needs in the given state, or nil if it needs none.
 //
-// AwaitPermit opens a ceremony for the permit, unless [findPermitCeremony] finds an open or a denied
-// one. It returns an error if the ceremony is denied or ends without approval. It waits for approvals
-// no longer than the [ApprovalOptions] in ctx specify, and then returns an error with the code
-// [api.CodeUnapproved]. The ceremony stays open in that case, so the caller can retry once it is
-// approved.
+// AwaitPermit opens a ceremony for the permit, unless [findPermitCeremony] finds an open or a denied one.
+// It returns an error if the ceremony is denied or ends without approval.
+//
+// The [ApprovalOptions] in ctx specify how long to wait for approvals. After that time, the error has the
+// code [api.CodeUnapproved]. The ceremony stays open, so the caller can retry once it is approved.
 func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *fsm.Permit) error {
 	options := approvalOptionsFrom(ctx)
 	start := time.Now()
@@ -106,12 +110,14 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 	}
 }
 
-// findPermitCeremony returns an open ceremony whose permit allows the same change as permit. If there
-// is none, it returns one that was requested with the same reason and denied under the current
-// operator set, so that a retry does not put the same request to the operators again. Otherwise it
-// returns nil.
+// findPermitCeremony returns an open ceremony whose permit allows the same change as permit.
 //
-// It ignores ceremonies that have expired at the time now, in Unix milliseconds.
+// If there is no open ceremony, it may return a denied one, so that a retry does not put the same request
+// to the operators again. A denial counts only if that ceremony was requested with the same reason, and
+// the set of operators has not changed since.
+//
+// It returns nil if it finds neither. It ignores ceremonies that have expired at the time now, which is
+// in Unix milliseconds.
 func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now int64) (denied *fsm.Ceremony) {
 	cluster, _ := view.Cluster()
 	for c := range view.CeremoniesExceptKeyUses() {
@@ -128,7 +134,7 @@ func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now i
 		if c.Outcome != fsm.OutcomeDenied || request.Reason != reason {
 			continue
 		}
-		// Govern identifies the operator set under which the ceremony was opened.
+		// Operator sets are numbered. Govern identifies the one under which the ceremony was opened.
 		if request.Govern.Number == cluster.Operators.Number {
 			denied = c
 		}
@@ -141,10 +147,12 @@ func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now i
 func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, permit *fsm.Permit) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	// After the restore of an older backup, the command version may be too low for permits.
+	// After the restore of an older backup, the command version may be too low for permits. Support for
+	// the PermitUsed command stands for support for permits in general.
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
 		return err
 	}
+	// openCeremony prepares a ceremony request, and has the callback complete it.
 	err := k.openCeremony(ctx, options, func(_ context.Context, _ *fsm.View, request *fsm.CeremonyRequest) error {
 		request.Kind = fsm.CeremonyPermit
 		request.Permit = permit

@@ -13,9 +13,12 @@ import (
 // key, and how many devices must hold each new version. Changing it takes a ceremony, whose request
 // shows the approvers the old and the new key policy.
 
-// PolicyTerms returns a function that fills in the terms of a ceremony request for changing the policy
-// of the named key. That function applies edit to the key's policy in view, records the old policy,
-// the new policy and the key's approval rule in request, and calls [Keys.checkPolicyChange].
+// PolicyTerms prepares a ceremony that changes the policy of the named key. It returns a function that
+// fills in the terms, the part of the ceremony request that describes the change. The caller passes that
+// function to the code that opens the ceremony.
+//
+// The function applies edit to the key's policy in view. It records the old policy, the new policy and
+// the key's approval rule in request, and checks the change with [Keys.checkPolicyChange].
 func (k *Keys) PolicyTerms(
 	ctx context.Context, name string, edit fsm.KeyPolicyEdit,
 ) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
@@ -29,7 +32,8 @@ func (k *Keys) PolicyTerms(
 	if err != nil {
 		return nil, err
 	}
-	// The request names the key's approval rule, which a restore may have dropped from the state.
+	// The request names the key's approval rule. If a restore has dropped that rule from the state, wait
+	// until it is back.
 	if err := k.awaitRuleRestored(ctx, name); err != nil {
 		return nil, err
 	}
@@ -51,7 +55,7 @@ func (k *Keys) PolicyTerms(
 
 // checkPolicyChange rejects two harmful changes of a key's policy:
 //
-//   - Raising the number of copies above that of the eligible devices. The key could no longer be rotated.
+//   - Requiring more copies than there are eligible devices. The key could no longer be rotated.
 //   - Excluding a member from a key with which this node's host program may encrypt its own Raft log
 //     (see [HostLogKeys]). The members' host programs share that log, so the excluded member's program
 //     could no longer read it, and could not start.
@@ -68,8 +72,9 @@ func (k *Keys) checkPolicyChange(view *fsm.View, key *fsm.Key, newPolicy fsm.Key
 
 	for _, member := range local.SortedMembers(view) {
 		if view.Admits(key.Policy, member.Fingerprint) && !view.Admits(newPolicy, member.Fingerprint) {
-			// checkNotNeeded fails if the host program may need the key for its log. Its second argument
-			// is only text for the error, so the other members would give the same outcome.
+			// The new policy excludes this member. checkNotNeeded fails if the host program may need the
+			// key for its log. The member appears only in the error message and does not affect the
+			// outcome, so it is enough to check the first excluded member.
 			return k.HostLogKeys.checkNotNeeded(key.Name, fmt.Sprintf(
 				"the program of %s could not start again, unless the key names %v", member.Name, member.Fingerprint))
 		}

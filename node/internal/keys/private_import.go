@@ -36,9 +36,10 @@ type PrivateImportRequest struct {
 	Recipient dkek.NodeID
 }
 
-// PlanPrivateImport returns the recipient and the ceremony terms for a private import. It makes the
-// checks that need no key material, so that a bad request fails before any key or share of the DKEK is
-// sent. The caller must be an operator or the host program.
+// PlanPrivateImport returns the recipient of a private import, and its terms: the description of the
+// import that goes into the ceremony request. It makes the checks that need no key material, so that a
+// bad request fails before any key or share of the DKEK is sent. The caller must be an operator or the
+// host program.
 func (k *Keys) PlanPrivateImport(
 	ctx context.Context, caller local.Caller, request PrivateImportRequest,
 ) (*fsm.Member, *fsm.ImportTerms, error) {
@@ -61,16 +62,17 @@ func (k *Keys) PlanPrivateImport(
 	if len(request.Keys) == 0 || len(request.Keys) > fsm.MaxImportKeys {
 		return nil, nil, local.BadRequest("%d keys in one import: want 1 to %d", len(request.Keys), fsm.MaxImportKeys)
 	}
-	// The import is subject to the key's approval rule, which a restore may have dropped from the state.
+	// The import is subject to the key's approval rule. If a restore has dropped that rule from the
+	// state, wait until it is back.
 	if err := k.awaitRuleRestored(ctx, request.Name); err != nil {
 		return nil, nil, err
 	}
 	view := k.node.View()
-	if _, ok := view.ProvenSharing(); !ok {
+	if _, ok := view.ProvenSharing(); !ok { // the cluster has no DKEK yet
 		return nil, nil, local.NoDKEKError(view)
 	}
 
-	body := request.createCommand()
+	body := request.createCommand() // never proposed; it supplies the settings in their stored form
 	terms := &fsm.ImportTerms{
 		Name:   request.Name,
 		Type:   request.Type,
@@ -100,7 +102,9 @@ func (k *Keys) PlanPrivateImport(
 func (k *Keys) checkImportTerms(
 	ctx context.Context, view *fsm.View, caller local.Caller, terms *fsm.ImportTerms,
 ) error {
-	// Source is a hash that identifies a key. For a key pair, it is the public key's fingerprint.
+	// Look for duplicates, first among the imported versions and then among the generated ones. Source is
+	// a hash that identifies a key. For a key pair, it is the public key's fingerprint. ImportedWith
+	// searches an index, and may also yield unrelated versions.
 	sources := map[dkek.Hash]bool{}
 	for _, key := range terms.Keys {
 		sources[key.Source] = true
@@ -116,6 +120,9 @@ func (k *Keys) checkImportTerms(
 		}
 	}
 
+	// Check the version numbers. Each must be unused, and must not belong to a lost version: one that a
+	// restore or recovery dropped from the state, but that a device still holds. The plans serve only
+	// for these checks.
 	for _, key := range terms.Keys {
 		plan, err := k.planImportAtNumber(view, caller, importSpecFromTerms(terms, key, true /* withSettings */))
 		if err != nil {
@@ -153,18 +160,20 @@ func importSpecFromTerms(terms *fsm.ImportTerms, key fsm.ImportedKey, withSettin
 // chooseImportRecipient returns the member that is to receive the keys. If the request names one, it
 // checks that this member can import them.
 //
-// Otherwise it prefers a member with a software device, whose host has the DKEK anyway. With any other
-// device, the DKEK has to be reconstructed in the host's memory to wrap the keys. Among equally
-// suitable members, it prefers this node.
+// Otherwise it prefers a member with a software device. The recipient wraps the keys in software, so it
+// needs the DKEK in its memory. With a software device, the DKEK is there anyway. With any other device,
+// it has to be reconstructed from shares. Among equally suitable members, this node is preferred.
 func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportRequest) (*fsm.Member, error) {
 	candidates := k.readyMembers(view, func(d *fsm.Device) bool {
+		// The device must accept the key in a blob format that software can produce.
 		return d.CanHold(request.Type, device.BlobKindForPlaintext(d.BlobKinds))
 	})
 	if request.Recipient != (dkek.NodeID{}) {
 		candidates = slices.DeleteFunc(candidates, func(m *fsm.Member) bool { return m.ID != request.Recipient })
 	}
 
-	// A member that has not reported its device yet might turn out to support the type.
+	// Report an unsupported key type only if it is certain. A member that has not reported its device yet
+	// might turn out to support the type.
 	maySupportType := func(m *fsm.Member) bool {
 		return m.Device == nil || slices.Contains(m.Device.Types, request.Type)
 	}
@@ -206,7 +215,7 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 // it verifies that claim instead. Because a malicious leader can forge view, it uses the operators, the
 // rule and the dual control setting that this node has pinned.
 func (k *Keys) CheckImportApprovals(view *fsm.View, ceremony *fsm.Ceremony, terms *fsm.ImportTerms) error {
-	// The versions do not exist yet, so the rule is looked up by name alone.
+	// The versions do not exist yet, so pass an empty one. The rule is then looked up by name alone.
 	rule, err := k.rules.RuleFor(view, &fsm.Key{Name: terms.Name}, new(fsm.Version))
 	if err != nil {
 		return err
@@ -240,6 +249,8 @@ func (k *Keys) ImportWrapped(
 	existingKey, keyExists := view.Key(terms.Name)
 	if view.HasImported(terms.Name, key) {
 		version, _ := view.Version(existingKey.ID, key.Version)
+		// An earlier attempt has committed this version. Wait until the device's changes are durable, and
+		// then for the audit record and the required copies.
 		if err := k.device.Sync(ctx); err != nil {
 			return err
 		}
@@ -247,7 +258,7 @@ func (k *Keys) ImportWrapped(
 		return k.finishCreation(ctx, plan, version)
 	}
 
-	caller, err := local.LookupCaller(view, terms.By)
+	caller, err := local.LookupCaller(view, terms.By) // the requester of the ceremony
 	if err != nil {
 		return err
 	}
@@ -255,7 +266,7 @@ func (k *Keys) ImportWrapped(
 	if err != nil {
 		return local.BadRequest("%v", err)
 	}
-	// A bare blob may not reveal these, but this node has seen the plaintext key.
+	// A blob may not reveal its key's type and public key, but this node has seen the plaintext key.
 	file.Type, file.Public = terms.Type, public
 
 	spec := importSpecFromTerms(terms, key, !keyExists /* withSettings */)
@@ -271,7 +282,7 @@ func (k *Keys) ImportWrapped(
 // readyMembers returns the members that can take part in a commit, and whose devices are ready, have
 // the current DKEK and satisfy isSuitable. The result is sorted by name.
 func (k *Keys) readyMembers(view *fsm.View, isSuitable func(*fsm.Device) bool) []*fsm.Member {
-	proven, hasDKEK := view.ProvenSharing()
+	proven, hasDKEK := view.ProvenSharing() // the current sharing, which has the DKEK's check value
 	isReady := func(m *fsm.Member) bool {
 		if !hasDKEK || m.Device == nil {
 			return false

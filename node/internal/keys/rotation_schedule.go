@@ -48,8 +48,9 @@ func (k *Keys) SetRotationSchedule(
 func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration) error {
 	millis := interval.Milliseconds()
 	if millis == 0 {
-		// An interval below a millisecond must be rejected as too short, not taken for "no schedule".
-		// Its nanoseconds serve for that: read as milliseconds, they are under the minimum of an hour.
+		// Zero means "no schedule", but an interval below a millisecond also truncates to zero, and must
+		// be rejected as too short. So pass its number of nanoseconds instead. That number is below a
+		// million, which read as milliseconds is still less than the minimum of an hour.
 		millis = int64(interval)
 	}
 	if err := fsm.ValidateRotationInterval(millis); err != nil {
@@ -62,7 +63,7 @@ func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration
 // this node's turn. After a failure, the node leaves that key alone for the duration of one turn.
 func (k *Keys) startRotationScheduler() {
 	failedAt := map[fsm.KeyID]time.Time{}
-	// With a nil channel, no change triggers the loop, and it runs only at the interval.
+	// StartChangeLoop can also be triggered by a channel. With nil, it runs only at the interval.
 	k.node.StartChangeLoop(nil, rotationCheckInterval, func(ctx context.Context) {
 		for id, t := range failedAt {
 			if time.Since(t) >= rotationTurnDuration {
@@ -85,7 +86,7 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 		if _, failed := failedAt[key.ID]; failed {
 			continue
 		}
-		// MayRotate is false if a limit on versions has been reached.
+		// MayRotate is false if a limit on the number of versions has been reached.
 		if !k.hasRotationTurn(view, key, schedule) || !view.MayRotate(key) {
 			continue
 		}
@@ -130,7 +131,8 @@ func (k *Keys) hasRotationTurn(view *fsm.View, key *fsm.Key, schedule *fsm.Sched
 		return false
 	}
 
-	// Starting at an offset from the key's ID spreads the first turns of different keys over the members.
+	// The turn advances by one member for each rotationTurnDuration that the rotation is overdue. The
+	// first byte of the key's ID selects the member that starts, which spreads the keys over the members.
 	overdueMillis := max(0, k.currentLogTime(view)-schedule.Due)
 	turn := int64(key.ID[0]) + overdueMillis/rotationTurnDuration.Milliseconds()
 	return candidates[turn%int64(len(candidates))].ID == k.node.ID()
