@@ -52,7 +52,8 @@ func newPeers(s *Server) *Peers {
 		addrs:    map[Fingerprint]string{},
 	}
 
-	// The connections are already encrypted, so net/http must speak HTTP/2 without its own TLS.
+	// The Server has already set up TLS on each connection, so net/http must not add its own. That is
+	// all that "unencrypted" means here.
 	var protocols http.Protocols
 	protocols.SetUnencryptedHTTP2(true)
 	http2Config := &http.HTTP2Config{
@@ -67,6 +68,7 @@ func newPeers(s *Server) *Peers {
 		HTTP2:          http2Config,
 		MaxHeaderBytes: maxPeerHeaderBytes,
 		BaseContext:    func(net.Listener) context.Context { return s.ctx },
+		// Each incoming connection carries its caller's fingerprint. Pass that on to serveHTTP.
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
 			return context.WithValue(ctx, callerContextKey{}, conn.(*peerConn).peer)
 		},
@@ -131,8 +133,9 @@ func (p *Peers) CallAt(ctx context.Context, peer Peer, method string, body []byt
 	return p.callVia(ctx, oneOff, peer, method, body)
 }
 
-// CallRemoved is like [Peers.CallAt] for a peer that this node no longer lists as a member. The
-// connection carries only this request and its response, so the peer gains no access to this node.
+// CallRemoved is like [Peers.CallAt] for a peer that this node no longer lists as a member, such as
+// one that a recovery has declared lost. The connection carries only this request and its response,
+// so the peer gains no access to this node.
 //
 // An error that wraps [ErrNotAdmitted] means that the peer is running and has proven its key, but
 // did not admit this node as a member.
@@ -140,6 +143,7 @@ func (p *Peers) CallRemoved(ctx context.Context, peer Peer, method string, body 
 	if err := validateCall(method, body); err != nil {
 		return nil, fmt.Errorf("transport: call %s at %s: %w", method, peer.Addr, err)
 	}
+	// dialAndAwaitWelcome verifies the peer's key but, unlike dialMember, not its membership.
 	conn, err := p.server.dialWithEitherKey(ctx, peer, protocolPeer, p.server.dialAndAwaitWelcome)
 	if err != nil {
 		return nil, err
@@ -181,6 +185,7 @@ func (p *Peers) checkAndSend(
 		return nil, ErrNotMember
 	}
 	if via == p.pooledTransport {
+		// If the pool has to open a new connection, dialPooled needs the member's address.
 		if isOpen := p.recordAddr(peer); !isOpen {
 			return nil, ErrClosed
 		}
@@ -265,8 +270,9 @@ func (p *Peers) recordAddr(peer Peer) bool {
 	return !p.closed
 }
 
-// dialPooled opens a connection for p.pooledTransport. addr is the host of the request's URL, which
-// is a fingerprint, followed by a port that net/http has added.
+// dialPooled opens a connection for p.pooledTransport. addr is not a network address: it consists of
+// the host in the request's URL, which is the member's fingerprint, and a port that net/http has added.
+// dialPooled tries the address that recordAddr stored, and any others that the Directory has for the member.
 func (p *Peers) dialPooled(ctx context.Context, _, addr string) (net.Conn, error) {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {

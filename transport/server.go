@@ -35,10 +35,12 @@ type Config struct {
 	APIListen string
 
 	// APICertificate is an optional conventional certificate for API clients, such as browsers,
-	// that verify a host name instead of the node's key. Such a client gets the certificate if it
-	// supports its algorithms and requests a name for which it is valid. A client that connects to
-	// an IP address sends no name, so the certificate need only list some IP address. All other
-	// clients get the certificate of Identity. [Server.SetAPICertificate] can replace APICertificate.
+	// that verify a host name instead of the node's key. [Server.SetAPICertificate] can replace it.
+	//
+	// Such a client is shown this certificate if it supports the certificate's algorithms and
+	// requests a name for which the certificate is valid. A client that connects to an IP address
+	// sends no name. In that case, it is enough that the certificate lists any IP address. All other
+	// clients are shown the certificate of Identity.
 	APICertificate *tls.Certificate
 
 	// Directory tells the server which keys belong to members and clients.
@@ -80,26 +82,32 @@ func (c *Config) validate() error {
 // and applies the connection limits. Finally it queues the connection on the in-process listener
 // for Raft, peer RPC, gossip or the HTTP API, or serves it directly if it is a join request.
 //
+// There are several connection limits, so that a flood from unknown callers cannot lock out members
+// and registered clients. A slot is a connection's place within one limit. When a limit is reached,
+// an existing connection may be evicted (closed) to admit a new one.
+//
 // A Server is safe for concurrent use.
 type Server struct {
 	config     Config
 	advertise  string          // Config.Advertise, or its default
 	ctx        context.Context // cancelled by Close
 	cancel     context.CancelFunc
-	listeners  []net.Listener // for Config.Listen, then for Config.APIListen if it is set
-	handshakes *handshakeLimiter
-	tracker    *connTracker
-	identities atomic.Pointer[identityPair]
+	listeners  []net.Listener                  // for Config.Listen, then for Config.APIListen if it is set
+	handshakes *handshakeLimiter               // limits the incoming TLS handshakes in progress
+	tracker    *connTracker                    // the open connections, and the key at the other end of each
+	identities atomic.Pointer[identityPair]    // this node's keys; see SetIdentities
 	apiCert    atomic.Pointer[tls.Certificate] // current value of Config.APICertificate
 	wg         sync.WaitGroup                  // the goroutines that accept and set up connections
 
-	raft            *RaftLayer
-	peers           *Peers
-	gossipListener  *queueListener
-	apiListener     *queueListener
+	// The destinations of admitted connections, one for each protocol.
+	raft           *RaftLayer
+	peers          *Peers
+	gossipListener *queueListener
+	apiListener    *queueListener
+
 	clientConns     *connLimiter  // API connections of callers with a registered key
 	strangerConns   *connLimiter  // API connections of all other callers
-	unverifiedJoins *connLimiter  // join connections whose request has not been verified yet
+	unverifiedJoins *connLimiter  // join connections until the signature of their request has been verified
 	runningJoins    chan struct{} // semaphore for running join handlers
 	verifiedJoins   chan struct{} // semaphore for join handlers that are running or waiting to run
 	joinHandler     atomic.Pointer[JoinHandler]
@@ -157,7 +165,7 @@ func Listen(config Config) (*Server, error) {
 
 	s.peers = newPeers(s)
 	for i, l := range s.listeners {
-		// If there is only one listener, it serves both other nodes and the API.
+		// The first listener serves other nodes, and the last serves the API. They may be the same one.
 		servesPeers := i == 0
 		servesAPI := i == len(s.listeners)-1
 		tlsConfig := s.serverTLSConfig(servesPeers, servesAPI)
@@ -220,14 +228,14 @@ func (s *Server) ConnState(conn net.Conn, state http.ConnState) {
 	if !ok || (state != http.StateIdle && state != http.StateActive) {
 		return
 	}
+	// The connection below TLS holds the slot in s.clientConns.
 	if c, ok := tlsConn.NetConn().(*trackedConn); ok && c.class == classClient {
 		c.slot.Load().setIdle(state == http.StateIdle)
 	}
 }
 
 // Disconnect immediately closes the incoming and outgoing connections of all protocols with the
-// peer whose key is f. Call it after f has been removed from the [Directory]. Otherwise the peer
-// may have reconnected before Disconnect returns.
+// peer whose key is f. Remove f from the [Directory] first, or the peer can simply reconnect.
 //
 // A connection opened by [Peers.CallRemoved] is not affected.
 func (s *Server) Disconnect(f Fingerprint) {
@@ -237,8 +245,11 @@ func (s *Server) Disconnect(f Fingerprint) {
 }
 
 // DisconnectRemoved disconnects every peer that is connected as a member, but that the [Directory]
-// no longer lists. It is needed because a Directory with stale state can admit a member that was
-// removed long ago, and then catch up without seeing that removal as a separate event.
+// no longer lists.
+//
+// Calling [Server.Disconnect] for each removal is not enough. A Directory with stale state can admit
+// a member that was removed long ago. When the state catches up, the node may never see that removal
+// as a separate event.
 func (s *Server) DisconnectRemoved() {
 	for _, f := range s.tracker.connectedMembers() {
 		if !s.config.Directory.IsMember(f) {
@@ -266,8 +277,8 @@ func (s *Server) Close() error {
 	return errors.Join(errs...)
 }
 
-// A serverListener reports any Accept error as [net.ErrClosed] once the server is closed. The
-// listener of a custom [Network] may return a different error, which would be retried for ever.
+// A serverListener reports any Accept error as [net.ErrClosed] once the server is closed. The closed
+// listener of a custom [Network] may return a different error, and acceptLoop would then retry for ever.
 type serverListener struct {
 	net.Listener
 	server *Server
@@ -284,6 +295,7 @@ func (l serverListener) Accept() (net.Conn, error) {
 // acceptLoop accepts connections until l is closed or fails permanently. Each handshake runs in
 // its own goroutine, so a slow caller cannot block the loop.
 func (s *Server) acceptLoop(l net.Listener, tlsConfig *tls.Config) {
+	// The wrapper retries a failed Accept, for example while the process is out of file descriptors.
 	l = accept.Retrying(serverListener{l, s}, s.config.Logger)
 	for {
 		rawConn, err := l.Accept()
@@ -297,6 +309,7 @@ func (s *Server) acceptLoop(l net.Listener, tlsConfig *tls.Config) {
 		if !ok {
 			return // the server is closed
 		}
+		// This takes a slot among the handshakes in progress, without waiting. serveConn releases it.
 		handshake, err := s.handshakes.admit(s.ctx, conn)
 		if err != nil {
 			conn.Close()
@@ -312,16 +325,17 @@ func (s *Server) serveConn(conn *trackedConn, tlsConfig *tls.Config, handshake *
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
 
-	// The timer first limits the wait for the ClientHello, and then the rest of the handshake. It
-	// is stopped in between, while moveToPostHello waits until few enough handshakes are in progress,
-	// since the caller is not to blame for that delay.
+	// The handshake has two stages, before and after the caller's ClientHello. Each stage has its own
+	// timeout and its own limit on connections. When the ClientHello arrives, tlsConfig calls
+	// onClientHello, which may have to wait for a slot in the second stage. The caller is not to blame
+	// for that delay, so the timer is stopped meanwhile.
 	timer := time.AfterFunc(s.scaleTimeout(handshakeTimeout), cancel)
 	defer timer.Stop()
 	conn.onClientHello = func(isAPI bool) error {
 		timer.Stop()
 		timeout := s.scaleTimeout(handshakeTimeout)
 		if isAPI {
-			timeout = apiHandshakeTimeout
+			timeout = apiHandshakeTimeout // longer, since a person may have to touch a hardware key
 		}
 		err := handshake.moveToPostHello(ctx)
 		timer.Reset(timeout)
@@ -348,10 +362,13 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 	caller, _ := PeerFingerprint(state) // zero for an API caller without a certificate
 	protocol := state.NegotiatedProtocol
 	class := s.classifyConn(protocol, caller)
+	// Record whose connection this is, so that Disconnect can find it. setOwner also enforces the
+	// limit on the connections of one member.
 	if !s.tracker.setOwner(conn, caller, class) {
 		return fmt.Errorf("transport: %s from %s: too many connections", protocol, caller)
 	}
 
+	// The limiters count a client's connections by its key, and a stranger's by its host.
 	switch class {
 	case classMember:
 		// This check must follow setOwner. If the member is being removed right now, either the
@@ -361,6 +378,7 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 		}
 		// Count this host's future handshakes separately, so that a flood from other hosts cannot block them.
 		s.handshakes.memberHosts.add(hostOf(conn.RemoteAddr()))
+		// The caller sends nothing until this byte tells it that it has been admitted.
 		if err := writeAdmissionByte(tlsConn, welcomeByte); err != nil {
 			return err
 		}
@@ -382,6 +400,7 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 	case protocolGossip:
 		return s.gossipListener.enqueue(&peerConn{tlsConn, caller})
 	case protocolJoin:
+		// serveJoin applies the limits for classJoiner itself.
 		s.serveJoin(conn, tlsConn, caller)
 		return nil
 	case protocolHTTP2, protocolHTTP1, "": // a client without ALPN speaks HTTP/1.1

@@ -16,10 +16,13 @@ import (
 // node runs its own TLS inside each connection, which the host program cannot turn off.
 //
 // Other members can reach the node on the shared port because they dial through their host
-// programs. The nodectl command cannot, because it starts directly with a TLS handshake. Unless the
-// host program delivers such connections too, give the node a separate port for its API
-// (node.Config.APIListen). Without one, nodectl can reach the node only through its Unix socket,
-// and clients need a client.Config.Dial function that connects as the host program does.
+// programs. The nodectl command and other API clients start directly with a TLS handshake, which the
+// host program may not recognise. There are three ways to serve them:
+//
+//   - The host program delivers such connections too.
+//   - The node has a separate port for its API (node.Config.APIListen).
+//   - nodectl uses the node's Unix socket, and each client has a client.Config.Dial function that
+//     connects as the host program does.
 type Shared struct {
 	addr advertiseAddr
 	dial func(ctx context.Context, addr string) (net.Conn, error)

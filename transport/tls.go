@@ -30,7 +30,8 @@ const (
 // both. Nodes must present a certificate, whereas it is optional for API clients, so the settings
 // are chosen for each connection from the protocols that its ClientHello offers.
 //
-// The configuration must be used on a *trackedConn whose onClientHello is set.
+// The configuration must be used on a *trackedConn whose onClientHello hook is set, as it is by
+// [Server.serveConn]. The hook applies the limit on handshakes in progress.
 func (s *Server) serverTLSConfig(servesPeers, servesAPI bool) *tls.Config {
 	base := tls.Config{
 		MinVersion: tls.VersionTLS13,
@@ -117,6 +118,9 @@ func clientTLSConfig(identity *Identity, peer Peer, protocol string) *tls.Config
 
 // dialMember connects to a current member at peer.Addr, and returns once that member has admitted
 // this node.
+//
+// The work is done in three layers. dialWithEitherKey chooses which of this node's keys to present.
+// It calls dialMemberAs, which registers the connection that dialAndAwaitWelcome opens.
 func (s *Server) dialMember(ctx context.Context, peer Peer, protocol string) (*tls.Conn, error) {
 	if !s.config.Directory.IsMember(peer.Fingerprint) {
 		return nil, fmt.Errorf("transport: dial %s %s: %w", peer.Addr, peer.Fingerprint, ErrNotMember)
@@ -146,7 +150,9 @@ func (s *Server) dialWithEitherKey(
 
 // dialAndAwaitWelcome connects to peer as identity, and waits for the byte with which peer admits
 // this node (see [welcomeByte]). It verifies peer's key, but does not check that peer is a member.
-// The result's NetConn is a *trackedConn without an owner, so [Server.Disconnect] cannot find it yet.
+//
+// The result's NetConn is a *trackedConn, which [Server.Close] closes. It is not registered under
+// peer's key (its owner), so [Server.Disconnect] does not affect it.
 func (s *Server) dialAndAwaitWelcome(
 	ctx context.Context, identity *Identity, peer Peer, protocol string,
 ) (*tls.Conn, error) {
@@ -196,8 +202,8 @@ func (s *Server) dialMemberAs(ctx context.Context, identity *Identity, peer Peer
 }
 
 // A peerConn is a TLS connection with another node, together with that node's verified fingerprint.
-// It hides the *tls.Conn from net/http, which would otherwise choose the protocol from the ALPN
-// name instead of treating the connection as a plain stream.
+// It also hides the *tls.Conn from net/http. Given a *tls.Conn, net/http would choose the protocol
+// from the ALPN name, which is not an HTTP name here, instead of treating the connection as a plain stream.
 type peerConn struct {
 	net.Conn
 	peer Fingerprint

@@ -54,8 +54,9 @@ type TokenConn struct {
 	slot      *connSlot    // nil until the first Read; used only by the goroutine that serves the connection
 }
 
-// moveTo acquires a slot in limiter, counted against the given host or client, and then releases
-// the connection's previous slot, if any. The new slot is released when the connection is closed.
+// moveTo acquires a slot in limiter, and then releases the connection's previous slot, if any. The
+// new slot is released when the connection is closed. source is the caller's host or the client's
+// name: besides its total, a limiter caps the connections of each source.
 func (c *TokenConn) moveTo(limiter *connLimiter, source string) error {
 	slot, err := limiter.acquire(c.ctx, c, source)
 	if err != nil {

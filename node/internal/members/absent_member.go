@@ -35,12 +35,13 @@ type absenceTracker struct {
 
 // An absence is the record of one absent member.
 type absence struct {
-	firstSeen time.Time // start of the grace period
-	removeAt  time.Time // end of the grace period by the node's configured clock; only for display
+	firstSeen time.Time // start of the grace period, from time.Now; decides when the period is over
+	removeAt  time.Time // end of the grace period, from the clock in the node's configuration; only for display
 }
 
 // update replaces the set of absent members. It returns the members that entered the set and those
-// that left it. removeAt is recorded for the former, while the others keep their times.
+// that left it. A member that enters the set starts its grace period now, and removeAt is recorded as
+// the end of that period. A member that was absent already keeps its times.
 func (t *absenceTracker) update(absent []dkek.NodeID, removeAt time.Time) (newlyAbsent, noLongerAbsent []dkek.NodeID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -103,6 +104,7 @@ func (m *Manager) ScheduledRemovalTime(view *fsm.View, id dkek.NodeID) time.Time
 	}
 	removals := m.ScheduledRemovals()
 	if leader.ID != m.node.ID().String() {
+		// Another node leads, so use its report instead of this node's own records.
 		removals = nil
 		for member := range view.Members() {
 			if member.ID.String() == leader.ID {
@@ -125,15 +127,18 @@ func (m *Manager) ScheduledRemovalTime(view *fsm.View, id dkek.NodeID) time.Time
 // share or device, or if the member may have the last copy of a quarantined key. A removal cannot be
 // undone, so only an operator may accept such a loss.
 func (m *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, member *fsm.Member) string {
-	// This command is only validated, never proposed.
+	// Find out whether the state machine would accept a removal that this node proposes itself. The
+	// command is only validated, never proposed, so it needs no request ID.
 	command := m.node.NewCommand(m.node.SelfCaller(), fsm.RequestID{}, &fsm.MemberRemove{Node: member.ID})
 	command.Time = max(view.Time(), 1) // Validate requires a non-zero time
 	if err := fsm.Validate(view, command); err != nil {
-		return api.Plain(err.Error())
+		return api.Plain(err.Error()) // the message on one line, without package prefixes
 	}
+	// Removal returns what the cluster would lose together with the member, or nil.
 	if loss := facts.Removal(member.ID); loss != nil {
 		return "it may be needed: without it " + loss.What
 	}
+	// LastCopies describes the quarantined keys of which the member may have the last copy, or returns "".
 	if copies := facts.LastCopies(member.ID); copies != "" {
 		return "it may have " + copies
 	}

@@ -28,8 +28,8 @@ const (
 	minAddressTTL = time.Minute
 )
 
-// maxAddressEntries is one more than the largest possible number of members. An addressBookFile with
-// more entries is ignored, and no more statements than this are processed from one message.
+// maxAddressEntries limits the entries of addressBookFile, and the statements that are processed from
+// one message. It exceeds the largest possible number of members, so a longer file is ignored.
 const maxAddressEntries = fsm.MaxVoters + fsm.MaxNonvoters + 1
 
 // An AddressStatement is a member's announcement of its own address. The member signs it, so other
@@ -144,13 +144,14 @@ func (b *addressBook) ensureEntryLocked(id dkek.NodeID) *addressEntry {
 // CandidateAddrs returns the addresses at which to look for a member, the most likely first.
 //
 // listedAddr is an address that the caller has for the member, usually from the member table, or "".
-// If the book does not have it yet, it is appended, because nothing shows whether it is older or newer
-// than the other addresses. That may evict one of them (see [addressEntry.makeRoom]). If all are too
-// recent to be evicted, listedAddr is left out.
+// If the book does not have that address yet, CandidateAddrs adds it to the book. It goes last, because
+// nothing shows that it is newer than the others. Adding it may evict another address, and it is left
+// out if none can be evicted (see [addressEntry.makeRoom]).
 func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	entry := b.ensureEntryLocked(id)
+	// The member table can have a port with leading zeros (see uniqueAddress). Remove them.
 	listedAddr = local.NormaliseAddress(listedAddr)
 	if listedAddr == "" || slices.Contains(entry.Addrs, listedAddr) {
 		return slices.Clone(entry.Addrs)

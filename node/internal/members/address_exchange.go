@@ -29,7 +29,7 @@ const (
 	exchangeTimeout = 3 * time.Second
 
 	// The delay between attempts with one target starts at minExchangeInterval, and doubles up to
-	// maxExchangeInterval. It starts again whenever the address book gains a statement.
+	// maxExchangeInterval. It is reset whenever the address book gains a statement.
 	minExchangeInterval = time.Second
 	maxExchangeInterval = 10 * time.Second
 )
@@ -45,6 +45,10 @@ type AddressList struct {
 // gains a statement, the node sends all statements in the book to each other member, which responds
 // with all of its own. Members that have all moved thus find each other as soon as one of them
 // reaches another.
+//
+// The book's revision is a counter that increases with each statement that the book gains. The node
+// repeats an exchange until the other side has acknowledged the current revision; see
+// [addressExchange.exchangeWith].
 //
 // The exchange needs neither a leader nor an up-to-date replicated state, because members that
 // cannot find each other can obtain neither.
@@ -74,8 +78,8 @@ type exchangeTarget struct {
 }
 
 // StartAddressExchange registers the handler for [MethodExchangeAddresses], and starts exchanging
-// addresses in the background. It is called before the log is opened. The node does not announce a
-// new address of its own until [addressExchange.EnableAnnouncing] is called.
+// addresses in the background. It is called before the Raft log is opened. The node does not
+// announce a new address of its own until [addressExchange.EnableAnnouncing] is called.
 func (m *Manager) StartAddressExchange(clusterID dkek.ClusterID) {
 	if x := m.AddressExchange.Load(); x != nil && x.clusterID == clusterID {
 		return // already running, for example because a failed join is being retried
@@ -108,6 +112,7 @@ func (x *addressExchange) run(ctx context.Context) {
 				x.node.Logger().Error("addresses: this node cannot sign where it is", "reason", err)
 			}
 		}
+		// Drop the addresses of members that have been removed from the cluster.
 		view := x.node.View()
 		x.book.deleteFunc(func(id dkek.NodeID) bool {
 			_, removed := view.Removed(id)
@@ -147,6 +152,8 @@ func (x *addressExchange) wakeUp() {
 // ensureOwnStatement signs a new statement of this node's address and offers it to the book. It does
 // nothing if the latest statement already has the right address, cluster and key, and a sequence
 // number greater than afterSequence.
+//
+// afterSequence is the sequence number of a statement that must be superseded, or 0 if there is none.
 func (x *addressExchange) ensureOwnStatement(afterSequence uint64) error {
 	key := x.node.CurrentKey()
 	latest, ok := x.book.latestStatement(x.node.ID())
@@ -206,8 +213,8 @@ func (x *addressExchange) mergeStatements(list AddressList, sender dkek.Fingerpr
 // it names. It reports whether there may now be something new to pass on. sender is the key of the peer
 // that sent the statement.
 //
-// A statement of this node itself is not added. If it is authentic and newer than the one in the book,
-// the node signs a later one, provided that announcing is enabled.
+// A peer can also send back one of this node's own statements. Such a statement is never added to the
+// book, but it may cause the node to sign a new one.
 func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fingerprint) bool {
 	var statement AddressStatement
 	if err := received.Signed.DecodeUnverified(&statement); err != nil {
@@ -223,8 +230,9 @@ func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fi
 
 	signer := fsm.FingerprintOf(received.PublicKey)
 	if statement.Node == x.node.ID() {
-		// The peer has a later statement of this node than the node itself, for example because the
-		// node lost its address book. Supersede it, or the peers would ignore the current address.
+		// The peer has a statement by this node that is newer than the one in the book, for example
+		// because the node has lost its book. Peers go by the highest sequence number, so they would
+		// ignore the node's current address. If the statement is authentic, sign one with a higher number.
 		if !x.mayAnnounce.Load() || !x.node.IsCurrentOrPastKey(signer) {
 			return false
 		}
@@ -239,8 +247,9 @@ func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fi
 	if !ok {
 		return false
 	}
-	// Around a key rotation, the directory can know a second key of the member. A statement that is
-	// signed with that key is accepted only directly from the member.
+	// Normally the statement must be signed with member.Fingerprint, and anybody may relay it. Around a
+	// key rotation, the directory can know a second key of the member. A statement that is signed with
+	// the second key is accepted only first-hand, from a peer that has connected with that same key.
 	sendingMember, _ := x.directory.memberByFingerprint(sender)
 	isFirstHand := signer == sender && sendingMember.Node == statement.Node
 	if signer != member.Fingerprint && !isFirstHand {
@@ -252,9 +261,11 @@ func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fi
 	return x.book.acceptStatement(statement, received)
 }
 
-// startDueExchanges starts a background exchange with each other member for which one is due. While
-// any member is unconfirmed (see [addressExchange.startExchangeIfDue]), it also searches for members
-// at the configured addresses and at this node's own previous addresses.
+// startDueExchanges starts a background exchange with each other member for which one is due.
+//
+// A member is unconfirmed if it has never acknowledged an exchange, or if the last attempt failed. It
+// may have moved. While any member is unconfirmed, startDueExchanges therefore also searches for
+// members at the configured addresses and at this node's own previous addresses.
 func (x *addressExchange) startDueExchanges(ctx context.Context) {
 	_, revision := x.book.allStatements()
 	anyUnconfirmed := false
@@ -277,9 +288,10 @@ func (x *addressExchange) startDueExchanges(ctx context.Context) {
 	}
 }
 
-// exchangeWithMember exchanges statements with a known member. If it fails, and a different key was
-// presented at one of the member's addresses, another member may have taken over that address. It
-// then tries to exchange statements with that member too.
+// exchangeWithMember exchanges statements with a known member, and returns the result of that exchange.
+//
+// A failed attempt may have found a different key at one of the member's addresses. Another member may
+// have taken over that address, so exchangeWithMember tries to exchange statements there too.
 func (x *addressExchange) exchangeWithMember(ctx context.Context, member MemberIdentity) (acked bool, err error) {
 	acked, err = x.exchangeWith(ctx, x.node.CallPeer, member.transportPeer())
 	for _, addr := range wrongKeyAddrs(err) {
@@ -292,8 +304,10 @@ func (x *addressExchange) exchangeWithMember(ctx context.Context, member MemberI
 }
 
 // exchangeAtAddr exchanges statements with whichever member is at addr. Any successful exchange counts
-// as acknowledged. If addr comes from the configuration, each distinct failure is logged as a warning,
-// unless addr leads to this node or the attempt was cancelled.
+// as acknowledged.
+//
+// A configured address at which no member responds may be a mistake, so each distinct failure at such
+// an address is logged once as a warning.
 func (x *addressExchange) exchangeAtAddr(ctx context.Context, addr string) (acked bool, err error) {
 	_, err = x.identifyAndExchange(ctx, addr)
 	if err == nil {
@@ -359,8 +373,11 @@ func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, r
 type peerCallFunc func(ctx context.Context, peer transport.Peer, method string, request, response any) error
 
 // exchangeWith uses call to send this node's statements to peer, and merges those in the response.
-// It reports whether the peer acknowledged the exchange, which it does by including this node's own
-// latest statement, if there is one, in its response.
+//
+// It reports whether the peer acknowledged the exchange. A peer responds with its book after it has
+// merged the request. If the response contains this node's own latest statement, the peer has therefore
+// accepted this node's address, and that is the acknowledgement. If this node has no statement yet, any
+// response counts.
 func (x *addressExchange) exchangeWith(ctx context.Context, call peerCallFunc, peer transport.Peer) (bool, error) {
 	var response AddressList
 	if err := call(ctx, peer, MethodExchangeAddresses, x.addressList(), &response); err != nil {
@@ -400,7 +417,8 @@ func wrongKeyAddrs(err error) []string {
 	return addrs
 }
 
-// errOwnAddress indicates that an address leads to this node itself. Its text follows that address.
+// errOwnAddress indicates that an address leads to this node itself. Its text completes a sentence
+// that starts with the address.
 var errOwnAddress = errors.New("is this node's own address")
 
 // identifyAndExchange finds out which member is listening at addr, exchanges statements with that

@@ -46,8 +46,8 @@ func (s SeedNode) identity() (MemberIdentity, bool) {
 //
 //   - The seed nodes, after the node has joined the cluster.
 //   - The startup list, after a restart. It has the members that the node saved in its previous run.
-//   - The reported list, after the node has missed a join. It has the new members that a majority of
-//     the other members reported; see [Manager.startMemberDiscovery].
+//   - The reported list, after another node has joined while this one was down. It has the new members
+//     that a majority of the other members reported; see [Manager.startMemberDiscovery].
 type directory struct {
 	node *local.Node
 
@@ -55,8 +55,9 @@ type directory struct {
 	// trustedSeedNodes to decide whom to admit.
 	SeedNodes atomic.Pointer[[]SeedNode]
 
-	// CaughtUpBefore is true if MemberListFile listed this node when it was loaded, which shows that
-	// the state did so in an earlier run. It is not set when the current process catches up.
+	// CaughtUpBefore is true if the node caught up with its own join in an earlier run. The evidence is
+	// that MemberListFile, a saved copy of the state's members, lists this node. The field is set only
+	// when that file is loaded, and not when the current process catches up.
 	CaughtUpBefore atomic.Bool
 
 	// StartupList is the content of MemberListFile when the node started, or nil if there was none.
@@ -68,12 +69,13 @@ type directory struct {
 	unknownPeerSeen chan struct{}              // triggers member discovery
 	AddressBook     *addressBook               // the addresses at which members may be found
 
-	// RemovedVoters lists removed members that IsMember accepts nevertheless, so that the recovery
-	// of a stopped node can query them. A running node never sets it.
+	// RemovedVoters lists members that the state has removed, but that are still voters in Raft's
+	// configuration. A recovery, which runs on a stopped node, has to query them, so IsMember accepts
+	// them. The field is nil on a running node.
 	RemovedVoters atomic.Pointer[[]*fsm.Member]
 
-	// legacyLeaderTerm is the last Raft term whose leader did not support MethodReadIndexInTerm. It
-	// is stored here on behalf of PeerLogClient, which has no state of its own.
+	// legacyLeaderTerm belongs to PeerLogClient, which has no state of its own; the directory does not
+	// use it. It is the last Raft term whose leader was too old to support the RPC MethodReadIndexInTerm.
 	legacyLeaderTerm atomic.Uint64
 }
 
@@ -92,8 +94,8 @@ func NewDirectory(node *local.Node) *directory {
 // IsMember reports whether f is the node key of a member. If f belongs neither to a member nor to a
 // client, IsMember also triggers member discovery, since this node may have missed a join.
 func (d *directory) IsMember(f transport.Fingerprint) bool {
-	// A state that is older than the startup list may still have a key that was rotated or removed
-	// since, so it is not consulted.
+	// startupListIfNewer returns a list only while the state is older than that list. Such a state may
+	// still have a key that was rotated or removed since, so it is not consulted.
 	if d.startupListIfNewer() == nil {
 		if _, ok := d.node.View().MemberByFingerprint(dkek.Fingerprint(f)); ok {
 			return true
@@ -168,8 +170,11 @@ func (d *directory) MemberAt(addr string) (transport.Fingerprint, bool) {
 }
 
 // trustedSeedNodes returns the seed nodes until the state lists this node for the first time, and
-// then discards them. If a later run starts with an empty state, d.CaughtUpBefore keeps them from
-// being trusted again, because a seed node may have been removed from the cluster since.
+// then discards them.
+//
+// Their file remains, and after a restart the state can be empty again until the log has been replayed.
+// A seed node may have been removed from the cluster by then. d.CaughtUpBefore therefore keeps the seed
+// nodes from being trusted a second time.
 func (d *directory) trustedSeedNodes() []SeedNode {
 	seeds := d.SeedNodes.Load()
 	if seeds == nil || d.CaughtUpBefore.Load() {

@@ -68,7 +68,7 @@ func (d *directory) memberByFingerprint(f dkek.Fingerprint) (MemberIdentity, boo
 		return member, true
 	}
 	// After a key rotation, the sources can have different keys for one member. knownMembers returns
-	// only one of those keys, so search the state and the two lists directly.
+	// only one of those keys, so search the state, the reported list (source 4) and the startup list directly.
 	return d.findInStateOrNewerLists(f)
 }
 

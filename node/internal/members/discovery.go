@@ -18,8 +18,9 @@ import (
 // A node admits only the peers that it knows to be members. If the current leader joined while the
 // node was down, the node refuses that leader, and so never receives the log entry that added it.
 // When an unknown peer connects, the node therefore requests the member list from the members that
-// it does know. The new members that a majority of them lists form the reported list. The node
-// admits them for a limited time, during which its state can catch up.
+// it does know. If a majority of them lists a member that the node does not know, that member goes on
+// the reported list. The node admits the members on this list for a limited time, during which its
+// copy of the replicated state can catch up.
 //
 // A single malicious member cannot add a key in this way, unless it is the only other member that
 // the node knows. If none of the known members is left, the node must join again with a join token.
@@ -82,10 +83,10 @@ func (m *Manager) startMemberDiscovery() {
 // expireReportedList waits for [reportedListTTL] and then removes reported from the directory. It
 // returns early if ctx is done, or if a newer list has replaced reported.
 //
-// When the list expires, those of its members that the directory does not otherwise know are
-// disconnected. One of them may be sending this node a Raft snapshot that takes longer than the TTL.
-// While a snapshot is arriving, expireReportedList therefore triggers a new round of discovery in the
-// second half of the TTL, so that the list is renewed.
+// Once the list has expired, the peers that were admitted only because of it are disconnected, by the
+// periodic sweep in [Manager.disconnectRemovedLoop]. That would abort a Raft snapshot that takes such a
+// peer longer than the TTL to send. While a snapshot is arriving, expireReportedList therefore triggers
+// a new round of discovery in the second half of the TTL, so that the list is renewed.
 func (m *Manager) expireReportedList(ctx context.Context, reported *MemberList) {
 	defer m.Directory.reportedList.CompareAndSwap(reported, nil)
 	start := time.Now()
@@ -109,16 +110,19 @@ func MemberListOf(view *fsm.View) MemberList {
 	return list
 }
 
-// discoverMembers requests the member list from each other member. It returns the members whose keys
-// are missing from this node's state, but that a majority of the other members lists identically.
+// discoverMembers requests the member list from each other member, and returns the new reported list.
+// A candidate for that list is a member whose key is missing from this node's state, and that a
+// majority of the queried members lists with the same ID, key and address.
 //
-// Each response carries a log index. A member's confirmed index is the highest one that a majority
-// has reached while listing that member. If four are queried, and they list it at the indexes 5, 7, 8
-// and 900, the confirmed index is 7. One liar among them cannot move it outside the honest range.
+// A candidate may be new, but it may also have been removed, and be listed only by members that lag
+// behind this node. To tell the two apart, each response carries the log index of its list. The
+// candidate's confirmed index is the highest index that a majority has reached while listing it. For
+// example, if four members are queried, and they list the candidate at the indexes 5, 7, 8 and 900, then
+// three have reached 7. One liar among them cannot move the result outside the honest range. The
+// candidate is accepted only if its confirmed index is ahead of this node's state.
 //
-// If this node's state has reached a member's confirmed index and still does not list it, the member
-// may have been removed, so it is omitted. The Index of the result is the lowest confirmed index of
-// the remaining members. Once the state has reached it, the directory ignores the result.
+// The Index of the result is the lowest confirmed index of the accepted candidates. Once the state has
+// reached that index, the directory ignores the list.
 func (m *Manager) discoverMembers(ctx context.Context) MemberList {
 	view := m.node.View()
 	others := m.otherMembers()
@@ -157,7 +161,8 @@ func (m *Manager) discoverMembers(ctx context.Context) MemberList {
 }
 
 // findInReportedOrStartupList returns the first member for which match returns true. It searches the reported
-// list and then the startup list, but each only while it is newer than the state.
+// list and then the startup list, but each only while it is newer than the state. The startup list has
+// the members that this node saved in its previous run.
 func (d *directory) findInReportedOrStartupList(match func(MemberIdentity) bool) (MemberIdentity, bool) {
 	for _, list := range []*MemberList{d.reportedList.Load(), d.startupListIfNewer()} {
 		if list == nil || d.node.View().Index() >= list.Index {

@@ -64,6 +64,7 @@ func (m *Manager) startDivergenceChecks(machine *state.State) {
 // the same log index, and logs every mismatch. If a majority of all members reports a different
 // digest, it tries to save a backup, and stops the node.
 func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
+	// machine is the node's state machine, and State returns an immutable view of its current content.
 	view := machine.State()
 	index := view.Index()
 	ownDigest, known := machine.DigestAt(index)
@@ -85,8 +86,8 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 			continue
 		}
 
-		// The member has applied this entry. Record that, so that a later rollback of the member's
-		// data directory can be detected.
+		// The response also shows that the member has applied the entry at index. Record that for the
+		// rollback check, in which a starting member asks the others how far its log should reach.
 		m.PeerIndexes.Advance(raft.ServerID(member.ID.String()), index)
 		if response.Digest != ownDigest {
 			mismatches++
@@ -115,6 +116,7 @@ func (m *Manager) saveDivergedState(view *fsm.View) error {
 	if err := view.WriteBackup(&backup, m.node.ID(), m.node.CurrentKey().Signer, m.node.Now().UnixMilli()); err != nil {
 		return err
 	}
+	// If the data directory is on a disk, first check that the disk has enough free space.
 	if dir, onDisk := m.node.Files().(datadir.Folder); onDisk {
 		if err := datadir.CheckSpace(datadir.DiskOf(string(dir)), "a backup", int64(backup.Len())); err != nil {
 			return err

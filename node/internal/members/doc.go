@@ -19,11 +19,11 @@
 //
 //   - A member is identified by its node key. An address is only a hint, and a signed address is
 //     accepted only if the member that it names has signed it.
-//   - In the node's own Raft group, the leader changes the configuration to match the member table,
-//     and handles removals first. If an embedded node uses its host program's Raft log instead, the
-//     table follows that log's list of servers.
-//   - A process signs a statement of its address only after the search for a second process with its
-//     key has found none.
+//   - Normally the nodes run their own Raft group. Its leader changes the Raft configuration to match
+//     the member table, and handles removals first. An embedded node can use its host program's Raft
+//     log instead. The direction is then reversed: the table follows that log's list of servers.
+//   - A starting process announces its address only after it has searched for a second process with
+//     the same node key, and found none.
 //   - After a key rotation, the node retains its previous key until every other member has saved the
 //     new one.
 package members

@@ -18,7 +18,8 @@ import (
 //
 // To detect this, each process generates a random boot ID. A starting node requests the boot ID at
 // its own current and previous addresses, and refuses to start if it receives a different one. The
-// other members do the same on its behalf; see [Manager.HandlePeerIndex].
+// node may be unable to reach the other process, so it also sends its boot ID to the other members,
+// which repeat the search; see [Manager.HandlePeerIndex].
 
 const (
 	// MethodBootID is the RPC method that returns the boot ID of a process, as a [bootIDResponse].
@@ -99,7 +100,9 @@ func (m *Manager) findDuplicateProcess(ctx context.Context, member MemberIdentit
 // the node starts to take part in the log.
 func (m *Manager) CheckNoDuplicateProcess(ctx context.Context) error {
 	self := MemberIdentity{m.node.ID(), m.node.Fingerprint(), m.node.AdvertiseAddress()}
-	previous, _ := m.Directory.selfAtStart() // if there is none, CandidateAddrs ignores the empty address
+	// Search the book's addresses for this node, and the address under which the previous run listed it.
+	// If that address is unknown, previous.Addr is empty and CandidateAddrs ignores it.
+	previous, _ := m.Directory.selfAtStart()
 	addrs := m.Directory.AddressBook.CandidateAddrs(m.node.ID(), previous.Addr)
 	if !slices.Contains(addrs, self.Addr) {
 		addrs = append(addrs, self.Addr)

@@ -17,22 +17,24 @@ import (
 
 // An embedded node can replicate its state through the log of its host program, the host log. The
 // host program then decides which servers that log has and which of them vote. Servers and members
-// are matched by name, and a member without a server is called absent. No member counts as absent
-// while the host program lists no servers, or lists one whose name it does not know.
+// are matched by name, and a member without a server is called absent. That needs a complete list of
+// names, so no member counts as absent while the list of servers is empty or a server's name is unknown.
 //
 // The leader updates the member table of the replicated state to follow the host log. It promotes a
 // member whose server has become a voter, and removes a member that has been absent for too long,
-// unless [Manager.RemovalBlocker] objects.
+// unless [Manager.RemovalBlocker] finds that the cluster may still need that member.
 
-// hostReconcileTimeout limits [Manager.reconcileWithHostLog], from its read barrier on.
+// hostReconcileTimeout limits the time in which [Manager.reconcileWithHostLog] confirms and proposes
+// the changes that it has found.
 const hostReconcileTimeout = 10 * time.Second
 
 // reconcileWithHostLog proposes the promotions and removals that are due. It must be called on the
 // leader.
 //
-// A leader can see a change of the host log's servers that is never committed. A change is therefore
-// proposed only if it is due both before and after a read barrier, a linearisable read that succeeds
-// only with a quorum.
+// A leader can see a change of the host log's servers that is never committed, for example if it has
+// lost its quorum. It must not act on such a change. reconcileWithHostLog therefore performs a read
+// barrier, a linearisable read that succeeds only with a quorum. It proposes only the promotions and
+// removals that are due both before and after the barrier.
 func (m *Manager) reconcileWithHostLog(ctx context.Context, log *hostlog.Log) error {
 	dueBeforeBarrier := m.dueMemberChanges(ctx, log)
 	if len(dueBeforeBarrier) == 0 {
@@ -81,9 +83,11 @@ func (m *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[me
 		}
 	}
 
-	// A removal must be based on verified facts, for which the reachable holders read their shares
-	// again. That is too expensive to repeat every second while a removal is blocked, so it is done
-	// only if the members' ordinary status reports would allow a removal.
+	// Whether a removal is safe depends on facts about the members' shares and devices. survey.Facts
+	// takes them from the members' cached status reports, which is cheap. survey.Verified has the
+	// reachable holders read their shares again, and a removal must be based on that. However, this
+	// function runs every second, and verifying that often while a removal is blocked would be too
+	// expensive. The facts are therefore verified only if the reports would allow a removal.
 	var facts safety.Facts
 	if len(overdue) > 0 {
 		m.node.RefreshReports(ctx, view)
@@ -99,6 +103,7 @@ func (m *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[me
 		}
 	}
 
+	// Promote each member whose server has become a voter. log.Members returns the host log's servers.
 	for _, server := range log.Members() {
 		for member := range view.Members() {
 			if server.Voter && member.Name == server.Name && !member.Voter {

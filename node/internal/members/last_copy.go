@@ -27,15 +27,17 @@ type lastCopyContextKey struct{}
 // it may have the last copy of a quarantined key. The caller must have checked that an operator
 // requested this.
 //
-// Unlike [fsm.MemberRemove.AcceptLoss], this does not waive the check that enough shares remain, and
-// it needs no approvals under dual control. The removal itself erases nothing, and a stolen node
-// must not be able to delay its removal by reporting an invented quarantined key.
+// An operator has two ways to accept the loss. [fsm.MemberRemove.AcceptLoss] also waives the check
+// that enough shares remain, and needs approvals under dual control. WithLastCopyAccepted waives only
+// the check for last copies, and needs no approvals, for two reasons. The removal itself erases nothing.
+// And a stolen node could otherwise delay its own removal by reporting an invented quarantined key.
 func WithLastCopyAccepted(ctx context.Context) context.Context {
 	return context.WithValue(ctx, lastCopyContextKey{}, true)
 }
 
 // checkLastCopies returns a [LastCopyError] if the leaving member may have the last copy of a
 // quarantined key, unless that was accepted with removal.AcceptLoss or [WithLastCopyAccepted].
+// facts describes the members' devices, including their quarantined keys.
 func checkLastCopies(ctx context.Context, facts safety.Facts, leaving *fsm.Member, removal *fsm.MemberRemove) error {
 	description := facts.LastCopies(leaving.ID) // "" if the member has no last copy
 	if description == "" || removal.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil {

@@ -26,12 +26,15 @@ const (
 	transferCooldown = 10 * time.Minute
 )
 
-// stepDownIfRefused transfers the leadership if this node is the leader, a member that joined before
-// it keeps refusing it, and a voter that also joined before it is responding. After a transfer, it
-// blocks for [transferCooldown] or until ctx is done.
+// stepDownIfRefused transfers the leadership if this node is the leader and a member keeps refusing it.
+// After a transfer, it blocks for [transferCooldown] or until ctx is done.
 //
-// It does not choose the successor. The Raft configuration lists the voters in the order in which
-// they were added, and the first one that has caught up takes over.
+// Only members that joined before this node are considered. One of them must be refusing, since only
+// such a member can have missed this node's join. Another must be a responding voter, so that there is
+// a successor that the refusing member is more likely to know.
+//
+// stepDownIfRefused does not name the successor. The Raft configuration lists the voters in the order in
+// which they were added, and the first one that has caught up takes over. That favours the older members.
 func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 	view := m.node.View()
 	self, ok := view.Member(m.node.ID())
@@ -71,5 +74,6 @@ func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 func (r *roundTripTracker) memberStatus(id dkek.NodeID) (responding, refusing bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	// The samples are round-trip times. An echo without a response clears them.
 	return len(r.samples[id]) > 0, r.refusalCounts[id] >= echoRefusalThreshold
 }

@@ -14,8 +14,9 @@ import (
 )
 
 // A member's listed address is the one in the member table of the replicated state. Clients and
-// members of older releases depend on it. Current members also learn addresses directly from each
-// other (see [addressExchange]). This file updates the listed address after the node has moved.
+// members of older releases depend on it, whereas newer releases also learn addresses directly from
+// each other (see [addressExchange]). The node's advertised address is the one at which it can be
+// reached now. The two differ after the node has moved, and this file then updates the listed address.
 
 // syncListedAddress proposes the node's advertised address whenever the node is listed with another one,
 // until ctx is done. It does not return at the first match, because the local state may be stale, and
@@ -26,12 +27,14 @@ func (m *Manager) syncListedAddress(ctx context.Context) {
 	ticker := time.NewTicker(reconcileInterval)
 	defer ticker.Stop()
 	for {
-		// The state can be empty or stale until a leader reaches this node. In that case only the
-		// startup list shows that the node has moved, and the directory returns its entry.
+		// Look this node up in the directory, not in the state, which can be empty or stale until a
+		// leader reaches this node. The directory then falls back to the startup list, which still
+		// shows the address that the node had before it moved.
 		self, isListed := m.Directory.MemberByID(m.node.ID())
 		if isListed && self.Addr != m.node.AdvertiseAddress() {
-			// If another member still has the advertised address, addr is a different spelling of
-			// it. Once that spelling is listed, there is nothing to do until the address is free.
+			// The table may still list the advertised address for another member. addr is then a
+			// different spelling of that address (see uniqueAddress). If this node is already listed
+			// with that spelling, there is nothing to do until the plain one is free.
 			addr := uniqueAddress(addressOwners(m.node.View()), m.node.ID().String(), m.node.AdvertiseAddress())
 			if self.Addr != addr {
 				err := m.proposeAddress(ctx, addr, startupList)
@@ -82,7 +85,8 @@ func uniqueAddress(owners map[string]string, id, addr string) string {
 	}
 }
 
-// proposeAddress commits addr as this node's listed address.
+// proposeAddress commits addr as this node's listed address. startupList has the members that the node
+// saved in its previous run, or is nil.
 //
 // A leader whose release predates the address exchange dials only the listed address, so this node
 // may not hear from it at all. If no leader is known and startupList is not nil, proposeAddress
@@ -115,6 +119,7 @@ func (m *Manager) proposeAddress(ctx context.Context, addr string, startupList *
 		applied, err := client.ForwardProposal(callCtx, peer, encoded)
 		cancelCall()
 		if err == nil {
+			// The command was applied, but the state machine may have rejected it.
 			_, err = m.node.ResultOf(ctx, applied)
 			return err
 		}
