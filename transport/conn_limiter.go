@@ -22,23 +22,27 @@ type connLimits struct {
 	// The number of connections that may be admitted at once, in total and from one source.
 	maxAdmitted, maxAdmittedPerSource int
 
-	// The number of waiting connections, in total and from one source, at which the grace period
-	// drops to zero. If no connection can be evicted even then, further ones are refused (see
-	// [connLimiter.hasTooManyWaitersLocked]). If maxWaiting is zero, none is refused, and
-	// eviction at the total limit has no grace period.
+	// The length of a full queue of waiting connections, in total and from one source. A full queue
+	// has two effects. Admitted connections lose their grace period, so that idle ones are evicted at
+	// once. If none is idle, further connections are refused (see [connLimiter.hasTooManyWaitersLocked]).
+	//
+	// If both values are zero, there is never a grace period, and any number of connections may wait.
 	maxWaiting, maxWaitingPerSource int
 
 	// gracePeriod is the longest time for which an idle connection is protected from eviction.
 	gracePeriod time.Duration
 }
 
-// A connLimiter limits the number of open connections, in total and for each source.
+// A connLimiter limits the number of open connections, in total and for each source. A connection is
+// admitted when it is granted a slot, which is a place within these limits.
 //
-// If it simply refused new connections when full, an attacker could lock everybody out by holding
-// connections open. Instead, a new connection waits until a slot is released, or until it can evict
-// (close) the oldest connection that has been idle for the grace period. If the new connection's
-// source is at its own limit, the evicted connection must come from that source. Unless
-// evictOnlyIdle is set, every admitted connection counts as idle.
+// If the limiter simply refused new connections when full, an attacker could lock everybody out by
+// holding connections open. Instead, a new connection waits until a slot is released, or until it can
+// evict (close) the oldest connection that has been idle for the grace period. If the new connection's
+// source is at its own limit, the evicted connection must come from that source.
+//
+// "Idle" only means that a connection may be evicted. The limiter does not observe traffic: by
+// default, every connection is idle from the moment of its admission. See evictOnlyIdle.
 //
 // The grace period lets a burst of honest clients finish their work. It shrinks as more connections
 // wait, so that a flood cannot build up a long queue (see [connLimiter.evictOldestLocked]). Free
@@ -46,9 +50,9 @@ type connLimits struct {
 type connLimiter struct {
 	connLimits
 
-	// If evictOnlyIdle is set, a connection is admitted as busy, and cannot be evicted until it is
-	// marked as idle with connSlot.setIdle. Otherwise every connection counts as idle from the
-	// moment of its admission. The field must be set before the limiter is used.
+	// evictOnlyIdle protects requests in progress. If it is set, a connection is admitted as busy, and
+	// cannot be evicted until the code that serves it marks it as idle with connSlot.setIdle. The field
+	// must be set before the limiter is used.
 	evictOnlyIdle bool
 	createdAt     time.Time // the origin for connSlot.idleSince
 
@@ -112,6 +116,9 @@ func (l *connLimiter) acquire(ctx context.Context, conn net.Conn, sourceName str
 	slot.sourceElem = source.waiting.PushBack(slot)
 	l.numWaiting++
 	l.updateSourceLocked(source)
+
+	// The connection has joined the queue. Admit it now if possible. If it has to wait but the queue
+	// was full already, take it out again.
 	l.admitWaitersLocked(source)
 	isWaiting := slot.limiterElem == nil
 	if isWaiting && l.hasTooManyWaitersLocked(source) {
@@ -189,8 +196,11 @@ func (l *connLimiter) unlockAndCloseEvicted() {
 }
 
 // admitWaitersLocked admits waiting connections, and evicts others to make space for them, until no
-// more can be admitted. Waiters from any source may be admitted, but only the given source is
-// checked for waiters that are blocked by the per-source limit.
+// more can be admitted. The sources in l.readySources take turns.
+//
+// A source that is at its own limit is not in l.readySources. It gets there when one of its own
+// connections is released or evicted. admitWaitersLocked attempts such an eviction only for the given
+// source. The waiters of other sources make their own calls, from the polling loop in acquire.
 func (l *connLimiter) admitWaitersLocked(source *connSource) {
 	for {
 		// A source that is at its own limit can only replace one of its own connections.
@@ -211,8 +221,8 @@ func (l *connLimiter) admitWaitersLocked(source *connSource) {
 }
 
 // evictOldestLocked evicts the oldest connection in admitted that has been idle for the grace
-// period, and reports whether there was one. The list is that of the limiter or of one source, and
-// numWaiting and maxWaiting have the same scope.
+// period, and reports whether there was one. The arguments describe either the whole limiter or one
+// source: its admitted connections, its number of waiting ones, and its limit on that number.
 //
 // The grace period shrinks linearly as numWaiting approaches maxWaiting, but not below a quarter of
 // l.gracePeriod. Once maxWaiting is reached, it is zero.
@@ -231,6 +241,7 @@ func (l *connLimiter) evictOldestLocked(admitted *list.List, numWaiting, maxWait
 			l.removeLocked(slot)
 			return true
 		}
+		// Without evictOnlyIdle, every grace period starts at admission, so they end in list order.
 		if !l.evictOnlyIdle {
 			break // the remaining connections are newer, so they are in their grace period too
 		}

@@ -13,9 +13,11 @@ import (
 // [Server.Close] can close all of them and [Server.Disconnect] those of one peer.
 //
 // A connection is added before its TLS handshake. After the handshake it is assigned an owner,
-// which is the fingerprint of the key at the other end. It removes itself when it is closed. The
-// connection of [Peers.CallRemoved] never gets an owner, and mere probes of an address, such as
-// [Server.ProbeMemberKey], are not tracked at all.
+// which is the fingerprint of the key at the other end. It removes itself when it is closed.
+//
+// There are two exceptions. [Peers.CallRemoved] sends a request to a removed member. Its connection
+// never gets an owner, so that disconnecting that member does not interrupt the request. Mere probes
+// of an address, such as [Server.ProbeMemberKey], are not tracked at all.
 type connTracker struct {
 	mu      sync.Mutex
 	closed  bool // closeAll has been called
@@ -23,7 +25,9 @@ type connTracker struct {
 	byOwner map[Fingerprint]map[*trackedConn]struct{} // the subset of conns that have an owner
 }
 
-// A connClass determines which connection limit applies to a connection.
+// A connClass determines which connection limit applies to a connection. The tracker itself enforces
+// only maxConnsPerMember. For the other classes, the Server has limiters (see [connLimiter]) that admit
+// a connection by granting it a slot, and may later close it to make space for a new one.
 type connClass int
 
 const (
@@ -50,8 +54,9 @@ type trackedConn struct {
 	owner   Fingerprint // zero until setOwner, and for an API caller without a certificate
 	class   connClass
 
-	// onClientHello is called during the handshake of an incoming connection, when the ClientHello
-	// has arrived. isAPI reports whether the caller wants the API. An error aborts the handshake.
+	// onClientHello is set by Server.serveConn for an incoming connection. The server's TLS configuration
+	// calls it when the ClientHello has arrived, so that the limits for the rest of the handshake can be
+	// applied. isAPI reports whether the caller wants the API. An error aborts the handshake.
 	onClientHello func(isAPI bool) error
 
 	slot      atomic.Pointer[connSlot] // set by acquireSlot and released by Close; may be nil

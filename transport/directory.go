@@ -9,9 +9,9 @@ type Directory interface {
 	// Raft, peer RPC and gossip.
 	IsMember(f Fingerprint) bool
 
-	// IsClient reports whether f is the key of a registered client or operator. The API connections
-	// of such a key are limited separately from those of unknown callers. The result grants no
-	// permissions.
+	// IsClient reports whether f is the key of a registered client or operator. The number of API
+	// connections from such keys has its own limit, so that unknown callers cannot crowd them out. The
+	// result grants no permissions.
 	IsClient(f Fingerprint) bool
 
 	// WasMember reports whether f is the key of a member that has been removed. Such a caller is

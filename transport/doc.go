@@ -26,7 +26,7 @@
 //     which the Directory lists as a member's. Peer RPC repeats the lookup for every request.
 //   - Once the Directory has dropped a member and [Server.Disconnect] has returned, that member
 //     cannot use Raft, peer RPC or gossip, even on a connection that was being set up at the time.
-//     It can only respond to [Peers.CallRemoved].
+//     The only contact left is a request that this node itself sends with [Peers.CallRemoved].
 //   - A dial reaches the holder of the requested fingerprint, or fails.
 //   - Handshakes from hosts at which a member has been seen have their own limits, so a flood of
 //     connections from other hosts does not lock the members out.
@@ -38,7 +38,7 @@
 // [NewMemory] returns an in-memory network for tests, including those of a program that embeds a
 // node. [NewShared] lets an embedded node use the port of that program.
 //
-// Compatibility: later versions preserve the declarations of this package that are listed in
-// testdata/api.txt at the root of the module. They are those that programs reach through the Go API
-// of a node. The rest exists for the components of a node, and may change.
+// Compatibility: a program that embeds a node reaches some of this package's declarations through the
+// node's Go API. These are listed in testdata/api.txt at the root of the module, and later versions
+// preserve them. The other declarations exist for the components of a node, and may change.
 package transport

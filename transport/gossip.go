@@ -119,6 +119,7 @@ func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 	listConfig := memberlist.DefaultLANConfig()
 	listConfig.Name = config.Name
 	listConfig.Transport = g.transport
+	// scaleTimeout lengthens memberlist's LAN defaults if the server is configured for a slow network.
 	listConfig.ProbeInterval = s.scaleTimeout(listConfig.ProbeInterval)
 	listConfig.ProbeTimeout = s.scaleTimeout(listConfig.ProbeTimeout)
 	listConfig.TCPTimeout = s.scaleTimeout(listConfig.TCPTimeout)
@@ -126,6 +127,8 @@ func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 	listConfig.DeadNodeReclaimTime = gossipReclaimDelay
 	// The messages are small, and decompression would be one more parser that is exposed to peers.
 	listConfig.EnableCompression = false
+	// Through these three callbacks, memberlist fetches this node's metadata, reports changes in the
+	// state of other nodes, and submits each claim that a node is alive for validation.
 	listConfig.Delegate = gossipDelegate{g}
 	listConfig.Events = gossipDelegate{g}
 	listConfig.Alive = gossipDelegate{g}
@@ -236,15 +239,15 @@ func (g *Gossip) rejoinAbsentMembers(ctx context.Context) {
 		g.mu.Lock()
 		isAlive := g.alive[name]
 		g.mu.Unlock()
-		_, isMember := g.config.LookUpPeer(name)
+		_, isMember := g.config.LookUpPeer(name) // it may have been removed since MemberNames returned
 		if !isMember || isAlive || name == g.config.Name {
 			continue
 		}
 		if ctx.Err() != nil {
 			return
 		}
-		// Join accepts "name/host:port". The address is a placeholder, because gossipTransport
-		// dials by name.
+		// memberlist's Join exchanges state with a node, and is unrelated to joining the cluster. It
+		// accepts "name/host:port". The address is a placeholder, because gossipTransport dials by name.
 		target := name + "/" + placeholderFor(name).hostPort()
 		if _, err := g.list.Join([]string{target}); err != nil {
 			g.config.Logger.Debug("gossip: no contact", "peer", name, "error", err)

@@ -28,7 +28,8 @@ func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 	}
 
 	// Within memberlist, a node's address is a placeholder that is derived from its name (see
-	// [placeholderAddr]). Any other address would conflict with the one that the node itself claims.
+	// [placeholderAddr]). If a forged claim with another address were accepted, memberlist could reject
+	// the node's own claims as an address conflict.
 	want := placeholderFor(node.Name)
 	if !node.Addr.Equal(want.ip()) || node.Port != placeholderPort {
 		return fmt.Errorf("transport: gossip: %q: not its address", node.Name)
@@ -36,7 +37,8 @@ func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 	return nil
 }
 
-// NotifyJoin is called when a node is first seen, and when a dead node becomes reachable again.
+// NotifyJoin is called when a node is first seen, and when a dead node becomes reachable again. It
+// queues an event for [GossipConfig.Notify], unless the node is this one.
 func (d gossipDelegate) NotifyJoin(node *memberlist.Node) {
 	g := d.gossip
 	if node.Name == g.config.Name {

@@ -87,6 +87,8 @@ func (r *gossipReader) readValue(depth int) error {
 	if err != nil {
 		return err
 	}
+	// The prefix either implies the value's length, or is followed by lengthBytes bytes that hold it.
+	// A negative lengthBytes marks a format that memberlist does not write.
 	lengthBytes, length, valuesPerItem := parseMsgpackPrefix(prefix[0])
 	if lengthBytes < 0 || depth > maxGossipDepth {
 		return errInvalidGossipMessage
@@ -101,7 +103,8 @@ func (r *gossipReader) readValue(depth int) error {
 		}
 	}
 
-	if valuesPerItem == 0 { // not a container
+	// The length of an array or map counts its items. The length of any other value counts its bytes.
+	if valuesPerItem == 0 { // neither an array nor a map
 		_, err := r.readBytes(length)
 		return err
 	}
@@ -115,8 +118,7 @@ func (r *gossipReader) readValue(depth int) error {
 	return nil
 }
 
-// The number of MessagePack values that make up one item of a container. The length of a container
-// counts its items. The length of any other value counts its bytes.
+// The number of MessagePack values that make up one item of an array or a map.
 const (
 	valuesPerArrayItem = 1
 	valuesPerMapItem   = 2 // a key and a value

@@ -30,8 +30,8 @@ type gossipTransport struct {
 	ctx    context.Context // cancelled by Shutdown
 	cancel context.CancelFunc
 
-	packets chan *memberlist.Packet
-	streams chan net.Conn
+	packets chan *memberlist.Packet // incoming packets, which memberlist receives through PacketCh
+	streams chan net.Conn           // incoming streams, which memberlist receives through StreamCh
 	wg      sync.WaitGroup
 
 	mu      sync.Mutex
@@ -102,8 +102,8 @@ func (t *gossipTransport) DialTimeout(addr string, _ time.Duration) (net.Conn, e
 
 // WriteToAddress queues a packet for the peer named in addr, and returns the time at which it did
 // so. As with UDP, delivery is not guaranteed: the packet is silently dropped if the queue is full,
-// or the peer is unreachable or not a member. It fails for an oversized packet, and after Shutdown
-// for a packet to a member.
+// or the peer is unreachable or not a member. An oversized packet is an error, and so is a packet
+// for a member after Shutdown.
 func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address) (time.Time, error) {
 	if len(packet) > maxGossipPacketSize {
 		return time.Time{}, fmt.Errorf("transport: gossip: packet of %d bytes", len(packet))
@@ -200,7 +200,8 @@ func (t *gossipTransport) Shutdown() error {
 	return nil
 }
 
-// acceptLoop serves incoming gossip connections until the transport or the server is closed.
+// acceptLoop serves incoming gossip connections until the transport or the server is closed. The
+// server queues a connection in gossipListener once it has authenticated the caller as a member.
 func (t *gossipTransport) acceptLoop() {
 	for {
 		conn, err := t.server.gossipListener.acceptContext(t.ctx)

@@ -94,8 +94,10 @@ func validatePacketMessage(message []byte) error {
 
 // A validatingStream wraps a gossip stream, on which the peer sends a single message. Its first Read
 // receives and validates the whole message. Reads then return the buffered message, followed by
-// [io.EOF]. The message is not read in advance, so that the deadline which memberlist sets on the
-// stream applies.
+// [io.EOF].
+//
+// The validation waits for the first Read because memberlist sets a deadline on the stream only after
+// it has received the stream. An earlier read would have no deadline.
 type validatingStream struct {
 	net.Conn
 	message io.Reader // the unread part of the validated message; nil before the first Read

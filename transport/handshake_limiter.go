@@ -11,14 +11,16 @@ import (
 //
 // Until its handshake is complete, a caller is known only by its remote host. To prevent a flood of
 // connections from locking out the cluster's members, the hosts at which a member has been seen are
-// counted separately from all other hosts.
+// counted separately from all other hosts. The server adds a host to memberHosts whenever a connection
+// from or to that host has been authenticated as a member's.
 type handshakeLimiter struct {
 	strangers, members handshakeStages // members is for the hosts in memberHosts
 	memberHosts        *hostLRU        // hosts of recent connections with members, in either direction
 }
 
 // handshakeStages holds a limiter for each of the two stages of a handshake: before and after the
-// ClientHello has arrived.
+// ClientHello has arrived. A connection occupies one slot in the [connLimiter] of its current stage.
+// A full limiter makes space by evicting, that is, closing, its oldest connection.
 //
 // The stages are separate so that connections which send nothing cannot displace handshakes in
 // progress. Such connections are cheap, so preHello admits many, and evicts the oldest at once when
@@ -34,7 +36,8 @@ func newHandshakeLimiter() *handshakeLimiter {
 
 // A pendingHandshake is an incoming connection whose handshake is not complete yet.
 type pendingHandshake struct {
-	handshakeStages
+	handshakeStages // the limiters for strangers or for members, depending on the remote host
+
 	conn   net.Conn
 	source string    // the remote host
 	slot   *connSlot // in preHello at first, and in postHello after moveToPostHello
@@ -65,7 +68,8 @@ func (h *pendingHandshake) moveToPostHello(ctx context.Context) error {
 	return err
 }
 
-// release frees the connection's slot, in whichever stage it is.
+// release frees the connection's slot, in whichever stage it is. After a failed moveToPostHello, the
+// slot has been released already, and release does nothing.
 func (h *pendingHandshake) release() { h.slot.release() }
 
 // A hostLRU is a set of hosts with a fixed capacity. It is safe for concurrent use.

@@ -106,8 +106,9 @@ type wireJoinResponse struct {
 }
 
 // joinProofMessage returns the message that the joiner signs with the token's key. It includes the
-// result of [joinChannelBinding], so the signature cannot be replayed on another connection. The
-// binding does not depend on the joiner's certificate, so the joiner's fingerprint is included too.
+// result of [joinChannelBinding], so the signature cannot be replayed on another connection. It also
+// includes the fingerprint of the joiner's node key, so that the signature is valid only for that key.
+// The binding alone would not identify the key, because it does not depend on the joiner's certificate.
 func joinProofMessage(binding []byte, joiner Fingerprint, body []byte) []byte {
 	digest := sha256.Sum256(body)
 	return slices.Concat([]byte(joinProofDomain), binding, joiner[:], digest[:])
@@ -180,6 +181,7 @@ func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 		return nil, err
 	}
 
+	// A frame is one length-prefixed message. The limit allows for both a body and an error.
 	frame, err := readFrame(conn, maxJoinFrameSize+maxErrorFrameSize)
 	if ctx.Err() != nil {
 		return nil, ctx.Err() // more informative than the error from the closed connection
@@ -213,8 +215,9 @@ func parseJoinResponse(frame []byte) ([]byte, error) {
 func (s *Server) serveJoin(rawConn *trackedConn, conn *tls.Conn, joiner Fingerprint) {
 	defer conn.Close()
 
-	// Anybody can get this far, and a request can be large. Limit how many are read at once. At the
-	// limit, a new connection evicts the oldest, so stalled callers cannot block others.
+	// Anybody can get this far, and a request can be large. To bound the memory that requests take, hold
+	// a slot in unverifiedJoins while reading one. If no slot is free, acquire closes the oldest
+	// connection that has one, so stalled callers cannot block others.
 	slot, err := s.unverifiedJoins.acquire(s.ctx, rawConn, hostOf(rawConn.RemoteAddr()))
 	if err != nil {
 		return
@@ -293,7 +296,8 @@ func (s *Server) runJoinHandler(request JoinRequest) ([]byte, error) {
 		return nil, &RemoteError{CodeJoinDisabled, "this node takes no joiners now"}
 	}
 
-	// Take a place in the queue without blocking, and then wait for a turn to run.
+	// There are two semaphores. verifiedJoins counts the requests that are waiting or running, and is
+	// acquired without blocking. runningJoins counts only the running ones, and the request waits for it.
 	busyErr := &RemoteError{CodeBusy, "too many nodes join at once: try again"}
 	select {
 	case s.verifiedJoins <- struct{}{}:

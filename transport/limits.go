@@ -34,10 +34,11 @@ const (
 	// messages have a depth of one.
 	maxGossipDepth = 4
 
-	// handshakeTimeout is how long a caller may take to send its ClientHello, and then again to
-	// complete the TLS handshake, unless apiHandshakeTimeout applies. It also limits the write of the
-	// byte that tells a caller whether it is admitted (see welcomeByte), and the sending of one
-	// gossip packet.
+	// handshakeTimeout limits each of these steps:
+	//   - the wait for a caller's ClientHello;
+	//   - the rest of the TLS handshake, except for callers of the API (see apiHandshakeTimeout);
+	//   - writing the byte that tells a caller whether it is admitted as a member (see welcomeByte);
+	//   - sending one gossip packet, including any dial.
 	handshakeTimeout = 2 * time.Second
 	// apiHandshakeTimeout is how long a caller of the API may take to complete the handshake after
 	// its ClientHello. It is long because a person may have to touch a hardware key. The connection
@@ -63,8 +64,8 @@ const (
 	// peerIdleTimeout is how long an outgoing peer RPC connection stays open without requests.
 	peerIdleTimeout = 5 * time.Minute
 
-	// slotWaitTimeout is how long a new connection waits for a slot in a full connLimiter. It
-	// matches the time after which another node gives up its dial, if that timeout is not scaled.
+	// slotWaitTimeout is how long a new connection waits for a slot in a full connLimiter. A
+	// longer wait would normally be pointless, because a calling node gives up after dialTimeout.
 	slotWaitTimeout = dialTimeout
 	// evictionGracePeriod is how long a connection is normally protected from being closed in
 	// favour of a new one. It is meant to exceed the time that even a busy honest client needs for
@@ -110,9 +111,12 @@ const (
 )
 
 // The limits on incoming handshakes, join connections and API connections. Each value configures a
-// [connLimiter], which evicts old connections to admit new ones. A source is a remote host unless
-// stated otherwise. The two handshake limits apply twice: once to the hosts at which a member has
-// recently been seen, and once to all other hosts.
+// [connLimiter], which admits a connection by granting it a slot. When no slot is free, new connections
+// wait, and old ones are evicted (closed) once their grace period is over. The per-source limits count
+// the connections from one remote host, unless stated otherwise.
+//
+// The two handshake limits apply twice: once to the hosts at which a member has recently been seen, and
+// once to all other hosts.
 var (
 	// preHelloLimits applies to connections whose ClientHello has not arrived yet. An honest client
 	// sends it at once, so there is no grace period: a new connection evicts the oldest.
@@ -153,9 +157,12 @@ var (
 	}
 )
 
-// Upper bounds on the connections of a [TokenListener], before and after they have carried a request
-// with a valid client token. [tokenListenerLimits] lowers them if the open file limit is low. One
-// host may use half of the first resulting limit, and one client half of the second.
+// A [TokenListener] serves a port whose callers authenticate with client tokens, such as the Transit
+// port. It has two limiters. A connection is unauthenticated at first, and its source is the remote
+// host. After a request with a valid token it is authenticated, and its source is the client.
+//
+// These are the totals for the two limiters. [tokenListenerLimits] lowers them if the open file limit
+// is low.
 const (
 	maxUnauthenticatedConns = 1024 // the same number may wait for a slot
 	maxAuthenticatedConns   = 4096
@@ -163,14 +170,16 @@ const (
 
 var (
 	unauthenticatedLimits = tokenListenerLimits(maxUnauthenticatedConns, maxUnauthenticatedConns)
-	// A connection that waits for an authenticated slot still holds its unauthenticated one, so it
-	// needs no separate allowance for waiting.
+	// Here, zero means that there is no limit on waiting connections, and no grace period. No limit is
+	// needed, because a connection that waits for an authenticated slot still holds its unauthenticated one.
 	authenticatedLimits = tokenListenerLimits(maxAuthenticatedConns, 0 /* waiting */)
 )
 
-// tokenListenerLimits returns the limits for one limiter of a [TokenListener], and allows each
-// source half of them. Both arguments are capped at 1/32 of the open file limit, by doubling them
-// before [capByFileLimit] and halving the result. The lower cap leaves file descriptors for other uses.
+// tokenListenerLimits returns the limits for one limiter of a [TokenListener], given its totals of
+// admitted and waiting connections. Each source may use half of each total.
+//
+// To leave file descriptors for other uses, the totals are capped at 1/32 of the open file limit.
+// [capByFileLimit] caps at 1/16, so its argument is doubled and its result halved.
 func tokenListenerLimits(admitted, waiting int) connLimits {
 	admitted = capByFileLimit(2*admitted) / 2
 	waiting = capByFileLimit(2*waiting) / 2
@@ -184,6 +193,9 @@ func tokenListenerLimits(admitted, waiting int) connLimits {
 }
 
 // capByFileLimit returns connections, or 1/16 of the process's open file limit if that is less.
-// The capped totals in this file add up to at most 10.5/16, which leaves about a third of the file
-// descriptors for files and for the members' connections.
+//
+// The caps keep a flood of connections from using up the file descriptors. In sixteenths of the open
+// file limit, the capped totals of admitted and waiting connections come to at most 6 for handshakes,
+// 3 for the API and 1.5 for a TokenListener. That leaves about a third of the descriptors for files and
+// for the members' connections.
 func capByFileLimit(connections int) int { return min(connections, openFileLimit()/16) }

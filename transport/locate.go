@@ -62,6 +62,7 @@ func (s *Server) dialAnyAddr(ctx context.Context, peer Peer, protocol string) (*
 	results := make(chan dialResult, len(addrs))
 	var dialErr error
 	started, finished := 0, 0
+	// Each iteration starts one more dial, if an address is left, and then waits for any dial to finish.
 	for finished < len(addrs) {
 		if started < len(addrs) {
 			addr := addrs[started]
@@ -141,6 +142,8 @@ func (s *Server) ProbeMemberKey(ctx context.Context, addr string) (Fingerprint, 
 	}
 	defer rawConn.Close()
 
+	// The usual client configuration accepts only an expected key, and here there is none. Replace its
+	// check with one that records the presented key and then aborts the handshake.
 	var presented Fingerprint
 	tlsConfig := clientTLSConfig(s.identities.Load().current, Peer{Addr: addr}, protocolPeer)
 	tlsConfig.VerifyConnection = func(state tls.ConnectionState) error {

@@ -78,6 +78,8 @@ func (c *memoryConn) Read(p []byte) (int, error) {
 		case len(p) == 0:
 			return 0, nil
 		}
+		// Return the next segment if it has arrived, or EOF if only the FIN is left and has arrived. If
+		// either is still in transit, set a timer for it. Healing a partition also wakes this loop.
 		if c.memory.canDeliverLocked(c.peer.host, c.host) {
 			now := time.Now()
 			if len(c.inbox) > 0 {

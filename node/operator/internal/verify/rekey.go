@@ -19,10 +19,16 @@ import (
 // This file has the safeguards against losing keys, or exposing the DKEK, during a rekey or the
 // removal of a member. They examine what the nodes have reported, and send no requests. When a
 // safeguard applies, the error is a [session.Blocked] with a hint that tells the operator what to do.
+// [session.Block] creates one from three arguments: a code for the kind of safeguard, the hint, and
+// the cause.
 //
 // A rekey deals a new DKEK, rewraps every key under it, and then reprovisions ("refills") each
 // device. Reprovisioning erases a hardware device, which must then load all its keys again. So that
 // the keys stay available, hardware devices are reprovisioned one at a time.
+//
+// People outside the cluster may have shares of the DKEK in files, from an escrow or an export. Those
+// files cannot decrypt a backup that is made after the rekey. In that case "an escrow is due": the
+// rekey normally pauses before it reprovisions devices, until files of the new DKEK have been written.
 
 // SharesNotLost returns an error if status warns that too few shares are left to reconstruct the
 // DKEK, in which case a rekey cannot continue.
@@ -35,8 +41,9 @@ func SharesNotLost(status api.Status) error {
 	return nil
 }
 
-// NoLostDeviceGetsDKEK applies [DeviceNotLost] to the device of each member for whose node ID
-// getsDKEK returns true.
+// NoLostDeviceGetsDKEK returns an error if a device that is recorded as lost would be given the DKEK.
+// getsDKEK reports whether the member with the given node ID is to receive the DKEK. reason is as for
+// [DeviceNotLost].
 func NoLostDeviceGetsDKEK(status api.Status, reason string, getsDKEK func(nodeID string) bool) error {
 	for _, device := range status.Devices {
 		if !getsDKEK(device.Node) {
@@ -52,8 +59,9 @@ func NoLostDeviceGetsDKEK(status api.Status, reason string, getsDKEK func(nodeID
 // DeviceNotLost returns an error if the device with the given serial number is recorded as lost,
 // and so must not be given the DKEK. memberName is the member that uses the device.
 //
-// reason is the reason of the ceremony or plan. The approvers sign it, and it can declare the record
-// false, in which case the device is accepted. See [safety.LostDevices.Check].
+// A single operator can record any device as lost, so the record may be false. The approvers can
+// override it through reason, the free text that they sign as part of the ceremony or plan. If reason
+// declares that this device is not lost, the device is accepted. See [safety.LostDevices.Check].
 func DeviceNotLost(lost safety.LostDevices, memberName, serial, reason string) error {
 	if err := lost.Check(memberName, serial, reason); err != nil {
 		return session.Block(session.GuardOrder, safety.LostDeviceRemedy(memberName, serial), err)
@@ -61,16 +69,16 @@ func DeviceNotLost(lost safety.LostDevices, memberName, serial, reason string) e
 	return nil
 }
 
-// IsRekeyAwaitingEscrow reports whether a rekey has reached the reprovisioning of devices while
-// people have escrow or share files of the former DKEK only. Those files cannot decrypt a backup
-// that is made after the rekey, so files of the new DKEK should be written first.
+// IsRekeyAwaitingEscrow reports whether a rekey has reached the reprovisioning of devices while an
+// escrow is due, that is, while people have share files of the former DKEK but none of the new one.
 func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
 	return rekey.Step == api.RekeyRefill && rekey.EscrowDue
 }
 
-// NextToReprovision returns the devices that a rekey should reprovision now: all working software
-// devices that still have the former DKEK or, if there are none, one such hardware device. status
-// must show a rekey in which some device still has the former DKEK.
+// NextToReprovision returns the devices that a rekey should reprovision now. It chooses among the
+// working devices that still have the former DKEK. The software devices come first, all at once, and
+// then the hardware devices, one per call. status must show a rekey in which some device still has
+// the former DKEK.
 //
 // If a hardware device is next but another is still loading its keys, NextToReprovision returns no
 // devices, and waitReason describes the progress. It returns an error if the operator has to act
@@ -99,18 +107,24 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 	return remaining.Hardware[:1], "", nil
 }
 
-// ClassifyForReprovision divides the devices that still have the former DKEK into software,
-// hardware and unavailable ones. It also fills in Failures and Loading, for [KeyLoadingProgress].
-// status must show a rekey.
+// ClassifyForReprovision divides the devices that still have the former DKEK into the result's
+// Software, Hardware and Unavailable. A device is unavailable if it does not work or its member does
+// not respond. status must show a rekey.
 //
-// Do not use the result's Outages and Lost, because the facts that they need are not supplied here.
-// The nodes themselves check which keys would become unavailable while a device is erased.
+// If Hardware is not empty, the result also describes the hardware devices that were erased earlier
+// and do not have all their keys back: Loading those that are making progress, and Failures those that
+// need the operator. See [KeyLoadingProgress].
+//
+// Do not use the result's Outages (keys that would be unavailable while a device is erased) and Lost
+// (devices that are recorded as lost). This function does not supply the facts from which they are
+// computed. The nodes check for outages themselves, and [NoLostDeviceGetsDKEK] for lost devices.
 func ClassifyForReprovision(status api.Status) safety.Refills {
 	parseKCV := func(text string) (kcv dkek.KCV) {
 		decoded, _ := hex.DecodeString(text) // text is empty for a device without a DKEK
 		copy(kcv[:], decoded)
 		return kcv
 	}
+	// The classification is done by Facts.Refills, which the nodes use too. Convert status to its input.
 	facts := safety.Facts{
 		Present: safety.DKEK{KCV: parseKCV(status.DKEK.KCV)}, // the new DKEK
 		Former: safety.DKEK{
@@ -129,12 +143,16 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 	return facts.Refills()
 }
 
-// KeyLoadingProgress describes the hardware devices that are still loading their keys after being
-// reprovisioned, or returns "" if there are none. It returns an error if a hardware device has no
-// DKEK, or has the new one and has failed to load a key. After a description or an error, no further
-// device should be erased yet. The devices of members that do not respond are ignored.
+// KeyLoadingProgress determines whether a rekey may erase the next hardware device. It may once the
+// hardware devices that were erased earlier have their keys back. There are three outcomes:
 //
-// Once no working hardware device is left to erase, it returns "" and nil. status must show a rekey.
+//   - "" and nil: there is nothing to wait for. This is also the result whenever no working hardware
+//     device is left to erase.
+//   - A description of the devices that are still loading their keys: the caller should wait.
+//   - An error: the operator has to act, because a hardware device has no DKEK, or has the new one
+//     and has failed to load a key.
+//
+// The devices of members that do not respond are ignored. status must show a rekey.
 func KeyLoadingProgress(status api.Status) (string, error) {
 	devices := ClassifyForReprovision(status)
 	if devices.Failures != nil {
@@ -149,12 +167,13 @@ func KeyLoadingProgress(status api.Status) (string, error) {
 // of a rekey, announces that the rekey will pause until the new DKEK has an escrow.
 func EscrowDueMatcher(check api.RekeyCheck) func(warning string) bool {
 	return func(warning string) bool {
+		// OfWarning returns the machine-readable code of a warning. Only warnings in a status have a topic.
 		return causes.OfWarning(check.WarningCauses, "" /* topic */, warning) == api.CauseEscrowDue
 	}
 }
 
-// NoEscrowDue returns an error if check predicts that a rekey will pause because people have escrow
-// or share files of the DKEK that it replaces. dkekAdjective is as for [EscrowRequiredError].
+// NoEscrowDue returns an error if check predicts that a rekey will pause because an escrow is due. It
+// is for a rekey that includes no escrow of the new DKEK. dkekAdjective is as for [EscrowRequiredError].
 func NoEscrowDue(check api.RekeyCheck, dkekAdjective string) error {
 	if slices.ContainsFunc(slices.Concat(check.Obstacles, check.Warnings), EscrowDueMatcher(check)) {
 		return EscrowRequiredError("people", dkekAdjective)
@@ -172,7 +191,8 @@ func EscrowRequiredError(people, dkekAdjective string) error {
 }
 
 // NoKeyLost returns an error if the removal of members would leave a key without a working device
-// that can hold it, or might remove the last copy of a quarantined key.
+// that can hold it. It also returns an error if the removal might take the last copy of a quarantined
+// key. The cluster has no wrapped key for such a key, so it cannot load it into another device.
 //
 // projection predicts the cluster's state after the removal. If it is nil, NoKeyLost returns nil.
 // memberName names the removed members in the error.
@@ -180,7 +200,9 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 	if projection == nil {
 		return nil
 	}
-	if projection.LostKeys() == "" { // no key loses its last working device, but quarantined keys may
+	// LostKeys describes the keys that would have no working device left, and LastCopies the quarantined
+	// keys that might be lost. Each returns "" if there are no such keys.
+	if projection.LostKeys() == "" {
 		if lastCopies := projection.LastCopies(); lastCopies != "" {
 			return session.Block(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
 				errors.New("the plan removes members that may have "+lastCopies))

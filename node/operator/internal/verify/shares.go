@@ -17,6 +17,11 @@ import (
 // the ceremony request that an untrusted node has written for the operator to sign. Whoever receives
 // a threshold of shares can reconstruct the DKEK, so the receivers must be those that the operator
 // intended.
+//
+// A "create" is the ceremony that deals the cluster's first sharing. A reshare deals a later one, and
+// a rekey begins with a reshare that deals a new DKEK. Both kinds carry a dealing plan, req.Plan.
+// Instead of generating the DKEK or using the holders' shares, they can read the DKEK from share files,
+// which people keep outside the cluster and enter at the dealers.
 
 // A SharingSpec describes the sharing that an operator has requested from a create or a reshare.
 type SharingSpec struct {
@@ -39,12 +44,12 @@ type DKEKChange struct {
 	RetiredKCV string // the check value of the former DKEK that the reshare retires, or ""
 }
 
-// DealingPlan checks that req deals the sharing that want describes. req must be a create, which
-// deals the cluster's first sharing, or a reshare. Without this check, a node could have all shares
-// dealt to itself. members lists all members of the cluster.
+// DealingPlan checks that req, which must be a create or a reshare, deals the sharing that want
+// describes. Without this check, a node could have all shares dealt to itself. members lists all
+// members of the cluster.
 func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingSpec) error {
 	change := DKEKChange{Rekey: req.Plan.IsRekey()}
-	if req.Retire != (dkek.KCV{}) {
+	if req.Retire != (dkek.KCV{}) { // Retire is the check value of the former DKEK to retire, if any
 		change.RetiredKCV = req.Retire.String()
 	}
 	if change != want.Change {
@@ -58,8 +63,9 @@ func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingS
 		return err
 	}
 
-	// Share files that were not requested must be rejected. In a create, the node that supplied them
-	// would know the DKEK. In a reshare, they could mark the DKEK as imported.
+	// req.Files is empty unless the DKEK is read from share files. A node must not add files that the
+	// operator did not request. In a create, the node could supply the files itself, and would then know
+	// the DKEK. In a reshare, the files could change the DKEK's recorded origin to "imported".
 	switch {
 	case len(want.ShareFiles) > 0:
 		return checkShareFileCounts(req, members, want.ShareFiles)
@@ -116,8 +122,9 @@ func checkShareFileCounts(req *fsm.CeremonyRequest, members []api.Endpoint, part
 	return nil
 }
 
-// SuccessorReshare checks req.Successor, a reshare that the approvals of a provision also cover. It
-// is used when the provisioned node replaces another member.
+// SuccessorReshare checks the reshare, if any, that is to follow the provision req. When a new node
+// replaces a member, the node is first provisioned, and a reshare then makes it a holder in place of
+// that member. The provision announces the reshare in req.Successor, and its approvals cover both.
 //
 // If replaced is zero, there must be no such reshare. Otherwise the reshare must deal shares to all
 // members except replaced, and its threshold must be a majority of them.
@@ -141,6 +148,7 @@ func Recipients(req *fsm.CeremonyRequest, targets ...api.Endpoint) error {
 	if err != nil {
 		return err
 	}
+	// Each recipient is a statement in which Node identifies the receiving node by its ID and its key.
 	var names []string
 	matches := len(recipients) == len(targets)
 	for _, target := range targets {
@@ -155,8 +163,9 @@ func Recipients(req *fsm.CeremonyRequest, targets ...api.Endpoint) error {
 	return nil
 }
 
-// Rewrap checks the ceremony of a rekey that wraps every key under the new DKEK. Shares must be sent
-// to exactly the members in hosts, and hosts[0] must be the one that writes the new wrapped keys.
+// Rewrap checks the ceremony of a rekey that wraps every key under the new DKEK. hosts lists the
+// members that are to perform it: first the writer, which stores the new wrapped keys, and then the
+// member that checks them, if any. Shares must be sent to exactly these members.
 func Rewrap(req *fsm.CeremonyRequest, hosts []api.Endpoint) error {
 	if req.Rewrap.Writer.String() != hosts[0].ID {
 		return fmt.Errorf("the node names another writer than %s", hosts[0].Name)
@@ -185,8 +194,9 @@ func Escrow(terms *fsm.Escrow, want api.EscrowRequest) error {
 	return nil
 }
 
-// ExportHolders checks an export of the DKEK to share files. The members that write the files
-// (req.Quorum) must be exactly holders. If holders is nil, the node may choose them.
+// ExportHolders checks an export of the DKEK to share files. req.Quorum lists the holders that write
+// the files, and has nothing to do with a Raft quorum. It must contain exactly the members in holders.
+// If holders is nil, the node may choose them.
 func ExportHolders(req *fsm.CeremonyRequest, holders []api.Endpoint) error {
 	for _, holder := range holders {
 		if !slices.ContainsFunc(req.Quorum, func(id dkek.NodeID) bool { return id.String() == holder.ID }) {

@@ -13,8 +13,9 @@
 //
 // The package sends no requests and signs nothing. A check for a particular kind of ceremony may
 // panic on another kind, so the caller must first parse the request with
-// [fsm.ParseCeremonyRequest] and check its kind. The main callers are package verbs, for single
-// commands, and package gate, for the steps of a plan.
+// [fsm.ParseCeremonyRequest] and check its kind. The main callers are package verbs, which
+// implements the operator's individual commands, and package gate, which checks each step of a signed
+// plan.
 package verify
 
 import (
@@ -31,13 +32,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// AgainstClusterFile checks that req agrees with the operator's cluster file, which store holds.
+// AgainstClusterFile checks that req agrees with what the operator knows independently of the node.
+// store holds the operator's cluster file. operators is the pinned operator set, that is, the
+// numbered list of the cluster's operators that was verified earlier.
 //
 //   - req must belong to the ceremony with the given ID.
-//   - It must name the cluster and the operator set that are pinned, which operators specifies.
+//   - It must name that operator set, and the cluster to which the set belongs.
 //   - Each new holder, each recipient of shares, and each dealer of share files or of an escrow
 //     must be a member in the cluster file, with the same node key. This check is skipped if store
-//     has no cluster file, as can be the case on a node's socket.
+//     has no cluster file, as can be the case when the operator connects through a node's socket.
 //   - Each person in an escrow must have a well-formed name and encryption key.
 func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string, req *fsm.CeremonyRequest) error {
 	switch {
@@ -50,6 +53,7 @@ func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string
 			req.Govern.Number, operators.Number)
 	}
 
+	// Collect the holders and dealers. CheckHolder compares any node's ID and key with the cluster file.
 	nodes := wire.HoldersOf(req) // the holders of the new sharing, if any
 	if len(req.Files) > 0 {      // the DKEK comes from share files, which are entered at the dealers
 		nodes = append(nodes, req.Plan.Dealers...)
@@ -139,8 +143,10 @@ func Expiry(req *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
 // Hint returns advice for the operator on how to resolve the error.
 func (e *ExpiryError) Hint() string {
 	hint := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
-	// If a leader's clock ran ahead, correcting it is not enough, because log time never goes back.
-	// Suggest a skew that covers the excess: rounded up to whole minutes, with a minute to spare.
+	// A lifetime starts no earlier than log time. If a leader's clock once ran ahead, log time stays
+	// ahead even after that clock is corrected, so new ceremonies still appear to last too long. The
+	// operator can accept that by raising the skew with --clocks-apart. Suggest a value that covers the
+	// excess, rounded up to whole minutes and with a minute to spare.
 	if e.excess > 0 && e.excess < fsm.MaxCeremonyTTL {
 		suggestedSkew := (e.excess + time.Minute).Truncate(time.Minute) + time.Minute
 		hint += fmt.Sprintf("; the log's time never goes back: "+
