@@ -29,8 +29,9 @@ const reconcileInterval = time.Second
 const memberCallTimeout = 2 * time.Second
 
 // A RaftGroup is a replicated log whose servers, the participants in Raft, the node manages itself.
-// A node that uses the log of its host program has no RaftGroup, because the host program adds and
-// removes the servers.
+//
+// An embedded node may instead send its commands through a log that its host program already
+// replicates. Such a node has no RaftGroup, because the host program adds and removes the servers.
 //
 // See [replog.Raft] for the methods.
 type RaftGroup interface {
@@ -94,12 +95,14 @@ func New(node *local.Node, survey *survey.Survey, configuredAddrs []string, remo
 // tasks run until the node closes.
 func (m *Manager) Start(membership *local.Membership) {
 	m.startTableWatchers(membership)
-	m.startPeerIndexLoops(membership.Log)
-	m.startDivergenceChecks(membership.State)
-	m.startMemberDiscovery()
-	m.startRoundTripProbes()
-	m.startKeyReconciler(membership)
+	m.startPeerIndexLoops(membership.Log)     // detects a data directory that was rolled back
+	m.startDivergenceChecks(membership.State) // stops this node if its state differs from the majority's
+	m.startMemberDiscovery()                  // learns of members that joined while this node was down
+	m.startRoundTripProbes()                  // sends each member an empty RPC every echoInterval
+	m.startKeyReconciler(membership)          // completes an unfinished rotation of the node key
 	if group, ok := membership.Log.(RaftGroup); ok {
+		// A member that was down when the leader joined may refuse the leader's connections, and then
+		// cannot catch up. The round-trip probes reveal that, and the leader hands over to an older member.
 		m.node.StartChangeLoop(nil /* periodic only */, echoInterval,
 			func(ctx context.Context) { m.stepDownIfRefused(ctx, group) })
 	}
@@ -119,7 +122,7 @@ func (m *Manager) startTableWatchers(membership *local.Membership) {
 	m.node.Go(func(ctx context.Context) { m.disconnectRemovedLoop(ctx, accessChanged) })
 	listChanged := membership.State.Watch(fsm.TableMembers)
 	m.node.Go(func(ctx context.Context) { m.saveMemberListLoop(ctx, listChanged) })
-	m.node.Go(m.syncListedAddress)
+	m.node.Go(m.syncListedAddress) // updates the member table if this node has moved
 }
 
 // reconcileIfLeader makes the member table and the log's servers agree, if this node is the leader.
@@ -128,6 +131,8 @@ func (m *Manager) startTableWatchers(membership *local.Membership) {
 // tries again. removals receives a value when a member may have been removed from the table.
 func (m *Manager) reconcileIfLeader(ctx context.Context, log replog.Log, removals <-chan struct{}) {
 	hostLog, hosted := log.(*hostlog.Log)
+	// HasLeaderRole reports whether the host program names this node as its leader. IsLeader, below,
+	// also requires that the node has finished taking over.
 	if hosted && !hostLog.HasLeaderRole() {
 		// Only the leader times absences. If this node leads again, it must start from zero,
 		// because an absent member may have been back in the meantime.
@@ -194,6 +199,8 @@ func (m *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, remo
 	for member := range view.Members() {
 		id := member.ID.String()
 		server, inRaft := serversByID[id]
+		// Raft rejects duplicate addresses. If another server still has this one, uniqueAddress returns
+		// an equivalent spelling, with a zero in front of the port.
 		peer := replog.Peer{ID: id, Addr: uniqueAddress(idsByAddr, id, member.Addr)}
 		var err error
 		switch {
@@ -303,8 +310,8 @@ func (m *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan stru
 	}
 }
 
-// admittedFingerprints returns the keys of the members, clients and operators in view. A key maps to
-// false if it is a client's or an operator's, and otherwise to true.
+// admittedFingerprints returns the keys of the members, clients and operators in view. A key is admitted
+// if it is in the map, whatever its value. The value is false for a client or an operator, and otherwise true.
 func admittedFingerprints(view *fsm.View) map[dkek.Fingerprint]bool {
 	isMember := map[dkek.Fingerprint]bool{}
 	for member := range view.Members() {

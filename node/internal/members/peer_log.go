@@ -33,12 +33,14 @@ const (
 	// has applied, as a [LogIndex].
 	MethodAppliedIndex = "log.applied"
 
-	// MethodReadIndexInTerm is like [MethodReadIndex], but the request is the caller's [LogTerm]; see
-	// [replog.ReadRequester]. Members before release 0.5.0 do not support it.
+	// MethodReadIndexInTerm is like [MethodReadIndex], but the request is the caller's [LogTerm]. Before
+	// a read, a majority must confirm that the leader still leads. A caller in the leader's term counts
+	// towards that majority. Members before release 0.5.0 do not support the method.
 	MethodReadIndexInTerm = "log.read-in-term"
 
 	// MethodHostTerm is the RPC method that returns the Raft term of a member's host program, as a
-	// [LogTerm]. Only members that use their host program's log serve it.
+	// [LogTerm]. It is served only by embedded nodes that send their commands through the host
+	// program's Raft log, instead of running a log of their own.
 	MethodHostTerm = "log.host-term"
 )
 
@@ -130,8 +132,8 @@ func (c PeerLogClient) AppliedIndex(ctx context.Context, peer replog.Peer) (uint
 	return response.Index, err
 }
 
-// LogEnd returns the term and index of the last entry in peer's log. Like [RaftStreamLayer.Dial], it
-// takes the member's address from the directory.
+// LogEnd returns the term and index of the last entry in peer's log. It prefers the member's address in
+// the directory to peer.Addr, which may be out of date (see [RaftStreamLayer]).
 func (c PeerLogClient) LogEnd(ctx context.Context, peer replog.Peer) (end replog.LogEnd, err error) {
 	if member, ok := c.Directory.memberByServerID(raft.ServerID(peer.ID)); ok {
 		peer.Addr = member.Addr

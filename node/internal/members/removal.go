@@ -17,6 +17,9 @@ import (
 // readable shares to reconstruct the DKEK. The state machine cannot rule that out, because it does
 // not know which members are running. The node that receives the request therefore polls the members
 // before it proposes a removal.
+//
+// An operator can override some of these checks with nodectl cluster remove --accept-loss, which sets
+// the command's AcceptLoss field.
 
 // Leave removes this node from its cluster, subject to the checks of [Manager.Propose]. reason is
 // recorded with the removal.
@@ -53,10 +56,10 @@ func (m *Manager) Propose(ctx context.Context, command fsm.Command) (fsm.Result,
 		}
 
 		if removal.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
-			// This command version has no AcceptLoss field, so propose a plain removal. A plain
-			// removal may succeed while a required audit sink is failing, but one that accepts a
-			// loss must not. Passing nil to WithLateAudit cancels that exemption.
+			// This command version has no AcceptLoss field, so propose a plain removal.
 			command.Body = &fsm.MemberRemove{Node: removal.Node, Reason: removal.Reason}
+			// The caller may have marked ctx so that a plain removal succeeds even while its audit record
+			// cannot be delivered. A removal that accepts a loss must be audited, so clear that mark.
 			ctx = local.WithLateAudit(ctx, nil)
 		}
 	}
@@ -99,22 +102,21 @@ func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) erro
 	return nil
 }
 
-// checkRemoval polls the members, and returns an error if the cluster would lose one of these by the
-// removal:
+// checkRemoval polls the members, and returns an error if the removal would cost the cluster any of these:
 //
 //   - Its quorum.
 //   - The ability to provision a device or to serve a key; see [safety.Facts.Removal].
 //   - The last copy of a quarantined key; see [checkLastCopies].
 //
-// With removal.AcceptLoss, an operator can accept the last two, but cannot remove a holder if fewer
-// holders than the threshold would remain members. Under dual control, accepting the second loss needs
-// command version [fsm.AcceptLossSince].
+// removal.AcceptLoss overrides the last two checks, but never allows the number of holders among the
+// members to fall below the threshold.
 func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm.MemberRemove) error {
 	leaving, ok := view.Member(removal.Node)
 	if !ok {
 		return nil // the state machine rejects the command, or repeats its result if this is a retry
 	}
-	facts := m.survey.Verified(ctx, view) // makes the reachable holders read their shares again
+	// Verified refreshes the members' status reports, and makes the reachable holders read their shares again.
+	facts := m.survey.Verified(ctx, view)
 	// loss is nil if the removal does not cost the ability to provision a device or to serve a key.
 	loss := facts.Removal(leaving.ID)
 	if m.node.CountsForQuorum(leaving) {
@@ -126,6 +128,7 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 		return checkLastCopies(ctx, facts, leaving, removal)
 	}
 
+	// The removal causes a loss, so it is refused unless an operator can accept the loss and has done so.
 	refusal := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.What, loss.Remedy)
 	// AcceptLoss also gives up the last copies of keys, so the operator must learn of them now.
 	if copies := facts.LastCopies(leaving.ID); copies != "" { // copies describes them for the message
@@ -135,7 +138,8 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	case !loss.Acceptable:
 		// Fewer holders than the threshold would remain members, which nobody can override.
 	case view.DualControl() && view.CommandVersion() < fsm.AcceptLossSince:
-		// The command could not carry AcceptLoss, so the state machine would require no approvals.
+		// Under dual control, accepting the loss needs approvals. At this command version, however, Propose
+		// sends a plain removal, for which the state machine would not require them.
 		refusal += fmt.Sprintf(
 			". Under dual control, operators can approve --accept-loss only from command version %d on: "+
 				"run nodectl cluster upgrade, or turn dual control off for this removal", fsm.AcceptLossSince)
@@ -147,9 +151,9 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
 }
 
-// checkQuorumWithout returns an error if leaving currently takes part in commits, and there are other
-// voters, of which at most half do. It relies on the cached status reports, which the caller must have
-// refreshed.
+// checkQuorumWithout returns an error if the other voters would have no quorum without leaving, because
+// at most half of them are available. A member is available if it is reachable, is not lagging and can
+// write its log. The check relies on the cached status reports, which the caller must have refreshed.
 func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error {
 	voters, available := 0, 0 // not counting leaving
 	var unavailableNames []string

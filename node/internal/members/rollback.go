@@ -33,7 +33,11 @@ import (
 //   - Before their first Raft request other than a heartbeat is accepted, by [Manager.CheckRollbackWith].
 //   - In the background, by [Manager.retryRollbackChecks].
 //
-// A node that uses its host program's log runs only the background checks.
+// An embedded node that uses its host program's Raft log, instead of one of its own, runs only the
+// background checks.
+//
+// The same query also detects a copy of the data directory that runs alongside the original. The queried
+// member then finds a second process with this node's key.
 
 const (
 	// MethodPeerIndex is the RPC method of a rollback check. The request is a [PeerIndexRequest], and
@@ -179,10 +183,10 @@ type rollbackPollResult struct {
 // must be called before Raft starts. lastIndex is the end of the node's log. If it is 0, as for a
 // new node, all checks are skipped.
 //
-// It returns an error if a member reports a rollback or a second process, or that this node has been
-// removed. In the last case, the others may have recovered the cluster without this node, whose vote
-// could then form a second cluster with other removed members that come back. A node that is already
-// fenced ignores reports of its removal.
+// It returns an error if a member reports a rollback or a second process. It also returns an error if a
+// member reports that this node has been removed, unless the node is already fenced. The cluster may have
+// been recovered without this node. If the node started anyway, it could form a second cluster with other
+// removed members that come back.
 //
 // It returns nil once all other members have responded, or once more than half of them have and the
 // rest are not running. It also returns nil after [rollbackCheckTimeout] or when ctx is done, so that
@@ -229,9 +233,9 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 	return nil
 }
 
-// pollForRollback queries one member until it responds, it reports that this node was removed, or ctx
-// is done. It sends the outcome to results. It also sends a result for each refused connection, but
-// not during [connRefusedGracePeriod], since the member may be starting too.
+// pollForRollback queries one member repeatedly, until the member responds or rejects this node as
+// removed, and then sends the outcome to results. It gives up when ctx is done. It also sends a result for
+// each refused connection, but not during [connRefusedGracePeriod], since the member may be starting too.
 func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, lastIndex uint64,
 	results chan<- rollbackPollResult) {
 	start := time.Now()
@@ -356,8 +360,8 @@ func (m *Manager) pruneAndFlushPeerIndexes() {
 }
 
 // OtherMembersAtStart returns the other members from the list that this node saved in its previous
-// run. If there is no such list, it returns the seed nodes from the node's join response. Call it
-// before the state has caught up, because the member directory d then discards both.
+// run. If there is no such list, it returns the seed nodes, the members that the node was told about when
+// it joined. The directory discards both lists once the state has caught up, so call it before then.
 func (d *directory) OtherMembersAtStart() []MemberIdentity {
 	var others []MemberIdentity
 	if list := d.StartupList.Load(); list != nil {

@@ -55,8 +55,8 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 	if _, err := m.node.Membership(); err != nil {
 		return dkek.Fingerprint{}, err
 	}
-	if err := m.node.AuditErr(); err != nil {
-		return dkek.Fingerprint{}, replog.WrapNotAppended(err)
+	if err := m.node.AuditErr(); err != nil { // the rotation could not be audited
+		return dkek.Fingerprint{}, replog.WrapNotAppended(err) // tells the caller that nothing was committed
 	}
 	m.rotateMu.Lock()
 	defer m.rotateMu.Unlock()
@@ -87,14 +87,16 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 	}
 
 	if err := m.finishRotationLocked(ctx); err != nil {
-		// Discard the new key, or reconcileKey would retry the rotation. The key is retained if an
-		// earlier attempt may have proposed it, if the outcome is unknown, or if ctx is done.
+		// After a definite failure, discard the new key, or reconcileKey would retry the rotation. But if
+		// the rotation may yet be committed, the node will need that key. That is possible if an earlier
+		// attempt created the key, if the outcome is unknown, or if ctx is done.
 		if isNewRotation && !errors.Is(err, replog.ErrOutcomeUnknown) && ctx.Err() == nil {
 			discardErr := m.saveNextKey(nil)
 			err = errors.Join(err, discardErr)
 		}
 		return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: %w", err)
 	}
+	// Success is reported only once the rotation's audit record has been delivered.
 	return m.node.Fingerprint(), m.node.AwaitAudit(ctx)
 }
 
@@ -159,7 +161,7 @@ func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 		if identity.NextKey == nil || identity.NextKey.Fingerprint != self.Fingerprint {
 			return false
 		}
-		// identity is a shallow copy, so append must not write to the array that it shares.
+		// identity is a shallow copy of the current identity, so append must not write to their shared array.
 		identity.PastPublicKeys = append(slices.Clip(identity.PastPublicKeys), identity.Key.SPKI)
 		identity.PreviousKey, identity.Key, identity.NextKey = identity.Key, identity.NextKey, nil
 		m.node.Logger().Info("the node's key is rotated", "fingerprint", identity.Key.Fingerprint)
@@ -174,8 +176,9 @@ func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 // dropPreviousKey discards PreviousKey if every other member confirms that it has saved the current
 // key. It needs a quorum. If members do not confirm, the error names them.
 //
-// It is not enough that a member has applied the rotation. After a crash, its state can be older
-// again, and it then admits the keys in its [MemberListFile].
+// It is not enough that a member has applied the rotation. After a crash, that member may restart with a
+// state from before the rotation. Until it has caught up, it admits the keys in its [MemberListFile], so
+// the new key must be in that file.
 func (m *Manager) dropPreviousKey(ctx context.Context) error {
 	view, err := m.node.LatestView(ctx) // just after a start, the local state may be missing members
 	if err != nil {

@@ -17,6 +17,9 @@ import (
 // Restoring a backup as it is would undo every later change, including the removal of an operator or the
 // replacement of a stolen node key. The log that contained those changes is usually gone by then. A running
 // node therefore records them in files outside its log, and a restore reapplies them to the backup.
+//
+// An operator set is one version of the list of operators and the policy. The sets are numbered, and each
+// change is signed by the operators of the preceding set. The code calls these changes "governs".
 
 // SignedChangesFile is the name of the file that holds an [fsm.SignedChanges]: the changes of the
 // operators and the policy, and the rotations of node keys, each with its signatures.
@@ -52,7 +55,8 @@ type ChangeRecorder struct {
 	mu sync.Mutex // guards lastRecorded, and serialises updates of SignedChangesFile
 
 	// lastRecorded identifies the last state whose signed changes were recorded. It holds the number of
-	// that state's last verified operator set, and its count of membership changes.
+	// that state's last verified operator set, and its count of membership changes, which include the
+	// rotations of node keys.
 	lastRecorded [2]uint64
 }
 
@@ -83,9 +87,10 @@ func (r *ChangeRecorder) Start(membership *local.Membership, operators *approval
 // next call tries again. It omits the operator sets after the number lastVerified, because a forged one
 // would stay in the file permanently.
 //
-// It must be called before a new operator set is pinned. If the node pinned the set first and then lost
-// its log, it could not plan the restore of an earlier backup: that would end at an older set than the
-// pinned one, and the change that connects the two would be missing.
+// It must be called before a new operator set is pinned, so the node also installs it as a hook of
+// [approval.PinnedOperators]. A restore has to bring the backup up to the pinned set, by reapplying the
+// recorded changes. If the node pinned a set first and then lost its log, the last change would be missing,
+// and the node could not plan the restore of an earlier backup.
 func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View, lastVerified uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -153,11 +158,14 @@ func appendSignedChanges(n *local.Node, view *fsm.View, lastVerified uint64) err
 // applySignedChanges returns a copy of backup with later signed changes applied, and the changes that
 // took effect.
 //
-// While a plan is being made, planned and statement are nil, and the changes are those that this node has
-// recorded. For an existing plan, they are the plan's changes and its statement. In that case it is an
-// error if the plan omits a change that this node has recorded, because the restore would then reinstate
-// old operators, an old policy or an old node key. If this node's record is unreadable, that is logged,
-// and the record counts as empty.
+// It is called in two situations:
+//
+//   - To make a plan. planned and statement are nil, and it applies the changes that this node has recorded.
+//   - To check an existing plan. planned and statement come from that plan, and it applies planned. It fails
+//     if the plan omits a change that this node has recorded, because the restore would then reinstate old
+//     operators, an old policy or an old node key.
+//
+// If this node's record is unreadable, that is logged, and the record counts as empty.
 func (s *StoppedNode) applySignedChanges(
 	backup *fsm.Backup, planned *fsm.SignedChanges, statement *fsm.RecoverStatement,
 ) (*fsm.Backup, *fsm.SignedChanges, error) {
@@ -174,8 +182,7 @@ func (s *StoppedNode) applySignedChanges(
 	if err != nil {
 		return nil, nil, err
 	}
-	// Any recorded change that still has an effect on the result is one that the plan omits. Governs are
-	// the changes of the operators and the policy.
+	// Any recorded change that still has an effect on the result is one that the plan omits.
 	_, omitted, err := updated.WithSignedChanges(recorded, statement.Node)
 	if err != nil {
 		return nil, nil, err

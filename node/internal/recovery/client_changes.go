@@ -18,7 +18,7 @@ import (
 // (see [knownClients]). The node that makes a restore plan compares that record with the backup, and lists
 // the differences in the plan. Each member then removes or narrows those clients in the backup. To narrow a
 // client is to reduce its access to what both the backup and its later row allow. A login also gets the
-// issuer keys of its later row.
+// issuer keys of its later row, since those in the backup may have been replaced after a theft.
 
 // clientChanges describes how the clients have changed since a given state, as far as this node knows.
 type clientChanges struct {
@@ -56,7 +56,8 @@ func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
 		if row := known.newerRow(view, client); row != nil {
 			changes.newerRows = append(changes.newerRows, row)
 		} else if lastLoginHash != "" && lastLoginHash != client.Login.Fingerprint().String() {
-			// The hash shows that the login has changed, but without a row the change cannot be repeated.
+			// The record also has a hash of each login's settings. The hash shows that they have changed,
+			// but without a row the change cannot be repeated.
 			changes.warnings = append(changes.warnings, fmt.Sprintf("WARNING: login %s was changed since, and gets "+
 				"its former issuer keys and session length back. To change it again afterwards: "+
 				"nodectl client set %[1]s, with the flags of that change", client.Name))
@@ -69,8 +70,9 @@ func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
 }
 
 // planClientChanges determines which clients to remove or narrow when the cluster is restored to view.
-// It returns a partial plan, in which only RemovedClients and NarrowedClients are set, and warnings and
-// hints for the operators. reinstated names the clients to leave as they are in view.
+// It returns a partial plan, in which only RemovedClients and NarrowedClients are set. notes has warnings
+// and hints for the operators. reinstated names the clients that the operator wants back as they are in
+// view (--client-back), despite a later removal or change.
 func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan *Plan, notes []string, err error) {
 	for _, name := range reinstated {
 		if !slices.ContainsFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool { return c.Name == name }) {
@@ -127,8 +129,8 @@ func widenedClientWarning(client fsm.NarrowedClient) string {
 // each client that it removed. It skips malformed fingerprints. The audit records attribute the removals
 // to planner, the node that made the plan.
 func (p *Plan) applyClientRemovals(backup *fsm.Backup, planner dkek.NodeID) (_ *fsm.Backup, notes []string) {
-	// The order of the removals affects the digest of the state. It is that of the table of clients,
-	// which is sorted by fingerprint.
+	// The order of the removals affects the digest of the state, which the operators sign. The clients are
+	// therefore removed in the order of their fingerprints, which is also that of the table of clients.
 	var removed []dkek.Fingerprint
 	for _, hexFingerprint := range slices.Sorted(slices.Values(p.RemovedClients)) {
 		raw, _ := hex.DecodeString(hexFingerprint)
@@ -158,14 +160,15 @@ func (p *Plan) applyClientChanges(backup *fsm.Backup, planner dkek.NodeID) (*fsm
 // checkWidenedClients returns an error if a row in p.NarrowedClients could give a client more access than
 // it has in backup, unless this node has recorded the same row itself.
 //
-// Narrowing can increase access in two ways: by replacing issuer keys, and by dropping a usage limit or
-// replacing it with one that is not at least as strict. The operators see only unauthenticated notes about
-// these rows. Without this check, the node that made the plan could therefore install an issuer key of its
-// own.
+// Despite its name, narrowing can increase access. The later row may replace issuer keys, or may drop or
+// loosen a usage limit. The operators who sign a plan cannot check its rows, since they see only
+// unauthenticated notes about them. Without this check, the node that made the plan could therefore install
+// an issuer key of its own.
 func (p *Plan) checkWidenedClients(n *local.Node, backup *fsm.Backup, planner dkek.NodeID) error {
 	recordedRows := clientChangesSince(n, backup.Machine.State()).newerRows
 	backup, _ = p.applyClientRemovals(backup, planner)
 	for _, client := range backup.Machine.State().NarrowedClients(p.NarrowedClients) {
+		// client.Later is the plan's row for this client.
 		isClientRow := func(row []byte) bool { return bytes.Equal(row, client.Later) }
 		if client.Widens && !slices.ContainsFunc(recordedRows, isClientRow) {
 			return fmt.Errorf("the plan gives client %s issuer keys or limits that this node has not recorded (%s). "+

@@ -5,8 +5,8 @@
 //     them. See [StoppedNode.PlanRecovery].
 //   - The members' logs are lost or unusable. A restore starts again from a backup. See
 //     [StoppedNode.PlanRestore].
-//   - The nodes use the log of a host program, which was restored from a backup of its own. A resume
-//     accepts the older state. See [PlanNewIncarnation].
+//   - Embedded nodes keep their state in their host program's Raft log, and that program was restored from
+//     a backup of its own. A resume accepts the older state. See [PlanNewIncarnation].
 //
 // Each of these begins a new incarnation of the cluster, in three steps: a node makes a [Plan], the
 // operators sign it offline, and the plan is carried out.
@@ -14,12 +14,12 @@
 // Parts of the package work in the background of a running node. The [ChangeRecorder] and
 // [TrackRemovals] record changes that a future restore or resume must not undo, and the [Fencer] stops
 // members that were declared lost but are still running. [PlanLogKeyUse] reuses the plan format for a
-// host program that is locked out of its own log.
+// host program that protects its log with one of the cluster's keys, and may no longer use that key.
 //
 // The package maintains these invariants:
 //
 //   - A node carries out a plan for a new incarnation only if it is signed by enough of the node's
-//     pinned operators, or of operators whose appointment the node can verify from those.
+//     pinned operators. Later operators count too, if signed changes lead from the pinned ones to them.
 //   - A recovery or restore completes its checks before it modifies the log, and preserves the old log
 //     next to the new one.
 //   - That new log begins at a higher index and term than the old log of every member that takes part,

@@ -131,9 +131,10 @@ func (f *Fencer) deliverAll(ctx context.Context) []RunningLostMember {
 
 // deliver sends msg to the members that its statement removed, and returns those that responded.
 //
-// It also sends msg to the other survivors, because a lost member fences itself only after a majority
-// of them has delivered the notice. After a recovery they do not have it yet, since they received the
-// new state as a snapshot, without the signatures.
+// It also sends msg to the other survivors, so that they can deliver it too. A lost member fences itself
+// only once a majority of the survivors has sent it the notice. After a recovery, however, only the node
+// that carried out the plan has the notice. The others received the new state as a snapshot, which does not
+// contain the signatures.
 func (f *Fencer) deliver(ctx context.Context, view *fsm.View, msg notice) []RunningLostMember {
 	// The signatures were verified before the notice was stored.
 	var statement fsm.RecoverStatement
@@ -190,6 +191,7 @@ func removedByStatement(view *fsm.View, statement *fsm.RecoverStatement) (lost [
 // are the node that made the plan, and the voters that joined before the recovery and are not lost.
 func survivors(view *fsm.View, statement *fsm.RecoverStatement) []*fsm.Member {
 	return slices.DeleteFunc(local.SortedMembers(view), func(m *fsm.Member) bool {
+		// m.Added is the log index of the join, and statement.Index that of the recovery.
 		isSurvivingVoter := m.Voter && m.Added < statement.Index && !slices.Contains(statement.Lost, m.ID)
 		survives := isSurvivingVoter || m.ID == statement.Node
 		return !survives

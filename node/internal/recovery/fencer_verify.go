@@ -74,9 +74,10 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 // declares this node lost and is still current.
 //
 // The signatures show only that the operators approved a plan. They may have abandoned it, or carried
-// it out on a copy of the recovering node's data directory. Such a plan is refused if the recovering node
-// is no longer a member of this node's cluster, or has responded to a status query since the plan was
-// made. A recovered node would not respond, as it does not admit lost members.
+// it out on a copy of the data directory. The recovering node, which made the plan, would then have stayed
+// in this node's cluster. A node that really was recovered does not respond to lost members. The statement
+// is therefore refused if the recovering node has responded to a status query since the plan was made. It is
+// also refused if this node's cluster no longer has the recovering node as a member.
 func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, statement *fsm.RecoverStatement) error {
 	recoveringNode, isMember := view.Member(statement.Node)
 
@@ -87,7 +88,9 @@ func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, stat
 	switch {
 	case !slices.Contains(statement.Lost, f.node.ID()):
 		return noticeRefusedError("the statement does not declare this node lost")
-	case statement.Index == 0: // the statement comes from PlanNewIncarnation, which sets no log index
+	case statement.Index == 0:
+		// Only PlanNewIncarnation sets no log index. Its plans are for embedded nodes that use their host
+		// program's Raft log. They continue in that log, instead of starting a new one.
 		return noticeRefusedError("the statement resumes a host's log, which cannot create a second cluster")
 	case statement.Incarnation <= view.Incarnation():
 		return noticeRefusedError("the statement begins incarnation %d, and this node is already in incarnation %d",

@@ -56,10 +56,10 @@ func (s *StoppedNode) writeRecoveryRecord(
 ) error {
 	record := recoveryRecord{Index: statement.Index, PreviousMembers: previousMembers}
 
-	// An earlier plan may have been carried out here without ever taking effect, in which case no entry
-	// was applied after it. The members that it removed are missing from previousMembers, but could
-	// still continue the old cluster, so they are carried over. Read errors are ignored, because a
-	// damaged file must not prevent the new plan.
+	// An earlier plan may have been carried out here without ever taking effect: the node applied no entry
+	// after the index at which that plan's log began. The members that the earlier plan removed are missing
+	// from previousMembers, but could still continue the old cluster, so they are carried over from its
+	// record. Read errors are ignored, because a damaged file must not prevent the new plan.
 	applied, _ := s.readAppliedIndex()
 	earlierRecord, _ := readRecoveryRecord(s.Node)
 	neverTookEffect := applied.Index <= earlierRecord.Index
@@ -84,13 +84,15 @@ func (s *StoppedNode) writeRecoveryRecord(
 // before Raft starts. lastIndex is the index at which the node's log ends.
 //
 // If the log has not advanced since a recovery or restore, CheckFirstStart probes the previous members.
-// It returns an error that wraps [ErrSplitBrain] if a lost member is running at its last known address,
-// or if the old log of a survivor of a recovery has grown to the index at which the new one begins. There
-// is no such error if a member shows that a restore has already taken effect, because the new cluster then
-// exists with or without this node.
+// It returns an error that wraps [ErrSplitBrain] on either sign that the old cluster has continued:
 //
-// If the log ends at any other index, as it does once it has advanced, CheckFirstStart only deletes the
-// record of the recovery or restore.
+//   - A lost member is running at its last known address.
+//   - After a recovery, another survivor's old log has grown to the index at which the new log begins.
+//
+// After a restore, the other members may have been started first. If one of them has advanced in the new
+// log, the new cluster exists with or without this node, and the start is allowed despite those signs.
+//
+// Once this node's log has advanced, CheckFirstStart only deletes the record of the recovery or restore.
 func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error {
 	record, err := readRecoveryRecord(n)
 	switch {
@@ -128,9 +130,10 @@ func (r recoveryRecord) probeMember(
 	peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}
 
 	if slices.Contains(r.Lost, m.Node) {
-		// The transport does not call a node that is no longer a member, but it can report which key is
-		// presented at an address. ProbeMemberKey reports a non-member's key in the error. It returns m's
-		// key as its result if m still counts as a member, because a crash left the old member list in place.
+		// The transport does not call a node that is no longer a member, so check instead which key is
+		// presented at m's address. ProbeMemberKey returns a member's key as its result, and any other key in
+		// the error. m's key is normally in the error. It is the result if a crash left this node's old
+		// member list in place.
 		presented, err := n.Server().ProbeMemberKey(ctx, peer.Addr)
 		if keyErr, ok := errors.AsType[*transport.FingerprintError](err); ok {
 			presented = keyErr.Got
@@ -145,7 +148,7 @@ func (r recoveryRecord) probeMember(
 	switch {
 	case err != nil || end.Index < r.Index:
 		return false, nil
-	case r.RestoreTerm > 0:
+	case r.RestoreTerm > 0: // r records a restore, not a recovery
 		// The other members carry out a restore too, and may have been started first.
 		return end.Index > r.Index && end.Term >= r.RestoreTerm, nil
 	}

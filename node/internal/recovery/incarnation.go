@@ -25,8 +25,8 @@ import (
 // is committed through the log like any other.
 //
 // Two states are involved. The restored state is the one that the log now has. The previous state is the
-// one from before the restore. If the node still has it, [local.Node.View] returns it until the log catches
-// up with it or the new incarnation begins.
+// one from before the restore. If the node still has the previous state, [local.Node.View] continues to
+// return that state until the log has caught up with it or the new incarnation begins.
 
 // PlanNewIncarnation returns an unsigned plan for resuming the cluster with the restored state. It fails
 // unless this node has noticed that the host program was restored. It does not modify the state.
@@ -37,11 +37,13 @@ func PlanNewIncarnation(
 	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, reason string,
 ) (*Plan, error) {
 	const op = "plan a new incarnation"
-	view, rollback, err := restoredHostView(ctx, n)
+	restored, rollback, err := restoredHostView(ctx, n)
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
-	cluster, _ := view.Cluster() // restoredHostView has checked that it exists
+	cluster, _ := restored.Cluster() // restoredHostView has checked that it exists
+	// Each change of the operators or the policy creates an operator set with a higher number. A resume must
+	// not return to an older set, which may include operators who were removed since.
 	if pinned := operators.Current(); pinned.Number > cluster.Operators.Number {
 		message := fmt.Sprintf("the host was put back to operator set %d, and set %d is in force here: "+
 			"those who were removed since would approve again: restore the host from a later backup, "+
@@ -49,55 +51,59 @@ func PlanNewIncarnation(
 		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: message}, op)
 	}
 	// Select the sharing that will be current: that of the restored state, or a later one proven to this node.
-	selection, err := selectSharing(n, view, nil /* no sharing from a plan */)
+	selection, err := selectSharing(n, restored, nil /* no sharing from a plan */)
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
 
 	// The statement has no Index or Term, since the host program's log assigns those.
-	lastApplied := rollback.Had                               // the index that this node had reached before the restore
-	discarded := lastApplied - min(lastApplied, view.Index()) // 0 if the log has grown past that index again
+	lastApplied := rollback.Had // the index that this node had reached before the restore
+	// The number of discarded entries is 0 if the log has grown past that index again.
+	discarded := lastApplied - min(lastApplied, restored.Index())
 	statement := &fsm.RecoverStatement{
 		Cluster:     cluster.ID,
 		Incarnation: max(cluster.Incarnation, hostlog.IncarnationBeforeRestore(rollback)) + 1,
 		Node:        n.ID(),
 		Reason:      reason,
-		State:       view.Digest(),
+		State:       restored.Digest(),
 		Time:        n.Now().UnixMilli(),
 		Restore:     &fsm.RestoreTerms{Loses: discarded, Epoch: selection.highestEpoch},
 	}
 	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
 		"every key and every change in between is given up; what devices have of it is kept aside",
-		view.Index(), lastApplied)}
+		restored.Index(), lastApplied)}
 
+	// Members that were removed after the backup are in the restored state again. Find out which they are.
 	removalReporters, silentMemberNotes := collectRemovals(ctx, n)
 	notes = append(notes, silentMemberNotes...)
-	memberNotes := declareRemovedMembersLost(view, n.View(), removalReporters, statement) // sets statement.Lost
+	memberNotes := declareRemovedMembersLost(restored, n.View(), removalReporters, statement) // sets statement.Lost
 	if memberNotes != nil {
 		notes = append(notes, memberNotes...)
-		notes = append(notes, remainingHoldersNote(view, selection.currentPlan, statement.Lost))
+		notes = append(notes, remainingHoldersNote(restored, selection.currentPlan, statement.Lost))
 	}
 
 	// statement.Wait restarts the waiting periods of pending key deletions. Whether it can be set depends
 	// on the command versions that the members report.
 	n.RefreshReports(ctx, n.View())
-	waitNotes := restartWaitsIfSupported(n, view, statement)
+	waitNotes := restartWaitsIfSupported(n, restored, statement)
 	notes = append(notes, waitNotes...)
 
+	// Warn of the key versions that devices will erase, and of later changes that the resume undoes.
 	previousCluster, _ := n.View().Cluster()
-	notes = append(notes, destroyedVersionNotes(view, previousCluster.Incarnation > cluster.Incarnation)...)
-	notes = append(notes, revertedClientWarnings(n, view)...)
-	notes = append(notes, tokenAndLoginNotes(view, statement.Time)...)
+	notes = append(notes, destroyedVersionNotes(restored, previousCluster.Incarnation > cluster.Incarnation)...)
+	notes = append(notes, revertedClientWarnings(n, restored)...)
+	notes = append(notes, tokenAndLoginNotes(restored, statement.Time)...)
 	notes = append(notes, undoneRevocationsNote)
-	notes = append(notes, forgottenDeviceWarnings(n, view, statement)...)
+	notes = append(notes, forgottenDeviceWarnings(n, restored, statement)...)
 
+	// If the selected sharing is later than the backup's, record it in the statement and in the plan.
 	// "since" is the word with which the notes refer to the time after the backup.
-	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, view, statement.Lost, "since")
+	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, restored, statement.Lost, "since")
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
 	notes = append(notes, sharingNotes...)
-	notes = append(notes, selection.uncertainSharingNotes(view, n.ID())...)
+	notes = append(notes, selection.uncertainSharingNotes(restored, n.ID())...)
 
 	plan, err := newPlan(statement, notes)
 	if err != nil {
@@ -129,13 +135,16 @@ func declareRemovedMembersLost(
 			statement.Lost = append(statement.Lost, m.ID)
 			notes = append(notes, fmt.Sprintf("%s was removed after the backup, and stays removed, with its share "+
 				"(node %v), according to %s", m.Name, m.ID, reporters))
-			// Reports are not signed by operators, so a malicious member could invent a removal.
+			// Reports are not signed by operators, so a malicious member could invent a removal. Warn if the
+			// only report comes from a member other than the one that makes the plan.
 			if len(removalReporters[m.ID]) == 1 && reporters != local.MemberName(previous, statement.Node) {
 				notes = append(notes, fmt.Sprintf("WARNING: only %[1]s reports that %[2]s was removed. If that is "+
 					"false, do not sign: stop %[1]s or block its address, and make a new plan", reporters, m.Name))
 			}
 
-		case !inPrevious: // an earlier restore discarded either the member or the record of its removal
+		case !inPrevious:
+			// The previous state does not have m, yet nobody reports its removal. An earlier restore may
+			// have discarded either the member or the record of its removal.
 			notes = append(notes, fmt.Sprintf("WARNING: %s is a member again (node %v). If it was stolen or replaced, "+
 				"remove it before any reshare", m.Name, m.ID))
 
@@ -170,8 +179,9 @@ func BeginIncarnation(
 	if err != nil {
 		return operr.Wrap(err, op)
 	}
-	// If the same backup is restored a second time, the old plan matches the state again. But the
-	// members refuse changes until the incarnation exceeds the one that they had reached.
+	// If the same backup is restored a second time, the plan from the first time matches the state again.
+	// Reusing that plan would not help: the members have already been in its incarnation, and refuse
+	// changes until a higher one begins.
 	if reached := hostlog.IncarnationBeforeRestore(rollback); statement.Incarnation <= reached {
 		return operr.Wrap(&fsm.Error{
 			Code:    fsm.Conflict,

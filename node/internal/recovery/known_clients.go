@@ -29,9 +29,10 @@ const maxRemovedClients = 10 * fsm.MaxClients
 // knownClients is a node's own record of the cluster's clients. It is stored outside the log, so that
 // when an older backup is restored, the node can tell which clients were removed or restricted since.
 //
-// Within one incarnation, the record is simply a later state than the backup, and the two can be compared
-// directly. Across incarnations that does not work, because a restore in between may have taken the
-// clients back to an even older state. Removed and [knownClientRow.ChangedIndex] exist for that case.
+// If the record and the backup are of the same incarnation, their log indexes show which is later, and the
+// two can be compared directly. A record of a later incarnation is harder to use. Another restore may have
+// happened in between, from a still older backup, so a difference need not be a later change. Removed and
+// [knownClientRow.ChangedIndex] identify the differences that are.
 //
 // Clients are identified by their fingerprints, in hexadecimal.
 type knownClients struct {
@@ -42,7 +43,7 @@ type knownClients struct {
 	Present []string `json:"present"` // the clients in that state, sorted
 	Removed []string `json:"removed"` // the clients whose removal this node knows of, oldest first
 
-	// Logins maps each login to the hash of its last binding, which specifies the JWTs that it accepts.
+	// Logins maps each login to the hash of its last known settings, which specify the JWTs that it accepts.
 	// The hash reveals a change even if Rows has no usable entry.
 	Logins map[string]string `json:"logins,omitempty"`
 
@@ -54,8 +55,9 @@ type knownClients struct {
 type knownClientRow struct {
 	Row []byte `json:"row"` // encoded by [fsm.Client.Encode]
 
-	// ChangedIndex dates Row: no state with a lower log index has a newer row for this client. If the
-	// node did not observe the last change, ChangedIndex may be lower than the index of that change.
+	// ChangedIndex is the log index at which this node saw the client change to Row. If the node did not
+	// observe the change, it is an earlier index, such as the one at which the client was added. Either way,
+	// a backup with a lower index cannot have a newer row for this client.
 	ChangedIndex uint64 `json:"changed"`
 }
 
@@ -74,8 +76,8 @@ func (k *knownClients) updatedRow(view *fsm.View, client *fsm.Client) knownClien
 		// A command has changed the client since k was last updated.
 		row.ChangedIndex = view.Index()
 	case view.NarrowedClients([][]byte{last.Row}) == nil:
-		// The row differs after a restore, but the last known row would not restrict the client any
-		// further. The restore has therefore preserved the last change.
+		// A restore has changed the row. NarrowedClients returns nil if applying the last known row would
+		// not restrict the client any further. The restore has then preserved the last change.
 		row.ChangedIndex = last.ChangedIndex
 	}
 	return row
@@ -125,8 +127,9 @@ func (k *knownClients) updatedFrom(view *fsm.View) *knownClients {
 
 	removed := slices.Clone(k.Removed)
 	if k.Incarnation == next.Incarnation {
-		// Drop the clients that were added again. Also drop those that were removed again, so that they
-		// move to the end of the list instead of being listed twice.
+		// Drop from the list each client whose presence has changed. If it has appeared, it was added again
+		// and no longer counts as removed. If it has disappeared, it is appended below, and would otherwise
+		// be listed twice.
 		removed = slices.DeleteFunc(removed, func(fingerprint string) bool {
 			return k.isPresent(fingerprint) != next.isPresent(fingerprint)
 		})
@@ -232,15 +235,17 @@ func (k *knownClients) addRemoved(fingerprints []string) {
 }
 
 // recordPlannedRemovals adds the removals in plan to [knownClientsFile]. A restore calls it before it
-// replaces the log, because after a crash the node may be started with the new log, and a start does not
-// have the plan. The rest of the record is left unchanged, since the old log may yet stay in place.
+// replaces the log. If the restore crashed just after that replacement, the node could be started with the
+// new log, but would no longer have the plan from which to record the removals. The rest of the record is
+// left unchanged, since the restore may also fail and leave the old log in place.
 //
 // It does nothing if the file is missing or unreadable. A failed write is only logged, because it must not
 // make the restore fail.
 func recordPlannedRemovals(n *local.Node, plan *Plan) {
 	known, err := readKnownClients(n)
 	if err != nil {
-		return // replacing the file now would suppress the warning about it, if a new plan has to be made
+		// If the restore fails and a new plan is made, that plan must still warn that the record is unreadable.
+		return
 	}
 	known.addRemoved(plan.RemovedClients)
 	if err := known.write(n); err != nil {

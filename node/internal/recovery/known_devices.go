@@ -21,9 +21,10 @@ import (
 // To prevent this, each node records the devices in a file outside its log, and a restore plan adds the
 // missing ones to the backup's list.
 
-// knownDevicesFile is the name of the file that holds an [fsm.KnownDevices]. The file is neither sealed
-// nor signed, because the devices that it adds to a state gain no access. They cause warnings, and one
-// that is recorded as lost is refused the DKEK unless the operators declare that record false.
+// knownDevicesFile is the name of the file that holds an [fsm.KnownDevices].
+//
+// The file is neither sealed nor signed, because a forged entry gives no device access. An entry only causes
+// warnings or, if it marks the device as lost, keeps the DKEK from that device until the operators overrule it.
 const knownDevicesFile = "known-devices"
 
 // readKnownDevices reads [knownDevicesFile]. If the file does not exist, the record is empty. If the file
@@ -98,7 +99,8 @@ func describeDevice(device fsm.FormerDevice) string {
 
 // planMissingDevices finds the devices that a restore of backup would forget, and returns the value for
 // [Plan.Devices] and notes on them. If there are any, it also sets statement.State to the digest of the
-// backup with those devices added. statement must already have its Index, Time and Lost.
+// backup with those devices added, so that the operators' signatures cover them.
+// statement must already have its Index, Time and Lost.
 func planMissingDevices(
 	n *local.Node, backup *fsm.Backup, statement *fsm.RecoverStatement,
 ) (encoded []byte, notes []string, err error) {
@@ -139,6 +141,8 @@ func (p *Plan) applyDevices(backup *fsm.Backup, statement *fsm.RecoverStatement)
 func forgottenDeviceWarnings(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	missing, notes := missingDevices(n, view, statement)
 	for _, device := range missing {
+		// A device that the plan adds may be listed with the log index of the restore, instead of the index
+		// in this node's record. missingDevices then still returns it, although it is not forgotten.
 		if isDeviceAddedByPlan(view, statement, device) {
 			continue
 		}

@@ -7,9 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
 
-// A host program may protect its own log with one of the cluster's keys. If that key is disabled or
-// gets an approval rule, the host program can no longer read or write its log. The change cannot be
-// undone in the usual way, because that would need a new entry in the same log.
+// Embedded nodes may send their commands through the Raft log of their host program. The host program may
+// in turn protect that log with one of the cluster's keys, the log key. If that key is disabled or gets an
+// approval rule, the host program can no longer read or write its log. The change cannot be undone in the
+// usual way, because that would need a new entry in the same log.
 //
 // The way out is a plan of kind [PlanLogKey]. It is signed offline, like the plan of a recovery, and
 // temporarily lets the host program use the key without approvals, and even if it is disabled.
@@ -29,9 +30,12 @@ func PlanLogKeyUse(view *fsm.View, rules *approval.PinnedRules, keyName, reason 
 }
 
 // VerifyLogKeyPlan verifies a plan from [PlanLogKeyUse] and returns its statement. It fails if the plan
-// has expired, or if approvals does not contain the required signatures. It also fails if, since the
-// plan was made, the name has passed to another key, the operators have changed, or a rule that
-// requires approvals was added to the key, changed or removed.
+// has expired, or if approvals does not contain the required signatures. It also fails if any of these has
+// happened since the plan was made:
+//
+//   - The key's name has passed to another key.
+//   - The operators have changed.
+//   - A rule that requires approvals for the key was added, changed or removed.
 func VerifyLogKeyPlan(
 	view *fsm.View, rules *approval.PinnedRules, plan *Plan, approvals []fsm.Approval,
 ) (*fsm.RecoverStatement, error) {

@@ -27,8 +27,9 @@ type logProgress struct {
 // ReadLogProgress determines how far the cluster's log had advanced. It consults the applied index file,
 // the log itself, the stored member list and the indexes that other members are known to have reached.
 //
-// An unreadable log is not an error. A missing or unreadable applied index file is, because that file may
-// be the only evidence left. It is written once a second, so the result may omit the last second's entries.
+// The applied index file records the last entry that this node has applied. It may be the only evidence
+// left, so it is an error if that file is missing or unreadable. An unreadable log is not an error. The file
+// is written once a second, so without the log the result may omit the last second's entries.
 func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 	applied, err := s.readAppliedIndex()
 	if err != nil {
@@ -95,7 +96,7 @@ func (p logProgress) describe() string {
 func (p logProgress) checkStatement(statement *fsm.RecoverStatement, backup *fsm.Backup) error {
 	discarded := p.entriesAfter(backup)
 	switch {
-	case discarded > statement.Restore.Loses:
+	case discarded > statement.Restore.Loses: // Loses is the number that the operators signed for
 		return fmt.Errorf("%s entry %d, so %s would be lost here, and operators signed for %d: "+
 			"make a new plan with --known %d",
 			p.indexSource, p.Index, words.Count(discarded, "entry", "entries"), statement.Restore.Loses, p.Index)

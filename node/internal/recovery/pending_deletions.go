@@ -50,12 +50,13 @@ func formatVersionsInState(view *fsm.View, matches func(fsm.VersionState) bool) 
 
 func isPendingDeletion(state fsm.VersionState) bool { return state == fsm.Pending }
 
-// restartDeletionWaits sets statement.Wait if view has erasures that can still be prevented. If versions
-// are pending deletion, it returns a note that lists them. statement.Time must be set.
+// restartDeletionWaits sets statement.Wait if view has versions that are pending deletion, and returns a
+// note that lists them. It also sets Wait if view has aborted key creations. statement.Time must be set.
 func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []string {
 	pending := formatVersionsInState(view, isPendingDeletion)
-	// A row in TableAborts tells a device to delete the object that it generated for an aborted request.
-	// A discarded entry may have created a key from that object after all, so Wait cancels those rows too.
+	// A device generates a key before the key is committed. If that creation is aborted, a row in TableAborts
+	// tells the device to delete the generated object. The discarded log entries may have turned the object
+	// into a key after all. A statement with Wait also clears those rows, so that the object is not deleted.
 	if pending != "" || view.Count(fsm.TableAborts) > 0 {
 		cluster, _ := view.Cluster()
 		statement.Wait = max(cluster.Policy.DeleteTime(), minDeletionWait).Milliseconds()
@@ -68,10 +69,10 @@ func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []str
 		formatUnixMilli(statement.Time+statement.Wait), pending)}
 }
 
-// restartWaitsIfSupported is like [restartDeletionWaits], for a statement that every member applies from
-// a host program's log. A build that predates Wait would reject such a statement, and its state would
-// diverge from that of the others. If a member may be running such a build, Wait is therefore left unset,
-// and the note warns of the consequence.
+// restartWaitsIfSupported is like [restartDeletionWaits], but for [PlanNewIncarnation]. That function's
+// statement is committed to the host program's Raft log, from which every member applies it. A build that
+// predates Wait would reject the statement, and its state would diverge from that of the others. If a member
+// may be running such a build, Wait is therefore left unset, and the note warns of the consequence.
 func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	var outdated []string
 	for _, m := range local.SortedMembers(n.View()) { // normally the state from before the host was restored
@@ -101,6 +102,7 @@ func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.Recov
 // have brought erased versions back into the devices, so all destroyed versions are listed.
 func destroyedVersionNotes(view *fsm.View, hadLaterIncarnation bool) []string {
 	names := formatVersionsInState(view, func(state fsm.VersionState) bool {
+		// In DestroyedExcept, an operator has waived some confirmations. Live is false in all destroyed states.
 		erasureUnconfirmed := state == fsm.Destroying || state == fsm.DestroyedExcept
 		return erasureUnconfirmed || (hadLaterIncarnation && !state.Live())
 	})
