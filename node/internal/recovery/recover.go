@@ -24,6 +24,13 @@ import (
 // One surviving node is stopped. It makes a recovery [Plan] from its own Raft log, the operators sign the
 // plan's statement, and the node replaces its log with a snapshot from which the lost members are removed.
 // The other survivors keep running, and receive that snapshot through Raft once the node has been started again.
+//
+// A plan has two main parts. The statement specifies the recovery, and is the only part that is signed. The
+// notes are sentences that tell the operators about the consequences before they sign.
+//
+// A member is removed in two steps: first from the replicated state, and then from Raft's configuration. If
+// this node's log ends between the two for a voter, that member is called a removed voter. Raft still counts
+// it towards the quorum, and it may have entries that this node does not have, so it is queried too.
 
 // peerQueryTimeout limits the wait for another member's response to a query.
 const peerQueryTimeout = 5 * time.Second
@@ -88,9 +95,14 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 	// The new log begins beyond the log of every survivor, so that its snapshot replaces their logs entirely.
 	statement.Index = surveyed.highestEnd.Index + 1
 	statement.Term = max(replayed.highestTerm, surveyed.highestEnd.Term) + 1
-	waitNotes := restartDeletionWaits(view, statement) // may set statement.Wait
 
-	const hadLaterIncarnation = false // a recovery continues from the latest incarnation
+	// A discarded entry may have cancelled the deletion of a key. The operators need time to cancel it
+	// again, so this call sets statement.Wait, which postpones any pending deletions.
+	waitNotes := restartDeletionWaits(view, statement)
+
+	// destroyedVersionNotes lists the destroyed key versions that devices may still hold. The list is longer
+	// if view is from an earlier incarnation than the cluster has reached, which is not so in a recovery.
+	const hadLaterIncarnation = false
 	notes := slices.Concat(surveyed.notes, waitNotes, destroyedVersionNotes(view, hadLaterIncarnation), aheadNotes)
 	notes = append(notes, currentHoldersNote(view, lost))
 	if view.NeedsFormer() { // a rekey is unfinished, and keys still depend on the former DKEK
@@ -103,8 +115,8 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 
 // resolveLostMembers returns the IDs of the members that have the given names or hexadecimal IDs.
 //
-// Members whose removal is incomplete (see [replayResult.removedVoters]) are returned separately, in
-// lostRemovedVoters. A statement cannot list them as lost, because the state has already removed them.
+// Removed voters are returned separately, in lostRemovedVoters. A statement cannot list them as lost,
+// because the state has already removed them.
 func (s *StoppedNode) resolveLostMembers(
 	replayed *replayResult, names []string,
 ) (lost, lostRemovedVoters []dkek.NodeID, err error) {
@@ -113,7 +125,8 @@ func (s *StoppedNode) resolveLostMembers(
 		hasName := func(m *fsm.Member) bool { return m.Name == name || strings.EqualFold(m.ID.String(), name) }
 		if i := slices.IndexFunc(removedVoters, hasName); i >= 0 {
 			lostRemovedVoters = append(lostRemovedVoters, removedVoters[i].ID)
-			// A current member may have the same name. A second occurrence in names then refers to that member.
+			// A current member may have reused the name. The operator can then specify the name twice.
+			// Deleting the removed voter here makes the second occurrence match the current member.
 			removedVoters = slices.Delete(removedVoters, i, i+1)
 			continue
 		}
@@ -134,8 +147,10 @@ func (s *StoppedNode) resolveLostMembers(
 //
 // Recover replaces the log with one that begins a new incarnation, with this node's state but without
 // the lost members. The old log is preserved next to the new one. The caller should then start the
-// node. If the log is already in the plan's incarnation, Recover changes nothing, and fails if the audit
-// records show that another plan began that incarnation.
+// node.
+//
+// If the log is already in the plan's incarnation, Recover changes nothing. It then returns nil, unless the
+// audit records show that a different plan began that incarnation.
 func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.Approval) error {
 	statement, err := fsm.VerifyRecoverStatement(s.PinnedOperators.Current(), plan.Statement, approvals)
 	if err != nil {
@@ -162,12 +177,15 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return fmt.Errorf("node: recover: %w", err)
 	}
 
-	// Collecting the signatures takes time, during which a lost member may have come back.
+	// Collecting the signatures takes time, during which a lost member may have come back. The members are
+	// therefore queried again.
 	//
-	// The statement records neither that a removed voter was declared lost nor AcceptLoss. PlanRecovery's checks
-	// of silentRemovedVoter and membersAheadNotes are therefore not repeated: they would refuse plans that the
-	// operators have knowingly signed. A removed voter that responds now counts as a survivor. One that gained
-	// entries after the plan was made, and then went silent, is not noticed.
+	// Two checks of PlanRecovery are not repeated: that no removed voter is silent, and that no committed
+	// entries are missing. The operators can override both, by declaring the voter lost and with AcceptLoss.
+	// The statement records neither override, so repeating the checks would refuse such a plan.
+	//
+	// As a result, a removed voter counts as a survivor if it responds now, and is ignored if it does not,
+	// even if it has gained entries since the plan was made.
 	surveyed, err := s.surveyAndCheckMembers(ctx, replayed, statement.Lost)
 	if err != nil {
 		return err
@@ -182,9 +200,12 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 	return nil
 }
 
-// checkSameRecovery returns an error if the audit records in view show that its incarnation was begun by a
-// plan other than that of statement. If view retains no record from before statement.Index, the recovery's
-// own record may have been evicted too. It then returns nil, so that repeating an old recovery is not an error.
+// checkSameRecovery returns an error if the audit records show that view's incarnation was begun by a
+// recovery other than the one in statement.
+//
+// A recovery leaves an audit record with its statement's index and time. But the state evicts old records,
+// so a missing record proves something only if an even older one is still there. If there is none,
+// checkSameRecovery returns nil, so that repeating an old recovery is not an error.
 func checkSameRecovery(view *fsm.View, statement *fsm.RecoverStatement) error {
 	hasEarlierRecords := false
 	for record := range view.Audit(0) { // all records that the state retains
@@ -210,7 +231,11 @@ func (s *StoppedNode) writeRecoveredState(st *state.State, statement *fsm.Recove
 		return err
 	}
 
-	// The log is replaced last, because after that a repeated Recover returns early and writes nothing.
+	// Two files prepare the next start. With the recovery record, the node checks that the old cluster has not
+	// continued in the meantime. With the signed notice, it fences any lost member that comes back.
+	//
+	// The log is replaced last. Once it has been replaced, a Recover that is repeated after a crash returns
+	// early, and would never write these files.
 	if err := s.writeRecoveryRecord(previousMembers, st.State(), statement); err != nil {
 		return err
 	}
@@ -229,8 +254,8 @@ type memberSurvey struct {
 	// notes describe, for [Plan.Notes], what will become of each lost or surviving member.
 	notes []string
 
-	// silentRemovedVoter is a member whose removal is incomplete (see [replayResult.removedVoters]), and
-	// that neither responded nor was declared lost. It is nil if there is none.
+	// silentRemovedVoter is a removed voter that neither responded nor was declared lost. It is nil if there
+	// is none.
 	silentRemovedVoter *fsm.Member
 }
 
@@ -249,7 +274,8 @@ func (s *StoppedNode) surveyAndCheckMembers(
 	}
 	voters, survivingVoters := 0, 0
 	removedVoters := replayed.removedVoters()
-	s.Members.Directory.RemovedVoters.Store(&removedVoters) // or the transport would refuse to call them
+	// The transport would refuse to call a removed member, so register the removed voters as exceptions.
+	s.Members.Directory.RemovedVoters.Store(&removedVoters)
 
 	for _, m := range slices.Concat(local.SortedMembers(replayed.state.State()), removedVoters) {
 		if replayed.isVoter(m) {
@@ -336,6 +362,9 @@ func isFromRunningPeer(err error) bool {
 
 // membersAheadNotes returns a note for each member that, according to this node's records, had
 // committed entries beyond the end of this node's log. A recovery discards those entries.
+//
+// The records are in PeerIndexes, a file outside the log. For each other member, it has the index of the
+// highest committed entry that the member is known to have stored.
 func (s *StoppedNode) membersAheadNotes(replayed *replayResult) []string {
 	var notes []string
 	for _, m := range slices.Concat(local.SortedMembers(replayed.state.State()), replayed.removedVoters()) {
@@ -364,9 +393,11 @@ func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.No
 		return "there is no DKEK yet"
 	}
 
-	// In a restore, the sharing may be newer than view. The shares of the current DKEK (Present) and the
-	// check value of the former DKEK are therefore taken from dealingPlan.
-	facts := survey.Stored(view) // what view records about shares and keys
+	// facts summarises which shares and keys the cluster has, according to view. In a restore, however,
+	// view is the backup's state, and the sharing may be newer. Two fields are therefore overwritten from
+	// dealingPlan: Present, the shares of the current DKEK, and the check value of the former DKEK, the one
+	// that a rekey replaced. facts.Advice uses all this to suggest a way out if too few holders remain.
+	facts := survey.Stored(view)
 	facts.Present = survey.Shares(view, dealingPlan)
 	if dealingPlan.Former != nil {
 		facts.Former.KCV = dealingPlan.Former.KCV

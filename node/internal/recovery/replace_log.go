@@ -42,6 +42,7 @@ func (s *StoppedNode) applyRecoverCommand(
 		return err
 	}
 	result := machine.Apply(statement.Index, encoded)
+	// Fatal means that the command could not be processed, and Err that the state machine refused it.
 	return errors.Join(result.Fatal, resultErr(result))
 }
 
@@ -70,9 +71,11 @@ func (s *StoppedNode) replaceLog(view *fsm.View, statement *fsm.RecoverStatement
 	return s.writeIndexAndMembers(view, statement)
 }
 
-// writeIndexAndMembers updates two files that are stored outside the log but must agree with it: the
-// applied index file, by which a start detects a lost or outdated log, and the member list, from which
-// a starting node knows its peers until its state has caught up.
+// writeIndexAndMembers updates two files that are stored outside the log but must agree with it:
+//
+//   - The applied index file records how far the node has applied its log. A starting node compares it
+//     with the log, to detect that the log was lost or replaced by an older copy.
+//   - The member list tells a starting node who its peers are, until its state has caught up.
 func (s *StoppedNode) writeIndexAndMembers(view *fsm.View, statement *fsm.RecoverStatement) error {
 	position := replog.Position{Incarnation: statement.Incarnation, Index: statement.Index}
 	if err := s.offlineLog().WriteAppliedIndex(position); err != nil {

@@ -46,17 +46,21 @@ func (s *StoppedNode) offlineLog() *replog.OfflineLog {
 // replayLog applies the node's snapshot and log to a new state. It fails if the node was removed or
 // has no state of the cluster yet, and if its stores are missing, damaged or another node's.
 //
-// To save memory, the state may omit the keys that neither the log entries nor a recovery can access.
-// They are copied from the old snapshot when the state is written (see [fsm.Machine.RestoreFor]).
+// To save memory, the result may be a partial state. Of the cluster's keys, it then loads only those that the
+// log entries or a recovery could access. Its digest is still that of the complete state. A snapshot of it is
+// complete too, because the other keys are copied from the old snapshot (see [fsm.Machine.RestoreFor]).
 func (s *StoppedNode) replayLog() (*replayResult, error) {
 	if err := s.Node.CheckNotRemoved(); err != nil {
 		return nil, err
 	}
 	r := &replayResult{state: state.New(s.Node.Identity().Cluster), raftVoters: map[string]bool{}}
 
-	// The first pass collects the tail: the commands after the snapshot, which determine the keys to load.
-	// The second pass loads the snapshot and applies the commands. The data directory is locked, so
-	// the log cannot change in between.
+	// Replay passes the newest snapshot to the Restore method of its first argument, and each later command
+	// to its Apply method. It passes each Raft configuration to r.setRaftVoters, so the latest one remains.
+	//
+	// The log is replayed twice. The first pass only collects the tail: the commands after the snapshot, which
+	// determine the keys to load. The second pass loads the snapshot and applies the commands. The data
+	// directory is locked, so the log cannot change in between.
 	tail := fsm.Tail{}
 	_, _, err := s.offlineLog().Replay(tailCollector{State: r.state, tail: &tail}, r.setRaftVoters)
 	if err == nil {
@@ -103,6 +107,7 @@ type partialRestorer struct {
 // Restore loads the newest snapshot. It ignores the given reader and opens the snapshot through p.log,
 // because a partial state has to read the snapshot several times.
 func (p partialRestorer) Restore(io.Reader) error {
+	// RestoreFor calls this function for each reading. Inspect opens the newest snapshot and passes it to read.
 	return p.RestoreFor(p.tail, func(read func(io.Reader) error) error {
 		_, err := p.log.Inspect(read)
 		return err

@@ -25,17 +25,28 @@ import (
 // All members are stopped. One of them makes a [Plan], the operators sign its statement, and each remaining
 // member then carries out that same plan, which replaces its Raft log with a snapshot of the backup's state.
 //
+// Besides the statement, a plan has notes: unsigned sentences that tell the operators about the consequences.
+//
 // A backup is older than the cluster that it replaces, so restoring it as it is could reinstate removed
 // operators, members or clients. Each node records such changes in files outside its log (see
 // [ChangeRecorder]). The planning node puts the changes that it knows of into the plan, and each member
-// compares the plan with its own files.
+// compares the plan with its own files. A plan carries these changes from after the backup:
+//
+//   - Signed changes: changes of the operators or the policy, and rotations of node keys. They have
+//     signatures of their own, so any node can verify them.
+//   - Client changes: clients that were removed, or restricted ("narrowed").
+//   - Devices that the restored cluster would otherwise forget, such as one that has received the DKEK.
+//   - The current sharing, if there was a reshare or a rekey.
+//
+// The first three are applied to a copy of the backup. The statement has the digest of the resulting state,
+// and the hash of the sharing, so the operators' signatures cover all four.
 
 // restoreIndexGap is the number of log indexes that a restore skips after the highest known one.
 //
 // The highest known index can be too low, because the applied index is persisted only once a second.
-// The gap is far larger than the number of entries that a log gains in that time. A member that keeps
-// its old log therefore normally has no entries beyond the start of the new one, and does not conclude that
-// the restored members were rolled back.
+// Without a gap, a member that kept its old log could have entries beyond the start of the new log. It would
+// then conclude that the restored members had lost entries because their disks were rolled back. The gap is
+// far larger than the number of entries that a log gains in a second.
 const restoreIndexGap = 1 << 16
 
 // RestoreOptions are the options of [StoppedNode.PlanRestore].
@@ -53,8 +64,9 @@ type RestoreOptions struct {
 	// Those entries are discarded.
 	AcceptLoss bool
 
-	// Known is the highest log index that another member knows of, or 0. A member reports this value
-	// when it refuses a plan for discarding more entries than the plan states.
+	// Known is 0 at the first attempt. Another member may then refuse the plan, because it knows of more log
+	// entries than the plan admits to discarding. Its error states the highest index that it knows of. To make
+	// a plan that this member accepts, set Known to that index.
 	Known uint64
 
 	// ClientsBack names the clients to reinstate as they are in the backup, even if they were removed
@@ -66,15 +78,14 @@ type RestoreOptions struct {
 // log. The main requirements are:
 //
 //   - The backup belongs to this cluster, and has this node as a member.
-//   - The backup has this node's pinned operators and its current node key, once the signed changes that
-//     this node has recorded are applied. Those are changes of the operators, the policy and the node keys.
+//   - The backup has this node's pinned operators and its current node key. If they have changed since,
+//     it is enough that this node has recorded the signed changes that lead to them.
 //   - options.Lost or options.Back names each member of the backup that is known to have been removed since.
 //   - This node's shares are consistent with the sharing that will be current after the restore.
 //   - No other member responds, since a running cluster needs no restore.
 //   - options.AcceptLoss is set if this node knows of log entries after the backup.
 //
-// Another member may know of even more entries. It then refuses the plan, and its error states the
-// value of options.Known with which to make a new one.
+// Another member may know of even more entries, and refuse the plan; see [RestoreOptions.Known].
 func (s *StoppedNode) PlanRestore(ctx context.Context, backup *fsm.Backup, options RestoreOptions) (*Plan, error) {
 	plan, err := s.planRestore(ctx, backup, options)
 	if err != nil {
@@ -115,7 +126,8 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 	}
 
 	// Reapply the changes that the restore must not undo. Both apply methods return a modified copy of backup.
-	backup, signedChanges, err := s.applySignedChanges(backup, nil, nil) // there is no plan or statement yet
+	// The nil arguments mean that there is no plan yet, so the signed changes come from this node's own files.
+	backup, signedChanges, err := s.applySignedChanges(backup, nil, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -148,6 +160,7 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 	if err != nil {
 		return nil, err
 	}
+	// If options.Known is higher, it becomes progress.Index. The phrase names its source in messages.
 	progress.raiseIndex(options.Known, "another member knows of")
 	if progress.entriesAfter(backup) > 0 && !options.AcceptLoss {
 		return nil, fmt.Errorf("the backup is older than what this node knows of: "+
@@ -207,7 +220,11 @@ func (s *StoppedNode) buildRestorePlan(draft *restoreDraft, statement *fsm.Recov
 	backup, selection := draft.backup, draft.selection
 	view := backup.Machine.State()
 
-	// Each of these three steps may modify statement, and returns notes on what it found.
+	// Each of these three steps may modify statement, and returns notes on what it found:
+	//
+	//   - restartDeletionWaits postpones pending key deletions, which a discarded entry may have cancelled.
+	//   - addToTerms records the selected sharing, if it is later than the backup's.
+	//   - planMissingDevices finds the devices that the restore would forget, and updates the state's digest.
 	waitNotes := restartDeletionWaits(view, statement)
 	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, view, draft.lost, "after the backup")
 	if err != nil {
@@ -341,9 +358,11 @@ func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []s
 // next to the new one. The caller must not use backup afterwards.
 //
 // Every remaining member must carry out the same plan, and then be started. The restore takes effect
-// once a majority of the voters has done so. Repeating a restore on the same node is not an error, unless
-// the node has since dropped the restore's audit record, or learnt of changes that the plan does not have,
-// such as new operators or a removed member.
+// once a majority of the voters has done so.
+//
+// Restore can normally be repeated on the same node, for example after a crash. It recognises the earlier
+// restore by its audit record, so a repetition fails once the state has evicted that record. It also fails if
+// the node has learnt of changes that the plan does not have, such as new operators or a removed member.
 func (s *StoppedNode) Restore(ctx context.Context, plan *Plan, approvals []fsm.Approval, backup *fsm.Backup) error {
 	if err := s.restore(ctx, plan, approvals, backup); err != nil {
 		return fmt.Errorf("node: restore: %w", err)
@@ -369,10 +388,12 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 		return err
 	}
 
-	// Compute the new state in memory. The Recover command fails unless the plan's changes have produced
-	// the state whose digest the operators signed.
+	// Compute the new state in memory. The signed changes are already in backup, so the client changes and the
+	// devices remain to be applied. The Recover command fails unless the result is the state whose digest the
+	// operators signed. It modifies backup.Machine, but views that were taken earlier do not change.
 	backupView := backup.Machine.State() // still has the members that the restore removes
-	backup, _ = plan.applyClientChanges(backup, statement.Node)
+
+	backup, _ = plan.applyClientChanges(backup, statement.Node) // the second result is notes, not an error
 	if backup, err = plan.applyDevices(backup, statement); err != nil {
 		return err
 	}
@@ -382,21 +403,29 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	}
 	newView := backup.Machine.State()
 
-	// Update the node's files. The restored cluster reuses the numbers of the audit records that came after
-	// the backup, so the files with those records are moved out of the way. Once the log is replaced, a call
-	// that is repeated after a crash runs only finishInterruptedRestore, so all other steps precede replaceLog.
+	// Update the node's files. This must precede replaceLog: once the log is replaced, a call that is repeated
+	// after a crash runs only finishInterruptedRestore.
+	//
+	// The restored cluster reuses the numbers of the audit records that came after the backup, so the files
+	// with those records are moved out of the way.
 	if err := audit.ArchiveDiscardedRecords(s.Node.Files(), originalView, statement.Incarnation); err != nil {
 		return err
 	}
 	if err := s.deleteObsoleteFiles(); err != nil {
 		return err
 	}
+	// Two files prepare the next start. With the recovery record, the node checks that the old cluster has not
+	// continued in the meantime. With the signed notice, it fences any lost member that comes back.
 	if err := s.writeRecoveryRecord(s.otherKnownMembers(backupView), newView, statement); err != nil {
 		return err
 	}
 	if err := s.prepareFencing(notice{plan.Statement, approvals}); err != nil {
 		return err
 	}
+
+	// The node's record of the clients, which a future restore needs, is updated in two steps. The plan's
+	// removals come first, because after a crash the node may be started with the new log but without the plan.
+	// The restored clients are recorded only when it is certain that the old log does not stay in place.
 	recordPlannedRemovals(s.Node, plan)
 	if err := s.replaceLog(newView, statement); err != nil {
 		return err
@@ -485,7 +514,8 @@ func (s *StoppedNode) checkRestoreIsSafe(
 		}
 	}
 
-	// The plan's restrictions of clients must not grant access that this node has no record of.
+	// A change that the plan presents as a restriction of a client can also grant access, for example by
+	// replacing the keys of a JWT issuer. Accept such a change only if this node has recorded it too.
 	return plan.checkWidenedClients(s.Node, backup, statement.Node)
 }
 
@@ -506,9 +536,12 @@ func (s *StoppedNode) checkSameCluster(backup *fsm.Backup) error {
 	return nil
 }
 
-// checkOperatorsAndNodeKey checks that the backup's history of operator sets includes the set that this
-// node has pinned, which authenticates that history. It also checks that the backup has this node as a
-// member, with a node key that it still has.
+// checkOperatorsAndNodeKey checks that backup has the right operators, and knows this node.
+//
+// Each change of the operators or the policy creates a new, numbered operator set, which the previous set
+// approves. backup.Sets is that history. It must include the set that this node has pinned, because anyone
+// could make up a history. The backup must also have this node as a member, with a node key that the node
+// still has.
 //
 // The caller must have applied the signed changes to backup (see [StoppedNode.applySignedChanges]).
 func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
@@ -606,10 +639,11 @@ func (s *StoppedNode) finishIfAlreadyRestored(plan *Plan, statement *fsm.Recover
 	return false, nil
 }
 
-// finishInterruptedRestore performs the steps that a crash has prevented after the new log was in place:
-// it records the restored clients, and completes [StoppedNode.replaceLog]. It skips a step if the record of
-// the clients or the applied index file, respectively, already has the new incarnation, because the node
-// may have run and updated the files since.
+// finishInterruptedRestore performs the two steps that remain if a restore crashed after the new log was
+// in place. It records the restored clients, and writes the applied index file and the member list.
+//
+// The restore may also have completed, and the node may have run and updated those files since. A step is
+// therefore skipped if its file already has the new incarnation.
 func (s *StoppedNode) finishInterruptedRestore(view *fsm.View, plan *Plan, statement *fsm.RecoverStatement) error {
 	if known, _ := readKnownClients(s.Node); known.Incarnation < statement.Incarnation {
 		recordRestoredClients(s.Node, view, plan)
@@ -635,19 +669,23 @@ func (s *StoppedNode) otherKnownMembers(view *fsm.View) []members.MemberIdentity
 	return others
 }
 
-// noRestoreTerm is the argument that makes [StoppedNode.checkOldClusterStopped] tolerate no running member.
+// noRestoreTerm is passed to [StoppedNode.checkOldClusterStopped] while a plan is being made. No member can
+// have been restored yet, so any running member is an error.
 const noRestoreTerm = 0
 
-// checkOldClusterStopped queries the other known members, and returns an error if any of them responds.
-// That includes the members that only view lists, which this node did not know when it last ran.
+// checkOldClusterStopped queries the other members, and returns an error if one of them is still running
+// the old cluster. It queries those that this node knew when it last ran, and those in view, the backup's state.
 //
-// Unless restoreTerm is noRestoreTerm, it tolerates members whose log ends in that Raft term or a later one.
-// They are taken to be running with the restore that begins at restoreTerm.
-// restoredMemberRuns reports whether such a member responded. A member that only view lists does not count
-// for this result, because it may have been removed since, and its key stolen.
+// The members carry out a plan one by one, so some may already be running the restored cluster. restoreTerm
+// is the Raft term at which its log begins, or noRestoreTerm. A member whose log ends in that term or a later
+// one is taken to be restored, and is not an error.
+//
+// restoredMemberRuns reports whether a restored member responded. A member that is only in view does not count
+// for this result, because it may have been removed since the backup, and its key stolen.
 func (s *StoppedNode) checkOldClusterStopped(
 	ctx context.Context, view *fsm.View, restoreTerm uint64,
 ) (restoredMemberRuns bool, err error) {
+	// With an empty state, the transport trusts the members that this node has stored, and not those in view.
 	if err := s.startTransport(state.New(s.Node.Identity().Cluster)); err != nil {
 		return false, err
 	}
@@ -723,8 +761,9 @@ func (s *StoppedNode) memberNotes(backup *fsm.Backup, lost, reinstated []dkek.No
 	notes = append(notes, fmt.Sprintf(
 		"carry the plan out at each of these, and start them: %d of %d voters have to run", voters/2+1, voters))
 
-	// A member that this node knew when it last ran, and that is not in the backup, joined since. That holds only
-	// if the stored list is newer than the backup. In an older list, it is a member that was removed before.
+	// Add a note for each member that joined after the backup. Such a member is in the list that this node stored
+	// when it last ran, but not in the backup. The list must be newer than the backup: a member that is only in
+	// an older list was removed before the backup was made.
 	if stored := s.Members.Directory.StartupList.Load(); stored != nil && stored.Index > backup.Index {
 		for _, m := range stored.Members {
 			if _, ok := view.Member(m.Node); !ok {

@@ -20,12 +20,20 @@ import (
 // a reshare or a rekey after the backup, the holders may have erased the shares to which the backup
 // refers. The restored cluster must then continue with the later sharing.
 //
-// This file determines that sharing. Its evidence is what the node has stored outside the log: its
-// shares, the proofs of the sharings that became current, and a list of the sharings on which it has
-// signed a report. A report states that a threshold of shares yielded a certain check value. A
-// proof contains the public data of its sharing, and needs a report from every holder.
+// This file determines that sharing. Its evidence is what the node has stored outside the log:
 //
-// [PlanNewIncarnation] uses this file too. For it, "the backup" is the state of the restored host program.
+//   - The node's shares.
+//   - A list of the sharings on which the node has signed a report. With a report, a holder states that it
+//     has tested a new sharing: a threshold of the shares yielded a DKEK with a certain check value.
+//   - The proofs of the sharings that became current. A proof contains the public data of its sharing, and
+//     needs a report from every holder.
+//
+// A rekey replaces the DKEK, after which the keys are rewrapped: encrypted under the new DKEK. The rewrap
+// needs the shares of the replaced DKEK, which is called the former DKEK.
+//
+// Embedded nodes can store their state in the log of their host program. If that program is restored from a
+// backup of its own, the state goes back in time as well, so [PlanNewIncarnation] uses this file too. "The
+// backup" then means the state in the restored log.
 
 // A sharingSelection identifies the sharing that will be current after a restore, and describes this
 // node's own shares.
@@ -41,8 +49,8 @@ type sharingSelection struct {
 	newer    *dkek.Sharing
 	newerKCV dkek.KCV
 
-	// former is the last sharing of the backup's DKEK, if that DKEK was first reshared and then replaced
-	// after the backup was made. Otherwise it is nil.
+	// former is the last sharing of the backup's DKEK. It is set only if the backup was followed by a reshare
+	// and then by a rekey. The rewrap then needs this sharing, which the backup does not have.
 	former *dkek.Sharing
 
 	// ownShareErr is set if this node is a holder of the selected sharing, but its share is missing or
@@ -75,7 +83,7 @@ func selectSharing(n *local.Node, view *fsm.View, planned *plannedSharing) (*sha
 		newest = &planned.ProvenSharing
 	}
 
-	atBackup, hasDKEK := view.ProvenSharing()
+	atBackup, hasDKEK := view.ProvenSharing() // the sharing that was current when the backup was made
 	if !hasDKEK {
 		if newest != nil {
 			return nil, errors.New(
@@ -124,7 +132,8 @@ func checkSharingsAgree(proven *share.ProvenSharing, atBackup *fsm.SharingRow) e
 }
 
 // isAfterRekey reports whether a rekey may have taken place between two dealing plans: later has the
-// higher epoch, and its DKEK has replaced a former one.
+// higher epoch, and its DKEK has replaced a former one. That is not certain, because reshares carry the
+// Former field over, so the rekey may also have preceded both plans.
 func isAfterRekey(later, earlier *dkek.Plan) bool {
 	return later.Former != nil && later.Epoch > earlier.Epoch
 }
@@ -132,8 +141,9 @@ func isAfterRekey(later, earlier *dkek.Plan) bool {
 // loadFormerSharing sets s.former, if the restore needs it. s.newer must be set. atBackup is the
 // backup's current sharing, and planned may be nil.
 //
-// If the DKEK was replaced after the backup, the backup's keys must be rewrapped, which requires the last
-// sharing of their DKEK. If that is not atBackup, it is taken from this node's files or from planned.
+// If the DKEK was replaced after the backup, the backup's keys must be rewrapped. That requires the last
+// sharing of the backup's DKEK, which is normally atBackup. But if there was a reshare between the backup
+// and the rekey, it is a later sharing, and has to come from this node's files or from planned.
 func (s *sharingSelection) loadFormerSharing(
 	store *share.Store, atBackup *fsm.SharingRow, planned *plannedSharing,
 ) error {
@@ -173,7 +183,9 @@ func (s *sharingSelection) addToTerms(
 	}
 
 	terms.Sharing = new(s.newer.Hash())
-	if s.newer.Plan.IsRekey() { // the dealing plan of a rekey has no check value of its own
+	// A dealing plan normally contains the check value. That of a rekey does not, because it is made before
+	// the new DKEK exists.
+	if s.newer.Plan.IsRekey() {
 		terms.KCV = s.newerKCV
 	}
 	notes = append(notes, fmt.Sprintf(
@@ -225,6 +237,7 @@ func loadLocalShares(n *local.Node) (*share.Store, *sharingSelection, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+	// Check unseals and verifies the shares, and LoadReported fills store.Reported.
 	store := &share.Store{Node: n, Box: box, CheckRequests: make(chan struct{}, 1)}
 	if err := store.Check(); err != nil {
 		return nil, nil, err
@@ -250,10 +263,12 @@ func loadLocalShares(n *local.Node) (*share.Store, *sharingSelection, error) {
 // checkOwnShare checks this node's share of the selected sharing, whose hash is given. self is this
 // node's ID. It does nothing if the node is not a holder of that sharing.
 //
-// If the share is unreadable, or the node has no shares at all, the cluster merely has one holder fewer,
-// and checkOwnShare records the reason in s.ownShareErr. If the node has only shares of other sharings,
-// or its share of that name has a different hash, it returns an error. The node has then presumably replaced
-// its share in a reshare, and the other holders may have done the same.
+// If the share is unreadable, or the node has no shares at all, the cluster merely has one holder fewer.
+// checkOwnShare then records the reason in s.ownShareErr, and returns nil.
+//
+// If the node has a share of a different sharing instead, checkOwnShare returns an error. The node has
+// presumably replaced its share in a reshare. The other holders may have done the same, in which case the
+// selected sharing could no longer yield the DKEK.
 func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error {
 	if s.currentPlan.HolderIndex(self) < 0 {
 		return nil
@@ -275,12 +290,12 @@ func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error
 	return nil
 }
 
-// uncertainSharingNotes returns a note for each sharing on which this node has reported, that is later than
-// the selected one, and that view does not show as dropped. If such a sharing became current without this
-// node's knowledge, other holders may have erased their shares of the selected sharing. self is this node's ID.
+// uncertainSharingNotes warns of later sharings that may have become current without this node's knowledge.
+// If one did, other holders may have erased their shares of the selected sharing. self is this node's ID.
 //
-// Holders erase their old shares only once they have a proof, which needs a report from every holder. A later
-// share on which this node has not reported is therefore no cause for doubt.
+// Holders erase their old shares only once they have a proof of the new sharing, and a proof needs a report
+// from every holder. So there is a note for each later sharing on which this node has reported, unless view
+// shows that the sharing was dropped.
 func (s *sharingSelection) uncertainSharingNotes(view *fsm.View, self dkek.NodeID) (notes []string) {
 	if s.currentPlan == nil {
 		return nil
@@ -321,8 +336,10 @@ func isDroppedSharing(view *fsm.View, name share.Name, sharing *dkek.Sharing) bo
 	return sharing == nil || sharing.Hash() == row.Hash
 }
 
-// checkTerms returns an error if this node knows of a higher epoch than terms do, or has selected a later
-// sharing that terms do not specify. The plan must then be made on this node.
+// checkTerms checks that the node which made a restore plan knew as much about the sharings as this node
+// does. terms is the part of that plan's statement that describes the restore. It returns an error if this
+// node knows of a higher epoch, or has selected a later sharing that terms do not specify. The plan must
+// then be made on this node.
 func (s *sharingSelection) checkTerms(terms *fsm.RestoreTerms) error {
 	switch {
 	case s.highestEpoch > terms.Epoch:

@@ -28,14 +28,16 @@ type StoppedNode struct {
 	ListenAddress string
 }
 
-// startTransport enables calls to other members, authenticated with this node's key. It makes st the
-// node's state, which is one of the sources from which the transport learns the members. Another is the
-// stored member list. startTransport may be called more than once.
+// startTransport enables calls to other members, authenticated with this node's key. It may be called more
+// than once.
+//
+// The transport has to know who the members are. It finds them in the stored member list and in the node's
+// state. A stopped node has not loaded a state, so startTransport installs st as that state.
 //
 // The transport cannot be started without a listener, but no handlers are registered on it.
 func (s *StoppedNode) startTransport(st *state.State) error {
 	n := s.Node
-	n.EnterCluster(&local.Membership{ID: st.Cluster, State: st})
+	n.EnterCluster(&local.Membership{ID: st.Cluster, State: st}) // only sets a field in memory
 	if n.Server() != nil {
 		return nil // an earlier call has started the transport
 	}
