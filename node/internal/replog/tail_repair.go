@@ -27,12 +27,14 @@ import (
 type tailRepairLog struct {
 	raft.LogStore
 
-	// monitored is the layer of LogStore that records failed writes. It does not watch deletions, so
-	// a failed deletion that prevents a write is reported to it explicitly.
+	// monitored is one of the wrappers inside LogStore. It records failed writes, so that the node does
+	// not appear healthy while it cannot store entries. It does not watch deletions, so a failed
+	// deletion that prevents a write is passed to its recordResult, which returns the error unchanged.
 	monitored *monitoredLog
 
 	// firstNeededIndex, if not nil, returns the index of the first entry that compaction must retain,
-	// because a member that is catching up still needs it.
+	// because a member that is catching up still needs it. It is [Raft.pruneBacklogs], which first
+	// gives up on the members that are too slow or do not respond.
 	firstNeededIndex func() uint64
 
 	// mu is held while the store is modified, and guards the fields below. The atomic fields may be
@@ -146,7 +148,7 @@ func (t *tailRepairLog) DeleteRange(first, last uint64) error {
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if last < t.raftLastIndex {
+	if last < t.raftLastIndex { // a truncation would reach the end of the log
 		return t.compactLocked(first, last)
 	}
 
@@ -198,8 +200,8 @@ func (t *tailRepairLog) compactLocked(first, last uint64) error {
 // discardPrefix discards all entries up to and including index, which a restored snapshot has made
 // obsolete. GetLog stops returning them at once, even if they cannot be deleted from the store.
 //
-// If the deletion fails, each subsequent write retries it, and fails unless it succeeds. Otherwise
-// the new entries would appear to follow on from the obsolete ones.
+// If the deletion fails, each subsequent write retries it first. No entry is written until the deletion
+// has succeeded, because the new entries would appear to follow on from the obsolete ones.
 func (t *tailRepairLog) discardPrefix(index uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -12,8 +12,7 @@ import (
 )
 
 // A trackingTransport wraps the transport of hashicorp/raft in order to learn what the library does
-// not expose: when each member last acknowledged this leader, and which entries each member has. It
-// also carries the state of other components that act on Raft's requests.
+// not expose: when each member last acknowledged this leader, and which entries each member has.
 //
 // The acknowledgements make reads linearizable. Before a leader serves a read, a quorum must confirm
 // that it is still the leader. Raft's VerifyLeader is not enough for that, because it counts every
@@ -26,13 +25,27 @@ import (
 // [Raft.Close] closes the underlying transport itself.
 type trackingTransport struct {
 	raftTransport
-	onPeerIndex       func(id raft.ServerID, index uint64) // see [RaftConfig.OnPeerIndex]; never nil
-	inbound           chan raft.RPC                        // incoming requests, on their way to Raft
-	backlogs          backlogTracker                       // entries retained for members that are catching up
-	idleThrottle      idleThrottle                         // holds back redundant requests of an idle leader
-	runCommitNotifier func(*trackingPipeline)              // if not nil, runs in a goroutine for each pipeline
-	acksChanged       wait.Signal                          // fires when acks is updated
-	lastDeposition    atomic.Pointer[deposition]           // when this node last found itself deposed, or nil
+
+	// The following fields serve components in other files, which also need to see Raft's requests.
+
+	// onPeerIndex is called when a member is seen to have the committed entry at index. It is
+	// [RaftConfig.OnPeerIndex], but never nil.
+	onPeerIndex func(id raft.ServerID, index uint64)
+	// inbound delivers incoming requests to Raft, normally after forwardRequests has inspected them.
+	inbound chan raft.RPC
+	// backlogs tracks which entries must be retained for members that are catching up from a snapshot.
+	backlogs backlogTracker
+	// idleThrottle holds back the empty requests that an idle leader would send again and again.
+	idleThrottle idleThrottle
+	// runCommitNotifier, if not nil, runs in a goroutine for each pipeline, the stream over which a leader
+	// sends entries to one follower. It is set to [Raft.commitNoticeLoop] after construction, and tells
+	// the follower promptly of each new commit index.
+	runCommitNotifier func(*trackingPipeline)
+
+	acksChanged wait.Signal // fires when acks is updated
+	// lastDeposition records when this node, as leader, last found a member in a later term. It is nil
+	// if that has not happened.
+	lastDeposition atomic.Pointer[deposition]
 
 	mu        sync.Mutex // guards the following fields, and writes to lastDeposition
 	readRound uint64     // the number of the current round
@@ -74,6 +87,7 @@ func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAd
 	round := t.readRound
 	t.mu.Unlock()
 
+	// The throttle needs to know whether the member accepts requests in time.
 	stopTimer := t.idleThrottle.startResponseTimer(id)
 	err := t.raftTransport.AppendEntries(id, target, request, response)
 	stopTimer(err == nil && response.Success /* accepted */)
@@ -107,9 +121,10 @@ func (t *trackingTransport) startReadRound() uint64 {
 }
 
 // hasQuorumAck reports whether a majority of the voters in servers has acknowledged a request that
-// was sent in the given term, and in the given round or a later one. The members in confirmedIDs
-// count without an acknowledgement: this node, and the member that requested the read if it is in
-// the same term.
+// was sent in the given term, and in the given round or a later one.
+//
+// The members in confirmedIDs count without an acknowledgement. The caller passes this node. If another
+// member requested the read and is in the same term, the caller passes that member too.
 func (t *trackingTransport) hasQuorumAck(servers []raft.Server, term, round uint64, confirmedIDs ...string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -149,8 +164,9 @@ func (t *trackingTransport) RequestPreVote(id raft.ServerID, target raft.ServerA
 	return retryOnStaleConn(func() error { return t.raftTransport.RequestPreVote(id, target, request, response) })
 }
 
-// retryOnStaleConn calls send, and calls it again if it fails quickly: within connRefusedTimeout,
-// which here just distinguishes a dead connection from a member that does not respond.
+// retryOnStaleConn calls send, and calls it again if it fails quickly. A quick failure suggests a dead
+// connection, and a slow one a member that does not respond. connRefusedTimeout is reused as the limit
+// between the two.
 //
 // After a member has restarted, the pooled connections to its previous process are dead, and a
 // request on one of them fails immediately. Each failure discards one connection, so there are

@@ -29,7 +29,10 @@ const (
 // in memory until the candidate arrives, and writes both as one record.
 type voteStore struct {
 	raft.StableStore
-	fail func(error) // stops the [Raft] permanently; nil until one is about to start with this store
+
+	// fail stops the replicated log permanently. It is nil at first. [Raft] sets it just before it starts
+	// the library with this store.
+	fail func(error)
 
 	mu          sync.Mutex // guards pendingTerm
 	pendingTerm uint64     // the term of a vote whose candidate has not been set yet, or 0

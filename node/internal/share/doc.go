@@ -22,6 +22,7 @@
 //     verified that the operators retired that DKEK.
 //
 // A report is a node's signed statement that it loaded a threshold of shares into a device and
-// obtained a certain key check value (KCV). A proof is a set of reports and acknowledgements
-// which shows that every holder has its share and that any threshold of them yields the same DKEK.
+// obtained a certain key check value (KCV). An acknowledgement is a holder's signed statement that it
+// has stored its share. A proof is a set of reports and acknowledgements which shows that every holder
+// has its share and that any threshold of the shares yields the same DKEK.
 package share

@@ -45,8 +45,9 @@ type Release struct {
 	Attempt   uint64             `cbor:"7,keyasint"`
 	Index     uint64             `cbor:"8,keyasint"` // Raft log index of the fsm.Release command
 	Time      int64              `cbor:"9,keyasint"` // Unix milliseconds, by this node's clock
-	// Cites is the provision ceremony whose approvals authorised the release, or zero if Ceremony had
-	// approvals of its own. Operators can approve a provision and a subsequent reshare together.
+	// Cites is normally zero. Operators can approve a provision and a subsequent reshare together. The
+	// reshare then has no approvals of its own, and "cites" the provision. In a release for such a
+	// reshare, Cites is the ID of that provision.
 	Cites fsm.CeremonyID `cbor:"10,keyasint"`
 }
 
@@ -123,10 +124,11 @@ func (j *ReleaseJournal) load() error {
 	return nil
 }
 
-// recreateLostFile replaces a missing journal file with an empty one. A new node creates the journal
-// before it writes its identity file, so a node that has an identity but no journal has lost it. An
-// empty damagedJournalFile, unless one already exists, marks the loss so that it is still reported
-// after a restart.
+// recreateLostFile replaces a missing journal file with an empty one. Every node creates its journal
+// when it is set up, before it writes its identity file, so a missing journal has been lost.
+//
+// The loss must still be reported after a restart. recreateLostFile therefore also creates an empty
+// damagedJournalFile, unless that file already exists.
 func (j *ReleaseJournal) recreateLostFile() error {
 	j.damageErr = fmt.Errorf("node: releases: the file %q is missing, "+
 		"so only the replicated log shows which shares this node released: "+
@@ -146,9 +148,11 @@ func (j *ReleaseJournal) recreateLostFile() error {
 }
 
 // parseJournal decodes records up to the first invalid one, and returns them with the number of
-// bytes that they occupy. undamaged reports whether the remaining bytes, if any, could be a single
-// interrupted append: a record whose length prefix is cut off, or one that does not decrypt and whose
-// length is within maxRecordSize and reaches the end of content.
+// bytes that they occupy.
+//
+// undamaged is true if no bytes remain, or if the remaining bytes could be a single interrupted append.
+// An interrupted append leaves either an incomplete length prefix, or a plausible prefix followed by an
+// invalid record that extends to the end of content.
 func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Release, validLen int, undamaged bool) {
 	for rest := content; len(rest) > 0; rest = content[validLen:] {
 		if len(rest) < 4 {
@@ -161,8 +165,8 @@ func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Re
 		end := 4 + int(size)
 		release, err := openRecord(box, id, len(records), rest[4:min(end, len(rest))])
 		if err != nil || len(rest) < end {
-			// The record is invalid, or shorter than its prefix states. It can be an interrupted append
-			// only if nothing follows it, and it is not a complete record behind a corrupted prefix.
+			// The record is invalid, or shorter than its prefix states. That is damage if more data follows
+			// the record. It is also damage if the record is in fact complete, and only its prefix is wrong.
 			isLast := len(rest) <= end
 			return records, validLen, isLast && !startsWithRecord(box, id, len(records), rest[4:])
 		}
@@ -233,7 +237,7 @@ func (j *ReleaseJournal) Record(release Release) error {
 	if err != nil {
 		return err
 	}
-	j.needsReload = true
+	j.needsReload = true // remains set if the append fails
 	if err := j.node.Files().Append(journalFile, record); err != nil {
 		return fmt.Errorf("node: releases: %w", err)
 	}
@@ -242,9 +246,9 @@ func (j *ReleaseJournal) Record(release Release) error {
 	return nil
 }
 
-// CitedByOther reports whether this node has used the approvals of the given provision ceremony to
-// release a share in a ceremony other than the given one. Package approval uses it to ensure that
-// those approvals authorise only one reshare.
+// CitedByOther reports whether a ceremony other than the given one has already used the approvals of
+// provision to obtain a share from this node (see [Release.Cites]). Package approval calls it to ensure
+// that the approvals of a provision authorise only one reshare.
 func (j *ReleaseJournal) CitedByOther(provision, ceremony fsm.CeremonyID) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -254,8 +258,8 @@ func (j *ReleaseJournal) CitedByOther(provision, ceremony fsm.CeremonyID) bool {
 }
 
 // MissingRecords returns an error for each release by this node that is in view but not in the
-// journal. A release is committed before it is recorded, so releases after log index maxIndex,
-// which may still be in progress, are ignored.
+// journal. A release is committed to the log first and recorded in the journal afterwards, so a recent
+// one may simply be in progress. Releases after log index maxIndex are therefore ignored.
 func (j *ReleaseJournal) MissingRecords(view *fsm.View, maxIndex uint64) []error {
 	j.mu.Lock()
 	defer j.mu.Unlock()

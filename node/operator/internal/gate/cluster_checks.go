@@ -16,10 +16,16 @@ import (
 // This file checks that a planned ceremony is due: the earlier steps of the plan are done, its own
 // step is not, and it is in the replicated log and awaits approval. A single node may be malicious,
 // so a majority must confirm these facts. See [Environment] for the details and exceptions.
+//
+// [Environment.MajorityConfirms] calls a function once for each member that it consults. The ctx that it
+// passes directs the requests of g.Session.Client to that member.
+//
+// "The journal" is the approver's local record of their progress through the plan. c.Open is the encoded
+// request of a ceremony c, that is, the bytes to sign.
 
 const (
-	// LagTimeout is how long to wait for lagging members to catch up before a check fails.
-	// [Environment.Poll] can retry a failed query for longer.
+	// LagTimeout is how long to wait for lagging members to catch up before a check fails. It does not
+	// limit how long [Environment.Poll] retries a query that returns an error.
 	LagTimeout = 10 * time.Second
 	// precheckTTL is how long a result of [Gate.Precheck] remains valid.
 	precheckTTL = time.Second
@@ -36,7 +42,8 @@ func (g *Gate) checkAgainstCluster(
 		return err
 	}
 	if step.Index >= numDone && g.hasRecentPrecheck(c) {
-		// The same bytes have just passed the checks below, and the step is not known to be done.
+		// The step is not among those known to be done, and the same bytes have just passed the checks
+		// below in Precheck.
 		return nil
 	}
 
@@ -82,6 +89,7 @@ func (g *Gate) awaitEarlierSteps(ctx context.Context, step *plan.Step) (numDone 
 		return numDone >= step.GroupStart, err
 	})
 	if err == nil && !ready {
+		// Steps[numDone] is the first step that is not known to be done.
 		return numDone, fmt.Errorf("%s must be done first", g.Plan.Steps[numDone])
 	}
 	return numDone, err
@@ -145,8 +153,9 @@ func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *
 		return fmt.Errorf("it uses the shares of epoch %d, which are not in force", req.Source.Epoch)
 	}
 	if step.AfterNewDKEK {
-		// An earlier step has introduced a new DKEK. A plan cannot know the check value of a DKEK
-		// that it generates, so the journal records the first one seen and rejects any other.
+		// An earlier step has introduced a new DKEK. If that DKEK was generated, the plan cannot state
+		// its check value. All later steps must still use the same DKEK, so the journal records the
+		// first check value seen here, and RecordNewKCV rejects any other.
 		return g.Env.RecordNewKCV(kcv)
 	}
 	return nil
@@ -160,6 +169,7 @@ func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *
 // as the choice of dealers. It also stops a node from collecting signatures for a ceremony that it
 // hides from the other members.
 func (g *Gate) awaitCeremonyInLog(ctx context.Context, c api.Ceremony) error {
+	// An "open" ceremony is one that awaits approval. That is unrelated to the field Open, the request.
 	majorityShows := func(wantOpen bool) (bool, error) {
 		return g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 			logged, err := g.Session.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
@@ -192,16 +202,17 @@ type precheckKey struct{ id, request string }
 // Precheck queries the members about a batch of ceremonies before the first is signed, and caches
 // the results for [Gate.Authorise]. It discards the results of the previous call.
 //
-// This is only an optimisation. Each signature is a write, after which followers delay their
-// responses until they learn of the commit, so alternating between queries and signatures is slow.
+// This is only an optimisation. Submitting a signature is a write to the Raft log, and a follower delays
+// its response to the next query until it has learnt of that commit. Alternating between queries and
+// signatures is therefore slow.
 //
-// Precheck skips a batch of one. It stops when half of precheckTTL has passed, and at the first
-// ceremony that fails a check or whose step is not a change of a client, key or rule. It reports no
-// error, because Authorise checks the remaining ceremonies in full.
+// Precheck handles only steps that change a client, a key or a rule. It stops at the first ceremony of
+// another kind of step, at the first one that fails a check, or when half of precheckTTL has passed. It
+// reports no error, because Authorise checks the remaining ceremonies in full.
 func (g *Gate) Precheck(ctx context.Context, ceremonies []api.Ceremony) {
 	g.precheckedAt = map[precheckKey]time.Time{}
 	if len(ceremonies) < 2 {
-		return
+		return // there is nothing to gain
 	}
 	start := time.Now()
 	for _, c := range ceremonies {

@@ -81,7 +81,7 @@ type Environment interface {
 	// on calls that failed.
 	//
 	// The members that count are those in the approver's cluster file that stay in the cluster
-	// according to the plan. While there are none, all members in the file count.
+	// according to the plan. If the file lists no such member, all members in the file count.
 	MajorityConfirms(ctx context.Context, confirms func(context.Context) (bool, error)) (bool, error)
 
 	// Poll calls try repeatedly until it returns true. It returns false if try still returns false
@@ -126,10 +126,15 @@ func (g *Gate) Approve(ctx context.Context, c api.Ceremony, expected *plan.Step)
 // Authorise returns nil if the ceremony c may be signed now, in which case it has recorded c in the
 // journal. If expected is not nil, c must belong to that step. Authorise may prompt the approver.
 //
-// The error wraps [ErrPlanDiffers] if c does not match the plan, or if a local failure prevents the
-// comparison. It is [ErrApprovalsClosed] if c is found to need no more approvals, and a [plan.Waiting]
-// if c must wait for the author or for a device. Query failures (see [session.IsQueryFailure]) and the
-// errors of [Gate.CheckPreconditions] and of the prompt are returned unchanged.
+// The error is one of the following:
+//
+//   - An error that wraps [ErrPlanDiffers], if c does not match the plan, or if a local failure prevents
+//     the comparison.
+//   - [ErrApprovalsClosed], if c is found to need no more approvals.
+//   - A [plan.Waiting], which means "try again later", if c must wait for the author's approval or for
+//     a device.
+//   - The unchanged error of a query (see [session.IsQueryFailure]), of [Gate.CheckPreconditions], of
+//     the prompt, or of [Environment.CheckPlanStillValid].
 func (g *Gate) Authorise(ctx context.Context, c api.Ceremony, expected *plan.Step) error {
 	step, req, err := g.checkAgainstPlan(c, expected)
 	if err != nil {
@@ -162,7 +167,8 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 	if err != nil {
 		return nil, nil, g.planDiffersError(c, err)
 	}
-	// The reason of a planned ceremony starts with "[plan ID step N]".
+	// The request's Reason, a text for the approvers, identifies the step. In a planned ceremony it
+	// starts with "[plan ID step N]".
 	step := g.Plan.StepNamedBy(req.Reason)
 	if step == nil || (expected != nil && step != expected) {
 		return nil, nil, g.planDiffersError(c, fmt.Errorf("its reason is %.100q", req.Reason))
@@ -206,10 +212,12 @@ func (g *Gate) recordIntentToSign(ctx context.Context, step *plan.Step, c api.Ce
 // approver's cluster file, or is not valid at this time by the local clock. It sends no request.
 // The cluster file must have pinned operators.
 //
-// If the caller has found that a change in the cluster makes a step impossible, it passes the
-// reason as infeasibleErr, which CheckPlan then treats as a failed check of its own.
+// infeasibleErr is normally nil. If the caller has found that a change in the cluster makes a step
+// impossible, it passes the reason there. CheckPlan then reports that reason, with the same hint as for
+// its own checks.
 func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error) {
-	file, doc := s.Trust.File, p.Doc
+	file, doc := s.Trust.File, p.Doc // the cluster file, and the signed content of the plan
+	// Operator sets are compared by Ref. PlainSet omits the cluster ID, as the sets in a plan do.
 	pinnedSet := plan.PlainSet(*file.Operators).Ref()
 	// Members that join or leave during the plan may or may not be in the cluster file by now.
 	permanent := slices.DeleteFunc(slices.Clone(doc.Members), func(m plandoc.Member) bool {
@@ -239,7 +247,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 		err = fmt.Errorf("the plan has a member that your cluster file lacks: %s", describe.Member(notInFile[0]))
 	}
 
-	// The review shows members by the names in the plan, so a wrong name would mislead the approver.
+	// The approver reviews the plan with the member names that it contains, so a wrong name would mislead them.
 	for _, m := range s.Trust.Members() {
 		if planned, _ := p.Member(m.ID); err == nil && planned.Name != m.Name {
 			err = fmt.Errorf("the plan gives member %s the name %s", m.Name, planned.Name)

@@ -24,7 +24,13 @@ import (
 // may have misstated the setting that a step replaces. This file checks such conditions. A single
 // node may be malicious, so its report is not enough: see [Environment.MajorityConfirms].
 //
-// "The review" is the description of the plan that each approver reads before accepting it.
+// MajorityConfirms calls a function once for each member that it consults. The ctx that it passes directs
+// the requests of g.Session.Client to that member.
+//
+// "The review" is the description of the plan that each approver reads before accepting it. "The reason"
+// is the author's explanation in the plan. It is passed to the checks for lost devices, because it can
+// declare that a device was recorded as lost by mistake. To "refill" a device is to reprovision it during a
+// rekey, that is, to replace its former DKEK with the new one.
 
 // CheckPreconditions returns an error if the cluster's state does not allow step to run now. Some
 // kinds of step have no preconditions.
@@ -34,7 +40,7 @@ import (
 // plan's author run the check before opening the ceremony.
 func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, req *fsm.CeremonyRequest) error {
 	switch terms := step.Terms.(type) {
-	case *plan.Create:
+	case *plan.Create: // gives a new cluster its DKEK
 		if err := g.checkRebuildMode(ctx); err != nil {
 			return err
 		}
@@ -90,8 +96,9 @@ func (g *Gate) AwaitMajorityStatus(ctx context.Context, check func(api.Status) e
 	return lastCheckErr
 }
 
-// checkDualControl checks that a majority has dual control enabled, if the plan specifies it. Until
-// this step, the approvers have only the first node's word for the policy of the new cluster.
+// checkDualControl checks that a majority has dual control enabled, if the plan specifies it. A new
+// cluster starts as a single node, which sets the initial policy and could misreport it. This check
+// has the members confirm the setting before the cluster gets its DKEK.
 func (g *Gate) checkDualControl(ctx context.Context, terms *plan.Create) error {
 	if !terms.DualControl {
 		return nil
@@ -126,12 +133,14 @@ func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error
 // checkCanProvision checks that the device to provision neither holds the former DKEK nor is
 // recorded as lost. The plan's reason can override such a record: see [verify.DeviceNotLost].
 //
-// Provisioning a device that holds the former DKEK can erase it. That takes a [plan.Refill] step,
-// whose review announces the erasure and whose preconditions guard it.
+// Provisioning a device that holds the former DKEK can erase the device. Only a [plan.Refill] step may do
+// that, because its review announces the erasure, and checkCanReprovision checks that it is safe.
 func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, reason string) error {
 	return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
 		device := wire.DeviceOf(status, terms.Node)
+		// During a rekey, NotRefilled names the members whose devices still have the former DKEK.
 		if rekey := status.DKEK.Rekey; rekey != nil && slices.Contains(rekey.NotRefilled, device.Name) {
+			// Block labels the error with the safeguard that refused, and adds a hint for the approver.
 			return session.Block(session.GuardOrder, "nodectl dkek rekey refills it",
 				fmt.Errorf("the device of %s has the former DKEK", device.Name))
 		}
@@ -150,7 +159,8 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 	if err := verify.NoLostDeviceGetsDKEK(status, reason, isTarget); err != nil {
 		return err
 	}
-	// terms.Former is the check value of the DKEK that the planned rekey replaces.
+	// The planned rekey must have finished rewrapping the keys. terms.Former identifies that rekey by the
+	// check value of the DKEK that it replaces.
 	if !wire.RekeyIsPast(status, terms.Former, api.RekeyRewrap) {
 		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",
 			errors.New("the keys must be rewrapped first"))
@@ -162,6 +172,8 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 		return nil
 	}
 
+	// Software devices go first, and then the hardware devices, one at a time. Unless it returns an error
+	// or a reason to wait, NextToReprovision returns all remaining software devices or one hardware device.
 	allowed, waitReason, err := verify.NextToReprovision(status, false /* withoutEscrow */)
 	switch {
 	case err != nil:
@@ -170,6 +182,7 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 		return plan.Waiting(waitReason)
 	case !devicekind.Named(allowed[0].Kind).Software:
 		// NextToReprovision has picked one hardware device, but the plan may use another order.
+		// Allow any available hardware device that still has the former DKEK.
 		allowed = verify.ClassifyForReprovision(status).Hardware
 	}
 	if !slices.ContainsFunc(allowed, func(d safety.Device) bool { return d.Name == memberName }) {
@@ -184,8 +197,10 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 // replace. confirms queries one member, and subject names the value in the error.
 //
 // The review shows a step as a difference between two values, both written by the plan's author. A
-// false previous value could therefore hide a change from the approvers. Previous values that are
-// part of the ceremony request are compared by [CheckStepTerms] instead, except for a key's copies.
+// false previous value could therefore hide a change from the approvers.
+//
+// If the ceremony request contains the previous value, [CheckStepTerms] normally compares it with the
+// plan, and no query is needed. This function serves the remaining cases.
 func (g *Gate) confirmPreviousValue(
 	ctx context.Context, step *plan.Step, subject string, confirms func(context.Context) (bool, error),
 ) error {
@@ -242,21 +257,23 @@ func (g *Gate) confirmPreviousRule(
 func (g *Gate) confirmPreviousKeySettings(
 	ctx context.Context, step *plan.Step, req *fsm.CeremonyRequest, change *plan.KeyChange,
 ) error {
+	// The previous number of copies, as the review showed it and as the ceremony request states it.
 	reviewed, actual := change.Before.Copies, req.KeyPolicy.Before.Copies
 	if err := g.confirmPreviousRule(ctx, step, req, change.Rule); err != nil {
 		return err
 	}
 	if reviewed == actual || reviewed == change.After.Copies {
-		return nil // the review was right, or it shows no change in the number of copies
+		return nil // the review was right, or the step leaves the number of copies alone
 	}
 
-	// The two numbers may still be equivalent, because 0 selects the number in the cluster's policy.
-	// Nodes report only the effective number, so the author cannot tell which form a key has.
+	// The two numbers may still be equivalent. A key with 0 copies uses the number in the cluster's policy.
+	// Nodes report only the resulting number, so the author cannot tell whether a key has that number or 0.
 	equivalentUnder := func(policy api.Policy) bool {
 		return cmp.Or(reviewed, policy.Copies) == cmp.Or(actual, policy.Copies)
 	}
 	return g.confirmPreviousValue(ctx, step, change.Subject(), func(ctx context.Context) (bool, error) {
-		// If the plan has changed the policy, the review was written under the original one.
+		// Find the policy under which the review was written. If an earlier step of the plan has changed
+		// the policy, that is the one which the first such step replaced. Otherwise it is the current one.
 		for _, earlier := range step.Plan.Steps[:step.Index] {
 			if policyChange, ok := earlier.Terms.(*plan.PolicyChange); ok {
 				return equivalentUnder(policyChange.Before), nil

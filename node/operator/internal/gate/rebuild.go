@@ -21,12 +21,19 @@ import (
 //
 // Importing a wrapped key takes only one operator, who can give it any name. Approval rules apply
 // by name, so that operator could free a key from its rule. To prevent this, the new cluster starts
-// in rebuild mode, in which nodes perform no key operations. The approvers let the DKEK in only in
-// that mode, and end the mode only when every key is present under its own name. The same key
-// cannot be imported twice, so it cannot be added under another name afterwards.
+// in rebuild mode, in which nodes perform no key operations. The approvers sign the import of the DKEK
+// only if the cluster is in that mode. They end the mode only when every key is present under its own
+// name. The same key cannot be imported twice, so it cannot be added under another name afterwards.
+//
+// "A majority" is a majority of the cluster's members. [Environment.MajorityConfirms] calls a function
+// once for each member that it consults. The ctx that it passes directs the requests of
+// g.Session.Client to that member.
 
 // checkRebuildMode checks that a majority is in rebuild mode, if the plan is a rebuild. It runs
-// before the DKEK is imported. Until then, the approvers have only the first node's word for it.
+// before the approver signs the import of the DKEK.
+//
+// The mode is part of the cluster's policy. A new cluster starts as a single node, which sets the initial
+// policy and could misreport it.
 func (g *Gate) checkRebuildMode(ctx context.Context) error {
 	if plan.Find[*plan.Import](g.Plan.Steps) == nil {
 		return nil // only a rebuild imports a backup
@@ -43,11 +50,12 @@ func (g *Gate) checkRebuildMode(ctx context.Context) error {
 }
 
 // checkRebuildComplete checks that a majority has exactly the planned keys, every planned rule,
-// and no unplanned client. It is the precondition of step, the [plan.Resume] that ends rebuild mode.
-// If there is a difference and step is no longer pending, the error is [ErrApprovalsClosed].
+// and no unplanned client. step is the [plan.Resume] step, which ends rebuild mode so that the keys can
+// be used again. If there is a difference and step is no longer pending, the error is [ErrApprovalsClosed].
 func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error {
 	var lastDiff string
-	// Each comparison queries one member, and describes a difference from the plan or returns "".
+	// Each comparison queries the member that its ctx selects. It describes a difference from the plan, or
+	// returns "".
 	comparisons := []func(context.Context) (string, error){g.diffKeys, g.diffRules, g.diffClients}
 	matches, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		for _, compare := range comparisons {
@@ -62,7 +70,8 @@ func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error 
 		return err
 	}
 	if pending, err := g.Env.IsStepPending(ctx, step); !pending {
-		// Other approvers have already ended the rebuild, after which keys may legitimately change.
+		// If err is not nil, the query has failed. Otherwise other approvers have already ended the
+		// rebuild, after which keys may legitimately change.
 		return cmp.Or(err, ErrApprovalsClosed)
 	}
 	return hints.With("undo that, as with nodectl client remove, and give the same command again; "+
@@ -79,7 +88,7 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 			return "", err
 		}
 		for _, version := range key.Versions {
-			if describe.IsUndeleted(version) {
+			if describe.IsUndeleted(version) { // enabled or disabled
 				actual.Add(&key, &version)
 			}
 		}
@@ -120,10 +129,11 @@ func (g *Gate) diffRules(ctx context.Context) (string, error) {
 // diffClients describes the first of one member's clients that is not in the plan with the same
 // permissions, or returns "" if there is none. A planned client that is missing is not reported.
 func (g *Gate) diffClients(ctx context.Context) (string, error) {
-	list, err := g.Session.Client.ClientList(ctx)
+	list, err := g.Session.Client.ClientList(ctx) // both returns below pass err on
 	for _, client := range list.Clients {
 		isPlanned := slices.ContainsFunc(g.Plan.Steps, func(step *plan.Step) bool {
 			change, ok := step.Terms.(*plan.ClientChange)
+			// The client must have the identity and role in change, and the permissions change.After.
 			return ok && change.Matches(&client, change.After)
 		})
 		if !isPlanned {
@@ -136,8 +146,9 @@ func (g *Gate) diffClients(ctx context.Context) (string, error) {
 // checkResumeStep checks the ceremony request that ends rebuild mode. It must propose the planned
 // policy, keep the operators and the required number of approvals, and not turn dual control off.
 func checkResumeStep(terms *plan.Resume, step *plan.Step, req *fsm.CeremonyRequest) error {
-	// Changes compares the proposal's operators, number of approvals and policy with its arguments. It
-	// is passed the proposal's own policy, which cannot differ, because ProposedPolicy checks that part.
+	// Changes reports whether the proposal differs from an operator set or from a policy. Only the operator
+	// set, which includes the number of approvals, is of interest here. The proposal's own policy is
+	// therefore passed as a dummy that always matches. ProposedPolicy checks the policy below.
 	if proposal := req.Proposal; proposal.Changes(step.Operators, proposal.Policy) || proposal.EndsDualControl {
 		return errors.New("it proposes other operators or approvals, or ends dual control")
 	}

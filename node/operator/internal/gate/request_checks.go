@@ -24,14 +24,14 @@ import (
 // compare it with the plan, which the approver has reviewed, and send no requests of their own.
 //
 // Two kinds of plan appear here: step.Plan is the operators' plan, and req.Plan is the dealing plan
-// of a new sharing.
+// of a new sharing. step.Plan.Doc is the signed content of the operators' plan.
 
 // A fieldCheck states what restricts the value of a field of [fsm.CeremonyRequest].
 type fieldCheck int
 
 const (
-	// checkedByStep means that the field must be zero unless it is listed in the step's Fields.
-	// [CheckStepTerms] compares the listed fields with the step.
+	// checkedByStep means that the field must be zero, unless the step permits it. step.Fields has the
+	// names of the permitted fields, and [CheckStepTerms] compares their values with the step.
 	checkedByStep fieldCheck = iota
 	// checkedByGate means that this package compares the field with the plan or the cluster file.
 	checkedByGate
@@ -50,11 +50,11 @@ var requestFieldChecks = map[string]fieldCheck{
 	"Cluster":     checkedByGate,
 	"Incarnation": checkedByGate,
 	"Kind":        checkedByGate,
-	"Purpose":     checkedByGate, // only the requester that it names
+	"Purpose":     checkedByGate, // a text, of which only the name of the requester is checked
 	"Reason":      checkedByGate,
 	"Opener":      checkedByGate,
 	"Expires":     checkedByGate,
-	"Govern":      checkedByGate,
+	"Govern":      checkedByGate, // the operator set under which the request is approved
 	"Source":      checkedByGate,
 	"Recipients":  checkedByGate,
 
@@ -96,8 +96,9 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 
 	doc := step.Plan.Doc
 	operators := step.Operators // a copy
-	// The reference to an operator set covers the cluster ID, which the plan's sets omit. It is safe
-	// to take the ID from req, because Gate.checkAgainstClusterFile checks it later.
+	// req.Govern refers to an operator set by a value, its Ref, that depends on the cluster ID. The sets in
+	// a plan omit that ID, so it is taken from req. That is safe, because Gate.checkAgainstClusterFile
+	// checks req.Cluster later.
 	operators.Cluster = req.Cluster
 	return cmp.Or( // the first error
 		verify.Equal("incarnation", req.Incarnation, doc.Incarnation),
@@ -109,7 +110,7 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 }
 
 // CheckParticipants checks the nodes that take part in a ceremony: its opener, the dealers, the new
-// holders and the recipients of shares.
+// holders and the recipients of shares. The opener is the member that wrote the request.
 //
 //   - Each must be a member in the plan, with the node key that the plan has for it.
 //   - A member that the plan marks as stolen must not take part at all.
@@ -126,7 +127,9 @@ func CheckParticipants(step *plan.Step, req *fsm.CeremonyRequest) error {
 		}
 	}
 
-	receivers := wire.HoldersOf(req) // the holders of a new sharing, if req deals or announces one
+	// receivers are the nodes that get shares: the recipients in this ceremony, and the holders of any new
+	// sharing. req may deal that sharing itself, or announce a reshare that is approved along with it.
+	receivers := wire.HoldersOf(req)
 	for _, recipient := range recipients {
 		receivers = append(receivers, recipient.Node)
 	}
@@ -173,6 +176,7 @@ func checkPlannedDevices(p *plan.Plan, recipients []*fsm.RecipientStatement) err
 // whose shares the ceremony uses or replaces, must be one that the earlier steps can have produced.
 func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
 	doc := step.Plan.Doc // doc.KCV and doc.Epoch describe the sharing at the start of the plan
+	// Previous is the hash of the sharing from which a new one is dealt. It is zero for a new DKEK.
 	dealsNewDKEK := req.Plan != nil && req.Plan.Previous == (dkek.Hash{})
 	resharesDKEK := req.Plan != nil && !dealsNewDKEK
 	usesNewDKEK := req.Source.KCV.String() != doc.KCV
@@ -185,8 +189,10 @@ func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
 	case req.Source == (fsm.SharingRef{}):
 		return nil // the ceremony uses no existing shares
 	case usesNewDKEK != step.AfterNewDKEK:
+		// The DKEK must differ from the initial one if and only if an earlier step introduces a new one.
 		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", req.Source.KCV)
 	case req.Source.Epoch < doc.Epoch || (req.Source.Epoch > doc.Epoch && !step.AfterNewSharing):
+		// The epoch may have advanced only if an earlier step deals a new sharing.
 		return fmt.Errorf("it uses the shares of epoch %d, and the plan starts at epoch %d",
 			req.Source.Epoch, doc.Epoch)
 	}
@@ -196,15 +202,16 @@ func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
 // NeedsAuthorApproval reports whether the other approvers must wait for the plan's author to
 // approve the ceremony c, whose parsed request is req.
 //
-// Some steps, such as writing a backup, can be verified only by the author. If the others did not
-// wait, a node could open the next ceremony itself and have it approved before such a step is done.
+// Only the author can verify that certain steps are done, such as the writing of a backup. The author's
+// approval of the next ceremony tells the others so. If they did not wait for it, a node could open that
+// ceremony itself and have it approved too early.
 func NeedsAuthorApproval(step *plan.Step, c api.Ceremony, req *fsm.CeremonyRequest) bool {
 	if req.Change != nil && req.Rule != nil && req.Rule.Approvals > 0 {
 		// The ceremony changes a key's existing approval rule. That rule determines who approves
 		// the change, and it may exclude the author.
 		return false
 	}
-	// The review of the plan has established that the author is an operator.
+	// These two calls cannot fail: the review of the plan has established that the author is an operator.
 	fingerprint, _ := client.ParseFingerprint(step.Plan.Doc.Author)
 	author, _ := step.Operators.Find(dkek.Fingerprint(fingerprint))
 	// The list of approvals comes from a node, so only a valid signature of the encoded request

@@ -22,6 +22,9 @@ import (
 //
 // Two kinds of plan appear here. Package plan and step.Plan are about the operators' plan, whose
 // description for the approvers is "the review". req.Plan is the dealing plan of a new sharing.
+//
+// Much of the comparing is done by package verify, which expects the API request that an operator would
+// send for the change. The terms of a step supply it through methods such as Request.
 
 var errStepHasNoCeremony = errors.New("the step has no ceremony")
 
@@ -44,7 +47,7 @@ func CheckStepTerms(step *plan.Step, req *fsm.CeremonyRequest) error {
 		// signature could count as an approval under a rule that the approver has not seen.
 		return cmp.Or(
 			verify.KeyExport(req, terms.Ref(), step.Plan.Doc.Author),
-			checkRuleMatchesReview(req, api.KeyRule{}),
+			checkRuleMatchesReview(req, api.KeyRule{} /* no rule */),
 		)
 	case *plan.Provision:
 		return checkProvisionStep(terms, step, req)
@@ -100,16 +103,18 @@ func checkCreateStep(terms *plan.Create, step *plan.Step, req *fsm.CeremonyReque
 // checkProvisionStep checks that the member to provision is the only recipient of shares, and that
 // the plan does not remove it.
 func checkProvisionStep(terms *plan.Provision, step *plan.Step, req *fsm.CeremonyRequest) error {
+	// StayingMembers looks members up in the plan, and fails if the plan removes one of them.
 	target, err := step.Plan.StayingMembers(terms.Node)
 	return cmp.Or(err, verify.Recipients(req, plan.EndpointsOf(target)...))
 }
 
-// checkReshareStep checks that a reshare has the planned holders, threshold and share files, and
-// that its effect on the DKEK is change.
+// checkReshareStep checks that a reshare has the planned holders, threshold and share files. change
+// specifies whether the reshare must also replace the DKEK or retire the former one. If change is zero,
+// it must do neither.
 //
 // Each new holder proves the sharing by combining shares in a device. A card does that internally,
-// but for some kinds of device the host does it, and so sees the DKEK. A holder that the plan shows
-// with a card must not switch to such a kind.
+// but for some kinds of device the host does it, and so sees the DKEK. If the plan shows a holder with a
+// card, req must not name a device of such a kind for that holder.
 func checkReshareStep(
 	terms plan.ShareTerms, step *plan.Step, req *fsm.CeremonyRequest, change verify.DKEKChange,
 ) error {
@@ -126,8 +131,8 @@ func checkReshareStep(
 
 	// StayingMembers cannot fail here: plan.Parse makes the same call, and rejects the plan if it fails.
 	holders, _ := step.Plan.StayingMembers(terms.Holders...)
-	// A reshare can read the DKEK from people's files instead of the holders' shares. Parts then lists
-	// how many files are entered at which member, and is nil otherwise.
+	// A reshare can read the DKEK from people's files instead of the holders' shares. SourceOf describes
+	// those files, and Parts lists how many are entered at which member. Without files, Parts returns nil.
 	want := verify.SharingSpec{
 		Holders:    plan.EndpointsOf(holders),
 		ShareFiles: plan.SourceOf(step).Parts(),
@@ -154,8 +159,9 @@ func checkRewrapStep(terms *plan.Rewrap, step *plan.Step, req *fsm.CeremonyReque
 func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
 	proposal := req.Proposal
 	wantOperators := change.OperatorsAfter(step.Operators)
-	// Changes compares the proposal's operators, number of approvals and policy with its arguments. It
-	// is passed the proposal's own policy, which cannot differ, because ProposedPolicy checks that part.
+	// Changes reports whether the proposal differs from an operator set or from a policy. Only the operator
+	// set, which includes the number of approvals, is of interest here. The proposal's own policy is
+	// therefore passed as a dummy that always matches. ProposedPolicy checks the policy below.
 	if proposal.Changes(wantOperators, proposal.Policy) || proposal.EndsDualControl != change.EndsDualControl() {
 		return errors.New("it proposes other operators, approvals or dual control than the step")
 	}
@@ -205,8 +211,10 @@ func checkRuleStep(change *plan.RuleChange, req *fsm.CeremonyRequest) error {
 // checkRuleMatchesReview checks that req refers to the approval rule that the review showed as the
 // key's current one. A zero reviewed rule means that the key must have no rule.
 //
-// It compares the required number of approvals and the rule's sequence number. A reviewed.Number of
-// 0 matches any, because a rule that an earlier step sets had no number when the plan was written.
+// It compares the required number of approvals and the rule's sequence number. If an earlier step of the
+// same plan sets the reviewed rule, that rule had no number yet when the plan was written. Its Number is
+// then 0, which matches any.
+//
 // The rule's approvers are not in req, and are left to [Gate.confirmPreviousRule].
 func checkRuleMatchesReview(req *fsm.CeremonyRequest, reviewed api.KeyRule) error {
 	actual := cmp.Or(req.Rule, &fsm.RuleRef{}) // req.Rule is nil if the key has never had a rule

@@ -25,8 +25,8 @@ type KeyVersionSet struct {
 // Add adds a version of key to the set. It does not detect duplicates.
 //
 // The version's hash covers its name, number and state, and the settings that determine who may use
-// the key and for what. The key material is identified by version.Imported, which in a rebuild is
-// the hash of the imported wrapped key, and by the public key if there is one.
+// the key and for what. Two values identify the key material. One is version.Imported, which in a
+// rebuild is the hash of the wrapped key that was imported. The other is the public key, if there is one.
 func (s *KeyVersionSet) Add(key *api.Key, version *api.KeyVersion) {
 	text := fmt.Appendf(nil, "%q %q %d %t %q %d %q %q %x",
 		key.Name, key.Type, wire.VerbSet(key.Usage), key.Legacy, slices.Sorted(slices.Values(key.Clients)),

@@ -23,12 +23,13 @@ import (
 // its list of clients and its number of copies.
 //
 // The expected policy is computed from the previous policy in req, which is not verified here. If
-// the node has misstated it, the state machine rejects the change.
+// the node has misstated the previous policy, the state machine rejects the change.
 func KeyPolicyChange(req *fsm.CeremonyRequest, want api.KeySetRequest) error {
-	var parseErr error
+	var parseErr error // collects the errors of all calls to parse
 	parse := func(texts []string) (fingerprints []dkek.Fingerprint) {
+		// The texts may have come from a node, so they can be invalid.
 		for _, text := range texts {
-			fingerprint, err := client.ParseFingerprint(text) // text may have come from a node
+			fingerprint, err := client.ParseFingerprint(text)
 			fingerprints = append(fingerprints, dkek.Fingerprint(fingerprint))
 			parseErr = errors.Join(parseErr, err)
 		}
@@ -106,7 +107,8 @@ func importSettingsMatch(terms *fsm.ImportTerms, want api.PrivateImportRequest) 
 	if !maps.Equal(labels, want.Labels) || !sameSetFold(clients, want.Clients) {
 		return false
 	}
-	// If the request specifies no usage, a new key gets the default for its type.
+	// The usage is the set of verbs that the key allows. If want specifies none,
+	// a new key gets the default for its type.
 	hasDefaultUsage := len(want.Usage) == 0 && terms.Usage == fsm.DefaultUsage(terms.Type)
 	usageMatches := hasDefaultUsage || sameSetFold(usage, want.Usage)
 	return usageMatches && terms.Policy.Copies == want.Copies && terms.Legacy == want.Legacy

@@ -37,6 +37,7 @@ type GuardedRequest interface {
 func PermitMatches[R GuardedRequest](permit *fsm.Permit, request R) bool {
 	switch req := any(request).(type) {
 	case api.ClientAddRequest:
+		// Client and Before are the client's permissions after and before the change.
 		return permit.Client != nil && permit.Before == nil && newClientMatches(permit.Client, req)
 
 	case api.ClientSetRequest:
@@ -50,6 +51,8 @@ func PermitMatches[R GuardedRequest](permit *fsm.Permit, request R) bool {
 		return PermitMatches(permit, api.ClientSetRequest{Client: req.Client, Limits: []api.Limit{{Keys: req.Keys}}})
 
 	case api.TokenCreateRequest: // creates a join token
+		// Covers compares the two permits, with the tolerance for the lifetime. By is copied so that
+		// it always matches.
 		return permit.Covers(&fsm.Permit{
 			By:    permit.By,
 			Token: &fsm.TokenTerms{Name: req.Name, Seconds: req.ExpiresSeconds},
@@ -59,15 +62,17 @@ func PermitMatches[R GuardedRequest](permit *fsm.Permit, request R) bool {
 		if permit.Delete == nil || req.AfterSeconds == nil {
 			return false
 		}
-		// An immediate deletion has a delay of 1 ms, because 0 selects the delay in the cluster's policy.
+		// A key is deleted after a delay, which the permit has in After. There, 0 selects the delay in the
+		// cluster's policy, so a request for an immediate deletion becomes a delay of 1 ms.
 		delayMillis := max(*req.AfterSeconds*1000, 1)
 		return permit.Delete.After == delayMillis && permit.Delete.Ref() == req.Key
 
 	case api.MemberRemoveRequest:
-		// The permit allows a removal that leaves too few shares, so the request must accept that.
+		// A removal needs a permit only if the request sets AcceptLoss, which allows it to leave fewer
+		// readable shares than the threshold. Any other request must not lead to such a permit.
 		return req.AcceptLoss && permit.Remove != nil && permit.Remove.Node.String() == req.Node
 
-	case api.WipeRequest:
+	case api.WipeRequest: // erases a device
 		return permitMatchesDeviceCommand(permit, req.Statement)
 
 	case api.AsideRequest: // acts on a quarantined object in a device
@@ -195,16 +200,18 @@ func permitMatchesDeviceCommand(permit *fsm.Permit, statement []byte) bool {
 	if err := signed.DecodeUnverified(&command); err != nil {
 		return false
 	}
-	// Permit returns the permit that the command needs. If it needs none, that is nil and covers nothing.
+	// command.Permit builds the permit that the command needs, and Covers compares the two. If the command
+	// needs no permit, command.Permit returns nil, and the result is false.
 	return command.Permit(permit.By).Covers(permit)
 }
 
 // ProposedPolicy checks that the proposal of an operator change contains the policy want. It does
 // not check the proposed operators.
 //
-// The proposal may end a rebuild or required auditing only if want sets that field to false
-// explicitly. Otherwise a node could report the setting as off while it is on, and an operator who
-// edits the reported policy would turn it off unknowingly.
+// Two settings of a policy are safeguards: rebuild mode, in which no key can be used, and required
+// auditing. An operator changes the policy by editing the one that a node reports. That node could
+// omit a safeguard that is on, and the operator would then turn it off unknowingly. The proposal may
+// therefore turn either one off only if want sets it to false explicitly.
 func ProposedPolicy(want api.Policy, proposal *fsm.Proposal) error {
 	if proposal.EndsRebuild && !describe.EndsRebuild(want) {
 		return errors.New("the node proposes to end the rebuild, which you did not ask for")
