@@ -9,6 +9,9 @@ import (
 	"strings"
 )
 
+// A backup file consists of a signed [BackupStatement] and a snapshot, which is the encoded state. The
+// statement contains the snapshot's hash. [Backup] and [BackupSummary] both embed the statement.
+//
 // A backup can contain more keys than fit into memory. The functions in this file load only some of
 // the keys, and read the file again when they need the others. Each further pass is checked against
 // the signed hash, in case the file has changed since it was verified.
@@ -23,40 +26,55 @@ import (
 //   - those that have a [Version.Mark], because a restore clears it. A mark is a tag with which a
 //     client program recognises the versions that it has disabled.
 //
-// The row counts, the digest and the snapshots of the returned state are those of the complete
-// state. Writing a snapshot reads the omitted rows from file, which must therefore remain open, and
-// fails if the file has changed.
+// It also omits the [Coverage] rows, which record the devices that hold each version. There can be as many
+// of them as there are versions, and a restore does not update them.
+//
+// The returned state has the row counts and the digest of the complete state. If it is later written as
+// a new snapshot, that is complete too, because the omitted rows are then copied from file. So file must
+// remain open and unchanged.
 func ReadBackupPartial(file io.ReaderAt) (*Backup, error) {
+	// A key is needed if one of its versions is, but the keys come first in the file. Reading therefore
+	// takes two passes, which use the same callback:
+	//
+	//  1. neededKeys is still empty when the keys are read, so all of them are skipped. The callback then
+	//     sees the versions, and fills neededKeys.
+	//  2. neededKeys is complete, so the needed keys are loaded too. From now on, the callback reports
+	//     exactly which rows the result omits.
 	neededKeys := map[KeyID]bool{}
 	skip := func(r row) bool {
 		switch r := r.(type) {
 		case *Version:
-			unaffected := r.Mark == "" && (r.State == Enabled || r.State == Disabled)
-			if !unaffected {
+			// In every state other than these two, a version is deleted or pending deletion.
+			untouchedByRestore := r.Mark == "" && (r.State == Enabled || r.State == Disabled)
+			if !untouchedByRestore {
 				neededKeys[r.Key] = true
 			}
-			return unaffected
+			return untouchedByRestore
 		case *Key:
 			return !neededKeys[r.ID]
 		}
-		return r.table() == TableCoverage // the records of which devices hold each version
+		return r.table() == TableCoverage
 	}
+
+	// The first pass also verifies the file.
 	b, err := readBackup(readerFromStart(file), skip)
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
 
-	// Keys precede versions in the file, so the first pass skipped every key before it learnt which
-	// ones are needed. A second pass loads them.
-	backing := b.snapshotIn(file, skip)
-	if len(neededKeys) > 0 {
+	// backing reads the file again: now for the second pass, and later to copy the omitted rows.
+	backing := b.snapshotIn(file, skip /* isOmitted */)
+	if len(neededKeys) > 0 { // otherwise the first pass has already loaded all that is needed
 		view, err := backing.readAndCheckHash(skip)
 		if err != nil {
 			return nil, fmt.Errorf("fsm: read backup: %w", err)
 		}
+		// Replace the state from the first pass. A backup may be labelled with a lower command version
+		// than its cluster had, so that older releases can read it. undoBackupDowngrade restores the real
+		// version, as readBackup did for the first pass.
 		b.Machine.view.Store(view.undoBackupDowngrade())
 	}
-	b.Machine.State().unloadedRows = backing // where a snapshot of this state finds the omitted rows
+	b.Machine.State().unloadedRows = backing // State returns b.Machine.view, from whichever pass was last
 	return b, nil
 }
 
@@ -64,8 +82,8 @@ func ReadBackupPartial(file io.ReaderAt) (*Backup, error) {
 func readerFromStart(file io.ReaderAt) io.Reader { return io.NewSectionReader(file, 0, math.MaxInt64) }
 
 // snapshotIn returns a handle for rereading the snapshot in a backup file. s must be the verified
-// statement of that file. isOmitted reports which rows were not loaded; it may be nil if the result
-// will not be used to write a snapshot.
+// statement of that file. isOmitted reports which rows were not loaded, and so must be copied when a
+// new snapshot is written. It may be nil if none will be written.
 func (s BackupStatement) snapshotIn(file io.ReaderAt, isOmitted func(row) bool) *backingSnapshot {
 	return &backingSnapshot{
 		hash:       s.Hash,
@@ -93,15 +111,18 @@ const maxBackupParts = 16
 // issuer chains of all certificates. Approval rules are not included: they are in s.State. Before it
 // yields a view, Parts reads the whole file and checks it against the signed hash.
 //
-// A view has about versionsPerPart key versions, or more if there would otherwise be more than 16
-// views. If names are given, Parts yields a single view with just the keys of those names.
+// A view has about versionsPerPart key versions, or more if there would otherwise be more than
+// maxBackupParts views. If names are given, Parts yields a single view with just the keys of those names.
 func (s *BackupSummary) Parts(file io.ReaderAt, versionsPerPart int, names ...string) iter.Seq2[*View, error] {
-	// Convert versionsPerPart to a number of keys, using the average number of versions of a key. That
-	// number is raised if the named keys would not fit into one part, or there would be too many parts.
 	numKeys := s.State.Count(TableKeys)
-	versionsPerKey := max(1, s.State.Count(TableVersions)/max(1, numKeys))
+	versionsPerKey := max(1, s.State.Count(TableVersions)/max(1, numKeys)) // on average
 	minKeysPerPart := (numKeys + maxBackupParts - 1) / maxBackupParts
-	keysPerPart := max(1, len(names), versionsPerPart/versionsPerKey, minKeysPerPart)
+	keysPerPart := max(
+		1,
+		len(names),                     // all named keys must fit into one part
+		versionsPerPart/versionsPerKey, // the requested size, converted to keys
+		minKeysPerPart,                 // with fewer, there would be too many parts
+	)
 	names = slices.Sorted(slices.Values(names))
 
 	return func(yield func(*View, error) bool) {
@@ -140,7 +161,7 @@ func (f *backupPartFilter) skip(r row) bool {
 	switch r := r.(type) {
 	case *Key:
 		f.selectIfWanted(r)
-	case *Schedule: // a key's rotation schedule, which owningKeyID does not cover
+	case *Schedule: // a key's rotation schedule; owningKeyID handles only keys and rows about versions
 		return !f.selected[r.Key]
 	case *IssuerChain: // the CA certificates above a certificate; several keys can share them
 		return false
@@ -161,5 +182,5 @@ func (f *backupPartFilter) selectIfWanted(key *Key) {
 		return
 	}
 	f.selected[key.ID] = true
-	f.lastName = strings.Clone(key.Name)
+	f.lastName = strings.Clone(key.Name) // a callback must not retain the row that it is passed
 }

@@ -240,8 +240,9 @@ func (v *View) firstSharings() map[dkek.KCV]SharingRef {
 	return first
 }
 
-// awaitsShareErasure reports whether a member has yet to erase its share of the superseded or dropped
-// sharing s.
+// awaitsShareErasure reports whether the state still expects a member to confirm that it erased its share
+// of the superseded or dropped sharing s. For a dropped sharing, only holders that acknowledged their
+// share count.
 func (t *txn) awaitsShareErasure(s *SharingRow) bool {
 	return slices.ContainsFunc(s.Plan.Holders, func(h dkek.Holder) bool {
 		_, isMember := t.Member(h.Node)

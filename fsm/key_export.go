@@ -13,9 +13,9 @@ import (
 // from elsewhere.
 //
 // Once the ceremony is approved, the recipient can fetch the blob from a node, repeatedly, until the
-// ceremony expires. For each fetch, the node proposes the command that closes the ceremony as a success.
-// The first fetch thus closes the ceremony. For an export, that command is also accepted afterwards, so
-// that every fetch gets an audit record.
+// ceremony expires. Every fetch must be audited, so each time the node proposes a [CeremonyClose] with
+// the outcome success. The first such command closes the ceremony and adds an audit record. The later
+// ones only add an audit record.
 type KeyExport struct {
 	Key  KeyID       `cbor:"1,keyasint"`
 	Name string      `cbor:"2,keyasint"` // name of the key
@@ -28,10 +28,11 @@ type KeyExport struct {
 	To dkek.Fingerprint `cbor:"6,keyasint"`
 }
 
-// Exported returns the version that export specifies. It returns an error if the state does not
-// have exactly that version and blob, for example because the version has been destroyed or the
-// export is from another cluster. It also fails while the version awaits the completion of a rewrap.
-// It does not check that the export is approved.
+// Exported returns the version that is to be exported. It does not check that the export is approved.
+//
+// It returns an error if the state does not have exactly that version and blob, for example because the
+// version has been destroyed or the export is from another cluster. It also fails while the version
+// awaits the completion of a rewrap: the step of a rekey that wraps the keys under the new DKEK.
 func (v *View) Exported(export *KeyExport) (*Version, error) {
 	version, err := v.findExportVersion(export)
 	if err != nil {
@@ -54,10 +55,9 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	case !version.State.Live():
 		return nil, refuse(WrongState, "%s is %s", versionName(export.Name, export.N), version.State)
 	case v.RewrapDue() && (version.Former != nil || v.IsFormer(version.Material.KCV)):
-		// The keys have to be rewrapped from the former DKEK to the current one, and that has not yet
-		// succeeded. This version is affected in one of two ways. Either it already has a new blob,
-		// which may still be unchecked (version.Former is then the old blob), or it is still wrapped
-		// under the former DKEK.
+		// A rewrap is unfinished, and the version's blob is not final for one of two reasons:
+		//   - The blob is new, and may still be unchecked. version.Former then holds the old blob.
+		//   - The blob is still wrapped under the former DKEK, as its KCV shows.
 		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey",
 			versionName(export.Name, export.N))
 	case sha256.Sum256(version.Material.Blob) != export.Blob:
@@ -94,7 +94,8 @@ func (t *txn) checkKeyExportReady(ceremony *Ceremony) *Error {
 	return nil
 }
 
-// auditKeyExport adds the audit record for one fetch of the exported blob.
+// auditKeyExport adds the audit record for one fetch of the exported blob. The request was
+// parsed successfully when the ceremony was opened, so parsing it again is not expected to fail.
 func (t *txn) auditKeyExport(ceremony *Ceremony, detail string) {
 	if request, err := parseCeremonyRequest(ceremony.Open); err == nil {
 		t.audit("key export", versionName(request.Export.Name, request.Export.N), detail,

@@ -155,8 +155,8 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		if err := t.authorise(permit.By, Manage, permit.Delete.Name); err != nil {
 			return err
 		}
-		// Several workloads can share a login. A login's request must name one of them, or else all
-		// of them could use the permit.
+		// Several workloads can share a login. Since [WorkloadsSince], a login's request must name one of
+		// them, or else all of them could use the permit.
 		if err := t.requireWorkload(permit.Delete); err != nil {
 			return err
 		}

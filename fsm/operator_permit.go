@@ -75,7 +75,7 @@ type DeviceTerms struct {
 }
 
 // Permit returns the permit that the given operator needs for this device command under dual control.
-// It returns nil for [ActAdopt], which destroys nothing.
+// It returns nil for [ActAdopt], which loses no key.
 func (s *DeviceStatement) Permit(operator dkek.Fingerprint) *Permit {
 	if s.Act == ActAdopt {
 		return nil

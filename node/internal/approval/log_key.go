@@ -18,11 +18,14 @@ import (
 // program cannot start: it needs the key to open the log, but enabling the key or approving its use
 // requires the log.
 //
-// To break the deadlock, people sign a statement offline that exempts the key for a limited time. The
-// statement is an [fsm.RecoverStatement] with LogKey set, and error messages call it a plan. This file
-// creates and checks such statements. Package recovery verifies the signatures.
+// To break the deadlock, people sign a statement offline. For a limited time, it lets the program use the
+// log key even though the key is disabled or its use is not approved. This file creates and checks such
+// statements, and package recovery verifies the signatures.
+//
+// The statement reuses the format of a recovery plan: it is an [fsm.RecoverStatement] with LogKey set.
+// That is why error messages call it a plan.
 
-// logKeySigners returns who must sign an exemption for the named key. By default, the signers are the
+// logKeySigners returns who must sign a statement for the named key. By default, the signers are the
 // pinned operators. If the key's pinned rule requires approvals, they are the rule's active approvers
 // instead. An [fsm.OperatorSet] describes both cases: Operators lists who may sign, and Approvals is how
 // many of them must.
@@ -36,8 +39,10 @@ func (r *PinnedRules) logKeySigners(
 	if !ok {
 		return signers, stateHash, local.NotFound("this node's copy of the state has no key %s", local.QuoteInput(name))
 	}
+	// The rule belongs to the key. RuleFor takes a version only to check that a forged state has not moved
+	// it here from another key that requires approvals.
 	version, _ := view.Version(key.ID, key.Newest)
-	record, err := r.RuleFor(view, key, version)
+	pinnedRule, err := r.RuleFor(view, key, version)
 	if err != nil {
 		return signers, stateHash, err
 	}
@@ -45,16 +50,17 @@ func (r *PinnedRules) logKeySigners(
 	signers = r.operators.Current()
 	operatorsHash := signers.Digest()
 	var ruleHash dkek.Hash
-	if record.RequiresApproval() {
-		signers.Operators = view.ApproversAt(record.Rule, signers, view.Now(r.node.Now()))
-		signers.Approvals = record.Rule.Approvals
-		ruleHash = record.Ref().Hash
+	if pinnedRule.RequiresApproval() {
+		// Approvers can expire. view.Now returns the later of this node's clock and the log time.
+		signers.Operators = view.ApproversAt(pinnedRule.Rule, signers, view.Now(r.node.Now()))
+		signers.Approvals = pinnedRule.Rule.Approvals
+		ruleHash = pinnedRule.Ref().Hash
 	}
 	return signers, sha256.Sum256(slices.Concat(key.ID[:], operatorsHash[:], ruleHash[:])), nil
 }
 
-// NewLogKeyStatement returns an unsigned statement that exempts the named key. It also returns who must
-// sign the statement. That result has the type of an approval rule, but is only a description.
+// NewLogKeyStatement returns an unsigned statement for the named key. It also returns who must sign the
+// statement and how many of them, in the form of an [fsm.KeyRule] for display.
 func (r *PinnedRules) NewLogKeyStatement(
 	view *fsm.View, name, reason string,
 ) (*fsm.RecoverStatement, fsm.KeyRule, error) {

@@ -17,6 +17,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// Terms used in this file:
+//
+//   - A ceremony's row is its record in the replicated state. row.Open is the encoded ceremony request,
+//     and row.Approved is the log index at which the ceremony was approved, or 0 until then.
+//   - A quorum is any t holders of a sharing, where t is its threshold. It is not a Raft majority.
+//   - To prove a quorum is to load its shares into a device and obtain the expected check value.
+//   - A report is a node's signed statement of the check value that it obtained from a quorum.
+//   - A rewrap is the ceremony of a rekey that re-encrypts the keys from the former DKEK to the new one.
+
 // A runner performs this node's part of one ceremony, in its own goroutine. Every node has a runner
 // for each open ceremony, even if it has no role in it, because any node may have to close the
 // ceremony when it expires.
@@ -44,7 +53,7 @@ type runner struct {
 
 	mu           sync.Mutex // protects the following fields
 	activity     string     // what the runner is doing or waiting for, for display
-	lastErr      error      // of the last step; nil if it succeeded or may have seen an old state
+	lastErr      error      // the last step's error, or nil; see recordStepError
 	failingSince time.Time  // when the current series of failures began, if lastErr is not nil
 }
 
@@ -62,8 +71,8 @@ func (r *runner) wake() {
 func (r *runner) run(ctx context.Context) {
 	ticker := time.NewTicker(stepInterval)
 	defer ticker.Stop()
-	defer r.manager.removeRunnerAndWipe(r.id)
-	defer r.wipeSecrets()
+	defer r.manager.removeRunnerAndWipe(r.id) // unregisters r, but cannot wipe the shares that r has gathered
+	defer r.wipeSecrets()                     // wipes those too
 
 	var retryAt time.Time // the earliest time for the next step after a failure
 	for {
@@ -135,7 +144,7 @@ func (r *runner) setActivity(activity string) {
 // The work itself is done by a [stepFunc], which depends on the kind of ceremony. An error from that
 // function normally leads to a retry. Two errors are final: an [approval.AbortError] closes the
 // ceremony as failed, and [ErrLost] closes it as lost. Only a node with a role in the ceremony may
-// close it in this way (see [fsm.Ceremony.MayGiveUp]). Any other node retries.
+// close it in this way, which is what [fsm.Ceremony.MayGiveUp] tests. Any other node retries.
 func (r *runner) step(ctx context.Context) (done bool, err error) {
 	view := r.node.View()
 	row, ok := view.Ceremony(r.id)
@@ -145,7 +154,7 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 	if row.Outcome != fsm.OutcomeOpen {
 		return r.stepAfterClose(ctx, view, row)
 	}
-	req, err := fsm.ParseCeremonyRequest(row.Open) // row.Open is the encoded ceremony request
+	req, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return false, err
 	}
@@ -159,8 +168,8 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 		return false, r.closeAsExpired(ctx, view, row, req)
 	}
 
-	// Take the kind from the request, which is signed, and not from the row, which a malicious leader
-	// could forge. A kind has no stepFunc if it leaves the runners no work to do.
+	// The kind selects the work, so take it from the request, which the operators sign. row.Kind is an
+	// unsigned copy. A kind has no stepFunc if it leaves the runners no work to do.
 	if stepKind := kindSpecs[req.Kind].step; stepKind != nil {
 		err = stepKind(r, ctx, view, row, req)
 	}
@@ -185,8 +194,8 @@ func (r *runner) closeAsExpired(
 	r.wipeSecrets()
 
 	// A wrong clock can make a ceremony expire early. So if a member's clock is wrong, give that as the
-	// reason, and otherwise list the unfinished steps. RefreshReports first queries the members' status
-	// again, since a clock may have been set a moment ago.
+	// reason, and otherwise list the unfinished steps. A clock may have been set a moment ago, so first
+	// query the members' status again. (RefreshReports refers to that status, not to a ceremony's reports.)
 	r.node.RefreshReports(ctx, view)
 	detail := cmp.Or(r.node.ClockWarnings(), r.manager.describeUnfinishedSteps(view, row, req))
 	return r.closeCeremony(ctx, fsm.OutcomeExpired, detail)
@@ -194,15 +203,16 @@ func (r *runner) closeAsExpired(
 
 // onceApproved returns a [stepFunc] that calls next once the ceremony is approved.
 //
-// The returned function also detects that a restart has destroyed this node's recipient key. That is
-// fatal to the ceremony unless the node needs no more shares. The check runs even before the approval,
-// so that the operators do not approve a ceremony that cannot succeed.
+// The returned function also detects that a restart has destroyed this node's recipient key, so that the
+// node can no longer decrypt shares. That is harmless if the node has already reported, or if the device
+// that it was to provision already has the DKEK. Otherwise the ceremony cannot succeed. The check runs
+// even before the approval, so that the operators do not approve such a ceremony.
 func onceApproved(next stepFunc) stepFunc {
 	return func(r *runner, ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 		keyGone := slices.Contains(row.Recipients, r.node.ID()) && r.manager.recipientKeyFor(r.id) == nil
 		switch {
 		case keyGone && !r.hasReported(row) && !r.isAlreadyProvisioned(ctx, row, req):
-			return r.confirmKeyLost(ctx)
+			return r.confirmKeyLost(ctx) // the node still needs shares
 		case row.Approved == 0: // not approved yet
 			r.setActivity("waiting for approvals")
 			return nil
@@ -225,9 +235,7 @@ func (r *runner) confirmKeyLost(ctx context.Context) error {
 	return ErrLost
 }
 
-// hasReported reports whether this node has committed a report in the ceremony, that is, a signed
-// statement of the check value that it obtained from a quorum of shares. In this file, a quorum is a
-// set of holders whose number equals the sharing's threshold, not a Raft majority.
+// hasReported reports whether row contains a report by this node.
 func (r *runner) hasReported(row *fsm.Ceremony) bool { return hasReportFrom(row.Reports, r.node.ID()) }
 
 // isAlreadyProvisioned reports whether the ceremony is a provision and this node's device already
@@ -262,7 +270,6 @@ func (r *runner) closeCeremony(ctx context.Context, outcome fsm.Outcome, detail 
 //  2. Each holder collects its sub-shares, stores them as its share, and acknowledges that. When all
 //     holders have done so, the sharing is staged.
 //  3. Each holder that has a device for it proves a quorum of the new shares, and commits a report.
-//     To prove a quorum is to load its shares into a device and obtain the expected check value.
 //  4. The leader closes the ceremony.
 func (r *runner) stepCreateOrReshare(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest,
@@ -279,6 +286,7 @@ func (r *runner) stepCreateOrReshare(
 	// Phase 1: deal.
 	if req.Plan.DealerIndex(self) >= 0 {
 		// If the DKEK is read from share files, an operator must first supply them to the dealer.
+		// The hint names the nodectl subcommand for this kind of ceremony, such as "dkek import".
 		if r.needsShareFiles(req, sharing) {
 			r.setActivity(fmt.Sprintf(
 				"waiting for share files: on this node, nodectl %s FILE...", openCommandFor(req, r.node.Name())))
@@ -324,6 +332,8 @@ func (r *runner) stepCreateOrReshare(
 		return r.closeCeremony(ctx, fsm.OutcomeUnproven, "no scratch device at "+strings.Join(names, ", ")+
 			": the shares of before stay until a drill at each has proven the new ones")
 	}
+	// Success makes the new sharing the current one. A holder may have failed since it stored its share,
+	// so the ceremony stays open until enough holders confirm that they can still read theirs.
 	return r.succeedIfHoldersAvailable(ctx, view, sharing, "" /* detail */)
 }
 
@@ -337,6 +347,8 @@ func (r *runner) checkDeviceBeforeDeal(ctx context.Context, view *fsm.View, row 
 	if !loadsOwnDevice || r.ownDevice.checkedBeforeDeal || r.hasReported(row) {
 		return nil
 	}
+	// So far, only the replicated state claims that the ceremony is approved, and a malicious leader could
+	// forge that. Verify the operators' signatures before acting on the request.
 	verified, err := r.manager.pinnedOperators.VerifyCurrentApproval(view, r.id)
 	if err != nil {
 		return err
@@ -384,18 +396,26 @@ func (m *Manager) holdersWithoutProofDevice(view *fsm.View, req *fsm.CeremonyReq
 // not a holder. Every holder is assigned one, because it erases its old share only after it has
 // obtained the check value itself.
 //
-// [dkek.ProofQuorums] lists the quorums that together prove the sharing. With holders A to E and a
-// threshold of 3, they are ABC, ABD and ABE. One prover for each is not enough, because that prover
-// could be a dealer that dealt inconsistently and then lies in its report. The quorums are therefore
-// assigned to the holders round-robin, which normally gives each quorum at least two provers.
+// Take holders A to E and a threshold of 3. The shares are points on a polynomial, which is determined by
+// the DKEK and any two shares. If a quorum yields the right DKEK, and two of its shares lie on that
+// polynomial, then so does the third. The quorums ABC, ABD and ABE thus show that the shares of C, D and
+// E all lie on the polynomial through A and B. That proves the sharing. [dkek.ProofQuorums] returns this
+// list of quorums.
 //
-// If the number of holders is odd and the threshold is a bare majority, round-robin leaves the last
-// quorum with a single prover. In the example, only C would prove ABE. So the second prover of the first
-// quorum, D, proves an extra quorum instead of ABC. The extra quorum, ACE, contains the last holder of
-// both ABC and ABE, and so serves as the second proof of either. The resulting assignment is:
+// One prover for each quorum is not enough, because it could be a dealer that dealt a wrong share and
+// then lies in its report. The quorums are therefore assigned to the holders round-robin, which normally
+// gives each quorum at least two provers.
+//
+// In the example, however, round-robin is one prover short: only C would prove ABE. So D, which would be
+// the second prover of ABC, proves the extra quorum ACE instead:
 //
 //	holder:  A    B    C    D    E
 //	quorum:  ABC  ABD  ABE  ACE  ABD
+//
+// ABC and ABE now have one prover each, but ACE makes up for a lie about either of them:
+//
+//   - If C lies about ABE, then ABC still shows that C's share is right, and ACE then shows that E's is.
+//   - If A lies about ABC, then ABE still shows that E's share is right, and ACE then shows that C's is.
 func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 	quorums := dkek.ProofQuorums(plan)
 	index := plan.HolderIndex(id)
@@ -403,8 +423,11 @@ func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 		return nil
 	}
 	n, t := len(plan.Holders), plan.Threshold
+	// Two provers for each quorum would take 2*len(quorums) holders.
 	oneProverShort := n == 2*len(quorums)-1
-	if oneProverShort && index == len(quorums) { // the second prover of the first quorum
+	if oneProverShort && index == len(quorums) { // the second prover of the first quorum: D
+		// All quorums begin with the same t-1 holders (AB). The extra quorum has all but one of those (A),
+		// the last holder of the first quorum (C), and the last holder of the last quorum (E).
 		extra := slices.Clone(quorums[0][:t-2])
 		return append(extra, plan.Holders[t-1].Node, plan.Holders[n-1].Node)
 	}

@@ -11,14 +11,18 @@ import (
 // shares. The operation reads the current sharing from a view of the replicated state. If a reshare
 // supersedes that sharing in the meantime, the holders erase their shares of it, and then
 // truthfully report that they have none. This must not be mistaken for a loss of shares.
-
-// retryIfSuperseded calls check with view. As long as check returns false and the current sharing
-// of its view turns out to have been superseded, check is called again with the latest view.
 //
-// check must pass its own result to the caller by other means. retryIfSuperseded returns an error
-// only if a test injects one at the failpoint.
+// The current sharing is the one that [fsm.View.ProvenSharing] returns.
+
+// retryIfSuperseded calls check with view. check returns true if it found no problem. If it returns false,
+// the cause may be the race described above. So if the current sharing of view has been superseded in the
+// meantime, retryIfSuperseded starts again with the latest view.
+//
+// The outcome of check is not returned, so check must store it for the caller. retryIfSuperseded returns
+// an error only if a test injects one.
 func (m *Manager) retryIfSuperseded(ctx context.Context, view *fsm.View, check func(*fsm.View) bool) error {
 	for {
+		// A test can pause here, after the view was taken, and let a reshare supersede the sharing.
 		if err := m.node.Failpoint(ctx, "viewed"); err != nil {
 			return err
 		}
@@ -53,9 +57,9 @@ func (m *Manager) latestViewIfSuperseded(ctx context.Context, view *fsm.View) (*
 // built from view. If err is a conflict, req names a source sharing, and the current sharing has
 // changed since view, the result advises opening the ceremony again. Otherwise the result is err.
 //
-// The request cannot be retried automatically. Its recipients have signed statements that name the
-// ceremony's ID and the sharing, and a recipient that is asked again for the same ID normally returns
-// the same statement.
+// req cannot simply be updated and committed again. It contains statements in which the recipients have
+// signed the ceremony's ID and the old sharing, and a recipient caches its statement by that ID. New
+// statements therefore need a new ID, which means opening a new ceremony.
 func (m *Manager) explainConflict(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, err error) error {
 	stateErr, ok := errors.AsType[*fsm.Error](err)
 	if !ok || stateErr.Code != fsm.Conflict || req.Source == (fsm.SharingRef{}) {

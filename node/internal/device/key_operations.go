@@ -62,9 +62,10 @@ func CannotWrapMessage() string {
 		" (nodectl device list --local shows the URI); instead of any other token, take one that wraps keys"
 }
 
-// CannotGenerateError returns the error for a device that cannot generate any keys. Either the
-// device cannot wrap keys, or it has not been enrolled. Enrolment is the test that determines which
-// types of key a device can restore from their blobs.
+// CannotGenerateError returns the error for a device that cannot generate any keys. If the device cannot
+// wrap keys, the error says so. Otherwise it assumes that the device has not been enrolled, which a
+// SmartCard-HSM requires. Enrolment is the test that determines which types of key a device can restore
+// from their blobs.
 func (d *Device) CannotGenerateError() error {
 	if !d.token.Capabilities().Wraps() {
 		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s: %s", d.Serial(), CannotWrapMessage())}

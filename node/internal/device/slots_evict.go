@@ -19,9 +19,20 @@ import (
 //   - it has a free slot, but not enough memory (evictForMemory);
 //   - it cannot hold the new key together with one particular other key (evictConflicting).
 //
-// An eviction has two steps. First, with SlotTable.mu held, an idle key is withdrawn: it is taken
-// out of use, and its slot is claimed, which gives the evicting operation exclusive ownership. Then
-// the object is deleted from the device without the lock.
+// Only loaded keys are evicted. "Loaded" means the same as "proven": the device has shown that an object
+// really is the key that the replicated state describes. After a restart, the node scans (lists) the
+// device's objects, but has proven none of them yet. A device can therefore be full and yet have no
+// loaded key. A loaded key is idle while no operation holds a reference to it (AcquireKey, ReleaseKey).
+//
+// An eviction has three steps:
+//
+//  1. With SlotTable.mu held, an idle key is withdrawn: it is taken out of use, and its slot is
+//     claimed, which gives the evicting operation exclusive ownership.
+//  2. The object is deleted from the device, without the lock.
+//  3. The operation puts another key into the slot, or ends its claim with ReleaseEmpty.
+//
+// The reconciler is the background worker that loads keys, and reports to the cluster which ones the
+// device holds.
 
 // tryMakeRoom tries to evict a key if the device refused an object with deviceErr because it is out of
 // memory or holds a conflicting key. It reports whether it did, in which case the caller should
@@ -36,7 +47,8 @@ func (s *SlotTable) tryMakeRoom(ctx context.Context, deviceErr error) bool {
 }
 
 // evictLRU evicts the key that pickVictimLocked chooses and returns its slot, which is then claimed
-// by the caller. It returns 0 and no error if no key is idle.
+// by the caller. It returns 0 and no error if no key is idle. It returns an error if there are idle keys
+// but none may be evicted, or if the deletion fails.
 func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 	s.mu.Lock()
 	var victim *loadedKey
@@ -74,7 +86,7 @@ func (s *SlotTable) deleteWithdrawn(ctx context.Context, victim *loadedKey) erro
 	}
 	if err != nil {
 		if errors.Is(err, errOutcomeUnknown) {
-			s.releaseUnknown(victim.Slot)
+			s.releaseUnknown(victim.Slot) // ends the claim, and has a scan find out what the slot holds
 		} else {
 			s.undoWithdraw(victim)
 		}
@@ -84,9 +96,9 @@ func (s *SlotTable) deleteWithdrawn(ctx context.Context, victim *loadedKey) erro
 	return nil
 }
 
-// isClashError reports whether err is an [hsm.ClashError]: the device refused a key because it
-// conflicts with one that the device already holds. This happens in a YubiHSM, when both keys have
-// the same object number.
+// isClashError reports whether err is an [hsm.ClashError], which is how a device reports a conflict: it
+// refused a key because of one that it already holds. This happens in a YubiHSM, when both keys have the
+// same object number.
 func isClashError(err error) bool {
 	var clash *hsm.ClashError
 	return errors.As(err, &clash)
@@ -101,6 +113,7 @@ func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool 
 		return false
 	}
 	for range maxEvictRetries {
+		// If the conflicting key is loaded and may be evicted, it is the victim. Withdraw it if it is idle.
 		s.mu.Lock()
 		var victim *loadedKey
 		withdrawn := false
@@ -111,10 +124,11 @@ func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool 
 		if victim != nil {
 			withdrawn = s.withdrawIfIdleLocked(victim)
 		}
-		// A claimed slot may mean that the conflicting key is being loaded, for example by the
-		// reconciler after an earlier eviction. The key can be evicted once that load has finished.
-		other := s.otherSlots[clash.Slot]
-		loading := other != nil && other.state == slotClaimed
+
+		// The conflicting key may instead be in the middle of a load, for example by the reconciler. Its slot
+		// is then claimed. keySlots lists only loaded and unproven keys; a claim is recorded in otherSlots.
+		otherEntry := s.otherSlots[clash.Slot]
+		mayBeLoading := otherEntry != nil && otherEntry.state == slotClaimed
 		s.mu.Unlock()
 
 		if withdrawn {
@@ -124,9 +138,10 @@ func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool 
 			s.ReleaseEmpty(victim.Slot)
 			return true
 		}
-		if victim == nil && !loading {
+		if victim == nil && !mayBeLoading {
 			return false // the slot holds nothing that may be evicted
 		}
+		// Wait for the victim to become idle, or for the load to finish.
 		if !wait.Sleep(ctx, evictRetryDelay) {
 			return false // ctx is done
 		}
@@ -144,15 +159,17 @@ func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
 	skippedForRekey := false
 	for key := range s.loaded.all {
 		if key.refCount.Load() != 0 {
-			continue
+			continue // in use
 		}
-		// During a rekey, a key may have no verified blob under this device's DKEK.
+		// isEvictable is false only during a rekey. A key may then have no verified blob under this device's
+		// DKEK, and so could not be loaded again.
 		if !s.device.isEvictable(key.ref) {
 			skippedForRekey = true
 			continue
 		}
-		// Some devices store a certificate with the key, and delete both together. The certificate's
-		// state is slotQuarantined if the cluster has neither a copy nor a renewal of it.
+		// Some devices store a certificate with the key, and delete both together. slotQuarantined means
+		// that the certificate must be preserved, because the cluster has neither it nor a newer one that
+		// renews it. cert.Why explains that to the operator.
 		if cert, state := s.certificateLocked(key.Slot); state == slotQuarantined {
 			refusalErr = fmt.Errorf("%w, and an eviction would delete the certificate %q in slot %d: %s",
 				errDeviceFull, cert.Label, cert.Slot, cert.Why)
@@ -177,15 +194,13 @@ func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
 	return nil, refusalErr
 }
 
-// ensureProvenKey tries to prove one of the keys that a scan found in the device, and reports
-// whether the device then holds any proven key. To prove a key is to have the device show that the
-// object really is that key.
+// ensureProvenKey tries to prove one of the keys that a scan found in the device, so that there is a
+// loaded key to evict. It reports whether any key is loaded afterwards.
 //
-// Only proven keys are evicted, because an unproven object could be a different key that has no blob.
-// A full device therefore needs this step after a restart, when none of its keys is proven yet.
+// An unproven object is never evicted, because it could be a different key that has no blob.
 func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
-	// Recognise the objects that were scanned before the replicated state contained their keys. The
-	// reconciler may not have done so yet.
+	// A scan may have found a key before the replicated state contained it. Match such objects against
+	// the state again, which adds them to s.unproven. The reconciler may not have done so yet.
 	view := s.device.node.View()
 	s.reclassifyAll(view)
 
@@ -214,7 +229,7 @@ func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
 			break
 		}
 	}
-	return s.countProven() > 0
+	return s.countProven() > 0 // s.loaded.count(), with s.mu held
 }
 
 // resetMemoryEvictions records that a key fitted into the device, which allows evictForMemory to
@@ -225,27 +240,31 @@ func (s *SlotTable) resetMemoryEvictions() {
 	s.memoryEvictions = 0
 }
 
-// evictForMemory evicts one key from a device that is out of memory, and releases the key's slot.
-// It waits while all loaded keys are in use.
+// evictForMemory evicts one key from a device that is out of memory, and leaves the key's slot free. If
+// no key is idle, it waits and tries again. How long it does so depends on the reason:
 //
-// It returns errDeviceFull if no key is loaded even after a short wait, or if maxMemoryEvictions
-// keys have been evicted since a key last fitted.
+//   - If all loaded keys are in use, it waits until one is idle or ctx is done.
+//   - If no key is loaded at all, it waits only briefly, in case a load is about to finish. It then
+//     returns errDeviceFull.
+//
+// It also returns errDeviceFull if maxMemoryEvictions keys have been evicted since a key last fitted.
 func (s *SlotTable) evictForMemory(ctx context.Context) error {
+	// While there are waiters, ReleaseKey closes s.slotFreed whenever a key becomes idle.
 	s.waiters.Add(1)
 	defer s.waiters.Add(-1)
-	// emptyRounds counts the rounds in which no key is loaded, so that there is none to evict. A few such
-	// rounds are worthwhile, because a load may be about to finish. Rounds in which all loaded keys are
-	// in use do not count, so that wait is limited only by ctx.
+
+	// Only the rounds in which no key is loaded count towards the limit.
 	for emptyRounds := 0; emptyRounds < maxEvictRetries; {
 		s.mu.Lock()
 		if s.memoryEvictions >= maxMemoryEvictions {
 			s.mu.Unlock()
 			return errDeviceFull
 		}
-		freed := s.slotFreed
+		freed := s.slotFreed // read before the attempt to evict, so that no wake-up is missed
 		noneLoaded := s.loaded.count() == 0
 		s.mu.Unlock()
 
+		// The device may be full of unproven keys, so try to prove one. If that fails, do not try again.
 		if noneLoaded && emptyRounds == 0 {
 			noneLoaded = !s.ensureProvenKey(ctx)
 		}
@@ -253,6 +272,7 @@ func (s *SlotTable) evictForMemory(ctx context.Context) error {
 			emptyRounds++
 		}
 
+		// Try even if noneLoaded is true, since a load may have finished in the meantime.
 		slot, err := s.evictLRU(ctx)
 		if err != nil {
 			return err
@@ -265,7 +285,7 @@ func (s *SlotTable) evictForMemory(ctx context.Context) error {
 			return nil
 		}
 
-		// Slot 0 means that no key is idle.
+		// Slot 0 means that no key is idle. Wait before the next round.
 		timer := time.NewTimer(evictRetryDelay)
 		select {
 		case <-freed:

@@ -11,10 +11,16 @@ import (
 // The state is known to be complete once a quorum has confirmed it, that is, once a proposal or a
 // linearisable read has succeeded on this node ([Node.ConfirmedSinceStart]).
 //
-// An embedded node may receive its state through the log of its host program. The program attaches
-// that log to the node at some point after the start, and the node cannot catch up before then. If the
-// program is restored from a backup, its log goes back in time. The node then refuses all changes until
-// the operators have signed a plan that starts a new incarnation of the cluster.
+// n.membership is set once the node has opened its log. It is thus nil both on a node that is still
+// starting and on one that has never joined a cluster. n.clusterAtStart tells them apart: it is set if the
+// node's identity file named a cluster when the node started.
+//
+// An embedded node may receive its state through the log of its host program. There are then two more
+// reasons for an incomplete state:
+//
+//   - The program has not attached its log to the node yet.
+//   - The program was restored from a backup, so its log has gone back in time. The node then refuses all
+//     changes until the operators have signed a plan that starts a new incarnation of the cluster.
 
 // NotCaughtUpError returns the most specific reason why the node has not caught up: a problem with
 // the host program's log, [ErrCatchingUp] if the node has a quorum, or else [ErrStateNotLoaded]. It
@@ -57,7 +63,7 @@ func (n *Node) IsHostBackupTooOld() bool {
 		return false
 	}
 	// After the restore, n.View may continue to return the earlier state, so that its keys remain usable.
-	// Only the underlying state machine shows what the backup contained.
+	// Only the underlying state machine shows what the backup contained, so look for the cluster there.
 	_, hasCluster := m.State.Machine.State().Cluster()
 	return !hasCluster
 }
@@ -74,13 +80,14 @@ func (n *Node) StateMayBeIncomplete() bool {
 // apply. A node that is behind because too few members are running to elect a leader is not
 // catching up.
 func (n *Node) IsCatchingUp() bool {
+	// SnapshotProgress takes the ID of the member to which a snapshot is being sent.
 	if _, receivingSnapshot := n.SnapshotProgress(n.ID()); receivingSnapshot {
 		return true
 	}
 	if !n.StateMayBeIncomplete() {
 		return false
 	}
-	openingLog := !n.IsMember() // the membership is set only once the log is open
+	openingLog := !n.IsMember() // the node belongs to a cluster, but n.membership is still nil
 	return openingLog || n.hasLeader()
 }
 
@@ -90,14 +97,14 @@ func (n *Node) IsCatchingUp() bool {
 func (n *Node) ExplainNoDKEK() error {
 	switch {
 	case n.membership.Load() == nil:
-		return n.NotJoinedError()
+		return n.NotJoinedError() // either "still starting" or "in no cluster"
 	case n.ConfirmedSinceStart():
 		for c := range n.View().OpenCeremonies() {
 			if c.Kind == fsm.CeremonyCreate {
 				return DKEKBeingCreatedError{c.ID}
 			}
 		}
-		return NoDKEKError(n.View())
+		return NoDKEKError(n.View()) // ErrNoDKEK, or a more specific error during a rebuild
 	}
 	return n.NotCaughtUpError()
 }

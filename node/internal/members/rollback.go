@@ -30,7 +30,7 @@ import (
 // Members that have not responded are therefore queried at three points:
 //
 //   - Before Raft starts, by [Manager.CheckRollback].
-//   - Before their first Raft request other than a heartbeat is accepted, by [Manager.CheckRollbackWith].
+//   - Before this node accepts such a member's first entries or vote request, by [Manager.CheckRollbackWith].
 //   - In the background, by [Manager.retryRollbackChecks].
 //
 // An embedded node that uses its host program's Raft log, instead of one of its own, runs only the
@@ -41,7 +41,7 @@ import (
 
 const (
 	// MethodPeerIndex is the RPC method of a rollback check. The request is a [PeerIndexRequest], and
-	// the response is a [peerIndexResponse].
+	// the response is a [peerIndexResponse]. "Mark" is an older word for the index.
 	MethodPeerIndex = "member.mark"
 
 	// rollbackCheckTimeout limits how long [Manager.CheckRollback] delays a start. It is scaled up for
@@ -120,8 +120,9 @@ func (m *Manager) HandlePeerIndex() error {
 			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
 		}
 		var response peerIndexResponse
-		// The state may be stale, so the lookup falls back to the member list that the other members
-		// have reported, and to the one from this node's previous run.
+		// The state may not list the caller yet, for example while this node replays its log. The lookup then
+		// tries two lists that can be ahead of the state: the members that the others have reported, and
+		// those that this node saved in its previous run.
 		if caller, ok := m.Directory.findInStateOrNewerLists(dkek.Fingerprint(from)); ok {
 			response.Index = m.PeerIndexes.Get(caller.Node)
 			addrs := m.Directory.AddressBook.CandidateAddrs(caller.Node, caller.Addr)
@@ -183,10 +184,12 @@ type rollbackPollResult struct {
 // must be called before Raft starts. lastIndex is the end of the node's log. If it is 0, as for a
 // new node, all checks are skipped.
 //
-// It returns an error if a member reports a rollback or a second process. It also returns an error if a
-// member reports that this node has been removed, unless the node is already fenced. The cluster may have
-// been recovered without this node. If the node started anyway, it could form a second cluster with other
-// removed members that come back.
+// It returns an error if a member reports a rollback or a second process.
+//
+// It also returns an error if a member reports that this node has been removed. A recovery removes the
+// members that it declares lost, and those can be a majority of the old cluster. If they came back and
+// started, they could elect a leader and form a second cluster. A fenced node may start nevertheless: it
+// refuses all work, and an operator may need to take a backup of its state.
 //
 // It returns nil once all other members have responded, or once more than half of them have and the
 // rest are not running. It also returns nil after [rollbackCheckTimeout] or when ctx is done, so that
@@ -208,8 +211,8 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 	responded := 0
 	notRunning := map[dkek.NodeID]bool{}
 	for responded < len(others) {
-		hasMajority := responded > len(others)/2
-		if hasMajority && responded+len(notRunning) >= len(others) {
+		mostResponded := responded > len(others)/2
+		if mostResponded && responded+len(notRunning) >= len(others) {
 			return nil
 		}
 		select {
@@ -247,8 +250,7 @@ func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, la
 			m.rollbackChecks.markResponded(member.Node)
 			result.startErr = response.checkRollbackAndDuplicate(lastIndex, member.Addr)
 		case errors.Is(err, transport.ErrRemoved) && m.node.FencedErr() == nil:
-			// A fenced node is exempt. It already knows that the cluster was recovered without it,
-			// and it must be able to start so that an operator can take a backup of its state.
+			// A removed node must not start, unless it is fenced (see CheckRollback).
 			result.startErr = fmt.Errorf(
 				"node: start refused: %w: %s says so. If this node has run since that one was recovered, "+
 					"wipe nothing, and see docs/repair/repair-quorum.md", replog.ErrRemoved, member.Addr)
@@ -307,7 +309,8 @@ func (m *Manager) startPeerIndexLoops(log replog.Log) {
 			}
 		}
 	})
-	m.node.StartChangeLoop(nil /* periodic only */, peerIndexFlushInterval,
+	// With no channel of changes to watch, StartChangeLoop calls the function once per interval.
+	m.node.StartChangeLoop(nil /* changed */, peerIndexFlushInterval,
 		func(context.Context) { m.pruneAndFlushPeerIndexes() })
 }
 
@@ -317,11 +320,13 @@ func (m *Manager) startPeerIndexLoops(log replog.Log) {
 //
 // Such a late check can miss a rollback, because a leader may already have resent the lost entries.
 func (m *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) bool {
-	// The state alone is not enough: without a snapshot, it is empty until a leader reaches this node.
+	// Normally, query the members from every source that this node has. Its state may list none: without a
+	// snapshot, the state is empty until a leader reaches this node.
 	members := m.Directory.knownMembers()
-	if _, isOwnGroup := log.(RaftGroup); !isOwnGroup {
-		// A host program may restart with an empty log and refill it, which would look like a rollback.
-		// Query only the members in the state, of which there are none while the log is empty.
+	if _, hasOwnLog := log.(RaftGroup); !hasOwnLog {
+		// The node uses its host program's log. The program may restart with an empty log and refill it, which
+		// would look like a rollback. So query only the members in the state: there are none while the log
+		// is empty.
 		members = MemberListOf(m.node.View()).Members
 	}
 

@@ -1,8 +1,8 @@
 // Package recovery brings a cluster back into service when Raft cannot do so by itself. It handles
 // three situations:
 //
-//   - A majority of the voters is permanently lost. A recovery continues from a survivor's log without
-//     them. See [StoppedNode.PlanRecovery].
+//   - A majority of the voters is permanently lost. A recovery continues with the surviving members,
+//     from the log of one of them. See [StoppedNode.PlanRecovery].
 //   - The members' logs are lost or unusable. A restore starts again from a backup. See
 //     [StoppedNode.PlanRestore].
 //   - Embedded nodes keep their state in their host program's Raft log, and that program was restored from
@@ -12,18 +12,24 @@
 // operators sign it offline, and the plan is carried out.
 //
 // Parts of the package work in the background of a running node. The [ChangeRecorder] and
-// [TrackRemovals] record changes that a future restore or resume must not undo, and the [Fencer] stops
-// members that were declared lost but are still running. [PlanLogKeyUse] reuses the plan format for a
-// host program that protects its log with one of the cluster's keys, and may no longer use that key.
+// [TrackRemovals] record changes that a future restore or resume must not undo, such as the removal of
+// an operator or a member. The [Fencer] stops members that were declared lost but are still running.
+//
+// One further kind of plan begins no incarnation. A host program can protect its Raft log with one of the
+// cluster's keys. If that key is disabled or comes to require approvals, the program cannot open its log,
+// and without the log nobody can enable the key or approve its use. [PlanLogKeyUse] makes a plan that,
+// once signed, allows the program to use the key anyway for a limited time.
 //
 // The package maintains these invariants:
 //
 //   - A node carries out a plan for a new incarnation only if it is signed by enough of the node's
-//     pinned operators. Later operators count too, if signed changes lead from the pinned ones to them.
+//     pinned operators. If the operators have changed since they were pinned, the new ones may sign,
+//     provided that the node can verify that each change was signed by the operators before it.
 //   - A recovery or restore completes its checks before it modifies the log, and preserves the old log
 //     next to the new one.
-//   - That new log begins at a higher index and term than the old log of every member that takes part,
-//     unless that old log is unreadable or forged.
+//   - The new log begins at a higher index and term than the old log of every member that carries out
+//     the plan, so that Raft prefers the new log. This does not extend to an old log that is unreadable,
+//     or to an index or term so high that only a malicious leader can have produced it.
 //   - A restore does not reinstate operators, a policy or a node key that the restoring node knows to
 //     have been replaced.
 //

@@ -71,8 +71,9 @@ func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []str
 
 // restartWaitsIfSupported is like [restartDeletionWaits], but for [PlanNewIncarnation]. That function's
 // statement is committed to the host program's Raft log, from which every member applies it. A build that
-// predates Wait would reject the statement, and its state would diverge from that of the others. If a member
-// may be running such a build, Wait is therefore left unset, and the note warns of the consequence.
+// predates Wait would reject the statement, and its state would diverge from that of the others. If another
+// member in this node's state may be running such a build, Wait is therefore left unset. A note then warns
+// of any versions that are pending deletion, but not of aborted key creations.
 func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	var outdated []string
 	for _, m := range local.SortedMembers(n.View()) { // normally the state from before the host was restored

@@ -147,7 +147,9 @@ func isAfterRekey(later, earlier *dkek.Plan) bool {
 func (s *sharingSelection) loadFormerSharing(
 	store *share.Store, atBackup *fsm.SharingRow, planned *plannedSharing,
 ) error {
-	ref := s.newer.Plan.Former // identifies the last sharing of the replaced DKEK
+	// ref identifies the last sharing of the DKEK that the latest rekey replaced. It is nil if there was no
+	// rekey, in which case the two KCVs below are equal.
+	ref := s.newer.Plan.Former
 	if s.newerKCV == atBackup.KCV || ref.Hash == atBackup.Hash {
 		return nil // the DKEK was not replaced, or the backup already has its last sharing
 	}

@@ -13,7 +13,8 @@ import (
 // A RouterBackend is the replicated log on whose behalf a [Router] works. It knows who the leader
 // is, and performs the operations that only the leader can perform.
 type RouterBackend interface {
-	// Leader returns the current leader, or false if this member knows of none.
+	// Leader returns the current leader. It returns false if this member knows of none, or if the leader
+	// of a host program's log is not a member of the cluster.
 	Leader() (Peer, bool)
 	// Err returns the reason why the log has stopped permanently, or nil if it is running.
 	Err() error

@@ -163,7 +163,8 @@ func (c *cachedLog) StoreLogs(entries []*raft.Log) error {
 }
 
 // openBoltStore validates and opens the bbolt file at path. Unless readOnly is set, it creates the
-// file if necessary. If it finds the file damaged, the error is a [DamagedLogError].
+// file if necessary. Damaged pages, invalid meta pages and panics in bbolt yield a [DamagedLogError].
+// A file that is truncated within its second page yields a plain error.
 func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err error) {
 	defer func() {
 		// For some kinds of damage, bbolt panics instead of returning an error.

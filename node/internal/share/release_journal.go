@@ -20,9 +20,9 @@ import (
 // node ID and the record's position in the file (8 bytes, big-endian, from 0), so a record that
 // was modified or moved does not decrypt.
 //
-// The format does not reveal records that are missing from the end of the file, and a modified last
-// record can pass for an interrupted append. [ReleaseJournal.MissingRecords] finds those releases, as
-// long as the replicated state still has them.
+// The format cannot reveal every loss. Records may be missing from the end of the file, and a modified
+// last record can pass for an interrupted append. [ReleaseJournal.MissingRecords] detects such losses by
+// comparing the journal with the releases that the replicated state still has.
 const (
 	journalFile        = "releases"
 	damagedJournalFile = "releases-damaged" // a copy of a damaged journal; empty if it was lost
@@ -37,7 +37,7 @@ const (
 // It is converted to the public type node.ReleaseNote, so the two must have the same fields.
 type Release struct {
 	Ceremony  fsm.CeremonyID     `cbor:"1,keyasint"`
-	Open      dkek.Hash          `cbor:"2,keyasint"` // the approved request's fsm.HashCeremonyRequest
+	Open      dkek.Hash          `cbor:"2,keyasint"` // hash of the approved ceremony request
 	Recipient dkek.Holder        `cbor:"3,keyasint"`
 	Purpose   fsm.ReleasePurpose `cbor:"4,keyasint"`
 	Key       dkek.Hash          `cbor:"5,keyasint"` // hash of the recipient's HPKE key; zero for export and escrow
@@ -45,9 +45,8 @@ type Release struct {
 	Attempt   uint64             `cbor:"7,keyasint"`
 	Index     uint64             `cbor:"8,keyasint"` // Raft log index of the fsm.Release command
 	Time      int64              `cbor:"9,keyasint"` // Unix milliseconds, by this node's clock
-	// Cites is normally zero. Operators can approve a provision and a subsequent reshare together. The
-	// reshare then has no approvals of its own, and "cites" the provision. In a release for such a
-	// reshare, Cites is the ID of that provision.
+	// Cites is the ID of the ceremony whose approvals this one inherited, or zero if it had its own. Only a
+	// reshare inherits approvals, from a provision that the operators approved together with it.
 	Cites fsm.CeremonyID `cbor:"10,keyasint"`
 }
 
@@ -95,11 +94,11 @@ func (j *ReleaseJournal) load() error {
 	if err != nil {
 		return fmt.Errorf("node: releases: %w", err)
 	}
-	records, validLen, undamaged := parseJournal(j.box, j.node.ID(), content)
+	records, validLen, atWorstTorn := parseJournal(j.box, j.node.ID(), content)
 	switch {
 	case validLen == len(content) && !j.needsReload:
 		// The file is intact.
-	case undamaged:
+	case atWorstTorn:
 		// An append was interrupted or has failed, so drop what it left. Rewrite the file even if every
 		// record is valid: after a failed sync, a later successful sync does not guarantee that the
 		// earlier data is on disk.
@@ -150,10 +149,10 @@ func (j *ReleaseJournal) recreateLostFile() error {
 // parseJournal decodes records up to the first invalid one, and returns them with the number of
 // bytes that they occupy.
 //
-// undamaged is true if no bytes remain, or if the remaining bytes could be a single interrupted append.
-// An interrupted append leaves either an incomplete length prefix, or a plausible prefix followed by an
-// invalid record that extends to the end of content.
-func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Release, validLen int, undamaged bool) {
+// atWorstTorn is true if no bytes remain, or if the remaining bytes could be a torn (interrupted) append.
+// A torn append leaves either an incomplete length prefix, or a plausible prefix followed by an invalid
+// record that extends to the end of content. Anything else is damage.
+func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Release, validLen int, atWorstTorn bool) {
 	for rest := content; len(rest) > 0; rest = content[validLen:] {
 		if len(rest) < 4 {
 			return records, validLen, true
@@ -163,10 +162,11 @@ func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Re
 			return records, validLen, false
 		}
 		end := 4 + int(size)
+		// The content may end before the record does. Decrypt what there is, and test for both faults below.
 		release, err := openRecord(box, id, len(records), rest[4:min(end, len(rest))])
 		if err != nil || len(rest) < end {
-			// The record is invalid, or shorter than its prefix states. That is damage if more data follows
-			// the record. It is also damage if the record is in fact complete, and only its prefix is wrong.
+			// This can be a torn append only if nothing follows the record. Even then, it is damage if a
+			// complete record is there after all, and only its length prefix is wrong.
 			isLast := len(rest) <= end
 			return records, validLen, isLast && !startsWithRecord(box, id, len(records), rest[4:])
 		}
@@ -268,7 +268,8 @@ func (j *ReleaseJournal) MissingRecords(view *fsm.View, maxIndex uint64) []error
 		recorded[release.Index] = true
 	}
 	var missing []error
-	for c := range view.CeremoniesExceptKeyUses() { // approvals of key operations release no shares
+	// Ceremonies that approve a single use of a key release no shares, so they need not be examined.
+	for c := range view.CeremoniesExceptKeyUses() {
 		for _, release := range c.Releases {
 			if release.Holder != j.node.ID() || release.Index > maxIndex || recorded[release.Index] {
 				continue
@@ -300,7 +301,8 @@ func ResealReleases(r *local.Resealer) error {
 	return r.ResealFile(journalFile, journalPurpose, func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
 		records, validLen, _ := parseJournal(oldBox, r.NodeID, content)
 		if len(records) == 0 {
-			return nil, nil // empty, already resealed or damaged: leave the file unchanged
+			// The file is empty, already resealed or damaged. A nil result tells ResealFile to leave it unchanged.
+			return nil, nil
 		}
 		var resealed []byte
 		for i, release := range records {
