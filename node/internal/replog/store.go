@@ -162,9 +162,12 @@ func (c *cachedLog) StoreLogs(entries []*raft.Log) error {
 	return err
 }
 
+// minBoltFileSize is the size of bbolt's two meta pages on a system with pages of 4 KiB.
+const minBoltFileSize = 2 * 4096
+
 // openBoltStore validates and opens the bbolt file at path. Unless readOnly is set, it creates the
-// file if necessary. Damaged pages, invalid meta pages and panics in bbolt yield a [DamagedLogError].
-// A file that is truncated within its second page yields a plain error.
+// file if necessary. Damaged pages, a file shorter than minBoltFileSize but not empty, and panics in
+// bbolt yield a [DamagedLogError].
 func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err error) {
 	defer func() {
 		// For some kinds of damage, bbolt panics instead of returning an error.
@@ -178,6 +181,9 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 
 	info, statErr := os.Stat(path)
 	if statErr == nil && info.Size() > 0 {
+		if info.Size() < minBoltFileSize { // bbolt's error for this has no type that could be tested
+			return nil, &DamagedLogError{Path: path, Cause: fmt.Errorf("it has only %d bytes", info.Size())}
+		}
 		// Look for damaged pages before bbolt relies on them.
 		if err := checkBoltPages(path); err != nil {
 			return nil, wrapBoltOpenError(path, err)

@@ -196,6 +196,9 @@ func TestALostPageOfTheLogIsNoPanic(t *testing.T) {
 		}
 		refused++
 	}
+	for _, length := range []int{1, 4096, 8191} { // too short for the two meta pages
+		try(content[:length])
+	}
 	for at := 2 * size; at < len(content); at += size {
 		lost := slices.Clone(content)
 		clear(lost[at : at+size])
