@@ -18,6 +18,9 @@ const (
 	// RoleApprover approves and denies requests for the keys whose approval rule ([KeyRule]) names
 	// it. The role requires command version 8.
 	RoleApprover Role = "approver"
+	// RoleFetcher may only fetch backups. Adding such a client or postponing its expiry requires a
+	// [Permit], even without dual control. The role requires command version 13.
+	RoleFetcher Role = "fetcher"
 )
 
 // Client is a program or person that may call the cluster's API. Operators manage clients with the
@@ -208,6 +211,8 @@ func (b *ClientAdd) validate(version uint64) *Error {
 	switch {
 	case len(b.Public) > 0: // only an approver has a public key
 		return b.validateApprover()
+	case b.Role == RoleFetcher && version >= FetchersSince: // below that, refuse it exactly as older builds do
+		return b.validateFetcher()
 	case b.Role == RoleAuditor && (len(b.Prefixes) > 0 || b.Verbs != 0):
 		return refuse(BadRequest, "an auditor has no prefixes and no verbs")
 	case b.Role == RoleUser && (len(b.Prefixes) == 0 || b.Verbs == 0):

@@ -119,6 +119,8 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 	switch {
 	case !ok:
 		return nil, nil, refuse(NotFound, "no such client")
+	case before.Role == RoleFetcher && !b.changesOnlyExpiry():
+		return nil, nil, refuse(BadRequest, "client %s is a fetcher: only its expiry can be changed", before.Name)
 	case before.Role != RoleUser && !b.changesOnlyExpiry():
 		return nil, nil, refuse(BadRequest, "client %s is an %s: only a user has prefixes and verbs",
 			before.Name, before.Role)

@@ -70,7 +70,7 @@ type Client struct {
 	Name string `json:"name"`
 	// Fingerprint of its key or token, or of the login that it was added with.
 	Fingerprint string `json:"fingerprint"`
-	// Role is "user", "auditor" or "approver".
+	// Role is "user", "auditor", "approver" or "fetcher".
 	Role Who `json:"role"`
 	// Public is the key of an approver: its DER SubjectPublicKeyInfo.
 	Public []byte `json:"public,omitempty"`
@@ -123,7 +123,7 @@ type ClientAddRequest struct {
 	Name string `json:"name"`
 	// Public is the key's DER SubjectPublicKeyInfo. It is empty for a token or a login.
 	Public []byte `json:"public"`
-	// Role is "user", "auditor" or "approver".
+	// Role is "user", "auditor", "approver" or "fetcher".
 	Role Who `json:"role"`
 	// Prefixes of the names of the keys that a user may use; "" is every key.
 	Prefixes []string `json:"prefixes,omitempty"`

@@ -11,6 +11,7 @@ const (
 	User     Who = "user"     // a client with prefixes and verbs
 	Auditor  Who = "auditor"  // a client that reads
 	Approver Who = "approver" // a client that approves for the keys whose rules name it
+	Fetcher  Who = "fetcher"  // a client that only fetches backups
 	Socket   Who = "socket"   // the node's own unix socket
 )
 

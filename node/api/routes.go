@@ -55,7 +55,7 @@ func healthRoutes() []Route {
 			Request: ProfileRequest{}, Response: Profile{},
 			Doing: "taking the profile",
 			Doc:   "Takes a CPU or goroutine profile of the node's process, also while the node is sealed."},
-		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(known(), Approver), Response: Identity{},
+		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(known(), Approver, Fetcher), Response: Identity{},
 			Doing: "asking who you are",
 			Doc:   "What the cluster knows about the caller."},
 	}

@@ -27,7 +27,7 @@ const (
 
 func clusterRoutes() []Route {
 	return []Route{
-		{Name: ClusterShow, Method: get, Path: "/v1/cluster", Who: append(known(), Approver), Response: Cluster{},
+		{Name: ClusterShow, Method: get, Path: "/v1/cluster", Who: append(known(), Approver, Fetcher), Response: Cluster{},
 			Doing: "asking for the members",
 			Doc:   "The cluster's identity and its members' addresses and fingerprints. Clients refresh their cluster file from it."},
 		{Name: ClusterSuccessions, Method: get, Path: "/v1/cluster/successions", Who: []Who{Anyone}, Response: Successions{},
@@ -49,10 +49,10 @@ func clusterRoutes() []Route {
 			Doing: "looking for members there",
 			Doc: "Tells this node the new addresses of other members, after members moved and do not find each other. Needs no quorum, and can be " +
 				"repeated."},
-		{Name: ClusterBackup, Method: get, Path: "/v1/cluster/backup", Who: []Who{Operator, Socket},
+		{Name: ClusterBackup, Method: get, Path: "/v1/cluster/backup", Who: []Who{Operator, Socket, Fetcher},
 			Doing: "fetching the backup",
 			Doc:   "A backup file of the newest state, signed by the node: docs/format.md says what is in it. Refused without a quorum."},
-		{Name: ClusterBackupConfirm, Method: post, Path: "/v1/cluster/backup/confirm", Who: []Who{Operator, Socket}, Request: BackupConfirmRequest{},
+		{Name: ClusterBackupConfirm, Method: post, Path: "/v1/cluster/backup/confirm", Who: []Who{Operator, Socket, Fetcher}, Request: BackupConfirmRequest{},
 			Response: Ack{}, Doing: "confirming the backup",
 			Doc: "Tells the node that sent a backup that the file is stored and verified. A backup that was fetched with the header " +
 				HeaderWillConfirm + " counts only from then on."},

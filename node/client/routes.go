@@ -41,7 +41,7 @@ func (c *Client) Metrics(ctx context.Context) ([]byte, error) {
 // not apply. If read fails, as when a node dies halfway, it is called again with the next node's backup. So it must
 // first discard what an earlier call has stored.
 //
-// Allowed for: operator, socket.
+// Allowed for: operator, socket, fetcher.
 func (c *Client) ClusterBackup(ctx context.Context, read func(io.Reader) error) error {
 	_, err := c.Do(ctx, api.ClusterBackup, nil, read)
 	return err

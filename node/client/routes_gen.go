@@ -39,7 +39,7 @@ func (c *Client) NodeProfile(ctx context.Context, request api.ProfileRequest) (a
 
 // WhoAmI calls GET /v1/whoami. What the cluster knows about the caller.
 //
-// Allowed for: operator, user, auditor, socket, approver.
+// Allowed for: operator, user, auditor, socket, approver, fetcher.
 func (c *Client) WhoAmI(ctx context.Context) (api.Identity, error) {
 	return do[api.Identity](ctx, c, api.WhoAmI, nil)
 }
@@ -47,7 +47,7 @@ func (c *Client) WhoAmI(ctx context.Context) (api.Identity, error) {
 // ClusterShow calls GET /v1/cluster. The cluster's identity and its members' addresses and fingerprints. Clients
 // refresh their cluster file from it.
 //
-// Allowed for: operator, user, auditor, socket, approver.
+// Allowed for: operator, user, auditor, socket, approver, fetcher.
 func (c *Client) ClusterShow(ctx context.Context) (api.Cluster, error) {
 	return do[api.Cluster](ctx, c, api.ClusterShow, nil)
 }
@@ -101,7 +101,7 @@ func (c *Client) ClusterReconnect(ctx context.Context, request api.ReconnectRequ
 // ClusterBackupConfirm calls POST /v1/cluster/backup/confirm. Tells the node that sent a backup that the file is stored
 // and verified. A backup that was fetched with the header X-Custodian-Will-Confirm counts only from then on.
 //
-// Allowed for: operator, socket.
+// Allowed for: operator, socket, fetcher.
 func (c *Client) ClusterBackupConfirm(ctx context.Context, request api.BackupConfirmRequest) (api.Ack, error) {
 	return do[api.Ack](ctx, c, api.ClusterBackupConfirm, request)
 }
@@ -245,7 +245,7 @@ func (c *Client) PolicyShow(ctx context.Context) (api.Policy, error) {
 	return do[api.Policy](ctx, c, api.PolicyShow, nil)
 }
 
-// ClientList calls GET /v1/clients. The users, auditors and approvers.
+// ClientList calls GET /v1/clients. The users, auditors, approvers and fetchers.
 //
 // Allowed for: operator, auditor, socket.
 func (c *Client) ClientList(ctx context.Context) (api.Clients, error) {
@@ -260,8 +260,8 @@ func (c *Client) ClientRemoved(ctx context.Context) (api.RemovedClients, error) 
 	return do[api.RemovedClients](ctx, c, api.ClientRemoved, nil)
 }
 
-// ClientAdd calls POST /v1/clients. Adds a user, an auditor or an approver. A user can have a token or a login in place
-// of a key.
+// ClientAdd calls POST /v1/clients. Adds a user, an auditor, an approver or a fetcher. A user can have a token or a
+// login in place of a key.
 //
 // Allowed for: operator.
 func (c *Client) ClientAdd(ctx context.Context, request api.ClientAddRequest) (api.Client, error) {

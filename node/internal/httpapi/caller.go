@@ -19,10 +19,10 @@ import (
 // Caller is who sent a request over HTTP, as the state knows it. It is looked up for every
 // request, so a removal takes effect at the next request.
 type Caller struct {
-	Role        api.Who          // Operator, User, Auditor, Approver, Socket; Anyone for all others
+	Role        api.Who          // Operator, User, Auditor, Approver, Fetcher, Socket; Anyone for all others
 	Fingerprint dkek.Fingerprint // zero on the socket and for callers without a key
 	Name        string
-	client      *fsm.Client  // of a user, auditor or approver
+	client      *fsm.Client  // of a user, auditor, approver or fetcher
 	workload    fsm.Workload // of a login's session
 }
 

@@ -150,6 +150,11 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 			return api.Client{}, err
 		}
 	}
+	if q.Role == api.Fetcher {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.FetchersSince, "the role fetcher"); err != nil {
+			return api.Client{}, err
+		}
+	}
 	if body.Auth == fsm.AuthToken && !q.Revive {
 		if err := r.checkTokenNotRemoved(ctx, body); err != nil {
 			return api.Client{}, err

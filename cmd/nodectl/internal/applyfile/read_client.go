@@ -13,6 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// builtInRoles are the names that a file cannot define under roles. [api.Fetcher] is not among them, because files
+// written for release 0.5.0 may define a role of that name. Such a definition takes precedence.
 var builtInRoles = []api.Who{api.User, api.Auditor, api.Approver}
 
 // rights returns the fields that a client and a role have in common.
@@ -62,12 +64,15 @@ func (r *reader) client(v value) Client {
 	if role, ok := r.roles[string(c.Role)]; ok {
 		c.inherit(role)
 	}
-	v.at("role").require(slices.Contains(builtInRoles, c.Role), "want user, auditor, approver or a name under roles")
+	v.at("role").require(slices.Contains(builtInRoles, c.Role) || c.Role == api.Fetcher,
+		"want user, auditor, approver, fetcher or a name under roles")
 	if c.Role == api.User {
 		v.require(c.Verbs != nil && c.Prefixes != nil, "a user needs verbs and prefixes")
 	} else {
 		v.at("role").require(c.Auth == api.AuthKey, "a %s is always a user", c.Auth)
-		v.require(len(c.Verbs)+len(c.Prefixes)+len(c.Limits) == 0, "an %s has no verbs, prefixes or limits", c.Role)
+		hasPermissions := len(c.Verbs)+len(c.Prefixes)+len(c.Limits) > 0
+		v.require(!hasPermissions || c.Role != api.Fetcher, "a fetcher has no verbs, prefixes or limits")
+		v.require(!hasPermissions, "an %s has no verbs, prefixes or limits", c.Role)
 	}
 	return c
 }

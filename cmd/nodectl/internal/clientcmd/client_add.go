@@ -35,7 +35,8 @@ func clientAdd(a *cli.App) *cobra.Command {
 		Long: `Registers a client's public key, which nodectl client new makes, with its permissions.
 A user may use its permissions (--verbs) on the keys under its prefixes. An auditor
 may only read. An approver may only approve and deny for the keys whose approval
-rules name it. An operator may also do what a user may.
+rules name it. A fetcher may only fetch backups, and the operators must approve it
+even without dual control. An operator may also do what a user may.
 
 A user of the nodes' Transit port has a token or a login instead of a key.
 --token makes a token, and prints it once or writes it to --out. With --out you
@@ -65,7 +66,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 	f := c.Flags()
 	f.StringVar(&x.request.Name, "name", "", "`NAME` of the client")
 	f.StringVar(&x.keyPath, "public", "", "`FILE` with the client's public key")
-	f.StringVar((*string)(&x.request.Role), "role", "user", "`ROLE`: user, auditor or approver")
+	f.StringVar((*string)(&x.request.Role), "role", "user", "`ROLE`: user, auditor, approver or fetcher")
 	f.StringArrayVar(&x.request.Prefixes, "prefix", nil, "`PREFIX` of key names; repeatable")
 	f.StringSliceVar(&x.verbs, "verbs", nil, "permissions (`VERBS`), comma separated, or all")
 	validForFlag(c, &x.request.ValidForSeconds)
@@ -123,8 +124,10 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 		return cli.Usage("a client has only one of a key, a token and a login; --token takes no value")
 	case given("out") && (!x.token || x.out == ""):
 		return cli.Usage("--out names the file for --token")
-	case q.Role != api.User && q.Role != api.Auditor && q.Role != api.Approver:
-		return cli.Usage("role %.40q is not user, auditor or approver", q.Role)
+	case !slices.Contains([]api.Who{api.User, api.Auditor, api.Approver, api.Fetcher}, q.Role):
+		return cli.Usage("role %.40q is not user, auditor or approver, nor fetcher", q.Role)
+	case q.Role == api.Fetcher && (hasRights || q.Auth != api.AuthKey):
+		return cli.Usage("a fetcher requires --public, and cannot have a token, a login, verbs or prefixes")
 	case q.Role != api.User && q.Auth != api.AuthKey:
 		return cli.Usage("a %s is always a user: an %s needs a key", q.Auth, q.Role)
 	case x.token && !given("valid-for"):
@@ -210,6 +213,10 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 
 func add(ctx context.Context, s *cli.Session, request api.ClientAddRequest) (added api.Client, _ error) {
 	if err := s.Call(ctx, api.ClientAdd, request, &added); err != nil {
+		if request.Role == api.Fetcher { // nodes up to release 0.5.0 only report an unknown role
+			err = hints.ForCode(api.CodeBadRequest,
+				"if the role is unknown, upgrade all nodes and run nodectl cluster upgrade", err)
+		}
 		return added, hints.ForCode(api.CodeExists,
 			"nodectl client set changes the rights of a client; for a new one choose another name and key, "+
 				"or free them with nodectl client remove", err)

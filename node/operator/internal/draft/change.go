@@ -47,6 +47,9 @@ func (dr *Drafter) PlanChanges(
 			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the change of keys, discovery address, session length or claim pattern of %s "+
 					"needs command version %d", c.Name, fsm.LoginOptionsSince))
+		} else if ok && status.CommandVersion < fsm.FetchersSince && c.Role == api.Fetcher {
+			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+				fmt.Errorf("the role fetcher of client %s needs command version %d", c.Name, fsm.FetchersSince))
 		}
 	}
 	if err := checkNames(status.CommandVersion, steps); err != nil {

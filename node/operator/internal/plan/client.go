@@ -47,6 +47,9 @@ func (c *ClientChange) Explain() review.Step {
 	prefix := func(text string) string { return cmp.Or(text, "EVERY KEY") }
 	s.Field(string(c.Role), c.Fingerprint, c.Fingerprint)
 	s.Field("auth", string(c.Auth), string(c.Auth))
+	if c.Role == api.Fetcher {
+		s.Field("can read", review.FetcherAccess, review.FetcherAccess)
+	}
 	login := cmp.Or(next.Login, c.Login)
 	for _, row := range append(describe.Login(login), describe.LoginChange(c.Login, login)...) {
 		s.Field(row[0], row[1], row[1])

@@ -27,6 +27,10 @@ const (
 		"nobody has compared them with the backup: one may be missing, or have another name and no rule"
 )
 
+// FetcherAccess tells approvers what a client with [fsm.RoleFetcher] can read.
+const FetcherAccess = "every backup: all wrapped keys with their names, and the clients, rules, members and " +
+	"audit records. Anyone who also has the DKEK can unwrap those keys"
+
 // explainProposal shows how the operators and the policy would change.
 func (x *explainer) explainProposal(ctx context.Context) {
 	set, p := x.set, x.open.Proposal
@@ -146,6 +150,9 @@ func (x *explainer) explainRights(after, before *fsm.ClientPermissions) {
 		if before != nil && row.text(before) != row.text(after) {
 			x.detail("until now", cmp.Or(row.text(before), "none"))
 		}
+	}
+	if after.Role == fsm.RoleFetcher {
+		x.row("can read", FetcherAccess)
 	}
 	endChanges := (before != nil && before.Ends != after.Ends) || after.ValidFor != 0
 	if endChanges || after.Ends != 0 || after.Auth != fsm.AuthKey {

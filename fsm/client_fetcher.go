@@ -1,0 +1,30 @@
+package fsm
+
+// FetchersSince is the command version that introduced clients with the role [RoleFetcher].
+const FetchersSince = 13
+
+// validateFetcher checks that a new fetcher has no other permissions. Like every client that is not a
+// user, it must also have a key, which [validateClientAuth] checks.
+func (b *ClientAdd) validateFetcher() *Error {
+	if len(b.Prefixes) > 0 || b.Verbs != 0 || len(b.Limits) > 0 {
+		return refuse(BadRequest, "a fetcher can only fetch backups: it cannot have prefixes, verbs or limits")
+	}
+	return nil
+}
+
+// checksPermits reports whether a command can need a [Permit]. Under dual control, any command can.
+// Otherwise only a command that adds or changes a fetcher can: a fetcher receives every wrapped key,
+// unattended and for as long as it exists, so no single operator may grant that access.
+func (v *View) checksPermits(body Body) bool {
+	if v.DualControl() {
+		return true
+	}
+	switch b := body.(type) {
+	case *ClientAdd:
+		return b.Role == RoleFetcher
+	case *ClientSet:
+		client, ok := v.Client(b.Fingerprint)
+		return ok && client.Role == RoleFetcher
+	}
+	return false
+}
