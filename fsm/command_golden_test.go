@@ -51,7 +51,7 @@ var laterFields = []string{
 	"RequireAudit", "EndsRequireAudit",
 	"Rebuilding", "EndsRebuild", "RebuiltFrom",
 	"DualControl", "EndsDualControl", "Permit", "RotateEvery", "Wrapped", "Former", "Retire", "Rewrap", "CeremonyRequest.Import", "RestoreTerms.KCV",
-	"Device.OnlyCopies",
+	"Device.OnlyCopies", "MemberReport.Settings",
 	"KeyImport.Older", "KeyImport.Weak", "CeremonyRequest.KeyPolicy", "MemberRemove.AcceptLoss", "Ranges",
 	"ClientAdd.Limits", "ClientSet.Limits", "Auth", "Login", "Workload", "ClientAdd.Ends", "ClientSet.Ends", "ValidFor", "Forever",
 	"AcceptOutage", "AllowCollection",

@@ -43,6 +43,10 @@ type Member struct {
 	// rotated. Commands that the member proposed under that key may still be in flight, and are
 	// accepted as its own.
 	Former dkek.Fingerprint `cbor:"13,keyasint,omitzero"`
+
+	// Settings is the member's latest report about its configuration. It is nil until the first such
+	// report, which requires command version 13.
+	Settings *MemberSettings `cbor:"14,keyasint,omitempty"`
 }
 
 func (*Member) table() Table         { return TableMembers }

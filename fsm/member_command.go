@@ -293,6 +293,8 @@ type MemberReport struct {
 	Device   *Device      `cbor:"3,keyasint,omitempty"`
 	Share    *ShareHealth `cbor:"4,keyasint,omitempty"`
 	SealKept *string      `cbor:"5,keyasint,omitempty"` // weaknesses in how its seal secret is stored
+
+	Settings *MemberSettings `cbor:"6,keyasint,omitempty"` // requires command version 13
 }
 
 // Kind implements [Body].
@@ -300,6 +302,9 @@ func (*MemberReport) Kind() Kind { return KindMemberReport }
 
 // minVersion returns the lowest command version that supports the fields that are set in b.
 func (b *MemberReport) minVersion() uint64 {
+	if b.Settings != nil {
+		return MemberSettingsSince
+	}
 	if b.Device != nil && b.Device.OnlyCopies != "" {
 		return onlyCopiesSince
 	}
@@ -329,6 +334,9 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 	if b.Device != nil {
 		updated.Device = b.Device
 	}
+	if b.Settings != nil {
+		updated.Settings = b.Settings
+	}
 	deviceReplaced := b.Device != nil && old.Device != nil && old.Device.Serial != b.Device.Serial
 	if deviceReplaced {
 		updated.Emptied = t.logIndex // invalidates the earlier records of which keys the device holds
@@ -356,6 +364,11 @@ func (b *MemberReport) validate(v *View) *Error {
 	}
 	if b.Share != nil {
 		if err := validateText("share health", b.Share.Text, MaxShortTextLen); err != nil {
+			return err
+		}
+	}
+	if b.Settings != nil {
+		if err := b.Settings.validate(); err != nil {
 			return err
 		}
 	}

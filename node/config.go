@@ -58,6 +58,9 @@ type Config struct {
 	TransitListen string
 	// JWKS allows logins at that port whose issuer's keys are not pinned.
 	JWKS JWKS
+	// HealthListen is the address at which the program serves health probes, if any. The node does not listen there.
+	// It only records the port in the cluster's backups, as it does for its own ports.
+	HealthListen string
 	// Socket is the path of the unix socket for local administration. Its folder is Dir, or
 	// one that exists. If it is empty, there is none.
 	Socket string

@@ -38,6 +38,8 @@ type Sink struct {
 	Destination
 	// Name is for people and for metrics.
 	Name string
+	// Kind is the scheme of the URL. Nodes report it, so fsm.MemberSettings must accept every kind.
+	Kind string
 	// ID is the same as long as the address is, whatever the options are.
 	ID       string
 	Required bool
@@ -76,7 +78,7 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Sink{Required: required, Name: u.Scheme + "://" + u.Host}
+	s := &Sink{Required: required, Kind: u.Scheme, Name: u.Scheme + "://" + u.Host}
 	switch u.Scheme {
 	case "file":
 		s.Name, s.Folder = "file:"+filepath.Clean(u.Path), filepath.Dir(u.Path)

@@ -33,6 +33,8 @@ type SetupState struct {
 	Problems []string `json:"problems,omitempty"`
 	// Settings are those on which the cluster relies; null from nodes before release 0.5.0.
 	Settings *NodeSettings `json:"settings,omitempty"`
+	// MemberSettings are the settings that backups will record. Release 0.5.0 and older ones omit them.
+	MemberSettings *MemberSettings `json:"member_settings,omitempty"`
 	// ReadsTo is the highest command version that the node supports. Release 0.5.0 and older ones omit it.
 	ReadsTo uint64 `json:"reads_to,omitempty"`
 	// Types are the types of key that its device can hold.
@@ -47,6 +49,32 @@ type SetupState struct {
 	HostLog *HostLog `json:"host_log,omitempty"`
 	// Card is what its card held when it was prepared with Adopt. A member still names that.
 	Card *CardInventory `json:"card,omitempty"`
+}
+
+// MemberSettings is the part of a node's configuration that a backup records. An absent setting is omitted.
+type MemberSettings struct {
+	// BackupEverySeconds is the interval of scheduled backups.
+	BackupEverySeconds int64 `json:"backup_every_seconds,omitempty"`
+	// BackupKeep is the number of scheduled backups that the node retains.
+	BackupKeep int64 `json:"backup_keep,omitempty"`
+	// DrillEverySeconds is the interval of scheduled drills.
+	DrillEverySeconds int64 `json:"drill_every_seconds,omitempty"`
+	// AuditKeepSeconds limits how long the node retains audit records.
+	AuditKeepSeconds int64 `json:"audit_keep_seconds,omitempty"`
+	// APIPort is the port of a separate listener for the API.
+	APIPort uint16 `json:"api_port,omitempty"`
+	// TransitPort is the port of Vault's Transit API.
+	TransitPort uint16 `json:"transit_port,omitempty"`
+	// HealthPort is the port for health probes.
+	HealthPort uint16 `json:"health_port,omitempty"`
+	// RequiredSinks are the URL schemes of the required audit sinks.
+	RequiredSinks []string `json:"required_sinks,omitempty"`
+	// BestEffortSinks are the URL schemes of the other audit sinks.
+	BestEffortSinks []string `json:"best_effort_sinks,omitempty"`
+	// Scratch is true if a scratch device is configured.
+	Scratch bool `json:"scratch,omitempty"`
+	// JWKS is true if the node may fetch the keys of JWT issuers.
+	JWKS bool `json:"jwks,omitempty"`
 }
 
 // CardInventory is the content of a card that another program has set up.

@@ -156,7 +156,7 @@ func (d *Device) ReportIfChanged(ctx context.Context) error {
 
 // pendingReport returns the command that brings the node's row in view up to date, or nil if the row
 // is up to date or does not exist. Besides the device, the report covers the highest command version
-// that the node supports (ReadsTo) and any weakness in the storage of its seal secret (SealKept).
+// that the node supports (ReadsTo), its settings, and any weakness in the storage of its seal secret (SealKept).
 func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
 	self, ok := view.Member(d.node.ID())
 	if !ok {
@@ -164,9 +164,15 @@ func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
 	}
 	row := h.deviceRow(d, view, self.Device)
 	sealWeakness := d.sealWeakness()
-	if deviceRowsEqual(row, self.Device) &&
+	var changedSettings *fsm.MemberSettings
+	if own := d.node.Settings(); view.CommandVersion() >= fsm.MemberSettingsSince && !own.Equal(self.Settings) {
+		changedSettings = &own
+	}
+	upToDate := deviceRowsEqual(row, self.Device) &&
 		self.ReadsTo == d.node.MaxCommandVersion() &&
-		self.SealKept == sealWeakness {
+		self.SealKept == sealWeakness &&
+		changedSettings == nil
+	if upToDate {
 		return nil
 	}
 	return &fsm.MemberReport{
@@ -174,6 +180,7 @@ func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
 		ReadsTo:  d.node.MaxCommandVersion(),
 		Device:   row,
 		SealKept: &sealWeakness,
+		Settings: changedSettings,
 	}
 }
 

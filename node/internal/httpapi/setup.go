@@ -148,6 +148,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 func (s *Server) describeEquipment(state *api.SetupState) {
 	capabilities := s.device.Capabilities()
 	state.ReadsTo = s.node.MaxCommandVersion()
+	state.MemberSettings = new(api.MemberSettings(s.node.Settings()))
 	state.Settings, state.BlobKinds = s.parts.Peers.Settings(s.node.ID()), capabilities.BlobKinds
 	for _, keyType := range capabilities.Types {
 		state.Types = append(state.Types, string(keyType))

@@ -62,6 +62,8 @@ type Config struct {
 	// HasRequiredSink reports whether the sinks passed to [Node.SetAuditSinks] include a required one,
 	// that is, a sink that must accept an operation's audit record for the operation to succeed.
 	HasRequiredSink bool
+
+	Settings fsm.MemberSettings // see [Node.Settings]
 }
 
 // Node holds the state that is shared by all components of a running node.
@@ -134,6 +136,9 @@ func (n *Node) AdvertiseAddress() string { return n.config.AdvertiseAddress }
 
 // APIAddress returns the address at which the node serves its API.
 func (n *Node) APIAddress() string { return n.config.APIAddress }
+
+// Settings returns the part of the node's configuration that the replicated state records.
+func (n *Node) Settings() fsm.MemberSettings { return n.config.Settings }
 
 // Logger returns the node's logger.
 func (n *Node) Logger() *slog.Logger { return n.config.Logger }

@@ -50,7 +50,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 		Dir: cfg.Dir, Name: cfg.Name, Listen: cfg.Listen, Advertise: cfg.Advertise, Peers: cfg.PeerList(), APIListen: cfg.APIListen, Socket: cfg.Socket,
 		APICertificateFile: cfg.APICert, APICertificateKeyFile: cfg.APICertKey, TransitListen: cfg.TransitListen,
 		Logger: logger, SealWeakness: weakness, SealCopyWanted: wantsCopy(cfg, weakness),
-		SettingDigests: cfg.Digests(),
+		SettingDigests: cfg.Digests(), HealthListen: cfg.HealthListen,
 	}
 	var err error
 	if c.Advertise, err = advertised(cfg); err != nil {

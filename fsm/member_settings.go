@@ -1,0 +1,66 @@
+package fsm
+
+import (
+	"math"
+	"reflect"
+	"slices"
+	"time"
+)
+
+// MemberSettingsSince is the first command version that has [Member.Settings].
+const MemberSettingsSince = 13
+
+// MemberSettings is the part of a node's configuration that a backup records, so that the nodes of a rebuild can be
+// set up like the lost ones and compared with them. No node ever applies these values. A zero field means that the
+// setting is absent.
+//
+// The type has no free text, so it cannot contain a secret, a path or the address of a webhook.
+type MemberSettings struct {
+	BackupEverySeconds int64 `cbor:"1,keyasint,omitempty"`
+	BackupKeep         int64 `cbor:"2,keyasint,omitempty"`
+	DrillEverySeconds  int64 `cbor:"3,keyasint,omitempty"`
+	AuditKeepSeconds   int64 `cbor:"4,keyasint,omitempty"`
+
+	// These are the ports that the node listens on in addition to that of [Member.Addr].
+	APIPort     uint16 `cbor:"5,keyasint,omitempty"`
+	TransitPort uint16 `cbor:"6,keyasint,omitempty"`
+	HealthPort  uint16 `cbor:"7,keyasint,omitempty"`
+
+	// These are the URL schemes of the node's audit sinks, sorted and without duplicates.
+	RequiredSinks   []string `cbor:"8,keyasint,omitempty"`
+	BestEffortSinks []string `cbor:"9,keyasint,omitempty"`
+
+	Scratch bool `cbor:"10,keyasint,omitempty"` // whether a scratch device is configured
+	JWKS    bool `cbor:"11,keyasint,omitempty"` // whether the node may fetch the keys of JWT issuers
+}
+
+// sinkKinds lists the URL schemes that [MemberSettings] can record. Adding one requires a new command version.
+var sinkKinds = []string{"file", "http", "https", "syslog", "syslog+tcp", "syslog+tls", "syslog+udp"}
+
+// Equal reports whether s and other are the same settings. Either may be nil.
+func (s *MemberSettings) Equal(other *MemberSettings) bool { return reflect.DeepEqual(s, other) }
+
+// ValidSettings returns the member's settings, or nil if they are unknown or malformed. Use it for a state that was
+// read from a backup, whose signer could have written any value.
+func (m *Member) ValidSettings() *MemberSettings {
+	if m.Settings == nil || m.Settings.validate() != nil {
+		return nil
+	}
+	return m.Settings
+}
+
+func (s *MemberSettings) validate() *Error {
+	const maxSeconds = int64(math.MaxInt64 / time.Second) // the longest time.Duration
+	intervals := []int64{s.BackupEverySeconds, s.DrillEverySeconds, s.AuditKeepSeconds}
+	if s.BackupKeep < 0 || slices.Min(intervals) < 0 || slices.Max(intervals) > maxSeconds {
+		return refuse(BadRequest, "a number in the member's settings is out of range")
+	}
+	for _, kinds := range [][]string{s.RequiredSinks, s.BestEffortSinks} {
+		for i, kind := range kinds {
+			if !slices.Contains(sinkKinds, kind) || (i > 0 && kind <= kinds[i-1]) {
+				return refuse(BadRequest, "the kinds of audit sinks must be known, sorted and distinct")
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,45 @@
+package node
+
+import (
+	"net"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// memberSettings returns the part of a validated configuration that the cluster's backups record.
+func (c *Config) memberSettings() fsm.MemberSettings {
+	return fsm.MemberSettings{
+		BackupEverySeconds: int64(c.Backups.Every / time.Second),
+		BackupKeep:         int64(c.Backups.Keep),
+		DrillEverySeconds:  int64(c.DrillEvery / time.Second),
+		AuditKeepSeconds:   int64(c.AuditKeep / time.Second),
+		APIPort:            portOf(c.APIListen),
+		TransitPort:        portOf(c.TransitListen),
+		HealthPort:         portOf(c.HealthListen),
+		RequiredSinks:      c.sinkKinds(true),
+		BestEffortSinks:    c.sinkKinds(false),
+		Scratch:            c.OpenScratch != nil,
+		JWKS:               len(c.JWKS.Hosts) > 0,
+	}
+}
+
+// sinkKinds returns the sorted, distinct URL schemes of the required audit sinks, or of the others.
+func (c *Config) sinkKinds(required bool) (kinds []string) {
+	sinks, _ := c.sinks() // validate has parsed them
+	for _, sink := range sinks {
+		if sink.Required == required {
+			kinds = append(kinds, sink.Kind)
+		}
+	}
+	slices.Sort(kinds)
+	return slices.Compact(kinds)
+}
+
+// portOf returns the port of a listen address, or 0 if the address has no fixed port.
+func portOf(address string) uint16 {
+	_, service, _ := net.SplitHostPort(address)
+	port, _ := net.LookupPort("tcp", service)
+	return uint16(port)
+}
