@@ -11,6 +11,7 @@ const (
 	ClusterReconnect     = "cluster.reconnect"
 	ClusterBackup        = "cluster.backup"
 	ClusterBackupConfirm = "cluster.backup-confirm"
+	ClusterBackupCheck   = "cluster.backup-check"
 	ClusterPlan          = "cluster.plan"
 	ClusterGoOn          = "cluster.go-on"
 	ClusterUpgrade       = "cluster.upgrade"
@@ -56,6 +57,10 @@ func clusterRoutes() []Route {
 			Response: Ack{}, Doing: "confirming the backup",
 			Doc: "Tells the node that sent a backup that the file is stored and verified. A backup that was fetched with the header " +
 				HeaderWillConfirm + " counts only from then on."},
+		{Name: ClusterBackupCheck, Method: post, Path: "/v1/cluster/backup/check", Who: []Who{Operator, Socket, Fetcher},
+			Request: BackupCheckRequest{}, Response: BackupCheck{}, Doing: "comparing the backup with the cluster",
+			Doc: "Reports whether a backup is behind the newest state, so that the caller should fetch another one. " +
+				"Refused without a quorum."},
 		{Name: ClusterPlan, Method: post, Path: "/v1/cluster/plan", Who: []Who{Operator, Socket}, Request: IncarnationPlanRequest{},
 			Response: IncarnationPlan{}, Doing: "asking for a plan",
 			Doc: "Makes the plan for going on after a program that embeds the node has put its log back to an earlier state. Changes nothing."},

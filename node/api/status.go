@@ -69,6 +69,8 @@ type Status struct {
 	Quarantine []QuarantinedKeys `json:"quarantine,omitempty"`
 	// BackupGap describes the key versions that are in no backup; null if there are none.
 	BackupGap *BackupGap `json:"backup_gap,omitempty"`
+	// Offsite describes what a loss of all nodes would lose. Releases up to 0.5.0 omit it.
+	Offsite *Offsite `json:"offsite,omitempty"`
 	// StoppedPlans are the plans that stopped half way.
 	StoppedPlans []StoppedPlan `json:"stopped_plans,omitempty"`
 	// RebuiltFrom are the IDs of the clusters that this one replaces, newest first. Their clients' tokens can work here.

@@ -106,6 +106,14 @@ func (c *Client) ClusterBackupConfirm(ctx context.Context, request api.BackupCon
 	return do[api.Ack](ctx, c, api.ClusterBackupConfirm, request)
 }
 
+// ClusterBackupCheck calls POST /v1/cluster/backup/check. Reports whether a backup is behind the newest state, so that
+// the caller should fetch another one. Refused without a quorum.
+//
+// Allowed for: operator, socket, fetcher.
+func (c *Client) ClusterBackupCheck(ctx context.Context, request api.BackupCheckRequest) (api.BackupCheck, error) {
+	return do[api.BackupCheck](ctx, c, api.ClusterBackupCheck, request)
+}
+
 // ClusterPlan calls POST /v1/cluster/plan. Makes the plan for going on after a program that embeds the node has put its
 // log back to an earlier state. Changes nothing.
 //

@@ -249,6 +249,10 @@ func backups(st *api.Status) finding {
 		f.text += ", and a backup is overdue"
 		f.remedy = "run nodectl cluster backup, and set backup-dir for scheduled backups"
 	}
+	if st.Offsite != nil && st.Offsite.Overdue {
+		f.text += "; " + DescribeLoss(st.Offsite)
+		f.remedy = OffsiteRemedy
+	}
 	return f
 }
 

@@ -1,5 +1,6 @@
-// Package backup writes backups of the replicated state, on request and on a schedule. It knows
-// which backup of the cluster is the newest one, whichever member made it.
+// Package backup writes backups of the replicated state, on request, on a schedule and after changes.
+// It tracks the newest backup of the cluster, whichever member made it, and the newest one that has
+// left the nodes' machines.
 package backup
 
 import (
@@ -9,6 +10,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -44,23 +46,31 @@ type Backups struct {
 
 	newest *exchange.Record[*Record, Report] // nil in it: none is known
 
+	offsite *exchange.Record[sentRecord, sentRecord] // the zero value means that none is known
+	// offsiteCurrentAt is when this node last saw that the off-site backup had every change, in Unix milliseconds.
+	offsiteCurrentAt atomic.Int64
+
 	mu        sync.Mutex
 	lastError map[dkek.NodeID]string
-	awaited   []*Record // sent to callers that will confirm them, oldest first
+	awaited   []sentRecord // sent to callers that will confirm them, oldest first
 }
 
 // New returns the backups of a node. It reads no file and starts nothing.
 func New(n *local.Node, schedule Schedule) *Backups {
 	names := exchange.Names{File: recordFile, Method: Method, Subject: "backup: the record of the newest backup"}
-	return &Backups{node: n, schedule: schedule, newest: exchange.New[*Record, Report](n, names), lastError: map[dkek.NodeID]string{}}
+	offsite := exchange.Names{File: "backup-offsite", Method: "backup.offsite", Subject: "backup: the off-site record"}
+	return &Backups{node: n, schedule: schedule, lastError: map[dkek.NodeID]string{},
+		newest: exchange.New[*Record, Report](n, names), offsite: exchange.New[sentRecord, sentRecord](n, offsite)}
 }
 
 // Start answers the members, asks them, and follows the schedule, until the node ends.
 func (b *Backups) Start(m *local.Membership) {
 	n := b.node
 	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
+	b.offsite.Start(func(r sentRecord) sentRecord { return r })
 	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
+		// The timer finds every change. The watched tables only speed up those of which the status warns.
 		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules), min(exchange.Interval, b.schedule.Every), b.follow)
 	}
 }
@@ -80,24 +90,33 @@ func (b *Backups) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 		b.note(made)
 		return nil
 	}
+	sent := sentRecord{Record: *made, Digest: view.BackupDigest(), Versions: view.Count(fsm.TableVersions)}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.awaited = append(b.awaited, made); len(b.awaited) > maxAwaited {
+	if b.awaited = append(b.awaited, sent); len(b.awaited) > maxAwaited {
 		b.awaited = b.awaited[1:]
 	}
 	return nil
 }
 
 // Confirm counts a backup that its caller has stored. It reports whether this node remembers that it sent it.
-func (b *Backups) Confirm(index uint64, at time.Time) bool {
+// remoteCaller is the name of the caller, or empty if that uses the node's socket.
+func (b *Backups) Confirm(index uint64, at time.Time, remoteCaller string) bool {
 	b.mu.Lock()
 	awaited := slices.Clone(b.awaited)
 	b.mu.Unlock()
-	i := slices.IndexFunc(awaited, func(r *Record) bool { return r.Index == index && r.Time == at.UnixMilli() })
-	if i >= 0 {
-		b.note(awaited[i])
+	for _, sent := range awaited {
+		if sent.Record.Index != index || sent.Record.Time != at.UnixMilli() {
+			continue
+		}
+		b.note(&sent.Record)
+		if remoteCaller != "" {
+			sent.StoredBy = remoteCaller
+			b.recordOffsite(sent)
+		}
+		return true
 	}
-	return i >= 0
+	return false
 }
 
 func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
@@ -127,6 +146,9 @@ func (b *Backups) note(r *Record) {
 // Refresh asks the other members for their reports. A member that gives none has no trouble to show:
 // status says that it does not answer, and an older one has no schedule.
 func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
+	var queries sync.WaitGroup
+	defer queries.Wait()
+	queries.Go(func() { b.refreshOffsite(ctx, view) })
 	b.newest.Ask(ctx, view, func(from dkek.NodeID, said Report, _ error) {
 		b.setLastError(from, said.LastError)
 		if said.Newest != nil && b.possible(said.Newest) {

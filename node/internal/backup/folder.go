@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 )
 
 // A scheduled backup is named MEMBER-CLUSTER-TIME.backup. So nodes and clusters can share a folder.
@@ -21,11 +22,8 @@ var fileName = regexp.MustCompile(`^([a-z0-9][a-z0-9-]*)-[0-9a-f]{8}-([0-9]{8}T[
 
 // file is a backup that this node made, under a name like those of scheduled backups.
 type file struct {
-	name string
+	backuppolicy.File
 	node string // the first part of the name
-	made time.Time
-	// incarnation is that of its state.
-	incarnation uint64
 }
 
 func (b *Backups) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
@@ -54,7 +52,7 @@ func (b *Backups) ownFiles() (files []file, err error) {
 			continue
 		}
 		if incarnation, own := b.isOwn(entry.Name()); own {
-			files = append(files, file{entry.Name(), parts[1], made, incarnation})
+			files = append(files, file{backuppolicy.File{Name: entry.Name(), Time: made, Incarnation: incarnation}, parts[1]})
 		}
 	}
 	return files, nil
@@ -74,10 +72,14 @@ func (b *Backups) isOwn(name string) (incarnation uint64, own bool) {
 
 // list returns this node's scheduled backups, the oldest first. Those with a time after now were
 // made before the clock was put back, and so are older than the others.
-func (b *Backups) list(member string, now time.Time) ([]file, error) {
-	files, err := b.ownFiles() // sorted by name, and so by time
-	files = slices.DeleteFunc(files, func(f file) bool { return f.node != member })
-	if ahead := slices.IndexFunc(files, func(f file) bool { return f.made.After(now) }); ahead >= 0 {
+func (b *Backups) list(member string, now time.Time) (files []backuppolicy.File, err error) {
+	own, err := b.ownFiles() // sorted by name, and so by time
+	for _, f := range own {
+		if f.node == member {
+			files = append(files, f.File)
+		}
+	}
+	if ahead := slices.IndexFunc(files, func(f backuppolicy.File) bool { return f.Time.After(now) }); ahead >= 0 {
 		files = slices.Concat(files[ahead:], files[:ahead])
 	}
 	return files, err
@@ -94,48 +96,36 @@ func (b *Backups) takeOver(member string) error {
 	if err != nil {
 		return err
 	}
-	slices.SortFunc(files, func(x, y file) int { return x.made.Compare(y.made) }) // so that a later call can go on
+	slices.SortFunc(files, func(x, y file) int { return x.Time.Compare(y.Time) }) // so that a later call can go on
 	for _, f := range files {
 		extends := func(node string) bool {
 			return strings.HasSuffix(f.node, "-"+node) || strings.HasPrefix(f.node, node+"-")
 		}
 		if extends(member) || extends(b.node.Name()) || slices.ContainsFunc(files, func(other file) bool {
-			return extends(other.node) || other.node == member && !other.made.Before(f.made)
+			return extends(other.node) || other.node == member && !other.Time.Before(f.Time)
 		}) {
 			continue
 		}
-		name := b.nameFor(member, f.made)
+		name := b.nameFor(member, f.Time)
 		if _, err := os.Lstat(b.path(name)); !errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
-		if err := os.Rename(b.path(f.name), b.path(name)); err != nil {
+		if err := os.Rename(b.path(f.Name), b.path(name)); err != nil {
 			return err
 		}
-		b.node.Logger().Info("backup: a file under another name of this node is renamed", "from", f.name, "to", name)
+		b.node.Logger().Info("backup: a file under another name of this node is renamed", "from", f.Name, "to", name)
 	}
 	b.takenOver = true
 	return nil
 }
 
-// prune deletes backups until as many are left as the schedule keeps.
+// prune deletes the backups that the schedule no longer retains.
 func (b *Backups) prune(member string, now time.Time) error {
 	files, err := b.list(member, now)
-	for err == nil && len(files) > b.schedule.Keep {
-		drop := firstToGo(files, b.schedule.Every, now)
-		err = os.Remove(b.path(files[drop].name))
-		files = slices.Delete(files, drop, drop+1)
-	}
-	return err
-}
-
-// firstToGo returns the oldest file whose neighbours are no more than one interval apart, or else the
-// oldest one. Otherwise many changes in a short time would push out the backups of earlier days. The last
-// backup before a restore goes only as the oldest: no other file may have the keys that were given up.
-func firstToGo(files []file, every time.Duration, now time.Time) int {
-	for i := 1; i < len(files)-1 && !files[0].made.After(now); i++ {
-		if files[i+1].made.Sub(files[i-1].made) <= every && files[i].incarnation == files[i+1].incarnation {
-			return i
+	for _, f := range b.schedule.retention().Expired(files) {
+		if err := os.Remove(b.path(f.Name)); err != nil {
+			return err
 		}
 	}
-	return 0
+	return err
 }

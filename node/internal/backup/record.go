@@ -93,7 +93,8 @@ func (r *Record) lacks(view *fsm.View) (names []string) {
 	return names
 }
 
-// before says which other changes since the backup call for a new one.
+// before names the changes since the backup that impair a restore, and of which the status warns at
+// once. Whether the backup is behind at all is decided by [fsm.View.BackupDigest].
 func (r *Record) before(view *fsm.View) (changes []string) {
 	cluster, ok := view.Cluster()
 	if !ok {

@@ -9,7 +9,9 @@ import (
 	"os"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -22,10 +24,16 @@ type Schedule struct {
 	Keep  int
 }
 
+func (s Schedule) retention() backuppolicy.Retention {
+	return backuppolicy.Retention{Every: s.Every, Keep: s.Keep}
+}
+
 // lastFile is the scheduled backup that this node wrote or verified last.
 type lastFile struct {
 	name   string
 	record *Record
+	digest dkek.Hash     // see [fsm.View.BackupDigest]
+	delay  time.Duration // see [backuppolicy.Delay]
 }
 
 // follow writes a backup if one is due, and deletes those that are no longer kept.
@@ -65,23 +73,25 @@ func (b *Backups) writeIfDue(ctx context.Context) error {
 	if b.due(view, files, now) {
 		err = b.writeFile(ctx, self.Name, now)
 	}
-	if err != nil && len(files) > 0 && b.recordIn(files[len(files)-1].name) == nil {
+	if err != nil && len(files) > 0 && b.recordIn(files[len(files)-1].Name) == nil {
 		return err // the older ones may be the only ones that can be restored
 	}
 	return errors.Join(err, b.prune(self.Name, now)) // also after a failure: the disk may be full
 }
 
-// due reports whether this node's last backup is too old, outdated or damaged.
-func (b *Backups) due(view *fsm.View, files []file, now time.Time) bool {
-	if len(files) == 0 {
+// due reports whether the schedule requires a backup, or this node's last one is damaged or behind view.
+func (b *Backups) due(view *fsm.View, files []backuppolicy.File, now time.Time) bool {
+	if b.schedule.retention().Due(files, now) {
 		return true
 	}
 	last := files[len(files)-1]
-	if age := now.Sub(last.made); age < 0 || age >= b.schedule.Every {
+	r := b.recordIn(last.Name)
+	if r == nil {
 		return true
 	}
-	r := b.recordIn(last.name)
-	return r == nil || len(r.lacks(view)) > 0 || len(r.before(view)) > 0
+	// The status warns of these rare changes until a backup has them, so they do not wait for the delay.
+	isUrgent := len(r.lacks(view)) > 0 || len(r.before(view)) > 0
+	return isUrgent || (now.Sub(last.Time) >= b.last.delay && b.last.digest != view.BackupDigest())
 }
 
 // recordIn describes the backup in a file, or returns nil if it does not verify. A file that verifies
@@ -100,7 +110,8 @@ func (b *Backups) recordIn(name string) *Record {
 		b.node.Logger().Warn("backup: the last scheduled backup cannot be restored", "file", in.Name(), "reason", err)
 		return nil
 	}
-	b.last = lastFile{name, recordOf(read.State, read.Node, read.Time)}
+	b.last = lastFile{name, recordOf(read.State, read.Node, read.Time),
+		read.State.BackupDigest(), backuppolicy.Delay(read.State)}
 	if b.possible(b.last.record) {
 		b.note(b.last.record)
 	}
@@ -146,7 +157,7 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	if err := atomicfile.SyncFolder(b.schedule.Dir); err != nil {
 		return err
 	}
-	b.last = lastFile{name, made}
+	b.last = lastFile{name, made, view.BackupDigest(), backuppolicy.Delay(view)}
 	b.note(made)
 	b.node.Logger().Info("backup: written and verified", "file", path, "index", made.Index)
 	return nil

@@ -2,12 +2,14 @@ package httpapi
 
 import (
 	"context"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"net/http"
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
@@ -44,11 +46,28 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 }
 
 func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (api.Ack, error) {
-	if !r.server.parts.Backups.Confirm(q.Index, q.At) {
+	remoteCaller := r.caller.Name
+	if r.caller.Role == api.Socket {
+		remoteCaller = ""
+	}
+	if !r.server.parts.Backups.Confirm(q.Index, q.At, remoteCaller) {
 		return api.Ack{}, &api.Error{Code: api.CodeNotFound, Message: "this node awaits no confirmation of that backup",
 			Hint: "ask the node that sent it; if that has restarted since, make another backup"}
 	}
 	return api.Ack{}, nil
+}
+
+// checkBackup compares the caller's backup with the newest state, which needs a majority.
+func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (api.BackupCheck, error) {
+	digest, err := hex.DecodeString(q.Digest)
+	if err != nil || len(digest) != len(dkek.Hash{}) {
+		return api.BackupCheck{}, &api.Error{Code: api.CodeBadRequest, Message: "digest must be 64 hexadecimal digits"}
+	}
+	view, err := r.node.LatestView(ctx)
+	if err != nil {
+		return api.BackupCheck{}, err
+	}
+	return api.BackupCheck{Behind: r.server.parts.Backups.IsBehind(ctx, view, dkek.Hash(digest))}, nil
 }
 
 // backupWarnings warns if the newest backup is outdated, and of scheduled backups that fail.

@@ -38,6 +38,7 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterReconnect:     withBody(reconnect),
 		api.ClusterBackup:        content(giveBackup),
 		api.ClusterBackupConfirm: withBody(confirmBackup),
+		api.ClusterBackupCheck:   withBody(checkBackup),
 		api.ClusterPlan:          withBody(planIncarnation),
 		api.ClusterGoOn:          withBody(beginIncarnation),
 		api.ClusterUpgrade:       withBody(upgradeCluster),

@@ -114,6 +114,7 @@ type gaugeInput struct {
 	log        replog.Stats
 	age        float64
 	backupAge  float64
+	offsite    api.Offsite
 	status     api.Status
 	farthest   time.Duration
 	health     api.Health
@@ -150,6 +151,12 @@ func gaugeTable() []gauge {
 		{"keycustodian_backup_age_seconds",
 			"How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known, or if it lacks the DKEK.",
 			func(g *gaugeInput) float64 { return g.backupAge }},
+		{"keycustodian_offsite_missing_versions", "Key versions that a loss of all nodes would lose.",
+			func(g *gaugeInput) float64 { return float64(g.offsite.Versions) }},
+		{"keycustodian_offsite_missing_changes", "Other changes that a loss of all nodes would lose.",
+			func(g *gaugeInput) float64 { return float64(g.offsite.Changes) }},
+		{"keycustodian_offsite_lag_seconds", "Age of the oldest change that a loss of all nodes would lose; 0 if none.",
+			func(g *gaugeInput) float64 { return max(0, g.now.Sub(cmp.Or(g.offsite.Since, g.now)).Seconds()) }},
 		{"keycustodian_raft_leader", "1 where this node leads.", func(g *gaugeInput) float64 { return one(g.log.State == "leader") }},
 		{"keycustodian_raft_term", "Raft's term.", func(g *gaugeInput) float64 { return float64(g.log.Term) }},
 		{"keycustodian_raft_applied_index", "Last log index applied.", func(g *gaugeInput) float64 { return float64(g.log.AppliedIndex) }},
@@ -330,6 +337,7 @@ func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	in.ceremonies = len(in.status.Ceremonies)
 	in.drills, _ = f.parts.Drills.Status(in.view)
 	in.now = n.Now()
+	in.offsite = *cmp.Or(in.status.Offsite, &api.Offsite{})
 	in.keys, in.rekey = in.status.Keys, *cmp.Or(in.status.DKEK.Rekey, &api.Rekey{})
 	if m, err := n.Membership(); err == nil {
 		in.log = m.Log.Stats()

@@ -66,6 +66,7 @@ func (o *loner) tryBackupConfirmation() {
 	b, err := fsm.ReadBackup(bytes.NewReader(file))
 	clustertest.Must(o.t, err)
 	o.try(api.ClusterBackupConfirm, api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time)})
+	o.try(api.ClusterBackupCheck, api.BackupCheckRequest{Digest: b.Machine.State().BackupDigest().String()})
 }
 
 func (o *loner) tryPlans() {

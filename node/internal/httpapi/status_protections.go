@@ -1,13 +1,12 @@
 package httpapi
 
 import (
-	"slices"
-
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -17,11 +16,11 @@ func (s *Server) addProtections(view *fsm.View, status *api.Status) {
 	status.KeyClasses, status.Quarantine = facts.KeyClasses(), facts.Quarantined()
 	status.StoppedPlans = s.parts.Peers.StoppedPlans(view)
 	status.BackupGap = backupGap(view, status.Backup, status.Keys.Versions)
+	if len(status.Members) > 0 {
+		status.Offsite = s.parts.Backups.Offsite(view, status.Keys.Versions)
+	}
 	status.Protections = safety.Protections(status)
 }
-
-// versionActions are the actions of the audit records that each stand for one new key version.
-var versionActions = []string{"key create", "key rotate", "key import"}
 
 // backupGap returns nil if no key version is later than a backup, which may be nil. It reads the audit records and not
 // the versions, of which there may be a million.
@@ -35,7 +34,7 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 		first = at.after(newest.Index)
 	}
 	for r := range view.Audit(first) {
-		if !slices.Contains(versionActions, r.Action) {
+		if !backup.AddsVersion(r) {
 			continue
 		}
 		if gap.Versions++; gap.Versions == 1 {

@@ -1,0 +1,82 @@
+// Package backuppolicy decides how soon one backup may follow another, and which backup files are
+// retained. Nodes apply it to their backup directory, and so does the command that fetches backups.
+//
+// Start with [Delay] and [Retention]. Whether a backup is behind the state is decided by
+// [fsm.View.BackupDigest].
+package backuppolicy
+
+import (
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// PollInterval is how often a remote caller checks whether its newest backup is behind.
+const PollInterval = 10 * time.Second
+
+// Delay returns how long to wait after a backup of state before a change causes the next one. It is 30
+// seconds for up to 10,000 keys of ten versions each, and grows in proportion beyond that, as the cost
+// of a backup does.
+//
+// Pass the backup's state and not the current one, whose delay can grow faster than time passes.
+func Delay(state *fsm.View) time.Duration {
+	keys := max(10_000, state.Count(fsm.TableKeys), state.Count(fsm.TableVersions)/10)
+	return time.Duration(keys) * 3 * time.Millisecond
+}
+
+// A File is a backup file.
+type File struct {
+	Name        string
+	Time        time.Time // when the backup was made
+	Incarnation uint64    // of the state in it
+}
+
+// A Retention describes the scheduled history: Keep backups, at least Every apart. Both must be positive.
+// Its methods take the files of one cluster in the order in which they were written.
+type Retention struct {
+	Every time.Duration
+	Keep  int
+}
+
+// scheduled returns the positions of the files that form the scheduled history. Deleting any of the
+// other files does not change that history, so it needs no marks in the files or their names.
+func (r Retention) scheduled(files []File) (positions []int) {
+	var last time.Time
+	for i, f := range files {
+		if i == 0 || r.isDueAfter(last, f.Time) {
+			positions, last = append(positions, i), f.Time
+		}
+	}
+	return positions
+}
+
+// isDueAfter reports whether an interval has passed since last, or the clock was set back.
+func (r Retention) isDueAfter(last, now time.Time) bool {
+	return now.Sub(last) >= r.Every || now.Before(last)
+}
+
+// Due reports whether the scheduled history needs another backup, even if nothing has changed.
+func (r Retention) Due(files []File, now time.Time) bool {
+	positions := r.scheduled(files)
+	return len(positions) == 0 || r.isDueAfter(files[positions[len(positions)-1]].Time, now)
+}
+
+// Expired returns the files to delete. It retains the last Keep scheduled backups and the newest file.
+// Within the period that these span, it also retains the last backup before each restore, which may
+// have keys that no other has. Other files remain only while there are at most Keep files in all.
+func (r Retention) Expired(files []File) (expired []File) {
+	history := r.scheduled(files)
+	history = history[max(0, len(history)-r.Keep):]
+	inPeriod := false
+	for i := range len(files) - 1 {
+		if len(history) > 0 && i == history[0] {
+			history, inPeriod = history[1:], true
+			continue
+		}
+		precedesRestore := files[i].Incarnation != files[i+1].Incarnation
+		if !inPeriod || (!precedesRestore && len(files)-len(expired) > r.Keep) {
+			expired = append(expired, files[i])
+		}
+	}
+	return expired
+}

@@ -1,0 +1,26 @@
+package safety
+
+import (
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// OffsiteRemedy tells the operators how to get backups off the nodes' machines.
+const OffsiteRemedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/offsite-backups.md)"
+
+// DescribeLoss returns a sentence that states what a loss of all nodes would lose.
+func DescribeLoss(o *api.Offsite) string {
+	amount := fmt.Sprintf("%s and %s since %s",
+		words.Count(o.Versions, "key version"), words.Count(o.Changes, "other change"), words.Time(o.Since))
+	switch {
+	case o.At.IsZero():
+		amount = "everything, including " + words.Count(o.Versions, "key version")
+	case o.Since.IsZero():
+		amount = "nothing"
+	case o.AtLeast:
+		amount = "at least " + amount
+	}
+	return "a loss of all nodes would lose " + amount
+}

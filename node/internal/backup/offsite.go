@@ -1,0 +1,132 @@
+package backup
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// overdueDelay is how much longer than [backuppolicy.Delay] a fetcher may take before the status warns.
+const overdueDelay = 15 * time.Minute
+
+// A sentRecord describes a backup that was sent to a caller. Members exchange the newest one that a
+// remote caller confirmed. They use a separate call for that, since older releases refuse unknown
+// fields in a [Report].
+type sentRecord struct {
+	Record   Record    `cbor:"1,keyasint"`
+	Digest   dkek.Hash `cbor:"2,keyasint"` // see [fsm.View.BackupDigest]
+	Versions int       `cbor:"3,keyasint"` // number of key versions, including destroyed ones
+	StoredBy string    `cbor:"4,keyasint"` // name of the caller that confirmed it
+}
+
+// recordOffsite stores r as the newest off-site backup, unless a newer one is known.
+func (b *Backups) recordOffsite(r sentRecord) {
+	b.offsite.Update(func(newest *sentRecord) bool {
+		isNewer := slices.Compare(r.Record.order(), newest.Record.order()) > 0
+		if isNewer {
+			*newest = r
+		}
+		return isNewer
+	})
+}
+
+// refreshOffsite queries the other members for their newest off-site backup.
+func (b *Backups) refreshOffsite(ctx context.Context, view *fsm.View) {
+	b.offsite.Ask(ctx, view, func(_ dkek.NodeID, r sentRecord, err error) {
+		if err == nil && b.possible(&r.Record) {
+			b.recordOffsite(r)
+		}
+	})
+	if b.offsite.Value().Digest == view.BackupDigest() {
+		b.offsiteCurrentAt.Store(b.node.Now().UnixMilli())
+	}
+}
+
+// IsBehind reports whether a caller whose newest backup has this digest should fetch another one. That
+// includes the case that its confirmation was lost, which an idle cluster would otherwise never correct.
+func (b *Backups) IsBehind(ctx context.Context, view *fsm.View, digest dkek.Hash) bool {
+	if digest != view.BackupDigest() {
+		return true
+	}
+	if b.offsite.Value().Digest != digest {
+		b.refreshOffsite(ctx, view)
+	}
+	return b.offsite.Value().Digest != digest
+}
+
+// Offsite describes what a loss of all nodes would lose of view, which has this many key versions that
+// are not destroyed. The digest decides whether anything would be lost; the audit records only supply
+// the amount and the time.
+func (b *Backups) Offsite(view *fsm.View, versions int) *api.Offsite {
+	r := b.offsite.Value()
+	loss := &api.Offsite{At: time.UnixMilli(r.Record.Time).UTC(), StoredBy: api.OneLine(r.StoredBy)}
+	if r.Digest == view.BackupDigest() || r.Record.Index > view.Index() { // the node may be replaying its log
+		return loss
+	}
+	if opens := r.Record.facts(view); r.StoredBy == "" || (!opens.UnderPresent && !opens.UnderFormer) {
+		loss = new(api.Offsite)
+		countChanges(loss, view, 0)
+		loss.Versions = versions
+	} else {
+		countChanges(loss, view, r.Record.Index)
+		if loss.AtLeast || loss.Since.IsZero() {
+			loss.Since = time.UnixMilli(max(r.Record.Time, b.offsiteCurrentAt.Load())).UTC()
+		}
+		// A restore can bring back changes with a lower index that the off-site backup does not have.
+		loss.AtLeast = loss.AtLeast || r.Record.Incarnation != view.Incarnation()
+		loss.Versions = min(versions, max(loss.Versions, view.Count(fsm.TableVersions)-r.Versions))
+	}
+	if loss.Versions+loss.Changes == 0 {
+		loss.Changes = 1 // one without an audit record of its own, such as a member's report
+	}
+	loss.Overdue = b.node.Now().Sub(loss.Since) > backuppolicy.Delay(view)+overdueDelay && hasFetcher(view)
+	return loss
+}
+
+func hasFetcher(view *fsm.View) bool {
+	for c := range view.Clients() {
+		if c.Role == fsm.RoleFetcher {
+			return true
+		}
+	}
+	return false
+}
+
+// AddsVersion reports whether an audit record stands for one new key version.
+func AddsVersion(r *fsm.AuditRecord) bool {
+	return r.Action == "key create" || r.Action == "key rotate" || r.Action == "key import"
+}
+
+// uncountedActions are the actions of audit records that stand for no change. The records of a ceremony's
+// opening, approvals and end are not counted either, because its effect has a record of its own.
+var uncountedActions = []string{"audit more", "key abort", "key sign", "key decrypt", "key derive", "key mac"}
+
+// countChanges sets Versions, Changes, Since and AtLeast from the audit records after a log index.
+func countChanges(loss *api.Offsite, view *fsm.View, index uint64) {
+	for oldest := range view.Audit(0) {
+		if oldest.Seq > 1 && oldest.Index > index { // some of the records have been evicted
+			loss.AtLeast, loss.Since = true, local.FromLogTime(oldest.Time)
+		}
+		break
+	}
+	for r := range view.Audit(0) {
+		if r.Index <= index || slices.Contains(uncountedActions, r.Action) || strings.HasPrefix(r.Action, "ceremony ") {
+			continue
+		}
+		if AddsVersion(r) {
+			loss.Versions++
+		} else {
+			loss.Changes++
+		}
+		if loss.Since.IsZero() {
+			loss.Since = local.FromLogTime(r.Time)
+		}
+	}
+}
