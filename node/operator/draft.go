@@ -114,6 +114,8 @@ type Replacement struct {
 // PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
 // otherwise a new plan for what is left. It changes nothing but scratch devices. After a theft, call
 // [Operator.RemoveStolen] first.
+//
+// If another operator is running a plan with the same steps and reason, that plan is returned instead of a new one.
 func (op *Operator) PlanReplacement(ctx context.Context, q Replacement) (*Plan, error) {
 	return publish(op.drafter.PlanReplacement(ctx, draft.Replacement(q)))
 }
@@ -153,6 +155,8 @@ type ClusterChange struct {
 // PlanClusterChange returns the caller's earlier plan for the same change if that can go on, or is done and its results
 // stand. Otherwise it returns a new plan for what is left, which may have no steps. A finished rekey stands until the
 // deadline of its plan, and for the same Reason. At the nodes, the call changes nothing but scratch devices.
+//
+// If another operator is running a plan with the same steps and reason, that plan is returned instead of a new one.
 func (op *Operator) PlanClusterChange(ctx context.Context, q ClusterChange) (*Plan, error) {
 	return publish(op.drafter.PlanClusterChange(ctx, draft.ClusterChange{
 		Add: q.Add, Remove: q.Remove, Threshold: q.Threshold, DKEK: (*draft.DKEKSource)(q.DKEK), Rekey: q.Rekey,

@@ -63,7 +63,7 @@ func (q ClusterChange) intention() string {
 }
 
 // PlanClusterChange returns the caller's earlier plan for the same change if that can go on or its results stand, and
-// otherwise a new plan for what is left.
+// otherwise a plan for what is left: the one that another operator is running, or a new one.
 func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*engine.Reviewed, error) {
 	if err := q.check(); err != nil {
 		return nil, err
@@ -99,7 +99,7 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 		}
 		return nil, err
 	}
-	return p, nil
+	return r.preferWaitingPlan(ctx, p)
 }
 
 // namesIn names the first key versions of some classes that no device holds which stays. The search is bounded.

@@ -34,6 +34,9 @@ type changer struct {
 	stolen  bool             // the leaving members were stolen
 	rekeyed bool             // the DKEK in force is already the new one
 	renews  bool             // the shares are replaced even if holders and threshold stay
+
+	// openRekeyErr is set if another rekey waits for its first approvals. The draft can then only join that plan.
+	openRekeyErr error
 }
 
 func (dr *Drafter) newChanger(q ClusterChange, intention string, st api.Status, earlier *engine.Reviewed) *changer {

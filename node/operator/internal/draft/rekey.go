@@ -27,9 +27,10 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	case r.rekeyed:
 		rekey.Former = now.FormerKCV // an earlier plan has dealt the new DKEK
 	case now.Step == api.RekeyDeal && len(now.Ceremonies) > 0:
-		return session.Block(session.GuardOrder,
+		r.openRekeyErr = session.Block(session.GuardOrder,
 			"end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
 			errors.New("the first ceremony of another rekey is open"))
+		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
 	case now.Step != api.RekeyDone && !r.stolen: // its DKEK waits for drills
 		return session.Block(session.GuardOrder, now.Todo, errors.New("an earlier rekey has not ended"))
 	case now.Step != api.RekeyDone:

@@ -61,7 +61,7 @@ type replacer struct {
 }
 
 // PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
-// otherwise a new plan for what is left.
+// otherwise a plan for what is left: the one that another operator is running, or a new one.
 func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.Reviewed, error) {
 	hasTheftOptions := q.Retire || q.Hosts != api.RekeyHosts{} || len(q.Escrow)+q.EscrowThreshold > 0
 	if !q.Stolen && (q.With == "" || hasTheftOptions) {
@@ -93,7 +93,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	} else if err := r.checkDevices(p); err != nil {
 		return nil, err
 	}
-	return p, nil
+	return r.preferWaitingPlan(ctx, p)
 }
 
 // stands reports whether an earlier plan is done, and its results still hold. A name can be used again, and a restore

@@ -1,0 +1,63 @@
+package draft
+
+import (
+	"context"
+	"reflect"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// preferWaitingPlan returns another operator's running plan if it makes the same changes as own, the caller's new
+// draft. Otherwise it returns own, or r.openRekeyErr. Without this, two operators who run the same command would each
+// wait for the other to approve a different plan.
+//
+// The caller may approve the result without reading it, as with --yes. An equal intention is therefore not enough,
+// because a plan's author can combine any intention with any steps. It only causes a warning that names the plan.
+func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (*engine.Reviewed, error) {
+	if len(own.Steps) == 0 {
+		return own, nil
+	}
+	plans, err := r.Plans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, p := range slices.Backward(plans) { // oldest first, so that all operators choose the same plan
+		switch {
+		case p.Mine || p.State != api.PlanRunning || p.Refusal != nil:
+		case reflect.DeepEqual(r.remainingChanges(p), r.remainingChanges(own)):
+			r.Note("%s has already started this change: joining plan %.16s", p.Author, p.ID)
+			r.Forecast(ctx, p)
+			return p, nil
+		case p.Doc.Intention == own.Doc.Intention:
+			r.Warn("%s is already running a plan for this change, with different steps or a different reason; "+
+				"to review that plan instead of starting a second one, run: nodectl approve %.16s", p.Author, p.ID)
+		}
+	}
+	if r.openRekeyErr != nil {
+		return nil, r.openRekeyErr
+	}
+	return own, nil
+}
+
+// remainingChanges returns the parts of p's document that determine what an approval authorises. These include the
+// reason, in which a phrase can override a check such as that for a lost device. Members that have already been removed
+// are omitted, because an author removes a dead member without waiting for the other operators.
+func (r *changer) remainingChanges(p *engine.Reviewed) plandoc.Document {
+	changes := plandoc.Document{KCV: p.Doc.KCV, Reason: p.Doc.Reason}
+	for _, m := range p.Doc.Members {
+		if !m.Leaves || wire.IsMember(r.st, m.ID) {
+			changes.Members = append(changes.Members, m)
+		}
+	}
+	for i, step := range p.Steps {
+		if removal, ok := step.Terms.(*plan.Remove); !ok || wire.IsMember(r.st, removal.Node) {
+			changes.Steps = append(changes.Steps, p.Doc.Steps[i])
+		}
+	}
+	return changes
+}
