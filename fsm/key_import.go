@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -57,6 +58,10 @@ type KeyImport struct {
 	// Weak is the known weakness of the key, if its origin recorded one in [Version.Weak].
 	// Since command version 11.
 	Weak string `cbor:"13,keyasint,omitempty"`
+
+	// Mark becomes the [Version.Mark] of a disabled version, so that the program that disabled the version
+	// before a rebuild can still enable it. Only a rebuilt cluster accepts it. Since command version 13.
+	Mark string `cbor:"14,keyasint,omitempty"`
 }
 
 // Imported records the origin of an imported version, so that a second import of the same key can
@@ -79,6 +84,10 @@ type Imported struct {
 	// as an HMAC key and import it, and would get a second key whose bytes they know. The ciphertext
 	// would be the same, so nodes detect the attempt by this hash. Since command version 9.
 	Wrapped []byte `cbor:"3,keyasint,omitempty"`
+
+	// Created is the version's creation time in the cluster that this one was rebuilt from, in Unix
+	// milliseconds, or 0 for any other import. See [Version.FirstCreated]. Since command version 13.
+	Created int64 `cbor:"4,keyasint,omitempty"`
 }
 
 // ImportCheckMessage returns the fixed message whose MAC becomes the [Imported.Mark] of an imported
@@ -90,6 +99,9 @@ func (*KeyImport) Kind() Kind { return KindKeyImport }
 
 // minVersion returns the command version that the optional fields require, or 1 if they require none.
 func (b *KeyImport) minVersion() uint64 {
+	if b.hasHistory() {
+		return ImportHistorySince
+	}
 	if b.Older || b.Weak != "" {
 		return ExposureSince
 	}
@@ -135,6 +147,9 @@ func (b *KeyImport) importVersion(t *txn, prepareKeyRow func(*txn) (*Key, *Error
 	if err := validateText("weakness", b.Weak, MaxShortTextLen); err != nil {
 		return Value{}, err
 	}
+	if err := b.validateHistory(t); err != nil {
+		return Value{}, err
+	}
 	if duplicate, name := t.findSameKey(&b.Material, &b.Import); duplicate != nil {
 		return Value{}, refuse(Exists,
 			"this key is %s, which is %s: a key is imported once, and one that was destroyed stays destroyed",
@@ -162,6 +177,7 @@ func (b *KeyImport) storeVersion(t *txn, key *Key, adopted bool) {
 		Imported: &b.Import,
 		Adopted:  adopted,
 		Weak:     b.Weak,
+		Mark:     b.Mark,
 	}
 	if b.Disabled {
 		version.State = Disabled
@@ -296,7 +312,7 @@ func (b *KeyImport) prepareNewKeyRow(t *txn) (*Key, *Error) {
 		Labels:  b.Labels,
 		Policy:  b.Policy,
 		Legacy:  b.Legacy,
-		Created: t.now,
+		Created: cmp.Or(b.Import.Created, t.now),
 		Newest:  1,
 	}, nil
 }

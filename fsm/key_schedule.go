@@ -102,8 +102,13 @@ func (b *KeySchedule) apply(t *txn) (Value, *Error) {
 	case !hasNewest || !t.canHaveSchedule(key):
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	default:
+		start := newest.FirstCreated()
+		if t.Rebuilding() {
+			// An immediate rotation would take the number of a version that only a newer backup has.
+			start = newest.Created
+		}
 		// The creation time can be in the future if a recovery has set the log time back.
-		t.putRow(&Schedule{Key: key.ID, Every: b.Every, Due: min(newest.Created, t.now) + b.Every})
+		t.putRow(&Schedule{Key: key.ID, Every: b.Every, Due: min(start, t.now) + b.Every})
 	}
 
 	t.audit("key schedule", b.Name, "",

@@ -111,6 +111,9 @@ func (u *rowUnpacker) readVersion(v *Version) {
 		u.requireField(&importedFields, 1).readFixedBytes(v.Imported.Source[:])
 		v.Imported.Mark = u.readOptionalBytes(&importedFields, 2)
 		v.Imported.Wrapped = u.readOptionalBytes(&importedFields, 3)
+		if u.acceptField(&importedFields, 4) {
+			v.Imported.Created = int64(u.readUint(1, math.MaxInt64))
+		}
 		u.endMap(importedFields)
 	}
 	if u.acceptField(&fields, 14) {

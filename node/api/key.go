@@ -189,6 +189,12 @@ type KeyImportRequest struct {
 	Older bool `json:"older,omitempty"`
 	// Weak says why the version can be guessed, if that is known. This takes command version 11.
 	Weak string `json:"weak,omitempty"`
+	// CreatedAt is when the version was created in the cluster that this one was rebuilt from. It requires command
+	// version 13.
+	CreatedAt *time.Time `json:"created_at,omitempty"`
+	// Mark is the mark with which the version was disabled in the cluster that this one was rebuilt from. It requires
+	// command version 13.
+	Mark string `json:"mark,omitempty"`
 	// Type may be left out where the file contains it.
 	Type string `json:"type,omitempty"`
 	// Usage restricts the key; empty is the default for a new key of its type.

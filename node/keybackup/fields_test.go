@@ -18,7 +18,7 @@ import (
 var notInTheRequest = map[string]string{
 	"Key.ID": ofTheCluster, "Version.Key": ofTheCluster, "Version.Request": ofTheCluster, "Schedule.Key": ofTheCluster,
 
-	"Key.Created": origin, "Version.Created": origin, "Version.Adopted": origin, "Version.Imported.Source": origin,
+	"Key.Created": origin, "Version.Adopted": origin, "Version.Imported.Source": origin,
 	"Version.Material.Maker": origin, "Version.Material.Serial": origin, "Version.Material.Incarnation": origin,
 
 	"Version.Material.BlobKind": fromTheBlob, "Version.Material.Check": fromTheBlob, "Version.Imported.Mark": fromTheBlob,
@@ -50,6 +50,8 @@ func CheckEveryField(t *testing.T, view *fsm.View) {
 	}
 	outcome := func() (sent string) {
 		im := importer{view: view, status: api.Status{CommandVersion: fsm.CommandVersion}}
+		source, _ := view.Cluster()
+		im.status.RebuiltFrom = []string{source.ID.String()}
 		im.cluster = func(_ context.Context, _ string, request, response any) error {
 			sent += fmt.Sprint(request)
 			response.(*api.Key).Versions = []api.KeyVersion{{Number: 1, Imported: fmt.Sprintf("%x", sha256.Sum256(blob))}}

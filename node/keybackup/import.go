@@ -8,7 +8,8 @@
 // version. They also keep their type, usage, labels, clients, copies, certificates, attestations and schedule.
 // Rules do not come along, since the operators of another cluster signed them.
 // Versions that were weak or older than the DKEK stay so, and lost devices stay on record. All versions count as
-// imported at the time of the import. The report names every other difference, and each key and version that is left out.
+// imported. They keep their creation times only in a cluster that was rebuilt from the backup's cluster.
+// The report names every other difference, and each key and version that is left out.
 package keybackup
 
 import (
@@ -23,6 +24,7 @@ import (
 	"math"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -410,6 +412,12 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if im.keepsExposure() {
 		q.Older, q.Weak = im.view.IsOlder(v), v.Weak
 	}
+	if im.preservesHistory() {
+		q.CreatedAt = new(time.UnixMilli(v.FirstCreated()).UTC())
+		if v.State == fsm.Disabled { // a mark would let a program enable a version whose deletion was pending
+			q.Mark = v.Mark
+		}
+	}
 	now, err := im.send(ctx, q, v.Material.BlobKind, len(here.Versions) == 0)
 	if err != nil {
 		return err
@@ -419,7 +427,7 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if v.State == fsm.Pending {
 		im.note(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
 	}
-	if v.Mark != "" {
+	if v.Mark != q.Mark {
 		im.note(key.Name, v.N, "it was disabled with the mark %q, and has none here: the program that set it will not enable it", v.Mark)
 	}
 	if len(v.WrappedHash()) > 0 {
@@ -431,6 +439,14 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	}
 	im.noteExposure(key.Name, v, h)
 	return asInBackup(v, h)
+}
+
+// preservesHistory reports whether versions retain their creation times and marks. They do if the cluster was rebuilt
+// from the backup's cluster, whose programs must recognise their versions.
+func (im *importer) preservesHistory() bool {
+	source, _ := im.view.Cluster() // every verified backup has one
+	isSuccessor := slices.Contains(im.status.RebuiltFrom, source.ID.String())
+	return isSuccessor && im.status.CommandVersion >= fsm.ImportHistorySince
 }
 
 // request returns the import of a version. first says that it makes the key.

@@ -218,7 +218,10 @@ func restrict(s *keys.Spec, usage []api.Verb, clients []string) (err error) {
 
 func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Key, error) {
 	spec := keys.ImportSpec{File: q.File, Version: uint64(q.Version), Disabled: q.Disabled, KeepNumber: q.KeepNumber, Reserved: uint64(q.Reserved)}
-	spec.Older, spec.Weak = q.Older, q.Weak
+	spec.Older, spec.Weak, spec.Mark = q.Older, q.Weak, q.Mark
+	if q.CreatedAt != nil {
+		spec.Created = q.CreatedAt.UnixMilli()
+	}
 	spec.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy, RequestID: r.id}
 	if err := restrict(&spec.Spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err

@@ -68,6 +68,11 @@ type ImportSpec struct {
 	// Weak records why the key can be guessed. It is empty if no weakness is known.
 	Weak string
 
+	// Created and Mark preserve a version's history across a rebuild. See [fsm.Imported.Created] and
+	// [fsm.KeyImport.Mark].
+	Created int64
+	Mark    string
+
 	// isLostVersion is set when an adoption returns a lost version to the key that it belonged to. It is
 	// false for the adoption of any other object.
 	isLostVersion bool
@@ -77,6 +82,8 @@ type ImportSpec struct {
 type importSource struct {
 	file *keyfile.Key
 	hash dkek.Hash // identifies what was imported; becomes fsm.Imported.Source
+
+	created int64 // becomes fsm.Imported.Created
 
 	// importMAC identifies a symmetric key: it is the key's MAC of a fixed message. It is set by
 	// computeAndCheckImportMAC once the key is in the device, and is stored as fsm.Imported.Mark.
@@ -107,7 +114,9 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 	if err != nil {
 		return 0, operr.Wrap(local.BadRequest("%v", err), "import key")
 	}
-	plan, err := k.planImport(ctx, caller, spec, newFileSource(file))
+	source := newFileSource(file)
+	source.created = spec.Created
+	plan, err := k.planImport(ctx, caller, spec, source)
 	if err != nil {
 		return 0, operr.Wrap(err, "import key")
 	}
@@ -197,6 +206,9 @@ func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
 			return err
 		}
 	}
+	if spec.Created != 0 || spec.Mark != "" {
+		return k.node.AwaitCommandVersion(ctx, fsm.ImportHistorySince, "an import with a creation time or mark")
+	}
 	if spec.Older || spec.Weak != "" {
 		return k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "an import of a version as older or weak")
 	}
@@ -278,6 +290,7 @@ func (k *Keys) planImportTarget(view *fsm.View, caller local.Caller, spec Import
 			Former:   plan.source.underFormerDKEK,
 			Older:    spec.Older,
 			Weak:     spec.Weak,
+			Mark:     spec.Mark,
 		}
 	}
 	return plan, k.checkCanCreate(view, plan, &body)
@@ -314,6 +327,7 @@ func (k *Keys) planImportAtNumber(view *fsm.View, caller local.Caller, spec Impo
 			Disabled: spec.Disabled,
 			Older:    spec.Older,
 			Weak:     spec.Weak,
+			Mark:     spec.Mark,
 		},
 	}
 	plan.buildCommand = func(material fsm.Material) fsm.Body {
@@ -377,6 +391,7 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 			Former:   plan.source.underFormerDKEK,
 			Older:    spec.Older,
 			Weak:     spec.Weak,
+			Mark:     spec.Mark,
 		}
 	}
 	return plan, nil
@@ -484,7 +499,7 @@ func findVersionByFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 
 // importRecord returns the description of the source that is stored with the imported version.
 func (s *importSource) importRecord(material fsm.Material) fsm.Imported {
-	record := fsm.Imported{Source: s.hash, Mark: s.importMAC}
+	record := fsm.Imported{Source: s.hash, Mark: s.importMAC, Created: s.created}
 	if s.wasPlaintext {
 		record.Wrapped = keyblob.ShortKeyHash(material.Blob) // for findVersionByFile
 	}

@@ -315,7 +315,7 @@ func describeVersion(view *fsm.View, v *fsm.Version) VersionDetails {
 		Number:   v.N,
 		State:    v.State,
 		Public:   slices.Clone(v.Material.Public),
-		Created:  time.UnixMilli(v.Created),
+		Created:  time.UnixMilli(v.FirstCreated()),
 		HeldBy:   slices.Clone(view.Coverage(v.Key, v.N)),
 		KCV:      v.Material.KCV,
 		BlobKind: v.Material.BlobKind,

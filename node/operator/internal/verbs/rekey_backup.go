@@ -125,7 +125,7 @@ func (b backedUp) addKey(k *fsm.Key) { b.ids[k.Name] = k.ID }
 
 func (b backedUp) addVersion(v *fsm.Version) {
 	if v.State.Live() {
-		b.created[v.Ref()] = v.Created
+		b.created[v.Ref()] = v.FirstCreated()
 	}
 }
 

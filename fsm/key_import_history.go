@@ -1,0 +1,37 @@
+package fsm
+
+import "time"
+
+// ImportHistorySince is the first command version in which a rebuild preserves the creation times and marks of
+// key versions. See [Imported.Created] and [KeyImport.Mark].
+const ImportHistorySince = 13
+
+// maxJSONYear is the last year that the API's JSON encoding of a time can represent.
+const maxJSONYear = 9999
+
+// FirstCreated returns the creation time that callers see, in Unix milliseconds. Unlike v.Created, it is
+// preserved by a rebuild. Programs such as the KMS plugin store this time to recognise a version.
+func (v *Version) FirstCreated() int64 {
+	if v.Imported != nil && v.Imported.Created != 0 {
+		return v.Imported.Created
+	}
+	return v.Created
+}
+
+// hasHistory reports whether b specifies a creation time or a mark from before a rebuild.
+func (b *KeyImport) hasHistory() bool { return b.Import.Created != 0 || b.Mark != "" }
+
+// validateHistory checks the creation time and the mark. The time may be later than the log time, because
+// the old cluster's clock may have been ahead, and that must not prevent the import of a key.
+func (b *KeyImport) validateHistory(t *txn) *Error {
+	cluster, _ := t.Cluster()
+	switch {
+	case b.hasHistory() && len(cluster.RebuiltFrom) == 0:
+		return refuse(WrongState, "only a rebuilt cluster can import a version with its creation time or mark")
+	case b.Import.Created < 0 || time.UnixMilli(b.Import.Created).UTC().Year() > maxJSONYear:
+		return refuse(BadRequest, "the creation time must be between the years 1970 and %d", maxJSONYear)
+	case b.Mark != "" && !b.Disabled:
+		return refuse(BadRequest, "a version with a mark must be imported as disabled")
+	}
+	return validateText("mark", b.Mark, MaxMarkLen)
+}
