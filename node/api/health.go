@@ -41,4 +41,7 @@ type Identity struct {
 	Prefixes []string `json:"prefixes,omitempty"`
 	// Verbs are what a user may do under its prefixes.
 	Verbs []Verb `json:"verbs,omitempty"`
+	// ClusterOrigin is the ID of the earlier cluster whose identity this rebuilt cluster continues. The agent derives
+	// the serial number of its PKCS #11 token from it. It is absent if that is the cluster's own ID.
+	ClusterOrigin string `json:"cluster_origin,omitempty"`
 }

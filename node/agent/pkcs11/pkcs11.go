@@ -39,7 +39,8 @@ const maxRequests = 64
 type Config struct {
 	Custodian agent.Custodian
 	// Cluster is the cluster's ID, or any text that distinguishes the tokens of several
-	// clusters.
+	// clusters. The token's serial number is derived from Cluster and Prefix. Programs store that
+	// number, so pass the same text after a rebuild.
 	Cluster string
 	// Prefix of the names of the keys that the token has, and of those that programs make.
 	Prefix string
@@ -47,7 +48,7 @@ type Config struct {
 	// addition to their keys; empty for none. A new file is seen within seconds.
 	Certificates string
 	// Origin, if set, replaces Cluster and Prefix, and has further certificates. Custodian must then
-	// have only the keys of that prefix.
+	// have only the keys of that prefix, unless Prefix is set to it too.
 	Origin Origin
 	// Report, if set, is called for each use of a key, and for each refusal with its reason.
 	// operation is a function of PKCS #11, such as "C_Sign", or "certificates". subject is

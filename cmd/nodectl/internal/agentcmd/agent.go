@@ -217,8 +217,9 @@ func agentClient(ctx context.Context, a *cli.App, o agentOptions, uses *useLog) 
 		return nil, nil, err
 	}
 	all.vault.Log = uses.logger
+	all.origin.prefix = o.prefix
 	if s.File != nil {
-		all.cluster = s.File.Cluster.ID
+		all.origin.id, all.origin.whoAmI = s.File.Cluster.ID, s.Client.WhoAmI
 	}
 	return s, all, nil
 }

@@ -37,7 +37,7 @@ import (
 type served struct {
 	custodian agent.Custodian
 	options   agentOptions
-	cluster   string // its ID
+	origin    tokenOrigin
 	state     string // a folder; empty without --kms-key
 	vault     vault.Config
 	uses      *useLog
@@ -143,7 +143,7 @@ func untilGone(ctx context.Context, conn net.Conn) (_ context.Context, watched i
 
 func (s *served) pkcs11() (*pkcs11.Server, error) {
 	return pkcs11.New(pkcs11.Config{
-		Custodian: s.custodian, Cluster: s.cluster, Prefix: s.options.prefix, Certificates: s.options.certificates,
+		Custodian: s.custodian, Origin: &s.origin, Prefix: s.options.prefix, Certificates: s.options.certificates,
 		Report: s.reportPKCS11(agent.Program{Protocol: "pkcs11"}), KeepKeys: s.options.keepKeys,
 	})
 }
@@ -151,7 +151,8 @@ func (s *served) pkcs11() (*pkcs11.Server, error) {
 // programOrRelay returns what answers a connection to the socket pkcs11.
 func (s *served) programOrRelay(token *pkcs11.Server) func(context.Context, net.Conn) error {
 	relays := &relay.Server{
-		Custodian: s.custodian, Cluster: s.cluster, Prefix: s.options.prefix, Certificates: token.Certificates, KeepKeys: s.options.keepKeys,
+		Custodian: s.custodian, Cluster: s.origin.clusterID, Prefix: s.options.prefix,
+		Certificates: token.Certificates, KeepKeys: s.options.keepKeys,
 		Report: func(p agent.Program, key, text string) {
 			s.uses.add(agent.Use{Program: p, Operation: "relay", Key: key, Err: errors.New(text)})
 		},

@@ -115,7 +115,7 @@ type rig struct {
 
 func newServer(custodian agent.Custodian) *Server {
 	return &Server{
-		Custodian: custodian, Cluster: "c1", Prefix: "app/", Report: func(agent.Program, string, string) {},
+		Custodian: custodian, Cluster: func() string { return "c1" }, Prefix: "app/", Report: func(agent.Program, string, string) {},
 		Certificates: func() [][]byte { return [][]byte{{1}, {2, 3}} },
 	}
 }

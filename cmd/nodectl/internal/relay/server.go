@@ -21,9 +21,9 @@ const relayTime = 30 * time.Second
 // Server is the agent's side.
 type Server struct {
 	Custodian agent.Custodian
-	Cluster   string // its ID
-	Prefix    string // relays see, use and make only keys whose names begin with it
-	KeepKeys  bool   // relays delete no key
+	Cluster   func() string // returns the ID from which the token's serial number is derived
+	Prefix    string        // relays see, use and make only keys whose names begin with it
+	KeepKeys  bool          // relays delete no key
 	// Certificates returns those that the token has, as DER.
 	Certificates func() [][]byte
 	// Report is told of a call of a program that its relay has refused.
@@ -80,7 +80,7 @@ func (s *Server) Serve(ctx context.Context, conn net.Conn, peer agent.Program) e
 
 // greet exchanges the first bytes, and returns the request.
 func (s *Server) greet(conn net.Conn) ([]byte, error) {
-	hello, err := encode(greeting{Version: version, Cluster: s.Cluster, Prefix: s.Prefix}, maxAnswer)
+	hello, err := encode(greeting{Version: version, Cluster: s.Cluster(), Prefix: s.Prefix}, maxAnswer)
 	if err != nil {
 		return nil, err
 	}
