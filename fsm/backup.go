@@ -122,7 +122,7 @@ type BackupSummary struct {
 	Sets []OperatorSet // see [Backup.Sets]
 
 	// State is a part of the backup's state. It omits the keys with their versions and related rows, the
-	// stored results of requests, and the audit records. Its digest and row counts are nevertheless those
+	// stored results of requests, and most audit records. Its digest and row counts are nevertheless those
 	// of the complete state.
 	//
 	// [View.Census] still counts the omitted versions. It groups them only by what a version's own row
@@ -154,7 +154,9 @@ func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*Backu
 			onVersion(r.cloneUnpacked())
 		case *Key:
 			onKey(new(*r))
-		case *Coverage, *Tombstone, *Certificate, *IssuerChain, *Schedule, *Attestation, *requestRow, *AuditRecord:
+		case *AuditRecord:
+			return r.Action != "client remove" // View.RemovedClients reads these below command version 13
+		case *Coverage, *Tombstone, *Certificate, *IssuerChain, *Schedule, *Attestation, *requestRow:
 			// These rows are not part of a summary either.
 		default:
 			return false

@@ -199,6 +199,9 @@ func (t *txn) applyOperatorChange(encodedReq []byte, approvals []Approval) *Erro
 	t.updateCluster(func(cluster *Cluster) { cluster.Operators, cluster.Policy = newSet, proposal.Policy })
 	t.auditOperatorChange(encodedReq, approvals)
 
+	if proposal.EndsRebuild {
+		t.enactInheritance()
+	}
 	if enablesDualControl {
 		t.onDualControlEnabled() // revokes all join tokens and postpones pending deletions
 	}

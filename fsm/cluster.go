@@ -56,6 +56,9 @@ type Cluster struct {
 	// fingerprint of a client token includes a cluster ID, so these IDs let the tokens of the earlier
 	// clusters be recognised. They grant nothing else. It requires command version 12.
 	RebuiltFrom []dkek.ClusterID `cbor:"15,keyasint,omitempty"`
+
+	// Origin is the inherited result of [View.OriginID], or zero. It requires command version 13.
+	Origin dkek.ClusterID `cbor:"16,keyasint,omitzero"`
 }
 
 func (*Cluster) table() Table       { return TableCluster }

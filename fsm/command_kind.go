@@ -88,6 +88,9 @@ const (
 	// Rewrapping keys after a rekey.
 	KindRewrapped  Kind = 78 // store keys that are wrapped under the current DKEK
 	KindDropFormer Kind = 79 // remove their copies that are wrapped under the former DKEK
+
+	// Rebuilds.
+	KindInherit Kind = 90 // take over records of the previous cluster
 )
 
 // kindSpecs describes each kind of command. The type argument of newKindSpec is the body type. Its
@@ -106,6 +109,7 @@ var kindSpecs = map[Kind]kindSpec{
 	KindInit:         newKindSpec[Init](1, exemptMaintenance, noKeyRule, effectNone),
 	KindVersionRaise: newKindSpec[VersionRaise](1, exemptMaintenance, noKeyRule, effectNone),
 	KindRecover:      newKindSpec[Recover](1, exemptMaintenance, noKeyRule, effectNone),
+	KindInherit:      newKindSpec[Inherit](13, auditRequired, noKeyRule, effectNone),
 
 	KindTokenCreate:   newKindSpec[TokenCreate](1, auditRequired, noKeyRule, effectAttributedInRow),
 	KindTokenRemove:   newKindSpec[TokenRemove](1, exemptProtective, noKeyRule, effectNone),

@@ -84,7 +84,7 @@ func TestCommandVersionsOfKinds(t *testing.T) {
 		9:  {75, 76, 77},
 		10: {78, 79},
 		11: {84, 85},
-		13: {88},
+		13: {88, 90},
 	}
 	for kind, name := range kindConstants(t) {
 		if since := fsm.MinCommandVersion(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {

@@ -49,27 +49,31 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 // and new builds must compute the same state.
 const restoreOverflowCountSince = 13
 
-// mergeFormerDevice adds d to the former devices, or merges it into the existing row with the same
-// serial number. A merge does not clear a recorded loss, and does not replace the row's DKEK with an
-// older one.
-//
-// d is either an operator's report of a loss ([DeviceLost]) or, during a restore, an entry of a node's
-// record of the devices that have a DKEK ([KnownDevices]).
-func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
+func (d *FormerDevice) validate() *Error {
 	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost, d.Kept} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
 			return err
 		}
 	}
-	if err := validateText("list of objects", d.OnlyCopies, MaxOnlyCopiesLen); err != nil {
+	if d.KCV == (dkek.KCV{}) {
+		return refuse(BadRequest, "a former device needs the check value of its DKEK")
+	}
+	return validateText("list of objects", d.OnlyCopies, MaxOnlyCopiesLen)
+}
+
+// mergeFormerDevice adds d to the former devices, or merges it into the existing row with the same
+// serial number. A merge does not clear a recorded loss, and does not replace the row's DKEK with an
+// older one.
+//
+// d is an operator's report of a loss ([DeviceLost]), an [InheritedRecord] or, during a restore, an entry
+// of a node's record of the devices that have a DKEK ([KnownDevices]).
+func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
+	if err := d.validate(); err != nil {
 		return err
 	}
 	// A backup that is being restored can predate the command version that has these fields.
 	if t.clusterVersion() < onlyCopiesSince {
 		d.Kept, d.OnlyCopies = "", ""
-	}
-	if d.KCV == (dkek.KCV{}) {
-		return refuse(BadRequest, "a former device needs the check value of its DKEK")
 	}
 
 	var knownUnlisted uint64 // the number of unresolved devices in d, if d is a copy of the overflow row

@@ -16,8 +16,9 @@ func (k *Key) Next() uint64 { return max(k.Newest, k.Reserved) + 1 }
 
 // Foreign reports whether the version originates outside the cluster. That is true of an imported
 // version unless it was adopted. To adopt a version is to import it again after a recovery or restore
-// has lost it from the state. See [KeyImportAt.Adopted].
-func (v *Version) Foreign() bool { return v.Imported != nil && !v.Adopted }
+// has lost it from the state. See [KeyImportAt.Adopted]. A version that was destroyed before a rebuild is
+// foreign too.
+func (v *Version) Foreign() bool { return (v.Imported != nil && !v.Adopted) || v.isInherited() }
 
 // KeyReserve is the command that makes rotations of a key skip version numbers. It is used for the
 // numbers of versions that are missing from the state, for example after a restore. It has no
@@ -149,6 +150,9 @@ func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 	}
 	if keyImport.Version < key.Newest {
 		return nil // the import fills a gap
+	}
+	if newest, ok := v.Version(key.ID, key.Newest); ok && newest.isInherited() && keyImport.Version <= key.Reserved {
+		return nil // a rebuild has left this version out, and the key may have only its destroyed versions
 	}
 
 	// The import becomes the newest version. That is refused if the key is deleted, or if the version

@@ -230,7 +230,7 @@ func TestRepeatedRequestsChangeNothing(t *testing.T) {
 
 func TestStoryUsesEveryKind(t *testing.T) {
 	seen := map[fsm.Kind]bool{}
-	for _, command := range story(t).log {
+	for _, command := range append(story(t).log, rebuildStory(t).log...) {
 		seen[fsm.Kind(command[1])] = true
 	}
 	for kind := range 256 {

@@ -216,6 +216,9 @@ func (t *txn) checkIdentityUnused(fingerprint dkek.Fingerprint) *Error {
 			return refuse(Exists, "removed member %s had this key", removed.Name)
 		}
 	}
+	if slices.Contains(t.RemovedNodeKeys(), fingerprint) {
+		return refuse(Exists, "a member that was removed before the rebuild had this key")
+	}
 	for change := range t.MemberChanges(0 /* from */) {
 		if change.Fingerprint == fingerprint {
 			return refuse(Exists, "node %v had this key before: make a new one", change.Node)

@@ -44,8 +44,9 @@ const (
 
 	// Since command version 13.
 	TableRemovedClients Table = 23 // the fingerprints of removed clients
+	TableInherited      Table = 24 // the records that a rebuild took over from the previous cluster
 
-	lastTable = TableRemovedClients
+	lastTable = TableInherited
 )
 
 // tableNames contains the name of each table, indexed by its number. "root" is a placeholder for
@@ -53,7 +54,7 @@ const (
 var tableNames = [lastTable + 1]string{
 	"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
 	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules",
-	"former devices", "certificates", "issuers", "schedules", "attestations", "removed clients",
+	"former devices", "certificates", "issuers", "schedules", "attestations", "removed clients", "inherited",
 }
 
 // String returns the name of the table, for use in messages.
@@ -113,6 +114,8 @@ func newRow(table Table) row {
 		return new(Attestation)
 	case TableRemovedClients:
 		return new(RemovedClient)
+	case TableInherited:
+		return new(inheritedBatch)
 	}
 	return nil
 }

@@ -1,0 +1,28 @@
+package apiform
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// DKEKFiles converts the record of an escrow or export. The present operators determine who has left since.
+func DKEKFiles(f fsm.DKEKFiles, present fsm.OperatorSet) api.DKEKFiles {
+	recipients, left := map[string]string{}, map[string]bool{}
+	for _, p := range f.People {
+		recipients[p.Name] = p.Recipient
+	}
+	for _, o := range f.Operators {
+		if _, stays := present.Find(o.Fingerprint()); !stays && recipients[o.Name] != "" {
+			left[o.Name] = true
+		}
+	}
+	return api.DKEKFiles{
+		Ceremony: f.Ceremony.String(), At: time.UnixMilli(f.Time).UTC(), KCV: f.KCV.String(), Threshold: f.Threshold,
+		People: slices.Sorted(maps.Keys(recipients)), Recipients: recipients, Unfinished: f.Unfinished,
+		FormerOperators: slices.Sorted(maps.Keys(left)),
+	}
+}
