@@ -24,6 +24,9 @@ const (
 	SecretSeal           = "secret.seal"
 	SecretPIN            = "secret.pin"
 	SecretSOPIN          = "secret.so-pin"
+
+	ClusterInherit     = "cluster.inherit"
+	ClusterInheritance = "cluster.inheritance"
 )
 
 func clusterRoutes() []Route {
@@ -67,6 +70,12 @@ func clusterRoutes() []Route {
 		{Name: ClusterGoOn, Method: post, Path: "/v1/cluster/go-on", Who: []Who{Operator, Socket}, Request: IncarnationRequest{},
 			Response: Ack{}, Changes: true, Doing: "beginning the new incarnation",
 			Doc: "Begins the new incarnation of a plan that enough operators have signed."},
+		{Name: ClusterInherit, Method: post, Path: "/v1/cluster/inherit", Who: operators(), Changes: true,
+			Request: InheritRequest{}, Response: Ack{}, Doing: "sending the records of the backup",
+			Doc: "During a rebuild, stores records of what the previous cluster had removed, destroyed or exposed."},
+		{Name: ClusterInheritance, Method: get, Path: "/v1/cluster/inheritance", Who: readers(),
+			Response: Inheritance{}, Doing: "comparing the inherited records",
+			Doc: "The digest of the records that the cluster has inherited in its rebuild."},
 		{Name: ClusterUpgrade, Method: post, Path: "/v1/cluster/upgrade", Who: operators(), Request: UpgradeRequest{}, Response: Upgrade{},
 			Changes: true, Doing: "raising the command version",
 			Doc: "Enables the newest command version of this node's build, which every member must read. It cannot be undone."},

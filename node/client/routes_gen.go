@@ -129,6 +129,22 @@ func (c *Client) ClusterGoOn(ctx context.Context, request api.IncarnationRequest
 	return do[api.Ack](ctx, c, api.ClusterGoOn, request)
 }
 
+// ClusterInherit calls POST /v1/cluster/inherit. During a rebuild, stores records of what the previous cluster had
+// removed, destroyed or exposed.
+//
+// Allowed for: operator.
+func (c *Client) ClusterInherit(ctx context.Context, request api.InheritRequest) (api.Ack, error) {
+	return do[api.Ack](ctx, c, api.ClusterInherit, request)
+}
+
+// ClusterInheritance calls GET /v1/cluster/inheritance. The digest of the records that the cluster has inherited in its
+// rebuild.
+//
+// Allowed for: operator, auditor, socket.
+func (c *Client) ClusterInheritance(ctx context.Context) (api.Inheritance, error) {
+	return do[api.Inheritance](ctx, c, api.ClusterInheritance, nil)
+}
+
 // ClusterUpgrade calls POST /v1/cluster/upgrade. Enables the newest command version of this node's build, which every
 // member must read. It cannot be undone.
 //

@@ -41,6 +41,8 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterBackupCheck:   withBody(checkBackup),
 		api.ClusterPlan:          withBody(planIncarnation),
 		api.ClusterGoOn:          withBody(beginIncarnation),
+		api.ClusterInherit:       withBody(inheritRecords),
+		api.ClusterInheritance:   withoutBody(showInheritance),
 		api.ClusterUpgrade:       withBody(upgradeCluster),
 		api.MemberList:           withoutBody(showMembers),
 		api.MemberRemove:         withBody(removeMember),

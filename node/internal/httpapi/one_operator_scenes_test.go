@@ -174,6 +174,7 @@ func (o *loner) tryCeremonies() {
 	o.try(api.EscrowCollect, api.EscrowCollectRequest{EscrowFileRequest: file})
 	o.try(api.SetupCheck, api.SetupCheckRequest{})
 	o.try(api.SetupEnter, api.SetupEnterRequest{})
+	o.try(api.ClusterInherit, api.InheritRequest{})
 	o.try(api.KeyExport, api.KeyExportRequest{Key: "aes"})
 
 	id, _ := opened(o.send(api.KeyExport, api.KeyExportRequest{Key: "aes"}))

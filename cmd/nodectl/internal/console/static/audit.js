@@ -40,6 +40,7 @@ const phrases = {
   "dkek.retire": "retired the former DKEK", "file.written": "wrote a file in $", "device.proof": "proved its device in $",
   "device.change": "reported another device at $", "device.wiped": "wiped the device of $", "device.back": "reported a former device back at $",
   "device.unlisted": "stopped listing a former device of $", "device.erased": "declared a device erased: $", "device.lost": "declared a device lost: $",
+  "cluster.inherit": "changed the records inherited from the previous cluster",
   "device.kept": "declared a device kept: $",
   "audit.more": "(more fields of an earlier record)",
 };

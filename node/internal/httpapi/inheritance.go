@@ -1,0 +1,25 @@
+package httpapi
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func inheritRecords(ctx context.Context, r *request, q *api.InheritRequest) (api.Ack, error) {
+	if err := r.node.AwaitKindSupport(ctx, fsm.KindInherit, "inheriting the records of a backup"); err != nil {
+		return api.Ack{}, err
+	}
+	err := r.change(ctx, &fsm.Inherit{Batch: q.Batch})
+	return api.Ack{Index: r.view.Index()}, err
+}
+
+// showInheritance requires a quorum, because approvers rely on the digest being current.
+func showInheritance(ctx context.Context, r *request) (api.Inheritance, error) {
+	view, err := r.node.BatchedLatestView(ctx)
+	if err != nil || view.Count(fsm.TableInherited) == 0 {
+		return api.Inheritance{}, err
+	}
+	return api.Inheritance{Digest: view.InheritanceDigest().String()}, nil
+}
