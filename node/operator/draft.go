@@ -44,7 +44,7 @@ type Setup struct {
 // Rebuild names the backup from which a [Setup] restores a cluster. If [Config].Cluster is that of the backup's
 // cluster, the backup is verified with it, and the plan keeps its file under another name.
 type Rebuild struct {
-	// Backup is the path of the file. Each operator needs a copy.
+	// Backup is the path of the file, or of a directory whose newest backup is used. Each operator needs a copy.
 	Backup string
 	// WithoutKeys, each NAME or NAME@VERSION, and WithoutClients are left out.
 	WithoutKeys, WithoutClients []string
@@ -70,6 +70,9 @@ type DKEKSource struct {
 	With []string
 	// At says how many files are entered at which nodes. By default escrow files are spread over the first nodes.
 	At []api.ImportPart
+	// EscrowPath is the path from which Escrow was read, so that printed commands can name the file. If Escrow is nil,
+	// it is a directory, from which the escrow that fits the backup or the cluster is picked.
+	EscrowPath string
 }
 
 // PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.

@@ -72,7 +72,8 @@ func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
 
 // EnterEscrowFiles is [Operator.EnterShares] for people's escrow files. with names all who give a share, at this node
 // and at others: exactly as many as the escrow's threshold. The ceremony must be for that many files, and for the
-// escrow's check value.
+// escrow's check value. If a file has no Content and its Name is a directory, the owner's file that fits the ceremony
+// is picked from there.
 func (op *Operator) EnterEscrowFiles(
 	ctx context.Context, kind fsm.CeremonyKind, with []string, files ...EscrowFile,
 ) (api.Ceremony, error) {

@@ -1,9 +1,10 @@
-// Package backupfile reads and verifies backup files, and compares them with a cluster file. Programs outside this
-// module cannot import it.
+// Package backupfile reads and verifies backup files, compares them with a cluster file, and picks the right one from
+// a directory. Programs outside this module cannot import it.
 package backupfile
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -29,7 +31,7 @@ func Open[T any](
 	ctx context.Context, busy Busy, path string, open func(io.ReaderAt) (*T, error),
 ) (b *T, closeFile func(), err error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
-		b, err = readBackup(ctx, busy, path, path, func(r io.Reader) (*T, error) {
+		b, err = readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*T, error) {
 			var content bytes.Buffer
 			if _, err := fsm.VerifyBackup(io.TeeReader(r, &content)); err != nil { // other input may have no end
 				return nil, err
@@ -42,7 +44,8 @@ func Open[T any](
 	if err != nil {
 		return nil, nil, err
 	}
-	if b, err = readBackup(ctx, busy, path, path, func(io.Reader) (*T, error) { return open(file) }); err != nil {
+	read := func(_ io.Reader, size int64) (*T, error) { return open(io.NewSectionReader(file, 0, size)) }
+	if b, err = readBackup(ctx, busy, path, path, read); err != nil {
 		file.Close()
 		return nil, nil, err
 	}
@@ -51,29 +54,58 @@ func Open[T any](
 
 // Verify verifies a backup without memory for the keys. Errors call the file name. See [Compare] for whose it is.
 func Verify(ctx context.Context, busy Busy, name, path string) (*fsm.BackupSummary, error) {
-	return readBackup(ctx, busy, name, path, fsm.VerifyBackup)
+	return readBackup(ctx, busy, name, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
+		return fsm.VerifyBackup(r)
+	})
 }
 
 // Scan is Verify that shows each key and version: see [fsm.ScanBackup].
 func Scan(
 	ctx context.Context, busy Busy, path string, key func(*fsm.Key), version func(*fsm.Version),
 ) (*fsm.BackupSummary, error) {
-	return readBackup(ctx, busy, path, path, func(r io.Reader) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
 		return fsm.ScanBackup(r, key, version)
 	})
 }
 
+// readBackup calls read with the backup in a file, and with the size that its header declares. It tolerates line ends
+// after the backup, which editors and some transfers append.
 func readBackup[T any](
-	ctx context.Context, busy Busy, name, path string, read func(io.Reader) (*T, error),
+	ctx context.Context, busy Busy, name, path string, read func(r io.Reader, size int64) (*T, error),
 ) (*T, error) {
 	defer busy("reading and verifying the backup")()
 	return userfile.Read(ctx, path, func(file *os.File) (*T, error) {
-		b, err := read(file)
+		var header bytes.Buffer
+		statement, err := peek(name, file, &header)
+		if err != nil {
+			return nil, err
+		}
+		size := int64(header.Len()) + int64(min(statement.Size, 1<<62)) // a forged size must not overflow
+		b, err := read(io.LimitReader(io.MultiReader(&header, file), size), size)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", name, withBackupHint(err))
 		}
-		return b, nil
+		file.Seek(size, io.SeekStart) // fails for a pipe, which has already been read up to there
+		rest, err := io.ReadAll(io.LimitReader(file, maxLineEnds+1))
+		if len(rest) > maxLineEnds || len(bytes.Trim(rest, "\r\n")) > 0 {
+			return nil, hints.With(fmt.Sprintf("remove them: head -c %d %s > FILE", size, words.ShellQuote(name)),
+				fmt.Errorf("%s: %w: extra bytes follow the complete backup", name, fsm.ErrBackup))
+		}
+		return b, err
 	})
+}
+
+// maxLineEnds is the number of CR and LF bytes that may follow a backup.
+const maxLineEnds = 16
+
+// peek returns the unverified statement at the start of a file, and copies the bytes that it has read to header.
+func peek(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatement, error) {
+	statement, err := fsm.PeekBackup(io.TeeReader(file, header))
+	if err != nil {
+		compressedErr := userfile.CheckUncompressed(name, header.Bytes())
+		err = cmp.Or(compressedErr, fmt.Errorf("%s: %w", name, withBackupHint(err)))
+	}
+	return statement, err
 }
 
 func withBackupHint(err error) error {

@@ -2,6 +2,7 @@
 package backupcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // BackupCommand returns nodectl cluster backup.
@@ -84,6 +86,7 @@ the rest. If the cluster file lacks the key that signed it too, the command show
 the backup and fails.
 
 Operators who sign a plan to restore the backup compare its hash with the plan's.
+If FILE is a directory, the command inspects the newest backup there.
 
 With --escrow the command rehearses a rebuild, without a cluster. It checks your share,
 fails if that is not for the DKEK of all keys in the backup, and lists what would come
@@ -99,18 +102,26 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			b, err := backupfile.Verify(ctx, a.Busy, args[0], args[0])
+			q := backupfile.Query{Cluster: cmp.Or(known, &client.ClusterFile{}).Cluster.ID, SkipUnfinished: own.escrow != ""}
+			path, err := backupfile.Pick(ctx, a, args[0], q)
 			if err != nil {
 				return err
 			}
+			b, err := backupfile.Verify(ctx, a.Busy, path, path)
+			if err != nil {
+				return err
+			}
+			if own.escrow != "" {
+				warnOfOutdatedBackup(ctx, a, path, b, known)
+			}
 			checks, err := backupfile.Compare(b, known)
 			if err != nil {
-				return fmt.Errorf("%s: %w", args[0], err)
+				return fmt.Errorf("%s: %w", path, err)
 			}
 			if known == nil {
 				a.Say("note: there is no cluster file to compare it with: check yourself that these are your operators")
 			}
-			rehearsal, err := own.rehearse(ctx, a, args[0])
+			rehearsal, err := own.rehearse(ctx, a, path, b.State)
 			if err != nil {
 				return err
 			}
@@ -118,7 +129,7 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 				return err
 			}
 			if err := checks.Err(); err != nil {
-				return fmt.Errorf("%s: %w", args[0], err)
+				return fmt.Errorf("%s: %w", path, err)
 			}
 			return nil
 		},

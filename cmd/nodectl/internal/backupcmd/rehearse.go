@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -12,26 +13,31 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // rehearsalFlags name a person's escrow file and its key.
 type rehearsalFlags struct{ escrow, identity string }
 
 func (f *rehearsalFlags) add(c *cobra.Command) {
-	c.Flags().StringVar(&f.escrow, "escrow", "", "rehearse a rebuild with your escrow `FILE`")
+	c.Flags().StringVar(&f.escrow, "escrow", "", "rehearse a rebuild with your escrow `FILE`, or its directory")
 	c.Flags().StringVar(&f.identity, "identity", "",
 		"`KEYFILE` with your age key; by default NAME.key beside your NAME.pem")
 }
 
 // rehearse returns nil if no flag was given.
-func (f *rehearsalFlags) rehearse(ctx context.Context, a *cli.App, backup string) (shown []plancmd.Line, _ error) {
+func (f *rehearsalFlags) rehearse(
+	ctx context.Context, a *cli.App, backup string, state *fsm.View,
+) (shown []plancmd.Line, _ error) {
 	identity := cmp.Or(f.identity, a.EscrowKeyPath())
 	if *f == (rehearsalFlags{}) {
 		return nil, nil
 	} else if f.escrow == "" || identity == "" {
 		return nil, cli.Usage("give your escrow file with --escrow, and its age key with --identity")
 	}
-	file, err := a.ReadEscrow(ctx, f.escrow, identity)
+	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.ForBackup(state), filepath.Dir(backup))
 	if err != nil {
 		return nil, err
 	}
@@ -40,6 +46,16 @@ func (f *rehearsalFlags) rehearse(ctx context.Context, a *cli.App, backup string
 		shown = append(shown, plancmd.Line{Label: l.Label, Text: l.Text, Warning: l.Warning})
 	}
 	return shown, err
+}
+
+// warnOfOutdatedBackup prints what the neighbouring backups and the cluster files show to be newer than b.
+func warnOfOutdatedBackup(ctx context.Context, a *cli.App, path string, b *fsm.BackupSummary, known *client.ClusterFile) {
+	for _, warning := range backupfile.Outdated(ctx, a.Busy, path, b, known) {
+		a.Say("warning: %s", warning)
+	}
+	if successor := a.SuccessorOf(b.Cluster.String()); successor != "" {
+		a.Say("warning: %s is outdated: your cluster files show that its cluster was rebuilt as %s", path, successor)
+	}
 }
 
 // neededToRebuild names the newest escrow that a backup records of the DKEK of its keys; "" if it has no DKEK.

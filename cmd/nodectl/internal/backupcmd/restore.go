@@ -4,8 +4,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/node"
 )
 
@@ -38,6 +40,8 @@ device again (nodectl dkek reshare --at). Stop all members. Three steps:
 3. on every member that goes on, run the command with the same backup, the plan and
    a --signature for each operator. Then start them: nothing works before a majority runs.
 
+If BACKUP is a directory, step 1 uses the newest backup there, and step 3 the plan's.
+
 Deletions that are pending in the backup get a new waiting period of at least a day.
 The plan names those keys: nodectl key undelete keeps them.
 
@@ -55,7 +59,19 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0], fsm.ReadBackupPartial)
+			var q backupfile.Query
+			if len(o.signatures) > 0 && userfile.IsDir(args[0]) {
+				_, signed, err := operatorcmd.ReadPlan(ctx, a, o.plan)
+				if err != nil {
+					return err
+				}
+				q.Match = func(f backupfile.File) bool { return signed.Restore != nil && f.Hash == signed.Restore.Backup }
+			}
+			path, err := backupfile.Pick(ctx, a, args[0], q)
+			if err != nil {
+				return err
+			}
+			b, closeFile, err := backupfile.Open(ctx, a.Busy, path, fsm.ReadBackupPartial)
 			if err != nil {
 				return err
 			}

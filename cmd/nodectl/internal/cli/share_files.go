@@ -3,15 +3,22 @@ package cli
 import (
 	"cmp"
 	"context"
+	"os"
+	"slices"
 	"strconv"
 	"strings"
+	"sync"
 
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -28,10 +35,66 @@ func ParseAt(where []string) (parts []api.ImportPart, err error) {
 	return parts, nil
 }
 
-// ReadEscrow reads a person's escrow file. The key in the file identity is read when it is needed.
-func (a *App) ReadEscrow(ctx context.Context, name, identity string) (operator.EscrowFile, error) {
+// ReadEscrow reads a person's escrow file. If name is a directory, the result has no content. The key in the file
+// identity is read once, when it is first needed.
+func (a *App) ReadEscrow(ctx context.Context, name, identity string) (file operator.EscrowFile, err error) {
+	keys := sync.OnceValues(func() ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, identity) })
+	file.Name, file.Identities = name, func(context.Context) ([]*age.X25519Identity, error) { return keys() }
+	if userfile.IsDir(name) {
+		return file, nil
+	}
 	content, err := ReadFile(ctx, name, escrow.MaxFileSize, "nodectl dkek escrow writes such files, NAME.escrow")
-	keys := func(ctx context.Context) ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, identity) }
-	file := operator.EscrowFile{Name: name, Content: content, Identities: keys}
-	return file, SecretFileError("FILE", err, secret.RedactKeyPath)
+	if err != nil {
+		return file, SecretFileError("FILE", err, secret.RedactKeyPath)
+	}
+	parsed, err := escrowfile.Parse(name, content)
+	file.Content = parsed.Content
+	return file, err
+}
+
+// PickEscrow is ReadEscrow for offline checks. It picks the file of the key's owner from a directory, and warns if
+// the file is outdated. backupDirs are further directories whose backups may show that.
+func (a *App) PickEscrow(
+	ctx context.Context, name, identity string, preferences []escrowfile.Preference, backupDirs ...string,
+) (operator.EscrowFile, error) {
+	file, err := a.ReadEscrow(ctx, name, identity)
+	if err != nil {
+		return file, err
+	}
+	parsed, _ := escrowfile.Parse(name, file.Content) // fails only for a directory
+	if file.Content == nil {
+		keys, err := file.Identities(ctx)
+		if err != nil {
+			return file, err
+		}
+		current := a.ClusterID(ctx)
+		preferences = append(slices.Insert(preferences, 0, escrowfile.OwnedBy(keys)), escrowfile.OfCluster(current))
+		if parsed, err = escrowfile.Pick(a.Say, name, preferences...); err != nil {
+			return file, err
+		}
+		file.Name, file.Content = parsed.Path, parsed.Content
+	}
+	successor := a.SuccessorOf(parsed.Sharing.Plan.Cluster.String())
+	if warning := parsed.Outdated(ctx, a.Busy, successor, backupDirs...); warning != "" {
+		a.Say("warning: %s", warning)
+	}
+	return file, nil
+}
+
+// ClusterID returns the ID in the cluster file, or "" if that cannot be read.
+func (a *App) ClusterID(ctx context.Context) string {
+	known, _ := a.ClusterFile(ctx)
+	return cmp.Or(known, &client.ClusterFile{}).Cluster.ID
+}
+
+// SuccessorOf returns the ID in the current cluster file if a rebuild has set aside that of the given cluster, or else
+// "". The user may have named either file with --cluster.
+func (a *App) SuccessorOf(cluster string) string {
+	path := strings.TrimSuffix(a.ClusterPath(), clusterfile.FormerPath("", cluster))
+	if _, err := os.Stat(clusterfile.FormerPath(path, cluster)); err != nil {
+		return ""
+	} else if current, err := client.ReadClusterFile(path); err == nil && current.Cluster.ID != cluster {
+		return current.Cluster.ID
+	}
+	return ""
 }

@@ -139,7 +139,7 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 			return err
 		}
 	}
-	fmt.Fprintf(a.Out, "ready\n. %s\n", shellQuote(filepath.Join(d.dir, "env")))
+	fmt.Fprintf(a.Out, "ready\n. %s\n", words.ShellQuote(filepath.Join(d.dir, "env")))
 	a.Say("%s until this is interrupted", words.Count(len(d.nodes), "node runs", "nodes run"))
 	d.watch(ctx)
 	return nil
@@ -231,20 +231,11 @@ func (d *dev) writeEnv() error {
 		addresses = append(addresses, n.listen)
 	}
 	text := fmt.Sprintf("export NODECTL_ADDR=%s\nexport NODECTL_CLUSTER=%s\nexport NODECTL_KEY=%s\n",
-		shellQuote(strings.Join(addresses, ",")), shellQuote(d.cluster), shellQuote(d.operator))
+		words.ShellQuote(strings.Join(addresses, ",")), words.ShellQuote(d.cluster), words.ShellQuote(d.operator))
 	if d.tokens != nil {
-		text += "export SOFTHSM2_CONF=" + shellQuote(d.tokens.Conf()) + "\n"
+		text += "export SOFTHSM2_CONF=" + words.ShellQuote(d.tokens.Conf()) + "\n"
 	}
 	return os.WriteFile(filepath.Join(d.dir, "env"), []byte(text), 0o600)
-}
-
-func shellQuote(text string) string {
-	if strings.IndexFunc(text, func(r rune) bool {
-		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || strings.ContainsRune("/._-:,+@%", r))
-	}) < 0 {
-		return text
-	}
-	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
 // watch reports nodes that end, until ctx ends.

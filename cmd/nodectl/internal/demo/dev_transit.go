@@ -19,6 +19,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -110,9 +111,9 @@ func (d *dev) writeTransitEnv() error {
 	if err != nil {
 		return err
 	}
-	d.app.Say("for Vault's clients: . %s", shellQuote(env))
+	d.app.Say("for Vault's clients: . %s", words.ShellQuote(env))
 	return secret.WriteFile(env, fmt.Appendf(nil,
 		"export VAULT_ADDR=%s\nexport VAULT_CACERT=%s\nexport VAULT_TOKEN=%s\n",
-		shellQuote("https://"+d.nodes[0].settings["transit-listen"]), shellQuote(d.transitFile("ca.pem")),
-		shellQuote(string(token))))
+		words.ShellQuote("https://"+d.nodes[0].settings["transit-listen"]), words.ShellQuote(d.transitFile("ca.pem")),
+		words.ShellQuote(string(token))))
 }

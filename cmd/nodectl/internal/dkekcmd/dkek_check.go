@@ -4,14 +4,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"os"
-	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -31,8 +28,11 @@ A good file holds what its dealers committed to. Whether that is a share of the 
 shows only when enough files are combined (nodectl dkek import --escrow). Compare the
 line "sharing" with the other people's files and with nodectl ceremony show.
 
-A file of a former DKEK is good too. The command warns of that if a file of a newer
-DKEK is in the same folder. Otherwise compare the KCV with nodectl dkek status.`,
+If FILE is a directory, the command checks your newest file there.
+
+A file of a former DKEK is good too. The command warns if the escrow files or backups
+beside it, or your cluster files, show that it is outdated. Otherwise compare the KCV
+with nodectl dkek status.`,
 		Example: `  nodectl dkek check alice.escrow --identity alice.key
   age -d alice.key.age | nodectl dkek check alice.escrow --identity -`,
 		Args: cobra.ExactArgs(1),
@@ -42,7 +42,7 @@ DKEK is in the same folder. Otherwise compare the KCV with nodectl dkek status.`
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			file, err := a.ReadEscrow(ctx, args[0], identity)
+			file, err := a.PickEscrow(ctx, args[0], identity, nil)
 			if err != nil {
 				return err
 			}
@@ -50,32 +50,11 @@ DKEK is in the same folder. Otherwise compare the KCV with nodectl dkek status.`
 			if err != nil {
 				return err
 			}
-			warnIfOutdated(ctx, a, args[0], info)
 			return showEscrow(a, info)
 		},
 	}
 	c.Flags().StringVar(&identity, "identity", "", "`KEYFILE` with the person's age key; - is stdin")
 	return c
-}
-
-// warnIfOutdated looks beside a file for the newest escrow of its cluster, and warns if that has another DKEK.
-func warnIfOutdated(ctx context.Context, a *cli.App, path string, info operator.EscrowInfo) {
-	name, kcv, made := "", info.KCV, info.Made.UnixMilli()
-	entries, _ := os.ReadDir(filepath.Dir(path))
-	for _, entry := range entries {
-		if !entry.Type().IsRegular() || filepath.Ext(entry.Name()) != ".escrow" {
-			continue
-		}
-		content, _ := cli.ReadFile(ctx, filepath.Join(filepath.Dir(path), entry.Name()), escrow.MaxFileSize, "")
-		if f, err := escrow.Parse(content); err == nil && f.Sharing.Plan.Cluster.String() == info.Cluster &&
-			(f.Time > made || f.Time == made && f.PersonName == info.Person) {
-			name, kcv, made = entry.Name(), f.Sharing.Plan.KCV.String(), f.Time
-		}
-	}
-	if kcv != info.KCV {
-		a.Say("warning: this file is outdated: %s in the same folder is for the newer DKEK %s; "+
-			"check your file of that DKEK, and keep this one for older backups", name, kcv)
-	}
 }
 
 func showEscrow(a *cli.App, info operator.EscrowInfo) error {
@@ -102,7 +81,7 @@ type keeperFlags struct{ files, identities, with []string }
 
 func (f *keeperFlags) add(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.files, "escrow", nil,
-		"escrow `FILE` of a person who gives a share at this node; repeatable")
+		"escrow `FILE` of a person who gives a share at this node, or its directory; repeatable")
 	c.Flags().StringArrayVar(&f.identities, "identity", nil,
 		"`KEYFILE` with the age key for each --escrow, in the same order")
 	c.Flags().StringSliceVar(&f.with, "with", nil,

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -21,7 +22,7 @@ type retireFlags struct {
 func (f *retireFlags) add(a *cli.App, c *cobra.Command) {
 	c.Flags().BoolVar(&f.wanted, "retire", false,
 		"also erase the shares of the former DKEK, as the last step of a rekey")
-	c.Flags().StringVar(&f.before, "before", "", "with --retire, the backup `FILE` from before the rekey")
+	c.Flags().StringVar(&f.before, "before", "", "with --retire, the backup `FILE` from before the rekey, or its directory")
 	c.Flags().StringVar(&f.after, "backup", "",
 		"with --retire, a backup `FILE` from after the rekey; it is written if it is not there")
 	c.Flags().BoolVar(&f.noCompare, "no-compare", false,
@@ -54,6 +55,12 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		})
 		if err != nil {
 			return err
+		}
+		if d, err := s.DKEKStatus(ctx); err == nil && state.Done && d.Rekey != nil {
+			a.Say("take the new backup off site, and check that no key outside the cluster needs the former DKEK")
+			for _, text := range escrowfile.RetirementAdvice(".", d.Rekey.FormerKCV, d.KCV) {
+				a.Say("%s", text)
+			}
 		}
 		return a.Show(state.Ceremonies[0], func(w io.Writer) { cli.Row(w, state.Ceremonies[0].ID) })
 	})

@@ -24,7 +24,8 @@ func keyImportBackup(a *cli.App) *cobra.Command {
 		Use:   "import-backup BACKUP [NAME...]",
 		Short: "import the keys from a backup of a cluster that had the same DKEK",
 		Long: `If every machine is lost, use nodectl cluster setup --from, which also restores rules and
-clients. This command imports only keys.
+clients. This command imports only keys. If BACKUP is a directory, it uses the newest
+backup there, and prefers those of another cluster to this cluster's own.
 
 In a new cluster that has imported the DKEK (nodectl dkek import), this imports
 every key of the backup, or those that are named. Like key import, it unwraps and
@@ -62,7 +63,13 @@ cluster. This command needs an operator's key.`,
 			}
 			options.Names, options.Parallel, options.Progress = args[1:], 32, progress.show
 			open := func(file io.ReaderAt) (*keybackup.File, error) { return keybackup.Open(file, options) }
-			b, closeFile, err := backupfile.Open(ctx, a.Busy, args[0], open)
+			own := sync.OnceValue(func() string { return a.ClusterID(ctx) })
+			isForeign := func(f backupfile.File) bool { return f.Cluster.String() != own() }
+			path, err := backupfile.Pick(ctx, a, args[0], backupfile.Query{Match: isForeign, SkipUnfinished: true})
+			if err != nil {
+				return err
+			}
+			b, closeFile, err := backupfile.Open(ctx, a.Busy, path, open)
 			if errors.Is(err, keybackup.ErrNoKey) {
 				return cli.Hint("see what is in it with nodectl cluster backup inspect", err)
 			} else if err != nil {

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -21,7 +22,7 @@ type SourceFlags struct {
 
 // Add adds the flags to a command.
 func (f *SourceFlags) Add(c *cobra.Command) {
-	c.Flags().StringVar(&f.escrow, "escrow", "", "take the DKEK from the escrow that your `FILE` belongs to")
+	c.Flags().StringVar(&f.escrow, "escrow", "", "take the DKEK from the escrow that your `FILE` belongs to, or pick one from a directory")
 	c.Flags().StringSliceVar(&f.with, "with", nil,
 		"`NAMES` of the people who will enter their escrow files; by default operators first")
 	c.Flags().StringArrayVar(&f.at, "at", nil,
@@ -30,12 +31,12 @@ func (f *SourceFlags) Add(c *cobra.Command) {
 }
 
 // Read returns the source, or nil if no flag was given. It checks the escrow file, and its share if the caller has
-// the key for that.
+// the key for that. A directory is passed on, because the right file depends on the backup or the cluster.
 func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *operator.DKEKSource, err error) {
 	if f.escrow+f.kcv == "" && len(f.with)+len(f.at) == 0 {
 		return nil, nil
 	}
-	source := &operator.DKEKSource{With: f.with}
+	source := &operator.DKEKSource{With: f.with, EscrowPath: f.escrow}
 	if f.kcv != "" {
 		kcv, err := dkek.ParseKCV(f.kcv)
 		if err != nil {
@@ -43,7 +44,7 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 		}
 		source.KCV = kcv.String()
 	}
-	if source.At, err = cli.ParseAt(f.at); err != nil || f.escrow == "" {
+	if source.At, err = cli.ParseAt(f.at); err != nil || f.escrow == "" || userfile.IsDir(f.escrow) {
 		return source, err
 	}
 	file, err := a.ReadEscrow(ctx, f.escrow, "")

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -152,8 +153,8 @@ func (o *changeOptions) advice(d api.DKEK, secondCluster bool) (next []string) {
 			caution += ", and when the nodes last reported, the cluster had no copy of " +
 				strings.Join(onlyCopies, "; ")
 		}
-		next = append(next, "take the new backup off site", caution+": keep the files if you need such a key",
-			"then destroy the escrow and share files of the DKEK "+d.Rekey.FormerKCV+", which still open old backups")
+		next = append(next, "take the new backup off site", caution+": keep the files if you need such a key")
+		next = append(next, escrowfile.RetirementAdvice(o.plan.Options.Folder, d.Rekey.FormerKCV, d.KCV)...)
 	} else if d.Rekey != nil && o.Rekey && d.Rekey.Step == api.RekeyRetire {
 		next = append(next, adviceToRetire("nodectl cluster change --retire")...)
 	}

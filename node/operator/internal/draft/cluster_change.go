@@ -75,6 +75,9 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	if err != nil {
 		return nil, err
 	}
+	if q.DKEK, err = dr.pickChangeEscrow(ctx, q.DKEK, st.DKEK); err != nil {
+		return nil, err
+	}
 	earlier, err := dr.FindPlan(ctx, q.intention())
 	if err != nil {
 		return nil, err

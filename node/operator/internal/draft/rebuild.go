@@ -72,14 +72,19 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	if s.From == nil {
 		return nil, nil
 	}
-	r, err := dr.openBackup(ctx, *s.From)
+	from := *s.From
+	var err error
+	if from.Backup, err = dr.pickBackup(ctx, from.Backup, first); err != nil {
+		return nil, err
+	}
+	r, err := dr.openBackup(ctx, from)
 	if err != nil {
 		return nil, err
 	} else if s.DKEK == nil {
 		return nil, session.Invalid("a rebuild needs the DKEK: give --escrow FILE, or --at NODE for share files")
 	}
 	id := r.backup.Cluster.String()
-	known, _ := client.ReadClusterFile(engine.FormerPath(dr.Trust.Path, id)) // without it, the review warns
+	known, _ := client.ReadClusterFile(clusterfile.FormerPath(dr.Trust.Path, id)) // without it, the review warns
 	if file := dr.Trust.File; file != nil && file.Cluster.ID != "" && !clusterfile.Has(file.Cluster.Members, first) {
 		if known != nil && file.Cluster.ID != id {
 			return nil, hints.With("to give up that cluster and begin again, move "+dr.Trust.Path+" away",
@@ -95,6 +100,7 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 			fmt.Errorf("%s: %w", r.Backup, err))
 	}
 	r.warnOfOrigin(checks, known)
+	r.own.Warnings = append(r.own.Warnings, backupfile.Outdated(ctx, dr.Busy, r.Backup, r.backup, nil)...)
 	if checks.Older {
 		r.warnOfLeavers(s, known.Operators)
 	}

@@ -71,6 +71,9 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	if err != nil {
 		return nil, err
 	}
+	if s.DKEK, err = dr.pickSetupEscrow(ctx, s.DKEK, joiningMember(codes[0]).Endpoint, backup); err != nil {
+		return nil, err
+	}
 	draft, err := dr.draftSetup(ctx, s, codes, backup)
 	if err != nil {
 		return nil, err

@@ -2,6 +2,7 @@ package draft
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -20,6 +21,14 @@ type DKEKSource struct {
 	Escrow []byte
 	With   []string
 	At     []api.ImportPart
+
+	EscrowPath string
+}
+
+// String returns the form of s that is hashed into a plan's intention. It omits the local path, and must not change, or
+// a plan that an earlier release has begun could not be resumed.
+func (s DKEKSource) String() string {
+	return fmt.Sprintf("&{%v %v %v %v}", s.KCV, s.Escrow, s.With, s.At)
 }
 
 // resolve returns the terms of a step, or nil for nil. Files are entered at the members, the first ones by default.

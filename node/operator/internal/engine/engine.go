@@ -24,8 +24,9 @@ import (
 // Engine reviews, approves and follows plans for one person.
 type Engine struct {
 	*session.Session
-	Replaces string // the ID of a former cluster whose cluster file a set-up may set aside
-	journals journal.Store
+	Replaces  string // the ID of a former cluster whose cluster file a set-up may set aside
+	EscrowDir string // the directory of the escrow file from which the caller has drafted a plan
+	journals  journal.Store
 }
 
 func New(s *session.Session) *Engine {

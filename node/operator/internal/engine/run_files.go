@@ -13,6 +13,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -208,16 +209,27 @@ func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
 		if c.State == api.CeremonyApproved && r.plan.StepNamedBy(c.Reason) == step && c.ID != r.askedFor {
 			r.askedFor = c.ID
 			r.Say("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
-			for _, line := range source.Commands(step) {
+			for _, line := range source.Commands(step, r.escrowFileNames(source.Sharing)) {
 				r.Say("%s", line)
 			}
 			if source.Sharing != "" {
-				r.Say("use the files with sharing %.16s: those of a later escrow are called NAME-ID.escrow",
-					source.Sharing)
+				r.Say("use the files with sharing %.16s: --escrow DIRECTORY picks the right one", source.Sharing)
 			}
 		}
 	}
 	return err
+}
+
+// escrowFileNames returns, by person, the names of the caller's files of the escrow with this sharing.
+func (r *Run) escrowFileNames(sharing string) map[string]string {
+	names := map[string]string{}
+	files, _ := escrowfile.List(cmp.Or(r.EscrowDir, r.options.Folder))
+	for _, f := range files {
+		if f.SharingHash().String() == sharing {
+			names[f.PersonName] = filepath.Base(f.Path)
+		}
+	}
+	return names
 }
 
 type backupRunner struct{ *plan.Backup }

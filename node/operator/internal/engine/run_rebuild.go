@@ -50,9 +50,6 @@ func (p *Reviewed) howToApprove() string {
 	return fmt.Sprintf("run nodectl plan approve %.16s", p.ID)
 }
 
-// FormerPath is where a rebuild keeps the cluster file that was at path.
-func FormerPath(path, cluster string) string { return fmt.Sprintf("%s.former-%.8s", path, cluster) }
-
 // Answers reports whether any pinned member answers the caller, if only with a refusal.
 func (e *Engine) Answers(ctx context.Context) bool {
 	defer e.Busy("asking the former members")()

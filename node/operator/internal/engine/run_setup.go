@@ -93,7 +93,7 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 	}
 	present, err := client.ReadClusterFile(path)
 	if err == nil && present.Cluster.ID == e.Replaces {
-		former := FormerPath(path, e.Replaces)
+		former := clusterfile.FormerPath(path, e.Replaces)
 		if err := present.Write(former); err != nil {
 			return err
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -37,13 +38,9 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error)
 	if e.Identities == nil {
 		return nil, nil, session.Invalid("an EscrowFile needs Identities")
 	}
-	f, err := escrow.Parse(e.Content)
+	f, err := escrowfile.Parse(e.Name, e.Content)
 	if err != nil {
-		hint := "nodectl dkek escrow writes such files, NAME.escrow"
-		if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
-			hint = "take another copy of the file; without one, it takes the shares of other people"
-		}
-		return nil, nil, hints.With(hint, fmt.Errorf("%s: %w", e.Name, err))
+		return nil, nil, err
 	}
 	identities, err := e.Identities(ctx)
 	if err != nil {
@@ -61,7 +58,7 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error)
 	case err != nil:
 		return nil, nil, hints.With("ask the operators for another escrow", fmt.Errorf("%s: %w", e.Name, err))
 	}
-	return f, share, nil
+	return f.File, share, nil
 }
 
 // EnterEscrowFiles is EnterShares for people's escrow files.
@@ -76,6 +73,10 @@ func EnterEscrowFiles(
 		if total != len(with) {
 			return nil, hints.With("open the ceremony for one file of each of these people",
 				fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(with), total))
+		}
+		files, err := resolveEscrowFiles(ctx, s, o, with, files)
+		if err != nil {
+			return nil, err
 		}
 		return partials(ctx, files, slices.Sorted(slices.Values(with)), o.Plan.KCV)
 	})

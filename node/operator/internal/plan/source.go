@@ -79,8 +79,9 @@ func checkKCV(text string) error {
 	return cmp.Or(err, verify.Equal("check value", text, kcv.String()))
 }
 
-// Commands returns what people have to run on each node, once the ceremony is approved.
-func (s *Source) Commands(step *Step) (lines []string) {
+// Commands returns what people have to run on each node, once the ceremony is approved. fileNames has the name of
+// each person's escrow file. For a person who is not in it, the command picks the file from the current directory.
+func (s *Source) Commands(step *Step, fileNames map[string]string) (lines []string) {
 	verb, people := "import", s.People
 	if step.Ceremony == fsm.CeremonyReshare {
 		verb = "reshare"
@@ -90,7 +91,8 @@ func (s *Source) Commands(step *Step) (lines []string) {
 		if len(people) > 0 {
 			files = ""
 			for _, name := range people[:part.Files] {
-				files += fmt.Sprintf(" --escrow %s.escrow --identity %[1]s.key", name)
+				file := words.ShellQuote(cmp.Or(fileNames[name], "."))
+				files += fmt.Sprintf(" --escrow %s --identity %s.key", file, name)
 			}
 			files, people = files+" --with "+strings.Join(s.People, ","), people[part.Files:]
 		}

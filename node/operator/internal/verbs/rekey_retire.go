@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -101,9 +102,16 @@ func (r retirer) wait(ctx context.Context, state *State) (err error) {
 }
 
 // compare returns an error unless the new backup needs only the new DKEK, and has every version of the old one.
-func (r retirer) compare(ctx context.Context, d api.DKEK) error {
+func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 	var had backupVersions // stays empty without a comparison, so nothing is missing
 	if !r.WithoutComparison {
+		predatesRekey := func(f backupfile.File) bool {
+			return d.Rekey.ReplacedAt != nil && f.Time <= d.Rekey.ReplacedAt.UnixMilli()
+		}
+		q := backupfile.Query{Cluster: cmp.Or(r.Trust.File, &client.ClusterFile{}).Cluster.ID, Match: predatesRekey}
+		if r.Before, err = backupfile.Pick(ctx, r, r.Before, q); err != nil {
+			return err
+		}
 		before, err := had.read(ctx, r.Verbs, r.Before)
 		if errors.Is(err, fs.ErrNotExist) {
 			return session.Block(session.GuardBackup,

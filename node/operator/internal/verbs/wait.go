@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -63,8 +64,12 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 	}
 	v.Progress(c.Kind + ": " + describe.State(c))
 	if c.State == api.CeremonyFailed {
-		return c, hints.With("see nodectl ceremony show "+c.ID,
-			fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
+		hint := "see nodectl ceremony show " + c.ID
+		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && len(o.Files) > 0 && causes.IsWrongKCV(c.Detail) {
+			hint += "; escrow files also fail like this if they belong to two escrows of one DKEK, or if --with " +
+				"differs between nodes: nodectl dkek check must print the same sharing for all of them"
+		}
+		return c, hints.With(hint, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
 	}
 	if c.Outcome == string(fsm.OutcomeUnproven) {
 		return c, hints.With("plug in a scratch device at each of them and run: nodectl dkek drill --node NODE",

@@ -1,0 +1,137 @@
+package backupfile
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+)
+
+// maxClockSkew is how far the times of two backups may contradict their order in the log.
+const maxClockSkew = 10 * time.Minute
+
+// A Reporter shows messages and progress to the user.
+type Reporter interface {
+	Say(format string, args ...any)
+	Busy(what string) (done func())
+}
+
+// A File is a backup in a directory. Its statement is not verified.
+type File struct {
+	Path string
+	fsm.BackupStatement
+}
+
+func (f File) String() string {
+	return fmt.Sprintf("%s (cluster %.8s, incarnation %d, index %d, made %s)",
+		f.Path, f.Cluster, f.Incarnation, f.Index, words.Time(time.UnixMilli(f.Time)))
+}
+
+// comparePositions orders two backups of one cluster by their position in its log, which depends on no clock.
+func comparePositions(a, b fsm.BackupStatement) int {
+	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Index, b.Index))
+}
+
+// list reads the headers of the backups in dir. The files of each cluster are ordered newest first.
+func list(dir string) (files []File, unreadable []error) {
+	files, unreadable = userfile.ReadDir(dir, ".backup", func(file *os.File) (File, error) {
+		statement, err := peek(file.Name(), file, new(bytes.Buffer))
+		return File{file.Name(), statement}, err
+	})
+	slices.SortStableFunc(files, func(a, b File) int {
+		return cmp.Or(bytes.Compare(a.Cluster[:], b.Cluster[:]),
+			comparePositions(b.BackupStatement, a.BackupStatement), cmp.Compare(b.Time, a.Time))
+	})
+	return files, unreadable
+}
+
+func newestPerCluster(files []File) []File {
+	return slices.CompactFunc(slices.Clone(files), func(a, b File) bool { return a.Cluster == b.Cluster })
+}
+
+// A Query narrows the choice of [Pick]. All its fields are optional.
+type Query struct {
+	Match          func(File) bool // selects the candidates, unless it selects none
+	Cluster        string          // ID of the cluster to prefer to unrelated ones
+	SkipUnfinished bool            // ignore clusters whose newest backup was made during their rebuild
+}
+
+// Pick returns the newest backup in the directory at path, and reports its choice. Any other path is returned as it
+// is. Pick verifies at most one file per cluster. The caller must still [Compare] the result with the cluster file.
+//
+// A rebuilt cluster supersedes its predecessors. Pick fails rather than return an older backup if the newest is
+// damaged, if a file's age cannot be read, or if several clusters or histories remain to choose from.
+func Pick(ctx context.Context, out Reporter, path string, q Query) (string, error) {
+	if !userfile.IsDir(path) {
+		return path, nil
+	}
+	const moveHint = "it may be the newest backup; to use another, name that file or move this one out of the directory"
+	files, unreadable := list(path)
+	if unreadable != nil {
+		return "", hints.With(moveHint, unreadable[0])
+	}
+	if q.Match != nil && slices.ContainsFunc(files, q.Match) {
+		files = slices.DeleteFunc(files, func(f File) bool { return !q.Match(f) })
+	}
+	candidates := map[File]*fsm.BackupSummary{}
+	for _, f := range newestPerCluster(files) {
+		b, err := Verify(ctx, out.Busy, f.Path, f.Path)
+		if err != nil {
+			return "", hints.With(moveHint, err)
+		} else if q.SkipUnfinished && b.State.Rebuilding() {
+			out.Say("skipping %v, which was made during a rebuild", f)
+			continue
+		}
+		candidates[f] = b
+	}
+	choices := currentClusters(candidates, q.Cluster)
+	if choices == nil {
+		return "", fmt.Errorf("%s: is a directory without a usable backup", path)
+	}
+	// A backup that is behind in the log but was written later shows that two copies of the cluster have run.
+	diverges := func(f File) bool {
+		return f.Cluster == choices[0].Cluster && f.Time > choices[0].Time+maxClockSkew.Milliseconds()
+	}
+	if i := slices.IndexFunc(files, diverges); i >= 0 {
+		choices = append(choices, files[i])
+	}
+	if len(choices) > 1 {
+		return "", hints.With("name one of these files; nodectl cluster backup inspect shows what each contains",
+			fmt.Errorf("%s has backups of several clusters or histories: %v", path, choices))
+	}
+	out.Say("using the backup %v", choices[0])
+	return choices[0].Path, nil
+}
+
+// currentClusters returns the candidates that no other supersedes. If the preferred cluster is among the candidates,
+// it returns that and its successors: a successor may be the real cluster or only a drill, so the user must choose.
+func currentClusters(candidates map[File]*fsm.BackupSummary, preferred string) (current []File) {
+	files := slices.SortedFunc(maps.Keys(candidates), func(a, b File) int { return cmp.Compare(a.Path, b.Path) })
+	for _, f := range files {
+		successors := slices.DeleteFunc(slices.Clone(files), func(other File) bool {
+			return other.Time < f.Time || !IsRebuiltFrom(candidates[other], f.Cluster)
+		})
+		if f.Cluster.String() == preferred {
+			return append(successors, f)
+		} else if len(successors) == 0 {
+			current = append(current, f)
+		}
+	}
+	return current
+}
+
+// IsRebuiltFrom reports whether the cluster of b descends from another through one or more rebuilds.
+func IsRebuiltFrom(b *fsm.BackupSummary, former dkek.ClusterID) bool {
+	cluster, _ := b.State.Cluster() // every verified backup has one
+	return slices.Contains(cluster.RebuiltFrom, former)
+}

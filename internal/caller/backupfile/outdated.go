@@ -1,0 +1,46 @@
+package backupfile
+
+import (
+	"context"
+	"path/filepath"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// MadeAfter returns, by path, the newest backup of each cluster in dir, if it is intact and was made after the given
+// time in Unix milliseconds.
+func MadeAfter(ctx context.Context, busy Busy, dir string, after int64) map[string]*fsm.BackupSummary {
+	found := map[string]*fsm.BackupSummary{}
+	files, _ := list(dir)
+	for _, f := range slices.DeleteFunc(newestPerCluster(files), func(f File) bool { return f.Time <= after }) {
+		if b, err := Verify(ctx, busy, f.Path, f.Path); err == nil {
+			found[f.Path] = b
+		}
+	}
+	return found
+}
+
+// Outdated returns warnings if the backups beside path, or the cluster file, show that b is outdated. known may be nil.
+func Outdated(ctx context.Context, busy Busy, path string, b *fsm.BackupSummary, known *client.ClusterFile) []string {
+	var warnings []string
+	for name, other := range MadeAfter(ctx, busy, filepath.Dir(path), b.Time) {
+		if other.Cluster == b.Cluster && comparePositions(other.BackupStatement, b.BackupStatement) > 0 {
+			warnings = append(warnings, path+" is outdated: "+name+" is a newer backup")
+		} else if IsRebuiltFrom(other, b.Cluster) && !other.State.Rebuilding() {
+			warnings = append(warnings, path+" is outdated: "+name+" is a backup of the rebuilt cluster")
+		}
+	}
+	if known != nil && known.Cluster.ID == b.Cluster.String() {
+		cluster, _ := b.State.Cluster()
+		checks, _ := Compare(b, known)
+		if checks.Older || (api.Cluster{Incarnation: b.Incarnation, Changes: cluster.Changes}).OlderThan(known.Cluster) {
+			warnings = append(warnings, path+" is outdated: your cluster file shows a later restore, "+
+				"or a later change of the members, the operators or the policy")
+		}
+	}
+	slices.Sort(warnings)
+	return warnings
+}

@@ -1,0 +1,74 @@
+// Package escrowfile finds escrow files in a directory, picks one by its content, and detects outdated ones. Start
+// with [List]. It reads only the public part of a file, which is not authenticated, so callers must still check the
+// file that they get. Programs outside this module cannot import it.
+package escrowfile
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+)
+
+// A File is a parsed escrow file.
+type File struct {
+	*escrow.File
+	Path    string
+	Content []byte // without any appended line ends
+}
+
+// KCV returns the key check value of the file's DKEK.
+func (f File) KCV() string { return f.Sharing.Plan.KCV.String() }
+
+// String identifies the file in the terms that nodectl dkek check prints.
+func (f File) String() string {
+	return fmt.Sprintf("%s (person %s, KCV %s, made %s, sharing %.16s)",
+		f.Path, f.PersonName, f.KCV(), words.Time(time.UnixMilli(f.Time)), f.SharingHash())
+}
+
+// Parse is [escrow.Parse] for a user's file. It ignores appended line ends, and its errors name the file and a remedy.
+func Parse(path string, content []byte) (File, error) {
+	if err := userfile.CheckUncompressed(path, content); err != nil {
+		return File{}, err
+	}
+	// The checksum at the end of the file can itself end in CR or LF bytes, so each possible length is tried.
+	var err error
+	end := len(bytes.TrimRight(content, "\r\n"))
+	for size := end; size <= min(len(content), end+sha256.Size); size++ {
+		var parsed *escrow.File
+		if parsed, err = escrow.Parse(content[:size]); err == nil {
+			return File{parsed, path, content[:size]}, nil
+		}
+	}
+	hint := "nodectl dkek escrow writes such files, NAME.escrow"
+	if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
+		hint = "take another copy of the file; without one, it takes the shares of other people"
+	}
+	return File{}, hints.With(hint, fmt.Errorf("%s: %w", path, err))
+}
+
+// List returns the escrow files in dir, newest first, and an error for each one that cannot be read.
+func List(dir string) (files []File, unreadable []error) {
+	files, unreadable = userfile.ReadDir(dir, ".escrow", func(file *os.File) (File, error) {
+		content, err := io.ReadAll(io.LimitReader(file, escrow.MaxFileSize+1))
+		if err != nil {
+			return File{}, err
+		}
+		return Parse(file.Name(), content)
+	})
+	slices.SortStableFunc(files, func(a, b File) int {
+		return cmp.Or(cmp.Compare(b.Time, a.Time), bytes.Compare(a.Ceremony[:], b.Ceremony[:]))
+	})
+	return files, unreadable
+}

@@ -1,0 +1,66 @@
+package escrowfile
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+)
+
+// Outdated returns a warning if the files at hand show that f has been superseded, or else "". It examines the escrow
+// files and backups beside f, and the backups in dirs. successor is the ID of the cluster that replaced f's, if known.
+func (f File) Outdated(ctx context.Context, busy backupfile.Busy, successor string, dirs ...string) string {
+	const newerDKEK = "%s is outdated: %s is for the newer DKEK %s; " +
+		"check your file of that DKEK, and keep this one for older backups"
+	files, _ := List(filepath.Dir(f.Path))
+	related := relatedClusters(append(files, f), f.cluster(), successor)
+	newest := f
+	for _, other := range files {
+		isNewer := other.Time > newest.Time || (other.Time == newest.Time && other.PersonName == f.PersonName)
+		if isNewer && related[other.cluster()] {
+			newest = other
+		}
+	}
+	if newest.KCV() != f.KCV() {
+		return fmt.Sprintf(newerDKEK, f.Path, newest.Path, newest.KCV())
+	}
+	for _, dir := range slices.Compact(append(dirs, filepath.Dir(f.Path))) {
+		for path, b := range backupfile.MadeAfter(ctx, busy, dir, f.Time) {
+			isRelated := related[b.Cluster.String()] || backupfile.IsRebuiltFrom(b, f.Sharing.Plan.Cluster)
+			if proven, ok := b.State.ProvenSharing(); ok && isRelated && proven.KCV.String() != f.KCV() {
+				return fmt.Sprintf(newerDKEK, f.Path, path, proven.KCV)
+			}
+		}
+	}
+	if newest.SharingHash() != f.SharingHash() {
+		return fmt.Sprintf("%v is of a newer escrow of the same DKEK; %s stays valid, "+
+			"but files of two escrows cannot be combined", newest, f.Path)
+	} else if successor != "" {
+		return fmt.Sprintf("%s may be outdated: your cluster files show that its cluster was rebuilt; "+
+			"compare its KCV with nodectl dkek status", f.Path)
+	}
+	return ""
+}
+
+// RetirementAdvice says which files to destroy and which to keep once the DKEK with the key check value former has
+// been retired in favour of current. It names those that are in dir.
+func RetirementAdvice(dir, former, current string) []string {
+	files, _ := List(dir)
+	identify := func(kcv string) string {
+		text := `nodectl dkek check prints "KCV ` + kcv + `" for those escrow files`
+		for _, f := range files {
+			if f.KCV() == kcv {
+				text += fmt.Sprintf("; %s (sharing %.16s)", words.ShellQuote(f.Path), f.SharingHash())
+			}
+		}
+		return text
+	}
+	return []string{
+		"then destroy the escrow and share files of the DKEK " + former + ", which still open old backups: " +
+			identify(former),
+		"keep the files of the DKEK " + current + ", whatever their names: " + identify(current),
+	}
+}

@@ -1,0 +1,108 @@
+package escrowfile
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+)
+
+// A Preference reports whether a file is to be preferred to others.
+type Preference func(File) bool
+
+// OfSharing prefers the files of the escrow whose sharing has this hash.
+func OfSharing(hash string) Preference {
+	return func(f File) bool { return f.SharingHash().String() == hash }
+}
+
+// OfDKEK prefers the files of the DKEK with this key check value.
+func OfDKEK(kcv string) Preference { return func(f File) bool { return f.KCV() == kcv } }
+
+// OfCluster prefers the files that the cluster with this ID has written.
+func OfCluster(id string) Preference { return func(f File) bool { return f.cluster() == id } }
+
+// SharedBy prefers the files of escrows in which all these people have a share.
+func SharedBy(people []string) Preference {
+	return func(f File) bool {
+		return !slices.ContainsFunc(people, func(name string) bool { return !slices.Contains(f.Names(), name) })
+	}
+}
+
+// OwnedBy prefers the files that are encrypted to one of keys.
+func OwnedBy(keys []*age.X25519Identity) Preference {
+	return func(f File) bool {
+		opens := func(k *age.X25519Identity) bool { return k.Recipient().String() == f.Person().Recipient }
+		return slices.ContainsFunc(keys, opens)
+	}
+}
+
+// ForBackup returns the preferences for a rebuild from a backup's state: first the DKEK that opens all its keys, then
+// the other DKEK of a rekey, and within those an escrow that is known to have been completed.
+func ForBackup(state *fsm.View) (preferences []Preference) {
+	if proven, ok := state.ProvenSharing(); ok {
+		preferences = append(preferences, OfDKEK(proven.KCV.String()))
+		if former := proven.Plan.Former; former != nil {
+			preferences = append(preferences, OfDKEK(former.KCV.String()))
+		}
+	}
+	if state.RewrapDue() {
+		slices.Reverse(preferences)
+	}
+	return append(preferences, func(f File) bool {
+		c, recorded := state.Ceremony(f.Ceremony)
+		return recorded && c.Outcome == fsm.OutcomeSuccess
+	}, func(f File) bool { // the state forgets old ceremonies, and lacks later ones
+		c, recorded := state.Ceremony(f.Ceremony)
+		return !recorded || c.Outcome == fsm.OutcomeOpen
+	})
+}
+
+// Pick chooses an escrow file in dir, and reports its choice and any unreadable files through say. Each preference in
+// turn narrows the candidates, unless none satisfies it. Pick returns the newest that remains, or fails if they belong
+// to unrelated clusters.
+func Pick(say func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
+	all, unreadable := List(dir)
+	if all == nil {
+		return File{}, cmp.Or(append(unreadable, fmt.Errorf("%s: is a directory without an escrow file", dir))...)
+	}
+	for _, err := range unreadable {
+		say("warning: skipping a file that may be the right one: %v", err)
+	}
+	files := slices.Clone(all)
+	for _, prefers := range preferences {
+		if slices.ContainsFunc(files, prefers) {
+			files = slices.DeleteFunc(files, func(f File) bool { return !prefers(f) })
+		}
+	}
+	related := relatedClusters(all, files[0].cluster())
+	if slices.ContainsFunc(files, func(f File) bool { return !related[f.cluster()] }) {
+		return File{}, hints.With("name one of these files",
+			fmt.Errorf("%s has escrow files of several clusters: %v", dir, files))
+	}
+	say("using the escrow file %v", files[0])
+	return files[0], nil
+}
+
+func (f File) cluster() string { return f.Sharing.Plan.Cluster.String() }
+
+// relatedClusters returns the given cluster IDs and those that files link to them. A rebuild changes the ID but not
+// the DKEK, and a rekey does the opposite, so the links lead through any sequence of both.
+func relatedClusters(files []File, ids ...string) map[string]bool {
+	clusters, dkeks := map[string]bool{}, map[string]bool{}
+	for _, id := range ids {
+		clusters[id] = true
+	}
+	for known := 0; known < len(clusters)+len(dkeks); {
+		known = len(clusters) + len(dkeks)
+		for _, f := range files {
+			if clusters[f.cluster()] || dkeks[f.KCV()] {
+				clusters[f.cluster()], dkeks[f.KCV()] = true, true
+			}
+		}
+	}
+	return clusters
+}

@@ -1,0 +1,110 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// pickBackup resolves path, which may be a directory, to the backup for a rebuild whose first node is first. Once the
+// new cluster exists, it prefers the backup of its plan, so that a repeated command resumes that plan even if
+// newer files have appeared.
+func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoint) (string, error) {
+	cluster := cmp.Or(dr.Trust.File, &client.ClusterFile{}).Cluster
+	q := backupfile.Query{Cluster: cluster.ID, SkipUnfinished: true}
+	if userfile.IsDir(path) && cluster.ID != "" && clusterfile.Has(cluster.Members, first) {
+		status, err := dr.Client.ClusterStatus(ctx)
+		if err != nil {
+			return "", err
+		}
+		planned, err := dr.plannedSteps(ctx, isSetupOf(first))
+		if err != nil {
+			return "", err
+		}
+		step := plan.Find[*plan.Import](planned)
+		q.Match = func(f backupfile.File) bool {
+			if step != nil {
+				return f.Hash.String() == step.Backup && f.Time == step.Made.UnixMilli()
+			}
+			return slices.Index(status.RebuiltFrom, f.Cluster.String()) == 0
+		}
+	}
+	return backupfile.Pick(ctx, dr, path, q)
+}
+
+// isSetupOf selects the plans that set up a cluster with the node first.
+func isSetupOf(first api.Endpoint) func(*engine.Reviewed) bool {
+	return func(p *engine.Reviewed) bool {
+		return p.Doc.Intention == "cluster setup" && clusterfile.Has(plan.EndpointsOf(p.Doc.Members), first)
+	}
+}
+
+// plannedSteps returns the steps of the selected plans that have not been cancelled, those of the newest plan first.
+func (dr *Drafter) plannedSteps(ctx context.Context, selects func(*engine.Reviewed) bool) ([]*plan.Step, error) {
+	var steps []*plan.Step
+	plans, err := dr.Plans(ctx)
+	for _, p := range plans {
+		if p.State != api.PlanCancelled && selects(p) {
+			steps = append(steps, p.Steps...)
+		}
+	}
+	return steps, err
+}
+
+// pickSetupEscrow is pickEscrow for a set-up. backup is nil unless it is a rebuild.
+func (dr *Drafter) pickSetupEscrow(
+	ctx context.Context, s *DKEKSource, first api.Endpoint, backup *rebuilder,
+) (*DKEKSource, error) {
+	if backup == nil {
+		return dr.pickEscrow(ctx, s, isSetupOf(first))
+	}
+	return dr.pickEscrow(ctx, s, isSetupOf(first), escrowfile.ForBackup(backup.backup.State)...)
+}
+
+// pickChangeEscrow is pickEscrow for a running cluster. It prefers the newest completed escrow of the current DKEK.
+func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DKEK) (*DKEKSource, error) {
+	isUnfinished := func(p *engine.Reviewed) bool { return p.State != api.PlanDone && p.Refusal == nil }
+	return dr.pickEscrow(ctx, s, isUnfinished, escrowfile.OfDKEK(d.KCV), func(f escrowfile.File) bool {
+		return d.Escrow != nil && d.Escrow.Ceremony == fsm.CeremonyID(f.Ceremony).String()
+	})
+}
+
+// pickEscrow returns s with Escrow filled in, if EscrowPath is a directory. The escrow of a selected plan takes
+// precedence over the preferences, so that a second operator and a repeated command arrive at the same plan.
+// It also sets dr.EscrowDir.
+func (dr *Drafter) pickEscrow(
+	ctx context.Context, s *DKEKSource, selects func(*engine.Reviewed) bool, preferences ...escrowfile.Preference,
+) (*DKEKSource, error) {
+	if s == nil || s.EscrowPath == "" {
+		return s, nil
+	} else if s.Escrow != nil {
+		dr.EscrowDir = filepath.Dir(s.EscrowPath)
+		return s, nil
+	}
+	steps, err := dr.plannedSteps(ctx, selects)
+	if err != nil {
+		return nil, err
+	}
+	required := []escrowfile.Preference{escrowfile.OfDKEK(strings.ToUpper(s.KCV)), escrowfile.SharedBy(s.With)}
+	for _, step := range steps {
+		if source := plan.SourceOf(step); source != nil {
+			required = append(required, escrowfile.OfSharing(source.Sharing))
+		}
+	}
+	file, err := escrowfile.Pick(dr.Say, s.EscrowPath, append(required, preferences...)...)
+	picked := *s
+	picked.Escrow, picked.EscrowPath, dr.EscrowDir = file.Content, file.Path, s.EscrowPath
+	return &picked, err
+}

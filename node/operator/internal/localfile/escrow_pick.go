@@ -1,0 +1,84 @@
+package localfile
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// resolve returns e itself, unless it has no content and names a directory. It then picks the owner's file there.
+func (e EscrowFile) resolve(
+	ctx context.Context, s *session.Session, preferences ...escrowfile.Preference,
+) (EscrowFile, error) {
+	if e.Content != nil || e.Identities == nil || !userfile.IsDir(e.Name) {
+		return e, nil
+	}
+	keys, err := e.Identities(ctx)
+	if err != nil {
+		return e, err
+	}
+	file, err := escrowfile.Pick(s.Say, e.Name, slices.Insert(preferences, 0, escrowfile.OwnedBy(keys))...)
+	e.Name, e.Content = file.Path, file.Content
+	return e, err
+}
+
+// plannedSharing returns the hash of the escrow that is named by the plan to which a ceremony belongs. It returns ""
+// if the node has no such plan. The plan is not verified: it only helps to choose among the user's own files.
+func plannedSharing(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest) string {
+	id, step, ok := marker.Step(o.Reason)
+	if !ok {
+		return ""
+	}
+	board, _ := s.Client.PlanList(ctx)
+	for _, posted := range board.Plans {
+		if !strings.HasPrefix(posted.ID, id) {
+			continue
+		}
+		posted, _ = s.Client.PlanShow(ctx, api.PlanQuery{ID: posted.ID})
+		doc, err := plandoc.Parse(posted.Document)
+		var terms struct{ From plan.Source }
+		if err == nil && step <= len(doc.Steps) && json.Unmarshal(doc.Steps[step-1].Terms, &terms) == nil {
+			return terms.From.Sharing
+		}
+	}
+	return ""
+}
+
+// resolveEscrowFiles picks a file from each directory among files, for the ceremony o in which the people in with take
+// part. If some of them use other nodes, it refuses a file that has the right DKEK but is not of the plan's escrow,
+// because combining two escrows would fail the whole ceremony.
+func resolveEscrowFiles(
+	ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, with []string, files []EscrowFile,
+) (resolved []EscrowFile, _ error) {
+	sharing := plannedSharing(ctx, s, o)
+	hasDKEK, isPlanned := escrowfile.OfDKEK(o.Plan.KCV.String()), escrowfile.OfSharing(sharing)
+	mustBePlanned := sharing != "" && len(files) < len(with)
+	for _, given := range files {
+		file, err := given.resolve(ctx, s, hasDKEK, isPlanned, escrowfile.SharedBy(with))
+		if err != nil {
+			return nil, err
+		}
+		parsed, err := escrowfile.Parse(file.Name, file.Content)
+		if err != nil {
+			return nil, err
+		} else if mustBePlanned && hasDKEK(parsed) && !isPlanned(parsed) {
+			return nil, hints.With("give your file with that sharing, or its directory; if you have none, "+
+				"the operators cancel the plan and name a file of your escrow with --escrow",
+				fmt.Errorf("%v is of another escrow of this DKEK: the plan uses the sharing %.16s", parsed, sharing))
+		}
+		resolved = append(resolved, file)
+	}
+	return resolved, nil
+}
