@@ -64,6 +64,7 @@ func TestPlacesOfFiles(t *testing.T) {
 		{"linux", "rpm", "share/zsh/site-functions/_nodectl", true},
 		{"darwin", "tar", "share/zsh/site-functions/_nodectl", true},
 		{"linux", "tar", "lib/systemd/system/keycustodian.service", true},
+		{"linux", "tar", "lib/systemd/system/keycustodian-backup.service", true},
 		{"darwin", "tar", "lib/systemd/system/keycustodian.service", false},
 	} {
 		b := build{name: "keycustodian", system: test.system, dir: t.TempDir()}

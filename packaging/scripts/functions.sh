@@ -4,7 +4,8 @@ set -e
 node=keycustodian.service
 socket=keycustodian-agent.socket
 agent=keycustodian-agent.service
-units="$node $socket $agent"
+fetcher=keycustodian-backup.service
+units="$node $socket $agent $fetcher"
 # What one script notes for a later one. A reboot ends it.
 notes=/run/keycustodian-package
 
@@ -23,7 +24,7 @@ runs() {
 }
 
 add_users() {
-	for user in keycustodian keycustodian-agent; do
+	for user in keycustodian keycustodian-agent keycustodian-backup; do
 		id $user >/dev/null 2>&1 || useradd --system --home-dir /var/lib/$user --no-create-home --shell /usr/sbin/nologin $user
 	done
 	getent group keycustodian-users >/dev/null || groupadd --system keycustodian-users
@@ -38,7 +39,7 @@ name_own_files() {
 # No data is deleted: it may be the last copy of keys.
 name_what_stays() {
 	left=
-	for folder in /var/lib/keycustodian /var/lib/keycustodian-agent /etc/keycustodian /etc/keycustodian-agent; do
+	for folder in /var/lib/keycustodian /var/lib/keycustodian-agent /var/lib/keycustodian-backup /etc/keycustodian /etc/keycustodian-agent; do
 		[ ! -e $folder ] || left="$left $folder"
 	done
 	[ -z "$left" ] || say "these folders and their users stay:$left
@@ -74,6 +75,7 @@ restart_units() {
 	if runs $agent && ! restart_unit $agent; then
 		restart_unit $socket && restart_unit $agent || say "the agent did not start again: systemctl status $agent"
 	fi
+	! runs $fetcher || restart_unit $fetcher || say "the backup fetcher did not start again: systemctl status $fetcher"
 	! runs $node || restart_unit $node || say "the node did not start again: systemctl status $node"
 }
 

@@ -158,7 +158,7 @@ func (m machine) isRemoved() {
 // The units of the archive start as they are, with the data that a purge has left. Here the credential is encrypted, by a key on
 // the disk instead of a TPM.
 func (m machine) runsFromArchive() {
-	m.run(`userdel keycustodian; userdel keycustodian-agent; groupdel keycustodian-users
+	m.run(`userdel keycustodian; userdel keycustodian-agent; userdel keycustodian-backup; groupdel keycustodian-users
 rm -r /etc/systemd/system/keycustodian.service.d/override.conf /var/lib/keycustodian-agent /etc/keycustodian-agent
 systemd-creds encrypt --name=seal --with-key=host - /etc/keycustodian/seal.cred < /media/seal/` + m.name + ".seal")
 	m.run(m.command("tar -C /usr/local"))

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strconv"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -72,6 +73,9 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 		r.Action, r.Target = f.Action, f.Owner
 		detail := subject.Append(nil, subject.Attr{Name: "ceremony", Value: f.Ceremony.String()})
 		r.Detail = string(subject.Append(detail, subject.Attr{Name: "file", Value: dkek.Hash(f.SHA256).String()}))
+	}
+	if use.BackupIndex != 0 {
+		r.Action, r.Target = "backup.fetch", strconv.FormatUint(use.BackupIndex, 10)
 	}
 	if use.Caller.Fingerprint != (dkek.Fingerprint{}) {
 		r.Actor = use.Caller.Fingerprint.String()

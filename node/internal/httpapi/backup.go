@@ -26,10 +26,15 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	if err := r.noQuery(); err != nil {
 		return err
 	}
-	view, err := r.node.LatestView(ctx)
+	view, err := r.viewForBackup(ctx)
 	if err != nil {
 		return err
 	}
+	endFetch, err := r.beginFetch(ctx, view)
+	if err != nil {
+		return err
+	}
+	defer endFetch()
 	r.server.heads(w, 0)
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &patientWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
@@ -63,7 +68,7 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 	if err != nil || len(digest) != len(dkek.Hash{}) {
 		return api.BackupCheck{}, &api.Error{Code: api.CodeBadRequest, Message: "digest must be 64 hexadecimal digits"}
 	}
-	view, err := r.node.LatestView(ctx)
+	view, err := r.viewForBackup(ctx)
 	if err != nil {
 		return api.BackupCheck{}, err
 	}

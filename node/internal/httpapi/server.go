@@ -75,6 +75,7 @@ type Server struct {
 
 	prepared     atomic.Pointer[preparation] // nil until the local administrator names operators
 	transferring sync.Mutex                  // held by transferLead
+	fetchLimits  sync.Map                    // a *fetchLimit for each fetcher's fingerprint
 }
 
 // Parts are the parts that a node has even while it is sealed.

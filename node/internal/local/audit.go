@@ -62,6 +62,7 @@ type AuditedOperation struct {
 	Outcome     api.Code  // error code; empty if the operation succeeded
 
 	FetchedFile *FetchedFile // set if the record is about a file instead of a key
+	BackupIndex uint64       // if the record is about a fetched backup, the log index of its state
 }
 
 // FetchedFile describes a file with a share of the DKEK that a node returns to a caller. It is

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/fetchcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
@@ -64,7 +65,7 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` for the backup; it must not exist yet")
 	c.MarkFlagRequired("out")
-	c.AddCommand(backupInspect(a))
+	c.AddCommand(backupInspect(a), fetchcmd.Command(a))
 	return c
 }
 

@@ -23,7 +23,7 @@ func TestExampleUnits(t *testing.T) {
 		t.Fatal(err)
 	}
 	folder := t.TempDir()
-	for _, name := range []string{"keycustodian.service", "keycustodian-agent.service", "keycustodian-agent.socket"} {
+	for _, name := range []string{"keycustodian.service", "keycustodian-agent.service", "keycustodian-agent.socket", "keycustodian-backup.service"} {
 		content, err := os.ReadFile("../../../../docs/examples/" + name)
 		if err != nil {
 			t.Fatal(err)
@@ -35,7 +35,7 @@ func TestExampleUnits(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for _, service := range []string{"keycustodian.service", "keycustodian-agent.service"} {
+	for _, service := range []string{"keycustodian.service", "keycustodian-agent.service", "keycustodian-backup.service"} {
 		unit := filepath.Join(folder, service)
 		// 20 means an exposure of 2.0 out of 10
 		for _, args := range [][]string{{"verify", unit}, {"security", "--offline=true", "--threshold=20", "--no-pager", unit}} {

@@ -1,0 +1,101 @@
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// The test follows the page, with the unit's command line in place of systemd. It then rebuilds the cluster from the
+// directory alone, and the same process goes on with the new cluster.
+func TestOffsiteBackupsPage(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p, s, guide := proctest.StartCluster(t, 3), newSite(t), readPage(t, "tasks/offsite-backups.md")
+	public, shareFiles := p.CreateKey("k"), exportDKEK(p, p.Nodes[0], p.Nodes[1])
+	alice, offsite := s.at("alice"), s.at("offsite")
+	alice.run(fmt.Sprintf("export NODECTL_KEY=%s NODECTL_CLUSTER=%s", p.Path("alice.pem"), p.Path("cluster.json")))
+	offsite.run(guide.next("client new"))
+	offsite.carry(alice, "offsite.pem.pub")
+	alice.run(guide.next("client add"))
+
+	// The role survives export and apply, whose review says what it can read.
+	alice.run("nodectl export > cluster.yaml; nodectl apply --diff cluster.yaml; nodectl client remove offsite")
+	if review := alice.run("nodectl apply cluster.yaml"); !strings.Contains(review, "every backup") {
+		t.Errorf("the review is\n%s", review)
+	}
+
+	unit, err := os.ReadFile(docs + "/examples/keycustodian-backup.service")
+	s.must(err)
+	settings := regexp.MustCompile(`(?s)Environment=(.*?)\n.*ExecStart=/usr/local/bin/(.*?)\n`).FindSubmatch(unit)
+	install := strings.NewReplacer("-o keycustodian-backup ", "", "systemctl enable --now keycustodian-backup.service", "").
+		Replace(guide.next("install -d"))
+	alice.carry(offsite, p.Path("cluster.json"))
+	offsite.run(install)
+	service := offsite.start(fmt.Sprintf("%s %s", settings[1], settings[2])).await(regexp.MustCompile("backup stored"))
+	status := guide.next("cluster status")
+	alice.repeat(status, `off-site backup .*offsite`)
+	guide.end()
+
+	for _, n := range p.Nodes {
+		n.Destroy()
+	}
+	dir := offsite.path("data-backup/backups")
+	alice.run("cp " + dir + "/*-cluster.json " + p.Path("cluster.json"))
+	p.Nodes, p.Clients = nil, nil
+	setup := "nodectl cluster setup --no-escrow --no-dual-control --at new-1 --at new-2 --from " + dir + "/*.backup"
+	for _, name := range []string{"new-1", "new-2", "new-3"} {
+		n := p.Add(name)
+		n.AwaitUnsealed()
+		p.Nodes = append(p.Nodes, n)
+		setup += " " + p.Prepare(n, p.Path("alice.pem.pub"))
+	}
+	rebuild := alice.start(setup + " " + p.Path("alice.pem.pub")).await(regexp.MustCompile(`(?s)yes\n.*dkek import`))
+	typeIn(p, "import", p.Nodes[:2], shareFiles)
+	rebuild.wait()
+	p.AwaitSignature(p.Nodes[0], "k", public)
+	alice.carry(offsite, p.Path("cluster.json"))
+	offsite.run(install)
+	service.await(regexp.MustCompile("(?s)backup stored.*backup stored"))
+	alice.repeat(status, `off-site backup .*offsite`)
+	service.interrupt().wait()
+}
+
+func TestFetchSurvivesAFullDisk(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	if !proctest.InOwnMounts(t) {
+		return
+	}
+	p, dir := proctest.StartCluster(t, 1), t.TempDir()
+	proctest.MountDisk(t, dir)
+	fetch := []string{"cluster", "backup", "fetch", "--once", "--dir", dir}
+	if said := p.MustFail(1, fetch...); !strings.Contains(said, "operator's key") {
+		t.Errorf("with an operator's key: %s", said)
+	}
+	p.Nodectl(nil, "client", "new", "--out", p.Path("offsite.pem"))
+	p.Nodectl(nil, "client", "add", "--name", "offsite", "--public", p.Path("offsite.pem.pub"), "--role", "fetcher")
+	fetch = append(fetch, "--key", p.Path("offsite.pem"))
+	checkFiles := func(want int) {
+		t.Helper()
+		if files, _ := filepath.Glob(dir + "/*.backup*"); len(files) != want {
+			t.Errorf("want %d backups, got %v", want, files)
+		}
+	}
+	p.Nodectl(nil, fetch...)
+	p.CreateKey("k")
+	proctest.FillDisk(t, dir)
+	if said := p.MustFail(1, fetch...); !strings.Contains(said, "no space left") {
+		t.Errorf("on a full disk: %s", said)
+	}
+	checkFiles(1)
+	proctest.MountDisk(t, dir)
+	p.Nodectl(nil, fetch...)
+	checkFiles(2)
+}

@@ -1,0 +1,76 @@
+// Package fetchcmd implements nodectl cluster backup fetch, which keeps a directory on another machine supplied with
+// the cluster's newest backup. Start with fetcher.poll.
+//
+// The package maintains these invariants:
+//
+//   - A download gets its final name only after it has been verified, and is confirmed only once it is durable.
+//   - Only verified files of the current cluster count towards the retention, and no other backup is ever deleted.
+//   - The directory and the cluster file are the only persistent state, so the process can be killed at any time.
+package fetchcmd
+
+import (
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+)
+
+// Command returns nodectl cluster backup fetch.
+func Command(a *cli.App) *cobra.Command {
+	var once bool
+	dir := &directory{retention: backuppolicy.Retention{Every: 24 * time.Hour}}
+	c := &cobra.Command{
+		Use: "fetch --dir FOLDER", Short: "fetch, verify and store each new backup, until stopped",
+		Long: `Keeps a directory supplied with the cluster's newest backup. Run it on a machine that is
+not a node, with the key of a client that has the role fetcher (nodectl client add).
+
+The command polls the nodes and downloads a backup after each change. It verifies the
+file, stores it and confirms it, so that nodectl cluster status shows what is off-site.
+It retains the newest backup and one for each day. It retries after every failure, and
+keeps the members in its cluster file up to date.`,
+		Example: `  nodectl cluster backup fetch --dir backups
+  nodectl cluster backup fetch --dir backups --once`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) (err error) {
+			if dir.path == "" || dir.retention.Keep < 1 {
+				return cli.Usage("--dir is required, and --keep must be at least 1")
+			}
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			if err := service.HideMemory(); err != nil {
+				return err
+			}
+			dir.log = service.NewLog(a.Err).Logger
+			f := &fetcher{dir: dir, log: dir.log, clusterPath: a.ClusterPath()}
+			if list := a.First(a.Addr, "NODECTL_ADDR", ""); list != "" {
+				f.addresses = strings.Split(list, ",")
+			}
+			if f.key, err = a.LoadKey(ctx); err != nil {
+				return err
+			}
+			if err := f.reloadClusterFile(); err != nil {
+				return err
+			}
+			defer f.close()
+			if err := os.MkdirAll(dir.path, 0o700); err != nil {
+				return err
+			}
+			if once {
+				_, err := f.poll(ctx)
+				return err
+			}
+			service.Survive()
+			f.run(ctx)
+			return nil
+		},
+	}
+	c.Flags().StringVar(&dir.path, "dir", "", "`FOLDER` in which to store the backups; created if missing")
+	c.Flags().IntVar(&dir.retention.Keep, "keep", 14, "`NUMBER` of daily backups to retain, besides the newest one")
+	c.Flags().BoolVar(&once, "once", false, "bring the directory up to date, and exit")
+	return c
+}

@@ -1,0 +1,178 @@
+package fetchcmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// nameLayout is the part of a backup's name after [namePrefix]. The retention uses the time in the name, which is from
+// this machine's clock, so that a node cannot expire the history by sending false times.
+const nameLayout = "20060102T150405.000Z.backup"
+
+func namePrefix(trusted client.ClusterFile) string { return fmt.Sprintf("%.8s-", trusted.Cluster.ID) }
+
+// A directory holds fetched backups. It ignores files with other names, so renaming a backup preserves it.
+type directory struct {
+	path      string
+	retention backuppolicy.Retention
+	log       *slog.Logger
+
+	// The results of the last scan.
+	checked map[fileVersion]*storedBackup // nil for a file that failed verification
+	history []backuppolicy.File           // the verified backups, oldest state first
+	newest  *storedBackup                 // nil if history is empty
+}
+
+// fileVersion identifies a file's content well enough to avoid verifying it at every poll.
+type fileVersion struct {
+	name           string
+	size, modified int64
+}
+
+// storedBackup describes a verified file.
+type storedBackup struct {
+	file      backuppolicy.File
+	statement fsm.BackupStatement
+	digest    dkek.Hash // see [fsm.View.BackupDigest]
+	operators fsm.OperatorSet
+}
+
+// compareStates orders the backups of one cluster. A restore can lower the log index, but raises the incarnation.
+func compareStates(a, b fsm.BackupStatement) int {
+	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Index, b.Index))
+}
+
+// scanAndPrune verifies the trusted cluster's new and modified files, and deletes expired and unfinished ones.
+func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile) error {
+	entries, err := os.ReadDir(d.path)
+	if err != nil {
+		return err
+	}
+	var verified []*storedBackup
+	checked := map[fileVersion]*storedBackup{}
+	for _, entry := range entries {
+		name := entry.Name()
+		if strings.HasPrefix(name, "."+namePrefix(trusted)) && strings.HasSuffix(name, ".new") {
+			d.remove(name) // left by a process that was killed
+		}
+		rest, hasPrefix := strings.CutPrefix(name, namePrefix(trusted))
+		fetched, err := time.Parse(nameLayout, rest)
+		if !hasPrefix || err != nil || !entry.Type().IsRegular() {
+			continue
+		}
+		info, err := entry.Info()
+		if err != nil {
+			return err
+		}
+		version := fileVersion{name, info.Size(), info.ModTime().UnixNano()}
+		stored, cached := d.checked[version]
+		if !cached {
+			stored = d.load(ctx, name, fetched, trusted)
+		}
+		checked[version] = stored
+		if stored != nil {
+			verified = append(verified, stored)
+		}
+	}
+	if ctx.Err() != nil { // good files may have failed verification
+		return ctx.Err()
+	}
+	slices.SortStableFunc(verified, func(a, b *storedBackup) int { // not by name: this clock may have been set back
+		return cmp.Or(compareStates(a.statement, b.statement), cmp.Compare(a.statement.Time, b.statement.Time))
+	})
+	d.checked, d.history, d.newest = checked, nil, nil
+	for _, stored := range verified {
+		d.history, d.newest = append(d.history, stored.file), stored
+	}
+	for _, file := range d.retention.Expired(d.history) {
+		d.remove(file.Name)
+	}
+	return nil
+}
+
+// remove only logs a failure, because a file that cannot be deleted must not stop new backups.
+func (d *directory) remove(name string) {
+	if err := os.Remove(filepath.Join(d.path, name)); err != nil {
+		d.log.Warn("cannot delete an old file", "error", err)
+	}
+}
+
+// load verifies a stored file, and returns nil if that fails. The member that signed it may since have left.
+func (d *directory) load(ctx context.Context, name string, at time.Time, trusted client.ClusterFile) *storedBackup {
+	b, _, err := verifyFile(ctx, filepath.Join(d.path, name), trusted)
+	if err != nil {
+		d.log.Warn("ignoring a file that failed verification", "file", name, "error", err)
+		return nil
+	}
+	file := backuppolicy.File{Name: name, Time: at, Incarnation: b.Incarnation}
+	return &storedBackup{file, b.BackupStatement, b.State.BackupDigest(), b.Sets[len(b.Sets)-1]}
+}
+
+// verifyFile checks that a file is an intact backup which does not contradict the cluster file.
+func verifyFile(
+	ctx context.Context, path string, trusted client.ClusterFile,
+) (*fsm.BackupSummary, backupfile.Checks, error) {
+	b, err := backupfile.Verify(ctx, func(string) func() { return func() {} }, "the backup", path)
+	if err != nil {
+		return nil, backupfile.Checks{}, err
+	}
+	checks, err := backupfile.Compare(b, &trusted)
+	return b, checks, err
+}
+
+// verifyAndStore stores a download durably, if a trusted member signed it and it does not precede the newest backup
+// of the last scan. Beside it, it writes a cluster file with which a rebuild can verify the backup. If the disk fails,
+// the error wraps an [fs.PathError].
+func (d *directory) verifyAndStore(
+	ctx context.Context, body io.Reader, trusted client.ClusterFile,
+) (*fsm.BackupSummary, error) {
+	prefix := filepath.Join(d.path, namePrefix(trusted))
+	path := prefix + time.Now().UTC().Format(nameLayout)
+	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
+	if err != nil {
+		return nil, err
+	}
+	defer temp.Discard()
+	if _, err := io.Copy(temp, body); err != nil {
+		return nil, err
+	}
+	b, checks, err := verifyFile(ctx, temp.Name(), trusted)
+	switch {
+	case err != nil:
+		return nil, err
+	case checks.UnknownSigner:
+		return nil, errors.New("the backup is not signed by a member in the cluster file")
+	case checks.Older || b.Incarnation < trusted.Cluster.Incarnation:
+		return nil, errors.New("the backup has an older state than the cluster file")
+	case d.newest != nil && compareStates(b.BackupStatement, d.newest.statement) < 0:
+		return nil, fmt.Errorf("the backup has an older state than %s", d.newest.file.Name)
+	case d.newest != nil && !b.HasSet(d.newest.operators):
+		return nil, fmt.Errorf("the backup's operators do not derive from those in %s", d.newest.file.Name)
+	}
+	if err := temp.Commit(); err != nil {
+		return nil, err
+	}
+	if err := atomicfile.SyncFolder(d.path); err != nil {
+		return nil, err
+	}
+	d.log.Info("backup stored", "file", path, "index", b.Index, "keys", b.State.Count(fsm.TableKeys))
+	trusted.Operators = new(trust.SetToWire(b.Sets[len(b.Sets)-1]))
+	return b, trusted.Write(prefix + "cluster.json")
+}

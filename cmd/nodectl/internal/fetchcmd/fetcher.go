@@ -1,0 +1,150 @@
+package fetchcmd
+
+import (
+	"context"
+	"crypto"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
+	"net"
+	"reflect"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+const (
+	// downloadTimeout ends a download from a node that is alive but never finishes. The client itself gives up on a
+	// dead node within seconds.
+	downloadTimeout = time.Hour
+	// warningInterval is the time between two log lines about a lasting failure.
+	warningInterval = time.Minute
+)
+
+// A fetcher downloads backups into a directory. It is not safe for concurrent use.
+type fetcher struct {
+	dir         *directory
+	log         *slog.Logger
+	clusterPath string
+	key         crypto.Signer
+	addresses   []string                                        // nil selects those in the cluster file
+	dial        func(context.Context, string) (net.Conn, error) // nil selects TCP
+
+	file   *client.ClusterFile // as last read
+	client *client.Client      // follows changes of members, and saves them in the cluster file
+}
+
+// run polls until ctx ends. No failure stops it, since all of them can be repaired while it runs.
+func (f *fetcher) run(ctx context.Context) {
+	f.log.Info("fetching backups", "cluster", f.file.Cluster.ID, "dir", f.dir.path)
+	var warned time.Time
+	for ctx.Err() == nil {
+		delay, err := f.poll(ctx)
+		err = errors.Join(err, f.client.Pins().Warning)
+		if err != nil && ctx.Err() == nil && time.Since(warned) >= warningInterval {
+			f.log.Warn("poll failed, will retry", "error", err)
+			warned = time.Now()
+		}
+		// Poll the members in turn, so that a single stale or malicious one cannot hide changes.
+		if addresses := f.client.Addresses(); len(addresses) > 1 {
+			f.client.Prefer(addresses[1])
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(max(delay, backuppolicy.PollInterval)):
+		}
+	}
+}
+
+// reloadClusterFile replaces the client if the cluster file has changed, as it does after a rebuild.
+func (f *fetcher) reloadClusterFile() error {
+	file, err := client.ReadClusterFile(f.clusterPath)
+	if err != nil || reflect.DeepEqual(file, f.file) {
+		return err
+	}
+	if file.HasOperator(f.key) {
+		return hints.With("create a key with nodectl client new, and add it with nodectl client add --role fetcher",
+			errors.New("this command runs unattended, and does not accept an operator's key"))
+	}
+	config := file.Config(f.key)
+	config.File, config.Dial = f.clusterPath, f.dial
+	if f.addresses != nil {
+		config.Addresses = f.addresses
+	}
+	next, err := client.New(config)
+	if err != nil {
+		return err
+	}
+	f.close()
+	f.file, f.client = file, next
+	return nil
+}
+
+func (f *fetcher) close() {
+	if f.client != nil {
+		f.client.Close()
+	}
+}
+
+// trusted returns the cluster file with all the members whose keys the client accepts now.
+func (f *fetcher) trusted() client.ClusterFile {
+	file, pins := *f.file, f.client.Pins()
+	file.Cluster = pins.Cluster
+	file.Cluster.Members = append(pins.Confirmed(), pins.Unconfirmed...)
+	return file
+}
+
+// poll downloads, stores and confirms a backup, unless the directory is up to date. If it has stored one, delay is
+// the minimum time until the next.
+func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
+	if err := f.reloadClusterFile(); err != nil {
+		return 0, err
+	}
+	if err := f.dir.scanAndPrune(ctx, f.trusted()); err != nil {
+		return 0, err
+	}
+	if !f.dir.retention.Due(f.dir.history, time.Now()) {
+		check, err := f.client.ClusterBackupCheck(ctx, api.BackupCheckRequest{Digest: f.dir.newest.digest.String()})
+		if err != nil || !check.Behind {
+			return 0, err
+		}
+	}
+	b, err := f.download(ctx)
+	if err != nil {
+		return 0, err
+	}
+	// The client first calls the node that responded last, which sent the backup. If the confirmation is lost, the next
+	// check reports that the directory is behind.
+	stored := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
+	_, confirmErr := f.client.ClusterBackupConfirm(ctx, stored)
+	scanErr := f.dir.scanAndPrune(ctx, f.trusted())
+	return backuppolicy.Delay(b.State), errors.Join(confirmErr, scanErr)
+}
+
+// download tries the nodes in turn until the directory accepts a backup.
+func (f *fetcher) download(ctx context.Context) (b *fsm.BackupSummary, _ error) {
+	ctx, cancel := context.WithTimeout(client.WithBackupConfirmation(ctx), downloadTimeout)
+	defer cancel()
+	var diskErr error
+	err := f.client.ClusterBackup(ctx, func(body io.Reader) (err error) {
+		b, err = f.dir.verifyAndStore(ctx, body, f.trusted())
+		if errors.As(err, new(*fs.PathError)) { // another node's backup could not be stored either
+			diskErr = err
+			return nil
+		}
+		if err != nil {
+			f.log.Warn("download discarded", "error", err)
+		}
+		return err
+	})
+	if diskErr != nil {
+		return nil, fmt.Errorf("cannot store the backup: %w", diskErr)
+	}
+	return b, err
+}

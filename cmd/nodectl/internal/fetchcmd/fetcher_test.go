@@ -1,0 +1,275 @@
+package fetchcmd
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// site is a cluster and the machine that fetches its backups.
+type site struct {
+	*nodetest.Cluster
+	t                *testing.T
+	key              *nodetest.Operator
+	dir, clusterPath string
+}
+
+func inSite(t *testing.T, nodes int, test func(*testing.T, *site)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := &site{t: t, key: nodetest.NewOperator("offsite"), dir: t.TempDir()}
+		s.clusterPath = filepath.Join(t.TempDir(), "cluster.json")
+		s.startCluster(nodes)
+		test(t, s)
+	})
+}
+
+func (s *site) must(err error) {
+	s.t.Helper()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+// startCluster starts a cluster that admits the fetcher, and installs its cluster file.
+func (s *site) startCluster(nodes int) {
+	s.Cluster = nodetest.StartWith(s.t, nodes, nodetest.Options{Blank: true})
+	config := s.OperatorConfig(0)
+	add := api.ClientAddRequest{Name: "offsite", Public: s.key.Public().Public, Role: api.Fetcher}
+	if _, err := config.Client.ClientAdd(s.t.Context(), add); !errors.Is(err, &api.Error{Code: api.CodeUnapproved}) {
+		s.t.Fatalf("adding a fetcher without approval: %v", err)
+	}
+	for ceremony := range s.Leader().View().OpenCeremonies() {
+		s.Approve(ceremony.ID, 1)
+	}
+	_, err := config.Client.ClientAdd(s.t.Context(), add)
+	s.must(err)
+	s.must(config.Cluster.Write(s.clusterPath))
+}
+
+func (s *site) newFetcher() *fetcher {
+	log := slog.New(slog.NewTextHandler(s.t.Output(), nil))
+	f := &fetcher{
+		dir: &directory{path: s.dir, log: log, retention: backuppolicy.Retention{Every: time.Hour, Keep: 1}},
+		log: log, clusterPath: s.clusterPath, key: s.key.Key, dial: s.Network.Host("127.0.3.1").Dial,
+	}
+	s.must(f.reloadClusterFile())
+	s.t.Cleanup(f.close)
+	return f
+}
+
+func (s *site) startFetcher() (stop func()) {
+	ctx, cancel := context.WithCancel(s.t.Context())
+	f, done := s.newFetcher(), make(chan struct{})
+	go func() {
+		defer close(done)
+		f.run(ctx)
+	}()
+	stop = func() { cancel(); <-done }
+	s.t.Cleanup(stop)
+	return stop
+}
+
+func (s *site) poll(f *fetcher) {
+	s.t.Helper()
+	virtualtime.Sleep(15 * time.Second) // the nodes' rate limit
+	_, err := f.poll(s.t.Context())
+	s.must(err)
+}
+
+func (s *site) files(pattern string) []string {
+	paths, err := filepath.Glob(filepath.Join(s.dir, pattern))
+	s.must(err)
+	return paths
+}
+
+// checkChangeArrives adds a client, and checks that a stored backup has it within two minutes.
+func (s *site) checkChangeArrives(when string) {
+	s.t.Helper()
+	s.Client()
+	want := s.Leader().View().Index()
+	for range 120 {
+		virtualtime.Sleep(time.Second)
+		for _, path := range s.files("*.backup") {
+			content, err := os.ReadFile(path)
+			s.must(err)
+			b, err := fsm.VerifyBackup(bytes.NewReader(content))
+			s.must(err)
+			if b.Index >= want {
+				return
+			}
+		}
+	}
+	s.t.Fatalf("%s: the change has not arrived after two minutes", when)
+}
+
+func (s *site) backup() (content []byte) {
+	s.must(s.OperatorConfig(0).Client.ClusterBackup(s.t.Context(), func(r io.Reader) (err error) {
+		content, err = io.ReadAll(r)
+		return err
+	}))
+	return content
+}
+
+func (s *site) addOperator() {
+	bob := nodetest.NewOperator("bob").Public()
+	request := api.GovernRequest{Add: []api.OperatorKey{{Name: bob.Name, Public: bob.Public}}}
+	_, err := operator.New(s.OperatorConfig(0)).Govern(s.t.Context(), request)
+	s.must(err)
+	s.Eventually("bob is an operator", func() bool {
+		_, pinned := s.Leader().Pins()
+		return len(pinned.Operators) == 2
+	})
+}
+
+func TestFetchSurvivesOutagesAndChanges(t *testing.T) {
+	inSite(t, 3, func(t *testing.T, s *site) {
+		stop := s.startFetcher()
+		s.checkChangeArrives("at first")
+		leader := s.Leader()
+		leader.Crash()
+		s.checkChangeArrives("after a failover")
+		follower := s.Follower()
+		follower.Crash()
+		virtualtime.Sleep(time.Minute)
+		leader.Start()
+		follower.Start()
+		s.checkChangeArrives("after a lost quorum")
+		s.addOperator()
+		for _, m := range s.Members {
+			_, err := m.RotateNodeKey(t.Context())
+			s.must(err)
+		}
+		s.checkChangeArrives("with new operators and node keys")
+		for _, old := range slices.Clone(s.Members) {
+			s.Add()
+			s.must(old.Leave(t.Context(), "replaced"))
+			old.Close()
+			s.checkChangeArrives("after the replacement of " + old.Name)
+		}
+		stop()
+		s.startFetcher()
+		s.checkChangeArrives("after a restart")
+
+		copied, err := client.ReadClusterFile(s.files("*-cluster.json")[0])
+		s.must(err)
+		current := s.OperatorConfig(0).Cluster
+		if copied.Operators.Digest != current.Operators.Digest || copied.Cluster.Version() != current.Cluster.Version() {
+			t.Errorf("the directory has the cluster file %+v, want %+v", copied, current)
+		}
+		if files := s.files("*.backup"); len(files) != 2 {
+			t.Errorf("want the scheduled and the newest backup, got %v", files)
+		}
+	})
+}
+
+func TestAnIdleClusterIsFetchedOnce(t *testing.T) {
+	inSite(t, 3, func(t *testing.T, s *site) {
+		virtualtime.Sleep(time.Minute)
+		for range 2 {
+			stop := s.startFetcher()
+			virtualtime.Sleep(time.Minute)
+			stop()
+		}
+		if files := s.files("*.backup"); len(files) != 1 {
+			t.Errorf("got %v", files)
+		}
+	})
+}
+
+func TestRejectedDownloadsDisplaceNothing(t *testing.T) {
+	inSite(t, 1, func(t *testing.T, s *site) {
+		f, stale := s.newFetcher(), s.backup()
+		s.Client()
+		s.poll(f)
+		good, before := s.backup(), s.files("*")
+		reject := func(content []byte, trusted client.ClusterFile, want string) {
+			t.Helper()
+			virtualtime.Sleep(time.Second)
+			_, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(content), trusted)
+			if after := s.files("*"); !strings.Contains(fmt.Sprint(err), want) || !slices.Equal(before, after) {
+				t.Errorf("want %q, got %v and the files %v", want, err, after)
+			}
+		}
+		reject(good[:len(good)-1], f.trusted(), "damaged")
+		reject(stale, f.trusted(), "older state than "+f.dir.newest.file.Name)
+		foreign := &site{t: t, Cluster: nodetest.Start(t, 1)}
+		reject(foreign.backup(), f.trusted(), "a backup of cluster")
+		otherKey, recovered := f.trusted(), f.trusted()
+		otherKey.Cluster.Members[0].Fingerprint = foreign.Leader().Fingerprint().String()
+		reject(good, otherKey, "not signed by a member")
+		recovered.Cluster.Incarnation++
+		reject(good, recovered, "older state than the cluster file")
+		s.addOperator()
+		reject(good, *s.OperatorConfig(0).Cluster, "older state than the cluster file")
+		f.dir.newest.operators.Approvals++
+		reject(good, f.trusted(), "operators do not derive")
+
+		s.must(os.Remove(s.files("*.backup")[0]))
+		s.must(f.dir.scanAndPrune(t.Context(), f.trusted()))
+		_, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(stale), f.trusted())
+		s.must(err)
+	})
+}
+
+func TestADamagedFileIsFetchedAgain(t *testing.T) {
+	inSite(t, 1, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		s.poll(f)
+		damaged := s.files("*.backup")[0]
+		s.must(os.Truncate(damaged, 1000))
+		s.must(os.WriteFile(filepath.Join(s.dir, "."+filepath.Base(damaged)+".X.new"), nil, 0o600))
+		s.poll(f)
+		if files := s.files("*.backup"); len(files) != 2 || files[0] != damaged || len(s.files(".*")) != 0 {
+			t.Errorf("want the damaged file, a new one and no unfinished one, got %v", s.files("*"))
+		}
+	})
+}
+
+func TestFetchSettlesAfterTheClockIsSetBack(t *testing.T) {
+	inSite(t, 1, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		s.poll(f)
+		future := namePrefix(f.trusted()) + time.Now().AddDate(1, 0, 0).Format(nameLayout)
+		s.must(os.Rename(s.files("*.backup")[0], filepath.Join(s.dir, future)))
+		s.poll(f)
+		if delay, err := f.poll(t.Context()); delay != 0 || err != nil {
+			t.Errorf("the same state was downloaded again: %v, %v", delay, err)
+		}
+	})
+}
+
+func TestFetchKeepsTheFilesOfAFormerCluster(t *testing.T) {
+	inSite(t, 1, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		s.poll(f)
+		pattern, before := namePrefix(f.trusted())+"*", s.files("*")
+		s.CrashAll()
+		s.startCluster(1)
+		f.dial, f.dir.retention.Every = s.Network.Host("127.0.3.1").Dial, time.Second
+		for range 3 {
+			s.poll(f)
+		}
+		if !slices.Equal(s.files(pattern), before) || len(s.files("*.backup")) != 2 {
+			t.Errorf("want %v and one new backup, got %v", before, s.files("*"))
+		}
+	})
+}

@@ -1,0 +1,74 @@
+package httpapi
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// viewForBackup returns the newest state. Fetchers share rate-limited read barriers, so that a flood of their requests
+// does not reach the leader.
+func (r *request) viewForBackup(ctx context.Context) (*fsm.View, error) {
+	if r.caller.Role == api.Fetcher {
+		return r.node.BatchedLatestView(ctx)
+	}
+	return r.node.LatestView(ctx)
+}
+
+// beginFetch applies the rate limit to a fetcher's download of a backup of view, and audits the download. Unless it
+// returns an error, the caller must call end after the download. Other roles are neither limited nor audited here.
+//
+// A failing required sink does not stop the download, because the outage might be the start of the disaster for which
+// the backup is needed. The record stays queued for the sink. A node that has no sink although the policy requires one
+// would never record the download, so it refuses.
+func (r *request) beginFetch(ctx context.Context, view *fsm.View) (end func(), _ error) {
+	if r.caller.Role != api.Fetcher {
+		return func() {}, nil
+	}
+	if err := r.node.CheckRequiredSink(); err != nil {
+		return nil, err
+	}
+	stored, _ := r.server.fetchLimits.LoadOrStore(r.caller.Fingerprint, new(fetchLimit))
+	limit := stored.(*fetchLimit)
+	if !limit.acquire(backuppolicy.Delay(view) / 2) {
+		return nil, &api.Error{
+			Code:    api.CodeUnavailable,
+			Message: "fetcher " + r.caller.Name + " is downloading a backup already, or has downloaded too many",
+			Hint:    "try again later, and give each machine its own key",
+		}
+	}
+	err := r.node.RecordOperations(ctx, local.AuditedOperation{Caller: r.asCaller(), BackupIndex: view.Index()})
+	r.node.Logger().Info("backup: sending to a fetcher", "name", r.caller.Name, "fingerprint", r.caller.Fingerprint,
+		"index", view.Index(), "audit_pending", err != nil)
+	return limit.downloading.Unlock, nil
+}
+
+// fetchBurst is how many downloads a fetcher may make in quick succession.
+const fetchBurst = 3
+
+// fetchLimit bounds the work that one fetcher can cause at this node. Each download encodes the whole state, and
+// holds that version of the state in memory until the fetcher has read it.
+type fetchLimit struct {
+	downloading sync.Mutex // held during a download; guards refilled
+	refilled    time.Time  // when the full burst is available again
+}
+
+// acquire reports whether a download may begin, and if so locks l.downloading. After the burst, it allows one
+// download per interval.
+func (l *fetchLimit) acquire(interval time.Duration) bool {
+	if !l.downloading.TryLock() {
+		return false
+	}
+	debt := max(time.Until(l.refilled), 0) + interval
+	if debt > fetchBurst*interval {
+		l.downloading.Unlock()
+		return false
+	}
+	l.refilled = time.Now().Add(debt)
+	return true
+}
