@@ -6,6 +6,7 @@ const (
 	SetupCheck    = "setup.check"
 	SetupEnter    = "setup.enter"
 	EscrowCollect = "dkek.escrow-collect"
+	EscrowSend    = "dkek.escrow-send"
 )
 
 func setupRoutes() []Route {
@@ -23,5 +24,8 @@ func setupRoutes() []Route {
 			Request: EscrowCollectRequest{}, Response: EscrowFile{}, Doing: "fetching the escrow file",
 			Doc: "Answers with a person's encrypted file of an approved escrow that is a step of a plan " +
 				"or has allow_collection, or records that the file is stored. Ask the node that writes the file."},
+		{Name: EscrowSend, Method: post, Path: "/v1/dkek/escrow/send", Who: operators(), Changes: true,
+			Request: EscrowSendRequest{}, Response: Ack{}, Doing: "sending the share",
+			Doc: "Delivers one encrypted share to a node that waits for it in the approved import of a rebuild."},
 	}
 }

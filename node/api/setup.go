@@ -134,3 +134,9 @@ type EscrowCollectRequest struct {
 	// SHA256 of the stored file. With it the file is recorded, and cannot be fetched again.
 	SHA256 []byte `json:"sha256,omitempty"`
 }
+
+// EscrowSendRequest carries one person's part of the DKEK to a node of a rebuild.
+type EscrowSendRequest struct {
+	// Sealed is that part, encrypted with HPKE to the node's recipient key for the import ceremony.
+	Sealed []byte `json:"sealed"`
+}

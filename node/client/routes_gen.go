@@ -855,3 +855,11 @@ func (c *Client) SetupEnter(ctx context.Context, request api.SetupEnterRequest) 
 func (c *Client) EscrowCollect(ctx context.Context, request api.EscrowCollectRequest) (api.EscrowFile, error) {
 	return do[api.EscrowFile](ctx, c, api.EscrowCollect, request)
 }
+
+// EscrowSend calls POST /v1/dkek/escrow/send. Delivers one encrypted share to a node that waits for it in the approved
+// import of a rebuild.
+//
+// Allowed for: operator.
+func (c *Client) EscrowSend(ctx context.Context, request api.EscrowSendRequest) (api.Ack, error) {
+	return do[api.Ack](ctx, c, api.EscrowSend, request)
+}

@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -18,7 +20,7 @@ type Setup struct {
 	Nodes []string
 	// People must include all operators that the nodes were given. The first operator among them makes the plan.
 	People []api.OperatorKey
-	// Escrow names who gets a share of the escrow. It must be empty exactly if NoEscrow is set.
+	// Escrow names who gets a share of the escrow. It must be empty exactly if NoEscrow is set, but see EscrowKeys.
 	Escrow []api.EscrowPerson
 	// Threshold and EscrowThreshold are how many nodes, and how many people, can rebuild the DKEK; 0 is a majority.
 	Threshold, EscrowThreshold int
@@ -39,6 +41,9 @@ type Setup struct {
 	// OfferAudit, if set, is called to decide on required auditing when RequireAudit is nil, the caller is about to
 	// create the plan for a new cluster, and every node has a required audit sink.
 	OfferAudit func(context.Context) (bool, error)
+	// EscrowKeys, if set, returns the caller's age keys, which identify their own escrow file in a rebuild. People and
+	// Escrow may then both be empty, to keep the operators that [Config].Cluster confirms and the people in that file.
+	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
 }
 
 // Rebuild names the backup from which a [Setup] restores a cluster. If [Config].Cluster is that of the backup's
@@ -85,7 +90,7 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 		Name: s.Name, Nodes: s.Nodes, People: s.People, Escrow: s.Escrow, Threshold: s.Threshold,
 		EscrowThreshold: s.EscrowThreshold, NoEscrow: s.NoEscrow, NoDualControl: s.NoDualControl, Reason: s.Reason,
 		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK), From: (*draft.Rebuild)(s.From),
-		RequireAudit: s.RequireAudit, OfferAudit: s.OfferAudit,
+		RequireAudit: s.RequireAudit, OfferAudit: s.OfferAudit, EscrowKeys: s.EscrowKeys,
 	}))
 }
 

@@ -132,6 +132,9 @@ type PlanOptions struct {
 	Folder string
 	// EscrowKeys, if set, returns the caller's age keys, with which their own escrow file is checked.
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
+	// SendShare, in a rebuild, opens the escrow file of [Setup].DKEK with EscrowKeys, and sends its share, encrypted,
+	// to the node at which the plan has it entered. If that is not possible, it only warns.
+	SendShare bool
 }
 
 // FollowPlan follows a plan that the caller has approved to its end, and keeps p up to date. For the author it carries

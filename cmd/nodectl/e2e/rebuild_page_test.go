@@ -32,32 +32,33 @@ nodectl cluster backup --out custodians.backup`)
 		r.says(r.begin(name, renamed(rehearse, "alice", name)).wait(),
 			r.kcv, "any 2 of alice, bob, carol", "db/tables@1", "for root-ca", "users with a key: app", "not proven")
 	}
-	b.setUpMachines(nil)
+	b.runPrintedCommands()
 	for _, file := range []string{"custodians.backup", "alice.escrow"} {
 		alice.run("head -c -40 " + file + " > damaged-file")
 		r.refused("alice", renamed(rehearse, file, "damaged-file"), "damaged-file")
 		r.refused("alice", renamed(b.setUpCommand(0), file, "damaged-file"), "damaged-file")
 	}
-	b.start()
-	b.enterFiles("alice", "bob")
-	b.finish()
+	b.setUpWithSentShares()
+	for _, manual := range []string{"--operator", "dkek import"} {
+		r.page.find(manual) // TestDeployedClusterSurvivesTwoMachines runs them
+	}
 	alice.run("nodectl apply before.yaml --diff --prune")
 	r.says(alice.run("nodectl key rule show root-ca"), "2 of alice, bob")
 }
 
-// setUpMachines is the first step, with more flags by machine.
+// setUpMachines prepares the machines with person files, and with more flags by machine.
 func (r *rebuild) setUpMachines(flags map[string]string) {
 	r.t.Helper()
-	command := addressed.FindStringSubmatch(r.page.next("node setup"))[1]
+	command := addressed.FindStringSubmatch(r.page.find("node setup"))[1]
 	for _, name := range r.machines {
 		r.at("alice").carry(r.at(name), "*.person")
 		r.at(name).run(renamed(command, "a", name) + " " + flags[name])
 	}
 }
 
-// setUpCommand returns the second step of Alice (0) or Bob (1).
+// setUpCommand returns the cluster setup with person files of Alice (0) or Bob (1).
 func (r *rebuild) setUpCommand(operator int) string {
-	command := addressed.FindAllStringSubmatch(r.page.find("cluster setup"), -1)[operator][1]
+	command := addressed.FindAllStringSubmatch(r.page.find("CODE-C alice.person"), -1)[operator][1]
 	return renamed(command, "CODE-A CODE-B CODE-C", "CODE-"+strings.ToUpper(strings.Join(r.machines, " CODE-")))
 }
 
@@ -75,12 +76,12 @@ func (r *rebuild) await(done func() bool) {
 	}
 }
 
-// enterFiles is the third step, by these people. The plan must print the same commands as the page.
+// enterFiles enters these people's escrow files at the nodes. The plan must print the same commands as the page.
 func (r *rebuild) enterFiles(first, second string) {
 	r.t.Helper()
 	r.await(func() bool { return asksForFiles.MatchString(r.hers.output) })
 	block := strings.NewReplacer("alice", first, "bob", second, "on a", "on "+r.machines[0], "on b", "on "+r.machines[1]).
-		Replace(r.page.next("dkek import"))
+		Replace(r.page.find("dkek import"))
 	for _, found := range addressed.FindAllStringSubmatch(block, -1) {
 		r.says(r.hers.output, "on "+found[2]+", run: "+strings.Join(strings.Fields(strings.ReplaceAll(found[1], `\`, "")), " "))
 	}

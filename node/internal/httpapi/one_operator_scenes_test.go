@@ -172,6 +172,7 @@ func (o *loner) tryCeremonies() {
 	dealing, _ := opened(o.try(api.DKEKEscrow, escrow))
 	file := api.EscrowFileRequest{Ceremony: dealing, Person: "alice"}
 	o.try(api.EscrowCollect, api.EscrowCollectRequest{EscrowFileRequest: file})
+	o.try(api.EscrowSend, api.EscrowSendRequest{})
 	o.try(api.SetupCheck, api.SetupCheckRequest{})
 	o.try(api.SetupEnter, api.SetupEnterRequest{})
 	o.try(api.ClusterInherit, api.InheritRequest{})

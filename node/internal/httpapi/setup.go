@@ -27,6 +27,7 @@ func setupEndpoints() map[string]endpoint {
 		api.SetupCheck:    withBody(checkPrepared),
 		api.SetupEnter:    withBody(enterByPlan),
 		api.EscrowCollect: withBody(collectEscrowFile),
+		api.EscrowSend:    withBody(receiveEscrowShare),
 	}
 }
 
@@ -160,4 +161,12 @@ func isReadOnly(path string) bool {
 	const writable = 2 // W_OK
 	err := syscall.Access(path, writable)
 	return errors.Is(err, syscall.EROFS) || errors.Is(err, syscall.ENOENT) && isReadOnly(filepath.Dir(path))
+}
+
+func receiveEscrowShare(ctx context.Context, r *request, q *api.EscrowSendRequest) (api.Ack, error) {
+	id, err := r.server.ceremonies.EnterSealedShare(ctx, q.Sealed)
+	if err == nil {
+		r.node.Logger().Info("received an escrow share", "ceremony", id, "operator", r.caller.Name)
+	}
+	return api.Ack{}, err
 }

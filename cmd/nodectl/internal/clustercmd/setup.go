@@ -33,7 +33,7 @@ func clusterSetup(a *cli.App) *cobra.Command {
 	var requireAudit bool
 	flags := plancmd.Flags{Others: "the other operators give the same command, with their own keys"}
 	c := &cobra.Command{
-		Use: "setup CODE... FILE.person...", Short: "make a cluster of prepared nodes, with an escrow and a backup",
+		Use: "setup CODE... [FILE.person...]", Short: "make a cluster of prepared nodes, with an escrow and a backup",
 		Long: `Makes a cluster of the nodes whose codes nodectl node setup has printed, with dual
 control, a DKEK, an escrow and a verified backup. It first checks the nodes' ports,
 clocks and devices. Every person gets a share of the escrow. The operators are those
@@ -50,15 +50,16 @@ auditing part of the policy. --require-audit does so without a prompt.
 With --escrow or --at, the DKEK is imported: the plan says when and where to enter the
 files. With --from, the plan also restores the keys, rules, clients and
 policy of a backup. Your former cluster file verifies the backup, and is kept under
-another name. See docs/repair/repair-everything.md.`,
+another name. Without person files, the operators and escrow holders stay the same.
+See docs/repair/repair-everything.md.`,
 		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person
-  nodectl cluster setup CODE-A CODE-B CODE-C *.person --from custodians.backup --escrow alice.escrow`,
-		Args: cobra.MinimumNArgs(2),
+  nodectl cluster setup CODE-A CODE-B CODE-C --from backups --escrow . --send-share`,
+		Args: cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			setup.Reason, setup.Lifetime, setup.NoWait = flags.Reason, flags.Expires, flags.DryRun
-			if err := readSetup(ctx, a, args, &setup); err != nil {
+			if err := readSetup(ctx, a, args, &setup, rebuild.Backup != ""); err != nil {
 				return err
 			}
 			if rebuild.Backup != "" {
@@ -75,6 +76,11 @@ another name. See docs/repair/repair-everything.md.`,
 			}
 			if setup.DKEK, err = source.Read(ctx, a, &flags); err != nil {
 				return err
+			}
+			setup.EscrowKeys = flags.EscrowKeys(a)
+			canSend := setup.From != nil && c.Flags().Changed("escrow") && setup.EscrowKeys != nil
+			if flags.Options.SendShare && !canSend {
+				return cli.Usage("--send-share requires --from, --escrow and your escrow key (--identity)")
 			}
 			return runSetup(ctx, a, setup, &flags)
 		},
@@ -93,6 +99,8 @@ another name. See docs/repair/repair-everything.md.`,
 	f.StringSliceVar(&rebuild.WithoutKeys, "without-key", nil, "leave out the keys or versions with these `NAMES`")
 	f.StringSliceVar(&rebuild.WithoutClients, "without-client", nil, "leave out the clients with these `NAMES`")
 	f.BoolVar(&rebuild.AcceptLoss, "accept-loss", false, "leave out the backup's keys that no new device can import")
+	f.BoolVar(&flags.Options.SendShare, "send-share", false,
+		"in a rebuild, send your escrow share to its node, encrypted, instead of entering the file there")
 	source.Add(c)
 	flags.Add(a, c)
 	flags.AddFiles(c)
@@ -100,7 +108,7 @@ another name. See docs/repair/repair-everything.md.`,
 }
 
 // readSetup sorts the arguments into nodes and people.
-func readSetup(ctx context.Context, a *cli.App, args []string, setup *operator.Setup) error {
+func readSetup(ctx context.Context, a *cli.App, args []string, setup *operator.Setup, isRebuild bool) error {
 	for _, arg := range args {
 		if nodecode.HasPrefix(arg) {
 			if _, err := nodecode.Parse(arg); err != nil {
@@ -118,7 +126,7 @@ func readSetup(ctx context.Context, a *cli.App, args []string, setup *operator.S
 		}
 	}
 	switch {
-	case len(setup.Nodes) == 0 || len(setup.People) == 0:
+	case len(setup.Nodes) == 0 || (len(setup.People) == 0 && (!isRebuild || setup.NoEscrow)):
 		return cli.Usage("give the codes that nodectl node setup printed, and the files that nodectl person new wrote")
 	case setup.NoEscrow && setup.EscrowThreshold != 0:
 		return cli.Usage("give --no-escrow or --escrow-threshold, not both")

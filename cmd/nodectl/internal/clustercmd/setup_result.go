@@ -45,10 +45,11 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 			"repeat the revocations that are newer than the backup",
 			"repeat newer approval rules and limits too: compare nodectl key rule list with your audit sinks",
 			"if a newer backup may exist, run key import-backup with it before any key is rotated or created",
-			"check each node's audit sinks: a backup does not have the nodes' settings",
+			"check each node's audit sinks: a backup has at most their kinds",
 			"if a rekey was under way, or an escrow file was lost or its owner has left: nodectl cluster change --rekey",
-			"give the new cluster file to clients with a key file; tokens and logins need only the address",
-			"delete the escrow files and escrow keys from the nodes",
+			"give the new cluster file to the other operators, to clients with a key file and to the backup fetcher",
+			"update the load balancer: tokens and logins need only the new addresses",
+			"delete any escrow files and escrow keys that were copied to the nodes",
 			"when every key works, wipe the former devices: they have the same DKEK",
 		}
 	}

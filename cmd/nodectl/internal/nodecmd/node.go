@@ -11,5 +11,5 @@ import (
 // Command returns nodectl node.
 func Command(a *cli.App) *cobra.Command {
 	return cli.Noun("node", "set up, replace or profile a machine of the cluster",
-		nodeSetup(a), nodePrepare(a), replacecmd.Command(a), nodeProfile(a))
+		nodeSetup(a), nodePrepare(a), nodeCommands(a), replacecmd.Command(a), nodeProfile(a))
 }

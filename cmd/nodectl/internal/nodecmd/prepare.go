@@ -40,6 +40,7 @@ it restarts before that. Then run this command again.`,
 func (s *setup) addPrepareFlags(c *cobra.Command) {
 	f := c.Flags()
 	f.StringArrayVar(&s.operatorFiles, "operator", nil, "public `FILE` of an operator of the new cluster; repeat it")
+	f.StringArrayVar(&s.operatorKeys, "operator-key", nil, "an operator as `NAME:KEY`, from node commands; repeat it")
 	f.IntVar(&s.request.Approvals, "approvals", 0, "`NUMBER` of them who must approve; by default 2, or the only one")
 	f.BoolVar(&s.request.Adopt, "adopt", false, "keep the DKEK and keys of a SmartCard-HSM for the new cluster")
 	f.StringVar(&s.soPINSource, "so-pin-source", "prompt", "the SO-PIN of a card or token, "+cli.SourceHelp)

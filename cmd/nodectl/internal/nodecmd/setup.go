@@ -7,6 +7,7 @@ import (
 	"io"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -25,7 +26,7 @@ type setup struct {
 	embedded bool // the command is node prepare: another program runs the node, and has its configuration
 
 	configPath, sealCopyDir, soPINSource, startCommand, settingsFrom string
-	operatorFiles                                                    []string
+	operatorFiles, operatorKeys                                      []string
 
 	request   api.SetupPrepareRequest
 	cfg       settings.Config
@@ -34,11 +35,14 @@ type setup struct {
 	socket    *client.Client
 	changed   bool
 
+	certificate []byte // the PEM blocks of --api-cert-stdin, including the private key
+
 	defaulted map[string]bool // without a configuration file, the names of the settings that the user did not give
 }
 
 func nodeSetup(a *cli.App) *cobra.Command {
 	s := &setup{app: a}
+	var certificateOnStdin bool
 	c := &cobra.Command{
 		Use: "setup", Short: "prepare this machine, start its node, and print the node code", Args: cobra.NoArgs,
 		Long: `Checks ports, clock, device and permissions. Then writes a configuration with daily
@@ -67,6 +71,16 @@ or else as a background process.`,
 			if err := s.readOperators(ctx, c.Flags().Changed("cluster")); err != nil {
 				return err
 			}
+			for _, setting := range s.cfg.Settings() {
+				if strings.Contains(setting.Value(), placeholder) {
+					return cli.Usage("replace the placeholder %s in --%s", placeholder, setting.Name)
+				}
+			}
+			if certificateOnStdin {
+				if err := s.readCertificate(ctx, c.Flags()); err != nil {
+					return err
+				}
+			}
 			if err := s.loadConfig(ctx, c); err != nil {
 				return err
 			}
@@ -81,6 +95,8 @@ or else as a background process.`,
 	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service, and returns")
 	f.StringVar(&s.settingsFrom, "settings-from", "",
 		"another node's configuration `FILE`, whose settings are the defaults, except those specific to its machine")
+	f.BoolVar(&certificateOnStdin, "api-cert-stdin", false,
+		"read api-cert and api-cert-key from stdin, and store them as api.pem beside the configuration")
 	s.cfg.Add(c)
 	f.Lookup("seal-source").Usage = "where the node gets its seal secret: `SOURCE` is credential:seal (the TPM), " +
 		"file:PATH or prompt; by default the TPM if there is one, else prompt"
@@ -92,8 +108,8 @@ or else as a background process.`,
 
 // readOperators finds out whose plan the node will follow.
 func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) {
-	r := &s.request
-	if hasCluster == (len(s.operatorFiles) > 0) || hasCluster && r.Approvals != 0 {
+	r, count := &s.request, len(s.operatorFiles)+len(s.operatorKeys)
+	if hasCluster == (count > 0) || hasCluster && r.Approvals != 0 {
 		return cli.Usage("give either --operator and --approvals for a new cluster, or --cluster for an existing one")
 	}
 	if hasCluster && r.Adopt {
@@ -110,13 +126,22 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 		return nil
 	}
 	if r.Approvals == 0 {
-		r.Approvals = min(2, len(s.operatorFiles))
+		r.Approvals = min(2, count)
 	}
-	if r.Approvals < 1 || r.Approvals > len(s.operatorFiles) {
-		return cli.Usage("--approvals must be from 1 to %d, the number of operators", len(s.operatorFiles))
+	if r.Approvals < 1 || r.Approvals > count {
+		return cli.Usage("--approvals must be from 1 to %d, the number of operators", count)
 	}
-	r.Operators, err = operatorcmd.ReadOperators(ctx, s.app, s.operatorFiles)
-	return err
+	if r.Operators, err = operatorcmd.ReadOperators(ctx, s.app, s.operatorFiles); err != nil {
+		return err
+	}
+	for _, text := range s.operatorKeys {
+		operator, err := parseOperatorKey(text)
+		if err != nil {
+			return err
+		}
+		r.Operators = append(r.Operators, operator)
+	}
+	return nil
 }
 
 // run prepares the node, once open has returned its status, and prints its code.
@@ -181,7 +206,7 @@ func (s *setup) install(ctx context.Context) error {
 	}
 	// The rights of the node's user can be checked only with its folders.
 	if err = s.makeFolders(); err == nil {
-		err = s.check(ctx, seal)
+		err = s.checkWithCertificate(ctx, seal)
 	}
 	if err != nil {
 		s.service.removeFolders()

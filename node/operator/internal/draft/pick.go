@@ -65,12 +65,20 @@ func (dr *Drafter) plannedSteps(ctx context.Context, selects func(*engine.Review
 
 // pickSetupEscrow is pickEscrow for a set-up. backup is nil unless it is a rebuild.
 func (dr *Drafter) pickSetupEscrow(
-	ctx context.Context, s *DKEKSource, first api.Endpoint, backup *rebuilder,
+	ctx context.Context, s Setup, first api.Endpoint, backup *rebuilder,
 ) (*DKEKSource, error) {
 	if backup == nil {
-		return dr.pickEscrow(ctx, s, isSetupOf(first))
+		return dr.pickEscrow(ctx, s.DKEK, isSetupOf(first))
 	}
-	return dr.pickEscrow(ctx, s, isSetupOf(first), escrowfile.ForBackup(backup.backup.State)...)
+	preferences := escrowfile.ForBackup(backup.backup.State)
+	if s.EscrowKeys != nil && s.DKEK.Escrow == nil { // the author of a set-up also receives other people's files
+		keys, err := s.EscrowKeys(ctx)
+		if err != nil {
+			return nil, err
+		}
+		preferences = append(preferences, escrowfile.OwnedBy(keys))
+	}
+	return dr.pickEscrow(ctx, s.DKEK, isSetupOf(first), preferences...)
 }
 
 // pickChangeEscrow is pickEscrow for a running cluster. It prefers the newest completed escrow of the current DKEK.

@@ -34,12 +34,13 @@ type Rebuild struct {
 }
 
 // rebuilder turns a backup into steps. The member that signed the backup could have invented any of it, so each
-// client and rule becomes a step to review, and operators and escrow holders are never taken from it.
+// client and rule becomes a step to review, and its word alone never decides on operators or escrow holders.
 type rebuilder struct {
 	Rebuild
 	backup *fsm.BackupSummary
 	former *fsm.Cluster
 	own    engine.OwnBackup
+	known  *client.ClusterFile // the caller's file of the backup's cluster, or nil
 }
 
 func (r *rebuilder) warn(format string, args ...any) {
@@ -99,6 +100,7 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		return nil, hints.With("take a newer backup; to use this one unchecked, name a new cluster file with --cluster",
 			fmt.Errorf("%s: %w", r.Backup, err))
 	}
+	r.known = known
 	r.warnOfOrigin(checks, known)
 	r.own.Warnings = append(r.own.Warnings, backupfile.Outdated(ctx, dr.Busy, r.Backup, r.backup, nil)...)
 	if checks.Older {
@@ -175,7 +177,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if file, err := escrow.Parse(s.DKEK.Escrow); err == nil && !s.NoEscrow {
 		s.EscrowThreshold = r.threshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))
 	}
-	d.Backup = &r.own
+	d.Backup, r.own.Escrow = &r.own, s.DKEK.Escrow
 	resume := &plan.Resume{Policy: apiform.Policy(policy)}
 	if r.former.Policy.RequireAudit {
 		resume.Policy.RequireAudit = s.RequireAudit // false is explicit, so that the review warns of it

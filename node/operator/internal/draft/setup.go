@@ -10,6 +10,8 @@ import (
 	"slices"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
@@ -42,6 +44,7 @@ type Setup struct {
 	From                       *Rebuild
 	RequireAudit               *bool
 	OfferAudit                 func(context.Context) (bool, error)
+	EscrowKeys                 func(context.Context) ([]*age.X25519Identity, error)
 }
 
 // PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
@@ -51,6 +54,10 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 		return nil, err
 	}
 	backup, err := dr.beginRebuild(ctx, s, joiningMember(codes[0]).Endpoint)
+	keepsPeople := s.keepsPeople()
+	if err == nil && keepsPeople {
+		err = backup.fillOperators(&s)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +78,11 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	if err != nil {
 		return nil, err
 	}
-	if s.DKEK, err = dr.pickSetupEscrow(ctx, s.DKEK, joiningMember(codes[0]).Endpoint, backup); err != nil {
+	s.DKEK, err = dr.pickSetupEscrow(ctx, s, joiningMember(codes[0]).Endpoint, backup)
+	if err == nil && keepsPeople {
+		err = backup.fillEscrowHolders(ctx, &s)
+	}
+	if err != nil {
 		return nil, err
 	}
 	draft, err := dr.draftSetup(ctx, s, codes, backup)
@@ -105,6 +116,9 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 			return p, err
 		} else if p != nil {
 			return p, dr.checkNotEnded(s.From, p)
+		} else if firstTry && keepsPeople {
+			dr.Say("waiting for %s to run the same command; if they are away, name those present with --with",
+				author.Name)
 		} else if firstTry {
 			dr.Say("waiting for %s, who is named first, to give the same command; if they are away, "+
 				"all name another person first", author.Name)
@@ -119,7 +133,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 func (s Setup) codes() (codes []nodecode.Code, _ error) {
 	if len(s.Nodes) == 0 || len(s.Nodes) > fsm.MaxVoters {
 		return nil, session.Invalid("a cluster is set up with 1 to %d nodes", fsm.MaxVoters)
-	} else if s.NoEscrow != (len(s.Escrow) == 0) {
+	} else if s.NoEscrow != (len(s.Escrow) == 0) && !s.keepsPeople() {
 		return nil, session.Invalid("give either Escrow or NoEscrow")
 	}
 	for i, text := range s.Nodes {

@@ -28,6 +28,7 @@ type Options struct {
 	Progress   func(done int, detail string)
 	Folder     string
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
+	SendShare  bool
 }
 
 // Run is one call of FollowPlan.

@@ -207,6 +207,9 @@ func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
 	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
 		if c.State == api.CeremonyApproved && r.plan.StepNamedBy(c.Reason) == step && c.ID != r.askedFor {
+			if err := r.sendShareIfRequested(ctx, step, c.ID); err != nil {
+				return err
+			}
 			r.askedFor = c.ID
 			r.Say("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
 			for _, line := range source.Commands(step, r.escrowFileNames(source.Sharing)) {

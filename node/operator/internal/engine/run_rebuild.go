@@ -28,6 +28,7 @@ const parallelImports = 32
 // OwnBackup is the caller's copy of the backup that a plan imports.
 type OwnBackup struct {
 	Path     string
+	Escrow   []byte            // the content of the escrow file with which the caller drafted the plan
 	Options  keybackup.Options // its hash, and the versions that are left out
 	Warnings []string          // for the review: what does not come back as it was
 }

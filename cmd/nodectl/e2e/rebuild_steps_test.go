@@ -1,0 +1,67 @@
+package e2e
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+)
+
+// No person file, escrow file or certificate is copied to a machine, and the Transit port and a schedule return.
+func TestARebuildWithPrintedCommands(t *testing.T) {
+	t.Parallel()
+	r := deploy(t).rebuildOn("a", "b", "c")
+	alice, certificate := r.at("alice"), newServerCertificate(t)
+	r.at("c").run("echo 'drill-every: 30d' >> /etc/keycustodian/config.yaml")
+	web := r.addTransitApplication(certificate)
+	alice.run("cp " + certificate.file + " fullchain.pem; touch privkey.pem")
+	alice.repeat(`rm -f custodians.backup; nodectl cluster backup --out custodians.backup
+nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "--transit-listen")
+	for _, name := range r.machines {
+		r.at(name).destroy()
+	}
+	r.each("rm *.person", "alice", "bob")
+	r.runPrintedCommands()
+	r.setUpWithSentShares()
+
+	r.says(r.at("c").run("cat /etc/keycustodian/config.yaml; ls -l /etc/keycustodian/api.pem"), "720h", "-rw-------")
+	var encrypted struct{ Data struct{ Ciphertext string } }
+	r.must(web.call(t.Context(), http.MethodPost, "transit/encrypt/1", map[string]string{"plaintext": "b2xk"}, &encrypted))
+}
+
+// runPrintedCommands is steps 1 to 3, with Alice's custodians.backup. Shell functions stand in for scp and ssh.
+func (r *rebuild) runPrintedCommands() {
+	r.t.Helper()
+	alice := r.at("alice")
+	for _, found := range addressed.FindAllStringSubmatch(r.page.next("scp"), -1) {
+		scp := fmt.Sprintf("scp() { mkdir $3; cp %s $3; }\n", alice.path("custodians.backup"))
+		r.at(strings.ToLower(found[2])).run(scp + found[1])
+	}
+	command := addressed.FindStringSubmatch(r.page.next("node commands"))[1]
+	for i, name := range r.machines {
+		command = renamed(command, fmt.Sprint("10.0.0.", i+1), r.at(name).node.Addr)
+	}
+	alice.run(command + " > printed")
+	for i, name := range r.machines {
+		machine := r.at(name)
+		alice.run(fmt.Sprintf(`ssh() { shift 2; printf %%s "$*" > %[1]s/command; cat > %[1]s/stdin; }
+eval "$(sed -n %[2]dp printed)" < /dev/null`, machine.home, i+1))
+		remote, err := os.ReadFile(machine.path("command"))
+		r.must(err)
+		machine.run(string(remote) + " < stdin")
+	}
+}
+
+// setUpWithSentShares is steps 4 to 7.
+func (r *rebuild) setUpWithSentShares() {
+	r.t.Helper()
+	r.at("alice").run("rm -f carol*.escrow")
+	commands := addressed.FindAllStringSubmatch(r.page.next("--send-share"), -1)
+	r.hers, r.his = r.at("alice").start(commands[0][1]), r.at("bob").start(commands[1][1])
+	r.finish()
+	r.says(r.hers.output, "sent your share to a")
+	r.says(r.his.output, "sent your share to b", strings.TrimSpace(r.at("carol").run("grep -o 'age1.*' carol.person")))
+	r.at("alice").carry(r.at("carol"), "cluster.json", "carol.escrow")
+	r.says(r.paste(r.page.next("dkek check")), r.kcv)
+}

@@ -1,0 +1,142 @@
+package nodecmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func nodeCommands(a *cli.App) *cobra.Command {
+	var from, sshUser string
+	c := &cobra.Command{
+		Use: "commands --from FILE HOST[:PORT]...", Short: "print the node setup commands for a rebuild",
+		Long: `Prints one node setup command for each new machine, and changes nothing. The machines
+replace the backup's nodes in the order of their names. A command has the operators
+that your cluster file confirms, and the node's schedules, ports and kinds of audit
+sinks. Only one node vouches for those settings, so review them.
+
+A backup has no paths, device URIs or addresses of other services. Replace each word
+that begins with FILL-IN, which node setup refuses. For a Transit port, a command reads
+fullchain.pem and privkey.pem in the current directory. You can append other flags.`,
+		Example: `  nodectl node commands --from backups --ssh root 10.0.0.1 10.0.0.2 10.0.0.3`,
+		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
+		RunE: func(c *cobra.Command, addresses []string) error {
+			if from == "" {
+				return cli.Usage("--from is required")
+			}
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			return printSetupCommands(ctx, a, from, sshUser, addresses)
+		},
+	}
+	c.Flags().StringVar(&from, "from", "", "the backup `FILE`, or a directory of backups")
+	c.Flags().StringVar(&sshUser, "ssh", "", "print commands that log in to each machine as `USER`, usually root")
+	return c
+}
+
+func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, addresses []string) error {
+	known, err := a.ClusterFile(ctx)
+	if err != nil {
+		return err
+	}
+	path, err = backupfile.Pick(ctx, a, path, backupfile.Query{Cluster: known.Cluster.ID, SkipUnfinished: true})
+	if err != nil {
+		return err
+	}
+	backup, err := backupfile.Verify(ctx, a.Busy, path, path)
+	if err != nil {
+		return err
+	}
+	operators, err := backupfile.ConfirmedOperators(backup, known)
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	byName := func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }
+	members := slices.SortedFunc(backup.State.Members(), byName)
+	if len(addresses) > len(members) {
+		return cli.Usage("the backup has only %s: add more machines afterwards", words.Count(len(members), "node"))
+	}
+	var commands []string
+	for i, address := range addresses {
+		if members[i].ValidSettings() == nil {
+			a.Say("warning: the backup does not record the settings of %q: "+
+				"add the flags for its audit sinks, ports and schedules", members[i].Name)
+		}
+		commands = append(commands, setupCommand(members[i], operators, address, sshUser))
+	}
+	a.Say("review these commands before you run them, and replace any value that begins with %s", placeholder)
+	return a.Show(map[string][]string{"commands": commands}, func(io.Writer) {
+		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // never wrapped
+	})
+}
+
+// placeholder begins a value that no backup records. node setup refuses a setting that contains it.
+const placeholder = "FILL-IN"
+
+// setupCommand returns the shell command that prepares the machine at address to replace m. The host never comes
+// from the backup, because the command sends it the certificate's private key.
+func setupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUser string) string {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		host = strings.Trim(address, "[]")
+		_, port, _ = net.SplitHostPort(m.Addr)
+	}
+	command := "nodectl node setup"
+	add := func(wanted bool, flag string, value any) {
+		if wanted {
+			command += " --" + flag + " " + words.ShellQuote(api.OneLine(fmt.Sprint(value)))
+		}
+	}
+	at := func(port any) string { return net.JoinHostPort(host, fmt.Sprint(port)) }
+	s := cmp.Or(m.ValidSettings(), &fsm.MemberSettings{})
+	add(true, "name", m.Name)
+	add(true, "listen", at(port))
+	add(true, "seal-copy", "/media/usb")
+	add(m.Device != nil && !devicekind.Named(m.Device.Kind).Software, "device", placeholder+"-URI")
+	add(s.Scratch, "scratch", placeholder+"-URI")
+	add(s.APIPort != 0, "api-listen", at(s.APIPort))
+	add(s.TransitPort != 0, "transit-listen", at(s.TransitPort))
+	add(s.HealthPort != 0, "health-listen", at(s.HealthPort))
+	add(s.JWKS, "jwks-hosts", placeholder+"-HOSTS")
+	add(len(s.RequiredSinks) > 0, "audit-required", sinkURLs(s.RequiredSinks, "audit.jsonl"))
+	add(len(s.BestEffortSinks) > 0, "audit-best-effort", sinkURLs(s.BestEffortSinks, "audit-best-effort.jsonl"))
+	add(s.AuditKeepSeconds > 0, "audit-keep", time.Duration(s.AuditKeepSeconds)*time.Second)
+	add(s.BackupEverySeconds > 0, "backup-every", time.Duration(s.BackupEverySeconds)*time.Second)
+	add(s.BackupKeep > 0, "backup-keep", s.BackupKeep)
+	add(s.DrillEverySeconds > 0, "drill-every", time.Duration(s.DrillEverySeconds)*time.Second)
+	add(true, "approvals", operators.Approvals)
+	for _, o := range operators.Operators {
+		add(true, "operator-key", formatOperatorKey(o))
+	}
+	if sshUser != "" { // the remote shell parses the command a second time
+		command = "ssh -- " + words.ShellQuote(sshUser+"@"+host) + " " + words.ShellQuote(command)
+	}
+	if s.TransitPort != 0 {
+		return "cat fullchain.pem privkey.pem | " + command + " --api-cert-stdin"
+	}
+	return command
+}
+
+// sinkURLs returns the setting for audit sinks with the given URL schemes.
+func sinkURLs(schemes []string, fileName string) string {
+	local := map[string]string{"file": "file:" + serviceLogs + "/" + fileName, "syslog": "syslog:"}
+	var urls []string
+	for _, scheme := range schemes {
+		urls = append(urls, cmp.Or(local[scheme], scheme+"://"+placeholder+"-ADDRESS"))
+	}
+	return strings.Join(urls, ",")
+}

@@ -1,0 +1,76 @@
+package nodecmd
+
+import (
+	"bytes"
+	"crypto/ed25519"
+	"crypto/x509"
+	"fmt"
+	"math/rand/v2"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+func TestSetupCommandHasTheRecordedSettings(t *testing.T) {
+	m := &fsm.Member{Name: "node-a", Addr: "lost.example:7500", Device: &fsm.Device{Kind: "pkcs11"}}
+	m.Settings = &fsm.MemberSettings{
+		BackupEverySeconds: 3600, BackupKeep: 9, TransitPort: 8200, HealthPort: 81,
+		RequiredSinks: []string{"file", "https"}, BestEffortSinks: []string{"syslog"},
+	}
+	want := "cat fullchain.pem privkey.pem | nodectl node setup --name node-a --listen '[::1]:7500' --seal-copy /media/usb " +
+		"--device FILL-IN-URI --transit-listen '[::1]:8200' --health-listen '[::1]:81' " +
+		"--audit-required file:/var/log/keycustodian/audit.jsonl,https://FILL-IN-ADDRESS --audit-best-effort syslog: " +
+		"--backup-every 1h0m0s --backup-keep 9 --approvals 3 --api-cert-stdin"
+	if got := setupCommand(m, fsm.OperatorSet{Approvals: 3}, "::1", ""); got != want {
+		t.Errorf("got  %s\nwant %s", got, want)
+	}
+}
+
+func TestSetupCommandQuotesTheTextsOfABackup(t *testing.T) {
+	const standIns = `nodectl() { printf '%s|' "$@"; }; ssh() { shift 2; eval "$*"; }; `
+	m := &fsm.Member{Name: `a'; echo "$HOME" *`, Addr: "lost:$(echo 1)"}
+	want := "node|setup|--name|" + m.Name + "|--listen|127.0.0.1:$(echo 1)|"
+	for _, user := range []string{"", "root"} {
+		out, err := exec.Command("sh", "-c", standIns+setupCommand(m, fsm.OperatorSet{}, "127.0.0.1", user)).Output()
+		if err != nil || !strings.HasPrefix(string(out), want) {
+			t.Errorf("--ssh %q: %s, %v", user, out, err)
+		}
+	}
+}
+
+func seededOperator(seed byte) fsm.Operator {
+	key, _, _ := ed25519.GenerateKey(rand.NewChaCha8([32]byte{seed}))
+	public, _ := x509.MarshalPKIXPublicKey(key)
+	return fsm.Operator{Name: fmt.Sprint("person-", seed), Public: public}
+}
+
+func TestOperatorKeysAreReadWholeOrNotAtAll(t *testing.T) {
+	for seed := range byte(50) {
+		want := seededOperator(seed)
+		text := formatOperatorKey(want)
+		if got, err := parseOperatorKey(text); err != nil || got.Name != want.Name || !bytes.Equal(got.Public, want.Public) {
+			t.Errorf("%s: %v, %v", text, got, err)
+		}
+		for end := range len(text) {
+			if _, err := parseOperatorKey(text[:end]); err == nil {
+				t.Errorf("%s is accepted", text[:end])
+			}
+		}
+	}
+}
+
+func FuzzParseOperatorKey(f *testing.F) {
+	f.Add(formatOperatorKey(seededOperator(0)))
+	f.Fuzz(func(t *testing.T, text string) {
+		key, err := parseOperatorKey(text)
+		if err != nil {
+			return
+		}
+		again, err := parseOperatorKey(formatOperatorKey(fsm.Operator{Name: key.Name, Public: key.Public}))
+		if err != nil || again.Name != key.Name || again.Fingerprint != key.Fingerprint {
+			t.Errorf("%v became %v, %v", key, again, err)
+		}
+	})
+}

@@ -1,0 +1,29 @@
+package nodecmd
+
+import (
+	"crypto/x509"
+	"encoding/base64"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// formatOperatorKey returns the value of --operator-key for an operator.
+func formatOperatorKey(o fsm.Operator) string {
+	return o.Name + ":" + base64.RawURLEncoding.EncodeToString(o.Public)
+}
+
+// parseOperatorKey is the inverse of formatOperatorKey. Its error omits the text, which could be a private key.
+func parseOperatorKey(text string) (api.OperatorKey, error) {
+	name, encoded, _ := strings.Cut(text, ":")
+	public, err := base64.RawURLEncoding.DecodeString(encoded)
+	if err == nil {
+		_, err = x509.ParsePKIXPublicKey(public)
+	}
+	if err != nil || fsm.ValidateName(name) != nil {
+		return api.OperatorKey{}, cli.Usage("--operator-key must be NAME:KEY, as nodectl node commands prints it")
+	}
+	return api.OperatorKey{Name: name, Public: public, Fingerprint: fsm.FingerprintOf(public).String()}, nil
+}

@@ -1,0 +1,68 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// sendShareIfRequested sends the caller's escrow share for the approved import of a rebuild. A permanent failure is
+// only a warning, because the file can still be entered at the node.
+func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremony string) error {
+	if !r.options.SendShare || r.plan.Backup == nil {
+		return nil
+	}
+	switch node, err := r.sendShare(ctx, step, ceremony); {
+	case err == nil:
+		r.Say("sent your share to %s; the commands below are only for people who do not use --send-share", node)
+	case errors.Is(err, &api.Error{Code: api.CodeExists}):
+		r.Say("%s already has a share; the commands below are only for people who do not use --send-share", node)
+	case retry.IsTransient(err) || ctx.Err() != nil || errors.Is(err, gate.ErrPlanDiffers):
+		return err
+	default:
+		r.Warn("your share was not sent: %v", err)
+	}
+	return nil
+}
+
+// sendShare encrypts the caller's share to the one node at which the plan has it entered, sends it there, and returns
+// the node's name.
+func (r *Run) sendShare(ctx context.Context, step *plan.Step, ceremony string) (node string, _ error) {
+	file, err := escrow.Parse(r.plan.Backup.Escrow)
+	if err != nil {
+		return "", err
+	}
+	source := plan.SourceOf(step)
+	i := slices.Index(source.People, file.PersonName)
+	if i < 0 {
+		return "", fmt.Errorf("the plan does not use the share of %s", file.PersonName)
+	} else if len(source.At) != len(source.People) {
+		return "", errors.New("the plan has several files entered at one node")
+	}
+	member, _ := step.Plan.Member(source.At[i].Node)
+	ctx = client.WithMember(ctx, member.Endpoint)
+	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: ceremony})
+	if err != nil {
+		return "", err
+	}
+	key, err := r.Gate.RecipientKey(c, step, member.ID)
+	if err != nil {
+		return "", err
+	}
+	own := localfile.EscrowFile{Name: "escrow file", Content: r.plan.Backup.Escrow, Identities: r.options.EscrowKeys}
+	sealed, err := own.SealPartial(ctx, source.People, key, fsm.HashCeremonyRequest(c.Open))
+	if err == nil {
+		_, err = r.Client.EscrowSend(ctx, api.EscrowSendRequest{Sealed: sealed})
+	}
+	return member.Name, err
+}

@@ -1,0 +1,146 @@
+package operator_test
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// sendingShare follows the rebuild with the founder's own escrow file and PlanOptions.SendShare.
+func (s *lostSite) sendingShare(ctx context.Context, f *founder) error {
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
+	defer cancel()
+	op, setup := s.connect(f), s.setup
+	defer op.Close()
+	setup.DKEK = &operator.DKEKSource{Escrow: s.escrows[f.Name]}
+	p, err := op.PlanSetup(ctx, setup)
+	if err == nil {
+		err = op.ApprovePlan(ctx, p)
+	}
+	if err != nil {
+		return err
+	}
+	return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: f.folder, EscrowKeys: f.keys, SendShare: true})
+}
+
+func TestARebuildWithSentShares(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		send := func(node int) error {
+			ctx := t.Context()
+			cluster, err := s.as(0).Client().ClusterShow(ctx)
+			must(t, err)
+			for _, m := range cluster.Members {
+				if m.Name == s.nodes[node].Name {
+					ctx = client.WithMember(ctx, m)
+				}
+			}
+			_, err = s.as(0).Client().EscrowSend(ctx, api.EscrowSendRequest{Sealed: make([]byte, 32)})
+			return err
+		}
+		wantText(t, send(0), "must be entered at the node's socket")
+		s.loseNodes()
+		// Bob does not send his share at first, so both commands wait until they are interrupted.
+		s.both(func(ctx context.Context, f *founder) error {
+			ctx, cancel := context.WithTimeout(ctx, time.Minute)
+			defer cancel()
+			if f.Name == "alice" {
+				wantText(t, s.sendingShare(ctx, f), "deadline")
+			} else {
+				wantText(t, s.once(ctx, f), "deadline")
+			}
+			return nil
+		})
+		wantText(t, send(1), "the share is not encrypted to")
+		wantText(t, send(2), "no open import takes shares")
+		s.both(s.sendingShare)
+		s.checkService()
+	})
+}
+
+func TestNoShareIsSentForAnImportThatDiffersFromThePlan(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		s.both(s.until(dkekStep - 1))
+		ctx, alice, bob := t.Context(), s.as(0), s.as(1)
+		p, err := alice.PlanSetup(ctx, s.setup)
+		must(t, err)
+		c, err := alice.ImportDKEK(ctx, api.ImportDKEKRequest{ // without the check value
+			At:        []api.ImportPart{{Node: s.nodes[0].Name, Files: 1}, {Node: s.nodes[1].Name, Files: 1}},
+			Threshold: 3, CeremonyTerms: p.TermsOfStep(dkekStep),
+		})
+		must(t, err)
+		review, err := bob.Review(ctx, c.ID)
+		must(t, err)
+		_, err = bob.Approve(ctx, review)
+		must(t, err)
+		wantText(t, s.sendingShare(ctx, s.people[1]), "differs from the plan")
+	})
+}
+
+func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := &lostSite{site: newSite(t, nodetest.Options{})}
+		people, holders := s.setup.People, s.setup.Escrow
+		s.setup.Escrow = holders[:2]
+		s.both(s.once)
+		own, err := os.ReadFile(filepath.Join(s.people[0].folder, "alice.escrow"))
+		must(t, err)
+		first := s.backUp()
+		virtualtime.Sleep(time.Minute)
+		s.setup.Escrow = []api.EscrowPerson{holders[0], {Name: "bob", Recipient: holders[2].Recipient}}
+		s.people[1].identity = s.people[2].identity
+		s.both(s.once)
+		afterNewEscrow := s.backUp()
+		s.loseNodes()
+
+		review := func(backup string, keyOwner int) error {
+			p, err := s.as(0).PlanSetup(t.Context(), operator.Setup{
+				Nodes: s.setup.Nodes, From: &operator.Rebuild{Backup: backup},
+				DKEK: &operator.DKEKSource{Escrow: own}, EscrowKeys: s.people[keyOwner].keys,
+			})
+			if err != nil {
+				return err
+			}
+			return fmt.Errorf("%v %v", p.Lines, p.Steps)
+		}
+		wantText(t, review(first, 0), holders[1].Recipient)
+		wantText(t, review(first, 1), "for another age key")
+		wantText(t, review(afterNewEscrow, 0), "a later escrow")
+
+		path := filepath.Join(s.people[0].folder, "cluster.json")
+		file, err := client.ReadClusterFile(path)
+		must(t, err)
+		id, err := trust.ParseClusterID(file.Cluster.ID)
+		must(t, err)
+		pin := func(number uint64, operators ...api.OperatorKey) {
+			file.Operators = new(trust.SetToWire(trust.MakeSet(id, number, 1, operators)))
+			must(t, os.Remove(path))
+			must(t, file.Write(path))
+		}
+		pin(1, people[0], people[2])
+		wantText(t, review(first, 0), "is not the one that the cluster file pins")
+		pin(9, people[0])
+		wantText(t, review(first, 0), `has the operator "bob"`)
+		for _, m := range s.nodes {
+			_, err := s.Socket(m).SetupPrepare(t.Context(), api.SetupPrepareRequest{Operators: people[:1], Approvals: 1})
+			must(t, err)
+		}
+		wantText(t, review(first, 0), "bob has an escrow share but is not an operator")
+		pin(9, people[0], api.OperatorKey{Name: "bob", Public: people[2].Public})
+		wantText(t, review(first, 0), "the operator key of bob was replaced")
+		must(t, os.Remove(path))
+		wantText(t, review(first, 0), "no cluster file of yours confirms the operators")
+	})
+}
