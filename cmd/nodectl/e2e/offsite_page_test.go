@@ -49,7 +49,7 @@ func TestOffsiteBackupsPage(t *testing.T) {
 	dir := offsite.path("data-backup/backups")
 	alice.run("cp " + dir + "/*-cluster.json " + p.Path("cluster.json"))
 	p.Nodes, p.Clients = nil, nil
-	setup := "nodectl cluster setup --no-escrow --no-dual-control --at new-1 --at new-2 --from " + dir + "/*.backup"
+	setup := "nodectl cluster setup --no-escrow --no-dual-control --at new-1 --at new-2 --from " + dir
 	for _, name := range []string{"new-1", "new-2", "new-3"} {
 		n := p.Add(name)
 		n.AwaitUnsealed()

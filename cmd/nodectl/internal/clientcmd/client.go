@@ -47,7 +47,7 @@ func clientNew(a *cli.App) *cobra.Command {
 
 func clientList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "list", Short: "list users, auditors and approvers, and their limits", Args: cobra.NoArgs,
+		Use: "list", Short: "list the clients of every role, and their limits", Args: cobra.NoArgs,
 		Example: `  nodectl client list`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
