@@ -83,7 +83,9 @@ func (r *rebuild) enterFiles(first, second string) {
 	block := strings.NewReplacer("alice", first, "bob", second, "on a", "on "+r.machines[0], "on b", "on "+r.machines[1]).
 		Replace(r.page.find("dkek import"))
 	for _, found := range addressed.FindAllStringSubmatch(block, -1) {
-		r.says(r.hers.output, "on "+found[2]+", run: "+strings.Join(strings.Fields(strings.ReplaceAll(found[1], `\`, "")), " "))
+		want := strings.Join(strings.Fields(strings.ReplaceAll(found[1], `\`, "")), " ")
+		// Alice has only the first person's file, so her command cannot know the name of the second.
+		r.says(r.hers.output, "on "+found[2]+", run: "+renamed(want, second+".escrow", "."))
 	}
 	r.paste(block)
 }

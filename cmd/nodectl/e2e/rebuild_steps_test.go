@@ -23,9 +23,13 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "
 	}
 	r.each("rm *.person", "alice", "bob")
 	r.runPrintedCommands()
+	const again = "nodectl node setup --name c --listen 10.0.0.1:7400 --operator carol.person --api-cert-stdin < "
+	r.refused("c", again+newServerCertificate(t).file, "is not overwritten")
+	r.refused("spare", again+certificate.file+" --seal-copy absent", "absent")
+	r.at("spare").run("test ! -e /etc/keycustodian/privkey.pem")
 	r.setUpWithSentShares()
 
-	r.says(r.at("c").run("cat /etc/keycustodian/config.yaml; ls -l /etc/keycustodian/api.pem"), "720h", "-rw-------")
+	r.says(r.at("c").run("cat /etc/keycustodian/config.yaml; ls -l /etc/keycustodian/privkey.pem"), "720h", "-rw-------")
 	var encrypted struct{ Data struct{ Ciphertext string } }
 	r.must(web.call(t.Context(), http.MethodPost, "transit/encrypt/1", map[string]string{"plaintext": "b2xk"}, &encrypted))
 }

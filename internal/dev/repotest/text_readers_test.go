@@ -36,6 +36,7 @@ var (
 		"cmd/nodectl/internal/localdevice/doctor_machine.go": "/sys and udev's rules",
 		"cmd/nodectl/internal/localdevice/doctor_module.go":  "SoftHSM2's configuration",
 		"cmd/nodectl/internal/localdevice/rejected.go":       "a file that it has written",
+		"cmd/nodectl/internal/nodecmd/setup_certificate.go":  "files that it has written",
 		"cmd/nodectl/internal/nodecmd/setup_seal.go":         "a systemd credential",
 		"cmd/nodectl/internal/relay/wire.go":                 "a message",
 		"cmd/age-plugin-keycustodian/connect.go":             "callerkey.Parse reads the text",

@@ -76,7 +76,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			a.Say("warning: the backup does not record the settings of %q: "+
 				"add the flags for its audit sinks, ports and schedules", members[i].Name)
 		}
-		commands = append(commands, setupCommand(members[i], operators, address, sshUser))
+		commands = append(commands, formatSetupCommand(members[i], operators, address, sshUser))
 	}
 	a.Say("review these commands before you run them, and replace any value that begins with %s", placeholder)
 	return a.Show(map[string][]string{"commands": commands}, func(io.Writer) {
@@ -87,9 +87,9 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 // placeholder begins a value that no backup records. node setup refuses a setting that contains it.
 const placeholder = "FILL-IN"
 
-// setupCommand returns the shell command that prepares the machine at address to replace m. The host never comes
-// from the backup, because the command sends it the certificate's private key.
-func setupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUser string) string {
+// formatSetupCommand returns the shell command that prepares the machine at address to replace m. The host never
+// comes from the backup, because the command sends it the certificate's private key.
+func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUser string) string {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
 		host = strings.Trim(address, "[]")

@@ -35,7 +35,7 @@ type setup struct {
 	socket    *client.Client
 	changed   bool
 
-	certificate []byte // the PEM blocks of --api-cert-stdin, including the private key
+	tlsFiles map[string][]byte // the certificate chain and private key of --api-cert-stdin, by path
 
 	defaulted map[string]bool // without a configuration file, the names of the settings that the user did not give
 }
@@ -96,7 +96,7 @@ or else as a background process.`,
 	f.StringVar(&s.settingsFrom, "settings-from", "",
 		"another node's configuration `FILE`, whose settings are the defaults, except those specific to its machine")
 	f.BoolVar(&certificateOnStdin, "api-cert-stdin", false,
-		"read api-cert and api-cert-key from stdin, and store them as api.pem beside the configuration")
+		"read api-cert and api-cert-key from stdin, and store them beside the configuration")
 	s.cfg.Add(c)
 	f.Lookup("seal-source").Usage = "where the node gets its seal secret: `SOURCE` is credential:seal (the TPM), " +
 		"file:PATH or prompt; by default the TPM if there is one, else prompt"
@@ -206,7 +206,7 @@ func (s *setup) install(ctx context.Context) error {
 	}
 	// The rights of the node's user can be checked only with its folders.
 	if err = s.makeFolders(); err == nil {
-		err = s.checkWithCertificate(ctx, seal)
+		err = s.writeTLSFilesAndCheck(ctx, seal)
 	}
 	if err != nil {
 		s.service.removeFolders()

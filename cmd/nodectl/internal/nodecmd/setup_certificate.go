@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"os"
@@ -17,40 +18,55 @@ import (
 const maxCertificateSize = 1 << 20
 
 // readCertificate reads the API's certificate chain and private key from stdin, and sets api-cert and api-cert-key
-// to the file in which install stores both.
+// to the files in which install stores them. Those have the names that the manual's renewal hook replaces.
 func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error {
 	const hint = "pipe in the certificate chain and its key: cat fullchain.pem privkey.pem | nodectl node setup ..."
 	if flags.Changed("api-cert") || flags.Changed("api-cert-key") {
 		return cli.Usage("--api-cert-stdin conflicts with --api-cert and --api-cert-key")
 	}
-	path, err := filepath.Abs(filepath.Join(filepath.Dir(s.configPath), "api.pem"))
+	dir, err := filepath.Abs(filepath.Dir(s.configPath))
 	if err != nil {
 		return err
 	}
-	if s.certificate, err = s.app.ReadIn(ctx, "-", maxCertificateSize, hint); err != nil {
+	input, err := s.app.ReadText(ctx, "-", maxCertificateSize, hint)
+	if err != nil {
 		return err
 	}
-	if _, err := tls.X509KeyPair(s.certificate, s.certificate); err != nil {
+	chain, key := filepath.Join(dir, "fullchain.pem"), filepath.Join(dir, "privkey.pem")
+	s.tlsFiles = map[string][]byte{}
+	for block, rest := pem.Decode(input); block != nil; block, rest = pem.Decode(rest) {
+		path := key
+		if block.Type == "CERTIFICATE" {
+			path = chain
+		}
+		s.tlsFiles[path] = append(s.tlsFiles[path], pem.EncodeToMemory(block)...)
+	}
+	if _, err := tls.X509KeyPair(s.tlsFiles[chain], s.tlsFiles[key]); err != nil {
 		return cli.Hint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
 	}
-	if stored, _ := os.ReadFile(path); len(stored) > 0 && !bytes.Equal(stored, s.certificate) {
-		return cli.Hint("replace that file yourself: it is never overwritten",
-			fmt.Errorf("%s exists with another certificate", path))
+	for path, content := range s.tlsFiles {
+		if stored, _ := os.ReadFile(path); len(stored) > 0 && !bytes.Equal(stored, content) {
+			return cli.Hint("to use the existing files, name them with --api-cert and --api-cert-key",
+				fmt.Errorf("%s exists with other content, and is not overwritten", path))
+		}
 	}
-	return errors.Join(flags.Set("api-cert", path), flags.Set("api-cert-key", path))
+	return errors.Join(flags.Set("api-cert", chain), flags.Set("api-cert-key", key))
 }
 
-// checkWithCertificate runs check, which needs the certificate's file. A failure leaves no new private key behind.
-func (s *setup) checkWithCertificate(ctx context.Context, seal sealPlan) error {
-	if s.certificate == nil || !cli.Unwritten(s.cfg.APICert) {
-		return s.check(ctx, seal)
+// writeTLSFilesAndCheck runs check, which needs those files. A failure leaves no new private key behind.
+func (s *setup) writeTLSFilesAndCheck(ctx context.Context, seal sealPlan) (err error) {
+	for path, content := range s.tlsFiles {
+		if !cli.Unwritten(path) {
+			continue
+		}
+		if err := s.write(path, content, 0o600, true); err != nil {
+			return err
+		}
+		defer func() {
+			if err != nil {
+				os.Remove(path)
+			}
+		}()
 	}
-	if err := s.write(s.cfg.APICert, s.certificate, 0o600, true); err != nil {
-		return err
-	}
-	err := s.check(ctx, seal)
-	if err != nil {
-		os.Remove(s.cfg.APICert)
-	}
-	return err
+	return s.check(ctx, seal)
 }
