@@ -285,7 +285,13 @@ func (im *importer) key(ctx context.Context, key *fsm.Key, versions []*fsm.Versi
 		return err
 	}
 	isHere := func(v *fsm.Version) bool { _, ok := find(here, v); return ok }
-	if len(here.Versions) > 0 && !slices.ContainsFunc(versions, isHere) {
+	// If a rebuild has left the key out, the cluster has only its destroyed versions.
+	isInherited := func(h api.KeyVersion) bool {
+		v, ok := im.keys.Version(key.ID, uint64(h.Number))
+		return ok && im.preservesHistory() && !v.State.Live() && h.CreatedAt.UnixMilli() == v.FirstCreated()
+	}
+	isSameKey := slices.ContainsFunc(versions, isHere) || slices.ContainsFunc(here.Versions, isInherited)
+	if len(here.Versions) > 0 && !isSameKey {
 		return &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"}
 	}
 	anyMissing := slices.ContainsFunc(versions, func(v *fsm.Version) bool { return !isHere(v) })

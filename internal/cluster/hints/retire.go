@@ -33,6 +33,10 @@ func RetireOrKeep(kind, serial, onlyCopies string) string {
 	return caution + Retire(serial) + "; to keep it instead, use --kept"
 }
 
+// BeforeWipingInherited must precede advice to wipe a device of the cluster that a rebuild has replaced.
+const BeforeWipingInherited = "a device from before the rebuild may hold keys that are newer than the backup, " +
+	"so first check that no key is missing"
+
 // BeforeWiping returns the text that must precede any advice to wipe or destroy a device. It is empty for a software
 // device with nothing to lose. Hardware always needs a check: its owner may have stored objects after the last report,
 // and nothing is reported below command version 13.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/exchange"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -137,6 +138,11 @@ func (e *Escrows) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 	var l List
 	l.add(e.readList(view)) // first, so that no member's word replaces what the state has
 	l.add(e.list.Value())
+	for _, files := range view.InheritedFiles() {
+		if cluster, _ := view.Cluster(); slices.Contains(dkeks, files.KCV) {
+			all = append(all, apiform.DKEKFiles(files, cluster.Operators))
+		}
+	}
 	for _, entry := range l.Entries {
 		if r := entry.Record; slices.Contains(dkeks, r.KCV) {
 			incomplete = incomplete || len(entry.Recipients) < len(r.People)

@@ -105,5 +105,12 @@ func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 	if unlisted {
 		return hints.Retire(hints.Unlisted)
 	}
-	return hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
+	advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
+	view := s.node.View()
+	_, isMember := view.Member(d.Node)
+	_, wasMember := view.Removed(d.Node)
+	if view.Count(fsm.TableInherited) > 0 && !isMember && !wasMember {
+		return hints.BeforeWipingInherited + "; then " + advice
+	}
+	return advice
 }

@@ -11,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
-	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
@@ -40,7 +39,10 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyOf(view, facts, proven)
 	wrapping := facts.Wrapping()
 	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, wrapping)
-	d.FormerOperators = escrows.FormerOperators(view, 0)
+	for _, o := range view.RemovedOperators() {
+		d.FormerOperators = append(d.FormerOperators, o.Name)
+	}
+	d.FormerOperators = slices.Compact(slices.Sorted(slices.Values(d.FormerOperators)))
 	if former, ok := view.FormerSharing(); ok && len(wrapping) > 1 && mayBeImported(view, former) {
 		d.FilesIncomplete = true // the files from which it was imported still open keys
 	} else if proven.Plan.Origin == dkek.Single && mayBeImported(view, proven) {

@@ -19,6 +19,7 @@ const (
 	allEnds     property = "when the faults end, everything that was begun ends"
 
 	filesOpen     property = "the files that people keep bring the keys back"
+	recordsStay   property = "what a backup records as removed, destroyed or exposed stays so after a rebuild by a plan"
 	serviceStays  property = "a rebuild by a plan brings back the clients, limits, rules and policy of the backup, and no others"
 	theftShows    property = "once a theft is reported, no key that the thief can open is called safe"
 	clientsFollow property = "an application follows the members of its cluster, and trusts no other node"

@@ -30,6 +30,7 @@ func (r *rebuilding) observe(w *world, _ bool) {
 	w.compareLimits()
 	w.compareRules()
 	r.compareRows(w)
+	r.compareRecords(w)
 	if w.comparePolicy(); hasDualControl(w.policy) {
 		w.denyLeftovers()
 		w.setDualControl(false)

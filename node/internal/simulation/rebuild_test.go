@@ -130,6 +130,9 @@ func (w *world) importKeys(b *backup) (keybackup.Report, error) {
 	return keybackup.Import(w.ctx(), call, b.content, keybackup.Options{})
 }
 
+// rebuildHasInherited reports whether a plan has rebuilt the cluster. Single commands leave destroyed versions out.
+func (w *world) rebuildHasInherited() bool { return w.newestView().Count(fsm.TableInherited) > 0 }
+
 // takeImported makes the model that of an imported backup, without some versions.
 func (w *world) takeImported(b *backup, leftOut []string) {
 	clients, live := w.clients, wrappings(b.state())
@@ -137,7 +140,11 @@ func (w *world) takeImported(b *backup, leftOut []string) {
 	w.clients = clients
 	w.clearMarks()
 	for r, v := range w.versions {
-		if v.mayBeGone(b.at) && live[r] == nil || slices.Contains(leftOut, r.String()) {
+		destroyed := v.mayBeGone(b.at) && live[r] == nil
+		if destroyed && w.rebuildHasInherited() {
+			continue
+		}
+		if destroyed || slices.Contains(leftOut, r.String()) {
 			delete(w.versions, r)
 		} else if v.state == api.VersionPending {
 			v.state = api.VersionDisabled

@@ -53,6 +53,7 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 			"when every key works, wipe the former devices: they have the same DKEK",
 		}
 	}
+	r.Next = append(r.Next, rekeyAdvice(status)...)
 	r.addLosses(status)
 	if r.Escrow != nil {
 		ended, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony}) // old ceremonies are forgotten

@@ -109,6 +109,9 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	}
 	secondCluster := describe.SecondClusterRuns(ctx, s.Client)
 	r := changeResult{Review: plancmd.ReviewOf(p), KCV: d.KCV, Next: o.advice(d, secondCluster)}
+	if st, _ := s.ClusterStatus(ctx); len(st.RebuiltFrom) > 0 && len(d.FormerDevices) > 0 {
+		r.Next = append([]string{hints.BeforeWipingInherited}, r.Next...)
+	}
 	if o.Rekey {
 		r.Sharing = escrowSharing(ctx, s, d)
 	}

@@ -40,7 +40,9 @@ type rebuilder struct {
 	backup *fsm.BackupSummary
 	former *fsm.Cluster
 	own    engine.OwnBackup
-	known  *client.ClusterFile // the caller's file of the backup's cluster, or nil
+
+	hasOldNodes bool                // the new cluster will not have the command version that inherits records
+	known       *client.ClusterFile // the caller's file of the backup's cluster, or nil
 }
 
 func (r *rebuilder) warn(format string, args ...any) {
@@ -161,6 +163,9 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if err != nil {
 		return err
 	}
+	if err := r.addRecords(keys, create.From.KCV, s.DKEK.Escrow); err != nil {
+		return err
+	}
 	changes, err := r.clientsAndRules(plan.PlainSet(*dr.Trust.File.Operators))
 	if err != nil {
 		return err
@@ -210,6 +215,7 @@ func (dr *Drafter) checkNotEnded(q *Rebuild, p *engine.Reviewed) error {
 }
 
 // newDevices returns what the devices of the new nodes can hold. It refuses a cluster that is no rebuild of the former.
+// It also sets r.hasOldNodes.
 func (dr *Drafter) newDevices(
 	ctx context.Context, r *rebuilder, members []plandoc.Member,
 ) (devices []api.Device, _ error) {
@@ -222,6 +228,7 @@ func (dr *Drafter) newDevices(
 				fmt.Errorf("%s is in a cluster that was not begun from a backup of cluster %s",
 					members[0].Name, r.backup.Cluster))
 		case st.DKEK.KCV != "": // from here on, a majority of the nodes is enough
+			r.hasOldNodes = st.CommandVersion < fsm.MinCommandVersion(fsm.KindInherit)
 			return st.Devices, nil
 		}
 	}
@@ -232,6 +239,7 @@ func (dr *Drafter) newDevices(
 		} else if state.Settings == nil {
 			return nil, fmt.Errorf("node %s needs release 0.5.0 or later for a rebuild", m.Name)
 		}
+		r.hasOldNodes = r.hasOldNodes || state.ReadsTo < fsm.MinCommandVersion(fsm.KindInherit)
 		devices = append(devices, api.Device{Name: m.Name, Types: state.Types, BlobKinds: state.BlobKinds})
 	}
 	return devices, nil

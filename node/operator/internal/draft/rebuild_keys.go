@@ -37,6 +37,7 @@ type backupKeys struct {
 	step      *plan.Import
 	classes   map[keyClass][]string // under the chosen DKEK
 	otherDKEK []string
+	destroyed []fsm.InheritedRecord
 	copies    map[keyClass]int // the most that a key of the class wants
 }
 
@@ -79,7 +80,10 @@ func (r *rebuilder) scanKeys(
 			r.warn("without %s, an older version becomes the default: rotate that key", name)
 		}
 		switch {
-		case !v.State.Live() || r.omits(key, v):
+		case !v.State.Live():
+			record := fsm.InheritedRecord{Destroyed: &fsm.DestroyedVersion{Key: key, Version: v}}
+			found.destroyed = append(found.destroyed, record)
+		case r.omits(key, v):
 		case v.BlobUnder(kcv) == nil:
 			found.otherDKEK = append(found.otherDKEK, name)
 		default:

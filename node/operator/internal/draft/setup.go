@@ -279,7 +279,7 @@ func setupDifference(p *engine.Reviewed, draft engine.Draft) string {
 		return "the backup, which was made at " + words.Time(s.Made)
 	}
 	for i, s := range steps[:min(len(steps), len(p.Steps))] {
-		if encoded, _ := plan.EncodeStep(s); !reflect.DeepEqual(encoded, p.Doc.Steps[i]) {
+		if encoded, _ := plan.EncodeStep(withRecordsAsIn(p, s)); !reflect.DeepEqual(encoded, p.Doc.Steps[i]) {
 			return p.Steps[i].String()
 		}
 	}

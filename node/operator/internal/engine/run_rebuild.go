@@ -31,6 +31,7 @@ type OwnBackup struct {
 	Escrow   []byte            // the content of the escrow file with which the caller drafted the plan
 	Options  keybackup.Options // its hash, and the versions that are left out
 	Warnings []string          // for the review: what does not come back as it was
+	Records  OwnRecords
 }
 
 // checkOwnBackup refuses a plan that imports a backup, unless the caller has drafted the same plan from their own copy.
@@ -168,6 +169,9 @@ func (*resumeRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, err
 }
 
 func (s *resumeRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
+	if err := r.sendRecords(ctx, step); err != nil {
+		return api.Ceremony{}, err
+	}
 	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil { // so that a difference leaves no open ceremony
 		return api.Ceremony{}, err
 	}

@@ -49,14 +49,14 @@ func (g *Gate) checkRebuildMode(ctx context.Context) error {
 	return err
 }
 
-// checkRebuildComplete checks that a majority has exactly the planned keys, every planned rule,
+// checkRebuildComplete checks that a majority has exactly the planned keys and records, every planned rule,
 // and no unplanned client. step is the [plan.Resume] step, which ends rebuild mode so that the keys can
 // be used again. If there is a difference and step is no longer pending, the error is [ErrApprovalsClosed].
 func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error {
 	var lastDiff string
 	// Each comparison queries the member that its ctx selects. It describes a difference from the plan, or
 	// returns "".
-	comparisons := []func(context.Context) (string, error){g.diffKeys, g.diffRules, g.diffClients}
+	comparisons := []func(context.Context) (string, error){g.diffKeys, g.diffRules, g.diffClients, g.diffRecords}
 	matches, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
 		for _, compare := range comparisons {
 			if diff, err := compare(ctx); diff != "" || err != nil {
@@ -141,6 +141,20 @@ func (g *Gate) diffClients(ctx context.Context) (string, error) {
 		}
 	}
 	return "", err
+}
+
+// diffRecords describes how one member's inherited records differ from the planned ones, or returns "" if
+// they match. If the plan has none, the member must have none either.
+func (g *Gate) diffRecords(ctx context.Context) (string, error) {
+	planned := cmp.Or(plan.Find[*plan.Import](g.Plan.Steps).Records, &plan.Records{})
+	actual, err := g.Session.Client.ClusterInheritance(ctx)
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // release 0.5.0 has no such route
+		return "", err
+	}
+	if actual.Digest != planned.Digest {
+		return "the records of what was removed, destroyed or exposed differ from those of the backup", nil
+	}
+	return "", nil
 }
 
 // checkResumeStep checks the ceremony request that ends rebuild mode. It must propose the planned

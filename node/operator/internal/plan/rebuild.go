@@ -18,6 +18,34 @@ type Import struct {
 	Made     time.Time `json:"made"`
 	Versions int       `json:"versions"`
 	Digest   string    `json:"digest"` // of those versions: see verify.KeyVersionSet
+
+	// Records is nil if the new nodes or the plan's author run release 0.5.0.
+	Records *Records `json:"records,omitempty"`
+}
+
+// Records summarises what the new cluster inherits from the backup. See [fsm.InheritedRecord].
+type Records struct {
+	Digest    string `json:"digest"`    // see [fsm.Inheritance]
+	Destroyed int    `json:"destroyed"` // key versions
+	Clients   int    `json:"clients"`   // removed or left out
+	Keys      int    `json:"keys"`      // of removed operators and members
+	Devices   int    `json:"devices"`   // of former and present members
+	Files     int    `json:"files"`     // escrows and exports
+}
+
+// describe adds the records to the facts of their step, or a warning if r is nil.
+func (r *Records) describe(facts *Facts) {
+	if r == nil {
+		facts.Warnings = append(facts.Warnings, "the new cluster will forget destroyed keys, removed clients and "+
+			"operators, and who else has the DKEK: to keep these records, all nodes and the plan's author need a "+
+			"release after 0.5.0")
+		return
+	}
+	summary := fmt.Sprintf("stays on record: %s, %s, %s, %s, %s, and who granted each client",
+		words.Count(r.Destroyed, "destroyed key version"), words.Count(r.Clients, "removed client"),
+		words.Count(r.Keys, "removed operator or node key"), words.Count(r.Devices, "previous device"),
+		words.Count(r.Files, "escrow or export", "escrows and exports"))
+	facts.Details = append(facts.Details, summary, "digest of the records: "+r.Digest)
 }
 
 func (s *Import) Describe(step *Step) (Facts, error) {
@@ -27,13 +55,15 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 	}
 	headline := fmt.Sprintf("the backup is %s old (%s): newer keys are missing, and keys and clients "+
 		"that were revoked since then will work again", words.Duration(age), words.Time(s.Made))
-	return Facts{
+	facts := Facts{
 		Text:    "import " + words.Count(s.Versions, "key version") + " from the backup",
 		Details: []string{"hash of the backup: " + s.Backup, "digest of the keys: " + s.Digest},
 		Warnings: []string{headline, "the keys will count as imported: until a key is rotated, " +
 			"one operator can import another wrapped key as its next version"},
 		Headline: headline, Evidence: ByAuthor,
-	}, nil
+	}
+	s.Records.describe(&facts)
+	return facts, nil
 }
 
 // Resume ends a rebuild and sets the policy. Keys can be used from then on.

@@ -1,0 +1,124 @@
+package draft
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// maxRemovedClients is how many removals the replicated state retains.
+const maxRemovedClients = 10 * fsm.MaxClients
+
+// addRecords derives the records that the new cluster inherits, and adds their digest to the import step. Every
+// operator must get the same records, so they depend only on the backup, the escrow and the flags.
+func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile []byte) error {
+	if r.hasOldNodes {
+		return nil // the review of the step warns of this
+	}
+	kcv, _ := dkek.ParseKCV(checkValue) // scanKeys has checked it
+	view := r.backup.State
+	identities := []fsm.InheritedRecord{{Origin: view.OriginID()}}
+	for _, o := range slices.Concat(view.RemovedOperators(), r.former.Operators.Operators) {
+		identities = append(identities, fsm.InheritedRecord{Operator: &o})
+	}
+	for _, key := range view.RemovedNodeKeys() {
+		identities = append(identities, fsm.InheritedRecord{RemovedMember: key})
+	}
+	grants, removals := r.clientRecords()
+	devices, files := r.deviceRecords(kcv), r.fileRecords(kcv, escrowFile)
+
+	all, err := fsm.NewInheritance(slices.Concat(keys.destroyed, identities, grants, removals, devices, files))
+	r.own.Records = engine.OwnRecords{Batches: all.Batches, Access: slices.Concat(devices, files)}
+	keys.step.Records = &plan.Records{
+		Digest: all.Digest.String(), Destroyed: len(keys.destroyed), Clients: len(removals),
+		Keys: len(view.RemovedOperators()) + len(view.RemovedNodeKeys()), Devices: len(devices), Files: len(files),
+	}
+	return err
+}
+
+// clientRecords returns who granted each client its access, and the clients that were removed or are left out.
+func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
+	removed := r.backup.State.RemovedClients()
+	slices.SortStableFunc(removed, func(a, b *fsm.RemovedClient) int { return cmp.Compare(a.Index, b.Index) })
+	for c := range r.backup.State.Clients() {
+		current := c.Fingerprint
+		if c.Login != nil {
+			current = c.Login.Fingerprint() // it differs if the login was changed; see addition
+		}
+		if slices.Contains(r.WithoutClients, c.Name) {
+			for _, fingerprint := range slices.Compact([]dkek.Fingerprint{c.Fingerprint, current}) {
+				removed = append(removed, &fsm.RemovedClient{Fingerprint: fingerprint, Name: c.Name})
+			}
+		} else if c.Acts != (fsm.ClientActs{}) {
+			grants = append(grants, fsm.InheritedRecord{Grant: &fsm.InheritedGrant{Client: current, Acts: c.Acts}})
+		}
+	}
+	// The new cluster records all removals at one log index, so it could not tell which are the oldest to evict.
+	for _, c := range removed[max(0, len(removed)-maxRemovedClients):] {
+		removals = append(removals, fsm.InheritedRecord{RemovedClient: c})
+	}
+	return grants, removals
+}
+
+// deviceRecords returns the backup's former devices, and its members' devices, which leave with the same DKEK.
+func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) {
+	view := r.backup.State
+	for former := range view.FormerDevices() {
+		d, exposure := *former, former.Exposure(view)
+		d.KCV = exposure.KCV
+		if !exposure.Replaced {
+			d.KCV = kcv // during a rekey, it may have had either DKEK
+		}
+		if d.KCV != kcv {
+			d.Node = dkek.NodeID{} // after a restore, a member's device would be assumed to have the current DKEK
+		}
+		records = append(records, fsm.InheritedRecord{Device: &d})
+	}
+	for m := range view.Members() {
+		if d := m.Device; d != nil && d.State != string(hsm.Blank) {
+			records = append(records, fsm.InheritedRecord{Device: &fsm.FormerDevice{
+				Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, KCV: kcv, Time: r.backup.Time,
+				OnlyCopies: d.OnlyCopies,
+			}})
+		}
+	}
+	return records
+}
+
+// fileRecords returns the escrows and exports of a DKEK. They include the escrow of escrowFile, which may be newer
+// than the backup, or older than its oldest ceremony.
+func (r *rebuilder) fileRecords(kcv dkek.KCV, escrowFile []byte) (records []fsm.InheritedRecord) {
+	all := r.backup.State.DKEKFiles()
+	file, err := escrow.Parse(escrowFile) // it fails if the DKEK comes from share files
+	if err == nil && !slices.ContainsFunc(all, func(f fsm.DKEKFiles) bool { return f.Ceremony == file.Ceremony }) {
+		all = append(all, fsm.DKEKFiles{
+			Ceremony: file.Ceremony, Time: file.Time, KCV: kcv, Threshold: file.Sharing.Plan.Threshold,
+			People:    file.People,
+			Operators: slices.Concat(r.backup.State.RemovedOperators(), r.former.Operators.Operators),
+		})
+	}
+	for _, files := range all {
+		if files.KCV == kcv {
+			records = append(records, fsm.InheritedRecord{Files: &files})
+		}
+	}
+	return records
+}
+
+// withRecordsAsIn returns a drafted step in the form in which it is compared with a plan. Release 0.5.0 writes an
+// import without records. Such a plan can still be approved and finished, and its review has a warning.
+func withRecordsAsIn(p *engine.Reviewed, step plan.Terms) plan.Terms {
+	drafted, isImport := step.(*plan.Import)
+	if planned := plan.Find[*plan.Import](p.Steps); !isImport || planned == nil || planned.Records != nil {
+		return step
+	}
+	stripped := *drafted
+	stripped.Records = nil
+	return &stripped
+}

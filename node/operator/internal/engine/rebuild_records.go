@@ -1,0 +1,63 @@
+package engine
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// OwnRecords are the records for the new cluster to inherit, as derived from the caller's copy of the backup.
+type OwnRecords struct {
+	Batches [][]byte              // see [fsm.Inheritance]
+	Access  []fsm.InheritedRecord // the records of devices and files, for the forecast
+}
+
+// sendRecords makes the cluster's inherited records those of the plan. It runs before each attempt to end the
+// rebuild. The keys come first, because a device compares each imported symmetric key with every destroyed one.
+func (r *Run) sendRecords(ctx context.Context, step *plan.Step) error {
+	planned := plan.Find[*plan.Import](r.plan.Steps).Records
+	if planned == nil {
+		return nil
+	}
+	present, err := r.Client.ClusterInheritance(ctx)
+	if err != nil || present.Digest == planned.Digest {
+		return err
+	}
+	// The empty batch discards what an earlier plan with other flags has sent.
+	batches, reported := append([][]byte{nil}, r.plan.Backup.Records.Batches...), time.Now()
+	for i, batch := range batches {
+		if _, err := r.Client.ClusterInherit(ctx, api.InheritRequest{Batch: batch}); err != nil {
+			return err
+		}
+		if time.Since(reported) > PostEvery {
+			reported = time.Now()
+			r.report(fmt.Sprintf("%s: %d of %d batches of records sent", step, i, len(batches)-1))
+		}
+	}
+	return nil
+}
+
+// inheritedAccess returns the files and former devices that the new cluster's status will show after the rebuild.
+func (p *Reviewed) inheritedAccess() (files []api.DKEKFiles, devices []api.FormerDevice) {
+	if s := plan.Find[*plan.Import](p.Steps); s == nil || s.Records == nil {
+		return nil, nil
+	}
+	for _, record := range p.Backup.Records.Access {
+		d := record.Device
+		reuses := func(m plandoc.Member) bool { return d.Serial != "" && m.DeviceSerial == d.Serial }
+		if d == nil {
+			files = append(files, apiform.DKEKFiles(*record.Files, p.Steps[0].Operators))
+		} else if d.Lost != "" || !slices.ContainsFunc(p.Doc.Members, reuses) {
+			device := api.FormerDevice{Serial: d.Serial, Name: d.Name, KCV: d.KCV.String(), Lost: d.Lost}
+			devices = append(devices, device)
+		}
+	}
+	return files, devices
+}
