@@ -26,6 +26,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -365,7 +366,11 @@ func TestKeptCardsProveNoWrongShare(t *testing.T) {
 			_, err = op.Wait(t.Context(), opened)
 			return err
 		}
-		wantText(t, enter(first.shares[0], secret.Random(dkek.Size)), "wrong check value")
+		wrongErr := enter(first.shares[0], secret.Random(dkek.Size))
+		wantText(t, wrongErr, "wrong check value")
+		if hinted, ok := errors.AsType[*hints.Error](wrongErr); !ok || !strings.Contains(hinted.Hint, "two escrows") {
+			t.Errorf("the hint omits mixed escrows as a cause: %#v", wrongErr)
+		}
 		virtualtime.Sleep(time.Second)
 		must(t, enter(first.shares...))
 	})

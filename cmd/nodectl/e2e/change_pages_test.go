@@ -74,7 +74,8 @@ func (r *repair) changeWithFiles(plan, files string) {
 	his := r.begin("bob", commands[1][1])
 	his.await(regexp.MustCompile(`(?s)run: nodectl.*run: nodectl.*alice,bob`))
 	for _, found := range addressed.FindAllStringSubmatch(files, -1) {
-		r.says(his.output, "on "+found[2]+", run: "+strings.Join(strings.Fields(strings.ReplaceAll(found[1], `\`, "")), " "))
+		command := strings.NewReplacer(`\`, "", "alice.escrow", ".").Replace(found[1]) // Bob does not have Alice's file
+		r.says(his.output, "on "+found[2]+", run: "+strings.Join(strings.Fields(command), " "))
 	}
 	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
 	r.refused("a", enter+"alice,bob,carol", "3 people are named")

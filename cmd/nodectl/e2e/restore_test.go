@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 
@@ -31,6 +32,7 @@ func TestRestoreByCommandLine(t *testing.T) {
 		t.Fatal(err)
 	}
 	p.Nodectl(nil, "key", "create", "db/after", "--type", "ecdsa-p256")
+	p.Nodectl(nil, "cluster", "backup", "--out", p.Path("newer.backup"))
 	at := func(n *proctest.Node, more ...string) []string {
 		return append([]string{"cluster", "restore", file, "--config", n.Config(), "--plan", plan}, more...)
 	}
@@ -60,6 +62,11 @@ func TestRestoreByCommandLine(t *testing.T) {
 		!strings.Contains(said, "no member is removed") || strings.Contains(said, "for ever") {
 		t.Errorf("what is signed: %s", said)
 	}
+	if err := os.Remove(p.Path("bad")); err != nil {
+		t.Fatal(err)
+	}
+	// From a directory, the command takes the plan's backup and not the newest.
+	p.Nodectl(nil, "cluster", "restore", p.Dir, "--config", first.Config(), "--plan", plan, "--signature", signature, "--yes")
 	for _, n := range p.Nodes {
 		p.Nodectl(nil, at(n, "--signature", signature, "--yes")...)
 		p.Nodectl(nil, at(n, "--signature", signature, "--yes")...) // a repeated command is no error

@@ -96,7 +96,8 @@ func Pick(ctx context.Context, out Reporter, path string, q Query) (string, erro
 	}
 	choices := currentClusters(candidates, q.Cluster)
 	if choices == nil {
-		return "", fmt.Errorf("%s: is a directory without a usable backup", path)
+		return "", hints.With("name a backup, or the directory that contains it: subdirectories are not searched",
+			fmt.Errorf("%s: is a directory without a usable backup", path))
 	}
 	// A backup that is behind in the log but was written later shows that two copies of the cluster have run.
 	diverges := func(f File) bool {

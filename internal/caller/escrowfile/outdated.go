@@ -45,6 +45,9 @@ func (f File) Outdated(ctx context.Context, busy backupfile.Busy, successor stri
 	return ""
 }
 
+// BeforeDestroying is what must be done before [RetirementAdvice] is followed.
+const BeforeDestroying = "take the new backup off site, and check that no key outside the cluster needs the former DKEK"
+
 // RetirementAdvice says which files to destroy and which to keep once the DKEK with the key check value former has
 // been retired in favour of current. It names those that are in dir.
 func RetirementAdvice(dir, former, current string) []string {

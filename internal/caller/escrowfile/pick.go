@@ -1,7 +1,6 @@
 package escrowfile
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 
@@ -66,8 +65,11 @@ func ForBackup(state *fsm.View) (preferences []Preference) {
 // to unrelated clusters.
 func Pick(say func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
 	all, unreadable := List(dir)
-	if all == nil {
-		return File{}, cmp.Or(append(unreadable, fmt.Errorf("%s: is a directory without an escrow file", dir))...)
+	if all == nil && unreadable != nil {
+		return File{}, unreadable[0]
+	} else if all == nil {
+		return File{}, hints.With("name your file, or the directory that contains it: subdirectories are not searched",
+			fmt.Errorf("%s: is a directory without an escrow file", dir))
 	}
 	for _, err := range unreadable {
 		say("warning: skipping a file that may be the right one: %v", err)

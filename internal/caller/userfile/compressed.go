@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -12,11 +13,11 @@ var errCompressed = errors.New("compressed")
 
 // decompressors maps the first bytes of a compressed file to its format and the command that decompresses it.
 var decompressors = map[string]struct{ format, command string }{
-	"\x1f\x8b":         {"gzip", "gzip -dc"},
-	"\x28\xb5\x2f\xfd": {"zstd", "zstd -dc"},
-	"\xfd7zXZ\x00":     {"xz", "xz -dc"},
-	"BZh":              {"bzip2", "bzip2 -dc"},
-	"PK\x03\x04":       {"zip", "unzip -p"},
+	"\x1f\x8b":         {"gzip", "gzip -dc %s > FILE"},
+	"\x28\xb5\x2f\xfd": {"zstd", "zstd -dc %s > FILE"},
+	"\xfd7zXZ\x00":     {"xz", "xz -dc %s > FILE"},
+	"BZh":              {"bzip2", "bzip2 -dc %s > FILE"},
+	"PK\x03\x04":       {"zip", "unzip %s"},
 }
 
 // CheckUncompressed returns an error if head, the start of the file at path, is that of a compressed file. The
@@ -24,8 +25,9 @@ var decompressors = map[string]struct{ format, command string }{
 func CheckUncompressed(path string, head []byte) error {
 	for magic, d := range decompressors {
 		if bytes.HasPrefix(head, []byte(magic)) {
-			return fmt.Errorf("%s is %w with %s: decompress it first (%s %s > FILE)",
-				path, errCompressed, d.format, d.command, words.ShellQuote(path))
+			command := fmt.Sprintf(d.command, words.ShellQuote(path))
+			return hints.With("repeat the command with the decompressed file",
+				fmt.Errorf("%s is %w with %s: decompress it first (%s)", path, errCompressed, d.format, command))
 		}
 	}
 	return nil

@@ -57,7 +57,7 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 			return err
 		}
 		if d, err := s.DKEKStatus(ctx); err == nil && state.Done && d.Rekey != nil {
-			a.Say("take the new backup off site, and check that no key outside the cluster needs the former DKEK")
+			a.Say(escrowfile.BeforeDestroying)
 			for _, text := range escrowfile.RetirementAdvice(".", d.Rekey.FormerKCV, d.KCV) {
 				a.Say("%s", text)
 			}

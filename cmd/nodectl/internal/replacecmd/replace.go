@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -149,6 +150,10 @@ func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result)
 		}
 	}
 	r.ExposedVersions, r.Next = st.Keys.Older, t.advice()
+	if d := st.DKEK; o.Retire && d.Rekey != nil {
+		r.Next = append(r.Next, escrowfile.BeforeDestroying)
+		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, d.Rekey.FormerKCV, d.KCV)...)
+	}
 	if r.Sharing = escrowSharing(ctx, s, st.DKEK); r.Sharing != "" {
 		s.App.Say("nodectl dkek check must show the sharing %s for every new escrow file", r.Sharing)
 	}

@@ -1,0 +1,100 @@
+package e2e
+
+import (
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// One directory collects all backups and escrow files of a cluster, its rebuild and a rekey.
+func TestCommandsPickFilesFromADirectory(t *testing.T) {
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	p := proctest.StartNodes(t, 0)
+	t.Chdir(p.Dir)
+	expect := func(output string, texts ...string) {
+		t.Helper()
+		for _, text := range texts {
+			if !strings.Contains(strings.Join(strings.Fields(output), " "), text) {
+				t.Errorf("%q is missing from:\n%s", text, output)
+			}
+		}
+	}
+	run := func(line string) string {
+		t.Helper()
+		code, stdout, stderr := p.Try(nil, strings.Fields(line)...)
+		if code != 0 {
+			t.Fatalf("%s: exit code %d\n%s", line, code, stderr)
+		}
+		return stderr + stdout
+	}
+	prepare := func(name string) string {
+		n := p.Add(name)
+		n.AwaitUnsealed()
+		p.Nodes = append(p.Nodes, n)
+		return " " + p.Prepare(n, "alice.person")
+	}
+	move := func(from, to string) {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(to), 0o700), os.Rename(from, to)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	run("person new alice --no-passphrase")
+	run("person new bob --no-passphrase")
+	const setup = "cluster setup alice.person bob.person --no-dual-control --yes"
+	run(setup + prepare("old"))
+	run("key create orders --type aes-256")
+	run("cluster backup --out last.backup")
+	p.Nodes[0].Stop()
+
+	move("bob.escrow", "bob's file")
+	rebuild := setup + " --from . --escrow . --at a=2" + prepare("a") + prepare("b")
+	enter := strings.Fields("--escrow . --identity alice.key --escrow . --identity bob.key --with alice,bob")
+	expect(p.SetUpWithFiles(p.Nodes[1], enter, strings.Fields(rebuild)), "using the backup last.backup")
+	expect(run(rebuild), "using the backup last.backup", "using the escrow file alice.escrow")
+	expect(run("key import-backup ."), "using the backup last.backup", "1 was here already")
+	const check, rehearse = "dkek check --identity alice.key ", "cluster backup inspect --identity alice.key "
+	expect(run(check+"alice.escrow"), "newer escrow of the same DKEK")
+
+	former, _ := filepath.Glob("cluster.json.former-*")
+	expect(p.MustFail(1, "--cluster", former[0], "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
+	expect(run("--cluster none cluster backup inspect ."), "using the backup plan-")
+	expect(run(rehearse+"last.backup --escrow . --cluster "+former[0]), "using the escrow file alice.escrow",
+		"is a backup of the rebuilt cluster", "its cluster was rebuilt as")
+
+	run("cluster backup --out rebuilt.backup")
+	run("cluster change --rekey alice.person bob.person --yes")
+	var d api.DKEK
+	if err := json.Unmarshal([]byte(p.Nodectl(nil, "dkek", "status", "-o", "json")), &d); err != nil {
+		t.Fatal(err)
+	}
+	current, newerDKEK := "alice-"+d.Escrow.Ceremony[:8]+".escrow", " is for the newer DKEK "+d.KCV
+	expect(run(check+"alice.escrow --cluster none"), current+newerDKEK)
+	expect(run(rehearse+"rebuilt.backup --escrow alice.escrow"), "rebuilt.backup is outdated", current+newerDKEK)
+	for _, output := range []string{run(check + "."), run(rehearse + ". --escrow .")} {
+		if expect(output, "using the escrow file "+current); strings.Contains(output, "outdated") {
+			t.Errorf("a current file is called outdated:\n%s", output)
+		}
+	}
+	_, _, stderr := p.Try(nil, "cluster", "change", "--escrow", ".", "--dry-run")
+	expect(stderr, "using the escrow file "+current)
+	for _, line := range []string{"cluster change --retire", "dkek reshare --retire --before . --backup after.backup"} {
+		destroy, keep, _ := strings.Cut(run(line+" --yes"), "keep the files of the DKEK")
+		expect(destroy, `"KCV `+d.Rekey.FormerKCV, "alice.escrow (sharing", `'bob'\''s file'`)
+		if expect(keep, `"KCV `+d.KCV, current); strings.Contains(destroy, current) {
+			t.Errorf("the current file is to be destroyed:\n%s", destroy)
+		}
+	}
+
+	move("alice.escrow", "safe/alice.escrow")
+	expect(run(check+"safe"), "its cluster was rebuilt")
+	move("after.backup", "safe/after.backup")
+	expect(run(check+"safe --cluster none"), "after.backup"+newerDKEK)
+}

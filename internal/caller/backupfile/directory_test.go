@@ -1,0 +1,129 @@
+package backupfile_test
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+type transcript struct{ strings.Builder }
+
+func (r *transcript) Say(format string, args ...any) { fmt.Fprintf(r, format+"\n", args...) }
+
+func (r *transcript) Busy(what string) func() { r.Say("%s", what); return func() {} }
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// sampleBackups returns two successive backups of one cluster, one of another cluster, and the first cluster's ID.
+func sampleBackups(t *testing.T) (older, newer, foreign, cluster string) {
+	synctest.Test(t, func(t *testing.T) {
+		backUp := func(c *nodetest.Cluster) string {
+			time.Sleep(time.Second)
+			path := filepath.Join(t.TempDir(), "backup")
+			b, err := operator.New(c.OperatorConfig(0)).Backup(t.Context(), path)
+			must(t, err)
+			content, err := os.ReadFile(path)
+			must(t, err)
+			cluster = cmp.Or(cluster, b.Cluster.String())
+			return string(content)
+		}
+		c := nodetest.Start(t, 1)
+		older = backUp(c)
+		_, err := c.Client().KeyCreate(t.Context(), api.KeyCreateRequest{Name: "orders", Type: "aes-256"})
+		must(t, err)
+		newer, foreign = backUp(c), backUp(nodetest.Start(t, 1))
+	})
+	return older, newer, foreign, cluster
+}
+
+// edited returns a backup with another statement, and therefore with an invalid signature.
+func edited(t *testing.T, backup string, edit func(*fsm.BackupStatement)) string {
+	statement, err := fsm.PeekBackup(strings.NewReader(backup))
+	must(t, err)
+	before, err := cbor.Marshal(statement)
+	must(t, err)
+	edit(&statement)
+	after, err := cbor.Marshal(statement)
+	must(t, err)
+	return strings.Replace(backup, string(before), string(after), 1)
+}
+
+func TestPickBackup(t *testing.T) {
+	older, newer, foreign, cluster := sampleBackups(t)
+	diverged := edited(t, older, func(s *fsm.BackupStatement) { s.Time += time.Hour.Milliseconds() })
+	skewed := edited(t, older, func(s *fsm.BackupStatement) { s.Time += time.Minute.Milliseconds() })
+	restored := edited(t, older, func(s *fsm.BackupStatement) { s.Incarnation++ })
+	type files = map[string]string
+	for name, row := range map[string]struct {
+		files         files
+		query         backupfile.Query
+		want, refusal string
+	}{
+		"by content":        {files: files{"a.backup": older, "m": newer, "z.backup": older}, want: "m"},
+		"other files":       {files: files{"a": older, ".b.new": newer[:999], "a.backup.sha256": "1", "log.gz": "\x1f\x8b"}, want: "a"},
+		"line end":          {files: files{"a": older, "b": newer + "\r\n"}, want: "b"},
+		"clock skew":        {files: files{"a": skewed, "b": newer}, want: "b"},
+		"damaged older":     {files: files{"a": older[:999], "b": newer}, want: "b"},
+		"known cluster":     {files: files{"a": foreign, "b": older}, query: backupfile.Query{Cluster: cluster}, want: "b"},
+		"match":             {files: files{"a": newer, "b": older}, query: backupfile.Query{Match: func(f backupfile.File) bool { return f.Path == "b" }}, want: "b"},
+		"damaged newest":    {files: files{"a": older, "b": newer[:999]}, refusal: "b: fsm: read backup"},
+		"incarnation first": {files: files{"a": newer, "b": restored}, refusal: "b: fsm: read backup"},
+		"empty file":        {files: files{"a": older, "b.backup": ""}, refusal: "b.backup: "},
+		"compressed":        {files: files{"a": older, "b c.backup.xz": "\xfd7zXZ\x00"}, refusal: "xz -dc 'b c.backup.xz'"},
+		"only an archive":   {files: files{"all.zip": "PK\x03\x04"}, refusal: "compressed with zip"},
+		"two clusters":      {files: files{"a": foreign, "b": older}, refusal: "several clusters"},
+		"two histories":     {files: files{"a": diverged, "b": newer}, refusal: "several clusters or histories"},
+		"empty":             {refusal: "without a usable backup"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Chdir(t.TempDir())
+			for name, content := range row.files {
+				must(t, os.WriteFile(name, []byte(content), 0o600))
+			}
+			var out transcript
+			got, err := backupfile.Pick(t.Context(), &out, ".", row.query)
+			if got != row.want || !strings.Contains(fmt.Sprint(err), row.refusal) {
+				t.Fatalf("got %q, %v", got, err)
+			} else if err == nil && !strings.Contains(out.String(), "using the backup "+got) {
+				t.Errorf("the choice is not reported: %s", &out)
+			}
+			if strings.Count(out.String(), "verifying") > 1 && row.files["a"] != foreign {
+				t.Errorf("more than one file of the cluster was verified: %s", &out)
+			}
+		})
+	}
+}
+
+func TestOnlyLineEndsMayFollowABackup(t *testing.T) {
+	_, backup, _, _ := sampleBackups(t)
+	path, busy := filepath.Join(t.TempDir(), "backup"), new(transcript).Busy
+	for suffix, want := range map[string]string{"\n": "<nil>", "\r\n": "<nil>", "\nx": "extra bytes", backup: "extra bytes"} {
+		must(t, os.WriteFile(path, []byte(backup+suffix), 0o600))
+		_, verifyErr := backupfile.Verify(t.Context(), busy, path, path)
+		_, closeFile, openErr := backupfile.Open(t.Context(), busy, path, fsm.ReadBackupPartial)
+		if openErr == nil {
+			closeFile()
+		}
+		if strings.Count(fmt.Sprint(verifyErr, openErr), want) != 2 {
+			t.Errorf("with %.8q: %v, %v", suffix, verifyErr, openErr)
+		}
+	}
+}

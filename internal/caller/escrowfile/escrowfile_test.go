@@ -1,0 +1,84 @@
+package escrowfile
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/dkek"
+)
+
+// sample returns an escrow file with the given cluster ID, key check value and time.
+func sample(t testing.TB, cluster, kcv byte, made int64) []byte {
+	files, unreadable := List("../../../dkek/escrow/testdata")
+	if len(files) == 0 {
+		t.Fatal(unreadable)
+	}
+	f := files[0]
+	f.Sharing.Plan.Cluster, f.Sharing.Plan.KCV, f.Time = dkek.ClusterID{cluster}, dkek.KCV{kcv}, made
+	content, err := f.Encode()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return content
+}
+
+func TestPickEscrow(t *testing.T) {
+	first, rebuilt, rekeyed := sample(t, 1, 1, 10), sample(t, 2, 1, 20), sample(t, 2, 2, 30)
+	type files = map[string][]byte
+	for name, row := range map[string]struct {
+		files          files
+		kcv            byte
+		want, wantText string
+	}{
+		"rebuild and rekey": {files{"a": first, "b": rekeyed, "c": rebuilt}, 0, "b", "using the escrow file b"},
+		"former DKEK":       {files{"a": first, "b": rekeyed, "c": rebuilt}, 1, "c", "using the escrow file c"},
+		"unrelated":         {files{"a": first, "b": rekeyed}, 0, "", "several clusters"},
+		"damaged":           {files{"a": first, "b.escrow": rebuilt[:700]}, 0, "a", "may be the right one: b.escrow"},
+		"gzip":              {files{"a": first, "b.escrow.gz": []byte("\x1f\x8b")}, 0, "a", "gzip -dc b.escrow.gz"},
+		"zstd":              {files{"a": []byte("\x28\xb5\x2f\xfd")}, 0, "", "compressed with zstd"},
+		"bzip2":             {files{"a": []byte("BZh9")}, 0, "", "compressed with bzip2"},
+		"empty":             {nil, 0, "", "without an escrow file"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Chdir(t.TempDir())
+			for name, content := range row.files {
+				if err := os.WriteFile(name, content, 0o600); err != nil {
+					t.Fatal(err)
+				}
+			}
+			var output string
+			say := func(format string, args ...any) { output += fmt.Sprintf(format, args...) }
+			got, err := Pick(say, ".", OfDKEK(dkek.KCV{row.kcv}.String()))
+			if got.Path != row.want || !strings.Contains(fmt.Sprint(output, err), row.wantText) {
+				t.Errorf("got %q, %v, and the output %q", got.Path, err, output)
+			}
+		})
+	}
+}
+
+// The files vary until one has a checksum that itself ends in a line feed.
+func TestAppendedLineEndsAreIgnored(t *testing.T) {
+	random := rand.New(rand.NewSource(1))
+	for content := []byte{}; !bytes.HasSuffix(content, []byte("\n")); {
+		content = sample(t, 1, 1, random.Int63())
+		for _, suffix := range []string{"", "\n", "\r\n"} {
+			if f, err := Parse("a", []byte(string(content)+suffix)); err != nil || !bytes.Equal(f.Content, content) {
+				t.Fatalf("with %q: %v", suffix, err)
+			}
+		}
+	}
+}
+
+func FuzzParse(f *testing.F) {
+	f.Add(append(sample(f, 1, 1, 1), '\n'))
+	f.Fuzz(func(t *testing.T, content []byte) {
+		file, err := Parse("a", content)
+		if rest := bytes.TrimPrefix(content, file.Content); err == nil && len(bytes.Trim(rest, "\r\n")) > 0 {
+			t.Errorf("%q was ignored", rest)
+		}
+	})
+}
