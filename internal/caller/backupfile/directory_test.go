@@ -71,6 +71,7 @@ func TestPickBackup(t *testing.T) {
 	diverged := edited(t, older, func(s *fsm.BackupStatement) { s.Time += time.Hour.Milliseconds() })
 	skewed := edited(t, older, func(s *fsm.BackupStatement) { s.Time += time.Minute.Milliseconds() })
 	restored := edited(t, older, func(s *fsm.BackupStatement) { s.Incarnation++ })
+	isB := func(f backupfile.File) bool { return f.Path == "b" }
 	type files = map[string]string
 	for name, row := range map[string]struct {
 		files         files
@@ -83,7 +84,7 @@ func TestPickBackup(t *testing.T) {
 		"clock skew":        {files: files{"a": skewed, "b": newer}, want: "b"},
 		"damaged older":     {files: files{"a": older[:999], "b": newer}, want: "b"},
 		"known cluster":     {files: files{"a": foreign, "b": older}, query: backupfile.Query{Cluster: cluster}, want: "b"},
-		"match":             {files: files{"a": newer, "b": older}, query: backupfile.Query{Match: func(f backupfile.File) bool { return f.Path == "b" }}, want: "b"},
+		"match":             {files: files{"a": newer, "b": older}, query: backupfile.Query{Match: isB}, want: "b"},
 		"damaged newest":    {files: files{"a": older, "b": newer[:999]}, refusal: "b: fsm: read backup"},
 		"incarnation first": {files: files{"a": newer, "b": restored}, refusal: "b: fsm: read backup"},
 		"empty file":        {files: files{"a": older, "b.backup": ""}, refusal: "b.backup: "},
