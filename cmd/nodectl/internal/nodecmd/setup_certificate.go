@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 const maxCertificateSize = 1 << 20
@@ -28,13 +29,17 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 	if err != nil {
 		return err
 	}
-	input, err := s.app.ReadText(ctx, "-", maxCertificateSize, hint)
+	input, err := s.app.ReadIn(ctx, "-", maxCertificateSize, hint)
 	if err != nil {
 		return err
 	}
+	parsed, err := textfile.Blocks(input)
+	if err != nil {
+		return cli.Hint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
+	}
 	chain, key := filepath.Join(dir, "fullchain.pem"), filepath.Join(dir, "privkey.pem")
 	s.tlsFiles = map[string][]byte{}
-	for block, rest := pem.Decode(input); block != nil; block, rest = pem.Decode(rest) {
+	for _, block := range parsed.Blocks {
 		path := key
 		if block.Type == "CERTIFICATE" {
 			path = chain
