@@ -4,7 +4,7 @@ ARG BASE_IMAGE=debian:bookworm-slim
 
 FROM ${BASE_IMAGE} AS runtime
 RUN apt-get update && apt-get install -y --no-install-recommends \
-      iptables libcap2-bin libpcsclite1 opensc opensc-pkcs11 pcscd procps softhsm2 vsmartcard-vpcd \
+      curl iptables libcap2-bin libpcsclite1 opensc opensc-pkcs11 openssl pcscd procps softhsm2 vsmartcard-vpcd \
  && rm -rf /var/lib/apt/lists/* \
  && useradd --uid 7400 --no-create-home --home-dir /data keycustodian \
  && install -d -o keycustodian -g keycustodian -m 700 /data /beside /operator /run/pcscd

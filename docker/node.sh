@@ -82,6 +82,9 @@ pkcs11)
 soft) device=soft:/beside/device ;;
 esac
 
+[ -s transit.crt ] || openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 3650 \
+	-subj /CN=localhost -addext subjectAltName=DNS:localhost -keyout transit.key -out transit.crt
+
 cat >config.yaml <<END
 name: $NAME
 dir: /data
@@ -89,6 +92,10 @@ listen: $PEER:7400
 api-listen: $EDGE:7500
 socket: /beside/socket
 seal-source: file:/beside/seal
+audit-required: file:/beside/audit.jsonl
+transit-listen: 127.0.0.1:8200
+api-cert: /beside/transit.crt
+api-cert-key: /beside/transit.key
 device: $device
 ${scratch:+scratch: $scratch}
 END

@@ -27,7 +27,7 @@ if [ -e rebuild.backup ]; then
 	enter bob b &
 	nodectl --timeout 4m cluster setup $codes alice.person bob.person carol.person \
 		--from rebuild.backup --escrow alice.escrow --yes --retries 1 || { cat alice.log bob.log && exit 1; }
-	rm rebuild.backup alice.log bob.log
+	rm -r rebuild.backup alice.log bob.log
 elif [ ! -e app.pem ]; then
 	for person in alice bob carol; do
 		nodectl person new $person --no-passphrase

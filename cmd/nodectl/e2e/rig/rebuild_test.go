@@ -3,17 +3,31 @@
 package rig
 
 import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto"
+	"fmt"
 	"os"
+	"os/exec"
+	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// allLost is the name by which rigOnly selects rebuilt.
-const allLost = "all machines lost and rebuilt"
+const (
+	// allLost is the name by which rigOnly selects rebuilt.
+	allLost = "all machines lost and rebuilt"
+	// offsiteDelay is the documented time within which a change reaches the fetcher's directory.
+	offsiteDelay = 2 * time.Minute
+)
 
-// rebuilt destroys all machines with their disks and devices, and rebuilds the cluster from the operator's folder.
-// It runs before the load, because keys that are made after the backup are lost.
+// rebuilt destroys all machines under load, with their disks and devices, and rebuilds the cluster from the directory
+// of a backup fetcher. Every change that is older than offsiteDelay must survive. It runs before the other faults,
+// whose checks allow no loss at all.
 func (r *rig) rebuilt() {
 	r.T.Helper()
 	if os.Getenv(rigTime) != "" || !r.selects(allLost) {
@@ -22,13 +36,31 @@ func (r *rig) rebuilt() {
 		r.T.Logf("not tried: %s, since an earlier run has upgraded the cluster beyond the program of new machines", allLost)
 		return
 	}
-	signing, encrypting, message := "app/"+r.l.Folder, r.l.Folder+"-rebuilt", r.Path("alice.person")
-	public := r.CreateKey(signing)
-	r.Nodectl(nil, "key", "create", encrypting, "--type", "aes-256")
-	r.Nodectl(nil, "key", "encrypt", encrypting, "--in", message, "--out", r.Path("ciphertext"))
-	r.Nodectl(nil, "cluster", "backup", "--out", r.Path("rebuild.backup"))
-	former, began := r.ClientConfig().Cluster, time.Now()
+	prefix, message := "app/"+r.l.Folder, r.Path("alice.person")
+	valid, revoked := r.addToken("valid"), r.addToken("revoked")
+	stopFetcher := r.startFetcher(r.Path("rebuild.backup"))
+	defer stopFetcher()
+	stopLoad := r.startKeyChurn(prefix + "-load-")
+	defer stopLoad()
 
+	publicKeys := map[string]crypto.PublicKey{}
+	for i := range 10 {
+		name := fmt.Sprintf("%s-%d", prefix, i)
+		publicKeys[name] = r.CreateKey(name)
+	}
+	r.Nodectl(nil, "key", "create", prefix+"-aes", "--type", "aes-256")
+	r.Nodectl(nil, "key", "encrypt", prefix+"-aes", "--in", message, "--out", r.Path("ciphertext"))
+	r.expectTokenStatus(revoked, "200")
+	r.Nodectl(nil, "client", "remove", revoked, "--yes")
+	r.Nodectl(nil, "operator", "policy", "--require-audit", "--yes", "--wait")
+	time.Sleep(offsiteDelay) // the delay itself is under test, so there is no condition to wait for
+
+	former, began := r.ClientConfig().Cluster, time.Now()
+	for _, n := range r.Nodes {
+		r.machines.kill(n)
+	}
+	stopLoad()
+	stopFetcher()
 	r.machines.rebuild(r.Nodes, r.Dir, r.device)
 	r.machines.operator(r.Dir)
 	if r.ClientConfig().Cluster == former {
@@ -37,11 +69,94 @@ func (r *rig) rebuilt() {
 	r.meet()
 	r.awaitWell()
 	r.T.Logf("%s: %.1f s until all is well", allLost, time.Since(began).Seconds())
+
 	r.AwaitAgreement()
 	for _, n := range r.Nodes {
-		r.AwaitSignature(n, signing, public)
-		r.Nodectl(n, "key", "decrypt", encrypting, "--in", r.Path("ciphertext"))
-		r.Nodectl(n, "--key", r.Path("app.pem"), "key", "sign", signing, "--in", message)
+		for name, public := range publicKeys {
+			r.AwaitSignature(n, name, public)
+		}
+		r.Nodectl(n, "key", "decrypt", prefix+"-aes", "--in", r.Path("ciphertext"))
+		r.Nodectl(n, "--key", r.Path("app.pem"), "key", "sign", prefix+"-0", "--in", message)
 	}
-	r.destroyAll(signing)
+	r.expectTokenStatus(valid, "200")
+	r.expectTokenStatus(revoked, "403")
+	if status, _, err := r.Client().Status(r.T.Context()); err != nil || !status.RequireAudit {
+		r.T.Errorf("auditing is no longer required (%v)", err)
+	}
+	r.MustFail(1, "key", "create", prefix+"-load-0", "--type", "ecdsa-p256")         // the load has destroyed this key
+	r.Nodectl(nil, "operator", "policy", "--require-audit=false", "--yes", "--wait") // for the next run
+	r.destroyAll(prefix)
+}
+
+// addToken adds a client with a token, and returns its name. The token is in the operator's file of that name.
+func (r *rig) addToken(purpose string) string {
+	name := fmt.Sprintf("%s-%x", purpose, r.seed)
+	r.Nodectl(nil, "client", "add", "--name", name, "--token", "--valid-for", "1d", "--out", r.Path(name),
+		"--prefix", "app/", "--verbs", "sign")
+	return name
+}
+
+// expectTokenStatus checks the HTTP status with which each node's Transit port responds to a client's token.
+func (r *rig) expectTokenStatus(client, want string) {
+	r.T.Helper()
+	token, err := os.ReadFile(r.Path(client))
+	if err != nil {
+		r.T.Fatal(err)
+	}
+	for _, n := range r.Nodes {
+		got := r.machines.at(n, "curl", "-sS", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}",
+			"--cacert", "/beside/transit.crt", "-H", "X-Vault-Token: "+strings.TrimSpace(string(token)),
+			"https://localhost:8200/v1/auth/token/lookup-self")
+		if got != want {
+			r.T.Errorf("%s responds to the token of %s with %s, want %s", n.Name, client, got, want)
+		}
+	}
+}
+
+// startFetcher fetches a first backup into dir, and then runs the fetcher, outside the nodes' machines and with a key
+// and cluster file of its own.
+func (r *rig) startFetcher(dir string) (stop func()) {
+	key, clusterFile := r.T.TempDir()+"/fetcher.pem", r.T.TempDir()+"/cluster.json"
+	order(r.T, nil, "cp", r.Path("cluster.json"), clusterFile)
+	r.Nodectl(nil, "client", "new", "--out", key)
+	r.Nodectl(nil, "client", "add", "--name", fmt.Sprintf("fetcher-%x", r.seed), "--public", key+".pub",
+		"--role", "fetcher", "--yes")
+
+	program := cmp.Or(os.Getenv(rigProgram), "../../../../bin/nodectl")
+	args := []string{"--key", key, "--cluster", clusterFile, "--addr", r.Addresses, "cluster", "backup", "fetch", "--dir", dir}
+	order(r.T, nil, program, append(args, "--once")...)
+	var log bytes.Buffer
+	fetcher := exec.Command(program, args...)
+	fetcher.Stderr = &log
+	if err := proctest.StartChild(fetcher); err != nil {
+		r.T.Fatal(err)
+	}
+	return func() {
+		if fetcher.Process.Kill() == nil {
+			_ = fetcher.Wait() // it reports the signal
+			r.T.Logf("the fetcher logged:\n%s", &log)
+		}
+	}
+}
+
+// startKeyChurn keeps creating keys, signing with them and destroying them, because a card holds only a few keys.
+func (r *rig) startKeyChurn(prefix string) (stop func()) {
+	ctx, cancel := context.WithCancel(r.T.Context())
+	c, stopped := r.NewClient(), make(chan struct{})
+	go func() {
+		defer close(stopped)
+		new(probe).run(ctx, 200*time.Millisecond, func(ctx context.Context, n int) error {
+			name := fmt.Sprint(prefix, n)
+			if _, err := c.CreateKey(ctx, api.KeyCreateRequest{Name: name, Type: "ecdsa-p256"}); err != nil {
+				return err
+			}
+			_, signErr := c.KeySign(ctx, api.SignRequest{Key: name, Hash: api.SHA256, Inputs: [][]byte{make([]byte, 32)}})
+			_, deleteErr := c.KeyDelete(ctx, api.KeyDeleteRequest{Key: name, AfterSeconds: new(int64(0))})
+			return cmp.Or(signErr, deleteErr)
+		})
+	}()
+	return func() {
+		cancel()
+		<-stopped
+	}
 }
