@@ -277,12 +277,9 @@ func (d *Device) deleteByRequests(
 //
 // A repeated request can have created several objects, so the request alone is not enough:
 //
-//   - If the request has a key version, an object with a different public key does not match.
+//   - If the request has a key version, an object with a different public key does not match. Neither does
+//     one that predates the version, which also covers symmetric keys.
 //   - If it has none, an object from another incarnation does not match (see isAborted).
-//
-// A symmetric key has no public key. It could be compared only by using it in the device, and a Destroy
-// must not depend on that. So if a request created one symmetric key before a restore and another after
-// it, the Destroy of the second deletes both.
 func matchRequest(
 	view *fsm.View, object hsm.Object, requests map[fsm.RequestID]bool, requestBySlot map[hsm.Slot]fsm.RequestID,
 ) (request fsm.RequestID, ok bool) {
@@ -298,6 +295,9 @@ func matchRequest(
 	version, committed := view.VersionByRequest(request)
 	if !committed {
 		return request, !tagged || tag.Incarnation == view.Incarnation()
+	}
+	if tagged && tag.predates(version) {
+		return request, false
 	}
 	return request, publicKeyMayMatch(object, version)
 }

@@ -135,7 +135,7 @@ func (d *Device) listAndMatchKeys(ctx context.Context) (objects []hsm.Object, ke
 		} else {
 			// A summary without a public key is that of a symmetric key or of an RSA key. An RSA key does
 			// not match here, and so is read in full.
-			ref, matched = findSymmetricVersion(view, tag.request, summary.Type)
+			ref, matched = findSymmetricVersion(view, tag, summary.Type)
 		}
 		if matched {
 			keys = append(keys, listedKey{slot: summary.Slot, tag: tag, ref: ref})
@@ -161,11 +161,11 @@ func (d *Device) searchObjects(
 	})
 }
 
-// findSymmetricVersion returns the version that request created, and reports whether it exists and
-// is a symmetric key of the given type.
-func findSymmetricVersion(view *fsm.View, request fsm.RequestID, keyType hsm.KeyType) (fsm.VersionRef, bool) {
-	version, ok := view.VersionByRequest(request)
-	if !ok || !keyType.Symmetric() {
+// findSymmetricVersion returns the version that the request in tag created. It reports whether that
+// version exists, is a symmetric key of the given type, and can be the key in the tag's object.
+func findSymmetricVersion(view *fsm.View, tag ObjectTag, keyType hsm.KeyType) (fsm.VersionRef, bool) {
+	version, ok := view.VersionByRequest(tag.request)
+	if !ok || !keyType.Symmetric() || tag.predates(version) {
 		return fsm.VersionRef{}, false
 	}
 	key, ok := view.KeyByID(version.Key)
@@ -304,7 +304,7 @@ func (s *SlotTable) classifyLocked(view *fsm.View, object hsm.Object) SlotConten
 		c.reason = "its request made a key of another type"
 		return c
 	}
-	if !publicKeyMayMatch(object, version) {
+	if tag.predates(version) || !publicKeyMayMatch(object, version) {
 		// Typically, the request was attempted more than once, and another attempt's key was committed.
 		// The losing object is called a duplicate. It is deleted later, or is quarantined if it might not be
 		// this node's or is from another incarnation.

@@ -52,6 +52,13 @@ func parseTag(b []byte) (t ObjectTag, ok bool) {
 	return t, true
 }
 
+// predates reports whether the tag's object was created in an earlier incarnation than the one in which
+// version was generated, and so holds a different key. It is false for an imported version, because a
+// repeated import yields the same key.
+func (t ObjectTag) predates(version *fsm.Version) bool {
+	return version.Imported == nil && t.Incarnation < version.Material.Incarnation
+}
+
 // NewTag returns the tag for a new object that holds the key of request. view is the node's current
 // state.
 func (d *Device) NewTag(view *fsm.View, request fsm.RequestID) ObjectTag {

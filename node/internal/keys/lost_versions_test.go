@@ -443,3 +443,32 @@ func TestABackupIsImportedWithoutRules(t *testing.T) {
 		h.opens("ruled", sealed)
 	})
 }
+
+// A request that is repeated after a restore creates a second key with the same request ID in its tag.
+func TestDestroyingARepeatedKeySparesTheQuarantinedOne(t *testing.T) {
+	withHistory(t, func(t *testing.T, h history) {
+		backup := h.backup()
+		spec := node.KeySpec{Name: "k", Type: hsm.AES256, Copies: 3, RequestID: clustertest.RequestID(1)}
+		h.must(h.Leader().CreateKey(t.Context(), spec))
+		ciphertext := h.seal("k")
+		h.restore(backup)
+		virtualtime.Sleep(time.Minute)
+		spec.Name = "second" // the name k is refused while a reachable node has it in quarantine
+		h.must(h.Leader().CreateKey(t.Context(), spec))
+		h.Members[0].Close() // after a restart, a node classifies its device's objects again
+		h.Members[0].Start()
+		h.must(nil, h.Leader().DeleteKey(t.Context(), "second", time.Millisecond))
+		virtualtime.Sleep(time.Minute)
+
+		if state := clustertest.FirstVersion(h.Leader(), "second").State; state != fsm.Destroyed {
+			t.Errorf("the second key is %s, want destroyed", state)
+		}
+		for _, m := range h.Members {
+			if quarantined := h.aside(m); len(quarantined) != 1 {
+				t.Fatalf("%s has %d quarantined objects, want the first key", m.Name, len(quarantined))
+			}
+		}
+		h.must(nil, h.adopt(h.Members[0], "k@1", "rescued"))
+		h.opens("rescued", ciphertext)
+	})
+}
