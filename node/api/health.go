@@ -44,4 +44,6 @@ type Identity struct {
 	// ClusterOrigin is the ID of the earlier cluster whose identity this rebuilt cluster continues. The agent derives
 	// the serial number of its PKCS #11 token from it. It is absent if that is the cluster's own ID.
 	ClusterOrigin string `json:"cluster_origin,omitempty"`
+	// Rebuilding is true until a rebuild has ended. ClusterOrigin is not known before that.
+	Rebuilding bool `json:"rebuilding,omitempty"`
 }

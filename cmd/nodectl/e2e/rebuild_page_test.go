@@ -23,6 +23,8 @@ func (r *repair) everything() {
 	r.each("rm custodians.backup", "alice", "bob")
 	alice.run(`nodectl key create root-ca --type ecdsa-p256; nodectl export --out before.yaml
 nodectl cluster backup --out custodians.backup`)
+	const listKeyURIs = "nodectl agent -- " + listToken + " --only-urls" // they contain the token's serial number
+	r.at("app").run(listKeyURIs + " > key-uris; grep -q 'serial=.*tables' key-uris")
 	b := &rebuild{repair: r, machines: []string{"a", "b", "c"}}
 	for _, name := range b.machines {
 		r.at(name).destroy()
@@ -42,6 +44,7 @@ nodectl cluster backup --out custodians.backup`)
 	for _, manual := range []string{"--operator", "dkek import"} {
 		r.page.find(manual) // TestDeployedClusterSurvivesTwoMachines runs them
 	}
+	r.at("app").run(listKeyURIs + " | diff key-uris -")
 	alice.run("nodectl apply before.yaml --diff --prune")
 	r.says(alice.run("nodectl key rule show root-ca"), "2 of alice, bob")
 }

@@ -140,7 +140,10 @@ func mayHint(route api.Route) string {
 
 // whoAmI says what the cluster knows about the caller.
 func whoAmI(r *request) api.Identity {
-	id := api.Identity{Role: r.caller.Role, Name: r.caller.Name}
+	id := api.Identity{Role: r.caller.Role, Name: r.caller.Name, Rebuilding: r.view.Rebuilding()}
+	if cluster, ok := r.view.Cluster(); ok && r.view.OriginID() != cluster.ID {
+		id.ClusterOrigin = r.view.OriginID().String()
+	}
 	if r.caller.Role != api.Socket {
 		id.Fingerprint = r.caller.Fingerprint.String()
 	}

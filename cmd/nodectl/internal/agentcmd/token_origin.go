@@ -27,7 +27,7 @@ type tokenOrigin struct {
 
 	mu        sync.Mutex
 	id        string          // the cluster file's ID, until a node has responded
-	confirmed bool            // a node has responded
+	confirmed bool            // id is final
 	waitDone  <-chan struct{} // closed when programs stop waiting for the current lookup; nil if none is running
 }
 
@@ -58,7 +58,9 @@ func (o *tokenOrigin) startLookup() <-chan struct{} {
 		identity, err := o.whoAmI(ctx)
 		o.mu.Lock()
 		defer o.mu.Unlock()
-		o.id, o.confirmed, o.waitDone = cmp.Or(identity.ClusterOrigin, o.id), err == nil, nil
+		o.id = cmp.Or(identity.ClusterOrigin, o.id)
+		o.confirmed = err == nil && !identity.Rebuilding
+		o.waitDone = nil
 	}()
 	return o.waitDone
 }

@@ -19,6 +19,9 @@ func TestTheTokenOriginIsLookedUpUntilANodeResponds(t *testing.T) {
 					<-ctx.Done()
 					return api.Identity{}, ctx.Err()
 				}
+				if lookups == 2 {
+					return api.Identity{Rebuilding: true}, nil
+				}
 				return api.Identity{ClusterOrigin: origin}, nil
 			}}
 			expect := func(id string, delay time.Duration) {
@@ -31,10 +34,11 @@ func TestTheTokenOriginIsLookedUpUntilANodeResponds(t *testing.T) {
 			expect("file", originWaitTimeout)
 			expect("file", 0)
 			virtualtime.Sleep(originLookupTimeout)
+			expect("file", 0)
 			expect(want, 0)
 			expect(want, 0)
-			if lookups != 2 {
-				t.Errorf("%d lookups, want 2", lookups)
+			if lookups != 3 {
+				t.Errorf("%d lookups, want 3", lookups)
 			}
 		})
 	}
