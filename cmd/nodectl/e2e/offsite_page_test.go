@@ -40,7 +40,7 @@ func TestOffsiteBackupsPage(t *testing.T) {
 	offsite.run(install)
 	service := offsite.start(fmt.Sprintf("%s %s", settings[1], settings[2])).await(regexp.MustCompile("backup stored"))
 	status := guide.next("cluster status")
-	alice.repeat(status, `off-site backup .*offsite`)
+	alice.repeat(status, `off-site .*stored by offsite`)
 	guide.end()
 
 	for _, n := range p.Nodes {
@@ -48,22 +48,24 @@ func TestOffsiteBackupsPage(t *testing.T) {
 	}
 	dir := offsite.path("data-backup/backups")
 	alice.run("cp " + dir + "/*-cluster.json " + p.Path("cluster.json"))
+	alice.run("nodectl person new alice --no-passphrase; cp alice.pem " + p.Path("alice.pem"))
+	p.LoadKey()
 	p.Nodes, p.Clients = nil, nil
 	setup := "nodectl cluster setup --no-escrow --no-dual-control --at new-1 --at new-2 --from " + dir
 	for _, name := range []string{"new-1", "new-2", "new-3"} {
 		n := p.Add(name)
 		n.AwaitUnsealed()
 		p.Nodes = append(p.Nodes, n)
-		setup += " " + p.Prepare(n, p.Path("alice.pem.pub"))
+		setup += " " + p.Prepare(n, alice.path("alice.person"))
 	}
-	rebuild := alice.start(setup + " " + p.Path("alice.pem.pub")).await(regexp.MustCompile(`(?s)yes\n.*dkek import`))
+	rebuild := alice.start(setup + " alice.person").await(regexp.MustCompile(`(?s)yes\n.*dkek import`))
 	typeIn(p, "import", p.Nodes[:2], shareFiles)
 	rebuild.wait()
 	p.AwaitSignature(p.Nodes[0], "k", public)
 	alice.carry(offsite, p.Path("cluster.json"))
 	offsite.run(install)
 	service.await(regexp.MustCompile("(?s)backup stored.*backup stored"))
-	alice.repeat(status, `off-site backup .*offsite`)
+	alice.repeat(status, `off-site .*stored by offsite`)
 	service.interrupt().wait()
 }
 
@@ -90,7 +92,10 @@ func TestFetchSurvivesAFullDisk(t *testing.T) {
 	}
 	p.Nodectl(nil, fetch...)
 	p.CreateKey("k")
-	proctest.FillDisk(t, dir)
+	proctest.FillDisk(t, dir) // leaves enough space for a small backup
+	if err := os.WriteFile(dir+"/filler", make([]byte, 1<<20), 0o600); err == nil {
+		t.Fatal("the disk is not full")
+	}
 	if said := p.MustFail(1, fetch...); !strings.Contains(said, "no space left") {
 		t.Errorf("on a full disk: %s", said)
 	}
