@@ -55,6 +55,9 @@ type Rebuild struct {
 	WithoutKeys, WithoutClients []string
 	// AcceptLoss leaves out the keys that no new device can import, or that the DKEK does not open.
 	AcceptLoss bool
+	// Readmit names the operators and escrow holders who may have the operator key or escrow key of a removed
+	// operator. For anybody else, such a key is refused if the backup or the cluster file shows the removal.
+	Readmit []string
 }
 
 // RehearseRebuild checks that an escrow file fits the backup at a path, and says what a rebuild would restore. It

@@ -530,6 +530,9 @@ func TestARebuildNamesAnOperatorWhoHadLeft(t *testing.T) {
 		}
 		must(t, file.Write(path))
 		s.loseNodes()
+		_, err = s.as(0).PlanSetup(t.Context(), s.setup)
+		wantText(t, err, "operator bob was removed, and bob has the same operator key")
+		s.setup.From.Readmit = []string{"bob"}
 		p, err := s.as(0).PlanSetup(t.Context(), s.setup)
 		must(t, err)
 		said := fmt.Sprint(p.Lines)

@@ -15,6 +15,7 @@ type Projection struct {
 	filled        []string // the members whose devices are filled
 	joined        []string // the names of the nodes that join
 	dealt         bool     // new shares are dealt
+	rebuilt       bool     // before is the status of a backup
 }
 
 // Project begins a projection without steps.
@@ -181,7 +182,7 @@ func (p *Projection) AwaitsRewrap() bool {
 	return p.before.DKEK.Rekey != nil && p.before.DKEK.Rekey.NotRewrapped > 0
 }
 
-// Effect is a row as the steps would leave it.
+// Effect is a row as the steps would leave it. Name is empty for an effect outside the table.
 type Effect struct {
 	Name api.ProtectionName
 	Text string
@@ -189,8 +190,12 @@ type Effect struct {
 }
 
 // Effects returns the rows that get worse. Steps that deal shares set up or repair a cluster, so for them it also
-// returns the rows that stay bad or keep a caveat.
+// returns the rows that stay bad or keep a caveat. For a rebuild, it also returns the rows that are no longer bad.
 func (p *Projection) Effects() (effects []Effect) {
+	baseline := "now"
+	if p.rebuilt {
+		baseline = "in the backup"
+	}
 	for _, id := range p.filled {
 		if text := cannotHold(&p.after, id); text != "" {
 			effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
@@ -207,11 +212,16 @@ func (p *Projection) Effects() (effects []Effect) {
 		if after.restart && len(prepared) > 0 { // a node forgets its preparation when it restarts
 			after.remedy += "; then run nodectl node setup again at " + list(prepared) + ", unless it has joined by then"
 		}
+		if p.rebuilt && before.remedy != "" && after.remedy == "" {
+			// New nodes can repair the other rows, but only a rekey withdraws access to the DKEK.
+			causeRemains := row.name == api.ProtectionDKEKAccess
+			effects = append(effects, Effect{row.name, noLongerWarns + before.text, causeRemains})
+		}
 		switch {
 		case after.remedy != "" && (lower || p.dealt):
 			effects = append(effects, Effect{row.name, after.String() + ": " + after.remedy, true})
 		case lower && p.before.DKEK.Threshold > 0:
-			effects = append(effects, Effect{row.name, after.String() + " (now: " + before.text + ")", false})
+			effects = append(effects, Effect{row.name, after.String() + " (" + baseline + ": " + before.text + ")", false})
 		case p.joined != nil && after.unknown != "" && after.unknown != before.unknown,
 			after.caveat != "" && (p.dealt || after.caveat != before.caveat):
 			effects = append(effects, Effect{row.name, after.String(), false})

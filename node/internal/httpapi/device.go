@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -158,7 +159,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 		Slots: uint32(max(status.Info.Slots, 0)), Combines: status.Combines, Weakness: status.Weakness,
 	}}
 	d := api.DeviceDetails{
-		Device: deviceToWire(row, view.VersionsPerNode()[n.ID()]), Label: text.Printable(status.Info.Label), Model: text.Printable(status.Info.Model),
+		Device: apiform.Device(row, view.VersionsPerNode()[n.ID()]), Label: text.Printable(status.Info.Label), Model: text.Printable(status.Info.Model),
 		Firmware: text.Printable(status.Info.Firmware), LoggedIn: status.Info.LoggedIn, FreeSlots: status.Info.FreeSlots,
 		UserTries: status.Tries.User, SOTries: status.Tries.SO,
 	}

@@ -39,23 +39,6 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 	return api.Ack{Index: r.view.Index()}, nil
 }
 
-func formerDevices(view *fsm.View) (all []api.FormerDevice) {
-	for d := range view.FormerDevices() {
-		wire := api.FormerDevice{
-			Serial: d.Serial, Kind: d.Kind, Name: d.Name, KCV: d.KCV.String(), Left: local.FromLogTime(d.Time), Index: d.Index, Open: d.Open, Lost: d.Lost,
-			Kept: d.Kept, OnlyCopies: d.OnlyCopies,
-		}
-		if kcv := d.Exposure(view).KCV; kcv != d.KCV {
-			wire.KCV, wire.ReportedKCV = kcv.String(), wire.KCV
-		}
-		if d.Node != (dkek.NodeID{}) {
-			wire.Node = d.Node.String()
-		}
-		all = append(all, wire)
-	}
-	return all
-}
-
 // formerWarnings warns of devices that left with the DKEK, or with a former one. A lost one is a weakness while it opens a live key.
 func (s *Server) formerWarnings(w *warnings, view *fsm.View) {
 	for d := range view.FormerDevices() {

@@ -8,23 +8,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ruleMargins lowers the keys of operators and approvers that can be lost to what each rule can spare.
-func ruleMargins(lose *api.CanLose, view *fsm.View, set fsm.OperatorSet, now int64) {
-	for rule := range view.NewestRules() {
-		if !rule.RequiresApproval() {
-			continue
-		}
-		present := view.ApproversAt(rule.Rule, set, now)
-		spare := max(0, rule.Rule.Spare(present, set))
-		if operators := (fsm.KeyRule{Approvers: present}).Among(set); spare < len(operators) { // else the clients are enough
-			lose.Operators = min(lose.Operators, spare)
-		}
-		if len(rule.Rule.Clients) > 0 && (lose.Approvers == nil || spare < *lose.Approvers) {
-			lose.Approvers = &spare
-		}
-	}
-}
-
 // tightNamed is how many keys a warning names whose rules need all their approvers.
 const tightNamed = 5
 

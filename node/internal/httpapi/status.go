@@ -2,13 +2,13 @@ package httpapi
 
 import (
 	"context"
-	"slices"
 	"sort"
 	"sync"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -147,7 +147,7 @@ func (s *Server) devices(view *fsm.View, at *times) []api.Device {
 	covered := view.VersionsPerNode()
 	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil {
-			wire := deviceToWire(m, covered[m.ID])
+			wire := apiform.Device(m, covered[m.ID])
 			wire.Restored = (*api.Restored)(s.node.MemberStatus(m.ID).RestoreProgress)
 			wire.ReportedAt, wire.Silent = s.deviceReported(m.ID), !s.node.IsReachable(m.ID)
 			devices = append(devices, wire)
@@ -167,22 +167,6 @@ func (s *Server) deviceReported(id dkek.NodeID) time.Time {
 		}
 	}
 	return time.Time{}
-}
-
-func deviceToWire(m *fsm.Member, keys int) api.Device {
-	d := m.Device
-	wire := api.Device{
-		Node: m.ID.String(), Name: m.Name, Kind: d.Kind, Serial: d.Serial, State: d.State,
-		Slots: int(d.Slots), Keys: keys, Weakness: d.Weakness, Combines: d.Combines,
-		BlobKinds: slices.Clone(d.BlobKinds), OnlyCopies: d.OnlyCopies,
-	}
-	if d.KCV != (dkek.KCV{}) {
-		wire.KCV = d.KCV.String()
-	}
-	for _, keyType := range d.Types {
-		wire.Types = append(wire.Types, string(keyType))
-	}
-	return wire
 }
 
 // times finds when a log index was, by the audit records, which carry both.

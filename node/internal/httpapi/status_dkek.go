@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -17,7 +18,7 @@ import (
 
 // dkek is the public state of the DKEK and of its shares.
 func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
-	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}, FormerDevices: formerDevices(view)}
+	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}, FormerDevices: apiform.FormerDevices(view)}
 	facts := s.parts.Survey.Facts(view)
 	if cluster, ok := view.Cluster(); ok {
 		d.ReshareDue = reshareDue(view, facts, cluster)
@@ -187,11 +188,10 @@ func keepFormerShares(view *fsm.View, proven *fsm.SharingRow) (names []string) {
 // canLose counts what can still be lost. A member that does not answer, or cannot write, counts
 // as lost already.
 func (s *Server) canLose(view *fsm.View) api.CanLose {
-	var lose api.CanLose
-	cluster, ok := view.Cluster()
-	if !ok {
-		return lose
+	if _, ok := view.Cluster(); !ok {
+		return api.CanLose{}
 	}
+	lose := safety.SpareSigners(view, view.Now(s.node.Now()))
 	voters, able := 0, 0
 	for _, m := range local.SortedMembers(view) {
 		if s.node.CountsForQuorum(m) {
@@ -203,8 +203,6 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 	}
 	voters += s.votersWithoutCustodian(view)
 	lose.Voters = max(0, able-(voters/2+1))
-	lose.Operators = len(cluster.Operators.Operators) - cluster.Operators.Approvals
-	ruleMargins(&lose, view, cluster.Operators, view.Now(s.node.Now()))
 	lose.Shares = survey.Reported(s.node, view).SpareShares()
 	lose.Nodes = min(lose.Voters, lose.Shares)
 	return lose

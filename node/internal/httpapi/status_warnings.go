@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -145,8 +146,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		}
 	}
 	w.add(api.TopicWeakness, voters < 3, "%d of at least 3 nodes: fewer are for development, since one loss ends them", voters)
-	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single,
-		"one host has known the DKEK: with more holders, a new DKEK and new keys heal that (docs/tasks/rekey.md)")
+	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.add(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
 	w.add(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,

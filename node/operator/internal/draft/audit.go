@@ -56,7 +56,6 @@ func sinkProblem(state api.SetupState) string {
 
 // chooseAudit completes the draft of a set-up that is about to become a new plan. If the caller has not decided on
 // required auditing, an existing cluster retains its policy, and for a new one the caller may be prompted.
-// A rebuild without the policy warns of the first node that has no required sink.
 func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (engine.Draft, error) {
 	if dr.Trust.File.Cluster.ID != "" {
 		policy, err := dr.Client.PolicyShow(ctx)
@@ -73,7 +72,7 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 		}
 		return d, nil
 	}
-	if s.RequireAudit != nil || (s.OfferAudit == nil && s.From == nil) {
+	if s.RequireAudit != nil || s.OfferAudit == nil {
 		return d, nil
 	}
 	for _, m := range d.Members {
@@ -81,16 +80,9 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 		if err != nil {
 			return d, err
 		}
-		if s.From != nil && state.Settings != nil && !state.Settings.RequiredSink {
-			dr.Warn("node %s has no required audit sink, and the backup does not show whether the previous nodes "+
-				"had one: nodectl node setup --settings-from copies their settings", m.Name)
-		}
 		if sinkProblem(state) != "" {
 			return d, nil
 		}
-	}
-	if s.OfferAudit == nil {
-		return d, nil
 	}
 	accepted, err := s.OfferAudit(ctx)
 	if accepted {

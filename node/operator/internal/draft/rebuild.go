@@ -1,13 +1,13 @@
 package draft
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
@@ -31,6 +32,7 @@ type Rebuild struct {
 	Backup                      string
 	WithoutKeys, WithoutClients []string
 	AcceptLoss                  bool
+	Readmit                     []string
 }
 
 // rebuilder turns a backup into steps. The member that signed the backup could have invented any of it, so each
@@ -105,9 +107,6 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	r.known = known
 	r.warnOfOrigin(checks, known)
 	r.own.Warnings = append(r.own.Warnings, backupfile.Outdated(ctx, dr.Busy, r.Backup, r.backup, nil)...)
-	if checks.Older {
-		r.warnOfLeavers(s, known.Operators)
-	}
 	if known != nil && known == dr.Trust.File {
 		if dr.Answers(ctx) {
 			r.warn("a node of the former cluster still runs, and this plan does not stop it; " +
@@ -116,17 +115,6 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		dr.Trust.File, dr.Replaces = nil, id
 	}
 	return r, nil
-}
-
-// warnOfLeavers names the people of a set-up whose keys were removed from the operators after the backup.
-func (r *rebuilder) warnOfLeavers(s Setup, pinned *api.OperatorSet) {
-	for _, p := range s.People {
-		was := func(o fsm.Operator) bool { return bytes.Equal(o.Public, p.Public) }
-		is := func(o api.OperatorKey) bool { return bytes.Equal(o.Public, p.Public) }
-		if slices.ContainsFunc(r.former.Operators.Operators, was) && !slices.ContainsFunc(pinned.Operators, is) {
-			r.warn("operator %s was removed after the backup, and becomes an operator again", p.Name)
-		}
-	}
 }
 
 func (r *rebuilder) warnOfOrigin(checks backupfile.Checks, known *client.ClusterFile) {
@@ -155,6 +143,13 @@ func (r *rebuilder) kcv() string {
 // earlier steps, and the threshold of the escrow in s.
 func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *engine.Draft) error {
 	first, create := d.Steps[0].(*plan.Init), d.Steps[len(d.Steps)-1].(*plan.Create)
+	set := plan.PlainSet(*dr.Trust.File.Operators)
+	if err := r.checkRemovedKeys(s, set); err != nil {
+		return err
+	}
+	if differences := operatorDifferences(r.former.Operators, set); differences != nil {
+		r.warn("the operators differ from the backup's: %s", strings.Join(differences, "; "))
+	}
 	devices, err := dr.newDevices(ctx, r, d.Members)
 	if err != nil {
 		return err
@@ -166,7 +161,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if err := r.addRecords(keys, create.From.KCV, s.DKEK.Escrow); err != nil {
 		return err
 	}
-	changes, err := r.clientsAndRules(plan.PlainSet(*dr.Trust.File.Operators))
+	changes, err := r.clientsAndRules(set)
 	if err != nil {
 		return err
 	}
@@ -182,6 +177,9 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if file, err := escrow.Parse(s.DKEK.Escrow); err == nil && !s.NoEscrow {
 		s.EscrowThreshold = r.threshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))
 	}
+	kcv, _ := dkek.ParseKCV(create.From.KCV) // scanKeys has checked it
+	stored, imported := keys.importedClasses(devices)
+	r.own.Summary, r.own.Status, r.own.Imported = r.backup, safety.StatusOfBackup(r.backup, kcv, stored), imported
 	d.Backup, r.own.Escrow = &r.own, s.DKEK.Escrow
 	resume := &plan.Resume{Policy: apiform.Policy(policy)}
 	if r.former.Policy.RequireAudit {

@@ -19,9 +19,6 @@ import (
 
 // clientsAndRules returns the steps that restore the clients and rules of the backup, for new operators.
 func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
-	if before := r.former.Operators.Approvals; set.Approvals < before {
-		r.warn("%d operators had to approve in the former cluster, and only %d will here", before, set.Approvals)
-	}
 	var changes []plan.Change
 	byName := func(a, b *fsm.Client) int { return cmp.Compare(a.Name, b.Name) }
 	clients := slices.SortedFunc(r.backup.State.Clients(), byName)

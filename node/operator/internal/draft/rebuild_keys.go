@@ -47,6 +47,26 @@ func (k *backupKeys) sortedClasses() []keyClass {
 	})
 }
 
+// importedClasses counts the key versions that at least one of the devices can import, in the formats that they have
+// before and after the import. A software device converts a key if more devices can then hold it.
+func (k *backupKeys) importedClasses(devices []api.Device) (before, after []api.KeyClass) {
+	for _, c := range k.sortedClasses() {
+		class := api.KeyClass{Type: string(c.keyType), BlobKind: c.blobKind, Versions: len(k.classes[c])}
+		importer, homes := wire.ImportAt(devices, class.Type, class.BlobKind)
+		if homes == nil {
+			continue
+		}
+		before = append(before, class)
+		class.BlobKind = wire.FirstOf(importer.BlobKinds, func(kind string) bool { // one that all homes can read
+			return !slices.ContainsFunc(devices, func(d api.Device) bool {
+				return slices.Contains(homes, d.Name) && !slices.Contains(d.BlobKinds, kind)
+			})
+		})
+		after = append(after, class)
+	}
+	return before, after
+}
+
 func (k *backupKeys) legacyTypes() (types []hsm.KeyType) {
 	for _, class := range k.sortedClasses() {
 		if class.keyType.Legacy() {

@@ -40,8 +40,13 @@ func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
 			}
 		}
 	}
-	p.After = e.project(ctx, st, p.Steps)
-	for _, effect := range p.After.Effects() {
+	var effects []safety.Effect
+	if p.Backup != nil && plan.Find[*plan.Import](p.Steps) != nil {
+		p.After, effects = e.projectRebuild(ctx, p, st)
+	} else {
+		p.After = e.project(ctx, st, p.Steps)
+	}
+	for _, effect := range append(effects, p.After.Effects()...) {
 		line := review.Line{Label: "afterwards", Text: effect.Text, Warning: effect.Bad, Unverified: true}
 		if effect.Bad {
 			line.Label, line.Text = "WARNING", "afterwards "+effect.Text

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
@@ -32,6 +33,9 @@ type OwnBackup struct {
 	Options  keybackup.Options // its hash, and the versions that are left out
 	Warnings []string          // for the review: what does not come back as it was
 	Records  OwnRecords
+	Summary  *fsm.BackupSummary
+	Status   api.Status     // of the cluster that wrote the backup, which the review compares the new one with
+	Imported []api.KeyClass // the key versions as the new cluster will store them
 }
 
 // checkOwnBackup refuses a plan that imports a backup, unless the caller has drafted the same plan from their own copy.

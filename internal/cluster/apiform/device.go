@@ -1,0 +1,48 @@
+package apiform
+
+import (
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Device converts the device that a member has reported. keys is the number of key versions in it.
+func Device(m *fsm.Member, keys int) api.Device {
+	d := m.Device
+	wire := api.Device{
+		Node: m.ID.String(), Name: m.Name, Kind: d.Kind, Serial: d.Serial, State: d.State,
+		Slots: int(d.Slots), Keys: keys, Weakness: d.Weakness, Combines: d.Combines,
+		BlobKinds: slices.Clone(d.BlobKinds), OnlyCopies: d.OnlyCopies,
+	}
+	if d.KCV != (dkek.KCV{}) {
+		wire.KCV = d.KCV.String()
+	}
+	for _, keyType := range d.Types {
+		wire.Types = append(wire.Types, string(keyType))
+	}
+	return wire
+}
+
+// FormerDevices lists the devices that have left the cluster with a DKEK.
+func FormerDevices(view *fsm.View) (all []api.FormerDevice) {
+	for d := range view.FormerDevices() {
+		wire := api.FormerDevice{
+			Serial: d.Serial, Kind: d.Kind, Name: d.Name, KCV: d.KCV.String(),
+			Index: d.Index, Open: d.Open, Lost: d.Lost, Kept: d.Kept, OnlyCopies: d.OnlyCopies,
+		}
+		if d.Time != 0 {
+			wire.Left = time.UnixMilli(d.Time).UTC()
+		}
+		if kcv := d.Exposure(view).KCV; kcv != d.KCV {
+			wire.KCV, wire.ReportedKCV = kcv.String(), wire.KCV
+		}
+		if d.Node != (dkek.NodeID{}) {
+			wire.Node = d.Node.String()
+		}
+		all = append(all, wire)
+	}
+	return all
+}

@@ -1,0 +1,118 @@
+package safety
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// StatusOfBackup returns the facts that [Protections] reads, for the cluster that wrote a backup. The backup must have
+// a DKEK. It does not record which members responded, so all are assumed to. kcv identifies the DKEK that a rebuild
+// imports, and classes are the key versions that it imports, without their nodes.
+func StatusOfBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass) api.Status {
+	view := b.State
+	cluster, _ := view.Cluster()
+	proven, _ := view.ProvenSharing()
+	p := Project(api.Status{RequireAudit: cluster.Policy.RequireAudit, KeyClasses: classes})
+	st := &p.after
+	st.CanLose = SpareSigners(view, b.Time)
+	st.DKEK = api.DKEK{KCV: kcv.String(), FormerDevices: apiform.FormerDevices(view)}
+	for _, files := range view.DKEKFiles() {
+		if files.KCV == kcv {
+			st.DKEK.Files = append(st.DKEK.Files, apiform.DKEKFiles(files, cluster.Operators))
+		}
+	}
+	var holders []string
+	for _, m := range slices.SortedFunc(view.Members(), compareNames) {
+		member := api.Member{ID: m.ID.String(), Name: m.Name, Reachable: true}
+		if m.Voter {
+			member.Suffrage = "voter"
+		}
+		if s := m.ValidSettings(); s != nil {
+			member.Settings = &api.NodeSettings{
+				RequiredSink: len(s.RequiredSinks) > 0, TransitPort: s.TransitPort != 0, Scratch: s.Scratch,
+				BackupEverySeconds: s.BackupEverySeconds,
+			}
+		}
+		st.Members = append(st.Members, member)
+		if m.Device != nil && m.Device.KCV != (dkek.KCV{}) {
+			st.Devices = append(st.Devices, apiform.Device(m, 0))
+		}
+		if proven.Plan.HolderIndex(m.ID) >= 0 && !m.LostShareOf(&proven.Plan) {
+			holders = append(holders, member.ID)
+		}
+	}
+	p.Deal(holders, proven.Plan.Threshold)
+	st.CanLose.Nodes = max(0, st.CanLose.Nodes) // fewer shares than the threshold may have been left
+	placeKeys(st)
+	return *st
+}
+
+func compareNames(a, b *fsm.Member) int { return strings.Compare(a.Name, b.Name) }
+
+// placeKeys assigns each class of keys to the responding devices that can hold it.
+func placeKeys(st *api.Status) {
+	for i := range st.KeyClasses {
+		class := &st.KeyClasses[i]
+		class.Nodes = nil
+		for _, d := range st.Devices {
+			if !d.Silent && canHold(d, *class) {
+				class.Nodes = append(class.Nodes, d.Node)
+			}
+		}
+	}
+}
+
+// CompareWithBackup completes the projection of a rebuild, so that [Projection.Effects] compares the new cluster with
+// backup, a result of [StatusOfBackup]. imported has the same key classes in their new formats, and spareOperators is
+// the number of operator keys that the new cluster can lose.
+func (p *Projection) CompareWithBackup(backup api.Status, imported []api.KeyClass, spareOperators int) {
+	p.before, p.rebuilt = backup, true
+	p.dealt = true // a resumed rebuild may have done that in an earlier plan
+	p.after.CanLose.Operators = spareOperators
+	p.after.KeyClasses = slices.Clone(imported)
+	placeKeys(&p.after)
+}
+
+// SingleHostWarning is the warning about a DKEK that was once held by a single node.
+const SingleHostWarning = "one host has known the DKEK: with more holders, a new DKEK and new keys heal that " +
+	"(docs/tasks/rekey.md)"
+
+// ForgottenWarnings returns the warnings outside the table of protections that the status of a backup's cluster had,
+// and that end with a rebuild although it does not remove their cause. The other warnings either concern the operation
+// of the previous nodes, or follow from keys, clients, rules and records that the rebuild restores.
+func (p *Projection) ForgottenWarnings(b *fsm.BackupSummary) (effects []Effect) {
+	add := func(bad bool, text string) {
+		effects = append(effects, Effect{Text: noLongerWarns + text, Bad: bad})
+	}
+	if proven, _ := b.State.ProvenSharing(); proven.Plan.Origin == dkek.Single && p.after.DKEK.Threshold > 1 {
+		add(true, SingleHostWarning)
+	}
+	if _, ok := b.State.FormerSharing(); ok {
+		add(true, "a rekey is unfinished: the previous nodes' disks still have shares of the former DKEK")
+	}
+	if cluster, _ := b.State.Cluster(); cluster.ReshareDue != "" {
+		add(true, "a reshare is due ("+cluster.ReshareDue+"): the shares on the previous nodes' disks stay valid")
+	}
+	if n := b.Versions[fsm.Pending]; n > 0 {
+		text := words.Count(n, "key version") + " will no longer be due for destruction: delete each again"
+		effects = append(effects, Effect{Text: text, Bad: true})
+	}
+	var weak []string
+	for m := range b.State.Members() {
+		if m.SealKept != "" || (m.Device != nil && m.Device.Weakness != "") {
+			weak = append(weak, m.Name)
+		}
+	}
+	if weak != nil { // most software nodes have such a warning, which must not drown the others
+		add(false, "the device or seal secret is weakly protected at the previous nodes "+list(distinct(weak)))
+	}
+	return effects
+}
+
+const noLongerWarns = "the status no longer warns that "

@@ -1,0 +1,96 @@
+package safety
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+)
+
+// SettingsByNode maps the names of nodes to their settings, or to nil if those are unknown.
+type SettingsByNode map[string]*fsm.MemberSettings
+
+// lacking returns the sorted names of the nodes that fall short of a setting of model, as [shortfalls] describes it.
+func (nodes SettingsByNode) lacking(model *fsm.MemberSettings, setting string) []string {
+	return nodes.where(func(s *fsm.MemberSettings) bool {
+		return s != nil && slices.Contains(shortfalls(model, s), setting)
+	})
+}
+
+// where returns the sorted names of the nodes whose settings, which may be nil, pass a test.
+func (nodes SettingsByNode) where(test func(*fsm.MemberSettings) bool) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(nodes)), func(name string) bool { return !test(nodes[name]) })
+}
+
+// shortfalls describes each setting of old that next lacks or has in a weaker form. The number of a port may differ,
+// because it is part of the new address. The table of protections covers scratch devices.
+func shortfalls(old, next *fsm.MemberSettings) (settings []string) {
+	add := func(lacks bool, setting string, value any) {
+		if lacks {
+			settings = append(settings, fmt.Sprintf("%s (%v)", setting, value))
+		}
+	}
+	duration := func(seconds int64) string { return words.Duration(time.Duration(seconds) * time.Second) }
+	exceeds := func(seconds, limit int64) bool { return limit > 0 && (seconds == 0 || seconds > limit) } // 0 is infinite
+	for _, kind := range old.RequiredSinks {
+		add(!slices.Contains(next.RequiredSinks, kind), "audit-required", kind)
+	}
+	for _, kind := range old.BestEffortSinks {
+		add(!slices.Contains(slices.Concat(next.RequiredSinks, next.BestEffortSinks), kind), "audit-best-effort", kind)
+	}
+	add(exceeds(old.AuditKeepSeconds, next.AuditKeepSeconds), "audit-keep", "a longer period")
+	add(exceeds(next.BackupEverySeconds, old.BackupEverySeconds), "backup-every", duration(old.BackupEverySeconds))
+	add(next.BackupKeep < old.BackupKeep, "backup-keep", old.BackupKeep)
+	add(exceeds(next.DrillEverySeconds, old.DrillEverySeconds), "drill-every", duration(old.DrillEverySeconds))
+	add(old.APIPort != 0 && next.APIPort == 0, "api-listen", old.APIPort)
+	add(old.TransitPort != 0 && next.TransitPort == 0, "transit-listen", old.TransitPort)
+	add(old.HealthPort != 0 && next.HealthPort == 0, "health-listen", old.HealthPort)
+	add(old.JWKS && !next.JWKS, "jwks-hosts", "for logins")
+	return settings
+}
+
+// CompareSettings reports the settings of the previous nodes that the next ones lose, and those that are unknown.
+// Nodes are not matched by name. A setting is lost if some next node lacks it, and either fewer nodes have it than
+// before or every previous node had it.
+func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
+	isUnknown := func(s *fsm.MemberSettings) bool { return s == nil }
+	unrecorded, unreported := previous.where(isUnknown), next.where(isUnknown)
+	var lost []string
+	for _, old := range previous {
+		for _, s := range next {
+			if old == nil || s == nil {
+				continue
+			}
+			for _, setting := range shortfalls(old, s) {
+				lacked, lack := previous.lacking(old, setting), next.lacking(old, setting)
+				if len(lacked) == 0 || len(next)-len(lack) < len(previous)-len(unrecorded)-len(lacked) {
+					lost = append(lost, setting+" at "+list(lack))
+				}
+			}
+		}
+	}
+	if lost != nil {
+		effects = append(effects, Effect{Bad: true, Text: "settings of the previous nodes are missing or weaker: " +
+			strings.Join(distinct(lost), "; ") + ": " + ChangeSettings})
+	}
+	const unknown = "audit sinks, schedules or ports may be missing, because "
+	if len(unrecorded) > 0 {
+		text := unknown + "the backup does not record the settings of " + list(unrecorded)
+		unaudited := next.where(func(s *fsm.MemberSettings) bool { return s != nil && len(s.RequiredSinks) == 0 })
+		if len(unaudited) > 0 {
+			text += "; there is no required audit sink at " + list(unaudited)
+		}
+		effects = append(effects, Effect{Text: text, Bad: len(unaudited)+len(unreported) > 0})
+	} else if len(unreported) > 0 {
+		text := unknown + "the settings of " + list(unreported) + " are not known (no response, or release 0.5.0)"
+		effects = append(effects, Effect{Text: text, Bad: true})
+	}
+	return effects
+}
+
+// ChangeSettings describes how to change the settings of a node that is prepared for a rebuild.
+const ChangeSettings = "edit each node's configuration, restart it, and repeat nodectl node setup unless it has joined"

@@ -1,0 +1,32 @@
+package safety
+
+import (
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// SpareSigners returns how many keys of operators and approvers a cluster can lose at the log time now.
+func SpareSigners(view *fsm.View, now int64) api.CanLose {
+	cluster, _ := view.Cluster()
+	set := cluster.Operators
+	lose := api.CanLose{Operators: len(set.Operators) - set.Approvals}
+	for rule := range view.NewestRules() {
+		if rule.RequiresApproval() {
+			LimitByRule(&lose, rule.Rule, view.ApproversAt(rule.Rule, set, now), set)
+		}
+	}
+	return lose
+}
+
+// LimitByRule lowers the keys of operators and approvers that can be lost to what a rule can spare. present lists the
+// rule's approvers who can still sign.
+func LimitByRule(lose *api.CanLose, rule fsm.KeyRule, present []fsm.Operator, set fsm.OperatorSet) {
+	spare := max(0, rule.Spare(present, set))
+	operators := fsm.KeyRule{Approvers: present}.Among(set)
+	if spare < len(operators) { // otherwise the approver clients are enough
+		lose.Operators = min(lose.Operators, spare)
+	}
+	if len(rule.Clients) > 0 && (lose.Approvers == nil || spare < *lose.Approvers) {
+		lose.Approvers = &spare
+	}
+}

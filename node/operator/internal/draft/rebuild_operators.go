@@ -1,0 +1,106 @@
+package draft
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// checkRemovedKeys refuses a set-up in which an operator or an escrow holder has a key of a removed operator, unless
+// [Rebuild.Readmit] names that person. It then adds a warning instead. set is the operator set of the new nodes.
+func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
+	var refused, problems []string
+	found := func(name, kind, owner string) {
+		text := fmt.Sprintf("operator %s was removed, and %s has the same %s", owner, name, kind)
+		if slices.Contains(r.Readmit, name) {
+			r.warn("%s: whoever holds that key is trusted again", text)
+		} else {
+			refused, problems = append(refused, name), append(problems, text)
+		}
+	}
+	last := r.former.Operators // the newest set of the lost cluster that the caller knows of
+	if r.known != nil && r.known.Operators != nil && r.known.Operators.Number > last.Number {
+		last = plan.PlainSet(*r.known.Operators)
+	}
+	all := fsm.OperatorSet{Operators: slices.Concat(r.backup.State.RemovedOperators(), r.former.Operators.Operators)}
+	checkKey := func(name string, public []byte) {
+		old, wasOperator := all.Find(fsm.FingerprintOf(public))
+		if _, isOperator := last.Find(fsm.FingerprintOf(public)); wasOperator && !isOperator {
+			found(name, "operator key", old.Name)
+		}
+	}
+	for _, o := range set.Operators {
+		checkKey(o.Name, o.Public)
+	}
+	for _, p := range s.People {
+		_, checked := set.Find(fsm.FingerprintOf(p.Public))
+		if !checked && slices.ContainsFunc(s.Escrow, func(e api.EscrowPerson) bool { return e.Name == p.Name }) {
+			checkKey(p.Name, p.Public)
+		}
+	}
+	owners := r.removedEscrowKeys(last)
+	for _, p := range s.Escrow {
+		if owner, ok := owners[p.Recipient]; ok {
+			found(p.Name, "escrow key", owner)
+		}
+	}
+	if refused == nil {
+		return nil
+	}
+	slices.Sort(refused)
+	return hints.With("use a new .person file or leave that person out, also in nodectl node setup; if nobody else can "+
+		"have the key, every operator adds --readmit "+words.ShellQuote(strings.Join(slices.Compact(refused), ",")),
+		fmt.Errorf("a removed key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
+}
+
+// removedEscrowKeys maps the age recipients of removed operators to their names. Both keys of a person are usually
+// stored together, and so are stolen together. A recipient that the operators included in an escrow after the removal
+// is omitted.
+func (r *rebuilder) removedEscrowKeys(last fsm.OperatorSet) map[string]string {
+	owners := map[string]string{}
+	for _, record := range r.backup.State.DKEKFiles() { // oldest first
+		files := apiform.DKEKFiles(record, last)
+		for name, recipient := range files.Recipients {
+			if slices.Contains(files.FormerOperators, name) {
+				owners[recipient] = name
+			} else if !files.Unfinished {
+				delete(owners, recipient)
+			}
+		}
+	}
+	return owners
+}
+
+// operatorDifferences describes every way in which the operator set next differs from old.
+func operatorDifferences(old, next fsm.OperatorSet) (differences []string) {
+	hasName := func(set fsm.OperatorSet, name string) bool {
+		return slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool { return o.Name == name })
+	}
+	for _, o := range next.Operators {
+		switch was, keyKnown := old.Find(o.Fingerprint()); {
+		case keyKnown && was.Name != o.Name:
+			differences = append(differences, o.Name+" has the key of "+was.Name)
+		case !keyKnown && hasName(old, o.Name):
+			differences = append(differences, o.Name+" has a different key")
+		case !keyKnown:
+			differences = append(differences, o.Name+" is added")
+		}
+	}
+	for _, o := range old.Operators {
+		if !hasName(next, o.Name) {
+			differences = append(differences, o.Name+" is left out")
+		}
+	}
+	if old.Approvals != next.Approvals || len(old.Operators) != len(next.Operators) {
+		differences = append(differences, fmt.Sprintf("%d of %d must approve instead of %d of %d",
+			next.Approvals, len(next.Operators), old.Approvals, len(old.Operators)))
+	}
+	return differences
+}

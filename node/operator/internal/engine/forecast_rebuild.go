@@ -1,0 +1,56 @@
+package engine
+
+import (
+	"context"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// projectRebuild compares the cluster that a rebuild will leave with the caller's own copy of the backup. st is the
+// status of the new cluster, and is empty unless the rebuild is resumed. Besides the projection, it returns the
+// differences that the table of protections does not cover.
+func (e *Engine) projectRebuild(ctx context.Context, p *Reviewed, st api.Status) (*safety.Projection, []safety.Effect) {
+	previous, next := safety.SettingsByNode{}, safety.SettingsByNode{}
+	for m := range p.Backup.Summary.State.Members() {
+		previous[m.Name] = m.ValidSettings()
+	}
+	states, hasTransitPort := map[string]api.SetupState{}, false
+	for _, m := range p.Doc.Members {
+		state := e.describeJoining(ctx, m)
+		states[m.ID], next[m.Name] = state, (*fsm.MemberSettings)(state.MemberSettings)
+		hasTransitPort = hasTransitPort || (state.Settings != nil && state.Settings.TransitPort)
+	}
+	effects := safety.CompareSettings(previous, next)
+
+	set := p.Steps[0].Operators
+	spare := api.CanLose{Operators: len(set.Operators) - set.Approvals}
+	var transitClients []string
+	for _, step := range p.Steps {
+		switch c := step.Terms.(type) {
+		case *plan.RuleChange:
+			rule := describe.RuleFromWire(c.After)
+			safety.LimitByRule(&spare, rule, rule.Named(), set)
+		case *plan.ClientChange:
+			if c.Auth != api.AuthKey {
+				transitClients = append(transitClients, c.Name)
+			}
+		}
+	}
+	if transitClients != nil && !hasTransitPort {
+		text := "no node reports a Transit port for the clients with a token or login (" + wire.SomeOf(transitClients) +
+			"): to set transit-listen, " + safety.ChangeSettings
+		effects = append(effects, safety.Effect{Text: text, Bad: true})
+	}
+
+	st.DKEK.KCV = p.Backup.Status.DKEK.KCV
+	st.DKEK.Files, st.DKEK.FormerDevices = p.inheritedAccess()
+	after := plan.Project(st, p.Steps, func(m plandoc.Member) api.SetupState { return states[m.ID] })
+	after.CompareWithBackup(p.Backup.Status, p.Backup.Imported, spare.Operators)
+	return after, append(effects, after.ForgottenWarnings(p.Backup.Summary)...)
+}
