@@ -41,6 +41,7 @@ nodectl cluster backup --out custodians.backup`)
 		r.refused("alice", renamed(b.setUpCommand(0), file, "damaged-file"), "damaged-file")
 	}
 	b.setUpWithSentShares()
+	r.follow("device retire")
 	for _, manual := range []string{"--operator", "dkek import"} {
 		r.page.find(manual) // TestDeployedClusterSurvivesTwoMachines runs them
 	}
