@@ -53,8 +53,8 @@ func govern(
 				a.Say("note: back up the host program once this change is done: cluster resume refuses earlier backups")
 			}
 		}
-		if err == nil && ceremony.State == api.CeremonyDone && (change == nil || request.Approvals != 0) {
-			s.PinOperators(ctx) // node setup takes the operators from the file
+		if err == nil && ceremony.State == api.CeremonyDone {
+			s.PinOperators(ctx) // node setup reads the pinned set, and a rebuild compares its backup with it
 		}
 		return ceremonycmd.ShowOpened(a, ceremony, err)
 	})

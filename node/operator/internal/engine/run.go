@@ -105,6 +105,10 @@ func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) e
 	}
 	stop()
 	poster.Wait()
+	changesPolicy := func(s *plan.Step) bool { return s.Ceremony == fsm.CeremonyOperatorChange }
+	if err == nil && r.isOperator && slices.ContainsFunc(p.Steps, changesPolicy) {
+		e.PinOperatorChange(ctx)
+	}
 	return r.finish(context.WithoutCancel(ctx), err)
 }
 

@@ -54,6 +54,14 @@ func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) 
 	return s.Trust.Operators(s.Traced(ctx))
 }
 
+// PinOperatorChange pins the operator set after a completed change of the operators or the policy. A rebuild relies on
+// the pin to recognise an outdated backup. A failure is only a warning, because the change has taken effect.
+func (s *Session) PinOperatorChange(ctx context.Context) {
+	if _, err := s.Trust.Operators(s.Traced(ctx)); err != nil {
+		s.Warn("the change is done, but not pinned in the cluster file (nodectl operator pin): %v", err)
+	}
+}
+
 // Reconnect replaces the client by one for the pinned members.
 func (s *Session) Reconnect() error {
 	next, err := s.Client.For(s.Trust.File.Cluster)
