@@ -137,16 +137,16 @@ type Config struct {
 
 // BackupSchedule says where and how often a node writes backups. The node verifies each file
 // before it gives it its name, NODE-CLUSTER-TIME.backup. NODE is its name as a member. It also writes
-// one after a join, a change of a rule, a raise of the command version, a recovery or a restore, and
-// when the DKEK was made. If it cannot, status has a warning.
+// one after every change that a rebuild would undo, within two minutes for up to 10,000 keys. If it
+// cannot, status has a warning.
 type BackupSchedule struct {
 	// Dir is the folder, which is made with mode 0700 if it is missing. Choose another disk than
 	// that of the data folder. Nodes and clusters can share one folder.
 	Dir string
 	// Every is the time between two backups, a second at least. 0 is a day.
 	Every time.Duration
-	// Keep is how many of its own backups the node keeps. It deletes the older ones, and no other
-	// files. 0 is 30.
+	// Keep is how many of its scheduled backups the node retains, besides its newest backup and the last
+	// one before a restore. It deletes only its own files. 0 is 30.
 	Keep int
 }
 

@@ -120,6 +120,16 @@ groups:
         annotations:
           summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir"
           manual: docs/tasks/backups.md
+      - alert: CustodiansOffsiteBackupBehind # when a fetcher is late, or after two days without one
+        expr: >-
+          min(keycustodian_offsite_lag_seconds and keycustodian_quorum == 1) > 0 and on()
+          (max(keycustodian_protection{name="backups"}) == 0 or min(keycustodian_offsite_lag_seconds and keycustodian_quorum == 1) > 2 * 24 * 3600)
+        for: 5m
+        annotations:
+          summary: >-
+            a loss of all nodes would lose {{ query "max(keycustodian_offsite_missing_versions)" | first | value }} key versions and
+            {{ query "max(keycustodian_offsite_missing_changes)" | first | value }} other changes of the last {{ $value | humanizeDuration }}
+          manual: docs/tasks/backups.md
       - alert: CustodiansClientEnds
         expr: max(keycustodian_clients_ending) > 0
         for: 30m

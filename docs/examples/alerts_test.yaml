@@ -165,6 +165,40 @@ tests:
     alert_rule_test:
       - alertname: CustodiansDrillOld
         eval_time: 90m
+  - name: the fetcher has stopped
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_quorum{instance="a"}', values: '1x40'}
+      - {series: 'keycustodian_offsite_lag_seconds{instance="a"}', values: '0+60x40'}
+      - {series: 'keycustodian_offsite_missing_versions{instance="a"}', values: '5x40'}
+      - {series: 'keycustodian_offsite_missing_changes{instance="a"}', values: '2x40'}
+      - {series: 'keycustodian_protection{instance="a",name="backups"}', values: '1x15 0x25'}
+      - {series: 'keycustodian_quorum{instance="cut-off"}', values: '0x40'}
+      - {series: 'keycustodian_offsite_lag_seconds{instance="cut-off"}', values: '0x40'}
+    alert_rule_test:
+      - alertname: CustodiansOffsiteBackupBehind
+        eval_time: 15m
+      - alertname: CustodiansOffsiteBackupBehind
+        eval_time: 30m
+        exp_alerts:
+          - exp_annotations: {summary: "a loss of all nodes would lose 5 key versions and 2 other changes of the last 30m 0s", manual: docs/tasks/backups.md}
+  - name: no backup leaves the machines
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_quorum{instance="a"}', values: '1x40'}
+      - {series: 'keycustodian_offsite_lag_seconds{instance="a"}', values: '171900+60x40'}
+      - {series: 'keycustodian_offsite_missing_versions{instance="a"}', values: '5x40'}
+      - {series: 'keycustodian_offsite_missing_changes{instance="a"}', values: '2x40'}
+      - {series: 'keycustodian_protection{instance="a",name="backups"}', values: '1x40'}
+      - {series: 'keycustodian_quorum{instance="cut-off"}', values: '0x40'}
+      - {series: 'keycustodian_offsite_lag_seconds{instance="cut-off"}', values: '0x40'}
+    alert_rule_test:
+      - alertname: CustodiansOffsiteBackupBehind
+        eval_time: 15m
+      - alertname: CustodiansOffsiteBackupBehind
+        eval_time: 30m
+        exp_alerts:
+          - exp_annotations: {summary: "a loss of all nodes would lose 5 key versions and 2 other changes of the last 2d 0h 15m 0s", manual: docs/tasks/backups.md}
   - name: backups have stopped
     interval: 1m
     input_series:

@@ -155,10 +155,11 @@ func TestBackupsAreDeletedWhileNoneCanBeWritten(t *testing.T) {
 		m := f.Members[0]
 		f.schedule(m, 0)
 		f.setRule("a")
+		f.setRule("c") // the scheduled backup and this newest one will remain
 		clustertest.Must(f.t, os.Mkdir(filepath.Join(f.dir, "."+m.Name+"-"+m.Cluster().String()[:8]+"-new"), 0o700))
 		f.setRule("b")
 		f.schedule(m, 1)
-		if kept, warning := f.files(""), f.warning(m); len(kept) != 1 || !strings.Contains(warning, "writes no scheduled backups") {
+		if kept, warning := f.files(""), f.warning(m); len(kept) != 2 || !strings.Contains(warning, "writes no scheduled backups") {
 			f.t.Errorf("kept: %v; %s", kept, warning)
 		}
 	})
@@ -173,25 +174,29 @@ func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
 		m, other := f.Members[0], f.Members[1]
 		f.schedule(m, 1)
 		f.schedule(other, 1)
+		cluster := m.Cluster().String()[:8]
+		m.Close()
+		other.Close()
+		for _, name := range slices.Concat(f.files(m.Name)[1:], f.files(other.Name)[1:]) { // caused by the new settings
+			clustertest.Must(f.t, os.Remove(filepath.Join(f.dir, name)))
+		}
 		own, others := f.files(m.Name)[0], f.files(other.Name)[0]
 		content, err := os.ReadFile(filepath.Join(f.dir, own))
 		clustertest.Must(f.t, err)
 		rest := strings.TrimPrefix(own, m.Name)
-		kept := "keep-former-host-" + m.Cluster().String()[:8] + time.Now().UTC().Format("-20060102T150405Z.backup")
-		m.Close()
+		kept := "keep-former-host-" + cluster + time.Now().UTC().Format("-20060102T150405Z.backup")
 		for _, name := range []string{"former-host" + rest, kept, "keep-" + own} {
 			clustertest.Must(f.t, os.WriteFile(filepath.Join(f.dir, name), content, 0o600))
 		}
 		clustertest.Must(f.t, os.Remove(filepath.Join(f.dir, own)))
-		namesake := m.Name + "-" + other.Cluster().String()[:8] + "-19990101T000000Z.backup" // as of a removed member
+		namesake := m.Name + "-" + cluster + "-19990101T000000Z.backup" // as of a removed member
 		clustertest.Must(f.t, os.Link(filepath.Join(f.dir, others), filepath.Join(f.dir, namesake)))
 		other.Config.Backups = node.BackupSchedule{}
-		other.Restart()
+		other.Start()
 		m.Config.Name = other.Name
+		m.Config.Backups.Every = time.Minute // so that the next scheduled backup replaces the renamed one
 		m.Start()
-		time.Sleep(look)
-		f.setRule("a")
-		f.schedule(m, 1)
+		time.Sleep(2 * look)
 		want := []string{kept, "keep-" + own, namesake, slices.Max(f.files(m.Name)), others}
 		if got := f.files(""); !slices.Equal(got, want) || got[3] == own {
 			f.t.Errorf("the folder has %v, want %v", got, want)

@@ -5,4 +5,6 @@ var (
 	RecordOf   = recordOf
 	Before     = (*Record).before
 	ForMembers = (*Record).forMembers
+	WriteFile  = (*Backups).writeFile
+	Prune      = (*Backups).prune
 )

@@ -40,7 +40,8 @@ operators as must approve. Without those, it takes an escrow or share files to r
 the cluster on new machines (nodectl cluster setup --from). The file keeps keys that
 are destroyed later.
 
-Make a backup also after a node has joined: that node cannot restore earlier backups.
+A rebuild undoes every change after its backup, and a node cannot restore a backup from
+before it joined. So make a backup after each change.
 A node writes backups by itself if it has the setting backup-dir (nodectl run).`,
 		Example: `  nodectl cluster backup --out custodians.backup
   nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup`,

@@ -178,6 +178,13 @@ func showStatus(w io.Writer, st api.Status) {
 	if gap := st.BackupGap; gap != nil && !gap.AtLeast {
 		cli.Row(w, "  in no backup", words.Count(gap.Versions, "key version"))
 	}
+	if o := st.Offsite; o != nil {
+		row := "none known"
+		if !o.At.IsZero() {
+			row = words.Time(o.At) + " stored by " + o.StoredBy
+		}
+		cli.Row(w, "off-site", row+"; "+safety.DescribeLoss(o))
+	}
 	showDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {
 		cli.Row(w, "open ceremony",
