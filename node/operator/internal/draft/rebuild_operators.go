@@ -55,8 +55,9 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 		return nil
 	}
 	slices.Sort(refused)
-	return hints.With("use a new .person file or leave that person out, also in nodectl node setup; if nobody else can "+
-		"have the key, every operator adds --readmit "+words.ShellQuote(strings.Join(slices.Compact(refused), ",")),
+	hint := "use a new .person file or leave that person out, also in nodectl node setup; if nobody else can " +
+		"have the key, every operator adds --readmit " + words.ShellQuote(strings.Join(slices.Compact(refused), ","))
+	return hints.With(hint,
 		fmt.Errorf("a removed key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
 }
 
