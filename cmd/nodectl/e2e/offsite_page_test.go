@@ -104,3 +104,24 @@ func TestFetchSurvivesAFullDisk(t *testing.T) {
 	p.Nodectl(nil, fetch...)
 	checkFiles(2)
 }
+
+func TestFetchGoesOnAfterARestore(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p, dir := proctest.StartCluster(t, 1), t.TempDir()
+	p.Nodectl(nil, "client", "new", "--out", p.Path("offsite.pem"))
+	p.Nodectl(nil, "client", "add", "--name", "offsite", "--public", p.Path("offsite.pem.pub"), "--role", "fetcher")
+	fetch := func() []string {
+		p.Nodectl(nil, "cluster", "backup", "fetch", "--once", "--keep", "1", "--dir", dir, "--key", p.Path("offsite.pem"))
+		files, _ := filepath.Glob(dir + "/*.backup")
+		return files
+	}
+	first := fetch()[0]
+	p.Nodectl(nil, "operator", "policy", "--dual-control")
+	p.CreateKey("given-up")
+	fetch()
+	restoreAll(p, first)
+	if files := fetch(); len(files) != 3 {
+		t.Errorf("want the daily backup, the last before the restore and the newest, got %v", files)
+	}
+}
