@@ -1,6 +1,7 @@
 package fsm_test
 
 import (
+	"bytes"
 	"fmt"
 	"strings"
 	"testing"
@@ -29,6 +30,10 @@ func TestRemovedClientsOutlastTheirAuditRecords(t *testing.T) {
 	l.must(l.alice, a, again)
 	if got := removedNames(l); got != "stolen" || l.machine.State().Count(fsm.TableRemovedClients) != 0 {
 		t.Fatalf("at version 12, the removed clients are %q, or the table has rows", got)
+	}
+	summary, err := fsm.VerifyBackup(bytes.NewReader(l.backedUp(a)))
+	if err != nil || len(summary.State.RemovedClients()) != 1 {
+		t.Fatalf("the summary of a backup at version 12 does not have the removal: %v", err)
 	}
 
 	l.self(a, &fsm.VersionRaise{Version: 13})

@@ -116,7 +116,7 @@ func TestRevocationsAndLeaversSurviveTwoRebuilds(t *testing.T) {
 			}
 			for _, want := range []string{
 				"dkek_access bad", "escrow share of carol still works", "from a former operator: dave",
-				"newer than the backup",
+				"newer than the backup", "(before the rebuild) had",
 			} {
 				wantText(t, fmt.Errorf("%v %v", st.Protections, st.Warnings), want)
 			}

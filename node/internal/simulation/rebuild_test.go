@@ -130,7 +130,7 @@ func (w *world) importKeys(b *backup) (keybackup.Report, error) {
 	return keybackup.Import(w.ctx(), call, b.content, keybackup.Options{})
 }
 
-// rebuildHasInherited reports whether a plan has rebuilt the cluster. Single commands leave destroyed versions out.
+// rebuildHasInherited reports whether a plan has rebuilt the cluster. Single commands drop marks and destroyed versions.
 func (w *world) rebuildHasInherited() bool { return w.newestView().Count(fsm.TableInherited) > 0 }
 
 // takeImported makes the model that of an imported backup, without some versions.
@@ -138,7 +138,9 @@ func (w *world) takeImported(b *backup, leftOut []string) {
 	clients, live := w.clients, wrappings(b.state())
 	w.model = b.model.clone()
 	w.clients = clients
-	w.clearMarks()
+	if !w.rebuildHasInherited() {
+		w.clearMarks()
+	}
 	for r, v := range w.versions {
 		destroyed := v.mayBeGone(b.at) && live[r] == nil
 		if destroyed && w.rebuildHasInherited() {

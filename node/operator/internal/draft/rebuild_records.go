@@ -3,6 +3,7 @@ package draft
 import (
 	"cmp"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
@@ -66,11 +67,18 @@ func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 	return grants, removals
 }
 
+// previousMemberSuffix is appended to the member's name in an inherited device. New nodes often get the same names,
+// and neither a person who wipes a device nor a command that takes a member's name must confuse the two.
+const previousMemberSuffix = " (before the rebuild)"
+
 // deviceRecords returns the backup's former devices, and its members' devices, which leave with the same DKEK.
 func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) {
 	view := r.backup.State
 	for former := range view.FormerDevices() {
 		d, exposure := *former, former.Exposure(view)
+		if d.Name != "" {
+			d.Name = strings.TrimSuffix(d.Name, previousMemberSuffix) + previousMemberSuffix
+		}
 		d.KCV = exposure.KCV
 		if !exposure.Replaced {
 			d.KCV = kcv // during a rekey, it may have had either DKEK
@@ -83,8 +91,8 @@ func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) 
 	for m := range view.Members() {
 		if d := m.Device; d != nil && d.State != string(hsm.Blank) {
 			records = append(records, fsm.InheritedRecord{Device: &fsm.FormerDevice{
-				Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name, KCV: kcv, Time: r.backup.Time,
-				OnlyCopies: d.OnlyCopies,
+				Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name + previousMemberSuffix, KCV: kcv,
+				Time: r.backup.Time, OnlyCopies: d.OnlyCopies,
 			}})
 		}
 	}
