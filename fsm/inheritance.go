@@ -184,7 +184,7 @@ func (b *Inherit) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !t.Rebuilding() {
-		return Value{}, refuse(WrongState, "records can be inherited only during a rebuild")
+		return Value{}, refuse(NotAllowed, "records can be inherited only during a rebuild")
 	}
 	// The records must not change between an approver's comparison and the end of the rebuild.
 	for c := range t.OpenCeremonies() {

@@ -108,7 +108,7 @@ func TestInheritRequiresAnOperatorAndAnUndecidedRebuild(t *testing.T) {
 	l.self(node, l.openCommand(end, node))
 	l.refused(fsm.WrongState, l.alice, node, &fsm.Inherit{})
 	l.approve(end, l.alice)
-	l.refused(fsm.WrongState, l.alice, node, &fsm.Inherit{})
+	l.refused(fsm.NotAllowed, l.alice, node, &fsm.Inherit{})
 }
 
 func TestInheritRefusesInvalidRecords(t *testing.T) {
