@@ -69,6 +69,9 @@ func TestADifferentOrStoppedPlanIsNotJoined(t *testing.T) {
 		}
 		wantOwnPlan("that accepts a loss", clusterChange{Remove: remove, Reason: "moving"})
 		wantOwnPlan("with a different reason", clusterChange{Remove: remove, AcceptLoss: true})
+		brief := *r.change
+		brief.Expires = 30 * time.Minute
+		wantOwnPlan("that is valid for longer", brief)
 		stopAuthor()
 		<-authorResult
 		wantOwnPlan("whose author has stopped", *r.change)

@@ -27,14 +27,15 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (
 		return nil, err
 	}
 	for _, p := range slices.Backward(plans) { // oldest first, so that all operators choose the same plan
+		expiresInTime := p.Doc.Deadline.Sub(own.Doc.Deadline) <= r.ClockSkew
 		switch {
 		case p.Mine || p.State != api.PlanRunning || p.Refusal != nil:
-		case reflect.DeepEqual(r.remainingChanges(p), r.remainingChanges(own)):
+		case expiresInTime && reflect.DeepEqual(r.remainingChanges(p), r.remainingChanges(own)):
 			r.Note("%s has already started this change: joining plan %.16s", p.Author, p.ID)
 			r.Forecast(ctx, p)
 			return p, nil
 		case p.Doc.Intention == own.Doc.Intention:
-			r.Warn("%s is already running a plan for this change, with different steps or a different reason; "+
+			r.Warn("%s is already running a plan for this change, but its steps, reason or expiry differ; "+
 				"to review that plan instead of starting a second one, run: nodectl approve %.16s", p.Author, p.ID)
 		}
 	}
@@ -45,10 +46,11 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (
 }
 
 // remainingChanges returns the parts of p's document that determine what an approval authorises. These include the
-// reason, in which a phrase can override a check such as that for a lost device. Members that have already been removed
-// are omitted, because an author removes a dead member without waiting for the other operators.
+// reason, in which a phrase can override a check such as that for a lost device, and the epoch, which decides whether
+// a reshare counts as done. Members that have already been removed are omitted, because an author removes a dead member
+// without waiting for the other operators.
 func (r *changer) remainingChanges(p *engine.Reviewed) plandoc.Document {
-	changes := plandoc.Document{KCV: p.Doc.KCV, Reason: p.Doc.Reason}
+	changes := plandoc.Document{Epoch: p.Doc.Epoch, KCV: p.Doc.KCV, Reason: p.Doc.Reason}
 	for _, m := range p.Doc.Members {
 		if !m.Leaves || wire.IsMember(r.st, m.ID) {
 			changes.Members = append(changes.Members, m)
