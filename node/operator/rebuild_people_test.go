@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -117,7 +118,14 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		}
 		wantText(t, review(first, 0), holders[1].Recipient)
 		wantText(t, review(first, 1), "for another age key")
-		wantText(t, review(afterNewEscrow, 0), "a later escrow")
+		wantText(t, review(afterNewEscrow, 0), "newest escrow")
+		// Nothing authenticates the date in an escrow file.
+		postdated, err := escrow.Parse(own)
+		must(t, err)
+		postdated.Time = time.Now().Add(time.Hour).UnixMilli()
+		own, err = postdated.Encode()
+		must(t, err)
+		wantText(t, review(afterNewEscrow, 0), "newest escrow")
 
 		path := filepath.Join(s.people[0].folder, "cluster.json")
 		file, err := client.ReadClusterFile(path)
@@ -140,6 +148,8 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		wantText(t, review(first, 0), "bob has an escrow share but is not an operator")
 		pin(9, people[0], api.OperatorKey{Name: "bob", Public: people[2].Public})
 		wantText(t, review(first, 0), "the operator key of bob was replaced")
+		pin(9, people[0], people[1]) // the nodes were prepared without Bob, who would still get a share
+		wantText(t, review(first, 0), "the nodes have different operators: bob is left out")
 		must(t, os.Remove(path))
 		wantText(t, review(first, 0), "no cluster file of yours confirms the operators")
 	})

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
@@ -19,22 +20,23 @@ import (
 
 // A rebuild that names nobody has the people of the lost cluster. One member can forge a backup, so the operators come
 // from the caller's cluster file and the changes that they have signed, and the age recipients from the caller's own
-// escrow file. The rest of the backup can only cause a refusal.
+// escrow file. That file is not signed either, so the backup must have the same recipients.
 
 // keepsPeople reports whether s is such a rebuild.
 func (s Setup) keepsPeople() bool {
 	return s.From != nil && len(s.People)+len(s.Escrow) == 0 && !s.NoEscrow
 }
 
-// fillOperators sets s.People to the last confirmed operators.
-func (r *rebuilder) fillOperators(s *Setup) error {
+// fillOperators sets s.People to the last confirmed operators, and returns their set.
+func (r *rebuilder) fillOperators(s *Setup) (fsm.OperatorSet, error) {
 	set, err := backupfile.ConfirmedOperators(r.backup, r.known)
 	s.People = trust.SetToWire(set).Operators
-	return err
+	return set, err
 }
 
-// fillEscrowHolders sets s.Escrow to the people in the caller's escrow file. It must follow fillOperators.
-func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup) error {
+// fillEscrowHolders sets s.Escrow to the people in the caller's escrow file. confirmed is the result of fillOperators.
+// The new nodes must have been prepared with the same set, or an operator who was left out would still get a share.
+func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
 	const hint = "use your own newest escrow file, or name everybody's .person file: " +
 		"see docs/repair/repair-everything.md"
 	if s.DKEK.Escrow == nil || s.EscrowKeys == nil {
@@ -46,6 +48,10 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup) error {
 	}
 	if err != nil {
 		return hints.With(hint, err)
+	}
+	if differences := operatorDifferences(confirmed, prepared); differences != nil {
+		return hints.With("if that is intended, name the .person file of everybody who stays",
+			fmt.Errorf("the nodes have different operators: %s", api.OneLine(strings.Join(differences, "; "))))
 	}
 	// The first person carries the plan out, so it must be one whose share is needed anyway.
 	present := file.Names()
@@ -81,12 +87,16 @@ func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.Operato
 			}
 		}
 	}
-	for _, other := range r.backup.State.DKEKFiles() {
-		isLater := other.Time > file.Time && len(other.People) > 0 && !other.Unfinished
-		isDropped := func(p dkek.Person) bool { return !slices.Contains(other.People, p) }
-		if isLater && (len(other.People) != len(file.People) || slices.ContainsFunc(file.People, isDropped)) {
-			return errors.New("the backup shows a later escrow with other people or escrow keys")
+	// Anybody can encrypt a file to the caller, with any date and any age keys for the other people.
+	var newest []dkek.Person
+	for _, record := range r.backup.State.DKEKFiles() { // oldest first
+		if len(record.People) > 0 && !record.Unfinished {
+			newest = record.People
 		}
+	}
+	isUnconfirmed := func(p dkek.Person) bool { return !slices.Contains(newest, p) }
+	if len(newest) != len(file.People) || slices.ContainsFunc(file.People, isUnconfirmed) {
+		return errors.New("the backup does not confirm that the newest escrow has the people and keys in your file")
 	}
 	return nil
 }

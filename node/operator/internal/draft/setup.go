@@ -55,8 +55,9 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	}
 	backup, err := dr.beginRebuild(ctx, s, joiningMember(codes[0]).Endpoint)
 	keepsPeople := s.keepsPeople()
+	var confirmed fsm.OperatorSet
 	if err == nil && keepsPeople {
-		err = backup.fillOperators(&s)
+		confirmed, err = backup.fillOperators(&s)
 	}
 	if err != nil {
 		return nil, err
@@ -80,7 +81,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	}
 	s.DKEK, err = dr.pickSetupEscrow(ctx, s, joiningMember(codes[0]).Endpoint, backup)
 	if err == nil && keepsPeople {
-		err = backup.fillEscrowHolders(ctx, &s)
+		err = backup.fillEscrowHolders(ctx, &s, confirmed, plan.PlainSet(*dr.Trust.File.Operators))
 	}
 	if err != nil {
 		return nil, err
