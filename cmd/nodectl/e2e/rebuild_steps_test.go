@@ -28,13 +28,16 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "
 	r.refused("spare", again+certificate.file+" --seal-copy absent", "mount its disk")
 	r.at("spare").run("test ! -e /etc/keycustodian/privkey.pem")
 	r.setUpWithSentShares()
+	if output := r.follow("device retire"); strings.Contains(alice.run("nodectl cluster status"), "--wiped") {
+		t.Errorf("a device is still not retired after\n%s", output)
+	}
 
 	r.says(r.at("c").run("cat /etc/keycustodian/config.yaml; ls -l /etc/keycustodian/privkey.pem"), "720h", "-rw-------")
 	var encrypted struct{ Data struct{ Ciphertext string } }
 	r.must(web.call(t.Context(), http.MethodPost, "transit/encrypt/1", map[string]string{"plaintext": "b2xk"}, &encrypted))
 }
 
-// runPrintedCommands is steps 1 to 3, with Alice's custodians.backup. Shell functions stand in for scp and ssh.
+// runPrintedCommands is steps 1 to 3, with Alice's custodians.backup. Shell code stands in for scp and ssh.
 func (r *rebuild) runPrintedCommands() {
 	r.t.Helper()
 	alice := r.at("alice")
@@ -46,11 +49,18 @@ func (r *rebuild) runPrintedCommands() {
 	for i, name := range r.machines {
 		command = renamed(command, fmt.Sprint("10.0.0.", i+1), r.at(name).node.Addr)
 	}
-	alice.run(command + " > printed")
-	for i, name := range r.machines {
+	alice.run(command)
+	// Each call of this ssh stores its command and input at the next machine.
+	ssh := "#!/bin/sh\nshift 2\n"
+	for _, name := range r.machines {
+		ssh += fmt.Sprintf(`cd %s; test -e command || { printf %%s "$*" > command; exec cat > stdin; }`+"\n",
+			r.at(name).home)
+	}
+	r.must(os.WriteFile(alice.path("ssh.txt"), []byte(ssh), 0o600))
+	prepare := addressed.FindStringSubmatch(r.page.next("prepare.sh"))[1]
+	alice.run(`install -D ssh.txt stand-ins/ssh && PATH="$PWD/stand-ins:$PATH" ` + prepare + " < /dev/null")
+	for _, name := range r.machines {
 		machine := r.at(name)
-		alice.run(fmt.Sprintf(`ssh() { shift 2; printf %%s "$*" > %[1]s/command; cat > %[1]s/stdin; }
-eval "$(sed -n %[2]dp printed)" < /dev/null`, machine.home, i+1))
 		remote, err := os.ReadFile(machine.path("command"))
 		r.must(err)
 		machine.run(string(remote) + " < stdin")

@@ -2,6 +2,7 @@ package devicecmd
 
 import (
 	"context"
+	"io"
 
 	"github.com/spf13/cobra"
 
@@ -15,11 +16,12 @@ func deviceRetire(a *cli.App) *cobra.Command {
 	var request api.RetireRequest
 	var wiped bool
 	c := &cobra.Command{
-		Use: "retire DEVICE --reason TEXT", Short: "record that a former device was wiped, lost or kept",
-		Args: cobra.ExactArgs(1),
+		Use: "retire DEVICE... --reason TEXT", Short: "record that a former device was wiped, lost or kept",
+		Args: cobra.MinimumNArgs(1),
 		Long: `A device that is replaced, or whose node is removed, still has the DKEK, and
 cluster status warns of it. This command records what became of it, and does
 nothing to the device. DEVICE is its serial, or the name of the node that had it.
+Several devices are recorded one after another, up to the first failure.
 
 --wiped says that it was wiped or destroyed, with all copies of a software device's
 file, and ends the warning. --lost says that somebody else may have it. That cannot be
@@ -45,13 +47,21 @@ is then its serial.`,
 				return cli.Usage("--kcv goes with --lost, and wants 16 hexadecimal digits, " +
 					"as nodectl dkek status shows them")
 			}
+			if request.KCV != "" && len(args) > 1 { // a stray word would be recorded as a lost device, permanently
+				return cli.Usage("--kcv requires exactly one device")
+			}
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				request.Serial = args[0]
-				d, ack, err := s.Operator().RetireDevice(ctx, request)
-				if err != nil {
-					return err
+				var last api.Ack
+				for _, device := range args {
+					request.Serial = device
+					d, ack, err := s.Operator().RetireDevice(ctx, request)
+					if err != nil {
+						return err
+					}
+					a.Say("%s", describe.Retired(d, request))
+					last = ack
 				}
-				return a.Done(ack, "%s", describe.Retired(d, request))
+				return a.Show(last, func(io.Writer) {})
 			})
 		},
 	}
