@@ -11,8 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -27,14 +25,7 @@ func (s Setup) keepsPeople() bool {
 	return s.From != nil && len(s.People)+len(s.Escrow) == 0 && !s.NoEscrow
 }
 
-// fillOperators sets s.People to the last confirmed operators, and returns their set.
-func (r *rebuilder) fillOperators(s *Setup) (fsm.OperatorSet, error) {
-	set, err := backupfile.ConfirmedOperators(r.backup, r.known)
-	s.People = trust.SetToWire(set).Operators
-	return set, err
-}
-
-// fillEscrowHolders sets s.Escrow to the people in the caller's escrow file. confirmed is the result of fillOperators.
+// fillEscrowHolders sets s.Escrow to the people in the caller's escrow file. confirmed is the set of s.People.
 // The new nodes must have been prepared with the same set, or an operator who was left out would still get a share.
 func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
 	const hint = "use your own newest escrow file, or name everybody's .person file: " +

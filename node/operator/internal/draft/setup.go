@@ -13,6 +13,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
@@ -57,7 +58,8 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	keepsPeople := s.keepsPeople()
 	var confirmed fsm.OperatorSet
 	if err == nil && keepsPeople {
-		confirmed, err = backup.fillOperators(&s)
+		confirmed, err = backupfile.ConfirmedOperators(backup.backup, backup.known)
+		s.People = trust.SetToWire(confirmed).Operators
 	}
 	if err != nil {
 		return nil, err
