@@ -6,6 +6,7 @@
 package backuppolicy
 
 import (
+	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -73,7 +74,8 @@ func (r Retention) Expired(files []File) (expired []File) {
 			history, inPeriod = history[1:], true
 			continue
 		}
-		precedesRestore := files[i].Incarnation != files[i+1].Incarnation
+		sameIncarnation := func(f File) bool { return f.Incarnation == files[i].Incarnation }
+		precedesRestore := !slices.ContainsFunc(files[i+1:], sameIncarnation)
 		if !inPeriod || (!precedesRestore && len(files)-len(expired) > r.Keep) {
 			expired = append(expired, files[i])
 		}

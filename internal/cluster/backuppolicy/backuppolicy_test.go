@@ -46,3 +46,14 @@ func TestChangesNeverDisplaceTheScheduledHistory(t *testing.T) {
 		}
 	}
 }
+
+// A member that sends a false incarnation must not make every other file look like the last one before a restore.
+func TestOneFileOfEachIncarnationIsRetained(t *testing.T) {
+	var files []File
+	for i := range 10 {
+		files = append(files, File{Time: time.Unix(int64(i), 0), Incarnation: uint64(1 + i%2)})
+	}
+	if expired := (Retention{time.Hour, 1}).Expired(files); !slices.Equal(expired, files[1:8]) {
+		t.Errorf("%v expired", expired)
+	}
+}

@@ -5,6 +5,7 @@
 //
 //   - A download gets its final name only after it has been verified, and is confirmed only once it is durable.
 //   - Only verified files of the current cluster count towards the retention, and no other backup is ever deleted.
+//   - No member's backup can block those of another member, or displace that member's newest one.
 //   - The directory and the cluster file are the only persistent state, so the process can be killed at any time.
 package fetchcmd
 
@@ -31,8 +32,8 @@ not a node, with the key of a client that has the role fetcher (nodectl client a
 
 The command polls the nodes and downloads a backup after each change. It verifies the
 file, stores it and confirms it, so that nodectl cluster status shows what is off-site.
-It retains the newest backup and one for each day. It retries after every failure, and
-keeps the members in its cluster file up to date.`,
+It retains each member's newest backup, and one for each day. It retries after every
+failure, and keeps the members in its cluster file up to date.`,
 		Example: `  nodectl cluster backup fetch --dir backups
   nodectl cluster backup fetch --dir backups --once`,
 		Args: cobra.NoArgs,

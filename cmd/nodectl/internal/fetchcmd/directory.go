@@ -19,12 +19,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // nameLayout is the part of a backup's name after [namePrefix]. The retention uses the time in the name, which is from
 // this machine's clock, so that a node cannot expire the history by sending false times.
 const nameLayout = "20060102T150405.000Z.backup"
+
+// maxUnconfirmedRestores is how many incarnations beyond that of the cluster file the retention distinguishes. It
+// retains a file of each, so a member could otherwise fill the disk by inventing them.
+const maxUnconfirmedRestores = 3
 
 func namePrefix(trusted client.ClusterFile) string { return fmt.Sprintf("%.8s-", trusted.Cluster.ID) }
 
@@ -35,9 +40,10 @@ type directory struct {
 	log       *slog.Logger
 
 	// The results of the last scan.
-	checked map[fileVersion]*storedBackup // nil for a file that failed verification
-	history []backuppolicy.File           // the verified backups, oldest state first
-	newest  *storedBackup                 // nil if history is empty
+	checked        map[fileVersion]*storedBackup // nil for a file that failed verification
+	history        []backuppolicy.File           // the verified backups, in the order in which they were fetched
+	newest         *storedBackup                 // the last of history, or nil
+	newestBySigner map[string]*storedBackup      // the most advanced state from each node key, by its fingerprint
 }
 
 // fileVersion identifies a file's content well enough to avoid verifying it at every poll.
@@ -50,8 +56,15 @@ type fileVersion struct {
 type storedBackup struct {
 	file      backuppolicy.File
 	statement fsm.BackupStatement
+	signer    string    // see [signerOf]
 	digest    dkek.Hash // see [fsm.View.BackupDigest]
 	operators fsm.OperatorSet
+}
+
+// signerOf returns the fingerprint of the node key that signed a verified backup.
+func signerOf(b *fsm.BackupSummary) string {
+	member, _ := b.State.Member(b.Node)
+	return fsm.FingerprintOf(member.Public).String()
 }
 
 // compareStates orders the backups of one cluster. A restore can lower the log index, but raises the incarnation.
@@ -94,17 +107,32 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 	if ctx.Err() != nil { // good files may have failed verification
 		return ctx.Err()
 	}
-	slices.SortStableFunc(verified, func(a, b *storedBackup) int { // not by name: this clock may have been set back
-		return cmp.Or(compareStates(a.statement, b.statement), cmp.Compare(a.statement.Time, b.statement.Time))
-	})
-	d.checked, d.history, d.newest = checked, nil, nil
+	// The names are sorted by time. Files from the future were fetched before the clock was set back.
+	if i := slices.IndexFunc(verified, func(b *storedBackup) bool { return b.file.Time.After(time.Now()) }); i >= 0 {
+		verified = slices.Concat(verified[i:], verified[:i])
+	}
+	d.checked, d.history, d.newest, d.newestBySigner = checked, nil, nil, map[string]*storedBackup{}
 	for _, stored := range verified {
 		d.history, d.newest = append(d.history, stored.file), stored
+		if old := d.newestBySigner[stored.signer]; old == nil || compareStates(stored.statement, old.statement) >= 0 {
+			d.newestBySigner[stored.signer] = stored
+		}
 	}
-	for _, file := range d.retention.Expired(d.history) {
-		d.remove(file.Name)
-	}
+	d.prune(trusted.Cluster.Members)
 	return nil
+}
+
+// prune deletes the expired backups, except each member's newest: only its signer vouches for a backup's content.
+func (d *directory) prune(members []api.Endpoint) {
+	for _, file := range d.retention.Expired(d.history) {
+		isNewestOf := func(m api.Endpoint) bool {
+			stored := d.newestBySigner[m.Fingerprint]
+			return stored != nil && stored.file.Name == file.Name
+		}
+		if !slices.ContainsFunc(members, isNewestOf) {
+			d.remove(file.Name)
+		}
+	}
 }
 
 // remove only logs a failure, because a file that cannot be deleted must not stop new backups.
@@ -121,8 +149,9 @@ func (d *directory) load(ctx context.Context, name string, at time.Time, trusted
 		d.log.Warn("ignoring a file that failed verification", "file", name, "error", err)
 		return nil
 	}
-	file := backuppolicy.File{Name: name, Time: at, Incarnation: b.Incarnation}
-	return &storedBackup{file, b.BackupStatement, b.State.BackupDigest(), b.Sets[len(b.Sets)-1]}
+	incarnation := min(b.Incarnation, trusted.Cluster.Incarnation+maxUnconfirmedRestores)
+	file := backuppolicy.File{Name: name, Time: at, Incarnation: incarnation}
+	return &storedBackup{file, b.BackupStatement, signerOf(b), b.State.BackupDigest(), b.Sets[len(b.Sets)-1]}
 }
 
 // verifyFile checks that a file is an intact backup which does not contradict the cluster file.
@@ -137,8 +166,8 @@ func verifyFile(
 	return b, checks, err
 }
 
-// verifyAndStore stores a download durably, if a trusted member signed it and it does not precede the newest backup
-// of the last scan. Beside it, it writes a cluster file with which a rebuild can verify the backup. If the disk fails,
+// verifyAndStore stores a download durably, if a trusted member signed it and it does not precede that member's
+// newest backup. Beside it, it writes a cluster file with which a rebuild can verify the backup. If the disk fails,
 // the error wraps an [fs.PathError].
 func (d *directory) verifyAndStore(
 	ctx context.Context, body io.Reader, trusted client.ClusterFile,
@@ -161,10 +190,18 @@ func (d *directory) verifyAndStore(
 		return nil, errors.New("the backup is not signed by a member in the cluster file")
 	case checks.Older || b.Incarnation < trusted.Cluster.Incarnation:
 		return nil, errors.New("the backup has an older state than the cluster file")
-	case d.newest != nil && compareStates(b.BackupStatement, d.newest.statement) < 0:
-		return nil, fmt.Errorf("the backup has an older state than %s", d.newest.file.Name)
 	case d.newest != nil && !b.HasSet(d.newest.operators):
 		return nil, fmt.Errorf("the backup's operators do not derive from those in %s", d.newest.file.Name)
+	}
+	for signer, stored := range d.newestBySigner {
+		if compareStates(b.BackupStatement, stored.statement) >= 0 {
+			continue
+		}
+		if signer == signerOf(b) {
+			return nil, fmt.Errorf("the backup has an older state than %s", stored.file.Name)
+		}
+		// Either member may be lying. A refusal would let one false index block all later backups.
+		d.log.Warn("the backups of two members contradict each other", "file", path, "older_than", stored.file.Name)
 	}
 	if err := temp.Commit(); err != nil {
 		return nil, err

@@ -175,8 +175,8 @@ func TestFetchSurvivesOutagesAndChanges(t *testing.T) {
 		if copied.Operators.Digest != current.Operators.Digest || copied.Cluster.Version() != current.Cluster.Version() {
 			t.Errorf("the directory has the cluster file %+v, want %+v", copied, current)
 		}
-		if files := s.files("*.backup"); len(files) != 2 {
-			t.Errorf("want the scheduled and the newest backup, got %v", files)
+		if files := s.files("*.backup"); len(files) < 2 || len(files) > 1+len(current.Cluster.Members) {
+			t.Errorf("want the scheduled backup and at most one of each member, got %v", files)
 		}
 	})
 }
@@ -270,6 +270,43 @@ func TestFetchKeepsTheFilesOfAFormerCluster(t *testing.T) {
 		}
 		if !slices.Equal(s.files(pattern), before) || len(s.files("*.backup")) != 2 {
 			t.Errorf("want %v and one new backup, got %v", before, s.files("*"))
+		}
+	})
+}
+
+// fetchFrom makes a change, and returns the backup that f then stores from the node at address.
+func (s *site) fetchFrom(f *fetcher, address string) *storedBackup {
+	s.t.Helper()
+	s.Client()
+	s.must(f.reloadClusterFile())
+	f.client.Prefer(address)
+	s.poll(f)
+	return f.dir.newest
+}
+
+// The tests have no node key, so they falsify the cached result of the verification instead of the file.
+func TestAFalseIndexDoesNotStopTheFetcher(t *testing.T) {
+	inSite(t, 3, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		addresses := f.client.Addresses()
+		s.fetchFrom(f, addresses[0]).statement.Index = 1 << 60
+		if stored := s.fetchFrom(f, addresses[0]); stored.digest != s.Leader().View().BackupDigest() {
+			t.Errorf("%s is missing the last change", stored.file.Name)
+		}
+	})
+}
+
+func TestOneMemberCannotDisplaceTheBackupsOfAllOthers(t *testing.T) {
+	inSite(t, 3, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		f.dir.retention.Every = time.Second
+		addresses := f.client.Addresses()
+		honest := s.fetchFrom(f, addresses[0]).file.Name
+		for range 3 {
+			s.fetchFrom(f, addresses[1])
+		}
+		if files := s.files("*.backup"); len(files) != 2 || filepath.Base(files[0]) != honest {
+			t.Errorf("want %s and the newest backup, got %v", honest, files)
 		}
 	})
 }
