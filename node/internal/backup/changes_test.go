@@ -3,6 +3,7 @@ package backup_test
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -117,6 +118,8 @@ func (f *fixture) askWithApproval(route string, request any) {
 	defer remote.Close()
 	if _, err := remote.Do(f.t.Context(), route, request, nil); err == nil {
 		f.t.Fatalf("%s needs no approval", route)
+	} else if strings.Contains(err.Error(), "dual control") {
+		f.t.Errorf("the refusal cites a policy that is off: %v", err)
 	}
 	f.approveOpen()
 	clustertest.Ask(f.Cluster, f.Leader(), route, request, nil)

@@ -170,10 +170,14 @@ func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, 
 func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Permit, untilExpiry time.Duration) error {
 	cluster, _ := view.Cluster()
 	needed := cluster.Operators.Approvals
+	prefix := ""
+	if view.DualControl() { // a fetcher needs a permit even without that policy
+		prefix = "dual control: "
+	}
 	return &api.Error{
 		Code: api.CodeUnapproved,
-		Message: fmt.Sprintf(
-			"dual control: operators must approve the request to %s: ceremony %v has %d of %d approvals",
+		Message: prefix + fmt.Sprintf(
+			"operators must approve the request to %s: ceremony %v has %d of %d approvals",
 			permit, ceremony.ID, len(ceremony.Approvals), needed),
 		Hint: fmt.Sprintf("operators run nodectl ceremony approve %v; then send the same request again", ceremony.ID),
 		Pending: &api.Pending{
