@@ -154,8 +154,7 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 	return r, nil
 }
 
-// Approve repeats the checks of [Operator.Review], and signs the bytes that were reviewed. If that completes a
-// change of the operators or the policy, it pins the new operator set.
+// Approve repeats the checks of [Operator.Review], and signs the bytes that were reviewed.
 func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error) {
 	o, err := op.verbs.CheckApproval(ctx, r.reviewed)
 	if err := cmp.Or(err, r.mismatchErr); err != nil {
@@ -164,11 +163,7 @@ func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error
 	if err := op.session.ConfirmNewMembers(ctx, o); err != nil {
 		return api.Ceremony{}, err
 	}
-	after, err := op.verbs.Approver.Approve(ctx, r.reviewed)
-	if err == nil && o.Proposal != nil && after.State == api.CeremonyDone {
-		op.session.PinOperatorChange(ctx)
-	}
-	return after, err
+	return op.verbs.Approver.Approve(ctx, r.reviewed)
 }
 
 // Deny signs against the bytes that were reviewed. That ends the ceremony, unless it removes an operator or
