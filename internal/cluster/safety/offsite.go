@@ -7,9 +7,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// OffsiteRemedy tells the operators how to get backups off the nodes' machines.
-const OffsiteRemedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/offsite-backups.md)"
-
 // DescribeLoss returns a sentence that states what a loss of all nodes would lose.
 func DescribeLoss(o *api.Offsite) string {
 	amount := fmt.Sprintf("%s and %s since %s",

@@ -251,7 +251,7 @@ func backups(st *api.Status) finding {
 	}
 	if st.Offsite != nil && st.Offsite.Overdue {
 		f.text += "; " + DescribeLoss(st.Offsite)
-		f.remedy = OffsiteRemedy
+		f.remedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/offsite-backups.md)"
 	}
 	return f
 }

@@ -67,6 +67,9 @@ It does not wait for devices.`,
 				if a.Output == "wide" && st.Node.Fingerprint != "" {
 					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
 				}
+				if text := (cli.Cell{Pipe: describeOffsite(st.Offsite)}).For(w); text != "" {
+					a.Say("off-site backup: %s", text) // on stderr, because scripts parse the table
+				}
 				showStatus(w, st)
 				if a.Output == "wide" {
 					showProtections(w, st.Protections)
@@ -92,6 +95,17 @@ func onlyCopies(ctx context.Context, s *cli.Session, st api.Status) (warnings []
 		}
 	}
 	return warnings
+}
+
+// describeOffsite returns an empty string for a node of an older release, which reports no off-site backups.
+func describeOffsite(o *api.Offsite) string {
+	switch {
+	case o == nil:
+		return ""
+	case o.At.IsZero():
+		return "none known; " + safety.DescribeLoss(o)
+	}
+	return words.Time(o.At) + " stored by " + o.StoredBy + "; " + safety.DescribeLoss(o)
 }
 
 func showStatus(w io.Writer, st api.Status) {
@@ -178,12 +192,8 @@ func showStatus(w io.Writer, st api.Status) {
 	if gap := st.BackupGap; gap != nil && !gap.AtLeast {
 		cli.Row(w, "  in no backup", words.Count(gap.Versions, "key version"))
 	}
-	if o := st.Offsite; o != nil {
-		row := "none known"
-		if !o.At.IsZero() {
-			row = words.Time(o.At) + " stored by " + o.StoredBy
-		}
-		cli.Row(w, "off-site", row+"; "+safety.DescribeLoss(o))
+	if text := (cli.Cell{Terminal: describeOffsite(st.Offsite)}).For(w); text != "" {
+		cli.Row(w, "off-site", text)
 	}
 	showDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {

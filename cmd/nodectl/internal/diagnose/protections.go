@@ -31,9 +31,4 @@ func (e *examination) findProtections() {
 		}
 		e.found(verdict, "", safety.Label(row.Name), row.Text, row.Remedy)
 	}
-	// An overdue backup is in the rows. Otherwise this is no fault, because the nodes do not see every copy.
-	if o := e.best.Offsite; o != nil && !o.Since.IsZero() && !o.Overdue {
-		text := safety.DescribeLoss(o) + ", unless you have copied a newer backup yourself"
-		e.found(localdevice.Unchecked, "", "off-site", text, safety.OffsiteRemedy)
-	}
 }
