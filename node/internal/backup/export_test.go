@@ -8,3 +8,10 @@ var (
 	WriteFile  = (*Backups).writeFile
 	Prune      = (*Backups).prune
 )
+
+// SetOffsiteIndex loads the node's record of the off-site backup, and changes its log index.
+func (b *Backups) SetOffsiteIndex(index uint64) error {
+	err := b.offsite.Load()
+	b.offsite.Update(func(r *sentRecord) bool { r.Record.Index = index; return false })
+	return err
+}

@@ -67,7 +67,8 @@ func (b *Backups) IsBehind(ctx context.Context, view *fsm.View, digest dkek.Hash
 func (b *Backups) Offsite(view *fsm.View, versions int) *api.Offsite {
 	r := b.offsite.Value()
 	loss := &api.Offsite{At: time.UnixMilli(r.Record.Time).UTC(), StoredBy: api.OneLine(r.StoredBy)}
-	if r.Digest == view.BackupDigest() || r.Record.Index > view.Index() { // the node may be replaying its log
+	isReplayingLog := r.Record.Incarnation >= view.Incarnation() && r.Record.Index > view.Index()
+	if isReplayingLog || r.Digest == view.BackupDigest() {
 		return loss
 	}
 	if opens := r.Record.facts(view); r.StoredBy == "" || (!opens.UnderPresent && !opens.UnderFormer) {

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -126,6 +127,11 @@ func TestOffsiteLossAfterARestore(t *testing.T) {
 		time.Sleep(look)
 		clustertest.MakeKey(f.t, m, "later")
 		f.wantLoss(m, 1, 1)
+		backups := backup.New(clustertest.LocalOf(m.Node), backup.Schedule{})
+		clustertest.Must(f.t, backups.SetOffsiteIndex(m.View().Index()+100)) // the restore of a host's log lowers the index
+		if loss := backups.Offsite(m.View(), 1); loss.Since.IsZero() || !loss.AtLeast {
+			f.t.Errorf("after a restore to a lower index: %+v", loss)
+		}
 		f.wantBehind(m, newer, true)
 		f.fetch(m)
 		f.wantLoss(m, 0, 0)
