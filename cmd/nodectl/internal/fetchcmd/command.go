@@ -47,7 +47,7 @@ failure, and keeps the members in its cluster file up to date.`,
 				return err
 			}
 			dir.log = service.NewLog(a.Err).Logger
-			f := &fetcher{dir: dir, log: dir.log, clusterPath: a.ClusterPath()}
+			f := &fetcher{dir: dir, clusterPath: a.ClusterPath()}
 			if list := a.First(a.Addr, "NODECTL_ADDR", ""); list != "" {
 				f.addresses = strings.Split(list, ",")
 			}

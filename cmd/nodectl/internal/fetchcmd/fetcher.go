@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"log/slog"
 	"net"
 	"reflect"
 	"time"
@@ -30,7 +29,6 @@ const (
 // A fetcher downloads backups into a directory. It is not safe for concurrent use.
 type fetcher struct {
 	dir         *directory
-	log         *slog.Logger
 	clusterPath string
 	key         crypto.Signer
 	addresses   []string                                        // nil selects those in the cluster file
@@ -42,13 +40,13 @@ type fetcher struct {
 
 // run polls until ctx ends. No failure stops it, since all of them can be repaired while it runs.
 func (f *fetcher) run(ctx context.Context) {
-	f.log.Info("fetching backups", "cluster", f.file.Cluster.ID, "dir", f.dir.path)
+	f.dir.log.Info("fetching backups", "cluster", f.file.Cluster.ID, "dir", f.dir.path)
 	var warned time.Time
 	for ctx.Err() == nil {
 		delay, err := f.poll(ctx)
 		err = errors.Join(err, f.client.Pins().Warning)
 		if err != nil && ctx.Err() == nil && time.Since(warned) >= warningInterval {
-			f.log.Warn("poll failed, will retry", "error", err)
+			f.dir.log.Warn("poll failed, will retry", "error", err)
 			warned = time.Now()
 		}
 		// Poll the members in turn, so that a single stale or malicious one cannot hide changes.
@@ -139,7 +137,7 @@ func (f *fetcher) download(ctx context.Context) (b *fsm.BackupSummary, _ error) 
 			return nil
 		}
 		if err != nil {
-			f.log.Warn("download discarded", "error", err)
+			f.dir.log.Warn("download discarded", "error", err)
 		}
 		return err
 	})

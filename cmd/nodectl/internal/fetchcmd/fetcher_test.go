@@ -68,8 +68,8 @@ func (s *site) startCluster(nodes int) {
 func (s *site) newFetcher() *fetcher {
 	log := slog.New(slog.NewTextHandler(s.t.Output(), nil))
 	f := &fetcher{
-		dir: &directory{path: s.dir, log: log, retention: backuppolicy.Retention{Every: time.Hour, Keep: 1}},
-		log: log, clusterPath: s.clusterPath, key: s.key.Key, dial: s.Network.Host("127.0.3.1").Dial,
+		dir:         &directory{path: s.dir, log: log, retention: backuppolicy.Retention{Every: time.Hour, Keep: 1}},
+		clusterPath: s.clusterPath, key: s.key.Key, dial: s.Network.Host("127.0.3.1").Dial,
 	}
 	s.must(f.reloadClusterFile())
 	s.t.Cleanup(f.close)
