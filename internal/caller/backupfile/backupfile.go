@@ -184,6 +184,18 @@ func (c Checks) Err() error {
 			"it is older than changes of both, or forged"))
 }
 
+// RequiredKCV returns the key check value of the DKEK that opens all keys in a backup, or "" if it has no DKEK.
+// During a rekey, that is the former DKEK until the keys have been rewrapped.
+func RequiredKCV(b *fsm.BackupSummary) string {
+	proven, ok := b.State.ProvenSharing()
+	if !ok {
+		return ""
+	} else if b.State.RewrapDue() && proven.Plan.Former != nil {
+		return proven.Plan.Former.KCV.String()
+	}
+	return proven.KCV.String()
+}
+
 // CheckAbsent returns an error unless path is free for a new backup.
 func CheckAbsent(path string) error {
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {

@@ -89,7 +89,7 @@ func TestPickBackup(t *testing.T) {
 		"incarnation first": {files: files{"a": newer, "b": restored}, refusal: "b: fsm: read backup"},
 		"empty file":        {files: files{"a": older, "b.backup": ""}, refusal: "b.backup: "},
 		"compressed":        {files: files{"a": older, "b c.backup.xz": "\xfd7zXZ\x00"}, refusal: "xz -dc 'b c.backup.xz'"},
-		"only an archive":   {files: files{"all.zip": "PK\x03\x04"}, refusal: "compressed with zip"},
+		"only an archive":   {files: files{"all.backup.zip": "PK\x03\x04"}, refusal: "compressed with zip"},
 		"two clusters":      {files: files{"a": foreign, "b": older}, refusal: "several clusters"},
 		"two histories":     {files: files{"a": diverged, "b": newer}, refusal: "several clusters or histories"},
 		"empty":             {refusal: "without a usable backup"},

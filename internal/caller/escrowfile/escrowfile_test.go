@@ -39,8 +39,8 @@ func TestPickEscrow(t *testing.T) {
 		"unrelated":         {files{"a": first, "b": rekeyed}, 0, "", "several clusters"},
 		"damaged":           {files{"a": first, "b.escrow": rebuilt[:700]}, 0, "a", "may be the right one: b.escrow"},
 		"gzip":              {files{"a": first, "b.escrow.gz": []byte("\x1f\x8b")}, 0, "a", "gzip -dc b.escrow.gz"},
-		"zstd":              {files{"a": []byte("\x28\xb5\x2f\xfd")}, 0, "", "compressed with zstd"},
-		"bzip2":             {files{"a": []byte("BZh9")}, 0, "", "compressed with bzip2"},
+		"zstd":              {files{"a.escrow": []byte("\x28\xb5\x2f\xfd")}, 0, "", "compressed with zstd"},
+		"bzip2":             {files{"a.escrow.bz2": []byte("BZh9")}, 0, "", "compressed with bzip2"},
 		"empty":             {nil, 0, "", "without an escrow file"},
 	} {
 		t.Run(name, func(t *testing.T) {

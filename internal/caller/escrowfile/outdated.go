@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
-	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // Outdated returns a warning if the files at hand show that f has been superseded, or else "". It examines the escrow
@@ -43,27 +42,4 @@ func (f File) Outdated(ctx context.Context, busy backupfile.Busy, successor stri
 			"compare its KCV with nodectl dkek status", f.Path)
 	}
 	return ""
-}
-
-// BeforeDestroying is what must be done before [RetirementAdvice] is followed.
-const BeforeDestroying = "take the new backup off site, and check that no key outside the cluster needs the former DKEK"
-
-// RetirementAdvice says which files to destroy and which to keep once the DKEK with the key check value former has
-// been retired in favour of current. It names those that are in dir.
-func RetirementAdvice(dir, former, current string) []string {
-	files, _ := List(dir)
-	identify := func(kcv string) string {
-		text := `nodectl dkek check prints "KCV ` + kcv + `" for those escrow files`
-		for _, f := range files {
-			if f.KCV() == kcv {
-				text += fmt.Sprintf("; %s (sharing %.16s)", words.ShellQuote(f.Path), f.SharingHash())
-			}
-		}
-		return text
-	}
-	return []string{
-		"then destroy the escrow and share files of the DKEK " + former + ", which still open old backups: " +
-			identify(former),
-		"keep the files of the DKEK " + current + ", whatever their names: " + identify(current),
-	}
 }

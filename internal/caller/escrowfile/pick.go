@@ -7,6 +7,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 )
 
@@ -39,25 +40,18 @@ func OwnedBy(keys []*age.X25519Identity) Preference {
 	}
 }
 
-// ForBackup returns the preferences for a rebuild from a backup's state: first the DKEK that opens all its keys, then
-// the other DKEK of a rekey, and within those an escrow that is known to have been completed.
-func ForBackup(state *fsm.View) (preferences []Preference) {
-	if proven, ok := state.ProvenSharing(); ok {
-		preferences = append(preferences, OfDKEK(proven.KCV.String()))
-		if former := proven.Plan.Former; former != nil {
-			preferences = append(preferences, OfDKEK(former.KCV.String()))
-		}
-	}
-	if state.RewrapDue() {
-		slices.Reverse(preferences)
-	}
-	return append(preferences, func(f File) bool {
-		c, recorded := state.Ceremony(f.Ceremony)
+// ForBackup returns the preferences for a rebuild from a backup: the DKEK that opens all its keys, and then an escrow
+// that was completed, or at least is not known to have failed.
+func ForBackup(b *fsm.BackupSummary) []Preference {
+	isComplete := func(f File) bool {
+		c, recorded := b.State.Ceremony(f.Ceremony)
 		return recorded && c.Outcome == fsm.OutcomeSuccess
-	}, func(f File) bool { // the state forgets old ceremonies, and lacks later ones
-		c, recorded := state.Ceremony(f.Ceremony)
+	}
+	mayBeComplete := func(f File) bool { // a backup has neither very old ceremonies nor later ones
+		c, recorded := b.State.Ceremony(f.Ceremony)
 		return !recorded || c.Outcome == fsm.OutcomeOpen
-	})
+	}
+	return []Preference{OfDKEK(backupfile.RequiredKCV(b)), isComplete, mayBeComplete}
 }
 
 // Pick chooses an escrow file in dir, and reports its choice and any unreadable files through say. Each preference in

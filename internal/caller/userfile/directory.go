@@ -19,13 +19,12 @@ func IsDir(path string) bool {
 //
 // Files are recognised by their content. The name matters only if a file cannot be read or parsed: the failure is
 // returned in unreadable if the name ends in extension, or if the file is compressed and its name contains extension,
-// as in "a.backup.gz". Other compressed files, such as "all.zip", are reported only if nothing was found.
+// as in "a.backup.gz".
 func ReadDir[T any](dir, extension string, parse func(*os.File) (T, error)) (found []T, unreadable []error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return nil, []error{err}
 	}
-	var archives []error
 	for _, entry := range entries {
 		path := filepath.Join(dir, entry.Name())
 		if info, err := os.Stat(path); entry.Name()[0] == '.' || (err == nil && !info.Mode().IsRegular()) {
@@ -37,12 +36,7 @@ func ReadDir[T any](dir, extension string, parse func(*os.File) (T, error)) (fou
 			found = append(found, value)
 		case filepath.Ext(path) == extension, compressed && strings.Contains(entry.Name(), extension):
 			unreadable = append(unreadable, err)
-		case compressed:
-			archives = append(archives, err)
 		}
-	}
-	if found == nil {
-		return nil, append(unreadable, archives...)
 	}
 	return found, unreadable
 }

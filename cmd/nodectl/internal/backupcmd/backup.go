@@ -123,7 +123,7 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 			if known == nil {
 				a.Say("note: there is no cluster file to compare it with: check yourself that these are your operators")
 			}
-			rehearsal, err := own.rehearse(ctx, a, path, b.State)
+			rehearsal, err := own.rehearse(ctx, a, path, b)
 			if err != nil {
 				return err
 			}

@@ -29,7 +29,7 @@ func (f *rehearsalFlags) add(c *cobra.Command) {
 
 // rehearse returns nil if no flag was given.
 func (f *rehearsalFlags) rehearse(
-	ctx context.Context, a *cli.App, backup string, state *fsm.View,
+	ctx context.Context, a *cli.App, backup string, b *fsm.BackupSummary,
 ) (shown []plancmd.Line, _ error) {
 	identity := cmp.Or(f.identity, a.EscrowKeyPath())
 	if *f == (rehearsalFlags{}) {
@@ -37,7 +37,7 @@ func (f *rehearsalFlags) rehearse(
 	} else if f.escrow == "" || identity == "" {
 		return nil, cli.Usage("give your escrow file with --escrow, and its age key with --identity")
 	}
-	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.ForBackup(state), filepath.Dir(backup))
+	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.ForBackup(b), filepath.Dir(backup))
 	if err != nil {
 		return nil, err
 	}

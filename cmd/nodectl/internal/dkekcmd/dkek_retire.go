@@ -56,9 +56,8 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		if err != nil {
 			return err
 		}
-		if d, err := s.DKEKStatus(ctx); err == nil && state.Done && d.Rekey != nil {
-			a.Say(escrowfile.BeforeDestroying)
-			for _, text := range escrowfile.RetirementAdvice(".", d.Rekey.FormerKCV, d.KCV) {
+		if d, err := s.DKEKStatus(ctx); err == nil && state.Done {
+			for _, text := range escrowfile.RetirementAdvice(".", d) {
 				a.Say("%s", text)
 			}
 		}

@@ -3,7 +3,6 @@ package replacecmd
 import (
 	"context"
 	"io"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -127,11 +126,7 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 }
 
 func (o *changeOptions) advice(d api.DKEK, secondCluster bool) (next []string) {
-	var onlyCopies []string
 	for _, f := range d.FormerDevices {
-		if f.OnlyCopies != "" {
-			onlyCopies = append(onlyCopies, f.OnlyCopies+" in device "+f.Serial)
-		}
 		if f.Open == 0 || f.Name == "" || f.Kept != "" {
 			continue
 		}
@@ -150,14 +145,8 @@ func (o *changeOptions) advice(d api.DKEK, secondCluster bool) (next []string) {
 	if len(o.Remove) > 0 {
 		next = append(next, "operators and approvers who took no part run nodectl cluster refresh")
 	}
-	if d.Rekey != nil && o.Retire {
-		caution := "keys that were wrapped outside the cluster, as with sc-hsm-tool, may need the old files"
-		if onlyCopies != nil {
-			caution += ", and when the nodes last reported, the cluster had no copy of " +
-				strings.Join(onlyCopies, "; ")
-		}
-		next = append(next, "take the new backup off site", caution+": keep the files if you need such a key")
-		next = append(next, escrowfile.RetirementAdvice(o.plan.Options.Folder, d.Rekey.FormerKCV, d.KCV)...)
+	if o.Retire {
+		next = append(next, escrowfile.RetirementAdvice(o.plan.Options.Folder, d)...)
 	} else if d.Rekey != nil && o.Rekey && d.Rekey.Step == api.RekeyRetire {
 		next = append(next, adviceToRetire("nodectl cluster change --retire")...)
 	}

@@ -150,9 +150,8 @@ func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result)
 		}
 	}
 	r.ExposedVersions, r.Next = st.Keys.Older, t.advice()
-	if d := st.DKEK; o.Retire && d.Rekey != nil {
-		r.Next = append(r.Next, escrowfile.BeforeDestroying)
-		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, d.Rekey.FormerKCV, d.KCV)...)
+	if o.Retire {
+		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, st.DKEK)...)
 	}
 	if r.Sharing = escrowSharing(ctx, s, st.DKEK); r.Sharing != "" {
 		s.App.Say("nodectl dkek check must show the sharing %s for every new escrow file", r.Sharing)

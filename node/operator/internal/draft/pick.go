@@ -70,7 +70,7 @@ func (dr *Drafter) pickSetupEscrow(
 	if backup == nil {
 		return dr.pickEscrow(ctx, s.DKEK, isSetupOf(first))
 	}
-	preferences := escrowfile.ForBackup(backup.backup.State)
+	preferences := escrowfile.ForBackup(backup.backup)
 	if s.EscrowKeys != nil && s.DKEK.Escrow == nil { // the author of a set-up also receives other people's files
 		keys, err := s.EscrowKeys(ctx)
 		if err != nil {

@@ -132,11 +132,7 @@ func (r *rebuilder) kcv() string {
 	if r == nil {
 		return ""
 	}
-	proven, _ := r.backup.State.ProvenSharing()
-	if r.backup.State.RewrapDue() && proven.Plan.Former != nil {
-		return proven.Plan.Former.KCV.String()
-	}
-	return proven.KCV.String()
+	return backupfile.RequiredKCV(r.backup)
 }
 
 // addRebuild adds the steps that restore the backup to a draft that ends with its plan.Create. It adapts the

@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -17,22 +16,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
-
-// resolve returns e itself, unless it has no content and names a directory. It then picks the owner's file there.
-func (e EscrowFile) resolve(
-	ctx context.Context, s *session.Session, preferences ...escrowfile.Preference,
-) (EscrowFile, error) {
-	if e.Content != nil || e.Identities == nil || !userfile.IsDir(e.Name) {
-		return e, nil
-	}
-	keys, err := e.Identities(ctx)
-	if err != nil {
-		return e, err
-	}
-	file, err := escrowfile.Pick(s.Say, e.Name, slices.Insert(preferences, 0, escrowfile.OwnedBy(keys))...)
-	e.Name, e.Content = file.Path, file.Content
-	return e, err
-}
 
 // plannedSharing returns the hash of the escrow that is named by the plan to which a ceremony belongs. It returns ""
 // if the node has no such plan. The plan is not verified: it only helps to choose among the user's own files.
@@ -65,10 +48,19 @@ func resolveEscrowFiles(
 	sharing := plannedSharing(ctx, s, o)
 	hasDKEK, isPlanned := escrowfile.OfDKEK(o.Plan.KCV.String()), escrowfile.OfSharing(sharing)
 	mustBePlanned := sharing != "" && len(files) < len(with)
-	for _, given := range files {
-		file, err := given.resolve(ctx, s, hasDKEK, isPlanned, escrowfile.SharedBy(with))
-		if err != nil {
-			return nil, err
+	for _, file := range files {
+		isDirectory := file.Content == nil && file.Identities != nil && userfile.IsDir(file.Name)
+		if isDirectory {
+			keys, err := file.Identities(ctx)
+			if err != nil {
+				return nil, err
+			}
+			picked, err := escrowfile.Pick(s.Say, file.Name,
+				escrowfile.OwnedBy(keys), hasDKEK, isPlanned, escrowfile.SharedBy(with))
+			if err != nil {
+				return nil, err
+			}
+			file.Name, file.Content = picked.Path, picked.Content
 		}
 		parsed, err := escrowfile.Parse(file.Name, file.Content)
 		if err != nil {

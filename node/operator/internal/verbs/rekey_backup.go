@@ -19,7 +19,7 @@ func (r *rekeyer) resumes(ctx context.Context, st api.Status) bool {
 		return false
 	}
 	b, err := backupfile.Verify(ctx, r.Busy, r.Before, r.Before)
-	return err == nil && b.Cluster.String() == st.Cluster.ID && keysUnder(b) == st.DKEK.Rekey.FormerKCV
+	return err == nil && b.Cluster.String() == st.Cluster.ID && backupfile.RequiredKCV(b) == st.DKEK.Rekey.FormerKCV
 }
 
 // checkBefore keeps an earlier rekey from being taken for a new one. With Before it returns an error, unless the
@@ -102,7 +102,7 @@ func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
 func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
 	held := newBackedUp()
 	b, err := backupfile.Scan(ctx, r.Busy, path, held.addKey, held.addVersion)
-	if err != nil || b.Cluster.String() != st.Cluster.ID || keysUnder(b) != kcv {
+	if err != nil || b.Cluster.String() != st.Cluster.ID || backupfile.RequiredKCV(b) != kcv {
 		return false, ctx.Err() // an unreadable file is just no such backup, unless the scan was interrupted
 	}
 	defer r.Busy(describe.Doing(api.KeyList))()

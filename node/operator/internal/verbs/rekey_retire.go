@@ -120,7 +120,7 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 		if err != nil {
 			return err
 		}
-		if kcv := keysUnder(before); kcv != d.Rekey.FormerKCV {
+		if kcv := backupfile.RequiredKCV(before); kcv != d.Rekey.FormerKCV {
 			return session.Block(session.GuardBackup,
 				"give --before the file that nodectl dkek rekey --before wrote, "+
 					"or another backup from before the rekey",
@@ -142,7 +142,7 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 		return err
 	}
 	counts := after.State.RekeyCounts()
-	if keysUnder(after) != d.KCV || after.State.RewrapDue() || counts.NotRewrapped+counts.FormerBlobs > 0 {
+	if backupfile.RequiredKCV(after) != d.KCV || after.State.RewrapDue() || counts.NotRewrapped+counts.FormerBlobs > 0 {
 		return session.Block(session.GuardBackup, "give --backup the name of a new file",
 			fmt.Errorf("%s is from before the former wrapped keys were dropped", r.After))
 	}
@@ -170,17 +170,6 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 			r.After, r.Before)
 	}
 	return nil
-}
-
-// keysUnder returns the check value of the DKEK on which the keys of a backup depend.
-func keysUnder(b *fsm.BackupSummary) string {
-	if former, ok := b.State.FormerSharing(); ok && b.State.RewrapDue() {
-		return former.KCV.String()
-	}
-	if proven, ok := b.State.ProvenSharing(); ok {
-		return proven.KCV.String()
-	}
-	return ""
 }
 
 // backupVersions are the keys of a backup, without their blobs.
