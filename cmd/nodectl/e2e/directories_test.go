@@ -9,11 +9,13 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // One directory collects all backups and escrow files of a cluster, its rebuild and a rekey.
 func TestCommandsPickFilesFromADirectory(t *testing.T) {
+	testtier.Long(t)
 	if !proctest.InOwnProcess(t) {
 		return
 	}
@@ -65,7 +67,7 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 
 	former, _ := filepath.Glob("cluster.json.former-*")
 	expect(p.MustFail(1, "--cluster", former[0], "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
-	expect(run("--cluster none cluster backup inspect ."), "using the backup plan-")
+	expect(run("--cluster none cluster backup inspect ."), "using the backup plan-", "warning: passing over last.backup")
 	expect(run(rehearse+"last.backup --escrow . --cluster "+former[0]), "using the escrow file alice.escrow",
 		"is a backup of the rebuilt cluster", "its cluster was rebuilt as")
 
@@ -85,7 +87,8 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	}
 	_, _, stderr := p.Try(nil, "cluster", "change", "--escrow", ".", "--dry-run")
 	expect(stderr, "using the escrow file "+current)
-	for _, line := range []string{"cluster change --retire", "dkek reshare --retire --before . --backup after.backup"} {
+	const retire = "dkek reshare --retire --before . --backup "
+	for _, line := range []string{"cluster change --retire", retire + "after.backup", retire + "."} {
 		destroy, keep, _ := strings.Cut(run(line+" --yes"), "keep the files of the DKEK")
 		expect(destroy, `"KCV `+d.Rekey.FormerKCV, "alice.escrow (sharing", `'bob'\''s file'`)
 		if expect(keep, `"KCV `+d.KCV, current); strings.Contains(destroy, current) {

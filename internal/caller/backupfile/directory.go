@@ -110,6 +110,11 @@ func Pick(ctx context.Context, out Reporter, path string, q Query) (string, erro
 		return "", hints.With("name one of these files; nodectl cluster backup inspect shows what each contains",
 			fmt.Errorf("%s has backups of several clusters or histories: %v", path, choices))
 	}
+	for f := range candidates {
+		if f != choices[0] && choices[0].Cluster.String() != q.Cluster { // no cluster file confirms the successor
+			out.Say("warning: passing over %v, whose cluster was rebuilt; if that was only a drill, name this file", f)
+		}
+	}
 	out.Say("using the backup %v", choices[0])
 	return choices[0].Path, nil
 }

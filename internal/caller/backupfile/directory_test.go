@@ -73,6 +73,10 @@ func TestPickBackup(t *testing.T) {
 	restored := edited(t, older, func(s *fsm.BackupStatement) { s.Incarnation++ })
 	isB := func(f backupfile.File) bool { return f.Path == "b" }
 	type files = map[string]string
+	hundreds := files{"150b": newer}
+	for i := range 300 {
+		hundreds[fmt.Sprint(i)] = older
+	}
 	for name, row := range map[string]struct {
 		files         files
 		query         backupfile.Query
@@ -80,6 +84,7 @@ func TestPickBackup(t *testing.T) {
 	}{
 		"by content":        {files: files{"a.backup": older, "m": newer, "z.backup": older}, want: "m"},
 		"other files":       {files: files{"a": older, ".b.new": newer[:999], "a.backup.sha256": "1", "log.gz": "\x1f\x8b"}, want: "a"},
+		"hundreds":          {files: hundreds, want: "150b"},
 		"line end":          {files: files{"a": older, "b": newer + "\r\n"}, want: "b"},
 		"clock skew":        {files: files{"a": skewed, "b": newer}, want: "b"},
 		"damaged older":     {files: files{"a": older[:999], "b": newer}, want: "b"},

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // sample returns an escrow file with the given cluster ID, key check value and time.
@@ -57,6 +58,51 @@ func TestPickEscrow(t *testing.T) {
 				t.Errorf("got %q, %v, and the output %q", got.Path, err, output)
 			}
 		})
+	}
+}
+
+func writeFile(t *testing.T, name string, content []byte) {
+	if err := os.WriteFile(name, content, 0o600); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestPickAmongHundredsOfEscrowFiles(t *testing.T) {
+	dir, say := t.TempDir(), func(string, ...any) {}
+	for i := range 200 {
+		writeFile(t, fmt.Sprint(dir, "/", i), sample(t, 1, 1, int64(i+1)))
+	}
+	if got, err := Pick(say, dir); got.Path != dir+"/199" {
+		t.Errorf("got %q, %v", got.Path, err)
+	}
+	writeFile(t, dir+"/foreign", sample(t, 2, 2, 999))
+	if _, err := Pick(say, dir); strings.Count(fmt.Sprint(err), "KCV") != 2 {
+		t.Errorf("want an error that names one file of each cluster, got %.500v", err)
+	}
+}
+
+func TestRetirementAdviceSparesFilesThatMayBeNeeded(t *testing.T) {
+	dir := t.TempDir()
+	writeFile(t, dir+"/old.escrow", sample(t, 1, 1, 10))
+	writeFile(t, dir+"/new.escrow", sample(t, 1, 2, 20))
+	for name, row := range map[string]struct {
+		step            string
+		former, current byte
+		want, unwanted  string
+	}{
+		"retired":              {api.RekeyDone, 1, 2, "old.escrow", "new.escrow"},
+		"after a drill":        {api.RekeyDone, 1, 2, "another cluster", "new.escrow"},
+		"next rekey has begun": {api.RekeyDeal, 2, 2, "", "destroy"},
+		"not yet rewrapped":    {api.RekeyRewrap, 1, 2, "", "destroy"},
+		"node swaps the KCVs":  {api.RekeyDone, 2, 1, "", "new.escrow"},
+		"no newer file":        {api.RekeyDone, 2, 3, "", "new.escrow"},
+	} {
+		rekey := &api.Rekey{Step: row.step, FormerKCV: dkek.KCV{row.former}.String()}
+		advice := RetirementAdvice(dir, api.DKEK{KCV: dkek.KCV{row.current}.String(), Rekey: rekey})
+		destroy, _, _ := strings.Cut(strings.Join(advice, "\n"), "keep the files of the DKEK")
+		if !strings.Contains(destroy, row.want) || strings.Contains(destroy, row.unwanted) {
+			t.Errorf("%s: %s", name, destroy)
+		}
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 // files and backups beside f, and the backups in dirs. successor is the ID of the cluster that replaced f's, if known.
 func (f File) Outdated(ctx context.Context, busy backupfile.Busy, successor string, dirs ...string) string {
 	const newerDKEK = "%s is outdated: %s is for the newer DKEK %s; " +
-		"check your file of that DKEK, and keep this one for older backups"
+		"check your file of that DKEK, and keep this one for the backups that need it"
 	files, _ := List(filepath.Dir(f.Path))
 	related := relatedClusters(append(files, f), f.cluster(), successor)
 	newest := f
@@ -29,7 +29,10 @@ func (f File) Outdated(ctx context.Context, busy backupfile.Busy, successor stri
 	for _, dir := range slices.Compact(append(dirs, filepath.Dir(f.Path))) {
 		for path, b := range backupfile.MadeAfter(ctx, busy, dir, f.Time) {
 			isRelated := related[b.Cluster.String()] || backupfile.IsRebuiltFrom(b, f.Sharing.Plan.Cluster)
-			if proven, ok := b.State.ProvenSharing(); ok && isRelated && proven.KCV.String() != f.KCV() {
+			proven, hasDKEK := b.State.ProvenSharing()
+			// Until the rewrap, a backup records the new DKEK but requires the former one, so neither is outdated.
+			isSuperseded := hasDKEK && proven.KCV.String() != f.KCV() && backupfile.RequiredKCV(b) != f.KCV()
+			if isRelated && isSuperseded {
 				return fmt.Sprintf(newerDKEK, f.Path, path, proven.KCV)
 			}
 		}

@@ -75,9 +75,9 @@ func Pick(say func(format string, args ...any), dir string, preferences ...Prefe
 		}
 	}
 	related := relatedClusters(all, files[0].cluster())
-	if slices.ContainsFunc(files, func(f File) bool { return !related[f.cluster()] }) {
-		return File{}, hints.With("name one of these files",
-			fmt.Errorf("%s has escrow files of several clusters: %v", dir, files))
+	if i := slices.IndexFunc(files, func(f File) bool { return !related[f.cluster()] }); i >= 0 {
+		return File{}, hints.With("name the file to use; nodectl dkek check shows the cluster of each",
+			fmt.Errorf("%s has escrow files of several clusters, such as %v and %v", dir, files[0], files[i]))
 	}
 	say("using the escrow file %v", files[0])
 	return files[0], nil

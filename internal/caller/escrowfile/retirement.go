@@ -8,9 +8,12 @@ import (
 )
 
 // RetirementAdvice says which files to destroy and which to keep once the former DKEK of d has been retired. It names
-// those that are in dir.
+// those that are in dir, and returns nil while the cluster still needs that DKEK.
+//
+// d is the unverified report of one node, so a file is named for destruction only if dir has a newer one to keep.
 func RetirementAdvice(dir string, d api.DKEK) []string {
-	if d.Rekey == nil {
+	// A follower can still report the step that has just ended.
+	if d.Rekey == nil || (d.Rekey.Step != api.RekeyDone && d.Rekey.Step != api.RekeyRetire) {
 		return nil
 	}
 	caution := "keys that were wrapped outside the cluster, as with sc-hsm-tool, may need the old files"
@@ -21,20 +24,23 @@ func RetirementAdvice(dir string, d api.DKEK) []string {
 		}
 	}
 	files, _ := List(dir)
-	identify := func(kcv string) string {
-		text := `nodectl dkek check prints "KCV ` + kcv + `" for those escrow files`
-		for _, f := range files {
-			if f.KCV() == kcv {
-				text += fmt.Sprintf("; %s (sharing %.16s)", words.ShellQuote(f.Path), f.SharingHash())
-			}
+	var keep, destroy string
+	for _, f := range files { // newest first
+		entry := fmt.Sprintf("; %s (sharing %.16s, cluster %.8s)", words.ShellQuote(f.Path), f.SharingHash(), f.cluster())
+		if f.KCV() == d.KCV {
+			keep += entry
+		} else if f.KCV() == d.Rekey.FormerKCV && keep != "" {
+			destroy += entry
 		}
-		return text
 	}
+	const identification = `nodectl dkek check prints "KCV %[1]s" for those escrow files%s`
 	return []string{
 		"take the new backup off site",
+		"keep the old files until everybody has checked a newer one, and for as long as another cluster uses the " +
+			"former DKEK, as the original cluster does after a rebuild drill",
 		caution + ": keep the files if you need such a key",
-		"then destroy the escrow and share files of the DKEK " + d.Rekey.FormerKCV +
-			", which still open old backups: " + identify(d.Rekey.FormerKCV),
-		"keep the files of the DKEK " + d.KCV + ", whatever their names: " + identify(d.KCV),
+		fmt.Sprintf("then destroy the escrow and share files of the DKEK %s, which still open old backups: "+
+			identification, d.Rekey.FormerKCV, destroy),
+		fmt.Sprintf("keep the files of the DKEK %s, whatever their names: "+identification, d.KCV, keep),
 	}
 }

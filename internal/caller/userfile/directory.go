@@ -34,6 +34,7 @@ func ReadDir[T any](dir, extension string, parse func(*os.File) (T, error)) (fou
 		switch compressed := errors.Is(err, errCompressed); {
 		case err == nil:
 			found = append(found, value)
+		case errors.Is(err, os.ErrNotExist) && entry.Type().IsRegular(): // pruned since the directory was read
 		case filepath.Ext(path) == extension, compressed && strings.Contains(entry.Name(), extension):
 			unreadable = append(unreadable, err)
 		}

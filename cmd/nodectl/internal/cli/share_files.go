@@ -61,12 +61,12 @@ func (a *App) PickEscrow(
 	if err != nil {
 		return file, err
 	}
+	keys, err := file.Identities(ctx) // first, because verifying a large backup beside the file may use up the timeout
+	if err != nil {
+		return file, err
+	}
 	parsed, _ := escrowfile.Parse(name, file.Content) // fails only for a directory
 	if file.Content == nil {
-		keys, err := file.Identities(ctx)
-		if err != nil {
-			return file, err
-		}
 		current := a.ClusterID(ctx)
 		preferences = append(slices.Insert(preferences, 0, escrowfile.OwnedBy(keys)), escrowfile.OfCluster(current))
 		if parsed, err = escrowfile.Pick(a.Say, name, preferences...); err != nil {

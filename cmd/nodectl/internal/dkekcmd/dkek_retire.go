@@ -24,7 +24,7 @@ func (f *retireFlags) add(a *cli.App, c *cobra.Command) {
 		"also erase the shares of the former DKEK, as the last step of a rekey")
 	c.Flags().StringVar(&f.before, "before", "", "with --retire, the backup `FILE` from before the rekey, or its directory")
 	c.Flags().StringVar(&f.after, "backup", "",
-		"with --retire, a backup `FILE` from after the rekey; it is written if it is not there")
+		"with --retire, a backup `FILE` from after the rekey, or its directory; a missing file is written")
 	c.Flags().BoolVar(&f.noCompare, "no-compare", false,
 		"with --retire, compare no backups: the one from before is lost, or an older one was restored")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "with --retire, do not ask")
@@ -58,7 +58,7 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		}
 		if d, err := s.DKEKStatus(ctx); err == nil && state.Done {
 			for _, text := range escrowfile.RetirementAdvice(".", d) {
-				a.Say("%s", text)
+				a.Say("warning: %s", text) // released scripts tolerate only new lines with this prefix
 			}
 		}
 		return a.Show(state.Ceremonies[0], func(w io.Writer) { cli.Row(w, state.Ceremonies[0].ID) })

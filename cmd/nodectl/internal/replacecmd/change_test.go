@@ -13,7 +13,7 @@ func TestTheAdviceNamesOnlyCopies(t *testing.T) {
 	var o changeOptions
 	var secondCluster bool
 	advice := func() string {
-		d := api.DKEK{FormerDevices: []api.FormerDevice{card}, Rekey: &api.Rekey{FormerKCV: "01"}}
+		d := api.DKEK{FormerDevices: []api.FormerDevice{card}, Rekey: &api.Rekey{Step: api.RekeyDone, FormerKCV: "01"}}
 		return strings.Join(o.advice(d, secondCluster), "\n")
 	}
 	if got := advice(); !regexp.MustCompile(`rsa-1024 "Old VPN".*wipe or destroy.*--kept`).MatchString(got) {

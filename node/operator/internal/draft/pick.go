@@ -19,8 +19,8 @@ import (
 )
 
 // pickBackup resolves path, which may be a directory, to the backup for a rebuild whose first node is first. Once the
-// new cluster exists, it prefers the backup of its plan, so that a repeated command resumes that plan even if
-// newer files have appeared.
+// new cluster exists, it prefers the backup of the plan that the caller has approved, so that a repeated command
+// resumes that plan even if newer files have appeared.
 func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoint) (string, error) {
 	cluster := cmp.Or(dr.Trust.File, &client.ClusterFile{}).Cluster
 	q := backupfile.Query{Cluster: cluster.ID, SkipUnfinished: true}
@@ -29,7 +29,8 @@ func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoi
 		if err != nil {
 			return "", err
 		}
-		planned, err := dr.plannedSteps(ctx, isSetupOf(first))
+		// Any operator or member can post a plan, which must not steer the caller to an older backup.
+		planned, err := dr.plannedSteps(ctx, func(p *engine.Reviewed) bool { return p.Approved && isSetupOf(first)(p) })
 		if err != nil {
 			return "", err
 		}

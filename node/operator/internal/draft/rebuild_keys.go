@@ -172,7 +172,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 		case file.Time > r.backup.Time:
 			hint = "the backup is older than that DKEK: give a newer backup, or an older escrow file"
 		default:
-			hint = "the escrow file is outdated: give the newer one, which may be called NAME-ID.escrow"
+			hint = "the escrow file is outdated: pass the newer one, or its directory, to --escrow"
 		}
 	}
 	if !fits {

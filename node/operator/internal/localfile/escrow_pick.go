@@ -40,8 +40,9 @@ func plannedSharing(ctx context.Context, s *session.Session, o *fsm.CeremonyRequ
 }
 
 // resolveEscrowFiles picks a file from each directory among files, for the ceremony o in which the people in with take
-// part. If some of them use other nodes, it refuses a file that has the right DKEK but is not of the plan's escrow,
-// because combining two escrows would fail the whole ceremony.
+// part. If some of them use other nodes, it does not pick a file of another escrow than the plan's, because combining
+// two escrows would fail the whole ceremony. If the user has named such a file, it only warns: the ceremony succeeds
+// if everybody uses that escrow.
 func resolveEscrowFiles(
 	ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, with []string, files []EscrowFile,
 ) (resolved []EscrowFile, _ error) {
@@ -66,9 +67,12 @@ func resolveEscrowFiles(
 		if err != nil {
 			return nil, err
 		} else if mustBePlanned && hasDKEK(parsed) && !isPlanned(parsed) {
-			return nil, hints.With("give your file with that sharing, or its directory; if you have none, "+
-				"the operators cancel the plan and name a file of your escrow with --escrow",
-				fmt.Errorf("%v is of another escrow of this DKEK: the plan uses the sharing %.16s", parsed, sharing))
+			err := fmt.Errorf("%v is of another escrow of this DKEK: the plan uses the sharing %.16s", parsed, sharing)
+			if isDirectory {
+				return nil, hints.With("use your file with that sharing; if you have none, "+
+					"everybody must name a file of your escrow with --escrow", err)
+			}
+			s.Warn("%v; the ceremony will fail unless everybody uses the same escrow", err)
 		}
 		resolved = append(resolved, file)
 	}

@@ -103,12 +103,13 @@ func (r retirer) wait(ctx context.Context, state *State) (err error) {
 
 // compare returns an error unless the new backup needs only the new DKEK, and has every version of the old one.
 func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
+	cluster := cmp.Or(r.Trust.File, &client.ClusterFile{}).Cluster.ID
 	var had backupVersions // stays empty without a comparison, so nothing is missing
 	if !r.WithoutComparison {
 		predatesRekey := func(f backupfile.File) bool {
 			return d.Rekey.ReplacedAt != nil && f.Time <= d.Rekey.ReplacedAt.UnixMilli()
 		}
-		q := backupfile.Query{Cluster: cmp.Or(r.Trust.File, &client.ClusterFile{}).Cluster.ID, Match: predatesRekey}
+		q := backupfile.Query{Cluster: cluster, Match: predatesRekey}
 		if r.Before, err = backupfile.Pick(ctx, r, r.Before, q); err != nil {
 			return err
 		}
@@ -127,6 +128,9 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 				fmt.Errorf("%s is a backup under the DKEK %s, and the former one is %s",
 					r.Before, cmp.Or(kcv, "none"), d.Rekey.FormerKCV))
 		}
+	}
+	if r.After, err = backupfile.Pick(ctx, r, r.After, backupfile.Query{Cluster: cluster}); err != nil {
+		return err
 	}
 	if localfile.IsAbsent(r.After) {
 		if _, err := localfile.Backup(ctx, r.Session, r.After); err != nil {
