@@ -19,6 +19,9 @@ import (
 // selectiveEvictionSince is the first command version that has the safeguards described above.
 const selectiveEvictionSince = 7
 
+// retainFilesSince is the first command version that retains the escrows and exports of a DKEK until it is retired.
+const retainFilesSince = 13
+
 // A retentionClass groups ceremonies according to who is able to create many of them.
 type retentionClass int
 
@@ -185,6 +188,11 @@ func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
 	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return false
+	}
+	// A rebuild learns from these ceremonies who can assemble the DKEK. The nodes' own lists are in no backup.
+	if c.mayHaveWrittenFiles() && e.t.clusterVersion() >= retainFilesSince {
+		current, ok := e.t.ProvenSharing()
+		return (ok && req.Source.KCV == current.KCV) || e.t.IsFormer(req.Source.KCV)
 	}
 	// A provision can announce a reshare (its Successor) that replaces a holder. While the replaced
 	// node is still a member, nodes rely on the provision to leave that node out of new sharings.

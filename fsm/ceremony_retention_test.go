@@ -119,3 +119,21 @@ func TestSuccessfulResharesEvictOldSharings(t *testing.T) {
 		}
 	}
 }
+
+// A rebuild learns only from the backup who has a share of the DKEK.
+func TestEscrowsOfTheCurrentDKEKAreRetained(t *testing.T) {
+	for version, want := range map[uint64]int{12: 0, 13: 1} {
+		l := readyAt(t, version, 3)
+		node, escrow := l.nodes[0], l.signedBy(l.escrow(), l.alice)
+		dealer := l.person(escrow.Escrow.Plan.Dealers[0].Node)
+		l.self(dealer, l.dealsTo(escrow, dealer))
+		l.self(node, l.close(escrow, node, fsm.OutcomeFailed))
+		for range fsm.MaxRetainedCeremonies + 1 {
+			l.now += 2 * time.Hour.Milliseconds()
+			l.self(node, l.close(l.signedBy(l.drill(), l.alice), node, fsm.OutcomeFailed))
+		}
+		if got := len(l.machine.State().DKEKFiles()); got != want {
+			t.Errorf("command version %d retains %d escrows, want %d", version, got, want)
+		}
+	}
+}

@@ -95,13 +95,18 @@ func (v *View) InheritedFiles() (all []DKEKFiles) {
 	return all
 }
 
+// mayHaveWrittenFiles reports whether c is an escrow or export from which a file can exist.
+func (c *Ceremony) mayHaveWrittenFiles() bool {
+	writesFiles := c.Kind == CeremonyEscrow || c.Kind == CeremonyExport
+	return writesFiles && len(c.Dealings)+len(c.Releases)+len(c.Files) > 0
+}
+
 // DKEKFiles returns [View.InheritedFiles], followed by the escrows and exports among the retained ceremonies
 // from which a file can exist. Nodes may remember further ones outside the replicated state.
 func (v *View) DKEKFiles() []DKEKFiles {
 	all := v.InheritedFiles()
 	for c := range v.CeremoniesExceptKeyUses() {
-		writesFiles := c.Kind == CeremonyEscrow || c.Kind == CeremonyExport
-		if !writesFiles || len(c.Dealings)+len(c.Releases)+len(c.Files) == 0 {
+		if !c.mayHaveWrittenFiles() {
 			continue
 		}
 		req, err := parseCeremonyRequest(c.Open)

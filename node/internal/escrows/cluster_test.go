@@ -176,7 +176,10 @@ func TestEscrowOutlastsItsCeremony(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64
-		c := nodetest.StartWith(t, 1, nodetest.Options{Now: func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
+		c := nodetest.StartWith(t, 1, nodetest.Options{
+			Now:       func(int) time.Time { return time.Now().Add(time.Duration(ahead.Load())) },
+			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(12) }, // later versions retain the ceremony
+		})
 		id, first := escrow(c), c.Members[0]
 		for range fsm.MaxRetainedCeremonies {
 			ahead.Add(int64(10 * time.Second))
