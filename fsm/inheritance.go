@@ -42,7 +42,7 @@ type InheritedGrant struct {
 	Acts   ClientActs       `cbor:"2,keyasint"`
 }
 
-// validate checks the texts that nodes will display, and everything that mergeFormerDevice requires.
+// validate checks the texts and times that nodes will display, and everything that mergeFormerDevice requires.
 func (r *InheritedRecord) validate() *Error {
 	var texts []string
 	if r.Operator != nil {
@@ -59,6 +59,9 @@ func (r *InheritedRecord) validate() *Error {
 		}
 	}
 	if r.Files != nil {
+		if err := validateTime(r.Files.Time); err != nil {
+			return err
+		}
 		for _, p := range r.Files.People {
 			texts = append(texts, p.Name, p.Recipient)
 		}
@@ -69,7 +72,7 @@ func (r *InheritedRecord) validate() *Error {
 		}
 	}
 	if r.Device != nil {
-		return r.Device.validate()
+		return cmp.Or(r.Device.validate(), validateTime(r.Device.Time))
 	}
 	return nil
 }

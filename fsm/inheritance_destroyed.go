@@ -27,9 +27,8 @@ func (d *DestroyedVersion) validate(t *txn) *Error {
 			return err
 		}
 	}
-	nameErr, labelsErr := validateKeyName(t.clusterVersion(), key.Name), validateLabels(key.Labels)
-	policyErr := key.Policy.validate()
-	return cmp.Or(nameErr, labelsErr, policyErr)
+	return cmp.Or(validateKeyName(t.clusterVersion(), key.Name), validateLabels(key.Labels), key.Policy.validate(),
+		validateTime(key.Created), validateTime(version.Created), validateTime(version.FirstCreated()))
 }
 
 // storeDestroyedVersion adds a destroyed version to the key of its name, and creates that key if no live version

@@ -131,6 +131,23 @@ func TestInheritRefusesInvalidRecords(t *testing.T) {
 	}
 }
 
+// A time that JSON cannot represent would make every later status or key list fail.
+func TestInheritRefusesTimesThatTheAPICannotEncode(t *testing.T) {
+	l := rebuildingLab(t)
+	for _, millis := range []int64{-1 << 50, 1 << 50} {
+		key, version, imported := destroyedRecord("a", 1), destroyedRecord("b", 1), destroyedRecord("c", 1)
+		key.Destroyed.Key.Created = millis
+		version.Destroyed.Version.Created = millis
+		imported.Destroyed.Version.Imported = &fsm.Imported{Created: millis}
+		for _, r := range []fsm.InheritedRecord{
+			key, version, imported,
+			{Files: &fsm.DKEKFiles{KCV: labKCV, Time: millis}}, {Device: &fsm.FormerDevice{KCV: labKCV, Time: millis}},
+		} {
+			l.refused(fsm.BadRequest, l.alice, l.nodes[0], &fsm.Inherit{Batch: l.inheritance(r).Batches[0]})
+		}
+	}
+}
+
 func TestTheInheritanceDigestDependsOnlyOnTheSetOfBatches(t *testing.T) {
 	l, random := rebuildingLab(t), rand.New(rand.NewPCG(1, 2))
 	var destroyed []fsm.InheritedRecord

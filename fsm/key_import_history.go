@@ -1,6 +1,9 @@
 package fsm
 
-import "time"
+import (
+	"cmp"
+	"time"
+)
 
 // ImportHistorySince is the first command version in which a rebuild preserves the creation times and marks of
 // key versions. See [Imported.Created] and [KeyImport.Mark].
@@ -8,6 +11,14 @@ const ImportHistorySince = 13
 
 // maxJSONYear is the last year that the API's JSON encoding of a time can represent.
 const maxJSONYear = 9999
+
+// validateTime checks that the API can encode a time from a previous cluster, given in Unix milliseconds.
+func validateTime(millis int64) *Error {
+	if millis < 0 || time.UnixMilli(millis).UTC().Year() > maxJSONYear {
+		return refuse(BadRequest, "the time must be between the years 1970 and %d", maxJSONYear)
+	}
+	return nil
+}
 
 // FirstCreated returns the creation time that callers see, in Unix milliseconds. Unlike v.Created, it is
 // preserved by a rebuild. Programs such as the KMS plugin store this time to recognise a version.
@@ -28,10 +39,8 @@ func (b *KeyImport) validateHistory(t *txn) *Error {
 	switch {
 	case b.hasHistory() && len(cluster.RebuiltFrom) == 0:
 		return refuse(WrongState, "only a rebuilt cluster can import a version with its creation time or mark")
-	case b.Import.Created < 0 || time.UnixMilli(b.Import.Created).UTC().Year() > maxJSONYear:
-		return refuse(BadRequest, "the creation time must be between the years 1970 and %d", maxJSONYear)
 	case b.Mark != "" && !b.Disabled:
 		return refuse(BadRequest, "a version with a mark must be imported as disabled")
 	}
-	return validateText("mark", b.Mark, MaxMarkLen)
+	return cmp.Or(validateTime(b.Import.Created), validateText("mark", b.Mark, MaxMarkLen))
 }
