@@ -29,7 +29,7 @@ type InheritedRecord struct {
 	Origin        dkek.ClusterID    `cbor:"1,keyasint,omitzero"`  // see [View.OriginID]
 	Operator      *Operator         `cbor:"2,keyasint,omitempty"` // a key that was an operator's at some time
 	RemovedMember dkek.Fingerprint  `cbor:"3,keyasint,omitzero"`  // a node key that cannot be used again
-	RemovedClient *RemovedClient    `cbor:"4,keyasint,omitempty"`
+	RemovedClient *RemovedClient    `cbor:"4,keyasint,omitempty"` // ignored if the rebuild has added the client
 	Grant         *InheritedGrant   `cbor:"5,keyasint,omitempty"`
 	Device        *FormerDevice     `cbor:"6,keyasint,omitempty"`
 	Files         *DKEKFiles        `cbor:"7,keyasint,omitempty"`
@@ -115,11 +115,8 @@ func countFirstBatch(records []InheritedRecord) int {
 	return len(records)
 }
 
-// digestOfBatches sorts the hashes and returns the SHA-256 of their concatenation, or zero if there are none.
+// digestOfBatches sorts the hashes and returns the SHA-256 of their concatenation.
 func digestOfBatches(hashes []dkek.Hash) dkek.Hash {
-	if len(hashes) == 0 {
-		return dkek.Hash{}
-	}
 	slices.SortFunc(hashes, func(a, b dkek.Hash) int { return bytes.Compare(a[:], b[:]) })
 	digest := sha256.New()
 	for _, hash := range hashes {
@@ -142,7 +139,7 @@ func (v *View) inheritedBatches() iter.Seq[*inheritedBatch] {
 	return scanRows[*inheritedBatch](v, TableInherited, byPrimaryKey, "")
 }
 
-// InheritanceDigest identifies the set of batches that the cluster has inherited. It is zero if there are none.
+// InheritanceDigest identifies the set of batches that the cluster has inherited.
 func (v *View) InheritanceDigest() dkek.Hash {
 	var hashes []dkek.Hash
 	for batch := range v.inheritedBatches() {

@@ -150,7 +150,7 @@ func (e *Escrows) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 			all = append(all, api.DKEKFiles{
 				Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), KCV: r.KCV.String(), Threshold: r.Threshold,
 				People: slices.Clone(r.People), Recipients: maps.Clone(entry.Recipients), Unfinished: entry.Unfinished,
-				FormerOperators: slices.DeleteFunc(FormerOperators(view, entry.Operators), hasNoShare),
+				FormerOperators: slices.DeleteFunc(formerOperators(view, entry.Operators), hasNoShare),
 			})
 		}
 	}
@@ -158,9 +158,9 @@ func (e *Escrows) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 	return all, incomplete || len(l.Entries) >= maxListed || slices.ContainsFunc(dkeks, lacks)
 }
 
-// FormerOperators returns the sorted names of the keys that an operator set from this number on had, and the present
+// formerOperators returns the sorted names of the keys that an operator set from this number on had, and the present
 // one lacks. The name may be in use again, with another key.
-func FormerOperators(view *fsm.View, from uint64) (names []string) {
+func formerOperators(view *fsm.View, from uint64) (names []string) {
 	sets := slices.Collect(view.OperatorChanges(from))
 	for _, g := range sets {
 		for _, o := range g.Set.Operators {
