@@ -127,6 +127,21 @@ func TestRevocationsAndLeaversSurviveTwoRebuilds(t *testing.T) {
 	})
 }
 
+func TestAClientThatHasExpiredCountsAsRemovedAfterARebuild(t *testing.T) {
+	testtier.Long(t)
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		for _, m := range s.nodes {
+			m.Crash()
+		}
+		virtualtime.Sleep(time.Hour)
+		s.withNodes()
+		s.rebuild(s.once)
+		if removed := s.nodes[0].View().RemovedClients(); len(removed) != 1 || removed[0].Name != "token" {
+			t.Errorf("the removed clients are %v, want only token", removed)
+		}
+	})
+}
+
 func TestARebuildDoesNotEndWithOtherRecords(t *testing.T) {
 	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {

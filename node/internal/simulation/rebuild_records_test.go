@@ -52,7 +52,13 @@ func (r *rebuilding) compareRevocations(former, now *fsm.View) {
 		}
 		return slices.Compact(slices.Sorted(slices.Values(names)))
 	}
-	has, want := removedNames(now), removedNames(former, slices.Clone(r.From.WithoutClients)...)
+	leftOut := slices.Clone(r.From.WithoutClients)
+	for was := range former.Clients() {
+		if !slices.ContainsFunc(slices.Collect(now.Clients()), func(c *fsm.Client) bool { return c.Name == was.Name }) {
+			leftOut = append(leftOut, was.Name)
+		}
+	}
+	has, want := removedNames(now), removedNames(former, leftOut...)
 	recordsStay.require(slices.Equal(has, want), "the removed clients are %v, and should be %v", has, want)
 	for was := range former.Clients() {
 		if is, back := now.Client(was.Fingerprint); back && was.Acts.Granted != nil {

@@ -37,13 +37,16 @@ func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile [
 	all, err := fsm.NewInheritance(slices.Concat(keys.destroyed, identities, grants, removals, devices, files))
 	r.own.Records = engine.OwnRecords{Batches: all.Batches, Access: slices.Concat(devices, files)}
 	keys.step.Records = &plan.Records{
-		Digest: all.Digest.String(), Destroyed: len(keys.destroyed), Clients: len(removals),
-		Keys: len(view.RemovedOperators()) + len(view.RemovedNodeKeys()), Devices: len(devices), Files: len(files),
+		Digest: all.Digest.String(), Destroyed: len(keys.destroyed), Devices: len(devices), Files: len(files),
+		Clients: len(view.RemovedClients()) + len(slices.Compact(slices.Sorted(slices.Values(r.WithoutClients)))),
+		Keys:    len(view.RemovedOperators()) + len(view.RemovedNodeKeys()),
 	}
 	return err
 }
 
-// clientRecords returns who granted each client its access, and the clients that were removed or are left out.
+// clientRecords returns who granted each client its access, and the removals. Every client of the backup gets a
+// removal, which takes effect only if the client is missing when the rebuild ends. This covers each reason for leaving
+// a client out, including an expiry between two operators' drafts.
 func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 	removed := r.backup.State.RemovedClients()
 	slices.SortStableFunc(removed, func(a, b *fsm.RemovedClient) int { return cmp.Compare(a.Index, b.Index) })
@@ -52,11 +55,11 @@ func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 		if c.Login != nil {
 			current = c.Login.Fingerprint() // it differs if the login was changed; see addition
 		}
-		if slices.Contains(r.WithoutClients, c.Name) {
-			for _, fingerprint := range slices.Compact([]dkek.Fingerprint{c.Fingerprint, current}) {
-				removed = append(removed, &fsm.RemovedClient{Fingerprint: fingerprint, Name: c.Name})
-			}
-		} else if c.Acts != (fsm.ClientActs{}) {
+		removed = append(removed, &fsm.RemovedClient{Fingerprint: current, Name: c.Name})
+		if current != c.Fingerprint && slices.Contains(r.WithoutClients, c.Name) {
+			removed = append(removed, &fsm.RemovedClient{Fingerprint: c.Fingerprint, Name: c.Name})
+		}
+		if c.Acts != (fsm.ClientActs{}) {
 			grants = append(grants, fsm.InheritedRecord{Grant: &fsm.InheritedGrant{Client: current, Acts: c.Acts}})
 		}
 	}
