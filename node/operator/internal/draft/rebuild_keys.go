@@ -38,6 +38,7 @@ type backupKeys struct {
 	classes   map[keyClass][]string // under the chosen DKEK
 	otherDKEK []string
 	destroyed []fsm.InheritedRecord
+	leftOut   map[string]bool  // see gate.Gate.LeftOut
 	copies    map[keyClass]int // the most that a key of the class wants
 }
 
@@ -90,7 +91,7 @@ func (r *rebuilder) scanKeys(
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || devices != nil && homes == nil
 	}
 	var wanted verify.KeyVersionSet
-	found := &backupKeys{classes: map[keyClass][]string{}, copies: map[keyClass]int{}}
+	found := &backupKeys{classes: map[keyClass][]string{}, copies: map[keyClass]int{}, leftOut: map[string]bool{}}
 	byID, unknown := map[fsm.KeyID]*fsm.Key{}, slices.Clone(r.WithoutKeys)
 	again, err := backupfile.Scan(ctx, busy, r.Backup, func(key *fsm.Key) { byID[key.ID] = key }, func(v *fsm.Version) {
 		key := cmp.Or(byID[v.Key], &fsm.Key{})
@@ -104,6 +105,8 @@ func (r *rebuilder) scanKeys(
 			record := fsm.InheritedRecord{Destroyed: &fsm.DestroyedVersion{Key: key, Version: v}}
 			found.destroyed = append(found.destroyed, record)
 		case r.omits(key, v):
+			_, listed := asImported(key, v, kcv)
+			found.leftOut[listed.Imported] = true
 		case v.BlobUnder(kcv) == nil:
 			found.otherDKEK = append(found.otherDKEK, name)
 		default:

@@ -17,6 +17,7 @@ import (
 type OwnRecords struct {
 	Batches [][]byte              // see [fsm.Inheritance]
 	Access  []fsm.InheritedRecord // the records of devices and files, for the forecast
+	LeftOut map[string]bool       // see gate.Gate.LeftOut
 }
 
 // sendRecords makes the cluster's inherited records those of the plan. It runs before each attempt to end the

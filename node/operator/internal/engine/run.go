@@ -129,6 +129,9 @@ func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*
 		Session: e.Session, Plan: p.Plan, Env: r, Announce: r.announce,
 		IsAuthor: r.isAuthor(), IsOperator: r.isOperator,
 	}
+	if p.Backup != nil {
+		r.Gate.LeftOut = p.Backup.Records.LeftOut
+	}
 	if err := e.reviewPlan(p, own, p.Reports); err != nil {
 		return nil, err
 	}

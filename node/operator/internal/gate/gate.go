@@ -66,6 +66,9 @@ type Gate struct {
 	// Announce is called to tell the approver that a ceremony is about to be signed. It must not
 	// be nil.
 	Announce func(*plan.Step, api.Ceremony)
+	// LeftOut is the set of live key versions in the approver's backup that a rebuild leaves out, by their
+	// [api.KeyVersion.Imported]. An earlier plan may have imported them.
+	LeftOut map[string]bool
 
 	// precheckedAt holds the ceremonies that passed the most recent call to Precheck, each with
 	// the time at which its check started.

@@ -80,8 +80,14 @@ func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error 
 }
 
 // diffKeys describes how one member's key versions differ from those that the plan imports, or
-// returns "" if they match. Only enabled and disabled versions count.
+// returns "" if they match. The digest covers only enabled and disabled versions.
+//
+// Until the cluster has inherited the destroyed versions, one operator can import any of them from an older backup.
+// They could hide it as a pending deletion, and cancel the deletion after the rebuild. If the backup has destroyed
+// versions, only versions that the plan leaves out may therefore be pending.
 func (g *Gate) diffKeys(ctx context.Context) (string, error) {
+	planned := plan.Find[*plan.Import](g.Plan.Steps)
+	hasDestroyed := planned.Records != nil && planned.Records.Destroyed > 0
 	var actual verify.KeyVersionSet
 	for key, err := range g.Session.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
 		if err != nil {
@@ -90,12 +96,15 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 		for _, version := range key.Versions {
 			if describe.IsUndeleted(version) { // enabled or disabled
 				actual.Add(&key, &version)
+			} else if hasDestroyed && !version.Gone() && !g.LeftOut[version.Imported] {
+				return fmt.Sprintf("version %d of key %.128q is pending deletion, and could be a destroyed key: "+
+					"cancel the deletion if the plan imports that version, or else wait for it",
+					version.Number, key.Name), nil
 			}
 		}
 	}
 
 	// The plan does not list the versions. It has only their number and their digest.
-	planned := plan.Find[*plan.Import](g.Plan.Steps)
 	switch {
 	case actual.Digest() == planned.Digest:
 		return "", nil
