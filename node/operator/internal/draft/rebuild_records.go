@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // maxRemovedClients is how many removals the replicated state retains.
@@ -70,17 +71,13 @@ func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 	return grants, removals
 }
 
-// previousMemberSuffix is appended to the member's name in an inherited device. New nodes often get the same names,
-// and neither a person who wipes a device nor a command that takes a member's name must confuse the two.
-const previousMemberSuffix = " (before the rebuild)"
-
 // deviceRecords returns the backup's former devices, and its members' devices, which leave with the same DKEK.
 func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) {
 	view := r.backup.State
 	for former := range view.FormerDevices() {
 		d, exposure := *former, former.Exposure(view)
 		if d.Name != "" {
-			d.Name = strings.TrimSuffix(d.Name, previousMemberSuffix) + previousMemberSuffix
+			d.Name = strings.TrimSuffix(d.Name, wire.PreviousMemberSuffix) + wire.PreviousMemberSuffix
 		}
 		d.KCV = exposure.KCV
 		if !exposure.Replaced {
@@ -94,7 +91,7 @@ func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) 
 	for m := range view.Members() {
 		if d := m.Device; d != nil && d.State != string(hsm.Blank) {
 			records = append(records, fsm.InheritedRecord{Device: &fsm.FormerDevice{
-				Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name + previousMemberSuffix, KCV: kcv,
+				Serial: d.Serial, Kind: d.Kind, Node: m.ID, Name: m.Name + wire.PreviousMemberSuffix, KCV: kcv,
 				Time: r.backup.Time, OnlyCopies: d.OnlyCopies,
 			}})
 		}

@@ -226,7 +226,7 @@ func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found 
 	for _, d := range all {
 		serial := cmp.Or(d.Serial, hints.Unlisted)
 		numbered := fmt.Sprintf("%s@%d", serial, d.Index)
-		isNodeName := name != "" && name == d.Name
+		isNodeName := name != "" && (name == d.Name || name+wire.PreviousMemberSuffix == d.Name)
 		named := name == serial || name == numbered || isNodeName
 		indexFits := index == 0 || index == d.Index
 		awaitsRetirement := d.Open != 0
