@@ -3,6 +3,7 @@ package operator_test
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -88,5 +89,37 @@ func TestADifferentRekeyIsRefusedWhileOneWaits(t *testing.T) {
 		r.wantStopped(err, operator.GuardOrder)
 		stopAuthor()
 		<-authorResult
+	})
+}
+
+func TestAPlanThatStartedDuringTheReviewIsNamed(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		ctx, stopAuthor := context.WithCancel(t.Context())
+		defer stopAuthor()
+		r.change = &clusterChange{Threshold: 3}
+		second := r.as(1)
+		duplicate, err := second.PlanClusterChange(ctx, *r.change)
+		must(t, err)
+		waiting, authorResult := r.startFirstOperator(ctx)
+		if err := second.ApprovePlan(ctx, duplicate); !strings.Contains(operator.Hint(err), waiting.ID[:16]) {
+			t.Errorf("got %v, want a refusal whose hint names plan %s", err, waiting.ID)
+		}
+		stopAuthor()
+		<-authorResult
+	})
+}
+
+// Two operators can approve their own plans at the same instant, before either plan is posted.
+func TestTheAuthorOfADuplicatePlanJoinsTheRunningOne(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+		defer cancel()
+		r.change = &clusterChange{Threshold: 3}
+		repeat := func() (*operator.Plan, error) { return r.as(1).PlanClusterChange(ctx, *r.change) }
+		duplicate, err := repeat()
+		must(t, err)
+		must(t, r.as(1).ApprovePlan(ctx, duplicate))
+		_, authorResult := r.startFirstOperator(ctx)
+		must(t, errors.Join(r.follow(ctx, 1, repeat), <-authorResult))
 	})
 }

@@ -86,7 +86,7 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	if err := r.findLeaving(ctx); err != nil {
 		return nil, err
 	} else if r.resumes() {
-		return earlier, nil
+		return r.preferWaitingPlan(ctx, earlier)
 	} else if err := r.draftChange(ctx); err != nil {
 		return nil, err
 	} else if r.Steps == nil && r.wasDone() {

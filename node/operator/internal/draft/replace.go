@@ -80,8 +80,10 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	earlier, err := dr.FindPlan(ctx, q.intention())
 	r := &replacer{dr.newChanger(q.change(), q.intention(), st, earlier), old}
 	r.leaving, r.stolen, r.rekeyed = []api.Endpoint{old}, q.Stolen, r.isRekeyed()
-	if err != nil || r.resumes() || r.stands(earlier) {
+	if err != nil || r.stands(earlier) {
 		return earlier, err
+	} else if r.resumes() {
+		return r.preferWaitingPlan(ctx, earlier)
 	} else if findErr != nil {
 		return nil, findErr
 	} else if err := r.draft(ctx); err != nil {

@@ -2,47 +2,71 @@ package draft
 
 import (
 	"context"
+	"fmt"
 	"reflect"
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// preferWaitingPlan returns another operator's running plan if it makes the same changes as own, the caller's new
-// draft. Otherwise it returns own, or r.openRekeyErr. Without this, two operators who run the same command would each
-// wait for the other to approve a different plan.
+// preferWaitingPlan returns another operator's running plan if it makes the same changes as own, the plan that the
+// caller is about to start or resume. Otherwise it returns own, or r.openRekeyErr. Without this, two operators who run
+// the same command would each wait for the other to approve a different plan.
+func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (*engine.Reviewed, error) {
+	if len(own.Steps) == 0 || !own.Mine {
+		return own, nil
+	}
+	switch waiting, err := r.findWaitingPlan(ctx, own); {
+	case err != nil:
+		return nil, err
+	case waiting != nil:
+		r.Note("%s has already started this change: joining plan %.16s", waiting.Author, waiting.ID)
+		r.Forecast(ctx, waiting)
+		return waiting, nil
+	}
+	if r.openRekeyErr != nil {
+		return nil, r.openRekeyErr
+	}
+	// Another operator can also start while the caller reads the review.
+	own.BeforeApproval = func(ctx context.Context) error {
+		waiting, err := r.findWaitingPlan(ctx, own)
+		if waiting == nil {
+			return err
+		}
+		return session.Block(session.GuardOrder, fmt.Sprintf("join that plan: nodectl approve %.16s", waiting.ID),
+			fmt.Errorf("%s has started the same change in the meantime", waiting.Author))
+	}
+	return own, nil
+}
+
+// findWaitingPlan returns another operator's running plan that makes the same changes as own, or nil.
 //
 // The caller may approve the result without reading it, as with --yes. An equal intention is therefore not enough,
 // because a plan's author can combine any intention with any steps. It only causes a warning that names the plan.
-func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (*engine.Reviewed, error) {
-	if len(own.Steps) == 0 {
-		return own, nil
-	}
+func (r *changer) findWaitingPlan(ctx context.Context, own *engine.Reviewed) (*engine.Reviewed, error) {
 	plans, err := r.Plans(ctx)
 	if err != nil {
 		return nil, err
 	}
+	latestDeadline := time.Now().Add(own.Doc.Deadline.Sub(own.Doc.Created))
 	for _, p := range slices.Backward(plans) { // oldest first, so that all operators choose the same plan
-		expiresInTime := p.Doc.Deadline.Sub(own.Doc.Deadline) <= r.ClockSkew
+		expiresInTime := p.Doc.Deadline.Sub(latestDeadline) <= r.ClockSkew
 		switch {
 		case p.Mine || p.State != api.PlanRunning || p.Refusal != nil:
 		case expiresInTime && reflect.DeepEqual(r.remainingChanges(p), r.remainingChanges(own)):
-			r.Note("%s has already started this change: joining plan %.16s", p.Author, p.ID)
-			r.Forecast(ctx, p)
 			return p, nil
 		case p.Doc.Intention == own.Doc.Intention:
 			r.Warn("%s is already running a plan for this change, but its steps, reason or expiry differ; "+
 				"to review that plan instead of starting a second one, run: nodectl approve %.16s", p.Author, p.ID)
 		}
 	}
-	if r.openRekeyErr != nil {
-		return nil, r.openRekeyErr
-	}
-	return own, nil
+	return nil, nil
 }
 
 // remainingChanges returns the parts of p's document that determine what an approval authorises. These include the

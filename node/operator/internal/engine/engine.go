@@ -54,6 +54,9 @@ type Reviewed struct {
 	earlier       *Reviewed          // the author's last plan with the same intention, if this one is a draft
 	infeasibleErr error              // what has changed in the cluster so that the plan cannot go on
 	runners       []runner           // one for each step
+
+	// BeforeApproval, if set, is the drafter's last check before the caller signs the plan.
+	BeforeApproval func(context.Context) error
 }
 
 // parseForReview returns a plan that has yet to be reviewed.

@@ -122,6 +122,11 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *Reviewed) error {
 	} else if err := p.checkOwnBackup(); err != nil || p.Approved {
 		return err
 	}
+	if p.BeforeApproval != nil {
+		if err := p.BeforeApproval(ctx); err != nil {
+			return err
+		}
+	}
 	e.cancelInfeasible(ctx, p)
 	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})
 }
