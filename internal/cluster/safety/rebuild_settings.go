@@ -77,16 +77,17 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 		effects = append(effects, Effect{Bad: true, Text: "settings of the previous nodes are missing or weaker: " +
 			strings.Join(distinct(lost), "; ") + ": " + ChangeSettings})
 	}
-	const unknown = "audit sinks, schedules or ports may be missing, because "
+	const mayBeMissing = "audit sinks, schedules or ports may be missing, because "
 	if len(unrecorded) > 0 {
-		text := unknown + "the backup does not record the settings of " + list(unrecorded)
+		text := mayBeMissing + "the backup does not record the settings of " + list(unrecorded)
 		unaudited := next.where(func(s *fsm.MemberSettings) bool { return s != nil && len(s.RequiredSinks) == 0 })
 		if len(unaudited) > 0 {
 			text += "; there is no required audit sink at " + list(unaudited)
 		}
 		effects = append(effects, Effect{Text: text, Bad: len(unaudited)+len(unreported) > 0})
 	} else if len(unreported) > 0 {
-		text := unknown + "the settings of " + list(unreported) + " are not known (no response, or release 0.5.0)"
+		text := mayBeMissing + "the settings of " + list(unreported) +
+			" are not known (no response, or release 0.5.0)"
 		effects = append(effects, Effect{Text: text, Bad: true})
 	}
 	return effects

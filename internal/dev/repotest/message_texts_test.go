@@ -23,6 +23,8 @@ var readsMessages = map[string]string{
 	"internal/text/marker/marker.go":       "the one parser of the markers that released programs write",
 	"fsm/key_clients.go IsClientNotListed": "released API; an fsm.Error is stored, so it cannot get a field",
 
+	"node/operator/internal/verbs/device.go findFormerDevice": "it matches a stored name, whose suffix is part of the format",
+
 	"cmd/nodectl/internal/applyfile/syntax.go syntaxError": foreignError,
 	"hsm/keyfile/keyfile.go publicIn":                      foreignError,
 	"internal/auditsink/webhook.go withoutAnswer":          foreignError,

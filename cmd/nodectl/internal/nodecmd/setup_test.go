@@ -35,7 +35,9 @@ func TestMain(m *testing.M) {
 	}})
 }
 
-func TestNodeSetup(t *testing.T) { runScripts(t, "refusals", "again", "prompt", "replacement") }
+func TestNodeSetup(t *testing.T) {
+	runScripts(t, "refusals", "rebuild_flags", "again", "prompt", "replacement")
+}
 
 func TestNodeSetupDropsNoSetting(t *testing.T) { runScripts(t, "edited", "copied", "running") }
 

@@ -36,7 +36,9 @@ func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile [
 	devices, files := r.deviceRecords(kcv), r.fileRecords(kcv, escrowFile)
 
 	all, err := fsm.NewInheritance(slices.Concat(keys.destroyed, identities, grants, removals, devices, files))
-	r.own.Records = engine.OwnRecords{Batches: all.Batches, Access: slices.Concat(devices, files), LeftOut: keys.leftOut}
+	r.own.Records = engine.OwnRecords{
+		Batches: all.Batches, Access: slices.Concat(devices, files), LeftOut: keys.leftOut,
+	}
 	keys.step.Records = &plan.Records{
 		Digest: all.Digest.String(), Destroyed: len(keys.destroyed), Devices: len(devices), Files: len(files),
 		Clients: len(view.RemovedClients()) + len(slices.Compact(slices.Sorted(slices.Values(r.WithoutClients)))),
