@@ -97,6 +97,7 @@ func TestRevocationsAndLeaversSurviveTwoRebuilds(t *testing.T) {
 		s.setup.From = &operator.Rebuild{Backup: s.backUp(), WithoutClients: []string{"token"}}
 		s.people[0].signer, s.setup.People[0].Public = alice.Key, alice.Public().Public
 		s.loseNodes()
+		wantWarningLine(t, s.reviewAs(0), "client dave has rights from a former operator")
 		s.rebuild(s.once)
 
 		check := func(devices int) {

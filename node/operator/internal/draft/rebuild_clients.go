@@ -27,10 +27,18 @@ func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 			return nil, session.Invalid("the backup has no client %.63q to leave out", name)
 		}
 	}
+	byFormerOperator := func(a *fsm.Attribution) bool {
+		author, isOperator := a.Operator()
+		_, stays := set.Find(author.Fingerprint)
+		return isOperator && !stays
+	}
 	approvers := map[dkek.Fingerprint]string{}
 	for _, c := range clients {
 		if r.keepsClient(c, set) {
 			changes = append(changes, addition(c))
+			if byFormerOperator(c.Acts.Added) || byFormerOperator(c.Acts.Granted) {
+				r.warn("client %s has rights from a former operator: --without-client leaves it out", c.Name)
+			}
 			if c.Role == fsm.RoleApprover {
 				approvers[c.Fingerprint] = c.Name
 			}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
@@ -59,12 +61,26 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	if p.EndsDualControl {
 		x.warn(DualControlEnds)
 	}
+	for _, warning := range ReturningOperators(ctx, x.session, set, next) {
+		x.warnUnverified(warning)
+	}
 	for _, warning := range describe.Stranded(ctx, x.session.Client, set, p.Operators) {
 		x.warnUnverified(warning)
 	}
 	for _, row := range describe.LeftBy(ctx, x.session.Client, describe.RemovedBy(set, x.open)) {
 		x.unverified(row[0], row[1]+" (the node's word)")
 	}
+}
+
+// ReturningOperators warns of each key that next adds under the name of a removed operator, as a node reports it.
+func ReturningOperators(ctx context.Context, s *session.Session, set, next fsm.OperatorSet) (warnings []string) {
+	d, _ := s.Client.DKEKStatus(s.Traced(ctx)) // a warning must not make the review fail
+	for _, o := range next.Operators {
+		if _, stays := set.Find(o.Fingerprint()); !stays && slices.Contains(d.FormerOperators, o.Name) {
+			warnings = append(warnings, "an operator key of "+o.Name+" was removed: check that this is a new key")
+		}
+	}
+	return warnings
 }
 
 // explainPermit shows the change that an approval permits under dual control, and to whom.

@@ -86,6 +86,7 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 			v.Say("%s: %s", row[0], row[1])
 		}
 	}
+	v.Approver.Forewarn(func() []string { return review.ReturningOperators(ctx, v.Session, set, next) })
 	if next.Approvals > 1 && next.Approvals == len(next.Operators) {
 		v.Warn(review.AllMustApprove)
 	}
