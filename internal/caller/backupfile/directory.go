@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"time"
 
@@ -116,7 +117,25 @@ func Pick(ctx context.Context, out Reporter, path string, q Query) (string, erro
 		}
 	}
 	out.Say("using the backup %v", choices[0])
+	for _, warning := range WarningsOfSubdirectories(path, choices[0].Time) {
+		out.Say("warning: %s", warning)
+	}
 	return choices[0].Path, nil
+}
+
+// WarningsOfSubdirectories names the backups one level below dir that were made after the given time in Unix
+// milliseconds. Repeating cp -r or scp -r puts the newer copy there. It returns nil if dir is not a directory.
+func WarningsOfSubdirectories(dir string, after int64) (warnings []string) {
+	entries, _ := os.ReadDir(dir)
+	for _, entry := range entries {
+		files, _ := list(filepath.Join(dir, entry.Name())) // none, unless the entry is a directory
+		for _, f := range newestPerCluster(files) {
+			if f.Time > after {
+				warnings = append(warnings, fmt.Sprintf("a newer backup in a subdirectory is not used: %v", f))
+			}
+		}
+	}
+	return warnings
 }
 
 // currentClusters returns the candidates that no other supersedes. If the preferred cluster is among the candidates,

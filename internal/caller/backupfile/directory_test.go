@@ -118,6 +118,21 @@ func TestPickBackup(t *testing.T) {
 	}
 }
 
+func TestPickWarnsOfANewerBackupInASubdirectory(t *testing.T) {
+	older, newer, _, _ := sampleBackups(t)
+	t.Chdir(t.TempDir())
+	for name, content := range map[string]string{"a": older, "archive/a": older, "backups/b": newer} {
+		must(t, os.MkdirAll(filepath.Dir(name), 0o700))
+		must(t, os.WriteFile(name, []byte(content), 0o600))
+	}
+	var out transcript
+	got, err := backupfile.Pick(t.Context(), &out, ".", backupfile.Query{})
+	must(t, err)
+	if got != "a" || !strings.Contains(out.String(), "not used: backups/b") || strings.Contains(out.String(), "archive") {
+		t.Errorf("got %q and\n%s", got, &out)
+	}
+}
+
 func TestOnlyLineEndsMayFollowABackup(t *testing.T) {
 	_, backup, _, _ := sampleBackups(t)
 	path, busy := filepath.Join(t.TempDir(), "backup"), new(transcript).Busy

@@ -107,6 +107,7 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	r.known = known
 	r.warnOfOrigin(checks, known)
 	r.own.Warnings = append(r.own.Warnings, backupfile.Outdated(ctx, dr.Busy, r.Backup, r.backup, nil)...)
+	r.own.Warnings = append(r.own.Warnings, backupfile.WarningsOfSubdirectories(s.From.Backup, r.backup.Time)...)
 	if known != nil && known == dr.Trust.File {
 		if dr.Answers(ctx) {
 			r.warn("a node of the former cluster still runs, and this plan does not stop it; " +
