@@ -78,7 +78,7 @@ func TestTheReviewOfARebuildComparesSettings(t *testing.T) {
 		check := func(p *operator.Plan) {
 			t.Helper()
 			for _, text := range []string{
-				"audit-required (file) at " + s.nodes[0].Name, "drill-every (30 days)", "transit-listen (8200)",
+				"audit-required (file) at " + s.nodes[0].Name, "drill-every (30 days)", "transit-listen (any port)",
 				"no node reports a Transit port for the clients with a token or login (token)",
 			} {
 				wantWarningLine(t, p, text)
@@ -161,6 +161,19 @@ func (s *lostSite) addAndRemoveCarol() {
 	carol := s.setup.People[2]
 	s.changeOperators(api.GovernRequest{Add: []api.OperatorKey{carol}})
 	s.changeOperators(api.GovernRequest{Remove: []string{fsm.FingerprintOf(carol.Public).String()}})
+}
+
+func TestAddingARemovedOperatorWarns(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.addAndRemoveCarol()
+		opened, err := s.as(0).Govern(t.Context(), api.GovernRequest{Add: s.setup.People[2:]})
+		must(t, err)
+		review, err := s.as(1).Review(t.Context(), opened.ID)
+		must(t, err)
+		if got := strings.Join(review.Warnings, "; "); !strings.Contains(got, "key of carol was removed") {
+			t.Errorf("the warnings are %q", got)
+		}
+	})
 }
 
 func TestARebuildRefusesTheKeysOfARemovedOperator(t *testing.T) {

@@ -42,7 +42,7 @@ func (r *rebuild) runPrintedCommands() {
 	r.t.Helper()
 	alice := r.at("alice")
 	for _, found := range addressed.FindAllStringSubmatch(r.page.next("scp"), -1) {
-		scp := fmt.Sprintf("scp() { mkdir $3; cp %s $3; }\n", alice.path("custodians.backup"))
+		scp := fmt.Sprintf("scp() { mkdir $3/backups; cp %s $3/backups; }\n", alice.path("custodians.backup"))
 		r.at(strings.ToLower(found[2])).run(scp + found[1])
 	}
 	command := addressed.FindStringSubmatch(r.page.next("node commands"))[1]
@@ -72,9 +72,14 @@ func (r *rebuild) setUpWithSentShares() {
 	r.t.Helper()
 	r.at("alice").run("rm -f carol*.escrow")
 	commands := addressed.FindAllStringSubmatch(r.page.next("--send-share"), -1)
+	foreign := strings.Replace(commands[0][1], "--escrow .", "--escrow "+r.at("bob").path("bob.escrow"), 1)
+	r.refused("alice", foreign, "--send-share requires your own escrow file")
 	r.hers, r.his = r.at("alice").start(commands[0][1]), r.at("bob").start(commands[1][1])
 	r.finish()
 	r.says(r.hers.output, "sent your share to a")
+	if output := r.hers.output; strings.Contains(output, "dkek import") || strings.Contains(output, "copied to") {
+		r.t.Errorf("no file is entered at a node, but the output is\n%s", output)
+	}
 	r.says(r.his.output, "sent your share to b", strings.TrimSpace(r.at("carol").run("grep -o 'age1.*' carol.person")))
 	r.at("alice").carry(r.at("carol"), "cluster.json", "carol.escrow")
 	r.says(r.paste(r.page.next("dkek check")), r.kcv)

@@ -7,6 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// OffsiteAdvice is the first advice after a rekey, and after the retirement of a DKEK.
+const OffsiteAdvice = "take the new backup off site, or check that your fetcher has stored one since"
+
 // RetirementAdvice says which files to destroy and which to keep once the former DKEK of d has been retired. It names
 // those that are in dir, and returns nil while the cluster still needs that DKEK.
 //
@@ -35,7 +38,7 @@ func RetirementAdvice(dir string, d api.DKEK) []string {
 	}
 	const identification = `nodectl dkek check prints "KCV %[1]s" for those escrow files%s`
 	return []string{
-		"take the new backup off site",
+		OffsiteAdvice,
 		"keep the old files until everybody has checked a newer one, and for as long as another cluster uses the " +
 			"former DKEK, as the original cluster does after a rebuild drill",
 		caution + ": keep the files if you need such a key",

@@ -46,9 +46,9 @@ func shortfalls(old, next *fsm.MemberSettings) (settings []string) {
 	add(exceeds(next.BackupEverySeconds, old.BackupEverySeconds), "backup-every", duration(old.BackupEverySeconds))
 	add(next.BackupKeep < old.BackupKeep, "backup-keep", old.BackupKeep)
 	add(exceeds(next.DrillEverySeconds, old.DrillEverySeconds), "drill-every", duration(old.DrillEverySeconds))
-	add(old.APIPort != 0 && next.APIPort == 0, "api-listen", old.APIPort)
-	add(old.TransitPort != 0 && next.TransitPort == 0, "transit-listen", old.TransitPort)
-	add(old.HealthPort != 0 && next.HealthPort == 0, "health-listen", old.HealthPort)
+	add(old.APIPort != 0 && next.APIPort == 0, "api-listen", "any port")
+	add(old.TransitPort != 0 && next.TransitPort == 0, "transit-listen", "any port")
+	add(old.HealthPort != 0 && next.HealthPort == 0, "health-listen", "any port")
 	add(old.JWKS && !next.JWKS, "jwks-hosts", "for logins")
 	return settings
 }

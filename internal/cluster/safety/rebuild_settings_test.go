@@ -27,8 +27,9 @@ func TestCompareSettings(t *testing.T) {
 		{nodes{"a": {BestEffortSinks: https}}, nodes{"x": {}}, "audit-best-effort (https)", true},
 		{nodes{"a": {}}, nodes{"x": {AuditKeepSeconds: 86400}}, "audit-keep", true},
 		{nodes{"a": {BackupKeep: 90}}, nodes{"x": {BackupKeep: 30}}, "backup-keep (90)", true},
-		{nodes{"a": {APIPort: 1, HealthPort: 2, JWKS: true}}, nodes{"x": {}}, "api-listen (1) at x; health-listen (2) at x; jwks-hosts", true},
+		{nodes{"a": {APIPort: 1, HealthPort: 2, JWKS: true}}, nodes{"x": {}}, "api-listen (any port) at x; health-listen (any port) at x; jwks-hosts", true},
 		{nodes{"a": nil}, nodes{"x": {RequiredSinks: file}}, "does not record the settings of a", false},
+		{nodes{"a": {TransitPort: 1}, "b": {TransitPort: 2}}, nodes{"x": {}}, ": transit-listen (any port) at x: ", true},
 		{nodes{"a": nil}, nodes{"x": {}}, "no required audit sink at x", true},
 		{nodes{"a": hourly}, nodes{"x": nil}, "the settings of x are not known", true},
 	} {

@@ -7,13 +7,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// rekeyAdvice returns the advice to replace the DKEK, with the command, if the row dkek_access is bad.
+// rekeyAdvice returns the advice to replace the DKEK, with the command, if the row dkek_access is bad. Otherwise,
+// after a rebuild, it names the reasons for a rekey that the status cannot show.
 func rekeyAdvice(status api.Status) []string {
 	isExposed := func(row api.Protection) bool {
 		return row.Name == api.ProtectionDKEKAccess && row.State == api.ProtectionBad
 	}
 	if !slices.ContainsFunc(status.Protections, isExposed) {
-		return nil
+		if len(status.RebuiltFrom) == 0 {
+			return nil
+		}
+		return []string{"if a rekey was under way, or an escrow file was lost or its owner has left: " +
+			"nodectl cluster change --rekey"}
 	}
 	text := "a former person or a lost device can still obtain the DKEK, so replace it: nodectl cluster change --rekey"
 	if status.DKEK.Escrow == nil {

@@ -155,7 +155,7 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 	if err != nil || flags.DryRun {
 		return err
 	}
-	return showSetup(ctx, a, op.Client(), p)
+	return showSetup(ctx, a, op.Client(), p, flags.Options.SendShare)
 }
 
 // connectToNode opens a session with the cluster file, or with one node as long as there is none.

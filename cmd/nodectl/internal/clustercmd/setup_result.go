@@ -30,7 +30,7 @@ type setupResult struct {
 	Next        []string    `json:"next,omitempty"`
 }
 
-func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Plan) error {
+func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Plan, sendsShare bool) error {
 	status, err := c.ClusterStatus(ctx)
 	if err != nil {
 		return err
@@ -42,15 +42,14 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 	}
 	if len(status.RebuiltFrom) > 0 {
 		r.Next = []string{
-			"repeat the revocations that are newer than the backup",
-			"repeat newer approval rules and limits too: compare nodectl key rule list with your audit sinks",
+			"repeat the revocations, approval rules and limits that are newer than the backup: see your audit sinks",
 			"if a newer backup may exist, run key import-backup with it before any key is rotated or created",
-			"check each node's audit sinks: a backup has at most their kinds",
-			"if a rekey was under way, or an escrow file was lost or its owner has left: nodectl cluster change --rekey",
 			"give the new cluster file to the other operators, to clients with a key file and to the backup fetcher",
 			"update the load balancer: tokens and logins need only the new addresses",
-			"delete any escrow files and escrow keys that were copied to the nodes",
 			"when every key works, wipe the former devices: they have the same DKEK",
+		}
+		if !sendsShare {
+			r.Next = append(r.Next, "delete any escrow files and escrow keys that were copied to the nodes")
 		}
 	}
 	r.Next = append(r.Next, rekeyAdvice(status)...)
@@ -82,15 +81,15 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 func whoKeepsWhat(status api.Status, author string) []string {
 	keep := []string{
 		"each operator: their key and its passphrase, a copy of both, and the cluster file",
-		"each node's administrator: the copy of its seal secret and any PINs, away from that machine",
-		author + ": the backup, at another site. Copy newer ones there too: each has only the keys made before it",
+		"each node's administrator: copies of its seal secret, config.yaml and any PINs, away from that machine",
+		author + ": the backup, at another site. For newer ones, see docs/tasks/offsite-backups.md",
 	}
 	if e := status.DKEK.Escrow; e != nil {
 		keep = append(keep,
 			strings.Join(e.People, ", ")+": their own escrow file and escrow key, in two different places",
 			author+": other people's escrow files only until they have checked them")
 	}
-	return append(keep, "each node's administrator: its config.yaml, since no backup has the audit sinks and other settings")
+	return keep
 }
 
 // addLosses says which losses the cluster survives, and which it does not.

@@ -58,7 +58,7 @@ func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, other 
 	}
 	for _, setting := range present.Settings() {
 		if flag := c.Flags().Lookup(setting.Name); flag.Changed && flag.Value.String() != setting.Value() {
-			return cli.Hint("leave out --"+flag.Name+", or edit the file and restart the node: it is never overwritten",
+			return cli.Hint("edit "+flag.Name+" in the file, and restart the node: the file is never overwritten",
 				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, present.Shown()[flag.Name]))
 		} else if setting.Scope == settings.Required && other[setting.Name] != "" && setting.Value() == "" {
 			return cli.Hint("edit the file, and restart the node if it runs: the file is never overwritten",

@@ -56,6 +56,9 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 		file.Identities = func(context.Context) ([]*age.X25519Identity, error) { return nil, nil }
 	}
 	if _, err = file.Check(ctx); errors.Is(err, escrow.ErrWrongIdentity) {
+		if flags.Options.SendShare {
+			return nil, cli.Hint("--send-share requires your own escrow file and escrow key (--identity)", err)
+		}
 		a.Say("note: %s is not for your escrow key, so its share is not checked: its owner can run nodectl dkek check",
 			f.escrow)
 		return source, nil

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -53,7 +54,7 @@ func (t theft) advice() (next []string) {
 }
 
 func adviceToRetire(command string) []string {
-	return []string{"take the new backup off site",
+	return []string{escrowfile.OffsiteAdvice,
 		"keep the former escrow files, which older backups need: a new file may have the same name, so do not copy it over them",
 		"when all escrow files are checked, and no older backup is needed any more: " + command}
 }

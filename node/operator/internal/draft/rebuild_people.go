@@ -28,7 +28,7 @@ func (s Setup) keepsPeople() bool {
 // fillEscrowHolders sets s.Escrow to the people in the caller's escrow file. confirmed is the set of s.People.
 // The new nodes must have been prepared with the same set, or an operator who was left out would still get a share.
 func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
-	const hint = "use your own newest escrow file, or name everybody's .person file: " +
+	const hint = "use your own newest escrow file (--escrow DIRECTORY picks it), or name everybody's .person file: " +
 		"see docs/repair/repair-everything.md"
 	if s.DKEK.Escrow == nil || s.EscrowKeys == nil {
 		return hints.With(hint, errors.New("a rebuild without .person files requires your escrow file and escrow key"))
@@ -61,7 +61,8 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 // checkHoldersCurrent returns an error if anything suggests that a person in file has left or has another age key.
 func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.OperatorKey) error {
 	if file.Sharing.Plan.Cluster != r.backup.Cluster {
-		return errors.New("the escrow file is from another cluster than the backup, so its people may have changed")
+		return fmt.Errorf("the escrow file (DKEK %v) is from another cluster than the backup (DKEK %s), "+
+			"so its people may have changed", file.Sharing.Plan.KCV, r.kcv())
 	}
 	for _, name := range file.Names() {
 		i := slices.IndexFunc(current, func(o api.OperatorKey) bool { return o.Name == name })

@@ -208,7 +208,7 @@ func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people 
 	for _, o := range set.Operators {
 		same := func(p api.OperatorKey) bool { return p.Name == o.Name && bytes.Equal(p.Public, o.Public) }
 		if !slices.ContainsFunc(people, same) {
-			return hints.With("name the person file of every operator, as you got it from that person",
+			return hints.With("get each operator's person file from its owner, or repeat node setup without this one",
 				fmt.Errorf("node %s has the operator %.63q with the key %s, which you have not named",
 					first.Name, o.Name, o.Fingerprint))
 		}

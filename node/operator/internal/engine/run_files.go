@@ -204,14 +204,21 @@ func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
 	if source == nil {
 		return nil
 	}
+	isNotOperator := func(name string) bool {
+		return !slices.ContainsFunc(step.Operators.Operators, func(o fsm.Operator) bool { return o.Name == name })
+	}
 	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
 		if c.State == api.CeremonyApproved && r.plan.StepNamedBy(c.Reason) == step && c.ID != r.askedFor {
-			if err := r.sendShareIfRequested(ctx, step, c.ID); err != nil {
+			sent, err := r.sendShareIfRequested(ctx, step, c.ID)
+			if err != nil {
 				return err
 			}
 			r.askedFor = c.ID
 			r.Say("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
+			if sent && !slices.ContainsFunc(source.People, isNotOperator) {
+				continue // an operator who sends no share gets the commands from their own run
+			}
 			for _, line := range source.Commands(step, r.escrowFileNames(source.Sharing)) {
 				r.Say("%s", line)
 			}

@@ -17,22 +17,24 @@ import (
 )
 
 // sendShareIfRequested sends the caller's escrow share for the approved import of a rebuild. A permanent failure is
-// only a warning, because the file can still be entered at the node.
-func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremony string) error {
+// only a warning, because the file can still be entered at the node. sent reports whether the node has a share.
+func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremony string) (sent bool, _ error) {
 	if !r.options.SendShare || r.plan.Backup == nil {
-		return nil
+		return false, nil
 	}
 	switch node, err := r.sendShare(ctx, step, ceremony); {
 	case err == nil:
-		r.Say("sent your share to %s; the commands below are only for people who do not use --send-share", node)
+		r.Say("sent your share to %s", node)
+		return true, nil
 	case errors.Is(err, &api.Error{Code: api.CodeExists}):
-		r.Say("%s already has a share; the commands below are only for people who do not use --send-share", node)
+		r.Say("%s already has a share", node)
+		return true, nil
 	case retry.IsTransient(err) || ctx.Err() != nil || errors.Is(err, gate.ErrPlanDiffers):
-		return err
+		return false, err
 	default:
 		r.Warn("your share was not sent: %v", err)
 	}
-	return nil
+	return false, nil
 }
 
 // sendShare encrypts the caller's share to the one node at which the plan has it entered, sends it there, and returns
