@@ -249,11 +249,8 @@ func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.
 	}
 	if len(item.Wrapped) > 0 {
 		// Replace only the hash. The other fields identify the imported key, whatever the DKEK.
-		updated.Imported = &Imported{
-			Source:  version.Imported.Source,
-			Mark:    version.Imported.Mark,
-			Wrapped: item.Wrapped,
-		}
+		updated.Imported = new(*version.Imported)
+		updated.Imported.Wrapped = item.Wrapped
 	}
 	t.putRow(&updated)
 	return nil
