@@ -195,6 +195,9 @@ type KeyImportRequest struct {
 	// Mark is the mark with which the version was disabled in the cluster that this one was rebuilt from. It requires
 	// command version 13.
 	Mark string `json:"mark,omitempty"`
+	// WrappedHash is the SHA-256 that a backup records for the ciphertext of a key that was first imported in
+	// plaintext. Nodes then refuse that ciphertext as a key of another type. It requires command version 13.
+	WrappedHash []byte `json:"wrapped_hash,omitempty"`
 	// Type may be left out where the file contains it.
 	Type string `json:"type,omitempty"`
 	// Usage restricts the key; empty is the default for a new key of its type.

@@ -418,6 +418,9 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if im.keepsExposure() {
 		q.Older, q.Weak = im.view.IsOlder(v), v.Weak
 	}
+	if im.status.CommandVersion >= fsm.ImportHistorySince {
+		q.WrappedHash = v.WrappedHash()
+	}
 	if im.preservesHistory() {
 		q.CreatedAt = new(time.UnixMilli(v.FirstCreated()).UTC())
 		if v.State == fsm.Disabled { // a mark would let a program enable a version whose deletion was pending
@@ -436,7 +439,7 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if v.Mark != q.Mark {
 		im.note(key.Name, v.N, "it was disabled with the mark %q, and has none here: the program that set it will not enable it", v.Mark)
 	}
-	if len(v.WrappedHash()) > 0 {
+	if !bytes.Equal(v.WrappedHash(), q.WrappedHash) {
 		im.note(key.Name, v.N, "it was first imported in the clear, so an operator may know it, and this cluster does not record that")
 	}
 	h, ok := find(now, v)

@@ -262,9 +262,11 @@ func computeRewrappedBlob(
 	// Some imported versions store a hash of the ciphertext in their blob, by which nodes detect a
 	// second import of that key as another type. The ciphertext changes with the DKEK, so the hash is
 	// computed again. WrappedHash returns the stored hash, ShortKeyHash computes the new one, and
-	// item.Wrapped carries the new one to the replicated state.
-	if version.WrappedHash() != nil {
-		item.Wrapped = keyblob.ShortKeyHash(item.Blob)
+	// item.Wrapped carries the new one to the replicated state. A version that was converted to another
+	// format when it was imported from a backup has no new hash, and retains the stored one.
+	item.Wrapped = version.WrappedHash()
+	if hash := keyblob.ShortKeyHash(item.Blob); item.Wrapped != nil && hash != nil {
+		item.Wrapped = hash
 	}
 	blobMatches := bytes.Equal(item.Blob, version.BlobUnder(newDKEK.KCV()))
 	hashMatches := bytes.Equal(item.Wrapped, version.WrappedHash())

@@ -218,7 +218,7 @@ func restrict(s *keys.Spec, usage []api.Verb, clients []string) (err error) {
 
 func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Key, error) {
 	spec := keys.ImportSpec{File: q.File, Version: uint64(q.Version), Disabled: q.Disabled, KeepNumber: q.KeepNumber, Reserved: uint64(q.Reserved)}
-	spec.Older, spec.Weak, spec.Mark = q.Older, q.Weak, q.Mark
+	spec.Older, spec.Weak, spec.Mark, spec.WrappedHash = q.Older, q.Weak, q.Mark, q.WrappedHash
 	if q.CreatedAt != nil {
 		spec.Created = q.CreatedAt.UnixMilli()
 	}

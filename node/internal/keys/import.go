@@ -73,6 +73,9 @@ type ImportSpec struct {
 	Created int64
 	Mark    string
 
+	// WrappedHash is the version's [fsm.Imported.Wrapped] in the backup that it comes from.
+	WrappedHash []byte
+
 	// isLostVersion is set when an adoption returns a lost version to the key that it belonged to. It is
 	// false for the adoption of any other object.
 	isLostVersion bool
@@ -83,7 +86,8 @@ type importSource struct {
 	file *keyfile.Key
 	hash dkek.Hash // identifies what was imported; becomes fsm.Imported.Source
 
-	created int64 // becomes fsm.Imported.Created
+	created     int64  // becomes fsm.Imported.Created
+	wrappedHash []byte // see ImportSpec.WrappedHash
 
 	// importMAC identifies a symmetric key: it is the key's MAC of a fixed message. It is set by
 	// computeAndCheckImportMAC once the key is in the device, and is stored as fsm.Imported.Mark.
@@ -115,7 +119,7 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 		return 0, operr.Wrap(local.BadRequest("%v", err), "import key")
 	}
 	source := newFileSource(file)
-	source.created = spec.Created
+	source.created, source.wrappedHash = spec.Created, spec.WrappedHash
 	plan, err := k.planImport(ctx, caller, spec, source)
 	if err != nil {
 		return 0, operr.Wrap(err, "import key")
@@ -206,8 +210,8 @@ func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
 			return err
 		}
 	}
-	if spec.Created != 0 || spec.Mark != "" {
-		return k.node.AwaitCommandVersion(ctx, fsm.ImportHistorySince, "an import with a creation time or mark")
+	if spec.Created != 0 || spec.Mark != "" || len(spec.WrappedHash) > 0 {
+		return k.node.AwaitCommandVersion(ctx, fsm.ImportHistorySince, "an import with a creation time, mark or hash")
 	}
 	if spec.Older || spec.Weak != "" {
 		return k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "an import of a version as older or weak")
@@ -502,6 +506,15 @@ func (s *importSource) importRecord(material fsm.Material) fsm.Imported {
 	record := fsm.Imported{Source: s.hash, Mark: s.importMAC, Created: s.created}
 	if s.wasPlaintext {
 		record.Wrapped = keyblob.ShortKeyHash(material.Blob) // for findVersionByFile
+	} else if len(s.wrappedHash) > 0 {
+		// Use the hash of the newest PKCS #11 blob. If a device converts the key to another format, that blob
+		// still exists in a backup.
+		record.Wrapped = s.wrappedHash
+		for _, blob := range [][]byte{s.file.Blob, material.Blob} {
+			if hash := keyblob.ShortKeyHash(blob); hash != nil {
+				record.Wrapped = hash
+			}
+		}
 	}
 	return record
 }
