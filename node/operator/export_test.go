@@ -120,3 +120,13 @@ func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.CeremonyRequest) (kind stri
 }
 
 var TermsOf = Change.internal
+
+// WithoutRecords returns a rebuild plan as release 0.5.0 would write it.
+func (op *Operator) WithoutRecords(ctx context.Context, p *Plan) (*Plan, error) {
+	draft := engine.Draft{Intention: p.inner.Doc.Intention, Members: p.inner.Doc.Members, Backup: p.inner.Backup}
+	plan.Find[*plan.Import](p.inner.Steps).Records = nil
+	for _, step := range p.inner.Steps {
+		draft.Steps = append(draft.Steps, step.Terms)
+	}
+	return publish(op.engine.NewPlan(ctx, draft))
+}

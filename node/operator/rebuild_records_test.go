@@ -1,6 +1,7 @@
 package operator_test
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"slices"
@@ -156,6 +157,28 @@ func TestARebuildDoesNotEndWithOtherRecords(t *testing.T) {
 			wantText(t, s.askBobToResume(func(*api.GovernRequest) {}), "differ from those of the backup")
 		}
 		s.rebuild(s.once) // the author's command sends the right records
+		s.checkService()
+	})
+}
+
+func TestAnApproverRefusesARebuildWithoutRecords(t *testing.T) {
+	testtier.Long(t)
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		ctx, alice := t.Context(), s.as(0)
+		p, err := alice.PlanSetup(ctx, s.setup)
+		must(t, err)
+		p, err = alice.WithoutRecords(ctx, p)
+		must(t, err)
+		must(t, alice.ApprovePlan(ctx, p))
+		s.both(func(ctx context.Context, f *founder) error {
+			// Alice has approved the plan, so her command resumes it and waits for Bob.
+			want := map[string]string{"alice": "deadline exceeded", "bob": "the plan of alice omits the records"}
+			wantText(t, s.once(ctx, f), want[f.Name])
+			return nil
+		})
+		must(t, alice.CancelPlan(ctx, p, "no records"))
+		s.rebuild(s.once)
 		s.checkService()
 	})
 }

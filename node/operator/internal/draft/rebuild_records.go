@@ -2,6 +2,7 @@ package draft
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -9,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -121,8 +123,26 @@ func (r *rebuilder) fileRecords(kcv dkek.KCV, escrowFile []byte) (records []fsm.
 	return records
 }
 
-// withRecordsAsIn returns a drafted step in the form in which it is compared with a plan. Release 0.5.0 writes an
-// import without records. Such a plan can still be approved and finished, and its review has a warning.
+// checkHasRecords refuses a plan that omits the records of the caller's draft, as a plan by release 0.5.0 does. So that
+// an upgrade does not interrupt a rebuild, it accepts a plan that the caller has already approved, or whose rebuild has
+// ended, which the pins show as a newer operator set.
+func (dr *Drafter) checkHasRecords(p *engine.Reviewed, draft engine.Draft) error {
+	isOmitted := func(step plan.Terms) bool {
+		drafted, isImport := step.(*plan.Import)
+		planned := plan.Find[*plan.Import](p.Steps)
+		return isImport && drafted.Records != nil && planned != nil && planned.Records == nil
+	}
+	if !slices.ContainsFunc(draft.Steps, isOmitted) || p.Approved || dr.Trust.File.Operators.Number > p.Sets[0].Number {
+		return nil
+	}
+	hint := fmt.Sprintf("%s must run nodectl plan cancel %.16s, and repeat the command with a release after 0.5.0",
+		p.Author, p.ID)
+	return hints.With(hint,
+		fmt.Errorf("the plan of %s omits the records of what was removed, destroyed or exposed", p.Author))
+}
+
+// withRecordsAsIn returns a drafted step in the form in which it is compared with a plan. Whether the plan may omit
+// the records is for [Drafter.checkHasRecords] to decide.
 func withRecordsAsIn(p *engine.Reviewed, step plan.Terms) plan.Terms {
 	drafted, isImport := step.(*plan.Import)
 	if planned := plan.Find[*plan.Import](p.Steps); !isImport || planned == nil || planned.Records != nil {

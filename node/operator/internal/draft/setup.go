@@ -252,6 +252,12 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit b
 		if p.Doc.Intention != draft.Intention || skipsJoins || refused || dr.isOvertaken(ctx, p) {
 			continue
 		}
+		if err := dr.checkHasRecords(p, draft); err != nil {
+			if p.State == api.PlanRunning && !p.Mine {
+				conflictErr = err
+			}
+			continue
+		}
 		expected := draft
 		if anyAudit && planRequiresAudit(p) {
 			expected = withRequiredAudit(draft)
