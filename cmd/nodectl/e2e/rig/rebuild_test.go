@@ -51,8 +51,8 @@ func (r *rig) rebuilt() {
 	r.Nodectl(nil, "key", "create", prefix+"-aes", "--type", "aes-256")
 	r.Nodectl(nil, "key", "encrypt", prefix+"-aes", "--in", message, "--out", r.Path("ciphertext"))
 	r.expectTokenStatus(revoked, "200")
-	r.Nodectl(nil, "client", "remove", revoked, "--yes")
-	r.Nodectl(nil, "operator", "policy", "--require-audit", "--yes", "--wait")
+	r.Nodectl(nil, "client", "remove", revoked)
+	r.Nodectl(nil, "operator", "policy", "--require-audit", "--wait")
 	time.Sleep(offsiteDelay) // the delay itself is under test, so there is no condition to wait for
 
 	former, began := r.ClientConfig().Cluster, time.Now()
@@ -83,8 +83,8 @@ func (r *rig) rebuilt() {
 	if status, _, err := r.Client().Status(r.T.Context()); err != nil || !status.RequireAudit {
 		r.T.Errorf("auditing is no longer required (%v)", err)
 	}
-	r.MustFail(1, "key", "create", prefix+"-load-0", "--type", "ecdsa-p256")         // the load has destroyed this key
-	r.Nodectl(nil, "operator", "policy", "--require-audit=false", "--yes", "--wait") // for the next run
+	r.MustFail(1, "key", "create", prefix+"-load-0", "--type", "ecdsa-p256") // the load has destroyed this key
+	r.Nodectl(nil, "operator", "policy", "--require-audit=false", "--wait")  // for the next run
 	r.destroyAll(prefix)
 }
 
@@ -120,7 +120,7 @@ func (r *rig) startFetcher(dir string) (stop func()) {
 	order(r.T, nil, "cp", r.Path("cluster.json"), clusterFile)
 	r.Nodectl(nil, "client", "new", "--out", key)
 	r.Nodectl(nil, "client", "add", "--name", fmt.Sprintf("fetcher-%x", r.seed), "--public", key+".pub",
-		"--role", "fetcher", "--yes")
+		"--role", "fetcher", "--wait")
 
 	program := cmp.Or(os.Getenv(rigProgram), "../../../../bin/nodectl")
 	args := []string{"--key", key, "--cluster", clusterFile, "--addr", r.Addresses, "cluster", "backup", "fetch", "--dir", dir}
