@@ -310,3 +310,19 @@ func TestOneMemberCannotDisplaceTheBackupsOfAllOthers(t *testing.T) {
 		}
 	})
 }
+
+func TestFetchUsesTheMembersInTurn(t *testing.T) {
+	inSite(t, 3, func(t *testing.T, s *site) {
+		stop := s.startFetcher()
+		for range 30 { // so often that every poll finds a change
+			s.Client()
+			virtualtime.Sleep(backuppolicy.PollInterval)
+		}
+		stop()
+		f := s.newFetcher()
+		s.must(f.dir.scanAndPrune(t.Context(), f.trusted()))
+		if signers := len(f.dir.newestBySigner); signers != len(s.Members) {
+			t.Errorf("the directory has backups from %d members, want %d", signers, len(s.Members))
+		}
+	})
+}
