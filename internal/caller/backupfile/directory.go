@@ -38,8 +38,9 @@ func (f File) String() string {
 		f.Path, f.Cluster, f.Incarnation, f.Index, words.Time(time.UnixMilli(f.Time)))
 }
 
-// comparePositions orders two backups of one cluster by their position in its log, which depends on no clock.
-func comparePositions(a, b fsm.BackupStatement) int {
+// ComparePositions orders two backups of one cluster by their position in its log, which depends on no clock.
+// A restore can lower the log index, but raises the incarnation.
+func ComparePositions(a, b fsm.BackupStatement) int {
 	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Index, b.Index))
 }
 
@@ -51,7 +52,7 @@ func list(dir string) (files []File, unreadable []error) {
 	})
 	slices.SortStableFunc(files, func(a, b File) int {
 		return cmp.Or(bytes.Compare(a.Cluster[:], b.Cluster[:]),
-			comparePositions(b.BackupStatement, a.BackupStatement), cmp.Compare(b.Time, a.Time))
+			ComparePositions(b.BackupStatement, a.BackupStatement), cmp.Compare(b.Time, a.Time))
 	})
 	return files, unreadable
 }

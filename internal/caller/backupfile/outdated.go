@@ -27,7 +27,7 @@ func MadeAfter(ctx context.Context, busy Busy, dir string, after int64) map[stri
 func Outdated(ctx context.Context, busy Busy, path string, b *fsm.BackupSummary, known *client.ClusterFile) []string {
 	var warnings []string
 	for name, other := range MadeAfter(ctx, busy, filepath.Dir(path), b.Time) {
-		if other.Cluster == b.Cluster && comparePositions(other.BackupStatement, b.BackupStatement) > 0 {
+		if other.Cluster == b.Cluster && ComparePositions(other.BackupStatement, b.BackupStatement) > 0 {
 			warnings = append(warnings, path+" is outdated: "+name+" is a newer backup")
 		} else if IsRebuiltFrom(other, b.Cluster) && !other.State.Rebuilding() {
 			warnings = append(warnings, path+" is outdated: "+name+" is a backup of the rebuilt cluster")

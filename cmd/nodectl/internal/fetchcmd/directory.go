@@ -1,7 +1,6 @@
 package fetchcmd
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -67,11 +66,6 @@ func signerOf(b *fsm.BackupSummary) string {
 	return fsm.FingerprintOf(member.Public).String()
 }
 
-// compareStates orders the backups of one cluster. A restore can lower the log index, but raises the incarnation.
-func compareStates(a, b fsm.BackupStatement) int {
-	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Index, b.Index))
-}
-
 // scanAndPrune verifies the trusted cluster's new and modified files, and deletes expired and unfinished ones.
 func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile) error {
 	entries, err := os.ReadDir(d.path)
@@ -114,7 +108,8 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 	d.checked, d.history, d.newest, d.newestBySigner = checked, nil, nil, map[string]*storedBackup{}
 	for _, stored := range verified {
 		d.history, d.newest = append(d.history, stored.file), stored
-		if old := d.newestBySigner[stored.signer]; old == nil || compareStates(stored.statement, old.statement) >= 0 {
+		old := d.newestBySigner[stored.signer]
+		if old == nil || backupfile.ComparePositions(stored.statement, old.statement) >= 0 {
 			d.newestBySigner[stored.signer] = stored
 		}
 	}
@@ -194,7 +189,7 @@ func (d *directory) verifyAndStore(
 		return nil, fmt.Errorf("the backup's operators do not derive from those in %s", d.newest.file.Name)
 	}
 	for signer, stored := range d.newestBySigner {
-		if compareStates(b.BackupStatement, stored.statement) >= 0 {
+		if backupfile.ComparePositions(b.BackupStatement, stored.statement) >= 0 {
 			continue
 		}
 		if signer == signerOf(b) {
