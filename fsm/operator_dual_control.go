@@ -19,7 +19,7 @@ import (
 // A signed device command, such as a wipe, is not applied through the log. The device's node consumes
 // the permit for it with a [PermitUsed] command.
 //
-// A client with [RoleFetcher] is under dual control whatever the policy says; see [View.checksPermits].
+// A client with [RoleFetcher] is under dual control regardless of the policy; see [View.checksPermits].
 
 // dualControlSince is the first command version that has [Policy.DualControl].
 const dualControlSince = 8

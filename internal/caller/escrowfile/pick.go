@@ -54,10 +54,10 @@ func ForBackup(b *fsm.BackupSummary) []Preference {
 	return []Preference{OfDKEK(backupfile.RequiredKCV(b)), isComplete, mayBeComplete}
 }
 
-// Pick chooses an escrow file in dir, and reports its choice and any unreadable files through say. Each preference in
+// Pick chooses an escrow file in dir, and reports its choice and any unreadable files through logf. Each preference in
 // turn narrows the candidates, unless none satisfies it. Pick returns the newest that remains, or fails if they belong
 // to unrelated clusters.
-func Pick(say func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
+func Pick(logf func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
 	all, unreadable := List(dir)
 	if all == nil && unreadable != nil {
 		return File{}, unreadable[0]
@@ -66,7 +66,7 @@ func Pick(say func(format string, args ...any), dir string, preferences ...Prefe
 			fmt.Errorf("%s: is a directory without an escrow file", dir))
 	}
 	for _, err := range unreadable {
-		say("warning: skipping a file that may be the right one: %v", err)
+		logf("warning: skipping a file that may be the right one: %v", err)
 	}
 	files := slices.Clone(all)
 	for _, prefers := range preferences {
@@ -79,7 +79,7 @@ func Pick(say func(format string, args ...any), dir string, preferences ...Prefe
 		return File{}, hints.With("name the file to use; nodectl dkek check shows the cluster of each",
 			fmt.Errorf("%s has escrow files of several clusters, such as %v and %v", dir, files[0], files[i]))
 	}
-	say("using the escrow file %v", files[0])
+	logf("using the escrow file %v", files[0])
 	return files[0], nil
 }
 

@@ -10,7 +10,7 @@ import (
 // OffsiteAdvice is the first advice after a rekey, and after the retirement of a DKEK.
 const OffsiteAdvice = "take the new backup off site, or check that your fetcher has stored one since"
 
-// RetirementAdvice says which files to destroy and which to keep once the former DKEK of d has been retired. It names
+// RetirementAdvice lists the files to destroy and to retain once the former DKEK of d has been retired. It names
 // those that are in dir, and returns nil while the cluster still needs that DKEK.
 //
 // d is the unverified report of one node, so a file is named for destruction only if dir has a newer one to keep.

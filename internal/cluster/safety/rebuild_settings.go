@@ -26,7 +26,7 @@ func (nodes SettingsByNode) where(test func(*fsm.MemberSettings) bool) []string 
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(nodes)), func(name string) bool { return !test(nodes[name]) })
 }
 
-// shortfalls describes each setting of old that next lacks or has in a weaker form. The number of a port may differ,
+// shortfalls describes each setting of old that is missing or weaker in next. The number of a port may differ,
 // because it is part of the new address. The table of protections covers scratch devices.
 func shortfalls(old, next *fsm.MemberSettings) (settings []string) {
 	add := func(lacks bool, setting string, value any) {
@@ -54,7 +54,7 @@ func shortfalls(old, next *fsm.MemberSettings) (settings []string) {
 }
 
 // CompareSettings reports the settings of the previous nodes that the next ones lose, and those that are unknown.
-// Nodes are not matched by name. A setting is lost if some next node lacks it, and either fewer nodes have it than
+// Nodes are not matched by name. A setting is lost if a new node is missing it, and either fewer nodes have it than
 // before or every previous node had it.
 func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 	isUnknown := func(s *fsm.MemberSettings) bool { return s == nil }
