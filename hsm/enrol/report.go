@@ -50,7 +50,7 @@ func outcomeOf(t hsm.KeyType, took time.Duration, err error) outcome {
 	switch {
 	case errors.Is(err, cvc.ErrUnsupported):
 		o.untried = "this program does not support the curve or algorithm of the card's certificate"
-	case errors.Is(err, keyblob.ErrUnsupported) && keytype.Named(t).PublicOnly:
+	case errors.Is(err, keyblob.ErrUnsupported) && keytype.Named(t).Generic:
 		o.untried = "this program does not support private keys on this curve"
 	case err != nil:
 		o.failure = anonymous(err.Error())

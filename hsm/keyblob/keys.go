@@ -132,10 +132,17 @@ func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 // the blob is undamaged and wrapped under this DKEK, and that the halves of the key belong
 // together. The caller wipes the key. Errors: [ErrWrongDKEK] and [ErrDamaged], which for a
 // SmartCard-HSM's blob come before anything is decrypted; [ErrUnsupported], [ErrMalformed].
-func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) {
+func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) { return k.open(blob, false) }
+
+// UnwrapConstantTime is like Unwrap, but returns [ErrUnsupported] for a key on P-192, a Brainpool curve or secp256k1
+// before it computes with that key. The time that Unwrap takes to check such a key depends on the private scalar, so
+// use this method wherever clients can cause a blob to be unwrapped repeatedly.
+func (k *Keys) UnwrapConstantTime(blob []byte) (PrivateKey, error) { return k.open(blob, true) }
+
+func (k *Keys) open(blob []byte, constantTime bool) (PrivateKey, error) {
 	var key PrivateKey
 	err := k.with(func(derived []byte) (err error) {
-		key, err = k.unwrap(blob, derived)
+		key, err = k.unwrap(blob, derived, constantTime)
 		return err
 	})
 	if err != nil {
@@ -144,12 +151,12 @@ func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) {
 	return key, nil
 }
 
-func (k *Keys) unwrap(blob, derived []byte) (PrivateKey, error) {
+func (k *Keys) unwrap(blob, derived []byte, constantTime bool) (PrivateKey, error) {
 	if err := k.wraps(blob); err != nil {
 		return nil, err
 	}
 	if IsTokenBlob(blob) {
-		return unwrapFromToken(blob, derived)
+		return unwrapFromToken(blob, derived, constantTime)
 	}
 	header, plaintext, err := decrypt(blob, derived)
 	if err != nil {
@@ -159,7 +166,7 @@ func (k *Keys) unwrap(blob, derived []byte) (PrivateKey, error) {
 	if err := header.check(); err != nil {
 		return nil, err
 	}
-	key, err := decode(header, plaintext)
+	key, err := decode(header, plaintext, constantTime)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", header.Type, err)
 	}
@@ -215,7 +222,7 @@ func (h Header) check() error {
 	return nil
 }
 
-func decode(h Header, plaintext []byte) (PrivateKey, error) {
+func decode(h Header, plaintext []byte, constantTime bool) (PrivateKey, error) {
 	r := &reader{rest: plaintext}
 	r.raw(saltSize, "random bytes")
 	size := r.uint16("size")
@@ -228,7 +235,7 @@ func decode(h Header, plaintext []byte) (PrivateKey, error) {
 	case TypeRSACRT:
 		return decodeRSACRT(r, size, h.Algorithms)
 	case TypeEC:
-		return decodeEC(r, size, h.Algorithms)
+		return decodeEC(r, size, h.Algorithms, constantTime)
 	case TypeAES:
 		return decodeAES(r, size, h.Algorithms)
 	case TypeHMAC:

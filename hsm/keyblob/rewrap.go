@@ -89,11 +89,11 @@ var errOtherKey = errors.New("the new blob does not give the same key: this is a
 
 // sameKey unwraps two blobs and compares the results.
 func sameKey(from *Keys, blob, old []byte, to *Keys, next, fresh []byte) error {
-	before, refused := from.unwrap(blob, old)
+	before, refused := from.unwrap(blob, old, false)
 	if refused == nil {
 		defer before.Wipe()
 	}
-	after, err := to.unwrap(next, fresh)
+	after, err := to.unwrap(next, fresh, false)
 	if err == nil {
 		defer after.Wipe()
 	}

@@ -192,12 +192,16 @@ func decryptFromToken(blob, derived []byte) (TokenBlob, []byte, error) {
 }
 
 // unwrapFromToken is Unwrap for a TokenBlob whose check value is right.
-func unwrapFromToken(blob, derived []byte) (PrivateKey, error) {
+func unwrapFromToken(blob, derived []byte, constantTime bool) (PrivateKey, error) {
 	b, plaintext, err := decryptFromToken(blob, derived)
 	if err != nil {
 		return nil, err
 	}
 	defer secret.Wipe(plaintext)
+	// The curve is read from the plaintext, because b.Public is not authenticated.
+	if err := checkCurveAllowed(keytype.OfPrivate(plaintext), constantTime); err != nil {
+		return nil, err
+	}
 	key, err := ParsePlain(b.Type, plaintext)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", b.Type, err)

@@ -127,7 +127,7 @@ func typeOf(public crypto.PublicKey) hsm.KeyType { return supported(keytype.OfPu
 
 // supported returns the name of a type, or "" if no blob holds its keys.
 func supported(t keytype.Type) hsm.KeyType {
-	if t.PublicOnly {
+	if t.Generic {
 		return ""
 	}
 	return hsm.KeyType(t.Name)
@@ -155,7 +155,7 @@ func pointOf(keyType hsm.KeyType, value []byte) crypto.PublicKey {
 		}
 		return nil
 	}
-	if t := keytype.Named(keyType); t.HasPrivateCurve() {
+	if t := keytype.Named(keyType); t.Curve != nil {
 		if public, err := publickey.ParsePKCS11Point(t.Curve, value); err == nil {
 			return public
 		}

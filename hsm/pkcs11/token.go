@@ -119,7 +119,7 @@ func (t *token) slots() int { return min(t.options.slots(), t.traits.maxSlots) }
 
 // makes reports whether the token has a mechanism that generates keys of this type and size.
 func (t *token) makes(keyType hsm.KeyType) bool {
-	if keytype.Named(keyType).PublicOnly || slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
+	if keytype.Named(keyType).Generic || slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
 		return false
 	}
 	generator, known := generators[keyType.Family()]

@@ -68,8 +68,8 @@ func TestCurves(t *testing.T) {
 			t.Fatal(err)
 		}
 		der, err := x509.MarshalPKIXPublicKey(&key.PublicKey)
-		if (err != nil) != row.PublicOnly {
-			t.Errorf("%s is PublicOnly: %v, but crypto/x509 says: %v", row.Name, row.PublicOnly, err)
+		if (err != nil) != row.Generic {
+			t.Errorf("%s is Generic: %v, but crypto/x509 says: %v", row.Name, row.Generic, err)
 		}
 		if err == nil && !bytes.Contains(der, row.OID) {
 			t.Errorf("%s: crypto/x509 writes another OID than %x", row.Name, row.OID)

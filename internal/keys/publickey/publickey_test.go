@@ -16,7 +16,7 @@ import (
 type forms struct{ usual, compressed, hybrid, explicit, certificate []byte }
 
 func samples(t testing.TB) (all []forms) {
-	for _, curve := range keytype.PrivateCurves() {
+	for _, curve := range keytype.Curves() {
 		rest, err := os.ReadFile("testdata/" + curve.Params().Name + ".pem")
 		if err != nil {
 			t.Fatal(err)

@@ -101,10 +101,10 @@ func typeOf(m mechanism, public template) (string, error) {
 	if !given {
 		return "", refuse(ckrTemplateIncomplete, "no CKA_EC_PARAMS")
 	}
-	if t := keytype.OfOID(wanted); t.HasPrivateCurve() {
+	if t := keytype.OfOID(wanted); t.Curve != nil {
 		return t.Name, nil
 	}
-	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(keytype.PrivateCurves(), "or"))
+	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(keytype.Curves(), "or"))
 }
 
 // usage returns the uses that the template asks for. None stands for the default of the key's

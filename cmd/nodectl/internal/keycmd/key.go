@@ -18,7 +18,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -146,9 +145,6 @@ func (k *keyTerms) given() bool {
 
 // legacyHint is the hint for a refused weak type. It ends with what else the caller needs.
 func legacyHint(keyType, also string) string {
-	if keytype.Named(keyType).PublicOnly {
-		return "no cluster accepts " + keyType + " keys, whatever its policy: use another type, such as ecdsa-p256"
-	}
 	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType + also
 }
 

@@ -65,10 +65,10 @@ func Public(t *testing.T, row keytype.Type) crypto.PublicKey {
 	return nil
 }
 
-// PublicDER returns the SubjectPublicKeyInfo of such a key, or nil for a symmetric key and for a type that is PublicOnly.
+// PublicDER returns the SubjectPublicKeyInfo of such a key, or nil for a symmetric key.
 func PublicDER(t *testing.T, row keytype.Type) []byte {
 	t.Helper()
-	if row.Symmetric() || row.PublicOnly {
+	if row.Symmetric() {
 		return nil
 	}
 	der, err := keytype.MarshalPublic(Public(t, row))

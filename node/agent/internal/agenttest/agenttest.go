@@ -48,7 +48,7 @@ func Each(t *testing.T, subject string, test func(*testing.T, *Released, Tally))
 // KeyTypes returns the types that a software device can make.
 func KeyTypes() (types []keytype.Type) {
 	for _, t := range keytype.All() {
-		if !t.PublicOnly {
+		if !t.Generic {
 			types = append(types, t)
 		}
 	}

@@ -1,0 +1,142 @@
+package keytype
+
+import (
+	"bytes"
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/x509"
+	"slices"
+
+	"filippo.io/mldsa"
+	mldsax509 "filippo.io/mldsa/x509"
+	"golang.org/x/crypto/cryptobyte"
+	"golang.org/x/crypto/cryptobyte/asn1"
+)
+
+// p256Prefix is a SubjectPublicKeyInfo of P-256 up to the point. Operations on this curve are so fast that the
+// time of encoding/asn1 counts.
+const p256Prefix = "\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01" +
+	"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00"
+
+// oidEC is id-ecPublicKey (RFC 5480) in DER.
+var oidEC = oid(1, 2, 840, 10045, 2, 1)
+
+// ParsePublic parses the SubjectPublicKeyInfo of a key of any type. It extends crypto/x509 to ML-DSA and the generic
+// curves. Do not use it for a key that authenticates a node, an operator or a login.
+func ParsePublic(der []byte) (crypto.PublicKey, error) {
+	if point, ok := bytes.CutPrefix(der, []byte(p256Prefix)); ok {
+		if public, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), point); err == nil {
+			return public, nil
+		}
+	}
+	parse := mldsax509.ParsePKIXPublicKey
+	if len(der) < mldsa.MLDSA44PublicKeySize { // spares other keys a second parse
+		parse = x509.ParsePKIXPublicKey
+	}
+	public, err := parse(der)
+	if err == nil {
+		return public, nil
+	}
+	// A key has a single encoding, which ends with the point.
+	for _, t := range table {
+		if start := len(der) - 1 - t.Bits/4; t.Generic && start > 0 && bytes.Equal(der, t.publicKeyInfo(der[start:])) {
+			if public, err = ParsePoint(t.Curve, der[start:]); err == nil {
+				return public, nil
+			}
+		}
+	}
+	return nil, err
+}
+
+// MarshalPublic reverses ParsePublic.
+func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
+	if p, ok := public.(*ecdsa.PublicKey); ok && p.Curve == elliptic.P256() {
+		if point, err := p.Bytes(); err == nil {
+			return slices.Concat([]byte(p256Prefix), point), nil
+		}
+	} else if ok && OfCurve(p.Curve).Generic {
+		point, err := MarshalPoint(p)
+		if err != nil {
+			return nil, err
+		}
+		return OfCurve(p.Curve).publicKeyInfo(point), nil
+	}
+	return mldsax509.MarshalPKIXPublicKey(public)
+}
+
+func (t Type) publicKeyInfo(point []byte) []byte {
+	return element(asn1.SEQUENCE, element(asn1.SEQUENCE, oidEC, t.OID), element(asn1.BIT_STRING, []byte{0}, point))
+}
+
+// element returns a DER element with the concatenated content.
+func element(tag asn1.Tag, content ...[]byte) []byte {
+	var b cryptobyte.Builder
+	b.AddASN1(tag, func(b *cryptobyte.Builder) { b.AddBytes(slices.Concat(content...)) })
+	return b.BytesOrPanic() // cannot panic: the tags are valid constants
+}
+
+// OfPrivate returns the type of an EC key in PKCS #8 with a named curve. It does not read the private scalar.
+func OfPrivate(pkcs8 []byte) Type {
+	t, _ := splitPrivate(pkcs8)
+	return t
+}
+
+// splitPrivate returns the type of an EC key in PKCS #8 and its ECPrivateKey (RFC 5915), which points into der.
+func splitPrivate(der cryptobyte.String) (Type, cryptobyte.String) {
+	var info, algorithm, key cryptobyte.String
+	wellFormed := der.ReadASN1(&info, asn1.SEQUENCE) && info.SkipASN1(asn1.INTEGER) &&
+		info.ReadASN1(&algorithm, asn1.SEQUENCE) && info.ReadASN1(&key, asn1.OCTET_STRING)
+	if curve, isEC := bytes.CutPrefix(algorithm, oidEC); wellFormed && isEC {
+		return OfOID(curve), key
+	}
+	return Type{}, nil
+}
+
+// ParsePrivate extends x509.ParsePKCS8PrivateKey to the generic curves. Like that function, it ignores trailing data
+// and the encoded public key. See [ParseScalar] for its timing.
+func ParsePrivate(pkcs8 []byte) (any, error) {
+	t, encoded := splitPrivate(pkcs8)
+	if !t.Generic {
+		return x509.ParsePKCS8PrivateKey(pkcs8)
+	}
+	// Unlike encoding/asn1, cryptobyte makes no copies of the scalar.
+	var fields, scalar cryptobyte.String
+	var version int
+	wellFormed := encoded.ReadASN1(&fields, asn1.SEQUENCE) && fields.ReadASN1Integer(&version) &&
+		fields.ReadASN1(&scalar, asn1.OCTET_STRING)
+	scalar = bytes.TrimLeft(scalar, "\x00") // some encoders add or omit leading zeros
+	padded := make([]byte, t.Bits/8)
+	defer clear(padded)
+	if !wellFormed || version != 1 || len(scalar) > len(padded) {
+		return nil, errPrivate
+	}
+	copy(padded[len(padded)-len(scalar):], scalar)
+	key, err := ParseScalar(t.Curve, padded)
+	if err != nil {
+		return nil, err
+	}
+	return key, nil
+}
+
+// MarshalPrivate reverses ParsePrivate. The caller wipes the result.
+func MarshalPrivate(private any) ([]byte, error) {
+	key, ok := private.(*ecdsa.PrivateKey)
+	if !ok || !OfCurve(key.Curve).Generic {
+		return x509.MarshalPKCS8PrivateKey(private)
+	}
+	//lint:ignore SA1019 crypto/ecdsa has no other API for generic curves
+	t, scalar := OfCurve(key.Curve), key.D
+	point, err := MarshalPoint(&key.PublicKey)
+	if err != nil || !t.inField(scalar) {
+		return nil, errPrivate
+	}
+	// The scalar is written last, over a placeholder, so that no intermediate buffer holds a copy of it.
+	placeholder := make([]byte, t.Bits/8)
+	inner := element(asn1.SEQUENCE, element(asn1.INTEGER, []byte{1}), element(asn1.OCTET_STRING, placeholder),
+		element(asn1.Tag(1).ContextSpecific().Constructed(), element(asn1.BIT_STRING, []byte{0}, point)))
+	der := element(asn1.SEQUENCE, element(asn1.INTEGER, []byte{0}), element(asn1.SEQUENCE, oidEC, t.OID),
+		element(asn1.OCTET_STRING, inner))
+	scalar.FillBytes(der[bytes.Index(der, placeholder):][:len(placeholder)])
+	return der, nil
+}
