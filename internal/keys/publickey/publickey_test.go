@@ -2,7 +2,7 @@ package publickey
 
 import (
 	"bytes"
-	"crypto/x509"
+	"crypto/elliptic"
 	"encoding/pem"
 	"math/rand/v2"
 	"os"
@@ -53,7 +53,7 @@ func TestEveryFormIsTheSameKey(t *testing.T) {
 
 // Only the version of the parameters, their seed and the key's own point say nothing about the curve.
 func TestOtherNumbersAreAnotherCurve(t *testing.T) {
-	explicit, p256 := samples(t)[1].explicit, keytype.Named("ecdsa-p256").Curve.Params()
+	explicit, p256 := samples(t)[slices.Index(keytype.Curves(), elliptic.P256())].explicit, keytype.Named("ecdsa-p256").Curve.Params()
 	minus3 := p256.P.Bytes()
 	minus3[31] -= 3
 	x := bytes.Index(explicit, p256.Gx.Bytes())
@@ -70,7 +70,7 @@ func TestOtherNumbersAreAnotherCurve(t *testing.T) {
 }
 
 func TestWrongPointsAreRefused(t *testing.T) {
-	key, curve := samples(t)[1], keytype.Named("ecdsa-p256").Curve
+	key, curve := samples(t)[slices.Index(keytype.Curves(), elliptic.P256())], keytype.Named("ecdsa-p256").Curve
 	mixed := key.hybrid[len(key.hybrid)-65:]
 	for name, point := range map[string][]byte{
 		"empty": nil, "infinity": {0}, "short": key.compressed[len(key.compressed)-33:][:32],
@@ -84,15 +84,22 @@ func TestWrongPointsAreRefused(t *testing.T) {
 	}
 }
 
-// readOrLeft checks that any input is left as it is, or becomes a key that crypto/x509 reads.
+// readOrLeft checks that any input is left as it is, or becomes a key that package keytype reads.
 func readOrLeft(t *testing.T, der []byte) {
 	before := bytes.Clone(der)
 	standard := Standard(der)
-	if _, err := x509.ParsePKIXPublicKey(standard); err != nil && !bytes.Equal(standard, der) || !bytes.Equal(Standard(standard), standard) {
+	if _, err := keytype.ParsePublic(standard); err != nil && !bytes.Equal(standard, der) || !bytes.Equal(Standard(standard), standard) {
 		t.Errorf("%x gives %x: %v", der, standard, err)
 	}
 	if c, err := ParseCertificate(der); err == nil && !bytes.Equal(c.Raw, der) || !bytes.Equal(der, before) {
 		t.Errorf("%x was changed", before)
+	}
+	for _, curve := range keytype.Curves() {
+		if key, err := ParsePKCS11Point(curve, der); err == nil {
+			if _, err := keytype.MarshalPoint(key); err != nil {
+				t.Errorf("%x is accepted on %s: %v", der, curve.Params().Name, err)
+			}
+		}
 	}
 }
 
@@ -113,6 +120,7 @@ func FuzzPublicKeys(f *testing.F) {
 			f.Add(form)
 		}
 	}
+	f.Add(bytes.Repeat([]byte{compressed}, 33))
 	f.Fuzz(readOrLeft)
 }
 
@@ -131,6 +139,30 @@ func TestAPointOfPKCS11IsPlainOrWrapped(t *testing.T) {
 	for _, value := range [][]byte{plain, x, append([]byte{4, 65}, plain...), append([]byte{4, 33}, x...)} {
 		if got, err := ParsePKCS11Point(curve, value); err != nil || !got.Equal(key) {
 			t.Errorf("%x: %v", value, err)
+		}
+	}
+}
+
+func TestCompressedPointsKeepTheirSign(t *testing.T) {
+	random := rand.NewChaCha8([32]byte{1})
+	for _, curve := range keytype.Curves() {
+		accepted, size := 0, (curve.Params().BitSize+7)/8
+		for i := range byte(40) {
+			point := make([]byte, 1+size)
+			random.Read(point[2:])
+			point[0] = compressed | i&1
+			key, err := ParsePoint(curve, point)
+			if err != nil {
+				continue
+			}
+			accepted++
+			full, err := keytype.MarshalPoint(key)
+			if err != nil || !bytes.HasPrefix(full[1:], point[1:]) || full[2*size]&1 != i&1 {
+				t.Errorf("%s: %x becomes %x: %v", curve.Params().Name, point, full, err)
+			}
+		}
+		if accepted == 0 || accepted == 40 {
+			t.Errorf("%s: %d of 40 X coordinates have a point, want about half", curve.Params().Name, accepted)
 		}
 	}
 }

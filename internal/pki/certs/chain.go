@@ -38,11 +38,15 @@ func Parse(public []byte, der [][]byte) (Chain, error) {
 // mayFollow reports whether an issuer may follow a certificate in a stored chain. Under an algorithm that
 // crypto/x509 does not verify, the names decide. Chains were stored under this rule, so it cannot get stricter.
 func mayFollow(issuer, c *x509.Certificate) bool {
-	if !bytes.Equal(issuer.RawSubject, c.RawIssuer) && issuer.Subject.String() != c.Issuer.String() {
+	if !namesIssuer(c, issuer) {
 		return false
 	}
 	err := issuer.CheckSignature(c.SignatureAlgorithm, c.RawTBSCertificate, c.Signature)
 	return err == nil || errors.Is(err, x509.ErrUnsupportedAlgorithm) || errors.As(err, new(x509.InsecureAlgorithmError))
+}
+
+func namesIssuer(c, issuer *x509.Certificate) bool {
+	return bytes.Equal(issuer.RawSubject, c.RawIssuer) || issuer.Subject.String() == c.Issuer.String()
 }
 
 // ErrMLDSA is the refusal of what crypto/x509 cannot write.

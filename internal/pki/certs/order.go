@@ -23,18 +23,14 @@ const (
 
 // Issued reports whether a certificate has the name and the key of another one's issuer. If the signature
 // cannot be checked ([ErrAlgorithm]), the name decides.
-func Issued(issuer, c *x509.Certificate) bool {
-	if !mayFollow(issuer, c) {
-		return false
-	}
-	err := CheckSignature(c.Raw, issuer.PublicKey)
-	return err == nil || errors.Is(err, ErrAlgorithm)
-}
+func Issued(issuer, c *x509.Certificate) bool { return new(verifier).issued(issuer, c) }
 
 // MaySign reports whether a certificate is a CA's with a key usage. As in openssl, a root needs no basic constraints
 // if it is older than version 3 or has key usages, and a CA without key usages has them all.
-func MaySign(c *x509.Certificate, usage x509.KeyUsage) bool {
-	oldRoot := !c.BasicConstraintsValid && (c.Version < 3 || c.KeyUsage != 0) && Issued(c, c)
+func MaySign(c *x509.Certificate, usage x509.KeyUsage) bool { return new(verifier).maySign(c, usage) }
+
+func (v *verifier) maySign(c *x509.Certificate, usage x509.KeyUsage) bool {
+	oldRoot := !c.BasicConstraintsValid && (c.Version < 3 || c.KeyUsage != 0) && v.issued(c, c)
 	return (c.IsCA || oldRoot) && (c.KeyUsage == 0 || c.KeyUsage&usage != 0)
 }
 
@@ -47,6 +43,7 @@ func SameHolder(a, b *x509.Certificate) bool {
 // Order finds the chain of a key among certificates in any order, and returns the others too. Of several chains
 // it prefers the one with the fewest [Chain.Faults], then one that reaches a root, then the one that lasts longest.
 // The key's own certificate is the first one that is valid now, or a renewal of that one.
+// Order fails if the search requires too many slow signature checks.
 func Order(public []byte, all []*x509.Certificate) (chain Chain, others []*x509.Certificate, err error) {
 	own := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
 		return !bytes.Equal(c.RawSubjectPublicKeyInfo, public)
@@ -60,32 +57,39 @@ func Order(public []byte, all []*x509.Certificate) (chain Chain, others []*x509.
 	s := newSearch(all)
 	first := own[max(0, slices.IndexFunc(own, func(c *x509.Certificate) bool { return Chain{c}.Faults(s.now) == nil }))]
 	chain = s.best(nil, func(c *x509.Certificate) bool {
-		return SameHolder(c, first) && sameIssuer(c, first) && !c.NotBefore.Before(first.NotBefore)
+		return SameHolder(c, first) && s.sameIssuer(c, first) && !c.NotBefore.Before(first.NotBefore)
 	})
+	if s.isExhausted() {
+		return nil, nil, errTooManyLinks
+	}
 	return chain, slices.DeleteFunc(slices.Clone(all), chain.Has), nil
 }
 
 // sameIssuer reports whether two certificates of one holder name the same CA.
-func sameIssuer(a, b *x509.Certificate) bool {
+func (v *verifier) sameIssuer(a, b *x509.Certificate) bool {
 	return certnames.Equal(a.RawIssuer, b.RawIssuer) && !differ(a.AuthorityKeyId, b.AuthorityKeyId) &&
-		Issued(a, a) == Issued(b, b)
+		v.issued(a, a) == v.issued(b, b)
 }
 
 // Has reports whether a certificate is in the chain.
 func (chain Chain) Has(c *x509.Certificate) bool { return slices.ContainsFunc(chain, c.Equal) }
 
 // Extend returns the chain with the further issuers that [Order] would choose among some certificates.
+// If the search requires too many slow signature checks, it returns the best chain found until then.
 func (chain Chain) Extend(all []*x509.Certificate) Chain { return newSearch(all).extend(chain) }
 
 // Continues reports whether a certificate has issued the last one of a chain, which is no root, and does not lead
 // back into the chain, as the second of two link certificates does.
-func Continues(chain Chain, c *x509.Certificate) bool {
+func Continues(chain Chain, c *x509.Certificate) bool { return new(verifier).continues(chain, c) }
+
+func (v *verifier) continues(chain Chain, c *x509.Certificate) bool {
 	last := chain[len(chain)-1]
-	loops := func(has *x509.Certificate) bool { return SameHolder(has, c) || Issued(has, c) }
-	return Issued(c, last) && !Issued(last, last) && !slices.ContainsFunc(chain, loops)
+	loops := func(has *x509.Certificate) bool { return SameHolder(has, c) || v.issued(has, c) }
+	return v.issued(c, last) && !v.issued(last, last) && !slices.ContainsFunc(chain, loops) && !v.isExhausted()
 }
 
 type search struct {
+	verifier
 	all          []*x509.Certificate // the newest first
 	alternatives int
 	now          time.Time
@@ -101,7 +105,7 @@ func newestFirst(a, b *x509.Certificate) int {
 }
 
 func (s *search) extend(chain Chain) Chain {
-	return s.best(chain, func(c *x509.Certificate) bool { return Continues(chain, c) })
+	return s.best(chain, func(c *x509.Certificate) bool { return s.continues(chain, c) })
 }
 
 // best returns the best chain that goes on from start with a certificate that fits, or start if none does.
@@ -125,11 +129,11 @@ func (s *search) best(start Chain, fits func(*x509.Certificate) bool) Chain {
 // rank is lower for the better of two chains that share their first certificates.
 func (s *search) rank(chain Chain, shared int) []int64 {
 	var rootless int64
-	if last := chain[len(chain)-1]; !Issued(last, last) {
+	if last := chain[len(chain)-1]; !s.issued(last, last) {
 		rootless = 1
 	}
 	expires, _ := chain[shared:].Expiry()
-	return []int64{int64(len(chain.Faults(s.now))), rootless, -expires.Unix()}
+	return []int64{int64(len(s.faults(chain, s.now))), rootless, -expires.Unix()}
 }
 
 // Renew returns the chain with c in place of an issuer's older certificate, or nil if it has none. It fails if
@@ -141,23 +145,26 @@ func (chain Chain) Renew(c *x509.Certificate) (Chain, error) {
 	}
 	former, renewed, now := chain[at], slices.Clone(chain), time.Now()
 	renewed[at] = c
-	sameCA := sameIssuer(c, former)
+	var v verifier
+	sameCA := v.sameIssuer(c, former)
 	if at+1 < len(chain) {
-		sameCA = Issued(chain[at+1], c)
+		sameCA = v.issued(chain[at+1], c)
 	}
-	switch faults := renewed.Faults(now); {
+	switch faults := v.faults(renewed, now); {
 	case newestFirst(c, former) > 0:
 		return nil, fmt.Errorf("the chain has a newer one: %s", Identify(former))
 	case !sameCA:
 		return nil, errors.New("it is from another CA than the one in the chain")
-	case len(faults) > len(chain.Faults(now)):
+	case len(faults) > len(v.faults(chain, now)):
 		return nil, errors.Join(faults...)
 	}
 	return renewed, nil
 }
 
 // Faults returns why verifiers may refuse a chain at a time. It does not check the constraints on names.
-func (chain Chain) Faults(now time.Time) (faults []error) {
+func (chain Chain) Faults(now time.Time) []error { return new(verifier).faults(chain, now) }
+
+func (v *verifier) faults(chain Chain, now time.Time) (faults []error) {
 	below := 0 // the CAs that count for a path length
 	for i, c := range chain {
 		fault := func(found bool, what string) {
@@ -171,11 +178,11 @@ func (chain Chain) Faults(now time.Time) (faults []error) {
 			continue
 		}
 		child := chain[i-1]
-		if err := CheckSignature(child.Raw, c.PublicKey); err != nil {
+		if err := v.checkLink(c, child).signatureErr; err != nil {
 			fault(true, "matches only by name: "+err.Error())
 		}
 		serial := AuthoritySerial(child)
-		fault(!MaySign(c, x509.KeyUsageCertSign), "is not that of a CA, or lacks the key usage keyCertSign")
+		fault(!v.maySign(c, x509.KeyUsageCertSign), "is not that of a CA, or lacks the key usage keyCertSign")
 		fault(c.Version >= 3 && !c.BasicConstraintsValid, "has no basic constraints")
 		fault(differ(child.AuthorityKeyId, c.SubjectKeyId), "has another key ID than "+Name(child)+" names")
 		fault(serial != nil && serial.Cmp(c.SerialNumber) != 0, "has another serial number than "+Name(child)+" names")

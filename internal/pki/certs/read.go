@@ -1,4 +1,4 @@
-// Package certs reads, checks and orders the certificate chains of keys.
+// Package certs reads, checks and orders the certificate chains of keys, and signs certificates and requests.
 package certs
 
 import (
@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
@@ -17,6 +18,9 @@ const MaxFile = 1 << 20
 
 // signedDataOID begins a PKCS #7 bundle.
 var signedDataOID = []byte("\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02")
+
+// ParseCertificate parses one certificate in DER with [publickey.ParseCertificate], which the device drivers use too.
+func ParseCertificate(der []byte) (*x509.Certificate, error) { return publickey.ParseCertificate(der) }
 
 // Read accepts DER, and PEM as people save it: with a byte-order mark, with Windows line ends, with
 // text around it, and with a key or other blocks next to the certificates. It takes over content. If some
@@ -60,13 +64,13 @@ func Read(content []byte) ([]*x509.Certificate, error) {
 
 // ReadRequest reads a certificate request in DER or PEM, and checks its signature. It takes over content.
 func ReadRequest(content []byte) (*x509.CertificateRequest, error) {
-	request, err := x509.ParseCertificateRequest(content)
+	request, err := publickey.ParseRequest(content)
 	if err != nil {
 		var der []byte
 		if der, err = onlyBlock(content, "certificate request", "CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST"); err != nil {
 			return nil, err
 		}
-		if request, err = x509.ParseCertificateRequest(der); err != nil {
+		if request, err = publickey.ParseRequest(der); err != nil {
 			return nil, err
 		}
 	}

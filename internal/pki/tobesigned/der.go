@@ -15,6 +15,8 @@ import (
 
 	"golang.org/x/crypto/cryptobyte"
 	"golang.org/x/crypto/cryptobyte/asn1"
+
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // der is DER that is still to be read.
@@ -96,8 +98,8 @@ func (r *report) readKey(s *der) bool {
 	if !s.ReadASN1Element(&info, asn1.SEQUENCE) {
 		return false
 	}
-	key, _ := x509.ParsePKIXPublicKey(info)
-	if again, err := x509.MarshalPKIXPublicKey(key); err != nil || string(again) != string(info) {
+	key, _ := keytype.ParsePublic(info)
+	if again, err := keytype.MarshalPublic(key); err != nil || string(again) != string(info) {
 		key = nil // the parser skips what follows a key
 	}
 	fingerprint := fmt.Sprintf(", sha256 %x", sha256.Sum256(info))

@@ -3,7 +3,6 @@ package vault
 import (
 	"context"
 	"crypto"
-	"crypto/rand"
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
@@ -36,7 +35,7 @@ func signRequest(s *server, ctx context.Context, q *request) (*answer, error) {
 	if keytype.Named(key.Type).Family == keytype.MLDSA {
 		return nil, invalid("csr: %v", certs.ErrMLDSA)
 	}
-	template := new(x509.CertificateRequest)
+	var template x509.CertificateRequest
 	if text := q.fields.text("csr"); text != "" {
 		given, err := certs.ReadRequest([]byte(text))
 		if err != nil {
@@ -51,7 +50,7 @@ func signRequest(s *server, ctx context.Context, q *request) (*answer, error) {
 		}
 		return signature, nil
 	}}
-	der, err := x509.CreateCertificateRequest(rand.Reader, template, signer)
+	der, err := certs.CreateRequest(template, signer)
 	if err != nil {
 		return nil, err
 	}
@@ -63,7 +62,7 @@ func about(q *request, key api.Key, field string, value any) *answer {
 	return &answer{data: map[string]any{"name": strings.TrimPrefix(key.Name, q.mount+"/"), "type": typeOf(key), field: value}}
 }
 
-// messageSigner gets whole messages from package x509, so that approvers can read them.
+// messageSigner gets whole messages from package certs, so that approvers can read them.
 type messageSigner struct {
 	public crypto.PublicKey
 	sign   func(message []byte, hash crypto.Hash) ([]byte, error)
@@ -86,6 +85,10 @@ func (s *server) certifier() (agent.Certifier, error) {
 	return nil, invalid("keys have no certificates here: use nodectl key certificate")
 }
 
+// maxCertificates bounds the search for a chain in a request. It is above the cluster's limit for a chain, because
+// a request may repeat certificates.
+const maxCertificates = 32
+
 func setCertificate(s *server, ctx context.Context, q *request) (*answer, error) {
 	key, version, _, err := s.pairOf(ctx, q)
 	if err != nil {
@@ -95,6 +98,9 @@ func setCertificate(s *server, ctx context.Context, q *request) (*answer, error)
 	all, err := certs.Read([]byte(text))
 	if err != nil {
 		return nil, invalid("certificate_chain: %v", err)
+	}
+	if len(all) > maxCertificates {
+		return nil, invalid("certificate_chain: %d certificates exceed the limit of %d", len(all), maxCertificates)
 	}
 	chain, others, err := certs.Order(version.Public, all)
 	if err != nil {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -27,22 +28,22 @@ func (r *Revocations) Sign(ctx context.Context, s *cli.Session, ref string, vali
 
 // sign gives the CRL its time in seconds as its number, unless a former list has that or a higher one.
 func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFor time.Duration) error {
-	algorithm, hash := algorithmOf(key.public)
+	algorithm := certs.AlgorithmFor(key.public)
 	build := func(d draft, key crypto.Signer) ([]byte, error) {
-		signed, err := r.ToBeSigned(r.issuer, algorithm, d.Time.Unix(), d.Time.Add(-earlier), d.Time.Add(validFor))
-		if hash == 0 && len(signed) > api.MaxMessage {
+		signed, err := r.ToBeSigned(r.issuer, algorithm.DER, d.Time.Unix(), d.Time.Add(-earlier), d.Time.Add(validFor))
+		if algorithm.Hash == 0 && len(signed) > api.MaxMessage {
 			err = fmt.Errorf("the CRL has %d bytes, and an Ed25519 key signs at most %d", len(signed), api.MaxMessage)
 		}
 		if err != nil {
 			return nil, cli.Hint("give an index.txt without the expired certificates, and a new --out", err)
 		}
-		return signDER(key, signed)
+		return certs.Sign(key, signed)
 	}
 	der, err := key.signDraft(ctx, a, r.out, build, func(signed []byte) error {
 		if key.key.Rule == nil || len(signed) <= api.MaxAttached {
 			return nil
 		}
-		return r.offer(a, crl.Unsigned(signed, algorithm))
+		return r.offer(a, crl.Unsigned(signed, algorithm.DER))
 	})
 	if err != nil {
 		return err

@@ -2,12 +2,13 @@ package certcmd
 
 import (
 	"context"
-	"crypto/rand"
 	"crypto/x509"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/keys/publickey"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
 // RequestCommand returns nodectl key csr.
@@ -35,20 +36,20 @@ succeeds once it is approved.`,
 			if err != nil {
 				return err
 			}
-			request := &x509.CertificateRequest{RawSubject: h.subject}
+			request := x509.CertificateRequest{RawSubject: h.subject}
 			if request.ExtraExtensions, err = h.extensions(); err != nil {
 				return err
 			}
 			h.warn(a)
 			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				if _, _, err := replaceable(ctx, out, "certificate request", x509.ParseCertificateRequest, nil); err != nil {
+				if _, _, err := replaceable(ctx, out, "certificate request", publickey.ParseRequest, nil); err != nil {
 					return err
 				}
 				key, err := findSigner(ctx, s, args[0])
 				if err != nil {
 					return err
 				}
-				der, err := x509.CreateCertificateRequest(rand.Reader, request, key)
+				der, err := certs.CreateRequest(request, key)
 				if err != nil {
 					return err
 				}

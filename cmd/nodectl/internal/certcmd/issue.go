@@ -3,7 +3,6 @@ package certcmd
 import (
 	"bytes"
 	"crypto"
-	"crypto/rand"
 	"crypto/rsa"
 	"crypto/x509"
 	"errors"
@@ -17,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -116,7 +116,7 @@ func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateReque
 			c.DNSNames, c.EmailAddresses, c.IPAddresses, c.URIs = n.DNSNames, n.EmailAddresses, n.IPAddresses, n.URIs
 			c.ExtraExtensions = nil
 		}
-		return x509.CreateCertificate(rand.Reader, &c, parent, request.PublicKey, key)
+		return certs.Create(c, *parent, request.PublicKey, key)
 	}, nil
 }
 

@@ -117,7 +117,7 @@ func newReissue(former, holder, issuer *x509.Certificate, keepSerial bool) (*rei
 	default:
 		r.say("warning: the serial number is new, so %s do not verify through this one in OpenSSL", dependents)
 	}
-	if algorithm, _ := algorithmOf(issuer.PublicKey); !bytes.Equal(algorithm, r.tbs.Algorithm.FullBytes) {
+	if algorithm := certs.AlgorithmFor(issuer.PublicKey).DER; !bytes.Equal(algorithm, r.tbs.Algorithm.FullBytes) {
 		r.tbs.Algorithm.FullBytes = algorithm
 		r.say("note: the signature algorithm differs")
 	}
@@ -182,7 +182,7 @@ func (r *reissue) maker(a *cli.App, validFor time.Duration) maker {
 		if err != nil {
 			return nil, err
 		}
-		return signDER(key, signed)
+		return certs.Sign(key, signed)
 	}
 }
 

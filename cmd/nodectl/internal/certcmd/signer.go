@@ -3,8 +3,6 @@ package certcmd
 import (
 	"context"
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/rsa"
 	"encoding/asn1"
 	"encoding/pem"
 	"errors"
@@ -19,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// signer is one version of a key for package x509, which also verifies each signature.
+// signer is one version of a key for package certs, which also verifies each signature.
 type signer struct {
 	key     api.Key
 	version api.KeyVersion
@@ -76,40 +74,6 @@ func (k *signer) otherCertified() (found []api.KeyVersion) {
 		}
 	}
 	return found
-}
-
-// algorithmOf returns the AlgorithmIdentifier in DER and the hash that package x509 chooses for a key.
-func algorithmOf(public crypto.PublicKey) ([]byte, crypto.Hash) {
-	const ecdsaWithSHA2 = "\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03"
-	switch public := public.(type) {
-	case *rsa.PublicKey:
-		return []byte("\x30\x0d\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b\x05\x00"), crypto.SHA256
-	case *ecdsa.PublicKey:
-		switch public.Params().BitSize {
-		case 384:
-			return []byte(ecdsaWithSHA2 + "\x03"), crypto.SHA384
-		case 521:
-			return []byte(ecdsaWithSHA2 + "\x04"), crypto.SHA512
-		}
-		return []byte(ecdsaWithSHA2 + "\x02"), crypto.SHA256
-	}
-	return []byte("\x30\x05\x06\x03\x2b\x65\x70"), 0 // Ed25519
-}
-
-// signDER makes a certificate or CRL of its signed part, and verifies the signature.
-func signDER(key crypto.Signer, signed []byte) ([]byte, error) {
-	algorithm, hash := algorithmOf(key.Public())
-	signature, err := crypto.SignMessage(key, nil, signed, hash)
-	if err != nil {
-		return nil, err
-	}
-	der, err := asn1.Marshal([]asn1.RawValue{
-		{FullBytes: signed}, {FullBytes: algorithm}, {Tag: asn1.TagBitString, Bytes: append([]byte{0}, signature...)},
-	})
-	if err != nil {
-		return nil, err
-	}
-	return der, certs.CheckSignature(der, key.Public())
 }
 
 // give writes what was signed to a file or to stdout.

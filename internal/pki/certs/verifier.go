@@ -1,0 +1,61 @@
+package certs
+
+import (
+	"crypto/x509"
+	"errors"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+)
+
+// maxSlowLinks is the number of links that a verifier checks on generic curves, where one signature can take tens
+// of milliseconds. A chain of CAs with distinct names has one link for each certificate.
+const maxSlowLinks = 32
+
+var errTooManyLinks = fmt.Errorf("more than %d signatures on Brainpool curves, secp256k1 or P-192 would have to "+
+	"be checked: pass only the certificates of one chain", maxSlowLinks)
+
+// verifier checks which certificate has issued which. It caches the results, because the search for a chain
+// visits each link many times. The zero value is ready to use.
+type verifier struct {
+	results   map[link]linkResult
+	slowLinks int
+}
+
+// link is a certificate with the subject and the key of a possible issuer.
+type link struct {
+	child        *x509.Certificate
+	subject, key string
+}
+
+type linkResult struct {
+	issued       bool  // see Issued
+	signatureErr error // from CheckSignature
+}
+
+// isExhausted reports whether the verifier has rejected a link without checking it.
+func (v *verifier) isExhausted() bool { return v.slowLinks > maxSlowLinks }
+
+func (v *verifier) issued(issuer, c *x509.Certificate) bool {
+	return namesIssuer(c, issuer) && v.checkLink(issuer, c).issued
+}
+
+func (v *verifier) checkLink(issuer, c *x509.Certificate) linkResult {
+	l := link{c, string(issuer.RawSubject), string(issuer.RawSubjectPublicKeyInfo)}
+	if result, ok := v.results[l]; ok {
+		return result
+	}
+	if keytype.OfPublic(issuer.PublicKey).Generic {
+		v.slowLinks++
+	}
+	if v.isExhausted() {
+		return linkResult{signatureErr: errTooManyLinks}
+	}
+	if v.results == nil {
+		v.results = map[link]linkResult{}
+	}
+	err := CheckSignature(c.Raw, issuer.PublicKey)
+	mayBeValid := err == nil || errors.Is(err, ErrAlgorithm)
+	v.results[l] = linkResult{mayBeValid && mayFollow(issuer, c), err}
+	return v.results[l]
+}
