@@ -15,6 +15,8 @@ func TestKeyTypesAreThoseOfTheTable(t *testing.T) {
 	frozen := map[hsm.KeyType]string{ // command version, bits, legacy
 		"rsa-1024": "1 1024 true", "rsa-2048": "1 2048 false", "rsa-3072": "1 3072 false", "rsa-4096": "1 4096 false",
 		"ecdsa-p192": "1 192 true", "ecdsa-p224": "1 224 false", "ecdsa-p256": "1 256 false", "ecdsa-p384": "1 384 false", "ecdsa-p521": "1 521 false",
+		"ecdsa-brainpoolp256r1": "13 256 false", "ecdsa-brainpoolp384r1": "13 384 false",
+		"ecdsa-brainpoolp512r1": "13 512 false", "ecdsa-secp256k1": "13 256 false",
 		"ed25519": "1 256 false", "aes-128": "1 128 false", "aes-192": "1 192 false", "aes-256": "1 256 false",
 		"hmac-256": "9 256 false", "hmac-384": "9 384 false", "hmac-512": "9 512 false",
 		"mldsa-44": "9 10496 false", "mldsa-65": "9 15616 false", "mldsa-87": "9 20736 false",

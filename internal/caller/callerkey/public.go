@@ -11,15 +11,28 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// ParsePublic reads the file of one public key: PEM or DER as openssl writes it, or the line of
+// ParsePublic is like [ParseAnyPublic], but for the key of a caller. It refuses the types that crypto/x509 does not
+// support, such as the Brainpool curves, because those must never authenticate anyone.
+func ParsePublic(content []byte) (name string, spki []byte, err error) {
+	if name, spki, err = ParseAnyPublic(content); err != nil {
+		return "", nil, err
+	}
+	if _, err := x509.ParsePKIXPublicKey(spki); err != nil {
+		return "", nil, errors.New("not a public key that can be read as a caller's: use Ed25519 or ECDSA P-256")
+	}
+	return name, spki, nil
+}
+
+// ParseAnyPublic reads the file of one public key: PEM or DER as openssl writes it, or the line of
 // ssh-keygen. It returns the name in a line "# name" before the key, if there is one, and the key as
 // a SubjectPublicKeyInfo in its standard form. A file with something else than one key is refused.
-func ParsePublic(content []byte) (name string, spki []byte, err error) {
+func ParseAnyPublic(content []byte) (name string, spki []byte, err error) {
 	if spki, ok := readDER(content); ok {
 		return "", bytes.Clone(spki), nil
 	}
@@ -32,7 +45,7 @@ func ParsePublic(content []byte) (name string, spki []byte, err error) {
 // readDER returns a SubjectPublicKeyInfo in its standard form, and whether it is one.
 func readDER(der []byte) (spki []byte, ok bool) {
 	spki = publickey.Standard(der)
-	_, err := x509.ParsePKIXPublicKey(spki)
+	_, err := keytype.ParsePublic(spki)
 	return spki, err == nil
 }
 

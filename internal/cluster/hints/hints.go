@@ -61,3 +61,7 @@ var byCode = map[api.Code]string{
 
 // SeeDiagnosis ends an error that does not name its cause. The diagnosis itself leaves it out.
 const SeeDiagnosis = ": nodectl cluster diagnose says why"
+
+// CurveDevice is the advice for a key on a curve that software devices refuse, if no other device can hold it.
+const CurveDevice = "use a card or PKCS #11 token that is enrolled for that curve, such as SoftHSM2 " +
+	"(docs/tasks/keys.md)"

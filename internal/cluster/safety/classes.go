@@ -41,6 +41,21 @@ func cannotHold(st *api.Status, node string) string {
 	return fmt.Sprintf("the device of %s cannot hold %s", d.Name, describeClasses(unfit))
 }
 
+// SoleDeviceWarning returns a warning if a key that enters the cluster at the given node would have no other eligible
+// device, and otherwise "". A device whose key types are unknown is assumed to be eligible.
+func SoleDeviceWarning(st *api.Status, node, keyType string) string {
+	importer := deviceOf(st, node)
+	isAlternative := func(d api.Device) bool {
+		reads := func(kind string) bool { return canHold(d, api.KeyClass{Type: keyType, BlobKind: kind}) }
+		return d.Node != node && (d.Types == nil || slices.ContainsFunc(importer.BlobKinds, reads))
+	}
+	if len(st.Devices) < 2 || importer.Types == nil || slices.ContainsFunc(st.Devices, isAlternative) {
+		return ""
+	}
+	return fmt.Sprintf("only the device of %s can hold these keys of type %s: if it fails, they are unusable "+
+		"until a device of the same kind replaces it", importer.Name, keyType)
+}
+
 func canHold(d api.Device, class api.KeyClass) bool {
 	return slices.Contains(d.Types, class.Type) && slices.Contains(d.BlobKinds, class.BlobKind)
 }

@@ -14,6 +14,7 @@ type Projection struct {
 	before, after api.Status
 	filled        []string // the members whose devices are filled
 	joined        []string // the names of the nodes that join
+	adoptWarnings []string // about adopted keys that have only one eligible device
 	dealt         bool     // new shares are dealt
 	rebuilt       bool     // before is the status of a backup
 }
@@ -155,6 +156,14 @@ func (p *Projection) AddKey() {
 	p.after.BackupGap = &gap
 }
 
+// AdoptKey adopts a key of the given type from a member's device.
+func (p *Projection) AdoptKey(id, keyType string) {
+	p.AddKey()
+	if text := SoleDeviceWarning(&p.after, id, keyType); text != "" && !slices.Contains(p.adoptWarnings, text) {
+		p.adoptWarnings = append(p.adoptWarnings, text)
+	}
+}
+
 // Backup writes a backup.
 func (p *Projection) Backup() { p.after.BackupGap = nil }
 
@@ -200,6 +209,9 @@ func (p *Projection) Effects() (effects []Effect) {
 		if text := cannotHold(&p.after, id); text != "" {
 			effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
 		}
+	}
+	for _, text := range p.adoptWarnings {
+		effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
 	}
 	if copies := p.LastCopies(); copies != "" {
 		text := "the cluster may no longer have " + copies + ": " + AdoptRemedy + ", and wipe no device until then"

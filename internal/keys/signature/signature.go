@@ -18,6 +18,7 @@ import (
 
 	"filippo.io/mldsa"
 
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
@@ -118,4 +119,23 @@ func Verify(public crypto.PublicKey, input, signature []byte, hash crypto.Hash, 
 		return rsa.VerifyPKCS1v15(key, hash, input, signature) == nil
 	}
 	return false
+}
+
+// Normalise returns the form in which the cluster hands out a signature by a key of the given type. For secp256k1,
+// that is the one of the two valid forms (r, s) and (r, N-s) with the lower s, which Bitcoin and Ethereum require.
+// Other signatures, and malformed ones, are returned unchanged.
+func Normalise[Name ~string](keyType Name, der []byte) []byte {
+	if keyType != "ecdsa-secp256k1" {
+		return der
+	}
+	var numbers pair
+	if rest, err := asn1.Unmarshal(der, &numbers); err != nil || len(rest) > 0 {
+		return der
+	}
+	negated := new(big.Int).Sub(keytype.Named(keyType).Curve.Params().N, numbers.S)
+	if negated.Sign() <= 0 || negated.Cmp(numbers.S) > 0 {
+		return der
+	}
+	low, _ := asn1.Marshal(pair{numbers.R, negated}) // cannot fail for two integers
+	return low
 }

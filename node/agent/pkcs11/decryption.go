@@ -5,9 +5,9 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/rsa"
-	"crypto/x509"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -71,7 +71,7 @@ func derive(ctx context.Context, custodian agent.Custodian, m mechanism, key *ob
 	if err != nil {
 		return nil, refuse(ckrMechanismParamInvalid, "the other side's public key: %w", err)
 	}
-	peer, err := x509.MarshalPKIXPublicKey(public)
+	peer, err := keytype.MarshalPublic(public)
 	if err != nil {
 		return nil, refuse(ckrMechanismParamInvalid, "the other side's public key: %w", err)
 	}

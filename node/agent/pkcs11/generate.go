@@ -2,12 +2,14 @@ package pkcs11
 
 import (
 	"bytes"
+	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 	"unicode"
 	"unicode/utf8"
@@ -101,10 +103,11 @@ func typeOf(m mechanism, public template) (string, error) {
 	if !given {
 		return "", refuse(ckrTemplateIncomplete, "no CKA_EC_PARAMS")
 	}
-	if t := keytype.OfOID(wanted); t.Curve != nil {
+	if t := keytype.OfOID(wanted); t.Curve != nil && !t.Legacy {
 		return t.Name, nil
 	}
-	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(keytype.Curves(), "or"))
+	curves := slices.DeleteFunc(keytype.Curves(), func(c elliptic.Curve) bool { return keytype.OfCurve(c).Legacy })
+	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(curves, "or"))
 }
 
 // usage returns the uses that the template asks for. None stands for the default of the key's

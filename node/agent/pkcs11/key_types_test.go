@@ -11,8 +11,9 @@ import (
 // Supported means that a key has objects.
 func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
 	keytypetest.Each(t,
-		"rsa-1024 rsa-2048 rsa-3072 rsa-4096 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521 aes-128 aes-192 aes-256",
-		"ecdsa-p192 ed25519 hmac-256 hmac-384 hmac-512 mldsa-44 mldsa-65 mldsa-87",
+		"rsa-1024 rsa-2048 rsa-3072 rsa-4096 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521 aes-128 aes-192 aes-256"+
+			" ecdsa-p192 ecdsa-brainpoolp256r1 ecdsa-brainpoolp384r1 ecdsa-brainpoolp512r1 ecdsa-secp256k1",
+		"ed25519 hmac-256 hmac-384 hmac-512 mldsa-44 mldsa-65 mldsa-87",
 		func(row keytype.Type) bool {
 			return len(versionObjects(api.Key{Name: "k", Type: row.Name}, api.KeyVersion{Number: 1, Public: keytypetest.PublicDER(t, row)})) > 0
 		})
@@ -20,7 +21,8 @@ func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
 
 func TestEveryKeyTypeIsMadeOrRefused(t *testing.T) {
 	keytypetest.Each(t,
-		"rsa-2048 rsa-3072 rsa-4096 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521",
+		"rsa-2048 rsa-3072 rsa-4096 ecdsa-p224 ecdsa-p256 ecdsa-p384 ecdsa-p521"+
+			" ecdsa-brainpoolp256r1 ecdsa-brainpoolp384r1 ecdsa-brainpoolp512r1 ecdsa-secp256k1",
 		"rsa-1024 ecdsa-p192 ed25519 aes-128 aes-192 aes-256 hmac-256 hmac-384 hmac-512 mldsa-44 mldsa-65 mldsa-87",
 		func(row keytype.Type) bool {
 			m := mechanism{mechanismInfo: mechanismInfo{key: ckkEC}}

@@ -108,7 +108,7 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 			{ckaSignRecover, truth(false)}, {ckaVerifyRecover, truth(false)},
 		}, secret...)}}
 	}
-	public, err := x509.ParsePKIXPublicKey(v.Public)
+	public, err := keytype.ParsePublic(v.Public)
 	material := publicAttributes(public)
 	if err != nil || material == nil {
 		return nil
@@ -138,7 +138,7 @@ func publicAttributes(public crypto.PublicKey) template {
 		}
 	case *ecdsa.PublicKey:
 		curve := keytype.OfCurve(public.Curve).OID
-		point, err := public.Bytes()
+		point, err := keytype.MarshalPoint(public)
 		if curve == nil || err != nil {
 			return nil
 		}

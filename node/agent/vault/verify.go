@@ -18,6 +18,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/batch"
 )
 
+// maxGenericBatch is the most signatures that one request may verify with a key on a generic curve. Arithmetic on
+// most of these curves is slow, and a client's rate limits do not apply to verification.
+const maxGenericBatch = 32
+
 // verify checks signatures in the handler itself, with the public key.
 func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 	how, err := q.scheme()
@@ -27,6 +31,11 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 	key, err := s.key(ctx, q.key)
 	if err != nil {
 		return nil, err
+	}
+	count := len(valueOf[[]any](q.fields, "batch_input"))
+	if count > maxGenericBatch && keytype.Named(key.Type).Generic {
+		return nil, invalid("batch_input: a request can verify at most %d signatures of type %s, not %d: "+
+			"send several requests", maxGenericBatch, key.Type, count)
 	}
 	return s.answerItems(ctx, q, map[string]any{"valid": false}, func(all items) {
 		checks := make([]func() bool, len(all))

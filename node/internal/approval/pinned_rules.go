@@ -3,7 +3,6 @@ package approval
 import (
 	"context"
 	"crypto/sha256"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"maps"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -241,8 +241,8 @@ func hashesToPin(view *fsm.View, v *fsm.Version) []dkek.Hash {
 // canonicalPublicKey returns the canonical encoding of a DER SubjectPublicKeyInfo, or spki itself if it
 // cannot be parsed. A forged state could otherwise disguise a key by encoding it differently.
 func canonicalPublicKey(spki []byte) []byte {
-	if public, err := x509.ParsePKIXPublicKey(spki); err == nil {
-		if encoded, err := x509.MarshalPKIXPublicKey(public); err == nil {
+	if public, err := keytype.ParsePublic(spki); err == nil {
+		if encoded, err := keytype.MarshalPublic(public); err == nil {
 			return encoded
 		}
 	}

@@ -87,7 +87,8 @@ type ScratchManager struct {
 	// lock is held while the scratch device is open.
 	lock wait.Lock
 
-	// NewMemoryDevice returns a blank software device in memory. Tests replace it.
+	// NewMemoryDevice returns a blank software device in memory. Tests replace it. The device
+	// serves no clients, so it may hold keys on curves whose arithmetic is not constant-time.
 	NewMemoryDevice func() hsm.Device
 
 	// trialPassedAt records when the scratch device last passed a trial for a key type. A trial tests,
@@ -111,7 +112,7 @@ func NewScratchManager(
 		openToken:       openToken,
 		lock:            wait.NewLock(),
 		trialPassedAt:   map[rewrapTrialKey]time.Time{},
-		NewMemoryDevice: func() hsm.Device { return soft.NewMemory(soft.Options{}) },
+		NewMemoryDevice: func() hsm.Device { return soft.NewMemory(soft.Options{GenericCurves: true}) },
 	}
 }
 

@@ -144,7 +144,7 @@ func (d *Device) examineForAdoption(
 	case err != nil:
 		return "", err
 	case object.Type.Family() == "" || (object.Public == nil && !object.Type.Symmetric()):
-		return "its type is unknown or not supported, such as a Brainpool curve", nil
+		return "its type is unknown or not supported, such as brainpoolP320r1", nil
 	case details.Counted: // the card limits how often the key can be used
 		return "it has a use counter, which its copies would lack", nil
 	case object.Type.Legacy(): // a weak type of key

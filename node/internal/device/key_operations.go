@@ -6,7 +6,6 @@ import (
 	"crypto"
 	"crypto/ecdh"
 	"crypto/ecdsa"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"slices"
@@ -14,6 +13,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -49,8 +50,15 @@ func (d *Device) CheckKeyType(keyType hsm.KeyType, isImport bool) error {
 	others := slices.DeleteFunc(membersSupportingType(d.node.View(), keyType), func(name string) bool {
 		return name == d.node.Name()
 	})
+	isGeneric := keytype.Named(keyType).Generic
+	if isGeneric && !d.IsHardware() {
+		message = fmt.Sprintf("the software device %s cannot hold keys of type %s, "+
+			"because Go has no constant-time arithmetic for that curve", d.Serial(), keyType)
+	}
 	if len(others) > 0 {
 		message += ": the devices of " + strings.Join(others, ", ") + " can, so make it there"
+	} else if isGeneric {
+		message += ": " + hints.CurveDevice
 	}
 	return fmt.Errorf("%w: %s", hsm.ErrUnsupported, message)
 }
@@ -233,13 +241,13 @@ func parsePeerPoint(peer []byte) ([]byte, error) {
 	if len(peer) > 0 && peer[0] == uncompressedPointPrefix {
 		return peer, nil
 	}
-	public, err := x509.ParsePKIXPublicKey(peer)
+	public, err := keytype.ParsePublic(peer)
 	if err != nil {
 		return nil, local.BadRequest("the peer's public key cannot be read: want a SubjectPublicKeyInfo")
 	}
 	switch public := public.(type) {
 	case *ecdsa.PublicKey:
-		point, err := public.Bytes()
+		point, err := keytype.MarshalPoint(public)
 		if err != nil {
 			return nil, local.BadRequest("the peer's public key is not on its curve")
 		}

@@ -229,6 +229,9 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 		spec.isLostVersion = true
 	}
 	spec.KeepNumber = spec.Version != 0 // allow any unused number, not just the next one
+	if _, exists := view.Key(spec.Name); !exists && spec.Type == hsm.ECDSAP192 {
+		spec.Legacy = true // the cluster's policy must still allow the type
+	}
 
 	err = k.widenAdoptedUsage(view, &spec, public)
 	return spec, err

@@ -94,10 +94,10 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 }
 
 // awaitKeyTypeSupport waits until the cluster's command version supports keyType. No device may get a
-// key of that type earlier, because an older build could not open a device file that contains one.
+// key of that type earlier, because an older build could not read the key, or a device file that contains it.
 func (k *Keys) awaitKeyTypeSupport(ctx context.Context, keyType hsm.KeyType) error {
 	minVersion := fsm.KeyTypeSince(keyType) // 0 for an unknown type, which later checks reject
-	if minVersion <= 1 || fsm.SupportsKeyType(k.node.View(), keyType) {
+	if cluster, ok := k.node.View().Cluster(); minVersion <= 1 || (ok && cluster.Version >= minVersion) {
 		return nil
 	}
 	return k.node.AwaitCommandVersion(ctx, minVersion, "keys of type "+string(keyType))

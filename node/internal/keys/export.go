@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/keys/signature"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -221,7 +222,8 @@ func (k *Keys) buildExportFile(
 		options.Scheme = hsm.PKCS1v15
 	}
 	return keyfile.Write(file, func(digest []byte) ([]byte, error) {
-		return d.SignCSR(ctx, loaded, digest, options)
+		der, err := d.SignCSR(ctx, loaded, digest, options)
+		return signature.Normalise(key.Type, der), err
 	})
 }
 

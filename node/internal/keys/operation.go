@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keys/signature"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -444,6 +445,9 @@ func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Opera
 		invalidated := loaded.IsInvalidated() // the node has learnt meanwhile that the loaded key may be gone
 		dev.Slots().ReleaseKey(loaded)
 		if err == nil {
+			if op.Verb == fsm.Sign {
+				result.Output = signature.Normalise(auth.key.Type, result.Output)
+			}
 			return nil
 		}
 

@@ -72,6 +72,7 @@ func (op *Operation) normalise(key *fsm.Key) error {
 			return local.BadRequest("%s takes no hash and no scheme", op.Verb)
 		}
 		op.normalisePeerKey(key)
+		err = validatePeerKey(keytype.Named(key.Type), op.Input)
 	}
 	if err != nil {
 		return err
@@ -106,17 +107,33 @@ func (op *Operation) involvesHash(key *fsm.Key) bool {
 
 // normalisePeerKey converts the input of a key agreement, the peer's public key, to its standard
 // encoding with an uncompressed point. That is the form that approvers are shown and that every member
-// can parse. An invalid key is left as it is, for the device to reject.
+// can parse. An invalid key is left as it is, for [validatePeerKey] or the device to reject.
 func (op *Operation) normalisePeerKey(key *fsm.Key) {
 	// The input has one of two forms, and each of the two steps leaves the other form alone. Standard
-	// converts a SubjectPublicKeyInfo. ParsePoint parses a bare point on the key's curve, which Bytes
+	// converts a SubjectPublicKeyInfo. ParsePoint parses a bare point on the key's curve, which MarshalPoint
 	// then encodes uncompressed.
 	op.Input = publickey.Standard(op.Input)
 	if peer, err := publickey.ParsePoint(keytype.Named(key.Type).Curve, op.Input); err == nil {
-		if point, err := peer.Bytes(); err == nil {
+		if point, err := keytype.MarshalPoint(peer); err == nil {
 			op.Input = point
 		}
 	}
+}
+
+// validatePeerKey checks that the normalised public key of a peer is on the key's curve, if that is a
+// generic curve. A device that multiplied a point on a weaker curve would reveal part of its private key.
+func validatePeerKey(keyType keytype.Type, peer []byte) error {
+	if !keyType.Generic {
+		return nil
+	}
+	public, err := keytype.ParsePublic(peer)
+	if err != nil {
+		public, err = keytype.ParsePoint(keyType.Curve, peer)
+	}
+	if err != nil || keytype.OfPublic(public).Name != keyType.Name {
+		return local.BadRequest("the peer's public key is not on the key's curve, %s", keyType.Curve.Params().Name)
+	}
+	return nil
 }
 
 // normaliseMAC validates the parameters of a MAC. On success, op.Hash is set for an HMAC key, by

@@ -10,7 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -54,6 +56,9 @@ func (k *Keys) PlanPrivateImport(
 		return nil, nil, err
 	}
 	if err := k.node.AwaitKeyNameSupport(ctx, request.Name); err != nil {
+		return nil, nil, err
+	}
+	if err := k.awaitKeyTypeSupport(ctx, request.Type); err != nil {
 		return nil, nil, err
 	}
 	if err := fsm.ValidateKeyName(request.Name); err != nil {
@@ -178,10 +183,11 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 		return m.Device == nil || slices.Contains(m.Device.Types, request.Type)
 	}
 	if !slices.ContainsFunc(local.SortedMembers(view), maySupportType) {
-		return nil, &fsm.Error{
-			Code:    fsm.WrongState,
-			Message: fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", request.Type),
+		message := fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", request.Type)
+		if keytype.Named(request.Type).Generic {
+			message += ", for which software devices have no constant-time arithmetic: " + hints.CurveDevice
 		}
+		return nil, &fsm.Error{Code: fsm.WrongState, Message: message}
 	}
 	if len(candidates) == 0 && len(view.MembersWithFormerDKEK()) > 0 {
 		return nil, fmt.Errorf("%w, and no device that could import this key has the new one yet", device.ErrRekey)

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keys/signature"
 	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -375,6 +376,9 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 			outcome.err, outcome.final = r.checkResponse(resp)
 			if outcome.err == nil {
 				outcome.result.Output = resp.Output
+				if r.op.Verb == fsm.Sign { // a faulty peer may have skipped this
+					outcome.result.Output = signature.Normalise(r.auth.key.Type, resp.Output)
+				}
 				outcome.result.Age = time.Duration(resp.StateAgeMillis) * time.Millisecond
 				outcome.final = true
 			}

@@ -116,7 +116,7 @@ func digestOf(
 	digest := hash.New()
 	switch action {
 	case fsm.ActionDerive:
-		_, content, err = a.ReadPublic(ctx, path, "give the peer's public key")
+		content, err = a.ReadPeerKey(ctx, path, "give the peer's public key")
 	case fsm.ActionDecrypt:
 		content, err = a.ReadIn(ctx, path, api.MaxCiphertext, "give the ciphertext")
 		if decoded := textfile.Encoded(content, "ciphertext"); len(decoded) > 0 {

@@ -214,6 +214,19 @@ func (a *App) ReadPublic(ctx context.Context, path, hint string) (name string, s
 	return name, spki, nil
 }
 
+// ReadPeerKey reads the public key of the other party to a key agreement. Unlike [App.ReadPublic], it accepts every
+// curve that a key in the cluster can have.
+func (a *App) ReadPeerKey(ctx context.Context, path, hint string) (spki []byte, err error) {
+	content, err := a.ReadIn(ctx, path, MaxKeyFile, hint)
+	if err != nil {
+		return nil, err
+	}
+	if _, spki, err = callerkey.ParseAnyPublic(content); err != nil {
+		return nil, Hint(hint, fmt.Errorf("%s: %w", path, err))
+	}
+	return spki, nil
+}
+
 // PublicKeyHint is the hint for a file that is not the public key of an operator or client.
 const PublicKeyHint = "give the .pub file that nodectl client new or operator new wrote next to the key"
 

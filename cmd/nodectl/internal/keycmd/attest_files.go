@@ -96,6 +96,6 @@ func parseExpectedKey(content []byte) ([]byte, error) {
 	if request, err := certs.ReadRequest(bytes.Clone(content)); err == nil {
 		return publickey.Standard(request.RawSubjectPublicKeyInfo), nil
 	}
-	_, spki, err := callerkey.ParsePublic(content)
+	_, spki, err := callerkey.ParseAnyPublic(content)
 	return spki, err
 }

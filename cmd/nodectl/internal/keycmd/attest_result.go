@@ -3,7 +3,6 @@ package keycmd
 import (
 	"bytes"
 	"crypto/sha256"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -89,7 +88,7 @@ func (c attestCheck) verify(stored api.AttestationStatement) (cvc.Statement, err
 	if err != nil {
 		return statement, err
 	}
-	public, err := x509.MarshalPKIXPublicKey(statement.Public)
+	public, err := keytype.MarshalPublic(statement.Public)
 	switch {
 	case err != nil || !bytes.Equal(public, c.claim.Public):
 		err = errors.New("the statement is about another public key than that of this version")

@@ -207,7 +207,7 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 			if peer == "" {
 				return cli.Usage("key derive wants --peer FILE.pub")
 			}
-			_, spki, err := a.ReadPublic(ctx, peer, "give the peer's public key: openssl pkey -pubout writes it")
+			spki, err := a.ReadPeerKey(ctx, peer, "give the peer's public key: openssl pkey -pubout writes it")
 			if err != nil {
 				return err
 			}

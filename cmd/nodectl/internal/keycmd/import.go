@@ -1,6 +1,7 @@
 package keycmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -210,6 +211,9 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 			if i > 0 {
 				s.App.Say("the versions up to %s@%d are imported; go on with --version %d, without usage, labels or policy",
 					request.Name, request.Version-1, request.Version)
+			}
+			if file, readErr := keyfile.Read(request.File); readErr == nil {
+				err = withUpgradeHint(ctx, s, cmp.Or(file.Type, hsm.KeyType(request.Type)), err)
 			}
 			return withImportHint(request, fmt.Errorf("%s: %w", path, err))
 		}

@@ -134,6 +134,7 @@ func (p *privateImport) run(
 		q.Versions = append(q.Versions, operator.PrivateVersion{Number: v.number, Key: v.Private, Chain: v.chain})
 	}
 	key, pending, err := p.ceremony.Operator(s).ImportKey(ctx, q)
+	err = withUpgradeHint(ctx, s, keyType, err)
 	switch {
 	case errors.As(err, new(*hints.Error)):
 		return err

@@ -3,6 +3,7 @@ package keycmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -18,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -91,6 +93,7 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 				}
 				var key api.Key
 				if err := s.Call(ctx, api.KeyCreate, request, &key); err != nil {
+					err = withUpgradeHint(ctx, s, hsm.KeyType(request.Type), err)
 					if hsm.KeyType(request.Type).Legacy() {
 						return hints.ForCode(api.CodeNotAllowed,
 							legacyHint(request.Type, ", in addition to the right to create: nodectl client list"), err)
@@ -145,7 +148,27 @@ func (k *keyTerms) given() bool {
 
 // legacyHint is the hint for a refused weak type. It ends with what else the caller needs.
 func legacyHint(keyType, also string) string {
+	if keytype.Named(keyType).Generic {
+		return "no cluster accepts " + keyType + " keys without a card or token that holds them, --legacy, " +
+			"and a policy that allows the type (docs/tasks/keys.md)" + also
+	}
 	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType + also
+}
+
+// withUpgradeHint adds a hint to a refusal if the cluster's command version is too low for a curve. A node of an older
+// release does not know that an upgrade would help.
+func withUpgradeHint(ctx context.Context, s *cli.Session, keyType hsm.KeyType, err error) error {
+	if !keytype.Named(keyType).Generic || !errors.As(err, new(*api.Error)) {
+		return err
+	}
+	var status api.Status
+	if statusErr := s.Call(ctx, api.ClusterStatus, nil, &status); statusErr != nil {
+		return err
+	}
+	if status.CommandVersion == 0 || status.CommandVersion >= fsm.KeyTypeSince(keyType) {
+		return err
+	}
+	return hints.With("for keys of type "+string(keyType)+", upgrade every node and run nodectl cluster upgrade", err)
 }
 
 func TypeNames() []string {

@@ -52,7 +52,7 @@ working sink, provided that the ceremony changes nothing else.`,
 	flags.IntVar(&to.Threshold, "threshold", 0,
 		"at least how `MANY` holders it takes to reconstruct the DKEK, in later sharings; 0 is the majority")
 	flags.StringSliceVar(&to.Legacy, "legacy", nil,
-		"legacy `TYPES` that are allowed: rsa-1024; \"\" is none; ecdsa-p192 may be listed, but its keys are refused")
+		"legacy `TYPES` that are allowed: rsa-1024, ecdsa-p192; \"\" is none")
 	flags.BoolVar(&dualControl, "dual-control", false,
 		"require operators' approvals to grant access or destroy data; --dual-control=false turns it off")
 	flags.BoolVar(&requireAudit, "require-audit", false,

@@ -3,7 +3,6 @@ package draft
 import (
 	"bytes"
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -16,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -70,7 +70,7 @@ func (dr *Drafter) isExportDue(key api.Key, v api.KeyVersion, path string) (bool
 		file, err := keyfile.Read(content)
 		if err != nil || dkek.KCV(file.KCV).String() != v.KCV {
 			return false, hints.With("name another folder", fmt.Errorf("%s is no key under the present DKEK", path))
-		} else if public, _ := x509.MarshalPKIXPublicKey(file.Public); !bytes.Equal(public, v.Public) {
+		} else if public, _ := keytype.MarshalPublic(file.Public); !bytes.Equal(public, v.Public) {
 			return false, hints.With("name another folder", fmt.Errorf("%s has another key of that name", path))
 		} else if v.Public == nil {
 			dr.Note("%s exists, and is kept: nothing shows whether it has this cluster's key", path)

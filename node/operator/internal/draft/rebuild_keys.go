@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -213,6 +214,10 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 		case homes == nil:
 			hint = "add a node whose device can, such as a temporary one with a software device, " +
 				"which sees the DKEK and converts keys (docs/repair/repair-everything.md)"
+			if keytype.Named(class.keyType).Generic {
+				hint = "software devices and nodes before release 0.6.0 cannot hold " + string(class.keyType) + ": " +
+					hints.CurveDevice
+			}
 			losses = append(losses, "no new device can import "+keys)
 		default:
 			r.warn("only %s can hold %s", wire.SomeOf(homes), keys)

@@ -39,7 +39,6 @@ func (s *Escrow) project(p projecting)    { p.Escrow(s.People, s.Threshold) }
 func (*Backup) project(p projecting)      { p.Backup() }
 func (*Import) project(projecting)        {}
 func (s *Resume) project(p projecting)    { p.SetRequireAudit(describe.RequiresAudit(s.Policy)) }
-func (*Adopt) project(p projecting)       { p.AddKey() }
 func (*Export) project(projecting)        {}
 func (*Rewrap) project(projecting)        {}
 func (*Refill) project(projecting)        {}
@@ -72,5 +71,11 @@ func (c *PolicyChange) project(p projecting) {
 func (c *KeyChange) project(p projecting) {
 	if c.Before == nil {
 		p.AddKey()
+	}
+}
+
+func (s *Adopt) project(p projecting) {
+	for _, key := range s.Keys() {
+		p.AdoptKey(s.Node, key.Type)
 	}
 }

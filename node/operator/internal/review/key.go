@@ -10,6 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -224,7 +226,7 @@ func whoFetches(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who,
 }
 
 // explainImport shows which keys come in, and who sees them.
-func (x *explainer) explainImport(context.Context) {
+func (x *explainer) explainImport(ctx context.Context) {
 	o, to := x.open, x.recipients[0]
 	i := o.Import
 	label, identity := "who sees them", "SHA-256 of its public key"
@@ -239,6 +241,12 @@ func (x *explainer) explainImport(context.Context) {
 	x.row("key", fmt.Sprintf("%s, %s", i.Name, i.Type))
 	for _, k := range i.Keys {
 		x.detail(fmt.Sprintf("version %d", k.Version), identity+" "+k.Source.String())
+	}
+	if keytype.Named(i.Type).Generic {
+		st, _ := x.session.Client.ClusterStatus(x.session.Traced(ctx)) // a warning must not make the review fail
+		if text := safety.SoleDeviceWarning(&st, to.Node.Node.String(), string(i.Type)); text != "" {
+			x.warnUnverified(text)
+		}
 	}
 	if i.Usage != 0 {
 		x.row("usage", i.Usage.String())
