@@ -46,9 +46,25 @@ func makeEscrow(p *proctest.Cluster, names []string) (opened string, identities 
 	return opened, identities
 }
 
+// typeFromPaper follows the manual to print a person's escrow file and to type it in, at first with a mistake. It
+// returns a directory that contains only the typed text.
+func typeFromPaper(t *testing.T, p *proctest.Cluster, name string) string {
+	t.Helper()
+	page, desk, dir := readPage(t, "tasks/escrow.md"), newSite(t).at(name), t.TempDir()
+	desk.run("cp " + p.Path(name+".escrow") + " " + p.Path(name+".key") + " .")
+	desk.run(renamed(page.find("--paper"), "alice", name))
+	check := renamed(page.find("typed.txt"), "alice", name)
+	desk.run("rm *.escrow; sed 's/^007  ./007/' " + name + ".txt > typed.txt")
+	if output, err := desk.start(check).result(); err == nil || !strings.Contains(output, "007") {
+		t.Errorf("a mistake in line 007: %v, %s", err, output)
+	}
+	desk.run("grep ^0 " + name + ".txt | tr A-Z01 a-zol | tr -d ' ' > typed.txt\n" + check + "mv typed.txt " + dir)
+	return dir
+}
+
 // A cluster deals its DKEK to three people with the threshold 2, and is then destroyed. Two of
 // them bring the DKEK into a new cluster, which proves a key that was exported before. No node
-// of the new cluster has seen a share of theirs before.
+// of the new cluster has seen a share of theirs before. One of the two has only a copy on paper.
 func TestEscrowBringsAClusterBack(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -130,8 +146,10 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 	again.AwaitVoters()
 	a, b := again.Nodes[0], again.Nodes[2]
 	again.Nodectl(nil, "dkek", "import", "--at", a.Name, "--at", b.Name, "--kcv", kcv, "--reason", "the old cluster is gone")
+	files := map[string]string{"carol": p.Path("carol.escrow"), "bob": typeFromPaper(t, p, "bob")}
 	give := func(n *proctest.Node, name string) []string {
-		return []string{"dkek", "import", "--escrow", p.Path(name + ".escrow"), "--identity", p.Path(name + ".key"), "--with", "carol,bob"}
+		return []string{"dkek", "import", "--escrow", files[name],
+			"--identity", p.Path(name + ".key"), "--with", "carol,bob"}
 	}
 	if code, _, said := again.Try(a, append(give(a, "carol")[:6], "--with", "alice,bob")...); code != 1 ||
 		!strings.Contains(said, "who is not among those named") {

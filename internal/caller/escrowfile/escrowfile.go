@@ -1,6 +1,7 @@
 // Package escrowfile finds escrow files in a directory, picks one by its content, and detects outdated ones. Start
 // with [List]. It reads only the public part of a file, which is not authenticated, so callers must still check the
-// file that they get. Programs outside this module cannot import it.
+// file that they get. [File.Paper] converts a file to a text form for paper. Programs outside this module cannot import
+// the package.
 package escrowfile
 
 import (
@@ -11,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"slices"
 	"time"
 
@@ -25,7 +27,7 @@ import (
 type File struct {
 	*escrow.File
 	Path    string
-	Content []byte // without any appended line ends
+	Content []byte // in the binary form, without any appended line ends
 }
 
 // KCV returns the key check value of the file's DKEK.
@@ -37,7 +39,8 @@ func (f File) String() string {
 		f.Path, f.PersonName, f.KCV(), words.Time(time.UnixMilli(f.Time)), f.SharingHash())
 }
 
-// Parse is [escrow.Parse] for a user's file. It ignores appended line ends, and its errors name the file and a remedy.
+// Parse is [escrow.Parse] for a user's file. It also accepts the text form of [File.Paper], and ignores appended line
+// ends. Its errors name the file and a remedy.
 func Parse(path string, content []byte) (File, error) {
 	if err := userfile.CheckUncompressed(path, content); err != nil {
 		return File{}, err
@@ -51,6 +54,20 @@ func Parse(path string, content []byte) (File, error) {
 			return File{parsed, path, content[:size]}, nil
 		}
 	}
+	if text := normalise(content[:min(len(content), escrow.MaxFileSize)]); paperStart.MatchString(text) {
+		decoded, err := decodePaper(text)
+		if len(content) > escrow.MaxFileSize {
+			return File{}, fmt.Errorf("%s: %w: it is longer than %d bytes", path, errPaper, escrow.MaxFileSize)
+		} else if err != nil {
+			return File{}, hints.With("compare the file with the paper, using the numbers at the start of the lines",
+				fmt.Errorf("%s: %w: %v", path, errPaper, err))
+		}
+		parsed, err := escrow.Parse(decoded)
+		if err != nil {
+			return File{}, fmt.Errorf("%s: %w: %w", path, errPaper, err)
+		}
+		return File{parsed, path, decoded}, nil
+	}
 	hint := "nodectl dkek escrow writes such files, NAME.escrow"
 	if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
 		hint = "take another copy of the file; without one, it takes the shares of other people"
@@ -60,15 +77,20 @@ func Parse(path string, content []byte) (File, error) {
 
 // List returns the escrow files in dir, newest first, and an error for each one that cannot be read.
 func List(dir string) (files []File, unreadable []error) {
+	var mistyped []error // text forms that ReadDir does not report, because they have another extension
 	files, unreadable = userfile.ReadDir(dir, ".escrow", func(file *os.File) (File, error) {
 		content, err := io.ReadAll(io.LimitReader(file, escrow.MaxFileSize+1))
 		if err != nil {
 			return File{}, err
 		}
-		return Parse(file.Name(), content)
+		f, err := Parse(file.Name(), content)
+		if errors.Is(err, errPaper) && filepath.Ext(file.Name()) != ".escrow" {
+			mistyped = append(mistyped, err)
+		}
+		return f, err
 	})
 	slices.SortStableFunc(files, func(a, b File) int {
 		return cmp.Or(cmp.Compare(b.Time, a.Time), bytes.Compare(a.Ceremony[:], b.Ceremony[:]))
 	})
-	return files, unreadable
+	return files, append(mistyped, unreadable...)
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -17,6 +18,7 @@ import (
 
 func dkekCheck(a *cli.App) *cobra.Command {
 	var identity string
+	var paper bool
 	c := &cobra.Command{
 		Use: "check FILE --identity KEYFILE", Short: "check a person's escrow file offline, and show what is in it",
 		Long: `Reads a file that nodectl dkek escrow wrote. It decrypts what each dealer
@@ -30,10 +32,14 @@ line "sharing" with the other people's files and with nodectl ceremony show.
 
 If FILE is a directory, the command checks your newest file there.
 
+--paper prints the file as numbered lines that you can type or scan back in. Every
+command that reads escrow files accepts that text. It still needs the age key.
+
 A file of a former DKEK is good too. The command warns if the escrow files or backups
 beside it, or your cluster files, show that it is outdated. Otherwise compare the KCV
 with nodectl dkek status.`,
 		Example: `  nodectl dkek check alice.escrow --identity alice.key
+  nodectl dkek check alice.escrow --identity alice.key --paper > alice.txt
   age -d alice.key.age | nodectl dkek check alice.escrow --identity -`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -49,12 +55,27 @@ with nodectl dkek status.`,
 			info, err := file.Check(ctx)
 			if err != nil {
 				return err
+			} else if paper {
+				return showPaper(a, file)
 			}
 			return showEscrow(a, info)
 		},
 	}
 	c.Flags().StringVar(&identity, "identity", "", "`KEYFILE` with the person's age key; - is stdin")
+	c.Flags().BoolVar(&paper, "paper", false, "after the check, print the encrypted file as text to keep on paper")
 	return c
+}
+
+// showPaper prints the text form of an escrow file.
+func showPaper(a *cli.App, file operator.EscrowFile) error {
+	parsed, err := escrowfile.Parse(file.Name, file.Content)
+	if err != nil {
+		return err
+	} else if a.Output == "json" {
+		return a.Show(map[string]string{"paper": parsed.Paper()}, nil)
+	}
+	_, err = io.WriteString(a.Out, parsed.Paper()) // Show would shorten the lines in a narrow terminal
+	return err
 }
 
 func showEscrow(a *cli.App, info operator.EscrowInfo) error {
