@@ -15,6 +15,7 @@ var algorithms = map[string]string{
 	"1.3.101.110": "X25519", "1.3.101.111": "X448", "1.3.101.113": "Ed448", "1.2.156.10197.1.301": "SM2",
 	"1.3.132.0.10": "secp256k1", "1.2.840.10045.3.1.1": "P-192", "1.3.36.3.3.2.8.1.1.7": "brainpoolP256r1",
 	"1.3.36.3.3.2.8.1.1.11": "brainpoolP384r1", "1.3.36.3.3.2.8.1.1.13": "brainpoolP512r1",
+	"1.3.36.3.3.2.8.1.1.9": "brainpoolP320r1",
 }
 
 // Unsupported describes a key in PKCS #8 or SEC 1 that is not RSA, Ed25519 or on one of NIST's prime curves by name.

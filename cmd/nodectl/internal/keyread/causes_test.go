@@ -32,8 +32,8 @@ func TestTheRightPassphraseIsNotCalledWrong(t *testing.T) {
 	)
 	for _, c := range []struct{ command, refusal string }{
 		{curve + "P-256 -pkeyopt ec_param_enc:explicit" + encrypt, "named_curve"},
-		{curve + "brainpoolP256r1" + encrypt, "brainpoolP256r1"},
-		{curve + "secp256k1" + encrypt + " -traditional", "secp256k1"},
+		{curve + "brainpoolP320r1" + encrypt, "brainpoolP320r1"},
+		{curve + "brainpoolP256t1" + encrypt + " -traditional", "1.3.36.3.3.2.8.1.1.8"},
 		{curve + "sect283k1" + encrypt, "1.3.132.0.16"},
 		{generate + "ed448" + encrypt, "Ed448"},
 		{generate + "ed448" + bundle, "Ed448"},

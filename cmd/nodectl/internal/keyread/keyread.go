@@ -110,6 +110,9 @@ func fromDER(der []byte, o Options) (*File, error) {
 	if key, err := x509.ParsePKCS8PrivateKey(der); err == nil {
 		return one("PKCS #8", key)
 	}
+	if f, err := fromGenericCurve(der); !errors.Is(err, ErrUnknown) {
+		return f, err
+	}
 	if f, err := fromMLDSA(der); !errors.Is(err, ErrUnknown) {
 		return f, err
 	}

@@ -192,11 +192,11 @@ func TestFilesOfOtherPrograms(t *testing.T) {
 		t.Errorf("OpenSSH: %v", err)
 	}
 	for command, want := range map[string]string{
-		"openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:secp256k1 -out out": "not supported",
-		"openssl genpkey -algorithm X25519 -out out":                                  "not supported",
-		"openssl genrsa -out out 1536":                                                "a key of type rsa-1536",
-		"openssl x509 -in crt -outform der -out out":                                  "looks like a certificate",
-		pkcs8 + "-passout pass:sécret -v1 PBE-SHA1-3DES":                              "pipe it through openssl pkey",
+		"openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:brainpoolP320r1 -out out": "not supported",
+		"openssl genpkey -algorithm X25519 -out out":                                        "not supported",
+		"openssl genrsa -out out 1536":                                                      "a key of type rsa-1536",
+		"openssl x509 -in crt -outform der -out out":                                        "looks like a certificate",
+		pkcs8 + "-passout pass:sécret -v1 PBE-SHA1-3DES":                                    "pipe it through openssl pkey",
 	} {
 		if _, err := Read(run(command), with("", "sécret")); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: want %q: %v", command, want, err)
@@ -210,6 +210,8 @@ func FuzzRead(f *testing.F) {
 	block, _ := pem.Decode([]byte(text))
 	f.Add([]byte(text))
 	f.Add(block.Bytes)
+	f.Add(secp256k1SEC1(1))
+	f.Add(convertSEC1(secp256k1SEC1(1)))
 	for content := range refusals(f) {
 		f.Add([]byte(content))
 	}
