@@ -61,7 +61,7 @@ func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error 
 	return err
 }
 
-// FetchKey returns the file of an approved export.
+// FetchKey returns the file of an approved export. It warns of certificates that the file omits.
 func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 	set, err := v.PinnedOperators(ctx)
 	if err != nil {
@@ -94,7 +94,24 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 		return nil, hints.With("ask another node with --addr, and check the one that answered",
 			errors.New("the node gave another key than the one that was approved: nothing is written"))
 	}
+	if key.Public != nil {
+		v.warnOfOmittedCertificates(ctx, fmt.Sprintf("%s@%d", o.Export.Name, o.Export.N), key.Certificate != nil)
+	}
 	return file.File, nil
+}
+
+// warnOfOmittedCertificates warns if a version has certificates that are missing from its export file. The file
+// holds only the key's own certificate, and only if that is small enough for sc-hsm-tool.
+func (v *Verbs) warnOfOmittedCertificates(ctx context.Context, ref string, fileHasCertificate bool) {
+	const advice = "save the chain with nodectl key certificate show %[1]s"
+	switch stored, err := v.Client.KeyCertificateShow(v.Traced(ctx), api.KeyQuery{Key: ref}); {
+	case err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}):
+		v.Warn("cannot check whether the file of %s omits certificates: %v", ref, err)
+	case len(stored.Chain) > 0 && !fileHasCertificate:
+		v.Warn("the file of %s omits the key's certificate of %d bytes: "+advice, ref, len(stored.Chain[0]))
+	case len(stored.Chain) > 1:
+		v.Warn("the file of %s omits the issuers' certificates: "+advice, ref)
+	}
 }
 
 // OpenKeyImport opens the ceremony that imports private keys, and approves it.
