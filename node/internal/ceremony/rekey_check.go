@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -340,16 +341,20 @@ func (m *Manager) handleRekeyCheck(
 		response.ScratchKind = m.scratch.configuredTokenKind(ctx)
 	}
 
-	var abortErr *approval.AbortError
-	var pinErr *device.UnusablePINError
-	switch {
-	case errors.As(err, &abortErr):
-		response.Obstacle = abortErr.Detail
-	case errors.As(err, &pinErr):
-		response.Obstacle = fmt.Sprintf("its device could not be initialised: %v: %s", pinErr, pinErr.Hint())
-	case err != nil:
-		response.Obstacle = api.Plain(device.RedactPINPath(err).Error())
+	var obstacles []string
+	if pinErr, ok := errors.AsType[*device.UnusablePINError](err); ok {
+		obstacles = append(obstacles, fmt.Sprintf("its device could not be initialised: %v: %s", pinErr, pinErr.Hint()))
 	}
+	if abortErr, ok := errors.AsType[*approval.AbortError](err); ok {
+		obstacles = append(obstacles, abortErr.Detail)
+	}
+	if copiesErr, ok := errors.AsType[*device.OnlyCopiesError](err); ok && copiesErr.Others != "" {
+		obstacles = append(obstacles, "the same applies to "+copiesErr.Others)
+	}
+	if err != nil && obstacles == nil {
+		obstacles = append(obstacles, api.Plain(device.RedactPINPath(err).Error()))
+	}
+	response.Obstacle = strings.Join(obstacles, "; ")
 	return response, ctx.Err()
 }
 

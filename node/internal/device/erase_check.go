@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -102,13 +103,22 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 		// their slots.
 		d.slots.markUnexpectedObjects(onlyCopies)
 		first := onlyCopies[0]
-		return &approval.AbortError{Detail: fmt.Sprintf(
+		abortErr := &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s holds in slot %d an object that is nowhere else (%s %q), so it is not initialised: %s",
 			info.Serial, first.Slot, cmp.Or(first.Type, "unknown type"), first.Label,
 			d.onlyCopiesHint(info, onlyCopies))}
+		return &OnlyCopiesError{AbortError: abortErr, Others: nameObjects(onlyCopies[1:], fsm.MaxReasonLen/3)}
 	}
 	return nil
 }
+
+// An OnlyCopiesError reports that erasing a device would lose objects. Its text names the first of them.
+type OnlyCopiesError struct {
+	*approval.AbortError
+	Others string // the names of the remaining objects; a long list ends with a count
+}
+
+func (e *OnlyCopiesError) Unwrap() error { return e.AbortError }
 
 // onlyCopiesHint returns advice for the operator on the objects that prevent the device from being
 // erased.

@@ -154,11 +154,7 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 		return 0, nil // the next scan of the device wakes this task
 	}
 
-	var quarantined []api.AsideObject
-	for _, object := range summary.Quarantined {
-		quarantined = append(quarantined, api.AsideObject{Type: string(object.Type), Label: object.Label})
-	}
-	names := hints.NameObjects(quarantined, fsm.MaxOnlyCopiesLen)
+	names := nameObjects(summary.Quarantined, fsm.MaxOnlyCopiesLen)
 	d.onlyCopiesList.Store(&onlyCopiesList{serial: health.Info.Serial, kcv: dkek.KCV(health.DKEK.KCV), names: names})
 
 	view := r.node.View()
@@ -172,6 +168,15 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 		return 0, nil
 	}
 	return 0, d.ReportIfChanged(ctx)
+}
+
+// nameObjects lists objects by type and label, in at most limit bytes.
+func nameObjects(objects []QuarantinedObject, limit int) string {
+	var listed []api.AsideObject
+	for _, object := range objects {
+		listed = append(listed, api.AsideObject{Type: string(object.Type), Label: object.Label})
+	}
+	return hints.NameObjects(listed, limit)
 }
 
 // hasUnexaminedSymmetricKey reports whether the device holds a symmetric key that has yet to be

@@ -185,7 +185,7 @@ func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 
 // CheckCanReprovision checks, for a rekey, that the device could be given the new DKEK. Most devices
 // must be erased for that. The PINs for initialising the device must then be available, and the erasure
-// must lose nothing. CheckCanReprovision does not erase the device.
+// must lose nothing. CheckCanReprovision does not erase the device. If both conditions fail, it joins the errors.
 func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	info, err := d.token.Info(ctx)
 	if err != nil || info.State != hsm.Ready {
@@ -195,8 +195,10 @@ func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	if _, canChange := d.rawDevice.(hsm.DKEKChanger); canChange && devicekind.Named(info.Kind).Software {
 		return nil // the device changes its DKEK without being erased
 	}
-	if err := d.CheckInitPINs(ctx); err != nil {
-		return err
+	pinErr := d.CheckInitPINs(ctx)
+	eraseErr := d.CheckSafeToErase(ctx)
+	if _, isRefusal := errors.AsType[*approval.AbortError](eraseErr); pinErr != nil && !isRefusal {
+		return pinErr // a failure to list the objects probably has the same cause
 	}
-	return d.CheckSafeToErase(ctx)
+	return errors.Join(pinErr, eraseErr)
 }

@@ -34,7 +34,7 @@ func (dr *Drafter) PlanExport(
 	if err != nil || p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine {
 		return p, err
 	}
-	found := false
+	found, kcvs := false, map[string]bool{}
 	for key, err := range dr.Client.Keys(ctx, api.KeyListQuery{Prefix: prefix}) {
 		if err != nil {
 			return nil, err
@@ -46,6 +46,7 @@ func (dr *Drafter) PlanExport(
 				return nil, err
 			} else if due {
 				draft.Steps = append(draft.Steps, step)
+				kcvs[v.KCV] = true
 			}
 		}
 		if len(draft.Steps) > maxExports {
@@ -56,6 +57,9 @@ func (dr *Drafter) PlanExport(
 		return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no key's name begins with %.128q", prefix)}
 	} else if len(draft.Steps) == 0 {
 		return nil, session.ErrUnchanged
+	}
+	for kcv := range kcvs { // there can be two during a rekey
+		dr.Warn("the receiving card needs the DKEK with check value %s", kcv)
 	}
 	return dr.NewPlan(ctx, draft)
 }
