@@ -313,6 +313,9 @@ type Object struct {
 	// nil for a symmetric key, and if the device did not keep the public key.
 	Public crypto.PublicKey
 	Attributes
+	// ID is the key's CKA_ID. List and Peek set it for the keys of other programs in a card or a PKCS #11 token, and
+	// may set it for any key.
+	ID []byte
 	// Attestation is set only by Generate, and only if the device has signed a statement about the new key.
 	Attestation *Attestation
 	// Certificate is set only by List and Peek, and only if the device stores a certificate as a part of the key.

@@ -50,6 +50,8 @@ func parseDescription(der []byte) (description, error) {
 	}
 	label, _ := cvc.Find(common, tagUTF8)
 	d.label = cleanLabel(label)
+	class, _ := cvc.Split(parts[1].Value) // the key can be imported without an ID
+	d.id, _ = cvc.Find(class, tagOctets)
 	sized := uint32(tagType)
 	if d.family == hsm.FamilyAES {
 		sized = tagSub

@@ -16,6 +16,7 @@
 package keyfile
 
 import (
+	"bytes"
 	"crypto"
 	"errors"
 	"fmt"
@@ -56,6 +57,8 @@ type Key struct {
 	Public crypto.PublicKey
 	// Label is the label in the file's description, at most MaxLabel bytes, or "".
 	Label string
+	// ID is the CKA_ID in the file's description. Empty stands for none, or for the default that [Write] derives.
+	ID []byte
 	// Certificate is the file's X.509 certificate in DER, or nil.
 	Certificate []byte
 	// HasCV says that the file has a card's attestation, or a CV certificate.
@@ -142,6 +145,9 @@ func (k *Key) read(file *keyblob.File) error {
 			return err
 		}
 	}
+	if derived, _ := identifier(*k); bytes.Equal(k.ID, derived) {
+		k.ID = nil
+	}
 	return k.settle(bits)
 }
 
@@ -154,7 +160,7 @@ func (k *Key) describe(der []byte) (bits int, err error) {
 	if d.family != k.Family {
 		return 0, fmt.Errorf("%w: the description is for an %s key, the blob for an %s key", ErrMalformed, d.family, k.Family)
 	}
-	k.Label = d.label
+	k.Label, k.ID = d.label, bytes.Clone(d.id)
 	return d.bits, nil
 }
 

@@ -130,7 +130,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		for known[slot] != nil {
 			slot++
 		}
-		k.object.Slot = slot
+		k.object.Slot, k.object.ID = slot, k.id
 		known[slot] = k
 	}
 	s.mu.Lock()

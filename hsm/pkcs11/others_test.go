@@ -91,6 +91,8 @@ func TestOtherObjectsInEveryState(t *testing.T) {
 	must(t, device.Login(t.Context(), text(pin)))
 	if objects, err := device.List(t.Context()); err != nil || len(objects) != 1 || objects[0].Label != "theirs" {
 		t.Errorf("while shares are missing: %+v, %v", objects, err)
+	} else if id := objects[0].ID; string(id) != "\x01" {
+		t.Errorf("the key has the ID %x, want 01", id)
 	}
 	must(t, device.Close())
 

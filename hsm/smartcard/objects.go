@@ -3,6 +3,7 @@ package smartcard
 import (
 	"context"
 	"crypto"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
@@ -33,7 +34,7 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 			return nil, err
 		}
 		d.known[slot] = object
-		object.Attributes = own(object.Attributes)
+		object.Attributes, object.ID = own(object.Attributes), slices.Clone(object.ID)
 		objects = append(objects, object)
 	}
 	others, err := d.others(ctx, op, all)
@@ -79,7 +80,7 @@ func (d *Device) peek(ctx context.Context, op string, slot hsm.Slot, all invento
 	}
 	described, _ := parseDescription(contents[prefixDescription])
 	object := hsm.Object{Slot: slot, Type: keyType(described.family, described.bits), Attributes: described.attributes(slot)}
-	object.Public = publicIn(contents[prefixPublic])
+	object.ID, object.Public = described.id, publicIn(contents[prefixPublic])
 	object.Type = typeIn(object, contents[prefixPublic])
 	var err error
 	object.Certificate, err = d.certificateOf(ctx, op, object, all, contents[prefixPublic])
@@ -128,7 +129,7 @@ func (d *Device) read(ctx context.Context, op string, slot hsm.Slot, all invento
 			return hsm.Object{}, err
 		}
 		described, _ = parseDescription(content)
-		object.Attributes = described.attributes(slot)
+		object.ID, object.Attributes = described.id, described.attributes(slot)
 		object.Type = keyType(described.family, described.bits)
 	}
 	if described.family == hsm.FamilyAES {

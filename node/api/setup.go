@@ -85,6 +85,8 @@ type CardInventory struct {
 	KCV string `json:"kcv"`
 	// Objects are its keys, and the certificates and data that belong to none, by slot.
 	Objects []CardObject `json:"objects"`
+	// IDs are the PKCS #11 IDs of the objects, in the same order; absent from nodes of release 0.5.0.
+	IDs [][]byte `json:"ids,omitempty"`
 }
 
 // CardObject is an object of a CardInventory.

@@ -412,6 +412,9 @@ func (im *importer) version(ctx context.Context, key *fsm.Key, v *fsm.Version, g
 	if err != nil {
 		return err
 	}
+	if err := im.clearIdentityInUse(ctx, &q); err != nil {
+		return err
+	}
 	if gaps || uint64(here.Newest)+1 != v.N {
 		q.KeepNumber, q.Reserved = true, uint32(key.Next()-1)
 	}

@@ -91,7 +91,7 @@ func (c *ownCard) Close() error {
 }
 
 func (c *ownCard) open(ctx context.Context) (hsm.Device, error) {
-	return smartcard.Open(ctx, c, smartcard.Options{})
+	return smartcard.Open(ctx, c, smartcard.Options{Types: smartcard.AllTypes()})
 }
 
 func (c *ownCard) store(slot byte, certificate []byte) {
@@ -272,7 +272,7 @@ func TestTheReviewNamesWhatCannotMove(t *testing.T) {
 		for _, k := range ownKeys[1:] {
 			want := fmt.Sprintf("%q -> %s", k.label, k.name)
 			if k.name == "" {
-				want = fmt.Sprintf("%q: .*%[1]s", k.label)
+				want = fmt.Sprintf("%q: .*(?i)%[1]s", k.label)
 			}
 			if !regexp.MustCompile(want).MatchString(review) {
 				t.Errorf("no %s in\n%s", want, review)

@@ -84,9 +84,14 @@ func (s *site) prepare(m *nodetest.Member, approvals int) {
 	must(s.T, err)
 }
 
-func (s *site) connect(f *founder) *operator.Operator {
+func (s *site) connect(f *founder, listeners ...func(operator.Event)) *operator.Operator {
 	config := operator.Config{Signer: f.signer, Path: filepath.Join(f.folder, "cluster.json")}
 	config.Confirm = func(context.Context, operator.Question) error { return nil }
+	config.Notify = func(e operator.Event) {
+		for _, listener := range listeners {
+			listener(e)
+		}
+	}
 	first := s.nodes[0]
 	connection := client.Config{
 		Addresses: []string{first.Config.Listen}, Members: []string{first.Fingerprint().String()},

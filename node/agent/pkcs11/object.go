@@ -10,6 +10,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"math/big"
+	"regexp"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
@@ -46,6 +47,9 @@ func (o *object) matches(wanted template) bool {
 		return false
 	}
 	for _, w := range wanted {
+		if w.kind == ckaID && o.labels != nil && string(w.value) == o.labels.ofVersion {
+			continue // NAME@VERSION also finds a version that has another ID
+		}
 		if w.kind == ckaLabel && o.labels != nil {
 			if !o.labels.match(string(w.value), wanted) {
 				return false
@@ -74,11 +78,24 @@ func keyObjects(key api.Key) []*object {
 		}
 		own := versionObjects(key, v)
 		objects = append(objects, own...)
-		if len(own) > 0 && own[0].class() == ckoPrivateKey && own[0].labels.shown() != own[0].labels.first() && newestUsable {
+		if len(own) > 0 && own[0].class() == ckoPrivateKey && newestUsable && isAlsoListedByName(own[0].labels, v) {
 			objects = append(objects, own[0].underFormerLabel())
 		}
 	}
 	return objects
+}
+
+// isDerivedName reports whether a name is one that nameFor derives from an ID or a hash, or generates.
+var isDerivedName = regexp.MustCompile(`(id-[0-9a-f]+|label-[0-9a-f]{32}|unnamed-[a-z2-7]{26})(\.\d+)?$`).MatchString
+
+// isAlsoListedByName reports whether a version needs a second object, because programs may know it by the key's name
+// although it shows another label. That holds for a version that has lost the name in a rotation, and for one that was
+// imported with a label. A rebuild imports all keys, but no program uses the names that the agent derived.
+func isAlsoListedByName(l *labels, v api.KeyVersion) bool {
+	if l.newest && v.Imported != "" && !isDerivedName(l.name) {
+		return l.shown() != l.name
+	}
+	return l.shown() != l.first()
 }
 
 func versionObjects(key api.Key, v api.KeyVersion) []*object {

@@ -108,6 +108,7 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 			entry.Obstacle = obstacle
 		}
 		inventory.Objects = append(inventory.Objects, entry)
+		inventory.IDs = append(inventory.IDs, append([]byte{}, object.ID...))
 	}
 
 	content, _ := json.Marshal(inventory) // cannot fail for strings, numbers and booleans
@@ -147,8 +148,6 @@ func (d *Device) examineForAdoption(
 		return "its type is unknown or not supported, such as brainpoolP320r1", nil
 	case details.Counted: // the card limits how often the key can be used
 		return "it has a use counter, which its copies would lack", nil
-	case object.Type.Legacy(): // a weak type of key
-		return "its type is weak, and needs the legacy permission", nil
 	case !d.Capabilities().Supports(object.Type):
 		// Enrolment is the test that determines which types of key a device can restore.
 		return "the card's enrolment lacks its type", nil
@@ -174,6 +173,11 @@ func (d *Device) examineForAdoption(
 	}
 	if isOperationRefused(err) {
 		return "nodes cannot check it: it may not sign, or its certificate is for another key", nil
+	}
+
+	// This obstacle comes last, because its advice holds only for a key that has no other.
+	if object.Type.Legacy() {
+		return "its type is weak, and needs the legacy permission: wrap it, and import it with --legacy", err
 	}
 
 	// The header of the wrapped key lists the algorithms that the key may be used with. An empty list

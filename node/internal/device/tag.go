@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 )
 
 const (
@@ -50,6 +51,12 @@ func parseTag(b []byte) (t ObjectTag, ok bool) {
 		return ObjectTag{}, false
 	}
 	return t, true
+}
+
+// HasTag reports whether a node, and not another program, has created the object.
+func HasTag(object hsm.Object) bool {
+	_, ok := parseTag(object.Tag)
+	return ok
 }
 
 // predates reports whether the tag's object was created in an earlier incarnation than the one in which

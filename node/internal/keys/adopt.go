@@ -108,11 +108,18 @@ func (k *Keys) adoptCertificate(ctx context.Context, caller local.Caller, slot h
 func (k *Keys) importQuarantined(
 	ctx context.Context, caller local.Caller, object hsm.Object, blob []byte, ref string,
 ) (*fsm.Version, error) {
+	if object.Type.Family() == "" {
+		return nil, local.BadRequest("its type or curve is unknown or not supported: " +
+			"see docs/tasks/existing-card.md#save-what-exists-only-in-the-card")
+	}
 	file, err := keyfile.Read(blob)
 	if err != nil {
 		return nil, err
 	}
 	file.Type, file.Public = object.Type, object.Public // a bare blob may not reveal these
+	if !device.HasTag(object) {
+		file.ID, file.Label = object.ID, object.Label
+	}
 
 	view, err := k.latestViewForAdoption(ctx, object, ref)
 	if err != nil {

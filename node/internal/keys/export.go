@@ -204,6 +204,9 @@ func (k *Keys) buildExportFile(
 		Public: public,
 		Label:  text.Clip(fmt.Sprintf("%s@%d", key.Name, version.N), hsm.MaxLabel),
 	}
+	if version.N == 1 {
+		copyIdentityToFile(key, &file)
+	}
 	if key.Type.Symmetric() {
 		return keyfile.Write(file, nil) // there is no request to sign
 	}

@@ -160,6 +160,7 @@ func (k *Keys) planImport(
 		return nil, err
 	}
 
+	spec.Labels = labelsWithIdentity(view, spec, file)
 	if plan, err = k.planImportTarget(view, caller, spec); err != nil {
 		return nil, err
 	}

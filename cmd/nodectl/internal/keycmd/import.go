@@ -14,8 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/caller/keyidentity"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -217,15 +219,23 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 			}
 			return withImportHint(request, fmt.Errorf("%s: %w", path, err))
 		}
-		warnOfDropped(s.App, path, request, key)
+		warnOfDropped(ctx, s, path, request, key)
 		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1, Type: request.Type, Older: request.Older}
 	}
 	return showKey(s.App, key)
 }
 
 // warnOfDropped says what an imported file has and the cluster lacks.
-func warnOfDropped(a *cli.App, path string, request api.KeyImportRequest, key api.Key) {
+func warnOfDropped(ctx context.Context, s *cli.Session, path string, request api.KeyImportRequest, key api.Key) {
 	file, _ := keyfile.Read(request.File) // readWrapped has read it
+	a, identity := s.App, keylabel.Identity(key.Name, file.ID, file.Label)
+	if identity != nil && request.Version > 1 {
+		a.Say("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
+	} else if identity != nil {
+		for _, text := range keyidentity.Warnings(ctx, s.KeyList, key, identity) {
+			a.Say("warning: %s", text)
+		}
+	}
 	for _, v := range key.Versions {
 		if v.Number == request.Version && file.Certificate != nil && v.Certificate == nil {
 			a.Say("warning: the certificate in %s is not stored: see nodectl key certificate set", path)

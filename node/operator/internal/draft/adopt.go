@@ -13,13 +13,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
 // adoptions returns a step for each card that was prepared with its keys, and sets the check value in s to theirs.
-func (dr *Drafter) adoptions(ctx context.Context, s *Setup, codes []nodecode.Code) (steps []plan.Terms, _ error) {
-	names := keyNames{}
+// It adds each card's warnings to the map, by node ID.
+func (dr *Drafter) adoptions(
+	ctx context.Context, s *Setup, codes []nodecode.Code, warnings map[string][]string,
+) (steps []plan.Terms, _ error) {
+	names, owners := keyNames{}, identityOwners{}
 	for _, code := range codes {
 		if traits := devicekind.Named(code.DeviceKind); traits.Software || traits.Module {
 			continue
@@ -40,10 +44,38 @@ func (dr *Drafter) adoptions(ctx context.Context, s *Setup, codes []nodecode.Cod
 		default:
 			s.DKEK = new(*s.DKEK) // the caller's stays as it is
 			s.DKEK.KCV = card.KCV
-			steps = append(steps, &plan.Adopt{Node: code.ID.String(), Objects: names.assign(card.Objects)})
+			step := &plan.Adopt{Node: code.ID.String(), Objects: names.assign(card.Objects)}
+			warnings[step.Node] = owners.assign(step.Objects, card.IDs)
+			steps = append(steps, step)
 		}
 	}
 	return steps, nil
+}
+
+// identityOwners maps each PKCS #11 ID and label to the name of the first key that is adopted with it.
+type identityOwners map[keylabel.Attribute]string
+
+// assign predicts which IDs and labels the node will store when it adopts the objects in order, and returns a warning
+// for each of the others.
+func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (warnings []string) {
+	if len(ids) != len(objects) {
+		return []string{"the keys may lose their PKCS #11 IDs and labels: upgrade the node, and repeat node setup"}
+	}
+	for i, o := range objects {
+		if o.Name == "" {
+			continue
+		}
+		owners[keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}] = o.Name
+		for _, attribute := range keylabel.Identity(o.Name, ids[i], o.Label) {
+			if obstacle, owner := attribute.Obstacle(), owners[attribute]; obstacle != "" || owner != "" {
+				reason := cmp.Or(obstacle, "it stays with key "+owner)
+				warnings = append(warnings, fmt.Sprintf("key %s does not get the %v: %s", o.Name, attribute, reason))
+			} else {
+				owners[attribute] = o.Name
+			}
+		}
+	}
+	return warnings
 }
 
 // keyNames has the names that are given, by the fingerprints of their keys.

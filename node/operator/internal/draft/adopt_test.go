@@ -26,3 +26,18 @@ func TestKeysAreNamedAfterTheirLabels(t *testing.T) {
 		}
 	}
 }
+
+func TestTheFirstKeyOwnsAnIDOrLabel(t *testing.T) {
+	objects := keyNames{}.assign([]api.CardObject{
+		{Slot: 1, Label: "stays", Obstacle: "weak"},
+		{Slot: 2, Label: "A", Fingerprint: "a"},
+		{Slot: 3, Label: "B", Fingerprint: "b"},
+	})
+	got := identityOwners{}.assign(objects, [][]byte{{7}, {7}, {7}})
+	if len(got) != 1 || got[0] != `key b does not get the PKCS #11 ID "07": it stays with key a` {
+		t.Errorf("warnings %q", got)
+	}
+	if got := (identityOwners{}).assign(objects, nil); len(got) != 1 || !strings.Contains(got[0], "upgrade") {
+		t.Errorf("warnings for an inventory without IDs: %q", got)
+	}
+}

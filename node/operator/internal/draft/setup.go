@@ -118,6 +118,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 		if err != nil {
 			return p, err
 		} else if p != nil {
+			dr.AddCardWarnings(p, draft.CardWarnings)
 			return p, dr.checkNotEnded(s.From, p)
 		} else if firstTry && keepsPeople {
 			dr.Say("waiting for %s to run the same command; if they are away, name those present with --with",
@@ -169,7 +170,8 @@ func (dr *Drafter) draftSetup(
 			d.Steps = append(d.Steps, &plan.Join{Node: code.ID.String()})
 		}
 	}
-	adoptions, err := dr.adoptions(ctx, &s, codes)
+	d.CardWarnings = map[string][]string{}
+	adoptions, err := dr.adoptions(ctx, &s, codes, d.CardWarnings)
 	if err != nil {
 		return d, err
 	}

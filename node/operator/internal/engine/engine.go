@@ -85,6 +85,10 @@ type Draft struct {
 	Steps             []plan.Terms
 	Earlier           *Reviewed // the caller's last plan with the same intention, or nil
 	Backup            *OwnBackup
+
+	// CardWarnings are added to the review of each node's adoption, by node ID. They are not signed: every operator
+	// derives them from the node's inventory.
+	CardWarnings map[string][]string
 }
 
 // NewPlan returns a plan with the caller as its author. It signs and stores nothing. If the cluster file has no ID

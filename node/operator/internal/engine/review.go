@@ -92,6 +92,17 @@ func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) e
 	return nil
 }
 
+// AddCardWarnings adds a draft's [Draft.CardWarnings] to the review of its plan.
+func (e *Engine) AddCardWarnings(p *Reviewed, warnings map[string][]string) {
+	for _, step := range p.Steps {
+		if adopt, ok := step.Terms.(*plan.Adopt); ok {
+			step.Warnings = append(step.Warnings, warnings[adopt.Node]...)
+		}
+	}
+	p.StepReviews = p.ExplainSteps()
+	p.Lines = e.explainPlan(p)
+}
+
 func (e *Engine) explainPlan(p *Reviewed) []review.Line {
 	effects := p.effects
 	if p.Backup != nil && plan.Find[*plan.Import](p.Steps) != nil {

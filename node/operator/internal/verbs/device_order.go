@@ -13,9 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/keyidentity"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -84,7 +86,28 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 		v.Warn("an adoption brings back no certificate: if this version had one and now lacks it, "+
 			"run nodectl key certificate set %s FILE", name)
 	}
+	for _, object := range d.Aside {
+		if object.Slot == slot && object.Incarnation == 0 {
+			v.warnOfLostIdentity(v.Traced(ctx), key, object.Label)
+		}
+	}
 	return ack, nil
+}
+
+// warnOfLostIdentity warns if an adopted key has not retained the PKCS #11 ID and label of its object.
+func (v *Verbs) warnOfLostIdentity(ctx context.Context, name, label string) {
+	key, err := v.Client.KeyShow(ctx, api.KeyQuery{Key: name})
+	if err != nil || key.Newest != 1 {
+		v.Warn("check the PKCS #11 ID and label, which only version 1 retains: nodectl key show %s", name)
+		return
+	}
+	// Nodes do not report an object's ID, but they leave the key label empty if they cannot store it.
+	if id, ok := key.Labels[keylabel.PKCS11ID]; ok && id == "" {
+		v.Warn("key %s does not get its PKCS #11 ID: it stays with another key, or is reserved or too long", name)
+	}
+	for _, text := range keyidentity.Warnings(ctx, v.Client.KeyList, key, keylabel.Identity(name, nil, label)) {
+		v.Warn("%s", text)
+	}
 }
 
 // DeleteObject deletes an object that a member's device keeps aside.

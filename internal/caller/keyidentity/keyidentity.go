@@ -1,0 +1,68 @@
+// Package keyidentity queries a cluster for the keys that own a PKCS #11 ID or label, so that a caller can explain why
+// an imported or adopted key did not retain its own. Start with [Warnings]. Programs outside this module cannot import
+// it.
+package keyidentity
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// A Lister returns a page of a cluster's keys.
+type Lister func(context.Context, api.KeyListQuery) (api.Keys, error)
+
+// FindOwner returns the name of a key that has the attribute and for which ignore is false, or "" if there is none.
+// A key's name counts as its label. Destroyed versions own nothing. All queries use an index.
+func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore func(api.Key) bool) (string, error) {
+	var queries []api.KeyListQuery
+	if a.Key == keylabel.PKCS11Label { // a name is the first of those that begin with it
+		queries = append(queries, api.KeyListQuery{Prefix: a.Value, Limit: 1})
+	}
+	for _, value := range a.Spellings() {
+		queries = append(queries, api.KeyListQuery{Label: a.Key + "=" + value})
+	}
+	for _, query := range queries {
+		byName := query.Label == ""
+		owns := func(v api.KeyVersion) bool { return !v.Gone() && (byName || v.Number == 1) }
+		for more := true; more; {
+			page, err := list(ctx, query)
+			if err != nil {
+				return "", err
+			}
+			for _, key := range page.Keys {
+				if (!byName || key.Name == a.Value) && slices.ContainsFunc(key.Versions, owns) && !ignore(key) {
+					return key.Name, nil
+				}
+			}
+			query.After, more = page.Next, page.Next != "" && !byName
+		}
+	}
+	return "", nil
+}
+
+// Warnings describes each of the wanted attributes that version 1 of a new key is missing. It also warns if the key's
+// name is another key's label. If a query fails, the result is less specific.
+func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.Attribute) (warnings []string) {
+	isSelf := func(other api.Key) bool { return other.Name == key.Name }
+	for _, attribute := range wanted {
+		if key.Labels[attribute.Key] != "" {
+			continue
+		}
+		reason := cmp.Or(attribute.Obstacle(), "set "+attribute.Key+" with nodectl key labels")
+		if owner, _ := FindOwner(ctx, list, attribute, isSelf); owner != "" {
+			reason = "it stays with key " + owner
+		}
+		warnings = append(warnings, fmt.Sprintf("key %s does not get the %v: %s", key.Name, attribute, reason))
+	}
+	name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: key.Name}
+	if owner, _ := FindOwner(ctx, list, name, isSelf); owner != "" {
+		warnings = append(warnings, fmt.Sprintf("the %v now finds both key %s and key %s: change %s of %[2]s with "+
+			"nodectl key labels, or select the keys by ID", name, owner, key.Name, name.Key))
+	}
+	return warnings
+}
