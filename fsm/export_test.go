@@ -45,6 +45,9 @@ func CheckDerived(v *View) error {
 		if table != TableRequests && table != TableAudit {
 			for r := range scanRows[row](v, table, byPrimaryKey, "") {
 				counter.addRow(r)
+				if key, ok := r.(*Key); ok && v.uncertifiedKey(key.ID) != nil {
+					listed[indexUncertifiedKeys+string(key.ID[:])] = key.Name
+				}
 				for _, entry := range indexKeysOf(r) {
 					listed[entry] = r.primaryKey()
 				}

@@ -358,6 +358,7 @@ type viewBuilder struct {
 // finish returns the View, after all tables have been read.
 func (b *viewBuilder) finish() *View {
 	v := &View{tables: b.tables, meta: new(b.meta), versionCounts: b.versionCounts.finish()}
+	b.addUncertifiedEntries(v)
 	// Duplicate keys are not an error here, because one row can yield the same index entry twice.
 	v.tables[tableIndexes][byPrimaryKey], _ = b.indexes.finish()
 	v.clusterRow, _ = getRow[*Cluster](v, TableCluster, clusterRowKey)

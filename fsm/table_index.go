@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"iter"
 	"slices"
@@ -45,6 +46,7 @@ const (
 	indexKeysByClient     = "c" // keys, by the fingerprint of each client that their policy names
 	indexImportedVersions = "i" // imported versions, by a short hash of each value that identifies them
 	indexMixedCaseNames   = "s" // keys and rules with capitals in their name, by table and lower-case name
+	indexUncertifiedKeys  = "x" // keys whose newest version needs a certificate, by ID; see key_uncertified.go
 )
 
 // indexKeysOf returns the keys of all index entries for r, which may be nil. The result can contain
@@ -129,6 +131,7 @@ func labelIndexPrefix(label Label) string {
 // updateIndexes updates the indexes after the row with the given primary key has changed from
 // before to after. before is nil for an insertion, and after is nil for a removal.
 func (t *txn) updateIndexes(primaryKey string, before, after row) {
+	t.updateUncertifiedIndex(cmp.Or(after, before))
 	oldKeys, newKeys := indexKeysOf(before), indexKeysOf(after)
 	if slices.Equal(oldKeys, newKeys) {
 		return

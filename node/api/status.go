@@ -178,7 +178,7 @@ const (
 	TopicDeletedInUse    Topic = "deleted_in_use"    // keys that were asked for while their deletion is pending
 	TopicDeletedByClient Topic = "deleted_by_client" // pending deletions that clients have asked for
 
-	TopicKeyCertificate Topic = "key_certificate" // certificates of keys that have expired, or will soon
+	TopicKeyCertificate Topic = "key_certificate" // certificates of keys that expire, or are missing after a rotation
 	TopicRotation       Topic = "rotation"        // keys whose scheduled rotation is overdue
 	TopicLimit          Topic = "limit"           // a limit of the cluster is at 80 % or more
 	TopicRekey          Topic = "rekey"           // a step of the replacement of the DKEK is due

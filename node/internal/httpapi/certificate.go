@@ -59,3 +59,18 @@ func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api
 	w.add(api.TopicKeyCertificate, expiring.count > 0, "%s soon: %s. %s",
 		words.Count(expiring.count, "certificate expires", "certificates expire"), expiring, remedy)
 }
+
+// uncertifiedWarning names some keys whose newest version lacks the certificate that an older one has. It does
+// not count them, since a schedule can put every key into that state.
+func uncertifiedWarning(w *warnings, view *fsm.View) {
+	var found examples
+	for key := range view.UncertifiedKeys() {
+		found.add(func() string { return keys.FormatVersionRef(key.Name, uint32(key.Newest)) })
+		if found.count > examplesNamed {
+			break
+		}
+	}
+	w.add(api.TopicKeyCertificate, found.count > 0, "the newest version of a certified key has no certificate: %s. "+
+		"Add one with nodectl key csr and nodectl key certificate set, or remove the older version's: "+
+		"nodectl key certificate remove NAME@VERSION", found)
+}

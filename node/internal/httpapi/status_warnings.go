@@ -120,6 +120,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	s.wantedWarning(&w, view)
 	clientDeletionWarning(&w, view)
 	certificateWarnings(&w, view, s.node.Now(), &status.Keys)
+	uncertifiedWarning(&w, view)
 	scheduleWarnings(&w, view, s.node.Now(), &status.Keys)
 	limitWarnings(&w, view)
 	w.add(api.TopicCopies, status.Keys.Short > 0, "%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+

@@ -105,5 +105,11 @@ func TestAnExpiringCertificateIsAWarning(t *testing.T) {
 		want(0, 1, "1 certificate has expired: k@1")
 		clustertest.Must(t, m.SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Hour)))
 		want(0, 0, "")
+
+		key, err := m.RotateKey(t.Context(), "k", node.RequestID{})
+		clustertest.Must(t, err)
+		want(0, 0, "the newest version of a certified key has no certificate: k@2. ")
+		clustertest.Must(t, m.SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Hour)))
+		want(0, 0, "")
 	})
 }

@@ -81,8 +81,13 @@ func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *op
 		return nil
 	}
 	if !bytes.Equal(digest, o.Use.Input.Digest) {
-		return cli.Hint("nothing was signed: do not approve it, and ask the caller; to end it: "+
-			"nodectl ceremony deny "+o.Ceremony.String(),
+		advice := "do not approve it, and ask the caller"
+		if o.Use.Action == fsm.ActionSign && in.Message == nil {
+			advice = "ask the caller what is signed. No file matches an Authenticode, CMS, JAR or OpenPGP signature, " +
+				"whose digest covers other data, such as the time; such programs need nodectl agent --wait or " +
+				"nodectl key request. If it is a plain signature of the file, do not approve it"
+		}
+		return cli.Hint("nothing was signed: "+advice+"; to end it: nodectl ceremony deny "+o.Ceremony.String(),
 			fmt.Errorf("%s is not what was asked for: its %s would be %x", path, in.What, digest))
 	}
 	if in.Missing != "" {

@@ -4,6 +4,7 @@ import (
 	"strconv"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -16,6 +17,13 @@ func noteRotated(a *cli.App, key api.Key) {
 	}
 	if older[api.VersionDisabled] && !older[api.VersionEnabled] {
 		a.Say("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s", key.Name, key.Newest)
+	}
+	warnOfMissingCertificate(a, key)
+}
+
+func warnOfMissingCertificate(a *cli.App, key api.Key) {
+	if warning := describe.MissingCertificate(key); warning != "" {
+		a.Say("warning: %s", warning)
 	}
 }
 

@@ -38,7 +38,9 @@ schedule.`,
 			}
 			if seconds != 0 && slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Certificate != nil }) {
 				a.Say("note: %s has a certificate, and its new versions will have none", key.Name)
+				a.Say("warning: after each rotation, programs that select %s by name need a new certificate", key.Name)
 			}
+			warnOfMissingCertificate(a, key)
 			return showKey(a, key)
 		},
 	}

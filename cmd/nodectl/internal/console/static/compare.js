@@ -77,6 +77,8 @@ async function compare(file) {
     say(mine.matches
       ? notice("good", h("p", {}, h("strong", {}, "The file matches. "), name, " is what was asked for."))
       : notice("bad", h("p", {}, h("strong", {}, "The file differs. "), name, " is not what was asked for. Deny the request, or choose the right file."),
+        wanted.signed && !wanted.title && h("p", {}, "No file matches an Authenticode, CMS, JAR or OpenPGP signature, ",
+          "whose digest covers other data, such as the time. Ask the requester what is signed."),
         h("p", { class: "quiet" }, `Its ${hash} digest: `, h("code", {}, own))));
   } catch (error) {
     say(notice("bad", h("p", {}, h("strong", {}, "The file cannot be read. "), name, `: ${error.message}`)));

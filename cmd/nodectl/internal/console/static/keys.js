@@ -176,6 +176,8 @@ async function confirmChange(verb, ref) {
   const mine = (asked = { verb, ref });
   show($("#change-title"), `${title} ${ref}?`);
   show($("#change-what"), what?.(ref.includes("@") || verb === "rotate" ? ref : `${ref} (all versions)`),
+    verb === "rotate" && last.versions.some((v) => v.certificate) &&
+      h("strong", {}, " The new version will have no certificate, and the present one will not match it."),
     verb === "rotate" && !last.versions.some((v) => v.state === "enabled") &&
       h("strong", {}, ` No version of ${ref} is enabled now. The new one is, so the key can be used again.`));
   show($("#change-type"), `Type ${ref} to confirm`);
