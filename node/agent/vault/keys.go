@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
@@ -89,7 +90,11 @@ func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, s.explain(ctx, err, api.VerbList, q.mount+"/")
 		}
-		if name := strings.TrimPrefix(key.Name, q.mount+"/"); name > q.fields.text("after") && !strings.Contains(name, "/") && !deleted(key) {
+		// In Vault, "keys" always includes "latest_version", and clients that read every listed key rely on that.
+		// describe omits a version that is not enabled, so that no verifier trusts its public key.
+		_, usable := agent.Version(key, key.Newest)
+		name := strings.TrimPrefix(key.Name, q.mount+"/")
+		if usable && name > q.fields.text("after") && !strings.Contains(name, "/") {
 			if names = append(names, name); len(names) == q.fields.number("limit") {
 				break
 			}
@@ -221,6 +226,9 @@ func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	}
 	if allDisabled(slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return v.Number == key.Newest })) {
 		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.key)
+	}
+	if warning := describe.MissingCertificate(key); warning != "" {
+		q.warn("%s", warning)
 	}
 	return s.describe(ctx, q, key), nil
 }
