@@ -70,6 +70,7 @@ func (a *application) answer(ctx context.Context, body []byte, failed error) []b
 	}
 	if _, plain := err.(returnValue); x.uses || err != nil && !plain {
 		a.config.report(cmp.Or(asked.name, "unknown"), x.subject, err)
+		a.lastReported.Store(uint64(valueOf(err)))
 	}
 	if err == nil {
 		return x.out.body
@@ -110,16 +111,16 @@ func init() { // the functions refer to the table
 		17: {name: "C_SetOperationState"},
 		18: {"C_Login", "uuay", "", (*application).login},
 		19: {"C_Logout", "u", "", (*application).logout},
-		20: {"C_CreateObject", "uaA", "u", (*application).createObject},
+		20: {"C_CreateObject", "uaA", "u", withRollback((*application).createObject)},
 		21: {name: "C_CopyObject"},
-		22: {"C_DestroyObject", "uu", "", (*application).destroyObject},
+		22: {"C_DestroyObject", "uu", "", withRollback((*application).destroyObject)},
 		23: {name: "C_GetObjectSize"},
 		24: {"C_GetAttributeValue", "uufA", "aAu", (*application).attributes},
-		25: {"C_SetAttributeValue", "uuaA", "", (*application).setAttributes},
+		25: {"C_SetAttributeValue", "uuaA", "", withRollback((*application).setAttributes)},
 		26: {"C_FindObjectsInit", "uaA", "", (*application).findInit},
 		27: {"C_FindObjects", "ufu", "au", (*application).findNext},
 		28: {"C_FindObjectsFinal", "u", "", (*application).findFinal},
-		29: {name: "C_EncryptInit"},
+		29: {"C_EncryptInit", "uMu", "", (*application).encryptInit},
 		30: {name: "C_Encrypt"},
 		31: {name: "C_EncryptUpdate"},
 		32: {name: "C_EncryptFinal"},

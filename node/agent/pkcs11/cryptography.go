@@ -10,6 +10,9 @@ func (a *application) begin(x *exchange, flag uint64, use attributeType) (*sessi
 		return nil, mechanism{}, nil, err
 	}
 	m, err := x.in.mechanism(a.offered, flag)
+	if err != nil && m.kind == ckmRSAX509 {
+		err = a.refuseRawRSA(err)
+	}
 	if err != nil {
 		return nil, m, nil, err
 	}
@@ -21,6 +24,9 @@ func (a *application) begin(x *exchange, flag uint64, use attributeType) (*sessi
 		return s, m, nil, nil
 	}
 	key, err := a.keyFor(handle, m, use)
+	if err == nil && use == ckaSign {
+		err = a.checkPair(handle, key)
+	}
 	return s, m, key, err
 }
 

@@ -46,7 +46,7 @@ func (c *Config) request(m mechanism, public, private template) (api.KeyCreateRe
 	if request.Name, err = c.nameFor(id, label); err != nil {
 		return request, err
 	}
-	request.Usage = usage(private)
+	request.Usage = usage(m.key, private)
 	request.Labels = map[string]string{}
 	if len(id) > 0 {
 		request.Labels[labelID] = hex.EncodeToString(id)
@@ -110,17 +110,24 @@ func typeOf(m mechanism, public template) (string, error) {
 	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(curves, "or"))
 }
 
-// usage returns the uses that the template asks for. None stands for the default of the key's
-// type.
-func usage(private template) []api.Verb {
+// usage returns the operations that the template requests. None stands for the default of the key's type.
+//
+// Programs such as XCA use one template for all types, so operations that the type lacks are ignored. But the
+// default includes signing. If the template forbids that and requests nothing possible, the impossible
+// operation is passed on, for the cluster to refuse.
+func usage(kind keyType, private template) []api.Verb {
+	decrypt, derive := private.truth(ckaDecrypt, false), private.truth(ckaDerive, false)
+	if private.truth(ckaSign, true) || (decrypt && derive) {
+		decrypt, derive = decrypt && kind == ckkRSA, derive && kind == ckkEC
+	}
 	var verbs []api.Verb
 	if private.truth(ckaSign, false) {
 		verbs = append(verbs, api.VerbSign, api.VerbVerify)
 	}
-	if private.truth(ckaDecrypt, false) {
+	if decrypt {
 		verbs = append(verbs, api.VerbDecrypt, api.VerbEncrypt)
 	}
-	if private.truth(ckaDerive, false) {
+	if derive {
 		verbs = append(verbs, api.VerbDerive)
 	}
 	return verbs

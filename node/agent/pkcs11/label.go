@@ -48,9 +48,12 @@ func (l *labels) shown() string {
 // ofOneVersion are the attributes whose values differ between the versions of a key, or their certificates.
 var ofOneVersion = []attributeType{ckaID, ckaModulus, ckaECPoint, ckaPublicKeyInfo, ckaValue, ckaSerialNumber}
 
+func selectsVersion(wanted template) bool {
+	return slices.ContainsFunc(wanted, func(a attribute) bool { return slices.Contains(ofOneVersion, a.kind) })
+}
+
 func (l *labels) match(label string, wanted template) bool {
-	saysVersion := slices.ContainsFunc(wanted, func(a attribute) bool { return slices.Contains(ofOneVersion, a.kind) })
-	return label == l.ofVersion || label == l.shown() || label == l.name && (l.newest || saysVersion)
+	return label == l.ofVersion || label == l.shown() || label == l.name && (l.newest || selectsVersion(wanted))
 }
 
 // labelled returns a copy of an object with another CKA_LABEL.
@@ -74,9 +77,10 @@ func (o *object) underFormerLabel() *object {
 	return second
 }
 
-// keepLabel lets the application read the label by which it has last found an object, because programs
-// compare what they have found with what they searched for.
-func (a *application) keepLabel(found []uint64, wanted template) {
+// recordSearch lets the application read the label by which it has last found an object, because programs
+// compare what they have found with what they searched for. It also records for checkPair whether the search
+// selected a version.
+func (a *application) recordSearch(found []uint64, wanted template) {
 	label, byLabel := wanted.value(ckaLabel)
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -84,6 +88,9 @@ func (a *application) keepLabel(found []uint64, wanted template) {
 		a.foundAs = map[uint64][]byte{}
 	}
 	for _, handle := range found {
+		if selectsVersion(wanted) {
+			a.foundByVersion[handle] = true
+		}
 		if byLabel {
 			a.foundAs[handle] = bytes.Clone(label)
 		} else {

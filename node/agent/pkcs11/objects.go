@@ -86,6 +86,9 @@ func (a *application) attributes(x *exchange) error {
 			x.out.noAttribute(kind)
 		default:
 			x.out.attribute(attribute{kind, value})
+			if kind == ckaValue {
+				a.recordCertificateRead(o)
+			}
 			if to != noBuffer && !to.holds(len(value)) {
 				outcome = ckrBufferTooSmall
 			}
@@ -187,6 +190,9 @@ func (a *application) generateKeyPair(x *exchange) error {
 		return err
 	}
 	key, err := a.create(x, request)
+	if m.key == ckkEC && valueOf(err) == ckrMechanismInvalid { // no device supports the key's type
+		return &refusal{ckrCurveNotSupported, err}
+	}
 	if err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"hash"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -21,12 +22,18 @@ type application struct {
 	offered   byte // version of the protocol that the client knows
 	connected time.Time
 
+	lastReported atomic.Uint64 // return value of the last call that was reported
+
 	mu       sync.Mutex
 	loggedIn bool
 	sessions map[uint64]*session
 	secrets  map[uint64]derived
 	foundAs  map[uint64][]byte // labels by handle
 	last     uint64            // the last handle of a session or a secret
+
+	foundByVersion   map[uint64]bool       // handles that a search for one version has returned
+	certificatesRead map[pairLabel]*object // see recordCertificateRead
+	removed          []removedChain        // see withRollback
 }
 
 // derived is a derived secret. It exists until its session ends.
@@ -163,7 +170,7 @@ func (a *application) find(ctx context.Context, wanted template) ([]uint64, erro
 	if err != nil {
 		return nil, err
 	}
-	a.keepLabel(found, wanted)
+	a.recordSearch(found, wanted)
 	if found = a.withSecrets(found, wanted); len(found) == 0 {
 		return nil, a.token.confirmMissing(ctx, wanted)
 	}

@@ -141,6 +141,7 @@ type mechanismType uint32
 const (
 	ckmRSAKeyPairGen   mechanismType = 0x0
 	ckmRSAPKCS         mechanismType = 0x1
+	ckmRSAX509         mechanismType = 0x3
 	ckmRSAOAEP         mechanismType = 0x9
 	ckmRSAPSS          mechanismType = 0xD
 	ckmSHA256RSAPKCS   mechanismType = 0x40

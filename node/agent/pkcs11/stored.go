@@ -166,6 +166,7 @@ func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, erro
 }
 
 // removeCertificate removes the chain that a certificate begins. An issuer goes with the last chain that has it.
+// Destroying an issuer succeeds without effect, because keytool does so in the middle of a renewal.
 func (a *application) removeCertificate(x *exchange, o *object) error {
 	list, err := a.token.listNow(x)
 	if err != nil {
@@ -174,11 +175,19 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 	for ref, stored := range list.chains {
 		if len(stored.chain) > 0 && stored.chain[0].Equal(o.certificate) {
 			x.ask(ref)
-			return a.setChain(x, ref, nil)
+			if err := a.setChain(x, ref, nil); err != nil {
+				return err
+			}
+			a.recordRemoval(ref, stored.chain)
+			return nil
 		}
 	}
+	wasIssuer := func(r removedChain) bool { return r.chain[1:].Has(o.certificate) }
+	if o.labels == nil || slices.ContainsFunc(a.recentRemovals(), wasIssuer) {
+		return nil
+	}
 	if slices.ContainsFunc(list.objects, func(now *object) bool { return now.identity == o.identity }) {
-		return refuse(ckrActionProhibited, "programs cannot destroy a certificate that is in the agent's folder, or an issuer in a key's chain")
+		return refuse(ckrActionProhibited, "programs cannot destroy a key's certificate that is not stored with the key")
 	}
 	return nil
 }

@@ -78,9 +78,10 @@ func TestAProgramKeepsAnEntry(t *testing.T) {
 			t.Fatal(first, second)
 		}
 		chainIs(own, issuer)
-		if value := c.destroy(session, c.one(session, attribute{ckaValue, issuer})); value != ckrActionProhibited {
+		if value := c.destroy(session, c.one(session, attribute{ckaValue, issuer})); value != ckrOK {
 			t.Errorf("to destroy an issuer: %v", value)
 		}
+		chainIs(own, issuer)
 		other := attribute{ckaID, []byte("other")} // keytool -changealias, which would go on to delete the key
 		if _, value := c.try(25, "uuaA", func(e *encoder) { e.uint64(session); e.uint64(private); e.templateOf(other) }); value != ckrAttributeReadOnly {
 			t.Errorf("another ID for a key with a certificate: %v", value)

@@ -1,0 +1,28 @@
+package pkcs11
+
+// When an RSA operation fails, OpenSSL's engine (libp11) tries it again in another way, and reports only
+// the result of that fallback. The token supports none of the fallbacks, but fails them with a value that
+// shows the original cause.
+
+import (
+	"cmp"
+	"encoding/binary"
+)
+
+// encryptInit always fails. libp11 calls it with the private key after a signature was not permitted.
+func (a *application) encryptInit(x *exchange) error {
+	// The key's handle ends the request, whatever parameters the mechanism has.
+	if start := len(x.in.rest) - 8; start >= 0 {
+		key, err := a.object(binary.BigEndian.Uint64(x.in.rest[start:]))
+		if err == nil && key.class() == ckoPrivateKey {
+			return refuse(ckrKeyFunctionNotPermitted, "the private key %s cannot encrypt", key.ref)
+		}
+	}
+	return refuse(ckrFunctionNotSupported, "the agent does not have this function")
+}
+
+// refuseRawRSA returns the error for CKM_RSA_X_509, which libp11 tries after PSS or OAEP has failed. It
+// repeats the return value of the application's last reported call, if that was a failure.
+func (a *application) refuseRawRSA(reason error) error {
+	return &refusal{cmp.Or(returnValue(a.lastReported.Load()), ckrMechanismInvalid), reason}
+}

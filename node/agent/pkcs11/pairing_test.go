@@ -1,0 +1,29 @@
+package pkcs11
+
+import "testing"
+
+func TestALabelDoesNotPairTwoVersions(t *testing.T) {
+	t.Parallel()
+	custodian, dir := &rotating{fake: newFake(t)}, t.TempDir()
+	certifyInto(t, dir, "first", custodian.key)
+	custodian.rotate(t)
+	server := serverOf(t, Config{Custodian: custodian, Certificates: dir})
+	for _, test := range []struct {
+		read attributeType // of the certificate
+		key  attribute
+		want returnValue
+	}{
+		{ckaValue, attribute{ckaLabel, []byte("www")}, ckrKeyFunctionNotPermitted},
+		{ckaLabel, attribute{ckaLabel, []byte("www")}, ckrOK},
+		{ckaValue, attribute{ckaLabel, []byte("www@2")}, ckrOK},
+		{ckaValue, attribute{ckaID, []byte("www@2")}, ckrOK},
+		{ckaValue, attribute{ckaID, []byte("www@1")}, ckrOK},
+	} {
+		c, session := connect(t, server, 2)
+		c.read(session, c.one(session, attribute{ckaClass, number(ckoCertificate)}), test.read)
+		key := c.one(session, attribute{ckaClass, number(ckoPrivateKey)}, test.key)
+		if _, got := c.trySign(session, key, ckmECDSA, nil, make([]byte, 32)); got != test.want {
+			t.Errorf("%+v: got %v", test, got)
+		}
+	}
+}

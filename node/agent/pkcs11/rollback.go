@@ -1,0 +1,74 @@
+package pkcs11
+
+// PKCS #11 has no transactions. To renew or delete an entry, a program such as keytool first destroys the
+// certificate, and then writes the new one or destroys the key. If that second step fails, the token
+// restores the chain, which would otherwise be lost for all clients.
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/node/agent"
+)
+
+// rollbackTTL is how long after the removal of a chain a call still counts as part of the same sequence.
+const rollbackTTL = time.Minute
+
+// removedChain is a chain that an application has removed from the version ref.
+type removedChain struct {
+	ref   string
+	chain certs.Chain
+	at    time.Time
+}
+
+func (a *application) recordRemoval(ref string, chain certs.Chain) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.removed = append(a.removed, removedChain{ref, chain, time.Now()})
+}
+
+// recentRemovals returns the chains that the application removed within rollbackTTL, and evicts the others.
+func (a *application) recentRemovals() []removedChain {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.removed = slices.DeleteFunc(a.removed, func(r removedChain) bool { return time.Since(r.at) > rollbackTTL })
+	return slices.Clone(a.removed)
+}
+
+// withRollback wraps a function that changes objects, so that its failure restores the recently removed chains.
+func withRollback(change func(*application, *exchange) error) func(*application, *exchange) error {
+	return func(a *application, x *exchange) error {
+		removed := a.recentRemovals() // before the change, which may wait for approvals
+		err := change(a, x)
+		if err == nil {
+			return nil
+		}
+		for _, r := range slices.Backward(removed) {
+			if err := a.restoreChain(x, r); err != nil {
+				a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: cannot restore the removed chain: %w", err))
+			}
+		}
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		a.removed = nil
+		return err
+	}
+}
+
+// restoreChain stores a removed chain again, unless its version has received another one since.
+func (a *application) restoreChain(ctx context.Context, r removedChain) error {
+	name, number, _ := agent.ParseRef(r.ref)
+	key, err := a.config.Custodian.Key(ctx, name)
+	version, _ := agent.Version(key, number)
+	if err != nil || version.Certificate != nil {
+		return err
+	}
+	if version.DeleteAt != nil {
+		a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: a change failed after this version was deleted: "+
+			"to keep it, run nodectl key undelete %s", r.ref))
+	}
+	return a.setChain(ctx, r.ref, r.chain)
+}

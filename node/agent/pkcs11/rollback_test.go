@@ -1,0 +1,64 @@
+package pkcs11
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func TestARefusalRestoresTheRemovedChain(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+		certifier := custodian.(agent.Certifier)
+		key, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
+		agenttest.Must(t, err)
+		own, issuer := certificatesFor(t, key.Versions[0].Public)
+		renewed, _ := certificatesFor(t, key.Versions[0].Public)
+		for name, test := range map[string]struct {
+			meanwhile func()
+			want      [][]byte
+		}{
+			"at once":    {func() {}, [][]byte{own, issuer}},
+			"much later": {func() { virtualtime.Sleep(2 * rollbackTTL) }, nil},
+			"replaced": {func() { certifier.SetCertificate(t.Context(), "www", [][]byte{renewed}) },
+				[][]byte{renewed}},
+		} {
+			_, err := certifier.SetCertificate(t.Context(), "www", [][]byte{own, issuer})
+			agenttest.Must(t, err)
+			c, session := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
+			destroyed := c.destroy(session, c.one(session, attribute{ckaValue, own}))
+			test.meanwhile()
+			written := c.write(session, []byte("rubbish"))
+			if destroyed != ckrOK || written != ckrAttributeValueInvalid {
+				t.Fatal(name, destroyed, written)
+			}
+			if got, err := certifier.Certificate(t.Context(), "www"); !slices.EqualFunc(got, test.want, bytes.Equal) {
+				t.Errorf("%s: unexpected chain of %d certificates: %v", name, len(got), err)
+			}
+		}
+
+		// To overwrite an entry, Java destroys its certificate and its key, and then writes the new objects.
+		_, err = certifier.SetCertificate(t.Context(), "www", [][]byte{own})
+		agenttest.Must(t, err)
+		var log strings.Builder
+		report := func(_, _ string, err error) { fmt.Fprintln(&log, err) }
+		c, session := connect(t, serverOf(t, Config{Custodian: custodian, Report: report}), 2)
+		c.destroy(session, c.one(session, attribute{ckaValue, own}))
+		c.destroy(session, c.one(session, attribute{ckaClass, number(ckoPrivateKey)}))
+		c.write(session, nil)
+		key, err = custodian.Key(t.Context(), "www")
+		if err != nil || key.Versions[0].Certificate == nil || !strings.Contains(log.String(), "key undelete www@1") {
+			t.Errorf("%+v, %v, with the log:\n%s", key, err, &log)
+		}
+	})
+}
