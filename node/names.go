@@ -23,7 +23,7 @@ const (
 	Verify  = fsm.Verify  // check signatures
 	Encrypt = fsm.Encrypt // encrypt: RSA, AES
 	Decrypt = fsm.Decrypt // decrypt: RSA, AES
-	Derive  = fsm.Derive  // compute a shared secret with ECDH: keys on a NIST curve
+	Derive  = fsm.Derive  // compute a shared secret with ECDH: ECDSA keys
 	MAC     = fsm.MAC     // compute a MAC: AES
 )
 

@@ -1,10 +1,12 @@
 package pkcs11
 
 import (
+	"context"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
+	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -35,4 +37,22 @@ func TestEveryKeyTypeIsMadeOrRefused(t *testing.T) {
 			}
 			return err == nil
 		})
+}
+
+// peerEcho returns the peer's public key as the shared secret.
+type peerEcho struct{ agent.Custodian }
+
+func (peerEcho) Derive(_ context.Context, _ string, peer []byte) ([]byte, error) { return peer, nil }
+
+func TestAPeersPointOnEveryCurveReachesTheCluster(t *testing.T) {
+	for _, curve := range keytype.Curves() {
+		row := keytype.OfCurve(curve)
+		spki := keytypetest.PublicDER(t, row)
+		key := versionObjects(api.Key{Name: "k", Type: row.Name}, api.KeyVersion{Number: 1, Public: spki})[0]
+		point, _ := key.template.value(ckaECPoint)
+		got, err := derive(t.Context(), peerEcho{}, mechanism{peer: point}, key)
+		if err != nil || string(got) != string(spki) {
+			t.Errorf("%s: got %x, %v", row.Name, got, err)
+		}
+	}
 }

@@ -162,6 +162,8 @@ func typeToCreate(wanted string, size int) (string, error) {
 		return "", invalid("key_size: only HMAC keys have one, and the type of any other key gives its size")
 	case slices.Contains(sameTypes, wanted):
 		ours = wanted
+	case keytype.Named(wanted).Generic && !keytype.Named(wanted).Legacy: // Vault has no name for these curves
+		ours = wanted
 	case !known:
 		return "", invalid("unknown key type %.40q: one of %s, %s, hmac",
 			wanted, strings.Join(slices.Sorted(maps.Keys(keyTypes)), ", "), strings.Join(sameTypes, ", "))

@@ -1,0 +1,102 @@
+package keys_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func plugGenericCurves(int) nodetest.Opener {
+	return func(context.Context) (hsm.Device, error) {
+		return soft.NewMemory(soft.Options{GenericCurves: true}), nil
+	}
+}
+
+func wantErrorWith(t *testing.T, err error, text string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), text) {
+		t.Errorf("got %v, want an error with %q", err, text)
+	}
+}
+
+func TestGenericCurvesRequireTheUpgrade(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{
+			Plug: plugGenericCurves, Policy: node.Policy{Legacy: []hsm.KeyType{hsm.ECDSAP192}},
+			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(12) },
+		})
+		ctx, m, c := t.Context(), f.Leader(), f.OperatorConfig(0).Client
+		for _, keyType := range []hsm.KeyType{hsm.ECDSAP192, hsm.ECDSASecp256k1} {
+			want := string(keyType) + " yet: once all members run this build, enable it with nodectl cluster upgrade"
+			_, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: keyType, Legacy: true})
+			wantErrorWith(t, err, want)
+			file, _ := f.KeyOfExistingCard(keyType)
+			_, err = c.KeyImport(ctx, api.KeyImportRequest{Name: "k", File: file, Legacy: true})
+			wantErrorWith(t, err, want)
+			_, err = c.KeyImportOpen(ctx, clustertest.PrivateImport("k", clustertest.PlainKey(t, keyType)))
+			wantErrorWith(t, err, want)
+		}
+	})
+}
+
+func TestSoftwareDevicesExplainTheRefusalOfACurve(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1).OperatorConfig(0).Client
+		_, createErr := c.KeyCreate(t.Context(), api.KeyCreateRequest{Name: "k", Type: "ecdsa-secp256k1"})
+		request := clustertest.PrivateImport("k", clustertest.PlainKey(t, hsm.ECDSASecp256k1))
+		_, importErr := c.KeyImportOpen(t.Context(), request)
+		for _, err := range []error{createErr, importErr} {
+			wantErrorWith(t, err, "no constant-time arithmetic")
+			wantErrorWith(t, err, "SoftHSM2")
+		}
+	})
+}
+
+func TestTheHostChecksThePeersPoint(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, m := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Plug: plugGenericCurves}).Leader()
+		for _, keyType := range []hsm.KeyType{hsm.ECDSABrainpoolP256r1, hsm.ECDSASecp256k1} {
+			key, err := m.CreateKey(ctx, node.KeySpec{Name: string(keyType), Type: keyType, Usage: fsm.Derive})
+			clustertest.Must(t, err)
+			peer := keytypetest.Public(t, keytype.Named(keyType)).(*ecdsa.PublicKey)
+			want, err := key.Derive(ctx, peer)
+			clustertest.Must(t, err)
+			point, err := keytype.MarshalPoint(peer)
+			clustertest.Must(t, err)
+			compressed := append([]byte{2 + point[64]&1}, point[1:33]...)
+			for _, input := range [][]byte{point, compressed} {
+				got, err := key.Use(ctx, node.KeyUse{Verb: fsm.Derive, Input: input})
+				if err != nil || !bytes.Equal(got.Output, want) {
+					t.Errorf("%s, point %x: another secret, or %v", keyType, input, err)
+				}
+			}
+
+			point[64] ^= 1
+			for _, input := range [][]byte{
+				nil, {0}, {4}, point, append([]byte{4}, make([]byte, 64)...),
+				append([]byte{2}, bytes.Repeat([]byte{0xff}, 32)...),
+				keytypetest.PublicDER(t, keytype.OfCurve(elliptic.P256())),
+			} {
+				_, err := key.Use(ctx, node.KeyUse{Verb: fsm.Derive, Input: input})
+				wantErrorWith(t, err, "not on the key's curve, "+peer.Params().Name)
+			}
+		}
+	})
+}
