@@ -136,7 +136,7 @@ func outcomeOf(column []line, wanted line) string {
 
 // notTypes are key types that were asked for but do not exist here, so all devices refuse them
 // in the same way.
-var notTypes = []hsm.KeyType{"rsa-1536", "ecdsa-secp256k1", "ecdsa-brainpoolp256r1", "ecdsa-brainpoolp384r1", "ecdsa-brainpoolp512r1", "x25519", "ed448"}
+var notTypes = []hsm.KeyType{"rsa-1536", "ecdsa-brainpoolp320r1", "x25519", "ed448"}
 
 func measure(t *testing.T, device hsm.Device) []line {
 	m := &meter{t: t, device: device}
@@ -160,8 +160,9 @@ func outcome(err error) string {
 		return "FAILS: " + err.Error() // so that somebody investigates
 	}
 	text := "refused: " + known.Err.Error()
-	if known.Detail != "" {
-		text += ": " + known.Detail
+	// The list of the device's types would repeat the table.
+	if reason, _, _ := strings.Cut(known.Detail, ", only "); reason != "" {
+		text += ": " + reason
 	}
 	return text
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // errWrong means that a device reported success but gave a wrong result.
@@ -180,7 +181,7 @@ func (m *meter) ec(ctx context.Context, public *ecdsa.PublicKey) {
 	if err != nil {
 		m.t.Fatal(err)
 	}
-	point, err := peer.PublicKey.Bytes()
+	point, err := keytype.MarshalPoint(&peer.PublicKey)
 	if err != nil {
 		m.t.Fatal(err)
 	}
@@ -188,12 +189,12 @@ func (m *meter) ec(ctx context.Context, public *ecdsa.PublicKey) {
 	m.say("agree, ECDH", outcome(right(err, func() bool { return shared.Equal(agreed(m.t, peer, public)) })))
 }
 
-// agreed returns the shared X coordinate as the peer computes it. For P-224, Go has no ECDH,
+// agreed returns the shared X coordinate as the peer computes it. For some curves, Go has no ECDH,
 // only the arithmetic.
 func agreed(t *testing.T, own *ecdsa.PrivateKey, theirs *ecdsa.PublicKey) *hsm.Secret {
 	t.Helper()
 	size := (theirs.Curve.Params().BitSize + 7) / 8
-	if theirs.Curve == elliptic.P224() {
+	if theirs.Curve == elliptic.P224() || keytype.OfCurve(theirs.Curve).Generic {
 		//lint:ignore SA1019 crypto/ecdh has no P-224
 		x, _ := theirs.Curve.ScalarMult(theirs.X, theirs.Y, own.D.Bytes())
 		return hsm.NewSecret(x.FillBytes(make([]byte, size)))

@@ -24,7 +24,8 @@ func TestEveryKeyTypeHasItsConstant(t *testing.T) {
 			}
 		}
 	}
-	if !slices.Equal(constants, hsm.KeyTypes()) {
+	slices.Sort(constants)
+	if !slices.Equal(constants, slices.Sorted(slices.Values(hsm.KeyTypes()))) {
 		t.Errorf("the constants are\n%v, the table of internal/keys/keytype has\n%v", constants, hsm.KeyTypes())
 	}
 	for _, keyType := range constants {

@@ -178,7 +178,7 @@ func TestOtherCurves(t *testing.T) {
 	}
 	brainpool := cvc.Append(oid, 0x81, unhex(t, "a9fb57dba1eea9bc3e660a909d838d726e3bf623d52620282013481d1f6e5377"))
 	rsa768 := cvc.Append(cvc.Append(nil, 0x06, unhex(t, "04007F00070202020102")), 0x81, bytes.Repeat([]byte{0xFF}, 96))
-	for name, fields := range map[string][]byte{"brainpoolP256r1": append(brainpool, point...), "RSA-768": cvc.Append(rsa768, 0x82, []byte{1, 0, 1})} {
+	for name, fields := range map[string][]byte{"brainpoolP256t1": append(brainpool, point...), "RSA-768": cvc.Append(rsa768, 0x82, []byte{1, 0, 1})} {
 		if _, _, err := cvc.ParseCertificate(keyField(t, fields)); !errors.Is(err, cvc.ErrUnsupported) || errors.Is(err, cvc.ErrMalformed) {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -35,6 +35,7 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, what purpose) (
 	if options.Initialised && token.SOPIN == nil {
 		token.SOPIN = noSOPIN
 	}
+	options.UntriedCurves = !what.followsEnrolment()
 	enrolled := enrolment{}
 	if what.followsEnrolment() {
 		if enrolled, err = readEnrolment(ctx, values["enrolment"]); err != nil {

@@ -3,6 +3,7 @@ package enrol_test
 import (
 	"bytes"
 	"context"
+	"crypto"
 	"errors"
 	"os"
 	"path/filepath"
@@ -86,13 +87,33 @@ func TestWhatComesBack(t *testing.T) {
 
 // The emulated card lacks one type: that type does not come back, and the other does.
 func TestWhatDoesNot(t *testing.T) {
-	device := card(t, []hsm.KeyType{hsm.ECDSAP192, hsm.ECDSAP256})
+	device := card(t, []hsm.KeyType{hsm.ECDSAP256})
 	results, err := enrol.Probe(t.Context(), device, []hsm.KeyType{hsm.ECDSAP192, hsm.ECDSAP256}, nil)
 	must(t, err)
 	if len(results) != 2 || results[0].Back || results[0].Step != enrol.Generating || results[0].Why == "" || !results[1].Back {
 		t.Errorf("%+v", results)
 	}
 	alone(t, device)
+}
+
+// wrongEnd is a device that signs the end of a long digest instead of its beginning.
+type wrongEnd struct{ hsm.Device }
+
+func (d wrongEnd) Sign(ctx context.Context, slot hsm.Slot, digest []byte, o hsm.SignOptions) ([]byte, error) {
+	o.Hash = crypto.SHA256
+	return d.Device.Sign(ctx, slot, digest[len(digest)-o.Hash.Size():], o)
+}
+
+func TestGenericCurvesSignALongDigest(t *testing.T) {
+	types := []hsm.KeyType{hsm.ECDSAP192, hsm.ECDSASecp256k1}
+	good := card(t, smartcard.AllTypes())
+	for device, want := range map[hsm.Device][]hsm.KeyType{good: types, wrongEnd{good}: nil} {
+		results, err := enrol.Probe(t.Context(), device, types, nil)
+		must(t, err)
+		if !slices.Equal((enrol.Record{Results: results}).Types(), want) {
+			t.Errorf("%T: %+v", device, results)
+		}
+	}
 }
 
 // faulty is a device with one fault.

@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
-	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // ErrNotScratch means that a device may be in use, so that no report is made of it.
@@ -50,8 +49,6 @@ func outcomeOf(t hsm.KeyType, took time.Duration, err error) outcome {
 	switch {
 	case errors.Is(err, cvc.ErrUnsupported):
 		o.untried = "this program does not support the curve or algorithm of the card's certificate"
-	case errors.Is(err, keyblob.ErrUnsupported) && keytype.Named(t).Generic:
-		o.untried = "this program does not support private keys on this curve"
 	case err != nil:
 		o.failure = anonymous(err.Error())
 	}

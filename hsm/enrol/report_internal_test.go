@@ -52,7 +52,6 @@ func TestReportKeepsCodesAndNoNames(t *testing.T) {
 
 func TestLimitsOfTheProgramAreNoAnswer(t *testing.T) {
 	for want, o := range map[string]outcome{
-		"not tried for ecdsa-p192 (this program": outcomeOf(hsm.ECDSAP192, 0, keyblob.ErrUnsupported),
 		"not tried for ecdsa-p256 (this program": outcomeOf(hsm.ECDSAP256, 0, cvc.ErrUnsupported),
 		"**no** for ecdsa-p192":                  outcomeOf(hsm.ECDSAP192, 0, hsm.ErrUnsupported),
 		"**no** for ecdsa-p256":                  outcomeOf(hsm.ECDSAP256, 0, keyblob.ErrUnsupported),

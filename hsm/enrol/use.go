@@ -100,22 +100,30 @@ func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
 }
 
 func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
-	digest := sha256.Sum256(fresh())
-	signature, err := p.device.Sign(ctx, p.slot, digest[:], hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
-	if err != nil {
-		return fmt.Errorf("%s: %w", hsm.ECDSA, err)
+	hashes := []crypto.Hash{crypto.SHA256}
+	if keytype.OfCurve(public.Curve).Generic {
+		// The drivers cut a long digest to the size of the curve, and a device may reject or mishandle that length.
+		hashes = append(hashes, crypto.SHA512)
 	}
-	if !ecdsa.VerifyASN1(public, digest[:], signature) {
-		return fmt.Errorf("its signature: %w", errOtherKey)
+	for _, hash := range hashes {
+		digest := make([]byte, hash.Size())
+		rand.Read(digest)
+		signature, err := p.device.Sign(ctx, p.slot, digest, hsm.SignOptions{Scheme: hsm.ECDSA, Hash: hash})
+		if err != nil {
+			return fmt.Errorf("%s: %w", hsm.ECDSA, err)
+		}
+		if !ecdsa.VerifyASN1(public, digest, signature) {
+			return fmt.Errorf("its signature: %w", errOtherKey)
+		}
 	}
 	ours, err := ecdsa.GenerateKey(public.Curve, rand.Reader)
 	if err != nil {
 		return fmt.Errorf("ecdh: %w", err)
 	}
-	// All curves use this code, because crypto/ecdh lacks two of them. It is not constant
+	// All curves use this code, because crypto/ecdh supports only three. It is not constant
 	// time, which does not matter: the key is not used after the comparison.
 	size := (public.Curve.Params().BitSize + 7) / 8
-	//lint:ignore SA1019 the standard library has no other P-224, and no P-192
+	//lint:ignore SA1019 there is no other API for P-224 and the generic curves
 	x, _ := public.Curve.ScalarMult(public.X, public.Y, ours.D.Bytes())
 	peer := append([]byte{4}, ours.X.FillBytes(make([]byte, size))...)
 	got, err := p.device.ECDH(ctx, p.slot, append(peer, ours.Y.FillBytes(make([]byte, size))...))

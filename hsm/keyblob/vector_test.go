@@ -119,11 +119,11 @@ func TestUnwrapRefusesForeignNonsense(t *testing.T) {
 	ec, ed := describe(all["P-256"]), describe(all["ed25519"])
 	wide := describe(all["P-384"])
 	brainpool := ec
-	brainpool.Curve = "brainpoolP256r1"
+	brainpool.Curve = "brainpoolP256t1"
 	koblitz := ec
-	koblitz.Curve = "secp256k1"
+	koblitz.Curve, koblitz.Bits = "secp192k1", 192
 	old := ec
-	old.Curve, old.Bits = "prime192v1", 192
+	old.Curve, old.Bits = "prime192v2", 192
 	bits := func(q request, bits int) request { q.Bits = bits; return q }
 	with := func(q request, name, value string) request {
 		q.Replace = map[string]string{name: value}
@@ -166,9 +166,9 @@ func TestUnwrapRefusesForeignNonsense(t *testing.T) {
 		{"the size of another curve", bits(ec, 384), keyblob.ErrUnsupported},
 		{"field of another curve", with(ec, "P", "01"), keyblob.ErrUnsupported},
 		{"parts of two curves", with(ec, "d", wide.Numbers["d"]), keyblob.ErrMalformed},
-		{"brainpool", brainpool, keyblob.ErrUnsupported},
-		{"secp256k1", koblitz, keyblob.ErrUnsupported},
-		{"P-192", old, keyblob.ErrUnsupported},
+		{"twisted Brainpool curve", brainpool, keyblob.ErrUnsupported},
+		{"secp192k1", koblitz, keyblob.ErrUnsupported},
+		{"prime192v2", old, keyblob.ErrUnsupported},
 		{"Ed25519 public half of another", with(ed, "public", ec.Numbers["d"]), keyblob.ErrMalformed},
 		{"Ed25519 seed short", with(ed, "seed", "01"), keyblob.ErrMalformed},
 		{"Ed25519 size", bits(ed, 256), keyblob.ErrUnsupported},

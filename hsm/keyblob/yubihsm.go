@@ -3,9 +3,9 @@ package keyblob
 import (
 	"bytes"
 	"crypto"
-	"crypto/x509"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -102,7 +102,7 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 		b.Size = int(identity[0])
 		copy(b.Check[:], identity[1:])
 	case b.Type != TypeAES:
-		if b.Public, err = x509.ParsePKIXPublicKey(identity); err != nil {
+		if b.Public, err = keytype.ParsePublic(identity); err != nil {
 			return b, fmt.Errorf("%w: public key: %w", ErrMalformed, err)
 		}
 	}

@@ -51,6 +51,9 @@ type Key struct {
 	// Type is the key's type, or "" if the file does not tell: a bare blob does not show
 	// the size of an RSA or EC key, nor whether an AES key has 192 or 256 bits.
 	Type hsm.KeyType
+	// CurveAssumed means that the file has only the size of an EC key, and that several curves have this size. Type is
+	// then the NIST curve. Unwrapping the key shows whether that is right.
+	CurveAssumed bool
 	// Public is the public key in the file's certificate, *rsa.PublicKey or
 	// *ecdsa.PublicKey, or nil. The blobs of a PKCS#11 token and of a YubiHSM have their own
 	// public key, which may be ed25519.PublicKey.
@@ -63,6 +66,14 @@ type Key struct {
 	Certificate []byte
 	// HasCV says that the file has a card's attestation, or a CV certificate.
 	HasCV bool
+}
+
+// MayHold reports whether a key of type t is consistent with the file.
+func (k *Key) MayHold(t hsm.KeyType) bool {
+	if t.Family() != k.Family {
+		return false
+	}
+	return k.Type == "" || k.Type == t || (k.CurveAssumed && t.Bits() == k.Type.Bits())
 }
 
 // MaxLabel is the longest label that is kept, in bytes.
@@ -217,6 +228,7 @@ func (k *Key) settle(bits int) error {
 		if k.Type = typeNamed(k.Family, bits); k.Type == "" {
 			return fmt.Errorf("%w: an %s key with %d bits", ErrUnsupported, k.Family, bits)
 		}
+		k.CurveAssumed = keytype.Named(k.Type).SharesSize()
 	}
 	if k.Type != "" && bits != 0 && k.Type.Bits() != bits {
 		return fmt.Errorf("%w: the description says %d bits, the certificate has a key of type %s", ErrMalformed, bits, k.Type)

@@ -265,8 +265,8 @@ func TestOtherCurvesAreNotSupported(t *testing.T) {
 	p := pairs(t)[hsm.ECDSAP256]
 	file := must(keyblob.ParseFile(must(keyfile.Write(p.key, p.sign))(t)))(t)
 	for name, field := range map[string]string{
-		"brainpoolP256r1": "a9fb57dba1eea9bc3e660a909d838d726e3bf623d52620282013481d1f6e5377",
-		"secp256k1":       "fffffffffffffffffffffffffffffffffffffffffffffffffffffffefffffc2f",
+		"brainpoolP256t1": "a9fb57dba1eea9bc3e660a909d838d726e3bf623d52620282013481d1f6e5377",
+		"secp192k1":       "fffffffffffffffffffffffffffffffffffffffeffffee37",
 	} {
 		prime := cvc.Append(cvc.Append(nil, 0x06, unhex(t, "04007F00070202020203")), 0x81, unhex(t, field))
 		key := cvc.Append(prime, 0x86, append([]byte{4}, make([]byte, 64)...))
@@ -276,7 +276,9 @@ func TestOtherCurvesAreNotSupported(t *testing.T) {
 			t.Errorf("a request of %s: %v", name, err)
 		}
 	}
-	for name, curve := range map[string]asn1.ObjectIdentifier{"brainpoolP256r1": {1, 3, 36, 3, 3, 2, 8, 1, 1, 7}, "secp256k1": {1, 3, 132, 0, 10}} {
+	for name, curve := range map[string]asn1.ObjectIdentifier{
+		"brainpoolP256t1": {1, 3, 36, 3, 3, 2, 8, 1, 1, 8}, "secp192k1": {1, 3, 132, 0, 31},
+	} {
 		file.Certificate = foreignCurve(t, curve)
 		if _, err := keyfile.Read(must(file.Bytes())(t)); !errors.Is(err, keyfile.ErrUnsupported) || errors.Is(err, keyfile.ErrMalformed) {
 			t.Errorf("a certificate of %s: %v", name, err)

@@ -123,15 +123,11 @@ func rsaPublic(modulus, exponent []byte) crypto.PublicKey {
 }
 
 // typeOf returns the key type of a public key, or "" if there is none.
-func typeOf(public crypto.PublicKey) hsm.KeyType { return supported(keytype.OfPublic(public)) }
+func typeOf(public crypto.PublicKey) hsm.KeyType { return hsm.KeyType(keytype.OfPublic(public).Name) }
 
-// supported returns the name of a type, or "" if no blob holds its keys.
-func supported(t keytype.Type) hsm.KeyType {
-	if t.Generic {
-		return ""
-	}
-	return hsm.KeyType(t.Name)
-}
+// isDisabled reports whether GODEBUG=fips140=only rules out a type. The setting of the helper process may differ from
+// that of its parent, so the parent applies this to what the helper reports.
+func isDisabled(t hsm.KeyType) bool { return keytype.Named(t).Disabled() }
 
 // onCurve returns the key type for these CKA_EC_PARAMS. Some tokens give the name of Ed25519
 // instead of its identifier.
@@ -139,7 +135,7 @@ func onCurve(params []byte) hsm.KeyType {
 	if string(params) == "\x13\x0Cedwards25519" {
 		return hsm.Ed25519
 	}
-	return supported(keytype.OfOID(params))
+	return hsm.KeyType(keytype.OfOID(params).Name)
 }
 
 // pointOf reads CKA_EC_POINT: an OCTET STRING that contains the point or, in some tokens, the

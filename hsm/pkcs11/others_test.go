@@ -45,7 +45,7 @@ func TestObjectsWithoutAKeyType(t *testing.T) {
 	device := open(t, pkcs11.Options{Token: "a token"})
 	prepare(t, device)
 	tool(t, "--keygen", "--key-type", "GENERIC:40", "--id", "0d", "--label", "hmac")
-	tool(t, "--keypairgen", "--key-type", "EC:secp256k1", "--id", "0e", "--label", "koblitz")
+	tool(t, "--keypairgen", "--key-type", "EC:secp192k1", "--id", "0e", "--label", "koblitz")
 	tool(t, "--keypairgen", "--key-type", "rsa:1536", "--id", "0f", "--label", "short")
 	tool(t, "--keypairgen", "--key-type", "rsa:2048", "--id", "10", "--label", "half")
 	tool(t, "--delete-object", "--type", "privkey", "--id", "10")
@@ -54,7 +54,7 @@ func TestObjectsWithoutAKeyType(t *testing.T) {
 	objects, err := device.List(t.Context())
 	must(t, err)
 	want := map[string]hsm.KeyType{
-		"a key": hsm.ECDSAP256, "hmac": "generic-secret-320", "koblitz": "ec-1.3.132.0.10", "short": "rsa-1536", "half": "public-key",
+		"a key": hsm.ECDSAP256, "hmac": "generic-secret-320", "koblitz": "ec-1.3.132.0.31", "short": "rsa-1536", "half": "public-key",
 		"certificate": "certificate", "data": "data",
 	}
 	if types := typesOf(objects); len(objects) != len(want) || !maps.Equal(types, want) {

@@ -51,8 +51,11 @@ type Options struct {
 	// MaxSlots is MaxSlots.
 	Slots int
 	// Types are the key types that were restored from a backup during an enrolment. Nil: the
-	// driver decides by the token's mechanisms.
+	// driver decides by the token's mechanisms, and tries the less common curves when it opens the token.
 	Types []hsm.KeyType
+	// UntriedCurves offers P-192, the Brainpool curves and secp256k1 without that trial, which fails in a token that
+	// generates keys only after a login. It is for callers that test each type themselves. Types overrides it.
+	UntriedCurves bool
 	// Initialised is for a token that its owner has initialised with the vendor's tool and keeps.
 	// Initialise then deletes only what this package has put there, and logs in with InitOptions.PIN.
 	// The SO-PIN is used only to unblock the PIN. Keys of other programs are not shown.

@@ -102,11 +102,24 @@ func (t *token) probe() error {
 		return nil
 	}
 	for _, keyType := range hsm.KeyTypes() {
-		if t.makes(keyType) && (t.options.Types == nil && (keyType != hsm.Ed25519 || t.wrapsEd25519()) || slices.Contains(t.options.Types, keyType)) {
+		if t.makes(keyType) && t.offers(keyType) {
 			t.types = append(t.types, keyType)
 		}
 	}
 	return nil
+}
+
+// offers reports whether a type for which the token has a mechanism belongs in its capabilities. A mechanism specifies
+// sizes but no curves, so a generic curve needs an enrolment or a trial. So does Ed25519, whose keys SoftHSM 2.6
+// generates but cannot wrap.
+func (t *token) offers(keyType hsm.KeyType) bool {
+	switch {
+	case t.options.Types != nil:
+		return slices.Contains(t.options.Types, keyType)
+	case keytype.Named(keyType).Generic:
+		return t.options.UntriedCurves || t.tryCurve(keyType)
+	}
+	return keyType != hsm.Ed25519 || t.tryCurve(keyType)
 }
 
 func (t *token) has(mechanism uint) bool { _, has := t.mechanisms[mechanism]; return has }
@@ -119,7 +132,7 @@ func (t *token) slots() int { return min(t.options.slots(), t.traits.maxSlots) }
 
 // makes reports whether the token has a mechanism that generates keys of this type and size.
 func (t *token) makes(keyType hsm.KeyType) bool {
-	if keytype.Named(keyType).Generic || slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
+	if slices.Contains(t.traits.excludedTypes, keyType) { // no blob can hold such a key
 		return false
 	}
 	generator, known := generators[keyType.Family()]
@@ -135,9 +148,12 @@ func (t *token) makes(keyType hsm.KeyType) bool {
 	return info.MaxKeySize == 0 || info.MinKeySize <= bits && bits <= info.MaxKeySize
 }
 
-// wrapsEd25519 reports whether the token can wrap Ed25519 keys. SoftHSM 2.6, for example, generates
-// them but cannot wrap them. It tries with session objects, and returns false if that needs a login.
-func (t *token) wrapsEd25519() (wraps bool) {
+// tryCurve reports whether the token can generate and wrap a key on the curve of a type. It uses session objects, and
+// returns false if they require a login.
+func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
+	if t.traits.blobKind != hsm.BlobPKCS11 { // a YubiHSM has no session objects
+		return false
+	}
 	err := t.with("open", false, func(s *session) error {
 		under, err := s.fixedKey(attribute(pkcs11.CKA_WRAP, true))
 		if err != nil {
@@ -148,8 +164,11 @@ func (t *token) wrapsEd25519() (wraps bool) {
 			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_SENSITIVE, false),
 			attribute(pkcs11.CKA_EXTRACTABLE, true), attribute(pkcs11.CKA_SIGN, true),
 		}
-		public := []*pkcs11.Attribute{attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_EC_PARAMS, oidEd25519)}
-		half, key, err := s.module.GenerateKeyPair(s.handle, mechanism(mechanismEdwardsKeyPairGen, nil), public, private)
+		public := []*pkcs11.Attribute{
+			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false),
+			attribute(pkcs11.CKA_EC_PARAMS, keytype.Named(keyType).OID),
+		}
+		half, key, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[keyType.Family()], nil), public, private)
 		if err != nil {
 			return nil
 		}

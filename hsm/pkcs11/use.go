@@ -36,7 +36,7 @@ func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
 // Capabilities reports what the token can do with its mechanisms.
 func (d *Device) Capabilities() hsm.Capabilities {
 	c := d.about.Capabilities
-	c.Types = slices.Clone(c.Types)
+	c.Types = slices.DeleteFunc(slices.Clone(c.Types), isDisabled)
 	return c
 }
 

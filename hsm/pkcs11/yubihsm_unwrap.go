@@ -6,7 +6,6 @@ import (
 	"bytes"
 	"crypto"
 	"crypto/sha256"
-	"crypto/x509"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // unwrap restores a key under its old object number. If the key is there already, its backup is proven
@@ -174,7 +174,7 @@ func (s *session) proveYubiHSMKey(h held, b keyblob.YubiHSMBlob) error {
 
 // fingerprintOf identifies a key by its type and its public key, or the check value of an AES key.
 func fingerprintOf(keyType hsm.KeyType, public crypto.PublicKey, check [keyblob.CheckSize]byte) [sha256.Size]byte {
-	der, _ := x509.MarshalPKIXPublicKey(public) // fails only without a public key
+	der, _ := keytype.MarshalPublic(public) // fails only without a public key
 	return sha256.Sum256(slices.Concat([]byte(keyType), check[:], der))
 }
 

@@ -60,7 +60,7 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 	defer done()
 	public, ok := object.Public.(*ecdsa.PublicKey)
 	if !ok {
-		return nil, d.fail(op, hsm.ErrBadInput, "ECDH needs a key on a NIST curve")
+		return nil, d.fail(op, hsm.ErrBadInput, "ECDH needs an ECDSA key")
 	}
 	// The card may check this too. A card that does not leaks its key bit by bit.
 	if _, err := cvc.ParsePoint(public.Curve, peer); err != nil {

@@ -141,7 +141,8 @@ func sizeIn(inner []byte) int {
 	return n
 }
 
-// keyType returns the key type of a family and size, or "" if it is unknown.
+// keyType returns the key type of a family and size, or "" if it is unknown. A size does not identify a curve:
+// see typeIn.
 func keyType(family hsm.Family, bits int) hsm.KeyType {
 	return hsm.KeyType(keytype.OfSize(family, bits).Name)
 }

@@ -117,8 +117,7 @@ func DefaultTypes() []hsm.KeyType {
 	}
 }
 
-// AllTypes are the key types that an enrolment may try: all that a card can be asked to make. P-192 was
-// tried with no card, not even an emulated one.
+// AllTypes are the key types that an enrolment may try: all that a card can be asked to make.
 func AllTypes() []hsm.KeyType {
 	types := DefaultTypes()
 	for _, t := range hsm.KeyTypes() {

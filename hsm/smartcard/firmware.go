@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 // The vendor's Key Manager warns of these two versions. Both make AES keys with little or no
@@ -35,7 +36,7 @@ func OnlyHolds(firmware string, t hsm.KeyType) bool { return makesWeakAES(firmwa
 // CapabilitiesOf returns the capabilities of a card with this firmware that is opened for these key
 // types. An unknown firmware is treated as the newest.
 func CapabilitiesOf(firmware string, types []hsm.KeyType) hsm.Capabilities {
-	types = slices.Clone(types)
+	types = slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.Named(t).Disabled() })
 	if firmware == firmware31 { // no other key comes back
 		types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !t.Symmetric() })
 	}
@@ -63,7 +64,7 @@ func (d *Device) mayGenerate(op string, t hsm.KeyType) error {
 	case c.Supports(t):
 		return d.fail(op, hsm.ErrUnsupported,
 			fmt.Sprintf("AES keys that are made in firmware %s can be guessed: make the key in another device, and %s", d.version, updateFirmware))
-	case slices.Contains(d.options.Types, t):
+	case d.version == firmware31 && slices.Contains(d.options.Types, t):
 		return d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("firmware %s takes back no %s key: %s", d.version, t, updateFirmware))
 	}
 	return d.fail(op, hsm.ErrUnsupported, fmt.Sprintf("this card makes no %s keys that can come back, only %v", t, c.Types))

@@ -285,51 +285,6 @@ func TestForgedRequest(t *testing.T) {
 	}
 }
 
-// If a card does not support P-192, the error says so. A card that does gets the right
-// parameters, and its key is checked like any other. No such card was tried: this one is
-// simulated.
-func TestP192(t *testing.T) {
-	card := newCard(t)
-	device := ready(t, card, smartcard.Options{Types: []hsm.KeyType{hsm.ECDSAP192}})
-	_, err := device.Generate(t.Context(), 1, hsm.ECDSAP192, hsm.Attributes{})
-	wants(t, err, hsm.ErrUnsupported)
-	if objects, err := device.List(t.Context()); err != nil || len(objects) != 0 {
-		t.Errorf("%v, %v", objects, err)
-	}
-
-	key, err := ecdsa.GenerateKey(cvc.P192(), rand.Reader)
-	must(t, err)
-	card.before = func(command []byte) ([]byte, error) {
-		switch command[1] {
-		case insGenerate:
-			if !bytes.Contains(command, cvc.RequestCurve(cvc.P192())) {
-				t.Error("the curve is not in the command")
-			}
-			self := func(digest []byte) ([]byte, error) {
-				der, err := ecdsa.SignASN1(rand.Reader, key, digest)
-				if err != nil {
-					return nil, err
-				}
-				return cvc.Plain(key.Curve, der)
-			}
-			request, err := cvc.Template{Authority: "A", Holder: "B", Public: &key.PublicKey}.Request(self, "C", self)
-			return append(request, 0x90, 0), err
-		case insSign:
-			der, err := ecdsa.SignASN1(rand.Reader, key, command[7:7+20])
-			return append(der, 0x90, 0), err
-		}
-		return nil, nil
-	}
-	object, err := device.Generate(t.Context(), 1, hsm.ECDSAP192, hsm.Attributes{})
-	must(t, err)
-	digest := make([]byte, 20)
-	signature, err := device.Sign(t.Context(), 1, digest, hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA1})
-	must(t, err)
-	if !ecdsa.VerifyASN1(object.Public.(*ecdsa.PublicKey), digest, signature) {
-		t.Error("the signature does not verify")
-	}
-}
-
 // The driver does not rely on the checks of a card, which may be lenient.
 func TestLenientCard(t *testing.T) {
 	card := newCard(t)

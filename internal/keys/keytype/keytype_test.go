@@ -19,8 +19,12 @@ func TestEveryRowIsFound(t *testing.T) {
 		if family, _, _ := strings.Cut(row.Name, "-"); family != row.Family || keytype.Named(row.Name).Bits != row.Bits {
 			t.Errorf("%s: the name is there twice, or does not begin with the family %q", row.Name, row.Family)
 		}
-		if found := keytype.OfSize(row.Family, row.Bits); found.Name != row.Name {
-			t.Errorf("%s has the family and size of %s: hsm/smartcard and hsm/keyfile read descriptions that say no more", row.Name, found.Name)
+		found := keytype.OfSize(row.Family, row.Bits)
+		if row.SharesSize() && (found.Generic || found.Curve == nil) {
+			t.Errorf("the size of %s selects %s, but hsm/keyfile requires the NIST curve", row.Name, found.Name)
+		}
+		if !row.SharesSize() && found.Name != row.Name {
+			t.Errorf("%s is not found by its size", row.Name)
 		}
 		if (row.Curve != nil) != (row.Family == keytype.EC) || (row.OID != nil) != (row.Family == keytype.EC || row.Family == keytype.Ed25519) {
 			t.Errorf("%s: its curve or its OID is missing, or must not be there", row.Name)
@@ -57,15 +61,17 @@ func TestCurves(t *testing.T) {
 		if c.BitSize != row.Bits || row.Bits > 521 {
 			t.Errorf("%s: %d bits, its curve has %d; hsm/keyblob and hsm/smartcard read 521 at most", row.Name, row.Bits, c.BitSize)
 		}
-		right := new(big.Int).Exp(c.Gx, big.NewInt(3), c.P)
-		right.Sub(right, new(big.Int).Mul(c.Gx, big.NewInt(3))).Add(right, c.B).Mod(right, c.P)
-		if new(big.Int).Exp(c.Gy, big.NewInt(2), c.P).Cmp(right) != 0 {
-			t.Errorf("%s is not y^2 = x^3 - 3x + b, as hsm/cvc, hsm/keyblob and hsm/smartcard assume", row.Name)
-			continue
+		if row.Generic && (row.Bits%8 != 0 || c.N.BitLen() != row.Bits) {
+			t.Errorf("%s: the encodings require a field and an order of the same number of whole bytes", row.Name)
 		}
 		key, err := ecdsa.GenerateKey(row.Curve, rand.Reader)
 		if err != nil {
 			t.Fatal(err)
+		}
+		point := must(keytype.MarshalPoint(&key.PublicKey))
+		x, y := new(big.Int).SetBytes(point[1:1+len(point)/2]), new(big.Int).SetBytes(point[1+len(point)/2:])
+		if got := row.Y(x); got == nil || (got.Cmp(y) != 0 && got.Add(got, y).Cmp(c.P) != 0) {
+			t.Errorf("%s: the coefficients do not match the curve's arithmetic", row.Name)
 		}
 		der, err := x509.MarshalPKIXPublicKey(&key.PublicKey)
 		if (err != nil) != row.Generic {

@@ -239,7 +239,7 @@ func resolveImportType(file *keyfile.Key, requested hsm.KeyType) (hsm.KeyType, e
 		return "", local.BadRequest("the file does not say which type of key of %s it holds: give it", file.Family)
 	case requested == "":
 		return file.Type, nil
-	case requested.Family() != file.Family || (file.Type != "" && requested != file.Type):
+	case !file.MayHold(requested):
 		actual := string(file.Type)
 		if actual == "" {
 			actual = string(file.Family)

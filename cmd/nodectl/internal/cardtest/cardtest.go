@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -52,7 +53,8 @@ func Open(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (token
 	}
 	var types []hsm.KeyType // nil: the types that are trusted without an enrolment
 	if enrols {
-		types = smartcard.AllTypes()
+		// Scripts need one type whose enrolment fails.
+		types = slices.DeleteFunc(smartcard.AllTypes(), func(t hsm.KeyType) bool { return t == hsm.ECDSAP192 })
 	}
 	device, err := smartcard.Open(ctx, Reader{card}, smartcard.Options{Types: types})
 	if err != nil {

@@ -186,8 +186,10 @@ func readWrapped(a *cli.App, path string, content []byte, given string, trust bo
 	switch {
 	case what == "" && given == "":
 		return nil, cli.Hint("give it with --type", cli.Usage("%s does not say which type of key of %s it holds", path, key.Family))
-	case what == "":
+	case what == "" || key.MayHold(hsm.KeyType(given)):
 		what = given
+	case given == "" && key.CurveAssumed:
+		a.Say("warning: %s does not name its curve, so %s is assumed: specify any other with --type", path, what)
 	case given != "" && given != what:
 		return nil, cli.Usage("%s holds a key of type %s, not %s", path, what, given)
 	}

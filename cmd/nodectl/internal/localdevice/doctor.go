@@ -147,7 +147,7 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 	}
 	switch {
 	case devicekind.Named(seen.Kind).Module: // the findings of the module cover its PINs
-		return append(findings, seen.findMember(len(token.Capabilities().Types)), findProtection())
+		return append(findings, seen.findMember(token.Capabilities().Types), findProtection())
 	case seen.State != string(hsm.Blank):
 		findings = append(findings, seen.FindTries(), seen.FindSOTries(), l.findDefaultPIN(ctx, token, seen.Serial, tryDefault), seen.findDefaultSOPIN())
 	}

@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -63,9 +65,14 @@ func (s DeviceSummary) asMember() string {
 	return s.Member + ": " + s.MemberWhy
 }
 
-// findMember is asMember for the doctor. types is how many types of key the token makes and wraps.
-func (s DeviceSummary) findMember(types int) Finding {
-	f := Finding{Check: "member", Verdict: Fine, What: fmt.Sprintf("it can be a member's device, and makes and wraps keys of %s", words.Count(types, "type"))}
+// findMember is asMember for the doctor. types are the key types that the token generates and wraps.
+func (s DeviceSummary) findMember(types []hsm.KeyType) Finding {
+	common := len(slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.Named(t).Generic }))
+	f := Finding{Check: "member", Verdict: Fine, What: "it can be a member's device, and makes and wraps keys of "}
+	f.What += words.Count(common, "type")
+	if generic := len(types) - common; generic > 0 {
+		f.What += fmt.Sprintf(", plus %d that a software device refuses", generic)
+	}
 	switch {
 	case s.Member == cannotBeMember:
 		f.Verdict, f.What, f.Fix = Broken, "it cannot be a member's device: "+s.MemberWhy, DeviceHint(hsm.ErrWrapsNothing)
@@ -73,7 +80,7 @@ func (s DeviceSummary) findMember(types int) Finding {
 		f.Verdict = Unchecked
 		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
 		f.Fix = "nodectl device info --device URI --pin-source SOURCE"
-	case types == 0: // its enrolment names none
+	case len(types) == 0: // its enrolment names none
 		f.Verdict, f.What, f.Fix = Broken, "it makes no keys that could be restored", "take another token"
 	}
 	return f
@@ -81,7 +88,7 @@ func (s DeviceSummary) findMember(types int) Finding {
 
 // Unusable returns why the device cannot become a member's, as far as the summary shows.
 func (s DeviceSummary) Unusable() error {
-	for _, f := range []Finding{s.findMember(1), s.FindTries(), s.FindSOTries()} {
+	for _, f := range []Finding{s.findMember(hsm.KeyTypes()), s.FindTries(), s.FindSOTries()} {
 		if f.Verdict == Broken {
 			return cli.Hint(f.Fix, fmt.Errorf("%s %s: %s", s.Kind, s.Serial, f.What))
 		}

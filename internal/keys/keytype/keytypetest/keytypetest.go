@@ -77,3 +77,17 @@ func PublicDER(t *testing.T, row keytype.Type) []byte {
 	}
 	return der
 }
+
+// EachGeneric runs a subtest for each generic curve.
+func EachGeneric(t *testing.T, test func(t *testing.T, row keytype.Type)) {
+	for _, row := range keytype.All() {
+		if row.Generic {
+			t.Run(row.Name, func(t *testing.T) { test(t, row) })
+		}
+	}
+}
+
+// OpenSSLName returns the name of a generic curve in OpenSSL and OpenSC.
+func OpenSSLName(row keytype.Type) string {
+	return strings.Replace(row.Curve.Params().Name, "P-192", "prime192v1", 1)
+}
