@@ -57,4 +57,9 @@ func TestGenericCurvesAgreeWithOpenSSL(t *testing.T) {
 	if key, err := r.custodian.Key(t.Context(), "id-01"); err != nil || key.Type != "ecdsa-brainpoolp256r1" {
 		t.Errorf("generated a key of type %q: %v", key.Type, err)
 	}
+	software := begin(t, pkcs11.Config{})
+	out, _ := software.try("pkcs11-tool", "--module", module, "--keypairgen", "--key-type", "EC:secp256k1", "--id", "01")
+	if !strings.Contains(out, "(0x140)") {
+		t.Errorf("want CKR_CURVE_NOT_SUPPORTED from a software device:\n%s", out)
+	}
 }

@@ -203,6 +203,8 @@ func (s *Server) create(x *exchange, request api.KeyCreateRequest) (key api.Key,
 		s.unsettled.Delete(base)
 	case !errors.As(err, &said) || said.Code == api.CodeTimeout || said.Code == api.CodeUnavailable:
 		s.unsettled.Store(base, request.Name)
+	case said.Code == api.CodeUnsupported && keytype.Named(request.Type).Generic:
+		return key, &refusal{ckrCurveNotSupported, err}
 	case said.Code == api.CodeExists:
 		if _, ours := s.unsettled.LoadAndDelete(base); ours {
 			if key, err = s.config.Custodian.Key(x, request.Name); err == nil && !made(key, request) {
