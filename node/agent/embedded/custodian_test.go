@@ -108,7 +108,8 @@ func TestKeysOfEachType(t *testing.T) {
 			name := "types/" + string(keyType)
 			switch {
 			case keyType == hsm.RSA3072 || keyType == hsm.RSA4096: // skipped: they work like shorter ones, and take long to make
-			case keyType == hsm.RSA1024 || keyType == hsm.ECDSAP192: // weak: the cluster's policy forbids them
+			case keyType == hsm.RSA1024: // weak: the cluster's policy forbids it
+			case keytype.Named(keyType).Generic: // a software device refuses them
 			case keyType.Family() == hsm.FamilyHMAC:
 				f.create(name, keyType)
 				if mac, err := f.Custodian.(agent.HMACer).HMAC(f.Context(), name, crypto.SHA384, nil); err != nil || len(mac) != 48 {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
@@ -96,6 +97,35 @@ func TestTheHostChecksThePeersPoint(t *testing.T) {
 			} {
 				_, err := key.Use(ctx, node.KeyUse{Verb: fsm.Derive, Input: input})
 				wantErrorWith(t, err, "not on the key's curve, "+peer.Params().Name)
+			}
+		}
+	})
+}
+
+// A key file without a certificate has only the size of its curve.
+func TestImportOfAFileWithoutItsCurve(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Plug: plugGenericCurves})
+		f.Leader()
+		c := f.OperatorConfig(0).Client
+		for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.ECDSASecp256k1} {
+			content, _ := f.KeyOfExistingCard(keyType)
+			file, err := keyblob.ParseFile(content)
+			if err != nil {
+				t.Fatal(err)
+			}
+			file.Certificate = nil
+			content, _ = file.Bytes()
+			request := api.KeyImportRequest{Name: string(keyType), File: content}
+			_, err = c.KeyImport(t.Context(), request)
+			if keyType != hsm.ECDSAP256 {
+				wantErrorWith(t, err, "ecdsa-secp256k1, not ecdsa-p256")
+				request.Type = string(keyType)
+				_, err = c.KeyImport(t.Context(), request)
+			}
+			if err != nil {
+				t.Errorf("%s: %v", keyType, err)
 			}
 		}
 	})
