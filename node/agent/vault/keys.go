@@ -92,9 +92,10 @@ func listKeys(s *server, ctx context.Context, q *request) (*answer, error) {
 		}
 		// In Vault, "keys" always includes "latest_version", and clients that read every listed key rely on that.
 		// describe omits a version that is not enabled, so that no verifier trusts its public key.
-		_, usable := agent.Version(key, key.Newest)
+		_, enabled := agent.Version(key, key.Newest)
+		listed := enabled || (isHMAC(key) && !deleted(key)) // an HMAC key is described without "keys"
 		name := strings.TrimPrefix(key.Name, q.mount+"/")
-		if usable && name > q.fields.text("after") && !strings.Contains(name, "/") {
+		if listed && name > q.fields.text("after") && !strings.Contains(name, "/") {
 			if names = append(names, name); len(names) == q.fields.number("limit") {
 				break
 			}

@@ -34,6 +34,18 @@ func TestListedKeysHaveTheirLatestVersion(t *testing.T) {
 	s.must("GET db/keys/all", "") // so that Terraform does not try to create it again
 }
 
+// The description of an HMAC key has no versions, so a client cannot miss one.
+func TestADisabledHMACKeyIsListed(t *testing.T) {
+	t.Parallel()
+	s := serve(t)
+	s.must("PUT db/keys/mac", object("type", "hmac", "key_size", "32"))
+	_, err := agent.FromClient(s.cluster.Client()).(agent.Manager).DisableKey(t.Context(), "db/mac")
+	agenttest.Must(t, err)
+	if listed := fmt.Sprint(s.must("LIST db/keys", "")["keys"]); listed != "[mac]" {
+		t.Errorf("listed: %s", listed)
+	}
+}
+
 func TestRotatingACertifiedKeyWarns(t *testing.T) {
 	t.Parallel()
 	s := serve(t)
