@@ -150,7 +150,7 @@ func init() { // the functions refer to the table
 		56: {name: "C_SignEncryptUpdate"},
 		57: {name: "C_DecryptVerifyUpdate"},
 		58: {"C_GenerateKey", "uMaA", "u", (*application).generateKey},
-		59: {"C_GenerateKeyPair", "uMaAaA", "uu", (*application).generateKeyPair},
+		59: {"C_GenerateKeyPair", "uMaAaA", "uu", withRollback((*application).generateKeyPair)},
 		60: {name: "C_WrapKey"},
 		61: {name: "C_UnwrapKey"},
 		63: {"C_SeedRandom", "uay", "", (*application).seed},

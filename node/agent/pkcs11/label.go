@@ -89,7 +89,7 @@ func (a *application) recordSearch(found []uint64, wanted template) {
 	}
 	for _, handle := range found {
 		if selectsVersion(wanted) {
-			a.foundByVersion[handle] = true
+			a.pairExempt[handle] = true
 		}
 		if byLabel {
 			a.foundAs[handle] = bytes.Clone(label)

@@ -39,10 +39,11 @@ func (a *application) checkPair(handle uint64, key *object) error {
 	read := a.certificatesRead[pairLabelOf(key)]
 	// libp11 lists all private keys and compares the labels itself, which leads it to the newest version.
 	byLabel := key.labels.newest || a.foundAs[handle] != nil
-	if read == nil || !byLabel || a.foundByVersion[handle] {
+	if read == nil || !byLabel || a.pairExempt[handle] {
 		return nil
 	}
 	if public, _ := key.value(ckaPublicKeyInfo); bytes.Equal(public, read.certificate.RawSubjectPublicKeyInfo) {
+		a.pairExempt[handle] = true // a server keeps using this pair, even after it has read a newer certificate
 		return nil
 	}
 	return refuse(ckrKeyFunctionNotPermitted, "the label %q gave the program the certificate of %s and the private "+

@@ -106,7 +106,7 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 		return ended(ctx, err)
 	}
 	a := &application{Server: s, offered: offered[0], connected: time.Now(), sessions: map[uint64]*session{}, secrets: map[uint64]derived{}}
-	a.foundByVersion, a.certificatesRead = map[uint64]bool{}, map[pairLabel]*object{}
+	a.pairExempt, a.certificatesRead = map[uint64]bool{}, map[pairLabel]*object{}
 	var writing sync.Mutex
 	capacity := make(chan struct{}, maxRequests)
 	for {

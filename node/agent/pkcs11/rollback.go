@@ -17,6 +17,9 @@ import (
 // rollbackTTL is how long after the removal of a chain a call still counts as part of the same sequence.
 const rollbackTTL = time.Minute
 
+// detachedRestoreTimeout limits the restoration of a chain after the program's connection has closed.
+const detachedRestoreTimeout = 5 * time.Second
+
 // removedChain is a chain that an application has removed from the version ref.
 type removedChain struct {
 	ref   string
@@ -27,14 +30,14 @@ type removedChain struct {
 func (a *application) recordRemoval(ref string, chain certs.Chain) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.removed = append(a.removed, removedChain{ref, chain, time.Now()})
+	a.removed = append(a.removed, &removedChain{ref, chain, time.Now()})
 }
 
 // recentRemovals returns the chains that the application removed within rollbackTTL, and evicts the others.
-func (a *application) recentRemovals() []removedChain {
+func (a *application) recentRemovals() []*removedChain {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.removed = slices.DeleteFunc(a.removed, func(r removedChain) bool { return time.Since(r.at) > rollbackTTL })
+	a.removed = slices.DeleteFunc(a.removed, func(r *removedChain) bool { return time.Since(r.at) > rollbackTTL })
 	return slices.Clone(a.removed)
 }
 
@@ -53,13 +56,20 @@ func withRollback(change func(*application, *exchange) error) func(*application,
 		}
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		a.removed = nil
+		// Another session may have removed a chain meanwhile, whose record must stay.
+		a.removed = slices.DeleteFunc(a.removed, func(r *removedChain) bool { return slices.Contains(removed, r) })
 		return err
 	}
 }
 
-// restoreChain stores a removed chain again, unless its version has received another one since.
-func (a *application) restoreChain(ctx context.Context, r removedChain) error {
+// restoreChain stores a removed chain again, unless its version has received another one since. The check
+// and the write are separate requests, so a chain that another client stores between them is overwritten.
+func (a *application) restoreChain(ctx context.Context, r *removedChain) error {
+	if ctx.Err() != nil { // the program was interrupted during the change
+		detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), detachedRestoreTimeout)
+		defer cancel()
+		ctx = detached
+	}
 	name, number, _ := agent.ParseRef(r.ref)
 	key, err := a.config.Custodian.Key(ctx, name)
 	version, _ := agent.Version(key, number)

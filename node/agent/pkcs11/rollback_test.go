@@ -2,6 +2,7 @@ package pkcs11
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -9,6 +10,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -60,5 +62,41 @@ func TestARefusalRestoresTheRemovedChain(t *testing.T) {
 		if err != nil || key.Versions[0].Certificate == nil || !strings.Contains(log.String(), "key undelete www@1") {
 			t.Errorf("%+v, %v, with the log:\n%s", key, err, &log)
 		}
+	})
+}
+
+func TestRollbackAfterOtherFailures(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+		key, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
+		agenttest.Must(t, err)
+		own, _ := certificatesFor(t, key.Versions[0].Public)
+		chain, err := certs.Parse(key.Versions[0].Public, [][]byte{own})
+		agenttest.Must(t, err)
+		a := &application{Server: serverOf(t, Config{Custodian: custodian})}
+		remove := func() {
+			agenttest.Must(t, a.setChain(t.Context(), "www@1", nil))
+			a.recordRemoval("www@1", chain)
+		}
+		failCall := func(ctx context.Context, number uint32, scenario string) {
+			calls[number].do(a, &exchange{Context: ctx}) // fails, because it has no session
+			if _, err := custodian.(agent.Certifier).Certificate(t.Context(), "www"); err != nil {
+				t.Errorf("%s: the chain was not restored: %v", scenario, err)
+			}
+		}
+		const createObject, generateKeyPair = 20, 59
+
+		remove()
+		failCall(t.Context(), generateKeyPair, "refused generation")
+
+		remove()
+		cancelled, cancel := context.WithCancel(t.Context())
+		cancel()
+		failCall(cancelled, createObject, "interrupted program")
+
+		overlapping := withRollback(func(*application, *exchange) error { remove(); return ckrDeviceError })
+		overlapping(a, &exchange{Context: t.Context()})
+		failCall(t.Context(), createObject, "removal during another session's failure")
 	})
 }

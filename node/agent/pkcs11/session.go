@@ -31,9 +31,9 @@ type application struct {
 	foundAs  map[uint64][]byte // labels by handle
 	last     uint64            // the last handle of a session or a secret
 
-	foundByVersion   map[uint64]bool       // handles that a search for one version has returned
+	pairExempt       map[uint64]bool       // handles that were selected by version, or matched in checkPair
 	certificatesRead map[pairLabel]*object // see recordCertificateRead
-	removed          []removedChain        // see withRollback
+	removed          []*removedChain       // see withRollback
 }
 
 // derived is a derived secret. It exists until its session ends.

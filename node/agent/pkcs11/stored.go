@@ -182,7 +182,7 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 			return nil
 		}
 	}
-	wasIssuer := func(r removedChain) bool { return r.chain[1:].Has(o.certificate) }
+	wasIssuer := func(r *removedChain) bool { return r.chain[1:].Has(o.certificate) }
 	if o.labels == nil || slices.ContainsFunc(a.recentRemovals(), wasIssuer) {
 		return nil
 	}
