@@ -168,7 +168,8 @@ func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
 			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false),
 			attribute(pkcs11.CKA_EC_PARAMS, keytype.Named(keyType).OID),
 		}
-		half, key, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[keyType.Family()], nil), public, private)
+		generator := mechanism(generators[keyType.Family()], nil)
+		half, key, err := s.module.GenerateKeyPair(s.handle, generator, public, private)
 		if err != nil {
 			return nil
 		}

@@ -94,7 +94,8 @@ func TestGenericKeysRoundTrip(t *testing.T) {
 			key := must(keytype.ParseScalar(row.Curve, scalar))
 			private, public := must(keytype.MarshalPrivate(key)), must(keytype.MarshalPublic(key.Public()))
 			padded := append(bytes.Clone(private), 0, 0) // as SoftHSM2 wraps it
-			if !key.Equal(must(keytype.ParsePrivate(padded))) || !key.PublicKey.Equal(must(keytype.ParsePublic(public))) {
+			if !key.Equal(must(keytype.ParsePrivate(padded))) ||
+				!key.PublicKey.Equal(must(keytype.ParsePublic(public))) {
 				t.Error("another key was decoded")
 			}
 			for n := range private {
