@@ -72,7 +72,8 @@ func (op *Operator) RehearseRebuild(ctx context.Context, backup string, file Esc
 type DKEKSource struct {
 	// KCV is the key check value that the files must give. An escrow file has its own.
 	KCV string
-	// Escrow is the content of one file of an escrow. It is not decrypted. Without it, the files are share files.
+	// Escrow is the content of one file of an escrow, in binary or in the text form for paper. It is not decrypted.
+	// Without it, the files are share files.
 	Escrow []byte
 	// With names the people who enter their escrow files. By default operators come first.
 	With []string

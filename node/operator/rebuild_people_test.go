@@ -5,12 +5,16 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -66,6 +70,38 @@ func TestARebuildWithSentShares(t *testing.T) {
 		wantText(t, send(2), "no open import takes shares")
 		s.both(s.sendingShare)
 		s.checkService()
+	})
+}
+
+func TestARebuildWithOneShareFromPaper(t *testing.T) {
+	testtier.Long(t)
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		file, err := escrowfile.Parse("alice.escrow", s.escrows["alice"])
+		must(t, err)
+		s.escrows["alice"] = []byte(file.Paper())
+		s.loseNodes()
+		s.setup.DKEK.Escrow = []byte(strings.Replace(file.Paper(), "\n007 ", "\n07 ", 1))
+		_, err = s.as(0).PlanSetup(t.Context(), s.setup)
+		wantText(t, err, "line 007")
+		s.both(s.sendingShare)
+		s.checkService()
+	})
+}
+
+func TestARehearsalComparesAPaperShareWithTheBackup(t *testing.T) {
+	testtier.Long(t)
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		own := s.escrowOf(0)
+		file, err := escrowfile.Parse(own.Name, own.Content)
+		must(t, err)
+		// Alice's share still matches its commitments if only another person's commitment differs.
+		other := (slices.Index(file.People, file.Person()) + 1) % len(file.People)
+		file.Sharing.Dealings[0].Commitments[other][0]++
+		file.Content, err = file.Encode()
+		must(t, err)
+		own.Content = []byte(file.Paper())
+		_, err = s.as(0).RehearseRebuild(t.Context(), s.setup.From.Backup, own)
+		wantText(t, err, "not of the sharing")
 	})
 }
 

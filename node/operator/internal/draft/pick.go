@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
 // pickBackup resolves path, which may be a directory, to the backup for a rebuild whose first node is first. Once the
@@ -92,10 +93,18 @@ func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DK
 
 // pickEscrow returns s with Escrow filled in, if EscrowPath is a directory. The escrow of a selected plan takes
 // precedence over the preferences, so that a second operator and a repeated command arrive at the same plan.
-// It also sets dr.EscrowDir.
+// It also converts a given Escrow to the binary form, and sets dr.EscrowDir.
 func (dr *Drafter) pickEscrow(
 	ctx context.Context, s *DKEKSource, selects func(*engine.Reviewed) bool, preferences ...escrowfile.Preference,
 ) (*DKEKSource, error) {
+	if s != nil && s.Escrow != nil {
+		file, err := escrowfile.Parse("the escrow file", s.Escrow)
+		if err != nil {
+			return nil, session.Invalid("%w", err)
+		}
+		s = new(*s)
+		s.Escrow = file.Content
+	}
 	if s == nil || s.EscrowPath == "" {
 		return s, nil
 	} else if s.Escrow != nil {

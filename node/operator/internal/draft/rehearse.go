@@ -30,8 +30,12 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	if err != nil {
 		return nil, err
 	}
+	content, err := file.Encode() // own.Content may be in the text form
+	if err != nil {
+		return nil, err
+	}
 	sharing := file.Sharing.Plan
-	keys, err := r.scanKeys(ctx, dr.Busy, sharing.KCV.String(), own.Content, nil)
+	keys, err := r.scanKeys(ctx, dr.Busy, sharing.KCV.String(), content, nil)
 	if err != nil {
 		return nil, err
 	}
