@@ -53,7 +53,7 @@ var limits = []limit{
 	{"internal/pki/certs.MaxFile", size, "file of certificates or of a request", "the file is refused"},
 	{"internal/pki/certs.maxSlowLinks", count, "signatures on Brainpool, secp256k1 or P-192 tried to order a chain",
 		"the certificates are refused"},
-	{"node/agent/vault.maxCertificates", count, "certificates in a `set-certificate` of Transit", "status 400"},
+	{"node/agent/vault.maxCertificates", count, "distinct certificates in Transit's `set-certificate`", "status 400"},
 	{"cmd/nodectl/internal/crl.MaxFile", size, "file of a CRL, or an `index.txt`", "the file is refused"},
 	{"cmd/nodectl/internal/crl.MaxEntries", count, "entries of a CRL; for Ed25519 see the input to sign whole",
 		"the CRL is refused"},

@@ -7,6 +7,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
@@ -85,8 +86,8 @@ func (s *server) certifier() (agent.Certifier, error) {
 	return nil, invalid("keys have no certificates here: use nodectl key certificate")
 }
 
-// maxCertificates bounds the search for a chain in a request. It is above the cluster's limit for a chain, because
-// a request may repeat certificates.
+// maxCertificates bounds the search for a chain in a request. It counts distinct certificates, and is above the
+// cluster's limit for a chain, so it refuses no request that could succeed.
 const maxCertificates = 32
 
 func setCertificate(s *server, ctx context.Context, q *request) (*answer, error) {
@@ -99,10 +100,16 @@ func setCertificate(s *server, ctx context.Context, q *request) (*answer, error)
 	if err != nil {
 		return nil, invalid("certificate_chain: %v", err)
 	}
-	if len(all) > maxCertificates {
-		return nil, invalid("certificate_chain: %d certificates exceed the limit of %d", len(all), maxCertificates)
+	var distinct []*x509.Certificate
+	for _, c := range all {
+		if !slices.ContainsFunc(distinct, c.Equal) {
+			distinct = append(distinct, c)
+		}
+		if len(distinct) > maxCertificates {
+			return nil, invalid("certificate_chain: %d certificates exceed the limit of %d", len(all), maxCertificates)
+		}
 	}
-	chain, others, err := certs.Order(version.Public, all)
+	chain, others, err := certs.Order(version.Public, distinct)
 	if err != nil {
 		return nil, invalid("certificate_chain: %v", err)
 	}
