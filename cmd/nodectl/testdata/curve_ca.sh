@@ -29,3 +29,15 @@ nodectl key certificate sign $ca --crl --valid-for 1d --out ca.crl
 openssl verify -check_ss_sig -CAfile renewed.crt -crl_check -CRLfile ca.crl leaf.crt
 nodectl key certificate sign $ca --crl --from ca.crl --revoke leaf.crt --valid-for 1d --out ca.crl
 openssl verify -CAfile renewed.crt -crl_check -CRLfile ca.crl leaf.crt 2>&1 | grep 'certificate revoked'
+
+# We take over a CA of OpenSSL from a PKCS #12 file, and continue its CRL.
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:$1 -noenc -keyout old.key -subj /CN=Old -out old.crt
+openssl req -x509 -key other.key -subj /CN=leaf -CA old.crt -CAkey old.key -out revoked.crt
+printf '[old]\ndatabase=index.txt\ndefault_md=sha256\ncertificate=old.crt\nprivate_key=old.key\n' >old.cnf
+touch index.txt
+openssl ca -config old.cnf -name old -revoke revoked.crt
+openssl ca -config old.cnf -name old -gencrl -crldays 1 -out old.crl
+openssl pkcs12 -export -inkey old.key -in old.crt -passout pass: -out old.p12
+openssl pkcs12 -nodes -in old.p12 -passin pass: | nodectl key import old-$ca - --yes
+nodectl key certificate sign old-$ca --crl --from old.crl --valid-for 1d --out next.crl
+openssl verify -CAfile old.crt -crl_check -CRLfile next.crl revoked.crt 2>&1 | grep 'certificate revoked'
