@@ -186,6 +186,45 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 	})
 }
 
+// Software devices alone must carry the keys through a rekey, the retirement of the former DKEK, a drill and a restore.
+func TestKeysOnGenericCurvesOutliveTheirOnlyDevice(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cards := map[int]nodetest.Opener{2: newCurveCard(t), 3: newCurveCard(t)}
+		f := clustertest.Start(t, 3, nodetest.Options{
+			Policy: node.Policy{Copies: 1, Legacy: []hsm.KeyType{hsm.ECDSAP192}},
+			Plug:   func(i int) nodetest.Opener { return cards[i] },
+		})
+		keys := map[string]crypto.PublicKey{}
+		for _, keyType := range []hsm.KeyType{hsm.ECDSAP192, hsm.ECDSABrainpoolP256r1, hsm.ECDSASecp256k1} {
+			spec := node.KeySpec{Name: string(keyType), Type: keyType, Legacy: keyType.Legacy()}
+			key, err := f.Members[2].CreateKey(t.Context(), spec)
+			must(t, err)
+			keys[spec.Name] = key.Public()
+		}
+
+		clustertest.ReplaceDevice(t, f.Cluster, f.Members[2]) // with a software device
+		key, err := f.Members[2].Key(t.Context(), "ecdsa-secp256k1")
+		must(t, err)
+		if _, err := key.Sign(rand.Reader, make([]byte, 32), crypto.SHA256); err == nil {
+			t.Fatal("a software device has signed")
+		}
+		clustertest.RekeyUpTo(f.Cluster, api.RekeyDone)
+		drill, err := clustertest.OpenDrillAt(f.Cluster, f.Members[0])
+		must(t, err)
+		f.Done(drill)
+		backup := clustertest.Backup(t, f.Cluster)
+		clustertest.LoseLogs(f.Cluster)
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})
+		clustertest.DevicesReady(f.Cluster)
+
+		f.Provision(f.Add()) // with a new card
+		virtualtime.Sleep(10 * time.Second)
+		wantCurveSignatures(t, f.Members[0], keys)
+	})
+}
+
 func TestKeysOnGenericCurvesAreAdoptedAndRebuilt(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -244,6 +283,9 @@ func TestKeysOnGenericCurvesAreAdoptedAndRebuilt(t *testing.T) {
 		}
 		_, err = s.as(0).PlanSetup(ctx, s.setup)
 		wantText(t, err, "no new device can import ecdsa-brainpoolp256r1@1")
+		if hint := operator.Hint(err); !strings.Contains(hint, "of the kind that wrapped the key") {
+			t.Errorf("a token cannot import a card's keys, but the hint is %q", hint)
+		}
 
 		s.loseNodes() // the last of the next three has a card
 		wantLine(t, s.reviewAs(0), "only node-9 can hold ecdsa-secp256k1@1")

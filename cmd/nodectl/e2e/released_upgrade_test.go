@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -45,6 +46,9 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 				if newFeatures {
 					p.MustFail(1, "cluster", "upgrade", "--yes")
 				}
+				if uint64(r.Upgraded) < fsm.KeyTypeSince(hsm.ECDSASecp256k1) {
+					wantCurvesRefused(p)
+				}
 				if rekeys {
 					p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("backup"), "--yes")
 				} else if said := p.MustFail(1, "dkek", "rekey", "--before", p.Path("backup"), "--yes"); !strings.Contains(said, "upgrade every member") {
@@ -75,6 +79,19 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 		l.EveryKeyAnswers(p)
 		p.CheckDevices(keys)
 	})
+}
+
+// wantCurvesRefused checks that every node refuses keys on the generic curves, and that the user is told to upgrade.
+func wantCurvesRefused(p *proctest.Cluster) {
+	p.T.Helper()
+	for _, n := range p.Nodes {
+		for _, keyType := range []string{"ecdsa-secp256k1", "ecdsa-p192"} {
+			stderr := p.MustFail(1, "--addr", n.Addr, "key", "create", "curve", "--type", keyType, "--legacy")
+			if !strings.Contains(stderr, "nodectl cluster upgrade") {
+				p.T.Errorf("the refusal of %s at %s does not mention the upgrade: %s", keyType, n.Addr, stderr)
+			}
+		}
+	}
 }
 
 // backupBy makes a backup with another nodectl, and returns its file.

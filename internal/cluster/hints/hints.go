@@ -65,3 +65,8 @@ const SeeDiagnosis = ": nodectl cluster diagnose says why"
 // CurveDevice is the advice for a key on a curve that software devices refuse, if no other device can hold it.
 const CurveDevice = "use a card or PKCS #11 token that is enrolled for that curve, such as SoftHSM2 " +
 	"(docs/tasks/keys.md)"
+
+// WrappedCurveDevice replaces [CurveDevice] if the key is already wrapped. Cards and tokens have different formats,
+// and only a software device converts between them.
+const WrappedCurveDevice = "use a device of the kind that wrapped the key, enrolled for that curve " +
+	"(docs/tasks/keys.md)"

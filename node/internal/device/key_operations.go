@@ -57,6 +57,8 @@ func (d *Device) CheckKeyType(keyType hsm.KeyType, isImport bool) error {
 	}
 	if len(others) > 0 {
 		message += ": the devices of " + strings.Join(others, ", ") + " can, so make it there"
+	} else if isGeneric && isImport {
+		message += ": " + hints.WrappedCurveDevice
 	} else if isGeneric {
 		message += ": " + hints.CurveDevice
 	}

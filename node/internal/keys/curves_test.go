@@ -58,7 +58,8 @@ func TestGenericCurvesRequireTheUpgrade(t *testing.T) {
 func TestSoftwareDevicesExplainTheRefusalOfACurve(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.Start(t, 1).OperatorConfig(0).Client
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		c := f.OperatorConfig(0).Client
 		_, createErr := c.KeyCreate(t.Context(), api.KeyCreateRequest{Name: "k", Type: "ecdsa-secp256k1"})
 		request := clustertest.PrivateImport("k", clustertest.PlainKey(t, hsm.ECDSASecp256k1))
 		_, importErr := c.KeyImportOpen(t.Context(), request)
@@ -66,6 +67,13 @@ func TestSoftwareDevicesExplainTheRefusalOfACurve(t *testing.T) {
 			wantErrorWith(t, err, "no constant-time arithmetic")
 			wantErrorWith(t, err, "SoftHSM2")
 		}
+
+		// SoftHSM2 could not read a card's blob. A bare blob does not reveal its curve, so any EC key will do.
+		content, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
+		file, err := keyblob.ParseFile(content)
+		clustertest.Must(t, err)
+		_, err = c.KeyImport(t.Context(), api.KeyImportRequest{Name: "k", File: file.Blob, Type: "ecdsa-secp256k1"})
+		wantErrorWith(t, err, "of the kind that wrapped the key")
 	})
 }
 

@@ -93,12 +93,11 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 				}
 				var key api.Key
 				if err := s.Call(ctx, api.KeyCreate, request, &key); err != nil {
-					err = withUpgradeHint(ctx, s, hsm.KeyType(request.Type), err)
 					if hsm.KeyType(request.Type).Legacy() {
-						return hints.ForCode(api.CodeNotAllowed,
+						err = hints.ForCode(api.CodeNotAllowed,
 							legacyHint(request.Type, ", in addition to the right to create: nodectl client list"), err)
 					}
-					return err
+					return withUpgradeHint(ctx, s, hsm.KeyType(request.Type), err)
 				}
 				for _, token := range key.TokenClients { // from the answer, since a user may not list the clients
 					a.Say("warning: client %s %s", token, describe.NamedToken)

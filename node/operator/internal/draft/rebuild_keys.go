@@ -216,7 +216,7 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 				"which sees the DKEK and converts keys (docs/repair/repair-everything.md)"
 			if keytype.Named(class.keyType).Generic {
 				hint = "software devices and nodes before release 0.6.0 cannot hold " + string(class.keyType) + ": " +
-					hints.CurveDevice
+					hints.WrappedCurveDevice
 			}
 			losses = append(losses, "no new device can import "+keys)
 		default:
