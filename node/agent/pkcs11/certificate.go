@@ -68,7 +68,7 @@ func certificateObjects(certificates []*x509.Certificate, keys []*object, warn f
 	slices.SortStableFunc(certificates, func(a, b *x509.Certificate) int { return b.NotAfter.Compare(a.NotAfter) })
 	byPublic := map[string]*object{}
 	for _, key := range keys {
-		if info, ok := key.value(ckaPublicKeyInfo); ok && key.class() == ckoPrivateKey {
+		if info, ok := key.value(ckaPublicKeyInfo); ok && key.class() == ckoPrivateKey && !key.second {
 			byPublic[string(info)] = key
 		}
 	}
@@ -115,7 +115,7 @@ func newestCertified(certificates []*x509.Certificate, keys []*object, warn func
 	for _, key := range keys {
 		info, _ := key.value(ckaPublicKeyInfo)
 		switch former := newest[key.labels.name]; {
-		case key.class() != ckoPrivateKey:
+		case key.class() != ckoPrivateKey || key.second:
 		case certified[string(info)]:
 			newest[key.labels.name] = key
 		case key.labels.newest && former != nil:

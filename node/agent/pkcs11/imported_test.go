@@ -1,6 +1,8 @@
 package pkcs11
 
 import (
+	"crypto/x509"
+	"math/big"
 	"slices"
 	"testing"
 )
@@ -32,6 +34,13 @@ func TestAnImportedKeyIsFoundByItsIdentityAndItsName(t *testing.T) {
 		}
 		if !slices.Equal(listed, []string{"Schlüssel Müller", "k000"}) {
 			t.Errorf("the list has the labels %q", listed)
+		}
+
+		public := custodian.keys[0].Versions[0].Public
+		certificates := []*x509.Certificate{{RawSubjectPublicKeyInfo: public, SerialNumber: big.NewInt(1)}}
+		certificate := certificateObjects(certificates, keyObjects(custodian.keys[0]), nil)[0]
+		if id, _ := certificate.value(ckaID); string(id) != "\x00\xab" {
+			t.Errorf("the certificate has the ID %q", id)
 		}
 
 		rebuilt := custodian.keys[0]

@@ -77,6 +77,15 @@ func (o *object) underFormerLabel() *object {
 	return second
 }
 
+// underDefaultIdentity is like underFormerLabel, but the object also has the ID NAME@VERSION.
+func (o *object) underDefaultIdentity() *object {
+	second := o.underFormerLabel()
+	second.identity = "default " + o.identity
+	id := slices.IndexFunc(second.template, func(a attribute) bool { return a.kind == ckaID })
+	second.template[id].value = []byte(o.ref)
+	return second
+}
+
 // recordSearch lets the application read the label by which it has last found an object, because programs
 // compare what they have found with what they searched for. It also records for checkPair whether the search
 // selected a version.

@@ -78,24 +78,31 @@ func keyObjects(key api.Key) []*object {
 		}
 		own := versionObjects(key, v)
 		objects = append(objects, own...)
-		if len(own) > 0 && own[0].class() == ckoPrivateKey && newestUsable && isAlsoListedByName(own[0].labels, v) {
+		if len(own) == 0 || own[0].class() != ckoPrivateKey || !newestUsable {
+			continue
+		}
+		if own[0].labels.shown() != own[0].labels.first() {
 			objects = append(objects, own[0].underFormerLabel())
+		}
+		if arrivedWithIdentity(key, v) {
+			objects = append(objects, own[0].underDefaultIdentity())
 		}
 	}
 	return objects
 }
 
-// isDerivedName reports whether a name is one that nameFor derives from an ID or a hash, or generates.
-var isDerivedName = regexp.MustCompile(`(id-[0-9a-f]+|label-[0-9a-f]{32}|unnamed-[a-z2-7]{26})(\.\d+)?$`).MatchString
+// derivedName matches a name that nameFor derives from an ID or a hash, or generates. It captures the ID.
+var derivedName = regexp.MustCompile(`\b(?:id-([0-9a-f]+)|label-[0-9a-f]{32}|unnamed-[a-z2-7]{26})(?:\.\d+)?$`)
 
-// isAlsoListedByName reports whether a version needs a second object, because programs may know it by the key's name
-// although it shows another label. That holds for a version that has lost the name in a rotation, and for one that was
-// imported with a label. A rebuild imports all keys, but no program uses the names that the agent derived.
-func isAlsoListedByName(l *labels, v api.KeyVersion) bool {
-	if l.newest && v.Imported != "" && !isDerivedName(l.name) {
-		return l.shown() != l.name
+// arrivedWithIdentity reports whether a version was imported with an ID or label of its own, while programs may also
+// know it by the key's name. A rebuild imports all keys, but no program uses the names that the agent derived.
+func arrivedWithIdentity(key api.Key, v api.KeyVersion) bool {
+	id, label := key.Labels[labelID], key.Labels[labelLabel]
+	if v.Number != 1 || v.Imported == "" || gaveUpName(key) || (id == "" && (label == "" || label == key.Name)) {
+		return false
 	}
-	return l.shown() != l.first()
+	match := derivedName.FindStringSubmatch(key.Name)
+	return match == nil || (match[1] != "" && match[1] != id)
 }
 
 func versionObjects(key api.Key, v api.KeyVersion) []*object {
