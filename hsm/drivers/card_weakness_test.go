@@ -6,12 +6,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 )
 
 func TestAnUntriedCardDoesNotLookSafe(t *testing.T) {
 	for result, want := range map[enrol.Export]string{
-		enrol.ExportNotTried: "not tried", enrol.ExportPossible: "the PIN alone", enrol.ExportRefused: "",
+		enrol.ExportNotTried: hsm.WeaknessUnknown + "not tried",
+		enrol.ExportPossible: "the PIN alone", enrol.ExportRefused: "",
 	} {
 		got := enrolment{record: enrol.Record{PINExport: result}}.cardWeakness("4.0")
 		if !strings.HasPrefix(got, want) || (got == "") != (want == "") {

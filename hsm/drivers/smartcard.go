@@ -92,7 +92,7 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, what purpose
 func (e enrolment) cardWeakness(firmware string) string {
 	known, found := smartcard.Weakness(firmware), e.record.Weakness()
 	if e.record.PINExport == enrol.ExportNotTried {
-		found = "not tried whether the PIN alone takes keys out of this card"
+		found = hsm.WeaknessUnknown + "not tried whether the PIN alone takes keys out of this card"
 	}
 	if known != "" && found != "" {
 		return known + "; " + found
