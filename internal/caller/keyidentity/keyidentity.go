@@ -13,6 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+const labelsCommand = "nodectl key labels (repeat the key's other labels)"
+
 // A Lister returns a page of a cluster's keys.
 type Lister func(context.Context, api.KeyListQuery) (api.Keys, error)
 
@@ -53,16 +55,19 @@ func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.A
 		if key.Labels[attribute.Key] != "" {
 			continue
 		}
-		reason := cmp.Or(attribute.Obstacle(), "set "+attribute.Key+" with nodectl key labels")
+		reason := cmp.Or(attribute.Obstacle(), "set "+attribute.Key+" with "+labelsCommand)
 		if owner, _ := FindOwner(ctx, list, attribute, isSelf); owner != "" {
 			reason = "it stays with key " + owner
 		}
 		warnings = append(warnings, fmt.Sprintf("key %s does not get the %v: %s", key.Name, attribute, reason))
 	}
 	name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: key.Name}
-	if owner, _ := FindOwner(ctx, list, name, isSelf); owner != "" {
+	if owner, _ := FindOwner(ctx, list, name, isSelf); owner != "" && key.Labels[name.Key] == key.Name+"@1" {
+		warnings = append(warnings, fmt.Sprintf("the %v stays with key %s: key %s has only the label %[3]s@1",
+			name, owner, key.Name))
+	} else if owner != "" {
 		warnings = append(warnings, fmt.Sprintf("the %v now finds both key %s and key %s: change %s of %[2]s with "+
-			"nodectl key labels, or select the keys by ID", name, owner, key.Name, name.Key))
+			labelsCommand+", or select the keys by ID", name, owner, key.Name, name.Key))
 	}
 	return warnings
 }

@@ -22,7 +22,14 @@ func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) map[
 		return spec.Labels
 	}
 	labels := maps.Collect(maps.All(spec.Labels))
-	for _, attribute := range keylabel.Identity(spec.Name, file.ID, file.Label) {
+	identity := keylabel.Identity(spec.Name, file.ID, file.Label)
+	// The key's name is a label too. If another key owns that label, NAME@1 tells the agent not to use the name. A key
+	// without an identity is left as it is, because a rebuild must not change the labels of its backup.
+	name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: spec.Name}
+	if _, isSet := labels[name.Key]; !isSet && identity != nil && isAttributeInUse(view, name) {
+		labels[name.Key] = FormatVersionRef(spec.Name, 1)
+	}
+	for _, attribute := range identity {
 		if _, isSet := labels[attribute.Key]; isSet || len(labels) >= fsm.MaxLabels {
 			continue
 		}

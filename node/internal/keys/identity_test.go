@@ -48,7 +48,9 @@ func TestAnImportedKeyRetainsItsIDAndLabel(t *testing.T) {
 			{name: "own", id: "05", label: "own", stored: "05|", exported: "05|own"},
 			{name: "plain", label: "elsewhere@1", stored: "|", exported: "|plain@1"},
 			{name: "explicit", id: "06", label: "later", explicitID: "07", stored: "07|later"},
-			{name: "later", id: "08", stored: "08|", warning: "finds both key explicit and key later"},
+			{name: "later", id: "08", label: "L", stored: "08|later@1", warning: `"later" stays with key explicit`},
+			{name: "owner", label: "bare", stored: "|bare"},
+			{name: "bare", stored: "|", warning: "finds both key owner and key bare"},
 		} {
 			file, _ := f.KeyOfExistingCard(hsm.AES128)
 			id, _ := hex.DecodeString(test.id)

@@ -233,7 +233,7 @@ func warnOfDropped(ctx context.Context, s *cli.Session, path string, request api
 	a, identity := s.App, keylabel.Identity(key.Name, file.ID, file.Label)
 	if identity != nil && request.Version > 1 {
 		a.Say("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
-	} else if identity != nil {
+	} else if request.Version <= 1 {
 		for _, text := range keyidentity.Warnings(ctx, s.KeyList, key, identity) {
 			a.Say("warning: %s", text)
 		}

@@ -65,7 +65,12 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 		if o.Name == "" {
 			continue
 		}
-		owners[keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}] = o.Name
+		name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}
+		if owners[name] = cmp.Or(owners[name], o.Name); owners[name] != o.Name {
+			warnings = append(warnings, fmt.Sprintf("the %v stays with key %s: key %s has only the label %[3]s@1",
+				name, owners[name], o.Name))
+			o.Label = ""
+		}
 		for _, attribute := range keylabel.Identity(o.Name, ids[i], o.Label) {
 			if obstacle, owner := attribute.Obstacle(), owners[attribute]; obstacle != "" || owner != "" {
 				reason := cmp.Or(obstacle, "it stays with key "+owner)

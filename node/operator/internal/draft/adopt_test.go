@@ -37,6 +37,11 @@ func TestTheFirstKeyOwnsAnIDOrLabel(t *testing.T) {
 	if len(got) != 1 || got[0] != `key b does not get the PKCS #11 ID "07": it stays with key a` {
 		t.Errorf("warnings %q", got)
 	}
+	earlierCard := identityOwners{{Key: "pkcs11.label", Value: "a"}: "a-1"}
+	got = earlierCard.assign(objects, [][]byte{{1}, {2}, {3}})
+	if len(got) != 1 || !strings.Contains(got[0], `"a" stays with key a-1`) {
+		t.Errorf("warnings for a name that is another key's label: %q", got)
+	}
 	if got := (identityOwners{}).assign(objects, nil); len(got) != 1 || !strings.Contains(got[0], "upgrade") {
 		t.Errorf("warnings for an inventory without IDs: %q", got)
 	}
