@@ -38,14 +38,15 @@ const (
 	// makeOwnersKeys ends with two keys that are only in files: 4.key has a certificate, and 5.key an attestation.
 	makeOwnersKeys = `generate() { ` + cardTool + `--keypairgen --id $1 --key-type $2 --label "$3"; }
 generate 01 rsa:2048 'Root CA'; generate 02 EC:prime256v1 web/tls; generate 03 rsa:1024 old
-generate 04 EC:prime256v1 four; generate 05 EC:prime256v1 five
+generate 04 EC:prime256v1 four; generate 05 EC:prime256v1 five; generate 06 EC:prime192v1 meter
 openssl ecparam -name prime256v1 -genkey -out issuer.key
 for id in 01 04; do
 	pkcs15-tool --read-public-key $id > $id.pub
 	openssl x509 -new -subj /CN=owner-$id -force_pubkey $id.pub -key issuer.key -days 400 -outform DER -out $id.crt
 	` + cardTool + `--write-object $id.crt --type cert --id $id --label 'Root CA' # the key gets this label too
 done
-for n in 4 5; do sc-hsm-tool --wrap-key $n.key --key-reference $n --pin $PIN; done
+pkcs15-tool --read-public-key 06 > 06.pub
+for n in 4 5 6; do sc-hsm-tool --wrap-key $n.key --key-reference $n --pin $PIN; done
 ` + cardTool + `--delete-object --type cert --id 04
 for id in 04 05; do ` + cardTool + `--delete-object --type privkey --id $id; done`
 	verifyAsOwner = "\nopenssl dgst -sha256 -verify 01.pub -signature signature 01.pub; rm signature"
@@ -82,17 +83,17 @@ sc-hsm-tool --import-dkek-share share-a.pbe
 sc-hsm-tool --import-dkek-share share-b.pbe`)
 	a.run(makeOwnersKeys)
 	a.carry(b, "share-b.pbe")
-	a.carry(alice, "*.pbe", "01.pub", "?.key")
+	a.carry(alice, "*.pbe", "0?.pub", "?.key")
 	for _, p := range []*place{a, b, c} {
 		alice.carry(p, "*.person")
 	}
 
-	const types = " --types rsa-2048,ecdsa-p256"
+	const types = " --types rsa-2048,ecdsa-p256,ecdsa-p192"
 	enrol, setUp := strings.TrimSpace(page.next("device enroll"))+types, page.next("node setup")
 	a.run(renamed(enrol, "DENK0100000", serial) + "; export CARD")
 	refusal, _ := a.start(strings.Replace(setUp, "--adopt", "", 1)).result()
 	wants(refusal, "is in use.* add --adopt")
-	wants(a.run(setUp), `"old" in slot 3 cannot move`)
+	wants(a.run(setUp), `"old" in slot 3 cannot move`, `"meter" in slot 6 cannot move.* --legacy`)
 	serial = b.plugCard()
 	erase := "\nnodectl device init --pin-source file:etc/pin --so-pin-source file:so-pin --device smartcard-hsm:serial=" + serial
 	b.run(erase + "\n" + renamed(enrol, "DENK0100000", serial) + " --scratch; export CARD" + erase + " --yes " + serial)
@@ -125,6 +126,14 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	wants(alice.run(cardTool+"--list-objects"), "CN=owner-01", "CN=owner-04",
 		"label: Root CA ID: 01", "label: web/tls ID: 02", "label: five ID: 05")
 	alice.run(signInCard + "01" + verifyAsOwner)
+
+	const importMeter = "nodectl key import meter 6.key --legacy"
+	refusal, _ = alice.start(importMeter).result()
+	wants(refusal, "a policy that allows the type")
+	alice.start("nodectl operator policy --legacy ecdsa-p192 --wait").approvedBy(bob, page.find("approve ID"))
+	wants(alice.run(importMeter), "pkcs11.id=06")
+	alice.run("nodectl key sign meter --in 06.pub --out signature" + strings.ReplaceAll(verifyAsOwner, "01", "06"))
+
 	a.run("systemctl stop keycustodian\n" + signInCard + "01" + verifyAsOwner)
 	a.run(saveOldKey + "\ntest -s old-vpn.wrapped")
 }
