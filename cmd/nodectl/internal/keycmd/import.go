@@ -216,10 +216,11 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 				s.App.Say("the versions up to %s@%d are imported; go on with --version %d, without usage, labels or policy",
 					request.Name, request.Version-1, request.Version)
 			}
+			err = withImportHint(request, fmt.Errorf("%s: %w", path, err))
 			if file, readErr := keyfile.Read(request.File); readErr == nil {
 				err = withUpgradeHint(ctx, s, cmp.Or(file.Type, hsm.KeyType(request.Type)), err)
 			}
-			return withImportHint(request, fmt.Errorf("%s: %w", path, err))
+			return err
 		}
 		warnOfDropped(ctx, s, path, request, key)
 		request = api.KeyImportRequest{Name: request.Name, Version: request.Version + 1, Type: request.Type, Older: request.Older}
