@@ -29,10 +29,12 @@ func (d *Device) Sync(ctx context.Context) error {
 	return err
 }
 
-// CheckKeyType returns an error if the device cannot generate keys of the given type. If isImport is
-// true, it is enough that the device can hold such keys. The error lists the types that the device can
-// generate, and the other members whose devices support keyType.
-func (d *Device) CheckKeyType(keyType hsm.KeyType, isImport bool) error {
+// CheckKeyType returns an error if the device cannot generate keys of the given type. For an import,
+// blobKind is the format of the wrapped key, and it is enough that the device can hold the type. For a
+// new key, blobKind is empty. The error lists the types that the device can generate, and the other
+// members whose devices support both keyType and blobKind.
+func (d *Device) CheckKeyType(keyType hsm.KeyType, blobKind string) error {
+	isImport := blobKind != ""
 	capabilities := d.token.Capabilities()
 	// Makes reports whether the device can generate the type, and Supports whether it can hold it.
 	if capabilities.Makes(keyType) || (isImport && capabilities.Supports(keyType)) {
@@ -47,20 +49,22 @@ func (d *Device) CheckKeyType(keyType hsm.KeyType, isImport bool) error {
 	})
 	types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !capabilities.Makes(t) })
 	message := fmt.Sprintf("%s makes no keys of type %s, only %v", d.Serial(), keyType, types)
-	others := slices.DeleteFunc(membersSupportingType(d.node.View(), keyType), func(name string) bool {
-		return name == d.node.Name()
-	})
+	view := d.node.View()
+	others, verb, advice := membersSupportingType(view, keyType), "make", hints.CurveDevice
+	if isImport {
+		others = MemberNames(view, EligibleMembers(view, keyType, blobKind))
+		verb, advice = "import", hints.WrappedCurveDevice
+	}
+	others = slices.DeleteFunc(others, func(name string) bool { return name == d.node.Name() })
 	isGeneric := keytype.Named(keyType).Generic
 	if isGeneric && !d.IsHardware() {
 		message = fmt.Sprintf("the software device %s cannot hold keys of type %s, "+
 			"because Go has no constant-time arithmetic for that curve", d.Serial(), keyType)
 	}
 	if len(others) > 0 {
-		message += ": the devices of " + strings.Join(others, ", ") + " can, so make it there"
-	} else if isGeneric && isImport {
-		message += ": " + hints.WrappedCurveDevice
+		message += ": the devices of " + strings.Join(others, ", ") + " can, so " + verb + " it there"
 	} else if isGeneric {
-		message += ": " + hints.CurveDevice
+		message += ": " + advice
 	}
 	return fmt.Errorf("%w: %s", hsm.ErrUnsupported, message)
 }

@@ -141,11 +141,15 @@ func (k *Keys) prepareDevice(ctx context.Context, plan *versionPlan) error {
 	if d.HasFormerDKEK(view) && !plan.source.isUnderFormerDKEK() {
 		return fmt.Errorf("%w, and device %s makes no keys until it has the new one", device.ErrRekey, d.Serial())
 	}
-	if err := d.CheckKeyType(plan.key.Type, plan.source != nil); err != nil {
+	var blobKind string
+	if plan.source != nil {
+		blobKind = plan.source.file.Kind
+	}
+	if err := d.CheckKeyType(plan.key.Type, blobKind); err != nil {
 		return err
 	}
 	if plan.source != nil {
-		if err := d.CheckBlobKind(plan.key.Type, plan.source.file.Kind); err != nil {
+		if err := d.CheckBlobKind(plan.key.Type, blobKind); err != nil {
 			return err
 		}
 	}
