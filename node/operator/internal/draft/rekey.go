@@ -51,6 +51,8 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	found, err := r.checkRekey(ctx)
 	if err != nil {
 		return err
+	} else if err := r.checkOutages(found); err != nil {
+		return err
 	} else if err := r.draftEscrow(shares, found); err != nil {
 		return err
 	}
@@ -131,6 +133,22 @@ func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 		}
 	}
 	return r.Verbs.CheckRekey(ctx, verbs.Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0}) // the plan makes it
+}
+
+// checkOutages returns an error if the plan would stop at its first step, because a plan cannot accept an outage.
+// A plan with steps before the deal, or one that follows a theft, only gets a warning: see warnOfObstacles.
+func (r *changer) checkOutages(found api.RekeyCheck) error {
+	beginsRekey := !r.rekeyed && r.openRekeyErr == nil
+	if len(found.Outages) == 0 || r.stolen || !beginsRekey {
+		return nil
+	}
+	if _, dealsFirst := r.Steps[0].(*plan.Deal); !dealsFirst {
+		return nil
+	}
+	return session.Block(session.GuardObstacle,
+		"nothing was changed; add a node that can hold those keys with --add, "+
+			"or run nodectl dkek rekey --accept-outage instead (docs/tasks/rekey.md)",
+		errors.New("the rekey is blocked: "+strings.Join(found.Outages, "; ")))
 }
 
 // warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
