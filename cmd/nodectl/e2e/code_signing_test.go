@@ -44,7 +44,7 @@ func TestCodeSigningPage(t *testing.T) {
 	const (
 		asClient   = "NODECTL_KEY=$PWD/build.pem"
 		asOperator = "NODECTL_KEY=$operator"
-		clean      = "rm -f ./*-signed.* update.raucb trusted.p12 InRelease"
+		clean      = "rm -f ./*-signed.* update.raucb InRelease"
 	)
 	page := readPage(t, "integration/code-signing.md")
 	java, gpgKey, gpgSign := page.find("jarsigner"), page.find("--generate-key"), page.find("--clearsign")
