@@ -1,5 +1,7 @@
-// Package fsm implements the replicated state machine of a cluster: its members, operators,
-// clients, wrapped keys and ceremonies, and the commands that change them.
+// Package fsm implements the replicated state machine of a cluster: its members, operators, clients,
+// wrapped keys and ceremonies, and the commands that change them. It is for the components of a node.
+// Other programs need only the types that packages such as node and operator accept or return. The part of
+// its API that the module's testdata/api.txt lists is stable, and the rest may change.
 //
 // Every node applies the same commands in the same order, and must arrive at the same state.
 // Applying a command is therefore a pure function of the state and the command. It uses no clock,
@@ -38,10 +40,6 @@
 // the node or operator concerned, and the holder of the share verifies those signatures against
 // the operators that it has pinned on its own disk. See [VerifyOperatorChange] and
 // [VerifyApprovals].
-//
-// Compatibility: later releases retain the part of this package that the repository's
-// testdata/api.txt lists, which is what programs can reach through the API of a node. The rest is
-// exported for the components of a node, and may change.
 //
 // # Commands and transactions
 //

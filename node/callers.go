@@ -7,7 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// CallerKind says how a caller proved its identity.
+// CallerKind is an integer that classifies a [Caller] by how it was authenticated. The zero value is an
+// unknown caller. Its String method returns a description for use in messages.
 type CallerKind = local.CallerKind
 
 // The kinds of callers.

@@ -64,15 +64,30 @@ var (
 
 // Errors with more details, found with errors.As.
 type (
-	// OutcomeUnknownError says that a key may exist, or may still become durable. Repeat
-	// the same request under its Request ID until it is answered. If nobody does, the key
-	// ends up either complete or abandoned. Cause says why the outcome is unknown.
+	// OutcomeUnknownError reports that a key version may or may not have been created, or is not yet as
+	// durable as required. Retry with the same request ID until the result is definite. Without a retry, the
+	// nodes complete or abort the creation themselves. It matches [ErrOutcomeUnknown] and its cause. Its
+	// fields are:
+	//
+	//	Request RequestID // the ID with which to retry
+	//	Cause   error     // why the outcome is unknown
 	OutcomeUnknownError = keys.OutcomeUnknownError
-	// RolledBackError refuses to start a node whose data folder was put back to an earlier state.
+	// RolledBackError prevents a node from starting because its data directory was restored to an earlier
+	// state. Its fields are:
+	//
+	//	Last  uint64 // the index of the last log entry in the data directory
+	//	Known uint64 // the highest committed index that the node is known to have had
+	//	Peer  string // the address of the member that reported Known
 	RolledBackError = members.RolledBackError
-	// RunningTwiceError refuses to start: another process runs as this node.
+	// RunningTwiceError prevents a node from starting because another process is running with its key. Its
+	// fields are:
+	//
+	//	Addr string // the address at which the other process responded
+	//	Peer string // the address of the member that found that process, or "" if this node did
 	RunningTwiceError = members.RunningTwiceError
-	// SocketError means that the configured unix socket cannot be opened. Path says which
-	// one, and Err why.
+	// SocketError reports that the configured unix socket cannot be opened. Its fields are:
+	//
+	//	Path string // the path of the socket
+	//	Err  error  // the cause, which Unwrap returns
 	SocketError = httpapi.SocketError
 )

@@ -31,13 +31,17 @@ type (
 
 // Errors about a host's log, found with errors.As.
 type (
-	// HostRestoredError refuses every change after the host's log was put back to an earlier
-	// state, for example from a backup. Its field Had is the index of the last entry that this
-	// node had applied. Continue with [Node.PlanNewIncarnation].
+	// HostRestoredError is returned for every change after the host's log was restored to an earlier state,
+	// for example from a backup. Continue with [Node.PlanNewIncarnation]. It has one field:
+	//
+	//	Had uint64 // the index of the last entry that this node had applied
 	HostRestoredError = hostlog.HostRestoredError
-	// HostLeaderError says which member leads the host's log (field Leader) and why it can change
-	// nothing here (field Cause): it has no custodian in this cluster, or its custodian does not
-	// answer. It is an [ErrNoLeader].
+	// HostLeaderError reports that the leader of the host's log cannot serve a change or a current read,
+	// because it has no node in this cluster or its node does not respond. It matches [ErrNoLeader]. Its
+	// fields are:
+	//
+	//	Leader string // the name of the member that leads
+	//	Cause  error  // why its node does not respond, or nil if it has no node in this cluster
 	HostLeaderError = hostlog.HostLeaderError
 )
 

@@ -34,20 +34,38 @@ var (
 
 // Errors with more details, found with errors.As.
 type (
-	// NotLeaderError says that this member does not lead. Leader is the [Peer] that does,
-	// or zero if it is unknown.
+	// NotLeaderError reports that a request needs the leader, and this member is not the leader. It matches
+	// [ErrNoLeader] if no leader is known. It has one field:
+	//
+	//	Leader Peer // the current leader, or the zero value if none is known
 	NotLeaderError = replog.NotLeaderError
-	// Peer is a member of the log. ID is its node ID, and Addr the host:port at which
-	// it can be reached.
+	// Peer identifies a member of the log. Its fields are:
+	//
+	//	ID   string // the node ID
+	//	Addr string // the host:port at which the member can be reached
 	Peer = replog.Peer
-	// RefusedError is a command that the leader found invalid, for the reason in Cause.
-	// It was not appended. Repeating it does not help.
+	// RefusedError reports that a command was rejected as invalid. The command was not appended to the log,
+	// and should not be retried. It has one field:
+	//
+	//	Cause error // the reason, which Unwrap returns
 	RefusedError = replog.RefusedError
-	// BehindMarkError refuses a start, because entries are missing. This node has already applied
-	// entries up to Mark in Incarnation of the cluster, but its log and snapshots end at Last.
+	// BehindMarkError prevents a node from starting because it has applied entries that are no longer in its
+	// log or snapshots. Its fields are:
+	//
+	//	Mark        uint64 // the index up to which the node has applied entries
+	//	Incarnation uint64 // the incarnation of the cluster in which it applied them
+	//	Last        uint64 // the last index in its log and snapshots
 	BehindMarkError = replog.BehindMarkError
-	// ForeignLogError refuses a log or snapshot at Path that belongs to Owner, and not to Self.
+	// ForeignLogError prevents a node from using a log or snapshot of another node or cluster. Its fields are:
+	//
+	//	Path  string // the directory of the log, or a description such as "a snapshot"
+	//	Owner string // a description of the owner that is recorded there
+	//	Self  string // a description of this node
 	ForeignLogError = replog.ForeignLogError
-	// DamagedLogError refuses a log or snapshot at Path that cannot be read completely.
+	// DamagedLogError reports that part of the log or of a snapshot cannot be read, or differs from what was
+	// written. Its fields are:
+	//
+	//	Path  string // the damaged file or directory
+	//	Cause error  // the reason, which Unwrap returns
 	DamagedLogError = replog.DamagedLogError
 )

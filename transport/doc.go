@@ -1,4 +1,6 @@
-// Package transport connects the nodes of a cluster to each other and to their clients.
+// Package transport connects the nodes of a cluster to each other and to their clients. It is for the
+// components of a node, and for programs that share a port with an embedded node or test one in memory.
+// The part of its API that the module's testdata/api.txt lists is stable, and the rest may change.
 //
 // A node serves Raft, requests from other nodes (peer RPC), gossip, join requests and its HTTP API
 // on one port, unless [Config.APIListen] gives the API its own. These connections use TLS 1.3, and
@@ -37,8 +39,4 @@
 //
 // [NewMemory] returns an in-memory network for tests, including those of a program that embeds a
 // node. [NewShared] lets an embedded node use the port of that program.
-//
-// Compatibility: a program that embeds a node reaches some of this package's declarations through the
-// node's Go API. These are listed in testdata/api.txt at the root of the module, and later versions
-// preserve them. The other declarations exist for the components of a node, and may change.
 package transport

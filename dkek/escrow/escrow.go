@@ -1,4 +1,6 @@
-// Package escrow implements the file in which a person keeps a share of the DKEK.
+// Package escrow implements the file in which a person keeps a share of the DKEK (device key encryption
+// key). This package is for the components of a node and for nodectl; other programs handle these files
+// with package operator. Its API may change in any release. Its formats are stable; see docs/format.md.
 //
 // An escrow is a sharing of the DKEK among n people, any t of whom can recover it without the cluster.
 // One or more nodes act as dealers, and a person's share consists of one sub-share from each. A dealer
@@ -19,9 +21,6 @@
 //   - that the dealers dealt correctly, so that any t people obtain the DKEK. Only the check value of
 //     the combined partials shows this.
 //   - who wrote the file. Compare [File.SharingHash] with the hash that the cluster recorded.
-//
-// Compatibility: the Go API of this package may change in any version. Its file formats are stable;
-// see docs/format.md.
 package escrow
 
 import (

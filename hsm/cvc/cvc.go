@@ -1,6 +1,7 @@
-// Package cvc reads and writes the card verifiable certificates and certificate requests
-// of BSI TR-03110, as a SmartCard-HSM uses them. It also has the BER-TLV in which they
-// and the card's commands are encoded. It handles bytes only, and uses no card.
+// Package cvc reads and writes the card verifiable certificates and certificate requests of BSI TR-03110,
+// as a SmartCard-HSM uses them. It also has the BER-TLV in which they and the card's commands are encoded.
+// It handles bytes only, and uses no card. It is for the card driver, its emulator and the code that
+// verifies attestations. Its API may change in any release.
 //
 // Start with [ParseRequest] for the answer of a card that made a key pair, or with [Parse] for a
 // card's file. [Template] writes certificates and requests. [CheckStatement] checks that a card
@@ -13,8 +14,6 @@
 //
 //	request, err := cvc.ParseRequest(answer)
 //	err = request.Check(request.Public) // checks that the new key signed the request
-//
-// Compatibility: the Go API of this package may change in any version.
 package cvc
 
 import (

@@ -1,8 +1,9 @@
-// Package enrol tests which key types a device can restore from their backup, and
-// keeps the result.
+// Package enrol tests which key types a device can restore from a backup, and stores the result. It is for
+// nodectl and the device drivers. Its API may change in any release. Its formats are stable; see
+// docs/format.md.
 //
-// Start with [Probe] on a device that has a DKEK and is logged in. Make a [Record] of its
-// results, save it with [Record.Write], and let the device's driver [Load] it. Only keys
+// Start with [Probe] on a device that has a DKEK (device key encryption key) and is logged in. Make a
+// [Record] of its results, save it with [Record.Write], and let the device's driver [Load] it. Only keys
 // of the types that came back are worth making in the device.
 //
 // Guaranteed: a type counts as restored only if a key of it was wrapped, deleted and
@@ -14,9 +15,6 @@
 //	results, err := enrol.Probe(ctx, device, device.Capabilities().Types, nil)
 //	record := enrol.NewRecord(info, time.Now(), results)
 //	err = record.Write("/etc/keycustodian/enrolment.json")
-//
-// Compatibility: the Go API of this package may change in any version. Its formats stay, see
-// docs/format.md.
 package enrol
 
 import (

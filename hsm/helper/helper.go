@@ -1,5 +1,6 @@
-// Package helper runs a service of this program in a separate process, so that C code
-// that hangs or crashes does no harm to the rest of the program.
+// Package helper runs a service of this program in a separate process, so that C code that hangs or
+// crashes does no harm to the rest of the program. It is for device drivers that call C libraries. Its API
+// may change in any release.
 //
 // A package names its service with [Register] in an init function. [New] makes a handle
 // for the service, and [Helper.Call] sends it a request. The first call starts the
@@ -17,8 +18,6 @@
 //
 //	h, err := helper.New(helper.Options{Service: "echo"})
 //	answer, err := h.Call(ctx, request)
-//
-// Compatibility: the Go API of this package may change in any version.
 package helper
 
 import (

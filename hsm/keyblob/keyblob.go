@@ -1,7 +1,10 @@
-// Package keyblob reads and writes the byte formats of a SmartCard-HSM: the key blob,
-// which is a key that a device wrapped; the .pbe file, which keeps one DKEK share under a
-// password; and the file of sc-hsm-tool --wrap-key. It also has the blobs for the keys of
-// PKCS#11 tokens ([TokenBlob]) and YubiHSMs ([YubiHSMBlob]). It does not use any device.
+// Package keyblob reads and writes the byte formats of a SmartCard-HSM: the key blob, which is a key that
+// a device wrapped; the .pbe file, which keeps one DKEK (device key encryption key) share under a
+// password; and the file of sc-hsm-tool --wrap-key. It also has the blobs for the keys of PKCS#11 tokens
+// ([TokenBlob]) and YubiHSMs ([YubiHSMBlob]). It does not use any device. It is for device drivers, and
+// for callers of package operator that handle share files. The part of its API that the module's
+// testdata/api.txt lists is stable, and the rest may change. The stable part includes [NewShareKey] and
+// [OpenShare]. Its formats are stable; see docs/format.md.
 //
 // Start with [NewKeys], which derives the wrapping keys of a DKEK once, for any number of
 // calls of [Keys.Wrap] and [Keys.Unwrap]. [Wrap] and [Unwrap] do both for a single key.
@@ -17,10 +20,6 @@
 //	defer keys.Wipe()
 //	blob, err := keys.Wrap(keyblob.EC{Key: private})
 //	key, err := keys.Unwrap(blob) // a keyblob.EC again; reads blobs of keys.WrapForToken too
-//
-// Compatibility: the Go API of this package may change in any version, except for
-// [NewShareKey] and [OpenShare], which callers of package operator need. Its formats stay,
-// see docs/format.md.
 package keyblob
 
 import (

@@ -1,5 +1,7 @@
-// Package keyfile reads and writes the files of sc-hsm-tool --wrap-key. It tells the kind of the
-// key, its DKEK and its public half. It never decrypts the key: the layout is that of [keyblob].
+// Package keyfile reads and writes the files of sc-hsm-tool --wrap-key. It reports the key's type, its
+// public key and which DKEK (device key encryption key) wraps it, but never decrypts the key. Package
+// [keyblob] defines the layout. This package is for the components that import and export keys. Its API
+// may change in any release. Its formats are stable; see docs/format.md.
 //
 // Start with [Read] for a file from outside, and with [Write] for a file to hand out.
 //
@@ -10,9 +12,6 @@
 //
 //	key, err := keyfile.Read(content)
 //	object, err := device.Unwrap(ctx, slot, key.Blob, attributes)
-//
-// Compatibility: the Go API of this package may change in any version. Its formats stay, see
-// docs/format.md.
 package keyfile
 
 import (

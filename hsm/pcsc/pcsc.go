@@ -1,7 +1,8 @@
-// Package pcsc carries commands to a SmartCard-HSM through PC/SC, which is pcscd and its
-// readers. With the tag pkcs11 it has [Open], which finds a card by its serial and reserves it
-// for this process, and [List], which lists the readers and their cards. Without the tag it has
-// only the types.
+// Package pcsc carries commands to a SmartCard-HSM through PC/SC, which is pcscd and its readers. With the
+// tag pkcs11 it has [Open], which finds a card by its serial and reserves it for this process, and [List],
+// which lists the readers and their cards. Without the tag it has only the types. It is for package
+// drivers, through which other programs open cards. The part of its API that the module's testdata/api.txt
+// lists is stable, and the rest may change.
 //
 // All calls of PC/SC are made in a helper process of the same program (hsm/helper), one for
 // each card, because such a call cannot be cancelled and a driver may crash.
@@ -16,9 +17,6 @@
 //
 //	card, err := pcsc.Open(ctx, pcsc.Options{Serial: "DENK0100000"})
 //	device, err := smartcard.Open(ctx, card, smartcard.Options{})
-//
-// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
-// what programs reach through package drivers. The rest may change.
 package pcsc
 
 import "bytes"

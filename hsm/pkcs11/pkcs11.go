@@ -1,16 +1,17 @@
-// Package pkcs11 drives PKCS#11 tokens through their vendors' modules. With the tag pkcs11 it has
-// [Open]; without the tag it has the types only. A token must wrap keys according to RFC 5649,
-// under a key that its host gives it.
+// Package pkcs11 drives PKCS#11 tokens through their vendors' modules. With the tag pkcs11 it has [Open];
+// without the tag it has the types only. A token must wrap keys according to RFC 5649, under a key that
+// its host gives it. This package is for package drivers, through which other programs open tokens. The
+// part of its API that the module's testdata/api.txt lists is stable, and the rest may change.
 //
 // The module runs in a helper process of the same program (hsm/helper), one for each token,
 // because a call into a module cannot be cancelled and may crash. Each call of hsm.Device is
 // one request to the helper.
 //
-// Guaranteed: if the token does not answer in time, if the module crashes, or if the token is
-// pulled and put back, at most the current calls fail. The next call finds the token again and
-// logs in with the last accepted PIN. A rejected PIN is never sent again, and the driver never
-// spends the last try by itself. A token is wiped only after a trial has shown that it can hold a
-// DKEK. Keys that are made here leave the token only under the key derived from the DKEK.
+// Guaranteed: if the token does not answer in time, if the module crashes, or if the token is pulled and
+// put back, at most the current calls fail. The next call finds the token again and logs in with the last
+// accepted PIN. A rejected PIN is never sent again, and the driver never spends the last try by itself. A
+// token is wiped only after a trial has shown that it can hold a DKEK (device key encryption key). Keys
+// that are made here leave the token only under the key derived from the DKEK.
 //
 // Not guaranteed: what an unanswered call did; that the token protects its keys from somebody
 // who has its PIN, see [Device.Weakness]. Only software tokens were tested.
@@ -18,9 +19,6 @@
 //	device, err := pkcs11.Open(ctx, pkcs11.Options{Module: "/usr/lib/softhsm/libsofthsm2.so", Serial: "b3e41fa75a856e57"})
 //	err = device.Login(ctx, pin)
 //	object, err := device.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{Label: "tables"})
-//
-// Compatibility: later versions keep what testdata/api.txt lists of this package, which is
-// what programs reach through package drivers. The rest may change.
 package pkcs11
 
 import (

@@ -1,13 +1,12 @@
-// Package rsapad pads and unpads the data of an RSA key's private operation, for devices
-// that do only that operation: PKCS#1 v1.5, PSS and OAEP with any hash.
+// Package rsapad pads and unpads the data of an RSA key's private operation, for devices that do only that
+// operation: PKCS#1 v1.5, PSS and OAEP with any hash. It is for device drivers. Its API may change in any
+// release.
 //
 // Guaranteed: the time does not show what is wrong with a padding, or how long the
 // message is. Not guaranteed: secrecy of these facts from a caller that learns whether
 // the unpadding failed.
 //
 //	padded, err := rsapad.PSS(public.N.BitLen(), crypto.SHA256, digest)
-//
-// Compatibility: the Go API of this package may change in any version.
 package rsapad
 
 import (

@@ -1,6 +1,7 @@
-// Package smartcard drives a SmartCard-HSM or Nitrokey HSM with its own commands, over any
-// carrier of commands: see [Card]. The card combines the shares of the DKEK, which are imported
-// one by one.
+// Package smartcard drives a SmartCard-HSM or Nitrokey HSM with its own commands, over any carrier of
+// commands: see [Card]. The card combines the shares of the DKEK (device key encryption key), which are
+// imported one by one. This package is for package drivers and for nodectl. Its API may change in any
+// release. Other programs open devices with package drivers, whose URIs are stable.
 //
 // Start with [Open], which selects the application and identifies the card. It returns an
 // hsm.Device, to be used like any other.
@@ -23,9 +24,6 @@
 //	device, err := smartcard.Open(ctx, card, smartcard.Options{})
 //	err = device.Login(ctx, pin)
 //	object, err := device.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{Label: "tables"})
-//
-// Compatibility: the Go API of this package may change in any version. Programs open devices
-// with package drivers, whose URIs stay.
 package smartcard
 
 import (

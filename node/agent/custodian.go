@@ -1,6 +1,7 @@
-// Package agent gives a cluster's keys to programs that know nothing of the cluster, through
-// protocols that they already speak. Each protocol has a package below this one, and nodectl
-// agent serves them all.
+// Package agent makes a cluster's keys available through protocols that existing programs already speak,
+// such as PKCS #11, ssh-agent and Vault's Transit API. Each protocol has a package below this one. This
+// package is for programs that serve these protocols themselves, instead of running nodectl agent. Its API
+// is stable.
 //
 // [Custodian] is all that these packages need. [FromClient] makes one from a client of the
 // cluster, package embedded one from a node in the same process.

@@ -1,5 +1,7 @@
-// Package api defines the HTTP API of a custodian: its routes, bodies, headers and error
-// codes. The server, the Go client and nodectl share these definitions and have no others.
+// Package api defines the HTTP API of a node: its routes, bodies, headers and error codes. The server, the
+// Go client and nodectl all use these definitions. This package is for users of packages client and
+// operator, whose requests, responses and errors are declared here, and for authors of other clients. Its
+// API is stable.
 //
 // Start with [Routes], the table of all routes. The OpenAPI document ([Document]) is made
 // from it, and the server is tested against it.

@@ -1,5 +1,5 @@
-// Package client talks to a custodian cluster over its HTTP API. It is for programs that do
-// not embed a node; those that do use package node.
+// Package client creates and uses the keys of a cluster through its HTTP API. It is for programs that need
+// keys but do not embed a node; those that do use package node. Its API is stable.
 //
 // Start with [ReadClusterFile] and [New], then [Client.Key]. A [Key] is a crypto.Signer whose
 // private half stays in the custodians' devices. Every route of package api has a method with

@@ -1,6 +1,6 @@
-// Package envelope encrypts many values with one operation of a custodian's device. It seals
-// each value in this process under a data key, and only the data key under a key of the
-// cluster. It is for databases and other programs that store many values.
+// Package envelope encrypts many values with one operation of a custodian's device. It seals each value in
+// this process under a data key, and only the data key under a key of the cluster. It is for databases and
+// other programs that store many values. Its API is stable.
 //
 // Start with [New] and a [Store] for the wrapped data keys, then [Sealer.Seal] and
 // [Sealer.Open]. For values that do not fit into memory use [Sealer.NewWriter] and

@@ -1,5 +1,6 @@
-// Package etcdraft lets the custodians of a program use its log if that is a group of
-// go.etcd.io/raft/v3. For a hashicorp/raft the package node has OnRaft.
+// Package etcdraft lets embedded nodes store their state in a program's go.etcd.io/raft/v3 log. It is for
+// databases and other programs built on that library; for hashicorp/raft, see package node/raftfsm. Its
+// API is stable.
 //
 // The program goes on driving its [raft.Node] itself. It uses a [Log] in place of that Node, and
 // tells it two things: each Ready, and what was applied.

@@ -1,11 +1,9 @@
-// Package host defines what a program provides so that the custodians in it use its replicated log,
-// and not a Raft group of their own. Package node has the same types under the same names.
+// Package host defines what a program provides so that its embedded nodes use its replicated log instead
+// of a Raft group of their own. It is for authors of an adapter to another Raft library. Package node
+// exports the same types under the same names. Its API is stable.
 //
 // For a program on hashicorp/raft, node.OnRaft makes the [HostLog]; for one on etcd-io/raft, the
 // module node/etcdraft does. node.Replica is the other part: the custodians' part of the program's state.
-//
-// Compatibility: package node publishes these types under the same names, and later versions
-// keep them.
 package host
 
 import (

@@ -1,5 +1,5 @@
-// Package nodetest starts clusters of custodians in memory, for the tests of
-// programs that embed one.
+// Package nodetest starts clusters in memory. It is for the tests of programs that use keys, embed a node
+// or operate a cluster. Its API is stable.
 //
 // Everything runs in the test's own process, with network and devices in memory. So in a
 // testing/synctest bubble, elections, failovers and waits take no real time:

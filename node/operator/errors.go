@@ -27,11 +27,14 @@ var (
 // Hint returns what a person can do about an error of this package, or "" if nothing is known.
 func Hint(err error) string { return session.Hint(err) }
 
-// Blocked is the error of a procedure or a plan that a guard has stopped. Find it with errors.As, as a *Blocked. Its
-// field Guard is the [Guard], and its field Err is the cause. [Hint] returns the remedy.
+// Blocked is the error of a procedure or a plan that a guard has stopped. Find it with errors.As, as a
+// *Blocked. [Hint] returns the remedy. Its fields are:
+//
+//	Guard Guard // the check that failed
+//	Err   error // the cause, which Unwrap returns
 type Blocked = session.Blocked
 
-// Guard names a check that can stop a procedure. Later releases may add guards.
+// Guard is a string that names a check which can stop a procedure. Later releases may add guards.
 type Guard = session.Guard
 
 const (

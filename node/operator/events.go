@@ -10,7 +10,7 @@ type Event struct {
 	Text string // one line, without control characters
 }
 
-// EventKind says how an [Event] is shown. Later releases may add kinds.
+// EventKind is a string that specifies how to display an [Event]. Later releases may add kinds.
 type EventKind = session.EventKind
 
 const (
@@ -28,7 +28,8 @@ type Question struct {
 	Text  string // what happens if the caller agrees
 }
 
-// Topic is what a [Question] is about. Later releases may add topics: refuse those that you do not know.
+// Topic is a string that identifies the subject of a [Question]. Later releases may add topics: refuse
+// those that you do not know.
 type Topic = session.Topic
 
 const (

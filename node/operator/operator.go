@@ -1,4 +1,6 @@
-// Package operator does from Go what operators do with nodectl: it opens, reviews, approves and follows ceremonies.
+// Package operator administers a cluster from Go: it opens, reviews, approves and follows ceremonies,
+// which are the operations that need the operators' signatures. It is for programs that automate what
+// operators otherwise do with nodectl. Its API is stable.
 //
 // Start with [Dial], or [New] if you have a client. A method such as [Operator.ReplaceDevice] opens a ceremony and
 // signs the caller's approval. The others call [Operator.Review], and then [Operator.Approve] or [Operator.Deny].

@@ -1,6 +1,7 @@
-// Package shamir implements Shamir's secret sharing. [Split] divides a secret into shares, and
-// [Combine] reconstructs it from any threshold of them. Fewer shares reveal nothing about the
-// secret but its length.
+// Package shamir implements Shamir's secret sharing. [Split] divides a secret into shares, and [Combine]
+// reconstructs it from any threshold of them. Fewer shares reveal nothing about the secret but its length.
+// This package is for programs that embed a node and want to avoid depending on Vault's module. Its API is
+// that of github.com/hashicorp/vault/shamir.
 //
 // The package is a drop-in replacement for github.com/hashicorp/vault/shamir, and uses the same
 // share format. That package is a small part of a module with hundreds of dependencies, which a

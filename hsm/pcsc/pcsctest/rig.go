@@ -1,7 +1,7 @@
 //go:build linux
 
-// Package pcsctest runs a private PC/SC service: a pcscd with any number of virtual readers,
-// and emulated cards in them. It is for tests and demonstrations.
+// Package pcsctest runs a private PC/SC service: a pcscd with any number of virtual readers, and emulated
+// cards in them. It is for tests and demonstrations. Its API may change in any release.
 //
 // Start it with [Start], put cards into its readers with [Rig.Plug], and set the variable
 // PCSCLITE_CSOCK_NAME to [Rig.Socket] for the programs that use the cards.
@@ -13,8 +13,6 @@
 //	rig, err := pcsctest.Start(2)
 //	defer rig.Close()
 //	pull, err := rig.Plug(ctx, 0, card)
-//
-// Compatibility: the Go API of this package may change in any version.
 package pcsctest
 
 import (

@@ -228,32 +228,3 @@ func (r *reach) follow(t types.Type) {
 		}
 	}
 }
-
-// The comment of each package that programs can import and that is not published has a
-// paragraph that says what later versions keep of it.
-func TestOtherPackagesSayWhatIsPromised(t *testing.T) {
-	t.Chdir(root)
-	err := filepath.WalkDir(".", func(dir string, entry fs.DirEntry, err error) error {
-		if err != nil || !entry.IsDir() || dir == "." {
-			return err
-		}
-		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil || slices.Contains([]string{"internal", "testdata", "cmd", ".git"}, entry.Name()) {
-			return fs.SkipDir
-		}
-		p, _ := build.ImportDir(dir, 0) // a folder without Go files has none to look at
-		if len(p.GoFiles) == 0 || p.IsCommand() || slices.Contains(published, dir) {
-			return nil
-		}
-		for _, name := range p.GoFiles {
-			file, err := parser.ParseFile(token.NewFileSet(), filepath.Join(dir, name), nil, parser.PackageClauseOnly|parser.ParseComments)
-			if err != nil || strings.Contains(file.Doc.Text(), "\n\nCompatibility: ") {
-				return err
-			}
-		}
-		t.Errorf("the comment of %s has no paragraph that begins with \"Compatibility: \"", dir)
-		return nil
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-}

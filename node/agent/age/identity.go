@@ -1,4 +1,5 @@
-// Package age decrypts files of age (age-encryption.org) with a key of a cluster.
+// Package age decrypts age files (age-encryption.org) with a key in a cluster. It is for Go programs that
+// use the age library; the age command uses age-plugin-keycustodian instead. Its API is stable.
 //
 // The recipient of such a file is the public half of an ECDSA P-256 key whose usage includes
 // derive. It is written as age1tag1..., and age can encrypt to it without a plugin from

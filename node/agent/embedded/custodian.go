@@ -1,6 +1,6 @@
-// Package embedded gives the keys of a node in the same process to the packages below
-// node/agent. With it, a database that embeds a node can itself offer Vault's Transit API,
-// PKCS #11, an ssh-agent or Kubernetes KMS.
+// Package embedded connects a node in the same process to the packages below node/agent. It is for
+// programs that embed a node and want to serve Vault's Transit API, PKCS #11, ssh-agent or Kubernetes KMS
+// themselves. Its API is stable.
 //
 // The result of [FromNode] has the rights of the program. It can change and delete every key
 // of the cluster, and use each key that is not reserved for other clients. Any program that

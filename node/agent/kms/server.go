@@ -1,5 +1,6 @@
-// Package kms is a KMS v2 plugin for Kubernetes. With it, kube-apiserver encrypts its data in
-// etcd under a key of a custodian cluster.
+// Package kms is a KMS v2 plugin for Kubernetes. With it, kube-apiserver encrypts its data in etcd under a
+// key of a custodian cluster. This package is for programs that serve this protocol themselves, instead of
+// running nodectl agent. Its API is stable.
 //
 // kube-apiserver asks the plugin to encrypt a seed when it starts, and again for each new
 // version of the key. It derives the keys of its objects from the seed. Every minute it asks

@@ -1,6 +1,8 @@
-// Package pkcs11 gives a cluster's keys to programs that speak PKCS #11. They load the client
-// module of p11-kit, which distributions package. The module speaks to [Server.Serve] over a
-// socket:
+// Package pkcs11 serves a cluster's keys to applications that use PKCS #11. It is for programs that serve
+// this protocol themselves, instead of running nodectl agent. Its API is stable.
+//
+// An application loads the client module of p11-kit, which distributions package. The module connects to
+// [Server.Serve] over a socket:
 //
 //	export P11_KIT_SERVER_ADDRESS=unix:path=/run/app/pkcs11
 //	p11tool --provider /usr/lib/x86_64-linux-gnu/pkcs11/p11-kit-client.so --list-all

@@ -1,5 +1,6 @@
-// Package ssh is an ssh-agent whose private keys stay in a cluster's devices. ssh, git,
-// ssh-keygen when it signs certificates, and sshd for its host keys can use it.
+// Package ssh is an ssh-agent whose private keys stay in a cluster's devices. ssh, git, ssh-keygen when it
+// signs certificates, and sshd for its host keys can use it. This package is for programs that serve this
+// protocol themselves, instead of running nodectl agent. Its API is stable.
 //
 // [New] makes the agent, and ServeAgent of golang.org/x/crypto/ssh/agent serves it on a
 // connection.

@@ -1,6 +1,6 @@
-// Package vault serves a cluster's keys through the API of Vault's Transit engine. Programs
-// that use it include SOPS, cosign, the auto-unseal of Vault and OpenBao, hvac, Ansible and
-// Terraform.
+// Package vault serves a cluster's keys through the API of Vault's Transit engine. Programs that use it
+// include SOPS, cosign, the auto-unseal of Vault and OpenBao, hvac, Ansible and Terraform. This package is
+// for programs that serve this protocol themselves, instead of running nodectl agent. Its API is stable.
 //
 // The mount is the beginning of a key's name: /v1/db/encrypt/tables encrypts with the key
 // db/tables. Nothing has to be mounted, and unmounting deletes no key. The only policy is the
