@@ -72,19 +72,24 @@ func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, 
 	if err != nil {
 		return err
 	}
-	encoded, err := marshalCanonical(&signed)
-	if err != nil {
-		return fmt.Errorf("fsm: backup: %w", err)
-	}
-
-	prefix := binary.BigEndian.AppendUint32([]byte(backupMagic), uint32(len(encoded)))
-	if _, err := w.Write(append(prefix, encoded...)); err != nil {
+	if err := writeBackupHeader(w, signed); err != nil {
 		return fmt.Errorf("fsm: backup: %w", err)
 	}
 	if _, err := v.Snapshot().WriteTo(w); err != nil {
 		return fmt.Errorf("fsm: backup: %w", err)
 	}
 	return nil
+}
+
+// writeBackupHeader writes a backup file up to the start of its snapshot.
+func writeBackupHeader(w io.Writer, signed Signed) error {
+	encoded, err := marshalCanonical(&signed)
+	if err != nil {
+		return err
+	}
+	prefix := binary.BigEndian.AppendUint32([]byte(backupMagic), uint32(len(encoded)))
+	_, err = w.Write(append(prefix, encoded...))
+	return err
 }
 
 // A Backup is the verified content of a backup file.
@@ -107,9 +112,9 @@ type Backup struct {
 // with a trusted operator set, such as the one that a node has pinned. That does not authenticate the
 // rest of the state, because a forger can copy the genuine history of operator sets.
 //
-// The error wraps [ErrBackup], or [ErrUnknownKind] if the file requires a newer build.
+// The error wraps [ErrBackup], [ErrUnsignedBackup], or [ErrUnknownKind] if the file requires a newer build.
 func ReadBackup(r io.Reader) (*Backup, error) {
-	b, err := readBackup(r, nil) // load every row
+	b, err := readBackup(r, false /* allowUnsigned */, nil) // load every row
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
@@ -143,9 +148,13 @@ func VerifyBackup(r io.Reader) (*BackupSummary, error) {
 // version. The callbacks may retain their arguments. They run before the file has been verified, so
 // the caller must discard what they received if ScanBackup returns an error.
 func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*BackupSummary, error) {
+	return scanBackup(r, false /* allowUnsigned */, onKey, onVersion)
+}
+
+func scanBackup(r io.Reader, allowUnsigned bool, onKey func(*Key), onVersion func(*Version)) (*BackupSummary, error) {
 	countByState := map[VersionState]int{}
 	countByClass := map[VersionClass]int{} // for the Census of BackupSummary.State
-	b, err := readBackup(r, func(r row) (skip bool) {
+	b, err := readBackup(r, allowUnsigned, func(r row) (skip bool) {
 		// readBackup reuses the memory of r for the next row, so the callbacks receive copies.
 		switch r := r.(type) {
 		case *Version:
@@ -195,7 +204,7 @@ func PeekBackup(r io.Reader) (statement BackupStatement, err error) {
 
 // readBackup reads and verifies a backup file. If skip is not nil, it is called for each row, and
 // the rows for which it returns true are verified but not loaded (see [readSnapshot]).
-func readBackup(file io.Reader, skip func(row) bool) (*Backup, error) {
+func readBackup(file io.Reader, allowUnsigned bool, skip func(row) bool) (*Backup, error) {
 	r := bufio.NewReaderSize(file, 64<<10)
 	signed, err := readBackupHeader(r)
 	if err != nil {
@@ -207,7 +216,9 @@ func readBackup(file io.Reader, skip func(row) bool) (*Backup, error) {
 	if err := signed.DecodeUnverified(&b.BackupStatement); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrBackup, err)
 	}
-	if b.Format != backupFormat {
+	if b.Unsigned() && !allowUnsigned {
+		return nil, ErrUnsignedBackup
+	} else if b.Format != backupFormat && !b.Unsigned() {
 		return nil, fmt.Errorf("%w (backup format %d)", ErrUnknownKind, b.Format)
 	}
 
@@ -229,6 +240,9 @@ func readBackup(file io.Reader, skip func(row) bool) (*Backup, error) {
 
 	b.Machine.view.Store(view.undoBackupDowngrade())
 	err = b.verify(signed)
+	if err == nil && b.Unsigned() {
+		err = b.verifyRules()
+	}
 	return b, err
 }
 
@@ -255,8 +269,8 @@ func readBackupHeader(r io.Reader) (*Signed, error) {
 	return &signed, nil
 }
 
-// verify checks that the backup's statement matches its state and was signed by a member. It also
-// verifies the history of operator sets, and stores that history in b.Sets.
+// verify checks that the backup's statement matches its state and, unless it is unsigned, was signed by a member.
+// It also verifies the history of operator sets, and stores that history in b.Sets.
 func (b *Backup) verify(signed *Signed) error {
 	view := b.Machine.State()
 	cluster, ok := view.Cluster()
@@ -265,10 +279,13 @@ func (b *Backup) verify(signed *Signed) error {
 		return fmt.Errorf("%w: statement and state differ", ErrBackup)
 	}
 	member, ok := view.Member(b.Node)
-	if !ok {
+	if b.Unsigned() {
+		if b.Node != (dkek.NodeID{}) || len(signed.Signature) > 0 {
+			return fmt.Errorf("%w: it is unsigned, but claims a signer", ErrBackup)
+		}
+	} else if !ok {
 		return fmt.Errorf("%w: node %v, which signed it, is no member in it", ErrBackup, b.Node)
-	}
-	if err := verifyMessage(member.Public, DomainBackup, signed.Statement, signed.Signature); err != nil {
+	} else if err := verifyMessage(member.Public, DomainBackup, signed.Statement, signed.Signature); err != nil {
 		return fmt.Errorf("%w: %w", ErrBackup, err)
 	}
 

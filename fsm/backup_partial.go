@@ -57,7 +57,7 @@ func ReadBackupPartial(file io.ReaderAt) (*Backup, error) {
 	}
 
 	// The first pass also verifies the file.
-	b, err := readBackup(readerFromStart(file), skip)
+	b, err := readBackup(readerFromStart(file), false /* allowUnsigned */, skip)
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}

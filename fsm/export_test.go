@@ -90,3 +90,10 @@ func (n *btreeNode) toSearch() (count int) {
 	}
 	return count
 }
+
+// WithRow returns a copy of a state in which one row is added or replaced, without any check.
+func WithRow(v *View, r row) *View {
+	t := newTxn(v, v.Index(), Command{})
+	t.putRow(r)
+	return t.commit()
+}

@@ -79,6 +79,9 @@ type Options struct {
 	Parallel int
 	// Hash, if set, refuses a backup with another [fsm.BackupStatement.Hash], as an [fsm.ErrBackup].
 	Hash dkek.Hash
+	// AcceptUnsigned lets [Open] read a backup that was extracted from a host's snapshot. No member vouches for
+	// the names and settings of its keys, and rules may have been removed from it.
+	AcceptUnsigned bool
 }
 
 func (o Options) checkHash(hash dkek.Hash) error {
@@ -141,7 +144,11 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 	if err := options.checkAs(); err != nil {
 		return nil, err
 	}
-	b, err := fsm.VerifyBackup(io.NewSectionReader(file, 0, math.MaxInt64))
+	scan := fsm.ScanBackup
+	if options.AcceptUnsigned {
+		scan = fsm.ScanBackupOrUnsigned
+	}
+	b, err := scan(io.NewSectionReader(file, 0, math.MaxInt64), func(*fsm.Key) {}, func(*fsm.Version) {})
 	if err != nil {
 		return nil, err
 	}

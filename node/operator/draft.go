@@ -58,6 +58,10 @@ type Rebuild struct {
 	// Readmit names the operators and escrow holders who may have the operator key or escrow key of a removed
 	// operator. For anybody else, such a key is refused if the backup or the cluster file shows the removal.
 	Readmit []string
+	// AcceptUnsigned allows Backup to be a file that node.ExtractBackup wrote. Whoever could write to the snapshot can
+	// have forged its content. The plan states this, every approver must set the field, and [Setup] must name the
+	// people.
+	AcceptUnsigned bool
 }
 
 // RehearseRebuild checks that an escrow file fits the backup at a path, and says what a rebuild would restore. It

@@ -68,6 +68,15 @@ func Scan(
 	})
 }
 
+// ScanOrUnsigned is like Scan, but also accepts an unsigned backup. Only a rebuild may use it.
+func ScanOrUnsigned(
+	ctx context.Context, busy Busy, path string, key func(*fsm.Key), version func(*fsm.Version),
+) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
+		return fsm.ScanBackupOrUnsigned(r, key, version)
+	})
+}
+
 // readBackup calls read with the backup in a file, and with the size that its header declares. It tolerates line ends
 // after the backup, which editors and some transfers append.
 func readBackup[T any](
@@ -103,7 +112,8 @@ func peek(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatemen
 	statement, err := fsm.PeekBackup(io.TeeReader(file, header))
 	if err != nil {
 		compressedErr := userfile.CheckUncompressed(name, header.Bytes())
-		err = cmp.Or(compressedErr, fmt.Errorf("%s: %w", name, withBackupHint(err)))
+		const hint = "use another backup; if this is a database's snapshot, run nodectl cluster backup extract first"
+		err = cmp.Or(compressedErr, hints.With(hint, fmt.Errorf("%s: %w", name, err)))
 	}
 	return statement, err
 }
@@ -111,6 +121,9 @@ func peek(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatemen
 func withBackupHint(err error) error {
 	if errors.Is(err, fsm.ErrUnknownKind) {
 		return hints.With("read it with the version of nodectl that wrote it, or a later one", err)
+	}
+	if errors.Is(err, fsm.ErrUnsignedBackup) {
+		return hints.With("only a rebuild can use it: nodectl cluster setup --from FILE --accept-unsigned", err)
 	}
 	if !errors.Is(err, fsm.ErrBackup) {
 		return err
@@ -126,7 +139,7 @@ type Checks struct {
 }
 
 // Compare compares a backup with a cluster file, which may be nil. It returns an error if they
-// contradict each other.
+// contradict each other. For an unsigned backup, only the flags of the result are meaningful.
 func Compare(b *fsm.BackupSummary, known *client.ClusterFile) (Checks, error) {
 	c := Checks{Checked: []string{
 		"it is complete, a member that it names signed it, and each of its operator sets signed the next",
@@ -140,7 +153,7 @@ func Compare(b *fsm.BackupSummary, known *client.ClusterFile) (Checks, error) {
 			fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
 	}
 	signer, _ := b.State.Member(b.Node) // fsm.VerifyBackup verified the signature with this member's key
-	c.UnknownSigner = !slices.ContainsFunc(known.Cluster.Members, func(m api.Endpoint) bool {
+	c.UnknownSigner = b.Unsigned() || !slices.ContainsFunc(known.Cluster.Members, func(m api.Endpoint) bool {
 		return m.ID == b.Node.String() && m.Fingerprint == fsm.FingerprintOf(signer.Public).String()
 	})
 	if c.UnknownSigner {

@@ -15,6 +15,7 @@ import (
 func MadeAfter(ctx context.Context, busy Busy, dir string, after int64) map[string]*fsm.BackupSummary {
 	found := map[string]*fsm.BackupSummary{}
 	files, _ := list(dir)
+	files = slices.DeleteFunc(files, File.Unsigned) // they must not hide the newest signed backup
 	for _, f := range slices.DeleteFunc(newestPerCluster(files), func(f File) bool { return f.Time <= after }) {
 		if b, err := Verify(ctx, busy, f.Path, f.Path); err == nil {
 			found[f.Path] = b

@@ -90,26 +90,11 @@ func (s *section) write(w io.Writer) error {
 
 // readSection reads a section, and nothing after it.
 func readSection(r io.Reader) (state []byte, missed []missedEntry, err error) {
-	sum := sha256.New()
-	in := io.TeeReader(r, sum)
-	if err := readMagic(in); err != nil {
+	var stateStream, entryStream bytes.Buffer
+	if err := copySection(&stateStream, &entryStream, r); err != nil {
 		return nil, nil, err
 	}
-	state, err = readPieces(in)
-	if err != nil {
-		return nil, nil, err
-	}
-	entries, err := readPieces(in)
-	if err != nil {
-		return nil, nil, err
-	}
-	want, have := sum.Sum(nil), make([]byte, sha256.Size)
-	if _, err := io.ReadFull(r, have); err != nil {
-		return nil, nil, cutOff(err)
-	}
-	if !bytes.Equal(have, want) {
-		return nil, nil, fmt.Errorf("%w: its checksum does not agree", errSection)
-	}
+	state, entries := stateStream.Bytes(), entryStream.Bytes()
 	for len(entries) > 0 {
 		if len(entries) < 12 || uint64(len(entries)-12) < uint64(binary.BigEndian.Uint32(entries[8:])) {
 			return nil, nil, fmt.Errorf("%w: half an entry", errSection)
@@ -119,6 +104,28 @@ func readSection(r io.Reader) (state []byte, missed []missedEntry, err error) {
 		entries = entries[end:]
 	}
 	return state, missed, nil
+}
+
+// copySection copies the two streams of a section from r, and verifies the checksum. It reads nothing after that.
+func copySection(state, entries io.Writer, r io.Reader) error {
+	sum := sha256.New()
+	in := io.TeeReader(r, sum)
+	if err := readMagic(in); err != nil {
+		return err
+	}
+	for _, stream := range []io.Writer{state, entries} {
+		if _, err := io.Copy(stream, &pieceReader{r: in}); err != nil {
+			return err
+		}
+	}
+	want, have := sum.Sum(nil), make([]byte, sha256.Size)
+	if _, err := io.ReadFull(r, have); err != nil {
+		return cutOff(err)
+	}
+	if !bytes.Equal(have, want) {
+		return fmt.Errorf("%w: its checksum does not agree", errSection)
+	}
+	return nil
 }
 
 // readMagic reads the beginning of a section. Its errors do not show what is there instead, which
@@ -180,23 +187,32 @@ func (p pieces) Write(content []byte) (int, error) {
 	return written, nil
 }
 
-func readPieces(r io.Reader) ([]byte, error) {
-	var stream bytes.Buffer
-	for {
-		var size uint32
-		if err := binary.Read(r, binary.BigEndian, &size); err != nil {
-			return nil, cutOff(err)
+// A pieceReader reads a stream that was written in pieces, and nothing after it.
+type pieceReader struct {
+	r     io.Reader
+	left  uint32 // unread bytes of the current piece
+	atEnd bool
+}
+
+// Read implements io.Reader.
+func (p *pieceReader) Read(buf []byte) (int, error) {
+	if p.left == 0 && !p.atEnd {
+		if err := binary.Read(p.r, binary.BigEndian, &p.left); err != nil {
+			return 0, cutOff(err)
 		}
-		if size == 0 {
-			return stream.Bytes(), nil
-		}
-		if size > pieceSize {
-			return nil, fmt.Errorf("%w: a piece of %d bytes", errSection, size)
-		}
-		if _, err := io.CopyN(&stream, r, int64(size)); err != nil {
-			return nil, cutOff(err)
-		}
+		p.atEnd = p.left == 0
 	}
+	if p.atEnd {
+		return 0, io.EOF
+	} else if p.left > pieceSize {
+		return 0, fmt.Errorf("%w: a piece of %d bytes", errSection, p.left)
+	}
+	n, err := io.ReadFull(p.r, buf[:min(len(buf), int(p.left))])
+	p.left -= uint32(n)
+	if err != nil {
+		return n, cutOff(err)
+	}
+	return n, nil
 }
 
 type countedWriter struct {

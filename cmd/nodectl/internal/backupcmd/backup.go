@@ -66,7 +66,7 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` for the backup; it must not exist yet")
 	c.MarkFlagRequired("out")
-	c.AddCommand(backupInspect(a), fetchcmd.Command(a))
+	c.AddCommand(backupInspect(a), backupExtract(a), fetchcmd.Command(a))
 	return c
 }
 

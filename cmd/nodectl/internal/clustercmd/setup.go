@@ -99,6 +99,7 @@ See docs/repair/repair-everything.md.`,
 	f.StringSliceVar(&rebuild.WithoutKeys, "without-key", nil, "leave out the keys or versions with these `NAMES`")
 	f.StringSliceVar(&rebuild.WithoutClients, "without-client", nil, "leave out the clients with these `NAMES`")
 	f.BoolVar(&rebuild.AcceptLoss, "accept-loss", false, "leave out the backup's keys that no new device can import")
+	f.BoolVar(&rebuild.AcceptUnsigned, "accept-unsigned", false, "accept a file from nodectl cluster backup extract")
 	f.StringSliceVar(&rebuild.Readmit, "readmit", nil,
 		"accept that the people with these `NAMES` have keys of removed operators")
 	f.BoolVar(&flags.Options.SendShare, "send-share", false,

@@ -33,6 +33,7 @@ type Rebuild struct {
 	WithoutKeys, WithoutClients []string
 	AcceptLoss                  bool
 	Readmit                     []string
+	AcceptUnsigned              bool
 }
 
 // rebuilder turns a backup into steps. The member that signed the backup could have invented any of it, so each
@@ -56,7 +57,11 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 	if info, err := os.Stat(q.Backup); err == nil && !info.Mode().IsRegular() {
 		return nil, session.Invalid("%s is read several times, so it must be a regular file", q.Backup)
 	}
-	b, err := backupfile.Verify(ctx, dr.Busy, q.Backup, q.Backup)
+	scan := backupfile.Scan
+	if q.AcceptUnsigned {
+		scan = backupfile.ScanOrUnsigned
+	}
+	b, err := scan(ctx, dr.Busy, q.Backup, func(*fsm.Key) {}, func(*fsm.Version) {})
 	if err != nil {
 		return nil, err
 	} else if b.State.Rebuilding() {
@@ -67,7 +72,7 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 	}
 	r := &rebuilder{Rebuild: q, backup: b}
 	r.former, _ = b.State.Cluster() // every verified backup has one
-	r.own.Path, r.own.Options.Hash = q.Backup, b.Hash
+	r.own.Path, r.own.Options.Hash, r.own.Options.AcceptUnsigned = q.Backup, b.Hash, b.Unsigned()
 	return r, nil
 }
 
@@ -87,6 +92,8 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		return nil, err
 	} else if s.DKEK == nil {
 		return nil, session.Invalid("a rebuild needs the DKEK: give --escrow FILE, or --at NODE for share files")
+	} else if r.backup.Unsigned() && s.keepsPeople() {
+		return nil, session.Invalid("an unsigned backup cannot confirm the escrow keys: name everybody's .person file")
 	}
 	id := r.backup.Cluster.String()
 	known, _ := client.ReadClusterFile(clusterfile.FormerPath(dr.Trust.Path, id)) // without it, the review warns
@@ -119,7 +126,11 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 }
 
 func (r *rebuilder) warnOfOrigin(checks backupfile.Checks, known *client.ClusterFile) {
-	if known == nil || checks.UnknownSigner {
+	if r.backup.Unsigned() {
+		if known == nil || known.Operators == nil {
+			r.warn("no cluster file of yours confirms the operators who approved the backup's rules")
+		}
+	} else if known == nil || checks.UnknownSigner {
 		r.warn("no cluster file of yours confirms the member that signed the backup: " +
 			"check each client and rule, and that no rule is missing")
 	}

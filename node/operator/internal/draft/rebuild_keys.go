@@ -94,7 +94,9 @@ func (r *rebuilder) scanKeys(
 	var wanted verify.KeyVersionSet
 	found := &backupKeys{classes: map[keyClass][]string{}, copies: map[keyClass]int{}, leftOut: map[string]bool{}}
 	byID, unknown := map[fsm.KeyID]*fsm.Key{}, slices.Clone(r.WithoutKeys)
-	again, err := backupfile.Scan(ctx, busy, r.Backup, func(key *fsm.Key) { byID[key.ID] = key }, func(v *fsm.Version) {
+	var coverage ruleCoverage
+	addKey := func(key *fsm.Key) { byID[key.ID] = key }
+	again, err := backupfile.ScanOrUnsigned(ctx, busy, r.Backup, addKey, func(v *fsm.Version) {
 		key := cmp.Or(byID[v.Key], &fsm.Key{})
 		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
 		unknown = slices.DeleteFunc(unknown, func(given string) bool { return given == key.Name || given == name })
@@ -114,6 +116,9 @@ func (r *rebuilder) scanKeys(
 			found.copies[class] = max(found.copies[class], key.Policy.Copies)
 			if found.classes[class] = append(found.classes[class], name); !r.own.Options.Skip(key, v) {
 				wanted.Add(asImported(key, v, kcv))
+				if r.backup.Unsigned() {
+					coverage.add(r.backup.State, key, v)
+				}
 			}
 		}
 	})
@@ -126,9 +131,10 @@ func (r *rebuilder) scanKeys(
 	for _, names := range found.classes {
 		slices.Sort(names)
 	}
+	r.warnOfCoverage(coverage)
 	found.step = &plan.Import{
 		Backup: r.backup.Hash.String(), Made: time.UnixMilli(r.backup.Time).UTC(),
-		Versions: wanted.Len(), Digest: wanted.Digest(),
+		Versions: wanted.Len(), Digest: wanted.Digest(), Unsigned: r.backup.Unsigned(),
 	}
 	return found, r.checkLosses(found, devices)
 }

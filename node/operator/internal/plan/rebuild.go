@@ -19,6 +19,9 @@ type Import struct {
 	Versions int       `json:"versions"`
 	Digest   string    `json:"digest"` // of those versions: see verify.KeyVersionSet
 
+	// Unsigned records that the approvers accept a backup that no member has signed.
+	Unsigned bool `json:"unsigned,omitempty"`
+
 	// Records is nil if the new nodes or the plan's author run release 0.5.0.
 	Records *Records `json:"records,omitempty"`
 }
@@ -61,6 +64,11 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 		Warnings: []string{headline, "the keys will count as imported: until a key is rotated, " +
 			"one operator can import another wrapped key as its next version"},
 		Headline: headline, Evidence: ByAuthor,
+	}
+	if s.Unsigned {
+		facts.Headline = "you accept an UNSIGNED backup: whoever could write to the snapshot can have omitted rules, " +
+			"and changed the clients, policy, thresholds, key names, certificates and records of removals"
+		facts.Warnings = append(facts.Warnings, facts.Headline)
 	}
 	s.Records.describe(&facts)
 	return facts, nil

@@ -1,0 +1,84 @@
+package backupcmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+
+	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node"
+)
+
+func backupExtract(a *cli.App) *cobra.Command {
+	var out string
+	var offset int64
+	c := &cobra.Command{
+		Use: "extract SNAPSHOT --out FILE", Short: "extract an unsigned backup from a database's snapshot",
+		Long: `Finds the custodians' section in a snapshot or backup of a program that embeds nodes,
+and writes it as an unsigned backup, offline. Whoever could write to the snapshot can
+have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses it.`,
+		Example: "  nodectl cluster backup extract state.bin --out custodians.unsigned",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			ctx, cancel := a.Context(c)
+			defer cancel()
+			b, err := extractToFile(ctx, args[0], offset, out)
+			if err != nil {
+				return err
+			}
+			a.Say("wrote %s, which is unsigned: pass it to nodectl cluster setup --from, with --accept-unsigned", out)
+			shown := describeBackup(b)
+			shown.Restore, shown.Rebuild = "not possible: it is unsigned", neededToRebuild(b.State, shown)
+			return a.Show(shown, func(w io.Writer) {
+				cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
+				cli.Row(w, "last change", words.Time(shown.Time))
+				cli.Row(w, "keys", shown.Keys)
+				cli.Row(w, "hash", shown.Hash)
+			})
+		},
+	}
+	c.Flags().StringVar(&out, "out", "", "`FILE` for the backup; it must not exist yet")
+	c.Flags().Int64Var(&offset, "offset", -1, "use the section that begins at byte `N`, if there are several")
+	c.MarkFlagRequired("out")
+	return c
+}
+
+// extractToFile creates the file out only if the extraction succeeds.
+func extractToFile(ctx context.Context, snapshot string, offset int64, out string) (*fsm.BackupSummary, error) {
+	if info, err := os.Stat(snapshot); err == nil && !info.Mode().IsRegular() {
+		return nil, cli.Usage("%s must be a regular file, such as state.bin in a Raft snapshot's directory", snapshot)
+	} else if err := backupfile.CheckAbsent(out); err != nil {
+		return nil, err
+	}
+	temp, err := atomicfile.Create(out, atomicfile.Options{Mode: 0o600})
+	if err != nil {
+		return nil, err
+	}
+	defer temp.Discard()
+	b, err := userfile.Read(ctx, snapshot, func(file *os.File) (*fsm.BackupSummary, error) {
+		b, err := node.ExtractBackup(temp, file, offset)
+		if err != nil {
+			head, _ := io.ReadAll(io.LimitReader(file, 16))
+			compressedErr := userfile.CheckUncompressed(snapshot, head)
+			err = cmp.Or(compressedErr, fmt.Errorf("%s: %w", snapshot, err))
+		}
+		return b, err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if err := temp.Commit(); err != nil {
+		return nil, err
+	}
+	return b, atomicfile.SyncFolder(filepath.Dir(out))
+}

@@ -1,0 +1,38 @@
+package draft
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// A ruleCoverage lists the key versions of an unsigned backup by whether a rule protects them.
+//
+// A forger can free a key from its rule by omitting the rule, or by giving the wrapped key another name. No step of
+// the plan reveals either, so the review lists the versions without a rule, and the public keys of the others. The
+// import checks each public key against its wrapped key, and refuses to import a key twice.
+type ruleCoverage struct{ withRule, withoutRule []string }
+
+func (c *ruleCoverage) add(state *fsm.View, key *fsm.Key, v *fsm.Version) {
+	name := versionName(key, v)
+	if !state.Rule(key.Name).RequiresApproval() {
+		c.withoutRule = append(c.withoutRule, name)
+	} else if key.Type.Symmetric() {
+		c.withRule = append(c.withRule, name+" (symmetric)")
+	} else {
+		c.withRule = append(c.withRule, fmt.Sprintf("%s (SHA-256 %v)", name, fsm.FingerprintOf(v.Material.Public)))
+	}
+}
+
+func (r *rebuilder) warnOfCoverage(c ruleCoverage) {
+	slices.Sort(c.withRule)
+	slices.Sort(c.withoutRule)
+	if c.withoutRule != nil {
+		r.warn("check that none of these keys had a rule: %s", wire.SomeOf(c.withoutRule))
+	}
+	for some := range slices.Chunk(c.withRule, 10) {
+		r.warn("compare the keys that have a rule with public keys that you trust: %s", wire.SomeOf(some))
+	}
+}
