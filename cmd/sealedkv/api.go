@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/raftfsm"
 )
 
 // maxValue is the longest value, in bytes. A value is one entry of the log.
@@ -18,12 +19,12 @@ const maxValue = 1 << 20
 
 // serve answers requests until ctx ends or the custodian stops permanently. A leader without
 // keys is of no use: this process then ends, and another one leads.
-func serve(ctx context.Context, c config, d *database, custodian *node.Node) error {
+func serve(ctx context.Context, c config, handler http.Handler, custodian *node.Node) error {
 	listener, err := net.Listen("tcp", net.JoinHostPort(c.peers[c.name], apiPort))
 	if err != nil {
 		return err
 	}
-	server := &http.Server{Handler: api(c, d), ReadTimeout: time.Minute}
+	server := &http.Server{Handler: handler, ReadTimeout: time.Minute}
 	failed := make(chan error, 1)
 	go func() { failed <- server.Serve(listener) }()
 	select {
@@ -37,7 +38,7 @@ func serve(ctx context.Context, c config, d *database, custodian *node.Node) err
 	return errors.Join(err, server.Shutdown(closing))
 }
 
-func api(c config, d *database) http.Handler {
+func api(c config, d *database, keys *raftfsm.FSM) http.Handler {
 	mux := http.NewServeMux()
 	for pattern, answer := range map[string]func(http.ResponseWriter, *http.Request) error{
 		"PUT /values/{name}": func(w http.ResponseWriter, r *http.Request) error {
@@ -65,10 +66,13 @@ func api(c config, d *database) http.Handler {
 			}
 			return err
 		},
-		"GET /backup": func(w http.ResponseWriter, r *http.Request) error { return d.backup(w) },
-		"PUT /backup": func(w http.ResponseWriter, r *http.Request) error { return d.restore(r.Context(), r.Body) },
+		"GET /backup": func(w http.ResponseWriter, r *http.Request) error { return keys.Backup(r.Context(), w) },
+		"PUT /backup": func(w http.ResponseWriter, r *http.Request) error {
+			return keys.RestoreBackup(r.Context(), r.Body)
+		},
+		"PUT /rows": func(w http.ResponseWriter, r *http.Request) error { return keys.LoadBackup(r.Context(), r.Body) },
 		"POST /rewrap": func(w http.ResponseWriter, r *http.Request) error {
-			count, err := d.rewrap(r.Context())
+			count, err := keys.Rewrap(r.Context())
 			if err == nil {
 				fmt.Fprintf(w, "%d data keys are wrapped under the newest version of %s\n", count, custodianKey)
 			}
@@ -87,7 +91,7 @@ func atLeader(c config, log *replicatedLog, answer func(http.ResponseWriter, *ht
 		switch leader := log.leader(); leader {
 		case c.name:
 			err := answer(w, r)
-			if errors.Is(err, node.ErrNotFound) {
+			if errors.Is(err, node.ErrNotFound) && r.URL.Path != "/rows" { // a new key would not open a backup
 				err = fmt.Errorf("%w: make it: nodectl key create %s --type aes-256", err, custodianKey)
 			}
 			if err != nil {
@@ -106,7 +110,7 @@ func statusOf(err error) int {
 	switch {
 	case errors.Is(err, errNoValue):
 		return http.StatusNotFound
-	case errors.Is(err, errOtherCluster):
+	case errors.Is(err, raftfsm.ErrOtherCluster):
 		return http.StatusConflict
 	case errors.As(err, &tooLong):
 		return http.StatusRequestEntityTooLarge

@@ -11,9 +11,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-
-	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/envelope"
 )
 
 // database reads and writes names and values in plaintext. The log and the rows hold neither.
@@ -22,59 +19,27 @@ type database struct {
 	log  *replicatedLog
 	rows *table
 	seal sealer
-	// cluster returns the ID of the custodians' cluster, or zero if none is known.
-	cluster func() [16]byte
 
-	mu       sync.Mutex
-	nameKey  []byte // nil until it is first needed
-	sealed   []byte // the row from which nameKey was read
-	restores uint64 // of the rows, when this process last took note of them
+	mu      sync.Mutex
+	nameKey []byte // nil until it is first needed
+	sealed  []byte // the row from which nameKey was read
 }
 
 // The names of rows, or their first parts.
 const (
-	valueRow   = "value "    // then the HMAC of a name; the row holds that name and its value, sealed
-	dataKeyRow = "data key " // then its ID; the row holds a key that seals values, wrapped by the custodian
-	nameKeyRow = "name key"  // the row holds the key of those HMACs, sealed
+	valueRow   = "value "   // then the HMAC of a name; the row holds that name and its value, sealed
+	nameKeyRow = "name key" // the row holds the key of those HMACs, sealed
 )
 
-// sealer is what the database uses of envelope.Sealer.
+// sealer is what the database uses of raftfsm.FSM.
 type sealer interface {
 	Seal(ctx context.Context, value, additional []byte) ([]byte, error)
 	Open(ctx context.Context, sealed, additional []byte) ([]byte, error)
-	Rewrap(ctx context.Context, wrapped []byte) ([]byte, error)
-	Restored(ctx context.Context) error
-	Close()
+	Propose(ctx context.Context, entry []byte, sealed ...[]byte) (any, error)
 }
 
 // custodianKey is the name of the custodians' key that wraps all others.
 const custodianKey = "sealedkv"
-
-// newSealer returns a sealer whose data keys the custodian wraps. Each data key seals many
-// values, so a device does one operation for thousands of values.
-func newSealer(custodian *node.Node, store dataKeys) (sealer, error) {
-	return envelope.New(envelope.Config{Custodian: custodian, Key: custodianKey, Store: store})
-}
-
-// dataKeys keeps wrapped data keys in the database itself, where they are as durable as the
-// values that they seal.
-type dataKeys struct {
-	log  *replicatedLog
-	rows *table
-}
-
-// Put implements envelope.Store.
-func (k dataKeys) Put(_ context.Context, id [16]byte, wrapped []byte) error {
-	return k.log.append(rowEntry(setRow, dataKeyRow+string(id[:]), wrapped))
-}
-
-// Get implements envelope.Store.
-func (k dataKeys) Get(_ context.Context, id [16]byte) ([]byte, error) {
-	if wrapped := k.rows.get(dataKeyRow + string(id[:])); wrapped != nil {
-		return wrapped, nil
-	}
-	return nil, envelope.ErrNoDataKey
-}
 
 var (
 	errNoValue  = errors.New("there is no value of this name")
@@ -96,10 +61,10 @@ func (d *database) put(ctx context.Context, name string, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if err := d.log.append(rowEntry(setRow, row, sealed)); err != nil {
+	if _, err := d.seal.Propose(ctx, rowEntry(setRow, row, sealed), sealed); err != nil {
 		return err
 	}
-	if d.rows.restores.Load() != restores { // the rows may lack the keys of this value
+	if d.rows.restores.Load() != restores { // the row's name may derive from a name key that was replaced
 		return errRestored
 	}
 	return nil
@@ -123,7 +88,8 @@ func (d *database) delete(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	return d.log.append(rowEntry(deleteRow, row, nil))
+	_, err = d.seal.Propose(ctx, rowEntry(deleteRow, row, nil))
+	return err
 }
 
 // names decrypts every value. An index would be one more sealed row.
@@ -165,9 +131,6 @@ func (d *database) row(ctx context.Context, name string) (string, error) {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if err := d.catchUp(ctx); err != nil {
-		return "", err
-	}
 	if d.rows.get(nameKeyRow) == nil {
 		fresh := make([]byte, 32)
 		rand.Read(fresh)
@@ -175,7 +138,7 @@ func (d *database) row(ctx context.Context, name string) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		if err := d.log.append(rowEntry(addRow, nameKeyRow, sealed)); err != nil {
+		if _, err := d.seal.Propose(ctx, rowEntry(addRow, nameKeyRow, sealed), sealed); err != nil {
 			return "", err
 		}
 	}
@@ -189,26 +152,4 @@ func (d *database) row(ctx context.Context, name string) (string, error) {
 	mac := hmac.New(sha256.New, d.nameKey)
 	mac.Write([]byte(name))
 	return string(mac.Sum([]byte(valueRow))), nil
-}
-
-// rewrap wraps every data key under the newest version of the custodians' key, and returns
-// how many there are. The values stay as they are.
-func (d *database) rewrap(ctx context.Context) (count int, err error) {
-	if err := d.log.current(); err != nil {
-		return 0, err
-	}
-	for row, wrapped := range d.rows.all() {
-		if !strings.HasPrefix(row, dataKeyRow) {
-			continue
-		}
-		again, err := d.seal.Rewrap(ctx, wrapped)
-		if err != nil {
-			return count, err
-		}
-		if err := d.log.append(rowEntry(setRow, row, again)); err != nil {
-			return count, err
-		}
-		count++
-	}
-	return count, nil
 }

@@ -91,10 +91,6 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	return l, err
 }
 
-// append returns when the entry is committed and applied here. After an error the entry may
-// still be committed, also later.
-func (l *replicatedLog) append(entry []byte) error { return l.raft.Apply(entry, raftTimeout).Error() }
-
 // current returns nil if this process leads, and has applied every entry that was acknowledged
 // before the call.
 func (l *replicatedLog) current() error {

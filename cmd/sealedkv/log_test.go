@@ -7,8 +7,6 @@ import (
 	"testing"
 
 	"github.com/hashicorp/raft"
-
-	"github.com/keycustodian/keycustodian/node"
 )
 
 // A pipeline of hashicorp/raft can deadlock after a follower has refused an entry.
@@ -27,7 +25,7 @@ func TestRaftGetsNoPipeline(t *testing.T) {
 func TestALogWithOnlyATermStarts(t *testing.T) {
 	c := config{dir: t.TempDir(), name: "a", peers: map[string]string{"a": fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()%250, byte(networks.Add(1)))}}
 	for range 2 {
-		log, err := openLog(c, newTable(node.NewReplica()))
+		log, err := openLog(c, newTable())
 		if err != nil {
 			t.Fatal(err)
 		}

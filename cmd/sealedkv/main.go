@@ -22,6 +22,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/raftfsm"
 )
 
 const usage = `sealedkv is one process of a small replicated database that is encrypted at rest.
@@ -41,6 +42,7 @@ Then:
   curl -L -X POST   http://127.0.0.1:7200/rewrap         after nodectl key rotate sealedkv
   curl -L -o FILE   http://127.0.0.1:7200/backup         back it up, with its custodians
   curl -L -T FILE   http://127.0.0.1:7200/backup         restore it, then: nodectl cluster resume
+  curl -L -T FILE   http://127.0.0.1:7200/rows           restore only its values, as after a rebuild
 
 It is an example. A database for others also needs what is left out here: access
 rights (everybody on this machine may read and write), TLS for the API and for
@@ -74,7 +76,7 @@ func main() {
 		err = node.Harden()
 	}
 	if err == nil {
-		err = run(ctx, c, newSealer)
+		err = run(ctx, c, func(keys *raftfsm.FSM) sealer { return keys })
 	}
 	if errors.Is(err, flag.ErrHelp) {
 		return
@@ -85,28 +87,24 @@ func main() {
 	}
 }
 
-// run runs the process until it ends. The replica must exist before the log that is applied to
-// it. The custodian may start after the log, which is applied without a key: see table.
-func run(ctx context.Context, c config, newSealer func(*node.Node, dataKeys) (sealer, error)) error {
-	replica := node.NewReplica()
-	rows := newTable(replica)
-	log, err := openLog(c, rows)
+// run runs the process until it ends. The custodian may start after the log, which is applied without a key: see
+// table. Tests use sealerOf to turn encryption off.
+func run(ctx context.Context, c config, sealerOf func(*raftfsm.FSM) sealer) error {
+	rows := newTable()
+	keys := raftfsm.New(rows, raftfsm.Config{
+		Key: custodianKey, SplitEntry: splitLegacyEntry, SplitSnapshot: splitLegacySnapshot,
+	})
+	log, err := openLog(c, keys)
 	if err != nil {
 		return err
 	}
 	defer log.close()
-	replica.Attach(node.OnRaft(log.raft, node.RaftOptions{Tag: custodyEntry}))
-	custodian, err := openCustodian(ctx, c, replica)
+	custodian, err := openCustodian(ctx, c, keys, log)
 	if err != nil {
 		return err
 	}
-	defer custodian.Close(context.WithoutCancel(ctx))
-	seal, err := newSealer(custodian, dataKeys{log, rows})
-	if err != nil {
-		return err
-	}
-	defer seal.Close()
-	return serve(ctx, c, &database{log: log, rows: rows, seal: seal, cluster: func() [16]byte { return custodian.Cluster() }}, custodian)
+	defer keys.Close(context.WithoutCancel(ctx))
+	return serve(ctx, c, api(c, &database{log: log, rows: rows, seal: sealerOf(keys)}, keys), custodian)
 }
 
 func parse(args []string) (config, error) {

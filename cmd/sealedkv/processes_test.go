@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -21,7 +22,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/raftfsm"
 )
 
 // childSetting is the environment variable that makes the test binary a process of the
@@ -47,7 +48,7 @@ func TestMain(m *testing.M) {
 	defer stop()
 	c, err := parse(os.Args[1:])
 	if err == nil {
-		err = run(ctx, c, func(*node.Node, dataKeys) (sealer, error) { return plain{}, nil })
+		err = run(ctx, c, func(keys *raftfsm.FSM) sealer { return plain{keys} })
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -70,13 +71,13 @@ var buildNodectl = sync.OnceValue(func() (err error) {
 })
 
 // plain is a sealer that does not encrypt.
-type plain struct{}
+type plain struct{ keys *raftfsm.FSM }
 
 func (plain) Seal(_ context.Context, value, _ []byte) ([]byte, error) { return value, nil }
 func (plain) Open(_ context.Context, value, _ []byte) ([]byte, error) { return value, nil }
-func (plain) Rewrap(context.Context, []byte) ([]byte, error)          { return nil, errors.ErrUnsupported }
-func (plain) Restored(context.Context) error                          { return nil }
-func (plain) Close()                                                  {}
+func (p plain) Propose(ctx context.Context, entry []byte, _ ...[]byte) (any, error) {
+	return p.keys.Propose(ctx, entry)
+}
 
 // settleTime limits the wait for a step. The machine may be busy, so only a step that hangs
 // takes this long.
@@ -92,6 +93,7 @@ type cluster struct {
 
 type process struct {
 	name, address string
+	program       string // the test binary if empty
 	cmd           *exec.Cmd
 	stdin         io.Closer
 }
@@ -107,11 +109,15 @@ func newNetwork() string {
 }
 
 func startCluster(t testing.TB, kind string, names ...string) *cluster {
+	return startProgram(t, "", kind, names...)
+}
+
+func startProgram(t testing.TB, program, kind string, names ...string) *cluster {
 	c := &cluster{t: t, dir: t.TempDir()}
 	network := newNetwork()
 	var peers []string
 	for i, name := range names {
-		p := &process{name: name, address: fmt.Sprint(network, i+1)}
+		p := &process{name: name, program: program, address: fmt.Sprint(network, i+1)}
 		peers = append(peers, name+"="+p.address)
 		c.nodes = append(c.nodes, p)
 		seal := make([]byte, 32)
@@ -147,7 +153,8 @@ func (c *cluster) start(p *process, kind string) {
 		c.t.Fatal(err)
 	}
 	defer log.Close()
-	p.cmd = exec.Command(os.Args[0], "--dir", c.path(p.name), "--name", p.name, "--peers", c.peers, "--seal-source", "file:"+c.path(p.name+".seal"))
+	p.cmd = exec.Command(cmp.Or(p.program, os.Args[0]),
+		"--dir", c.path(p.name), "--name", p.name, "--peers", c.peers, "--seal-source", "file:"+c.path(p.name+".seal"))
 	p.cmd.Env = append(os.Environ(), childSetting+"="+kind)
 	p.cmd.Stdout, p.cmd.Stderr = log, log
 	p.stdin, err = p.cmd.StdinPipe()
@@ -253,7 +260,11 @@ func (c *cluster) begin() *process {
 // startSealed starts a database, and makes its custodians a cluster with a key, by single commands.
 func startSealed(t testing.TB, names ...string) *cluster {
 	t.Helper()
-	c := startCluster(t, "sealed", names...)
+	return startCluster(t, "sealed", names...).setUp()
+}
+
+func (c *cluster) setUp() *cluster {
+	t := c.t
 	first := c.begin()
 	for _, p := range c.nodes {
 		if p != first {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bufio"
 	"bytes"
 	"encoding/gob"
 	"fmt"
@@ -11,39 +10,31 @@ import (
 	"sync/atomic"
 
 	"github.com/hashicorp/raft"
-
-	"github.com/keycustodian/keycustodian/node"
 )
 
-// table is the replicated state: the rows, and the state of the custodians. It does not read
-// the custodians' entries, and only passes them on.
+// table is the database's state machine. raftfsm.FSM wraps it, and adds the custodians' state and the data keys.
 //
 // It holds ciphertext, as the log does, and never decrypts. So no process needs a key to apply
 // its log: all of them can start together after all were down, and no entry waits for a device.
 // A database that has to decrypt its entries when they are applied opens the custodian first,
 // fetches its key, and then starts the log: see node.Node.KeepState.
 type table struct {
-	custody  *node.Replica
 	restores atomic.Uint64 // how often a snapshot has replaced the rows
 
 	mu   sync.RWMutex
 	rows map[string][]byte // a value is never changed in place
 }
 
-func newTable(custody *node.Replica) *table {
-	return &table{custody: custody, rows: map[string][]byte{}}
+func newTable() *table {
+	return &table{rows: map[string][]byte{}}
 }
 
-// The first byte of an entry says whose it is and what it does.
+// The first byte of an entry says what it does.
 const (
-	custody   = 'c' // an entry of the custodians: public, or encrypted by them
 	setRow    = 's'
 	addRow    = 'a' // set, unless the row is there
 	deleteRow = 'd'
 )
-
-// custodyEntry marks an entry of the custodians.
-func custodyEntry(entry []byte) []byte { return append([]byte{custody}, entry...) }
 
 // rowEntry makes an entry of the database: the operation, the length of the row's name, the
 // name, the value.
@@ -51,13 +42,14 @@ func rowEntry(what byte, row string, value []byte) []byte {
 	return append(append([]byte{what, byte(len(row))}, row...), value...)
 }
 
+func parseRowEntry(entry []byte) (what byte, row string, value []byte) {
+	end := 2 + int(entry[1])
+	return entry[0], string(entry[2:end]), entry[end:]
+}
+
 // Apply implements raft.FSM.
 func (t *table) Apply(entry *raft.Log) any {
-	what, rest := entry.Data[0], entry.Data[1:]
-	if what == custody {
-		return t.custody.Apply(entry.Index, rest)
-	}
-	row, value := string(rest[1:1+rest[0]]), rest[1+rest[0]:]
+	what, row, value := parseRowEntry(entry.Data)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	_, there := t.rows[row]
@@ -88,21 +80,14 @@ func (t *table) all() map[string][]byte {
 
 // Snapshot implements raft.FSM. A snapshot holds ciphertext, as the table does.
 func (t *table) Snapshot() (raft.FSMSnapshot, error) {
-	return snapshot{t.all(), t.custody.Snapshot()}, nil
+	return snapshot{t.all()}, nil
 }
 
-type snapshot struct {
-	rows    map[string][]byte
-	custody io.WriterTo
-}
+type snapshot struct{ rows map[string][]byte }
 
 // Persist implements raft.FSMSnapshot.
 func (s snapshot) Persist(sink raft.SnapshotSink) error {
-	err := gob.NewEncoder(sink).Encode(s.rows)
-	if err == nil {
-		_, err = s.custody.WriteTo(sink)
-	}
-	if err != nil {
+	if err := gob.NewEncoder(sink).Encode(s.rows); err != nil {
 		sink.Cancel()
 		return err
 	}
@@ -112,15 +97,11 @@ func (s snapshot) Persist(sink raft.SnapshotSink) error {
 // Release implements raft.FSMSnapshot.
 func (snapshot) Release() {}
 
-// Restore implements raft.FSM. If a part cannot be read, nothing changes.
+// Restore implements raft.FSM. If the snapshot cannot be read, nothing changes.
 func (t *table) Restore(content io.ReadCloser) error {
 	defer content.Close()
-	buffered := bufio.NewReader(content) // gob reads no further than its own part from a reader that can read single bytes
 	var rows map[string][]byte
-	if err := gob.NewDecoder(buffered).Decode(&rows); err != nil {
-		return err
-	}
-	if err := t.custody.Restore(buffered); err != nil {
+	if err := gob.NewDecoder(content).Decode(&rows); err != nil {
 		return err
 	}
 	t.mu.Lock()

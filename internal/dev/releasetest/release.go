@@ -95,6 +95,15 @@ func (r Release) Nodectl(t testing.TB) string {
 	return testcache.Path(t, "nodectl-"+r.Commit+"-"+runtime.GOARCH, func(program string) { build(t, source, program, "./cmd/nodectl") })
 }
 
+// Sealedkv returns the path of the release's sealedkv, which is built once on a machine.
+func (r Release) Sealedkv(t testing.TB) string {
+	t.Helper()
+	source := r.Source(t)
+	return testcache.Path(t, "sealedkv-"+r.Commit+"-"+runtime.GOARCH, func(program string) {
+		build(t, source, program, "./cmd/sealedkv")
+	})
+}
+
 // Build compiles a Go file of package main with the packages of the release, and returns the path of the program.
 func (r Release) Build(t testing.TB, file string) string {
 	t.Helper()

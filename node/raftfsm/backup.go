@@ -1,0 +1,197 @@
+package raftfsm
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/node/internal/hostlog"
+)
+
+const (
+	// restoreTimeout limits how long a restore waits for a place in Raft's queues.
+	restoreTimeout = time.Minute
+	// maxLoadAttempts limits how often LoadBackup starts again because of a concurrent entry.
+	maxLoadAttempts = 10
+)
+
+// ErrOtherCluster is returned by [FSM.RestoreBackup] for a backup of another cluster of nodes.
+var ErrOtherCluster = errors.New("the backup is of another cluster of custodians, and this one could not start with it")
+
+var (
+	errDamaged = errors.New("raftfsm: the file is damaged, or is not a backup")
+	errLogGrew = errors.New("raftfsm: the backup was not loaded because of concurrent writes; stop them and try again")
+)
+
+// Backup writes a backup of the host's state, the wrapped data keys and the nodes' state. Call it on the leader.
+// The backup has a checksum, but no signature. Its keys are wrapped, and the host's part is as the host wrote it.
+func (f *FSM) Backup(ctx context.Context, w io.Writer) error {
+	if err := f.log.Barrier(ctx); err != nil {
+		return err
+	}
+	future := f.raft.Snapshot()
+	if err := future.Error(); err != nil {
+		return err
+	}
+	meta, content, err := future.Open()
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+	sum := sha256.New()
+	summed := io.MultiWriter(w, sum)
+	if err := json.NewEncoder(summed).Encode(meta); err != nil {
+		return err
+	}
+	if _, err := io.Copy(summed, content); err != nil {
+		return err
+	}
+	_, err = w.Write(sum.Sum(nil))
+	return err
+}
+
+// RestoreBackup replaces the whole state on all servers with a backup. Call it on the leader. That also rolls back the
+// nodes, which then refuse changes until operators resume the cluster: see docs/repair/repair-host.md.
+//
+// It reads the backup into memory, and changes nothing if the backup is damaged or belongs to another cluster
+// ([ErrOtherCluster]). It cannot check that this build of the host understands the host's part; Raft panics if the
+// host's Restore fails. Once Raft has begun the restore, ctx does not cancel it.
+func (f *FSM) RestoreBackup(ctx context.Context, r io.Reader) error {
+	b, err := f.readBackup(r)
+	if err != nil {
+		return err
+	}
+	cluster, err := hostlog.SectionCluster(bytes.NewReader(b.Replica))
+	if err != nil {
+		return err
+	}
+	f.restoreMu.Lock()
+	defer f.restoreMu.Unlock()
+	if err := f.log.Barrier(ctx); err != nil {
+		return err
+	}
+	own, err := f.clusterID()
+	if err != nil {
+		return err
+	}
+	if none := (dkek.ClusterID{}); own != none && cluster != none && cluster != own {
+		return ErrOtherCluster
+	}
+	return f.raft.Restore(&b.meta, bytes.NewReader(b.snapshot), restoreTimeout)
+}
+
+// clusterID returns the node's cluster or, if the node has not joined one, the cluster in the log. It may be zero.
+func (f *FSM) clusterID() (dkek.ClusterID, error) {
+	if id := f.node.Cluster(); id != (dkek.ClusterID{}) {
+		return id, nil
+	}
+	var section bytes.Buffer
+	if _, err := f.replica.Snapshot().WriteTo(&section); err != nil {
+		return dkek.ClusterID{}, err
+	}
+	return hostlog.SectionCluster(&section)
+}
+
+// LoadBackup replaces the host's state on all servers with that of a backup, and adds the backup's data keys. It
+// leaves the nodes' state as it is, so it accepts a backup of the former cluster after a rebuild, and operators need
+// not resume the cluster. Call it on the leader, while the host accepts no writes.
+//
+// It changes nothing if the backup is damaged, or if the cluster cannot unwrap one of its data keys. The notes on
+// memory, ctx and the host's part in [FSM.RestoreBackup] apply here too.
+func (f *FSM) LoadBackup(ctx context.Context, r io.Reader) error {
+	b, err := f.readBackup(r)
+	if err != nil {
+		return err
+	}
+	f.restoreMu.Lock()
+	defer f.restoreMu.Unlock()
+	term := f.raft.CurrentTerm()
+	if err := f.log.Barrier(ctx); err != nil {
+		return err
+	}
+	keys := f.keys.clone()
+	for id, wrapped := range b.DataKeys {
+		if keys[id], err = f.sealer.Rewrap(ctx, wrapped); err != nil {
+			return fmt.Errorf("raftfsm: the backup was not loaded because its data key %x is unusable: %w", id, err)
+		}
+	}
+	for attempt := 0; ; attempt++ {
+		// The barrier also follows the last attempt, so that Raft applies the entries whose futures it has aborted.
+		guard := &indexGuard{raft: f.raft, index: f.raft.LastIndex() + 1}
+		if err := f.raft.Barrier(restoreTimeout).Error(); err != nil {
+			return err
+		}
+		if attempt == maxLoadAttempts || f.raft.CurrentTerm() != term {
+			return errLogGrew
+		}
+		var header bytes.Buffer
+		if err := writeHeader(&header, f.replica.Snapshot(), keys); err != nil {
+			return err
+		}
+		b.meta.Size = int64(header.Len() + len(b.Host))
+		err := f.raft.Restore(&b.meta, io.MultiReader(guard, &header, bytes.NewReader(b.Host)), restoreTimeout)
+		if !guard.failed.Load() {
+			return err
+		}
+	}
+}
+
+// indexGuard is an empty reader that fails unless the log ends at index. Without it, LoadBackup would discard a key
+// that was created after it copied the nodes' state. Raft reads a snapshot in the goroutine that appends entries, so
+// no entry can come between this check and the restore.
+type indexGuard struct {
+	raft   *raft.Raft
+	index  uint64
+	failed atomic.Bool // Raft does not wrap the reader's error
+}
+
+// Read implements io.Reader.
+func (g *indexGuard) Read([]byte) (int, error) {
+	if g.raft.LastIndex() != g.index {
+		g.failed.Store(true)
+		return 0, errLogGrew
+	}
+	return 0, io.EOF
+}
+
+type backup struct {
+	meta     raft.SnapshotMeta
+	snapshot []byte
+	Parts    // of snapshot
+}
+
+// readBackup reads a backup and verifies its length and checksum. It fails if there is no node to restore it for.
+func (f *FSM) readBackup(r io.Reader) (b backup, err error) {
+	if f.node == nil {
+		return b, errNoNode
+	}
+	file, err := io.ReadAll(r)
+	if err != nil {
+		return b, err
+	}
+	line, rest, _ := bytes.Cut(file, []byte("\n"))
+	if err := json.Unmarshal(line, &b.meta); err != nil || uint64(b.meta.Size) > uint64(len(rest)) {
+		return b, errDamaged
+	}
+	b.snapshot, rest = rest[:b.meta.Size], rest[b.meta.Size:]
+	// A backup in the host's previous format has no checksum. SplitSnapshot validates it instead.
+	isLegacy := len(rest) == 0 && f.config.SplitSnapshot != nil && !bytes.HasPrefix(b.snapshot, []byte(snapshotMagic))
+	if sum := sha256.Sum256(file[:len(file)-len(rest)]); !isLegacy && !bytes.Equal(rest, sum[:]) {
+		return b, errDamaged
+	}
+	var host io.Reader
+	if b.Parts, host, err = f.splitSnapshot(bytes.NewReader(b.snapshot)); err != nil {
+		return b, fmt.Errorf("%w: %w", errDamaged, err)
+	}
+	b.Host, err = io.ReadAll(host)
+	return b, err
+}

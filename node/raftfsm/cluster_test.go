@@ -1,0 +1,306 @@
+package raftfsm_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/raftfsm"
+)
+
+type server struct {
+	database
+	t       *testing.T
+	name    string
+	raft    *raft.Raft
+	node    *node.Node
+	onApply atomic.Pointer[func()]
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// startServers starts a database with a cluster and its key. The first server is the leader.
+func startServers(t *testing.T, count int) []*server {
+	t.Cleanup(func() { virtualtime.Sleep(2 * time.Minute) })
+	machines := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
+	var servers []*server
+	var nodes []*node.Node
+	var transports []*raft.InmemTransport
+	for range count {
+		m := machines.NewMember()
+		address, transport := raft.NewInmemTransport(raft.ServerAddress(m.Name))
+		for _, other := range transports {
+			other.Connect(address, transport)
+			transport.Connect(other.LocalAddr(), other)
+		}
+		s := &server{t: t, name: m.Name}
+		s.rows = &store{}
+		s.newRaft = func(f raft.FSM, transport raft.Transport) (_ *raft.Raft, err error) {
+			config, logs := raft.DefaultConfig(), raft.NewInmemStore()
+			config.LocalID, config.LogLevel = raft.ServerID(m.Name), "OFF"
+			s.raft, err = raft.NewRaft(config, observedFSM{f.(raft.BatchingFSM), s}, logs, logs, raft.NewInmemSnapshotStore(), transport)
+			return s.raft, err
+		}
+		var err error
+		s.node, err = s.start(t.Context(), unpipelined{transport}, m.Config)
+		must(t, err)
+		t.Cleanup(func() {
+			s.Close(context.Background())
+			s.raft.Shutdown().Error()
+		})
+		if id := raft.ServerID(m.Name); len(servers) == 0 {
+			must(t, s.raft.BootstrapCluster(raft.Configuration{Servers: []raft.Server{{ID: id, Address: address}}}).Error())
+			<-s.raft.LeaderCh()
+		} else {
+			must(t, servers[0].raft.AddVoter(id, address, 0, 0).Error())
+		}
+		servers, nodes, transports = append(servers, s), append(nodes, s.node), append(transports, transport)
+	}
+	nodetest.Begin(t, nodes...)
+	must(t, servers[0].createKey("rows"))
+	return servers
+}
+
+// unpipelined has the effect of MaxRPCsInFlight: 1.
+type unpipelined struct{ *raft.InmemTransport }
+
+func (unpipelined) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
+	return nil, raft.ErrPipelineReplicationNotSupported
+}
+
+func (s *server) createKey(name string) error {
+	_, err := s.node.CreateKey(s.t.Context(), node.KeySpec{Name: name, Type: hsm.AES256})
+	return err
+}
+
+func (s *server) put(row, value string) {
+	s.t.Helper()
+	must(s.t, s.set(s.t.Context(), row, []byte(value)))
+}
+
+func (s *server) expect(row, want string) {
+	s.t.Helper()
+	virtualtime.Sleep(time.Second) // followers catch up
+	if got, err := s.get(s.t.Context(), row); err != nil || string(got) != want {
+		s.t.Errorf("%s at %s is %q, %v; want %q", row, s.name, got, err, want)
+	}
+}
+
+func (s *server) backup() *bytes.Buffer {
+	s.t.Helper()
+	var backup bytes.Buffer
+	must(s.t, s.Backup(s.t.Context(), &backup))
+	return &backup
+}
+
+func (s *server) rotateAndRewrap() {
+	s.t.Helper()
+	_, err := s.node.RotateKey(s.t.Context(), "rows", node.RequestID{})
+	must(s.t, err)
+	if count, err := s.Rewrap(s.t.Context()); count != 1 || err != nil {
+		s.t.Fatalf("rewrapped %d data keys: %v", count, err)
+	}
+}
+
+func (s *server) transferTo(other *server) {
+	s.t.Helper()
+	must(s.t, s.raft.LeadershipTransferToServer(raft.ServerID(other.name), raft.ServerAddress(other.name)).Error())
+	virtualtime.Sleep(200 * time.Millisecond)
+}
+
+func TestFollowersReadAfterARewrap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := startServers(t, 3)
+		all[0].put("row", "value")
+		all[0].rotateAndRewrap()
+		must(t, all[0].node.DisableKey(t.Context(), "rows@1"))
+		all[1].expect("row", "value")
+		if err := all[2].set(t.Context(), "row", nil); !errors.Is(err, raft.ErrNotLeader) {
+			t.Errorf("a write at a follower: %v", err)
+		}
+	})
+}
+
+func TestARestoreBetweenSealAndPropose(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := startServers(t, 3)
+		a := all[0]
+		backup := a.backup()
+		sealed, err := a.Seal(t.Context(), []byte("value"), []byte("row"))
+		must(t, err)
+		must(t, a.RestoreBackup(t.Context(), backup))
+		_, err = a.Propose(t.Context(), setEntry("row", sealed), sealed)
+		if !errors.Is(err, envelope.ErrNoDataKey) || a.rows.get("row") != nil {
+			t.Errorf("a value without its data key: %v", err)
+		}
+		a.put("row", "again")
+		all[1].expect("row", "again")
+	})
+}
+
+func TestAFollowerWhoseDataKeyARestoreRemoved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := startServers(t, 3)
+		a, b := all[0], all[1]
+		backup := a.backup()
+		a.put("before", "value")
+		a.transferTo(b)
+		must(t, b.RestoreBackup(t.Context(), backup))
+		virtualtime.Sleep(time.Second)
+		b.transferTo(a)
+		a.put("since", "value")
+		b.expect("since", "value")
+		if a.rows.get("before") != nil {
+			t.Error("the backup was not restored")
+		}
+	})
+}
+
+func TestARestoreBetweenWrapAndStore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startServers(t, 1)[0]
+		a.put("row", "value")
+		backup := a.backup()
+		a.rotateAndRewrap()
+		keys, id := raftfsm.StoreOf(a.FSM), [16]byte(a.rows.get("row")[1:])
+		wrapped, err := keys.Get(t.Context(), id)
+		must(t, err)
+		must(t, a.RestoreBackup(t.Context(), backup))
+		if keys.Put(t.Context(), id, wrapped) == nil {
+			t.Error("a data key was stored under a version that the restore discarded")
+		}
+	})
+}
+
+func TestADamagedBackupIsRefused(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startServers(t, 1)[0]
+		a.put("row", "old")
+		backup := a.backup().Bytes()
+		a.put("row", "new")
+		files := [][]byte{nil, []byte("a,b\n"), []byte("{\"Size\":-1}\n"), backup[:len(backup)-32]}
+		for i := 0; i < len(backup); i += 23 {
+			flipped := bytes.Clone(backup)
+			flipped[i] ^= 1
+			files = append(files, flipped, backup[:i])
+		}
+		for i, file := range files {
+			restoreErr := a.RestoreBackup(t.Context(), bytes.NewReader(file))
+			loadErr := a.LoadBackup(t.Context(), bytes.NewReader(file))
+			if !errors.Is(restoreErr, raftfsm.ErrDamaged) || !errors.Is(loadErr, raftfsm.ErrDamaged) {
+				t.Fatalf("file %d: restore: %v; load: %v", i, restoreErr, loadErr)
+			}
+		}
+		a.expect("row", "new")
+	})
+}
+
+func TestABackupOfAnotherClusterIsRefused(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, other := startServers(t, 1)[0], startServers(t, 1)[0]
+		a.put("row", "own")
+		other.put("row", "foreign")
+		if err := a.RestoreBackup(t.Context(), other.backup()); !errors.Is(err, raftfsm.ErrOtherCluster) {
+			t.Errorf("restore: %v", err)
+		}
+		if err := a.LoadBackup(t.Context(), other.backup()); !errors.Is(err, envelope.ErrOpen) {
+			t.Errorf("load under a different key of the same name: %v", err)
+		}
+		a.expect("row", "own")
+	})
+}
+
+func TestLoadingPreservesTheNodesState(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := startServers(t, 3)
+		a := all[0]
+		a.put("row", "old")
+		backup := a.backup().Bytes()
+		a.put("row", "new")
+		var acknowledged []string
+		for i := range 10 {
+			name, created := fmt.Sprint("key-", i), make(chan error)
+			go func() { created <- a.createKey(name) }()
+			must(t, a.LoadBackup(t.Context(), bytes.NewReader(backup)))
+			if <-created == nil {
+				acknowledged = append(acknowledged, name)
+			}
+			virtualtime.Sleep(time.Second)
+		}
+		for _, s := range all {
+			s.expect("row", "old")
+			must(t, s.createKey("at-"+s.name)) // fails at a node that has noticed a rollback
+			for _, name := range acknowledged {
+				_, err := s.node.Key(t.Context(), name)
+				must(t, err)
+			}
+		}
+	})
+}
+
+func TestLoadingStartsAgainAfterAConcurrentEntry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startServers(t, 1)[0]
+		a.put("row", "old")
+		backup := a.backup().Bytes()
+		a.put("row", "new")
+		appendEntry := func() { // an entry follows each barrier before the barrier returns
+			a.raft.Apply([]byte("{}"), 0)
+			time.Sleep(time.Millisecond)
+		}
+		a.onApply.Store(&appendEntry)
+		a.raft.Apply([]byte("{}"), 0)
+		err := a.LoadBackup(t.Context(), bytes.NewReader(backup))
+		a.onApply.Store(nil)
+		if err == nil {
+			t.Error("the load discarded concurrent entries")
+		}
+		a.expect("row", "new")
+		must(t, a.LoadBackup(t.Context(), bytes.NewReader(backup)))
+		a.expect("row", "old")
+	})
+}
+
+// observedFSM runs the server's onApply before each batch.
+type observedFSM struct {
+	raft.BatchingFSM
+	server *server
+}
+
+func (f observedFSM) ApplyBatch(entries []*raft.Log) []any {
+	if hook := f.server.onApply.Load(); hook != nil {
+		(*hook)()
+	}
+	return f.BatchingFSM.ApplyBatch(entries)
+}
+
+func TestAnFSMWithoutANodeReturnsErrors(t *testing.T) {
+	f := raftfsm.New(&store{}, raftfsm.Config{Key: "rows"})
+	_, sealErr := f.Seal(t.Context(), nil, nil)
+	_, openErr := f.Open(t.Context(), nil, nil)
+	_, rewrapErr := f.Rewrap(t.Context())
+	for i, err := range []error{sealErr, openErr, rewrapErr, f.LoadBackup(t.Context(), strings.NewReader(""))} {
+		if err == nil {
+			t.Errorf("call %d succeeded", i)
+		}
+	}
+	must(t, f.Close(t.Context()))
+}

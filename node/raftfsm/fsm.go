@@ -1,0 +1,116 @@
+// Package raftfsm embeds a keycustodian node in a program that runs hashicorp/raft, and encrypts the program's values
+// under a key of the cluster. It is for authors of replicated databases who want encryption at rest without a second
+// Raft group. Its API is stable.
+//
+// The program is called the host. Wrap its state machine with [New], pass the result to raft.NewRaft, and call
+// [FSM.Start]. To write a value, encrypt it with [FSM.Seal] and commit it with [FSM.Propose]. To read it, call
+// [FSM.Open] on any server. Values are encrypted under data keys, which the cluster's key wraps and the FSM replicates.
+//
+// The package maintains these invariants:
+//
+//   - The host's state machine receives only its own entries and its own part of a snapshot.
+//   - Applying the log and restoring a snapshot need neither a key nor a device.
+//   - An entry from Propose is applied only if the state has the data keys of its values, even if a backup is
+//     restored concurrently.
+//   - A backup is verified before Raft receives it.
+//
+// The host must wrap its transport with [node.GuardHeartbeats], and restore backups with [FSM.RestoreBackup] rather
+// than raft.Raft.Restore. It must not set raft.Config.NoSnapshotRestoreOnStart, because the nodes' state and the data
+// keys are held in memory. Hosts that need more control use [node.Replica] and package envelope directly.
+package raftfsm
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/envelope"
+)
+
+// Config configures an [FSM]. It must be the same on all servers.
+type Config struct {
+	// Key is the name of the cluster's AES or RSA key that wraps the data keys. It must exist before the first Seal.
+	Key string
+	// Name returns the name of the node on a server, as in [node.RaftOptions]. If Name is nil, that is the server's ID.
+	Name func(raft.ServerID) string
+
+	// SplitEntry and SplitSnapshot are needed only by a host that has stored data with [node.Replica] before. They
+	// decode the entries and snapshots that are not in this package's format, and must be deterministic.
+	// SplitSnapshot must return an error for a snapshot that the host could not restore.
+	SplitEntry    func(entry []byte) Parts
+	SplitSnapshot func(snapshot io.Reader) (Parts, error)
+}
+
+// Parts is the content of an entry or snapshot, divided by owner. For an entry, only one field may be set.
+type Parts struct {
+	Host     []byte              // the input for the host's Apply or Restore
+	Replica  []byte              // the input for node.Replica's Apply or Restore
+	DataKeys map[[16]byte][]byte // wrapped data keys by ID, as in envelope.Store
+}
+
+// FSM is a raft.FSM that adds the state of the embedded nodes and the wrapped data keys to a host's state machine.
+//
+// Only Raft calls Apply, ApplyBatch, Snapshot and Restore. The other methods may be called concurrently once
+// [FSM.Start] has returned, but not from the host's state machine.
+type FSM struct {
+	host    raft.FSM
+	config  Config
+	replica *node.Replica
+	keys    keyTable
+	inUse   bool // whether there is any state besides the host's; accessed only by Raft's calls
+
+	// Start sets these fields. If it fails, node and sealer remain nil.
+	raft   *raft.Raft
+	log    node.HostLog // appends entries unchanged
+	node   *node.Node
+	sealer *envelope.Sealer
+
+	// restoreMu is locked while a backup is restored or loaded, and read-locked while a data key is stored.
+	restoreMu sync.RWMutex
+}
+
+var errNoNode = errors.New("raftfsm: the embedded node has not started")
+
+// New wraps the host's state machine, which may already have a log and snapshots. If host implements raft.BatchingFSM
+// or raft.ConfigurationStore, the FSM calls those methods as Raft would.
+func New(host raft.FSM, config Config) *FSM {
+	return &FSM{
+		host: host, config: config, replica: node.NewReplica(), keys: keyTable{rows: wrappedKeys{}},
+		inUse: config.SplitSnapshot != nil,
+	}
+}
+
+// Start opens the embedded node on r, which must have been created with f, and runs [node.Node.HandOnLead] until the
+// node closes. It sets config.Replica, and does not wait for a cluster to be set up. Call it only once.
+//
+// If Start fails, f still applies the log, so the host can serve requests that need no key.
+func (f *FSM) Start(ctx context.Context, r *raft.Raft, config node.Config) (*node.Node, error) {
+	f.raft, f.log = r, node.OnRaft(r, node.RaftOptions{})
+	f.replica.Attach(node.OnRaft(r, node.RaftOptions{Tag: encodeReplicaEntry, Name: f.config.Name}))
+	config.Replica = f.replica
+	n, err := node.Open(ctx, config)
+	if err != nil {
+		return nil, err
+	}
+	f.sealer, err = envelope.New(envelope.Config{Custodian: n, Key: f.config.Key, Store: keyStore{f}})
+	if err != nil {
+		closeErr := n.Close(ctx)
+		return nil, errors.Join(err, closeErr)
+	}
+	f.node = n
+	go n.HandOnLead(context.WithoutCancel(ctx))
+	return n, nil
+}
+
+// Close wipes the unwrapped data keys and closes the node. Call it before shutting down Raft.
+func (f *FSM) Close(ctx context.Context) error {
+	if f.node == nil {
+		return nil
+	}
+	f.sealer.Close()
+	return f.node.Close(ctx)
+}

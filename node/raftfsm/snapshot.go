@@ -1,0 +1,130 @@
+package raftfsm
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/hashicorp/raft"
+)
+
+// A snapshot begins with snapshotMagic and snapshotVersion. The host's part comes last, so the host's decoder may read
+// ahead, and its Persist may close the sink. docs/format.md describes the format.
+const (
+	snapshotMagic   = "\x00KCSNAP"
+	snapshotVersion = 1
+)
+
+// Snapshot implements raft.FSM. Until the nodes have written to the log, it returns the host's snapshot unchanged, so
+// that servers can adopt this package one at a time. That does not apply if Config.SplitSnapshot is set.
+func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
+	host, err := f.host.Snapshot()
+	if err != nil || !f.inUse {
+		return host, err
+	}
+	return snapshot{host, f.replica.Snapshot(), f.keys.clone()}, nil
+}
+
+type snapshot struct {
+	raft.FSMSnapshot // the host's
+	section          io.WriterTo
+	keys             wrappedKeys
+}
+
+// Persist implements raft.FSMSnapshot.
+func (s snapshot) Persist(sink raft.SnapshotSink) error {
+	if err := writeHeader(sink, s.section, s.keys); err != nil {
+		sink.Cancel()
+		return err
+	}
+	return s.FSMSnapshot.Persist(sink)
+}
+
+// writeHeader writes everything that precedes the host's part of a snapshot.
+func writeHeader(w io.Writer, section io.WriterTo, keys wrappedKeys) error {
+	size, err := section.WriteTo(io.Discard) // encoding it twice avoids a copy of the state in memory
+	if err != nil {
+		return err
+	}
+	header := append([]byte(snapshotMagic), snapshotVersion)
+	for id, wrapped := range keys {
+		header = binary.BigEndian.AppendUint64(header, uint64(idSize+len(wrapped)))
+		header = append(header, slices.Concat(id[:], wrapped)...)
+	}
+	header = binary.BigEndian.AppendUint64(header, 0)
+	if _, err := w.Write(binary.BigEndian.AppendUint64(header, uint64(size))); err != nil {
+		return err
+	}
+	_, err = section.WriteTo(w)
+	return err
+}
+
+// Restore implements raft.FSM. It also accepts the snapshots that the host wrote before it used this package.
+// To restore a backup, call [FSM.RestoreBackup].
+func (f *FSM) Restore(content io.ReadCloser) error {
+	defer content.Close()
+	parts, host, err := f.splitSnapshot(content)
+	if err != nil {
+		return err
+	}
+	if err := f.host.Restore(io.NopCloser(host)); err != nil {
+		return err
+	}
+	f.keys.replace(parts.DataKeys)
+	f.inUse = f.inUse || len(parts.Replica) > 0
+	return f.replica.Restore(bytes.NewReader(parts.Replica))
+}
+
+// splitSnapshot reads the data keys and the nodes' section, and returns a reader for the host's part.
+func (f *FSM) splitSnapshot(content io.Reader) (parts Parts, host io.Reader, err error) {
+	r := bufio.NewReader(content)
+	magic, err := r.Peek(len(snapshotMagic))
+	switch {
+	case err != nil && err != io.EOF:
+		return Parts{}, nil, err
+	case string(magic) == snapshotMagic:
+		parts, err = readHeader(r)
+		return parts, r, err
+	case f.config.SplitSnapshot != nil:
+		parts, err = f.config.SplitSnapshot(r)
+		return parts, bytes.NewReader(parts.Host), err
+	}
+	return Parts{}, r, nil
+}
+
+// readHeader reads what writeHeader wrote. The caller has checked the magic.
+func readHeader(r *bufio.Reader) (Parts, error) {
+	r.Discard(len(snapshotMagic))
+	if version, err := r.ReadByte(); err != nil || version != snapshotVersion {
+		return Parts{}, fmt.Errorf("raftfsm: the snapshot has format %d, which this build cannot read", version)
+	}
+	keys := wrappedKeys{}
+	for {
+		field, err := readField(r)
+		switch {
+		case err != nil:
+			return Parts{}, err
+		case len(field) == 0:
+			section, err := readField(r)
+			return Parts{Replica: section, DataKeys: keys}, err
+		case len(field) <= idSize:
+			return Parts{}, fmt.Errorf("raftfsm: the snapshot has a data key of only %d bytes", len(field))
+		}
+		keys[keyID(field)] = field[idSize:]
+	}
+}
+
+// readField reads a length and that many bytes. It allocates memory only for the bytes that are present.
+func readField(r io.Reader) (field []byte, err error) {
+	var size uint64
+	if err = binary.Read(r, binary.BigEndian, &size); err == nil {
+		field, err = io.ReadAll(io.LimitReader(r, int64(size)))
+	}
+	if err == io.EOF || (err == nil && uint64(len(field)) != size) {
+		err = fmt.Errorf("raftfsm: read a snapshot: %w", io.ErrUnexpectedEOF)
+	}
+	return field, err
+}
