@@ -1,8 +1,10 @@
-// Package keybackup imports the keys of a backup into another cluster that has the same DKEK.
+// Package keybackup imports the keys of a backup into another cluster that has the same DKEK (device key
+// encryption key). It is for tools that move or restore individual keys without nodectl. Its API is
+// stable.
 //
-//	backup, err := fsm.ReadBackup(file)
+//	backup, err := keybackup.Open(file, keybackup.Options{})
 //	...
-//	report, err := keybackup.Import(ctx, keybackup.Through(operator), backup, keybackup.Options{})
+//	report, err := backup.Import(ctx, keybackup.Through(op.Client()))
 //
 // Keys keep their names and the numbers of their versions, so stored ciphertexts still name the right
 // version. They also keep their type, usage, labels, clients, copies, certificates, attestations and schedule.
