@@ -175,7 +175,12 @@ func BeginIncarnation(
 	if err != nil {
 		return operr.Wrap(err, op)
 	}
-	_, rollback, err := restoredHostView(ctx, n)
+	if statement.Node != n.ID() {
+		message := fmt.Sprintf("the plan was made at %[1]s, and this is %[2]s: "+
+			"send it to %[1]s (--addr), with the same signatures", local.MemberName(n.View(), statement.Node), n.Name())
+		return operr.Wrap(&fsm.Error{Code: fsm.BadRequest, Message: message}, op)
+	}
+	restored, rollback, err := restoredHostView(ctx, n)
 	if err != nil {
 		return operr.Wrap(err, op)
 	}
@@ -197,11 +202,16 @@ func BeginIncarnation(
 
 	// The 16-byte request ID is derived from the statement, so that a retry has the same ID.
 	hash := sha256.Sum256(plan.Statement)
-	_, err = n.Propose(ctx, fsm.Command{
+	command := fsm.Command{
 		Header: fsm.Header{Request: fsm.RequestID(hash[:16]), Time: statement.Time, Actor: n.Actor()},
 		Body:   &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing},
-	})
-	if err != nil {
+	}
+	// The leader appends a Recover command without validating it. A refusal in the log would use up the request ID
+	// and change the state, which invalidates every plan that was signed for that state.
+	if err := fsm.Validate(restored, command); err != nil {
+		return operr.Wrap(err, op)
+	}
+	if _, err := n.Propose(ctx, command); err != nil {
 		return operr.Wrap(err, op)
 	}
 	return nil
