@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"crypto/tls"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -9,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
+	"github.com/keycustodian/keycustodian/transport"
 )
 
 const (
@@ -111,7 +113,7 @@ func (n *Node) abilities(ctx context.Context, view *fsm.View, own ability) map[s
 		switch {
 		case m.Name == n.local.Name():
 		case own == absent:
-			if n.listens(ctx, m) {
+			if n.presentsMemberKey(ctx, m) {
 				able[m.Name] = decides
 			}
 		case !n.local.IsReachable(m.ID):
@@ -124,14 +126,27 @@ func (n *Node) abilities(ctx context.Context, view *fsm.View, own ability) map[s
 	return able
 }
 
-// listens reports whether a member's node accepts connections.
-func (n *Node) listens(ctx context.Context, m *fsm.Member) bool {
+// presentsMemberKey reports whether the node at m's address has m's key. An open port is not enough: if all members
+// were replaced by empty nodes, each would transfer the leadership to the next, endlessly.
+//
+// This node may be sealed and have no identity, so it presents no certificate. The member rejects it for that, but in
+// TLS 1.3 only after it has proven its own key.
+func (n *Node) presentsMemberKey(ctx context.Context, m *fsm.Member) bool {
 	ctx, cancel := context.WithTimeout(ctx, n.local.ScaleTimeout(handOnEvery))
 	defer cancel()
 	conn, err := n.config.Network.Dial(ctx, local.NormaliseAddress(m.Addr))
 	if err != nil {
 		return false
 	}
-	conn.Close()
-	return true
+	defer conn.Close()
+	client := tls.Client(conn, &tls.Config{
+		MinVersion:         tls.VersionTLS13,
+		NextProtos:         []string{"kc-peer/1"}, // the API may have another port or certificate
+		InsecureSkipVerify: true,                  // the fingerprint is compared below
+	})
+	if client.HandshakeContext(ctx) != nil {
+		return false
+	}
+	presented, _ := transport.PeerFingerprint(client.ConnectionState())
+	return presented == transport.Fingerprint(m.Fingerprint)
 }
