@@ -37,7 +37,7 @@ func (n *Node) hostReplica() *hostlog.Replica {
 // ride enters a cluster whose log is that of the host program.
 func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, error) {
 	if cluster, ok := m.State.State().Cluster(); ok && cluster.ID != m.ID {
-		return nil, &replog.ForeignLogError{Path: "the host's state", Owner: "cluster " + cluster.ID.String(), Self: "a node of cluster " + m.ID.String()}
+		return nil, hostlog.ForeignStateError(cluster.ID, m.ID)
 	}
 	if err := n.members.CheckNoDuplicateProcess(ctx); err != nil {
 		return nil, err
@@ -59,7 +59,7 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
 		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile,
-		Files: n.local.Files(), Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger(),
+		Files: n.local.Files(), Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger(), Cluster: m.ID,
 		Stamp: func(command []byte) ([]byte, error) { return n.stamp(m, command) },
 		Member: func(name string) (replog.Peer, bool) {
 			member, ok := local.MemberByName(m.State.State(), name)
@@ -111,7 +111,8 @@ func (n *Node) hostLeads(ctx context.Context) error {
 		}
 		switch cluster, begun := hostlog.StateOf(n.config.Replica.host).Machine.State().Cluster(); {
 		case leader == n.local.Name() && begun:
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: let this node join it", cluster.ID)}
+			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: "+
+				"let this node join it or, if all its nodes are lost, see docs/repair/repair-host.md", cluster.ID)}
 		case leader == n.local.Name():
 			return nil
 		case leader != "" && !members.HasHostMember(log.Members(), n.local.Name()):

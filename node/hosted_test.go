@@ -428,7 +428,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		b := clustertest.NewBrowser(t, f.Cluster, operator.Key)
 		refused := b.Post(f.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeWrongState)
-		if said := refused.Failure(); !strings.Contains(said.Hint, "nodectl cluster go-on") {
+		if said := refused.Failure(); !strings.Contains(said.Hint, "nodectl cluster resume") {
 			t.Errorf("the error does not say what to do: %+v", said)
 		}
 		file := clustertest.Read[api.IncarnationPlan](t,

@@ -61,6 +61,8 @@ func (r *Replica) Snapshot() io.WriterTo { return r.host.Snapshot() }
 // and returns [ErrNoSection]. If the host then knows that the snapshot is that old, it calls
 // Restore again with an empty reader, and reads its own data from where they begin.
 //
+// A section of another cluster stops the open node with a [ForeignLogError], and Restore returns nil.
+//
 // If the state goes back in time, because the host was restored from a backup, the node notices
 // that when the log gives its next barrier: see [HostRestoredError]. So it does if a state is
 // replaced by an empty one. If the host seals values with node/envelope, it calls Sealer.Restored

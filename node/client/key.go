@@ -32,6 +32,8 @@ type Key struct {
 // that is newest at the time of the call. AES keys have no public half: use [Client.Encrypt],
 // [Client.Decrypt] and [Client.MAC].
 //
+// The look-up requires the verb list, in addition to the verbs for the key's operations, such as sign.
+//
 // ctx limits the look-up only. [Key.WithContext] sets a context for the handle.
 func (c *Client) Key(ctx context.Context, name string) (*Key, error) {
 	var found api.PublicKey

@@ -209,7 +209,26 @@ func TestAHostedClusterIsRebuilt(t *testing.T) {
 	testtier.Long(t)
 	inLostSiteOn(t, true, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
-		s.rebuild(s.once)
+		var printed strings.Builder
+		s.rebuild(func(ctx context.Context, f *founder) error {
+			op := s.connect(f, func(e operator.Event) {
+				if f == s.people[0] {
+					fmt.Fprintln(&printed, e)
+				}
+			})
+			defer op.Close()
+			p, err := op.PlanSetup(ctx, s.setup)
+			if err != nil {
+				return err
+			}
+			if err := op.ApprovePlan(ctx, p); err != nil {
+				return err
+			}
+			return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: f.folder, EscrowKeys: f.keys})
+		})
+		if !strings.Contains(printed.String(), "--addr unix:SOCKET dkek import") {
+			t.Errorf("no command for an embedded node in:\n%s", &printed)
+		}
 		if now := s.service(); now != s.former {
 			t.Errorf("got %v, want %v", now, s.former)
 		}

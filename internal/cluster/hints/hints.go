@@ -9,9 +9,27 @@ func Of(code api.Code) string { return byCode[code] }
 
 // LaterBackup says what to do if the program around the nodes was restored from a backup that was made before
 // they had a cluster.
-const LaterBackup = "restore the program from a backup that was made after cluster init; only then does nodectl cluster go-on work. " +
+const LaterBackup = "restore the program from a backup that was made after cluster init; " +
+	"only then does nodectl cluster resume work. " +
 	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted. " +
 	"If there is no such backup, the keys can be given up: stop all members, move those folders aside, and begin a new cluster with blank devices"
+
+// KeepDataFolder follows any advice to start with an empty data folder. The same error can occur on every node, and
+// deleting all the folders would destroy the DKEK.
+const KeepDataFolder = " (keep the old folder, which may hold a share of the DKEK)"
+
+// Rejoin is the last resort for a node whose own files are unusable.
+const Rejoin = "remove this node (nodectl cluster remove), but only if the others work and have enough shares, " +
+	"and join again with an empty data folder" + KeepDataFolder
+
+// AtSocket returns the start of a command that is run on a node's machine. The program that embeds a node chooses the
+// path of its socket, so the command then has a placeholder.
+func AtSocket(embedded bool) string {
+	if embedded {
+		return "nodectl --addr unix:SOCKET"
+	}
+	return "nodectl --addr unix:/run/keycustodian/socket"
+}
 
 // FinishRebuild says what to do about anything that waits for the end of a rebuild.
 const FinishRebuild = "to finish the rebuild, the operators repeat nodectl cluster setup --from"

@@ -34,6 +34,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -108,7 +109,7 @@ func LoadPinnedOperators(node *local.Node, hooks Hooks) (*PinnedOperators, error
 	}
 	if p.sets, err = p.unsealAndParse(content); err != nil {
 		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node cannot tell who may approve: "+
-			"restore it, or remove this node and join again with an empty data folder: %w", OperatorsFile, err)
+			"restore it, or "+hints.Rejoin+": %w", OperatorsFile, err)
 	}
 	return p, nil
 }
@@ -119,7 +120,7 @@ func LoadPinnedOperators(node *local.Node, hooks Hooks) (*PinnedOperators, error
 func (p *PinnedOperators) CheckInitialised() error {
 	if p.Current().Number == 0 { // sets are numbered from 1
 		return fmt.Errorf("node: pins: the file %q is missing, so this node cannot tell who may approve: "+
-			"put it back, or remove this node and join again with an empty data folder", OperatorsFile)
+			"put it back, or "+hints.Rejoin, OperatorsFile)
 	}
 	return nil
 }

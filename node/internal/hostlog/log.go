@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -20,6 +21,7 @@ import (
 // Config describes a member that uses a host's log.
 type Config struct {
 	ID, Name    string // the node's
+	Cluster     dkek.ClusterID
 	Replica     *Replica
 	AppliedFile *replog.AppliedIndexFile
 	Files       datadir.Files

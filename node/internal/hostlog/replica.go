@@ -28,7 +28,7 @@ type Replica struct {
 	log      HostLog
 	there    chan struct{}   // closed when log is set
 	opened   uint64          // the last index of log when it was attached
-	unread   []byte          // the state before missed, if this build cannot read it
+	unread   []byte          // the state before missed, if it is unreadable or another cluster's
 	missed   []missedEntry   // committed, and not applied, in order
 	size     int             // bytes in missed
 	applyErr error           // why nothing more is applied, or nil
@@ -156,13 +156,16 @@ func (r *Replica) Restore(from io.Reader) error {
 		r.watcher.fail(errMissed)
 		return nil
 	}
-	err = r.state.Restore(bytes.NewReader(content))
-	unknown := errors.Is(err, fsm.ErrUnknownKind)
-	if err != nil && !unknown {
+	if err = r.checkClusterLocked(content); err == nil {
+		err = r.state.Restore(bytes.NewReader(content))
+	}
+	// An unusable state stops the node but not the host, whose snapshots continue to contain that state.
+	unusable := errors.Is(err, fsm.ErrUnknownKind) || errors.As(err, new(*replog.ForeignLogError))
+	if err != nil && !unusable {
 		return fmt.Errorf("node: restore a replica: %w", err)
 	}
 	r.applyErr, r.unread, r.missed, r.size = nil, nil, nil, 0
-	if unknown {
+	if unusable {
 		r.applyErr, r.unread = err, content
 	}
 	last := r.state.Machine.AppliedIndex()
@@ -184,6 +187,31 @@ func (r *Replica) Restore(from io.Reader) error {
 	r.restores.Add(1)
 	r.changed.Fire()
 	return nil
+}
+
+// checkClusterLocked returns an error if a node is open and content is the state of another cluster. The node must
+// never see that state: it would save it as its own, and advise the operators to wipe its device if the other cluster
+// has a different DKEK. The caller must hold r.mu.
+func (r *Replica) checkClusterLocked(content []byte) error {
+	header, err := fsm.ReadSnapshotHeader(bytes.NewReader(content))
+	if err != nil || r.watcher == nil {
+		return nil // restoring the state reports a damaged header
+	}
+	if own := r.watcher.config.Cluster; header.Cluster != own && header.Cluster != (dkek.ClusterID{}) {
+		return ForeignStateError(header.Cluster, own)
+	}
+	return nil
+}
+
+// ForeignStateError returns the error for a node of cluster own whose host has the state of cluster found. It wraps a
+// [replog.ForeignLogError], but replaces its advice to rejoin, because a host's restore affects all nodes at once.
+func ForeignStateError(found, own dkek.ClusterID) error {
+	e := &replog.ForeignLogError{
+		Path: "the host's state", Owner: "cluster " + found.String(), Self: "a node of cluster " + own.String(),
+	}
+	return fmt.Errorf("node: %s belongs to %s, and this is %s: keep all data folders, which hold the shares; "+
+		"restore the host from a backup of this node's cluster, restart it, and run nodectl cluster resume "+
+		"(docs/repair/repair-host.md)%.0w", e.Path, e.Owner, e.Self, e)
 }
 
 // emptyState returns the state before the first entry, as a section has it.

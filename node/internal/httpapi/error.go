@@ -36,7 +36,7 @@ const (
 	hintDisk        = "make room on that node's disk, or ask another node: it goes on by itself, and nothing was changed"
 	hintPIN         = "on that node: nodectl device enter pin, then try again"
 	hintProgram     = "correct the program that embeds this node, and start it again: see Replica in package node"
-	hintEmptyFolder = "a node joins another cluster only with an empty data folder"
+	hintEmptyFolder = "a node joins another cluster only with an empty data folder" + hints.KeepDataFolder
 )
 
 func meanings() []meaning {
@@ -53,7 +53,8 @@ func meanings() []meaning {
 		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
 		{local.ErrBackupTooOld, api.CodeWrongState, hints.LaterBackup},
-		{replog.ErrHostRestored, api.CodeWrongState, "keys can be used meanwhile; to go on, at this node: nodectl cluster go-on"},
+		{replog.ErrHostRestored, api.CodeWrongState,
+			"keys can be used meanwhile; to go on, at this node: nodectl cluster resume"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
 		{local.ErrRebuilding, api.CodeUnavailable, hints.FinishRebuild},
@@ -180,6 +181,9 @@ func (s *Server) translate(said *api.Error, err error) {
 	if errors.As(err, new(*hostlog.ResultError)) {
 		said.Hint = hintProgram
 	}
+	if _, exists := s.node.HostCluster(); exists && said.NoCluster {
+		said.Hint = "if the cluster still has working nodes: nodectl cluster join, over this node's socket"
+	}
 	var led *hostlog.HostLeaderError
 	switch old := said.Code == api.CodeStale; {
 	case (old || said.Code == api.CodeNoQuorum) && errors.As(err, &led):
@@ -187,7 +191,7 @@ func (s *Server) translate(said *api.Error, err error) {
 	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) && s.node.IsHostBackupTooOld():
 		said.Hint = "the backup is from before the custodians had a cluster: " + hints.LaterBackup
 	case old && errors.Is(err, replog.ErrHostRestored):
-		said.Hint = "to go on, at this node: nodectl cluster go-on"
+		said.Hint = "to go on, at this node: nodectl cluster resume"
 	case said.Hint == hints.Of(api.CodeNoQuorum) && s.node.IsCatchingUp():
 		said.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"
 	}

@@ -87,7 +87,8 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	}
 	cluster, _ := view.Cluster()
 	w.add(api.TopicRestored, true,
-		"%v. Until then, changes are refused, and clients can use keys for %v at most. To go on, at this node: nodectl cluster go-on",
+		"%v. Until then, changes are refused, and clients can use keys for %v at most. "+
+			"To go on, at this node: nodectl cluster resume",
 		err, words.Duration(cluster.Policy.StaleTime()))
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/transport"
@@ -109,7 +110,7 @@ func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 	var record identityRecord
 	if err := json.Unmarshal(content, &record); err != nil || record.Format != identityFormat {
 		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged or of another version: "+
-			"restore it, or remove this node and join again with an empty data folder", IdentityFile)
+			"restore it, or "+hints.Rejoin, IdentityFile)
 	}
 
 	identity := Identity{PastPublicKeys: record.PastPublicKeys}
@@ -119,8 +120,7 @@ func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 	}
 	if !validIDs {
 		return Identity{}, fmt.Errorf(
-			"node: identity: the file %q is damaged: remove this node and join again with an empty data folder",
-			IdentityFile)
+			"node: identity: the file %q is damaged: restore it, or "+hints.Rejoin, IdentityFile)
 	}
 
 	if identity.Key, err = unsealNodeKey(box, record.SealedKey, identity.Node); err != nil {

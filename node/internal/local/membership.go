@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/state"
@@ -101,10 +102,24 @@ func (n *Node) NotJoinedError() error {
 	if n.clusterAtStart.Load() != nil {
 		return fmt.Errorf("%w: the node starts, and has yet to enter its cluster", replog.ErrNoLeader)
 	}
+	err := ErrNoCluster
+	if cluster, ok := n.HostCluster(); ok {
+		// The verb %.0w omits the text of ErrNoCluster, whose advice to create a cluster cannot work on this log.
+		err = fmt.Errorf("node: in no cluster yet, but the host's log has cluster %s: join it or, "+
+			"if all its nodes are lost, see docs/repair/repair-host.md%.0w", cluster.ID, ErrNoCluster)
+	}
 	if n.deviceHasDKEK {
 		return fmt.Errorf(
 			"%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: "+
-				"stop it, mount that, and start again", ErrNoCluster)
+				"stop it, mount that, and start again", err)
 	}
-	return ErrNoCluster
+	return err
+}
+
+// HostCluster returns the cluster that the host program's log has, even if this node is not a member of it.
+func (n *Node) HostCluster() (*fsm.Cluster, bool) {
+	if n.config.HostReplica == nil {
+		return nil, false
+	}
+	return hostlog.StateOf(n.config.HostReplica).Machine.State().Cluster()
 }

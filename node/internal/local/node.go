@@ -44,6 +44,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/fault"
+	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 	"github.com/keycustodian/keycustodian/transport"
@@ -64,6 +65,8 @@ type Config struct {
 	HasRequiredSink bool
 
 	Settings fsm.MemberSettings // see [Node.Settings]
+
+	HostReplica *hostlog.Replica // nil if the node has its own log
 }
 
 // Node holds the state that is shared by all components of a running node.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -274,7 +275,7 @@ func (d *directory) Load() error {
 		// Start anyway, since the seed nodes are needed only until the node has caught up once. If it
 		// never did, the operator has to repeat the join with a new join token.
 		d.node.Logger().Warn("sponsors: the file is damaged and is ignored: "+
-			"if this node does not catch up, join it again with an empty data folder",
+			"if this node does not catch up, join it again with an empty data folder"+hints.KeepDataFolder,
 			"file", seedNodesFile, "reason", err)
 		return nil
 	}

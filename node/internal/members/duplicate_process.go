@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -49,7 +50,7 @@ func (e *RunningTwiceError) Error() string {
 	return fmt.Sprintf(
 		"node: another process with this node's key answers at %s%s: "+
 			"a data folder and its copy must not run at once; "+
-			"stop that process, or remove this node and join again with an empty data folder", e.Addr, reportedBy)
+			"stop that process, or "+hints.Rejoin, e.Addr, reportedBy)
 }
 
 // A bootIDResponse is the response of [MethodBootID].

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -76,7 +77,7 @@ type RolledBackError struct {
 func (e *RolledBackError) Error() string {
 	return fmt.Sprintf(
 		"node: data folder was rolled back: its log ends at index %d, and this node told %s that it had entry %d: "+
-			"a copy of a data folder must not be started; remove this node and join again with an empty one",
+			"a copy of a data folder must not be started; "+hints.Rejoin,
 		e.Last, e.Peer, e.Known)
 }
 

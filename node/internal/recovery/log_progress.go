@@ -7,6 +7,7 @@ import (
 	"io/fs"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
@@ -116,7 +117,8 @@ func (s *StoppedNode) readAppliedIndex() (replog.Position, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return replog.Position{}, errors.New(
 			"the file \"mark\" is missing, so this node cannot tell what a backup would lose: " +
-				"restore at other members, name this one as lost there, and join it again with an empty data folder")
+				"restore at other members, name this one as lost there, and join it again with an empty data folder" +
+				hints.KeepDataFolder)
 	}
 	if err != nil {
 		return replog.Position{}, err

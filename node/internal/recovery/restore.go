@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -563,7 +564,7 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	member, ok := backup.Machine.State().Member(n.ID())
 	if !ok {
 		return errors.New("this node is no member in the backup: " +
-			"restore at those that are, and join it again with an empty data folder")
+			"restore at those that are, and join it again with an empty data folder" + hints.KeepDataFolder)
 	}
 	// During a rotation of its node key, the node also has a next key, and the state may have either.
 	identity := n.Identity()
@@ -571,7 +572,7 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	hasNextKey := identity.NextKey != nil && member.Fingerprint == identity.NextKey.Fingerprint
 	if !hasCurrentKey && !hasNextKey {
 		return errors.New("this node's key was rotated after the backup was made: " +
-			"name it as lost at the others, and join it again with an empty data folder")
+			"name it as lost at the others, and join it again with an empty data folder" + hints.KeepDataFolder)
 	}
 	return nil
 }
@@ -602,7 +603,7 @@ func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reins
 		case i >= 0 && stored.Members[i].Fingerprint != m.Fingerprint:
 			return fmt.Errorf("the key of %s was rotated after the backup was made, "+
 				"and its former key would count again: "+
-				"name it with --lost, and join it again with an empty data folder", m.Name)
+				"name it with --lost, and join it again with an empty data folder"+hints.KeepDataFolder, m.Name)
 		}
 	}
 	return nil
@@ -634,7 +635,7 @@ func (s *StoppedNode) finishIfAlreadyRestored(plan *Plan, statement *fsm.Recover
 
 	if applied.Incarnation >= statement.Incarnation {
 		return false, fmt.Errorf("this node was in incarnation %d already, and its log is lost again: "+
-			"remove it from the cluster and join with an empty data folder", applied.Incarnation)
+			hints.Rejoin, applied.Incarnation)
 	}
 	return false, nil
 }

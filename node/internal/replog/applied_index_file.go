@@ -10,6 +10,7 @@ import (
 	"os"
 	"sync"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -159,7 +160,7 @@ func (e *BehindMarkError) Error() string {
 	return fmt.Sprintf("node: start refused: this node has applied entry %d (incarnation %d), "+
 		"but its log and snapshots end at entry %d: "+
 		"they were lost or replaced by older ones; this node does not come back under its ID: "+
-		"remove it from the cluster (nodectl cluster remove) and join with an empty data folder; "+
+		hints.Rejoin+"; "+
 		"where too few others are left for that, go on at one of them (nodectl cluster recover), "+
 		"and where no log is left, from a backup (nodectl cluster restore)", e.Mark, e.Incarnation, e.Last)
 }
@@ -181,7 +182,7 @@ func OpenAppliedIndexFile(path string, hasState bool, lastIndex uint64) (*Applie
 		return createAppliedIndexFile(path)
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, fmt.Errorf("node: start refused: the log holds entries up to %d, but its mark %s is missing: "+
-			"put the file back, or remove this node from the cluster and join with an empty data folder",
+			"put the file back, or "+hints.Rejoin,
 			lastIndex, path)
 	case err != nil:
 		return nil, err

@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 )
 
 // This file prevents a node from starting with Raft stores that were copied from another node or
@@ -25,7 +27,7 @@ type ForeignLogError struct {
 
 func (e *ForeignLogError) Error() string {
 	return fmt.Sprintf("node: start refused: %s belongs to %s, and this is %s: it came from another data folder; "+
-		"put this node's own back, or remove this node from the cluster and join with an empty data folder",
+		"put this node's own back, or "+hints.Rejoin,
 		e.Path, e.Owner, e.Self)
 }
 

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/bbolt"
 	bbolterrors "go.etcd.io/bbolt/errors"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
@@ -254,8 +255,7 @@ type DamagedLogError struct {
 }
 
 func (e *DamagedLogError) Error() string {
-	return fmt.Sprintf("node: %s is damaged: %v; "+
-		"remove this node from the cluster and join with an empty data folder; "+
+	return fmt.Sprintf("node: %s is damaged: %v; "+hints.Rejoin+"; "+
 		"where no member has a log that is whole, go on from a backup (nodectl cluster restore)", e.Path, e.Cause)
 }
 

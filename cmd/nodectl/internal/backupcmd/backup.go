@@ -1,4 +1,4 @@
-// Package backupcmd is nodectl cluster backup, restore, recover and go-on.
+// Package backupcmd is nodectl cluster backup, restore, recover and resume.
 package backupcmd
 
 import (

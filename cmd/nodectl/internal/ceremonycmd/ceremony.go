@@ -86,7 +86,7 @@ func RunCeremony[R any](
 		op := f.Operator(s)
 		approved, err := open(op, ctx, request)
 		if err == nil {
-			sayWriters(s, approved)
+			sayWriters(ctx, s, approved)
 		}
 		if err == nil && f.Waits() {
 			approved, err = op.Wait(ctx, approved)

@@ -187,7 +187,8 @@ func (a *App) Ask(ctx context.Context, name string, request, response any) error
 func (a *App) Socket() (*client.Client, error) {
 	c, err := client.New(client.Config{Addresses: []string{a.First(a.Addr, "NODECTL_ADDR", "")}})
 	if err != nil {
-		return nil, Hint("give the node's socket: --addr unix:/run/keycustodian/socket", Usage("this is done on the node itself, over its unix socket"))
+		return nil, Hint("give the node's socket: --addr unix:/run/keycustodian/socket for the packaged service",
+			Usage("this is done on the node itself, over its unix socket"))
 	}
 	return c, nil
 }

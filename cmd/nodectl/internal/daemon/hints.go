@@ -35,5 +35,6 @@ func WithStartHint(cfg *settings.Config, err error) error {
 		return cli.Hint("correct the setting socket: it needs a path that no file has and at which no program listens", err)
 	}
 	return cli.Hint("repair or restore what the error names, and start again. Only if that is impossible: nodectl cluster remove "+cfg.Name+
-		" on another node, then start with an empty data folder, and join, as the plan of nodectl node replace does", err)
+		" on another node, then start with an empty data folder"+hints.KeepDataFolder+
+		", and join, as the plan of nodectl node replace does", err)
 }

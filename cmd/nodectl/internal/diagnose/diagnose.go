@@ -165,7 +165,7 @@ var ofProgram = strings.NewReplacer(
 func (e *examination) found(v localdevice.Verdict, node, check, what, fix string) {
 	const most = 2000 // characters: a node's text must not hide the other findings
 	what = strings.ReplaceAll(what, hints.SeeDiagnosis, "")
-	if e.best != nil && e.best.Node.Embedded {
+	if status := cmp.Or(e.best, bestOf(e.outside)); status != nil && status.Node.Embedded {
 		fix = ofProgram.Replace(fix)
 	}
 	e.causes = append(e.causes, Cause{Node: node, Finding: localdevice.Finding{

@@ -32,7 +32,7 @@ func (e *examination) findRestored() {
 	} else if names := e.names((*subject).restored); len(names) > 0 {
 		e.found(localdevice.Broken, "", "restored",
 			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+" noticed: changes are refused",
-			"at "+names[0]+": "+atSocket+"cluster go-on; see "+afterRestore)
+			"at "+names[0]+": "+atSocket+"cluster resume; see "+afterRestore)
 	}
 }
 

@@ -312,7 +312,7 @@ func TestDiagnoseSaysHowToGoOn(t *testing.T) {
 	}
 	b := heard[1].status
 	b.Warnings, b.Topics = []string{"put back"}, []api.Topic{api.TopicRestored}
-	if worst := diagnose("ours", heard)[0]; !strings.HasPrefix(worst.Fix, "at b: nodectl --addr unix:SOCKET cluster go-on") {
+	if worst := diagnose("ours", heard)[0]; !strings.HasPrefix(worst.Fix, "at b: nodectl --addr unix:SOCKET cluster resume") {
 		t.Errorf("%+v", worst)
 	}
 }
@@ -353,6 +353,20 @@ func TestDiagnoseInAnotherProgram(t *testing.T) {
 				t.Errorf("inside another program: %v:\n%s", embedded, said.String())
 			}
 		}
+	}
+}
+
+func TestDiagnoseEmbeddedNodesWithoutACluster(t *testing.T) {
+	heard := ward3()
+	for _, w := range heard {
+		w.status.Node.Embedded, w.status.Cluster.ID = true, ""
+	}
+	var fixes string
+	for _, cause := range diagnose("ours", heard) {
+		fixes += cause.Fix + "\n"
+	}
+	if strings.Contains(fixes, "/run/keycustodian") || !strings.Contains(fixes, "unix:SOCKET") {
+		t.Errorf("the advice names the wrong socket:\n%s", fixes)
 	}
 }
 

@@ -219,7 +219,9 @@ func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
 			if sent && !slices.ContainsFunc(source.People, isNotOperator) {
 				continue // an operator who sends no share gets the commands from their own run
 			}
-			for _, line := range source.Commands(step, r.escrowFileNames(source.Sharing)) {
+			status, _ := r.Client.ClusterStatus(ctx) // without a status, assume the packaged service
+			nodectl := hints.AtSocket(status.Node.Embedded)
+			for _, line := range source.Commands(step, nodectl, r.escrowFileNames(source.Sharing)) {
 				r.Say("%s", line)
 			}
 			if source.Sharing != "" {

@@ -81,7 +81,8 @@ func checkKCV(text string) error {
 
 // Commands returns what people have to run on each node, once the ceremony is approved. fileNames has the name of
 // each person's escrow file. For a person who is not in it, the command picks the file from the current directory.
-func (s *Source) Commands(step *Step, fileNames map[string]string) (lines []string) {
+// Each command starts with nodectl, which is the program's name and the address of the socket.
+func (s *Source) Commands(step *Step, nodectl string, fileNames map[string]string) (lines []string) {
 	verb, people := "import", s.People
 	if step.Ceremony == fsm.CeremonyReshare {
 		verb = "reshare"
@@ -97,8 +98,7 @@ func (s *Source) Commands(step *Step, fileNames map[string]string) (lines []stri
 			files, people = files+" --with "+strings.Join(s.People, ","), people[part.Files:]
 		}
 		m, _ := step.Plan.Member(part.Node)
-		lines = append(lines,
-			fmt.Sprintf("on %s, run: nodectl --addr unix:/run/keycustodian/socket dkek %s%s", m.Name, verb, files))
+		lines = append(lines, fmt.Sprintf("on %s, run: %s dkek %s%s", m.Name, nodectl, verb, files))
 	}
 	return lines
 }
