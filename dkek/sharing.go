@@ -1,6 +1,10 @@
 // Package dkek implements threshold sharing of the DKEK (device key encryption key), the 32-byte key
 // that encrypts a cluster's keys outside its devices. It lets a cluster generate the DKEK, and load it
-// into a card, without any node assembling the whole key.
+// into a card, without any node assembling the whole key. It is for the internals of a node, and for
+// programs that inspect the sharings and IDs that a node returns. The part of its API that the module's
+// testdata/api.txt lists is stable, and the rest may change.
+//
+// To generate and reconstruct a DKEK without a cluster, use package hsm/standalone.
 //
 // # Creating shares
 //
@@ -43,9 +47,7 @@
 //   - a [SealedShare] comes from the right node, by verifying the sender's signature;
 //   - a release has been approved.
 //
-// Compatibility: later versions preserve the parts of this package that testdata/api.txt lists, which
-// are those that programs can reach through the API of a node. The rest is meant for the internals of
-// a node, and may change.
+// Compatibility: the stable names are those that programs can reach through the API of a node.
 package dkek
 
 import (
@@ -56,7 +58,7 @@ import (
 )
 
 // A Secret is a byte string that can be wiped, and cannot be printed or encoded. It is stored in
-// locked memory where the system allows.
+// locked memory where the system allows. It is the same type as hsm.Secret.
 type Secret = secret.Bytes
 
 // Size is the length in bytes of a DKEK, of a partial and of a dealer's secret.

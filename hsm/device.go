@@ -1,17 +1,33 @@
-// Package hsm defines what a custodian needs of a hardware security module: the [Device]
-// interface, key types, and typed errors.
+// Package hsm defines the interface to a hardware security module (HSM): [Device], the key types and the errors. It is
+// for programs that embed a node, use a device without a cluster, or implement a driver. Its API is stable.
 //
-// Start with drivers.Open, which turns a URI into a [Token]; hsm/soft is the
-// software device, hsm/hsmtest the conformance suite that every driver passes.
+// Start with Open in package hsm/drivers, which returns the [Token] for a URI. Package hsm/standalone prepares devices
+// for use without a cluster, and turns their keys into a [crypto.Signer]. Package hsm/hsmtest has the conformance suite
+// that every driver passes.
 //
-// A device keeps private keys in numbered slots, and one DKEK, the key under which it wraps
-// keys for backup. It is initialised for t shares of 32 bytes, receives them one by one and
-// XORs them. No call returns the DKEK, a share or a private key in the clear. The host decides
-// which slot to use, which key to evict, and whether a key may be made at all.
+// A device stores private keys in numbered slots. It also stores one DKEK (device key encryption key), under which it
+// wraps keys for backup. It is initialised for a number of 32-byte shares, imports them one by one, and XORs them to
+// obtain the DKEK. These are not Shamir shares: all of them are needed. No method returns the DKEK, a share or a
+// private key in the clear. The calling program, or host, decides which slot to use and which key to evict.
 //
-//	token, err := drivers.Open(ctx, "soft:/var/lib/keycustodian/device")
-//	object, err := token.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{Label: "tables"})
-//	signature, err := token.Sign(ctx, 1, digest, hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
+// A new device needs a DKEK before it can create keys. In this example, check stands for your error handling:
+//
+//	token, err := drivers.Open(ctx, "soft:?memory")
+//	check(err)
+//	defer token.Close()
+//	shares, err := standalone.GenerateShares(3, 5)
+//	check(err)
+//	dkek, err := standalone.Reconstruct(shares[:3]...)
+//	check(err)
+//	check(standalone.Provision(ctx, token, dkek))
+//	dkek.Wipe()
+//
+//	key, err := token.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{Label: "tables"})
+//	check(err)
+//	digest := sha256.Sum256([]byte("hello"))
+//	signature, err := token.Sign(ctx, key.Slot, digest[:], hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
+//	check(err)
+//	fmt.Println(ecdsa.VerifyASN1(key.Public.(*ecdsa.PublicKey), digest[:], signature))
 package hsm
 
 import (
@@ -22,10 +38,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Secret is a secret in locked memory that refuses to be printed or encoded. Its bytes are
-// visible only within a call of With(func(p []byte)); the other methods are Len, Equal, Clone
-// and Wipe. The code that made or received a Secret must wipe it. Nil is empty, and the methods
-// may be called concurrently.
+// Secret is a byte string, such as a PIN or a DKEK, that cannot be printed or encoded. It is stored in locked memory
+// where the system allows. Create one with [NewSecret]. The code that created or received a Secret must wipe it. A nil
+// *Secret is empty, and the methods may be called concurrently:
+//
+//	With(f func(p []byte))    // calls f with the bytes, which f must not retain
+//	Len() int                 // returns the length, which is 0 after Wipe
+//	Equal(other *Secret) bool // compares in constant time
+//	Clone() *Secret           // returns a copy, which must be wiped separately
+//	Wipe()                    // erases the bytes
+//
+// String, GoString, Format and LogValue yield a placeholder. MarshalBinary, MarshalCBOR, MarshalJSON, MarshalText,
+// MarshalXML, MarshalYAML, GobEncode and GobDecode return an error.
 type Secret = secret.Bytes
 
 // Source fetches a PIN or another secret each time it is needed: func(context.Context)

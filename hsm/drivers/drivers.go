@@ -1,4 +1,5 @@
-// Package drivers opens devices by URI.
+// Package drivers opens a software device, a SmartCard-HSM or a PKCS#11 token by its URI. It is for programs that embed
+// a node or use a device without a cluster. Its API is stable.
 //
 // Use [Open], or [OpenWith] if the host has a seal secret of its own. Print a URI only through
 // [Redact].
@@ -34,7 +35,8 @@
 //
 // Guaranteed: no error repeats a parameter's value. An hsm.ErrNoSecret means that a source has
 // no secret at the moment, and that a later call may succeed. Not guaranteed: that the device
-// is initialised; check its Info.
+// is initialised; check its Info. A node provisions its device in a ceremony, and package
+// hsm/standalone does so without a cluster.
 //
 //	token, err := drivers.Open(ctx, "soft:/var/lib/keycustodian/device?seal-source=credential:seal")
 //	defer token.Close()

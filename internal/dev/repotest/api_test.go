@@ -19,7 +19,8 @@ import (
 // nodes (fsm, dkek, transport) and drivers consist of, it has what programs can reach
 // from there: see reached.
 var published = []string{
-	"hsm", "hsm/drivers", "hsm/hsmtest", "node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms",
+	"hsm", "hsm/drivers", "hsm/hsmtest", "hsm/standalone",
+	"node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms",
 	"node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/etcdraft",
 	"node/keybackup", "node/nodetest", "node/operator", "node/raftfsm",
 }

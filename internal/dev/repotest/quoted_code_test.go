@@ -14,6 +14,7 @@ func TestQuotedCodeIsCompiled(t *testing.T) {
 	var compiled strings.Builder
 	for _, pattern := range []string{
 		"cmd/sealedkv/*.go", "node/example*_test.go", "node/*/example*_test.go", "node/etcdraft/notary/*.go",
+		"hsm/standalone/example_test.go",
 	} {
 		files, err := filepath.Glob(pattern)
 		if err != nil || len(files) == 0 {
