@@ -27,6 +27,7 @@ var (
 		"cmd/nodectl/internal/cli/outputs.go":                "an earlier output, for its format",
 		"cmd/nodectl/internal/agentcmd/sockets.go":           "its own token",
 		"cmd/nodectl/internal/agentcmd/serve.go":             "/proc",
+		"cmd/nodectl/internal/backupcmd/extract.go":          "a binary snapshot",
 		"cmd/nodectl/internal/daemon/disks.go":               "/sys",
 		"cmd/nodectl/internal/daemon/seal_credential.go":     "systemd's units",
 		"cmd/nodectl/internal/daemon/seal_weakness.go":       "systemd's units and /sys",
