@@ -72,8 +72,11 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
-		return operr.Wrap(err, "create key")
+	// An upgrade does not help a legacy type without the legacy permission, which planCreate refuses.
+	if spec.Legacy || !spec.Type.Legacy() {
+		if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
+			return operr.Wrap(err, "create key")
+		}
 	}
 
 	plan, err := k.planCreate(ctx, caller, spec)
