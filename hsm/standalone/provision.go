@@ -14,8 +14,9 @@ import (
 // nothing else may use the device during the call.
 //
 // If the device already has this DKEK, Provision only logs in, so an interrupted call can be repeated. Otherwise, if
-// the device has a different DKEK or lists any key or other object, nothing is erased and the error wraps
-// [hsm.ErrWrongState]. To erase such a device on purpose, run nodectl device init.
+// the device has any key, other object or DKEK share, or is a card that was initialised without DKEK shares, nothing
+// is erased and the error wraps [hsm.ErrWrongState]. To erase such a device on purpose, run nodectl device init.
+// Provision does not detect a DKEK in an additional key domain of a card that has no keys.
 //
 // A device that was initialised before must have the token's PIN and SO-PIN. Do not retry after an [hsm.PINError].
 func Provision(ctx context.Context, token hsm.Token, key *hsm.Secret) error {
@@ -40,30 +41,47 @@ func Provision(ctx context.Context, token hsm.Token, key *hsm.Secret) error {
 	if status.KCV == hsm.KCV(kcv) {
 		return token.Sync(ctx)
 	}
-	objects, err := token.List(ctx)
-	if err != nil && !errors.Is(err, hsm.ErrNotInitialised) {
-		return err
-	}
-	// Even without keys, the device may have the last copy of a DKEK that existing backups need.
-	if len(objects) > 0 || (status.Shares > 0 && status.Missing == 0) {
-		return fmt.Errorf("standalone: provision: %w: it has keys, other objects or a different DKEK; "+
-			"to erase them, run nodectl device init", hsm.ErrWrongState)
-	}
-	return initialiseWithDKEK(ctx, token, pin, key)
-}
-
-// initialiseWithDKEK erases the device, logs in, and imports key as the only share of its DKEK.
-func initialiseWithDKEK(ctx context.Context, token hsm.Token, pin, key *hsm.Secret) error {
-	info, err := token.Info(ctx) // for the label, by which a URI may identify the device
+	objects, err := listObjects(ctx, token.Device)
 	if err != nil {
 		return err
 	}
+	info, err := token.Info(ctx)
+	if err != nil {
+		return err
+	}
+	// Even without keys, the device may have the last copy of a DKEK or share that existing backups need.
+	hasShares := status.Missing < status.Shares
+	// A card without DKEK shares may use key domains instead, which the driver cannot list.
+	mayHaveDomains := info.Kind == "smartcard-hsm" && info.State == hsm.NoBackup
+	if len(objects) > 0 || hasShares || mayHaveDomains {
+		return fmt.Errorf("standalone: provision: %w: it has keys, other objects or shares of a different DKEK, "+
+			"or another program has set it up; to erase it, run nodectl device init", hsm.ErrWrongState)
+	}
+	return initialiseWithDKEK(ctx, token, info.Label, pin, key) // a URI may identify the device by its label
+}
+
+// listObjects also lists the objects of a card without a user PIN, which the driver reports as not initialised.
+func listObjects(ctx context.Context, device hsm.Device) ([]hsm.Object, error) {
+	objects, err := device.List(ctx)
+	if !errors.Is(err, hsm.ErrNotInitialised) {
+		return objects, err
+	}
+	if peeker, ok := device.(hsm.Peeker); ok {
+		if objects, err := peeker.Peek(ctx); !errors.Is(err, hsm.ErrUnsupported) {
+			return objects, err
+		}
+	}
+	return nil, nil
+}
+
+// initialiseWithDKEK erases the device, logs in, and imports key as the only share of its DKEK.
+func initialiseWithDKEK(ctx context.Context, token hsm.Token, label string, pin, key *hsm.Secret) error {
 	soPIN, err := fetchPIN(ctx, token.SOPIN, "so-pin-source")
 	if err != nil && hsm.NeedsSOPIN(token.Device) {
 		return err
 	}
 	defer soPIN.Wipe()
-	if err := token.Initialise(ctx, hsm.InitOptions{Label: info.Label, PIN: pin, SOPIN: soPIN, Shares: 1}); err != nil {
+	if err := token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: 1}); err != nil {
 		return err
 	}
 	if err := token.Login(ctx, pin); err != nil {

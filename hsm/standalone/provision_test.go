@@ -1,6 +1,7 @@
 package standalone_test
 
 import (
+	"bytes"
 	"context"
 	"crypto"
 	"crypto/ecdsa"
@@ -145,5 +146,57 @@ func TestProvisionVerifiesTheLoadedDKEK(t *testing.T) {
 	token.Device = corruptingDevice{token.Device}
 	if err := standalone.Provision(t.Context(), token, newDKEK()); err == nil {
 		t.Error("a device with a different DKEK counts as provisioned")
+	}
+}
+
+// foreignCard is an emulated card that gives a fixed answer to commands with a given prefix, as a card does that
+// another program has set up.
+type foreignCard struct {
+	cardReader
+	prefix, answer []byte
+}
+
+func (c *foreignCard) Transmit(ctx context.Context, command []byte) ([]byte, error) {
+	if c.prefix != nil && bytes.HasPrefix(command, c.prefix) {
+		return bytes.Clone(c.answer), nil
+	}
+	return c.cardReader.Transmit(ctx, command)
+}
+
+func TestProvisionPreservesWhatListOmits(t *testing.T) {
+	agreedDomain := append(make([]byte, 10+32), 0x90, 0)
+	for name, c := range map[string]struct {
+		imported       int
+		hasKey         bool
+		prefix, answer []byte
+	}{
+		"one of two shares":     {imported: 1},
+		"an agreed key domain":  {2, false, []byte{0x80, 0x52}, agreedDomain},
+		"a key but no user PIN": {2, true, []byte{0, 0x20, 0, 0x81}, []byte{0x6A, 0x88}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			ctx, card := t.Context(), &foreignCard{cardReader: cardReader{must(applet.New(applet.Options{}))}}
+			device := must(smartcard.Open(ctx, card, smartcard.Options{Types: smartcard.AllTypes()}))
+			defer device.Close()
+			token := hsm.Token{Device: device, PIN: sourceOf(pin), SOPIN: sourceOf(soPIN)}
+			options := hsm.InitOptions{PIN: must(token.PIN(ctx)), SOPIN: must(token.SOPIN(ctx)), Shares: 2}
+			check(device.Initialise(ctx, options))
+			check(device.Login(ctx, options.PIN))
+			for range c.imported {
+				must(device.ImportShare(ctx, newDKEK()))
+			}
+			if c.hasKey {
+				must(device.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{}))
+			}
+			before := must(device.DKEK(ctx))
+
+			card.prefix, card.answer = c.prefix, c.answer
+			err := standalone.Provision(ctx, token, newDKEK())
+			card.prefix = nil
+			check(device.Login(ctx, options.PIN))
+			if after := must(device.DKEK(ctx)); !errors.Is(err, hsm.ErrWrongState) || after != before {
+				t.Errorf("got error %v and status %+v, want ErrWrongState and %+v", err, after, before)
+			}
+		})
 	}
 }
