@@ -57,13 +57,14 @@ func WriteUnsignedBackup(w io.Writer, open func() io.Reader) (*BackupSummary, er
 }
 
 // ScanBackupOrUnsigned is like [ScanBackup], but also accepts an unsigned backup. In such a file, it verifies the
-// approvals of each operator set and of each rule. Anybody can have changed the rest, or omitted rules.
+// approvals of each operator set and of each rule. That shows only that the file is consistent: anybody can forge one.
 func ScanBackupOrUnsigned(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*BackupSummary, error) {
 	return scanBackup(r, true /* allowUnsigned */, onKey, onVersion)
 }
 
 // verifyRules checks that each rule is exactly the one that was approved, under one of b.Sets and the key's previous
-// rule. A review would hardly reveal, for example, that the public key of one approver has been replaced.
+// rule. A set does not commit to its predecessor, so a forger can still invent the sets before the one that the reader
+// trusts, and approve rules under those.
 func (b *Backup) verifyRules() error {
 	latest := map[string]*RuleRecord{}
 	var scratch bytes.Buffer

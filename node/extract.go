@@ -14,8 +14,8 @@ import (
 // Pass -1 as offset to search for the section. If there are several, as when a row contains another snapshot, the
 // error lists their offsets, and the caller must pass the right one.
 //
-// ExtractBackup verifies the checksums, and the approvals of each operator set and rule. It cannot detect omitted
-// rules, or forged clients and key names. The result therefore serves only a rebuild whose operators accept that: see
+// ExtractBackup verifies the checksums, and the approvals of each operator set and rule. That does not authenticate
+// the snapshot: rules, clients and key names may be forged. The operators of a rebuild must accept that risk: see
 // AcceptUnsigned in [github.com/keycustodian/keycustodian/node/operator.Rebuild].
 func ExtractBackup(w io.Writer, snapshot io.ReaderAt, offset int64) (*fsm.BackupSummary, error) {
 	return hostlog.ExtractBackup(w, snapshot, offset)

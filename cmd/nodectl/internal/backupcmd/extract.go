@@ -43,6 +43,7 @@ have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses
 				cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
 				cli.Row(w, "last change", words.Time(shown.Time))
 				cli.Row(w, "keys", shown.Keys)
+				cli.Row(w, "KCV", cmp.Or(backupfile.RequiredKCV(b), "none"))
 				cli.Row(w, "hash", shown.Hash)
 			})
 		},

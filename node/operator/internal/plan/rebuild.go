@@ -66,8 +66,9 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 		Headline: headline, Evidence: ByAuthor,
 	}
 	if s.Unsigned {
-		facts.Headline = "you accept an UNSIGNED backup: whoever could write to the snapshot can have omitted rules, " +
-			"and changed the clients, policy, thresholds, key names, certificates and records of removals"
+		facts.Headline = "you accept an UNSIGNED backup: whoever could write to the snapshot can have omitted or " +
+			"replaced rules, and changed the clients, policy, thresholds, key names, certificates and records of " +
+			"removals"
 		facts.Warnings = append(facts.Warnings, facts.Headline)
 	}
 	s.Records.describe(&facts)
