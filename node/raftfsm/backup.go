@@ -24,7 +24,8 @@ const (
 	maxLoadAttempts = 10
 )
 
-// ErrOtherCluster is returned by [FSM.RestoreBackup] for a backup of another cluster of nodes.
+// ErrOtherCluster is returned by [FSM.RestoreBackup] for a backup of another cluster of nodes, or for one that was
+// made before the present cluster was set up.
 var ErrOtherCluster = errors.New("the backup is of another cluster of custodians, and this one could not start with it")
 
 var (
@@ -62,9 +63,10 @@ func (f *FSM) Backup(ctx context.Context, w io.Writer) error {
 // RestoreBackup replaces the whole state on all servers with a backup. Call it on the leader. That also rolls back the
 // nodes, which then refuse changes until operators resume the cluster: see docs/repair/repair-host.md.
 //
-// It reads the backup into memory, and changes nothing if the backup is damaged or belongs to another cluster
+// It reads the backup into memory, and changes nothing if the backup is damaged or is not of the present cluster
 // ([ErrOtherCluster]). It cannot check that this build of the host understands the host's part; Raft panics if the
-// host's Restore fails. Once Raft has begun the restore, ctx does not cancel it.
+// host's Restore fails. Once Raft has begun the restore, ctx does not cancel it. If Raft then returns an error, some
+// servers may have restored the backup: repeat the call on the leader before the host accepts writes.
 func (f *FSM) RestoreBackup(ctx context.Context, r io.Reader) error {
 	b, err := f.readBackup(r)
 	if err != nil {
@@ -83,7 +85,11 @@ func (f *FSM) RestoreBackup(ctx context.Context, r io.Reader) error {
 	if err != nil {
 		return err
 	}
-	if none := (dkek.ClusterID{}); own != none && cluster != none && cluster != own {
+	if none := (dkek.ClusterID{}); own != none && cluster != own {
+		if cluster == none { // operators could not resume the cluster from that state
+			return fmt.Errorf("raftfsm: the backup is older than the cluster, so restoring it would discard every "+
+				"key; load only its data instead (docs/repair/repair-host.md)%.0w", ErrOtherCluster)
+		}
 		return ErrOtherCluster
 	}
 	return f.raft.Restore(&b.meta, bytes.NewReader(b.snapshot), restoreTimeout)
@@ -105,8 +111,8 @@ func (f *FSM) clusterID() (dkek.ClusterID, error) {
 // leaves the nodes' state as it is, so it accepts a backup of the former cluster after a rebuild, and operators need
 // not resume the cluster. Call it on the leader, while the host accepts no writes.
 //
-// It changes nothing if the backup is damaged, or if the cluster cannot unwrap one of its data keys. The notes on
-// memory, ctx and the host's part in [FSM.RestoreBackup] apply here too.
+// It changes nothing if the backup is damaged, if this server's node is not ready, or if the cluster cannot unwrap one
+// of the data keys. The notes on memory, ctx, Raft's errors and the host's part in [FSM.RestoreBackup] apply here too.
 func (f *FSM) LoadBackup(ctx context.Context, r io.Reader) error {
 	b, err := f.readBackup(r)
 	if err != nil {
@@ -117,6 +123,10 @@ func (f *FSM) LoadBackup(ctx context.Context, r io.Reader) error {
 	term := f.raft.CurrentTerm()
 	if err := f.log.Barrier(ctx); err != nil {
 		return err
+	}
+	// Every server receives this server's copy of the nodes' state, which may be wrong if its node has stopped.
+	if err := f.node.Ready(); err != nil {
+		return fmt.Errorf("raftfsm: the backup was not loaded because the node is not ready: %w", err)
 	}
 	keys := f.keys.clone()
 	for id, wrapped := range b.DataKeys {

@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/envelope"
@@ -39,10 +40,21 @@ func must(t *testing.T, err error) {
 
 // startServers starts a database with a cluster and its key. The first server is the leader.
 func startServers(t *testing.T, count int) []*server {
+	servers := startBlankServers(t, count)
+	var nodes []*node.Node
+	for _, s := range servers {
+		nodes = append(nodes, s.node)
+	}
+	nodetest.Begin(t, nodes...)
+	must(t, servers[0].createKey("rows"))
+	return servers
+}
+
+// startBlankServers starts a database whose nodes have no cluster.
+func startBlankServers(t *testing.T, count int) []*server {
 	t.Cleanup(func() { virtualtime.Sleep(2 * time.Minute) })
 	machines := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
 	var servers []*server
-	var nodes []*node.Node
 	var transports []*raft.InmemTransport
 	for range count {
 		m := machines.NewMember()
@@ -72,10 +84,8 @@ func startServers(t *testing.T, count int) []*server {
 		} else {
 			must(t, servers[0].raft.AddVoter(id, address, 0, 0).Error())
 		}
-		servers, nodes, transports = append(servers, s), append(nodes, s.node), append(transports, transport)
+		servers, transports = append(servers, s), append(transports, transport)
 	}
-	nodetest.Begin(t, nodes...)
-	must(t, servers[0].createKey("rows"))
 	return servers
 }
 
@@ -225,6 +235,58 @@ func TestABackupOfAnotherClusterIsRefused(t *testing.T) {
 			t.Errorf("load under a different key of the same name: %v", err)
 		}
 		a.expect("row", "own")
+		blank := startBlankServers(t, 1)[0]
+		must(t, blank.RestoreBackup(t.Context(), other.backup()))
+		if err := blank.RestoreBackup(t.Context(), a.backup()); !errors.Is(err, raftfsm.ErrOtherCluster) {
+			t.Errorf("restore at a node that has not joined the log's cluster: %v", err)
+		}
+	})
+}
+
+func TestABackupWithoutAClusterCanOnlyBeLoaded(t *testing.T) {
+	testtier.Long(t)
+	synctest.Test(t, func(t *testing.T) {
+		a := startBlankServers(t, 1)[0]
+		_, err := a.Propose(t.Context(), setEntry("row", []byte("plain")))
+		must(t, err)
+		backup := a.backup().Bytes()
+		must(t, a.RestoreBackup(t.Context(), bytes.NewReader(backup))) // there are no keys to lose yet
+		nodetest.Begin(t, a.node)
+		_, err = a.node.CreateKey(t.Context(), node.KeySpec{Name: "rows", Type: hsm.RSA2048})
+		must(t, err)
+		a.put("row", "sealed")
+		if err := a.RestoreBackup(t.Context(), bytes.NewReader(backup)); !errors.Is(err, raftfsm.ErrOtherCluster) {
+			t.Fatalf("a restore that discards every key: %v", err)
+		}
+		a.expect("row", "sealed")
+		must(t, a.LoadBackup(t.Context(), bytes.NewReader(backup)))
+		if got := a.rows.get("row"); string(got) != "plain" {
+			t.Errorf("loaded %q", got)
+		}
+		a.rotateAndRewrap()
+	})
+}
+
+func TestAStoppedNodesStateIsNotLoadedOnOtherServers(t *testing.T) {
+	testtier.Long(t)
+	synctest.Test(t, func(t *testing.T) {
+		all := startServers(t, 3)
+		a := all[0]
+		backup := a.backup() // it has no data keys, so loading it does not use the node
+		foreign := startServers(t, 1)[0].raft.Snapshot()
+		must(t, foreign.Error())
+		_, content, err := foreign.Open()
+		must(t, err)
+		must(t, a.Restore(content)) // only this server gets an unusable state
+		virtualtime.Sleep(time.Second)
+		if a.node.Err() == nil {
+			t.Fatal("the node has not stopped")
+		}
+		if a.LoadBackup(t.Context(), backup) == nil {
+			t.Error("the stopped node's state was sent to the other servers")
+		}
+		virtualtime.Sleep(time.Second)
+		must(t, all[1].node.Err())
 	})
 }
 
