@@ -88,7 +88,9 @@ func TestAResumePlanSurvivesRefusedAttempts(t *testing.T) {
 		resume := func(m *nodetest.Member, plan *node.RecoveryPlan) error {
 			return m.BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, f.Operators...))
 		}
-		if err := resume(other, plan); err == nil || !strings.Contains(err.Error(), planner.Name) {
+		err = resume(other, plan)
+		if !errors.Is(other.Explain(err), &api.Error{Code: api.CodeNotAllowed}) ||
+			!strings.Contains(err.Error(), planner.Name) {
 			t.Errorf("the wrong node does not name the right one: %v", err)
 		}
 		if resume(planner, stale) == nil || resume(planner, &damaged) == nil {

@@ -178,7 +178,7 @@ func BeginIncarnation(
 	if statement.Node != n.ID() {
 		message := fmt.Sprintf("the plan was made at %[1]s, and this is %[2]s: "+
 			"send it to %[1]s (--addr), with the same signatures", local.MemberName(n.View(), statement.Node), n.Name())
-		return operr.Wrap(&fsm.Error{Code: fsm.BadRequest, Message: message}, op)
+		return operr.Wrap(&fsm.Error{Code: fsm.NotAllowed, Message: message}, op)
 	}
 	restored, rollback, err := restoredHostView(ctx, n)
 	if err != nil {

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -94,7 +95,8 @@ func goOn(ctx context.Context, a *cli.App, o *offline) error {
 	}
 	var ack api.Ack
 	if err := a.Ask(ctx, api.ClusterGoOn, q, &ack); err != nil {
-		return err
+		return hints.ForCode(api.CodeNotAllowed,
+			"send the plan to the node that made it, with the signatures of enough operators", err)
 	}
 	return a.Done(plan, "incarnation %d has begun: check nodectl cluster status, "+
 		"and the quarantined objects with nodectl device quarantine", statement.Incarnation)
