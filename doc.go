@@ -27,10 +27,15 @@
 // Start with [github.com/keycustodian/keycustodian/node/operator], which sets up clusters, approves
 // ceremonies, writes backups and replaces nodes. The command nodectl does the same from a shell.
 //
+// # Use devices without a cluster
+//
+// Start with [github.com/keycustodian/keycustodian/hsm/standalone], which splits a DKEK into shares, loads it
+// into devices and signs with their keys.
+//
 // # Other packages
 //
 // [github.com/keycustodian/keycustodian/node/nodetest] starts a cluster in memory for your tests, and
-// [github.com/keycustodian/keycustodian/hsm] uses a device without a cluster.
+// [github.com/keycustodian/keycustodian/hsm] defines the interface to a device.
 //
 // Each package's first paragraph says who needs it and whether its API is stable. Later releases keep a
 // stable API working, apart from the changes that CHANGELOG.md lists. The manual begins at docs/README.md.

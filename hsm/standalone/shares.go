@@ -2,6 +2,7 @@ package standalone
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -46,10 +47,26 @@ func Reconstruct(shares ...[]byte) (*hsm.Secret, error) {
 		share, err := dkek.ParsePlainShare(text)
 		text.Wipe()
 		if err != nil {
-			return nil, fmt.Errorf("standalone: share %d of the %d given: %w", i+1, len(shares), err)
+			return nil, fmt.Errorf("standalone: share %d of the %d given: %w", i+1, len(shares), withoutClusterAdvice(err))
 		}
 		defer share.Wipe()
 		parsed[i] = share
 	}
-	return dkek.ReconstructPlain(parsed)
+	key, err := dkek.ReconstructPlain(parsed)
+	return key, withoutClusterAdvice(err)
+}
+
+// withoutClusterAdvice replaces the remedies of package dkek that apply only to a cluster.
+func withoutClusterAdvice(err error) error {
+	var shareErr *dkek.ShareError
+	if !errors.As(err, &shareErr) {
+		return err
+	}
+	switch {
+	case errors.Is(err, dkek.TooFewShares):
+		return fmt.Errorf("standalone: %w (%s): pass more shares of the same set", shareErr.Reason, shareErr.Detail)
+	case errors.Is(err, dkek.BadLength):
+		return fmt.Errorf("%w: pass the text of exactly one share", shareErr.Reason)
+	}
+	return err
 }

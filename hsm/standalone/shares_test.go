@@ -3,6 +3,7 @@ package standalone_test
 import (
 	"bytes"
 	"errors"
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -58,6 +59,18 @@ func TestGenerateSharesRejectsBadCounts(t *testing.T) {
 	for _, c := range [][2]int{{5, 3}, {1, 5}, {3, 256}, {-1, 5}, {3, -1}} {
 		if _, err := standalone.GenerateShares(c[0], c[1]); err == nil {
 			t.Errorf("%d of %d shares were generated", c[0], c[1])
+		}
+	}
+}
+
+func TestReconstructGivesNoAdviceForAClustersOperators(t *testing.T) {
+	shares := must(standalone.GenerateShares(3, 5))
+	for want, given := range map[string][][]byte{
+		"too few shares (2 of 3): pass more shares of the same set": shares[:2],
+		"wrong length: pass the text of exactly one share":          {bytes.Repeat(shares[0], 100)},
+	} {
+		if _, err := standalone.Reconstruct(given...); err == nil || !strings.HasSuffix(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
 		}
 	}
 }
