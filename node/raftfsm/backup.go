@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc64"
 	"io"
 	"sync/atomic"
 	"time"
@@ -14,6 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
@@ -25,8 +27,9 @@ const (
 )
 
 // ErrOtherCluster is returned by [FSM.RestoreBackup] for a backup of another cluster of nodes, or for one that was
-// made before the present cluster was set up.
-var ErrOtherCluster = errors.New("the backup is of another cluster of custodians, and this one could not start with it")
+// made before the present cluster was set up. [FSM.LoadBackup] loads the host's data from such a backup.
+var ErrOtherCluster = errors.New("the backup is of another cluster of custodians, and this one could not start " +
+	"with it; if this cluster was rebuilt from that one, use LoadBackup (docs/repair/repair-host.md)")
 
 var (
 	errDamaged = errors.New("raftfsm: the file is damaged, or is not a backup")
@@ -61,7 +64,14 @@ func (f *FSM) Backup(ctx context.Context, w io.Writer) error {
 }
 
 // RestoreBackup replaces the whole state on all servers with a backup. Call it on the leader. That also rolls back the
-// nodes, which then refuse changes until operators resume the cluster: see docs/repair/repair-host.md.
+// nodes. If it discards any of their entries, they refuse changes until operators resume the cluster; otherwise no
+// resume is needed. See docs/repair/repair-host.md.
+//
+// If the nodes' data directories are lost, rebuild the cluster and call [FSM.LoadBackup] instead. RestoreBackup
+// succeeds on blank servers, but only the original nodes can use the result, and it blocks a rebuild.
+//
+// A backup is the output of [FSM.Backup], or a snapshot of a [raft.FileSnapshotStore]: its file meta.json followed by
+// its file state.bin.
 //
 // It reads the backup into memory, and changes nothing if the backup is damaged or is not of the present cluster
 // ([ErrOtherCluster]). It cannot check that this build of the host understands the host's part; Raft panics if the
@@ -112,7 +122,8 @@ func (f *FSM) clusterID() (dkek.ClusterID, error) {
 // not resume the cluster. Call it on the leader, while the host accepts no writes.
 //
 // It changes nothing if the backup is damaged, if this server's node is not ready, or if the cluster cannot unwrap one
-// of the data keys. The notes on memory, ctx, Raft's errors and the host's part in [FSM.RestoreBackup] apply here too.
+// of the data keys. The notes on formats, memory, ctx, Raft's errors and the host's part in [FSM.RestoreBackup] apply
+// here too.
 func (f *FSM) LoadBackup(ctx context.Context, r io.Reader) error {
 	b, err := f.readBackup(r)
 	if err != nil {
@@ -188,14 +199,31 @@ func (f *FSM) readBackup(r io.Reader) (b backup, err error) {
 	if err != nil {
 		return b, err
 	}
+	if err := userfile.CheckUncompressed("BACKUP", file); err != nil {
+		return b, fmt.Errorf("raftfsm: %w", err)
+	}
+	if bytes.HasPrefix(file, []byte(snapshotMagic)) {
+		return b, errors.New("raftfsm: the file is a Raft snapshot without its size and checksum; " +
+			"put its meta.json before it: cat meta.json state.bin > FILE")
+	}
+	var meta struct {
+		raft.SnapshotMeta
+		CRC []byte // only in the meta.json of a raft.FileSnapshotStore
+	}
 	line, rest, _ := bytes.Cut(file, []byte("\n"))
-	if err := json.Unmarshal(line, &b.meta); err != nil || uint64(b.meta.Size) > uint64(len(rest)) {
+	if err := json.Unmarshal(line, &meta); err != nil || uint64(meta.Size) > uint64(len(rest)) {
 		return b, errDamaged
 	}
-	b.snapshot, rest = rest[:b.meta.Size], rest[b.meta.Size:]
+	b.meta, b.snapshot, rest = meta.SnapshotMeta, rest[:meta.Size], rest[meta.Size:]
 	// A backup in the host's previous format has no checksum. SplitSnapshot validates it instead.
 	isLegacy := len(rest) == 0 && f.config.SplitSnapshot != nil && !bytes.HasPrefix(b.snapshot, []byte(snapshotMagic))
-	if sum := sha256.Sum256(file[:len(file)-len(rest)]); !isLegacy && !bytes.Equal(rest, sum[:]) {
+	if meta.CRC != nil {
+		crc := crc64.New(crc64.MakeTable(crc64.ECMA))
+		crc.Write(b.snapshot)
+		if len(rest) > 0 || !bytes.Equal(meta.CRC, crc.Sum(nil)) {
+			return b, errDamaged
+		}
+	} else if sum := sha256.Sum256(file[:len(file)-len(rest)]); !isLegacy && !bytes.Equal(rest, sum[:]) {
 		return b, errDamaged
 	}
 	var host io.Reader

@@ -263,8 +263,9 @@ func restoredHostView(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.H
 	var rollback *hostlog.HostRestoredError
 	if _, err := membership.Log.ReadBarrier(ctx); !errors.As(err, &rollback) {
 		return nil, nil, errors.Join(&fsm.Error{
-			Code:    fsm.WrongState,
-			Message: "this node has not seen that a host was put back: ask one that refuses changes for that",
+			Code: fsm.WrongState,
+			Message: "this node has detected no rollback of its entries: use a node that refuses changes because " +
+				"the host was restored; if none does, no resume is needed",
 		}, err)
 	}
 
