@@ -2,10 +2,11 @@
 // Run it in the root of a checkout:
 //
 //	rename apply LIST       renames the declarations in LIST, under every set of build tags
+//	rename private LIST     does the same for unexported names, and is fast because it checks only their packages
 //	rename check FILE...    verifies that the files differ from HEAD only in comments, layout and local names
 //	rename typecheck DIR... type-checks packages with their tests and mutants, without compiling them
 //
-// The commands apply and check also rewrite the mutants that quote changed lines. Neither writes
+// The first three commands also rewrite the mutants that quote changed lines. None writes
 // anything unless every identifier still refers to the same declaration.
 //
 // Each line of LIST has the form "KIND DIR OLD NEW", where OLD is Name or Type.Member. KIND is
@@ -16,17 +17,19 @@ package main
 import (
 	"errors"
 	"fmt"
+	"go/token"
 	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 )
 
 func main() {
-	commands := map[string]func([]string) error{"apply": apply, "check": check, "typecheck": typecheck}
+	commands := map[string]func([]string) error{"apply": applyEverywhere, "private": applyPrivate, "check": check, "typecheck": typecheck}
 	if len(os.Args) < 3 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: rename apply LIST | check FILE... | typecheck DIR...")
+		fmt.Fprintln(os.Stderr, "usage: rename apply LIST | private LIST | check FILE... | typecheck DIR...")
 		os.Exit(2)
 	}
 	if err := commands[os.Args[1]](os.Args[2:]); err != nil {
@@ -36,8 +39,31 @@ func main() {
 	fmt.Println("ok")
 }
 
-func apply(lists []string) error {
-	before, err := load(nil, func(string) bool { return true })
+func applyEverywhere(lists []string) error { return apply(lists, func(string) bool { return true }) }
+
+func applyPrivate(lists []string) error {
+	dirs := map[string]bool{}
+	for _, list := range lists {
+		content, err := os.ReadFile(list)
+		if err != nil {
+			return err
+		}
+		for line := range strings.Lines(string(content)) {
+			line, _, _ = strings.Cut(line, "#")
+			if words := strings.Fields(line); len(words) == 4 {
+				if token.IsExported(words[3]) {
+					return fmt.Errorf("%s is exported, and requires the command apply", words[3])
+				}
+				dirs[words[1]] = true
+			}
+		}
+	}
+	return apply(lists, func(file string) bool { return dirs[filepath.Dir(file)] })
+}
+
+// apply renames declarations in the selected Go files and pages.
+func apply(lists []string, selected func(file string) bool) error {
+	before, err := load(nil, selected)
 	if err != nil {
 		return err
 	}
@@ -49,7 +75,8 @@ func apply(lists []string) error {
 	if err != nil {
 		return err
 	}
-	after, err := load(changed, func(string) bool { return true })
+	maps.DeleteFunc(changed, func(file string, _ []byte) bool { return !selected(file) })
+	after, err := load(changed, selected)
 	if err != nil {
 		return err
 	}
