@@ -60,8 +60,11 @@ func (t *tree) findImplementations() []implementation {
 	add("error", types.Universe.Lookup("error").Type())
 	imported, _ := dependencies()
 	for path, p := range imported {
-		for i := 0; p != nil && i < p.Scope().Len(); i++ {
-			if object, ok := p.Scope().Lookup(p.Scope().Names()[i]).(*types.TypeName); ok && object.Exported() {
+		if p == nil {
+			continue
+		}
+		for _, name := range p.Scope().Names() {
+			if object, ok := p.Scope().Lookup(name).(*types.TypeName); ok && object.Exported() {
 				add(path+"."+object.Name(), object.Type())
 			}
 		}
