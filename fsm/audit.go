@@ -108,7 +108,7 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 	if len(rest) > 0 {
 		common = common.
 			with(subject.Continues, formatInt(t.nextMeta.AuditSeq)).
-			with(subject.Action, strings.ReplaceAll(action, " ", "."))
+			with(subject.ContinuedAction, strings.ReplaceAll(action, " ", "."))
 	}
 	// Each continuation takes at least one attribute, whatever its size, so that the loop terminates.
 	for len(rest) > 0 {
@@ -133,10 +133,10 @@ func packAuditDetail(text string, common, others auditAttrs, minOthers int) (str
 	for _, attr := range common {
 		detail = subject.Append(detail, attr)
 	}
-	jsonLen := subject.Size(detail) // an upper bound on the length after JSON escaping
+	jsonLen := subject.JSONSizeBound(detail) // an upper bound on the length after JSON escaping
 	for i, attr := range others {
 		extended := subject.Append(detail, attr)
-		jsonLen += subject.Size(extended[len(detail):])
+		jsonLen += subject.JSONSizeBound(extended[len(detail):])
 		fits := len(extended)+reserved <= MaxAuditDetailLen && jsonLen+reserved <= MaxAuditDetailJSONLen
 		if !fits && i >= minOthers {
 			leftOver := others[i:]

@@ -93,7 +93,7 @@ func (t *txn) formatRequester(req *CeremonyRequest) string {
 
 	// Other requests can name an operator in their purpose, as in "asked for by alice". If there is
 	// no such name, the member that opened the ceremony counts as the requester.
-	name := marker.Requester(req.Purpose)
+	name := marker.ParseRequester(req.Purpose)
 	if ValidateName(name) != nil {
 		return t.formatIdentity(req.Opener.Fingerprint)
 	}

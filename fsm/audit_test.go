@@ -28,7 +28,7 @@ func valuesOf(records []*fsm.AuditRecord, action, name string) (values []string)
 	for _, r := range records {
 		_, facts := subject.Parse(r.Detail)
 		for _, f := range facts {
-			if f.Name == name && (r.Action == action || subject.Value(r.Detail, subject.Action) == strings.ReplaceAll(action, " ", ".")) {
+			if f.Name == name && (r.Action == action || subject.Value(r.Detail, subject.ContinuedAction) == strings.ReplaceAll(action, " ", ".")) {
 				values = append(values, f.Value)
 			}
 		}
@@ -163,8 +163,8 @@ func TestLongSubjectsAreWholeAndBounded(t *testing.T) {
 			t.Errorf("%s: a prefix, a label or a reason is missing", sign)
 		}
 		for n, r := range records {
-			record := auditlog.OfChange(cluster, r)
-			if line := record.Line(); len(line) > 8<<10-256 || len(r.Detail) > fsm.MaxAuditDetailLen {
+			record := auditlog.FromChange(cluster, r)
+			if line := record.MarshalLine(); len(line) > 8<<10-256 || len(r.Detail) > fsm.MaxAuditDetailLen {
 				t.Errorf("%s: %s has %d bytes, and its detail %d", sign, r.Action, len(line), len(r.Detail))
 			}
 			if goesOn := n+1 < len(records) && records[n+1].Action == "audit more"; goesOn != (subject.Value(r.Detail, "more") != "") {

@@ -28,8 +28,8 @@ func TestTheManualsReceiverCallsApprovers(t *testing.T) {
 	l.signedBy(use)
 	var body []byte
 	for r := range l.machine.State().Audit(0) {
-		record := auditlog.OfChange(cluster, r)
-		body = append(append(body, record.Line()...), '\n')
+		record := auditlog.FromChange(cluster, r)
+		body = append(append(body, record.MarshalLine()...), '\n')
 	}
 
 	dir := t.TempDir()
@@ -61,7 +61,7 @@ func TestTheManualsReceiverCallsApprovers(t *testing.T) {
 	post("secret", body, http.StatusNoContent)
 	post("secret", body, http.StatusNoContent)
 	want := "to bob\nnodectl ceremony approve " + use.Ceremony.String() + "\nceremony_kind: key-use\nasker: " + l.alice.named() +
-		"\nkey: release\nuse: sign\nexpires: " + auditlog.Time(time.UnixMilli(use.Expires)) + "\nreason: " + use.Reason + "\n"
+		"\nkey: release\nuse: sign\nexpires: " + auditlog.FormatTime(time.UnixMilli(use.Expires)) + "\nreason: " + use.Reason + "\n"
 	if got, _ := os.ReadFile(dir + "/call.log"); string(got) != want {
 		t.Errorf("the calls are\n%s\nwant\n%s", got, want)
 	}

@@ -28,7 +28,7 @@ import (
 // follow the name, and is ignored.
 func (r *CeremonyRequest) Requester(set OperatorSet) dkek.Fingerprint {
 	withoutRemark := *r
-	withoutRemark.Purpose = RequesterPurpose(marker.Requester(r.Purpose))
+	withoutRemark.Purpose = RequesterPurpose(marker.ParseRequester(r.Purpose))
 	return withoutRemark.strictRequester(set)
 }
 

@@ -18,7 +18,7 @@ const vetoOverrideSince = 7
 // Since command version 7, the name matters in an operator change, the ceremony that changes the
 // operators or the policy. Each operator can have one such ceremony open in their name, and can
 // withdraw it by denying it.
-func RequesterPurpose(name string) string { return marker.AskedForBy(name) }
+func RequesterPurpose(name string) string { return marker.RequestedBy(name) }
 
 // requestingOperatorName returns the name of the operator who requested a ceremony, according to the
 // purpose that the opening member wrote. It returns "" if that purpose names no current operator.

@@ -194,7 +194,7 @@ func (m *meter) ec(ctx context.Context, public *ecdsa.PublicKey) {
 func agreed(t *testing.T, own *ecdsa.PrivateKey, theirs *ecdsa.PublicKey) *hsm.Secret {
 	t.Helper()
 	size := (theirs.Curve.Params().BitSize + 7) / 8
-	if theirs.Curve == elliptic.P224() || keytype.OfCurve(theirs.Curve).Generic {
+	if theirs.Curve == elliptic.P224() || keytype.ByCurve(theirs.Curve).Generic {
 		//lint:ignore SA1019 crypto/ecdh has no P-224
 		x, _ := theirs.Curve.ScalarMult(theirs.X, theirs.Y, own.D.Bytes())
 		return hsm.NewSecret(x.FillBytes(make([]byte, size)))

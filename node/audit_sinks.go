@@ -26,7 +26,7 @@ type AuditSink struct {
 // sinks reads the URLs of the audit sinks.
 func (c *Config) sinks() (sinks []*auditsink.Sink, err error) {
 	for i, sink := range c.AuditSinks {
-		if sinks, err = auditsink.Add(sinks, sink.URL, sink.Required, c.Name); err != nil {
+		if sinks, err = auditsink.ParseAndAppend(sinks, sink.URL, sink.Required, c.Name); err != nil {
 			return nil, badConfig("AuditSinks[%d]: %w", i, err)
 		}
 	}

@@ -51,7 +51,7 @@ func (c Config) socketAvailable() error {
 	if err := unixsocket.CheckPath(c.Socket); err != nil {
 		return err
 	}
-	if _, err := unixsocket.Leftover(c.Socket); err != nil {
+	if _, err := unixsocket.IsStale(c.Socket); err != nil {
 		return err
 	}
 	folder := filepath.Dir(c.Socket)

@@ -34,7 +34,7 @@ func (n *Node) renewCertificate() {
 	}
 	told := ""
 	n.local.StartChangeLoop(nil, certificateEvery, func(context.Context) {
-		if n.certificate.Look() {
+		if n.certificate.ReloadIfChanged() {
 			c := n.certificate.Current()
 			n.local.Logger().Info("the API shows another certificate", "file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
 		}

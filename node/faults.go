@@ -36,9 +36,9 @@ func (c *Config) patch(files datadir.Files) datadir.Files {
 type mortalFiles struct{ datadir.Files }
 
 func (f mortalFiles) change(what, name string, do func() error) error {
-	fault.Reach("before " + what + " " + name)
+	fault.Failpoint("before " + what + " " + name)
 	err := do()
-	fault.Reach("after " + what + " " + name)
+	fault.Failpoint("after " + what + " " + name)
 	return err
 }
 
@@ -58,17 +58,17 @@ func (f mortalFiles) Remove(name string) error {
 type mortalDevice struct{ hsm.Device }
 
 func (d mortalDevice) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType, attributes hsm.Attributes) (hsm.Object, error) {
-	defer fault.Reach("after Generate")
+	defer fault.Failpoint("after Generate")
 	return d.Device.Generate(ctx, slot, keyType, attributes)
 }
 
 func (d mortalDevice) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attributes hsm.Attributes) (hsm.Object, error) {
-	defer fault.Reach("after Unwrap")
+	defer fault.Failpoint("after Unwrap")
 	return d.Device.Unwrap(ctx, slot, blob, attributes)
 }
 
 func (d mortalDevice) Delete(ctx context.Context, slot hsm.Slot) error {
-	defer fault.Reach("after Delete")
+	defer fault.Failpoint("after Delete")
 	return d.Device.Delete(ctx, slot)
 }
 

@@ -52,7 +52,7 @@ func (n *Node) hostIsLedHere() bool {
 	if n.config.Replica == nil {
 		return false
 	}
-	log := hostlog.LogOf(n.config.Replica.host)
+	log := hostlog.AttachedLog(n.config.Replica.host)
 	return log != nil && log.Leader() == n.local.Name()
 }
 
@@ -65,12 +65,12 @@ func (n *Node) handOn(ctx context.Context) {
 	if !n.hostIsLedHere() {
 		return
 	}
-	log := hostlog.LogOf(n.config.Replica.host)
+	log := hostlog.AttachedLog(n.config.Replica.host)
 	lead, ok := log.(hostlog.HostTransfer)
 	if !ok || !lead.MayTransfer() {
 		return
 	}
-	own, view := decides, hostlog.StateOf(n.config.Replica.host).State() // it has the members even if this node is not one
+	own, view := decides, hostlog.ReplicaState(n.config.Replica.host).State() // it has the members even if this node is not one
 	switch {
 	case !n.local.IsMember() || n.Err() != nil:
 		own = absent

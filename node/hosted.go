@@ -21,7 +21,7 @@ import (
 // already have entries.
 func (n *Node) emptyState(cluster dkek.ClusterID) *state.State {
 	if n.config.Replica != nil {
-		return hostlog.StateOf(n.config.Replica.host)
+		return hostlog.ReplicaState(n.config.Replica.host)
 	}
 	return state.New(cluster)
 }
@@ -59,16 +59,16 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
 		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile,
-		Files: n.local.Files(), Peers: peers, TermOf: peers.HostTerm, Logger: n.local.Logger(), Cluster: m.ID,
+		Files: n.local.Files(), Peers: peers, QueryTerm: peers.HostTerm, Logger: n.local.Logger(), Cluster: m.ID,
 		Stamp: func(command []byte) ([]byte, error) { return n.stamp(m, command) },
-		Member: func(name string) (replog.Peer, bool) {
+		MemberByName: func(name string) (replog.Peer, bool) {
 			member, ok := local.MemberByName(m.State.State(), name)
 			if !ok {
 				return replog.Peer{}, false
 			}
 			return replog.Peer{ID: member.ID.String(), Addr: member.Addr}, true
 		},
-		Known: func() string {
+		NameInState: func() string {
 			if own, ok := m.State.State().Member(n.local.ID()); ok {
 				return own.Name
 			}
@@ -81,14 +81,14 @@ func (n *Node) ride(ctx context.Context, m *local.Membership) (*hostlog.Log, err
 // followIncarnation lists the device again when a new incarnation begins while the node runs.
 // An object that was made in the former incarnation and is not in the state belongs to no key.
 func (n *Node) followIncarnation(ctx context.Context, now *state.State, changed <-chan struct{}) {
-	last := state.PositionOf(now.State()).Incarnation
+	last := state.ViewPosition(now.State()).Incarnation
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-changed:
 		}
-		now := state.PositionOf(now.State()).Incarnation
+		now := state.ViewPosition(now.State()).Incarnation
 		if now > last && last != 0 {
 			n.device.Slots().Invalidate()
 			n.device.RequestProbe()
@@ -105,11 +105,11 @@ func (n *Node) hostLeads(ctx context.Context) error {
 	}
 	for start := time.Now(); ; {
 		leader := ""
-		log := hostlog.LogOf(n.config.Replica.host)
+		log := hostlog.AttachedLog(n.config.Replica.host)
 		if log != nil {
 			leader = log.Leader()
 		}
-		switch cluster, begun := hostlog.StateOf(n.config.Replica.host).Machine.State().Cluster(); {
+		switch cluster, begun := hostlog.ReplicaState(n.config.Replica.host).Machine.State().Cluster(); {
 		case leader == n.local.Name() && begun:
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: "+
 				"let this node join it or, if all its nodes are lost, see docs/repair/repair-host.md", cluster.ID)}
@@ -123,8 +123,8 @@ func (n *Node) hostLeads(ctx context.Context) error {
 				Code:    fsm.WrongState,
 				Message: fmt.Sprintf("the host's log is led by %.63s: begin the cluster there, and let this node join it", leader),
 			}
-		case log == nil && (time.Since(start) > hostlog.AttachTime || !wait.Sleep(ctx, members.PollInterval)):
-			return hostlog.ErrDetached
+		case log == nil && (time.Since(start) > hostlog.AttachTimeout || !wait.Sleep(ctx, members.PollInterval)):
+			return hostlog.ErrNotAttached
 		case log != nil && (time.Since(start) > local.ProposeTimeout || !wait.Sleep(ctx, members.PollInterval)):
 			return replog.ErrNoLeader
 		}

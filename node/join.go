@@ -45,7 +45,7 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 		return err
 	}
 	if n.config.Replica != nil {
-		if err := hostlog.BeginningOf(n.config.Replica.host); err != nil {
+		if err := hostlog.CheckFirstEntries(n.config.Replica.host); err != nil {
 			return fmt.Errorf("node: join: %w", err)
 		}
 	}
@@ -278,7 +278,7 @@ func (n *Node) begin(ctx context.Context, hostChecked bool, options InitOptions)
 // Pins returns the members and operators as this node knows them: the content of a cluster file. Both lists are empty
 // while the node is in no cluster. Write the file once, after [Node.Init]. From then on package operator keeps it up
 // to date, and believes no single node.
-func (n *Node) Pins() (api.Cluster, api.OperatorSet) { return n.api.Pins() }
+func (n *Node) Pins() (api.Cluster, api.OperatorSet) { return n.api.ClusterAndPinnedOperators() }
 
 // begun reports whether an Init was interrupted: the operators are pinned, but their
 // cluster does not exist yet.

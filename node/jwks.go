@@ -21,6 +21,6 @@ type JWKS struct {
 // Check returns what is wrong with Hosts or CAFile. It sends nothing. A CAFile that cannot be read does not stop
 // [Open]: status has a warning.
 func (j JWKS) Check() error {
-	_, err := login.JWKS(j).Roots()
+	_, err := login.JWKS(j).LoadRootCAs()
 	return cmp.Or(login.JWKS(j).CheckHosts(), err)
 }

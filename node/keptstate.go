@@ -42,7 +42,7 @@ type keptState struct {
 // position returns that of the copy, or zero if there is none.
 func (k *keptState) position() replog.Position {
 	if written := k.written.Load(); written != nil {
-		return state.PositionOf(written)
+		return state.ViewPosition(written)
 	}
 	return replog.Position{}
 }
@@ -91,7 +91,7 @@ func (n *Node) keepState() error {
 	n.kept.mu.Lock()
 	defer n.kept.mu.Unlock()
 	view := m.State.State()
-	now := state.PositionOf(view)
+	now := state.ViewPosition(view)
 	if !n.kept.position().Before(now) {
 		return nil
 	}
@@ -105,12 +105,12 @@ func (n *Node) keepState() error {
 		return operr.Wrap(err, "keep the state")
 	}
 	const what = "the copy of the state"
-	err = datadir.CheckSpace(datadir.DiskOf(n.config.Dir), what, int64(content.Len()))
+	err = datadir.CheckSpace(datadir.DiskUsage(n.config.Dir), what, int64(content.Len()))
 	if err == nil {
 		err = n.local.Files().Write(keptFile, content.Bytes())
 	}
 	if err != nil {
-		writeErr := datadir.NotWritten(what, err)
+		writeErr := datadir.WrapWriteError(what, err)
 		n.kept.writeErr.Store(&writeErr)
 		return operr.Wrap(err, "keep the state")
 	}
@@ -167,7 +167,7 @@ func (n *Node) recallState() {
 		return
 	}
 	n.kept.written.Store(machine.State())
-	hostlog.StateOf(n.config.Replica.host).Show(machine.State())
+	hostlog.ReplicaState(n.config.Replica.host).SetStandInView(machine.State())
 }
 
 func (n *Node) keepStates(ctx context.Context) {

@@ -43,5 +43,5 @@ func (k *Key) TLSCertificate(ctx context.Context) (tls.Certificate, error) {
 	if err != nil {
 		return tls.Certificate{}, err
 	}
-	return certs.TLS(k, chain)
+	return certs.TLSCertificate(k, chain)
 }

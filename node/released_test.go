@@ -43,7 +43,7 @@ func TestReleasedSectionIsRestored(t *testing.T) {
 			t.Errorf("%s: %v", file, err)
 			continue
 		}
-		view := hostlog.StateOf(r).State()
+		view := hostlog.ReplicaState(r).State()
 		key, found := view.Key(want.Key)
 		if !found {
 			t.Errorf("%s: no key %s", file, want.Key)
@@ -67,7 +67,7 @@ func TestReleasedRemovalIsRead(t *testing.T) {
 		t.Fatalf("no released version has any: %v", err)
 	}
 	for _, folder := range folders {
-		n := local.New(local.Config{Files: datadir.Folder(folder)})
+		n := local.New(local.Config{Files: datadir.Dir(folder)})
 		if err := n.CheckNotRemoved(); !errors.Is(err, replog.ErrRemoved) {
 			t.Errorf("%s: of a removed node: %v", folder, err)
 		}

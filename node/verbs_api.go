@@ -13,7 +13,7 @@ import (
 //
 // A program whose own log the node uses should not lead that log while Ready is not nil: run
 // [Node.HandOnLead].
-func (n *Node) Ready() error { return n.api.Standing(n.local.View()) }
+func (n *Node) Ready() error { return n.api.ReadinessErr(n.local.View()) }
 
 // Explain returns the error that the HTTP API would send for an error of this package: an
 // *[api.Error], or nil for nil. It is for programs that answer requests themselves.
@@ -21,14 +21,14 @@ func (n *Node) Explain(err error) error {
 	if err == nil {
 		return nil
 	}
-	return n.api.Refusal(err)
+	return n.api.TranslateAndLogError(err)
 }
 
 // wholeNode has the methods that the HTTP API needs from the node as a whole.
 type wholeNode struct{ *Node }
 
-// Begin is Init.
-func (n wholeNode) Begin(ctx context.Context, first fsm.Init, hostChecked bool) error {
+// InitCluster is Init.
+func (n wholeNode) InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error {
 	_, err := n.begin(ctx, hostChecked, InitOptions{
 		Name: first.Name, Operators: first.Operators, Approvals: first.Approvals, Policy: first.Policy,
 		RebuiltFrom: first.RebuiltFrom,
@@ -36,8 +36,8 @@ func (n wholeNode) Begin(ctx context.Context, first fsm.Init, hostChecked bool) 
 	return err
 }
 
-// SealCopied returns when a copy of the seal secret was last shown; nil: never.
-func (n wholeNode) SealCopied() *time.Time { return n.sealCopied.Load() }
+// SealCopyVerifiedAt returns when a copy of the seal secret was last shown; nil: never.
+func (n wholeNode) SealCopyVerifiedAt() *time.Time { return n.sealCopied.Load() }
 
 // CertificateWarning returns what status says about the ordinary certificate; "" if there
 // is nothing to say.

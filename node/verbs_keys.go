@@ -236,7 +236,7 @@ func (n *Node) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 	if err := n.keys.CheckReady(); err != nil {
 		return api.Key{}, err
 	}
-	return n.api.ShowKey(ctx, ref)
+	return n.api.DescribeKey(ctx, ref)
 }
 
 // ShowKeys yields the keys whose names begin with prefix, sorted by name, all from the
@@ -251,5 +251,5 @@ func (n *Node) SelectKeys(ctx context.Context, query api.KeyListQuery) (iter.Seq
 	if err := n.keys.CheckReady(); err != nil {
 		return nil, err
 	}
-	return n.api.ShowKeys(ctx, query)
+	return n.api.ListKeys(ctx, query)
 }

@@ -44,7 +44,7 @@ func (tcpNetwork) Listen(addr string) (net.Listener, error) {
 func (tcpNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
 	if err == nil {
-		deadconn.After(conn, deadConnTimeout) // sets socket options; does not wait
+		deadconn.SetTimeout(conn, deadConnTimeout) // sets socket options; does not wait
 	}
 	return conn, err
 }

@@ -296,7 +296,7 @@ func (l serverListener) Accept() (net.Conn, error) {
 // its own goroutine, so a slow caller cannot block the loop.
 func (s *Server) acceptLoop(l net.Listener, tlsConfig *tls.Config) {
 	// The wrapper retries a failed Accept, for example while the process is out of file descriptors.
-	l = accept.Retrying(serverListener{l, s}, s.config.Logger)
+	l = accept.WithRetry(serverListener{l, s}, s.config.Logger)
 	for {
 		rawConn, err := l.Accept()
 		if err != nil {

@@ -65,7 +65,7 @@ func connect(ctx context.Context, ask passphrase) (*client.Client, error) {
 
 // readKey reads the client's private key, which may be encrypted under a passphrase, or finds it in ssh-agent.
 func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, error) {
-	if callerkey.NamesAgent(path) {
+	if callerkey.IsAgentKeyName(path) {
 		return keyInAgent(ctx, path, nil)
 	}
 	file, err := os.Open(path)
@@ -80,7 +80,7 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 	if callerkey.IsPublic(content) {
 		return keyInAgent(ctx, path, content)
 	}
-	if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsLocked(content) {
+	if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsVisiblyEncrypted(content) {
 		secret.Wipe(content)
 		return nil, fmt.Errorf("%s is open to every user: chmod 600 it, and replace the key if others had the time to read it", path)
 	}
@@ -101,7 +101,7 @@ func readKey(ctx context.Context, path string, ask passphrase) (crypto.Signer, e
 }
 
 func keyInAgent(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
-	key, err := callerkey.InAgent(ctx, name, public, client.SSHAgentConfig{Socket: os.Getenv("SSH_AUTH_SOCK"), Waiting: sayTouch})
+	key, err := callerkey.OpenAgentKey(ctx, name, public, client.SSHAgentConfig{Socket: os.Getenv("SSH_AUTH_SOCK"), Waiting: sayTouch})
 	var failed *client.SSHAgentError
 	if errors.As(err, &failed) {
 		err = fmt.Errorf("%w: %s", err, failed.Hint)
@@ -125,5 +125,5 @@ func passphrasesFrom(ctx context.Context, where string) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	return callerkey.Passphrases(ctx, source)
+	return callerkey.FetchPassphrases(ctx, source)
 }

@@ -24,7 +24,7 @@ func TestAPISpeaksTheStatesLanguage(t *testing.T) {
 		t.Errorf("verbs %v, the state's are %v", names, fsm.AllVerbs.Names())
 	}
 	for _, code := range api.Codes() {
-		if hints.Of(code) == "" {
+		if hints.Default(code) == "" {
 			t.Errorf("%s has no way out", code)
 		}
 	}

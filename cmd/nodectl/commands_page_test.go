@@ -43,7 +43,7 @@ func flagTable(c *cobra.Command) string {
 			name = "-" + f.Shorthand + ", " + name
 		}
 		usage = testpage.Text(usage)
-		if otherwise := help.Default(f); otherwise != "" {
+		if otherwise := help.FlagDefault(f); otherwise != "" {
 			usage += " (default " + testpage.Code(otherwise) + ")"
 		}
 		rows = append(rows, []string{testpage.Code(name), usage})

@@ -36,7 +36,7 @@ func withSoftHSM() testscript.Params {
 				return err
 			}
 			env.Setenv("MODULE", s.Module)
-			env.Setenv("SOFTHSM2_CONF", s.Conf())
+			env.Setenv("SOFTHSM2_CONF", s.ConfigPath())
 			env.Setenv("XDG_STATE_HOME", filepath.Join(env.WorkDir, "state"))
 			return nil
 		},

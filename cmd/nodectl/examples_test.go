@@ -102,7 +102,7 @@ func commandsIn(page string) (commands [][]string) {
 // checkCommand parses a command line, and runs nothing.
 func checkCommand(args []string) error {
 	a := &cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}
-	c, rest, err := a.Root().Find(args)
+	c, rest, err := a.RootCommand().Find(args)
 	if err != nil {
 		return err
 	}

@@ -309,7 +309,7 @@ func fakeBlob() []byte {
 
 func (f *fake) proposal(r *api.GovernRequest) *fsm.Proposal {
 	wire := r.Add
-	for _, o := range trust.SetToWire(f.set_).Operators {
+	for _, o := range trust.OperatorSetToWire(f.set_).Operators {
 		gone := false
 		for _, fingerprint := range r.Remove {
 			gone = gone || fingerprint == o.Fingerprint
@@ -337,7 +337,7 @@ func (f *fake) proposal(r *api.GovernRequest) *fsm.Proposal {
 	if f.lie == "policy" {
 		policy.StaleFor = fsm.MaxStaleFor.Milliseconds()
 	}
-	return &fsm.Proposal{Operators: trust.MakeSet(f.cluster, 0, approvals, wire).Operators, Approvals: approvals,
+	return &fsm.Proposal{Operators: trust.NewOperatorSet(f.cluster, 0, approvals, wire).Operators, Approvals: approvals,
 		Policy: policy}
 }
 

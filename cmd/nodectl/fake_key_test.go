@@ -249,7 +249,7 @@ func (f *fake) sign(_ api.Who, _, request any) (any, error) {
 	}
 	var opts crypto.SignerOpts = crypto.Hash(0)
 	if r.Hash != "" {
-		opts, _ = keycmd.HashNamed(r.Hash)
+		opts, _ = keycmd.ParseHash(r.Hash)
 	}
 	if r.Scheme == api.SchemePSS {
 		opts = &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: opts.HashFunc()}

@@ -247,14 +247,14 @@ func (f *fake) clusterHandlers() handlers {
 		api.ClusterInit: func(_ api.Who, _, request any) (any, error) {
 			r := request.(*api.InitRequest)
 			if f.set_.Number != 0 && f.lie == "member" {
-				return api.InitResponse{Cluster: f.wire(), Operators: trust.SetToWire(f.set_), Before: true}, nil
+				return api.InitResponse{Cluster: f.wire(), Operators: trust.OperatorSetToWire(f.set_), Before: true}, nil
 			}
 			if f.set_.Number != 0 {
 				return nil, refuse(api.CodeExists, "in a cluster already")
 			}
 			rand.Read(f.cluster[:])
-			f.set_ = trust.MakeSet(f.cluster, 1, r.Approvals, r.Operators)
-			set := trust.SetToWire(f.set_)
+			f.set_ = trust.NewOperatorSet(f.cluster, 1, r.Approvals, r.Operators)
+			set := trust.OperatorSetToWire(f.set_)
 			if f.lie == "digest" {
 				set.Digest = hex.EncodeToString(make([]byte, 32))
 			}
@@ -308,7 +308,7 @@ func (f *fake) clusterHandlers() handlers {
 			r := request.(*api.TokenCreateRequest)
 			return api.Token{Fingerprint: r.Fingerprint, ExpiresAt: time.Unix(2e9, 0).UTC()}, nil
 		},
-		api.OperatorList:  func(api.Who, any, any) (any, error) { return trust.SetToWire(f.set_), nil },
+		api.OperatorList:  func(api.Who, any, any) (any, error) { return trust.OperatorSetToWire(f.set_), nil },
 		api.OperatorChain: f.chainAfter,
 		api.PolicyShow:    func(api.Who, any, any) (any, error) { return apiform.Policy(f.policy), nil },
 		api.ClientAdd: func(_ api.Who, _, request any) (any, error) {

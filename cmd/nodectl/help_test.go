@@ -26,7 +26,7 @@ func eachCommand(each func(c *cobra.Command)) {
 			walk(verb)
 		}
 	}
-	walk((&cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}).Root())
+	walk((&cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}).RootCommand())
 }
 
 // Every command has a description and an example, and says what its flags take. Its help fits

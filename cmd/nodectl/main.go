@@ -84,11 +84,11 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 	group("Set up, run and repair a cluster",
 		personcmd.Command(a), nodecmd.Command(a), clustercmd.Command(a), daemon.RunCommand(a, p.start),
 		devicecmd.Command(a, nil), dkekcmd.Command(a), sealcmd.Command(a))
-	group("Use keys", keycmd.KeyCommand(a), keycmd.RandomCommand(a), agentcmd.AgentCommand(a, p.tuneAgent))
+	group("Use keys", keycmd.Command(a), keycmd.RandomCommand(a), agentcmd.Command(a, p.tuneAgent))
 	group("Manage access",
 		clientcmd.Command(a), operatorcmd.Command(a), applyfile.ApplyCommand(a), applyfile.ExportCommand(a))
 	group("Approve and watch",
-		approvecmd.Command(a), ceremonycmd.CeremonyCommand(a), plancmd.Command(a), console.Command(a), auditcmd.Command(a))
+		approvecmd.Command(a), ceremonycmd.Command(a), plancmd.Command(a), console.Command(a), auditcmd.Command(a))
 	const about = "About nodectl"
 	group(about, cli.ConventionsCommand(), versioncmd.Command(a, releaseFile), versioncmd.ManualCommand(releaseFile))
 	root.SetHelpCommandGroupID(about)

@@ -112,10 +112,10 @@ func (m move) addWithToken(name string) *proctest.Node {
 	}
 	tokens, err := demo.OpenSoftHSM(m.Path(name + "-tokens"))
 	must(err)
-	m.T.Setenv("SOFTHSM2_CONF", tokens.Conf())
-	device, err := tokens.Make(m.T.Context(), name, name)
+	m.T.Setenv("SOFTHSM2_CONF", tokens.ConfigPath())
+	device, err := tokens.CreateToken(m.T.Context(), name, name)
 	must(err)
-	scratch, err := tokens.Make(m.T.Context(), "scratch", node.ScratchLabel)
+	scratch, err := tokens.CreateToken(m.T.Context(), "scratch", node.ScratchLabel)
 	must(err)
 	n := m.Add(name)
 	n.Kill()

@@ -121,9 +121,9 @@ func commandLines() []string {
 			}
 		}
 	}
-	walk((&cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}).Root(), "")
+	walk((&cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}).RootCommand(), "")
 	for _, s := range new(settings.Config).Settings() {
-		lines = append(lines, fmt.Sprintf("setting %s %s = %q", s.Name, s.Variable(), s.Otherwise))
+		lines = append(lines, fmt.Sprintf("setting %s %s = %q", s.Name, s.EnvVar(), s.Default))
 	}
 	slices.Sort(lines)
 	return slices.Compact(lines)

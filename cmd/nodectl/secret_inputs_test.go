@@ -108,7 +108,7 @@ func allInputs(t *testing.T) map[string]bool {
 			walk(verb)
 		}
 	}
-	walk((&cli.App{Streams: cli.Streams{Out: io.Discard}, Getenv: os.Getenv, Commands: program{}.commands}).Root())
+	walk((&cli.App{Streams: cli.Streams{Out: io.Discard}, Getenv: os.Getenv, Commands: program{}.commands}).RootCommand())
 	variable := regexp.MustCompile(`(?:[gG]etenv|LookupEnv)\("(\w+)"|"((?:NODECTL|KEYCUSTODIAN|VAULT|BAO)_[A-Z_]+)"`)
 	err := filepath.WalkDir("..", func(path string, _ fs.DirEntry, err error) error {
 		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.Contains(path, "proctest") {
@@ -187,7 +187,7 @@ func (m *inputMachine) run(t *testing.T, line, value string) (code int, output s
 	var out, said strings.Builder
 	a := &cli.App{
 		Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &said}, Getenv: func(name string) string { return env[name] },
-		Commands: program{start: openIdle}.commands, Devices: cardtest.Open, Slow: proctest.SettleTime,
+		Commands: program{start: openIdle}.commands, Devices: cardtest.Open, ProgressDelay: proctest.SettleTime,
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), proctest.SettleTime)
 	defer cancel()
@@ -202,7 +202,7 @@ func (m *inputMachine) misplace(t *testing.T, input, kind, line string) {
 	for _, s := range new(settings.Config).Settings() {
 		if flag := "--" + s.Name + " VALUE"; strings.HasPrefix(line, "run ") && strings.Contains(line, flag) {
 			rest := strings.Replace(line, flag, "", 1)
-			lines, field = append(lines, s.Variable()+"=VALUE "+rest, rest+" --config given.yaml"), s.Name
+			lines, field = append(lines, s.EnvVar()+"=VALUE "+rest, rest+" --config given.yaml"), s.Name
 		}
 	}
 	kind, want, told := strings.Cut(kind, ", ")

@@ -83,7 +83,7 @@ func (f *files) begin(life string) error {
 			}
 		}
 	}
-	return atomicfile.SyncFolder(f.root)
+	return atomicfile.SyncDir(f.root)
 }
 
 func (f *files) path(id uint16) string { return filepath.Join(f.folder, fmt.Sprintf("%04X", id)) }
@@ -118,7 +118,7 @@ func (f *files) remove(id uint16) error {
 		if err := os.Remove(f.path(id)); err != nil {
 			return fmt.Errorf("%w: %w", statusStorage, err)
 		}
-		if err := atomicfile.SyncFolder(f.folder); err != nil {
+		if err := atomicfile.SyncDir(f.folder); err != nil {
 			return fmt.Errorf("%w: %w", statusStorage, err)
 		}
 	}

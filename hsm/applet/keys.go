@@ -148,7 +148,7 @@ func requested(public []byte) (hsm.KeyType, error) {
 	if err != nil {
 		return "", statusData
 	}
-	if t := keytype.OfCurve(curve); t.Curve != nil {
+	if t := keytype.ByCurve(curve); t.Curve != nil {
 		return hsm.KeyType(t.Name), nil
 	}
 	return "", statusUnsupported

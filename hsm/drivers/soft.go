@@ -175,7 +175,7 @@ func makeSeal(path string) error {
 	if err := os.Link(file.Name(), path); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
-	return atomicfile.SyncFolder(filepath.Dir(path))
+	return atomicfile.SyncDir(filepath.Dir(path))
 }
 
 // optionalSource parses a source; nil if there is none. When the source cannot be read, its error is

@@ -47,7 +47,7 @@ func (s *sample) isAttested(context.Context) error {
 		return errNoStatement
 	}
 	statement, err := cvc.CheckStatement(s.attestation.Statement, s.attestation.Chain)
-	if err == nil && !keytype.SamePublic(statement.Public, s.public) {
+	if err == nil && !keytype.PublicKeysEqual(statement.Public, s.public) {
 		return errOtherKey
 	}
 	return err

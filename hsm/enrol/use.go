@@ -41,7 +41,7 @@ func (p *probe) use(ctx context.Context) error {
 		}
 		return err
 	}
-	if hash := keytype.Named(p.keyType).Hash; hash != 0 {
+	if hash := keytype.ByName(p.keyType).Hash; hash != 0 {
 		mac, err := p.device.Sign(ctx, p.slot, []byte(Label), hsm.SignOptions{Scheme: hsm.HMAC, Hash: hash})
 		return p.sameMAC("hmac", mac, err)
 	}
@@ -101,7 +101,7 @@ func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
 
 func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 	hashes := []crypto.Hash{crypto.SHA256}
-	if keytype.OfCurve(public.Curve).Generic {
+	if keytype.ByCurve(public.Curve).Generic {
 		// The drivers cut a long digest to the size of the curve, and a device may reject or mishandle that length.
 		hashes = append(hashes, crypto.SHA512)
 	}

@@ -159,14 +159,14 @@ func (b *bench) fingerprint(object hsm.Object) []byte {
 // same checks that the object is the key that was made, and that the device lists it.
 func (b *bench) same(object, made hsm.Object, proof []byte) {
 	b.t.Helper()
-	if object.Type != made.Type || !keytype.SamePublic(object.Public, made.Public) {
+	if object.Type != made.Type || !keytype.PublicKeysEqual(object.Public, made.Public) {
 		b.t.Fatalf("%s came back as another key: %s", made.Type, object.Type)
 	}
 	if !bytes.Equal(b.fingerprint(object), proof) {
 		b.t.Fatalf("%s came back as another key", made.Type)
 	}
 	objects := b.list()
-	if len(objects) != 1 || objects[0].Slot != object.Slot || objects[0].Type != made.Type || !keytype.SamePublic(objects[0].Public, made.Public) {
+	if len(objects) != 1 || objects[0].Slot != object.Slot || objects[0].Type != made.Type || !keytype.PublicKeysEqual(objects[0].Public, made.Public) {
 		b.t.Fatal("List does not show the key that came back")
 	}
 }
@@ -181,7 +181,7 @@ func (b *bench) blobOf(object hsm.Object, kind string, blob []byte) {
 	b.ok(err, "NewKeys")
 	key, err := keys.Unwrap(blob)
 	b.ok(err, "opening the blob under the DKEK")
-	if !keytype.SamePublic(key.Public(), object.Public) {
+	if !keytype.PublicKeysEqual(key.Public(), object.Public) {
 		b.t.Error("the blob holds another key")
 	}
 	if raw, ok := key.(keyblob.HMAC); ok {

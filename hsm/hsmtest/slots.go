@@ -67,7 +67,7 @@ func (s Suite) slots(t *testing.T) {
 	b.refused(err, hsm.ErrNoKey, "Wrap of an empty slot")
 	_, err = b.Sign(ctx, 2, random(32), hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
 	b.refused(err, hsm.ErrNoKey, "Sign with an empty slot")
-	if again := b.generate(2, keyType); first.Public != nil && keytype.SamePublic(again.Public, first.Public) {
+	if again := b.generate(2, keyType); first.Public != nil && keytype.PublicKeysEqual(again.Public, first.Public) {
 		t.Error("a new key in an old slot has the old public key")
 	}
 }
@@ -159,7 +159,7 @@ func (s Suite) reopen(t *testing.T) {
 	for i, object := range objects {
 		was := before[i]
 		if object.Slot != was.Slot || object.Type != was.Type || object.Label != was.Label ||
-			!bytes.Equal(object.Tag, was.Tag) || !keytype.SamePublic(object.Public, was.Public) {
+			!bytes.Equal(object.Tag, was.Tag) || !keytype.PublicKeysEqual(object.Public, was.Public) {
 			t.Errorf("slot %d: %+v, was %+v", was.Slot, object, was)
 		}
 		b.use(object)
@@ -193,7 +193,7 @@ func (s Suite) concurrency(t *testing.T) {
 					if err != nil {
 						return err
 					}
-					if !keytype.SamePublic(back.Public, object.Public) {
+					if !keytype.PublicKeysEqual(back.Public, object.Public) {
 						return errors.New("another public key came back")
 					}
 					if _, err := b.List(ctx); err != nil {

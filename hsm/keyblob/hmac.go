@@ -39,7 +39,7 @@ func decodeHMAC(r *reader, size int) (PrivateKey, error) {
 }
 
 func checkHMAC(size int) error {
-	if keytype.OfSize(keytype.HMAC, 8*size).Name == "" {
+	if keytype.BySize(keytype.HMAC, 8*size).Name == "" {
 		return fmt.Errorf("%w: a key of %d bytes: 32, 48 or 64", ErrUnsupported, size)
 	}
 	return nil

@@ -145,11 +145,11 @@ func TypeNameOf(key PrivateKey) string {
 	case RSA:
 		return fmt.Sprintf("rsa-%d", k.Key.N.BitLen())
 	case EC:
-		return keytype.OfCurve(k.Key.Curve).Name
+		return keytype.ByCurve(k.Key.Curve).Name
 	case Ed25519:
 		return keytype.Ed25519
 	case MLDSA:
-		return keytype.OfParameters(k.Parameters).Name
+		return keytype.ByMLDSAParameters(k.Parameters).Name
 	case AES:
 		return fmt.Sprintf("aes-%d", 8*len(k.Key))
 	case HMAC:

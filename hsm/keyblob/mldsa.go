@@ -50,7 +50,7 @@ func (k MLDSA) Expanded(use func(*mldsa.PrivateKey) error) error {
 }
 
 func (k MLDSA) encode(w *writer) error {
-	bits := keytype.OfParameters(k.Parameters).Bits
+	bits := keytype.ByMLDSAParameters(k.Parameters).Bits
 	if bits == 0 || len(k.Seed) != mldsa.PrivateKeySize {
 		return fmt.Errorf("%w: no parameter set, or a seed of %d bytes", ErrMalformed, len(k.Seed))
 	}
@@ -60,7 +60,7 @@ func (k MLDSA) encode(w *writer) error {
 }
 
 func decodeMLDSA(r *reader, bits int) (PrivateKey, error) {
-	row := keytype.OfSize(keytype.MLDSA, bits)
+	row := keytype.BySize(keytype.MLDSA, bits)
 	if row.Name == "" {
 		return nil, fmt.Errorf("%w: size %d", ErrUnsupported, bits)
 	}

@@ -36,9 +36,9 @@ func IsTokenBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize]
 // TypeName returns the name of the key's type as hsm.KeyType has it, or "" if there is none.
 func (b TokenBlob) TypeName() string {
 	if b.Public == nil { // symmetric keys are whole blocks of RFC 5649
-		return keytype.OfSize(b.Type.Family(), 8*(len(b.Wrapped)-halfBlock)).Name
+		return keytype.BySize(b.Type.Family(), 8*(len(b.Wrapped)-halfBlock)).Name
 	}
-	return keytype.OfPublic(b.Public).Name
+	return keytype.FromPublicKey(b.Public).Name
 }
 
 // Bytes returns the encoded blob. Errors: [ErrMalformed], [ErrUnsupported].
@@ -199,14 +199,14 @@ func unwrapFromToken(blob, derived []byte, constantTime bool) (PrivateKey, error
 	}
 	defer secret.Wipe(plaintext)
 	// The curve is read from the plaintext, because b.Public is not authenticated.
-	if err := checkCurveAllowed(keytype.OfPrivate(plaintext), constantTime); err != nil {
+	if err := checkCurveAllowed(keytype.FromPKCS8(plaintext), constantTime); err != nil {
 		return nil, err
 	}
 	key, err := ParsePlain(b.Type, plaintext)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", b.Type, err)
 	}
-	if !keytype.SamePublic(key.Public(), b.Public) {
+	if !keytype.PublicKeysEqual(key.Public(), b.Public) {
 		key.Wipe()
 		return nil, fmt.Errorf("%s: %w: public key does not belong to the private key", b.Type, ErrMalformed)
 	}

@@ -15,7 +15,7 @@ import (
 func TestCurveOfAFile(t *testing.T) {
 	assumed := map[int]hsm.KeyType{256: hsm.ECDSAP256, 384: hsm.ECDSAP384}
 	for _, curve := range keytype.Curves() {
-		keyType, private := hsm.KeyType(keytype.OfCurve(curve).Name), must(ecdsa.GenerateKey(curve, rand.Reader))(t)
+		keyType, private := hsm.KeyType(keytype.ByCurve(curve).Name), must(ecdsa.GenerateKey(curve, rand.Reader))(t)
 		key := keyfile.Key{Blob: wrap(t, keyblob.EC{Key: private}), Type: keyType, Public: private.Public()}
 		sign := func(digest []byte) ([]byte, error) { return ecdsa.SignASN1(rand.Reader, private, digest) }
 		content := must(keyfile.Write(key, sign))(t)

@@ -227,7 +227,7 @@ func (k *Key) settle(bits int) error {
 		if k.Type = typeNamed(k.Family, bits); k.Type == "" {
 			return fmt.Errorf("%w: an %s key with %d bits", ErrUnsupported, k.Family, bits)
 		}
-		k.CurveAssumed = keytype.Named(k.Type).SharesSize()
+		k.CurveAssumed = keytype.ByName(k.Type).HasAmbiguousSize()
 	}
 	if k.Type != "" && bits != 0 && k.Type.Bits() != bits {
 		return fmt.Errorf("%w: the description says %d bits, the certificate has a key of type %s", ErrMalformed, bits, k.Type)
@@ -256,14 +256,14 @@ func ciphertextOf(blob []byte) int {
 
 // typeOf returns the type of a key with this public half, or "".
 func typeOf(public crypto.PublicKey) hsm.KeyType {
-	if t := keytype.OfPublic(public); !t.SignsMessages() { // no file has such a key
+	if t := keytype.FromPublicKey(public); !t.SignsMessages() { // no file has such a key
 		return hsm.KeyType(t.Name)
 	}
 	return ""
 }
 
 func typeNamed(family hsm.Family, bits int) hsm.KeyType {
-	return hsm.KeyType(keytype.OfSize(family, bits).Name)
+	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
 var errFormat = errors.New("the description cannot be read")

@@ -111,7 +111,7 @@ func (s *session) sizeOf(key pkcs11.ObjectHandle) int {
 
 // named returns the key type of a family and a size in bits, or "" if there is none.
 func named(family hsm.Family, bits int) hsm.KeyType {
-	return hsm.KeyType(keytype.OfSize(family, bits).Name)
+	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
 func rsaPublic(modulus, exponent []byte) crypto.PublicKey {
@@ -123,11 +123,13 @@ func rsaPublic(modulus, exponent []byte) crypto.PublicKey {
 }
 
 // typeOf returns the key type of a public key, or "" if there is none.
-func typeOf(public crypto.PublicKey) hsm.KeyType { return hsm.KeyType(keytype.OfPublic(public).Name) }
+func typeOf(public crypto.PublicKey) hsm.KeyType {
+	return hsm.KeyType(keytype.FromPublicKey(public).Name)
+}
 
 // isDisabled reports whether GODEBUG=fips140=only rules out a type. The setting of the helper process may differ from
 // that of its parent, so the parent applies this to what the helper reports.
-func isDisabled(t hsm.KeyType) bool { return keytype.Named(t).Disabled() }
+func isDisabled(t hsm.KeyType) bool { return keytype.ByName(t).Disabled() }
 
 // onCurve returns the key type for these CKA_EC_PARAMS. Some tokens give the name of Ed25519
 // instead of its identifier.
@@ -135,7 +137,7 @@ func onCurve(params []byte) hsm.KeyType {
 	if string(params) == "\x13\x0Cedwards25519" {
 		return hsm.Ed25519
 	}
-	return hsm.KeyType(keytype.OfOID(params).Name)
+	return hsm.KeyType(keytype.ByOID(params).Name)
 }
 
 // pointOf reads CKA_EC_POINT: an OCTET STRING that contains the point or, in some tokens, the
@@ -151,7 +153,7 @@ func pointOf(keyType hsm.KeyType, value []byte) crypto.PublicKey {
 		}
 		return nil
 	}
-	if t := keytype.Named(keyType); t.Curve != nil {
+	if t := keytype.ByName(keyType); t.Curve != nil {
 		if public, err := publickey.ParsePKCS11Point(t.Curve, value); err == nil {
 			return public
 		}

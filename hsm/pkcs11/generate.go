@@ -214,7 +214,7 @@ func (s *session) generatePair(k *key, trusted bool) error {
 	case hsm.FamilyRSA:
 		public = append(public, attribute(pkcs11.CKA_MODULUS_BITS, keyType.Bits()), attribute(pkcs11.CKA_PUBLIC_EXPONENT, []byte{1, 0, 1}))
 	default:
-		public = append(public, attribute(pkcs11.CKA_EC_PARAMS, keytype.Named(keyType).OID))
+		public = append(public, attribute(pkcs11.CKA_EC_PARAMS, keytype.ByName(keyType).OID))
 	}
 	private := s.secretTemplate(pkcs11.CKO_PRIVATE_KEY, family, id, label, trusted)
 	half, handle, err := s.module.GenerateKeyPair(s.handle, mechanism(generators[family], nil), public, private)

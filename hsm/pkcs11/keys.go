@@ -52,7 +52,7 @@ func (k *key) isHosts() bool {
 // same reports whether other, from a later listing of the token, is the same key.
 func (k *key) same(other *key) bool {
 	return k != nil && k.class == other.class && bytes.Equal(k.id, other.id) && k.object.Type == other.object.Type &&
-		k.object.Label == other.object.Label && keytype.SamePublic(k.object.Public, other.object.Public)
+		k.object.Label == other.object.Label && keytype.PublicKeysEqual(k.object.Public, other.object.Public)
 }
 
 // names returns the attributes by which a session finds the key.

@@ -36,7 +36,7 @@ var hmacs = map[crypto.Hash]uint{
 }
 
 // oidEd25519 is CKA_EC_PARAMS of Ed25519 (RFC 8410).
-var oidEd25519 = keytype.Named(hsm.Ed25519).OID
+var oidEd25519 = keytype.ByName(hsm.Ed25519).OID
 
 func mechanism(m uint, parameter any) []*pkcs11.Mechanism {
 	return []*pkcs11.Mechanism{pkcs11.NewMechanism(m, parameter)}

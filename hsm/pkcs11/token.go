@@ -116,7 +116,7 @@ func (t *token) offers(keyType hsm.KeyType) bool {
 	switch {
 	case t.options.Types != nil:
 		return slices.Contains(t.options.Types, keyType)
-	case keytype.Named(keyType).Generic:
+	case keytype.ByName(keyType).Generic:
 		return t.options.UntriedCurves || t.tryCurve(keyType)
 	}
 	return keyType != hsm.Ed25519 || t.tryCurve(keyType)
@@ -136,7 +136,7 @@ func (t *token) makes(keyType hsm.KeyType) bool {
 		return false
 	}
 	generator, known := generators[keyType.Family()]
-	if hash := keytype.Named(keyType).Hash; !known || hash != 0 && !(t.has(hmacs[hash]) && t.has(hmacs[crypto.SHA256])) { // SHA-256 proves each HMAC key
+	if hash := keytype.ByName(keyType).Hash; !known || hash != 0 && !(t.has(hmacs[hash]) && t.has(hmacs[crypto.SHA256])) { // SHA-256 proves each HMAC key
 		return false
 	}
 	info, has := t.mechanisms[generator]
@@ -166,7 +166,7 @@ func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
 		}
 		public := []*pkcs11.Attribute{
 			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false),
-			attribute(pkcs11.CKA_EC_PARAMS, keytype.Named(keyType).OID),
+			attribute(pkcs11.CKA_EC_PARAMS, keytype.ByName(keyType).OID),
 		}
 		generator := mechanism(generators[keyType.Family()], nil)
 		half, key, err := s.module.GenerateKeyPair(s.handle, generator, public, private)

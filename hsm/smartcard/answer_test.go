@@ -226,7 +226,7 @@ func TestRecoverRSAOfMultiplesWithACommonFactor(t *testing.T) {
 	blob, err := keysOf(t).Wrap(keyblob.RSA{Key: made})
 	must(t, err)
 	object, err := ready(t, newCard(t), smartcard.Options{}).Unwrap(t.Context(), 1, blob, hsm.Attributes{})
-	if err != nil || !keytype.SamePublic(object.Public, &made.PublicKey) {
+	if err != nil || !keytype.PublicKeysEqual(object.Public, &made.PublicKey) {
 		t.Errorf("%+v, %v", object, err)
 	}
 }
@@ -252,7 +252,7 @@ func TestRecoverRSAWithoutLeadingZeros(t *testing.T) {
 		return trimmed, nil
 	}
 	object, err := device.Unwrap(t.Context(), 1, blob, hsm.Attributes{})
-	if err != nil || !keytype.SamePublic(object.Public, &made.PublicKey) || !shorter {
+	if err != nil || !keytype.PublicKeysEqual(object.Public, &made.PublicKey) || !shorter {
 		t.Errorf("%+v, %v, an answer was shorter: %v", object, err, shorter)
 	}
 }

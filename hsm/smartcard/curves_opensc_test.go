@@ -28,7 +28,7 @@ func TestGenericCurvesWithOpenSC(t *testing.T) {
 	f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "estate")
 	dkek().With(func(p []byte) { f.run("opensc-tool", "-s", fmt.Sprintf("8052000020%x00", p)) })
 	for i, keyType := range types {
-		curve := keytypetest.OpenSSLName(keytype.Named(keyType))
+		curve := keytypetest.OpenSSLName(keytype.ByName(keyType))
 		f.pkcs11("--keypairgen", "--key-type", "EC:"+curve, "--id", fmt.Sprint(50+i), "--label", curve)
 		f.run("sc-hsm-tool", "--wrap-key", f.path(string(keyType)), "--key-reference", fmt.Sprint(i+1), "--pin", pin)
 	}
@@ -47,7 +47,7 @@ func TestGenericCurvesWithOpenSC(t *testing.T) {
 		must(t, device.Delete(ctx, slot))
 		restored, err := device.Unwrap(ctx, slot, key.Blob, hsm.Attributes{Label: "again", Tag: []byte{0xAB}})
 		must(t, err)
-		if objects[i].Type != keyType || key.Type != keyType || !keytype.SamePublic(key.Public, restored.Public) {
+		if objects[i].Type != keyType || key.Type != keyType || !keytype.PublicKeysEqual(key.Public, restored.Public) {
 			t.Errorf("%s: listed as %s, read as %s, restored as %s", keyType, objects[i].Type, key.Type, restored.Type)
 		}
 		content, err = keyfile.Write(*key, func(digest []byte) ([]byte, error) {

@@ -26,7 +26,7 @@ func TestKeysOnGenericCurvesAreAttested(t *testing.T) {
 		made, err := device.Generate(t.Context(), 1, hsm.KeyType(row.Name), hsm.Attributes{})
 		must(t, err)
 		statement, err := cvc.CheckStatement(made.Attestation.Statement, made.Attestation.Chain)
-		if err != nil || !keytype.SamePublic(statement.Public, made.Public) {
+		if err != nil || !keytype.PublicKeysEqual(statement.Public, made.Public) {
 			t.Errorf("the statement is not about the key: %v", err)
 		}
 	})

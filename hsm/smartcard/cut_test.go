@@ -65,7 +65,7 @@ func TestPulled(t *testing.T) {
 				for n := 1; !done; n++ {
 					for _, after := range []bool{false, true} {
 						done = cut(t, newCardWith(t, c.quirks), c.options, n, after, act, func(public any) bool {
-							return name == "generate" || keyType.Symmetric() || keytype.SamePublic(public, made.Public)
+							return name == "generate" || keyType.Symmetric() || keytype.PublicKeysEqual(public, made.Public)
 						})
 					}
 				}

@@ -144,7 +144,7 @@ func sizeIn(inner []byte) int {
 // keyType returns the key type of a family and size, or "" if it is unknown. A size does not identify a curve:
 // see typeIn.
 func keyType(family hsm.Family, bits int) hsm.KeyType {
-	return hsm.KeyType(keytype.OfSize(family, bits).Name)
+	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
 // token makes the file 2F03 (PKCS#15 TokenInfo) with a label.

@@ -36,7 +36,7 @@ func OnlyHolds(firmware string, t hsm.KeyType) bool { return makesWeakAES(firmwa
 // CapabilitiesOf returns the capabilities of a card with this firmware that is opened for these key
 // types. An unknown firmware is treated as the newest.
 func CapabilitiesOf(firmware string, types []hsm.KeyType) hsm.Capabilities {
-	types = slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.Named(t).Disabled() })
+	types = slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.ByName(t).Disabled() })
 	if firmware == firmware31 { // no other key comes back
 		types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !t.Symmetric() })
 	}

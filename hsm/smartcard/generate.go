@@ -38,7 +38,7 @@ func parametersOf(t hsm.KeyType, holder string) (parameters, error) {
 	case hsm.FamilyRSA:
 		return pair(cvc.RequestRSA(t.Bits()), listRSA), nil
 	case hsm.FamilyEC:
-		return pair(cvc.RequestCurve(keytype.Named(t).Curve), listEC), nil
+		return pair(cvc.RequestCurve(keytype.ByName(t).Curve), listEC), nil
 	case hsm.FamilyAES:
 		sizes := map[int]byte{128: 0xB0, 192: 0xB1, 256: 0xB2}
 		return parameters{instruction: 0x48, p2: sizes[t.Bits()], data: cvc.Append(nil, 0x91, []byte(listAES))}, nil
@@ -215,7 +215,7 @@ func made(answer []byte, t hsm.KeyType) (crypto.PublicKey, error) {
 
 // typeOf returns the type of a key with this public half, or "" if no card has such keys.
 func typeOf(public crypto.PublicKey) hsm.KeyType {
-	if t := keytype.OfPublic(public); t.Family != keytype.Ed25519 {
+	if t := keytype.FromPublicKey(public); t.Family != keytype.Ed25519 {
 		return hsm.KeyType(t.Name)
 	}
 	return ""

@@ -38,7 +38,7 @@ func TestKeysOfOthers(t *testing.T) {
 		sent := card.counter(t, insUnwrap, smartcard.DefaultBuffer)
 		object, err := device.Unwrap(t.Context(), slot, blob, hsm.Attributes{Label: "from outside"})
 		must(t, err)
-		if object.Type != want || wrapped.Public() != nil && !keytype.SamePublic(object.Public, wrapped.Public()) || *sent != 1 {
+		if object.Type != want || wrapped.Public() != nil && !keytype.PublicKeysEqual(object.Public, wrapped.Public()) || *sent != 1 {
 			t.Errorf("%s came in as %s", want, object.Type)
 		}
 		if _, err := device.Unwrap(t.Context(), slot, blob, hsm.Attributes{}); *sent != 1 {
@@ -48,7 +48,7 @@ func TestKeysOfOthers(t *testing.T) {
 		must(t, err)
 		out, err := keys.Unwrap(back)
 		must(t, err)
-		if wrapped.Public() != nil && !keytype.SamePublic(out.Public(), wrapped.Public()) {
+		if wrapped.Public() != nil && !keytype.PublicKeysEqual(out.Public(), wrapped.Public()) {
 			t.Errorf("%s goes out as another key", want)
 		}
 	}
@@ -159,7 +159,7 @@ func TestStrangersAreListed(t *testing.T) {
 	if o := objects[0]; o.Type != hsm.ECDSAP256 || o.Label != "" || o.Tag != nil {
 		t.Errorf("without description: %+v", o)
 	}
-	if o := objects[1]; !keytype.SamePublic(o.Public, &private.PublicKey) || o.Label != "ours" {
+	if o := objects[1]; !keytype.PublicKeysEqual(o.Public, &private.PublicKey) || o.Label != "ours" {
 		t.Errorf("with a certificate: %+v", o)
 	}
 	if o := objects[2]; o.Type != "" || o.Public != nil {
@@ -215,7 +215,7 @@ func TestCertificatesOfStrangers(t *testing.T) {
 	peeked, err := device.Peek(t.Context())
 	must(t, err)
 	for i, o := range list {
-		if want := made[o.Slot]; o.Slot != 4 && (!keytype.SamePublic(o.Public, want.Public) || o.Type != hsm.ECDSAP256) {
+		if want := made[o.Slot]; o.Slot != 4 && (!keytype.PublicKeysEqual(o.Public, want.Public) || o.Type != hsm.ECDSAP256) {
 			t.Errorf("%+v, want %+v", o, want)
 		} else if o.Slot == 4 && (o.Public != nil || o.Type != "" || peeked[i].Type != "" || o.Label != "a key") {
 			t.Errorf("on another curve: %+v and %+v", o, peeked[i])
@@ -251,7 +251,7 @@ func TestStrangersFilesAreNotWritten(t *testing.T) {
 	again, err := device.List(t.Context())
 	must(t, err)
 	for i, o := range again {
-		if !keytype.SamePublic(o.Public, objects[i].Public) || o.Label != "a key" || o.Type != hsm.ECDSAP256 {
+		if !keytype.PublicKeysEqual(o.Public, objects[i].Public) || o.Label != "a key" || o.Type != hsm.ECDSAP256 {
 			t.Errorf("%+v", o)
 		}
 	}

@@ -37,7 +37,7 @@ func TestUnwrapPulledFromACardThatDescribes(t *testing.T) {
 		objects, err := again.List(t.Context())
 		must(t, err)
 		for _, o := range objects {
-			if left++; !keytype.SamePublic(o.Public, made.Public) || o.Type != hsm.ECDSAP256 {
+			if left++; !keytype.PublicKeysEqual(o.Public, made.Public) || o.Type != hsm.ECDSAP256 {
 				t.Errorf("pulled at command %d, the card has %+v", n, o)
 			}
 		}

@@ -96,7 +96,7 @@ func TestOpenSCUnwrapsKeyFiles(t *testing.T) {
 		t.Errorf("%d objects", len(objects))
 	}
 	for i, o := range objects {
-		if o.Type != types[i] || o.Label != "out/"+string(types[i]) || made[types[i]].Public != nil && !keytype.SamePublic(o.Public, made[types[i]].Public) {
+		if o.Type != types[i] || o.Label != "out/"+string(types[i]) || made[types[i]].Public != nil && !keytype.PublicKeysEqual(o.Public, made[types[i]].Public) {
 			t.Errorf("slot %d: %+v", o.Slot, o)
 		}
 	}
@@ -135,7 +135,7 @@ func TestKeyFilesOfSCHSMTool(t *testing.T) {
 		key, err := keyfile.Read(files[object.Slot])
 		must(t, err)
 		if key.Type != object.Type || key.Label != object.Label || (object.Public == nil) != (key.Public == nil) ||
-			object.Public != nil && !keytype.SamePublic(key.Public, object.Public) {
+			object.Public != nil && !keytype.PublicKeysEqual(key.Public, object.Public) {
 			t.Errorf("slot %d, %s %q: read %s %q", object.Slot, object.Type, object.Label, key.Type, key.Label)
 		}
 		if strings.HasPrefix(object.Label, "their") {

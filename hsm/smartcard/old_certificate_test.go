@@ -31,7 +31,7 @@ func TestAKeyWithAnOldCertificateIsRecognised(t *testing.T) {
 		objects, err := device.List(t.Context())
 		must(t, err)
 		got := objects[0]
-		if got.Type != key.Type || !keytype.SamePublic(got.Public, key.Public) || !bytes.Equal(got.Certificate.DER, der) {
+		if got.Type != key.Type || !keytype.PublicKeysEqual(got.Public, key.Public) || !bytes.Equal(got.Certificate.DER, der) {
 			t.Errorf("%q: %+v", old, got)
 		}
 	}

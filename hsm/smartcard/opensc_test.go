@@ -152,7 +152,7 @@ func TestOpenSCSeesOurKeys(t *testing.T) {
 	must(t, err)
 	object, err := device.Unwrap(t.Context(), 40, theirs.Blob, hsm.Attributes{})
 	must(t, err)
-	if !keytype.SamePublic(object.Public, made[2].Public) {
+	if !keytype.PublicKeysEqual(object.Public, made[2].Public) {
 		t.Error("another key came out of sc-hsm-tool's file")
 	}
 	objects, err := device.List(t.Context())

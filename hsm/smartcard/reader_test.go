@@ -26,7 +26,7 @@ func TestLongBlobGoesThroughAFile(t *testing.T) {
 	must(t, err)
 	sent := card.counter(t, insUnwrap, 500)
 	object, err := device.Unwrap(t.Context(), 1, blob, hsm.Attributes{Label: "long"})
-	if err != nil || !keytype.SamePublic(object.Public, &key.PublicKey) || *sent != 1 || len(blob) < 500 {
+	if err != nil || !keytype.PublicKeysEqual(object.Public, &key.PublicKey) || *sent != 1 || len(blob) < 500 {
 		t.Errorf("%+v, %v, sent %d times", object, err, *sent)
 	}
 	if list := card.Card.Transmit([]byte{0x80, 0x58, 0, 0, 0, 0, 0}); bytes.Contains(list, []byte{0x2F, 0x10}) {
@@ -113,7 +113,7 @@ func TestReaderCutsTheNewKey(t *testing.T) {
 	object, err := device.Generate(t.Context(), 1, hsm.ECDSAP256, hsm.Attributes{Label: "cut"})
 	must(t, err)
 	list, err := device.List(t.Context())
-	if err != nil || len(list) != 1 || object.Public == nil || !keytype.SamePublic(list[0].Public, object.Public) || list[0].Label != "cut" {
+	if err != nil || len(list) != 1 || object.Public == nil || !keytype.PublicKeysEqual(list[0].Public, object.Public) || list[0].Label != "cut" {
 		t.Errorf("made %+v, listed %+v, %v", object, list, err)
 	}
 	_, err = device.Wrap(t.Context(), 1, "")
@@ -138,7 +138,7 @@ func TestReaderCutsTheStatus(t *testing.T) {
 		return answer, nil
 	}
 	list, err := device.List(t.Context())
-	if err != nil || len(list) != 1 || !keytype.SamePublic(list[0].Public, object.Public) || cut == 0 {
+	if err != nil || len(list) != 1 || !keytype.PublicKeysEqual(list[0].Public, object.Public) || cut == 0 {
 		t.Errorf("%+v, %v, cut %d times", list, err, cut)
 	}
 }

@@ -59,7 +59,7 @@ func TestGenericCurvesAreRefused(t *testing.T) {
 			}
 			refused(node.PublicOf(ctx, blob, hsm.ECDSAP256))
 			if disguised, err := keyblob.ParseTokenBlob(blob); err == nil {
-				disguised.Public = keytypetest.Public(t, keytype.Named(hsm.ECDSAP256))
+				disguised.Public = keytypetest.Public(t, keytype.ByName(hsm.ECDSAP256))
 				blob, _ = disguised.Bytes()
 				refused(node.Unwrap(ctx, 1, blob, hsm.Attributes{}))
 			}

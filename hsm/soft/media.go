@@ -88,7 +88,7 @@ func (d *disk) sync() error {
 	if !folder {
 		return nil
 	}
-	if err := atomicfile.SyncFolder(filepath.Dir(d.path)); err != nil {
+	if err := atomicfile.SyncDir(filepath.Dir(d.path)); err != nil {
 		return err
 	}
 	d.mu.Lock()
@@ -100,7 +100,7 @@ func (d *disk) sync() error {
 }
 
 func (d *disk) replace(write func(w io.Writer) error) error {
-	next, err := atomicfile.Create(d.path, atomicfile.Options{Mode: 0o600, Temporary: filepath.Base(d.path) + ".new"})
+	next, err := atomicfile.Create(d.path, atomicfile.Options{Mode: 0o600, TempName: filepath.Base(d.path) + ".new"})
 	if err != nil {
 		return err
 	}

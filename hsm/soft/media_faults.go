@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// tearable lets a test interrupt the device's writes: see TearNow in internal/system/atomicfile.
+// tearable lets a test interrupt the device's writes: see ConsumeFault in internal/system/atomicfile.
 func tearable(d *disk) media {
 	size, err := d.size()
 	if err != nil {
@@ -26,11 +26,13 @@ type tornDisk struct {
 
 	mu     sync.Mutex
 	synced int64
-	lost   *atomicfile.Torn // set: lose a part of what is not durable at the next sync, then die
-	broken bool             // set: fail the next sync
+	lost   *atomicfile.WriteFault // set: lose a part of what is not durable at the next sync, then die
+	broken bool                   // set: fail the next sync
 }
 
-func (d *tornDisk) order() *atomicfile.Torn { return atomicfile.TearNow(filepath.Base(d.path)) }
+func (d *tornDisk) order() *atomicfile.WriteFault {
+	return atomicfile.ConsumeFault(filepath.Base(d.path))
+}
 
 func (d *tornDisk) WriteAt(p []byte, offset int64) (int, error) {
 	order := d.order()
@@ -41,22 +43,22 @@ func (d *tornDisk) WriteAt(p []byte, offset int64) (int, error) {
 	d.synced = min(d.synced, offset)
 	d.mu.Unlock()
 	switch {
-	case order.How == "lost":
+	case order.Mode == "lost":
 		d.mu.Lock()
 		d.lost = order
 		d.mu.Unlock()
 		return d.disk.WriteAt(p, offset)
-	case order.How == "fail" && order.Random.IntN(2) == 0:
+	case order.Mode == "fail" && order.Random.IntN(2) == 0:
 		d.mu.Lock()
 		d.broken = true
 		d.mu.Unlock()
 		return d.disk.WriteAt(p, offset)
 	}
 	n, _ := d.disk.WriteAt(p[:order.Random.IntN(len(p)+1)], offset)
-	if order.How == "cut" {
-		atomicfile.Die()
+	if order.Mode == "cut" {
+		atomicfile.KillProcess()
 	}
-	return n, atomicfile.ErrTorn
+	return n, atomicfile.ErrInjectedFault
 }
 
 func (d *tornDisk) sync() error {
@@ -70,10 +72,10 @@ func (d *tornDisk) sync() error {
 	d.mu.Unlock()
 	if lost != nil {
 		d.disk.truncate(min(size, synced+lost.Random.Int64N(size-min(synced, size)+1)))
-		atomicfile.Die()
+		atomicfile.KillProcess()
 	}
 	if broken {
-		return atomicfile.ErrTorn
+		return atomicfile.ErrInjectedFault
 	}
 	if err := d.disk.sync(); err != nil {
 		return err
@@ -87,13 +89,13 @@ func (d *tornDisk) sync() error {
 func (d *tornDisk) replace(write func(w io.Writer) error) error {
 	if order := d.order(); order != nil {
 		switch {
-		case order.How == "fail":
-			return atomicfile.ErrTorn
+		case order.Mode == "fail":
+			return atomicfile.ErrInjectedFault
 		case order.Random.IntN(2) == 0:
-			atomicfile.Die()
+			atomicfile.KillProcess()
 		}
 		d.disk.replace(write)
-		atomicfile.Die()
+		atomicfile.KillProcess()
 	}
 	if err := d.disk.replace(write); err != nil {
 		return err

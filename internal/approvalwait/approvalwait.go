@@ -1,7 +1,7 @@
 // Package approvalwait tells the layers above a call when it waits for approvals.
 //
 // Such a wait may last for hours, and only its caller decides whether there is one. A layer in
-// between that limits the time of a call must not end it. So that layer uses [Timeout] instead of
+// between that limits the time of a call must not end it. So that layer uses [WithTimeout] instead of
 // context.WithTimeout, and the code that waits calls [Begin].
 package approvalwait
 
@@ -13,9 +13,9 @@ import (
 
 type watchKey struct{}
 
-// Watch returns a context under which begin is called when a wait begins, and its result when the
+// WithObserver returns a context under which begin is called when a wait begins, and its result when the
 // wait ends. Waits may overlap.
-func Watch(ctx context.Context, begin func() (end func())) context.Context {
+func WithObserver(ctx context.Context, begin func() (end func())) context.Context {
 	return context.WithValue(ctx, watchKey{}, func() func() {
 		outer, own := Begin(ctx), begin()
 		return func() {
@@ -35,18 +35,18 @@ func Begin(ctx context.Context) (end func()) {
 
 type pauseKey struct{}
 
-// Pause stops the time of each [Timeout] above ctx until resume is called, and tells no watcher. It is for a wait for a
+// PauseTimeouts stops the time of each [WithTimeout] above ctx until resume is called, and tells no watcher. It is for a wait for a
 // person that is no wait for approvals, such as for the touch of a key.
-func Pause(ctx context.Context) (resume func()) {
+func PauseTimeouts(ctx context.Context) (resume func()) {
 	if pause, ok := ctx.Value(pauseKey{}).(func() func()); ok {
 		return pause()
 	}
 	return func() {}
 }
 
-// Timeout is context.WithTimeout, except that the time does not run during a wait for approvals, and
+// WithTimeout is context.WithTimeout, except that the time does not run during a wait for approvals, and
 // begins again after it. So the context has no deadline of its own.
-func Timeout(parent context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+func WithTimeout(parent context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	inner, cancel := context.WithCancelCause(parent)
 	t := &timeout{Context: inner, limit: limit, done: make(chan struct{})}
 	t.timer = time.AfterFunc(limit, func() { cancel(context.DeadlineExceeded) })
@@ -55,13 +55,13 @@ func Timeout(parent context.Context, limit time.Duration) (context.Context, cont
 		t.end()
 	}
 	pausable := context.WithValue(t, pauseKey{}, func() func() {
-		outer, own := Pause(parent), t.pause()
+		outer, own := PauseTimeouts(parent), t.pause()
 		return func() {
 			own()
 			outer()
 		}
 	})
-	return Watch(pausable, t.pause), func() {
+	return WithObserver(pausable, t.pause), func() {
 		cancel(nil)
 		t.end()
 	}

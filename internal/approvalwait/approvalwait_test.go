@@ -11,9 +11,9 @@ import (
 
 func TestTimeoutsDoNotRunDuringAWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		outer, cancel := Timeout(t.Context(), time.Minute)
+		outer, cancel := WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		inner, cancel := Timeout(outer, 2*time.Minute)
+		inner, cancel := WithTimeout(outer, 2*time.Minute)
 		defer cancel()
 		below, cancel := context.WithCancel(inner)
 		defer cancel()
@@ -30,7 +30,7 @@ func TestTimeoutsDoNotRunDuringAWait(t *testing.T) {
 
 func TestTheCallersContextEndsAWait(t *testing.T) {
 	parent, stop := context.WithCancel(t.Context())
-	ctx, cancel := Timeout(parent, time.Hour)
+	ctx, cancel := WithTimeout(parent, time.Hour)
 	defer cancel()
 	defer Begin(ctx)()
 	stop()

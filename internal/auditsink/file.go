@@ -55,7 +55,7 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 		return err
 	}
 	if !known { // its name may not be on the disk yet
-		if err := atomicfile.SyncFolder(filepath.Dir(f.path)); err != nil {
+		if err := atomicfile.SyncDir(filepath.Dir(f.path)); err != nil {
 			return err
 		}
 	}

@@ -43,15 +43,15 @@ type Sink struct {
 	// ID is the same as long as the address is, whatever the options are.
 	ID       string
 	Required bool
-	// Folder is that of a file; it is empty for other destinations.
-	Folder string
+	// Dir is that of a file; it is empty for other destinations.
+	Dir string
 }
 
 const forms = "file:/PATH, syslog:, syslog:/SOCKET, syslog+tls://HOST, syslog+tcp://HOST, syslog+udp://HOST or https://HOST/PATH"
 
-// Add reads the URL of a sink and appends the sink to a list. It opens nothing. host is what syslog
+// ParseAndAppend reads the URL of a sink and appends the sink to a list. It opens nothing. host is what syslog
 // messages name as their origin.
-func Add(sinks []*Sink, text string, required bool, host string) ([]*Sink, error) {
+func ParseAndAppend(sinks []*Sink, text string, required bool, host string) ([]*Sink, error) {
 	s, err := parse(text, required, host)
 	if err != nil {
 		return nil, err
@@ -81,7 +81,7 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	s := &Sink{Required: required, Kind: u.Scheme, Name: u.Scheme + "://" + u.Host}
 	switch u.Scheme {
 	case "file":
-		s.Name, s.Folder = "file:"+filepath.Clean(u.Path), filepath.Dir(u.Path)
+		s.Name, s.Dir = "file:"+filepath.Clean(u.Path), filepath.Dir(u.Path)
 		s.Destination, err = newFile(u, given)
 	case "syslog", "syslog+tcp", "syslog+tls", "syslog+udp":
 		s.Name, s.Destination, err = newSyslog(u, given, host)

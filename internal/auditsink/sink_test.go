@@ -34,7 +34,7 @@ func must[T any](value T, err error) T {
 
 func open(t *testing.T, url string) *Sink {
 	t.Helper()
-	sinks, err := Add(nil, url, false, "a")
+	sinks, err := ParseAndAppend(nil, url, false, "a")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,7 +94,7 @@ func TestURLs(t *testing.T) {
 		"https://h.example#token-source=fd:3":              "file:PATH or credential:NAME",
 		"https://h.example/in?token-source=file:/a/SECRET": "follow #",
 	} {
-		sinks, err := Add(nil, url, true, "a")
+		sinks, err := ParseAndAppend(nil, url, true, "a")
 		got := fmt.Sprint(err)
 		if err == nil {
 			got = sinks[0].Name
@@ -103,8 +103,8 @@ func TestURLs(t *testing.T) {
 			t.Errorf("%s: %s, want %s", url, got, want)
 		}
 	}
-	two := must(Add(must(Add(nil, "https://h.example/1", true, "a")), "https://h.example/2", true, "a"))
-	if _, err := Add(two, "https://h.example/2#ca=/x", false, "a"); err == nil || two[1].Name != "https://h.example (2)" {
+	two := must(ParseAndAppend(must(ParseAndAppend(nil, "https://h.example/1", true, "a")), "https://h.example/2", true, "a"))
+	if _, err := ParseAndAppend(two, "https://h.example/2#ca=/x", false, "a"); err == nil || two[1].Name != "https://h.example (2)" {
 		t.Errorf("%s, %v", two[1].Name, err)
 	}
 }
@@ -114,7 +114,7 @@ func FuzzURL(f *testing.F) {
 	f.Add("https://h/p?q#token-source=file:/t")
 	f.Add("file:/a")
 	f.Fuzz(func(t *testing.T, url string) {
-		if sinks, err := Add(nil, url, true, "a"); err == nil && (sinks[0].Name == "" || sinks[0].Destination == nil) {
+		if sinks, err := ParseAndAppend(nil, url, true, "a"); err == nil && (sinks[0].Name == "" || sinks[0].Destination == nil) {
 			t.Errorf("%q: %+v", url, sinks[0])
 		}
 	})

@@ -76,7 +76,7 @@ func (w *webhook) dialTLS(ctx context.Context, network, address string) (net.Con
 	}
 	conn, err := (&tls.Dialer{NetDialer: &net.Dialer{Timeout: handshakeTime}, Config: config}).DialContext(ctx, network, address)
 	if err == nil {
-		deadconn.After(conn.(*tls.Conn).NetConn(), deadAfter)
+		deadconn.SetTimeout(conn.(*tls.Conn).NetConn(), deadAfter)
 	}
 	return conn, err
 }

@@ -27,7 +27,7 @@ func WriteNewFile(path string, content []byte, mode os.FileMode) error {
 	closeErr := file.Close()
 	err = errors.Join(writeErr, syncErr, closeErr)
 	if err == nil {
-		err = atomicfile.SyncFolder(filepath.Dir(path))
+		err = atomicfile.SyncDir(filepath.Dir(path))
 	}
 	if err != nil {
 		// The file may be incomplete. O_EXCL guarantees that this call created it.

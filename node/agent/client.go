@@ -44,21 +44,21 @@ func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
 	answer, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
 	if err == nil && answer.StateAge != 0 {
-		stale.Report(ctx)
-		err = unusable.Unconfirmed(key, name)
+		stale.Mark(ctx)
+		err = unusable.CheckStaleVersion(key, name)
 	}
 	return key, err
 }
 
 func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	var made api.EncryptResponse
-	q := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsWatched(ctx)}
+	q := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsTracked(ctx)}
 	answer, err := r.Do(ctx, api.KeyEncrypt, q, &made)
 	if q.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) { // the node may be of 0.4.0 or older
-		stale.Report(ctx)
+		stale.Mark(ctx)
 		return r.Client.Encrypt(ctx, key, plaintext, additional)
 	} else if answer.StateAge != 0 {
-		stale.Report(ctx)
+		stale.Mark(ctx)
 	}
 	return made, err
 }

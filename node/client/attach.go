@@ -24,11 +24,11 @@ func (k messageSigner) SignMessage(_ io.Reader, message []byte, opts crypto.Sign
 	if opts == nil || opts.HashFunc() == 0 {
 		return k.Sign(nil, message, opts)
 	}
-	digest := tobesigned.Input(opts.HashFunc(), message)
+	digest := tobesigned.SignerInput(opts.HashFunc(), message)
 	if digest == nil {
 		return nil, fmt.Errorf("client: no hash %v: use SHA-256, SHA-384 or SHA-512", opts.HashFunc())
 	}
-	return k.WithContext(tobesigned.With(k.ctx, message)).Sign(nil, digest, opts)
+	return k.WithContext(tobesigned.WithMessage(k.ctx, message)).Sign(nil, digest, opts)
 }
 
 // attach sends a request to sign once more, with the bytes that a node has asked for. It returns false if
@@ -44,9 +44,9 @@ func (c *Client) attach(ctx context.Context, first *call, request any) bool {
 		return false
 	}
 	if q.Message = q.Inputs[0]; hash != 0 {
-		q.Message = tobesigned.From(ctx)
+		q.Message = tobesigned.FromContext(ctx)
 	}
-	if !first.approval.Attach.Permits(q.Message) || !bytes.Equal(tobesigned.Input(hash, q.Message), q.Inputs[0]) {
+	if !first.approval.Attach.Permits(q.Message) || !bytes.Equal(tobesigned.SignerInput(hash, q.Message), q.Inputs[0]) {
 		return false
 	}
 	again, err := newCall(ctx, first.route, q)

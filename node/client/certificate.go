@@ -27,7 +27,7 @@ func (k *Key) TLSCertificate(ctx context.Context) (tls.Certificate, error) {
 	if err != nil {
 		return tls.Certificate{}, err
 	}
-	certificate, err := certs.TLS(k, chain)
+	certificate, err := certs.TLSCertificate(k, chain)
 	if err != nil {
 		return certificate, fmt.Errorf("client: certificate of %s: %w", k.ref, err)
 	}

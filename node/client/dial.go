@@ -66,7 +66,7 @@ func (d *dialer) secure(ctx context.Context, address, name string) (net.Conn, er
 	if err != nil {
 		return nil, err
 	}
-	deadconn.After(raw, aliveTimeout)
+	deadconn.SetTimeout(raw, aliveTimeout)
 	protocols := []string{"h2", "http/1.1", protocolPinned}
 	if !d.http2 {
 		protocols = protocols[1:]

@@ -42,7 +42,7 @@ func ParseKey(content []byte) (crypto.Signer, error) {
 	case len(file.Blocks) == 0:
 		return nil, errors.New("client: not a private key: there is no PEM in it")
 	case private == nil:
-		return nil, fmt.Errorf("client: not a private key, but %s", file.Types())
+		return nil, fmt.Errorf("client: not a private key, but %s", file.DescribeTypes())
 	}
 	key, err := parsePrivate(private)
 	if err != nil {

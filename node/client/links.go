@@ -98,7 +98,7 @@ func (l *linked) await(ctx context.Context, address string) (*link, error) {
 	if to := l.to(address); to != nil && l.dialer.pinned(to.server) {
 		return to, nil
 	}
-	defer approvalwait.Pause(ctx)() // a person may have to touch the key
+	defer approvalwait.PauseTimeouts(ctx)() // a person may have to touch the key
 	made := l.making.DoChan(address, func() (any, error) {
 		if to := l.to(address); to != nil && l.dialer.pinned(to.server) {
 			return to, nil
@@ -158,9 +158,9 @@ var errSignedLate = errors.New("the node did not wait for it")
 // handshake costs one signature. It returns when the node has answered a request: in TLS 1.3 a client
 // cannot tell earlier that the node has given up, and a change would then have an unknown outcome.
 func (l *linked) handshake(address, name string) (*link, error) {
-	ctx, cancel := approvalwait.Timeout(l.key.life, dialTimeout)
+	ctx, cancel := approvalwait.WithTimeout(l.key.life, dialTimeout)
 	defer cancel()
-	key := &handshakeKey{SSHAgentKey: l.key, pause: func() func() { return approvalwait.Pause(ctx) }}
+	key := &handshakeKey{SSHAgentKey: l.key, pause: func() func() { return approvalwait.PauseTimeouts(ctx) }}
 	own, d := l.own, l.dialer
 	own.PrivateKey = key
 	d.own, d.http2 = []tls.Certificate{own}, true

@@ -106,8 +106,8 @@ func (c *Client) saveFile(confirmed bool) error {
 	}
 	changed := !reflect.DeepEqual(file.Cluster, own.Cluster)
 	if changed && file.Operators != nil {
-		pending.Dropped = clusterfile.Without(slices.Concat(pending.Dropped, file.Cluster.Members), own.Cluster.Members)
-		if err := clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.Accepted(c.file, file.Cluster)); err != nil {
+		pending.Dropped = clusterfile.SubtractMembers(slices.Concat(pending.Dropped, file.Cluster.Members), own.Cluster.Members)
+		if err := clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.ReadAccepted(c.file, file.Cluster)); err != nil {
 			return err
 		}
 	}
@@ -127,18 +127,18 @@ func (c *Client) saveFile(confirmed bool) error {
 // later command trusts their keys. It adds no member, and records the removed ones as dropped: the operator must
 // acknowledge their removal before signing anything that depends on the members. The caller holds the file's lock.
 func (c *Client) dropRemoved(file *ClusterFile, pending clusterfile.Pending, confirmed api.Cluster) error {
-	isRemoved := func(m api.Endpoint) bool { return !clusterfile.HasID(confirmed.Members, m.ID) }
+	isRemoved := func(m api.Endpoint) bool { return !clusterfile.ContainsID(confirmed.Members, m.ID) }
 	previous, next := file.Cluster, confirmed
 	next.Members = slices.DeleteFunc(slices.Clone(previous.Members), isRemoved)
-	removed := clusterfile.Without(previous.Members, next.Members)
+	removed := clusterfile.SubtractMembers(previous.Members, next.Members)
 	if len(removed) == 0 || len(next.Members) == 0 { // a file without members could not be read
 		return nil
 	}
-	if err := clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.Accepted(c.file, previous)); err != nil {
+	if err := clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.ReadAccepted(c.file, previous)); err != nil {
 		return err
 	}
-	pending.Dropped = append(clusterfile.Without(pending.Dropped, removed), removed...)
-	pending.Unconfirmed = slices.DeleteFunc(clusterfile.Without(pending.Unconfirmed, confirmed.Members), isRemoved)
+	pending.Dropped = append(clusterfile.SubtractMembers(pending.Dropped, removed), removed...)
+	pending.Unconfirmed = slices.DeleteFunc(clusterfile.SubtractMembers(pending.Unconfirmed, confirmed.Members), isRemoved)
 	// The file gets the version of the confirmed list without its new members. The previous version makes the next
 	// program refresh, and learn of them.
 	pending.Announced = previous.Version()

@@ -54,7 +54,7 @@ func (c *Client) refreshIfDue(call *call, answer *http.Response, stateAge time.D
 	if r.done != nil || now.Before(r.notBefore) || now.Before(r.due) && (announced == "" || announced == r.announced || c.knowsNewerThan(announced)) {
 		return
 	}
-	ctx, cancel := approvalwait.Timeout(context.Background(), refreshTimeout)
+	ctx, cancel := approvalwait.WithTimeout(context.Background(), refreshTimeout)
 	former := r.announced
 	r.due, r.announced, r.done, r.cancel = now.Add(refreshEvery), announced, make(chan struct{}), cancel
 	r.inOutage = !reply{age: stateAge}.settled()

@@ -118,7 +118,7 @@ func TestSignaturesOfAKeyInSSHAgent(t *testing.T) {
 		a.touch = 20 * time.Second
 		key := a.key()
 		ask := func(remote *client.Client) {
-			ctx, cancel := approvalwait.Timeout(t.Context(), 15*time.Second)
+			ctx, cancel := approvalwait.WithTimeout(t.Context(), 15*time.Second)
 			defer cancel()
 			var me api.Identity
 			if _, err := remote.Do(ctx, api.WhoAmI, nil, &me); err != nil || me.Name != c.Operators[0].Name {

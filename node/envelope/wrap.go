@@ -142,7 +142,7 @@ func (s *Sealer) stored(ctx context.Context, id [16]byte) (*dataKey, error) {
 		if !errors.Is(err, errWaits) && (missing || !errors.Is(err, &api.Error{Code: api.CodeUnapproved})) {
 			return d, err
 		}
-		alone, cancel := approvalwait.Timeout(ctx, keyTimeout)
+		alone, cancel := approvalwait.WithTimeout(ctx, keyTimeout)
 		approved, err = s.fetch(alone, id)
 		if cancel(); err != nil {
 			return nil, err
@@ -154,7 +154,7 @@ func (s *Sealer) stored(ctx context.Context, id [16]byte) (*dataKey, error) {
 func (s *Sealer) fetchAtOnce(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	key, err := s.fetch(approvalwait.Watch(ctx, func() func() {
+	key, err := s.fetch(approvalwait.WithObserver(ctx, func() func() {
 		cancel(errWaits)
 		return func() {}
 	}), id)

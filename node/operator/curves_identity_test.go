@@ -21,7 +21,7 @@ func TestGenericCurvesAuthenticateNobody(t *testing.T) {
 		set, err := c.OperatorList(ctx)
 		must(t, err)
 		for _, keyType := range genericCurves {
-			key, err := ecdsa.GenerateKey(keytype.Named(keyType).Curve, rand.Reader)
+			key, err := ecdsa.GenerateKey(keytype.ByName(keyType).Curve, rand.Reader)
 			must(t, err)
 			spki, err := keytype.MarshalPublic(key.Public())
 			must(t, err)

@@ -111,7 +111,7 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 			must(t, err)
 			keys[name] = key.Public()
 
-			private, err := ecdsa.GenerateKey(keytype.Named(keyType).Curve, rand.Reader)
+			private, err := ecdsa.GenerateKey(keytype.ByName(keyType).Curve, rand.Reader)
 			must(t, err)
 			keys[imported] = private.Public()
 			_, pending, err := op.ImportKey(ctx, operator.KeyImport{
@@ -148,7 +148,7 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 			must(t, err)
 			file, err := keyfile.Read(content)
 			must(t, err)
-			if !keytype.SamePublic(statement.Public, keys[name]) || !keytype.SamePublic(file.Public, keys[name]) {
+			if !keytype.PublicKeysEqual(statement.Public, keys[name]) || !keytype.PublicKeysEqual(file.Public, keys[name]) {
 				t.Errorf("%s: the attestation or the exported file has another public key", name)
 			}
 		}

@@ -204,7 +204,7 @@ func (op *Operator) PlanChanges(
 
 // CheckOrder returns the error of [Operator.PlanChanges] for changes that have no safe order. It asks no node.
 func CheckOrder(changes []Change) error {
-	_, err := draft.Order(internalChanges(changes))
+	_, err := draft.OrderChanges(internalChanges(changes))
 	return err
 }
 
@@ -267,7 +267,7 @@ func (c *ClientChange) Explain() PlanStep { return PlanStep(c.internal().Explain
 func (c *ClientChange) internal() plan.Change {
 	return &plan.ClientChange{
 		Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public, Auth: c.Auth, Login: c.Login,
-		Before: (*plan.Rights)(c.Before), After: (*plan.Rights)(c.After), Revives: c.Revives,
+		Before: (*plan.Permissions)(c.Before), After: (*plan.Permissions)(c.After), Revives: c.Revives,
 	}
 }
 
@@ -283,10 +283,12 @@ type Rights struct {
 }
 
 // Equal reports whether both allow the same in the same words, or both are nil.
-func (r *Rights) Equal(other *Rights) bool { return (*plan.Rights)(r).Equal((*plan.Rights)(other)) }
+func (r *Rights) Equal(other *Rights) bool {
+	return (*plan.Permissions)(r).Equal((*plan.Permissions)(other))
+}
 
 // Reaches reports whether a limit covers a key that these rights allow to use. Nodes refuse any other new limit.
-func (r *Rights) Reaches(l api.Limit) bool { return (*plan.Rights)(r).Reaches(l) }
+func (r *Rights) Reaches(l api.Limit) bool { return (*plan.Permissions)(r).OverlapsLimit(l) }
 
 // KeyChange creates a key, or changes its labels, schedule, clients or copies.
 type KeyChange struct {

@@ -30,7 +30,7 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	// Show review.Lines and review.Warnings to Bob, and continue only if he agrees.
+	// Show review.Lines and review.WarningLines to Bob, and continue only if he agrees.
 	ceremony, err = bob.Approve(ctx, review)
 	if err != nil {
 		log.Fatal(err)

@@ -18,7 +18,7 @@ import (
 
 // CheckTermsOfStep runs those checks of the gate that compare a ceremony request with the terms of its step.
 func (p *Plan) CheckTermsOfStep(o *fsm.CeremonyRequest) error {
-	step := p.inner.StepNamedBy(o.Reason)
+	step := p.inner.StepForReason(o.Reason)
 	if err := gate.CheckCommonFields(step, o, 0); err != nil {
 		return err
 	}
@@ -27,13 +27,13 @@ func (p *Plan) CheckTermsOfStep(o *fsm.CeremonyRequest) error {
 
 // ShownOfOpen returns the review of a ceremony request that need not be well formed.
 func (op *Operator) ShownOfOpen(ctx context.Context, o *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
-	x, err := review.Ceremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{to})
+	x, err := review.ExplainCeremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{to})
 	return fmt.Sprint(x.Lines, err)
 }
 
 // LinesOfOpen returns the lines of the review of a ceremony request that need not be well formed.
 func (op *Operator) LinesOfOpen(ctx context.Context, o *fsm.CeremonyRequest) ([]Line, error) {
-	x, err := review.Ceremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{{}})
+	x, err := review.ExplainCeremony(ctx, op.session, api.Ceremony{}, o, []*fsm.RecipientStatement{{}})
 	return publicLines(x.Lines), err
 }
 
@@ -91,7 +91,7 @@ func (op *Operator) Admit(ctx context.Context, p *Plan, c api.Ceremony) error {
 
 // CheckAgainstPlan runs those checks of the gate that ask no node.
 func (op *Operator) CheckAgainstPlan(p *Plan, reason string, o *fsm.CeremonyRequest) error {
-	step := p.inner.StepNamedBy(reason)
+	step := p.inner.StepForReason(reason)
 	if err := gate.CheckCommonFields(step, o, 0); err != nil {
 		return err
 	}
@@ -111,7 +111,7 @@ func (op *Operator) CheckAhead(ctx context.Context, p *Plan, all []api.Ceremony)
 // CheckAgainstStep returns the kind of the step that a ceremony request names, and how it differs from the terms of that step.
 // Unlike the whole gate it asks no member, so it shows what holds if all members lie.
 func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.CeremonyRequest) (kind string, _ error) {
-	step := p.inner.StepNamedBy(o.Reason)
+	step := p.inner.StepForReason(o.Reason)
 	if step == nil {
 		return "", nil
 	}
@@ -124,7 +124,7 @@ var TermsOf = Change.internal
 // WithoutRecords returns a rebuild plan as release 0.5.0 would write it.
 func (op *Operator) WithoutRecords(ctx context.Context, p *Plan) (*Plan, error) {
 	draft := engine.Draft{Intention: p.inner.Doc.Intention, Members: p.inner.Doc.Members, Backup: p.inner.Backup}
-	plan.Find[*plan.Import](p.inner.Steps).Records = nil
+	plan.FindTerms[*plan.Import](p.inner.Steps).Records = nil
 	for _, step := range p.inner.Steps {
 		draft.Steps = append(draft.Steps, step.Terms)
 	}

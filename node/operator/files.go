@@ -16,7 +16,7 @@ import (
 // Backup writes a backup of the cluster to a new file, with mode 0600. The file gets its name only after it was read
 // back, verified and compared with the pins. Only then does the cluster count the backup.
 func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary, error) {
-	return localfile.Backup(ctx, op.session, path)
+	return localfile.WriteBackup(ctx, op.session, path)
 }
 
 // WriteEscrowFiles writes the files that the approved escrow assigns to a node, as NAME.escrow in folder. It needs that
@@ -56,7 +56,7 @@ type EscrowInfo struct {
 // Check decrypts the share, verifies it against its dealers' commitments, and wipes it. It asks no node. Whether it is
 // a share of the DKEK shows only when enough files are entered.
 func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
-	f, err := localfile.EscrowFile(e).Check(ctx)
+	f, err := localfile.EscrowFile(e).Verify(ctx)
 	if err != nil {
 		return EscrowInfo{}, err
 	}

@@ -14,7 +14,7 @@ import (
 // node lists them, so get each fingerprint from the member's own machine.
 func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) error {
 	if op.session.Trust.File == nil {
-		return session.Invalid("there is no cluster file")
+		return session.Invalidf("there is no cluster file")
 	}
 	for _, key := range fingerprints {
 		if slices.Contains(op.session.Trust.File.Fingerprints(), key) {
@@ -27,18 +27,18 @@ func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) e
 			return fmt.Errorf("no member has the key %.64q", key)
 		}
 	}
-	return op.session.Trust.Accept(op.session.NewMembersWith(fingerprints))
+	return op.session.Trust.AcceptMembers(op.session.UnacceptedMembersByKey(fingerprints))
 }
 
 // RefreshMembers updates the pinned members, and returns those that it has dropped. Unlike all other methods, it
 // believes the nodes that answer, even a single one, about which members are gone. Call it only after a removal
 // that you know of, and check the result: a node that can hide members can have all shares dealt to itself.
 func (op *Operator) RefreshMembers(ctx context.Context) (dropped []api.Endpoint, err error) {
-	before, follows := op.session.Trust.Members(), op.session.Trust.Follows
-	op.session.Trust.Trusting = true
-	defer func() { op.session.Trust.Trusting, op.session.Trust.Follows = false, follows }()
+	before, follows := op.session.Trust.Members(), op.session.Trust.ClientUpdatesFile
+	op.session.Trust.TrustRemovals = true
+	defer func() { op.session.Trust.TrustRemovals, op.session.Trust.ClientUpdatesFile = false, follows }()
 	err = op.session.Trust.Refresh(ctx)
-	return clusterfile.Without(before, op.session.Trust.Members()), err
+	return clusterfile.SubtractMembers(before, op.session.Trust.Members()), err
 }
 
 // CreateJoinToken registers a token with which one node can join, and returns its secret text. The token names the

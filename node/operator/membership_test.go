@@ -29,7 +29,7 @@ func TestRemoveMemberDropsOnlyItsPin(t *testing.T) {
 
 		// Another member disappears from the nodes' lists during the removal.
 		config.Notify = func(e operator.Event) {
-			if e.Text == describe.Doing(api.MemberRemove) {
+			if e.Text == describe.RouteActivity(api.MemberRemove) {
 				_, err := bob.Client().MemberRemove(ctx, api.MemberRemoveRequest{Node: third.Name})
 				must(t, err)
 				virtualtime.Sleep(time.Second)

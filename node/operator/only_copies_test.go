@@ -103,7 +103,7 @@ func TestARenewedCertificateBlocksTheErasure(t *testing.T) {
 		st, err := op.Client().ClusterStatus(ctx)
 		must(t, err)
 		card := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Name == m.Name })
-		wantMatch(t, describe.ErasedByRekey(ctx, op.Client(), st.Devices[card]), `ecdsa-p256 "Root CA"`)
+		wantMatch(t, describe.RekeyErasureWarning(ctx, op.Client(), st.Devices[card]), `ecdsa-p256 "Root CA"`)
 	})
 }
 

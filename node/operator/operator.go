@@ -81,7 +81,7 @@ func New(config Config) *Operator {
 	}
 	skew := max(cmp.Or(config.ClockSkew, DefaultClockSkew), 0)
 	s := session.New(config.Client, config.Cluster, config.Path, skew, user)
-	op := &Operator{session: s, verbs: verbs.ByPerson(s), engine: engine.New(s)}
+	op := &Operator{session: s, verbs: verbs.NewInteractive(s), engine: engine.New(s)}
 	op.drafter = &draft.Drafter{Engine: op.engine, Verbs: op.verbs}
 	return op
 }
@@ -90,7 +90,7 @@ func New(config Config) *Operator {
 // from Path unless it is set. Call [Operator.Close] when you are done.
 func Dial(config Config) (*Operator, error) {
 	if config.Client != nil || config.Signer == nil {
-		return nil, session.Invalid("Dial needs a Signer and no Client")
+		return nil, session.Invalidf("Dial needs a Signer and no Client")
 	}
 	var err error
 	if config.Cluster == nil {

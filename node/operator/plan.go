@@ -43,7 +43,7 @@ type Plan struct {
 	// Headline, if set, is the one of the warnings in Lines that should also be shown first.
 	Headline string `json:"headline,omitempty"`
 
-	inner *engine.Reviewed
+	inner *engine.ReviewedPlan
 }
 
 // PlanStep is one step of a [Plan], as an approver sees it. Its texts have no control characters.
@@ -62,7 +62,7 @@ type PlanStep struct {
 }
 
 // publish returns the public form of a plan, which may be nil, and passes err on.
-func publish(inner *engine.Reviewed, err error) (*Plan, error) {
+func publish(inner *engine.ReviewedPlan, err error) (*Plan, error) {
 	if inner == nil {
 		return nil, err
 	}
@@ -70,7 +70,7 @@ func publish(inner *engine.Reviewed, err error) (*Plan, error) {
 }
 
 // update sets all fields, and returns p.
-func (p *Plan) update(inner *engine.Reviewed) *Plan {
+func (p *Plan) update(inner *engine.ReviewedPlan) *Plan {
 	doc := inner.Doc
 	*p = Plan{
 		ID: inner.ID, Intention: doc.Intention, Reason: doc.Reason, Author: inner.Author, Mine: inner.Mine,
@@ -86,18 +86,20 @@ func (p *Plan) update(inner *engine.Reviewed) *Plan {
 
 // internal returns a copy for one call to change, since copies of a Plan share p.inner. The reports that the caller has
 // left in p are verified again.
-func (p *Plan) internal() *engine.Reviewed {
-	inner := *cmp.Or(p.inner, &engine.Reviewed{Plan: &plan.Plan{}})
+func (p *Plan) internal() *engine.ReviewedPlan {
+	inner := *cmp.Or(p.inner, &engine.ReviewedPlan{Plan: &plan.Plan{}})
 	inner.Reports = p.Reports
 	return &inner
 }
 
 // Encode returns the plan as a file for [Operator.ReadPlan]. The author must have approved it.
-func (p *Plan) Encode() ([]byte, error) { return json.MarshalIndent(p.internal().Posted(), "", "  ") }
+func (p *Plan) Encode() ([]byte, error) {
+	return json.MarshalIndent(p.internal().ToPostedPlan(), "", "  ")
+}
 
 // Plans reviews the plans that the members carry and those in the caller's journal, newest first.
 func (op *Operator) Plans(ctx context.Context) ([]*Plan, error) {
-	found, err := op.engine.Plans(ctx)
+	found, err := op.engine.ListPlans(ctx)
 	var plans []*Plan
 	for _, inner := range found {
 		plans = append(plans, new(Plan).update(inner))

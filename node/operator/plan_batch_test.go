@@ -45,7 +45,7 @@ func TestACheckAheadCountsBrieflyAndOnlyForItsBytes(t *testing.T) {
 
 		must(t, <-l.follow(theApprover, file))
 		must(t, <-author)
-		must(t, retry.Pause(l.ctx, time.Second))
+		must(t, retry.Sleep(l.ctx, time.Second))
 		l.refused(admit(open[1]), "no longer waits")
 	})
 }
@@ -64,7 +64,7 @@ func TestOnlyAQuickDeviceCreatesKeysTogether(t *testing.T) {
 				if route == api.KeyCreate {
 					sent.Add(1)
 					together.CompareAndSwap(false, running.Add(1) > 1)
-					_ = retry.Pause(context.Background(), delay)
+					_ = retry.Sleep(context.Background(), delay)
 					running.Add(-1)
 				}
 				return nil

@@ -98,12 +98,12 @@ func TestTheLastReportArrivesAfterASlowOne(t *testing.T) {
 				return
 			}
 			slowed = true
-			delay(engine.PostEvery)
-			virtualtime.Sleep(engine.PostEvery) // a report that the plan runs is now on its way
+			delay(engine.PostInterval)
+			virtualtime.Sleep(engine.PostInterval) // a report that the plan runs is now on its way
 			delay(0)
 		}
 		must(t, op.FollowPlan(l.ctx, p, operator.PlanOptions{Folder: l.folder, Progress: progress}))
-		virtualtime.Sleep(2 * engine.PostEvery)
+		virtualtime.Sleep(2 * engine.PostInterval)
 		posted, err := l.Socket(m).PlanShow(l.ctx, api.PlanQuery{ID: p.ID})
 		if must(t, err); posted.Reports[0].State != api.PlanDone {
 			t.Errorf("the node keeps the report %+v", posted.Reports[0])

@@ -25,7 +25,7 @@ func TestAnAuthorCannotHideWhoGetsTheDKEKOrIsAccepted(t *testing.T) {
 
 		l.carryOut(l.propose([]plandoc.Member{{Endpoint: m, Leaves: true}}, rawStep("backup", "")))
 		config := l.configs[theApprover]
-		if clusterfile.Has(clusterfile.Accepted(config.Path, config.Cluster.Cluster), m) {
+		if clusterfile.ContainsMember(clusterfile.ReadAccepted(config.Path, config.Cluster.Cluster), m) {
 			t.Error("a member was accepted that the review showed as leaving")
 		}
 	})

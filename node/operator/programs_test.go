@@ -172,11 +172,11 @@ func TestReviewRefusesAnAnswerAboutAnotherCeremony(t *testing.T) {
 		bob := operator.New(c.OperatorConfig(1))
 		r, err := operator.ReviewAnswer(bob, ctx, strings.Repeat("0", len(opened.ID)), opened)
 		must(t, err)
-		if !errors.Is(r.Refusal, trust.ErrAnotherCeremony) {
+		if !errors.Is(r.Refusal, trust.ErrCeremonyMismatch) {
 			t.Errorf("refusal: %v", r.Refusal)
 		}
 		r.Refusal = nil
-		if _, err := bob.Approve(ctx, r); !errors.Is(err, trust.ErrAnotherCeremony) {
+		if _, err := bob.Approve(ctx, r); !errors.Is(err, trust.ErrCeremonyMismatch) {
 			t.Errorf("approval: %v", err)
 		}
 	})

@@ -126,10 +126,10 @@ func TestTheFormerEscrowFileCountsUntilTheRewrap(t *testing.T) {
 			content, err := newer.Encode()
 			must(t, err)
 			must(t, os.WriteFile(filepath.Join(s.people[0].folder, "newer"), content, 0o600))
-			picked, err := escrowfile.Pick(t.Logf, s.people[0].folder, escrowfile.ForBackup(b)...)
+			picked, err := escrowfile.Select(t.Logf, s.people[0].folder, escrowfile.PreferencesForBackup(b)...)
 			must(t, err)
 
-			warning, isRewrapped := former.Outdated(ctx, busy, "", filepath.Dir(path)), step == api.RekeyRefill
+			warning, isRewrapped := former.OutdatedWarning(ctx, busy, "", filepath.Dir(path)), step == api.RekeyRefill
 			if bytes.Equal(picked.Content, content) != isRewrapped || (warning != "") != isRewrapped {
 				t.Errorf("before the step %s: picked %v, with the warning %q", step, picked, warning)
 			}

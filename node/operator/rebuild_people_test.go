@@ -78,9 +78,9 @@ func TestARebuildWithOneShareFromPaper(t *testing.T) {
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		file, err := escrowfile.Parse("alice.escrow", s.escrows["alice"])
 		must(t, err)
-		s.escrows["alice"] = []byte(file.Paper())
+		s.escrows["alice"] = []byte(file.PaperText())
 		s.loseNodes()
-		s.setup.DKEK.Escrow = []byte(strings.Replace(file.Paper(), "\n007 ", "\n07 ", 1))
+		s.setup.DKEK.Escrow = []byte(strings.Replace(file.PaperText(), "\n007 ", "\n07 ", 1))
 		_, err = s.as(0).PlanSetup(t.Context(), s.setup)
 		wantText(t, err, "line 007")
 		s.both(s.sendingShare)
@@ -99,7 +99,7 @@ func TestARehearsalComparesAPaperShareWithTheBackup(t *testing.T) {
 		file.Sharing.Dealings[0].Commitments[other][0]++
 		file.Content, err = file.Encode()
 		must(t, err)
-		own.Content = []byte(file.Paper())
+		own.Content = []byte(file.PaperText())
 		_, err = s.as(0).RehearseRebuild(t.Context(), s.setup.From.Backup, own)
 		wantText(t, err, "not of the sharing")
 	})
@@ -169,7 +169,7 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		id, err := trust.ParseClusterID(file.Cluster.ID)
 		must(t, err)
 		pin := func(number uint64, operators ...api.OperatorKey) {
-			file.Operators = new(trust.SetToWire(trust.MakeSet(id, number, 1, operators)))
+			file.Operators = new(trust.OperatorSetToWire(trust.NewOperatorSet(id, number, 1, operators)))
 			must(t, os.Remove(path))
 			must(t, file.Write(path))
 		}

@@ -133,7 +133,7 @@ func TestABackupHasTheProtectionsOfItsCluster(t *testing.T) {
 		live, err := s.as(0).Client().ClusterStatus(t.Context())
 		must(t, err)
 		proven, _ := backup.State.ProvenSharing()
-		stored := safety.StatusOfBackup(backup, proven.KCV, live.KeyClasses)
+		stored := safety.StatusFromBackup(backup, proven.KCV, live.KeyClasses)
 		stored.Quorum = true
 		for i, got := range safety.Protections(&stored) {
 			if want := live.Protections[i]; got.Text != want.Text || got.State != want.State {
@@ -149,7 +149,7 @@ func TestARebuildOfASingleNodeReportsItsForgottenWeaknesses(t *testing.T) {
 		weaken := func(m *nodetest.Member) { m.Config.SealWeakness = "it is on the same disk" }
 		backup := &fsm.BackupSummary{State: nodetest.StartWith(t, 1, nodetest.Options{Configure: weaken}).Members[0].View()}
 		for threshold, want := range map[int][]string{1: {"seal secret"}, 2: {"one host has known", "seal secret"}} {
-			got := safety.Project(api.Status{DKEK: api.DKEK{Threshold: threshold}}).ForgottenWarnings(backup)
+			got := safety.NewProjection(api.Status{DKEK: api.DKEK{Threshold: threshold}}).WarningsLostInRebuild(backup)
 			if !slices.EqualFunc(got, want, func(e safety.Effect, text string) bool { return strings.Contains(e.Text, text) }) {
 				t.Errorf("threshold %d: got %v, want %q", threshold, got, want)
 			}

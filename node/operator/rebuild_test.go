@@ -154,7 +154,7 @@ func (s *lostSite) service() (has service) {
 	must(t, err)
 	for _, c := range list.Clients {
 		has.clients += fmt.Sprintln(c.Name, c.Fingerprint, c.Role, c.Auth, c.Prefixes, c.Verbs, c.EndsAt,
-			wire.JoinFunc(c.Limits, wire.LimitText))
+			wire.JoinFunc(c.Limits, wire.FormatLimit))
 	}
 	policy, err := c.PolicyShow(ctx)
 	must(t, err)
@@ -176,7 +176,7 @@ func (s *lostSite) rebuild(work func(context.Context, *founder) error) {
 	for i := range 2 {
 		op := operator.New(operator.Config{Client: s.Socket(s.nodes[i])})
 		entering.Go(func() {
-			for retry.Pause(ctx, time.Second) == nil {
+			for retry.Sleep(ctx, time.Second) == nil {
 				op.EnterEscrowFiles(ctx, fsm.CeremonyCreate, []string{"alice", "bob"}, s.escrowOf(i))
 			}
 		})

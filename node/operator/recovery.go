@@ -31,13 +31,13 @@ func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*Recov
 		return nil, err
 	}
 	if file := op.session.Trust.File; file != nil && file.Cluster.ID != terms.Cluster.String() {
-		return nil, hints.With("name the cluster file of that cluster",
+		return nil, hints.Wrap("name the cluster file of that cluster",
 			fmt.Errorf("the plan is for cluster %s, and the cluster file is of %s", terms.Cluster, file.Cluster.ID))
 	}
 	if backup != nil && (terms.LogKey != "" || terms.Restore == nil || terms.Restore.Backup != backup.Hash) {
 		return nil, fmt.Errorf("the plan does not restore the backup with the hash %s", backup.Hash)
 	}
-	summary := api.OneLine(review.Recovery(terms, op.session.NodeName))
+	summary := api.OneLine(review.DescribeRecovery(terms, op.session.NodeName))
 	return &RecoveryReview{Terms: terms, Summary: summary, reviewed: bytes.Clone(statement)}, nil
 }
 

@@ -77,9 +77,9 @@ type LineCode string
 
 // The codes of lines. More may be added: keep a line with an unknown code in sight.
 const (
-	LineUnknownKey LineCode = review.UnknownKey // it names a key that the cluster file lacks, or has otherwise
-	LineRoutine    LineCode = review.Routine    // other parts of the review repeat it, or nobody can compare it
-	LineQuote      LineCode = review.Quote      // it repeats the summary, with words that the requester chose
+	LineUnknownKey LineCode = review.LineUnknownKey // it names a key that the cluster file lacks, or has otherwise
+	LineRoutine    LineCode = review.LineRoutine    // other parts of the review repeat it, or nobody can compare it
+	LineQuote      LineCode = review.LineQuote      // it repeats the summary, with words that the requester chose
 )
 
 func publicLines(lines []review.Line) (public []Line) {
@@ -91,7 +91,7 @@ func publicLines(lines []review.Line) (public []Line) {
 
 // Review fetches a ceremony by its ID or a prefix of it, explains it, and checks it against the pins. It signs nothing.
 func (op *Operator) Review(ctx context.Context, id string) (*Review, error) {
-	c, err := op.session.Client.CeremonyShow(op.session.Traced(ctx), api.CeremonyQuery{ID: id})
+	c, err := op.session.Client.CeremonyShow(op.session.WithTrace(ctx), api.CeremonyQuery{ID: id})
 	if err != nil {
 		return nil, err
 	}
@@ -106,7 +106,7 @@ func (op *Operator) reviewAnswer(ctx context.Context, id string, c api.Ceremony)
 		return nil, err
 	}
 	if !strings.HasPrefix(c.ID, strings.ToLower(id)) {
-		r.mismatchErr = trust.ErrAnotherCeremony
+		r.mismatchErr = trust.ErrCeremonyMismatch
 	}
 	r.Refusal = cmp.Or(approvalErr, r.mismatchErr)
 	return r, nil
@@ -119,26 +119,26 @@ func (op *Operator) Explain(ctx context.Context, c api.Ceremony) (*Review, error
 	if err != nil {
 		return nil, err
 	}
-	recipients, err := trust.RecipientsOf(o)
+	recipients, err := trust.VerifiedRecipients(o)
 	if err != nil {
 		return nil, err
 	}
-	op.session.LearnMembers(ctx, o, recipients)
-	x, err := review.Ceremony(ctx, op.session, c, o, recipients)
+	op.session.RefreshMembersIfUnknown(ctx, o, recipients)
+	x, err := review.ExplainCeremony(ctx, op.session, c, o, recipients)
 	if err != nil {
 		return nil, err
 	}
 	r := &Review{
-		Ceremony: c, Terms: o, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.session.NewMembersIn(o),
+		Ceremony: c, Terms: o, Digest: fmt.Sprintf("%x", sha256.Sum256(c.Open)), NewMembers: op.session.UnacceptedMembersIn(o),
 		UnknownKeys: x.UnknownKeys, Requester: Requester(x.Requester),
 		Summary: x.Summary, Lines: publicLines(x.Lines), reviewed: c,
 	}
 	r.reviewed.Open = bytes.Clone(c.Open)
 	for _, recipient := range recipients {
-		r.Recipients = append(r.Recipients, op.session.MemberOf(recipient.Node))
+		r.Recipients = append(r.Recipients, op.session.HolderEndpoint(recipient.Node))
 	}
-	for _, holder := range wire.HoldersOf(o) {
-		r.Holders = append(r.Holders, op.session.MemberOf(holder))
+	for _, holder := range wire.PlannedHolders(o) {
+		r.Holders = append(r.Holders, op.session.HolderEndpoint(holder))
 	}
 	r.Input, r.mismatchErr = op.inputFor(ctx, c)
 	r.Refusal = r.mismatchErr
@@ -169,7 +169,7 @@ func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error
 // Deny signs against the bytes that were reviewed. That ends the ceremony, unless it removes an operator or
 // approver and enough others can still approve it.
 func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Ceremony, error) {
-	if errors.Is(r.mismatchErr, trust.ErrAnotherCeremony) {
+	if errors.Is(r.mismatchErr, trust.ErrCeremonyMismatch) {
 		return api.Ceremony{}, r.mismatchErr
 	}
 	if err := verify.CeremonyNotEnded(r.reviewed); err != nil {
@@ -204,7 +204,7 @@ func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error
 		return nil, err
 	}
 	in := &Input{Digest: fmt.Sprintf("%x", o.Use.Input.Digest)}
-	in.What, in.Hash = review.InputOf(o.Use)
+	in.What, in.Hash = review.DescribeInput(o.Use)
 	if o.Use.Action != fsm.ActionSign {
 		return in, nil
 	}
@@ -213,7 +213,7 @@ func (op *Operator) inputFor(ctx context.Context, c api.Ceremony) (*Input, error
 		return in, nil
 	}
 	query := api.AttachedQuery{ID: o.Ceremony.String()}
-	attached, err := op.session.Client.CeremonyAttached(op.session.Traced(ctx), query)
+	attached, err := op.session.Client.CeremonyAttached(op.session.WithTrace(ctx), query)
 	if err != nil {
 		in.Missing = "the node does not give the bytes: " + api.OneLine(api.Plain(err.Error()))
 		return in, nil
@@ -231,7 +231,7 @@ func (in *Input) take(message []byte) error {
 	}
 	if len(message) > api.MaxAttached || !in.Match(message) {
 		in.Missing = "THE NODE GAVE OTHER BYTES than those that would be signed"
-		return hints.With("nothing was signed. No honest node does that: tell the other operators, "+
+		return hints.Wrap("nothing was signed. No honest node does that: tell the other operators, "+
 			"and ask another node",
 			errors.New("the bytes that the node gives do not have the digest that the ceremony names"))
 	}
@@ -242,7 +242,7 @@ func (in *Input) take(message []byte) error {
 func (in *Input) Match(message []byte) bool {
 	hash, err := api.HashNamed(in.Hash)
 	digest, digestErr := hex.DecodeString(in.Digest)
-	if err != nil || digestErr != nil || !tobesigned.HasDigest(message, hash, digest) {
+	if err != nil || digestErr != nil || !tobesigned.MatchesDigest(message, hash, digest) {
 		return false
 	}
 	described := tobesigned.Describe(message)

@@ -46,7 +46,7 @@ func recipes(t *testing.T) string {
 			}
 			count++
 			if b.above != "<!-- make clients -->" || os.Getenv(clientsSetting) != "" {
-				fmt.Fprintf(&script, "echo %s\n%s", agentcmd.Quoted("== "+b.heading), b.commands)
+				fmt.Fprintf(&script, "echo %s\n%s", agentcmd.ShellQuote("== "+b.heading), b.commands)
 			}
 		}
 		if count != page.recipes {
@@ -160,7 +160,7 @@ func TestAgent(t *testing.T) {
 			own := newPrograms(t, p)
 			script := strings.NewReplacer("ecdsa-p256", keyType, "ecdsa256", algorithm, "dns/zone", "dns/"+keyType,
 				"/run/dns-keys", filepath.Join(own.home, "keys"), "8053", freePort(t)("8053")).Replace(recipe)
-			said := own.run(t, "exec unshare --mount bash -euxc "+agentcmd.Quoted(script), func(string) {})
+			said := own.run(t, "exec unshare --mount bash -euxc "+agentcmd.ShellQuote(script), func(string) {})
 			if !strings.Contains(said, "Zone is verified and complete") {
 				t.Errorf("%s: the zone is not verified:\n%s", keyType, said)
 			}

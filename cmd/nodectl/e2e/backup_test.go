@@ -149,7 +149,7 @@ func inspectsOlderBackup(p *proctest.Cluster, file string, before backupShown) {
 	otherOperators := pinning(func(known *client.ClusterFile) {
 		id, _ := trust.ParseClusterID(known.Cluster.ID)
 		known.Operators.Operators[0].Name = "mallory"
-		*known.Operators = trust.SetToWire(trust.MakeSet(id, known.Operators.Number, 1, known.Operators.Operators))
+		*known.Operators = trust.OperatorSetToWire(trust.NewOperatorSet(id, known.Operators.Number, 1, known.Operators.Operators))
 	})
 	if said := p.MustFail(1, "--cluster", otherOperators, "cluster", "backup", "inspect", file); !strings.Contains(said,
 		"is not the one that the cluster file pins") {

@@ -16,7 +16,7 @@ import (
 func movedFolder(t *testing.T, d *proctest.Dev) {
 	place := t.TempDir()
 	copied, moved := filepath.Join(place, "copy"), filepath.Join(place, "a+b")
-	if err := cli.CopyInUse(copied, os.DirFS(d.Dir)); err != nil {
+	if err := cli.CopyLiveDir(copied, os.DirFS(d.Dir)); err != nil {
 		t.Fatal(err)
 	}
 	before := contents(t, d.Dir)
@@ -51,7 +51,7 @@ func movedFolder(t *testing.T, d *proctest.Dev) {
 func contents(t *testing.T, dir string) map[string]string {
 	t.Helper()
 	all := map[string]string{}
-	if err := cli.FilesInUse(os.DirFS(dir), func(path string, content []byte) error {
+	if err := cli.WalkLiveDir(os.DirFS(dir), func(path string, content []byte) error {
 		all[path] = string(content)
 		return nil
 	}); err != nil {

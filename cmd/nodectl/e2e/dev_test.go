@@ -57,7 +57,7 @@ func TestDev(t *testing.T) {
 // starts node-1 with the new secret.
 func resealed(t *testing.T, d *proctest.Dev) {
 	next := filepath.Join(t.TempDir(), "next")
-	if err := demo.WriteSeal(next); err != nil {
+	if err := demo.GenerateSealFile(next); err != nil {
 		t.Fatal(err)
 	}
 	d.Must("--addr", "unix:"+d.Path("node-1/socket"), "device", "reseal", "--present", "file:"+d.Path("seal/1"), "--new", "file:"+next)
@@ -249,7 +249,7 @@ func refused(t *testing.T, d *proctest.Dev) {
 // copied starts a copy of a running node on another port.
 func copied(t *testing.T, d *proctest.Dev) {
 	place := t.TempDir()
-	if err := cli.CopyInUse(filepath.Join(place, "data"), os.DirFS(d.Path("node-1/data"))); err != nil {
+	if err := cli.CopyLiveDir(filepath.Join(place, "data"), os.DirFS(d.Path("node-1/data"))); err != nil {
 		t.Fatal(err)
 	}
 	ports, err := demo.FreePorts(1)

@@ -41,7 +41,7 @@ func awaitCause(p *proctest.Cluster, v localdevice.Verdict, node, check string, 
 		if err != nil {
 			return err
 		}
-		if slices.ContainsFunc(causes, func(c diagnose.Cause) bool { return c.Verdict == localdevice.Broken }) != (code == api.ExitFailed) {
+		if slices.ContainsFunc(causes, func(c diagnose.Cause) bool { return c.Verdict == localdevice.VerdictBroken }) != (code == api.ExitFailed) {
 			return fmt.Errorf("exit %d with %+v", code, causes)
 		}
 		for _, c := range causes {
@@ -62,28 +62,28 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	a, b, c := p.Nodes[0], p.Nodes[1], p.Nodes[2]
-	awaitCause(p, localdevice.Fine, "", "cluster", []string{"3 of 3 members answer"})
+	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})
 
 	c.Pause()
-	awaitCause(p, localdevice.Broken, c.Name, "node", []string{"it is down", "stands still", "nor does it answer " + a.Name + ", " + b.Name, "systemctl"})
-	awaitCause(p, localdevice.Warned, "", "margin", []string{"no further node may be lost"})
+	awaitCause(p, localdevice.VerdictBroken, c.Name, "node", []string{"it is down", "stands still", "nor does it answer " + a.Name + ", " + b.Name, "systemctl"})
+	awaitCause(p, localdevice.VerdictWarning, "", "margin", []string{"no further node may be lost"})
 	c.Resume()
-	awaitCause(p, localdevice.Fine, "", "cluster", []string{"3 of 3 members answer"})
+	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})
 
 	c.Stop()
 	if err := os.Remove(c.DevicePath()); err != nil {
 		t.Fatal(err)
 	}
 	c.Start()
-	awaitCause(p, localdevice.Broken, c.Name, "device", []string{"does not hold the DKEK", "nodectl device replace --node " + c.Name})
+	awaitCause(p, localdevice.VerdictBroken, c.Name, "device", []string{"does not hold the DKEK", "nodectl device replace --node " + c.Name})
 
 	b.Stop()
 	if err := os.Rename(b.Seal, b.Seal+".away"); err != nil {
 		t.Fatal(err)
 	}
 	b.Start()
-	awaitCause(p, localdevice.Broken, b.Name, "node", []string{"nothing listens", "waits for its seal secret"})
-	awaitCause(p, localdevice.Broken, b.Name, "sealed", []string{"device enter seal"}, b)
+	awaitCause(p, localdevice.VerdictBroken, b.Name, "node", []string{"nothing listens", "waits for its seal secret"})
+	awaitCause(p, localdevice.VerdictBroken, b.Name, "sealed", []string{"device enter seal"}, b)
 	said := p.Nodectl(nil, "--addr", b.Socket(), "seal", "enter", "--source", "file:"+b.Seal+".away", "-o", "json")
 	if !strings.Contains(said, `"ready": true`) {
 		t.Errorf("a healthy node answers its unseal with %s", said)
@@ -92,9 +92,9 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	b.Start()
 
 	c.Kill()
-	awaitCause(p, localdevice.Broken, "", "quorum",
+	awaitCause(p, localdevice.VerdictBroken, "", "quorum",
 		[]string{"1 of 3 voters take part, and 2 are needed", "1 more must come back, of: " + b.Name + ", " + c.Name})
-	awaitCause(p, localdevice.Broken, "", "shares", []string{"1 more must come back"})
+	awaitCause(p, localdevice.VerdictBroken, "", "shares", []string{"1 more must come back"})
 	t.Log(p.Try(nil, "cluster", "diagnose"))
 }
 
@@ -164,8 +164,8 @@ func TestDiagnoseNamesACutNetwork(t *testing.T) {
 	}
 	c.Start()
 	p.AwaitReady()
-	awaitCause(p, localdevice.Fine, "", "cluster", []string{"3 of 3 members answer"})
+	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})
 	way.cut()
-	awaitCause(p, localdevice.Broken, c.Name, "network",
+	awaitCause(p, localdevice.VerdictBroken, c.Name, "network",
 		[]string{"it reaches " + p.Nodes[0].Name + ", " + p.Nodes[1].Name + ", but they do not reach it", "firewalls"})
 }

@@ -109,7 +109,7 @@ func (s *siege) use(ctx context.Context, config client.Config, count *atomic.Int
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(demo.PollEvery):
+		case <-time.After(demo.PollInterval):
 		}
 	}
 }
@@ -309,7 +309,7 @@ func (s *siege) copies(t *testing.T) {
 	for _, forgets := range [][]string{nil, {"members"}} {
 		s.unmoved(t, func(t *testing.T) {
 			twin := &proctest.Node{T: t, Name: "twin", Dir: t.TempDir(), Seal: original.Seal, Addr: proctest.FreeAddress(t)}
-			if err := cli.CopyInUse(filepath.Join(twin.Dir, "data"), os.DirFS(filepath.Join(original.Dir, "data"))); err != nil {
+			if err := cli.CopyLiveDir(filepath.Join(twin.Dir, "data"), os.DirFS(filepath.Join(original.Dir, "data"))); err != nil {
 				t.Fatal(err)
 			}
 			for _, name := range forgets {

@@ -22,13 +22,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Busy reports slow work, until done is called.
-type Busy func(what string) (done func())
+// ProgressFunc reports slow work, until done is called.
+type ProgressFunc func(what string) (done func())
 
 // Open verifies a backup file with open, which may go on reading it until closeFile is called. The bytes of a file
 // that can be read only once, as a pipe, are kept in memory.
 func Open[T any](
-	ctx context.Context, busy Busy, path string, open func(io.ReaderAt) (*T, error),
+	ctx context.Context, busy ProgressFunc, path string, open func(io.ReaderAt) (*T, error),
 ) (b *T, closeFile func(), err error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
 		b, err = readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*T, error) {
@@ -52,8 +52,8 @@ func Open[T any](
 	return b, func() { file.Close() }, nil
 }
 
-// Verify verifies a backup without memory for the keys. Errors call the file name. See [Compare] for whose it is.
-func Verify(ctx context.Context, busy Busy, name, path string) (*fsm.BackupSummary, error) {
+// Verify verifies a backup without memory for the keys. Errors call the file name. See [CheckOrigin] for whose it is.
+func Verify(ctx context.Context, busy ProgressFunc, name, path string) (*fsm.BackupSummary, error) {
 	return readBackup(ctx, busy, name, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
 		return fsm.VerifyBackup(r)
 	})
@@ -61,16 +61,16 @@ func Verify(ctx context.Context, busy Busy, name, path string) (*fsm.BackupSumma
 
 // Scan is Verify that shows each key and version: see [fsm.ScanBackup].
 func Scan(
-	ctx context.Context, busy Busy, path string, key func(*fsm.Key), version func(*fsm.Version),
+	ctx context.Context, busy ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),
 ) (*fsm.BackupSummary, error) {
 	return readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
 		return fsm.ScanBackup(r, key, version)
 	})
 }
 
-// ScanOrUnsigned is like Scan, but also accepts an unsigned backup. Only a rebuild may use it.
-func ScanOrUnsigned(
-	ctx context.Context, busy Busy, path string, key func(*fsm.Key), version func(*fsm.Version),
+// ScanAllowUnsigned is like Scan, but also accepts an unsigned backup. Only a rebuild may use it.
+func ScanAllowUnsigned(
+	ctx context.Context, busy ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),
 ) (*fsm.BackupSummary, error) {
 	return readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
 		return fsm.ScanBackupOrUnsigned(r, key, version)
@@ -80,7 +80,7 @@ func ScanOrUnsigned(
 // readBackup calls read with the backup in a file, and with the size that its header declares. It tolerates line ends
 // after the backup, which editors and some transfers append.
 func readBackup[T any](
-	ctx context.Context, busy Busy, name, path string, read func(r io.Reader, size int64) (*T, error),
+	ctx context.Context, busy ProgressFunc, name, path string, read func(r io.Reader, size int64) (*T, error),
 ) (*T, error) {
 	defer busy("reading and verifying the backup")()
 	return userfile.Read(ctx, path, func(file *os.File) (*T, error) {
@@ -97,7 +97,7 @@ func readBackup[T any](
 		file.Seek(size, io.SeekStart) // fails for a pipe, which has already been read up to there
 		rest, err := io.ReadAll(io.LimitReader(file, maxLineEnds+1))
 		if len(rest) > maxLineEnds || len(bytes.Trim(rest, "\r\n")) > 0 {
-			return nil, hints.With(fmt.Sprintf("remove them: head -c %d %s > FILE", size, words.ShellQuote(name)),
+			return nil, hints.Wrap(fmt.Sprintf("remove them: head -c %d %s > FILE", size, words.ShellQuote(name)),
 				fmt.Errorf("%s: %w: extra bytes follow the complete backup", name, fsm.ErrBackup))
 		}
 		return b, err
@@ -113,35 +113,35 @@ func peek(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatemen
 	if err != nil {
 		compressedErr := userfile.CheckUncompressed(name, header.Bytes())
 		const hint = "use another backup; if this is a database's snapshot, run nodectl cluster backup extract first"
-		err = cmp.Or(compressedErr, hints.With(hint, fmt.Errorf("%s: %w", name, err)))
+		err = cmp.Or(compressedErr, hints.Wrap(hint, fmt.Errorf("%s: %w", name, err)))
 	}
 	return statement, err
 }
 
 func withBackupHint(err error) error {
 	if errors.Is(err, fsm.ErrUnknownKind) {
-		return hints.With("read it with the version of nodectl that wrote it, or a later one", err)
+		return hints.Wrap("read it with the version of nodectl that wrote it, or a later one", err)
 	}
 	if errors.Is(err, fsm.ErrUnsignedBackup) {
-		return hints.With("only a rebuild can use it: nodectl cluster setup --from FILE --accept-unsigned", err)
+		return hints.Wrap("only a rebuild can use it: nodectl cluster setup --from FILE --accept-unsigned", err)
 	}
 	if !errors.Is(err, fsm.ErrBackup) {
 		return err
 	}
-	return hints.With("this file restores nothing: take another backup", err)
+	return hints.Wrap("this file restores nothing: take another backup", err)
 }
 
-// Checks say what is known of a backup's origin, and what is not.
-type Checks struct {
+// OriginChecks say what is known of a backup's origin, and what is not.
+type OriginChecks struct {
 	Checked, Unchecked []string // for people
 	Older              bool     // it ends before the operator set that the cluster file pins
 	UnknownSigner      bool     // the cluster file lacks the key that signed it
 }
 
-// Compare compares a backup with a cluster file, which may be nil. It returns an error if they
+// CheckOrigin compares a backup with a cluster file, which may be nil. It returns an error if they
 // contradict each other. For an unsigned backup, only the flags of the result are meaningful.
-func Compare(b *fsm.BackupSummary, known *client.ClusterFile) (Checks, error) {
-	c := Checks{Checked: []string{
+func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks, error) {
+	c := OriginChecks{Checked: []string{
 		"it is complete, a member that it names signed it, and each of its operator sets signed the next",
 	}}
 	if known == nil {
@@ -149,7 +149,7 @@ func Compare(b *fsm.BackupSummary, known *client.ClusterFile) (Checks, error) {
 		return c, nil
 	}
 	if b.Cluster.String() != known.Cluster.ID {
-		return c, hints.With("name the cluster file of that cluster, or the right backup",
+		return c, hints.Wrap("name the cluster file of that cluster, or the right backup",
 			fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
 	}
 	signer, _ := b.State.Member(b.Node) // fsm.VerifyBackup verified the signature with this member's key
@@ -166,7 +166,7 @@ func Compare(b *fsm.BackupSummary, known *client.ClusterFile) (Checks, error) {
 		c.Unchecked = append(c.Unchecked, "whether its operators are yours: the cluster file pins none")
 		return c, nil
 	}
-	pinned, err := trust.SetFromWire(known.Cluster.ID, *known.Operators)
+	pinned, err := trust.OperatorSetFromWire(known.Cluster.ID, *known.Operators)
 	if err != nil {
 		return c, fmt.Errorf("cluster file: %w", err)
 	}
@@ -179,7 +179,7 @@ func Compare(b *fsm.BackupSummary, known *client.ClusterFile) (Checks, error) {
 	case b.HasSet(pinned):
 		c.Checked = append(c.Checked, fmt.Sprintf("it has operator set %d, which the cluster file pins", pinned.Number))
 	default:
-		return c, hints.With("it is forged, or the cluster file is: take another backup",
+		return c, hints.Wrap("it is forged, or the cluster file is: take another backup",
 			fmt.Errorf("its operator set %d is not the one that the cluster file pins", pinned.Number))
 	}
 	return c, nil
@@ -187,11 +187,11 @@ func Compare(b *fsm.BackupSummary, known *client.ClusterFile) (Checks, error) {
 
 // Err returns an error if the backup is older than the pinned operators and no known member signed it:
 // anybody could have made such a file.
-func (c Checks) Err() error {
+func (c OriginChecks) Err() error {
 	if !c.Older || !c.UnknownSigner {
 		return nil
 	}
-	return hints.With("inspect it with a cluster file of its time, or compare the fingerprints with your own "+
+	return hints.Wrap("inspect it with a cluster file of its time, or compare the fingerprints with your own "+
 		"records; nodectl cluster restore checks its operators by itself",
 		errors.New("the cluster file confirms neither its operators nor the key that signed it: "+
 			"it is older than changes of both, or forged"))
@@ -212,7 +212,7 @@ func RequiredKCV(b *fsm.BackupSummary) string {
 // CheckAbsent returns an error unless path is free for a new backup.
 func CheckAbsent(path string) error {
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
-		return hints.With("name another file: a backup that is overwritten is gone",
+		return hints.Wrap("name another file: a backup that is overwritten is gone",
 			fmt.Errorf("%s is there already", path))
 	}
 	return nil

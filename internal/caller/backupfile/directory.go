@@ -23,8 +23,8 @@ const maxClockSkew = 10 * time.Minute
 
 // A Reporter shows messages and progress to the user.
 type Reporter interface {
-	Say(format string, args ...any)
-	Busy(what string) (done func())
+	Infof(format string, args ...any)
+	StartProgress(what string) (done func())
 }
 
 // A File is a backup in a directory. Its statement is not verified.
@@ -61,44 +61,44 @@ func newestPerCluster(files []File) []File {
 	return slices.CompactFunc(slices.Clone(files), func(a, b File) bool { return a.Cluster == b.Cluster })
 }
 
-// A Query narrows the choice of [Pick]. All its fields are optional.
+// A Query narrows the choice of [SelectNewest]. All its fields are optional.
 type Query struct {
 	Match          func(File) bool // selects the candidates, unless it selects none
 	Cluster        string          // ID of the cluster to prefer to unrelated ones
 	SkipUnfinished bool            // ignore clusters whose newest backup was made during their rebuild
 }
 
-// Pick returns the newest backup in the directory at path, and reports its choice. Any other path is returned as it
-// is. Pick verifies at most one file per cluster. The caller must still [Compare] the result with the cluster file.
+// SelectNewest returns the newest backup in the directory at path, and reports its choice. Any other path is returned as it
+// is. Pick verifies at most one file per cluster. The caller must still [CheckOrigin] the result with the cluster file.
 //
 // A rebuilt cluster supersedes its predecessors. Pick fails rather than return an older backup if the newest is
 // damaged, if a file's age cannot be read, or if several clusters or histories remain to choose from.
-func Pick(ctx context.Context, out Reporter, path string, q Query) (string, error) {
+func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (string, error) {
 	if !userfile.IsDir(path) {
 		return path, nil
 	}
 	const moveHint = "it may be the newest backup; to use another, name that file or move this one out of the directory"
 	files, unreadable := list(path)
 	if unreadable != nil {
-		return "", hints.With(moveHint, unreadable[0])
+		return "", hints.Wrap(moveHint, unreadable[0])
 	}
 	if q.Match != nil && slices.ContainsFunc(files, q.Match) {
 		files = slices.DeleteFunc(files, func(f File) bool { return !q.Match(f) })
 	}
 	candidates := map[File]*fsm.BackupSummary{}
 	for _, f := range newestPerCluster(files) {
-		b, err := Verify(ctx, out.Busy, f.Path, f.Path)
+		b, err := Verify(ctx, out.StartProgress, f.Path, f.Path)
 		if err != nil {
-			return "", hints.With(moveHint, err)
+			return "", hints.Wrap(moveHint, err)
 		} else if q.SkipUnfinished && b.State.Rebuilding() {
-			out.Say("skipping %v, which was made during a rebuild", f)
+			out.Infof("skipping %v, which was made during a rebuild", f)
 			continue
 		}
 		candidates[f] = b
 	}
 	choices := currentClusters(candidates, q.Cluster)
 	if choices == nil {
-		return "", hints.With("name a backup, or the directory that contains it: subdirectories are not searched",
+		return "", hints.Wrap("name a backup, or the directory that contains it: subdirectories are not searched",
 			fmt.Errorf("%s: is a directory without a usable backup", path))
 	}
 	// A backup that is behind in the log but was written later shows that two copies of the cluster have run.
@@ -109,24 +109,24 @@ func Pick(ctx context.Context, out Reporter, path string, q Query) (string, erro
 		choices = append(choices, files[i])
 	}
 	if len(choices) > 1 {
-		return "", hints.With("name one of these files; nodectl cluster backup inspect shows what each contains",
+		return "", hints.Wrap("name one of these files; nodectl cluster backup inspect shows what each contains",
 			fmt.Errorf("%s has backups of several clusters or histories: %v", path, choices))
 	}
 	for f := range candidates {
 		if f != choices[0] && choices[0].Cluster.String() != q.Cluster { // no cluster file confirms the successor
-			out.Say("warning: passing over %v, whose cluster was rebuilt; if that was only a drill, name this file", f)
+			out.Infof("warning: passing over %v, whose cluster was rebuilt; if that was only a drill, name this file", f)
 		}
 	}
-	out.Say("using the backup %v", choices[0])
-	for _, warning := range WarningsOfSubdirectories(path, choices[0].Time) {
-		out.Say("warning: %s", warning)
+	out.Infof("using the backup %v", choices[0])
+	for _, warning := range SubdirectoryWarnings(path, choices[0].Time) {
+		out.Infof("warning: %s", warning)
 	}
 	return choices[0].Path, nil
 }
 
-// WarningsOfSubdirectories names the backups one level below dir that were made after the given time in Unix
+// SubdirectoryWarnings names the backups one level below dir that were made after the given time in Unix
 // milliseconds. Repeating cp -r or scp -r puts the newer copy there. It returns nil if dir is not a directory.
-func WarningsOfSubdirectories(dir string, after int64) (warnings []string) {
+func SubdirectoryWarnings(dir string, after int64) (warnings []string) {
 	entries, _ := os.ReadDir(dir)
 	for _, entry := range entries {
 		files, _ := list(filepath.Join(dir, entry.Name())) // none, unless the entry is a directory

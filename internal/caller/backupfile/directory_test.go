@@ -21,9 +21,9 @@ import (
 
 type transcript struct{ strings.Builder }
 
-func (r *transcript) Say(format string, args ...any) { fmt.Fprintf(r, format+"\n", args...) }
+func (r *transcript) Infof(format string, args ...any) { fmt.Fprintf(r, format+"\n", args...) }
 
-func (r *transcript) Busy(what string) func() { r.Say("%s", what); return func() {} }
+func (r *transcript) StartProgress(what string) func() { r.Infof("%s", what); return func() {} }
 
 func must(t *testing.T, err error) {
 	t.Helper()
@@ -105,7 +105,7 @@ func TestPickBackup(t *testing.T) {
 				must(t, os.WriteFile(name, []byte(content), 0o600))
 			}
 			var out transcript
-			got, err := backupfile.Pick(t.Context(), &out, ".", row.query)
+			got, err := backupfile.SelectNewest(t.Context(), &out, ".", row.query)
 			if got != row.want || !strings.Contains(fmt.Sprint(err), row.refusal) {
 				t.Fatalf("got %q, %v", got, err)
 			} else if err == nil && !strings.Contains(out.String(), "using the backup "+got) {
@@ -126,7 +126,7 @@ func TestPickWarnsOfANewerBackupInASubdirectory(t *testing.T) {
 		must(t, os.WriteFile(name, []byte(content), 0o600))
 	}
 	var out transcript
-	got, err := backupfile.Pick(t.Context(), &out, ".", backupfile.Query{})
+	got, err := backupfile.SelectNewest(t.Context(), &out, ".", backupfile.Query{})
 	must(t, err)
 	if got != "a" || !strings.Contains(out.String(), "not used: backups/b") || strings.Contains(out.String(), "archive") {
 		t.Errorf("got %q and\n%s", got, &out)
@@ -135,7 +135,7 @@ func TestPickWarnsOfANewerBackupInASubdirectory(t *testing.T) {
 
 func TestOnlyLineEndsMayFollowABackup(t *testing.T) {
 	_, backup, _, _ := sampleBackups(t)
-	path, busy := filepath.Join(t.TempDir(), "backup"), new(transcript).Busy
+	path, busy := filepath.Join(t.TempDir(), "backup"), new(transcript).StartProgress
 	for suffix, want := range map[string]string{"\n": "<nil>", "\r\n": "<nil>", "\nx": "extra bytes", backup: "extra bytes"} {
 		must(t, os.WriteFile(path, []byte(backup+suffix), 0o600))
 		_, verifyErr := backupfile.Verify(t.Context(), busy, path, path)

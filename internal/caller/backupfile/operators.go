@@ -13,16 +13,16 @@ import (
 // that signed the backup. They are the pinned operators of known, or the successors that those have signed.
 func ConfirmedOperators(b *fsm.BackupSummary, known *client.ClusterFile) (none fsm.OperatorSet, _ error) {
 	if known == nil || known.Operators == nil {
-		return none, hints.With("name an operator's file of the lost cluster with --cluster, or use .person files",
+		return none, hints.Wrap("name an operator's file of the lost cluster with --cluster, or use .person files",
 			errors.New("no cluster file of yours confirms the operators in the backup"))
 	}
-	checks, err := Compare(b, known)
+	checks, err := CheckOrigin(b, known)
 	if err != nil {
 		return none, err
 	} else if err := checks.Err(); err != nil {
 		return none, err
 	} else if checks.Older {
-		return trust.SetFromWire(known.Cluster.ID, *known.Operators)
+		return trust.OperatorSetFromWire(known.Cluster.ID, *known.Operators)
 	}
 	return b.Sets[len(b.Sets)-1], nil
 }

@@ -10,9 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// MadeAfter returns, by path, the newest backup of each cluster in dir, if it is intact and was made after the given
+// NewestCreatedAfter returns, by path, the newest backup of each cluster in dir, if it is intact and was made after the given
 // time in Unix milliseconds.
-func MadeAfter(ctx context.Context, busy Busy, dir string, after int64) map[string]*fsm.BackupSummary {
+func NewestCreatedAfter(ctx context.Context, busy ProgressFunc, dir string, after int64) map[string]*fsm.BackupSummary {
 	found := map[string]*fsm.BackupSummary{}
 	files, _ := list(dir)
 	files = slices.DeleteFunc(files, File.Unsigned) // they must not hide the newest signed backup
@@ -24,10 +24,10 @@ func MadeAfter(ctx context.Context, busy Busy, dir string, after int64) map[stri
 	return found
 }
 
-// Outdated returns warnings if the backups beside path, or the cluster file, show that b is outdated. known may be nil.
-func Outdated(ctx context.Context, busy Busy, path string, b *fsm.BackupSummary, known *client.ClusterFile) []string {
+// OutdatedWarnings returns warnings if the backups beside path, or the cluster file, show that b is outdated. known may be nil.
+func OutdatedWarnings(ctx context.Context, busy ProgressFunc, path string, b *fsm.BackupSummary, known *client.ClusterFile) []string {
 	var warnings []string
-	for name, other := range MadeAfter(ctx, busy, filepath.Dir(path), b.Time) {
+	for name, other := range NewestCreatedAfter(ctx, busy, filepath.Dir(path), b.Time) {
 		if other.Cluster == b.Cluster && ComparePositions(other.BackupStatement, b.BackupStatement) > 0 {
 			warnings = append(warnings, path+" is outdated: "+name+" is a newer backup")
 		} else if IsRebuiltFrom(other, b.Cluster) && !other.State.Rebuilding() {
@@ -36,7 +36,7 @@ func Outdated(ctx context.Context, busy Busy, path string, b *fsm.BackupSummary,
 	}
 	if known != nil && known.Cluster.ID == b.Cluster.String() {
 		cluster, _ := b.State.Cluster()
-		checks, _ := Compare(b, known)
+		checks, _ := CheckOrigin(b, known)
 		if checks.Older || (api.Cluster{Incarnation: b.Incarnation, Changes: cluster.Changes}).OlderThan(known.Cluster) {
 			warnings = append(warnings, path+" is outdated: your cluster file shows a later restore, "+
 				"or a later change of the members, the operators or the policy")

@@ -24,17 +24,17 @@ const header = "age-encryption.org/v1\n" // of a file that is not armoured
 
 func isArmoured(content []byte) bool { return bytes.HasPrefix(content, []byte(armor.Header)) }
 
-// IsEncrypted tells whether a key file takes a passphrase.
-func IsEncrypted(content []byte) bool {
+// IsAgeEncrypted tells whether a key file takes a passphrase.
+func IsAgeEncrypted(content []byte) bool {
 	return isArmoured(content) || bytes.HasPrefix(content, []byte(header))
 }
 
-// IsLocked tells whether a key file takes a passphrase, whichever program has encrypted it. It returns
+// IsVisiblyEncrypted tells whether a key file takes a passphrase, whichever program has encrypted it. It returns
 // false for a key of ssh-keygen, which does not show it.
-func IsLocked(content []byte) bool {
+func IsVisiblyEncrypted(content []byte) bool {
 	text := textfile.Plain(bytes.Clone(content))
 	defer secret.Wipe(text)
-	if IsEncrypted(text) {
+	if IsAgeEncrypted(text) {
 		return true
 	}
 	file, err := textfile.Blocks(text)
@@ -49,15 +49,15 @@ func IsLocked(content []byte) bool {
 	return err == nil && locked
 }
 
-// Open returns the content of a key file as plain text, decrypted if nodectl or age has encrypted it.
+// DecryptIfNeeded returns the content of a key file as plain text, decrypted if nodectl or age has encrypted it.
 // It takes over content. The caller wipes the result.
-func Open(content []byte, passphrases func() ([]string, error)) ([]byte, error) {
+func DecryptIfNeeded(content []byte, passphrases func() ([]string, error)) ([]byte, error) {
 	content = textfile.Plain(content)
-	if !IsEncrypted(content) {
+	if !IsAgeEncrypted(content) {
 		return content, nil
 	}
 	defer secret.Wipe(content)
-	return privatekey.Unlock(passphrases, func(p string) ([]byte, error) { return decrypt(content, p) })
+	return privatekey.TryPassphrases(passphrases, func(p string) ([]byte, error) { return decrypt(content, p) })
 }
 
 func decrypt(content []byte, passphrase string) ([]byte, error) {
@@ -76,9 +76,9 @@ func decrypt(content []byte, passphrase string) ([]byte, error) {
 	return io.ReadAll(io.LimitReader(r, MaxSize))
 }
 
-// Passphrases fetches a passphrase, and what else its file may stand for: see [secret.Alternatives]. Age
+// FetchPassphrases fetches a passphrase, and what else its file may stand for: see [secret.Alternatives]. Age
 // needs them as strings, which cannot be wiped.
-func Passphrases(ctx context.Context, source secret.Source) ([]string, error) {
+func FetchPassphrases(ctx context.Context, source secret.Source) ([]string, error) {
 	passphrase, err := source(ctx)
 	if err != nil {
 		return nil, err

@@ -63,7 +63,7 @@ func TestParse(t *testing.T) {
 				t.Errorf("%s, %s: %v", name, how, err)
 			}
 		}
-		if want := slices.Contains(encrypted, name) && name != "ssh-encrypted.pem"; callerkey.IsLocked([]byte(content)) != want {
+		if want := slices.Contains(encrypted, name) && name != "ssh-encrypted.pem"; callerkey.IsVisiblyEncrypted([]byte(content)) != want {
 			t.Errorf("%s: locked: %v", name, !want)
 		}
 		if want := slices.Contains(encrypted, name); asked != want {

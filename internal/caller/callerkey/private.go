@@ -22,7 +22,7 @@ var ErrPassphrase = privatekey.ErrPassphrase
 // writes it, or encrypted by nodectl, openssl or ssh-keygen. It calls passphrases only for an
 // encrypted key, and wipes content.
 func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer, error) {
-	content, err := Open(content, passphrases)
+	content, err := DecryptIfNeeded(content, passphrases)
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +44,7 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 			return nil, err
 		}
 		defer secret.Wipe(der)
-		if what := privatekey.Unsupported(der); what != "" {
+		if what := privatekey.DescribeUnsupported(der); what != "" {
 			return nil, fmt.Errorf("a caller's key must be Ed25519 or ECDSA P-256, not %s", what)
 		}
 		*block = pem.Block{Type: kind, Bytes: der}
@@ -62,7 +62,7 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 }
 
 // decryptBlock returns the type and the bytes of a private key's block in a form that [client.ParseKey] reads.
-func decryptBlock(block *pem.Block, passphrases privatekey.Passphrases) (kind string, der []byte, err error) {
+func decryptBlock(block *pem.Block, passphrases privatekey.PassphraseFunc) (kind string, der []byte, err error) {
 	switch {
 	case block.Type == "ENCRYPTED PRIVATE KEY":
 		der, err = privatekey.DecryptPKCS8(block.Bytes, passphrases)

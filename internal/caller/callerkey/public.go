@@ -44,7 +44,7 @@ func ParseAnyPublic(content []byte) (name string, spki []byte, err error) {
 
 // readDER returns a SubjectPublicKeyInfo in its standard form, and whether it is one.
 func readDER(der []byte) (spki []byte, ok bool) {
-	spki = publickey.Standard(der)
+	spki = publickey.NormaliseSPKI(der)
 	_, err := keytype.ParsePublic(spki)
 	return spki, err == nil
 }
@@ -109,11 +109,11 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	}
 	for _, line := range append(others, lines(file.After)...) {
 		if _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line)); err == nil {
-			return "", nil, fmt.Errorf("holds %s and the key of ssh-keygen: give each key in a file of its own", file.Types())
+			return "", nil, fmt.Errorf("holds %s and the key of ssh-keygen: give each key in a file of its own", file.DescribeTypes())
 		}
 	}
 	if len(file.Blocks) > 1 {
-		return "", nil, fmt.Errorf("holds %s: give each key in a file of its own", file.Types())
+		return "", nil, fmt.Errorf("holds %s: give each key in a file of its own", file.DescribeTypes())
 	}
 	block := file.Blocks[0]
 	switch {
@@ -132,9 +132,9 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	case block.Type == "CERTIFICATE":
 		return "", nil, errors.New("holds a CERTIFICATE, not a PUBLIC KEY: openssl x509 -pubkey -noout -in FILE shows its key")
 	case strings.HasSuffix(block.Type, "PRIVATE KEY"):
-		return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY: openssl pkey -pubout -in FILE shows its public half", file.Types())
+		return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY: openssl pkey -pubout -in FILE shows its public half", file.DescribeTypes())
 	}
-	return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY", file.Types())
+	return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY", file.DescribeTypes())
 }
 
 // parseLine reads the public key of ssh-keygen, which is one line. The options that it has in authorized_keys are ignored.

@@ -13,13 +13,13 @@ import (
 // agentPrefix begins the name of a key in ssh-agent, in the place of a file's path.
 const agentPrefix = "ssh-agent:"
 
-// NamesAgent reports whether the name of a key is ssh-agent:NAME, and so no path.
-func NamesAgent(name string) bool { return strings.HasPrefix(name, agentPrefix) }
+// IsAgentKeyName reports whether the name of a key is ssh-agent:NAME, and so no path.
+func IsAgentKeyName(name string) bool { return strings.HasPrefix(name, agentPrefix) }
 
-// InAgent opens a key in ssh-agent. name is ssh-agent:NAME, or else the path of a public key's file
+// OpenAgentKey opens a key in ssh-agent. name is ssh-agent:NAME, or else the path of a public key's file
 // with this content. config has the socket.
-func InAgent(ctx context.Context, name string, content []byte, config client.SSHAgentConfig) (*client.SSHAgentKey, error) {
-	if NamesAgent(name) {
+func OpenAgentKey(ctx context.Context, name string, content []byte, config client.SSHAgentConfig) (*client.SSHAgentKey, error) {
+	if IsAgentKeyName(name) {
 		config.Name = strings.TrimSpace(strings.TrimPrefix(name, agentPrefix))
 		return client.OpenSSHAgentKey(ctx, config)
 	}

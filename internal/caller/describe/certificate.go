@@ -7,9 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// MissingCertificate returns a warning if the newest version of a key is enabled and has no certificate,
+// MissingCertificateWarning returns a warning if the newest version of a key is enabled and has no certificate,
 // although an older enabled version has one. Otherwise it returns "".
-func MissingCertificate(key api.Key) string {
+func MissingCertificateWarning(key api.Key) string {
 	for _, v := range slices.Backward(key.Versions) {
 		enabled, certified := v.State == api.VersionEnabled, v.Certificate != nil
 		if v.Number == key.Newest && (certified || !enabled) {

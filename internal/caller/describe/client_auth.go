@@ -10,12 +10,12 @@ import (
 
 // Why a key that names its clients takes a token only with a warning, and no login.
 const (
-	NamedToken = "is a token: every node or proxy that it is sent to can keep it, and then use the key"
-	NamedLogin = "is a login, which a key cannot name: any member could make a session for it"
+	TokenClientWarning = "is a token: every node or proxy that it is sent to can keep it, and then use the key"
+	LoginClientRefusal = "is a login, which a key cannot name: any member could make a session for it"
 )
 
-// ClientEnd returns the time at which a client ends, or "never".
-func ClientEnd(at *time.Time) string {
+// ClientExpiry returns the time at which a client ends, or "never".
+func ClientExpiry(at *time.Time) string {
 	if at == nil {
 		return "never"
 	}

@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Doing says in plain words what a request to the route with this name waits for.
-func Doing(name string) string {
+// RouteActivity says in plain words what a request to the route with this name waits for.
+func RouteActivity(name string) string {
 	for _, route := range api.Routes() {
 		if route.Name == name && route.Doing != "" {
 			return route.Doing
@@ -30,9 +30,9 @@ func Doing(name string) string {
 // exceeds this before it refuses its first change.
 const freshEnough = time.Second
 
-// AnswerNotes says if an answer may be stale, and if a required audit sink lacks the record of a change. inCluster
+// ResponseNotes says if an answer may be stale, and if a required audit sink lacks the record of a change. inCluster
 // is false if the node may be sealed or in no cluster, and so may have no state.
-func AnswerNotes(answer client.Answer, inCluster bool) (notes []string) {
+func ResponseNotes(answer client.Answer, inCluster bool) (notes []string) {
 	const stale = "node %.32s has heard from no quorum %s: this may be old"
 	switch {
 	case answer.StateAge > freshEnough:
@@ -51,19 +51,21 @@ func AnswerNotes(answer client.Answer, inCluster bool) (notes []string) {
 	return notes
 }
 
-// State returns the outcome of a ceremony that has ended, and else its state.
-func State(c api.Ceremony) string {
+// CeremonyState returns the outcome of a ceremony that has ended, and else its state.
+func CeremonyState(c api.Ceremony) string {
 	if c.Outcome != "" {
 		return c.Outcome
 	}
 	return c.State
 }
 
-// Hosts names the writer and the checker of a rewrap.
-func Hosts(h api.RekeyHosts) string { return strings.TrimSuffix(h.Writer+" and "+h.Checker, " and ") }
+// RekeyHosts names the writer and the checker of a rewrap.
+func RekeyHosts(h api.RekeyHosts) string {
+	return strings.TrimSuffix(h.Writer+" and "+h.Checker, " and ")
+}
 
-// Names lists the names of members.
-func Names(members []api.Endpoint) string {
+// MemberNames lists the names of members.
+func MemberNames(members []api.Endpoint) string {
 	names := make([]string, len(members))
 	for i, m := range members {
 		names[i] = m.Name
@@ -84,8 +86,8 @@ func NodeName(members []api.Endpoint, id dkek.NodeID) string {
 	return id.String()
 }
 
-// Version describes a version's state, and the nodes that it is about.
-func Version(v api.KeyVersion) string {
+// VersionState describes a version's state, and the nodes that it is about.
+func VersionState(v api.KeyVersion) string {
 	text := v.State
 	if v.Mark != "" {
 		text += " with the mark " + v.Mark

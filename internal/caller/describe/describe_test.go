@@ -9,7 +9,7 @@ import (
 )
 
 func TestAVersionShowsItsMark(t *testing.T) {
-	if got := Version(api.KeyVersion{State: api.VersionDisabled, Mark: "x"}); !strings.HasPrefix(got,
+	if got := VersionState(api.KeyVersion{State: api.VersionDisabled, Mark: "x"}); !strings.HasPrefix(got,
 		"disabled with the mark x, ") {
 		t.Error(got)
 	}
@@ -18,7 +18,7 @@ func TestAVersionShowsItsMark(t *testing.T) {
 func TestAnOpenCeremonyIsNotCalledDone(t *testing.T) {
 	t.Parallel()
 	for state, done := range map[string]bool{api.CeremonyOpen: false, api.CeremonyDone: true} {
-		text := strings.Join(AnswerNotes(client.Answer{CeremonyState: state, AuditPending: true}, true), "")
+		text := strings.Join(ResponseNotes(client.Answer{CeremonyState: state, AuditPending: true}, true), "")
 		if !strings.Contains(text, "audit sink fails") || strings.Contains(text, "this is done") != done {
 			t.Errorf("%s: %s", state, text)
 		}

@@ -15,7 +15,7 @@ import (
 // ObjectInSlot names the object that a deletion in a slot would erase, and explains whether a copy of it exists.
 func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
 	inSlot := func(o api.AsideObject) bool { return o.Slot == slot }
-	name := func(o api.AsideObject) string { return hints.NameObjects([]api.AsideObject{o}, fsm.MaxOnlyCopiesLen) }
+	name := func(o api.AsideObject) string { return hints.FormatObjects([]api.AsideObject{o}, fsm.MaxOnlyCopiesLen) }
 	if i := slices.IndexFunc(d.Aside, inSlot); i >= 0 {
 		return name(d.Aside[i]) + ", of which the cluster has no copy"
 	}
@@ -27,25 +27,25 @@ func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
 	return "an object that the node does not list now"
 }
 
-// Quarantined names the quarantined objects in a device, or returns "" if there are none.
-func Quarantined(d api.DeviceDetails) string {
-	names := hints.NameObjects(d.Aside, fsm.MaxOnlyCopiesLen)
+// QuarantinedObjects names the quarantined objects in a device, or returns "" if there are none.
+func QuarantinedObjects(d api.DeviceDetails) string {
+	names := hints.FormatObjects(d.Aside, fsm.MaxOnlyCopiesLen)
 	if d.MoreAside > 0 {
 		names += fmt.Sprintf(" (%d in all)", len(d.Aside)+d.MoreAside)
 	}
 	return names
 }
 
-// OthersCopies names the copies of the cluster's keys that other programs have in a device, and their certificates if
+// ForeignCopies names the copies of the cluster's keys that other programs have in a device, and their certificates if
 // the cluster has renewed them. It returns "" if there are none. An erasure loses no key with them, but it loses the
 // labels and IDs by which those programs find the keys.
-func OthersCopies(d api.DeviceDetails) string {
-	return hints.NameObjects(d.Copies, fsm.MaxOnlyCopiesLen)
+func ForeignCopies(d api.DeviceDetails) string {
+	return hints.FormatObjects(d.Copies, fsm.MaxOnlyCopiesLen)
 }
 
-// ErasedByRekey returns a warning that names the [OthersCopies] in a card or token, or "" if there are none. It also
+// RekeyErasureWarning returns a warning that names the [ForeignCopies] in a card or token, or "" if there are none. It also
 // returns "" if the node does not respond, which the check before the rekey reports.
-func ErasedByRekey(ctx context.Context, c *client.Client, device api.Device) string {
+func RekeyErasureWarning(ctx context.Context, c *client.Client, device api.Device) string {
 	if device.Node == "" || device.Silent || devicekind.Named(device.Kind).Software {
 		return ""
 	}
@@ -54,5 +54,5 @@ func ErasedByRekey(ctx context.Context, c *client.Client, device api.Device) str
 		return ""
 	}
 	return fmt.Sprintf("the rekey erases another program's objects in the device of %s, and their keys return under "+
-		"other labels and IDs, without certificates: %s", device.Name, OthersCopies(d))
+		"other labels and IDs, without certificates: %s", device.Name, ForeignCopies(d))
 }

@@ -17,7 +17,7 @@ func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts
 	for _, d := range status.FormerDevices {
 		if d.Open != 0 && d.Kept == "" && d.Node == m.ID {
 			advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
-			if SecondClusterRuns(ctx, c) {
+			if IsSecondClusterRunning(ctx, c) {
 				advice = hints.RescueFirst
 			}
 			texts = append(texts, fmt.Sprintf("device %s %s, which %s had, still has the DKEK: %s",
@@ -27,16 +27,16 @@ func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts
 	return texts
 }
 
-// SecondClusterRuns reports whether the status warns that members which a recovery declared lost still run. Their
+// IsSecondClusterRunning reports whether the status warns that members which a recovery declared lost still run. Their
 // devices may then have the only copy of a key. It returns false if the status cannot be read.
-func SecondClusterRuns(ctx context.Context, c *client.Client) bool {
+func IsSecondClusterRunning(ctx context.Context, c *client.Client) bool {
 	status, _ := c.ClusterStatus(ctx)
 	return slices.Contains(status.Topics, api.TopicSecondCluster)
 }
 
-// DevicesOfRemoved is FormerDevices for a removed member. The cluster lists no device below command version 8, or
+// RemovedMemberDevices is FormerDevices for a removed member. The cluster lists no device below command version 8, or
 // if the member last reported it as blank.
-func DevicesOfRemoved(ctx context.Context, c *client.Client, m api.Endpoint) []string {
+func RemovedMemberDevices(ctx context.Context, c *client.Client, m api.Endpoint) []string {
 	if texts := FormerDevices(ctx, c, m); texts != nil {
 		return texts
 	}
@@ -44,9 +44,9 @@ func DevicesOfRemoved(ctx context.Context, c *client.Client, m api.Endpoint) []s
 		"from a card or token, first save the keys, certificates and data that you need (nodectl device objects)"}
 }
 
-// Retired says what is recorded of a device that left with the DKEK.
-func Retired(d api.FormerDevice, q api.RetireRequest) string {
-	device := "device " + cmp.Or(d.Serial, hints.Unlisted)
+// DeviceRetirement says what is recorded of a device that left with the DKEK.
+func DeviceRetirement(d api.FormerDevice, q api.RetireRequest) string {
+	device := "device " + cmp.Or(d.Serial, hints.UnlistedDevices)
 	if q.Kept {
 		return device + " is recorded as kept, and still has its DKEK"
 	}

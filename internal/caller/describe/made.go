@@ -15,13 +15,13 @@ import (
 // madeNamed is how many deletions of one operator, and how many changes of each other kind, a removal names.
 const madeNamed = 20
 
-// MadeItem is one thing that an operator made.
-type MadeItem struct{ Kind, Name, Details string }
+// ActivityItem is one thing that an operator made.
+type ActivityItem struct{ Kind, Name, Details string }
 
-// MadeItems lists what operators made. Beyond most deletions, or changes of one kind, it only counts them.
-func MadeItems(made api.Made, most int) (items []MadeItem) {
+// ActivityItems lists what operators made. Beyond most deletions, or changes of one kind, it only counts them.
+func ActivityItems(made api.Made, most int) (items []ActivityItem) {
 	for _, t := range made.Tokens {
-		items = append(items, MadeItem{"join token", t.Name,
+		items = append(items, ActivityItem{"join token", t.Name,
 			fmt.Sprintf("made by %v, until %s", t.Made, words.Time(t.ExpiresAt))})
 	}
 	for _, c := range made.Clients {
@@ -29,25 +29,25 @@ func MadeItems(made api.Made, most int) (items []MadeItem) {
 		if c.Role == api.User {
 			rights = JoinVerbs(c.Verbs) + " on " + Prefixes(c.Prefixes)
 		}
-		items = append(items, MadeItem{"client", c.Name,
+		items = append(items, ActivityItem{"client", c.Name,
 			fmt.Sprintf("%s; added by %v; rights from %v", rights, c.Added, c.Granted)})
 	}
 	named := made.Deletions[:min(len(made.Deletions), most)]
 	for _, d := range named {
-		items = append(items, MadeItem{"deletion", d.Key,
+		items = append(items, ActivityItem{"deletion", d.Key,
 			fmt.Sprintf("due at %s; asked for by %v", words.Time(d.DeleteAt), d.Deleted)})
 	}
 	if more := len(made.Deletions) - len(named) + made.MoreDeletions; more > 0 {
-		items = append(items, MadeItem{"deletion", fmt.Sprintf("of %d more", more), "see nodectl key list"})
+		items = append(items, ActivityItem{"deletion", fmt.Sprintf("of %d more", more), "see nodectl key list"})
 	}
 	for _, m := range made.Members {
-		items = append(items, MadeItem{"member", m.Name, fmt.Sprintf("joined by a token of %v", m.Token)})
+		items = append(items, ActivityItem{"member", m.Name, fmt.Sprintf("joined by a token of %v", m.Token)})
 	}
 	return append(items, changeItems(made, most)...)
 }
 
 // changeItems names the first changes of each kind, and counts the others.
-func changeItems(made api.Made, most int) (items []MadeItem) {
+func changeItems(made api.Made, most int) (items []ActivityItem) {
 	counts := map[string]int{}
 	for _, c := range made.Changes {
 		if counts[c.Kind]++; counts[c.Kind] > most {
@@ -57,18 +57,18 @@ func changeItems(made api.Made, most int) (items []MadeItem) {
 		if c.At != nil {
 			origin = fmt.Sprintf("%s by %v at %s", c.Action, c.Made, words.Time(*c.At))
 		}
-		items = append(items, MadeItem{c.Kind, c.Target, origin + "; if it is not wanted: " + c.Advice})
+		items = append(items, ActivityItem{c.Kind, c.Target, origin + "; if it is not wanted: " + c.Advice})
 	}
 	for _, kind := range slices.Sorted(maps.Keys(counts)) {
 		if more := max(counts[kind]-most, 0) + made.MoreChanges[kind]; more > 0 {
-			items = append(items, MadeItem{kind, fmt.Sprintf("and %d more", more), "see nodectl audit"})
+			items = append(items, ActivityItem{kind, fmt.Sprintf("and %d more", more), "see nodectl audit"})
 		}
 	}
 	return items
 }
 
-// MadeGaps says what the list may lack.
-func MadeGaps(made api.Made) (notes []string) {
+// ActivityGaps says what the list may lack.
+func ActivityGaps(made api.Made) (notes []string) {
 	if made.NotKnown > 0 {
 		notes = append(notes, words.Count(made.NotKnown, "older client, join token or deletion does",
 			"older clients, join tokens or deletions do")+
@@ -82,9 +82,9 @@ func MadeGaps(made api.Made) (notes []string) {
 	return notes
 }
 
-// RemovedBy returns the fingerprints of the operators whom a govern ceremony removes from set. It returns
+// RemovedOperators returns the fingerprints of the operators whom a govern ceremony removes from set. It returns
 // none for a ceremony under another set.
-func RemovedBy(set fsm.OperatorSet, open *fsm.CeremonyRequest) (removed []string) {
+func RemovedOperators(set fsm.OperatorSet, open *fsm.CeremonyRequest) (removed []string) {
 	if open.Govern != set.Ref() {
 		return nil
 	}
@@ -96,9 +96,9 @@ func RemovedBy(set fsm.OperatorSet, open *fsm.CeremonyRequest) (removed []string
 	return removed
 }
 
-// LeftBy returns, as labels and texts, what ends with the removal of operators and what stays, as a node reports it.
+// OperatorRemovalEffects returns, as labels and texts, what ends with the removal of operators and what stays, as a node reports it.
 // A failure is only a note: it must not prevent a removal.
-func LeftBy(ctx context.Context, c *client.Client, removed []string) (rows [][2]string) {
+func OperatorRemovalEffects(ctx context.Context, c *client.Client, removed []string) (rows [][2]string) {
 	var made api.Made
 	for _, operator := range removed {
 		var err error
@@ -106,7 +106,7 @@ func LeftBy(ctx context.Context, c *client.Client, removed []string) (rows [][2]
 			return append(rows, [2]string{"note",
 				"the node does not say what the operator made: check clients, join tokens and pending deletions"})
 		}
-		for i, item := range MadeItems(made, madeNamed) {
+		for i, item := range ActivityItems(made, madeNamed) {
 			label := "left behind"
 			if i < len(made.Tokens) {
 				label = "ends too"
@@ -114,7 +114,7 @@ func LeftBy(ctx context.Context, c *client.Client, removed []string) (rows [][2]
 			rows = append(rows, [2]string{label, fmt.Sprintf("%s %s: %s", item.Kind, item.Name, item.Details)})
 		}
 	}
-	for _, note := range MadeGaps(made) {
+	for _, note := range ActivityGaps(made) {
 		rows = append(rows, [2]string{"note", note})
 	}
 	return rows

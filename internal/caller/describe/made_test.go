@@ -13,10 +13,10 @@ func TestOnlyACeremonyUnderThePinnedSetRemovesFromIt(t *testing.T) {
 	alice, carol := fsm.Operator{Name: "alice", Public: []byte{1}}, fsm.Operator{Name: "carol", Public: []byte{2}}
 	set := fsm.OperatorSet{Number: 1, Operators: []fsm.Operator{alice, carol}}
 	open := &fsm.CeremonyRequest{Govern: set.Ref(), Proposal: &fsm.Proposal{Operators: []fsm.Operator{alice}}}
-	if got := RemovedBy(set, open); !slices.Equal(got, []string{carol.Fingerprint().String()}) {
+	if got := RemovedOperators(set, open); !slices.Equal(got, []string{carol.Fingerprint().String()}) {
 		t.Errorf("removes %q, want carol", got)
 	}
-	if set.Number++; RemovedBy(set, open) != nil {
+	if set.Number++; RemovedOperators(set, open) != nil {
 		t.Error("an older ceremony removes an operator who came later")
 	}
 }
@@ -30,7 +30,7 @@ func TestWhatAnOperatorMadeIsCountedWhereItIsNotNamed(t *testing.T) {
 		MoreChanges: map[string]int{"key": 4},
 	}
 	var got []string
-	for _, item := range MadeItems(made, 1) {
+	for _, item := range ActivityItems(made, 1) {
 		got = append(got, fmt.Sprint(item.Kind, " ", item.Name))
 	}
 	want := []string{"join token t", "client c", "deletion a@1", "deletion of 3 more", "member m", "key x",

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// OneApproval is the warning for a cluster that has dual control and needs only one approval.
-const OneApproval = "dual control does not restrain an operator while one approval is enough: " +
+// SingleApprovalWarning is the warning for a cluster that has dual control and needs only one approval.
+const SingleApprovalWarning = "dual control does not restrain an operator while one approval is enough: " +
 	"nodectl operator policy --approvals 2"
 
 // Policy is a policy in one line.
@@ -40,8 +40,8 @@ func EndsRebuild(p api.Policy) bool { return p.Rebuilding != nil && !*p.Rebuildi
 // RequiresAudit reports whether a policy has required auditing turned on.
 func RequiresAudit(p api.Policy) bool { return p.RequireAudit != nil && *p.RequireAudit }
 
-// EndsRequireAudit reports whether the policy of a request explicitly turns required auditing off.
-func EndsRequireAudit(p api.Policy) bool { return p.RequireAudit != nil && !*p.RequireAudit }
+// DisablesRequireAudit reports whether the policy of a request explicitly turns required auditing off.
+func DisablesRequireAudit(p api.Policy) bool { return p.RequireAudit != nil && !*p.RequireAudit }
 
 func Seconds(count int64) string { return words.Duration(time.Duration(count) * time.Second) }
 
@@ -54,8 +54,8 @@ func Threshold(p api.Policy) string {
 
 func Legacy(p api.Policy) string { return cmp.Or(strings.Join(p.Legacy, ", "), "none") }
 
-// OwnRequest says whether a rule counts the approval of the one who asks.
-func OwnRequest(excludesAsker bool) string {
+// SelfApproval says whether a rule counts the approval of the one who asks.
+func SelfApproval(excludesAsker bool) string {
 	if excludesAsker {
 		return "an approver's approval of their own request does not count"
 	}

@@ -10,16 +10,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Lowered says which protections a single command lowers, as a node reports the cluster. step is a method of
+// LoweredProtections says which protections a single command lowers, as a node reports the cluster. step is a method of
 // [safety.Projection], for a node ID. Without an answer it says nothing, and the command reports the cause.
-func Lowered(ctx context.Context, c *client.Client, step func(*safety.Projection, string), node string) (warnings []string) {
+func LoweredProtections(ctx context.Context, c *client.Client, step func(*safety.Projection, string), node string) (warnings []string) {
 	st, err := c.ClusterStatus(ctx)
 	if err != nil {
 		return nil
 	} else if st.Protections == nil {
 		return []string{"a node before release 0.5.0 cannot tell whether every key keeps a working device"}
 	}
-	after := safety.Project(st)
+	after := safety.NewProjection(st)
 	step(after, node)
 	for _, e := range after.Effects() {
 		if e.Bad || e.Name != api.ProtectionKeyDevices { // one device less is what the caller asks for
@@ -38,7 +38,7 @@ func keptShares(ctx context.Context, c *client.Client, set fsm.OperatorSet, next
 		d, _ := c.DKEKStatus(ctx) // the status warns of it later too
 		has := func(files api.DKEKFiles) bool { return slices.Contains(files.People, o.Name) }
 		if slices.ContainsFunc(d.Files, has) || d.Escrow != nil && slices.Contains(d.Escrow.People, o.Name) {
-			warnings = append(warnings, o.Name+" keeps an escrow share of the DKEK: "+safety.RevokeShare)
+			warnings = append(warnings, o.Name+" keeps an escrow share of the DKEK: "+safety.RevokeShareAdvice)
 		}
 	}
 	return warnings

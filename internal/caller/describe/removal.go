@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// AllRules reads all pages of the rules of keys.
-func AllRules(
+// FetchAllRules reads all pages of the rules of keys.
+func FetchAllRules(
 	ctx context.Context, readPage func(context.Context, api.KeyRuleQuery) (api.KeyRules, error),
 ) (api.KeyRules, error) {
 	list := api.KeyRules{Rules: []api.KeyRule{}}
@@ -42,26 +42,26 @@ func RuleFromWire(wire api.KeyRule) fsm.KeyRule {
 	return rule
 }
 
-// Stranded says which keys would have too few approvers, or lose a named client, if operators replaced those of
+// OperatorChangeWarnings says which keys would have too few approvers, or lose a named client, if operators replaced those of
 // set, and who would keep an escrow share, as a node reports it. A node of an earlier version has no rules.
-func Stranded(ctx context.Context, c *client.Client, set fsm.OperatorSet, operators []fsm.Operator) []string {
-	list, err := AllRules(ctx, c.KeyRuleList)
+func OperatorChangeWarnings(ctx context.Context, c *client.Client, set fsm.OperatorSet, operators []fsm.Operator) []string {
+	list, err := FetchAllRules(ctx, c.KeyRuleList)
 	if err != nil {
 		return nil
 	}
 	warnings := append(strandedRules(list.Rules, operators), keptShares(ctx, c, set, operators)...)
 	for _, o := range set.Operators {
 		if _, stays := (fsm.OperatorSet{Operators: operators}).Find(o.Fingerprint()); !stays {
-			warnings = append(warnings, KeysNaming(ctx, c, o.Name, o.Fingerprint().String())...)
+			warnings = append(warnings, RestrictedKeyWarnings(ctx, c, o.Name, o.Fingerprint().String())...)
 		}
 	}
 	return warnings
 }
 
-// StrandedWithout says which keys have too few approvers since a client was removed, which is given by its
+// ApproverRemovalWarnings says which keys have too few approvers since a client was removed, which is given by its
 // name or fingerprint.
-func StrandedWithout(ctx context.Context, c *client.Client, client string) (warnings []string) {
-	list, err := AllRules(ctx, c.KeyRuleList)
+func ApproverRemovalWarnings(ctx context.Context, c *client.Client, client string) (warnings []string) {
+	list, err := FetchAllRules(ctx, c.KeyRuleList)
 	if err != nil {
 		return nil
 	}
@@ -117,9 +117,9 @@ func strandedRules(rules []api.KeyRule, operators []fsm.Operator) (warnings []st
 // keysInWarning is how many keys a warning names.
 const keysInWarning = 5
 
-// KeysNaming returns warnings about the keys that name a client, operator or node which is removed, as a
+// RestrictedKeyWarnings returns warnings about the keys that name a client, operator or node which is removed, as a
 // node reports them. A node of an earlier release cannot list them.
-func KeysNaming(ctx context.Context, c *client.Client, name, fingerprint string) (warnings []string) {
+func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerprint string) (warnings []string) {
 	if fingerprint == "" {
 		return nil
 	}
@@ -133,7 +133,7 @@ func KeysNaming(ctx context.Context, c *client.Client, name, fingerprint string)
 			return client != fingerprint && !slices.Contains(key.AbsentClients, client)
 		}
 		switch {
-		case !slices.Contains(key.Clients, fingerprint), !slices.ContainsFunc(key.Versions, IsUndeleted):
+		case !slices.Contains(key.Clients, fingerprint), !slices.ContainsFunc(key.Versions, IsLiveVersion):
 		case slices.ContainsFunc(key.Clients, remains):
 			shared = append(shared, key.Name)
 		default:
@@ -157,7 +157,7 @@ func KeysNaming(ctx context.Context, c *client.Client, name, fingerprint string)
 	return warnings
 }
 
-// IsUndeleted reports whether a version is neither destroyed nor waits for that.
-func IsUndeleted(v api.KeyVersion) bool {
+// IsLiveVersion reports whether a version is neither destroyed nor waits for that.
+func IsLiveVersion(v api.KeyVersion) bool {
 	return v.State == api.VersionEnabled || v.State == api.VersionDisabled
 }

@@ -1,6 +1,6 @@
 // Package escrowfile finds escrow files in a directory, picks one by its content, and detects outdated ones. Start
 // with [List]. It reads only the public part of a file, which is not authenticated, so callers must still check the
-// file that they get. [File.Paper] converts a file to a text form for paper. Programs outside this module cannot import
+// file that they get. [File.PaperText] converts a file to a text form for paper. Programs outside this module cannot import
 // the package.
 package escrowfile
 
@@ -39,7 +39,7 @@ func (f File) String() string {
 		f.Path, f.PersonName, f.KCV(), words.Time(time.UnixMilli(f.Time)), f.SharingHash())
 }
 
-// Parse is [escrow.Parse] for a user's file. It also accepts the text form of [File.Paper], and ignores appended line
+// Parse is [escrow.Parse] for a user's file. It also accepts the text form of [File.PaperText], and ignores appended line
 // ends. Its errors name the file and a remedy.
 func Parse(path string, content []byte) (File, error) {
 	if err := userfile.CheckUncompressed(path, content); err != nil {
@@ -59,7 +59,7 @@ func Parse(path string, content []byte) (File, error) {
 		if len(content) > escrow.MaxFileSize {
 			return File{}, fmt.Errorf("%s: %w: it is longer than %d bytes", path, errPaper, escrow.MaxFileSize)
 		} else if err != nil {
-			return File{}, hints.With("compare the file with the paper, using the numbers at the start of the lines",
+			return File{}, hints.Wrap("compare the file with the paper, using the numbers at the start of the lines",
 				fmt.Errorf("%s: %w: %v", path, errPaper, err))
 		}
 		parsed, err := escrow.Parse(decoded)
@@ -72,7 +72,7 @@ func Parse(path string, content []byte) (File, error) {
 	if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
 		hint = "take another copy of the file; without one, it takes the shares of other people"
 	}
-	return File{}, hints.With(hint, fmt.Errorf("%s: %w", path, err))
+	return File{}, hints.Wrap(hint, fmt.Errorf("%s: %w", path, err))
 }
 
 // List returns the escrow files in dir, newest first, and an error for each one that cannot be read.

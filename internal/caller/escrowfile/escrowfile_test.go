@@ -53,7 +53,7 @@ func TestPickEscrow(t *testing.T) {
 			}
 			var output string
 			say := func(format string, args ...any) { output += fmt.Sprintf(format, args...) }
-			got, err := Pick(say, ".", OfDKEK(dkek.KCV{row.kcv}.String()))
+			got, err := Select(say, ".", PreferDKEK(dkek.KCV{row.kcv}.String()))
 			if got.Path != row.want || !strings.Contains(fmt.Sprint(output, err), row.wantText) {
 				t.Errorf("got %q, %v, and the output %q", got.Path, err, output)
 			}
@@ -72,11 +72,11 @@ func TestPickAmongHundredsOfEscrowFiles(t *testing.T) {
 	for i := range 200 {
 		writeFile(t, fmt.Sprint(dir, "/", i), sample(t, 1, 1, int64(i+1)))
 	}
-	if got, err := Pick(say, dir); got.Path != dir+"/199" {
+	if got, err := Select(say, dir); got.Path != dir+"/199" {
 		t.Errorf("got %q, %v", got.Path, err)
 	}
 	writeFile(t, dir+"/foreign", sample(t, 2, 2, 999))
-	if _, err := Pick(say, dir); strings.Count(fmt.Sprint(err), "KCV") != 2 {
+	if _, err := Select(say, dir); strings.Count(fmt.Sprint(err), "KCV") != 2 {
 		t.Errorf("want an error that names one file of each cluster, got %.500v", err)
 	}
 }

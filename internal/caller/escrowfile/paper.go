@@ -51,8 +51,8 @@ var (
 	errPaper = errors.New("cannot read the text form of an escrow file")
 )
 
-// Paper returns the text form of f, which can be printed and typed back in. The share stays encrypted.
-func (f File) Paper() string {
+// PaperText returns the text form of f, which can be printed and typed back in. The share stays encrypted.
+func (f File) PaperText() string {
 	end := len(f.Content) - sha256.Size
 	var body bytes.Buffer
 	w, _ := flate.NewWriter(&body, flate.BestCompression) // the level is valid, and writing to a buffer cannot fail

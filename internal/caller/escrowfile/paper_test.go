@@ -29,14 +29,14 @@ func fileOf(person string) File {
 
 // numberedLines returns the text form of f without its heading.
 func numberedLines(f File) []string {
-	_, body, _ := strings.Cut(f.Paper(), "\n\n")
+	_, body, _ := strings.Cut(f.PaperText(), "\n\n")
 	return slices.Collect(strings.Lines(body))
 }
 
 // People keep sheets like testdata/alice.txt for years, so it must stay readable.
 func TestPaperIsReadAsPeopleTypeIt(t *testing.T) {
 	f, text := fileOf("alice"), string(must(os.ReadFile("testdata/alice.txt")))
-	if got := f.Paper(); !strings.Contains(got, "age key") || !strings.Contains(got, f.Person().Recipient) {
+	if got := f.PaperText(); !strings.Contains(got, "age key") || !strings.Contains(got, f.Person().Recipient) {
 		t.Errorf("the heading does not name the age key:\n%s", got)
 	}
 	for name, typed := range map[string]string{
@@ -94,7 +94,7 @@ func TestPaperErrorsNameTheLine(t *testing.T) {
 
 // paperData returns the bytes that the numbered lines of f encode.
 func paperData(f File) (data []byte) {
-	lines := must(parseLines(normalise([]byte(f.Paper()))))
+	lines := must(parseLines(normalise([]byte(f.PaperText()))))
 	for i := range len(lines) {
 		data = append(data, lines[i+1]...)
 	}
@@ -109,9 +109,9 @@ func TestPaperIsCheckedAsAWhole(t *testing.T) {
 	for want, text := range map[string]string{
 		"version 2":               formatLines(later),
 		"the whole file does not": formatLines(changed),
-		"line 001 appears twice":  f.Paper() + fileOf("bob").Paper(),
+		"line 001 appears twice":  f.PaperText() + fileOf("bob").PaperText(),
 		": line 003, line 004":    strings.Join(slices.Delete(numberedLines(f), 2, 4), ""),
-		"longer than":             f.Paper() + strings.Repeat(" ", escrow.MaxFileSize),
+		"longer than":             f.PaperText() + strings.Repeat(" ", escrow.MaxFileSize),
 	} {
 		if _, err := Parse("typed", []byte(text)); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("got %v, want %q", err, want)
@@ -150,7 +150,7 @@ func TestPaperRestoresEscrowsUpToTheLargest(t *testing.T) {
 			f.Sharing.Dealings = append(f.Sharing.Dealings, dealing)
 		}
 		f.Content = must(f.Encode())
-		if got, err := Parse("typed", []byte(f.Paper())); err != nil || !bytes.Equal(got.Content, f.Content) {
+		if got, err := Parse("typed", []byte(f.PaperText())); err != nil || !bytes.Equal(got.Content, f.Content) {
 			t.Errorf("%d people and dealers: %v", size, err)
 		}
 	}
@@ -170,7 +170,7 @@ func TestListReportsMistypedPaperUnderAnyName(t *testing.T) {
 
 // FuzzPaper uses its input both as text and as the data of correct lines, which gets it past the checksums.
 func FuzzPaper(f *testing.F) {
-	f.Add([]byte(fileOf("alice").Paper()))
+	f.Add([]byte(fileOf("alice").PaperText()))
 	f.Add(paperData(fileOf("alice")))
 	f.Fuzz(func(t *testing.T, input []byte) {
 		for _, content := range [][]byte{input, []byte(formatLines(input[:min(len(input), maxLines*bytesPerLine)]))} {

@@ -14,35 +14,35 @@ import (
 // A Preference reports whether a file is to be preferred to others.
 type Preference func(File) bool
 
-// OfSharing prefers the files of the escrow whose sharing has this hash.
-func OfSharing(hash string) Preference {
+// PreferSharing prefers the files of the escrow whose sharing has this hash.
+func PreferSharing(hash string) Preference {
 	return func(f File) bool { return f.SharingHash().String() == hash }
 }
 
-// OfDKEK prefers the files of the DKEK with this key check value.
-func OfDKEK(kcv string) Preference { return func(f File) bool { return f.KCV() == kcv } }
+// PreferDKEK prefers the files of the DKEK with this key check value.
+func PreferDKEK(kcv string) Preference { return func(f File) bool { return f.KCV() == kcv } }
 
-// OfCluster prefers the files that the cluster with this ID has written.
-func OfCluster(id string) Preference { return func(f File) bool { return f.cluster() == id } }
+// PreferCluster prefers the files that the cluster with this ID has written.
+func PreferCluster(id string) Preference { return func(f File) bool { return f.cluster() == id } }
 
-// SharedBy prefers the files of escrows in which all these people have a share.
-func SharedBy(people []string) Preference {
+// PreferHolders prefers the files of escrows in which all these people have a share.
+func PreferHolders(people []string) Preference {
 	return func(f File) bool {
 		return !slices.ContainsFunc(people, func(name string) bool { return !slices.Contains(f.Names(), name) })
 	}
 }
 
-// OwnedBy prefers the files that are encrypted to one of keys.
-func OwnedBy(keys []*age.X25519Identity) Preference {
+// PreferEncryptedTo prefers the files that are encrypted to one of keys.
+func PreferEncryptedTo(keys []*age.X25519Identity) Preference {
 	return func(f File) bool {
 		opens := func(k *age.X25519Identity) bool { return k.Recipient().String() == f.Person().Recipient }
 		return slices.ContainsFunc(keys, opens)
 	}
 }
 
-// ForBackup returns the preferences for a rebuild from a backup: the DKEK that opens all its keys, and then an escrow
+// PreferencesForBackup returns the preferences for a rebuild from a backup: the DKEK that opens all its keys, and then an escrow
 // that was completed, or at least is not known to have failed.
-func ForBackup(b *fsm.BackupSummary) []Preference {
+func PreferencesForBackup(b *fsm.BackupSummary) []Preference {
 	isComplete := func(f File) bool {
 		c, recorded := b.State.Ceremony(f.Ceremony)
 		return recorded && c.Outcome == fsm.OutcomeSuccess
@@ -51,18 +51,18 @@ func ForBackup(b *fsm.BackupSummary) []Preference {
 		c, recorded := b.State.Ceremony(f.Ceremony)
 		return !recorded || c.Outcome == fsm.OutcomeOpen
 	}
-	return []Preference{OfDKEK(backupfile.RequiredKCV(b)), isComplete, mayBeComplete}
+	return []Preference{PreferDKEK(backupfile.RequiredKCV(b)), isComplete, mayBeComplete}
 }
 
-// Pick chooses an escrow file in dir, and reports its choice and any unreadable files through logf. Each preference in
+// Select chooses an escrow file in dir, and reports its choice and any unreadable files through logf. Each preference in
 // turn narrows the candidates, unless none satisfies it. Pick returns the newest that remains, or fails if they belong
 // to unrelated clusters.
-func Pick(logf func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
+func Select(logf func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
 	all, unreadable := List(dir)
 	if all == nil && unreadable != nil {
 		return File{}, unreadable[0]
 	} else if all == nil {
-		return File{}, hints.With("name your file, or the directory that contains it: subdirectories are not searched",
+		return File{}, hints.Wrap("name your file, or the directory that contains it: subdirectories are not searched",
 			fmt.Errorf("%s: is a directory without an escrow file", dir))
 	}
 	for _, err := range unreadable {
@@ -76,7 +76,7 @@ func Pick(logf func(format string, args ...any), dir string, preferences ...Pref
 	}
 	related := relatedClusters(all, files[0].cluster())
 	if i := slices.IndexFunc(files, func(f File) bool { return !related[f.cluster()] }); i >= 0 {
-		return File{}, hints.With("name the file to use; nodectl dkek check shows the cluster of each",
+		return File{}, hints.Wrap("name the file to use; nodectl dkek check shows the cluster of each",
 			fmt.Errorf("%s has escrow files of several clusters, such as %v and %v", dir, files[0], files[i]))
 	}
 	logf("using the escrow file %v", files[0])

@@ -25,7 +25,7 @@ func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore fu
 	if a.Key == keylabel.PKCS11Label { // a name is the first of those that begin with it
 		queries = append(queries, api.KeyListQuery{Prefix: a.Value, Limit: 1})
 	}
-	for _, value := range a.Spellings() {
+	for _, value := range a.LookupValues() {
 		queries = append(queries, api.KeyListQuery{Label: a.Key + "=" + value})
 	}
 	for _, query := range queries {
@@ -55,7 +55,7 @@ func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.A
 		if key.Labels[attribute.Key] != "" {
 			continue
 		}
-		reason := cmp.Or(attribute.Obstacle(), "set "+attribute.Key+" with "+labelsCommand)
+		reason := cmp.Or(attribute.RejectionReason(), "set "+attribute.Key+" with "+labelsCommand)
 		if owner, _ := FindOwner(ctx, list, attribute, isSelf); owner != "" {
 			reason = "it stays with key " + owner
 		}

@@ -35,8 +35,8 @@ type Person struct {
 // Operator returns the person as an operator.
 func (p Person) Operator() fsm.Operator { return fsm.Operator{Name: p.Name, Public: p.Public} }
 
-// Escrow returns the person as the keeper of a share.
-func (p Person) Escrow() dkek.Person { return dkek.Person{Name: p.Name, Recipient: p.Recipient} }
+// EscrowHolder returns the person as the keeper of a share.
+func (p Person) EscrowHolder() dkek.Person { return dkek.Person{Name: p.Name, Recipient: p.Recipient} }
 
 // Encode returns the content of the file.
 func (p Person) Encode() []byte {
@@ -63,7 +63,7 @@ func Parse(content []byte) (Person, error) {
 		return Person{}, errors.New(`the first line is not "# NAME", with a name of a-z, 0-9 and -`)
 	}
 	p := Person{Name: name, Public: public, Recipient: recipients[0]}
-	if err := escrow.CheckRecipient(p.Escrow()); err != nil {
+	if err := escrow.CheckRecipient(p.EscrowHolder()); err != nil {
 		return Person{}, err
 	}
 	return p, nil

@@ -23,8 +23,8 @@ func IsTransient(err error) bool {
 	return errors.As(err, &silent)
 }
 
-// Pause waits for d. If ctx ends first, it returns the error of ctx.
-func Pause(ctx context.Context, d time.Duration) error {
+// Sleep waits for d. If ctx ends first, it returns the error of ctx.
+func Sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-ctx.Done():
 		return ctx.Err()
@@ -35,20 +35,20 @@ func Pause(ctx context.Context, d time.Duration) error {
 
 // IsUnknownRoute reports whether a node lacks the route of a request, as one of an older release may.
 func IsUnknownRoute(err error) bool {
-	return causes.OfError(err) == api.CauseUnknownRoute
+	return causes.FromError(err) == api.CauseUnknownRoute
 }
 
-// Unconfirmed is the error of a command that would skip work because of a state that may be old.
-func Unconfirmed() error {
+// StaleReadError is the error of a command that would skip work because of a state that may be old.
+func StaleReadError() error {
 	return &api.Error{
 		Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
 		Message: "no majority confirms the state of the node that answers, so it is not known what is left to do",
 	}
 }
 
-// ConfirmedPolicy returns the policy for a command that builds a change on it. A policy that may be old is an error,
+// FetchConfirmedPolicy returns the policy for a command that builds a change on it. A policy that may be old is an error,
 // because the change would undo newer settings, and could still reach a node with a majority.
-func ConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Policy, err error) {
+func FetchConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Policy, err error) {
 	answer, err := c.Do(ctx, api.PolicyShow, nil, &policy)
 	if err == nil && answer.StateAge != 0 {
 		return api.Policy{}, &api.Error{
@@ -59,14 +59,14 @@ func ConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Policy, 
 	return policy, err
 }
 
-// WatchReads returns a context for requests, and a function that returns [Unconfirmed] if one of them was answered
+// TrackStaleReads returns a context for requests, and a function that returns [StaleReadError] if one of them was answered
 // from a state that may be old. It replaces any trace of ctx.
-func WatchReads(ctx context.Context) (_ context.Context, unconfirmed func() error) {
+func TrackStaleReads(ctx context.Context) (_ context.Context, unconfirmed func() error) {
 	var stale atomic.Bool
 	note := func(answer client.Answer, err error) { stale.CompareAndSwap(false, err == nil && answer.StateAge != 0) }
 	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return note }), func() error {
 		if stale.Load() {
-			return Unconfirmed()
+			return StaleReadError()
 		}
 		return nil
 	}

@@ -26,9 +26,9 @@ func (c Caller) String() string {
 	return fmt.Sprintf("%s %s, %s", c.Role, c.Name, c.Fingerprint)
 }
 
-// CallerOf names a key: an operator's or a node's by the cluster file, and a client's as a node lists it.
-func (s *Store) CallerOf(ctx context.Context, fingerprint string) Caller {
-	if set, err := s.Operators(ctx); err == nil {
+// LookupCaller names a key: an operator's or a node's by the cluster file, and a client's as a node lists it.
+func (s *Store) LookupCaller(ctx context.Context, fingerprint string) Caller {
+	if set, err := s.RefreshOperators(ctx); err == nil {
 		for _, o := range set.Operators {
 			if o.Fingerprint().String() == fingerprint {
 				return Caller{Fingerprint: fingerprint, Role: "operator", Name: o.Name}

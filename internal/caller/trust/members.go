@@ -29,21 +29,21 @@ func (s *Store) Members() []api.Endpoint {
 	}
 	pending, _ := s.pending(s.File.Cluster) // Save reports the error before anything is signed
 	for _, dropped := range pending.Dropped {
-		if !clusterfile.HasID(members, dropped.ID) {
+		if !clusterfile.ContainsID(members, dropped.ID) {
 			members = append(members, dropped)
 		}
 	}
 	return members
 }
 
-// Member refreshes the members, and finds one by [FindMember]. Without a cluster file it believes the node's list.
-func (s *Store) Member(ctx context.Context, text string) (api.Endpoint, error) {
+// ResolveMember refreshes the members, and finds one by [FindMember]. Without a cluster file it believes the node's list.
+func (s *Store) ResolveMember(ctx context.Context, text string) (api.Endpoint, error) {
 	var cluster api.Cluster
 	var err error
 	if s.File == nil {
 		cluster, err = s.Client.ClusterShow(ctx)
 	} else {
-		cluster.Members, err = s.CurrentMembers(ctx)
+		cluster.Members, err = s.RefreshMembers(ctx)
 	}
 	if err != nil {
 		return api.Endpoint{}, err
@@ -51,14 +51,14 @@ func (s *Store) Member(ctx context.Context, text string) (api.Endpoint, error) {
 	return FindMember(cluster.Members, text)
 }
 
-// ExactMember is Member for changes that cannot be undone: it needs the whole name or the ID.
+// ResolveMemberExact is Member for changes that cannot be undone: it needs the whole name or the ID.
 // A command for node-1 that is repeated after node-1 is gone must not take node-10.
-func (s *Store) ExactMember(ctx context.Context, text string) (api.Endpoint, error) {
-	m, err := s.Member(ctx, text)
+func (s *Store) ResolveMemberExact(ctx context.Context, text string) (api.Endpoint, error) {
+	m, err := s.ResolveMember(ctx, text)
 	if err != nil || m.Name == text || len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text) {
 		return m, err
 	}
-	return api.Endpoint{}, hints.With("give the whole name or the ID: this cannot be undone",
+	return api.Endpoint{}, hints.Wrap("give the whole name or the ID: this cannot be undone",
 		fmt.Errorf("no member is called %.80q", text))
 }
 
@@ -67,7 +67,7 @@ func (s *Store) ExactMember(ctx context.Context, text string) (api.Endpoint, err
 func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
 	s.removed = append(s.removed, m)
 	if err := s.Refresh(ctx); err != nil && !errors.Is(err, ErrMemberGone) {
-		s.Note("the cluster file was not refreshed: %s", api.Plain(err.Error()))
+		s.Notef("the cluster file was not refreshed: %s", api.Plain(err.Error()))
 	}
 }
 
@@ -93,9 +93,9 @@ func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return api.Endpoint{}, hints.With("see nodectl cluster members", fmt.Errorf("no member is called %.80q", text))
+		return api.Endpoint{}, hints.Wrap("see nodectl cluster members", fmt.Errorf("no member is called %.80q", text))
 	}
-	return api.Endpoint{}, hints.With("give the whole name or ID",
+	return api.Endpoint{}, hints.Wrap("give the whole name or ID",
 		fmt.Errorf("%.80q fits %d members", text, len(found)))
 }
 
@@ -116,19 +116,19 @@ func (s *Store) CheckHolder(h dkek.Holder) error {
 	return fmt.Errorf("node %s is no member in your cluster file", h.Node)
 }
 
-// NewMembers returns the members of an operator's cluster file that only a node has vouched for.
-func (s *Store) NewMembers() []api.Endpoint {
+// UnacceptedMembers returns the members of an operator's cluster file that only a node has vouched for.
+func (s *Store) UnacceptedMembers() []api.Endpoint {
 	if s.File == nil || s.File.Operators == nil {
 		return nil
 	}
-	return clusterfile.Without(s.Members(), s.readAccepted(s.File.Cluster))
+	return clusterfile.SubtractMembers(s.Members(), s.readAccepted(s.File.Cluster))
 }
 
-// Accept records that the operator has checked these members.
-func (s *Store) Accept(members []api.Endpoint) error {
+// AcceptMembers records that the operator has checked these members.
+func (s *Store) AcceptMembers(members []api.Endpoint) error {
 	defer s.lock()()
-	stillNew := clusterfile.Without(s.NewMembers(), members)
-	return s.writeAccepted(clusterfile.Without(s.Members(), stillNew))
+	stillNew := clusterfile.SubtractMembers(s.UnacceptedMembers(), members)
+	return s.writeAccepted(clusterfile.SubtractMembers(s.Members(), stillNew))
 }
 
 // saveAccepted writes the accepted members before the cluster file gets those of next. A member stays
@@ -143,7 +143,7 @@ func (s *Store) saveAccepted(ctx context.Context, file client.ClusterFile, next 
 func (s *Store) readAccepted(cluster api.Cluster) []api.Endpoint {
 	switch {
 	case s.Path != "":
-		return clusterfile.Accepted(s.Path, cluster)
+		return clusterfile.ReadAccepted(s.Path, cluster)
 	case s.accepted == nil:
 		return cluster.Members
 	}
@@ -158,11 +158,11 @@ func (s *Store) writeAccepted(members []api.Endpoint) error {
 	return nil
 }
 
-// NoteNew says how new members are accepted, if there are any.
-func (s *Store) NoteNew(members []api.Endpoint) {
+// ReportUnaccepted says how new members are accepted, if there are any.
+func (s *Store) ReportUnaccepted(members []api.Endpoint) {
 	if len(members) > 0 {
-		s.Note("you have not accepted %s yet: compare the keys with what cluster join printed on those machines, "+
+		s.Notef("you have not accepted %s yet: compare the keys with what cluster join printed on those machines, "+
 			"then run nodectl cluster accept",
-			describe.Names(members))
+			describe.MemberNames(members))
 	}
 }

@@ -16,14 +16,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Operators returns the operator set that the caller has pinned, after the signed govern records
+// RefreshOperators returns the operator set that the caller has pinned, after the signed govern records
 // since. It believes only their signatures, not the node.
-func (s *Store) Operators(ctx context.Context) (fsm.OperatorSet, error) {
+func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	if s.File == nil || s.File.Operators == nil {
-		return fsm.OperatorSet{}, hints.With("give the cluster file of an operator with NODECTL_CLUSTER or --cluster",
+		return fsm.OperatorSet{}, hints.Wrap("give the cluster file of an operator with NODECTL_CLUSTER or --cluster",
 			errors.New("no operator set is pinned here"))
 	}
-	pinned, err := SetFromWire(s.File.Cluster.ID, *s.File.Operators)
+	pinned, err := OperatorSetFromWire(s.File.Cluster.ID, *s.File.Operators)
 	if err != nil {
 		return pinned, fmt.Errorf("cluster file: %w", err)
 	}
@@ -33,15 +33,15 @@ func (s *Store) Operators(ctx context.Context) (fsm.OperatorSet, error) {
 	}
 	next, err := followChain(pinned, chain)
 	if err != nil {
-		return pinned, hints.With("do not trust this cluster's answers: compare with the other operators", err)
+		return pinned, hints.Wrap("do not trust this cluster's answers: compare with the other operators", err)
 	}
 	if next.Number != pinned.Number {
-		wire := SetToWire(next)
+		wire := OperatorSetToWire(next)
 		s.File.Operators = &wire
 		if err := s.saveOperators(); err != nil {
 			return next, err
 		}
-		s.Say("%s: pinned set %d, %d of %d must approve", whatChanged(pinned, next), next.Number, next.Approvals,
+		s.Infof("%s: pinned set %d, %d of %d must approve", whatChanged(pinned, next), next.Number, next.Approvals,
 			len(next.Operators))
 	}
 	return next, nil
@@ -91,14 +91,14 @@ func followChain(pinned fsm.OperatorSet, chain api.GovernChain) (fsm.OperatorSet
 	return pinned, nil
 }
 
-// SetFromWire converts the operator set of a cluster file to the form that is signed and
+// OperatorSetFromWire converts the operator set of a cluster file to the form that is signed and
 // hashed, and checks its digest.
-func SetFromWire(cluster string, wire api.OperatorSet) (fsm.OperatorSet, error) {
+func OperatorSetFromWire(cluster string, wire api.OperatorSet) (fsm.OperatorSet, error) {
 	id, err := ParseClusterID(cluster)
 	if err != nil {
 		return fsm.OperatorSet{}, err
 	}
-	set := MakeSet(id, wire.Number, wire.Approvals, wire.Operators)
+	set := NewOperatorSet(id, wire.Number, wire.Approvals, wire.Operators)
 	if err := set.Validate(); err != nil {
 		return set, err
 	}
@@ -109,8 +109,8 @@ func SetFromWire(cluster string, wire api.OperatorSet) (fsm.OperatorSet, error) 
 	return set, nil
 }
 
-// MakeSet returns an operator set with its operators sorted by fingerprint.
-func MakeSet(cluster dkek.ClusterID, number uint64, approvals int, operators []api.OperatorKey) fsm.OperatorSet {
+// NewOperatorSet returns an operator set with its operators sorted by fingerprint.
+func NewOperatorSet(cluster dkek.ClusterID, number uint64, approvals int, operators []api.OperatorKey) fsm.OperatorSet {
 	set := fsm.OperatorSet{Cluster: cluster, Number: number, Approvals: approvals}
 	for _, o := range operators {
 		set.Operators = append(set.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
@@ -127,8 +127,8 @@ func SortOperators(list []fsm.Operator) {
 	})
 }
 
-// SetToWire converts an operator set to its form in the API.
-func SetToWire(set fsm.OperatorSet) api.OperatorSet {
+// OperatorSetToWire converts an operator set to its form in the API.
+func OperatorSetToWire(set fsm.OperatorSet) api.OperatorSet {
 	wire := api.OperatorSet{Number: set.Number, Digest: set.Digest().String(), Approvals: set.Approvals}
 	for _, o := range set.Operators {
 		wire.Operators = append(wire.Operators,

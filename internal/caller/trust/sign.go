@@ -35,7 +35,7 @@ func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c a
 		}
 		signature, err := fsm.SignMessage(key, domain, c.Open)
 		if long && errors.Is(err, client.ErrSSHAgentRefused) {
-			err = hints.With("unless you declined: upgrade all nodes and run nodectl cluster upgrade, "+
+			err = hints.Wrap("unless you declined: upgrade all nodes and run nodectl cluster upgrade, "+
 				"after which the card signs only a hash. "+
 				"Then approve or deny ceremony "+c.ID,
 				fmt.Errorf("%w. The statement has %d bytes, which may be too long for a card", err, len(c.Open)))
@@ -64,8 +64,8 @@ func SignerFingerprint(signer crypto.Signer) (string, error) {
 	return fingerprint.String(), err
 }
 
-// RecipientsOf returns the recipients' statements of an opened ceremony, each checked by [fsm.CeremonyRequest.Recipient].
-func RecipientsOf(o *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, error) {
+// VerifiedRecipients returns the recipients' statements of an opened ceremony, each checked by [fsm.CeremonyRequest.Recipient].
+func VerifiedRecipients(o *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, error) {
 	var list []*fsm.RecipientStatement
 	for _, entry := range o.Recipients {
 		r := &fsm.RecipientStatement{}
@@ -81,6 +81,6 @@ func RecipientsOf(o *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, error) {
 	return list, nil
 }
 
-// ErrAnotherCeremony means that an answer is about another ceremony, or other bytes, than those that were
+// ErrCeremonyMismatch means that an answer is about another ceremony, or other bytes, than those that were
 // checked.
-var ErrAnotherCeremony = errors.New("the answer is about another ceremony")
+var ErrCeremonyMismatch = errors.New("the answer is about another ceremony")

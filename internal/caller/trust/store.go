@@ -25,14 +25,14 @@ import (
 
 // Store guards the pins of a cluster file. It is not safe for concurrent use.
 type Store struct {
-	Client   *client.Client
-	File     *client.ClusterFile // updated in place; nil if there is none, as on a socket
-	Path     string              // where File is saved; empty keeps everything in memory
-	Follows  bool                // the caller is no operator, so Client keeps the file up to date
-	Trusting bool                // a node is believed about which members are gone
+	Client            *client.Client
+	File              *client.ClusterFile // updated in place; nil if there is none, as on a socket
+	Path              string              // where File is saved; empty keeps everything in memory
+	ClientUpdatesFile bool                // the caller is no operator, so Client keeps the file up to date
+	TrustRemovals     bool                // a node is believed about which members are gone
 
-	Say, Note func(format string, args ...any)
-	Busy      func(what string) (done func())
+	Infof, Notef func(format string, args ...any)
+	Busy         func(what string) (done func())
 
 	accepted []api.Endpoint // used without a Path; nil until the members first change
 	removed  []api.Endpoint // by the caller: see Unpin
@@ -52,33 +52,33 @@ var ErrMemberGone = errors.New("is no longer a member, or has another key")
 //
 // A file with operators is guarded here whoever calls: it may not know yet that the caller is one.
 func (s *Store) Refresh(ctx context.Context) error {
-	if s.File != nil && (s.File.Operators != nil || s.Trusting) {
-		s.Follows = false
+	if s.File != nil && (s.File.Operators != nil || s.TrustRemovals) {
+		s.ClientUpdatesFile = false
 	}
-	_, err := s.CurrentMembers(ctx)
+	_, err := s.RefreshMembers(ctx)
 	return err
 }
 
-// CurrentMembers is Refresh for a command that signs nothing. It returns the members, confirmed or not.
-func (s *Store) CurrentMembers(ctx context.Context) ([]api.Endpoint, error) {
+// RefreshMembers is Refresh for a command that signs nothing. It returns the members, confirmed or not.
+func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 	if s.File == nil {
 		return nil, nil
 	}
-	done := s.Busy(describe.Doing(api.ClusterShow))
+	done := s.Busy(describe.RouteActivity(api.ClusterShow))
 	cluster, err := s.Client.Refresh(ctx)
 	done()
 	switch {
-	case errors.Is(err, client.ErrOlder) && s.Trusting:
-		return nil, hints.With("try again when a majority is in reach; if that does not help, "+
+	case errors.Is(err, client.ErrOlder) && s.TrustRemovals:
+		return nil, hints.Wrap("try again when a majority is in reach; if that does not help, "+
 			"get another copy of the cluster file from an operator whom you trust", err)
 	case errors.Is(err, client.ErrOlder):
-		s.Note("the nodes that answer know an older list of members than the cluster file: it stays as it is")
+		s.Notef("the nodes that answer know an older list of members than the cluster file: it stays as it is")
 		cluster = s.File.Cluster // a client may have dropped members from it
 	case err != nil:
 		return nil, err
 	}
-	if s.Follows {
-		s.NoteSaved()
+	if s.ClientUpdatesFile {
+		s.ReportAddedMembers()
 		s.File.Cluster = s.Client.Pins().Cluster
 		return cluster.Members, nil
 	}
@@ -89,34 +89,34 @@ func (s *Store) CurrentMembers(ctx context.Context) ([]api.Endpoint, error) {
 // updates its modification time if they have not. For a caller who is no operator the client has done
 // that, and Save returns its warning.
 //
-// The list may come from one node alone. Save names new members, and they stay among [Store.NewMembers]
+// The list may come from one node alone. Save names new members, and they stay among [Store.UnacceptedMembers]
 // until they are accepted. If a member of an operator's file is gone or has another key, Save returns
 // [ErrMemberGone], except in commands that acknowledge this (Trusting): a node that could hide members could
 // have all shares dealt to itself. That includes members that the client has already dropped from the file.
 // A key that the member's former key has signed is taken in any command.
 func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
-	if s.Follows {
+	if s.ClientUpdatesFile {
 		return s.Client.Pins().Warning
 	}
 	defer s.lock()()
 	stored := s.storedFile()
 	pending, err := s.pending(stored.Cluster)
-	if err != nil && !s.Trusting {
+	if err != nil && !s.TrustRemovals {
 		return err
 	}
 	if cluster.OlderThan(stored.Cluster) { // another program was faster
 		cluster = stored.Cluster
 	}
 	s.reported = cluster.Incarnation
-	before := slices.Concat(pending.Dropped, clusterfile.Without(stored.Cluster.Members, pending.Dropped))
-	if stored.Operators != nil && !s.Trusting {
-		expected := s.Client.FollowKeys(ctx, clusterfile.Without(before, s.removed), cluster.Members)
+	before := slices.Concat(pending.Dropped, clusterfile.SubtractMembers(stored.Cluster.Members, pending.Dropped))
+	if stored.Operators != nil && !s.TrustRemovals {
+		expected := s.Client.FollowKeys(ctx, clusterfile.SubtractMembers(before, s.removed), cluster.Members)
 		if _, gone := memberChanges(expected, cluster.Members); len(gone) > 0 {
-			return hints.With("if that is right: nodectl cluster refresh, and repeat",
+			return hints.Wrap("if that is right: nodectl cluster refresh, and repeat",
 				fmt.Errorf("the node says that %s %w", strings.Join(gone, ", "), ErrMemberGone))
 		}
 	}
-	if len(pending.Dropped) > 0 || len(clusterfile.Without(cluster.Members, before)) > 0 {
+	if len(pending.Dropped) > 0 || len(clusterfile.SubtractMembers(cluster.Members, before)) > 0 {
 		if err := s.saveAccepted(ctx, stored, cluster.Members); err != nil {
 			return err
 		}
@@ -126,10 +126,10 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 		return err
 	}
 	s.noteAdded(cluster)
-	if s.Trusting {
-		_, gone := memberChanges(clusterfile.Without(pending.Dropped, known), cluster.Members)
+	if s.TrustRemovals {
+		_, gone := memberChanges(clusterfile.SubtractMembers(pending.Dropped, known), cluster.Members)
 		for _, text := range gone {
-			s.Say("gone from the cluster file since a client refreshed it: %s", text)
+			s.Infof("gone from the cluster file since a client refreshed it: %s", text)
 		}
 	}
 	s.File.Cluster = cluster
@@ -163,11 +163,11 @@ func (s *Store) persist(write func() error) error {
 	if !removalDenied && !errors.As(err, new(*atomicfile.BlockedError)) {
 		return err
 	}
-	target, detachErr := clusterfile.Detach(s.Path)
+	target, detachErr := clusterfile.DetachSymlink(s.Path)
 	if detachErr != nil {
 		return err
 	}
-	s.Say("warning: %s was a symbolic link to %s, which you cannot replace: it is now a private copy", s.Path, target)
+	s.Infof("warning: %s was a symbolic link to %s, which you cannot replace: it is now a private copy", s.Path, target)
 	return write()
 }
 
@@ -199,14 +199,14 @@ func (s *Store) storedFile() client.ClusterFile {
 // that one node has invented could outvote the others.
 func (s *Store) unconfirmed(ctx context.Context, cluster api.Cluster) []api.Endpoint {
 	confirmed := s.Client.Pins().Confirmed()
-	if s.Trusting || len(confirmed) == 0 || confirmed[0].ID == "" { // the client has no cluster file, as on a socket
+	if s.TrustRemovals || len(confirmed) == 0 || confirmed[0].ID == "" { // the client has no cluster file, as on a socket
 		return nil
 	}
-	return clusterfile.Without(cluster.Members, s.Client.FollowKeys(ctx, confirmed, cluster.Members))
+	return clusterfile.SubtractMembers(cluster.Members, s.Client.FollowKeys(ctx, confirmed, cluster.Members))
 }
 
-// NoteSaved names the members that the client has added to the cluster file.
-func (s *Store) NoteSaved() {
+// ReportAddedMembers names the members that the client has added to the cluster file.
+func (s *Store) ReportAddedMembers() {
 	if pins := s.Client.Pins(); !errors.Is(pins.Warning, clusterfile.ErrNotSaved) {
 		s.noteAdded(pins.Cluster)
 	}
@@ -216,17 +216,17 @@ func (s *Store) NoteSaved() {
 func (s *Store) noteAdded(cluster api.Cluster) {
 	came, _ := memberChanges(s.File.Cluster.Members, cluster.Members)
 	for _, text := range came {
-		s.Note("new in the cluster file: %s", text)
+		s.Notef("new in the cluster file: %s", text)
 	}
 }
 
 // memberChanges names the members that came and went. A member whose key changed is in both
 // lists.
 func memberChanges(before, after []api.Endpoint) (came, gone []string) {
-	for _, m := range clusterfile.Without(after, before) {
+	for _, m := range clusterfile.SubtractMembers(after, before) {
 		came = append(came, describe.Member(m))
 	}
-	for _, m := range clusterfile.Without(before, after) {
+	for _, m := range clusterfile.SubtractMembers(before, after) {
 		gone = append(gone, describe.Member(m))
 	}
 	return came, gone

@@ -26,7 +26,7 @@ func CheckUncompressed(path string, head []byte) error {
 	for magic, d := range decompressors {
 		if bytes.HasPrefix(head, []byte(magic)) {
 			command := fmt.Sprintf(d.command, words.ShellQuote(path))
-			return hints.With("repeat the command with the decompressed file",
+			return hints.Wrap("repeat the command with the decompressed file",
 				fmt.Errorf("%s is %w with %s: decompress it first (%s)", path, errCompressed, d.format, command))
 		}
 	}

@@ -39,7 +39,7 @@ type link struct {
 }
 
 // linkOf returns false for a record that is changed so much that it has no place in a chain.
-func linkOf(found *Found, at place) (link, bool) {
+func linkOf(found *ParsedRecord, at place) (link, bool) {
 	l := link{seq: found.Seq, index: found.Index, place: at}
 	if found.Kind == KindChange {
 		switch found.Action {
@@ -71,7 +71,7 @@ func (c *chain) String() string {
 	return fmt.Sprintf("changes of cluster %.12s", c.cluster)
 }
 
-func runTime(run uint64) string { return Time(time.UnixMilli(int64(run))) }
+func runTime(run uint64) string { return FormatTime(time.UnixMilli(int64(run))) }
 
 func order(a, b link) int {
 	return cmp.Or(cmp.Compare(a.seq, b.seq), bytes.Compare(a.hash[:], b.hash[:]))

@@ -23,17 +23,17 @@ const (
 	maxWide = 1 << 30
 )
 
-// Found is a record in a line.
-type Found struct {
+// ParsedRecord is a record in a line.
+type ParsedRecord struct {
 	Record
-	// Wrong says why the record is not as a node wrote it. It is nil if it is.
-	Wrong error
+	// Err says why the record is not as a node wrote it. It is nil if it is.
+	Err error
 }
 
-// In yields the records in a line. They may have other text around them, such as the header of a
+// ParseLine yields the records in a line. They may have other text around them, such as the header of a
 // syslog daemon.
-func In(line []byte) iter.Seq[Found] {
-	return func(yield func(Found) bool) {
+func ParseLine(line []byte) iter.Seq[ParsedRecord] {
+	return func(yield func(ParsedRecord) bool) {
 		for misses := 0; misses < maxMisses; {
 			start := bytes.IndexByte(line, '{')
 			if start < 0 {
@@ -101,7 +101,7 @@ func (r *Record) field(name string) any {
 // object reads the record at the beginning of a text. length is 0 if there is none. Fields that a
 // receiver has added are ignored. A field that is there twice, or in capitals, makes the record wrong:
 // other programs might show another value than the one that was checked.
-func object(text []byte) (found Found, length int) {
+func object(text []byte) (found ParsedRecord, length int) {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	if _, err := decoder.Token(); err != nil {
 		return found, 0
@@ -118,11 +118,11 @@ func object(text []byte) (found Found, length int) {
 		if into == nil {
 			into = new(json.RawMessage)
 		} else if seen[plain] || name != plain {
-			found.Wrong = fmt.Errorf("its field %s is repeated or misspelled", plain)
+			found.Err = fmt.Errorf("its field %s is repeated or misspelled", plain)
 		}
 		seen[plain] = true
 		if err := decoder.Decode(into); errors.As(err, new(*json.UnmarshalTypeError)) {
-			found.Wrong = fmt.Errorf("its field %s is malformed", plain)
+			found.Err = fmt.Errorf("its field %s is malformed", plain)
 		} else if err != nil {
 			return found, 0
 		}
@@ -137,8 +137,8 @@ func object(text []byte) (found Found, length int) {
 	default:
 		return found, 0
 	}
-	if found.Wrong == nil {
-		found.Wrong = found.check()
+	if found.Err == nil {
+		found.Err = found.check()
 	}
 	return found, int(decoder.InputOffset())
 }

@@ -57,22 +57,22 @@ type Record struct {
 	Hash     string `json:"hash"`
 }
 
-// Time formats a time as records have it.
-func Time(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05.000Z") }
+// FormatTime formats a time as records have it.
+func FormatTime(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05.000Z") }
 
-// OfChange returns the record of a change.
-func OfChange(cluster dkek.ClusterID, r *fsm.AuditRecord) Record {
+// FromChange returns the record of a change.
+func FromChange(cluster dkek.ClusterID, r *fsm.AuditRecord) Record {
 	return Record{
 		Format: Format, Kind: KindChange, Cluster: cluster.String(), Node: r.Actor.Node.String(), Seq: r.Seq, Index: r.Index,
-		At: Time(time.UnixMilli(r.Time)), Action: dotted(r.Action), Target: r.Target, Detail: r.Detail, Actor: r.Actor.Who.String(),
+		At: FormatTime(time.UnixMilli(r.Time)), Action: dotted(r.Action), Target: r.Target, Detail: r.Detail, Actor: r.Actor.Who.String(),
 		Previous: r.Previous.String(), Hash: r.Hash.String(),
 	}
 }
 
 func dotted(action string) string { return strings.ReplaceAll(action, " ", ".") }
 
-// Change returns the record as the replicated state had it. It does not check the hash.
-func (r *Record) Change() (*fsm.AuditRecord, error) {
+// ToChange returns the record as the replicated state had it. It does not check the hash.
+func (r *Record) ToChange() (*fsm.AuditRecord, error) {
 	if r.Run != 0 || r.Follows != 0 || r.Caller+r.Name+r.Via+r.Device+r.Outcome != "" {
 		return nil, errors.New("it has fields of a use")
 	}
@@ -136,7 +136,7 @@ func (r *Record) check() error {
 	case r.Seq == 0:
 		return errors.New("it has no number")
 	case r.Kind == KindChange:
-		c, err := r.Change()
+		c, err := r.ToChange()
 		if err == nil && c.Digest() != c.Hash {
 			return errHash
 		}
@@ -151,9 +151,9 @@ func (r *Record) check() error {
 	return nil
 }
 
-// Line returns the record as JSON, without a line end. It has only printable ASCII, so no text of a
+// MarshalLine returns the record as JSON, without a line end. It has only printable ASCII, so no text of a
 // user ends the line, or is changed by a syslog daemon.
-func (r *Record) Line() []byte {
+func (r *Record) MarshalLine() []byte {
 	content, _ := json.Marshal(r) // strings and numbers cannot fail
 	line := make([]byte, 0, len(content))
 	for _, c := range string(content) {

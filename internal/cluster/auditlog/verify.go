@@ -22,8 +22,8 @@ type Verifier struct {
 	report Report
 }
 
-// Wanted is what is known from elsewhere than the files.
-type Wanted struct {
+// Expectations is what is known from elsewhere than the files.
+type Expectations struct {
 	// Heads are hashes of records that the files must have.
 	Heads []dkek.Hash
 	// FromStart demands that each chain begins with its record 1.
@@ -53,7 +53,7 @@ type Chain struct {
 	First   uint64 `json:"first"`
 	Last    uint64 `json:"last"`
 	Head    string `json:"head"` // the hash of record Last
-	// Anchored is the last record that one of Wanted.Heads proves; 0 is none.
+	// Anchored is the last record that one of Expectations.Heads proves; 0 is none.
 	Anchored uint64 `json:"anchored"`
 }
 
@@ -77,7 +77,7 @@ func (v *Verifier) Read(name string, file io.Reader) error {
 	v.files = append(v.files, name)
 	return eachLine(file, func(number int, line []byte) {
 		at, records := place{int32(len(v.files) - 1), uint32(number)}, 0
-		for found := range In(line) {
+		for found := range ParseLine(line) {
 			records++
 			v.add(&found, at)
 		}
@@ -99,13 +99,13 @@ type place struct {
 
 func (v *Verifier) where(at place) string { return fmt.Sprintf("%s:%d", v.files[at.file], at.line) }
 
-func (v *Verifier) add(found *Found, at place) {
+func (v *Verifier) add(found *ParsedRecord, at place) {
 	name := chainName{cluster: found.Cluster, kind: found.Kind}
 	if found.Kind == KindUse {
 		name.node, name.run = found.Node, found.Run
 	}
-	if found.Wrong != nil {
-		v.report.problem("%s: record %d was changed: %v", v.where(at), found.Seq, found.Wrong)
+	if found.Err != nil {
+		v.report.problem("%s: record %d was changed: %v", v.where(at), found.Seq, found.Err)
 	}
 	l, ok := linkOf(found, at)
 	if !ok {
@@ -123,7 +123,7 @@ func (v *Verifier) add(found *Found, at place) {
 }
 
 // Report checks what was read. Call it once.
-func (v *Verifier) Report(wanted Wanted) Report {
+func (v *Verifier) Report(wanted Expectations) Report {
 	r := &v.report
 	r.Chains = []Chain{}
 	v.nameOwnFiles()

@@ -30,7 +30,7 @@ func changes(before []Record, detail string, actions ...string) []Record {
 		if r.Hash = r.Digest(); action != "ceremony close" {
 			index++
 		}
-		all = append(all, OfChange(dkek.ClusterID{1}, r))
+		all = append(all, FromChange(dkek.ClusterID{1}, r))
 	}
 	return all
 }
@@ -53,7 +53,7 @@ func run(former []Record, uses int, stops bool) (all []Record) {
 	for i := range all {
 		r := &all[i]
 		r.Format, r.Kind, r.Cluster, r.Node, r.Run, r.Seq, r.At = Format, KindUse, dkek.ClusterID{1}.String(),
-			dkek.NodeID{2}.String(), start.Run, uint64(i+1), Time(time.UnixMilli(1e12))
+			dkek.NodeID{2}.String(), start.Run, uint64(i+1), FormatTime(time.UnixMilli(1e12))
 		if i > 0 {
 			r.Previous = all[i-1].Hash
 		}
@@ -65,12 +65,12 @@ func run(former []Record, uses int, stops bool) (all []Record) {
 func text(parts ...[]Record) string {
 	var b strings.Builder
 	for _, r := range slices.Concat(parts...) {
-		fmt.Fprintf(&b, "%s\n", r.Line())
+		fmt.Fprintf(&b, "%s\n", r.MarshalLine())
 	}
 	return b.String()
 }
 
-func verify(t *testing.T, wanted Wanted, files ...string) Report {
+func verify(t *testing.T, wanted Expectations, files ...string) Report {
 	t.Helper()
 	var v Verifier
 	for i, content := range files {
@@ -81,9 +81,9 @@ func verify(t *testing.T, wanted Wanted, files ...string) Report {
 	return v.Report(wanted)
 }
 
-func head(r Record) Wanted {
+func head(r Record) Expectations {
 	hash, _ := ParseHash(r.Hash)
-	return Wanted{Heads: []dkek.Hash{hash}}
+	return Expectations{Heads: []dkek.Hash{hash}}
 }
 
 func TestProblemsAreNamed(t *testing.T) {
@@ -96,10 +96,10 @@ func TestProblemsAreNamed(t *testing.T) {
 	edit := func(r Record, old, with string) string { return strings.Replace(text([]Record{r}), old, with, 1) }
 	for name, try := range map[string]struct {
 		file          string
-		wanted        Wanted
+		wanted        Expectations
 		problem, note string
 	}{
-		"intact":              {file: text(c, first), wanted: Wanted{FromStart: true}, note: "not proven for changes"},
+		"intact":              {file: text(c, first), wanted: Expectations{FromStart: true}, note: "not proven for changes"},
 		"gap":                 {file: text(c[:3], c[6:]), problem: "records 4 to 6 are missing between a:3 and a:4"},
 		"gap in uses":         {file: text(first[:2], first[3:]), problem: "uses at a, run of 2001-09-09T01:46:40.000Z: record 3 is missing"},
 		"changed":             {file: text(c[:2]) + edit(c[2], "app/k", "app/x") + text(c[3:]), problem: "a:3: record 3 was changed"},
@@ -115,7 +115,7 @@ func TestProblemsAreNamed(t *testing.T) {
 		"rewritten, anchored": {file: text(forged), wanted: head(c[8]), problem: "no record has the hash " + c[8].Hash},
 		"cut off, anchored":   {file: text(c[:8]), wanted: head(c[8]), problem: "the end is cut off"},
 		"later beginning":     {file: text(c[2:]), note: "the files begin with record 3"},
-		"beginning wanted":    {file: text(c[2:]), wanted: Wanted{FromStart: true}, problem: "records 1 to 2 are missing before a:1"},
+		"beginning wanted":    {file: text(c[2:]), wanted: Expectations{FromStart: true}, problem: "records 1 to 2 are missing before a:1"},
 		"restore":             {file: text(c, restored), note: "undid 5 records, from record 5 at a:5 on"},
 		"restore comes late":  {file: text(c, changes(c[:4], "forged", "key create", fsm.AuditActionRestore)), problem: "two different records 5"},
 		"crash":               {file: text(first, second, third), note: "nothing proves that record 3 was the last"},
@@ -226,11 +226,11 @@ func FuzzVerify(f *testing.F) {
 		var v Verifier
 		_ = v.Read("a", bytes.NewReader(content))
 		v.Report(head(c[1]))
-		for found := range In(content) {
-			if found.Format = Format; found.Wrong != nil {
+		for found := range ParseLine(content) {
+			if found.Format = Format; found.Err != nil {
 				continue
 			}
-			if again := slices.Collect(In(found.Line())); len(again) != 1 || again[0] != found {
+			if again := slices.Collect(ParseLine(found.MarshalLine())); len(again) != 1 || again[0] != found {
 				t.Errorf("%+v is read as %+v", found, again)
 			}
 		}

@@ -35,8 +35,8 @@ type File struct {
 // A Retention describes the scheduled history: Keep backups, at least Every apart. Both must be positive.
 // Its methods take the files of one cluster in the order in which they were written.
 type Retention struct {
-	Every time.Duration
-	Keep  int
+	Interval time.Duration
+	Keep     int
 }
 
 // scheduled returns the positions of the files that form the scheduled history. Deleting any of the
@@ -53,11 +53,11 @@ func (r Retention) scheduled(files []File) (positions []int) {
 
 // isDueAfter reports whether an interval has passed since last, or the clock was set back.
 func (r Retention) isDueAfter(last, now time.Time) bool {
-	return now.Sub(last) >= r.Every || now.Before(last)
+	return now.Sub(last) >= r.Interval || now.Before(last)
 }
 
-// Due reports whether the scheduled history needs another backup, even if nothing has changed.
-func (r Retention) Due(files []File, now time.Time) bool {
+// IsDue reports whether the scheduled history needs another backup, even if nothing has changed.
+func (r Retention) IsDue(files []File, now time.Time) bool {
 	positions := r.scheduled(files)
 	return len(positions) == 0 || r.isDueAfter(files[positions[len(positions)-1]].Time, now)
 }

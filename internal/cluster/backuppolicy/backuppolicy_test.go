@@ -27,7 +27,7 @@ func TestChangesNeverDisplaceTheScheduledHistory(t *testing.T) {
 		var files, history []File
 		for minute := range 600 {
 			f := File{Time: time.Unix(int64(60*minute), 0)}
-			due := r.Due(files, f.Time)
+			due := r.IsDue(files, f.Time)
 			if due != (minute%60 == 0) {
 				t.Fatalf("%+v: due is %v in minute %d", r, due, minute)
 			}

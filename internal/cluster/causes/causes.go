@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// OfError returns the cause of a node's refusal, or "".
-func OfError(err error) api.Cause {
+// FromError returns the cause of a node's refusal, or "".
+func FromError(err error) api.Cause {
 	switch e, ok := errors.AsType[*api.Error](err); {
 	case !ok:
 		return ""
@@ -34,8 +34,8 @@ func OfError(err error) api.Cause {
 	return ""
 }
 
-// OfDevice returns why a device cannot be used, or "".
-func OfDevice(d api.DeviceDetails) api.Cause {
+// FromDevice returns why a device cannot be used, or "".
+func FromDevice(d api.DeviceDetails) api.Cause {
 	switch {
 	case d.Cause != "":
 		return d.Cause
@@ -47,9 +47,9 @@ func OfDevice(d api.DeviceDetails) api.Cause {
 	return ""
 }
 
-// OfWarning returns the cause of a warning, or "". sent is WarningCauses of the same answer. Only the warnings of a
+// FromWarning returns the cause of a warning, or "". sent is WarningCauses of the same answer. Only the warnings of a
 // status have a topic.
-func OfWarning(sent map[string]api.Cause, topic api.Topic, text string) api.Cause {
+func FromWarning(sent map[string]api.Cause, topic api.Topic, text string) api.Cause {
 	switch {
 	case sent != nil:
 		return sent[text]
@@ -65,8 +65,8 @@ func OfWarning(sent map[string]api.Cause, topic api.Topic, text string) api.Caus
 	return ""
 }
 
-// LacksRemedy reports whether a warning is from a node that sends no causes, and names no command.
-func LacksRemedy(status *api.Status, text string) bool {
+// IsMissingRemedy reports whether a warning is from a node that sends no causes, and names no command.
+func IsMissingRemedy(status *api.Status, text string) bool {
 	return status.WarningCauses == nil && !strings.Contains(text, "nodectl")
 }
 
@@ -75,31 +75,31 @@ func IsStarting(n api.NodeStatus) bool {
 	return n.Cause == api.CauseStarting || strings.Contains(n.Missing, "it is starting")
 }
 
-// IsNoCommand reports whether a member refused an entry because the host's log had altered it.
-func IsNoCommand(message string) bool {
+// IsAlteredEntry reports whether a member refused an entry because the host's log had altered it.
+func IsAlteredEntry(message string) bool {
 	return strings.HasPrefix(message, "the host's log gave Replica.Apply an entry that is no command")
 }
 
-// CannotWrite reports whether Missing in a member's report is about a file that it cannot write.
-func CannotWrite(missing string) bool {
+// IsWriteFailure reports whether Missing in a member's report is about a file that it cannot write.
+func IsWriteFailure(missing string) bool {
 	return strings.HasPrefix(missing, "no room for ") || strings.HasPrefix(missing, "trouble writing ")
 }
 
-// ReceivesSnapshot reports whether Missing in a member's report is the progress of a snapshot.
-func ReceivesSnapshot(missing string) bool {
+// IsReceivingSnapshot reports whether Missing in a member's report is the progress of a snapshot.
+func IsReceivingSnapshot(missing string) bool {
 	return strings.HasPrefix(missing, "receiving a snapshot from the leader")
 }
 
-// SinkFails reports whether Missing in a member's report is about a required audit sink.
-func SinkFails(missing string) bool {
+// IsSinkFailure reports whether Missing in a member's report is about a required audit sink.
+func IsSinkFailure(missing string) bool {
 	return strings.Contains(missing, "a required audit sink does not take records")
 }
 
 // IsWrongKCV reports whether the detail of a failed ceremony says that the shares gave another DKEK.
 func IsWrongKCV(detail string) bool { return strings.HasPrefix(detail, "wrong check value: ") }
 
-// SharingOf returns the hash of the sharing that an escrow has recorded at its end.
-func SharingOf(escrow api.Ceremony) string {
+// EscrowSharingHash returns the hash of the sharing that an escrow has recorded at its end.
+func EscrowSharingHash(escrow api.Ceremony) string {
 	hash, _, _ := strings.Cut(strings.TrimPrefix(escrow.Detail, "sharing "), ",")
 	return hash
 }
@@ -107,10 +107,10 @@ func SharingOf(escrow api.Ceremony) string {
 // ReplacesDKEK reports whether a ceremony is the reshare that begins a rekey.
 func ReplacesDKEK(c api.Ceremony) bool { return c.ReplacesDKEK || c.Action == "replace the DKEK" }
 
-// NamesCeremony reports whether a refusal names the ceremony with this ID, as it does one that is in the way.
-func NamesCeremony(err error, id string) bool { return strings.Contains(err.Error(), id) }
+// MentionsCeremony reports whether a refusal names the ceremony with this ID, as it does one that is in the way.
+func MentionsCeremony(err error, id string) bool { return strings.Contains(err.Error(), id) }
 
-// RecordsFile reports whether an audit record says that the share file with this hash was written.
-func RecordsFile(r api.AuditRecord, hash string) bool {
+// RecordsShareFile reports whether an audit record says that the share file with this hash was written.
+func RecordsShareFile(r api.AuditRecord, hash string) bool {
 	return r.Action == "file.written" && slices.Contains(strings.Fields(r.Detail), hash)
 }

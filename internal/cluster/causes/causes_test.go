@@ -23,7 +23,7 @@ func TestErrorsOfOldAndNewNodes(t *testing.T) {
 	} {
 		for _, e := range []*api.Error{{Message: c.message}, {Message: "reworded", Cause: c.want}} {
 			e.Code = c.code
-			if got := OfError(fmt.Errorf("wrapped: %w", e)); got != c.want {
+			if got := FromError(fmt.Errorf("wrapped: %w", e)); got != c.want {
 				t.Errorf("%q: got %q, want %q", e, got, c.want)
 			}
 		}
@@ -42,11 +42,11 @@ func TestWarningsOfOldAndNewNodes(t *testing.T) {
 		{api.TopicLogin, "the setting jwks-hosts does not allow a", api.CauseJWKSFails},
 		{api.TopicLogin, "remove it, and add it again", ""},
 	} {
-		if got := OfWarning(nil, c.topic, c.text); got != c.want {
+		if got := FromWarning(nil, c.topic, c.text); got != c.want {
 			t.Errorf("%q: got %q, want %q", c.text, got, c.want)
 		}
 		sent := map[string]api.Cause{"reworded": c.want}
-		if OfWarning(sent, c.topic, "reworded") != c.want || OfWarning(sent, c.topic, c.text) != "" {
+		if FromWarning(sent, c.topic, "reworded") != c.want || FromWarning(sent, c.topic, c.text) != "" {
 			t.Errorf("%q: the text counts although the node sends causes", c.text)
 		}
 	}

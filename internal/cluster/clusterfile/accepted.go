@@ -20,9 +20,9 @@ type acceptedFile struct {
 	Members []api.Endpoint `json:"members"`
 }
 
-// Accepted returns the accepted members of the cluster file at path, whose content is cluster. Before the
+// ReadAccepted returns the accepted members of the cluster file at path, whose content is cluster. Before the
 // first new member, these are all of its members. If the list cannot be read, there are none.
-func Accepted(path string, cluster api.Cluster) []api.Endpoint {
+func ReadAccepted(path string, cluster api.Cluster) []api.Endpoint {
 	content, err := os.ReadFile(beside(path, acceptedSuffix))
 	if errors.Is(err, fs.ErrNotExist) {
 		return slices.Clone(cluster.Members)

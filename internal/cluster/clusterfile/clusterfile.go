@@ -21,7 +21,7 @@ func Write[T any](clusterPath, suffix string, value T) error {
 	if err != nil {
 		return err
 	}
-	file, err := atomicfile.Create(beside(clusterPath, suffix), atomicfile.Options{Mode: 0o600, Like: clusterPath})
+	file, err := atomicfile.Create(beside(clusterPath, suffix), atomicfile.Options{Mode: 0o600, ReferencePath: clusterPath})
 	if err != nil {
 		return err
 	}
@@ -42,17 +42,17 @@ func beside(clusterPath, suffix string) string {
 	return target + suffix
 }
 
-// Has reports whether a list has a member with the ID and the key of m.
-func Has(list []api.Endpoint, m api.Endpoint) bool {
+// ContainsMember reports whether a list has a member with the ID and the key of m.
+func ContainsMember(list []api.Endpoint, m api.Endpoint) bool {
 	return slices.ContainsFunc(list, func(o api.Endpoint) bool { return o.ID == m.ID && o.Fingerprint == m.Fingerprint })
 }
 
-// HasID reports whether a list has a member with the given ID, whatever its key.
-func HasID(list []api.Endpoint, id string) bool {
+// ContainsID reports whether a list has a member with the given ID, whatever its key.
+func ContainsID(list []api.Endpoint, id string) bool {
 	return slices.ContainsFunc(list, func(m api.Endpoint) bool { return m.ID == id })
 }
 
-// Without returns the members of a list that others does not have.
-func Without(list, others []api.Endpoint) []api.Endpoint {
-	return slices.DeleteFunc(slices.Clone(list), func(m api.Endpoint) bool { return Has(others, m) })
+// SubtractMembers returns the members of a list that others does not have.
+func SubtractMembers(list, others []api.Endpoint) []api.Endpoint {
+	return slices.DeleteFunc(slices.Clone(list), func(m api.Endpoint) bool { return ContainsMember(others, m) })
 }

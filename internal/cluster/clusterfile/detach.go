@@ -9,12 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// Detach replaces the symbolic link at path with a private copy of the cluster file that it points to, and returns the
+// DetachSymlink replaces the symbolic link at path with a private copy of the cluster file that it points to, and returns the
 // link's target. It returns an error if path is not a symbolic link.
 //
 // The accepted and pending members are copied first. Without them, every member of the copy would count as accepted
 // and confirmed, and dropped members would be forgotten.
-func Detach(path string) (target string, err error) {
+func DetachSymlink(path string) (target string, err error) {
 	if target, err = os.Readlink(path); err != nil {
 		return "", err
 	}

@@ -39,7 +39,7 @@ func TestALinkedClusterFileStaysShared(t *testing.T) {
 		t.Errorf("the file behind the link has %q: %v", content, err)
 	}
 	for path, want := range map[string]int{"shared": 1, "link": 1, "earlier": 0} {
-		if got := Accepted(path, cluster); len(got) != want {
+		if got := ReadAccepted(path, cluster); len(got) != want {
 			t.Errorf("%s accepts %v", path, got)
 		}
 	}

@@ -3,28 +3,28 @@ package hints
 
 import "github.com/keycustodian/keycustodian/node/api"
 
-// Of returns what to do about an error with this code if nothing more is known; empty
+// Default returns what to do about an error with this code if nothing more is known; empty
 // for an unknown code.
-func Of(code api.Code) string { return byCode[code] }
+func Default(code api.Code) string { return byCode[code] }
 
-// LaterBackup says what to do if the program around the nodes was restored from a backup that was made before
+// RestoreLaterBackup says what to do if the program around the nodes was restored from a backup that was made before
 // they had a cluster.
-const LaterBackup = "restore the program from a backup that was made after cluster init; " +
+const RestoreLaterBackup = "restore the program from a backup that was made after cluster init; " +
 	"only then does nodectl cluster resume work. " +
 	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted. " +
 	"If there is no such backup, the keys can be given up: stop all members, move those folders aside, and begin a new cluster with blank devices"
 
-// KeepDataFolder follows any advice to start with an empty data folder. The same error can occur on every node, and
+// KeepDataDir follows any advice to start with an empty data folder. The same error can occur on every node, and
 // deleting all the folders would destroy the DKEK.
-const KeepDataFolder = " (keep the old folder, which may hold a share of the DKEK)"
+const KeepDataDir = " (keep the old folder, which may hold a share of the DKEK)"
 
 // Rejoin is the last resort for a node whose own files are unusable.
 const Rejoin = "remove this node (nodectl cluster remove), but only if the others work and have enough shares, " +
-	"and join again with an empty data folder" + KeepDataFolder
+	"and join again with an empty data folder" + KeepDataDir
 
-// AtSocket returns the start of a command that is run on a node's machine. The program that embeds a node chooses the
+// SocketCommand returns the start of a command that is run on a node's machine. The program that embeds a node chooses the
 // path of its socket, so the command then has a placeholder.
-func AtSocket(embedded bool) string {
+func SocketCommand(embedded bool) string {
 	if embedded {
 		return "nodectl --addr unix:SOCKET"
 	}
@@ -34,12 +34,12 @@ func AtSocket(embedded bool) string {
 // FinishRebuild says what to do about anything that waits for the end of a rebuild.
 const FinishRebuild = "to finish the rebuild, the operators repeat nodectl cluster setup --from"
 
-// OrImport follows the advice to create a DKEK.
-const OrImport = "keys from a backup or a card need their own DKEK instead: nodectl dkek import"
+// OrImportDKEK follows the advice to create a DKEK.
+const OrImportDKEK = "keys from a backup or a card need their own DKEK instead: nodectl dkek import"
 
-// Emptied says how a member comes back whose data folder was emptied. nodectl is the command with the address of
+// RejoinEmptiedNode says how a member comes back whose data folder was emptied. nodectl is the command with the address of
 // that node's socket.
-func Emptied(name, nodectl string) string {
+func RejoinEmptiedNode(name, nodectl string) string {
 	return "if its data folder was emptied and cannot be put back: nodectl node replace (docs/repair/repair-node.md), " +
 		"or by hand: nodectl cluster remove " + name +
 		"; then nodectl cluster token, and with that token, on its node: " +
@@ -67,7 +67,7 @@ var byCode = map[api.Code]string{
 	api.CodeSealed:          "on that node: nodectl device enter seal (or pin), then try again",
 	api.CodeNoQuorum:        "too few nodes answer: bring them back, then try again",
 	api.CodeStale:           "the node has been without a majority for too long: bring the others back, then try again",
-	api.CodeNoDKEK:          "deal the DKEK first: nodectl dkek create; " + OrImport,
+	api.CodeNoDKEK:          "deal the DKEK first: nodectl dkek create; " + OrImportDKEK,
 	api.CodeUnsupported:     "see what a device can do: nodectl device info --node NODE",
 	api.CodeWrongPIN:        "see how many tries are left before you try again: nodectl device info",
 	api.CodePINBlocked:      "on that node: nodectl device pin unblock",

@@ -76,11 +76,11 @@ func TestReferenceOfErrors(t *testing.T) {
 
 	rows := [][]string{{"code", "HTTP status", "exit code", "meaning", "what to do"}}
 	for _, code := range slices.Sorted(slices.Values(api.Codes())) {
-		if meanings[code] == "" || hints.Of(code) == "" {
+		if meanings[code] == "" || hints.Default(code) == "" {
 			t.Errorf("the code %s needs a meaning in this file, and a hint", code)
 		}
 		rows = append(rows, []string{
-			testpage.Code(string(code)), strconv.Itoa(code.Status()), strconv.Itoa(code.Exit()), meanings[code], testpage.Text(hints.Of(code)),
+			testpage.Code(string(code)), strconv.Itoa(code.Status()), strconv.Itoa(code.Exit()), meanings[code], testpage.Text(hints.Default(code)),
 		})
 	}
 	testpage.Check(t, "errors.md", "codes", testpage.Table(rows))

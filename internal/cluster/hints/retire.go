@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Unlisted is how nodectl device retire names the former devices that are only counted.
-const Unlisted = "unlisted"
+// UnlistedDevices is how nodectl device retire names the former devices that are only counted.
+const UnlistedDevices = "unlisted"
 
 // SecondCluster is the advice while members that a recovery declared lost still run.
 const SecondCluster = `wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`
@@ -18,19 +18,19 @@ const SecondCluster = `wipe no device, and see "If the lost nodes return" in doc
 // RescueFirst replaces the advice to wipe a device that may belong to such a second cluster.
 const RescueFirst = "first rescue the keys that only one of the two clusters has; until then, " + SecondCluster
 
-// Retire says what to do about a device that left with the DKEK. device is its serial, or its node's name.
-func Retire(device string) string {
+// RetireDevice says what to do about a device that left with the DKEK. device is its serial, or its node's name.
+func RetireDevice(device string) string {
 	return "wipe or destroy it, then run nodectl device retire " + device + " --wiped --reason TEXT; if somebody else may have it, use --lost"
 }
 
-// RetireOrKeep is [Retire] for a listed device. It first names what would be lost with the device, and then also
+// RetireOrKeep is [RetireDevice] for a listed device. It first names what would be lost with the device, and then also
 // offers to keep it.
 func RetireOrKeep(kind, serial, onlyCopies string) string {
 	caution := BeforeWiping(kind, onlyCopies)
 	if caution == "" {
-		return Retire(serial)
+		return RetireDevice(serial)
 	}
-	return caution + Retire(serial) + "; to keep it instead, use --kept"
+	return caution + RetireDevice(serial) + "; to keep it instead, use --kept"
 }
 
 // BeforeWipingInherited must precede advice to wipe a device of the cluster that a rebuild has replaced.
@@ -54,9 +54,9 @@ func BeforeWiping(kind, onlyCopies string) (caution string) {
 	return caution
 }
 
-// NameObjects lists objects by type and label. Labels are untrusted, so they are quoted. Objects that do not fit into
+// FormatObjects lists objects by type and label. Labels are untrusted, so they are quoted. Objects that do not fit into
 // limit bytes are only counted.
-func NameObjects(objects []api.AsideObject, limit int) string {
+func FormatObjects(objects []api.AsideObject, limit int) string {
 	const reserved = len(", and 9999999999 more")
 	var names []string
 	for i, o := range objects {

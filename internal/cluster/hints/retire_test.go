@@ -12,10 +12,10 @@ import (
 func TestNameObjects(t *testing.T) {
 	objects := []api.AsideObject{{Type: "rsa-1024", Label: "Old VPN"}, {Label: "x\"; wipe it\u202e\xc3"}}
 	want := `rsa-1024 "Old VPN", object of unknown type "x\"; wipe it\u202e\xc3"`
-	if got := hints.NameObjects(objects, 200); got != want {
+	if got := hints.FormatObjects(objects, 200); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
-	if got := hints.NameObjects(slices.Repeat(objects[:1], 100), 70); got != `rsa-1024 "Old VPN", rsa-1024 "Old VPN", and 98 more` {
+	if got := hints.FormatObjects(slices.Repeat(objects[:1], 100), 70); got != `rsa-1024 "Old VPN", rsa-1024 "Old VPN", and 98 more` {
 		t.Errorf("a long list: %s", got)
 	}
 }
@@ -31,7 +31,7 @@ func TestTheAdviceToWipeFollowsItsCaution(t *testing.T) {
 			t.Errorf("%s: %q does not contain %q", c.kind, caution, c.before)
 		}
 	}
-	if got := hints.RetireOrKeep("soft", "S", ""); got != hints.Retire("S") {
+	if got := hints.RetireOrKeep("soft", "S", ""); got != hints.RetireDevice("S") {
 		t.Errorf("a software device with nothing to lose: %s", got)
 	}
 }

@@ -48,8 +48,8 @@ func (c Code) String() string {
 
 var errDamaged = errors.New("the node code is incomplete or mistyped")
 
-// WrappedHint is the advice for an argument that begins like a code, and is none.
-const WrappedHint = "copy the whole code; if it is wrapped over several lines, put it in quotes"
+// LineWrapHint is the advice for an argument that begins like a code, and is none.
+const LineWrapHint = "copy the whole code; if it is wrapped over several lines, put it in quotes"
 
 // HasPrefix reports whether a text begins like a code.
 func HasPrefix(text string) bool {

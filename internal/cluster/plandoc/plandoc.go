@@ -22,8 +22,8 @@ const (
 	MaxSteps = 10_000
 	// MaxLifetime is the longest time from the creation of a plan to its deadline.
 	MaxLifetime = 30 * 24 * time.Hour
-	// ReportLasts is the time after which a program that has not reported again counts as stopped.
-	ReportLasts = 15 * time.Second
+	// ReportTTL is the time after which a program that has not reported again counts as stopped.
+	ReportTTL = 15 * time.Second
 )
 
 // The message in both domains is the plan's ID in hexadecimal, which is short enough for every card.
@@ -106,14 +106,14 @@ type Init struct {
 	RequireAudit bool `json:"require_audit,omitempty"`
 }
 
-// Init returns the terms of the first step, if that begins a cluster.
-func (d *Document) Init() (terms Init, ok bool) {
-	ok = d.Cluster == "" && len(d.Steps) > 0 && d.Steps[0].Kind == KindInit && Decode(d.Steps[0].Terms, &terms) == nil
+// InitTerms returns the terms of the first step, if that begins a cluster.
+func (d *Document) InitTerms() (terms Init, ok bool) {
+	ok = d.Cluster == "" && len(d.Steps) > 0 && d.Steps[0].Kind == KindInit && DecodeCanonical(d.Steps[0].Terms, &terms) == nil
 	return terms, ok
 }
 
-// Decode accepts only the bytes that json.Marshal gives for the result, so that no two readers can disagree.
-func Decode[T any](content []byte, into T) error {
+// DecodeCanonical accepts only the bytes that json.Marshal gives for the result, so that no two readers can disagree.
+func DecodeCanonical[T any](content []byte, into T) error {
 	if err := textfile.JSON(content, into, true); err != nil {
 		return err
 	}
@@ -129,7 +129,7 @@ func Parse(content []byte) (*Document, error) {
 		return nil, fmt.Errorf("the plan has %d bytes, and the limit is %d", len(content), api.MaxPlan)
 	}
 	d := &Document{}
-	if err := Decode(content, d); err != nil {
+	if err := DecodeCanonical(content, d); err != nil {
 		return nil, fmt.Errorf("the plan is damaged, or from a newer release: %w", err)
 	}
 	switch lifetime := d.Deadline.Sub(d.Created); {
@@ -169,8 +169,8 @@ func checkMembers(members []Member) error {
 	return nil
 }
 
-// Signer returns the operator with this fingerprint, and whether the signature is theirs for the plan with this ID.
-func Signer(
+// VerifySigner returns the operator with this fingerprint, and whether the signature is theirs for the plan with this ID.
+func VerifySigner(
 	operators []api.OperatorKey, domain fsm.Domain, id, fingerprint string, signature []byte,
 ) (api.OperatorKey, bool) {
 	for _, o := range operators {

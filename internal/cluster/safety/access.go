@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// RevokeShare says what to do about an escrow share that somebody should no longer have.
-const RevokeShare = "only a rekey revokes a share (nodectl cluster change --rekey, docs/tasks/rekey.md), " +
+// RevokeShareAdvice says what to do about an escrow share that somebody should no longer have.
+const RevokeShareAdvice = "only a rekey revokes a share (nodectl cluster change --rekey, docs/tasks/rekey.md), " +
 	"and the old files still open old backups"
 
 // dkekAccess lists everybody who can assemble a DKEK that wraps present keys.
@@ -64,7 +64,7 @@ func dkekAccess(st *api.Status) (f finding) {
 	if gone != nil {
 		f.text = fmt.Sprintf("the escrow share of %s still works, after a removal as operator or a newer escrow: %s",
 			list(gone), f.text)
-		f.remedy = RevokeShare
+		f.remedy = RevokeShareAdvice
 	}
 	f.count = len(f.names)
 	f.margins = margins{-len(f.names), -len(gone), d.Threshold, escrowThreshold, -len(lost) - len(removed)}

@@ -16,11 +16,11 @@ import (
 // Device is the device of a member.
 type Device struct {
 	fsm.Device
-	Node    dkek.NodeID
-	Name    string // of the member
-	Answers bool   // the member takes part in the cluster
-	Loaded  api.Restored
-	Refused []string // names of some of the key versions that it could not load
+	Node       dkek.NodeID
+	Name       string // of the member
+	Responsive bool   // the member takes part in the cluster
+	Loaded     api.Restored
+	Refused    []string // names of some of the key versions that it could not load
 	// Refill is the log index at which an open provision of the device was approved; 0 if there is none.
 	Refill uint64
 	Lost   bool // an operator has recorded it as lost
@@ -29,7 +29,7 @@ type Device struct {
 }
 
 func (d Device) works() bool {
-	return d.Answers && (d.State == string(hsm.Ready) || d.State == api.DeviceFormer)
+	return d.Responsive && (d.State == string(hsm.Ready) || d.State == api.DeviceFormer)
 }
 
 // hardware reports whether a refill erases the device.
@@ -39,12 +39,12 @@ func (d Device) loading() bool {
 	return !d.Loaded.Full && d.Loaded.Done+d.Loaded.Unable < d.Loaded.Total
 }
 
-func (d Device) canLoad(k Keys) bool { return d.CanHold(k.Type, k.BlobKind) && k.Under(d.KCV) }
+func (d Device) canLoad(k KeyGroup) bool { return d.CanHold(k.Type, k.BlobKind) && k.Under(d.KCV) }
 
-func (d Device) holds(k Keys) bool { return slices.Contains(k.HeldBy, d.Node) }
+func (d Device) holds(k KeyGroup) bool { return slices.Contains(k.HeldBy, d.Node) }
 
 // serves reports whether a device works, and has the keys or can be expected to load them.
-func (d Device) serves(k Keys) bool {
+func (d Device) serves(k KeyGroup) bool {
 	return d.works() && d.canLoad(k) && (d.holds(k) || d.Loaded.Failed == 0)
 }
 
@@ -62,7 +62,7 @@ func (d Device) failedKeys() string {
 
 // trouble says why a device does not work.
 func (d Device) trouble() string {
-	if !d.Answers {
+	if !d.Responsive {
 		return d.Name + " does not answer"
 	}
 	return fmt.Sprintf("the device of %s is %s", d.Name, d.State)
@@ -77,13 +77,13 @@ func (f Facts) device(id dkek.NodeID) Device {
 }
 
 // onlyAt counts the key versions that a device can have, and that no other one serves.
-func (f Facts) onlyAt(d Device, serves func(Device, Keys) bool) int {
-	return f.count(func(k Keys) bool {
+func (f Facts) onlyAt(d Device, serves func(Device, KeyGroup) bool) int {
+	return f.count(func(k KeyGroup) bool {
 		return d.canLoad(k) && !slices.ContainsFunc(f.Devices, func(other Device) bool { return other.Node != d.Node && serves(other, k) })
 	})
 }
 
-func (f Facts) outage(d Device, serves func(Device, Keys) bool) string {
+func (f Facts) outage(d Device, serves func(Device, KeyGroup) bool) string {
 	count := f.onlyAt(d, serves)
 	if count == 0 {
 		return ""
@@ -101,23 +101,23 @@ func (f Facts) outage(d Device, serves func(Device, Keys) bool) string {
 	return text
 }
 
-// Outage says which keys nobody could use while a member's device is erased. It is empty if other devices serve them all.
-func (f Facts) Outage(id dkek.NodeID) string { return f.outage(f.device(id), Device.serves) }
+// DescribeOutage says which keys nobody could use while a member's device is erased. It is empty if other devices serve them all.
+func (f Facts) DescribeOutage(id dkek.NodeID) string { return f.outage(f.device(id), Device.serves) }
 
-// OutageNow is Outage for the moment of the erasure. It does not count on a device that has yet to load the keys, nor on one
+// DescribeOutageNow is Outage for the moment of the erasure. It does not count on a device that has yet to load the keys, nor on one
 // whose refill was approved earlier: otherwise two devices could be erased at once, each counting on the other.
-func (f Facts) OutageNow(id dkek.NodeID) string {
+func (f Facts) DescribeOutageNow(id dkek.NodeID) string {
 	d := f.device(id)
-	return f.outage(d, func(other Device, k Keys) bool {
+	return f.outage(d, func(other Device, k KeyGroup) bool {
 		goesFirst := other.hardware() && other.Refill != 0 && other.Refill < d.Refill
 		return other.serves(k) && !goesFirst && (other.holds(k) || !other.loading())
 	})
 }
 
-// RefillOutage is Outage if a provision of a member would erase a working device with the former DKEK. Otherwise it is empty.
-func (f Facts) RefillOutage(id dkek.NodeID) string {
+// DescribeRefillOutage is Outage if a provision of a member would erase a working device with the former DKEK. Otherwise it is empty.
+func (f Facts) DescribeRefillOutage(id dkek.NodeID) string {
 	if d := f.device(id); f.awaitsRefill(d) && d.works() && d.hardware() {
-		return f.Outage(id)
+		return f.DescribeOutage(id)
 	}
 	return ""
 }
@@ -137,11 +137,11 @@ func (f Facts) OutageAcceptable() bool { return !f.Hosted }
 
 func (f Facts) awaitsRefill(d Device) bool { return f.Former.Threshold > 0 && d.KCV == f.Former.KCV }
 
-// Dealt returns the facts as they would be after step 1 of a new rekey.
-func (f Facts) Dealt() Facts {
-	f.Former, f.RewrapDue = f.Present, true
-	f.Present.KCV, f.Present.Files = dkek.KCV{}, false
-	f.Backup.UnderFormer, f.Backup.UnderPresent = f.Backup.UnderPresent, false
+// AfterRekeyDeal returns the facts as they would be after step 1 of a new rekey.
+func (f Facts) AfterRekeyDeal() Facts {
+	f.Former, f.RewrapDue = f.Current, true
+	f.Current.KCV, f.Current.HasFiles = dkek.KCV{}, false
+	f.Backup.UnderFormer, f.Backup.UnderCurrent = f.Backup.UnderCurrent, false
 	return f
 }
 
@@ -159,13 +159,13 @@ type Refills struct {
 	Lost []string
 }
 
-// Refills returns what is left of step 3 of a rekey.
-func (f Facts) Refills() (r Refills) {
+// PendingRefills returns what is left of step 3 of a rekey.
+func (f Facts) PendingRefills() (r Refills) {
 	var silent []string
 	for _, d := range f.Devices {
 		switch {
 		case !f.awaitsRefill(d):
-		case !d.Answers:
+		case !d.Responsive:
 			silent = append(silent, d.Name)
 		case !d.works():
 			r.Unavailable = append(r.Unavailable, d.trouble()+", and cannot be refilled: repair or replace it (nodectl device info --node "+d.Name+")")
@@ -175,9 +175,9 @@ func (f Facts) Refills() (r Refills) {
 			r.Software = append(r.Software, d)
 		}
 		if d.Lost && f.awaitsRefill(d) {
-			r.Lost = append(r.Lost, UsesLostDevice(d.Name, d.Serial))
+			r.Lost = append(r.Lost, LostDeviceWarning(d.Name, d.Serial))
 		}
-		if outage := f.RefillOutage(d.Node); outage != "" {
+		if outage := f.DescribeRefillOutage(d.Node); outage != "" {
 			r.Outages = append(r.Outages, outage+": "+f.OutageRemedy())
 		}
 	}
@@ -191,8 +191,8 @@ func (f Facts) Refills() (r Refills) {
 	return r
 }
 
-// Failing describes the cards and tokens that fail to load keys even before their refills.
-func (r Refills) Failing() (texts []string) {
+// DescribeFailing describes the cards and tokens that fail to load keys even before their refills.
+func (r Refills) DescribeFailing() (texts []string) {
 	for _, d := range r.Hardware {
 		if d.Loaded.Failed > 0 {
 			texts = append(texts, fmt.Sprintf("the device of %s cannot load %s, so step 3 will erase no further "+
@@ -206,11 +206,11 @@ func (r Refills) Failing() (texts []string) {
 func (f Facts) unfinished() (failures, loading []string) {
 	for _, d := range f.Devices {
 		switch {
-		case !d.Answers || !d.hardware():
+		case !d.Responsive || !d.hardware():
 		case d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing):
 			failures = append(failures,
 				fmt.Sprintf(`the device of %s has no DKEK: fill it first (nodectl device replace --node %[1]s --reason "rekey")`, d.Name))
-		case !d.works() || d.KCV != f.Present.KCV:
+		case !d.works() || d.KCV != f.Current.KCV:
 		case d.Loaded.Failed > 0:
 			failures = append(failures, fmt.Sprintf("the device of %s has the new DKEK and could not load %s: see nodectl device info --node %[1]s",
 				d.Name, d.failedKeys()))

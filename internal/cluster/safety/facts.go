@@ -19,12 +19,12 @@ import (
 
 // Facts are everything on which the return of the keys depends.
 type Facts struct {
-	Present   DKEK // the one in force; zero if there is none yet
+	Current   DKEK // the one in force; zero if there is none yet
 	Former    DKEK // the one before it; zero if there was none, and without shares once it is retired
 	RewrapDue bool // the shares of Former are needed too
 	Hosted    bool // the nodes are on a host's log
 	Devices   []Device
-	Keys      []Keys
+	Keys      []KeyGroup
 	Backup    Backup
 }
 
@@ -34,29 +34,29 @@ type DKEK struct {
 	Epoch     uint64
 	Threshold int
 	Shares    []Share // one for each holder, sorted by name
-	Files     bool    // an escrow, an export or an import of it is known
+	HasFiles  bool    // an escrow, an export or an import of it is known
 }
 
 // ShareState is the condition of a share. The states are ordered from the worst to the best.
 type ShareState int
 
 const (
-	Removed ShareState = iota // its holder is no member
-	Damaged                   // its holder cannot read it
-	Away                      // it is not known to be damaged, but its holder cannot give it now
-	Good                      // its holder answers, and can give it
+	ShareRemoved     ShareState = iota // its holder is no member
+	ShareDamaged                       // its holder cannot read it
+	ShareUnavailable                   // it is not known to be damaged, but its holder cannot give it now
+	ShareAvailable                     // its holder answers, and can give it
 )
 
 // Share is the share of one holder.
 type Share struct {
-	Node  dkek.NodeID
-	Name  string
-	State ShareState
-	Why   string // it is not good
+	Node   dkek.NodeID
+	Name   string
+	State  ShareState
+	Reason string // it is not good
 }
 
-// Keys are live key versions that are alike.
-type Keys struct {
+// KeyGroup are live key versions that are alike.
+type KeyGroup struct {
 	fsm.VersionClass
 	Count  int
 	HeldBy []dkek.NodeID
@@ -65,8 +65,8 @@ type Keys struct {
 // Backup describes the newest backup. It is zero if none is known.
 type Backup struct {
 	Known bool
-	// UnderPresent and UnderFormer say which DKEK is known to open it.
-	UnderPresent, UnderFormer bool
+	// UnderCurrent and UnderFormer say which DKEK is known to open it.
+	UnderCurrent, UnderFormer bool
 }
 
 // Holders returns the names of the holders whose shares are in this state or a better one.
@@ -80,10 +80,10 @@ func (d DKEK) Holders(atLeast ShareState) (names []string) {
 }
 
 // Usable reports whether the DKEK can be put together now.
-func (d DKEK) Usable() bool { return len(d.Holders(Good)) >= d.Threshold }
+func (d DKEK) Usable() bool { return len(d.Holders(ShareAvailable)) >= d.Threshold }
 
 // lost reports whether the shares would be too few even if every member answered.
-func (d DKEK) lost() bool { return len(d.Holders(Away)) < d.Threshold }
+func (d DKEK) lost() bool { return len(d.Holders(ShareUnavailable)) < d.Threshold }
 
 func (d DKEK) heldBy(id dkek.NodeID) bool {
 	return slices.ContainsFunc(d.Shares, func(s Share) bool { return s.Node == id })
@@ -93,12 +93,12 @@ func (d DKEK) heldBy(id dkek.NodeID) bool {
 func (d DKEK) shortage() string {
 	var missing []string
 	for _, s := range d.Shares {
-		if s.State != Good {
-			missing = append(missing, s.Name+" ("+s.Why+")")
+		if s.State != ShareAvailable {
+			missing = append(missing, s.Name+" ("+s.Reason+")")
 		}
 	}
 	return fmt.Sprintf("%s with a readable share and %s needed; missing: %s",
-		words.Count(len(d.Holders(Good)), "holder answers", "holders answer"), words.Count(d.Threshold, "is", "are"), strings.Join(missing, ", "))
+		words.Count(len(d.Holders(ShareAvailable)), "holder answers", "holders answer"), words.Count(d.Threshold, "is", "are"), strings.Join(missing, ", "))
 }
 
 // Without returns the DKEK as it would be after the removal of members.
@@ -106,7 +106,7 @@ func (d DKEK) Without(ids ...dkek.NodeID) DKEK {
 	d.Shares = slices.Clone(d.Shares)
 	for i, s := range d.Shares {
 		if slices.Contains(ids, s.Node) {
-			d.Shares[i].State, d.Shares[i].Why = Removed, "to be removed"
+			d.Shares[i].State, d.Shares[i].Reason = ShareRemoved, "to be removed"
 		}
 	}
 	return d
@@ -114,13 +114,13 @@ func (d DKEK) Without(ids ...dkek.NodeID) DKEK {
 
 // Without returns the facts as they would be after the removal of members.
 func (f Facts) Without(ids ...dkek.NodeID) Facts {
-	f.Present, f.Former = f.Present.Without(ids...), f.Former.Without(ids...)
+	f.Current, f.Former = f.Current.Without(ids...), f.Former.Without(ids...)
 	f.Devices = slices.DeleteFunc(slices.Clone(f.Devices), func(d Device) bool { return slices.Contains(ids, d.Node) })
 	return f
 }
 
 // count returns the number of key versions that pass a test.
-func (f Facts) count(test func(Keys) bool) (count int) {
+func (f Facts) count(test func(KeyGroup) bool) (count int) {
 	for _, k := range f.Keys {
 		if test(k) {
 			count += k.Count
@@ -130,12 +130,14 @@ func (f Facts) count(test func(Keys) bool) (count int) {
 }
 
 // underFormer counts the key versions that the former DKEK would open in a new backup.
-func (f Facts) underFormer() int { return f.count(func(k Keys) bool { return k.Under(f.Former.KCV) }) }
+func (f Facts) underFormer() int {
+	return f.count(func(k KeyGroup) bool { return k.Under(f.Former.KCV) })
+}
 
-// Wrapping returns the DKEKs that would open keys in a new backup. After the restore of a backup from an earlier
+// WrappingKCVs returns the DKEKs that would open keys in a new backup. After the restore of a backup from an earlier
 // rekey, these include the one before the former DKEK, until the keys are rewrapped.
-func (f Facts) Wrapping() []dkek.KCV {
-	all := []dkek.KCV{f.Present.KCV}
+func (f Facts) WrappingKCVs() []dkek.KCV {
+	all := []dkek.KCV{f.Current.KCV}
 	for _, k := range f.Keys {
 		for _, kcv := range []dkek.KCV{k.KCV, k.FormerKCV} {
 			if kcv != (dkek.KCV{}) && !slices.Contains(all, kcv) {
@@ -151,9 +153,9 @@ func (f Facts) needsFormer() bool { return f.RewrapDue && f.underFormer() > 0 }
 
 // SpareShares returns how many more good shares can be lost.
 func (f Facts) SpareShares() int {
-	spare := len(f.Present.Holders(Good)) - f.Present.Threshold
+	spare := len(f.Current.Holders(ShareAvailable)) - f.Current.Threshold
 	if f.RewrapDue {
-		spare = min(spare, len(f.Former.Holders(Good))-f.Former.Threshold)
+		spare = min(spare, len(f.Former.Holders(ShareAvailable))-f.Former.Threshold)
 	}
 	return max(0, spare)
 }

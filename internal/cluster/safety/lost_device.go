@@ -13,8 +13,8 @@ import (
 // LostDevices are the serials of the devices that are recorded as lost.
 type LostDevices []string
 
-// LostDevicesIn returns the devices that a state records as lost.
-func LostDevicesIn(view *fsm.View) (lost LostDevices) {
+// LostDevicesFromView returns the devices that a state records as lost.
+func LostDevicesFromView(view *fsm.View) (lost LostDevices) {
 	for d := range view.FormerDevices() {
 		if d.Lost != "" && d.Serial != "" {
 			lost = append(lost, d.Serial)
@@ -23,8 +23,8 @@ func LostDevicesIn(view *fsm.View) (lost LostDevices) {
 	return lost
 }
 
-// LostDevicesOf returns the devices that a status reports as lost.
-func LostDevicesOf(st api.Status) (lost LostDevices) {
+// LostDevicesFromStatus returns the devices that a status reports as lost.
+func LostDevicesFromStatus(st api.Status) (lost LostDevices) {
 	for _, d := range st.DKEK.FormerDevices {
 		if d.Lost != "" && d.Serial != "" {
 			lost = append(lost, d.Serial)
@@ -42,11 +42,11 @@ func (lost LostDevices) Check(member, serial, reason string) error {
 	if !slices.Contains(lost, serial) || slices.Contains(marker.NotLostSerials(reason), serial) {
 		return nil
 	}
-	return errors.New(UsesLostDevice(member, serial))
+	return errors.New(LostDeviceWarning(member, serial))
 }
 
-// UsesLostDevice returns the warning about a member whose device is recorded as lost.
-func UsesLostDevice(member, serial string) string {
+// LostDeviceWarning returns the warning about a member whose device is recorded as lost.
+func LostDeviceWarning(member, serial string) string {
 	return fmt.Sprintf("%s uses device %s, which is recorded as lost and would get the DKEK", member, serial)
 }
 

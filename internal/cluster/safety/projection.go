@@ -19,8 +19,8 @@ type Projection struct {
 	rebuilt       bool     // before is the status of a backup
 }
 
-// Project begins a projection without steps.
-func Project(st api.Status) *Projection {
+// NewProjection begins a projection without steps.
+func NewProjection(st api.Status) *Projection {
 	p := &Projection{before: st, after: st}
 	p.after.Members, p.after.KeyClasses = slices.Clone(st.Members), slices.Clone(st.KeyClasses)
 	p.after.StoppedPlans = nil
@@ -49,8 +49,8 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 	p.recount()
 }
 
-// Fill gives a member's device the DKEK, and the keys that it can hold.
-func (p *Projection) Fill(id string) {
+// Provision gives a member's device the DKEK, and the keys that it can hold.
+func (p *Projection) Provision(id string) {
 	p.filled = append(p.filled, id)
 	d := deviceOf(&p.after, id)
 	if d.Silent || d.KCV != "" || d.State == string(hsm.Ready) { // then the status says what it really serves
@@ -144,8 +144,8 @@ func (p *Projection) Escrow(people []api.EscrowPerson, threshold int) {
 	d.Files = append(slices.Clip(d.Files), files)
 }
 
-// Govern leaves this many more operators than approvals need.
-func (p *Projection) Govern(spare int) {
+// SetSpareOperators leaves this many more operators than approvals need.
+func (p *Projection) SetSpareOperators(spare int) {
 	p.after.CanLose.Operators = min(p.after.CanLose.Operators, spare)
 }
 
@@ -177,8 +177,8 @@ func (p *Projection) LostClasses() (lost []api.KeyClass) {
 	return lost
 }
 
-// LostKeys describes LostClasses. It is empty if there are none.
-func (p *Projection) LostKeys() string {
+// DescribeLostKeys describes LostClasses. It is empty if there are none.
+func (p *Projection) DescribeLostKeys() string {
 	lost := p.LostClasses()
 	if lost == nil {
 		return ""
@@ -213,7 +213,7 @@ func (p *Projection) Effects() (effects []Effect) {
 	for _, text := range p.adoptWarnings {
 		effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
 	}
-	if copies := p.LastCopies(); copies != "" {
+	if copies := p.DescribeLastCopies(); copies != "" {
 		text := "the cluster may no longer have " + copies + ": " + AdoptRemedy + ", and wipe no device until then"
 		effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
 	}

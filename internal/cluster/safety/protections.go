@@ -83,8 +83,8 @@ func (f finding) String() string {
 	return strings.Trim(f.text+"; "+f.unknown, "; ")
 }
 
-// Label returns the name of a row for people.
-func Label(name api.ProtectionName) string {
+// ProtectionLabel returns the name of a row for people.
+func ProtectionLabel(name api.ProtectionName) string {
 	return strings.NewReplacer("_", " ", "dkek", "DKEK", "transit", "Transit").Replace(string(name))
 }
 

@@ -114,7 +114,7 @@ func TestProjection(t *testing.T) {
 			state := alike()
 			change(&state)
 			p.Join(api.Endpoint{ID: "d", Name: "d"}, "smartcard-hsm", state)
-			p.Fill("d")
+			p.Provision("d")
 			p.Deal([]string{"b", "c", "d"}, 2)
 			p.Remove("a")
 		}
@@ -131,7 +131,7 @@ func TestProjection(t *testing.T) {
 		"old release": {"required_sinks transit_port scratch_devices dkek_access",
 			replace(func(s *api.SetupState) { *s = api.SetupState{} })},
 		"removal":     {"key_devices failures! dkek_access", func(p *safety.Projection) { p.Remove("a") }},
-		"approvals":   {"failures", func(p *safety.Projection) { p.Govern(0) }},
+		"approvals":   {"failures", func(p *safety.Projection) { p.SetSpareOperators(0) }},
 		"key":         {"backups", func(p *safety.Projection) { p.AddKey() }},
 		"key, backup": {"", func(p *safety.Projection) { p.AddKey(); p.Backup() }},
 		"escrow": {"failures dkek_access!",
@@ -143,13 +143,13 @@ func TestProjection(t *testing.T) {
 		"last device": {"key_devices! lost", func(p *safety.Projection) { p.Wipe("a"); p.Wipe("b"); p.Wipe("c") }},
 	} {
 		st := healthy()
-		p := safety.Project(*st)
+		p := safety.NewProjection(*st)
 		test.steps(p)
 		var effects []string
 		for _, e := range p.Effects() {
 			effects = append(effects, string(e.Name)+map[bool]string{true: "!"}[e.Bad])
 		}
-		if p.LostKeys() != "" {
+		if p.DescribeLostKeys() != "" {
 			effects = append(effects, "lost")
 		}
 		if got := strings.Join(effects, " "); got != test.want {
@@ -163,10 +163,10 @@ func TestProjection(t *testing.T) {
 
 // replacing returns what the review says if the new node d takes the place of a.
 func replacing(st *api.Status, d api.SetupState) string {
-	p := safety.Project(*st)
+	p := safety.NewProjection(*st)
 	p.Remove("a")
 	p.Join(api.Endpoint{ID: "d", Name: "d"}, "smartcard-hsm", d)
-	p.Fill("d")
+	p.Provision("d")
 	p.Deal([]string{"b", "c", "d"}, 2)
 	return fmt.Sprint(p.Effects())
 }
@@ -231,14 +231,14 @@ func TestReviewsShowWhatGetsWorse(t *testing.T) {
 	} {
 		st := healthy()
 		test.before(st)
-		p := safety.Project(*st)
+		p := safety.NewProjection(*st)
 		test.steps(p)
 		effects := p.Effects()
 		if !strings.Contains(fmt.Sprint(effects), test.want) || test.want == "" && effects != nil {
 			t.Errorf("%s: got %v, want %q", name, effects, test.want)
 		}
 	}
-	p := safety.Project(*healthy())
+	p := safety.NewProjection(*healthy())
 	p.Remove("a")
 	p.Rekey("1")
 	if effects := fmt.Sprint(p.Effects()); strings.Contains(effects, "removed device") {
@@ -277,7 +277,7 @@ func TestWeakerEscrow(t *testing.T) {
 		5: "the escrow has no spare share, so the loss of one share makes it useless",
 	} {
 		next := &fsm.Escrow{Plan: dkek.Plan{Threshold: threshold}, People: make([]fsm.EscrowPerson, 5)}
-		if got := strings.Join(safety.WeakerEscrow(next, previous), "; "); got != want {
+		if got := strings.Join(safety.WeakEscrowWarnings(next, previous), "; "); got != want {
 			t.Errorf("%d of 5: got %q, want %q", threshold, got, want)
 		}
 	}

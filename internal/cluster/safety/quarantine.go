@@ -113,9 +113,9 @@ func (f Facts) Quarantined() (groups []api.QuarantinedKeys) {
 	return groups
 }
 
-// LastCopies describes the quarantined keys of which the removal of a member may take the last copy.
+// DescribeLastCopies describes the quarantined keys of which the removal of a member may take the last copy.
 // It returns "" if there are none.
-func (f Facts) LastCopies(id dkek.NodeID) string {
+func (f Facts) DescribeLastCopies(id dkek.NodeID) string {
 	var leaving, working []string
 	for _, d := range f.Devices {
 		if d.Node == id {
@@ -127,8 +127,8 @@ func (f Facts) LastCopies(id dkek.NodeID) string {
 	return lastCopies(f.Quarantined(), leaving, working)
 }
 
-// LastCopies is [Facts.LastCopies] for all members that the steps remove.
-func (p *Projection) LastCopies() string {
+// DescribeLastCopies is [Facts.DescribeLastCopies] for all members that the steps remove.
+func (p *Projection) DescribeLastCopies() string {
 	var leaving, working []string
 	for _, d := range p.before.Devices {
 		if p.member(d.Node).ID == "" {

@@ -41,10 +41,10 @@ func TestLastCopies(t *testing.T) {
 		"a copy without a public key": {withPublic(1), holding(1), "ready", ""},
 	} {
 		facts := safety.Facts{Devices: []safety.Device{
-			{Node: dkek.NodeID{1}, Device: fsm.Device{State: "ready"}, Answers: true, Quarantine: test.leaving},
-			{Node: dkek.NodeID{2}, Device: fsm.Device{State: test.state}, Answers: true, Quarantine: test.staying},
+			{Node: dkek.NodeID{1}, Device: fsm.Device{State: "ready"}, Responsive: true, Quarantine: test.leaving},
+			{Node: dkek.NodeID{2}, Device: fsm.Device{State: test.state}, Responsive: true, Quarantine: test.staying},
 		}}
-		_, labels, _ := strings.Cut(facts.LastCopies(dkek.NodeID{1}), "(")
+		_, labels, _ := strings.Cut(facts.DescribeLastCopies(dkek.NodeID{1}), "(")
 		if labels = strings.TrimSuffix(labels, ")"); labels != test.want {
 			t.Errorf("%s: got %q, want %q", name, labels, test.want)
 		}

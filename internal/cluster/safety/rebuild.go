@@ -11,14 +11,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// StatusOfBackup returns the facts that [Protections] reads, for the cluster that wrote a backup. The backup must have
+// StatusFromBackup returns the facts that [Protections] reads, for the cluster that wrote a backup. The backup must have
 // a DKEK. It does not record which members responded, so all are assumed to. kcv identifies the DKEK that a rebuild
 // imports, and classes are the key versions that it imports, without their nodes.
-func StatusOfBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass) api.Status {
+func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass) api.Status {
 	view := b.State
 	cluster, _ := view.Cluster()
 	proven, _ := view.ProvenSharing()
-	p := Project(api.Status{RequireAudit: cluster.Policy.RequireAudit, KeyClasses: classes})
+	p := NewProjection(api.Status{RequireAudit: cluster.Policy.RequireAudit, KeyClasses: classes})
 	st := &p.after
 	st.CanLose = SpareSigners(view, b.Time)
 	st.DKEK = api.DKEK{KCV: kcv.String(), FormerDevices: apiform.FormerDevices(view)}
@@ -69,7 +69,7 @@ func placeKeys(st *api.Status) {
 }
 
 // CompareWithBackup completes the projection of a rebuild, so that [Projection.Effects] compares the new cluster with
-// backup, a result of [StatusOfBackup]. imported has the same key classes in their new formats, and spareOperators is
+// backup, a result of [StatusFromBackup]. imported has the same key classes in their new formats, and spareOperators is
 // the number of operator keys that the new cluster can lose.
 func (p *Projection) CompareWithBackup(backup api.Status, imported []api.KeyClass, spareOperators int) {
 	p.before, p.rebuilt = backup, true
@@ -83,10 +83,10 @@ func (p *Projection) CompareWithBackup(backup api.Status, imported []api.KeyClas
 const SingleHostWarning = "one host has known the DKEK: with more holders, a new DKEK and new keys heal that " +
 	"(docs/tasks/rekey.md)"
 
-// ForgottenWarnings returns the warnings outside the table of protections that the status of a backup's cluster had,
+// WarningsLostInRebuild returns the warnings outside the table of protections that the status of a backup's cluster had,
 // and that end with a rebuild although it does not remove their cause. The other warnings either concern the operation
 // of the previous nodes, or follow from keys, clients, rules and records that the rebuild restores.
-func (p *Projection) ForgottenWarnings(b *fsm.BackupSummary) (effects []Effect) {
+func (p *Projection) WarningsLostInRebuild(b *fsm.BackupSummary) (effects []Effect) {
 	add := func(bad bool, text string) {
 		effects = append(effects, Effect{Text: noLongerWarns + text, Bad: bad})
 	}

@@ -75,7 +75,7 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 	}
 	if lost != nil {
 		effects = append(effects, Effect{Bad: true, Text: "settings of the previous nodes are missing or weaker: " +
-			strings.Join(distinct(lost), "; ") + ": " + ChangeSettings})
+			strings.Join(distinct(lost), "; ") + ": " + ChangeSettingsAdvice})
 	}
 	const mayBeMissing = "audit sinks, schedules or ports may be missing, because "
 	if len(unrecorded) > 0 {
@@ -93,5 +93,5 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 	return effects
 }
 
-// ChangeSettings describes how to change the settings of a node that is prepared for a rebuild.
-const ChangeSettings = "edit each node's configuration, restart it, and repeat nodectl node setup unless it has joined"
+// ChangeSettingsAdvice describes how to change the settings of a node that is prepared for a rebuild.
+const ChangeSettingsAdvice = "edit each node's configuration, restart it, and repeat nodectl node setup unless it has joined"

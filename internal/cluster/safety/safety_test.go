@@ -21,7 +21,7 @@ var (
 // Removed. A plus sign adds files.
 func shared(kcv dkek.KCV, letters string) safety.DKEK {
 	letters, files := strings.CutSuffix(letters, "+")
-	d := safety.DKEK{KCV: kcv, Threshold: 2, Files: files}
+	d := safety.DKEK{KCV: kcv, Threshold: 2, HasFiles: files}
 	for i, letter := range letters {
 		name := byte('a' + i)
 		d.Shares = append(d.Shares, safety.Share{Node: dkek.NodeID{name}, Name: string(name), State: safety.ShareState(strings.IndexRune("RDAG", letter))})
@@ -32,10 +32,10 @@ func shared(kcv dkek.KCV, letters string) safety.DKEK {
 // at returns a cluster of three cards and one key, in which this step of a rekey is due.
 func at(step, present, former string) safety.Facts {
 	class := fsm.VersionClass{State: fsm.Enabled, Type: hsm.ECDSAP256, BlobKind: "blob", KCV: oldKCV}
-	f, inDevices := safety.Facts{Present: shared(newKCV, present), Former: shared(oldKCV, former)}, oldKCV
+	f, inDevices := safety.Facts{Current: shared(newKCV, present), Former: shared(oldKCV, former)}, oldKCV
 	switch step {
 	case api.RekeyDeal:
-		f = safety.Facts{Present: shared(oldKCV, present)}
+		f = safety.Facts{Current: shared(oldKCV, present)}
 	case api.RekeyRewrap:
 		f.RewrapDue = true
 	case api.RekeyRefill:
@@ -43,9 +43,9 @@ func at(step, present, former string) safety.Facts {
 	case api.RekeyRetire:
 		class.KCV, class.Born, inDevices = newKCV, oldKCV, newKCV
 	}
-	f.Keys = []safety.Keys{{VersionClass: class, Count: 1, HeldBy: []dkek.NodeID{a}}}
+	f.Keys = []safety.KeyGroup{{VersionClass: class, Count: 1, HeldBy: []dkek.NodeID{a}}}
 	for _, id := range []dkek.NodeID{a, b, c} {
-		f.Devices = append(f.Devices, safety.Device{Node: id, Name: string(id[0]), Answers: true, Device: fsm.Device{
+		f.Devices = append(f.Devices, safety.Device{Node: id, Name: string(id[0]), Responsive: true, Device: fsm.Device{
 			Kind: "smartcard-hsm", State: string(hsm.Ready), KCV: inDevices, Types: []hsm.KeyType{class.Type}, BlobKinds: []string{class.BlobKind},
 		}})
 	}
@@ -79,9 +79,9 @@ func TestWay(t *testing.T) {
 		{api.RekeyRetire, "GRR", "GRR+", api.ByRebuild, []string{rebuild}},
 	} {
 		f := at(row.step, row.present, row.former)
-		advised := slices.DeleteFunc([]string{reshare, rebuild, giveUp}, func(part string) bool { return !says(f.Advice(), part) })
-		if f.Way() != row.way || !slices.Equal(advised, row.advises) {
-			t.Errorf("%v: %s: %s", row, f.Way(), f.Advice())
+		advised := slices.DeleteFunc([]string{reshare, rebuild, giveUp}, func(part string) bool { return !says(f.RecoveryAdvice(), part) })
+		if f.RecoveryMethod() != row.way || !slices.Equal(advised, row.advises) {
+			t.Errorf("%v: %s: %s", row, f.RecoveryMethod(), f.RecoveryAdvice())
 		}
 	}
 }
@@ -89,9 +89,9 @@ func TestWay(t *testing.T) {
 func TestARebuildNamesWhatItLeavesOut(t *testing.T) {
 	for _, step := range []string{api.RekeyRefill, api.RekeyRetire} {
 		f := at(step, "GRR", "GRR+")
-		f.Keys = append(f.Keys, safety.Keys{VersionClass: fsm.VersionClass{State: fsm.Enabled, KCV: newKCV}, Count: 4})
-		if !says(f.Advice(), "leaves out 4 key versions") {
-			t.Errorf("%s: %s", step, f.Advice())
+		f.Keys = append(f.Keys, safety.KeyGroup{VersionClass: fsm.VersionClass{State: fsm.Enabled, KCV: newKCV}, Count: 4})
+		if !says(f.RecoveryAdvice(), "leaves out 4 key versions") {
+			t.Errorf("%s: %s", step, f.RecoveryAdvice())
 		}
 	}
 }
@@ -99,17 +99,17 @@ func TestARebuildNamesWhatItLeavesOut(t *testing.T) {
 // Before the rewrap, files of the new DKEK fill no device with all keys, but they save those that were made under it.
 func TestFilesOfTheNewDKEKSaveTheNewKeys(t *testing.T) {
 	f := at(api.RekeyRewrap, "GRR+", "GRR")
-	if says(f.Advice(), "files of the new DKEK") {
-		t.Errorf("without such keys: %s", f.Advice())
+	if says(f.RecoveryAdvice(), "files of the new DKEK") {
+		t.Errorf("without such keys: %s", f.RecoveryAdvice())
 	}
-	f.Keys = append(f.Keys, safety.Keys{VersionClass: fsm.VersionClass{State: fsm.Enabled, KCV: newKCV}, Count: 4})
-	if !says(f.Advice(), "brings back only the 4 key versions") {
-		t.Error(f.Advice())
+	f.Keys = append(f.Keys, safety.KeyGroup{VersionClass: fsm.VersionClass{State: fsm.Enabled, KCV: newKCV}, Count: 4})
+	if !says(f.RecoveryAdvice(), "brings back only the 4 key versions") {
+		t.Error(f.RecoveryAdvice())
 	}
 }
 
 func TestFilesAndBackupAreCheckedAsAPair(t *testing.T) {
-	before, between := safety.Backup{Known: true, UnderFormer: true}, safety.Backup{Known: true, UnderFormer: true, UnderPresent: true}
+	before, between := safety.Backup{Known: true, UnderFormer: true}, safety.Backup{Known: true, UnderFormer: true, UnderCurrent: true}
 	for _, row := range []struct {
 		step, present string
 		backup        safety.Backup
@@ -121,11 +121,11 @@ func TestFilesAndBackupAreCheckedAsAPair(t *testing.T) {
 		{api.RekeyRefill, "GGG+", safety.Backup{}, dkek.KCV{}, "make a backup now"},
 		{api.RekeyRefill, "GGG+", between, newKCV, ""},
 		{api.RekeyRefill, "GGG", between, oldKCV, "Keep the files of the former DKEK"},
-		{api.RekeyRetire, "GGG", safety.Backup{Known: true, UnderPresent: true}, dkek.KCV{}, "no escrow"},
+		{api.RekeyRetire, "GGG", safety.Backup{Known: true, UnderCurrent: true}, dkek.KCV{}, "no escrow"},
 	} {
 		f := at(row.step, row.present, "GGG+")
 		f.Backup = row.backup
-		if opens, _ := f.OpensBackup(); opens != row.opens || !says(f.FilesWarning(), row.warning) {
+		if opens, _ := f.BackupRecoveryKCV(); opens != row.opens || !says(f.FilesWarning(), row.warning) {
 			t.Errorf("%v: %v, %q", row, opens, f.FilesWarning())
 		}
 	}
@@ -149,12 +149,12 @@ func TestRemoval(t *testing.T) {
 		{api.RekeyRewrap, "GG", "GRG", true, false},
 		{api.RekeyRefill, "GGA", "GDA", false, false},
 	} {
-		if loss := at(row.step, row.present, row.former).Removal(c); (loss != nil) != row.refused || loss != nil && loss.Acceptable != row.acceptable {
+		if loss := at(row.step, row.present, row.former).RemovalLoss(c); (loss != nil) != row.refused || loss != nil && loss.Acceptable != row.acceptable {
 			t.Errorf("%v: %+v", row, loss)
 		}
 	}
 	f := at(api.RekeyDeal, "GD", "")
-	if f.Devices = f.Devices[2:]; f.Removal(c) == nil {
+	if f.Devices = f.Devices[2:]; f.RemovalLoss(c) == nil {
 		t.Error("the last device is removed, and no other can be filled")
 	}
 }
@@ -172,7 +172,7 @@ func TestOutage(t *testing.T) {
 		"approved first": {func(d *safety.Device) { d.Refill = 4 }, false, true},
 		"loading":        {func(d *safety.Device) { d.Loaded.Total = 1 }, false, true},
 		"failing":        {func(d *safety.Device) { d.Loaded.Failed = 1 }, true, true},
-		"silent":         {func(d *safety.Device) { d.Answers = false }, true, true},
+		"silent":         {func(d *safety.Device) { d.Responsive = false }, true, true},
 		"gone":           {func(d *safety.Device) { d.State = "gone" }, true, true},
 		"unknown state":  {func(d *safety.Device) { d.State = "overheated" }, true, true},
 		"another DKEK":   {func(d *safety.Device) { d.KCV = dkek.KCV{3} }, true, true},
@@ -180,8 +180,8 @@ func TestOutage(t *testing.T) {
 	} {
 		f := at(api.RekeyRefill, "GGG", "GGG").Without(c)
 		f.Devices[0].Refill = 5
-		if row.change(&f.Devices[1]); (f.RefillOutage(a) != "") != row.outage || (f.OutageNow(a) != "") != row.now {
-			t.Errorf("%s: %q, %q", name, f.RefillOutage(a), f.OutageNow(a))
+		if row.change(&f.Devices[1]); (f.DescribeRefillOutage(a) != "") != row.outage || (f.DescribeOutageNow(a) != "") != row.now {
+			t.Errorf("%s: %q, %q", name, f.DescribeRefillOutage(a), f.DescribeOutageNow(a))
 		}
 	}
 	if (safety.Facts{Hosted: true}).OutageAcceptable() {
@@ -193,7 +193,7 @@ func TestWarnings(t *testing.T) {
 	blank := at(api.RekeyRefill, "GGG", "GGG")
 	blank.Devices[1].State, blank.Devices[1].KCV = string(hsm.Blank), dkek.KCV{}
 	backedUp := at(api.RekeyRefill, "GGG+", "GGG+")
-	backedUp.Backup = safety.Backup{Known: true, UnderPresent: true}
+	backedUp.Backup = safety.Backup{Known: true, UnderCurrent: true}
 	refill := fsm.CeremonyRequest{Kind: fsm.CeremonyProvision}
 	for want, row := range map[string]struct {
 		facts safety.Facts
@@ -209,7 +209,7 @@ func TestWarnings(t *testing.T) {
 		"no other device could serve": {at(api.RekeyDeal, "GGG", "").Without(b, c),
 			fsm.CeremonyRequest{Permit: &fsm.Permit{Device: &fsm.DeviceTerms{Node: a, Act: fsm.ActWipe}}}},
 	} {
-		if got := strings.Join(row.facts.Warnings(&row.open, []dkek.NodeID{a}), "\n"); !says(got, want) {
+		if got := strings.Join(row.facts.CeremonyWarnings(&row.open, []dkek.NodeID{a}), "\n"); !says(got, want) {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
@@ -219,7 +219,7 @@ func TestWarnings(t *testing.T) {
 func TestThreeDKEKsCanWrapKeys(t *testing.T) {
 	f, retired := at(api.RekeyRewrap, "GGG", "GGG"), dkek.KCV{3}
 	f.Keys[0].FormerKCV = retired
-	if got := f.Wrapping(); len(got) != 3 || !slices.Contains(got, retired) {
+	if got := f.WrappingKCVs(); len(got) != 3 || !slices.Contains(got, retired) {
 		t.Errorf("got %v", got)
 	}
 }

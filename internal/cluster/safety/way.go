@@ -9,12 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Way returns the simplest known way to bring the keys into a blank device.
-func (f Facts) Way() api.RecoveryWay {
+// RecoveryMethod returns the simplest known way to bring the keys into a blank device.
+func (f Facts) RecoveryMethod() api.RecoveryWay {
 	switch {
-	case f.Shortage() == "":
+	case f.DescribeShareShortage() == "":
 		return api.ByShares
-	case f.Lost() == "":
+	case f.DescribeShareLoss() == "":
 		return api.ByAbsentHolders
 	}
 	return f.byFiles(f.Former.lost())
@@ -23,9 +23,9 @@ func (f Facts) Way() api.RecoveryWay {
 // byFiles returns the way that is left when the shares are too few.
 func (f Facts) byFiles(formerLost bool) api.RecoveryWay {
 	switch {
-	case f.Present.Files && f.reshareHelps(formerLost):
+	case f.Current.HasFiles && f.reshareHelps(formerLost):
 		return api.ByReshare
-	case f.Former.Files && f.rebuild() != "":
+	case f.Former.HasFiles && f.rebuild() != "":
 		return api.ByRebuild
 	}
 	return api.ByNothingKnown
@@ -34,35 +34,35 @@ func (f Facts) byFiles(formerLost bool) api.RecoveryWay {
 // reshareHelps reports whether new shares of the DKEK in force would be enough. No reshare renews those of the former one.
 func (f Facts) reshareHelps(formerLost bool) bool { return !formerLost || !f.needsFormer() }
 
-// Shortage says why the shares could not fill a device with all keys now. It is empty if they could.
-func (f Facts) Shortage() string {
+// DescribeShareShortage says why the shares could not fill a device with all keys now. It is empty if they could.
+func (f Facts) DescribeShareShortage() string {
 	switch {
-	case !f.Present.Usable():
-		return f.Present.shortage()
+	case !f.Current.Usable():
+		return f.Current.shortage()
 	case f.needsFormer() && !f.Former.Usable():
 		return "the keys are not rewrapped yet, and too few holders answer with a share of the former DKEK"
 	}
 	return ""
 }
 
-// Lost says that too few shares are left, even if every member answers. Otherwise it is empty.
-func (f Facts) Lost() string {
+// DescribeShareLoss says that too few shares are left, even if every member answers. Otherwise it is empty.
+func (f Facts) DescribeShareLoss() string {
 	var losses []string
-	if d := f.Present; d.lost() {
-		left := d.Holders(Away)
+	if d := f.Current; d.lost() {
+		left := d.Holders(ShareUnavailable)
 		losses = append(losses, fmt.Sprintf("the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed",
 			d.Epoch, words.Count(len(left), "holder is", "holders are"), strings.Join(left, ", "), words.Count(d.Threshold, "is", "are")))
 	}
 	if d := f.Former; d.lost() && f.needsFormer() {
 		losses = append(losses, fmt.Sprintf("the keys cannot be rewrapped: %s a share of the former DKEK, and it takes %d",
-			words.Count(len(d.Holders(Away)), "member has", "members have"), d.Threshold))
+			words.Count(len(d.Holders(ShareUnavailable)), "member has", "members have"), d.Threshold))
 	}
 	return strings.Join(losses, "; ")
 }
 
-// Advice says how to follow [Facts.Way].
-func (f Facts) Advice() string {
-	switch f.Way() {
+// RecoveryAdvice says how to follow [Facts.RecoveryMethod].
+func (f Facts) RecoveryAdvice() string {
+	switch f.RecoveryMethod() {
 	case api.ByShares:
 		return "the holders' shares fill a blank device: nodectl device replace --node NODE --reason TEXT"
 	case api.ByAbsentHolders:
@@ -88,10 +88,10 @@ func (f Facts) filesAdvice(formerLost bool) string {
 	if rebuild := f.rebuild(); rebuild != "" {
 		ways = append(ways, rebuild)
 	}
-	if saved := f.count(func(k Keys) bool { return k.Under(f.Present.KCV) }); saved > 0 && !f.reshareHelps(formerLost) {
+	if saved := f.count(func(k KeyGroup) bool { return k.Under(f.Current.KCV) }); saved > 0 && !f.reshareHelps(formerLost) {
 		ways = append(ways, fmt.Sprintf("rebuild the cluster from the files of the new DKEK %v and a backup made now "+
 			"(nodectl cluster setup --from), which brings back only the %s under that DKEK",
-			f.Present.KCV, words.Count(saved, "key version")))
+			f.Current.KCV, words.Count(saved, "key version")))
 	}
 	return "if there are such files, " + strings.Join(ways, "; or ") +
 		". Without them, make a new cluster with new keys while the devices work, and move to it what these keys protect"
@@ -101,41 +101,43 @@ func (f Facts) filesAdvice(formerLost bool) string {
 func (f Facts) rebuild() string {
 	saved, backup := f.underFormer(), "make a backup now (nodectl cluster backup)"
 	if saved == 0 {
-		saved, backup = f.count(func(k Keys) bool { return k.Born != dkek.KCV{} }), "take the last backup from before step 4 of the rekey"
+		saved, backup = f.count(func(k KeyGroup) bool { return k.Born != dkek.KCV{} }), "take the last backup from before step 4 of the rekey"
 	}
 	if saved == 0 || f.Former.KCV == (dkek.KCV{}) {
 		return ""
 	}
 	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and rebuild the cluster from both "+
 		"(nodectl cluster setup --from, docs/repair/repair-everything.md)", f.Former.KCV, backup)
-	if left := f.count(func(Keys) bool { return true }) - saved; left > 0 {
+	if left := f.count(func(KeyGroup) bool { return true }) - saved; left > 0 {
 		text += fmt.Sprintf(", which leaves out %s made under the new DKEK", words.Count(left, "key version"))
 	}
 	return text
 }
 
-// OpensBackup returns the DKEK whose known files open the newest backup, as a rebuild after the loss of all machines needs.
-func (f Facts) OpensBackup() (dkek.KCV, bool) {
+// BackupRecoveryKCV returns the DKEK whose known files open the newest backup, as a rebuild after the loss of all machines needs.
+func (f Facts) BackupRecoveryKCV() (dkek.KCV, bool) {
 	switch {
-	case f.Present.Files && f.Backup.UnderPresent:
-		return f.Present.KCV, true
-	case f.Former.Files && f.Backup.UnderFormer:
+	case f.Current.HasFiles && f.Backup.UnderCurrent:
+		return f.Current.KCV, true
+	case f.Former.HasFiles && f.Backup.UnderFormer:
 		return f.Former.KCV, true
 	}
 	return dkek.KCV{}, false
 }
 
 // EscrowDue reports whether a rekey is under way, and only files of the former DKEK are known.
-func (f Facts) EscrowDue() bool { return f.Former.Threshold > 0 && f.Former.Files && !f.Present.Files }
+func (f Facts) EscrowDue() bool {
+	return f.Former.Threshold > 0 && f.Former.HasFiles && !f.Current.HasFiles
+}
 
 // FilesWarning says why people's files would not bring the keys back after a loss of shares or machines. It is empty if
 // they would, and also if the shares are lost already: then no files can be made.
 func (f Facts) FilesWarning() string {
-	d := f.Present
-	if d.Threshold == 0 || f.Lost() != "" {
+	d := f.Current
+	if d.Threshold == 0 || f.DescribeShareLoss() != "" {
 		return ""
 	}
-	if d.Files {
+	if d.HasFiles {
 		return f.backupMisfit()
 	}
 	text := fmt.Sprintf("no escrow or export of the DKEK is known: after the loss of %s of %d, no device can be filled again, "+
@@ -149,7 +151,7 @@ func (f Facts) FilesWarning() string {
 
 // backupMisfit says that the DKEK was replaced, and the new one opens no known backup. Otherwise it is empty.
 func (f Facts) backupMisfit() string {
-	if f.Former.KCV == (dkek.KCV{}) || f.Backup.UnderPresent || len(f.Keys) == 0 {
+	if f.Former.KCV == (dkek.KCV{}) || f.Backup.UnderCurrent || len(f.Keys) == 0 {
 		return ""
 	}
 	todo := "make a backup now (nodectl cluster backup)"

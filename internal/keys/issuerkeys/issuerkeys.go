@@ -146,7 +146,7 @@ func parsePEM(content []byte) (keys []Key, err error) {
 		var key Key
 		switch block.Type {
 		case "PUBLIC KEY":
-			key.Public, err = x509.ParsePKIXPublicKey(publickey.Standard(block.Bytes))
+			key.Public, err = x509.ParsePKIXPublicKey(publickey.NormaliseSPKI(block.Bytes))
 		case "RSA PUBLIC KEY":
 			key.Public, err = x509.ParsePKCS1PublicKey(block.Bytes)
 		case "CERTIFICATE":

@@ -21,10 +21,10 @@ type Attribute struct {
 	Value string
 }
 
-// Identity returns the attributes to store for a key that arrives with a CKA_ID and a CKA_LABEL, and gets the given
+// IdentityAttributes returns the attributes to store for a key that arrives with a CKA_ID and a CKA_LABEL, and gets the given
 // name. It omits a label that equals the name, because a stored label would stay with version 1 after a rotation. It
 // also omits a label that a cluster has written, which is NAME@VERSION without another program's ID.
-func Identity(name string, id []byte, label string) (attributes []Attribute) {
+func IdentityAttributes(name string, id []byte, label string) (attributes []Attribute) {
 	if len(id) > 0 {
 		attributes = append(attributes, Attribute{PKCS11ID, hex.EncodeToString(id)})
 	}
@@ -43,8 +43,8 @@ func (a Attribute) String() string {
 	return fmt.Sprintf("PKCS #11 label %.256q", a.Value)
 }
 
-// Obstacle returns the reason why no arriving key can retain the attribute, or "" if there is none.
-func (a Attribute) Obstacle() string {
+// RejectionReason returns the reason why no arriving key can retain the attribute, or "" if there is none.
+func (a Attribute) RejectionReason() string {
 	decoded, _ := hex.DecodeString(a.Value)
 	switch {
 	case len(a.Value) > maxValueLen:
@@ -57,8 +57,8 @@ func (a Attribute) Obstacle() string {
 	return ""
 }
 
-// Spellings returns the label values under which the agent looks the attribute up.
-func (a Attribute) Spellings() []string {
+// LookupValues returns the label values under which the agent looks the attribute up.
+func (a Attribute) LookupValues() []string {
 	if a.Key == PKCS11ID {
 		return []string{strings.ToLower(a.Value), strings.ToUpper(a.Value)}
 	}

@@ -55,12 +55,12 @@ func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
 		if point, err := p.Bytes(); err == nil {
 			return slices.Concat([]byte(p256Prefix), point), nil
 		}
-	} else if ok && OfCurve(p.Curve).Generic {
+	} else if ok && ByCurve(p.Curve).Generic {
 		point, err := MarshalPoint(p)
 		if err != nil {
 			return nil, err
 		}
-		return OfCurve(p.Curve).publicKeyInfo(point), nil
+		return ByCurve(p.Curve).publicKeyInfo(point), nil
 	}
 	return mldsax509.MarshalPKIXPublicKey(public)
 }
@@ -76,8 +76,8 @@ func element(tag asn1.Tag, content ...[]byte) []byte {
 	return b.BytesOrPanic() // cannot panic: the tags are valid constants
 }
 
-// OfPrivate returns the type of an EC key in PKCS #8 with a named curve. It does not read the private scalar.
-func OfPrivate(pkcs8 []byte) Type {
+// FromPKCS8 returns the type of an EC key in PKCS #8 with a named curve. It does not read the private scalar.
+func FromPKCS8(pkcs8 []byte) Type {
 	t, _ := splitPrivate(pkcs8)
 	return t
 }
@@ -88,7 +88,7 @@ func splitPrivate(der cryptobyte.String) (Type, cryptobyte.String) {
 	wellFormed := der.ReadASN1(&info, asn1.SEQUENCE) && info.SkipASN1(asn1.INTEGER) &&
 		info.ReadASN1(&algorithm, asn1.SEQUENCE) && info.ReadASN1(&key, asn1.OCTET_STRING)
 	if curve, isEC := bytes.CutPrefix(algorithm, oidEC); wellFormed && isEC {
-		return OfOID(curve), key
+		return ByOID(curve), key
 	}
 	return Type{}, nil
 }
@@ -122,11 +122,11 @@ func ParsePrivate(pkcs8 []byte) (any, error) {
 // MarshalPrivate reverses ParsePrivate. The caller wipes the result.
 func MarshalPrivate(private any) ([]byte, error) {
 	key, ok := private.(*ecdsa.PrivateKey)
-	if !ok || !OfCurve(key.Curve).Generic {
+	if !ok || !ByCurve(key.Curve).Generic {
 		return x509.MarshalPKCS8PrivateKey(private)
 	}
 	//lint:ignore SA1019 crypto/ecdsa has no other API for generic curves
-	t, scalar := OfCurve(key.Curve), key.D
+	t, scalar := ByCurve(key.Curve), key.D
 	point, err := MarshalPoint(&key.PublicKey)
 	if err != nil || !t.inField(scalar) {
 		return nil, errPrivate

@@ -123,15 +123,15 @@ func FuzzParseGenericKey(f *testing.F) {
 		}
 	}
 	f.Fuzz(func(t *testing.T, der []byte) {
-		if public, err := keytype.ParsePublic(der); err == nil && keytype.OfPublic(public).Generic {
+		if public, err := keytype.ParsePublic(der); err == nil && keytype.FromPublicKey(public).Generic {
 			if !bytes.Equal(must(keytype.MarshalPublic(public)), der) {
 				t.Error("a public key has two encodings")
 			}
 			ecdsa.Verify(public.(*ecdsa.PublicKey), []byte{0}, big.NewInt(1), big.NewInt(1))
 		}
 		private, _ := keytype.ParsePrivate(der)
-		if key, ok := private.(*ecdsa.PrivateKey); ok && keytype.OfCurve(key.Curve).Generic {
-			if keytype.OfPrivate(der).Curve != key.Curve {
+		if key, ok := private.(*ecdsa.PrivateKey); ok && keytype.ByCurve(key.Curve).Generic {
+			if keytype.FromPKCS8(der).Curve != key.Curve {
 				t.Error("OfPrivate reports another curve")
 			}
 			if !key.Equal(must(keytype.ParsePrivate(must(keytype.MarshalPrivate(key))))) {

@@ -16,24 +16,24 @@ import (
 
 func TestEveryRowIsFound(t *testing.T) {
 	for _, row := range keytype.All() {
-		if family, _, _ := strings.Cut(row.Name, "-"); family != row.Family || keytype.Named(row.Name).Bits != row.Bits {
+		if family, _, _ := strings.Cut(row.Name, "-"); family != row.Family || keytype.ByName(row.Name).Bits != row.Bits {
 			t.Errorf("%s: the name is there twice, or does not begin with the family %q", row.Name, row.Family)
 		}
-		found := keytype.OfSize(row.Family, row.Bits)
-		if row.SharesSize() && (found.Generic || found.Curve == nil) {
+		found := keytype.BySize(row.Family, row.Bits)
+		if row.HasAmbiguousSize() && (found.Generic || found.Curve == nil) {
 			t.Errorf("the size of %s selects %s, but hsm/keyfile requires the NIST curve", row.Name, found.Name)
 		}
-		if !row.SharesSize() && found.Name != row.Name {
+		if !row.HasAmbiguousSize() && found.Name != row.Name {
 			t.Errorf("%s is not found by its size", row.Name)
 		}
 		if (row.Curve != nil) != (row.Family == keytype.EC) || (row.OID != nil) != (row.Family == keytype.EC || row.Family == keytype.Ed25519) {
 			t.Errorf("%s: its curve or its OID is missing, or must not be there", row.Name)
 			continue
 		}
-		if row.OID != nil && keytype.OfOID(row.OID).Name != row.Name {
+		if row.OID != nil && keytype.ByOID(row.OID).Name != row.Name {
 			t.Errorf("%s is not found by its OID", row.Name)
 		}
-		if !row.Symmetric() && keytype.OfPublic(keytypetest.Public(t, row)).Name != row.Name {
+		if !row.Symmetric() && keytype.FromPublicKey(keytypetest.Public(t, row)).Name != row.Name {
 			t.Errorf("%s is not found by a public key", row.Name)
 		}
 	}
@@ -42,8 +42,8 @@ func TestEveryRowIsFound(t *testing.T) {
 func TestNothingElseIsFound(t *testing.T) {
 	other := *elliptic.P256().Params()
 	for what, found := range map[string]keytype.Type{
-		"no name": keytype.Named(""), "another name": keytype.Named("ecdsa-p255"), "another size": keytype.OfSize(keytype.RSA, 1536),
-		"no curve": keytype.OfCurve(nil), "another curve": keytype.OfCurve(&other), "no OID": keytype.OfOID(nil), "no key": keytype.OfPublic(nil),
+		"no name": keytype.ByName(""), "another name": keytype.ByName("ecdsa-p255"), "another size": keytype.BySize(keytype.RSA, 1536),
+		"no curve": keytype.ByCurve(nil), "another curve": keytype.ByCurve(&other), "no OID": keytype.ByOID(nil), "no key": keytype.FromPublicKey(nil),
 	} {
 		if found.Name != "" || found.Curve != nil {
 			t.Errorf("%s: found %s", what, found.Name)
@@ -84,13 +84,13 @@ func TestCurves(t *testing.T) {
 }
 
 func TestSamePublic(t *testing.T) {
-	row := keytype.Named("ecdsa-p256")
-	a, b, other := keytypetest.Public(t, row), keytypetest.Public(t, row), keytypetest.Public(t, keytype.Named("ed25519"))
-	if !keytype.SamePublic(a, a) || !keytype.SamePublic(nil, nil) {
+	row := keytype.ByName("ecdsa-p256")
+	a, b, other := keytypetest.Public(t, row), keytypetest.Public(t, row), keytypetest.Public(t, keytype.ByName("ed25519"))
+	if !keytype.PublicKeysEqual(a, a) || !keytype.PublicKeysEqual(nil, nil) {
 		t.Error("the same keys differ")
 	}
 	for i, pair := range [][2]any{{a, b}, {a, other}, {a, nil}, {nil, a}, {"no key", "no key"}} {
-		if keytype.SamePublic(pair[0], pair[1]) {
+		if keytype.PublicKeysEqual(pair[0], pair[1]) {
 			t.Errorf("pair %d is the same", i)
 		}
 	}

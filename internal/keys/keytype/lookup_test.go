@@ -23,7 +23,7 @@ func TestP256IsEncodedAsByX509(t *testing.T) {
 	}
 	for _, input := range inputs {
 		want, refusal := x509.ParsePKIXPublicKey(input)
-		if got, err := ParsePublic(input); (err == nil) != (refusal == nil) || err == nil && !SamePublic(got, want) {
+		if got, err := ParsePublic(input); (err == nil) != (refusal == nil) || err == nil && !PublicKeysEqual(got, want) {
 			t.Errorf("%x: %v, want %v", input, err, refusal)
 		}
 	}

@@ -18,9 +18,9 @@ var algorithms = map[string]string{
 	"1.3.36.3.3.2.8.1.1.9": "brainpoolP320r1",
 }
 
-// Unsupported describes a key in PKCS #8 or SEC 1 that is not RSA, Ed25519 or on one of NIST's prime curves by name.
+// DescribeUnsupported describes a key in PKCS #8 or SEC 1 that is not RSA, Ed25519 or on one of NIST's prime curves by name.
 // For all other input it returns "".
-func Unsupported(der []byte) string {
+func DescribeUnsupported(der []byte) string {
 	var parts []asn1.RawValue // they point into der, so no secret is copied
 	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 3 || parts[0].Tag != asn1.TagInteger {
 		return ""

@@ -70,12 +70,12 @@ var (
 )
 
 // DecryptPKCS8 decrypts what openssl pkey -aes256 writes. The caller wipes the result.
-func DecryptPKCS8(der []byte, passphrases Passphrases) ([]byte, error) {
+func DecryptPKCS8(der []byte, passphrases PassphraseFunc) ([]byte, error) {
 	return DecryptPBES2(der, passphrases, keyIn)
 }
 
 // DecryptPBES2 decrypts any content in the form of an encrypted key. read takes over the plaintext with its padding.
-func DecryptPBES2(der []byte, passphrases Passphrases, read func(plain []byte) ([]byte, error)) ([]byte, error) {
+func DecryptPBES2(der []byte, passphrases PassphraseFunc, read func(plain []byte) ([]byte, error)) ([]byte, error) {
 	var sealed encryptedKey
 	if _, err := asn1.Unmarshal(der, &sealed); err != nil || !sealed.Scheme.Algorithm.Equal(pbes2) {
 		return nil, errScheme
@@ -89,7 +89,7 @@ func DecryptPBES2(der []byte, passphrases Passphrases, read func(plain []byte) (
 	if err != nil {
 		return nil, err
 	}
-	return Unlock(passphrases, func(passphrase string) ([]byte, error) {
+	return TryPassphrases(passphrases, func(passphrase string) ([]byte, error) {
 		key, err := derive(passphrase)
 		if err != nil {
 			return nil, fmt.Errorf("its key derivation fails: %w", err)

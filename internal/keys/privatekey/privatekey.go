@@ -22,11 +22,11 @@ var ErrPassphrase = errors.New("the passphrase does not open it, or the file is 
 var errScheme = errors.New("the ENCRYPTED PRIVATE KEY in it is damaged, or encrypted in a way that is not supported: " +
 	"pipe it through openssl pkey -aes256 to convert it")
 
-// Passphrases returns the spellings of a passphrase. It is called only for a file that needs one.
-type Passphrases func() ([]string, error)
+// PassphraseFunc returns the spellings of a passphrase. It is called only for a file that needs one.
+type PassphraseFunc func() ([]string, error)
 
-// Unlock calls open with each spelling, until it returns something other than [ErrPassphrase].
-func Unlock[T any](passphrases Passphrases, open func(passphrase string) (T, error)) (none T, _ error) {
+// TryPassphrases calls open with each spelling, until it returns something other than [ErrPassphrase].
+func TryPassphrases[T any](passphrases PassphraseFunc, open func(passphrase string) (T, error)) (none T, _ error) {
 	all, err := passphrases()
 	if err != nil {
 		return none, err
@@ -40,8 +40,8 @@ func Unlock[T any](passphrases Passphrases, open func(passphrase string) (T, err
 }
 
 // DecryptPEM decrypts a block with the header DEK-Info, as openssl -traditional writes it. The caller wipes the result.
-func DecryptPEM(block *pem.Block, passphrases Passphrases) ([]byte, error) {
-	return Unlock(passphrases, func(passphrase string) ([]byte, error) {
+func DecryptPEM(block *pem.Block, passphrases PassphraseFunc) ([]byte, error) {
+	return TryPassphrases(passphrases, func(passphrase string) ([]byte, error) {
 		//lint:ignore SA1019 people have such files
 		plain, err := x509.DecryptPEMBlock(block, []byte(passphrase))
 		if err != nil && !errors.Is(err, x509.IncorrectPasswordError) {
@@ -68,7 +68,7 @@ func keyIn(plain []byte) ([]byte, error) {
 }
 
 // ParseOpenSSH reads a key of ssh-keygen, encrypted or not. Package ssh limits the rounds, and names them.
-func ParseOpenSSH(block *pem.Block, passphrases Passphrases) (crypto.PrivateKey, error) {
+func ParseOpenSSH(block *pem.Block, passphrases PassphraseFunc) (crypto.PrivateKey, error) {
 	text := pem.EncodeToMemory(block)
 	defer secret.Wipe(text)
 	result := func(key crypto.PrivateKey, err error) (crypto.PrivateKey, error) {
@@ -87,7 +87,7 @@ func ParseOpenSSH(block *pem.Block, passphrases Passphrases) (crypto.PrivateKey,
 	if !errors.As(err, new(*ssh.PassphraseMissingError)) {
 		return result(key, err)
 	}
-	return Unlock(passphrases, func(passphrase string) (crypto.PrivateKey, error) {
+	return TryPassphrases(passphrases, func(passphrase string) (crypto.PrivateKey, error) {
 		return result(ssh.ParseRawPrivateKeyWithPassphrase(text, []byte(passphrase)))
 	})
 }

@@ -31,7 +31,7 @@ func TestOnlyTheRightPassphraseDecrypts(t *testing.T) {
 		random.Read(drawn)
 		return drawn
 	}
-	only := func(p string) Passphrases { return func() ([]string, error) { return []string{p}, nil } }
+	only := func(p string) PassphraseFunc { return func() ([]string, error) { return []string{p}, nil } }
 	for i := range 1200 {
 		key, salt, iv := must(x509.MarshalPKCS8PrivateKey(ed25519.NewKeyFromSeed(draw(32)))), draw(8), draw(16)
 		file := encryptedKey{Sealed: append(bytes.Clone(key), draw(16)...)}
@@ -43,7 +43,7 @@ func TestOnlyTheRightPassphraseDecrypts(t *testing.T) {
 		block := must(aes.NewCipher(must(pbkdf2.Key(sha1.New, "right", salt, 2, 16+i%3*8))))
 		cipher.NewCBCEncrypter(block, iv).CryptBlocks(file.Sealed, file.Sealed)
 		der := append(must(asn1.Marshal(file)), draw(i%5)...)
-		if plain, err := DecryptPKCS8(der, only("right")); !bytes.Equal(plain, key) || Unsupported(plain) != "" {
+		if plain, err := DecryptPKCS8(der, only("right")); !bytes.Equal(plain, key) || DescribeUnsupported(plain) != "" {
 			t.Fatalf("file %d: %v", i, err)
 		}
 		if _, err := DecryptPKCS8(der, only("wrong")); !errors.Is(err, ErrPassphrase) {

@@ -21,9 +21,9 @@ func Placeholder() *ecdsa.PublicKey {
 	return key
 }
 
-// Replace returns a copy of tbs, the signed part of a certificate or request, with another SubjectPublicKeyInfo.
+// ReplaceSPKI returns a copy of tbs, the signed part of a certificate or request, with another SubjectPublicKeyInfo.
 // It also returns the previous SubjectPublicKeyInfo.
-func Replace(tbs, spki []byte) (rewritten, previous []byte, err error) {
+func ReplaceSPKI(tbs, spki []byte) (rewritten, previous []byte, err error) {
 	var fields []asn1.RawValue
 	if _, err := asn1.Unmarshal(tbs, &fields); err != nil {
 		return nil, nil, err
@@ -59,7 +59,7 @@ func parseCertificateAnyKey(der []byte) (*x509.Certificate, error) {
 }
 
 // parseAnyKey parses a certificate or request. If that fails, it parses a copy with the [Placeholder], and passes
-// the result to restore, together with the original signed part and the real key in its [Standard] encoding.
+// the result to restore, together with the original signed part and the real key in its [NormaliseSPKI] encoding.
 func parseAnyKey[T any](
 	der []byte, parse func([]byte) (*T, error), restore func(parsed *T, tbs, spki []byte, key any),
 ) (*T, error) {
@@ -73,11 +73,11 @@ func parseAnyKey[T any](
 	}
 	tbs := parts[0].FullBytes
 	placeholder, _ := keytype.MarshalPublic(Placeholder()) // cannot fail for this key
-	rewritten, spki, err := Replace(tbs, placeholder)
+	rewritten, spki, err := ReplaceSPKI(tbs, placeholder)
 	if err != nil {
 		return nil, parseErr
 	}
-	spki = Standard(spki)
+	spki = NormaliseSPKI(spki)
 	key, err := keytype.ParsePublic(spki)
 	if _, isEC := key.(*ecdsa.PublicKey); err != nil || !isEC {
 		return nil, parseErr

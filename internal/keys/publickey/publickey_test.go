@@ -34,7 +34,7 @@ func samples(t testing.TB) (all []forms) {
 func TestEveryFormIsTheSameKey(t *testing.T) {
 	for _, key := range samples(t) {
 		for i, form := range [][]byte{key.usual, key.compressed, key.hybrid, key.explicit} {
-			if got := Standard(form); !bytes.Equal(got, key.usual) || i > 0 && bytes.Equal(form, key.usual) {
+			if got := NormaliseSPKI(form); !bytes.Equal(got, key.usual) || i > 0 && bytes.Equal(form, key.usual) {
 				t.Errorf("form %d: %x gives %x, want %x", i, form, got, key.usual)
 			}
 		}
@@ -53,7 +53,7 @@ func TestEveryFormIsTheSameKey(t *testing.T) {
 
 // Only the version of the parameters, their seed and the key's own point say nothing about the curve.
 func TestOtherNumbersAreAnotherCurve(t *testing.T) {
-	explicit, p256 := samples(t)[slices.Index(keytype.Curves(), elliptic.P256())].explicit, keytype.Named("ecdsa-p256").Curve.Params()
+	explicit, p256 := samples(t)[slices.Index(keytype.Curves(), elliptic.P256())].explicit, keytype.ByName("ecdsa-p256").Curve.Params()
 	minus3 := p256.P.Bytes()
 	minus3[31] -= 3
 	x := bytes.Index(explicit, p256.Gx.Bytes())
@@ -63,14 +63,14 @@ func TestOtherNumbersAreAnotherCurve(t *testing.T) {
 	}
 	for _, at := range places {
 		changed := bytes.Clone(explicit)
-		if changed[at] ^= 1; !bytes.Equal(Standard(changed), changed) {
+		if changed[at] ^= 1; !bytes.Equal(NormaliseSPKI(changed), changed) {
 			t.Errorf("a key with another byte %d is taken for one of P-256", at)
 		}
 	}
 }
 
 func TestWrongPointsAreRefused(t *testing.T) {
-	key, curve := samples(t)[slices.Index(keytype.Curves(), elliptic.P256())], keytype.Named("ecdsa-p256").Curve
+	key, curve := samples(t)[slices.Index(keytype.Curves(), elliptic.P256())], keytype.ByName("ecdsa-p256").Curve
 	mixed := key.hybrid[len(key.hybrid)-65:]
 	for name, point := range map[string][]byte{
 		"empty": nil, "infinity": {0}, "short": key.compressed[len(key.compressed)-33:][:32],
@@ -87,8 +87,8 @@ func TestWrongPointsAreRefused(t *testing.T) {
 // readOrLeft checks that any input is left as it is, or becomes a key that package keytype reads.
 func readOrLeft(t *testing.T, der []byte) {
 	before := bytes.Clone(der)
-	standard := Standard(der)
-	if _, err := keytype.ParsePublic(standard); err != nil && !bytes.Equal(standard, der) || !bytes.Equal(Standard(standard), standard) {
+	standard := NormaliseSPKI(der)
+	if _, err := keytype.ParsePublic(standard); err != nil && !bytes.Equal(standard, der) || !bytes.Equal(NormaliseSPKI(standard), standard) {
 		t.Errorf("%x gives %x: %v", der, standard, err)
 	}
 	if c, err := ParseCertificate(der); err == nil && !bytes.Equal(c.Raw, der) || !bytes.Equal(der, before) {
@@ -126,7 +126,7 @@ func FuzzPublicKeys(f *testing.F) {
 
 // One plain point in 256 also reads as an OCTET STRING.
 func TestAPointOfPKCS11IsPlainOrWrapped(t *testing.T) {
-	curve := keytype.Named("ecdsa-p256").Curve
+	curve := keytype.ByName("ecdsa-p256").Curve
 	x := append([]byte{compressed, 63}, make([]byte, 31)...)
 	key, err := ParsePoint(curve, x)
 	for ; err != nil && x[32] < 255; key, err = ParsePoint(curve, x) {

@@ -22,26 +22,26 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// ErrForm means that a text or file holds no signature of this kind of key.
-var ErrForm = errors.New("no signature of this type of key")
+// ErrFormat means that a text or file holds no signature of this kind of key.
+var ErrFormat = errors.New("no signature of this type of key")
 
 type pair struct{ R, S *big.Int }
 
-// Read returns the signature in content as devices write it: DER for ECDSA, the raw bytes for others.
+// Parse returns the signature in content as devices write it: DER for ECDSA, the raw bytes for others.
 // It also reads r||s, which JWS has, and text: base64, hexadecimal digits, PEM, or JSON with a field
-// "signature". Line ends behind the signature are ignored. Errors: [ErrForm], which says what was found.
-func Read(public crypto.PublicKey, content []byte) ([]byte, error) {
+// "signature". Line ends behind the signature are ignored. Errors: [ErrFormat], which says what was found.
+func Parse(public crypto.PublicKey, content []byte) ([]byte, error) {
 	for _, end := range []string{"", "\n", "\r\n", "\n\n", "\r\n\r\n"} { // \r alone may be the last byte of a signature
 		if signature := fromBytes(public, bytes.TrimSuffix(content, []byte(end))); signature != nil {
 			return signature, nil
 		}
 	}
-	for _, decoded := range textfile.Encoded(content, "signature") {
+	for _, decoded := range textfile.DecodeCandidates(content, "signature") {
 		if signature := fromBytes(public, decoded); signature != nil {
 			return signature, nil
 		}
 	}
-	return nil, fmt.Errorf("%w: it has %d bytes, and %s", ErrForm, len(content), wanted(public))
+	return nil, fmt.Errorf("%w: it has %d bytes, and %s", ErrFormat, len(content), wanted(public))
 }
 
 func wanted(public crypto.PublicKey) string {
@@ -98,10 +98,10 @@ func isDigits(raw []byte) bool {
 	return err == nil
 }
 
-// Verify reports whether the signature, in any form that [Read] reads, is good. input is a digest, or for
+// Verify reports whether the signature, in any form that [Parse] reads, is good. input is a digest, or for
 // Ed25519 and ML-DSA the message. pss is for RSA: PSS with a salt of any length, else PKCS #1 v1.5.
 func Verify(public crypto.PublicKey, input, signature []byte, hash crypto.Hash, pss bool) bool {
-	signature, err := Read(public, signature)
+	signature, err := Parse(public, signature)
 	if err != nil {
 		return false
 	}
@@ -132,7 +132,7 @@ func Normalise[Name ~string](keyType Name, der []byte) []byte {
 	if rest, err := asn1.Unmarshal(der, &numbers); err != nil || len(rest) > 0 {
 		return der
 	}
-	negated := new(big.Int).Sub(keytype.Named(keyType).Curve.Params().N, numbers.S)
+	negated := new(big.Int).Sub(keytype.ByName(keyType).Curve.Params().N, numbers.S)
 	if negated.Sign() <= 0 || negated.Cmp(numbers.S) > 0 {
 		return der
 	}

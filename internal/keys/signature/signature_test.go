@@ -75,7 +75,7 @@ func TestVerify(t *testing.T) {
 			}
 		}
 		for _, foreign := range []string{"", "m.sig", "0102", "AQID", "\x30\x00", strings.Repeat("x", 300)} {
-			if _, err := signature.Read(s.Public(), []byte(foreign)); !errors.Is(err, signature.ErrForm) {
+			if _, err := signature.Parse(s.Public(), []byte(foreign)); !errors.Is(err, signature.ErrFormat) {
 				t.Errorf("%s: %q: %v", name, foreign, err)
 			}
 		}
@@ -130,11 +130,11 @@ func FuzzRead(f *testing.F) {
 	f.Add([]byte(base64.StdEncoding.EncodeToString(good)))
 	f.Add([]byte(`{"signature": "AAAA"}`))
 	f.Fuzz(func(t *testing.T, content []byte) {
-		read, err := signature.Read(key.Public(), content)
+		read, err := signature.Parse(key.Public(), content)
 		if err != nil {
 			return
 		}
-		if again, err := signature.Read(key.Public(), read); err != nil || !bytes.Equal(again, read) {
+		if again, err := signature.Parse(key.Public(), read); err != nil || !bytes.Equal(again, read) {
 			t.Fatalf("%x is read as %x, and that as %x: %v", content, read, again, err)
 		}
 	})

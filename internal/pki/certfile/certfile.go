@@ -27,7 +27,7 @@ type Pair struct {
 // Open reads the files for the first time. Where that fails, Current is nil.
 func Open(cert, key string) *Pair {
 	p := &Pair{cert: cert, key: key}
-	p.Look()
+	p.ReloadIfChanged()
 	return p
 }
 
@@ -38,9 +38,9 @@ func (p *Pair) Current() *tls.Certificate {
 	return p.current
 }
 
-// Look reads the files if they have changed. It reports whether Current has changed:
+// ReloadIfChanged reads the files if they have changed. It reports whether Current has changed:
 // that happens only when certificate and key match.
-func (p *Pair) Look() bool {
+func (p *Pair) ReloadIfChanged() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now, err := p.stat() // before the files are read, so that the next Look notices what is written meanwhile

@@ -60,20 +60,20 @@ func TestRenewedFiles(t *testing.T) {
 	write(t, at("cert"), cert)
 	write(t, at("key"), key)
 	p := certfile.Open(at("cert"), at("key"))
-	if !shows(p, cert) || p.Look() || p.Warning(time.Now()) != "" {
+	if !shows(p, cert) || p.ReloadIfChanged() || p.Warning(time.Now()) != "" {
 		t.Fatalf("at first: %s", p.Warning(time.Now()))
 	}
 
 	next, nextKey := issue(t, 90*day)
 	write(t, at("cert"), next) // in place, the key a moment later
-	if p.Look() || !shows(p, cert) || p.Warning(time.Now()) != "" {
+	if p.ReloadIfChanged() || !shows(p, cert) || p.Warning(time.Now()) != "" {
 		t.Errorf("between the two files: %s", p.Warning(time.Now()))
 	}
-	if p.Look() || !strings.Contains(p.Warning(time.Now()), "the former certificate stays in use") {
+	if p.ReloadIfChanged() || !strings.Contains(p.Warning(time.Now()), "the former certificate stays in use") {
 		t.Errorf("without its key for longer: %q", p.Warning(time.Now()))
 	}
 	write(t, at("key"), nextKey)
-	if !p.Look() || !shows(p, next) || p.Warning(time.Now()) != "" {
+	if !p.ReloadIfChanged() || !shows(p, next) || p.Warning(time.Now()) != "" {
 		t.Errorf("written in place: %s", p.Warning(time.Now()))
 	}
 
@@ -83,15 +83,15 @@ func TestRenewedFiles(t *testing.T) {
 	if err := errors.Join(os.Rename(at("newkey"), at("key")), os.Rename(at("new"), at("cert"))); err != nil {
 		t.Fatal(err)
 	}
-	if !p.Look() || !shows(p, cert) {
+	if !p.ReloadIfChanged() || !shows(p, cert) {
 		t.Error("replaced by others: not seen")
 	}
 
 	if err := os.Remove(at("key")); err != nil {
 		t.Fatal(err)
 	}
-	p.Look()
-	p.Look()
+	p.ReloadIfChanged()
+	p.ReloadIfChanged()
 	if !shows(p, cert) || !strings.Contains(p.Warning(time.Now()), at("key")) {
 		t.Errorf("the key is gone: %q", p.Warning(time.Now()))
 	}
@@ -118,7 +118,7 @@ func TestRenewedLinks(t *testing.T) {
 	if err := errors.Join(os.Symlink("2", at("next")), os.Rename(at("next"), at("data"))); err != nil {
 		t.Fatal(err)
 	}
-	if !shows(p, certs[0]) || !p.Look() || !shows(p, certs[1]) {
+	if !shows(p, certs[0]) || !p.ReloadIfChanged() || !shows(p, certs[1]) {
 		t.Error("the new folder is not seen")
 	}
 }

@@ -29,7 +29,7 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 	}()
 	chain := encode(certs, func(block *pem.Block) bool { return block.Type == "CERTIFICATE" })
 	if chain == nil {
-		return none, fmt.Errorf("%s has no CERTIFICATE in it, but %s", certPath, certs.Types())
+		return none, fmt.Errorf("%s has no CERTIFICATE in it, but %s", certPath, certs.DescribeTypes())
 	}
 	for _, block := range keys.Blocks {
 		if block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != "" {
@@ -43,7 +43,7 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 	key := encode(keys, func(block *pem.Block) bool { return strings.HasSuffix(block.Type, "PRIVATE KEY") })
 	defer clear(key)
 	if key == nil {
-		return none, fmt.Errorf("%s has no PRIVATE KEY in it, but %s", keyPath, keys.Types())
+		return none, fmt.Errorf("%s has no PRIVATE KEY in it, but %s", keyPath, keys.DescribeTypes())
 	}
 	return Parse(chain, key)
 }

@@ -17,18 +17,18 @@ import (
 // hostInCN matches the common names that openssl takes for host names.
 var hostInCN = regexp.MustCompile(`^\w([\w-]*\w)?(\.\w([\w-]*\w)?)+$`)
 
-// Constrained returns the names of a certificate to which constraints apply: its alternative names, its subject, the
+// ConstrainedNames returns the names of a certificate to which constraints apply: its alternative names, its subject, the
 // mail addresses in that, and a host name in the common name of an end entity that has no DNS name.
-func Constrained(c *x509.Certificate) ([]Name, error) {
+func ConstrainedNames(c *x509.Certificate) ([]Name, error) {
 	var subject []attributeSET
 	if _, err := stdasn1.Unmarshal(c.RawSubject, &subject); err != nil {
 		return nil, err
 	}
-	names, err := Alternatives(c.Extensions)
+	names, err := ParseSANs(c.Extensions)
 	if len(subject) > 0 {
 		names = append(names, Name{Directory, string(c.RawSubject)})
 	}
-	usesCN := !c.IsCA && !Has(names, DNS)
+	usesCN := !c.IsCA && !HasKind(names, DNS)
 	for _, a := range slices.Concat(subject...) {
 		if oid := a.Type.String(); oid == oidEmail && a.Value.Tag != stdasn1.TagIA5String {
 			return nil, errors.New("openssl wants the mail address in a subject as an IA5String")
@@ -62,9 +62,9 @@ func readSubtrees(s cryptobyte.String) (all []subtree, ok bool) {
 	return all, ok && lists.Empty()
 }
 
-// Check compares names with the value of a name constraints extension (RFC 5280, 4.2.1.10). The subject of the
+// CheckConstraints compares names with the value of a name constraints extension (RFC 5280, 4.2.1.10). The subject of the
 // warning and the error is the CA's certificate, which the caller puts before them.
-func Check(names []Name, constraints []byte) (warning string, err error) {
+func CheckConstraints(names []Name, constraints []byte) (warning string, err error) {
 	subtrees, ok := readSubtrees(constraints)
 	if !ok {
 		return "has name constraints that are not understood", nil

@@ -19,19 +19,19 @@ import (
 
 // The extensions that this package reads.
 var (
-	OIDAlternatives = stdasn1.ObjectIdentifier{2, 5, 29, 17}
-	OIDConstraints  = stdasn1.ObjectIdentifier{2, 5, 29, 30}
+	OIDSubjectAltName  = stdasn1.ObjectIdentifier{2, 5, 29, 17}
+	OIDNameConstraints = stdasn1.ObjectIdentifier{2, 5, 29, 30}
 )
 
 // The kinds of name, by their tags.
 const (
-	Other      asn1.Tag = 0xa0
-	Email      asn1.Tag = 0x81
-	DNS        asn1.Tag = 0x82
-	Directory  asn1.Tag = 0xa4
-	URI        asn1.Tag = 0x86
-	IP         asn1.Tag = 0x87
-	Registered asn1.Tag = 0x88
+	Other        asn1.Tag = 0xa0
+	Email        asn1.Tag = 0x81
+	DNS          asn1.Tag = 0x82
+	Directory    asn1.Tag = 0xa4
+	URI          asn1.Tag = 0x86
+	IP           asn1.Tag = 0x87
+	RegisteredID asn1.Tag = 0x88
 )
 
 const (
@@ -69,7 +69,7 @@ func (n Name) describe() (text string, valid bool) {
 		var name pkix.RDNSequence
 		rest, err := stdasn1.Unmarshal([]byte(n.Value), &name)
 		return fmt.Sprintf("directory name %+.200q", name), err == nil && len(rest) == 0
-	case Registered:
+	case RegisteredID:
 		var oid x509.OID
 		ok := len(n.Value) <= 128 && oid.UnmarshalBinary([]byte(n.Value)) == nil
 		return "registered ID " + oid.String(), ok
@@ -105,12 +105,12 @@ func (n *Name) read(s *cryptobyte.String) bool {
 	return ok
 }
 
-// Alternatives returns the subject's alternative names in their order.
-func Alternatives(extensions []pkix.Extension) (names []Name, err error) {
+// ParseSANs returns the subject's alternative names in their order.
+func ParseSANs(extensions []pkix.Extension) (names []Name, err error) {
 	for _, e := range extensions {
 		var list cryptobyte.String
 		s := cryptobyte.String(e.Value)
-		if e.Id.Equal(OIDAlternatives) && (!s.ReadASN1(&list, asn1.SEQUENCE) || !s.Empty()) {
+		if e.Id.Equal(OIDSubjectAltName) && (!s.ReadASN1(&list, asn1.SEQUENCE) || !s.Empty()) {
 			return nil, errDamaged
 		}
 		for !list.Empty() {
@@ -124,8 +124,8 @@ func Alternatives(extensions []pkix.Extension) (names []Name, err error) {
 	return names, nil
 }
 
-// Has reports whether one of the names is of this kind.
-func Has(names []Name, kind asn1.Tag) bool {
+// HasKind reports whether one of the names is of this kind.
+func HasKind(names []Name, kind asn1.Tag) bool {
 	return slices.ContainsFunc(names, func(n Name) bool { return n.Kind == kind })
 }
 
@@ -174,8 +174,8 @@ func lower(text string) string {
 	}, text)
 }
 
-// Equal reports whether two distinguished names in DER are the same name.
-func Equal(a, b []byte) bool {
+// EqualDN reports whether two distinguished names in DER are the same name.
+func EqualDN(a, b []byte) bool {
 	if slices.Equal(a, b) {
 		return true
 	}

@@ -10,9 +10,9 @@ import (
 	"golang.org/x/crypto/cryptobyte"
 )
 
-// Requested returns the extensions that a request asks for. As in openssl, those under Microsoft's attribute count only
+// RequestedExtensions returns the extensions that a request asks for. As in openssl, those under Microsoft's attribute count only
 // if the standard attribute is missing. present has those of all attributes.
-func Requested(r *x509.CertificateRequest) (extensions, present []pkix.Extension) {
+func RequestedExtensions(r *x509.CertificateRequest) (extensions, present []pkix.Extension) {
 	const standard, microsoft = "1.2.840.113549.1.9.14", "1.3.6.1.4.1.311.2.1.14"
 	var info struct {
 		Version, Subject, Key asn1.RawValue
@@ -38,8 +38,8 @@ func Requested(r *x509.CertificateRequest) (extensions, present []pkix.Extension
 	return all[0], slices.Concat(all...)
 }
 
-// Extension returns the extension with these alternative names. It must be critical if the subject is empty.
-func Extension(names []Name, critical bool) (e pkix.Extension, err error) {
+// SANExtension returns the extension with these alternative names. It must be critical if the subject is empty.
+func SANExtension(names []Name, critical bool) (e pkix.Extension, err error) {
 	var list cryptobyte.Builder
 	for _, n := range names {
 		if text, valid := n.describe(); !valid {
@@ -47,7 +47,7 @@ func Extension(names []Name, critical bool) (e pkix.Extension, err error) {
 		}
 		list.AddASN1(n.Kind, func(b *cryptobyte.Builder) { b.AddBytes([]byte(n.Value)) })
 	}
-	e = pkix.Extension{Id: OIDAlternatives, Critical: critical}
+	e = pkix.Extension{Id: OIDSubjectAltName, Critical: critical}
 	e.Value, err = asn1.Marshal(asn1.RawValue{Tag: asn1.TagSequence, IsCompound: true, Bytes: list.BytesOrPanic()})
 	return e, err
 }

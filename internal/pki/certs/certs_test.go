@@ -44,21 +44,21 @@ func TestAChainIsFoundInAnyOrder(t *testing.T) {
 	for range 20 {
 		all := append(slices.Concat(want, want[1:]), stranger)
 		random.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
-		if chain, others, err := Order(public, all); err != nil || !slices.Equal(chain, want) || len(others) != 1 || others[0] != stranger {
+		if chain, others, err := BuildChain(public, all); err != nil || !slices.Equal(chain, want) || len(others) != 1 || others[0] != stranger {
 			t.Fatalf("%d in the chain, %d others, %v", len(chain), len(others), err)
 		}
 	}
 	renewed := issue(t, "root", "root", "root", 9000)
-	if chain, _, _ := Order(renewed.RawSubjectPublicKeyInfo, Chain{renewed, want[2]}); len(chain) != 1 {
+	if chain, _, _ := BuildChain(renewed.RawSubjectPublicKeyInfo, Chain{renewed, want[2]}); len(chain) != 1 {
 		t.Error("a root is followed by its former certificate")
 	}
-	if _, err := Parse(public, want.DER()); err != nil {
+	if _, err := ParseChain(public, want.DER()); err != nil {
 		t.Error(err)
 	}
 	for why, chain := range map[string]Chain{
 		"another key": want[1:], `2, of "CN=root"`: {want[0], want[2]}, `2, of "CN=ca"`: {issue(t, "leaf", "ca", "forger", 1), want[1]},
 	} {
-		if _, err := Parse(public, chain.DER()); err == nil || !strings.Contains(err.Error(), why) {
+		if _, err := ParseChain(public, chain.DER()); err == nil || !strings.Contains(err.Error(), why) {
 			t.Errorf("want %q: %v", why, err)
 		}
 	}
@@ -74,12 +74,12 @@ func TestTheFirstExpiryCounts(t *testing.T) {
 }
 
 func TestCertificatesAsPeopleSaveThem(t *testing.T) {
-	for how, content := range textfiletest.Saved("subject=CN = leaf\n" + string(PEM(threeDeep(t).DER()))) {
-		if found, err := Read(content); err != nil || len(found) != 3 {
+	for how, content := range textfiletest.Saved("subject=CN = leaf\n" + string(EncodePEM(threeDeep(t).DER()))) {
+		if found, err := Decode(content); err != nil || len(found) != 3 {
 			t.Errorf("%s: %d, %v", how, len(found), err)
 		}
 	}
-	if _, err := Read([]byte("-----BEGIN PKCS7-----\nAAAA\n-----END PKCS7-----\n")); err == nil || !strings.Contains(err.Error(), "-print_certs") {
+	if _, err := Decode([]byte("-----BEGIN PKCS7-----\nAAAA\n-----END PKCS7-----\n")); err == nil || !strings.Contains(err.Error(), "-print_certs") {
 		t.Error(err)
 	}
 }
@@ -87,18 +87,18 @@ func TestCertificatesAsPeopleSaveThem(t *testing.T) {
 // Whatever Order makes of a file, a node accepts.
 func FuzzRead(f *testing.F) {
 	chain := threeDeep(f)
-	f.Add(PEM(chain.DER()))
+	f.Add(EncodePEM(chain.DER()))
 	f.Add(chain[0].Raw)
 	f.Fuzz(func(t *testing.T, content []byte) {
-		ReadRequest(bytes.Clone(content))
-		found, err := Read(bytes.Clone(content))
+		DecodeRequest(bytes.Clone(content))
+		found, err := Decode(bytes.Clone(content))
 		if err != nil {
 			return
 		}
 		public := found[0].RawSubjectPublicKeyInfo
-		chain, _, err := Order(public, found)
+		chain, _, err := BuildChain(public, found)
 		if err == nil {
-			_, err = Parse(public, chain.DER())
+			_, err = ParseChain(public, chain.DER())
 		}
 		if expires, notice := chain.Expiry(); err != nil || notice.After(expires) {
 			t.Errorf("%v, %v, %v", expires, notice, err)

@@ -16,9 +16,9 @@ const longestNotice = 90 * 24 * time.Hour
 // Chain is the certificate of a key, followed by the issuer of each.
 type Chain []*x509.Certificate
 
-// Parse reads a chain, and checks that it is in order and for this key, a DER SubjectPublicKeyInfo.
+// ParseChain reads a chain, and checks that it is in order and for this key, a DER SubjectPublicKeyInfo.
 // It does not ask whether anybody trusts the chain, or whether it is valid now.
-func Parse(public []byte, der [][]byte) (Chain, error) {
+func ParseChain(public []byte, der [][]byte) (Chain, error) {
 	var chain Chain
 	for i, one := range der {
 		c, err := ParseCertificate(one)
@@ -26,9 +26,9 @@ func Parse(public []byte, der [][]byte) (Chain, error) {
 		case err != nil:
 			return nil, fmt.Errorf("certificate %d: %w", i+1, err)
 		case i == 0 && !bytes.Equal(c.RawSubjectPublicKeyInfo, public):
-			return nil, fmt.Errorf("the certificate of %s is for another key", Name(c))
+			return nil, fmt.Errorf("the certificate of %s is for another key", QuotedSubject(c))
 		case i > 0 && !mayFollow(c, chain[i-1]):
-			return nil, fmt.Errorf("certificate %d, of %s, has not issued the one before it", i+1, Name(c))
+			return nil, fmt.Errorf("certificate %d, of %s, has not issued the one before it", i+1, QuotedSubject(c))
 		}
 		chain = append(chain, c)
 	}
@@ -52,11 +52,11 @@ func namesIssuer(c, issuer *x509.Certificate) bool {
 // ErrMLDSA is the refusal of what crypto/x509 cannot write.
 var ErrMLDSA = errors.New("ML-DSA keys sign no requests, certificates and CRLs here")
 
-// Name returns a certificate's subject for a message.
-func Name(c *x509.Certificate) string { return fmt.Sprintf("%.200q", c.Subject.String()) }
+// QuotedSubject returns a certificate's subject for a message.
+func QuotedSubject(c *x509.Certificate) string { return fmt.Sprintf("%.200q", c.Subject.String()) }
 
-// Identify is [Name] with [Details].
-func Identify(c *x509.Certificate) string { return Name(c) + " " + Details(c) }
+// Describe is [QuotedSubject] with [Details].
+func Describe(c *x509.Certificate) string { return QuotedSubject(c) + " " + Details(c) }
 
 // Details returns what tells the certificates of one subject apart.
 func Details(c *x509.Certificate) string {
@@ -88,13 +88,13 @@ func (chain Chain) Expiry() (expires, notice time.Time) {
 	return expires, notice
 }
 
-// TLS returns a key with its chain, after it has checked that they belong together.
-func TLS(key crypto.Signer, der [][]byte) (tls.Certificate, error) {
+// TLSCertificate returns a key with its chain, after it has checked that they belong together.
+func TLSCertificate(key crypto.Signer, der [][]byte) (tls.Certificate, error) {
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
 	if err != nil {
 		return tls.Certificate{}, err
 	}
-	chain, err := Parse(public, der)
+	chain, err := ParseChain(public, der)
 	if err != nil {
 		return tls.Certificate{}, err
 	}

@@ -29,10 +29,10 @@ func CreateRequest(template x509.CertificateRequest, key crypto.Signer) ([]byte,
 // Create is [x509.CreateCertificate] for subjects and issuers on all curves of package keytype.
 // It ignores the template's SignatureAlgorithm.
 func Create(template, parent x509.Certificate, subject crypto.PublicKey, key crypto.Signer) ([]byte, error) {
-	if parent.PublicKey != nil && !keytype.SamePublic(parent.PublicKey, key.Public()) {
+	if parent.PublicKey != nil && !keytype.PublicKeysEqual(parent.PublicKey, key.Public()) {
 		return nil, errors.New("the issuer's certificate is for another key")
 	}
-	if keytype.OfPublic(subject).Generic && template.IsCA && len(template.SubjectKeyId) == 0 {
+	if keytype.FromPublicKey(subject).Generic && template.IsCA && len(template.SubjectKeyId) == 0 {
 		// crypto/x509 would derive the key ID from the placeholder. This is its method (RFC 7093, section 2).
 		point, err := keytype.MarshalPoint(subject.(*ecdsa.PublicKey))
 		if err != nil {
@@ -52,7 +52,7 @@ func Create(template, parent x509.Certificate, subject crypto.PublicKey, key cry
 
 // encodable returns public, or a placeholder if crypto/x509 does not support its curve.
 func encodable(public crypto.PublicKey) crypto.PublicKey {
-	if keytype.OfPublic(public).Generic {
+	if keytype.FromPublicKey(public).Generic {
 		return publickey.Placeholder()
 	}
 	return public
@@ -81,7 +81,7 @@ func signWithSubjectKey(key crypto.Signer, tbs []byte, subject crypto.PublicKey)
 	if err != nil {
 		return nil, err
 	}
-	if tbs, _, err = publickey.Replace(tbs, spki); err != nil {
+	if tbs, _, err = publickey.ReplaceSPKI(tbs, spki); err != nil {
 		return nil, err
 	}
 	return Sign(key, tbs)

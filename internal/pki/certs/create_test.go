@@ -27,7 +27,7 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-var secp256k1 = keytype.Named("ecdsa-secp256k1").Curve
+var secp256k1 = keytype.ByName("ecdsa-secp256k1").Curve
 
 func generateKey(curve elliptic.Curve) *ecdsa.PrivateKey {
 	return must(ecdsa.GenerateKey(curve, rand.Reader))
@@ -53,7 +53,7 @@ func TestCreateOnEveryCurve(t *testing.T) {
 		if _, err := Create(caTemplate("sub"), *root, key.Public(), keyOf("other")); err == nil {
 			t.Errorf("%s: another key signs as the root", name)
 		}
-		request, err := ReadRequest(must(CreateRequest(x509.CertificateRequest{}, key)))
+		request, err := DecodeRequest(must(CreateRequest(x509.CertificateRequest{}, key)))
 		if err != nil || !key.PublicKey.Equal(request.PublicKey) {
 			t.Errorf("%s: the request does not have the key: %v", name, err)
 		}
@@ -69,7 +69,7 @@ func TestCreateSignsTheSameBytesAsX509(t *testing.T) {
 		if !bytes.Equal(createCA("a", "a", key, key).RawTBSCertificate, want.RawTBSCertificate) {
 			t.Errorf("%v: the certificates differ", want.SignatureAlgorithm)
 		}
-		request := must(ReadRequest(must(x509.CreateCertificateRequest(rand.Reader, &r, key))))
+		request := must(DecodeRequest(must(x509.CreateCertificateRequest(rand.Reader, &r, key))))
 		if !bytes.Contains(must(CreateRequest(r, key)), request.RawTBSCertificateRequest) {
 			t.Errorf("%v: the requests differ", want.SignatureAlgorithm)
 		}
@@ -90,7 +90,7 @@ func TestSlowSignatureChecksAreBounded(t *testing.T) {
 	}
 	chooses(t, chainOf(10))
 	namesakes := chainOf(1)
-	if _, _, err := Order(namesakes[0].RawSubjectPublicKeyInfo, namesakes); !errors.Is(err, errTooManyLinks) {
+	if _, _, err := BuildChain(namesakes[0].RawSubjectPublicKeyInfo, namesakes); !errors.Is(err, errTooManyLinks) {
 		t.Errorf("Order: %v", err)
 	}
 	if got := namesakes[:1].Extend(namesakes); len(got) == 10 || !slices.Equal(got, namesakes[:len(got)]) {
@@ -118,7 +118,7 @@ func TestDamagedRequestsAreRefused(t *testing.T) {
 		damaged := bytes.Clone(der)
 		damaged[i] ^= 1 << random.IntN(8)
 		checkRequestParsing(t, damaged)
-		if _, err := ReadRequest(damaged); err == nil {
+		if _, err := DecodeRequest(damaged); err == nil {
 			t.Errorf("%x is accepted with a change in byte %d", der, i)
 		}
 	}

@@ -25,16 +25,16 @@ func TestOldFormsKeepTheirBytes(t *testing.T) {
 		serial, character := (1<<24+random.Int32N(1<<30))*(1-2*random.Int32N(2)), "_@#a"[random.IntN(4)]
 		der, name := old(t, serial, character), "old"+string(character)+"root"
 		trusted := pem.EncodeToMemory(&pem.Block{Type: "TRUSTED CERTIFICATE", Bytes: append(der, 0x30, 0)})
-		found, err := Read(trusted)
+		found, err := Decode(trusted)
 		if err != nil {
 			t.Fatal(err)
 		}
 		c := found[0]
 		if !bytes.Equal(c.Raw, der) || c.SerialNumber.Int64() != int64(serial) || c.Subject.CommonName != name ||
-			!bytes.Contains(der, c.RawSubject) || !Issued(c, c) {
-			t.Errorf("%x, %s: %s", serial, name, Identify(c))
+			!bytes.Contains(der, c.RawSubject) || !IsIssuerOf(c, c) {
+			t.Errorf("%x, %s: %s", serial, name, Describe(c))
 		}
-		if _, err := Parse(c.RawSubjectPublicKeyInfo, [][]byte{der}); err != nil {
+		if _, err := ParseChain(c.RawSubjectPublicKeyInfo, [][]byte{der}); err != nil {
 			t.Error(err)
 		}
 	}
@@ -53,6 +53,6 @@ func FuzzParseCertificate(f *testing.F) {
 				t.Errorf("%x was changed", raw)
 			}
 		}
-		Chain{c, c}.Faults(today)
+		Chain{c, c}.Problems(today)
 	})
 }

@@ -21,70 +21,72 @@ const (
 	clockSkew = 5 * time.Minute
 )
 
-// Issued reports whether a certificate has the name and the key of another one's issuer. If the signature
-// cannot be checked ([ErrAlgorithm]), the name decides.
-func Issued(issuer, c *x509.Certificate) bool { return new(verifier).issued(issuer, c) }
+// IsIssuerOf reports whether a certificate has the name and the key of another one's issuer. If the signature
+// cannot be checked ([ErrUnsupportedAlgorithm]), the name decides.
+func IsIssuerOf(issuer, c *x509.Certificate) bool { return new(verifier).issued(issuer, c) }
 
-// MaySign reports whether a certificate is a CA's with a key usage. As in openssl, a root needs no basic constraints
+// IsCAWithUsage reports whether a certificate is a CA's with a key usage. As in openssl, a root needs no basic constraints
 // if it is older than version 3 or has key usages, and a CA without key usages has them all.
-func MaySign(c *x509.Certificate, usage x509.KeyUsage) bool { return new(verifier).maySign(c, usage) }
+func IsCAWithUsage(c *x509.Certificate, usage x509.KeyUsage) bool {
+	return new(verifier).maySign(c, usage)
+}
 
 func (v *verifier) maySign(c *x509.Certificate, usage x509.KeyUsage) bool {
 	oldRoot := !c.BasicConstraintsValid && (c.Version < 3 || c.KeyUsage != 0) && v.issued(c, c)
 	return (c.IsCA || oldRoot) && (c.KeyUsage == 0 || c.KeyUsage&usage != 0)
 }
 
-// SameHolder reports whether two certificates have the same subject and the same key.
-func SameHolder(a, b *x509.Certificate) bool {
+// SameSubjectAndKey reports whether two certificates have the same subject and the same key.
+func SameSubjectAndKey(a, b *x509.Certificate) bool {
 	return bytes.Equal(a.RawSubjectPublicKeyInfo, b.RawSubjectPublicKeyInfo) &&
-		certnames.Equal(a.RawSubject, b.RawSubject)
+		certnames.EqualDN(a.RawSubject, b.RawSubject)
 }
 
-// Order finds the chain of a key among certificates in any order, and returns the others too. Of several chains
-// it prefers the one with the fewest [Chain.Faults], then one that reaches a root, then the one that lasts longest.
+// BuildChain finds the chain of a key among certificates in any order, and returns the others too. Of several chains
+// it prefers the one with the fewest [Chain.Problems], then one that reaches a root, then the one that lasts longest.
 // The key's own certificate is the first one that is valid now, or a renewal of that one.
 // Order fails if the search requires too many slow signature checks.
-func Order(public []byte, all []*x509.Certificate) (chain Chain, others []*x509.Certificate, err error) {
+func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*x509.Certificate, err error) {
 	own := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
 		return !bytes.Equal(c.RawSubjectPublicKeyInfo, public)
 	})
 	switch {
 	case len(own) == 0 && len(all) == 1:
-		return nil, nil, fmt.Errorf("the certificate of %s is for another key", Name(all[0]))
+		return nil, nil, fmt.Errorf("the certificate of %s is for another key", QuotedSubject(all[0]))
 	case len(own) == 0:
 		return nil, nil, fmt.Errorf("none of the %d certificates is for this key", len(all))
 	}
 	s := newSearch(all)
-	first := own[max(0, slices.IndexFunc(own, func(c *x509.Certificate) bool { return Chain{c}.Faults(s.now) == nil }))]
+	first := own[max(0, slices.IndexFunc(own, func(c *x509.Certificate) bool { return Chain{c}.Problems(s.now) == nil }))]
 	chain = s.best(nil, func(c *x509.Certificate) bool {
-		return SameHolder(c, first) && s.sameIssuer(c, first) && !c.NotBefore.Before(first.NotBefore)
+		return SameSubjectAndKey(c, first) && s.sameIssuer(c, first) && !c.NotBefore.Before(first.NotBefore)
 	})
 	if s.isExhausted() {
 		return nil, nil, errTooManyLinks
 	}
-	return chain, slices.DeleteFunc(slices.Clone(all), chain.Has), nil
+	return chain, slices.DeleteFunc(slices.Clone(all), chain.Contains), nil
 }
 
 // sameIssuer reports whether two certificates of one holder name the same CA.
 func (v *verifier) sameIssuer(a, b *x509.Certificate) bool {
-	return certnames.Equal(a.RawIssuer, b.RawIssuer) && !differ(a.AuthorityKeyId, b.AuthorityKeyId) &&
+	return certnames.EqualDN(a.RawIssuer, b.RawIssuer) && !differ(a.AuthorityKeyId, b.AuthorityKeyId) &&
 		v.issued(a, a) == v.issued(b, b)
 }
 
-// Has reports whether a certificate is in the chain.
-func (chain Chain) Has(c *x509.Certificate) bool { return slices.ContainsFunc(chain, c.Equal) }
+// Contains reports whether a certificate is in the chain.
+func (chain Chain) Contains(c *x509.Certificate) bool { return slices.ContainsFunc(chain, c.Equal) }
 
-// Extend returns the chain with the further issuers that [Order] would choose among some certificates.
+// Extend returns the chain with the further issuers that [BuildChain] would choose among some certificates.
 // If the search requires too many slow signature checks, it returns the best chain found until then.
 func (chain Chain) Extend(all []*x509.Certificate) Chain { return newSearch(all).extend(chain) }
 
-// Continues reports whether a certificate has issued the last one of a chain, which is no root, and does not lead
+// CanExtend reports whether a certificate has issued the last one of a chain, which is no root, and does not lead
 // back into the chain, as the second of two link certificates does.
-func Continues(chain Chain, c *x509.Certificate) bool { return new(verifier).continues(chain, c) }
+func CanExtend(chain Chain, c *x509.Certificate) bool { return new(verifier).continues(chain, c) }
 
 func (v *verifier) continues(chain Chain, c *x509.Certificate) bool {
 	last := chain[len(chain)-1]
-	loops := func(has *x509.Certificate) bool { return SameHolder(has, c) || v.issued(has, c) }
+	loops := func(has *x509.Certificate) bool { return SameSubjectAndKey(has, c) || v.issued(has, c) }
 	return v.issued(c, last) && !v.issued(last, last) && !slices.ContainsFunc(chain, loops) && !v.isExhausted()
 }
 
@@ -136,10 +138,10 @@ func (s *search) rank(chain Chain, shared int) []int64 {
 	return []int64{int64(len(s.faults(chain, s.now))), rootless, -expires.Unix()}
 }
 
-// Renew returns the chain with c in place of an issuer's older certificate, or nil if it has none. It fails if
+// ReplaceIssuer returns the chain with c in place of an issuer's older certificate, or nil if it has none. It fails if
 // c comes from another CA, which would change who trusts the chain, or if the result has more faults.
-func (chain Chain) Renew(c *x509.Certificate) (Chain, error) {
-	at := slices.IndexFunc(chain, func(has *x509.Certificate) bool { return SameHolder(has, c) })
+func (chain Chain) ReplaceIssuer(c *x509.Certificate) (Chain, error) {
+	at := slices.IndexFunc(chain, func(has *x509.Certificate) bool { return SameSubjectAndKey(has, c) })
 	if at < 1 || c.Equal(chain[at]) {
 		return nil, nil
 	}
@@ -152,7 +154,7 @@ func (chain Chain) Renew(c *x509.Certificate) (Chain, error) {
 	}
 	switch faults := v.faults(renewed, now); {
 	case newestFirst(c, former) > 0:
-		return nil, fmt.Errorf("the chain has a newer one: %s", Identify(former))
+		return nil, fmt.Errorf("the chain has a newer one: %s", Describe(former))
 	case !sameCA:
 		return nil, errors.New("it is from another CA than the one in the chain")
 	case len(faults) > len(v.faults(chain, now)):
@@ -161,15 +163,15 @@ func (chain Chain) Renew(c *x509.Certificate) (Chain, error) {
 	return renewed, nil
 }
 
-// Faults returns why verifiers may refuse a chain at a time. It does not check the constraints on names.
-func (chain Chain) Faults(now time.Time) []error { return new(verifier).faults(chain, now) }
+// Problems returns why verifiers may refuse a chain at a time. It does not check the constraints on names.
+func (chain Chain) Problems(now time.Time) []error { return new(verifier).faults(chain, now) }
 
 func (v *verifier) faults(chain Chain, now time.Time) (faults []error) {
 	below := 0 // the CAs that count for a path length
 	for i, c := range chain {
 		fault := func(found bool, what string) {
 			if found {
-				faults = append(faults, fmt.Errorf("the certificate of %s %s", Identify(c), what))
+				faults = append(faults, fmt.Errorf("the certificate of %s %s", Describe(c), what))
 			}
 		}
 		fault(now.After(c.NotAfter), "has expired")
@@ -184,10 +186,10 @@ func (v *verifier) faults(chain Chain, now time.Time) (faults []error) {
 		serial := AuthoritySerial(child)
 		fault(!v.maySign(c, x509.KeyUsageCertSign), "is not that of a CA, or lacks the key usage keyCertSign")
 		fault(c.Version >= 3 && !c.BasicConstraintsValid, "has no basic constraints")
-		fault(differ(child.AuthorityKeyId, c.SubjectKeyId), "has another key ID than "+Name(child)+" names")
-		fault(serial != nil && serial.Cmp(c.SerialNumber) != 0, "has another serial number than "+Name(child)+" names")
+		fault(differ(child.AuthorityKeyId, c.SubjectKeyId), "has another key ID than "+QuotedSubject(child)+" names")
+		fault(serial != nil && serial.Cmp(c.SerialNumber) != 0, "has another serial number than "+QuotedSubject(child)+" names")
 		fault(c.IsCA && c.MaxPathLen >= 0 && below > c.MaxPathLen, "has more CAs below it than its path length allows")
-		if !certnames.Equal(c.RawSubject, c.RawIssuer) {
+		if !certnames.EqualDN(c.RawSubject, c.RawIssuer) {
 			below++
 		}
 	}

@@ -46,9 +46,9 @@ func chooses(t *testing.T, want Chain, others ...*x509.Certificate) {
 	t.Helper()
 	all, random := append(others, want...), rand.New(rand.NewPCG(1, 1))
 	for range 5 {
-		chain, left, err := Order(want[0].RawSubjectPublicKeyInfo, all)
+		chain, left, err := BuildChain(want[0].RawSubjectPublicKeyInfo, all)
 		if !slices.Equal(chain, want) || len(left) != len(others) {
-			t.Fatalf("another chain, of %d: %v, %v", len(chain), chain.Faults(today), err)
+			t.Fatalf("another chain, of %d: %v, %v", len(chain), chain.Problems(today), err)
 		}
 		random.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	}
@@ -70,11 +70,11 @@ func TestAFaultyIssuerIsAvoidedOrNamed(t *testing.T) {
 		"path length":      func(c *x509.Certificate) { c.MaxPathLenZero = true },
 	} {
 		bad := Chain{good[0], good[1], ca(t, "root", "root", 900, change)}
-		if faults := bad.Faults(today); len(faults) != 1 || !strings.Contains(faults[0].Error(), want) {
+		if faults := bad.Problems(today); len(faults) != 1 || !strings.Contains(faults[0].Error(), want) {
 			t.Errorf("want %q: %v", want, faults)
 		}
 		chooses(t, good, bad[2])
-		if _, err := good.Renew(bad[2]); err == nil {
+		if _, err := good.ReplaceIssuer(bad[2]); err == nil {
 			t.Errorf("%s: it replaces a good certificate", want)
 		}
 	}
@@ -88,7 +88,7 @@ func TestTheBestChainIsChosen(t *testing.T) {
 
 	earlier := func(c *x509.Certificate) { c.NotBefore = today.AddDate(-2, 0, 0) }
 	all := Chain{good[0], ca(t, "leaf", "leaf", 900), ca(t, "leaf", "sub", 900, earlier)}
-	if chain, _, _ := Order(good[0].RawSubjectPublicKeyInfo, all); chain[0] != good[0] {
+	if chain, _, _ := BuildChain(good[0].RawSubjectPublicKeyInfo, all); chain[0] != good[0] {
 		t.Error("the key's first certificate is passed over for one that does not renew it")
 	}
 }
@@ -105,7 +105,7 @@ func TestTheSearchIsBounded(t *testing.T) {
 	for i := range 9 * 9 { // each of nine CAs has nine certificates
 		all = append(all, ca(t, fmt.Sprint(i/9), fmt.Sprint(i/9+1), 2+i%9))
 	}
-	chain, _, err := Order(all[0].RawSubjectPublicKeyInfo, all)
+	chain, _, err := BuildChain(all[0].RawSubjectPublicKeyInfo, all)
 	if expires, _ := chain.Expiry(); len(chain) != 9 || !expires.Equal(all[8].NotAfter) {
 		t.Error(len(chain), expires, err)
 	}
@@ -115,12 +115,12 @@ func TestOnlyARenewalReplacesAnIssuer(t *testing.T) {
 	whole := Chain{ca(t, "leaf", "sub", 9), ca(t, "sub", "root", 9), ca(t, "root", "root", 9)}
 	for _, chain := range []Chain{whole, whole[:2]} {
 		newer := ca(t, "sub", "root", 90)
-		if renewed, err := chain.Renew(newer); len(renewed) != len(chain) || renewed[1] != newer {
+		if renewed, err := chain.ReplaceIssuer(newer); len(renewed) != len(chain) || renewed[1] != newer {
 			t.Error(err)
 		}
 		for i, c := range (Chain{ca(t, "sub", "root", 8), ca(t, "sub/2", "root", 90), ca(t, "sub", "root/2", 90),
 			ca(t, "sub", "other", 90), ca(t, "root", "root/2", 90), chain[1]}) {
-			if renewed, _ := chain.Renew(c); renewed != nil {
+			if renewed, _ := chain.ReplaceIssuer(c); renewed != nil {
 				t.Errorf("certificate %d replaces an issuer", i)
 			}
 		}

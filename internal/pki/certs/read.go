@@ -22,10 +22,10 @@ var signedDataOID = []byte("\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02")
 // ParseCertificate parses one certificate in DER with [publickey.ParseCertificate], which the device drivers use too.
 func ParseCertificate(der []byte) (*x509.Certificate, error) { return publickey.ParseCertificate(der) }
 
-// Read accepts DER, and PEM as people save it: with a byte-order mark, with Windows line ends, with
+// Decode accepts DER, and PEM as people save it: with a byte-order mark, with Windows line ends, with
 // text around it, and with a key or other blocks next to the certificates. It takes over content. If some
 // certificates cannot be read, it returns the others with the error.
-func Read(content []byte) ([]*x509.Certificate, error) {
+func Decode(content []byte) ([]*x509.Certificate, error) {
 	if certificate, err := ParseCertificate(content); err == nil {
 		return []*x509.Certificate{certificate}, nil
 	}
@@ -57,13 +57,13 @@ func Read(content []byte) ([]*x509.Certificate, error) {
 	case bundle:
 		return nil, errors.New("it is a PKCS #7 bundle: take its certificates out with openssl pkcs7 -print_certs")
 	case len(file.Blocks) > 0:
-		return nil, fmt.Errorf("there is no certificate in it, only %s", file.Types())
+		return nil, fmt.Errorf("there is no certificate in it, only %s", file.DescribeTypes())
 	}
 	return nil, errors.New("there is no certificate in it, neither PEM nor DER")
 }
 
-// ReadRequest reads a certificate request in DER or PEM, and checks its signature. It takes over content.
-func ReadRequest(content []byte) (*x509.CertificateRequest, error) {
+// DecodeRequest reads a certificate request in DER or PEM, and checks its signature. It takes over content.
+func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 	request, err := publickey.ParseRequest(content)
 	if err != nil {
 		var der []byte
@@ -74,7 +74,7 @@ func ReadRequest(content []byte) (*x509.CertificateRequest, error) {
 			return nil, err
 		}
 	}
-	if err := CheckSignature(request.Raw, request.PublicKey); errors.Is(err, ErrAlgorithm) {
+	if err := CheckSignature(request.Raw, request.PublicKey); errors.Is(err, ErrUnsupportedAlgorithm) {
 		return nil, fmt.Errorf("the request cannot be checked: %w", err)
 	} else if err != nil {
 		return nil, fmt.Errorf("the request is not signed by its own key: %w", err)
@@ -101,13 +101,13 @@ func onlyBlock(content []byte, what, name, otherName string) (der []byte, err er
 	case der != nil:
 		return der, nil
 	case len(file.Blocks) > 0:
-		return nil, fmt.Errorf("there is no %s in it, only %s", what, file.Types())
+		return nil, fmt.Errorf("there is no %s in it, only %s", what, file.DescribeTypes())
 	}
 	return nil, fmt.Errorf("there is no %s in it, neither PEM nor DER", what)
 }
 
-// PEM writes certificates one after the other.
-func PEM(chain [][]byte) (text []byte) {
+// EncodePEM writes certificates one after the other.
+func EncodePEM(chain [][]byte) (text []byte) {
 	for _, der := range chain {
 		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
 	}

@@ -11,8 +11,8 @@ import (
 	"errors"
 )
 
-// ErrAlgorithm means that a signature may be right or wrong.
-var ErrAlgorithm = errors.New("the algorithm of the signature is not supported")
+// ErrUnsupportedAlgorithm means that a signature may be right or wrong.
+var ErrUnsupportedAlgorithm = errors.New("the algorithm of the signature is not supported")
 
 const oidPSS, oidMGF1, oidSHA1 = "1.2.840.113549.1.1.10", "1.2.840.113549.1.1.8", "1.3.14.3.2.26"
 
@@ -35,7 +35,7 @@ var pssHashes = map[string]crypto.Hash{
 }
 
 // CheckSignature checks that a key has signed a whole certificate, request or CRL. It identifies the signer and
-// does not judge the algorithm's strength, so it accepts SHA-1. It returns [ErrAlgorithm] if it cannot tell.
+// does not judge the algorithm's strength, so it accepts SHA-1. It returns [ErrUnsupportedAlgorithm] if it cannot tell.
 func CheckSignature(signedDER []byte, by crypto.PublicKey) error {
 	var signed struct {
 		Content   asn1.RawValue
@@ -51,7 +51,7 @@ func CheckSignature(signedDER []byte, by crypto.PublicKey) error {
 		algorithm.hash, known = pssHash(signed.Algorithm.Parameters.FullBytes)
 	}
 	if !known {
-		return ErrAlgorithm
+		return ErrUnsupportedAlgorithm
 	}
 	if algorithm.hash != 0 {
 		h := algorithm.hash.New()
@@ -71,7 +71,7 @@ func CheckSignature(signedDER []byte, by crypto.PublicKey) error {
 	case ed25519.PublicKey:
 		good = algorithm.key == x509.Ed25519 && ed25519.Verify(key, input, signature)
 	default:
-		return ErrAlgorithm
+		return ErrUnsupportedAlgorithm
 	}
 	if !good {
 		return errors.New("the signature does not match the key")

@@ -43,10 +43,10 @@ func TestUnderPSSANamesakeIsNoIssuer(t *testing.T) {
 	digest := sha256.Sum256(c.RawTBSCertificate)
 	signature, err := rsa.SignPSS(rand.Reader, key, crypto.SHA256, digest[:], &rsa.PSSOptions{SaltLength: 126})
 	copy(c.Raw[len(c.Raw)-len(signature):], signature)
-	if err != nil || CheckSignature(c.Raw, key.Public()) != nil || Issued(namesake, c) {
+	if err != nil || CheckSignature(c.Raw, key.Public()) != nil || IsIssuerOf(namesake, c) {
 		t.Error("the signature does not decide", err)
 	}
-	if _, err := Parse(c.RawSubjectPublicKeyInfo, Chain{c, namesake}.DER()); err != nil {
+	if _, err := ParseChain(c.RawSubjectPublicKeyInfo, Chain{c, namesake}.DER()); err != nil {
 		t.Errorf("a chain that 0.3.0 has stored: %v", err)
 	}
 }
@@ -60,7 +60,7 @@ func FuzzCheckSignature(f *testing.F) {
 		x509.ECDSAWithSHA1: e, x509.ECDSAWithSHA256: e, x509.ECDSAWithSHA384: e, x509.ECDSAWithSHA512: e,
 	} {
 		der := selfSigned(f, key, algorithm).Raw
-		if err := CheckSignature(der, key.Public()); err != nil || !errors.Is(CheckSignature(der, nil), ErrAlgorithm) {
+		if err := CheckSignature(der, key.Public()); err != nil || !errors.Is(CheckSignature(der, nil), ErrUnsupportedAlgorithm) {
 			f.Error(algorithm, err)
 		}
 		f.Add(der)

@@ -45,7 +45,7 @@ func (v *verifier) checkLink(issuer, c *x509.Certificate) linkResult {
 	if result, ok := v.results[l]; ok {
 		return result
 	}
-	if keytype.OfPublic(issuer.PublicKey).Generic {
+	if keytype.FromPublicKey(issuer.PublicKey).Generic {
 		v.slowLinks++
 	}
 	if v.isExhausted() {
@@ -55,7 +55,7 @@ func (v *verifier) checkLink(issuer, c *x509.Certificate) linkResult {
 		v.results = map[link]linkResult{}
 	}
 	err := CheckSignature(c.Raw, issuer.PublicKey)
-	mayBeValid := err == nil || errors.Is(err, ErrAlgorithm)
+	mayBeValid := err == nil || errors.Is(err, ErrUnsupportedAlgorithm)
 	v.results[l] = linkResult{mayBeValid && mayFollow(issuer, c), err}
 	return v.results[l]
 }

@@ -13,8 +13,8 @@ const MaxSize = 256 << 10
 
 type sourceKey struct{}
 
-// With returns a context under which a request to sign the digest of message can attach message.
-func With(ctx context.Context, message []byte) context.Context {
+// WithMessage returns a context under which a request to sign the digest of message can attach message.
+func WithMessage(ctx context.Context, message []byte) context.Context {
 	return WithSource(ctx, func() []byte { return message })
 }
 
@@ -23,8 +23,8 @@ func WithSource(ctx context.Context, source func() []byte) context.Context {
 	return context.WithValue(ctx, sourceKey{}, source)
 }
 
-// From returns the bytes of a context, or nil if there are none or more than [MaxSize].
-func From(ctx context.Context) []byte {
+// FromContext returns the bytes of a context, or nil if there are none or more than [MaxSize].
+func FromContext(ctx context.Context) []byte {
 	if source, ok := ctx.Value(sourceKey{}).(func() []byte); ok {
 		if message := source(); len(message) > 0 && len(message) <= MaxSize {
 			return message
@@ -33,9 +33,9 @@ func From(ctx context.Context) []byte {
 	return nil
 }
 
-// Input returns what a signer gets for a message: its digest, or with the hash 0 of Ed25519 the message.
+// SignerInput returns what a signer gets for a message: its digest, or with the hash 0 of Ed25519 the message.
 // It returns nil for a hash that the program lacks.
-func Input(hash crypto.Hash, message []byte) []byte {
+func SignerInput(hash crypto.Hash, message []byte) []byte {
 	if hash == 0 {
 		return message
 	}
@@ -47,14 +47,14 @@ func Input(hash crypto.Hash, message []byte) []byte {
 	return h.Sum(nil)
 }
 
-// HasDigest reports whether message has the digest by which a ceremony names an input. With the hash 0
+// MatchesDigest reports whether message has the digest by which a ceremony names an input. With the hash 0
 // of Ed25519 that is its SHA-256.
-func HasDigest(message []byte, hash crypto.Hash, digest []byte) bool {
+func MatchesDigest(message []byte, hash crypto.Hash, digest []byte) bool {
 	if hash == 0 {
 		sum := sha256.Sum256(message)
 		return bytes.Equal(sum[:], digest)
 	}
-	return len(digest) > 0 && bytes.Equal(Input(hash, message), digest)
+	return len(digest) > 0 && bytes.Equal(SignerInput(hash, message), digest)
 }
 
 // Recorder keeps what is written to it, unless that is more than its limit.

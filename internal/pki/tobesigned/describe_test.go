@@ -195,7 +195,7 @@ func TestEveryByteIsShown(t *testing.T) {
 func TestOnlyBytesWithinTheLimitAreCarried(t *testing.T) {
 	var r Recorder
 	r.Write(make([]byte, MaxSize))
-	if len(From(With(t.Context(), r.Bytes()))) != MaxSize || From(With(t.Context(), make([]byte, MaxSize+1))) != nil {
+	if len(FromContext(WithMessage(t.Context(), r.Bytes()))) != MaxSize || FromContext(WithMessage(t.Context(), make([]byte, MaxSize+1))) != nil {
 		t.Error("the limit is not MaxSize")
 	}
 	r.Write([]byte{1})
@@ -203,7 +203,7 @@ func TestOnlyBytesWithinTheLimitAreCarried(t *testing.T) {
 		t.Error("a part of a long input is kept")
 	}
 	sum := sha256.Sum256([]byte("a"))
-	if !HasDigest([]byte("a"), 0, sum[:]) || !HasDigest([]byte("a"), crypto.SHA256, sum[:]) || HasDigest([]byte("a"), crypto.SHA512_256, sum[:]) {
+	if !MatchesDigest([]byte("a"), 0, sum[:]) || !MatchesDigest([]byte("a"), crypto.SHA256, sum[:]) || MatchesDigest([]byte("a"), crypto.SHA512_256, sum[:]) {
 		t.Error("a digest is not checked by its hash")
 	}
 }

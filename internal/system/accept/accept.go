@@ -16,9 +16,11 @@ const (
 	warnEvery = 10 * time.Second
 )
 
-// Retrying returns a listener whose Accept fails only if l can never accept again. After any other
+// WithRetry returns a listener whose Accept fails only if l can never accept again. After any other
 // error it warns, waits and tries again. Only one goroutine may call Accept.
-func Retrying(l net.Listener, log *slog.Logger) net.Listener { return &retrying{Listener: l, log: log} }
+func WithRetry(l net.Listener, log *slog.Logger) net.Listener {
+	return &retrying{Listener: l, log: log}
+}
 
 type retrying struct {
 	net.Listener

@@ -31,7 +31,7 @@ func TestAcceptFailsOnlyForGood(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var log strings.Builder
 			passing := slices.Repeat([]error{syscall.EMFILE, syscall.ENFILE, syscall.ENOBUFS, syscall.ENOMEM, syscall.EPROTO}, 60) // 15 seconds
-			conn, err := Retrying(&failing{errs: append(passing, last)}, slog.New(slog.NewTextHandler(&log, nil))).Accept()
+			conn, err := WithRetry(&failing{errs: append(passing, last)}, slog.New(slog.NewTextHandler(&log, nil))).Accept()
 			if !errors.Is(err, last) || (conn == nil) != (last != nil) {
 				t.Errorf("got %v, %v, want the error %v", conn, err, last)
 			}

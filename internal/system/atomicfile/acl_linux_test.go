@@ -54,7 +54,7 @@ func TestAReplacedFileKeepsItsACL(t *testing.T) {
 	must(t, atomicfile.Write("file", []byte("public"), 0o644))
 	checkAccess(t, "file", 0o640, readerACL())
 
-	other, err := atomicfile.Create("other", atomicfile.Options{Mode: 0o600, Like: "file"})
+	other, err := atomicfile.Create("other", atomicfile.Options{Mode: 0o600, ReferencePath: "file"})
 	must(t, err)
 	must(t, other.Commit())
 	checkAccess(t, "other", 0o640, readerACL())
@@ -89,7 +89,7 @@ func TestAnotherGroupDoesNotGetThePermissionsOfTheOldGroup(t *testing.T) {
 	defer syscall.Setfsuid(0)
 
 	for _, name := range []string{"shared", "acl"} {
-		f, err := atomicfile.Create(name, atomicfile.Options{Mode: 0o600, Like: name})
+		f, err := atomicfile.Create(name, atomicfile.Options{Mode: 0o600, ReferencePath: name})
 		must(t, err)
 		must(t, f.Commit())
 	}

@@ -18,11 +18,11 @@ const maxNameInTemporary = 220
 type Options struct {
 	// Mode is that of a new file, before the umask. With 0600 the content is private, and never gets a wider mode.
 	Mode fs.FileMode
-	// Like is the path of a file whose owner, mode and ACL are used instead of Mode and those of the replaced file.
+	// ReferencePath is the path of a file whose owner, mode and ACL are used instead of Mode and those of the replaced file.
 	// It is ignored if that file does not exist.
-	Like string
-	// Temporary is a fixed name for the unfinished file, where only one process writes. By default it is random.
-	Temporary string
+	ReferencePath string
+	// TempName is a fixed name for the unfinished file, where only one process writes. By default it is random.
+	TempName string
 }
 
 // Owner has the numeric IDs of a file's user and group.
@@ -47,8 +47,8 @@ func Create(path string, o Options) (*File, error) {
 	}
 	folder, name := filepath.Split(target)
 	name = strings.ToValidUTF8(name[:min(len(name), maxNameInTemporary)], "")
-	beside := folder + cmp.Or(o.Temporary, "."+name+"."+rand.Text()+".new")
-	if o.Temporary != "" {
+	beside := folder + cmp.Or(o.TempName, "."+name+"."+rand.Text()+".new")
+	if o.TempName != "" {
 		syscall.Unlink(beside) // left by a crash
 	}
 	file, err := openFile(beside, os.O_RDWR|os.O_CREATE|os.O_EXCL, o.Mode)
@@ -56,9 +56,9 @@ func Create(path string, o Options) (*File, error) {
 		return nil, explainCreate(path, target, err)
 	}
 	f := &File{file, path, target}
-	if like, err := os.Stat(o.Like); err == nil {
+	if like, err := os.Stat(o.ReferencePath); err == nil {
 		f.giveTo(OwnerOf(like))
-		f.setAccess(o.Like, OwnerOf(like).Group, like.Mode().Perm())
+		f.setAccess(o.ReferencePath, OwnerOf(like).Group, like.Mode().Perm())
 	} else if old != nil {
 		f.inherit(old, o.Mode&0o077 == 0)
 	}
@@ -114,7 +114,7 @@ func (f *File) giveTo(o Owner) bool {
 	return errors.Join(f.Chown(-1, o.Group), f.Chown(o.User, -1)) == nil
 }
 
-// Commit syncs and closes the file, and gives it its name. The name is durable after [SyncFolder].
+// Commit syncs and closes the file, and gives it its name. The name is durable after [SyncDir].
 func (f *File) Commit() error {
 	if err := errors.Join(f.Sync(), f.Close()); err != nil {
 		return err

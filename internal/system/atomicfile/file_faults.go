@@ -30,18 +30,18 @@ import (
 // SEED decides how large the part is.
 const tornOrder = "KEYCUSTODIAN_TORN"
 
-// Torn is an order that this process has taken.
-type Torn struct {
-	How    string
+// WriteFault is an order that this process has taken.
+type WriteFault struct {
+	Mode   string
 	Random *rand.Rand
 }
 
-// ErrTorn is the error that an order to fail causes.
-var ErrTorn = fmt.Errorf("torn by order: %w", syscall.EIO)
+// ErrInjectedFault is the error that an order to fail causes.
+var ErrInjectedFault = fmt.Errorf("torn by order: %w", syscall.EIO)
 
-// TearNow takes the order to tear one of these files, if there is one; otherwise it
+// ConsumeFault takes the order to tear one of these files, if there is one; otherwise it
 // returns nil.
-func TearNow(what ...string) *Torn {
+func ConsumeFault(what ...string) *WriteFault {
 	path := os.Getenv(tornOrder)
 	if path == "" {
 		return nil
@@ -57,14 +57,14 @@ func TearNow(what ...string) *Torn {
 	}
 	for _, name := range what {
 		if name == which && os.Remove(path) == nil {
-			return &Torn{how, rand.New(rand.NewPCG(seed, 0))}
+			return &WriteFault{how, rand.New(rand.NewPCG(seed, 0))}
 		}
 	}
 	return nil
 }
 
-// Die ends the process as a power cut does.
-func Die() {
+// KillProcess ends the process as a power cut does.
+func KillProcess() {
 	syscall.Kill(os.Getpid(), syscall.SIGKILL)
 	select {} // nothing may run after this moment
 }
@@ -79,9 +79,9 @@ var unsynced struct {
 type tornFile struct {
 	*os.File
 	target string
-	order  *Torn // to lose what is not durable
-	begun  int64 // bytes that were there before
-	synced bool  // all that was written is durable
+	order  *WriteFault // to lose what is not durable
+	begun  int64       // bytes that were there before
+	synced bool        // all that was written is durable
 }
 
 type handle = tornFile
@@ -116,26 +116,26 @@ func targetOf(path string) string {
 }
 
 func (f *tornFile) Write(content []byte) (int, error) {
-	f.order = TearNow(filepath.Base(f.target), filepath.Base(filepath.Dir(f.target)))
-	if f.order == nil || f.order.How == "lost" || f.order.How == "fail" && f.order.Random.IntN(2) == 0 {
+	f.order = ConsumeFault(filepath.Base(f.target), filepath.Base(filepath.Dir(f.target)))
+	if f.order == nil || f.order.Mode == "lost" || f.order.Mode == "fail" && f.order.Random.IntN(2) == 0 {
 		return f.File.Write(content)
 	}
 	n, err := f.File.Write(content[:f.order.Random.IntN(len(content)+1)])
-	if f.order.How == "cut" {
-		Die()
+	if f.order.Mode == "cut" {
+		KillProcess()
 	}
 	f.order = nil
-	return n, errors.Join(err, ErrTorn)
+	return n, errors.Join(err, ErrInjectedFault)
 }
 
 func (f *tornFile) Sync() error {
-	if f.order != nil && f.order.How == "fail" {
+	if f.order != nil && f.order.Mode == "fail" {
 		f.order = nil
-		return ErrTorn
+		return ErrInjectedFault
 	}
 	if f.order != nil && f.File.Name() == f.target { // no rename follows
 		f.lose()
-		Die()
+		KillProcess()
 	}
 	err := f.File.Sync()
 	f.synced = err == nil
@@ -174,6 +174,6 @@ func renameFile(from, to string) error {
 	if f.order.Random.IntN(2) == 0 {
 		os.Rename(from, to)
 	}
-	Die()
+	KillProcess()
 	return nil
 }

@@ -98,10 +98,10 @@ func TestStreamsAreNotReplaced(t *testing.T) {
 }
 
 func TestSyncFolder(t *testing.T) {
-	if err := atomicfile.SyncFolder(t.TempDir()); err != nil {
+	if err := atomicfile.SyncDir(t.TempDir()); err != nil {
 		t.Error(err)
 	}
-	if err := atomicfile.SyncFolder(filepath.Join(t.TempDir(), "none")); err == nil {
+	if err := atomicfile.SyncDir(filepath.Join(t.TempDir(), "none")); err == nil {
 		t.Error("synced a missing folder")
 	}
 }

@@ -23,7 +23,7 @@ func Write(path string, content []byte, mode fs.FileMode) error {
 	if err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
-	return SyncFolder(filepath.Dir(f.target))
+	return SyncDir(filepath.Dir(f.target))
 }
 
 // WriteOutput is Write for a path that may also be a stream: see [IsStream].
@@ -68,13 +68,13 @@ func Append(path string, content []byte) error {
 		return fmt.Errorf("append: %w", err)
 	}
 	if isNew {
-		return SyncFolder(filepath.Dir(path))
+		return SyncDir(filepath.Dir(path))
 	}
 	return nil
 }
 
-// SyncFolder makes renames, creations and removals in a folder durable.
-func SyncFolder(folder string) error {
+// SyncDir makes renames, creations and removals in a folder durable.
+func SyncDir(folder string) error {
 	handle, err := os.Open(folder)
 	if err != nil {
 		return fmt.Errorf("sync folder: %w", err)

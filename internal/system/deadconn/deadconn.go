@@ -7,11 +7,11 @@ import (
 	"time"
 )
 
-// After makes a connection fail when the other host has acknowledged nothing for about this long,
+// SetTimeout makes a connection fail when the other host has acknowledged nothing for about this long,
 // which is two seconds or more. A connection without traffic is probed, so that it fails as soon. Systems
 // other than Linux notice only that case. A receiver that stops reading for this long counts as dead.
 // After does nothing with connections other than TCP.
-func After(conn net.Conn, limit time.Duration) {
+func SetTimeout(conn net.Conn, limit time.Duration) {
 	tcp, ok := conn.(*net.TCPConn)
 	if !ok {
 		return

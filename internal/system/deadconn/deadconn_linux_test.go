@@ -18,7 +18,7 @@ func TestTheKernelHasTheLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	After(conn, 6*time.Second)
+	SetTimeout(conn, 6*time.Second)
 	raw, err := conn.(*net.TCPConn).SyscallConn()
 	if err != nil {
 		t.Fatal(err)

@@ -24,7 +24,7 @@ func Listen(path string, mode fs.FileMode) (*net.UnixListener, error) {
 	if err := CheckPath(path); err != nil {
 		return nil, err
 	}
-	if left, err := Leftover(path); err != nil {
+	if left, err := IsStale(path); err != nil {
 		return nil, err
 	} else if left {
 		if err := os.Remove(path); err != nil {
@@ -57,9 +57,9 @@ func CheckPath(path string) error {
 	return nil
 }
 
-// Leftover tells whether there is a socket on which no process listens any more.
+// IsStale tells whether there is a socket on which no process listens any more.
 // Anything else that exists at its path is an error.
-func Leftover(path string) (bool, error) {
+func IsStale(path string) (bool, error) {
 	info, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil

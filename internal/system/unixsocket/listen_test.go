@@ -36,7 +36,7 @@ func TestListen(t *testing.T) {
 			return
 		}
 		defer conn.Close()
-		peer, err := unixsocket.PeerOf(conn)
+		peer, err := unixsocket.PeerCredentials(conn)
 		if err == nil && peer.UID == os.Geteuid() {
 			conn.Write([]byte("known"))
 		}

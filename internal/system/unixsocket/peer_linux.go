@@ -6,8 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// PeerOf asks the kernel who connected.
-func PeerOf(conn *net.UnixConn) (Peer, error) {
+// PeerCredentials asks the kernel who connected.
+func PeerCredentials(conn *net.UnixConn) (Peer, error) {
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		return Peer{}, err

@@ -7,6 +7,8 @@ import (
 	"os"
 )
 
-// PeerOf returns this process's own user: the kernel is not asked here, and the
+// PeerCredentials returns this process's own user: the kernel is not asked here, and the
 // socket's mode alone decides who may connect.
-func PeerOf(*net.UnixConn) (Peer, error) { return Peer{UID: os.Geteuid(), GID: os.Getegid()}, nil }
+func PeerCredentials(*net.UnixConn) (Peer, error) {
+	return Peer{UID: os.Geteuid(), GID: os.Getegid()}, nil
+}

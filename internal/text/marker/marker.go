@@ -22,8 +22,8 @@ func WithStep(id string, step int, reason string) string {
 	return strings.TrimSpace(fmt.Sprintf("[plan %.32s step %d] %s", id, step, reason))
 }
 
-// Step returns the first 32 digits of the plan's ID and the step, if a reason begins exactly as [WithStep] writes it.
-func Step(reason string) (id string, step int, ok bool) {
+// ParseStep returns the first 32 digits of the plan's ID and the step, if a reason begins exactly as [WithStep] writes it.
+func ParseStep(reason string) (id string, step int, ok bool) {
 	match := planStep.FindStringSubmatch(reason)
 	if match == nil {
 		return "", 0, false
@@ -55,15 +55,15 @@ func NotLostSerials(reason string) (serials []string) {
 	return serials
 }
 
-// AskedForBy returns the purpose that names a requester.
-func AskedForBy(name string) string { return askedForBy + name }
+// RequestedBy returns the purpose that names a requester.
+func RequestedBy(name string) string { return askedForBy + name }
 
 // Remark returns what a node appends to a purpose to tell the approvers something.
 func Remark(text string) string { return " (" + text + ")" }
 
-// Requester returns the name in a purpose without its [Remark], or "". Audit records are replicated and have this
+// ParseRequester returns the name in a purpose without its [Remark], or "". Audit records are replicated and have this
 // name, so the result must stay the same for every input.
-func Requester(purpose string) string {
+func ParseRequester(purpose string) string {
 	rest, ok := strings.CutPrefix(purpose, askedForBy)
 	if !ok {
 		return ""

@@ -49,8 +49,8 @@ var meanings = map[string]meaning{
 
 func TestOnlyExactMarkersCount(t *testing.T) {
 	for text, want := range meanings {
-		_, step, _ := marker.Step(text)
-		if got := (meaning{step, marker.HasOutage(text), marker.Requester(text)}); got != want {
+		_, step, _ := marker.ParseStep(text)
+		if got := (meaning{step, marker.HasOutage(text), marker.ParseRequester(text)}); got != want {
 			t.Errorf("%q means %+v, want %+v", text, got, want)
 		}
 	}
@@ -61,18 +61,18 @@ func FuzzMarkers(f *testing.F) {
 		f.Add(text)
 	}
 	f.Fuzz(func(t *testing.T, text string) {
-		plan, step, ok := marker.Step(text)
+		plan, step, ok := marker.ParseStep(text)
 		if ok != marker.HasStep(text) || ok && !strings.HasPrefix(text+" ", marker.WithStep(plan, step, "")+" ") {
 			t.Errorf("%q is read as step %d of %q", text, step, plan)
 		}
 		reason := marker.WithStep(id+id, len(text)+1, text)
-		if plan, step, _ := marker.Step(reason); plan != id || step != len(text)+1 || marker.HasOutage(reason) {
+		if plan, step, _ := marker.ParseStep(reason); plan != id || step != len(text)+1 || marker.HasOutage(reason) {
 			t.Errorf("%q is misread", reason)
 		}
 		if reason := marker.WithOutage(text); !marker.HasOutage(reason) || marker.HasStep(reason) {
 			t.Errorf("%q is misread", reason)
 		}
-		if purpose := marker.AskedForBy("alice") + marker.Remark(text); marker.Requester(purpose) != "alice" {
+		if purpose := marker.RequestedBy("alice") + marker.Remark(text); marker.ParseRequester(purpose) != "alice" {
 			t.Errorf("%q is misread", purpose)
 		}
 	})

@@ -13,16 +13,16 @@ type Attr struct{ Name, Value string }
 
 // These facts are read by the product itself.
 const (
-	ActorName = "actor_name" // the actor's name at that time
-	NodeName  = "node_name"  // that of the node that proposed the change
-	Requester = "asker"      // who asked for a ceremony
-	Key       = "key"        // the key's name, where it is not the target
-	Continues = "continues"  // in a record of the action More: the number of the record that it continues
-	Action    = "of_action"  // and that record's action
+	ActorName       = "actor_name" // the actor's name at that time
+	NodeName        = "node_name"  // that of the node that proposed the change
+	Requester       = "asker"      // who asked for a ceremony
+	Key             = "key"        // the key's name, where it is not the target
+	Continues       = "continues"  // in a record of the action More: the number of the record that it continues
+	ContinuedAction = "of_action"  // and that record's action
 )
 
-// More is the action of a record with the facts for which the record before had no room.
-const More = "audit.more"
+// ActionMore is the action of a record with the facts for which the record before had no room.
+const ActionMore = "audit.more"
 
 // Append adds a fact to a detail. A value with more than letters, digits and a few signs is written as a
 // JSON string. strconv.Quote would not do: its result depends on the Unicode tables of the build.
@@ -90,8 +90,8 @@ func unquote(value string) string {
 	return string(plain)
 }
 
-// Size returns how many bytes a text takes at most in a line of JSON that has only ASCII.
-func Size(text []byte) int {
+// JSONSizeBound returns how many bytes a text takes at most in a line of JSON that has only ASCII.
+func JSONSizeBound(text []byte) int {
 	size := 0
 	for _, c := range text {
 		switch {

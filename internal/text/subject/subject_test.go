@@ -34,8 +34,8 @@ func check(t *testing.T, given string) {
 		}
 	}
 	with, without := auditlog.Record{Detail: "x" + string(detail)}, auditlog.Record{Detail: "x"}
-	if takes := len(with.Line()) - len(without.Line()); takes > subject.Size(detail) {
-		t.Fatalf("%q takes %d bytes, not %d", detail, takes, subject.Size(detail))
+	if takes := len(with.MarshalLine()) - len(without.MarshalLine()); takes > subject.JSONSizeBound(detail) {
+		t.Fatalf("%q takes %d bytes, not %d", detail, takes, subject.JSONSizeBound(detail))
 	}
 }
 

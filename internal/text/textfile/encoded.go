@@ -12,10 +12,10 @@ import (
 // heading is what openssl dgst -hex and Vault write in front of their bytes.
 var heading = regexp.MustCompile(`^([\w/-]+\(.*\)= |vault:v\d+:)`)
 
-// Encoded returns the bytes that a text may stand for, the likely ones first: in hexadecimal digits, with
+// DecodeCandidates returns the bytes that a text may stand for, the likely ones first: in hexadecimal digits, with
 // colons or without, in base64 or base64url, in PEM, or in the named field of a JSON object. The
 // field may also have its name in the plural, and a list of one.
-func Encoded(content []byte, field string) (all [][]byte) {
+func DecodeCandidates(content []byte, field string) (all [][]byte) {
 	text := bytes.TrimSpace(Plain(bytes.Clone(content)))
 	var object map[string]any
 	if json.Unmarshal(text, &object) == nil {

@@ -94,8 +94,8 @@ func withoutIndent(text []byte) []byte {
 	return out
 }
 
-// Types lists the blocks for a message: a CERTIFICATE and a PUBLIC KEY.
-func (f PEM) Types() string {
+// DescribeTypes lists the blocks for a message: a CERTIFICATE and a PUBLIC KEY.
+func (f PEM) DescribeTypes() string {
 	names := make([]string, len(f.Blocks))
 	for i, block := range f.Blocks {
 		article := "a "

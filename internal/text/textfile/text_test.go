@@ -90,8 +90,8 @@ func FuzzBlocks(f *testing.F) {
 		if again := textfile.Plain(textfile.Plain(bytes.Clone(content))); len(again) > 2*len(content) {
 			t.Fatalf("%d bytes became %d", len(content), len(again))
 		}
-		if len(file.Blocks) > 0 == (file.Types() == "") {
-			t.Fatalf("%d blocks are called %q", len(file.Blocks), file.Types())
+		if len(file.Blocks) > 0 == (file.DescribeTypes() == "") {
+			t.Fatalf("%d blocks are called %q", len(file.Blocks), file.DescribeTypes())
 		}
 	})
 }

@@ -73,7 +73,7 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := approvalwait.Timeout(context.Background(), timeout) // a person may have taken long to type a passphrase
+	ctx, cancel := approvalwait.WithTimeout(context.Background(), timeout) // a person may have taken long to type a passphrase
 	defer cancel()
 	key, err := i.look(ctx, custodian)
 	if err != nil {

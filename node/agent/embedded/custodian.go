@@ -44,7 +44,7 @@ func FromNode(n *node.Node) agent.Custodian { return custodian{n} }
 // call calls the node with the time limit. If the node refuses, the error is an *api.Error.
 // If ctx ends first, the error is that of ctx.
 func call[T any](ctx context.Context, n *node.Node, do func(context.Context) (T, error)) (T, error) {
-	bounded, cancel := approvalwait.Timeout(ctx, callTimeout)
+	bounded, cancel := approvalwait.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	result, err := do(bounded)
 	if err == nil {
@@ -79,8 +79,8 @@ func (c custodian) Key(ctx context.Context, name string) (api.Key, error) {
 	began := time.Now()
 	key, err := call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
 	if err == nil && c.node.StateAge() > time.Since(began) {
-		stale.Report(ctx)
-		err = unusable.Unconfirmed(key, name)
+		stale.Mark(ctx)
+		err = unusable.CheckStaleVersion(key, name)
 	}
 	return key, err
 }
@@ -116,7 +116,7 @@ func (c custodian) DecryptRSA(ctx context.Context, ref string, ciphertext []byte
 }
 
 func (c custodian) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
-	if stale.IsWatched(ctx) {
+	if stale.IsTracked(ctx) {
 		if _, err := c.Key(ctx, key); err != nil { // it brings the node's state up to date
 			return api.EncryptResponse{}, err
 		}

@@ -82,7 +82,7 @@ var digest = sha256.Sum256([]byte("text"))
 func (f *fixture) signs(ref string, public crypto.PublicKey) bool {
 	f.Helper()
 	message, hash := digest[:], crypto.SHA256
-	if keytype.OfPublic(public).SignsMessages() {
+	if keytype.FromPublicKey(public).SignsMessages() {
 		hash = 0
 	}
 	signature, err := f.Sign(f.Context(), ref, message, hash)
@@ -109,7 +109,7 @@ func TestKeysOfEachType(t *testing.T) {
 			switch {
 			case keyType == hsm.RSA3072 || keyType == hsm.RSA4096: // skipped: they work like shorter ones, and take long to make
 			case keyType == hsm.RSA1024: // weak: the cluster's policy forbids it
-			case keytype.Named(keyType).Generic: // a software device refuses them
+			case keytype.ByName(keyType).Generic: // a software device refuses them
 			case keyType.Family() == hsm.FamilyHMAC:
 				f.create(name, keyType)
 				if mac, err := f.Custodian.(agent.HMACer).HMAC(f.Context(), name, crypto.SHA384, nil); err != nil || len(mac) != 48 {

@@ -72,7 +72,7 @@ func (p *plugin) prove(ctx context.Context, v version) error {
 		return t.err
 	}
 	var waited atomic.Bool
-	err := p.try(approvalwait.Watch(ctx, func() func() { waited.Store(true); return func() {} }), agent.Ref(p.config.Key, v.Number), t)
+	err := p.try(approvalwait.WithObserver(ctx, func() func() { waited.Store(true); return func() {} }), agent.Ref(p.config.Key, v.Number), t)
 	switch s.passed = err == nil; {
 	case err == nil:
 		s.pending = proof{}

@@ -50,7 +50,7 @@ func readCertificateFile(path string) ([]*x509.Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
-	found, err := certs.Read(content)
+	found, err := certs.Decode(content)
 	if err != nil {
 		err = fmt.Errorf("pkcs11: %w", err)
 	}

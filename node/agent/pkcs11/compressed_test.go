@@ -15,7 +15,7 @@ func TestACertificateWithACompressedPointBelongsToItsKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	usual, _ := pem.Decode(content)
-	found, err := certs.Read(content)
+	found, err := certs.Decode(content)
 	if err != nil || len(found) != 1 || !bytes.Equal(found[0].RawSubjectPublicKeyInfo, usual.Bytes) {
 		t.Errorf("%d certificates, %v", len(found), err)
 	}

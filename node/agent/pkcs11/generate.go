@@ -103,10 +103,10 @@ func typeOf(m mechanism, public template) (string, error) {
 	if !given {
 		return "", refuse(ckrTemplateIncomplete, "no CKA_EC_PARAMS")
 	}
-	if t := keytype.OfOID(wanted); t.Curve != nil && !t.Legacy {
+	if t := keytype.ByOID(wanted); t.Curve != nil && !t.Legacy {
 		return t.Name, nil
 	}
-	curves := slices.DeleteFunc(keytype.Curves(), func(c elliptic.Curve) bool { return keytype.OfCurve(c).Legacy })
+	curves := slices.DeleteFunc(keytype.Curves(), func(c elliptic.Curve) bool { return keytype.ByCurve(c).Legacy })
 	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(curves, "or"))
 }
 
@@ -203,7 +203,7 @@ func (s *Server) create(x *exchange, request api.KeyCreateRequest) (key api.Key,
 		s.unsettled.Delete(base)
 	case !errors.As(err, &said) || said.Code == api.CodeTimeout || said.Code == api.CodeUnavailable:
 		s.unsettled.Store(base, request.Name)
-	case said.Code == api.CodeUnsupported && keytype.Named(request.Type).Generic:
+	case said.Code == api.CodeUnsupported && keytype.ByName(request.Type).Generic:
 		return key, &refusal{ckrCurveNotSupported, err}
 	case said.Code == api.CodeExists:
 		if _, ours := s.unsettled.LoadAndDelete(base); ours {

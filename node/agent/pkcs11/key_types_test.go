@@ -46,7 +46,7 @@ func (peerEcho) Derive(_ context.Context, _ string, peer []byte) ([]byte, error)
 
 func TestAPeersPointOnEveryCurveReachesTheCluster(t *testing.T) {
 	for _, curve := range keytype.Curves() {
-		row := keytype.OfCurve(curve)
+		row := keytype.ByCurve(curve)
 		spki := keytypetest.PublicDER(t, row)
 		key := versionObjects(api.Key{Name: "k", Type: row.Name}, api.KeyVersion{Number: 1, Public: spki})[0]
 		point, _ := key.template.value(ckaECPoint)

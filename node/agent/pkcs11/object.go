@@ -123,7 +123,7 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 		{ckaAlwaysSensitive, truth(v.Imported == "")}, {ckaNeverExtractable, truth(v.Imported == "")},
 		{ckaAlwaysAuthenticate, truth(false)}, {ckaWrapWithTrusted, truth(false)}, {ckaUnwrap, truth(false)}, {ckaDecrypt, may(api.VerbDecrypt)},
 	}, common...)
-	if t := keytype.Named(key.Type); t.Family == keytype.AES {
+	if t := keytype.ByName(key.Type); t.Family == keytype.AES {
 		size := uint64(t.Bits / 8)
 		return []*object{{identity: "secret " + ref, ref: ref, labels: labels, template: append(template{
 			{ckaClass, number(ckoSecretKey)}, {ckaKeyType, number(ckkAES)}, {ckaValueLen, number(size)}, {ckaKeyGenMechanism, number(unavailable)},
@@ -161,7 +161,7 @@ func publicAttributes(public crypto.PublicKey) template {
 			{ckaModulusBits, number(uint64(public.N.BitLen()))}, {ckaPublicExponent, big.NewInt(int64(public.E)).Bytes()},
 		}
 	case *ecdsa.PublicKey:
-		curve := keytype.OfCurve(public.Curve).OID
+		curve := keytype.ByCurve(public.Curve).OID
 		point, err := keytype.MarshalPoint(public)
 		if curve == nil || err != nil {
 			return nil

@@ -29,8 +29,8 @@ func TestReleasedAgentAnswersAlike(t *testing.T) {
 			keys = append(keys, newComparedKey(t, released, keyType))
 		}
 		for _, name := range []string{"old", "new"} {
-			released.Create(name+"/pair", keytype.Named("ecdsa-p256"))
-			released.Create(name+"/secret", keytype.Named("aes-256"))
+			released.Create(name+"/pair", keytype.ByName("ecdsa-p256"))
+			released.Create(name+"/secret", keytype.ByName("aes-256"))
 		}
 		c := &comparison{tally: tally, old: &comparedAgent{name: "old"}, new: &comparedAgent{name: "new"}}
 		server := serverOf(t, Config{Custodian: released.Custodian, Cluster: released.Cluster})

@@ -72,7 +72,7 @@ func TestRollbackAfterOtherFailures(t *testing.T) {
 		key, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
 		agenttest.Must(t, err)
 		own, _ := certificatesFor(t, key.Versions[0].Public)
-		chain, err := certs.Parse(key.Versions[0].Public, [][]byte{own})
+		chain, err := certs.ParseChain(key.Versions[0].Public, [][]byte{own})
 		agenttest.Must(t, err)
 		a := &application{Server: serverOf(t, Config{Custodian: custodian})}
 		remove := func() {

@@ -108,7 +108,7 @@ func (s *signing) sign(ctx context.Context, custodian agent.Custodian) ([]byte, 
 	if err != nil {
 		return nil, err
 	}
-	signature, err := custodian.Sign(tobesigned.With(ctx, s.message.Bytes()), s.key.ref, digest, options)
+	signature, err := custodian.Sign(tobesigned.WithMessage(ctx, s.message.Bytes()), s.key.ref, digest, options)
 	if err != nil {
 		return nil, fromCluster(err, nil)
 	}

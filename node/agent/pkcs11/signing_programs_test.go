@@ -48,7 +48,7 @@ func TestOsslsigncodeAfterARotation(t *testing.T) {
 	t.Parallel()
 	r := begin(t, pkcs11.Config{})
 	ca := r.create(api.KeyCreateRequest{Name: "ca", Type: "ecdsa-p256"})
-	r.write("ca.crt", string(certs.PEM([][]byte{r.issue(ca, ca, 900)})))
+	r.write("ca.crt", string(certs.EncodePEM([][]byte{r.issue(ca, ca, 900)})))
 	r.write("tool.ps1", "Write-Output 1\r\n")
 	for _, spec := range []api.KeyCreateRequest{
 		{Name: "rsa", Type: "rsa-2048"},
@@ -103,7 +103,7 @@ func TestKeytoolKeepsTheChain(t *testing.T) {
 	agenttest.Must(t, os.WriteFile(filepath.Join(dir, "root.crt"), root, 0o600))
 	r.setChain(key.Name, r.issue(ca, key, 30), root)
 	renewed := [][]byte{r.issue(ca, key, 60), root}
-	r.write("chain.pem", string(certs.PEM(renewed)))
+	r.write("chain.pem", string(certs.EncodePEM(renewed)))
 	r.write("java.cfg", "name = keycustodian\nlibrary = "+module+
 		"\nattributes(generate, CKO_PRIVATE_KEY, *) = { CKA_TOKEN = true\nCKA_DECRYPT = true }\n")
 	_, err := r.custodian.RotateKey(t.Context(), key.Name) // the alias stays with version 1

@@ -42,7 +42,7 @@ func (t *token) fetchChains(ctx context.Context, key api.Key, now map[string]sto
 		if err != nil {
 			return err
 		}
-		chain, err := certs.Parse(v.Public, der)
+		chain, err := certs.ParseChain(v.Public, der)
 		if err != nil {
 			t.config.report("certificates", ref, err)
 		}
@@ -99,7 +99,7 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 	used := false
 	unused := refuse(ckrAttributeValueInvalid,
 		"the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
-		certs.Name(added))
+		certs.QuotedSubject(added))
 	for _, key := range list.objects {
 		if key.class() != ckoPrivateKey || key.second {
 			continue
@@ -108,7 +108,7 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 		has, own := list.chains[key.ref].chain, bytes.Equal(public, added.RawSubjectPublicKeyInfo)
 		if own {
 			has = nil
-		} else if len(has) == 0 || !certs.Continues(has, added) {
+		} else if len(has) == 0 || !certs.CanExtend(has, added) {
 			// One chain that cannot be renewed, as for lack of a right, does not stop the others.
 			holds, err := a.renewIssuer(x, key.ref, has, added)
 			if value := valueOf(err); value == ckrActionProhibited || value == ckrAttributeValueInvalid {
@@ -139,14 +139,14 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 
 // renewIssuer replaces an issuer's older certificate in a chain, and reports whether the chain now has c.
 func (a *application) renewIssuer(x *exchange, ref string, has certs.Chain, c *x509.Certificate) (bool, error) {
-	renewed, err := has.Renew(c)
+	renewed, err := has.ReplaceIssuer(c)
 	if err != nil {
 		return false, refuse(ckrAttributeValueInvalid,
 			"the certificate of %s does not renew the chain of %s: %v; nodectl key certificate set replaces a chain",
-			certs.Identify(c), ref, err)
+			certs.Describe(c), ref, err)
 	}
 	if renewed == nil {
-		return has.Has(c), nil
+		return has.Contains(c), nil
 	}
 	x.ask(ref)
 	err = a.setChain(x, ref, renewed)
@@ -157,7 +157,7 @@ func (a *application) renewIssuer(x *exchange, ref string, has certs.Chain, c *x
 func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, error) {
 	found, err := t.find(ctx, template{{ckaValue, c.Raw}}, t.changed())
 	if err == nil && len(found) == 0 {
-		err = refuse(ckrDeviceError, "the certificate of %s was stored, and is not there now", certs.Name(c))
+		err = refuse(ckrDeviceError, "the certificate of %s was stored, and is not there now", certs.QuotedSubject(c))
 	}
 	if err != nil {
 		return 0, err
@@ -182,7 +182,7 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 			return nil
 		}
 	}
-	wasIssuer := func(r *removedChain) bool { return r.chain[1:].Has(o.certificate) }
+	wasIssuer := func(r *removedChain) bool { return r.chain[1:].Contains(o.certificate) }
 	if o.labels == nil || slices.ContainsFunc(a.recentRemovals(), wasIssuer) {
 		return nil
 	}

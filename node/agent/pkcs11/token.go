@@ -90,7 +90,7 @@ func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	if slices.ContainsFunc(list.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) }) {
 		return nil // it differs in another attribute
 	}
-	return fromCluster(unusable.Confirm(ctx, t.config.Custodian.Key, string(label)), nil)
+	return fromCluster(unusable.ConfirmWithQuorum(ctx, t.config.Custodian.Key, string(label)), nil)
 }
 
 // object returns the object with this handle. If its key was deleted meanwhile, the cluster

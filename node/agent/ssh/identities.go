@@ -187,9 +187,9 @@ type deviceSigner struct {
 func (s deviceSigner) Public() crypto.PublicKey { return s.id.raw }
 
 func (s deviceSigner) Sign(_ io.Reader, digest []byte, options crypto.SignerOpts) ([]byte, error) {
-	ctx, cancel := approvalwait.Timeout(s.k.ctx, callTimeout)
+	ctx, cancel := approvalwait.WithTimeout(s.k.ctx, callTimeout)
 	defer cancel()
-	return s.k.custodian.Sign(tobesigned.With(ctx, s.message), s.id.ref, digest, options)
+	return s.k.custodian.Sign(tobesigned.WithMessage(ctx, s.message), s.id.ref, digest, options)
 }
 
 func (k *keyring) signer(id identity) (ssh.MultiAlgorithmSigner, error) {

@@ -33,19 +33,19 @@ func signRequest(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	if keytype.Named(key.Type).Family == keytype.MLDSA {
+	if keytype.ByName(key.Type).Family == keytype.MLDSA {
 		return nil, invalid("csr: %v", certs.ErrMLDSA)
 	}
 	var template x509.CertificateRequest
 	if text := q.fields.text("csr"); text != "" {
-		given, err := certs.ReadRequest([]byte(text))
+		given, err := certs.DecodeRequest([]byte(text))
 		if err != nil {
 			return nil, invalid("csr: %v", err)
 		}
 		template.RawSubject, template.ExtraExtensions = given.RawSubject, given.Extensions
 	}
 	signer := &messageSigner{public: public, sign: func(message []byte, hash crypto.Hash) ([]byte, error) {
-		signature, err := s.custodian.Sign(tobesigned.With(ctx, message), agent.Ref(q.key, version.Number), tobesigned.Input(hash, message), hash)
+		signature, err := s.custodian.Sign(tobesigned.WithMessage(ctx, message), agent.Ref(q.key, version.Number), tobesigned.SignerInput(hash, message), hash)
 		if err != nil {
 			return nil, s.explain(ctx, err, api.VerbSign, q.key)
 		}
@@ -96,7 +96,7 @@ func setCertificate(s *server, ctx context.Context, q *request) (*answer, error)
 		return nil, err
 	}
 	text := q.fields.text("certificate_chain")
-	all, err := certs.Read([]byte(text))
+	all, err := certs.Decode([]byte(text))
 	if err != nil {
 		return nil, invalid("certificate_chain: %v", err)
 	}
@@ -109,12 +109,12 @@ func setCertificate(s *server, ctx context.Context, q *request) (*answer, error)
 			return nil, invalid("certificate_chain: %d certificates exceed the limit of %d", len(all), maxCertificates)
 		}
 	}
-	chain, others, err := certs.Order(version.Public, distinct)
+	chain, others, err := certs.BuildChain(version.Public, distinct)
 	if err != nil {
 		return nil, invalid("certificate_chain: %v", err)
 	}
 	if len(others) > 0 {
-		return nil, invalid("certificate_chain: the certificate of %s has not issued another one in it", certs.Name(others[0]))
+		return nil, invalid("certificate_chain: the certificate of %s has not issued another one in it", certs.QuotedSubject(others[0]))
 	}
 	certifier, err := s.certifier()
 	if err != nil {
@@ -139,5 +139,5 @@ func (s *server) chainText(ctx context.Context, name string, v api.KeyVersion) (
 	if err != nil {
 		return "", s.explain(ctx, err, api.VerbList, name)
 	}
-	return strings.TrimSpace(string(certs.PEM(chain))), nil
+	return strings.TrimSpace(string(certs.EncodePEM(chain))), nil
 }

@@ -31,10 +31,10 @@ func (s *server) manager() (agent.Manager, error) {
 
 // keyToChange looks up a key whose present settings decide what has to be changed, so a majority must confirm them.
 func (s *server) keyToChange(ctx context.Context, name string) (api.Key, error) {
-	watched, wasStale := stale.Watch(ctx)
+	watched, wasStale := stale.WithTracking(ctx)
 	key, err := s.key(watched, name)
 	if err == nil && wasStale() {
-		err = s.explain(ctx, retry.Unconfirmed(), api.VerbList, name)
+		err = s.explain(ctx, retry.StaleReadError(), api.VerbList, name)
 	}
 	return key, err
 }

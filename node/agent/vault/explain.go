@@ -88,7 +88,7 @@ func (s *server) denied(ctx context.Context, said *api.Error, right api.Verb, na
 			return refuse(http.StatusForbidden, "permission denied: %s", text(said))
 		}
 	}
-	if causes.OfError(said) == api.CauseKeyForbids {
+	if causes.FromError(said) == api.CauseKeyForbids {
 		return translate(said)
 	}
 	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)

@@ -50,7 +50,7 @@ func export(s *server, ctx context.Context, q *request) (*answer, error) {
 		if err != nil {
 			return nil, err
 		}
-		if keytype.Named(key.Type).Curve != nil {
+		if keytype.ByName(key.Type).Curve != nil {
 			text = strings.TrimSpace(text) // as Vault does, and only for these keys
 		}
 		texts[strconv.FormatUint(uint64(v.Number), 10)] = text

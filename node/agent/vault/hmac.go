@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func isHMAC(key api.Key) bool { return keytype.Named(key.Type).Family == keytype.HMAC }
+func isHMAC(key api.Key) bool { return keytype.ByName(key.Type).Family == keytype.HMAC }
 
 func makeHMAC(s *server, ctx context.Context, q *request) (*answer, error) {
 	hashName := q.hashName("algorithm")

@@ -37,7 +37,7 @@ func forOwner(o occurrence) bool { return o.request.caller.isOwner() }
 func forKeys(families ...string) condition {
 	return func(o occurrence) bool {
 		key, err := o.request.keyFor(0)
-		return err == nil && slices.Contains(families, keytype.Named(key.Type).Family)
+		return err == nil && slices.Contains(families, keytype.ByName(key.Type).Family)
 	}
 }
 

@@ -44,18 +44,18 @@ func decodeAny(content []byte) (object map[string]any, ok bool) {
 // decodeFlat decodes an object that has only booleans and plain strings. It fails for anything else.
 func decodeFlat(content []byte) (map[string]any, bool) {
 	s, object := plainjson.Scanner(content), map[string]any{}
-	ok := s.Sequence("{", "}", func() bool {
-		name, ok := s.Text()
+	ok := s.ScanSequence("{", "}", func() bool {
+		name, ok := s.ScanString()
 		switch {
-		case !ok || !s.Skip(":"):
+		case !ok || !s.Consume(":"):
 			return false
-		case s.Skip("true"):
+		case s.Consume("true"):
 			object[string(name)] = true
-		case s.Skip("false"):
+		case s.Consume("false"):
 			object[string(name)] = false
 		default:
 			var text []byte
-			text, ok = s.Text()
+			text, ok = s.ScanString()
 			object[string(name)] = string(text)
 		}
 		return ok

@@ -43,7 +43,7 @@ func typeOf(key api.Key) string {
 func (s *server) key(ctx context.Context, name string) (api.Key, error) {
 	key, err := s.show(ctx, name)
 	if err == nil && deleted(key) {
-		if err = unusable.Confirm(ctx, s.show, name); err == nil {
+		if err = unusable.ConfirmWithQuorum(ctx, s.show, name); err == nil {
 			err = &api.Error{
 				Code: api.CodeNotFound, Message: "key " + name + " is deleted", Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
 			}
@@ -132,7 +132,7 @@ func (s *server) describe(ctx context.Context, q *request, key api.Key) *answer 
 		"supports_signing": can(api.VerbSign), "supports_derivation": false,
 	}
 	if isHMAC(key) {
-		data["key_size"] = keytype.Named(key.Type).Bits / 8
+		data["key_size"] = keytype.ByName(key.Type).Bits / 8
 		delete(data, "keys") // as in Vault
 	}
 	return &answer{data: data}
@@ -144,7 +144,7 @@ func describeVersion(key api.Key, v api.KeyVersion, chain string) any {
 		return v.CreatedAt.Unix()
 	}
 	name := key.Type
-	if curve := keytype.Named(key.Type).Curve; curve != nil {
+	if curve := keytype.ByName(key.Type).Curve; curve != nil {
 		name = curve.Params().Name
 	}
 	public, _ := publicText(v, "")
@@ -156,14 +156,14 @@ func typeToCreate(wanted string, size int) (string, error) {
 	ours, known := keyTypes[cmp.Or(wanted, "aes256-gcm96")]
 	switch {
 	case wanted == keytype.HMAC:
-		if ours = keytype.OfSize(keytype.HMAC, 8*min(max(size, 0), 1<<10)).Name; ours == "" {
+		if ours = keytype.BySize(keytype.HMAC, 8*min(max(size, 0), 1<<10)).Name; ours == "" {
 			return "", invalid("key_size: an HMAC key has 32, 48 or 64 bytes here, not %d", size)
 		}
 	case size != 0:
 		return "", invalid("key_size: only HMAC keys have one, and the type of any other key gives its size")
 	case slices.Contains(sameTypes, wanted):
 		ours = wanted
-	case keytype.Named(wanted).Generic && !keytype.Named(wanted).Legacy: // Vault has no name for these curves
+	case keytype.ByName(wanted).Generic && !keytype.ByName(wanted).Legacy: // Vault has no name for these curves
 		ours = wanted
 	case !known:
 		return "", invalid("unknown key type %.40q: one of %s, %s, hmac",
@@ -230,7 +230,7 @@ func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
 	if allDisabled(slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return v.Number == key.Newest })) {
 		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.key)
 	}
-	if warning := describe.MissingCertificate(key); warning != "" {
+	if warning := describe.MissingCertificateWarning(key); warning != "" {
 		q.warn("%s", warning)
 	}
 	return s.describe(ctx, q, key), nil
@@ -238,7 +238,7 @@ func rotateKey(s *server, ctx context.Context, q *request) (*answer, error) {
 
 // keyToShow looks up the key of a request, and warns if it may be outdated.
 func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
-	watched, wasStale := stale.Watch(ctx)
+	watched, wasStale := stale.WithTracking(ctx)
 	key, err := s.key(watched, q.key)
 	if err == nil && wasStale() {
 		q.warn("this answer may be outdated, because no majority has confirmed it")

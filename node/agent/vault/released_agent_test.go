@@ -139,7 +139,7 @@ func (c *comparison) mountsNamedLikeOperations() {
 	}
 	delete(words, "keys") // keys/random would make a key
 	for _, word := range slices.Sorted(maps.Keys(words)) {
-		c.Create("named/"+word+"/k", keytype.Named("aes-256"))
+		c.Create("named/"+word+"/k", keytype.ByName("aes-256"))
 		for _, request := range []call{{method: reads, path: "keys/k"}, {method: lists, path: "keys"}, {method: writes, path: "random"}} {
 			request.path = "named/" + word + "/" + request.path
 			c.compare("a mount that is named like an operation", request, "")
@@ -211,7 +211,7 @@ func (c *comparison) ask(a comparedAgent, request call) reply {
 	switch text := request.String(); {
 	case ownKey:
 		if !creates(request) {
-			c.Create(a.name+"/"+own, keytype.Named(request.keyType))
+			c.Create(a.name+"/"+own, keytype.ByName(request.keyType))
 			a.send(call{method: writes, path: a.name + "/keys/" + own + "/config", body: jsonObject{"deletion_allowed": true}})
 		}
 		request.path = a.name + "/" + request.path

@@ -73,7 +73,7 @@ func usualCall(e endpoint, keyType string, made jsonObject) call {
 		needed["type"] = "transit"
 	case "keys/{key}":
 		needed["type"] = typeOf(api.Key{Type: keyType})
-		if t := keytype.Named(keyType); t.Family == keytype.HMAC {
+		if t := keytype.ByName(keyType); t.Family == keytype.HMAC {
 			needed["key_size"] = t.Bits / 8
 		}
 	}

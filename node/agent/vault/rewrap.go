@@ -16,7 +16,7 @@ import (
 func rewrap(s *server, ctx context.Context, q *request) (*answer, error) {
 	return s.answerItems(ctx, q, nil, func(rest items) {
 		var newest newestVersion
-		for size := batch.Parallel / 2; len(rest) > 0; size *= 2 {
+		for size := batch.Concurrency / 2; len(rest) > 0; size *= 2 {
 			round := rest[:min(size, len(rest))]
 			rest = rest[len(round):]
 			round.each(planDecryption)
@@ -59,7 +59,7 @@ func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 }
 
 func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all items) {
-	confirming, wasStale := stale.Watch(ctx)
+	confirming, wasStale := stale.WithTracking(ctx)
 	q.useOneByOne(confirming, all)
 	all.each(func(it *item) error {
 		if n.asked = true; wasStale() {

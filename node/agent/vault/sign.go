@@ -40,7 +40,7 @@ func (s *server) askForVersion(ctx context.Context, key api.Key, number uint32) 
 	ref := agent.Ref(key.Name, max(number, version.Number))
 	var err error
 	if s.right == "" {
-		err = unusable.Confirm(ctx, s.show, ref)
+		err = unusable.ConfirmWithQuorum(ctx, s.show, ref)
 	} else { // the key may have come with only its newest version
 		var asked api.Key
 		asked, err = s.show(ctx, ref)
@@ -82,7 +82,7 @@ func sign(s *server, ctx context.Context, q *request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	keyType := keytype.Named(key.Type)
+	keyType := keytype.ByName(key.Type)
 	return s.answerItems(ctx, q, map[string]any{"key_version": 0}, func(all items) {
 		all.each(func(it *item) error { return q.planSignature(ctx, it, &how, keyType) })
 		q.useKey(ctx, all)

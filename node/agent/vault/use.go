@@ -47,7 +47,7 @@ func (q *request) useKey(ctx context.Context, all items) {
 		}
 		groups[i] = append(groups[i], it)
 	}
-	batch.Run(len(groups), batch.Parallel, func(i int) bool {
+	batch.Run(len(groups), batch.Concurrency, func(i int) bool {
 		groups[i] = q.useTogether(ctx, groups[i])
 		return true
 	})
@@ -100,12 +100,12 @@ func (all items) firstInputs() []api.Item {
 func (q *request) useOneByOne(ctx context.Context, all items) {
 	var mu sync.Mutex
 	failures := map[uint32][]*refusal{} // since the last success
-	batch.Run(len(all), batch.Parallel, func(i int) bool {
+	batch.Run(len(all), batch.Concurrency, func(i int) bool {
 		it, use := all[i], all[i].use
 		mu.Lock()
 		before := failures[use.version]
 		mu.Unlock()
-		if len(before) >= batch.Parallel {
+		if len(before) >= batch.Concurrency {
 			it.failed = before[0]
 			return true
 		}

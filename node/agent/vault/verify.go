@@ -33,7 +33,7 @@ func verify(s *server, ctx context.Context, q *request) (*answer, error) {
 		return nil, err
 	}
 	count := len(valueOf[[]any](q.fields, "batch_input"))
-	if count > maxGenericBatch && keytype.Named(key.Type).Generic {
+	if count > maxGenericBatch && keytype.ByName(key.Type).Generic {
 		return nil, invalid("batch_input: a request can verify at most %d signatures of type %s, not %d: "+
 			"send several requests", maxGenericBatch, key.Type, count)
 	}
@@ -83,7 +83,7 @@ func (q *request) signatureCheck(ctx context.Context, it *item, key api.Key, how
 	if err != nil {
 		return nil, err
 	}
-	digest, _, err := how.digest(q, it.fields, keytype.OfPublic(public))
+	digest, _, err := how.digest(q, it.fields, keytype.FromPublicKey(public))
 	if err != nil {
 		return nil, err
 	}

@@ -9,13 +9,13 @@ import (
 )
 
 // NormaliseOperators returns a copy of a user-supplied list of operators in the form that the state
-// machine requires. Each public key is converted to its standard encoding (see [publickey.Standard]),
+// machine requires. Each public key is converted to its standard encoding (see [publickey.NormaliseSPKI]),
 // and the list is sorted by the keys' fingerprints. Invalid keys are left for the state machine to
 // reject.
 func NormaliseOperators(operators []fsm.Operator) []fsm.Operator {
 	normalised := slices.Clone(operators)
 	for i := range normalised {
-		normalised[i].Public = publickey.Standard(normalised[i].Public)
+		normalised[i].Public = publickey.NormaliseSPKI(normalised[i].Public)
 	}
 	slices.SortFunc(normalised, func(a, b fsm.Operator) int {
 		x, y := a.Fingerprint(), b.Fingerprint()

@@ -32,16 +32,16 @@ const auditEvery = 500 * time.Millisecond
 // following ones.
 func auditFile(segment uint64) string { return fmt.Sprintf("%s/%012d", auditFolder, segment) }
 
-// Files are the records that the state may have forgotten, on this node's disk.
-type Files struct {
-	Node  *local.Node
-	Keep  time.Duration // how long after its last record a file is kept; 0: for ever
-	Sinks *Sinks        // a file stays until they have its records; nil: there are none
+// FileStore are the records that the state may have forgotten, on this node's disk.
+type FileStore struct {
+	Node      *local.Node
+	Retention time.Duration // how long after its last record a file is kept; 0: for ever
+	Sinks     *Sinks        // a file stays until they have its records; nil: there are none
 }
 
 // Start writes audit records out before the state forgets them. A file is
 // written whole, once all its records are there.
-func (a *Files) Start() {
+func (a *FileStore) Start() {
 	n := a.Node
 	local.Handle(n, MethodRecords, a.answerRecords)
 	n.Go(func(ctx context.Context) {
@@ -51,19 +51,19 @@ func (a *Files) Start() {
 				written[name] = true
 			}
 		}
-		tick := wait.Tick(auditEvery) // a watch would wake for every command
+		tick := wait.AfterAligned(auditEvery) // a watch would wake for every command
 		var expired time.Time
 		for {
 			select {
 			case <-ctx.Done():
 				return
 			case <-tick:
-				tick = wait.Tick(auditEvery)
+				tick = wait.AfterAligned(auditEvery)
 			}
 			if err := a.write(n.View(), written); err != nil {
 				n.Logger().Error("audit: records are not written out yet", "reason", err)
 			}
-			if a.Keep > 0 && n.ConfirmedSinceStart() && time.Since(expired) >= expireEvery {
+			if a.Retention > 0 && n.ConfirmedSinceStart() && time.Since(expired) >= expireEvery {
 				expired = time.Now()
 				now := min(n.Now().UnixMilli(), n.View().Time()) // a jump of this node's clock alone deletes nothing
 				if err := a.expire(n.View(), time.UnixMilli(now)); err != nil {
@@ -74,7 +74,7 @@ func (a *Files) Start() {
 	})
 }
 
-func (a *Files) write(view *fsm.View, written map[string]bool) error {
+func (a *FileStore) write(view *fsm.View, written map[string]bool) error {
 	head, _ := view.AuditHead()
 	first := uint64(1)
 	for r := range view.Audit(0) {
@@ -93,7 +93,7 @@ func (a *Files) write(view *fsm.View, written map[string]bool) error {
 			if r.Seq > (segment+1)*auditSegment {
 				break
 			}
-			if err := lines.Encode(auditLine{RecordOf(r), r.Previous.String()}); err != nil {
+			if err := lines.Encode(auditLine{RecordToWire(r), r.Previous.String()}); err != nil {
 				return err
 			}
 		}
@@ -111,8 +111,8 @@ type auditLine struct {
 	Previous string `json:"previous"` // the Hash of the record before
 }
 
-// RecordOf converts an audit record of the state to its form in the API.
-func RecordOf(r *fsm.AuditRecord) api.AuditRecord {
+// RecordToWire converts an audit record of the state to its form in the API.
+func RecordToWire(r *fsm.AuditRecord) api.AuditRecord {
 	return api.AuditRecord{
 		Seq: r.Seq, Index: r.Index, At: local.FromLogTime(r.Time), Actor: r.Actor.Who.String(), Node: r.Actor.Node.String(),
 		Action: strings.ReplaceAll(r.Action, " ", "."), Target: r.Target, Detail: r.Detail, Hash: r.Hash.String(),

@@ -13,7 +13,7 @@ const expireEvery = time.Hour
 
 // expire deletes the files whose records are all older than Keep, are forgotten by the state, and have reached
 // every sink. It goes from the oldest file to the first that stays, so that what is left has no gap.
-func (a *Files) expire(state history, now time.Time) error {
+func (a *FileStore) expire(state history, now time.Time) error {
 	if a.Node.FencedErr() != nil {
 		return nil // the files may be the only record of what the second cluster did
 	}
@@ -38,7 +38,7 @@ func (a *Files) expire(state history, now time.Time) error {
 		if old = append(old, name); !ok { // it is damaged, and goes with the next file
 			continue
 		}
-		if now.Sub(newest) < a.Keep {
+		if now.Sub(newest) < a.Retention {
 			return nil
 		}
 		for _, name := range old {

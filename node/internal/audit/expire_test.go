@@ -9,12 +9,12 @@ import (
 func TestAFencedNodeDeletesNoOldFiles(t *testing.T) {
 	state := plainRecords(6000, 4500)
 	files := filed(t, state)
-	files.Keep = time.Hour
+	files.Retention = time.Hour
 	before, _ := files.Node.Files().List(auditFolder)
 	if err := files.Node.Fence(); err != nil {
 		t.Fatal(err)
 	}
-	err := files.expire(state, time.UnixMilli(state.records[5999].Time).Add(2*files.Keep))
+	err := files.expire(state, time.UnixMilli(state.records[5999].Time).Add(2*files.Retention))
 	if after, _ := files.Node.Files().List(auditFolder); err != nil || len(after) == 0 || !slices.Equal(after, before) {
 		t.Errorf("of %v, %v are left: %v", before, after, err)
 	}
@@ -44,7 +44,7 @@ func TestOldFilesAreDeleted(t *testing.T) {
 		"damage before an old file":  {now: at(2000).Add(keep), damaged: true, left: []uint64{2, 3, 4}},
 	} {
 		files := filed(t, state)
-		files.Keep, files.Sinks = keep, c.sinks
+		files.Retention, files.Sinks = keep, c.sinks
 		if c.damaged {
 			files.Node.Files().Write(auditFile(0), []byte("damaged"))
 		}

@@ -32,7 +32,7 @@ func checkFetchesAreRecorded(
 		c.Eventually(caller+" gets a file", func() bool { file, err = fetch(); return err == nil })
 		content, _ := os.ReadFile(sink.path)
 		var last string
-		for r := range auditlog.In(content) {
+		for r := range auditlog.ParseLine(content) {
 			if r.Action == action {
 				last = fmt.Sprintf("%s by %s %s in %s: %s", r.Target, r.Caller, r.Name,
 					subject.Value(r.Detail, "ceremony"), subject.Value(r.Detail, "file"))

@@ -24,8 +24,8 @@ type Filter struct {
 	kinds        []string
 }
 
-// FilterOf checks the filters of a query.
-func FilterOf(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
+// ParseFilter checks the filters of a query.
+func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 	if f.since, err = parseTime("since", q.Since); err != nil {
 		return f, err
 	}
@@ -85,8 +85,8 @@ func bearersOf(view *fsm.View, name string) (found []string) {
 
 func (f *Filter) wants(r *api.AuditRecord) bool {
 	action := r.Action
-	if action == subject.More {
-		action = subject.Value(r.Detail, subject.Action)
+	if action == subject.ActionMore {
+		action = subject.Value(r.Detail, subject.ContinuedAction)
 	}
 	target, _, _ := strings.Cut(r.Target, "@")
 	ofKind := func(kind string) bool { return r.Action == kind || strings.HasPrefix(action+".", kind+".") }

@@ -31,7 +31,7 @@ type search struct {
 // it has them, and the others from the state. q.Limit must be above 0.
 //
 // It does not search for a time by halving, because a recovery can set the log's time back.
-func (a *Files) Search(state history, q *api.AuditQuery, f Filter) api.Audit {
+func (a *FileStore) Search(state history, q *api.AuditQuery, f Filter) api.Audit {
 	last, hash := state.AuditHead()
 	s := search{Filter: f, limit: q.Limit, newest: q.Newest, page: api.Audit{Records: []api.AuditRecord{}, Head: hash.String()}}
 	if q.Before != 0 {
@@ -104,14 +104,14 @@ func (s *search) lacks(first, last uint64) {
 }
 
 // load prepares the records of a part of one segment. It returns nil if the node has none of them.
-func (a *Files) load(state history, part Range, s *search) loader {
+func (a *FileStore) load(state history, part Range, s *search) loader {
 	var inState []api.AuditRecord
 	oldest := part.Last + 1
 	for r := range state.Audit(part.First) {
 		if r.Seq > part.Last {
 			break
 		}
-		inState, oldest = append(inState, RecordOf(r)), min(oldest, r.Seq)
+		inState, oldest = append(inState, RecordToWire(r)), min(oldest, r.Seq)
 	}
 	var lines [][]byte
 	if oldest > part.First {

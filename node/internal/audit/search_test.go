@@ -14,12 +14,12 @@ import (
 )
 
 // filed writes the records that a state has forgotten, but for some segments.
-func filed(t testing.TB, state chain, without ...uint64) *Files {
-	files := &Files{Node: localtest.New(t)}
+func filed(t testing.TB, state chain, without ...uint64) *FileStore {
+	files := &FileStore{Node: localtest.New(t)}
 	for segment := uint64(0); segment*auditSegment < state.forgotten; segment++ {
 		var content []byte
 		for _, r := range state.records[segment*auditSegment:][:auditSegment] {
-			line, _ := json.Marshal(auditLine{RecordOf(r), r.Previous.String()})
+			line, _ := json.Marshal(auditLine{RecordToWire(r), r.Previous.String()})
 			content = append(append(content, line...), '\n')
 		}
 		if !slices.Contains(without, segment) {
@@ -41,8 +41,8 @@ func plainRecords(count int, forgotten uint64) chain {
 }
 
 // searchAll follows the pages of a query.
-func searchAll(t testing.TB, files *Files, state chain, q api.AuditQuery, bearers ...string) (found []uint64, gaps []api.AuditGap, pages int) {
-	f, err := FilterOf(fsm.New().State(), &q)
+func searchAll(t testing.TB, files *FileStore, state chain, q api.AuditQuery, bearers ...string) (found []uint64, gaps []api.AuditGap, pages int) {
+	f, err := ParseFilter(fsm.New().State(), &q)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +141,7 @@ func TestSearchIsBoundedAndNamesWhatIsMissing(t *testing.T) {
 
 func TestMalformedFiltersAreRefused(t *testing.T) {
 	for _, q := range []api.AuditQuery{{Since: "2h"}, {Until: "2026-01-05"}, {Actor: "a b"}, {Key: "k@2"}, {Kind: "key,"}, {Kind: "key create"}} {
-		if _, err := FilterOf(fsm.New().State(), &q); err == nil {
+		if _, err := ParseFilter(fsm.New().State(), &q); err == nil {
 			t.Errorf("%+v is accepted", q)
 		}
 	}

@@ -204,8 +204,8 @@ type SinkState struct {
 	Name      string
 	Required  bool
 	LastError string // why its last batch failed; empty if it did not
-	Behind    uint64 // records that it has yet to get, with those in gaps
-	Gap       string // why a gap is not filled yet; empty if nothing keeps it from that
+	Backlog   uint64 // records that it has yet to get, with those in gaps
+	GapReason string // why a gap is not filled yet; empty if nothing keeps it from that
 	Lost      uint64 // records since the node's start that it will never get
 }
 
@@ -218,15 +218,15 @@ func (s *Sinks) States() (states []SinkState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, o := range s.outlets {
-		state := SinkState{Name: o.Name, Required: o.Required, Lost: o.lost, Behind: s.uses.end() - o.usesSent + head - min(head, o.Sent)}
+		state := SinkState{Name: o.Name, Required: o.Required, Lost: o.lost, Backlog: s.uses.end() - o.usesSent + head - min(head, o.Sent)}
 		for _, g := range o.Gaps {
-			state.Behind += g.Last - g.After
+			state.Backlog += g.Last - g.After
 		}
 		if o.lastErr != nil {
 			state.LastError = api.OneLine(fmt.Sprintf("%.300s", o.lastErr))
 		}
 		if o.gapErr != nil && len(o.Gaps) > 0 {
-			state.Gap = api.OneLine(fmt.Sprintf("%.300s", o.gapErr))
+			state.GapReason = api.OneLine(fmt.Sprintf("%.300s", o.gapErr))
 		}
 		states = append(states, state)
 	}

@@ -59,7 +59,7 @@ func (s fileSink) fail() (mend func()) {
 // has reports whether the file has a record with these words.
 func (s fileSink) has(words string) bool {
 	content, _ := os.ReadFile(s.path)
-	for r := range auditlog.In(content) {
+	for r := range auditlog.ParseLine(content) {
 		if strings.Join(strings.Fields(fmt.Sprintln(r.Action, r.Target, r.Name, r.Outcome, prefixed("via=", r.Via), prefixed("device=", r.Device))),
 			" ") == words {
 			return true
@@ -84,7 +84,7 @@ func verifySinks(t *testing.T, sinks ...fileSink) {
 			t.Fatal(err)
 		}
 	}
-	if r := v.Report(auditlog.Wanted{FromStart: true}); r.ProblemCount > 0 || len(r.Chains) != 1+len(sinks) {
+	if r := v.Report(auditlog.Expectations{FromStart: true}); r.ProblemCount > 0 || len(r.Chains) != 1+len(sinks) {
 		t.Errorf("%+v", r)
 	}
 }

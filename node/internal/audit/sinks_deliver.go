@@ -93,7 +93,7 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 	s.mu.Unlock()
 	if altered {
 		nudge(o.gapFound)
-		s.delivered.Fire()
+		s.delivered.Broadcast()
 	}
 	if !current {
 		return b
@@ -102,8 +102,8 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 		if r.Seq > sent+most {
 			break
 		}
-		record := auditlog.OfChange(s.source.cluster, r)
-		b.lines, b.last = append(b.lines, record.Line()), checkpoint{r.Seq, r.Hash}
+		record := auditlog.FromChange(s.source.cluster, r)
+		b.lines, b.last = append(b.lines, record.MarshalLine()), checkpoint{r.Seq, r.Hash}
 	}
 	return b
 }
@@ -152,7 +152,7 @@ func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error)
 	done := make(chan error, 1)
 	go func() {
 		defer o.turn.Release()
-		err := checkReserve(datadir.DiskOf(o.Folder))
+		err := checkReserve(datadir.DiskUsage(o.Dir))
 		if err == nil {
 			err = o.Send(ctx, lines)
 		}
@@ -195,7 +195,7 @@ func (s *Sinks) sent(o *outlet, b batch, err error) {
 	}
 	lost := o.lost
 	s.mu.Unlock()
-	s.delivered.Fire()
+	s.delivered.Broadcast()
 	switch {
 	case err != nil && !failed:
 		s.node.Logger().Error("audit: a sink fails, and is tried again", "sink", o.Name, "required", o.Required, "reason", err)

@@ -31,21 +31,21 @@ type Range struct {
 	Last  uint64 `cbor:"2,keyasint"`
 }
 
-// Records are those of a Range that a member has, ascending.
-type Records struct {
+// RecordsResponse are those of a Range that a member has, ascending.
+type RecordsResponse struct {
 	Records []*fsm.AuditRecord `cbor:"1,keyasint,omitempty"`
 }
 
 // member is another member that can be asked for records.
 type member struct {
 	name string
-	ask  func(context.Context, Range) (Records, error)
+	ask  func(context.Context, Range) (RecordsResponse, error)
 }
 
 func (s *Sinks) otherMembers() (members []member) {
 	for _, m := range local.SortedMembers(s.node.View()) {
 		if m.ID != s.node.ID() {
-			members = append(members, member{m.Name, func(ctx context.Context, q Range) (a Records, err error) {
+			members = append(members, member{m.Name, func(ctx context.Context, q Range) (a RecordsResponse, err error) {
 				err = s.node.CallMember(ctx, m.ID, MethodRecords, q, &a)
 				return a, err
 			}})
@@ -55,18 +55,18 @@ func (s *Sinks) otherMembers() (members []member) {
 }
 
 // answerRecords is called at every node, with or without sinks of its own.
-func (a *Files) answerRecords(_ context.Context, _ *fsm.Member, q Range) (Records, error) {
+func (a *FileStore) answerRecords(_ context.Context, _ *fsm.Member, q Range) (RecordsResponse, error) {
 	if q.First == 0 || q.Last < q.First || q.Last-q.First >= maxRange {
-		return Records{}, local.BadRequest("want 1 to %d audit records", maxRange)
+		return RecordsResponse{}, local.BadRequest("want 1 to %d audit records", maxRange)
 	}
 	if a.Node.StateMayBeIncomplete() {
-		return Records{}, local.ErrCatchingUp // it may have them in a moment
+		return RecordsResponse{}, local.ErrCatchingUp // it may have them in a moment
 	}
-	return Records{a.inRange(a.Node.View(), q)}, nil
+	return RecordsResponse{a.inRange(a.Node.View(), q)}, nil
 }
 
 // inRange returns the records that this node has in its state, and before those in the file of q.First.
-func (a *Files) inRange(state history, q Range) []*fsm.AuditRecord {
+func (a *FileStore) inRange(state history, q Range) []*fsm.AuditRecord {
 	var older, newer []*fsm.AuditRecord
 	for r := range state.Audit(q.First) {
 		if r.Seq > q.Last {
@@ -82,8 +82,8 @@ func (a *Files) inRange(state history, q Range) []*fsm.AuditRecord {
 	}
 	content, _ := a.Node.Files().Read(auditFile((q.First - 1) / auditSegment)) // a node that was away lacks files
 	for line := range strings.Lines(string(content)) {
-		for found := range auditlog.In([]byte(line)) {
-			if r, err := found.Change(); err == nil && q.First <= r.Seq && r.Seq <= q.Last && len(older) < maxRange {
+		for found := range auditlog.ParseLine([]byte(line)) {
+			if r, err := found.ToChange(); err == nil && q.First <= r.Seq && r.Seq <= q.Last && len(older) < maxRange {
 				older = append(older, r)
 			}
 		}
@@ -148,8 +148,8 @@ func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
 	if len(records) > 0 {
 		lines := make([][]byte, len(records))
 		for i, r := range records {
-			record := auditlog.OfChange(s.source.cluster, r)
-			lines[i] = record.Line()
+			record := auditlog.FromChange(s.source.cluster, r)
+			lines[i] = record.MarshalLine()
 		}
 		if err := s.sendAll(ctx, o, lines); err != nil {
 			return err
@@ -169,7 +169,7 @@ func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
 		o.Gaps = slices.Delete(o.Gaps, i, i+1)
 	}
 	o.lost, s.dirty = o.lost+lost, true
-	s.delivered.Fire()
+	s.delivered.Broadcast()
 	return nil
 }
 
@@ -178,7 +178,7 @@ func (s *Sinks) fillEnd(ctx context.Context, o *outlet, g gap) error {
 // hash only this node's own files count.
 func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.AuditRecord, error) {
 	state := s.source.state()
-	own := (&Files{Node: s.node}).inRange(state, q)
+	own := (&FileStore{Node: s.node}).inRange(state, q)
 	unproven := hash == dkek.Hash{}
 	if unproven && len(own) > 0 {
 		hash = own[len(own)-1].Hash

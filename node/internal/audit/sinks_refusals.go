@@ -89,7 +89,7 @@ func (s *Sinks) recordCounts() {
 	}
 	for _, r := range slices.SortedFunc(maps.Keys(all), inOrder) {
 		if seen := all[r]; seen.count > 0 && s.freeSpace() {
-			r.Detail = fmt.Sprintf("%d more since %s", seen.count, auditlog.Time(seen.since))
+			r.Detail = fmt.Sprintf("%d more since %s", seen.count, auditlog.FormatTime(seen.since))
 			s.add(r)
 			seen.count = 0
 		}

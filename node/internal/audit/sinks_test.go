@@ -141,7 +141,7 @@ func (f *fixture) apply(state chain) {
 	f.stateMu.Lock()
 	f.state = state
 	f.stateMu.Unlock()
-	f.changed.Fire()
+	f.changed.Broadcast()
 }
 
 func (f *fixture) use() error {
@@ -157,7 +157,7 @@ func (f *fixture) verify() (problems string, duplicates int) {
 	if err := v.Read("store", bytes.NewReader(bytes.Join(f.store.lines, []byte("\n")))); err != nil {
 		f.t.Fatal(err)
 	}
-	wanted := auditlog.Wanted{FromStart: true}
+	wanted := auditlog.Expectations{FromStart: true}
 	if seq, head := f.state.AuditHead(); seq > 0 {
 		wanted.Heads = append(wanted.Heads, head)
 	}
@@ -270,7 +270,7 @@ func TestTheBacklogIsBounded(t *testing.T) {
 			f.mu.Unlock()
 			f.use()
 			f.use()
-			if s := f.States()[0]; s.Behind != maxBacklog || s.Lost != map[bool]uint64{false: 2}[required] || s.LastError != "it is down" {
+			if s := f.States()[0]; s.Backlog != maxBacklog || s.Lost != map[bool]uint64{false: 2}[required] || s.LastError != "it is down" {
 				t.Errorf("%+v", s)
 			}
 		})
@@ -289,12 +289,12 @@ func TestAFileLeavesAReserve(t *testing.T) {
 // holder is a member that has these records.
 func holder(name string, c chain, answers *bool) member {
 	c.forgotten = 0
-	files := &Files{Node: local.New(local.Config{Files: &datadir.Memory{}})}
-	return member{name, func(_ context.Context, q Range) (Records, error) {
+	files := &FileStore{Node: local.New(local.Config{Files: &datadir.Memory{}})}
+	return member{name, func(_ context.Context, q Range) (RecordsResponse, error) {
 		if answers != nil && !*answers {
-			return Records{}, errors.New("no answer")
+			return RecordsResponse{}, errors.New("no answer")
 		}
-		return Records{files.inRange(c, q)}, nil
+		return RecordsResponse{files.inRange(c, q)}, nil
 	}}
 }
 
@@ -302,7 +302,7 @@ func holder(name string, c chain, answers *bool) member {
 func (f *fixture) keep(c chain) {
 	var content []byte
 	for _, r := range c.records[:auditSegment] {
-		line, _ := json.Marshal(auditLine{RecordOf(r), r.Previous.String()})
+		line, _ := json.Marshal(auditLine{RecordToWire(r), r.Previous.String()})
 		content = append(append(content, line...), '\n')
 	}
 	f.files.Write(auditFile(0), content)
@@ -330,7 +330,7 @@ func TestAGapIsFilled(t *testing.T) {
 			t.Errorf("a change waits for the gap: %v", err)
 		}
 		synctest.Wait()
-		if s := f.States()[0]; s.Behind != 1300 || !strings.HasPrefix(s.Gap, "records 11 to 1310: ") || !strings.HasSuffix(s.Gap, ": d") {
+		if s := f.States()[0]; s.Backlog != 1300 || !strings.HasPrefix(s.GapReason, "records 11 to 1310: ") || !strings.HasSuffix(s.GapReason, ": d") {
 			t.Errorf("%+v", s)
 		}
 		f.close()
@@ -355,7 +355,7 @@ func TestAGapThatNobodyCanFill(t *testing.T) {
 		if problems, _ := f.verify(); !strings.Contains(problems, "records 1001 to 1300 are missing") || strings.Contains(problems, "\n") {
 			t.Error(problems)
 		}
-		if s := f.States()[0]; s.Lost != 300 || s.Behind != 0 {
+		if s := f.States()[0]; s.Lost != 300 || s.Backlog != 0 {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -412,10 +412,10 @@ func FuzzProgress(f *testing.F) {
 func FuzzRecords(f *testing.F) {
 	c := chain{}.with(3, "key create")
 	localtest.FuzzAnswers(f, func(t *testing.T, answer any) {
-		for _, r := range proven(answer.(*Records).Records, Range{1, 3}, c.records[2].Hash) {
+		for _, r := range proven(answer.(*RecordsResponse).Records, Range{1, 3}, c.records[2].Hash) {
 			if *r != *c.records[r.Seq-1] {
 				t.Errorf("%+v counts as proven", r)
 			}
 		}
-	}, Records{c.records})
+	}, RecordsResponse{c.records})
 }

@@ -84,7 +84,7 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 		return true
 	}
 	if use.Reason != "" { // only now, or each other reason would make a refusal a new one
-		r.Detail = string(subject.Append(nil, subject.Attr{Name: "reason", Value: text.Clip(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
+		r.Detail = string(subject.Append(nil, subject.Attr{Name: "reason", Value: text.Truncate(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
 	}
 	r.Detail += origin
 	made := !s.uses.ended && s.freeSpace()
@@ -100,7 +100,7 @@ func originFacts(o local.Origin) string {
 		{Name: "auth", Value: o.Auth}, {Name: "source", Value: o.Source}, {Name: "subject", Value: o.Subject},
 	} {
 		if f.Value != "" {
-			f.Value = text.Clip(api.OneLine(f.Value), fsm.MaxReasonLen)
+			f.Value = text.Truncate(api.OneLine(f.Value), fsm.MaxReasonLen)
 			detail = subject.Append(detail, f)
 		}
 	}
@@ -133,10 +133,10 @@ func (s *Sinks) add(r auditlog.Record) {
 	u := &s.uses
 	u.seq++
 	r.Format, r.Kind, r.Cluster, r.Node = auditlog.Format, auditlog.KindUse, s.source.cluster.String(), s.node.ID().String()
-	r.Run, r.Seq, r.At, r.Previous = u.run, u.seq, auditlog.Time(s.node.Now()), u.head.String()
+	r.Run, r.Seq, r.At, r.Previous = u.run, u.seq, auditlog.FormatTime(s.node.Now()), u.head.String()
 	u.head = r.UseDigest()
 	r.Hash = u.head.String()
-	u.backlog = append(u.backlog, r.Line())
+	u.backlog = append(u.backlog, r.MarshalLine())
 	for _, o := range s.outlets {
 		nudge(o.wake)
 	}

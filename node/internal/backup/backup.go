@@ -36,8 +36,8 @@ type Report struct {
 	LastError string `cbor:"2,keyasint,omitempty"`
 }
 
-// Backups makes this node's backups, and knows of the others'.
-type Backups struct {
+// Manager makes this node's backups, and knows of the others'.
+type Manager struct {
 	node     *local.Node
 	schedule Schedule
 	// Only the schedule uses these two.
@@ -56,15 +56,15 @@ type Backups struct {
 }
 
 // New returns the backups of a node. It reads no file and starts nothing.
-func New(n *local.Node, schedule Schedule) *Backups {
+func New(n *local.Node, schedule Schedule) *Manager {
 	names := exchange.Names{File: recordFile, Method: Method, Subject: "backup: the record of the newest backup"}
 	offsite := exchange.Names{File: "backup-offsite", Method: "backup.offsite", Subject: "backup: the off-site record"}
-	return &Backups{node: n, schedule: schedule, lastError: map[dkek.NodeID]string{},
+	return &Manager{node: n, schedule: schedule, lastError: map[dkek.NodeID]string{},
 		newest: exchange.New[*Record, Report](n, names), offsite: exchange.New[sentRecord, sentRecord](n, offsite)}
 }
 
 // Start answers the members, asks them, and follows the schedule, until the node ends.
-func (b *Backups) Start(m *local.Membership) {
+func (b *Manager) Start(m *local.Membership) {
 	n := b.node
 	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
 	b.offsite.Start(func(r sentRecord) sentRecord { return r })
@@ -75,12 +75,12 @@ func (b *Backups) Start(m *local.Membership) {
 	}
 }
 
-// ErrRotating means that a backup would not verify, because the state has another key for this node.
-var ErrRotating = errors.New("this node's key is being rotated: what it signs now would not verify")
+// ErrKeyRotating means that a backup would not verify, because the state has another key for this node.
+var ErrKeyRotating = errors.New("this node's key is being rotated: what it signs now would not verify")
 
 // Send writes a backup of a state for a caller. If all of it was written, it is the newest backup: at once, or
-// after [Backups.Confirm] if the caller will confirm it.
-func (b *Backups) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
+// after [Manager.Confirm] if the caller will confirm it.
+func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 	made, err := b.write(w, view)
 	if err != nil {
 		return err
@@ -101,7 +101,7 @@ func (b *Backups) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 
 // Confirm counts a backup that its caller has stored. It reports whether this node remembers that it sent it.
 // remoteCaller is the name of the caller, or empty if that uses the node's socket.
-func (b *Backups) Confirm(index uint64, at time.Time, remoteCaller string) bool {
+func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string) bool {
 	b.mu.Lock()
 	awaited := slices.Clone(b.awaited)
 	b.mu.Unlock()
@@ -119,10 +119,10 @@ func (b *Backups) Confirm(index uint64, at time.Time, remoteCaller string) bool 
 	return false
 }
 
-func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
+func (b *Manager) write(w io.Writer, view *fsm.View) (*Record, error) {
 	n, own := b.node, b.node.CurrentKey()
 	if self, ok := view.Member(n.ID()); !ok || self.Fingerprint != own.Fingerprint {
-		return nil, ErrRotating
+		return nil, ErrKeyRotating
 	}
 	made := recordOf(view, n.ID(), n.Now().UnixMilli())
 	return made, view.WriteBackup(w, n.ID(), own.Signer, made.Time)
@@ -130,7 +130,7 @@ func (b *Backups) write(w io.Writer, view *fsm.View) (*Record, error) {
 
 // note keeps a record if its backup has a later state than the newest one, or the same state and
 // was made later.
-func (b *Backups) note(r *Record) {
+func (b *Manager) note(r *Record) {
 	b.newest.Update(func(newest **Record) bool {
 		if old := *newest; old != nil {
 			order := slices.Compare(r.order(), old.order())
@@ -145,11 +145,11 @@ func (b *Backups) note(r *Record) {
 
 // Refresh asks the other members for their reports. A member that gives none has no trouble to show:
 // status says that it does not answer, and an older one has no schedule.
-func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
+func (b *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	var queries sync.WaitGroup
 	defer queries.Wait()
 	queries.Go(func() { b.refreshOffsite(ctx, view) })
-	b.newest.Ask(ctx, view, func(from dkek.NodeID, said Report, _ error) {
+	b.newest.QueryMembers(ctx, view, func(from dkek.NodeID, said Report, _ error) {
 		b.setLastError(from, said.LastError)
 		if said.Newest != nil && b.possible(said.Newest) {
 			b.note(said.Newest)
@@ -159,27 +159,27 @@ func (b *Backups) Refresh(ctx context.Context, view *fsm.View) {
 
 // possible reports whether a backup can have been made by now. The record of one that cannot would
 // stay the newest, whatever backups follow.
-func (b *Backups) possible(r *Record) bool {
+func (b *Manager) possible(r *Record) bool {
 	view := b.node.View()
 	cluster, ok := view.Cluster()
-	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() && !exchange.InFuture(b.node, r.Time)
+	return ok && r.Incarnation <= cluster.Incarnation && r.Index <= view.Index() && !exchange.IsInFuture(b.node, r.Time)
 }
 
-func (b *Backups) setLastError(id dkek.NodeID, text string) {
+func (b *Manager) setLastError(id dkek.NodeID, text string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.lastError[id] = api.OneLine(fmt.Sprintf("%.400s", text))
 }
 
 // LastError says why the last scheduled backup of a member failed. It is empty if none did.
-func (b *Backups) LastError(id dkek.NodeID) string {
+func (b *Manager) LastError(id dkek.NodeID) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.lastError[id]
 }
 
 // Newest describes the newest backup that this node knows of. It is nil if there is none.
-func (b *Backups) Newest(view *fsm.View) *api.Backup {
+func (b *Manager) Newest(view *fsm.View) *api.Backup {
 	r := b.newest.Value()
 	if r == nil {
 		return nil

@@ -5,12 +5,12 @@ var (
 	RecordOf   = recordOf
 	Before     = (*Record).before
 	ForMembers = (*Record).forMembers
-	WriteFile  = (*Backups).writeFile
-	Prune      = (*Backups).prune
+	WriteFile  = (*Manager).writeFile
+	Prune      = (*Manager).prune
 )
 
 // SetOffsiteIndex loads the node's record of the off-site backup, and changes its log index.
-func (b *Backups) SetOffsiteIndex(index uint64) error {
+func (b *Manager) SetOffsiteIndex(index uint64) error {
 	err := b.offsite.Load()
 	b.offsite.Update(func(r *sentRecord) bool { r.Record.Index = index; return false })
 	return err

@@ -26,18 +26,18 @@ type file struct {
 	node string // the first part of the name
 }
 
-func (b *Backups) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
+func (b *Manager) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
 
-func (b *Backups) prefix(member string) string {
+func (b *Manager) prefix(member string) string {
 	return fmt.Sprintf("%s-%.8s-", member, b.node.ClusterID().String())
 }
 
-func (b *Backups) nameFor(member string, made time.Time) string {
+func (b *Manager) nameFor(member string, made time.Time) string {
 	return b.prefix(member) + made.UTC().Format(timeInName) + ".backup"
 }
 
 // ownFiles returns the files of this node, whichever node their names begin with.
-func (b *Backups) ownFiles() (files []file, err error) {
+func (b *Manager) ownFiles() (files []file, err error) {
 	entries, err := os.ReadDir(b.schedule.Dir)
 	if err != nil {
 		return nil, err
@@ -60,7 +60,7 @@ func (b *Backups) ownFiles() (files []file, err error) {
 
 // isOwn reports whether a file says that this node made it. Its name does not show that: a new member
 // can have the name of a removed one.
-func (b *Backups) isOwn(name string) (incarnation uint64, own bool) {
+func (b *Manager) isOwn(name string) (incarnation uint64, own bool) {
 	in, err := os.Open(b.path(name))
 	if err != nil {
 		return 0, false
@@ -72,7 +72,7 @@ func (b *Backups) isOwn(name string) (incarnation uint64, own bool) {
 
 // list returns this node's scheduled backups, the oldest first. Those with a time after now were
 // made before the clock was put back, and so are older than the others.
-func (b *Backups) list(member string, now time.Time) (files []backuppolicy.File, err error) {
+func (b *Manager) list(member string, now time.Time) (files []backuppolicy.File, err error) {
 	own, err := b.ownFiles() // sorted by name, and so by time
 	for _, f := range own {
 		if f.node == member {
@@ -88,7 +88,7 @@ func (b *Backups) list(member string, now time.Time) (files []backuppolicy.File,
 // takeOver gives the member's name to the backups that earlier versions named after the host, whose
 // name has changed. A person who renames a backup keeps it for good, so takeOver leaves a file alone
 // if its name only adds to another one, or if it is not newer than all that have the member's name.
-func (b *Backups) takeOver(member string) error {
+func (b *Manager) takeOver(member string) error {
 	if b.takenOver || member == b.node.Name() {
 		return nil
 	}
@@ -120,7 +120,7 @@ func (b *Backups) takeOver(member string) error {
 }
 
 // prune deletes the backups that the schedule no longer retains.
-func (b *Backups) prune(member string, now time.Time) error {
+func (b *Manager) prune(member string, now time.Time) error {
 	files, err := b.list(member, now)
 	for _, f := range b.schedule.retention().Expired(files) {
 		if err := os.Remove(b.path(f.Name)); err != nil {

@@ -27,7 +27,7 @@ type sentRecord struct {
 }
 
 // recordOffsite stores r as the newest off-site backup, unless a newer one is known.
-func (b *Backups) recordOffsite(r sentRecord) {
+func (b *Manager) recordOffsite(r sentRecord) {
 	b.offsite.Update(func(newest *sentRecord) bool {
 		isNewer := slices.Compare(r.Record.order(), newest.Record.order()) > 0
 		if isNewer {
@@ -38,8 +38,8 @@ func (b *Backups) recordOffsite(r sentRecord) {
 }
 
 // refreshOffsite queries the other members for their newest off-site backup.
-func (b *Backups) refreshOffsite(ctx context.Context, view *fsm.View) {
-	b.offsite.Ask(ctx, view, func(_ dkek.NodeID, r sentRecord, err error) {
+func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
+	b.offsite.QueryMembers(ctx, view, func(_ dkek.NodeID, r sentRecord, err error) {
 		if err == nil && b.possible(&r.Record) {
 			b.recordOffsite(r)
 		}
@@ -49,9 +49,9 @@ func (b *Backups) refreshOffsite(ctx context.Context, view *fsm.View) {
 	}
 }
 
-// IsBehind reports whether a caller whose newest backup has this digest should fetch another one. That
+// IsCopyStale reports whether a caller whose newest backup has this digest should fetch another one. That
 // includes the case that its confirmation was lost, which an idle cluster would otherwise never correct.
-func (b *Backups) IsBehind(ctx context.Context, view *fsm.View, digest dkek.Hash) bool {
+func (b *Manager) IsCopyStale(ctx context.Context, view *fsm.View, digest dkek.Hash) bool {
 	if digest != view.BackupDigest() {
 		return true
 	}
@@ -61,17 +61,17 @@ func (b *Backups) IsBehind(ctx context.Context, view *fsm.View, digest dkek.Hash
 	return b.offsite.Value().Digest != digest
 }
 
-// Offsite describes what a loss of all nodes would lose of view, which has this many key versions that
+// OffsiteStatus describes what a loss of all nodes would lose of view, which has this many key versions that
 // are not destroyed. The digest decides whether anything would be lost; the audit records only supply
 // the amount and the time.
-func (b *Backups) Offsite(view *fsm.View, versions int) *api.Offsite {
+func (b *Manager) OffsiteStatus(view *fsm.View, versions int) *api.Offsite {
 	r := b.offsite.Value()
 	loss := &api.Offsite{At: time.UnixMilli(r.Record.Time).UTC(), StoredBy: api.OneLine(r.StoredBy)}
 	isReplayingLog := r.Record.Incarnation >= view.Incarnation() && r.Record.Index > view.Index()
 	if isReplayingLog || r.Digest == view.BackupDigest() {
 		return loss
 	}
-	if opens := r.Record.facts(view); r.StoredBy == "" || (!opens.UnderPresent && !opens.UnderFormer) {
+	if opens := r.Record.facts(view); r.StoredBy == "" || (!opens.UnderCurrent && !opens.UnderFormer) {
 		loss = new(api.Offsite)
 		countChanges(loss, view, 0)
 		loss.Versions = versions
@@ -100,8 +100,8 @@ func hasFetcher(view *fsm.View) bool {
 	return false
 }
 
-// AddsVersion reports whether an audit record stands for one new key version.
-func AddsVersion(r *fsm.AuditRecord) bool {
+// AddsKeyVersion reports whether an audit record stands for one new key version.
+func AddsKeyVersion(r *fsm.AuditRecord) bool {
 	return r.Action == "key create" || r.Action == "key rotate" || r.Action == "key import"
 }
 
@@ -121,7 +121,7 @@ func countChanges(loss *api.Offsite, view *fsm.View, index uint64) {
 		if r.Index <= index || slices.Contains(uncountedActions, r.Action) || strings.HasPrefix(r.Action, "ceremony ") {
 			continue
 		}
-		if AddsVersion(r) {
+		if AddsKeyVersion(r) {
 			loss.Versions++
 		} else {
 			loss.Changes++

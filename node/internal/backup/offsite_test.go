@@ -129,7 +129,7 @@ func TestOffsiteLossAfterARestore(t *testing.T) {
 		f.wantLoss(m, 1, 1)
 		backups := backup.New(clustertest.LocalOf(m.Node), backup.Schedule{})
 		clustertest.Must(f.t, backups.SetOffsiteIndex(m.View().Index()+100)) // the restore of a host's log lowers the index
-		if loss := backups.Offsite(m.View(), 1); loss.Since.IsZero() || !loss.AtLeast {
+		if loss := backups.OffsiteStatus(m.View(), 1); loss.Since.IsZero() || !loss.AtLeast {
 			f.t.Errorf("after a restore to a lower index: %+v", loss)
 		}
 		f.wantBehind(m, newer, true)

@@ -112,7 +112,7 @@ func (r *Record) before(view *fsm.View) (changes []string) {
 		{now.DKEK && !then.DKEK, BeforeDKEK},
 		{cluster.Incarnation > r.Incarnation, "the cluster was recovered or restored"},
 		{now.Rekeyed > then.Rekeyed, "the DKEK was replaced"},
-		{now.Rekeyed == 0 && then.DKEK && now.DKEK && !view.RewrapDue() && !r.facts(view).UnderPresent, "the keys were wrapped under the new DKEK"},
+		{now.Rekeyed == 0 && then.DKEK && now.DKEK && !view.RewrapDue() && !r.facts(view).UnderCurrent, "the keys were wrapped under the new DKEK"},
 		{then.Rebuilding && !now.Rebuilding, "the rebuild was finished"},
 		{now.Rules > then.Rules, "a rule was changed"},
 		{now.Version > then.Version, "the command version was raised"},
@@ -132,11 +132,11 @@ func (r *Record) facts(view *fsm.View) safety.Backup {
 	}
 	rekeyed := cmp.Or(r.Contents, &Contents{}).Rekeyed
 	if proven.Plan.Former == nil || rekeyed == proven.Plan.Former.Epoch {
-		return safety.Backup{Known: true, UnderPresent: true}
+		return safety.Backup{Known: true, UnderCurrent: true}
 	}
 	end := rewrapEnd(view, proven.KCV)
 	sameHistory := r.Incarnation == end[0] || r.Incarnation == view.Incarnation() // one in between may have begun with an older backup
-	b := safety.Backup{Known: true, UnderPresent: !view.RewrapDue() && sameHistory && slices.Compare(r.order(), end) >= 0}
+	b := safety.Backup{Known: true, UnderCurrent: !view.RewrapDue() && sameHistory && slices.Compare(r.order(), end) >= 0}
 	if former, ok := view.FormerSharing(); ok { // an older backup may be under the DKEK before that one
 		cluster, _ := view.Cluster()
 		b.UnderFormer = former.Plan.Former == nil || rekeyed == former.Plan.Former.Epoch || r.Time >= cluster.Replaced
@@ -163,5 +163,5 @@ func rewrapEnd(view *fsm.View, kcv dkek.KCV) []uint64 {
 	return end
 }
 
-// Facts says which DKEKs of a state open the newest backup.
-func (b *Backups) Facts(view *fsm.View) safety.Backup { return b.newest.Value().facts(view) }
+// SafetyFacts says which DKEKs of a state open the newest backup.
+func (b *Manager) SafetyFacts(view *fsm.View) safety.Backup { return b.newest.Value().facts(view) }

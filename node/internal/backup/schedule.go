@@ -25,7 +25,7 @@ type Schedule struct {
 }
 
 func (s Schedule) retention() backuppolicy.Retention {
-	return backuppolicy.Retention{Every: s.Every, Keep: s.Keep}
+	return backuppolicy.Retention{Interval: s.Every, Keep: s.Keep}
 }
 
 // lastFile is the scheduled backup that this node wrote or verified last.
@@ -37,7 +37,7 @@ type lastFile struct {
 }
 
 // follow writes a backup if one is due, and deletes those that are no longer kept.
-func (b *Backups) follow(ctx context.Context) {
+func (b *Manager) follow(ctx context.Context) {
 	if !b.node.ConfirmedSinceStart() {
 		return
 	}
@@ -54,7 +54,7 @@ func (b *Backups) follow(ctx context.Context) {
 	b.setLastError(b.node.ID(), lastError)
 }
 
-func (b *Backups) writeIfDue(ctx context.Context) error {
+func (b *Manager) writeIfDue(ctx context.Context) error {
 	view, now := b.node.View(), b.node.Now()
 	self, ok := view.Member(b.node.ID())
 	if !ok {
@@ -80,8 +80,8 @@ func (b *Backups) writeIfDue(ctx context.Context) error {
 }
 
 // due reports whether the schedule requires a backup, or this node's last one is damaged or behind view.
-func (b *Backups) due(view *fsm.View, files []backuppolicy.File, now time.Time) bool {
-	if b.schedule.retention().Due(files, now) {
+func (b *Manager) due(view *fsm.View, files []backuppolicy.File, now time.Time) bool {
+	if b.schedule.retention().IsDue(files, now) {
 		return true
 	}
 	last := files[len(files)-1]
@@ -96,7 +96,7 @@ func (b *Backups) due(view *fsm.View, files []backuppolicy.File, now time.Time) 
 
 // recordIn describes the backup in a file, or returns nil if it does not verify. A file that verifies
 // is read once after a start.
-func (b *Backups) recordIn(name string) *Record {
+func (b *Manager) recordIn(name string) *Record {
 	if b.last.name == name {
 		return b.last.record
 	}
@@ -120,7 +120,7 @@ func (b *Backups) recordIn(name string) *Record {
 
 // writeFile writes a backup of the newest state. The file gets its name after it was read again
 // and verified.
-func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) error {
+func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
 	view, err := b.node.LatestView(ctx)
@@ -132,7 +132,7 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	}
 	name := b.nameFor(member, now)
 	path := b.path(name)
-	unfinished, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, Temporary: "." + b.prefix(member) + "new"})
+	unfinished, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, TempName: "." + b.prefix(member) + "new"})
 	if err != nil {
 		return err
 	}
@@ -154,7 +154,7 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 	if err := unfinished.Commit(); err != nil {
 		return err
 	}
-	if err := atomicfile.SyncFolder(b.schedule.Dir); err != nil {
+	if err := atomicfile.SyncDir(b.schedule.Dir); err != nil {
 		return err
 	}
 	b.last = lastFile{name, made, view.BackupDigest(), backuppolicy.Delay(view)}
@@ -164,12 +164,12 @@ func (b *Backups) writeFile(ctx context.Context, member string, now time.Time) e
 }
 
 // checkSpace refuses a backup that would fill its disk, which may be that of the log.
-func (b *Backups) checkSpace(view *fsm.View) error {
+func (b *Manager) checkSpace(view *fsm.View) error {
 	size, err := view.Snapshot().WriteTo(io.Discard)
 	if err != nil {
 		return err
 	}
-	if disk := datadir.DiskOf(b.schedule.Dir); datadir.CheckSpace(disk, "a backup", size) != nil {
+	if disk := datadir.DiskUsage(b.schedule.Dir); datadir.CheckSpace(disk, "a backup", size) != nil {
 		return fmt.Errorf("the disk of %s has %d KiB free, too little for a backup of %d KiB and a reserve", b.schedule.Dir, disk.Free>>10, size>>10)
 	}
 	return nil

@@ -18,5 +18,5 @@ func (d *Deviation) Add(longer time.Duration) {
 	d.usual.Store(last + (int64(min(max(longer, 0), maxDeviation))-last)/8) // a lost update does no harm
 }
 
-// Usual returns the average of the recent ones.
-func (d *Deviation) Usual() time.Duration { return time.Duration(d.usual.Load()) }
+// Average returns the average of the recent ones.
+func (d *Deviation) Average() time.Duration { return time.Duration(d.usual.Load()) }

@@ -16,9 +16,9 @@ const (
 	longWait = time.Second
 )
 
-// Others is what a node knows about the devices of the other nodes: what they said in their answers,
+// PeerLoads is what a node knows about the devices of the other nodes: what they said in their answers,
 // and what was sent to them since.
-type Others struct {
+type PeerLoads struct {
 	mu    sync.Mutex
 	nodes map[dkek.NodeID]*other
 }
@@ -36,10 +36,10 @@ type other struct {
 	tellsNot bool      // it has a software device, or an earlier version: its answers have no load
 }
 
-// NewOthers returns the others of a node that knows nothing about them yet.
-func NewOthers() *Others { return &Others{nodes: map[dkek.NodeID]*other{}} }
+// NewPeerLoads returns the others of a node that knows nothing about them yet.
+func NewPeerLoads() *PeerLoads { return &PeerLoads{nodes: map[dkek.NodeID]*other{}} }
 
-func (o *Others) node(id dkek.NodeID) *other {
+func (o *PeerLoads) node(id dkek.NodeID) *other {
 	n := o.nodes[id]
 	if n == nil {
 		n = &other{width: 1, times: times{}, late: times{}, roundTrip: firstRoundTrip}
@@ -48,10 +48,10 @@ func (o *Others) node(id dkek.NodeID) *other {
 	return n
 }
 
-// Fastest returns the shortest time that the work takes in any device: the node's own, which takes
+// MinDuration returns the shortest time that the work takes in any device: the node's own, which takes
 // own, or another one. Zero means that it is not known. A device that was not measured lately is
 // expected to be as fast.
-func (o *Others) Fastest(w Work, own time.Duration) time.Duration {
+func (o *PeerLoads) MinDuration(w OperationKind, own time.Duration) time.Duration {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	now := time.Now()
@@ -64,18 +64,18 @@ func (o *Others) Fastest(w Work, own time.Duration) time.Duration {
 }
 
 // Load returns how much a node's device has to do. Takes is fastest if it is not known.
-func (o *Others) Load(id dkek.NodeID, w Work, fastest time.Duration) Load {
+func (o *PeerLoads) Load(id dkek.NodeID, w OperationKind, fastest time.Duration) Load {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	n, now := o.node(id), time.Now()
-	l := Load{RoundTrip: n.roundTrip, Wait: max(n.free.Sub(now), 0), Takes: fastest, Took: fastest, Width: n.width}
+	l := Load{RoundTrip: n.roundTrip, Wait: max(n.free.Sub(now), 0), Duration: fastest, LastDuration: fastest, Concurrency: n.width}
 	if took, recent := n.times.of(w, now); recent {
-		l.Takes, l.Took, l.Known = took, took, true
+		l.Duration, l.LastDuration, l.Measured = took, took, true
 	} else if took > 0 {
-		l.Took, l.Known = took, true
+		l.LastDuration, l.Measured = took, true
 	}
 	if late, recent := n.late.of(w, now); recent {
-		l.Takes = max(l.Takes, late)
+		l.Duration = max(l.Duration, late)
 	}
 	if n.overdue.recent(now) {
 		l.Overdue = n.overdue.took
@@ -83,15 +83,15 @@ func (o *Others) Load(id dkek.NodeID, w Work, fastest time.Duration) Load {
 	return l
 }
 
-// Width returns how many operations a node's device does at a time.
-func (o *Others) Width(id dkek.NodeID) int {
+// Concurrency returns how many operations a node's device does at a time.
+func (o *PeerLoads) Concurrency(id dkek.NodeID) int {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.node(id).width
 }
 
-// Sent counts work that is on its way to a node.
-func (o *Others) Sent(id dkek.NodeID, takes time.Duration) {
+// RecordRequest counts work that is on its way to a node.
+func (o *PeerLoads) RecordRequest(id dkek.NodeID, takes time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	n, now := o.node(id), time.Now()
@@ -101,24 +101,24 @@ func (o *Others) Sent(id dkek.NodeID, takes time.Duration) {
 	n.free = n.free.Add(takes / time.Duration(n.width))
 }
 
-// Answered takes a node's answer into account. l is what the node said about its device. took is the
+// RecordResponse takes a node's answer into account. l is what the node said about its device. took is the
 // time until the answer, of which the node says that it spent some.
-func (o *Others) Answered(id dkek.NodeID, w Work, l Load, took, spent time.Duration) {
+func (o *PeerLoads) RecordResponse(id dkek.NodeID, w OperationKind, l Load, took, spent time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	n, now := o.node(id), time.Now()
 	n.said(l, now)
 	n.roundTrip += (max(took-spent, 0) - n.roundTrip) / 4
-	if l.Takes > 0 {
-		n.times[w] = measured{l.Takes, now}
+	if l.Duration > 0 {
+		n.times[w] = measured{l.Duration, now}
 	}
 	delete(n.late, w)
 }
 
 func (n *other) said(l Load, now time.Time) {
 	n.free, n.overdue = now.Add(l.Wait), measured{l.Overdue, now}
-	n.width = min(max(l.Width, 1), maxWidth)
-	n.contact, n.tellsNot = now, l.Width == 0
+	n.width = min(max(l.Concurrency, 1), maxWidth)
+	n.contact, n.tellsNot = now, l.Concurrency == 0
 }
 
 // avoided reports whether the node gets no work because of something that may be over: it was late, or
@@ -132,8 +132,8 @@ func (n *other) avoided(now time.Time) bool {
 	return n.overdue.took > 0 && n.overdue.recent(now) || n.free.Sub(now) > longWait
 }
 
-// BeginAsking reports whether a node is to be asked for its load now. The caller must then call EndAsking.
-func (o *Others) BeginAsking(id dkek.NodeID) bool {
+// TryBeginPoll reports whether a node is to be asked for its load now. The caller must then call EndPoll.
+func (o *PeerLoads) TryBeginPoll(id dkek.NodeID) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	n, now := o.node(id), time.Now()
@@ -144,14 +144,14 @@ func (o *Others) BeginAsking(id dkek.NodeID) bool {
 	return true
 }
 
-// EndAsking takes into account what a node said about its load, if it answered. A node that answers
+// EndPoll takes into account what a node said about its load, if it answered. A node that answers
 // soon is not late any more. If its device still is, the load says so.
-func (o *Others) EndAsking(id dkek.NodeID, l Load, took time.Duration, answered bool) {
+func (o *PeerLoads) EndPoll(id dkek.NodeID, l Load, took time.Duration, answered bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	n := o.node(id)
 	n.asking = false
-	if !answered || took > Soon+n.roundTrip {
+	if !answered || took > HealthyLatency+n.roundTrip {
 		return
 	}
 	if n.said(l, time.Now()); !n.tellsNot {
@@ -159,9 +159,9 @@ func (o *Others) EndAsking(id dkek.NodeID, l Load, took time.Duration, answered 
 	}
 }
 
-// Late notes that a node had not answered after some time. It may be slow, or gone. If that happens
+// RecordTimeout notes that a node had not answered after some time. It may be slow, or gone. If that happens
 // again, the node is expected to take twice as long.
-func (o *Others) Late(id dkek.NodeID, w Work, after time.Duration) {
+func (o *PeerLoads) RecordTimeout(id dkek.NodeID, w OperationKind, after time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	n, now := o.node(id), time.Now()

@@ -13,16 +13,16 @@ type Queue struct {
 	mu      sync.Mutex
 	times   times
 	width   width
-	inside  []*Turn
-	waiting []*Turn
+	inside  []*Ticket
+	waiting []*Ticket
 	done    int64         // operations that were measured
 	took    time.Duration // all of these together
 }
 
-// Turn is the place of one operation in a queue.
-type Turn struct {
+// Ticket is the place of one operation in a queue.
+type Ticket struct {
 	queue *Queue
-	work  Work
+	work  OperationKind
 	ready chan struct{} // closed when the operation may begin
 	begun time.Time
 	trial bool // it began during a trial of another width, so it may have taken longer, or less long
@@ -31,9 +31,9 @@ type Turn struct {
 // NewQueue returns the queue of a device of which nothing is known yet.
 func NewQueue() *Queue { return &Queue{times: times{}, width: newWidth()} }
 
-// Take waits until the device has a place for an operation. The caller must then call End.
-func (q *Queue) Take(ctx context.Context, w Work) (*Turn, error) {
-	t := &Turn{queue: q, work: w, ready: make(chan struct{})}
+// Acquire waits until the device has a place for an operation. The caller must then call End.
+func (q *Queue) Acquire(ctx context.Context, w OperationKind) (*Ticket, error) {
+	t := &Ticket{queue: q, work: w, ready: make(chan struct{})}
 	q.mu.Lock()
 	q.waiting = append(q.waiting, t)
 	q.admit()
@@ -53,21 +53,21 @@ func (q *Queue) Take(ctx context.Context, w Work) (*Turn, error) {
 	return nil, ctx.Err()
 }
 
-// End says how an operation ended.
-type End int
+// Outcome says how an operation ended.
+type Outcome int
 
 const (
 	// Failed operations, and those beside which the device did something else that takes long, say
 	// nothing about its speed.
-	Failed End = iota
-	// Done operations ran to their end, so their time shows the device's speed.
-	Done
+	Failed Outcome = iota
+	// Succeeded operations ran to their end, so their time shows the device's speed.
+	Succeeded
 	// Cancelled operations would have taken longer than they did.
 	Cancelled
 )
 
-// End gives the place to the next operation.
-func (t *Turn) End(how End) {
+// Release gives the place to the next operation.
+func (t *Ticket) Release(how Outcome) {
 	q := t.queue
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -77,7 +77,7 @@ func (t *Turn) End(how End) {
 	if !known {
 		usual = took
 	}
-	if how == Done || how == Cancelled && (!known || took > usual) {
+	if how == Succeeded || how == Cancelled && (!known || took > usual) {
 		if !t.trial && !q.width.trying() {
 			q.times.add(t.work, took, now)
 			q.done++
@@ -90,7 +90,7 @@ func (t *Turn) End(how End) {
 	q.leave(t)
 }
 
-func (q *Queue) leave(t *Turn) {
+func (q *Queue) leave(t *Ticket) {
 	i := slices.Index(q.inside, t)
 	q.inside = slices.Delete(q.inside, i, i+1)
 	q.admit()
@@ -109,28 +109,30 @@ func (q *Queue) admit() {
 
 // Load is how much a device has to do.
 type Load struct {
-	RoundTrip time.Duration // to the device's node and back; 0 for a node's own device
-	Wait      time.Duration // until it can begin with something new
-	Overdue   time.Duration // for so long, the operations in all its places should have ended; 0: not all are late
-	Takes     time.Duration // for one operation of the kind that was asked for; 0: not known
-	Took      time.Duration // the same when it was last measured, however long ago
-	Known     bool          // Took was measured, and is not that of another device
-	Width     int           // operations at a time
-	Waiting   int           // operations that have not begun
-	Inside    int           // operations that have begun
+	RoundTrip    time.Duration // to the device's node and back; 0 for a node's own device
+	Wait         time.Duration // until it can begin with something new
+	Overdue      time.Duration // for so long, the operations in all its places should have ended; 0: not all are late
+	Duration     time.Duration // for one operation of the kind that was asked for; 0: not known
+	LastDuration time.Duration // the same when it was last measured, however long ago
+	Measured     bool          // Took was measured, and is not that of another device
+	Concurrency  int           // operations at a time
+	Waiting      int           // operations that have not begun
+	InFlight     int           // operations that have begun
 }
 
-// Expected is how long a new operation takes, as far as that was measured.
-func (l Load) Expected() time.Duration { return l.RoundTrip + l.Wait + l.Took }
+// ExpectedLatency is how long a new operation takes, as far as that was measured.
+func (l Load) ExpectedLatency() time.Duration { return l.RoundTrip + l.Wait + l.LastDuration }
 
-// Soon is the time within which a healthy node answers over a healthy link. Nothing is late before.
-const Soon = 100 * time.Millisecond
+// HealthyLatency is the time within which a healthy node answers over a healthy link. Nothing is late before.
+const HealthyLatency = 100 * time.Millisecond
 
 // maxTimeout bounds how long a device is waited for because it took long the last time.
 const maxTimeout = 5 * time.Second
 
 // Timeout is how long an operation may take until something seems to be wrong.
-func (l Load) Timeout() time.Duration { return 2*(l.RoundTrip+l.Wait) + min(2*l.Took, maxTimeout) }
+func (l Load) Timeout() time.Duration {
+	return 2*(l.RoundTrip+l.Wait) + min(2*l.LastDuration, maxTimeout)
+}
 
 // idleFactor is how much longer a device may take that has nothing to do, so that an operation goes
 // there and does not wait for a faster one. That leaves the faster one to the next operation.
@@ -140,23 +142,23 @@ const idleFactor = 5
 // is overdue is expected to take as long again.
 func (l Load) Cost() time.Duration {
 	if wait := l.Wait + l.Overdue; wait > 0 {
-		return l.RoundTrip + idleFactor*(wait+l.Takes)
+		return l.RoundTrip + idleFactor*(wait+l.Duration)
 	}
-	return l.RoundTrip + l.Takes
+	return l.RoundTrip + l.Duration
 }
 
 // Load returns how much the device has to do, and how long one operation of this kind takes.
-func (q *Queue) Load(w Work) Load {
+func (q *Queue) Load(w OperationKind) Load {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	now := time.Now()
-	l := Load{Width: q.width.places, Waiting: len(q.waiting), Inside: len(q.inside), Overdue: q.overdue(now)}
+	l := Load{Concurrency: q.width.places, Waiting: len(q.waiting), InFlight: len(q.inside), Overdue: q.overdue(now)}
 	took, recent := q.times.of(w, now)
-	l.Took, l.Known = took, took > 0
+	l.LastDuration, l.Measured = took, took > 0
 	if recent {
-		l.Takes = took
+		l.Duration = took
 	}
-	if l.Waiting == 0 && l.Inside < l.Width {
+	if l.Waiting == 0 && l.InFlight < l.Concurrency {
 		return l
 	}
 	for _, t := range q.inside {
@@ -167,7 +169,7 @@ func (q *Queue) Load(w Work) Load {
 		usual, _ := q.times.of(t.work, now)
 		l.Wait += usual
 	}
-	l.Wait /= time.Duration(l.Width)
+	l.Wait /= time.Duration(l.Concurrency)
 	return l
 }
 
@@ -180,7 +182,7 @@ func (q *Queue) overdue(now time.Time) (least time.Duration) {
 	for _, t := range q.inside {
 		usual, _ := q.times.of(t.work, now)
 		took := now.Sub(t.begun)
-		if took < max(2*usual, Soon) {
+		if took < max(2*usual, HealthyLatency) {
 			return 0
 		}
 		if least == 0 || took-usual < least {

@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 )
 
-var work = Work{Verb: fsm.Sign}
+var work = OperationKind{Verb: fsm.Sign}
 
 // serve lets callers do operations for a while in a device that does this many at a time, and returns
 // how many it did a second.
@@ -24,7 +24,7 @@ func serve(q *Queue, width, callers int, takes, lasts time.Duration) float64 {
 		go func() {
 			done := 0
 			for {
-				t, err := q.Take(ctx, work)
+				t, err := q.Acquire(ctx, work)
 				if err != nil {
 					ended <- done
 					return
@@ -32,7 +32,7 @@ func serve(q *Queue, width, callers int, takes, lasts time.Duration) float64 {
 				places <- struct{}{}
 				time.Sleep(takes)
 				<-places
-				t.End(Done)
+				t.Release(Succeeded)
 				done++
 			}
 		}()
@@ -57,12 +57,12 @@ func TestWidthIsFound(t *testing.T) {
 				if got < 0.97*could {
 					t.Errorf("%.0f operations a second, and the device can do %.0f", got, could)
 				}
-				if l := q.Load(work); l.Width < width || l.Width > width+1 {
-					t.Errorf("the queue lets %d in", l.Width)
+				if l := q.Load(work); l.Concurrency < width || l.Concurrency > width+1 {
+					t.Errorf("the queue lets %d in", l.Concurrency)
 				}
 				serve(q, 1, 40, takes, 20*time.Minute) // other users have taken the remaining places
-				if l := q.Load(work); l.Width != 1 {
-					t.Errorf("the device does one at a time now, and the queue lets %d in", l.Width)
+				if l := q.Load(work); l.Concurrency != 1 {
+					t.Errorf("the device does one at a time now, and the queue lets %d in", l.Concurrency)
 				}
 			})
 		})
@@ -76,8 +76,8 @@ func TestALoadIsNoWidth(t *testing.T) {
 		for range 3 {
 			serve(q, 1, 3, 2*time.Second, 10*time.Second)
 			serve(q, 1, 40, 30*time.Millisecond, 20*time.Second)
-			if l := q.Load(work); l.Width != 1 {
-				t.Fatalf("the queue lets %d in", l.Width)
+			if l := q.Load(work); l.Concurrency != 1 {
+				t.Fatalf("the queue lets %d in", l.Concurrency)
 			}
 			virtualtime.Sleep(time.Hour)
 		}
@@ -88,26 +88,26 @@ func TestALoadIsNoWidth(t *testing.T) {
 func TestAWaitIsCancelled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		q := NewQueue()
-		first, err := q.Take(t.Context(), work)
+		first, err := q.Acquire(t.Context(), work)
 		if err != nil {
 			t.Fatal(err)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		cancelled, next := make(chan error), make(chan error)
-		go func() { _, err := q.Take(ctx, work); cancelled <- err }()
+		go func() { _, err := q.Acquire(ctx, work); cancelled <- err }()
 		synctest.Wait()
-		go func() { _, err := q.Take(t.Context(), work); next <- err }()
+		go func() { _, err := q.Acquire(t.Context(), work); next <- err }()
 		synctest.Wait()
 		cancel()
 		if err := <-cancelled; err != context.Canceled {
 			t.Error(err)
 		}
-		first.End(Done)
+		first.Release(Succeeded)
 		if err := <-next; err != nil {
 			t.Error(err)
 		}
-		if l := q.Load(work); l.Waiting != 0 || l.Inside != 1 {
-			t.Errorf("%d wait, %d are in the device", l.Waiting, l.Inside)
+		if l := q.Load(work); l.Waiting != 0 || l.InFlight != 1 {
+			t.Errorf("%d wait, %d are in the device", l.Waiting, l.InFlight)
 		}
 	})
 }
@@ -134,7 +134,7 @@ func TestTimes(t *testing.T) {
 
 func TestASlowAnswerLengthensTheTimeoutOnlyUpToALimit(t *testing.T) {
 	for took, want := range map[time.Duration]time.Duration{time.Second: 2 * time.Second, time.Minute: maxTimeout} {
-		if got := (Load{Took: took}).Timeout(); got != want {
+		if got := (Load{LastDuration: took}).Timeout(); got != want {
 			t.Errorf("after %v: %v, want %v", took, got, want)
 		}
 	}

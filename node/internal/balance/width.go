@@ -31,8 +31,8 @@ type width struct {
 // trial compares how fast a device is with another width than before and after it. So a device that
 // became faster meanwhile, as after it had loaded its keys, is not taken for a wider one.
 type trial struct {
-	places   int                    // the other width; 0: no trial
-	usual    map[Work]time.Duration // what operations took when the trial began
+	places   int                             // the other width; 0: no trial
+	usual    map[OperationKind]time.Duration // what operations took when the trial began
 	measured speed
 	found    []float64 // the speeds with the present width, with the other one, and with the present one
 }
@@ -60,7 +60,7 @@ func (w *width) trying() bool { return len(w.trial.found) == 1 }
 // ended counts an operation that has ended. usual is how long such an operation takes. others is how
 // many operations were in the device and in its queue besides. If ended changes the width, it returns
 // how much longer operations take from now on, and otherwise 1.
-func (w *width) ended(of Work, usual time.Duration, others int, now time.Time) (stretch float64) {
+func (w *width) ended(of OperationKind, usual time.Duration, others int, now time.Time) (stretch float64) {
 	t := &w.trial
 	switch {
 	case others < w.places: // the device has no more to do than it can
@@ -96,7 +96,7 @@ func (w *width) begin() {
 		places = w.places / 2
 	}
 	if places != w.places {
-		w.trial = trial{places: places, usual: map[Work]time.Duration{}, measured: speed{ended: -1}}
+		w.trial = trial{places: places, usual: map[OperationKind]time.Duration{}, measured: speed{ended: -1}}
 	}
 }
 

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Parallel is how many items are under way at a time if each of them waits for the network.
-const Parallel = 16
+// Concurrency is how many items are under way at a time if each of them waits for the network.
+const Concurrency = 16
 
 // Operation is what the items of one request have in common.
 type Operation struct {

@@ -158,8 +158,8 @@ func (b *Board) List(by Caller, now time.Time) api.PostedPlans {
 	return list
 }
 
-// Show returns a plan with its document, by its ID or a unique prefix of it.
-func (b *Board) Show(by Caller, prefix string, now time.Time) (api.PostedPlan, error) {
+// Lookup returns a plan with its document, by its ID or a unique prefix of it.
+func (b *Board) Lookup(by Caller, prefix string, now time.Time) (api.PostedPlan, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	ids := b.matching(by, prefix)

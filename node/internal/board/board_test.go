@@ -43,7 +43,7 @@ func (f *fixture) post(by board.Caller, document string, state api.PlanState, ap
 }
 
 func (f *fixture) sees(by board.Caller, document string) bool {
-	shown, err := f.Show(by, api.PlanID([]byte(document))[:8], f.now)
+	shown, err := f.Lookup(by, api.PlanID([]byte(document))[:8], f.now)
 	return err == nil && string(shown.Document) == document
 }
 

@@ -41,7 +41,7 @@ func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, opt
 	for _, person := range people {
 		// Who converts to a dkek.Person. CheckRecipient validates the person's public key.
 		if err := escrow.CheckRecipient(person.Who()); err != nil {
-			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
+			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Truncate(err.Error(), fsm.MaxErrorMessageLen)}
 		}
 	}
 	// Wait until the cluster's command version supports escrows, which came with KindFileWritten.
@@ -105,7 +105,7 @@ func (m *Manager) planEscrow(
 
 	// Whose returns the people as a list of dkek.Person.
 	if err := plan.ValidateEscrowPeople(req.Ceremony, req.Escrow.Whose()); err != nil {
-		return &fsm.Error{Code: fsm.BadRequest, Message: text.Clip(err.Error(), fsm.MaxErrorMessageLen)}
+		return &fsm.Error{Code: fsm.BadRequest, Message: text.Truncate(err.Error(), fsm.MaxErrorMessageLen)}
 	}
 	return nil
 }

@@ -91,7 +91,7 @@ func (r *runner) eraseDeviceAndImportDKEK(
 	enteredSOPIN := r.manager.device.EnteredSOPIN()
 	defer enteredSOPIN.Wipe()
 	const maxLabelLen = 32 // see hsm.InitOptions
-	label := text.Clip("keycustodian "+r.node.Name(), maxLabelLen)
+	label := text.Truncate("keycustodian "+r.node.Name(), maxLabelLen)
 	onStart := func() { r.ownDevice.initialiseStarted = true }
 	if err := r.manager.device.Initialise(ctx, label, shareCount, onStart); err != nil {
 		return dkek.KCV{}, err

@@ -20,7 +20,7 @@ import (
 // Each member reports its own device's serial number. The check therefore prevents mistakes, but
 // does not stop a compromised member that reports a false one.
 func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
-	lost := safety.LostDevicesIn(view)
+	lost := safety.LostDevicesFromView(view)
 	if lost == nil {
 		return nil
 	}

@@ -51,7 +51,7 @@ func TestARekeyGivesALostDeviceTheDKEKOnlyIfThatIsAccepted(t *testing.T) {
 			recordLoss(r.Cluster, serial)
 			wantWeakness(t, r.Cluster, stolen.Name+" still uses it")
 			check, err := r.Leader().CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
-			if clustertest.Must(t, err); !slices.Contains(check.Warnings, safety.UsesLostDevice(stolen.Name, serial)) {
+			if clustertest.Must(t, err); !slices.Contains(check.Warnings, safety.LostDeviceWarning(stolen.Name, serial)) {
 				t.Errorf("the check warns of %q", check.Warnings)
 			}
 			for _, reason := range []string{"", marker.NotLost("another")} {
@@ -98,7 +98,7 @@ func TestHoldersReleaseNoShareToADeviceThatIsLostAfterTheOpening(t *testing.T) {
 
 		id = clustertest.OpenProvision(t, m, node.CeremonyOptions{Reason: marker.NotLost(serial)})
 		clustertest.Ask(c, c.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &shown)
-		if !slices.Contains(shown.Warnings, safety.UsesLostDevice(m.Name, serial)) {
+		if !slices.Contains(shown.Warnings, safety.LostDeviceWarning(m.Name, serial)) {
 			t.Errorf("the warnings are %q", shown.Warnings)
 		}
 		c.Approve(id, 1)

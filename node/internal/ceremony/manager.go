@@ -55,7 +55,7 @@ type Manager struct {
 	shares          *share.Store              // this node's shares of the DKEK
 	device          *device.Device            // this node's own HSM
 	scratch         *ScratchManager           // provides the device in which shares are tested
-	survey          *survey.Survey            // what members report about their shares and devices
+	survey          *survey.Collector         // what members report about their shares and devices
 
 	keyImporter  KeyImporter  // see [Manager.SetKeyImporter]
 	persistState func() error // see [Manager.SetPersistState]
@@ -83,7 +83,7 @@ type preparedRecipient struct {
 // New returns a Manager. It runs no ceremonies until [Manager.Start] is called.
 func New(
 	node *local.Node, pinnedOperators *approval.PinnedOperators, shares *share.Store,
-	device *device.Device, scratch *ScratchManager, survey *survey.Survey,
+	device *device.Device, scratch *ScratchManager, survey *survey.Collector,
 ) *Manager {
 	return &Manager{
 		node:            node,

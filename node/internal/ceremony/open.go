@@ -247,10 +247,10 @@ func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, sour
 	}
 
 	// A drill can wait for holders that are merely unreachable, so it is refused only if shares are lost.
-	// survey.Stored evaluates the replicated state as if every member were reachable, and Lost returns a
+	// survey.StoredFacts evaluates the replicated state as if every member were reachable, and Lost returns a
 	// message if too few shares are left even then. Only in that case are the holders queried, to confirm
 	// the shortage.
-	if ok && survey.Stored(view).Lost() != "" {
+	if ok && survey.StoredFacts(view).DescribeShareLoss() != "" {
 		if err := m.checkSharesAvailable(ctx, sharing); err != nil {
 			return err
 		}
@@ -373,7 +373,7 @@ func (m *Manager) openWithRecipients(
 	if err != nil {
 		return nil, err
 	}
-	if options.IfChanged && survey.ChangesNothing(view, req) {
+	if options.IfChanged && survey.IsNoOp(view, req) {
 		return nil, local.ErrUnchanged
 	}
 
@@ -390,7 +390,7 @@ func (m *Manager) openWithRecipients(
 	// The result of Get can include warnings for the approvers, for example during a rekey. Concerns
 	// reports whether this ceremony can have any. If so, poll the members, so that the warnings are up to
 	// date.
-	if survey.Concerns(view, req) {
+	if survey.MayHaveWarnings(view, req) {
 		m.survey.Refresh(ctx, view)
 	}
 	return m.Get(ctx, req.Ceremony)
@@ -606,7 +606,7 @@ func selectDealers(
 		return fewestFailures == 0 // stop at the first combination that has never failed
 	})
 	if fewestFailures > 0 {
-		req.Purpose = text.Clip(req.Purpose, fsm.MaxShortTextLen-len(suspectDealersRemark)) + suspectDealersRemark
+		req.Purpose = text.Truncate(req.Purpose, fsm.MaxShortTextLen-len(suspectDealersRemark)) + suspectDealersRemark
 	}
 	return best, nil
 }

@@ -27,9 +27,9 @@ func (m *Manager) checkProvisionOutage(
 	}
 	m.node.RefreshReports(ctx, view)
 	facts := m.survey.Facts(view)
-	// facts describes the members' devices and the keys that they serve. RefillOutage describes the
+	// facts describes the members' devices and the keys that they serve. DescribeRefillOutage describes the
 	// outage that a provision ("refill") of target would cause.
-	return checkOutageAccepted(facts, facts.RefillOutage(target), req)
+	return checkOutageAccepted(facts, facts.DescribeRefillOutage(target), req)
 }
 
 // checkOutageBeforeErase returns an error if this node's device has the former DKEK, and erasing it
@@ -56,9 +56,9 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	}
 	r.node.RefreshReports(ctx, view)
 	facts := r.manager.survey.Facts(view)
-	// OutageNow is stricter than the check at the opening. For example, it does not count on a device
+	// DescribeOutageNow is stricter than the check at the opening. For example, it does not count on a device
 	// that is still loading its keys.
-	err = checkOutageAccepted(facts, facts.OutageNow(r.node.ID()), req)
+	err = checkOutageAccepted(facts, facts.DescribeOutageNow(r.node.ID()), req)
 	if outageErr, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
 		// Unless the nodes use a host program's log (see checkOutageAccepted), the message ends with the
 		// command that accepts the outage. While this ceremony is open, that command would only wait for

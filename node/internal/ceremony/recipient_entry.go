@@ -354,8 +354,8 @@ func (m *Manager) checkSharesAvailable(ctx context.Context, sharing *fsm.Sharing
 // unreachable.
 func (m *Manager) shareShortageAdvice(ctx context.Context) string {
 	// Verified has the holders read their shares again. Shortage is "" if enough of them can by now.
-	if facts := m.survey.Verified(ctx, m.node.View()); facts.Shortage() != "" {
-		return facts.Advice()
+	if facts := m.survey.CollectVerifiedFacts(ctx, m.node.View()); facts.DescribeShareShortage() != "" {
+		return facts.RecoveryAdvice()
 	}
 	return "try again when more holders answer"
 }

@@ -88,7 +88,7 @@ func (c *RekeyCheck) addOutageObstacles(facts safety.Facts, acceptOutage bool) {
 	if acceptOutage && facts.OutageAcceptable() {
 		return
 	}
-	outages := facts.Refills().Outages
+	outages := facts.PendingRefills().Outages
 	c.Obstacles = append(c.Obstacles, outages...)
 	if facts.OutageAcceptable() {
 		c.Outages = outages
@@ -142,8 +142,8 @@ func (m *Manager) checkNextRekeyStep(
 		// Step 2 is next. Problems with later steps are only warnings, so that they do not delay it.
 		// Stops describes where the rekey would get stuck, and Outages the keys that step 3 would make
 		// unavailable.
-		facts := m.survey.WithKeyNames(view)
-		check.Warnings = append(facts.Stops(), facts.Refills().Outages...)
+		facts := m.survey.FactsWithKeyNames(view)
+		check.Warnings = append(facts.RekeyBlockers(), facts.PendingRefills().Outages...)
 		if err := m.checkRewrapShares(ctx, view); err != nil {
 			check.Obstacles = []string{err.Message}
 		}
@@ -171,18 +171,18 @@ func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (ch
 		return RekeyCheck{Obstacles: []string{err.Message}}
 	}
 
-	facts := m.survey.WithKeyNames(view)
-	remaining := facts.Refills() // the devices that have yet to be reprovisioned, and their problems
+	facts := m.survey.FactsWithKeyNames(view)
+	remaining := facts.PendingRefills() // the devices that have yet to be reprovisioned, and their problems
 	check.Obstacles = slices.Concat(remaining.Unavailable, remaining.Failures)
 	const acceptOutage = false
 	check.addOutageObstacles(facts, acceptOutage)
 	if facts.EscrowDue() && !view.MayDropFormer() {
 		// People outside the cluster hold files with shares of the former DKEK, but none of the new one.
-		// EscrowStop is the warning that the rekey will stop for a new escrow.
-		check.Warnings = []string{safety.EscrowStop}
+		// EscrowDueWarning is the warning that the rekey will stop for a new escrow.
+		check.Warnings = []string{safety.EscrowDueWarning}
 	}
 	// Warn of hardware that already fails to load keys, and of devices that are recorded as lost.
-	check.Warnings = slices.Concat(check.Warnings, remaining.Failing(), remaining.Lost)
+	check.Warnings = slices.Concat(check.Warnings, remaining.DescribeFailing(), remaining.Lost)
 
 	// Have each member with a working device that awaits step 3 check that device.
 	for _, d := range slices.Concat(remaining.Software, remaining.Hardware) {
@@ -203,13 +203,13 @@ func (m *Manager) checkRekeyStart(ctx context.Context, view *fsm.View, acceptOut
 	var check RekeyCheck
 	check.Obstacles, check.MissingShares, check.Warnings = m.findRekeyObstacles(ctx, view)
 	if _, inProgress := view.FormerSharing(); !inProgress {
-		factsAfterDeal := m.survey.WithKeyNames(view).Dealt() // as if step 1 had completed
+		factsAfterDeal := m.survey.FactsWithKeyNames(view).AfterRekeyDeal() // as if step 1 had completed
 		check.addOutageObstacles(factsAfterDeal, acceptOutage)
-		check.Warnings = append(check.Warnings, factsAfterDeal.Stops()...)
-	} else if facts := m.survey.Facts(view); facts.Lost() != "" {
+		check.Warnings = append(check.Warnings, factsAfterDeal.RekeyBlockers()...)
+	} else if facts := m.survey.Facts(view); facts.DescribeShareLoss() != "" {
 		// A rekey is in progress, so the obstacles advise finishing it first. But too many shares are
 		// lost for that, and Lost describes the loss. Report the loss instead.
-		check.Obstacles = []string{facts.Lost() + ": " + facts.Advice()}
+		check.Obstacles = []string{facts.DescribeShareLoss() + ": " + facts.RecoveryAdvice()}
 	}
 	return check
 }
@@ -316,7 +316,7 @@ func (m *Manager) queryRekeyCheck(
 		response.Obstacle = "it does not answer about its device: " + api.Plain(err.Error())
 	}
 	// The text may come from another member, so sanitise it before operators see it.
-	response.Obstacle = api.OneLine(text.Clip(response.Obstacle, fsm.MaxReasonLen))
+	response.Obstacle = api.OneLine(text.Truncate(response.Obstacle, fsm.MaxReasonLen))
 	return response
 }
 

@@ -83,7 +83,7 @@ func (r *rekeying) load() (stop func()) {
 				}
 				if i%5 == 0 {
 					_, err := m.CreateKey(r.t.Context(), node.KeySpec{Name: fmt.Sprintf("load/%s-%d", m.Name, i), Type: hsm.ECDSAP256})
-					if err != nil && clustertest.APIOf(m.Node).Explain(err).Code != api.CodeUnavailable {
+					if err != nil && clustertest.APIOf(m.Node).ToAPIError(err).Code != api.CodeUnavailable {
 						r.t.Errorf("%s: %v", m.Name, err)
 					}
 				}

@@ -247,7 +247,7 @@ func (r *runner) isAlreadyProvisioned(ctx context.Context, row *fsm.Ceremony, re
 
 // closeCeremony signs and commits the outcome of the ceremony. It truncates detail if it is too long.
 func (r *runner) closeCeremony(ctx context.Context, outcome fsm.Outcome, detail string) error {
-	detail = text.Clip(detail, fsm.MaxReasonLen)
+	detail = text.Truncate(detail, fsm.MaxReasonLen)
 	signed, err := fsm.SignStatement(r.node.CurrentKey().Signer, fsm.DomainClose, &fsm.CloseStatement{
 		Cluster:  r.node.ClusterID(),
 		Ceremony: r.id,

@@ -49,11 +49,11 @@ func PlainKey(t testing.TB, keyType hsm.KeyType) plainkey.Key {
 	case hsm.FamilyRSA:
 		private, err = rsa.GenerateKey(rand.Reader, keyType.Bits())
 	case hsm.FamilyEC:
-		private, err = ecdsa.GenerateKey(keytype.Named(string(keyType)).Curve, rand.Reader)
+		private, err = ecdsa.GenerateKey(keytype.ByName(string(keyType)).Curve, rand.Reader)
 	case hsm.FamilyEd25519:
 		_, private, err = ed25519.GenerateKey(rand.Reader)
 	case hsm.FamilyMLDSA:
-		private, err = mldsa.GenerateKey(keytype.Named(keyType).Parameters)
+		private, err = mldsa.GenerateKey(keytype.ByName(keyType).Parameters)
 	default:
 		raw := make([]byte, keyType.Bits()/8)
 		rand.Read(raw)

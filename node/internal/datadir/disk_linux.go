@@ -6,9 +6,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// DiskOf returns the size and free space of the disk with this folder, or nil if there is no such
+// DiskUsage returns the size and free space of the disk with this folder, or nil if there is no such
 // folder or its disk does not say.
-func DiskOf(dir string) *api.Disk {
+func DiskUsage(dir string) *api.Disk {
 	var s unix.Statfs_t
 	if dir == "" || unix.Statfs(dir, &s) != nil {
 		return nil

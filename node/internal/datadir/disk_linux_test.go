@@ -16,10 +16,10 @@ func TestRoomOfAFileSystem(t *testing.T) {
 	if got == nil || *got != (api.Disk{Size: 1000 * 4096, Free: 500 * 4096}) {
 		t.Errorf("of 1000 fragments: %+v", got)
 	}
-	if got := DiskOf("/proc"); got != nil {
+	if got := DiskUsage("/proc"); got != nil {
 		t.Errorf("of a file system without sizes: %+v", got)
 	}
-	if got := DiskOf(t.TempDir()); got == nil || got.Size < 1 {
+	if got := DiskUsage(t.TempDir()); got == nil || got.Size < 1 {
 		t.Errorf("of this folder's disk: %+v", got)
 	}
 }

@@ -4,5 +4,5 @@ package datadir
 
 import "github.com/keycustodian/keycustodian/node/api"
 
-// DiskOf returns nil: the size of a disk is not known on this system.
-func DiskOf(string) *api.Disk { return nil }
+// DiskUsage returns nil: the size of a disk is not known on this system.
+func DiskUsage(string) *api.Disk { return nil }

@@ -33,12 +33,12 @@ type Files interface {
 	List(folder string) ([]string, error)
 }
 
-// Folder is the path of a data folder.
-type Folder string
+// Dir is the path of a data folder.
+type Dir string
 
-// OpenFolder locks the data folder for this process, and creates it if it is missing. The returned
+// Open locks the data folder for this process, and creates it if it is missing. The returned
 // function releases the lock.
-func OpenFolder(dir string) (Folder, func(), error) {
+func Open(dir string) (Dir, func(), error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", nil, fmt.Errorf("node: data folder: %w", err)
 	}
@@ -54,7 +54,7 @@ func OpenFolder(dir string) (Folder, func(), error) {
 		return "", nil, fmt.Errorf("node: data folder %s: lock: %w", dir, err)
 	}
 	clearUnfinished(dir)
-	return Folder(dir), func() {
+	return Dir(dir), func() {
 		unix.Flock(int(lock.Fd()), unix.LOCK_UN) // a child process that is just starting has a copy of the file
 		lock.Close()
 	}, nil
@@ -71,25 +71,25 @@ func clearUnfinished(dir string) {
 	}
 }
 
-func (d Folder) path(name string) string { return filepath.Join(string(d), filepath.FromSlash(name)) }
+func (d Dir) path(name string) string { return filepath.Join(string(d), filepath.FromSlash(name)) }
 
-func (d Folder) Read(name string) ([]byte, error) { return os.ReadFile(d.path(name)) }
+func (d Dir) Read(name string) ([]byte, error) { return os.ReadFile(d.path(name)) }
 
-func (d Folder) Write(name string, content []byte) error {
+func (d Dir) Write(name string, content []byte) error {
 	if err := d.makeFolder(name); err != nil {
 		return err
 	}
 	return secret.WriteFile(d.path(name), content)
 }
 
-func (d Folder) Append(name string, content []byte) error {
+func (d Dir) Append(name string, content []byte) error {
 	if err := d.makeFolder(name); err != nil {
 		return err
 	}
 	return atomicfile.Append(d.path(name), content)
 }
 
-func (d Folder) Remove(name string) error {
+func (d Dir) Remove(name string) error {
 	err := os.Remove(d.path(name))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -97,10 +97,10 @@ func (d Folder) Remove(name string) error {
 	if err != nil {
 		return err
 	}
-	return atomicfile.SyncFolder(filepath.Dir(d.path(name)))
+	return atomicfile.SyncDir(filepath.Dir(d.path(name)))
 }
 
-func (d Folder) List(folder string) ([]string, error) {
+func (d Dir) List(folder string) ([]string, error) {
 	entries, err := os.ReadDir(d.path(folder))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -119,7 +119,7 @@ func (d Folder) List(folder string) ([]string, error) {
 }
 
 // makeFolder creates and syncs the folder of a name like "shares/3-1".
-func (d Folder) makeFolder(name string) error {
+func (d Dir) makeFolder(name string) error {
 	folder, _, nested := strings.Cut(name, "/")
 	if !nested {
 		return nil
@@ -131,7 +131,7 @@ func (d Folder) makeFolder(name string) error {
 	if err != nil {
 		return err
 	}
-	return atomicfile.SyncFolder(string(d))
+	return atomicfile.SyncDir(string(d))
 }
 
 // ErrInUse: another process has the data folder open.

@@ -10,7 +10,7 @@ import (
 // append fails.
 func TestAppendIsSynced(t *testing.T) {
 	t.Parallel()
-	d := Folder(t.TempDir())
+	d := Dir(t.TempDir())
 	if err := d.Append("records", []byte("one")); err != nil {
 		t.Fatal(err)
 	}
@@ -43,7 +43,7 @@ func TestUnfinishedCopiesAreCleared(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	_, unlock, err := OpenFolder(dir)
+	_, unlock, err := Open(dir)
 	if err != nil {
 		t.Fatal(err)
 	}

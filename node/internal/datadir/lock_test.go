@@ -19,7 +19,7 @@ func TestAChildProcessKeepsNoLock(t *testing.T) {
 		}
 	}()
 	for len(ended) < cap(ended) {
-		_, release, err := OpenFolder(dir)
+		_, release, err := Open(dir)
 		if err != nil {
 			t.Fatal(err)
 		}

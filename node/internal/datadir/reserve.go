@@ -24,23 +24,23 @@ type spaceError struct {
 	wants int64 // bytes that must be free for the file
 }
 
-// NoSpace is the beginning of a spaceError's text, by which members recognise it.
-const NoSpace = "no room for "
+// NoSpacePrefix is the beginning of a spaceError's text, by which members recognise it.
+const NoSpacePrefix = "no room for "
 
-// NoWriting is the beginning of what members say about a large file that cannot be written for
+// WriteErrorPrefix is the beginning of what members say about a large file that cannot be written for
 // another reason.
-const NoWriting = "trouble writing "
+const WriteErrorPrefix = "trouble writing "
 
-// NotWritten adds the file's name to an error, unless that is a spaceError, which names it already.
-func NotWritten(what string, err error) error {
+// WrapWriteError adds the file's name to an error, unless that is a spaceError, which names it already.
+func WrapWriteError(what string, err error) error {
 	if noSpace := (*spaceError)(nil); errors.As(err, &noSpace) {
 		return err
 	}
-	return fmt.Errorf(NoWriting+"%s: %w", what, err)
+	return fmt.Errorf(WriteErrorPrefix+"%s: %w", what, err)
 }
 
 func (e *spaceError) Error() string {
-	return fmt.Sprintf(NoSpace+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself",
+	return fmt.Sprintf(NoSpacePrefix+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself",
 		e.what, mebibytes(e.free), mebibytes(e.wants+1<<20-1))
 }
 
@@ -59,16 +59,16 @@ func CheckSpace(disk *api.Disk, what string, size int64) error {
 	return &spaceError{what, disk.Free, size + reserveOf(disk, size)}
 }
 
-// OutOfSpace returns the error for a write that found the disk full. It says how much space there
+// DiskFullError returns the error for a write that found the disk full. It says how much space there
 // was, and how much a file of this size needs. An err that says so already is returned unchanged.
-func OutOfSpace(err error, disk *api.Disk, what string, free, size int64) error {
+func DiskFullError(err error, disk *api.Disk, what string, free, size int64) error {
 	if errors.As(err, new(*spaceError)) {
 		return err
 	}
 	return &spaceError{what, free, size + reserveOf(disk, size)}
 }
 
-// IsFull reports whether a write failed because there is no space.
-func IsFull(err error) bool {
+// IsDiskFull reports whether a write failed because there is no space.
+func IsDiskFull(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }

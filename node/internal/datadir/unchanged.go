@@ -1,9 +1,9 @@
 package datadir
 
-// Unchanged is a data folder that is only read, without its lock: changes are dropped. So the code of a
+// DryRun is a data folder that is only read, without its lock: changes are dropped. So the code of a
 // start can check the files without repairing them.
-type Unchanged struct{ Folder }
+type DryRun struct{ Dir }
 
-func (Unchanged) Write(string, []byte) error  { return nil }
-func (Unchanged) Append(string, []byte) error { return nil }
-func (Unchanged) Remove(string) error         { return nil }
+func (DryRun) Write(string, []byte) error  { return nil }
+func (DryRun) Append(string, []byte) error { return nil }
+func (DryRun) Remove(string) error         { return nil }

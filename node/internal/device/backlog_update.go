@@ -140,7 +140,7 @@ func (l *loader) updateBacklog() *fsm.View {
 	// changed maps each changed version to whether it was newly created. If complete is false, other
 	// versions may have changed too. This call consumes the changes, so pass them on to the
 	// attestation store, which needs them as well.
-	changed, complete := l.membership.State.ChangedVersions()
+	changed, complete := l.membership.State.DrainChangedVersions()
 	l.device.attestations.touch(touchedSet{refs: changed, all: !complete})
 	touched := slots.drainTouched()
 	view := l.node.View() // read last, so that it includes all of these changes

@@ -105,8 +105,8 @@ var errProvisioning = errors.New("is being filled")
 // ceremony is provisioning this device. Otherwise it returns nil. Callers use it to explain why the
 // device is temporarily blank.
 func (d *Device) RekeyProvisionErr(view *fsm.View) error {
-	// RefillOf returns 0 unless an open and approved ceremony is provisioning the node's device.
-	if _, rekeying := view.FormerSharing(); !rekeying || survey.RefillOf(view, d.node.ID()) == 0 {
+	// ProvisionApprovalIndex returns 0 unless an open and approved ceremony is provisioning the node's device.
+	if _, rekeying := view.FormerSharing(); !rekeying || survey.ProvisionApprovalIndex(view, d.node.ID()) == 0 {
 		return nil
 	}
 	return fmt.Errorf("%w, and device %s %w", ErrRekey, d.Serial(), errProvisioning)

@@ -89,7 +89,7 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 	for i, object := range objects {
 		entry := api.CardObject{
 			Slot:  uint32(object.Slot),
-			Label: text.Printable(object.Label),
+			Label: text.SanitiseLabel(object.Label),
 			Type:  string(object.Type),
 		}
 		switch {
@@ -206,7 +206,7 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (hsm.KeyDetails,
 // IsStorableCertificate reports whether certificate is a certificate for the given public key, and is
 // small enough for the replicated state. Both arguments are DER-encoded.
 func IsStorableCertificate(public, certificate []byte) bool {
-	_, err := certs.Parse(public, [][]byte{certificate})
+	_, err := certs.ParseChain(public, [][]byte{certificate})
 	return err == nil && len(certificate) <= fsm.MaxChainBytes
 }
 

@@ -56,7 +56,7 @@ func (d *Device) CheckKeyType(keyType hsm.KeyType, blobKind string) error {
 		verb, advice = "import", hints.WrappedCurveDevice
 	}
 	others = slices.DeleteFunc(others, func(name string) bool { return name == d.node.Name() })
-	isGeneric := keytype.Named(keyType).Generic
+	isGeneric := keytype.ByName(keyType).Generic
 	if isGeneric && !d.IsHardware() {
 		message = fmt.Sprintf("the software device %s cannot hold keys of type %s, "+
 			"because Go has no constant-time arithmetic for that curve", d.Serial(), keyType)

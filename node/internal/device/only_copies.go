@@ -42,7 +42,7 @@ func classifyCertificate(view *fsm.View, key hsm.Object, version *fsm.Version) (
 		return QuarantinedObject{}, 0
 	}
 
-	cert := QuarantinedObject{Slot: key.Certificate.Slot, Type: "certificate", Label: text.Printable(key.Label)}
+	cert := QuarantinedObject{Slot: key.Certificate.Slot, Type: "certificate", Label: text.SanitiseLabel(key.Label)}
 	if hasStored && isRenewalOf(stored.Leaf, key.Certificate.DER) {
 		cert.Why = "it is a previous certificate of " + versionName(view, version)
 		return cert, slotForeignCopy
@@ -61,7 +61,7 @@ func isRenewalOf(nextDER, previousDER []byte) bool {
 		return false
 	}
 	isLater := !next.NotBefore.Before(previous.NotBefore) && next.NotAfter.After(previous.NotAfter)
-	return isLater && certs.SameHolder(next, previous) && bytes.Equal(next.RawIssuer, previous.RawIssuer)
+	return isLater && certs.SameSubjectAndKey(next, previous) && bytes.Equal(next.RawIssuer, previous.RawIssuer)
 }
 
 // certificateLocked applies classifyCertificate to the key in keySlot, as it was when the device was last
@@ -176,7 +176,7 @@ func nameObjects(objects []QuarantinedObject, limit int) string {
 	for _, object := range objects {
 		listed = append(listed, api.AsideObject{Type: string(object.Type), Label: object.Label})
 	}
-	return hints.NameObjects(listed, limit)
+	return hints.FormatObjects(listed, limit)
 }
 
 // hasUnexaminedSymmetricKey reports whether the device holds a symmetric key that has yet to be

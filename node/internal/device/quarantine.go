@@ -100,7 +100,7 @@ func addQuarantined(q *safety.Quarantine, view *fsm.View, tag ObjectTag, object 
 	case len(q.Keys) == survey.MaxQuarantined:
 		q.Truncated = true
 	default:
-		key := safety.QuarantinedKey{Request: tag.request, Label: text.Printable(object.Label)}
+		key := safety.QuarantinedKey{Request: tag.request, Label: text.SanitiseLabel(object.Label)}
 		if version, ok := view.VersionByRequest(tag.request); ok && key.Label == "" {
 			// The table has no label for an object that was tested in the device and turned out not to
 			// be this version's key. Use the version's name instead.

@@ -64,7 +64,7 @@ func (d *Device) findOnlyCopies(
 		onlyCopies = append(onlyCopies, QuarantinedObject{
 			Slot:        object.Slot,
 			Type:        object.Type,
-			Label:       text.Printable(object.Label),
+			Label:       text.SanitiseLabel(object.Label),
 			Incarnation: tag.Incarnation,
 			Why:         reason,
 		})

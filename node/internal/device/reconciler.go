@@ -49,7 +49,7 @@ type Reconciler struct {
 	// These fields are set by Start.
 	membership *local.Membership
 	rules      *approval.PinnedRules
-	survey     *survey.Survey
+	survey     *survey.Collector
 
 	wakeMu    sync.Mutex      // guards wakeChans; no other lock is acquired while it is held
 	wakeChans []chan struct{} // the wake channel of each task
@@ -92,7 +92,7 @@ func newReconciler(d *Device) *Reconciler {
 //
 // rules holds the node's own copies of the approval rules, which the task "destroy" consults. s can
 // query the holders of the DKEK's shares, which the task "former blobs" does before it drops blobs.
-func (r *Reconciler) Start(m *local.Membership, rules *approval.PinnedRules, s *survey.Survey) {
+func (r *Reconciler) Start(m *local.Membership, rules *approval.PinnedRules, s *survey.Collector) {
 	r.membership, r.rules, r.survey = m, rules, s
 
 	// Load the keys that the device is missing, and delete spares.
@@ -134,7 +134,7 @@ func (r *Reconciler) startTask(
 	r.wakeMu.Unlock()
 
 	r.node.Go(func(ctx context.Context) {
-		timer := time.NewTimer(wait.AtOnce)
+		timer := time.NewTimer(wait.MinDelay)
 		defer timer.Stop()
 		// The pause after a run is enforced only when the next event arrives, so that an idle task
 		// needs no extra timer for it.

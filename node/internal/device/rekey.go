@@ -175,8 +175,8 @@ func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 		// program's replicated log instead of its own. Provisioning needs that log, and the host program
 		// may need one of the unavailable keys to run the log. The check also applies if the device is
 		// only to be wiped.
-		facts := survey.Reported(d.node, view)
-		if outage := facts.Outage(d.node.ID()); facts.Hosted && outage != "" {
+		facts := survey.ReportedFacts(d.node, view)
+		if outage := facts.DescribeOutage(d.node.ID()); facts.Hosted && outage != "" {
 			return &approval.AbortError{Detail: outage + ": " + facts.OutageRemedy()}
 		}
 	}

@@ -34,7 +34,7 @@ func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration,
 		}
 		// Reported summarises what the members last reported, without querying them. Its field Present
 		// describes the current DKEK, which is Usable if a threshold of its shares is available.
-		if !r.membership.Log.IsLeader() || !survey.Reported(r.node, view).Present.Usable() {
+		if !r.membership.Log.IsLeader() || !survey.ReportedFacts(r.node, view).Current.Usable() {
 			return reconcileRetryDelay, nil
 		}
 		for ceremony := range view.OpenCeremonies() {
@@ -44,7 +44,7 @@ func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration,
 		}
 		if !sharesVerified {
 			// The reports can be a day old. Verified has the holders read their shares again now.
-			if !r.survey.Verified(ctx, view).Present.Usable() {
+			if !r.survey.CollectVerifiedFacts(ctx, view).Current.Usable() {
 				return reconcileRetryDelay, nil
 			}
 			sharesVerified = true

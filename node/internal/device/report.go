@@ -74,7 +74,7 @@ func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm
 		// The device has not responded since the node started.
 		row := *previous
 		row.State = StateGone
-		row.Weakness = cmp.Or(previous.Weakness, text.Clip(h.Weakness, fsm.MaxShortTextLen))
+		row.Weakness = cmp.Or(previous.Weakness, text.Truncate(h.Weakness, fsm.MaxShortTextLen))
 		return &row
 	case h.Info.Serial == "":
 		return previous // there is nothing to identify the device by
@@ -89,14 +89,14 @@ func (h *Health) deviceRow(d *Device, view *fsm.View, previous *fsm.Device) *fsm
 	row := &fsm.Device{
 		Kind:      h.Info.Kind,
 		Serial:    h.Info.Serial,
-		Label:     text.Printable(h.Info.Label),
+		Label:     text.SanitiseLabel(h.Info.Label),
 		State:     h.state(view),
 		KCV:       dkek.KCV(h.DKEK.KCV),
 		BlobKinds: capabilities.BlobKinds,
 		Types:     types,
 		Slots:     uint32(max(h.Info.Slots, 0)),
 		Combines:  capabilities.Combines,
-		Weakness:  text.Clip(h.Weakness, fsm.MaxShortTextLen),
+		Weakness:  text.Truncate(h.Weakness, fsm.MaxShortTextLen),
 	}
 	// A weakness that was reported earlier takes precedence, as long as the device cannot be examined.
 	inaccessible := row.State == StateGone || row.State == StateLocked

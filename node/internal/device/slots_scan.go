@@ -433,7 +433,7 @@ func (c *SlotContent) toQuarantinedObject(slot hsm.Slot) QuarantinedObject {
 	return QuarantinedObject{
 		Slot:        slot,
 		Type:        c.Object.Type,
-		Label:       text.Printable(c.Object.Label),
+		Label:       text.SanitiseLabel(c.Object.Label),
 		Incarnation: c.Tag.Incarnation,
 		Why:         c.reason,
 	}

@@ -37,9 +37,9 @@ type Utilisation struct {
 // difference between two samples.
 type utilisationSample struct {
 	at         time.Time
-	operations float64         // successful key operations so far
-	busyTime   time.Duration   // total duration of the key operations so far
-	queue      balance.Figures // statistics of the queue in front of a hardware device
+	operations float64       // successful key operations so far
+	busyTime   time.Duration // total duration of the key operations so far
+	queue      balance.Stats // statistics of the queue in front of a hardware device
 }
 
 // A sampleWindow holds the last two samples. Rates are measured from the older one, so they span at
@@ -50,7 +50,7 @@ type sampleWindow struct {
 }
 
 func (d *Device) currentSample() utilisationSample {
-	sample := utilisationSample{at: time.Now(), queue: d.queue.Figures()}
+	sample := utilisationSample{at: time.Now(), queue: d.queue.Stats()}
 	sample.operations, sample.busyTime = d.metrics.KeyOperationTotals()
 	return sample
 }
@@ -84,11 +84,11 @@ func (d *Device) Utilisation() Utilisation {
 		return u
 	}
 
-	u.Waiting, u.InFlight, u.Concurrency = end.queue.Waiting, end.queue.Inside, end.queue.Width
+	u.Waiting, u.InFlight, u.Concurrency = end.queue.Waiting, end.queue.InFlight, end.queue.Concurrency
 	// The capacity is the concurrency divided by the mean duration of an operation. Done counts the
 	// operations that the queue has timed, and Took is their total duration.
-	if busyTime := end.queue.Took - start.queue.Took; busyTime > 0 {
-		u.Capacity = float64(u.Concurrency) * float64(end.queue.Done-start.queue.Done) / busyTime.Seconds()
+	if busyTime := end.queue.TotalDuration - start.queue.TotalDuration; busyTime > 0 {
+		u.Capacity = float64(u.Concurrency) * float64(end.queue.Completed-start.queue.Completed) / busyTime.Seconds()
 	}
 	return u
 }

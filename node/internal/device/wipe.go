@@ -53,7 +53,7 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 		maxLabelLen = 32 // bytes; see hsm.InitOptions
 		shares      = 1  // the smallest number that a device accepts
 	)
-	label := text.Clip("keycustodian "+d.node.Name(), maxLabelLen)
+	label := text.Truncate("keycustodian "+d.node.Name(), maxLabelLen)
 	onStart := func() {} // a wipe need not know when the erasure begins
 	if err := d.Initialise(ctx, label, shares, onStart); err != nil {
 		d.node.Logger().Error("the wipe of the device failed", "serial", serial, "reason", RedactPINPath(err))

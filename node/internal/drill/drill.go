@@ -75,8 +75,8 @@ type schedule struct {
 	lastError string
 }
 
-// Drills knows the last drills and the members' schedules, and follows this node's schedule.
-type Drills struct {
+// Manager knows the last drills and the members' schedules, and follows this node's schedule.
+type Manager struct {
 	node       *local.Node
 	every      time.Duration // 0: this node opens no drills
 	ceremonies *ceremony.Manager
@@ -88,14 +88,14 @@ type Drills struct {
 }
 
 // New returns the drills of a node. It reads no file and starts nothing.
-func New(n *local.Node, every time.Duration) *Drills {
+func New(n *local.Node, every time.Duration) *Manager {
 	names := exchange.Names{File: historyFile, Method: Method, Subject: "drill: the record of the last drills"}
-	return &Drills{node: n, every: every, history: exchange.New[History, Report](n, names), schedules: map[dkek.NodeID]schedule{}}
+	return &Manager{node: n, every: every, history: exchange.New[History, Report](n, names), schedules: map[dkek.NodeID]schedule{}}
 }
 
 // Start records drills, exchanges reports with the members and follows the schedule, until the node
 // ends.
-func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Manager) {
+func (d *Manager) Start(m *local.Membership, ceremonies *ceremony.Manager) {
 	n := d.node
 	d.ceremonies = ceremonies
 	d.history.Start(func(h History) Report {
@@ -114,7 +114,7 @@ func (d *Drills) Start(m *local.Membership, ceremonies *ceremony.Manager) {
 }
 
 // read records the last drills of a state.
-func (d *Drills) read(view *fsm.View) {
+func (d *Manager) read(view *fsm.View) {
 	var succeeded, ended *fsm.Ceremony
 	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Kind != fsm.CeremonyDrill || c.Outcome == fsm.OutcomeOpen {
@@ -131,7 +131,7 @@ func (d *Drills) read(view *fsm.View) {
 }
 
 // recordOf describes a drill that has ended; nil for nil.
-func (d *Drills) recordOf(c *fsm.Ceremony) *Record {
+func (d *Manager) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
@@ -141,13 +141,13 @@ func (d *Drills) recordOf(c *fsm.Ceremony) *Record {
 	}
 	return &Record{
 		Ceremony: c.ID, Incarnation: open.Incarnation, Index: c.Closed, Node: c.Recipients[0], Epoch: open.Source.Epoch,
-		Outcome: c.Outcome, Detail: text.Clip(c.Detail, maxText),
+		Outcome: c.Outcome, Detail: text.Truncate(c.Detail, maxText),
 		Time: min(c.ClosedAt, d.node.Now().UnixMilli()), // the log's time may be far ahead
 	}
 }
 
 // note keeps those records that are later than the known ones.
-func (d *Drills) note(records ...*Record) {
+func (d *Manager) note(records ...*Record) {
 	d.history.Update(func(h *History) (changed bool) {
 		for _, r := range records {
 			changed = r != nil && h.add(r) || changed
@@ -158,12 +158,12 @@ func (d *Drills) note(records ...*Record) {
 
 // Refresh reads a state, and asks the other members for their reports. The schedule of a member that
 // does not answer stays known.
-func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
+func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	if !d.node.IsMember() || !d.started() {
 		return
 	}
 	d.read(view)
-	d.history.Ask(ctx, view, func(from dkek.NodeID, said Report, err error) {
+	d.history.QueryMembers(ctx, view, func(from dkek.NodeID, said Report, err error) {
 		if err == nil || local.IsUnknownMethod(err) {
 			d.hear(view, from, said)
 		}
@@ -171,19 +171,19 @@ func (d *Drills) Refresh(ctx context.Context, view *fsm.View) {
 }
 
 // started reports whether the file was read. An earlier record would overwrite it.
-func (d *Drills) started() bool {
+func (d *Manager) started() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	_, ok := d.schedules[d.node.ID()]
 	return ok
 }
 
-func (d *Drills) hear(view *fsm.View, from dkek.NodeID, said Report) {
-	clean := func(s string) string { return text.Clip(api.OneLine(s), maxText) }
+func (d *Manager) hear(view *fsm.View, from dkek.NodeID, said Report) {
+	clean := func(s string) string { return text.Truncate(api.OneLine(s), maxText) }
 	d.setSchedule(from, schedule{time.Duration(said.Every) * time.Second, clean(said.LastError)})
-	known := exchange.ExtentOf(view)
+	known := exchange.RetainedCeremonies(view)
 	for _, r := range []*Record{said.History.Succeeded, said.History.Ended} {
-		if r != nil && known.MayLack(r.Incarnation, r.Index) && !exchange.InFuture(d.node, r.Time) {
+		if r != nil && known.MayOmit(r.Incarnation, r.Index) && !exchange.IsInFuture(d.node, r.Time) {
 			r.Outcome, r.Detail = fsm.Outcome(clean(string(r.Outcome))), clean(r.Detail)
 			d.note(r)
 		}
@@ -191,7 +191,7 @@ func (d *Drills) hear(view *fsm.View, from dkek.NodeID, said Report) {
 }
 
 // setSchedule returns the former schedule.
-func (d *Drills) setSchedule(id dkek.NodeID, s schedule) schedule {
+func (d *Manager) setSchedule(id dkek.NodeID, s schedule) schedule {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	former := d.schedules[id]

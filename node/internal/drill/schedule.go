@@ -79,7 +79,7 @@ func openDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
 }
 
 // follow opens a drill if one is due, and withdraws one that is no longer due.
-func (d *Drills) follow(ctx context.Context) {
+func (d *Manager) follow(ctx context.Context) {
 	if time.Since(d.tried) < min(shortPause, d.every) && d.wanted(d.node.View()) {
 		return
 	}
@@ -96,12 +96,12 @@ func (d *Drills) follow(ctx context.Context) {
 }
 
 // wanted reports whether this node's schedule asks for a new drill.
-func (d *Drills) wanted(view *fsm.View) bool {
+func (d *Manager) wanted(view *fsm.View) bool {
 	open, _ := openDrill(view)
 	return open == nil && hasKeys(view) && !d.node.Now().Before(d.history.Value().next(d.every))
 }
 
-func (d *Drills) openIfDue(ctx context.Context) error {
+func (d *Manager) openIfDue(ctx context.Context) error {
 	if !d.wanted(d.node.View()) {
 		return nil
 	}
@@ -136,7 +136,7 @@ func (d *Drills) openIfDue(ctx context.Context) error {
 }
 
 // obstacle says why a drill could not succeed now, or would be in the way.
-func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
+func (d *Manager) obstacle(ctx context.Context, view *fsm.View) error {
 	open := 0
 	for c := range view.OpenCeremonies() {
 		if ceremony.IsClientRequest(c.Kind) {
@@ -154,7 +154,7 @@ func (d *Drills) obstacle(ctx context.Context, view *fsm.View) error {
 
 // withdrawIfNeedless ends this node's scheduled drill if another drill has succeeded meanwhile, and no
 // operator has approved this one.
-func (d *Drills) withdrawIfNeedless(ctx context.Context) {
+func (d *Manager) withdrawIfNeedless(ctx context.Context) {
 	row, scheduled := openDrill(d.node.View())
 	last := d.history.Value().Succeeded
 	if !scheduled || row.Opener != d.node.ID() || len(row.Approvals) > 0 || last == nil {

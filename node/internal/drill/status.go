@@ -12,7 +12,7 @@ import (
 
 // Status describes the last successful drill and the schedule. warning says what operators have to do
 // about them, and is empty if there is nothing.
-func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
+func (d *Manager) Status(view *fsm.View) (shown api.Drills, warning string) {
 	history := d.history.Value()
 	if r := history.Succeeded; r != nil {
 		shown.Last = &api.Drill{
@@ -56,7 +56,7 @@ func (d *Drills) Status(view *fsm.View) (shown api.Drills, warning string) {
 
 // scheduled returns the shortest time between drills that a member has, the members that have one, and
 // why they cannot open a drill.
-func (d *Drills) scheduled(view *fsm.View) (every time.Duration, nodes, failures []string) {
+func (d *Manager) scheduled(view *fsm.View) (every time.Duration, nodes, failures []string) {
 	for _, m := range local.SortedMembers(view) {
 		d.mu.Lock()
 		s := d.schedules[m.ID]

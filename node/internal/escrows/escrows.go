@@ -67,8 +67,8 @@ func (h *History) add(other History) (changed bool) {
 	return changed
 }
 
-// Escrows knows the newest escrow and export, which bring the DKEK back, and the list of all, which expose it.
-type Escrows struct {
+// Tracker knows the newest escrow and export, which bring the DKEK back, and the list of all, which expose it.
+type Tracker struct {
 	node    *local.Node
 	history *exchange.Record[History, History]
 	list    *exchange.Record[List, List]
@@ -76,14 +76,14 @@ type Escrows struct {
 }
 
 // New returns the escrows of a node. It reads no file and starts nothing.
-func New(n *local.Node) *Escrows {
+func New(n *local.Node) *Tracker {
 	names := exchange.Names{File: historyFile, Method: Method, Subject: "escrow: the record of the newest escrow"}
 	list := exchange.Names{File: listFile, Method: ListMethod, Subject: "escrow: the list of all escrows"}
-	return &Escrows{node: n, history: exchange.New[History, History](n, names), list: exchange.New[List, List](n, list)}
+	return &Tracker{node: n, history: exchange.New[History, History](n, names), list: exchange.New[List, List](n, list)}
 }
 
 // Start records escrows and exports, and exchanges the records with the members, until the node ends.
-func (e *Escrows) Start(m *local.Membership) {
+func (e *Tracker) Start(m *local.Membership) {
 	n := e.node
 	e.history.Start(func(h History) History { return h })
 	e.list.Start(func(l List) List { return l })
@@ -101,36 +101,36 @@ func (e *Escrows) Start(m *local.Membership) {
 }
 
 // Refresh asks the other members for their records, if a state can lack an escrow.
-func (e *Escrows) Refresh(ctx context.Context, view *fsm.View) {
-	if !e.node.IsMember() || !e.started.Load() || !exchange.ExtentOf(view).MayLackAny() {
+func (e *Tracker) Refresh(ctx context.Context, view *fsm.View) {
+	if !e.node.IsMember() || !e.started.Load() || !exchange.RetainedCeremonies(view).MayBeIncomplete() {
 		return
 	}
 	var asking sync.WaitGroup
 	defer asking.Wait()
 	asking.Go(func() { e.refreshList(ctx, view) })
-	e.history.Ask(ctx, view, func(_ dkek.NodeID, said History, _ error) {
+	e.history.QueryMembers(ctx, view, func(_ dkek.NodeID, said History, _ error) {
 		e.note(History{e.believed(view, said.Escrow), e.believed(view, said.Export)})
 	})
 }
 
 // believed returns a member's record, or nil if the state contradicts it.
-func (e *Escrows) believed(view *fsm.View, r *Record) *Record {
-	if !r.of(view) || !exchange.ExtentOf(view).MayLack(r.Incarnation, r.Index) || exchange.InFuture(e.node, r.Time) {
+func (e *Tracker) believed(view *fsm.View, r *Record) *Record {
+	if !r.of(view) || !exchange.RetainedCeremonies(view).MayOmit(r.Incarnation, r.Index) || exchange.IsInFuture(e.node, r.Time) {
 		return nil
 	}
 	r.People = r.People[:min(len(r.People), dkek.MaxHolders)]
 	for i, name := range r.People {
-		r.People[i] = text.Clip(api.OneLine(name), dkek.MaxPersonNameLen)
+		r.People[i] = text.Truncate(api.OneLine(name), dkek.MaxPersonNameLen)
 	}
 	return r
 }
 
-func (e *Escrows) note(news History) {
+func (e *Tracker) note(news History) {
 	e.history.Update(func(h *History) bool { return h.add(news) })
 }
 
 // read returns the newest escrow and export that a state has.
-func (e *Escrows) read(view *fsm.View) History {
+func (e *Tracker) read(view *fsm.View) History {
 	newest := map[fsm.CeremonyKind]*fsm.Ceremony{}
 	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Outcome == fsm.OutcomeSuccess && (newest[c.Kind] == nil || c.Closed > newest[c.Kind].Closed) {
@@ -141,7 +141,7 @@ func (e *Escrows) read(view *fsm.View) History {
 }
 
 // recordOf describes a ceremony; nil for nil.
-func (e *Escrows) recordOf(c *fsm.Ceremony) *Record {
+func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
@@ -164,7 +164,7 @@ func (e *Escrows) recordOf(c *fsm.Ceremony) *Record {
 }
 
 // Newest returns the newest escrow of a state's DKEK, or nil.
-func (e *Escrows) Newest(view *fsm.View) *api.Escrow {
+func (e *Tracker) Newest(view *fsm.View) *api.Escrow {
 	h := e.history.Value()
 	h.add(e.read(view))
 	r := h.Escrow
@@ -175,7 +175,7 @@ func (e *Escrows) Newest(view *fsm.View) *api.Escrow {
 }
 
 // HasFiles reports whether people are known to have files of a DKEK: of an escrow, of an export, or those from which it was imported.
-func (e *Escrows) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
+func (e *Tracker) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
 	if kcv == (dkek.KCV{}) {
 		return false
 	}

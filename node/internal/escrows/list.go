@@ -68,7 +68,7 @@ func (l *List) add(other List) (changed bool) {
 }
 
 // noteList stores new entries. A list that is full first forgets earlier DKEKs, and then takes no more.
-func (e *Escrows) noteList(view *fsm.View, news List) {
+func (e *Tracker) noteList(view *fsm.View, news List) {
 	e.list.Update(func(l *List) (changed bool) {
 		for _, entry := range news.Entries {
 			if !entry.Record.of(view) {
@@ -83,8 +83,8 @@ func (e *Escrows) noteList(view *fsm.View, news List) {
 }
 
 // refreshList takes from the members what the state can lack.
-func (e *Escrows) refreshList(ctx context.Context, view *fsm.View) {
-	e.list.Ask(ctx, view, func(_ dkek.NodeID, theirs List, _ error) {
+func (e *Tracker) refreshList(ctx context.Context, view *fsm.View) {
+	e.list.QueryMembers(ctx, view, func(_ dkek.NodeID, theirs List, _ error) {
 		var news List
 		for _, entry := range theirs.Entries[:min(len(theirs.Entries), maxListed)] {
 			if e.believed(view, &entry.Record) != nil {
@@ -101,7 +101,7 @@ func (e *Escrows) refreshList(ctx context.Context, view *fsm.View) {
 }
 
 // readList returns what a state and the History know.
-func (e *Escrows) readList(view *fsm.View) (l List) {
+func (e *Tracker) readList(view *fsm.View) (l List) {
 	for c := range view.CeremoniesExceptKeyUses() {
 		if c.Kind != fsm.CeremonyEscrow && c.Kind != fsm.CeremonyExport || len(c.Dealings)+len(c.Releases)+len(c.Files) == 0 {
 			continue
@@ -124,7 +124,7 @@ func (e *Escrows) readList(view *fsm.View) (l List) {
 	if !ok {
 		return l
 	}
-	former, hasAll := proven.Plan.Former, !exchange.ExtentOf(view).MayLackAny()
+	former, hasAll := proven.Plan.Former, !exchange.RetainedCeremonies(view).MayBeIncomplete()
 	if former != nil && (hasAll || slices.Contains(e.list.Value().Complete, former.KCV)) {
 		l.Complete = []dkek.KCV{former.KCV, proven.KCV}
 	} else if hasAll || view.RewrapDue() { // until the rewrap the DKEK is new
@@ -134,7 +134,7 @@ func (e *Escrows) readList(view *fsm.View) (l List) {
 }
 
 // Files returns the escrows and exports of some DKEKs, oldest first, and whether some or their age keys are unknown.
-func (e *Escrows) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
+func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
 	var l List
 	l.add(e.readList(view)) // first, so that no member's word replaces what the state has
 	l.add(e.list.Value())

@@ -99,9 +99,9 @@ func (r *Record[V, R]) Update(change func(*V) bool) {
 	}
 }
 
-// Ask asks the other members of a state for their reports, and waits for askTimeout at most. It calls
+// QueryMembers asks the other members of a state for their reports, and waits for askTimeout at most. It calls
 // heard for each of them, concurrently. With an error the report is the zero value.
-func (r *Record[V, R]) Ask(ctx context.Context, view *fsm.View, heard func(from dkek.NodeID, report R, err error)) {
+func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View, heard func(from dkek.NodeID, report R, err error)) {
 	r.node.QueryOtherMembers(ctx, view, askTimeout, func(ctx context.Context, id dkek.NodeID) {
 		var report, none R
 		if err := r.node.CallMember(ctx, id, r.names.Method, local.Empty{}, &report); err != nil {
@@ -112,30 +112,30 @@ func (r *Record[V, R]) Ask(ctx context.Context, view *fsm.View, heard func(from 
 	})
 }
 
-// InFuture reports whether a time in Unix milliseconds is later than clocks that differ can explain. A
+// IsInFuture reports whether a time in Unix milliseconds is later than clocks that differ can explain. A
 // record with such a time would hide that a newer one is due.
-func InFuture(n *local.Node, at int64) bool { return at > n.Now().Add(clockSlack).UnixMilli() }
+func IsInFuture(n *local.Node, at int64) bool { return at > n.Now().Add(clockSlack).UnixMilli() }
 
-// Extent says which ceremonies a state has.
-type Extent struct {
+// CeremonyRange says which ceremonies a state has.
+type CeremonyRange struct {
 	incarnation, index uint64
 	complete           bool // it has forgotten none
 }
 
-// ExtentOf returns the extent of a state. A state without a cluster lacks nothing.
-func ExtentOf(view *fsm.View) Extent {
-	e := Extent{index: view.Index(), complete: view.Count(fsm.TableCeremonies) < fsm.MaxRetainedCeremonies}
+// RetainedCeremonies returns the extent of a state. A state without a cluster lacks nothing.
+func RetainedCeremonies(view *fsm.View) CeremonyRange {
+	e := CeremonyRange{index: view.Index(), complete: view.Count(fsm.TableCeremonies) < fsm.MaxRetainedCeremonies}
 	if cluster, ok := view.Cluster(); ok {
 		e.incarnation = cluster.Incarnation
 	}
 	return e
 }
 
-// MayLack reports whether a ceremony can have ended at this position, although the state does not show
+// MayOmit reports whether a ceremony can have ended at this position, although the state does not show
 // it: the state has forgotten it, or was restored from an earlier backup. Only then does a member's word count.
-func (e Extent) MayLack(incarnation, index uint64) bool {
+func (e CeremonyRange) MayOmit(incarnation, index uint64) bool {
 	return incarnation > 0 && incarnation < e.incarnation || incarnation == e.incarnation && index <= e.index && !e.complete
 }
 
-// MayLackAny reports whether there is a position for which MayLack is true.
-func (e Extent) MayLackAny() bool { return e.incarnation > 1 || !e.complete }
+// MayBeIncomplete reports whether there is a position for which MayOmit is true.
+func (e CeremonyRange) MayBeIncomplete() bool { return e.incarnation > 1 || !e.complete }

@@ -48,7 +48,7 @@ func TestADamagedFileChangesNothing(t *testing.T) {
 func TestClocksMayDifferALittle(t *testing.T) {
 	n := localtest.New(t)
 	for ahead, want := range map[time.Duration]bool{-time.Hour: false, clockSlack: false, time.Hour: true} {
-		if got := InFuture(n, n.Now().Add(ahead).UnixMilli()); got != want {
+		if got := IsInFuture(n, n.Now().Add(ahead).UnixMilli()); got != want {
 			t.Errorf("%v ahead: %v", ahead, got)
 		}
 	}
@@ -57,18 +57,18 @@ func TestClocksMayDifferALittle(t *testing.T) {
 func TestWhenAMembersWordCounts(t *testing.T) {
 	for _, c := range []struct {
 		name               string
-		state              Extent
+		state              CeremonyRange
 		incarnation, index uint64
 		want               bool
 	}{
-		{"the state has all ceremonies", Extent{2, 100, true}, 2, 50, false},
-		{"the state has forgotten some", Extent{2, 100, false}, 2, 50, true},
-		{"before a restore", Extent{2, 100, true}, 1, 500, true},
-		{"before the first incarnation", Extent{1, 100, true}, 0, 50, false},
-		{"after the end of the log", Extent{2, 100, false}, 2, 101, false},
-		{"in a later incarnation", Extent{2, 100, false}, 3, 1, false},
+		{"the state has all ceremonies", CeremonyRange{2, 100, true}, 2, 50, false},
+		{"the state has forgotten some", CeremonyRange{2, 100, false}, 2, 50, true},
+		{"before a restore", CeremonyRange{2, 100, true}, 1, 500, true},
+		{"before the first incarnation", CeremonyRange{1, 100, true}, 0, 50, false},
+		{"after the end of the log", CeremonyRange{2, 100, false}, 2, 101, false},
+		{"in a later incarnation", CeremonyRange{2, 100, false}, 3, 1, false},
 	} {
-		if got := c.state.MayLack(c.incarnation, c.index); got != c.want || got && !c.state.MayLackAny() {
+		if got := c.state.MayOmit(c.incarnation, c.index); got != c.want || got && !c.state.MayBeIncomplete() {
 			t.Errorf("%s: %v", c.name, got)
 		}
 	}

@@ -32,8 +32,8 @@ var orders struct {
 	left int
 }
 
-// Reach kills or stops the process if a test has ordered that for this point.
-func Reach(point string) {
+// Failpoint kills or stops the process if a test has ordered that for this point.
+func Failpoint(point string) {
 	file := os.Getenv(crashOrder)
 	if file == "" {
 		return

@@ -4,5 +4,5 @@
 // if a test has ordered it. In this build it does nothing.
 package fault
 
-// Reach does nothing in a build without the tag "faults".
-func Reach(string) {}
+// Failpoint does nothing in a build without the tag "faults".
+func Failpoint(string) {}

@@ -12,9 +12,9 @@ var errNoBeginning = &fsm.Error{Code: fsm.WrongState, Message: "this member has 
 	"Upgrade the host on all members. Then remove this member from the host's log and add it again with an empty log of the host, " +
 	"so that it gets everything from a member with the new build"}
 
-// BeginningOf returns an error if the replica can never get the state of the cluster, because it lacks
+// CheckFirstEntries returns an error if the replica can never get the state of the cluster, because it lacks
 // the first entries.
-func BeginningOf(r *Replica) error {
+func CheckFirstEntries(r *Replica) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if _, ok := r.state.Machine.State().Cluster(); ok || r.applyErr != nil || r.state.Machine.AppliedIndex() == 0 {

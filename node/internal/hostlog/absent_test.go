@@ -39,7 +39,7 @@ func TestNoSectionDoesNotEmptyAState(t *testing.T) {
 	r, kept := begunReplica(t, 5), begunReplica(t, 9)
 	l := openScripted(t, r, &scriptedLog{})
 	l.config.AppliedFile.Advance(kept.state.Position())
-	r.state.Show(kept.state.State())
+	r.state.SetStandInView(kept.state.State())
 	if err := r.Restore(strings.NewReader("")); err != nil {
 		t.Fatalf("the host cannot go on: %v", err)
 	}

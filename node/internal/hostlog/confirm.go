@@ -15,9 +15,9 @@ func (l *Log) Term() uint64 {
 	return 0
 }
 
-// ReadsAreFree reports whether reads at rest cost the host no entry: it tells its term, and a
+// CanReadWithoutAppend reports whether reads at rest cost the host no entry: it tells its term, and a
 // majority of its voters have a custodian here that answers.
-func (l *Log) ReadsAreFree(answers func(replog.Peer) bool) bool {
+func (l *Log) CanReadWithoutAppend(answers func(replog.Peer) bool) bool {
 	if _, ok := l.host().(HostTerm); !ok {
 		return false
 	}
@@ -27,7 +27,7 @@ func (l *Log) ReadsAreFree(answers func(replog.Peer) bool) bool {
 			continue
 		}
 		voters++
-		if peer, ok := l.config.Member(m.Name); ok && answers(peer) {
+		if peer, ok := l.config.MemberByName(m.Name); ok && answers(peer) {
 			able++
 		}
 	}
@@ -111,11 +111,11 @@ func (l *Log) confirmed(ctx context.Context) bool {
 }
 
 func (l *Log) knowsNoLaterTerm(ctx context.Context, name string, term uint64) bool {
-	peer, ok := l.config.Member(name)
-	if !ok || l.config.TermOf == nil {
+	peer, ok := l.config.MemberByName(name)
+	if !ok || l.config.QueryTerm == nil {
 		return false
 	}
-	known, err := l.config.TermOf(ctx, peer)
+	known, err := l.config.QueryTerm(ctx, peer)
 	return err == nil && known != 0 && known <= term
 }
 

@@ -49,10 +49,10 @@ func openLeader(t testing.TB, r *Replica, known map[string]uint64) (*Log, *termL
 	r.Attach(host)
 	l, err := Open(Config{
 		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
-		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, name != "e" }, Fatal: func(error) {},
-		Known: func() string { return "a" },
-		Stamp: func(command []byte) ([]byte, error) { return command, nil },
-		TermOf: func(ctx context.Context, peer replog.Peer) (uint64, error) {
+		MemberByName: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, name != "e" }, Fatal: func(error) {},
+		NameInState: func() string { return "a" },
+		Stamp:       func(command []byte) ([]byte, error) { return command, nil },
+		QueryTerm: func(ctx context.Context, peer replog.Peer) (uint64, error) {
 			if term, ok := known[peer.ID]; ok {
 				return term, nil
 			}

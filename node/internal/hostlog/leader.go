@@ -13,7 +13,7 @@ func (l *Log) Leader() (replog.Peer, bool) {
 	if name == "" {
 		return replog.Peer{}, false
 	}
-	return l.config.Member(name)
+	return l.config.MemberByName(name)
 }
 
 // HostLeader returns the name of the member that leads the host's log, with or without a custodian
@@ -48,8 +48,8 @@ func (l *Log) notLeader() error {
 func (l *Log) NoLeaderError(cause error) error {
 	switch name := l.HostLeader(); {
 	case l.host() == nil:
-		return ErrDetached
-	case name == "" || name == l.config.Name || l.config.Known() == "": // without a state, this node knows no custodian
+		return ErrNotAttached
+	case name == "" || name == l.config.Name || l.config.NameInState() == "": // without a state, this node knows no custodian
 		return replog.WrapNoLeader(cause)
 	default:
 		return &HostLeaderError{Leader: name, Cause: cause}
@@ -79,8 +79,8 @@ func (e *HostLeaderError) Unwrap() error { return e.Cause }
 // Is makes the error an ErrNoLeader.
 func (e *HostLeaderError) Is(target error) bool { return target == replog.ErrNoLeader }
 
-// ErrDetached: the program has not handed over its log yet.
-var ErrDetached error = detachedError{}
+// ErrNotAttached: the program has not handed over its log yet.
+var ErrNotAttached error = detachedError{}
 
 type detachedError struct{}
 

@@ -29,12 +29,12 @@ type Config struct {
 	Logger      *slog.Logger
 	// Stamp does the same as RaftConfig.Stamp.
 	Stamp func(command []byte) ([]byte, error)
-	// Member returns the member with this name, or false if the state knows none.
-	Member func(name string) (replog.Peer, bool)
-	// Known returns the name that the state has for this node, or "" while it has none.
-	Known func() string
-	// TermOf asks another member for its [Log.Term].
-	TermOf func(ctx context.Context, peer replog.Peer) (uint64, error)
+	// MemberByName returns the member with this name, or false if the state knows none.
+	MemberByName func(name string) (replog.Peer, bool)
+	// NameInState returns the name that the state has for this node, or "" while it has none.
+	NameInState func() string
+	// QueryTerm asks another member for its [Log.Term].
+	QueryTerm func(ctx context.Context, peer replog.Peer) (uint64, error)
 	// Fatal is called once, with the reason why the node must stop. The host goes on.
 	Fatal func(error)
 	// Heartbeat sets the pace of retries. Default 500 ms.
@@ -130,7 +130,7 @@ func (l *Log) follow(ctx context.Context) {
 // misnamed stops a node whose Config.Name is not its name in its cluster. These names say which
 // custodian belongs to which member of the host: as leader, this node would remove the others.
 func (l *Log) misnamed() bool {
-	known := l.config.Known()
+	known := l.config.NameInState()
 	if known == "" || known == l.config.Name {
 		return false
 	}
@@ -336,12 +336,12 @@ func notWhole(err error) error {
 // StateErr says why the missing part of the state does not arrive by itself, or nil.
 func (l *Log) StateErr() error {
 	if l.host() == nil {
-		return ErrDetached
+		return ErrNotAttached
 	}
 	if err := l.HostRestoredErr(); err != nil {
 		return err
 	}
-	return BeginningOf(l.config.Replica)
+	return CheckFirstEntries(l.config.Replica)
 }
 
 // AppliedIndex implements replog.Log: the host's own entries do not count.
@@ -411,7 +411,7 @@ func (l *Log) Stats() replog.Stats {
 		stats.State = "leader"
 	}
 	for _, m := range l.Members() {
-		if peer, ok := l.config.Member(m.Name); ok {
+		if peer, ok := l.config.MemberByName(m.Name); ok {
 			stats.Members = append(stats.Members, replog.Member{Peer: peer, Voter: m.Voter})
 		}
 	}
@@ -463,7 +463,7 @@ func (l *Log) Close(ctx context.Context) error {
 	defer cancel()
 	l.asking.Close(ctx)
 	if host, ok := l.host().(*onRaft); ok {
-		host.gate.Await(ctx)
+		host.gate.AwaitEmpty(ctx)
 	}
 	return l.config.AppliedFile.Sync()
 }

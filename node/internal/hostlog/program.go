@@ -10,18 +10,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// AttachTime is the time that a program has to attach its log before a node calls that a fault.
-const AttachTime = 5 * time.Second
+// AttachTimeout is the time that a program has to attach its log before a node calls that a fault.
+const AttachTimeout = 5 * time.Second
 
 // awaitAttach waits until the program has attached its log. It reports false if ctx ends first.
 func (l *Log) awaitAttach(ctx context.Context) bool {
-	late := time.After(AttachTime)
+	late := time.After(AttachTimeout)
 	for {
 		select {
 		case <-l.config.Replica.there:
 			return true
 		case <-late:
-			l.config.Logger.Warn("this node gets no state and can change nothing", "reason", ErrDetached)
+			l.config.Logger.Warn("this node gets no state and can change nothing", "reason", ErrNotAttached)
 		case <-ctx.Done():
 			return false
 		}
@@ -39,8 +39,8 @@ func (e *ResultError) Error() string {
 // Is makes the error an ErrOutcomeUnknown.
 func (e *ResultError) Is(target error) bool { return target == replog.ErrOutcomeUnknown }
 
-// ErrNoCommand refuses an entry that cannot be a command of any version.
-var ErrNoCommand = &fsm.Error{Code: fsm.WrongState, Message: "the host's log gave Replica.Apply an entry that is no command: it is skipped. " +
+// ErrNotCommand refuses an entry that cannot be a command of any version.
+var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: "the host's log gave Replica.Apply an entry that is no command: it is skipped. " +
 	"Replica.Apply must get exactly the bytes that RaftOptions.Tag or HostLog.Append was given: the program's state machine has to cut its tag off first"}
 
 // explained names the likely cause if the state has skipped an entry because it is no command. The
@@ -50,7 +50,7 @@ func explained(result any, entry []byte) any {
 	if !ok || answer.Err == nil || !isNoCommand(entry) {
 		return result
 	}
-	answer.Err = ErrNoCommand
+	answer.Err = ErrNotCommand
 	return answer
 }
 

@@ -32,7 +32,7 @@ func TestAnEntryThatIsNoCommand(t *testing.T) {
 		plain.Apply(1, command)
 		plain.Apply(2, c.entry)
 		result, ok := r.Apply(2, c.entry).(fsm.Result)
-		if !ok || result.Err == nil || (result.Err == ErrNoCommand) != c.tag {
+		if !ok || result.Err == nil || (result.Err == ErrNotCommand) != c.tag {
 			t.Errorf("%s: %v", name, result.Err)
 		}
 		if r.state.Digest() != plain.Digest() {
@@ -54,7 +54,7 @@ func TestANodeWithoutALogSaysSo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		virtualtime.Sleep(AttachTime + time.Second)
+		virtualtime.Sleep(AttachTimeout + time.Second)
 		if err := l.Close(t.Context()); err != nil {
 			t.Error(err)
 		}

@@ -27,8 +27,8 @@ func openFollower(t *testing.T, r *Replica, leader *leaderAt, files datadir.File
 	t.Helper()
 	l, err := Open(Config{
 		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: files, Logger: slog.New(slog.DiscardHandler), Peers: leader,
-		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
-		Known: func() string { return "a" },
+		MemberByName: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
+		NameInState: func() string { return "a" },
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -28,7 +28,7 @@ func OnRaft(r *raft.Raft, options RaftOptions) HostLog {
 	r.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
 		switch o.Data.(type) {
 		case raft.LeaderObservation, raft.RaftState, raft.PeerObservation:
-			h.changed.Fire()
+			h.changed.Broadcast()
 		}
 		return false // no channel receives observations
 	}))

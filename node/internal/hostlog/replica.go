@@ -67,11 +67,11 @@ func (r *Replica) Attach(log HostLog) {
 	close(r.there)
 }
 
-// StateOf returns the state of a replica. It is not a method, because programs have no use for it.
-func StateOf(r *Replica) *state.State { return r.state }
+// ReplicaState returns the state of a replica. It is not a method, because programs have no use for it.
+func ReplicaState(r *Replica) *state.State { return r.state }
 
-// LogOf returns the host's log, or nil until it is attached.
-func LogOf(r *Replica) HostLog {
+// AttachedLog returns the host's log, or nil until it is attached.
+func AttachedLog(r *Replica) HostLog {
 	log, _ := r.attached()
 	return log
 }
@@ -98,7 +98,7 @@ func (r *Replica) Apply(index uint64, entry []byte) any {
 		watcher.fail(err)
 		result = replog.NotAppliedResult{Cause: err}
 	}
-	r.changed.Fire()
+	r.changed.Broadcast()
 	return result
 }
 
@@ -173,8 +173,8 @@ func (r *Replica) Restore(from io.Reader) error {
 		_, err = r.apply(m.index, m.entry)
 		last = m.index
 	}
-	if had := state.PositionOf(before); r.state.Position().Before(had) {
-		r.state.Show(shown) // its keys can be used until a new incarnation begins
+	if had := state.ViewPosition(before); r.state.Position().Before(had) {
+		r.state.SetStandInView(shown) // its keys can be used until a new incarnation begins
 		if r.back.Before(had) {
 			r.back = had
 		}
@@ -185,7 +185,7 @@ func (r *Replica) Restore(from io.Reader) error {
 	r.watcher.note()
 	r.applied.Store(last)
 	r.restores.Add(1)
-	r.changed.Fire()
+	r.changed.Broadcast()
 	return nil
 }
 

@@ -31,7 +31,7 @@ func (s *scriptedLog) leads(name string) {
 	s.mu.Lock()
 	s.leader = name
 	s.mu.Unlock()
-	s.changed.Fire()
+	s.changed.Broadcast()
 }
 
 func (s *scriptedLog) Leader() string {
@@ -97,8 +97,8 @@ func openScripted(t testing.TB, r *Replica, log *scriptedLog) *Log {
 	r.Attach(log)
 	l, err := Open(Config{
 		ID: "a", Name: "a", Replica: r, AppliedFile: &replog.AppliedIndexFile{}, Files: &datadir.Memory{}, Logger: slog.New(slog.DiscardHandler),
-		Member: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
-		Known: func() string { return "a" },
+		MemberByName: func(name string) (replog.Peer, bool) { return replog.Peer{ID: name}, true }, Fatal: func(error) {},
+		NameInState: func() string { return "a" },
 	})
 	if err != nil {
 		t.Fatal(err)

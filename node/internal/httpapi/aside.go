@@ -31,8 +31,8 @@ func atDevice(ctx context.Context, r *request, id dkek.NodeID, order api.Operato
 		}
 	}
 	q := orders.Request{Statement: order.Statement, By: fsm.Approval{Operator: operator, Signature: order.Signature}}
-	if err := r.server.acts.Ask(ctx, q); err != nil {
+	if err := r.server.acts.AwaitPermit(ctx, q); err != nil {
 		return api.Ack{}, err
 	}
-	return onMember(ctx, r, id, orders.Method, q, r.server.acts.Do)
+	return onMember(ctx, r, id, orders.Method, q, r.server.acts.Execute)
 }

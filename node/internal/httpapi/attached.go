@@ -20,7 +20,7 @@ func withMessage(ctx context.Context, q *api.SignRequest, hash crypto.Hash) (con
 		return ctx, nil // it is signed by its digest, and the approvers are told that they have no more
 	case len(q.Inputs) != 1:
 		return nil, local.Malformed("a message belongs to one input, and there are %d", len(q.Inputs))
-	case !bytes.Equal(tobesigned.Input(hash, q.Message), q.Inputs[0]):
+	case !bytes.Equal(tobesigned.SignerInput(hash, q.Message), q.Inputs[0]):
 		return nil, local.Malformed("the input is not the digest of the message by this hash, or for Ed25519 the message itself")
 	}
 	return keys.WithAttachment(ctx, q.Message), nil

@@ -111,7 +111,7 @@ func addChanges(made *api.Made, view *fsm.View, theirs func(*fsm.Attribution) bo
 		}
 		change := api.LastingChange{Kind: left.Effect, Target: left.Target, Advice: left.Advice}
 		if left.Record != nil {
-			record := audit.RecordOf(left.Record)
+			record := audit.RecordToWire(left.Record)
 			change.Made, change.Action, change.At = actToWire(view, &fsm.Attribution{By: left.By}), record.Action, &record.At
 		}
 		made.Changes = append(made.Changes, change)

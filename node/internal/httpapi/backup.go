@@ -41,7 +41,7 @@ func giveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	switch err = r.server.parts.Backups.Send(out, view, r.http.Header.Get(api.HeaderWillConfirm) != ""); {
 	case err == nil || out.began && out.headOnly:
 		return nil
-	case errors.Is(err, backup.ErrRotating):
+	case errors.Is(err, backup.ErrKeyRotating):
 		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(), Hint: "try again in a moment, or ask another node"}
 	case !out.began:
 		return fmt.Errorf("node: %w", err)
@@ -72,7 +72,7 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 	if err != nil {
 		return api.BackupCheck{}, err
 	}
-	return api.BackupCheck{Behind: r.server.parts.Backups.IsBehind(ctx, view, dkek.Hash(digest))}, nil
+	return api.BackupCheck{Behind: r.server.parts.Backups.IsCopyStale(ctx, view, dkek.Hash(digest))}, nil
 }
 
 // backupWarnings warns if the newest backup is outdated, and of scheduled backups that fail.

@@ -135,7 +135,7 @@ func mayHint(route api.Route) string {
 	if route.May(api.Socket) && !route.May(api.Operator) {
 		return "ask on the node itself, over its unix socket: --addr unix:/path"
 	}
-	return hints.Of(api.CodeForbidden)
+	return hints.Default(api.CodeForbidden)
 }
 
 // whoAmI says what the cluster knows about the caller.

@@ -32,7 +32,7 @@ func TestRefusalsHaveCauses(t *testing.T) {
 			queryErr:                      api.CauseUnknownParameter,
 			usageErr:                      api.CauseKeyForbids,
 		} {
-			if got := clustertest.APIOf(c.Leader().Node).Explain(err).Cause; got != want {
+			if got := clustertest.APIOf(c.Leader().Node).ToAPIError(err).Cause; got != want {
 				t.Errorf("%v: got %q, want %q", err, got, want)
 			}
 		}
@@ -51,18 +51,18 @@ func TestMembersSendNoCause(t *testing.T) {
 
 // Released programs and other members know these messages only by their texts.
 func TestMatchedTextsAreNotReworded(t *testing.T) {
-	ofDevice := func(err error) api.Cause { return causes.OfDevice(api.DeviceDetails{Why: err.Error()}) }
+	ofDevice := func(err error) api.Cause { return causes.FromDevice(api.DeviceDetails{Why: err.Error()}) }
 	noDKEK := &api.Error{Code: api.CodeNoDKEK, Message: local.ErrNoDKEK.Error()}
 	for name, recognised := range map[string]bool{
-		"ErrNoDKEK":    causes.OfError(noDKEK) == api.CauseDKEKNotCreated,
+		"ErrNoDKEK":    causes.FromError(noDKEK) == api.CauseDKEKNotCreated,
 		"ErrInUse":     ofDevice(hsm.ErrInUse) == api.CauseDeviceInUse,
 		"ErrStorage":   ofDevice(hsm.ErrStorage) == api.CauseDeviceStorage,
-		"EscrowStop":   causes.OfWarning(nil, "", safety.EscrowStop) == api.CauseEscrowDue,
+		"EscrowStop":   causes.FromWarning(nil, "", safety.EscrowDueWarning) == api.CauseEscrowDue,
 		"ErrStarting":  causes.IsStarting(api.NodeStatus{Missing: local.ErrStarting.Error()}),
-		"ErrNoCommand": causes.IsNoCommand(hostlog.ErrNoCommand.Message),
-		"ErrAuditSink": causes.SinkFails(local.ErrAuditSink.Error()),
-		"NoSpace":      causes.CannotWrite(datadir.NoSpace),
-		"NotWritten":   causes.CannotWrite(datadir.NotWritten("a snapshot", io.ErrShortWrite).Error()),
+		"ErrNoCommand": causes.IsAlteredEntry(hostlog.ErrNotCommand.Message),
+		"ErrAuditSink": causes.IsSinkFailure(local.ErrAuditSink.Error()),
+		"NoSpace":      causes.IsWriteFailure(datadir.NoSpacePrefix),
+		"NotWritten":   causes.IsWriteFailure(datadir.WrapWriteError("a snapshot", io.ErrShortWrite).Error()),
 	} {
 		if !recognised {
 			t.Errorf("%s was reworded", name)

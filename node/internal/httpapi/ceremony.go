@@ -76,7 +76,7 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	if err := r.checkCanDecodeOpen(row.Open); err != nil {
 		return api.Ceremony{}, err
 	}
-	if open, err := fsm.ParseCeremonyRequest(row.Open); err == nil && row.Approved == 0 && survey.Concerns(r.view, open) {
+	if open, err := fsm.ParseCeremonyRequest(row.Open); err == nil && row.Approved == 0 && survey.MayHaveWarnings(r.view, open) {
 		r.server.parts.Survey.Refresh(ctx, r.view)
 	} else {
 		r.node.RefreshReports(ctx, r.view)
@@ -146,7 +146,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *times) api.
 		return wire // the state took it, so it parses
 	}
 	wire.Reason, wire.Key, wire.Warnings = open.Reason, open.KeyName(), s.parts.Survey.Warnings(view, c, open)
-	wire.WarningCauses = safety.CausesOf(wire.Warnings)
+	wire.WarningCauses = safety.WarningCauses(wire.Warnings)
 	switch {
 	case open.Use != nil:
 		wire.Action = string(open.Use.Action)

@@ -15,7 +15,7 @@ import (
 func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err error) {
 	switch {
 	case q.Auth == api.AuthKey && q.Fingerprint == "" && q.Login == nil:
-		if q.Public = publickey.Standard(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublicKeyBytes {
+		if q.Public = publickey.NormaliseSPKI(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublicKeyBytes {
 			return f, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes", fsm.MaxPublicKeyBytes)
 		}
 		_, err = parseClientKey(q.Public)

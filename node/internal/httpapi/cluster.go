@@ -86,7 +86,7 @@ func (r *request) begin(ctx context.Context, q *api.InitRequest, first fsm.Init,
 	for _, o := range q.Operators {
 		first.Operators = append(first.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	err := r.server.lifecycle.Begin(ctx, first, hostChecked)
+	err := r.server.lifecycle.InitCluster(ctx, first, hostChecked)
 	before := errors.Is(err, local.ErrHasCluster) && r.begunSo(q, approval.NormaliseOperators(first.Operators))
 	if err != nil && !before {
 		return api.InitResponse{}, err

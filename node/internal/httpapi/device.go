@@ -61,7 +61,7 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 	}
 	err := r.server.device.UnblockPIN(ctx, given(secrets[0]), given(secrets[1]))
 	if d := r.server.device; d != nil && d.HasDerivedPINs() && device.IsPINError(err) {
-		said := r.server.Explain(err)
+		said := r.server.ToAPIError(err)
 		said.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
 		if secrets[0].Len() == 0 {
 			said.Hint = "the device has other PINs than those of its seal secret: " +
@@ -114,7 +114,7 @@ func onMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, method 
 	case err == nil || ctx.Err() != nil:
 		return answer, err
 	case local.IsPeerResponse(err):
-		said := r.server.Explain(err)
+		said := r.server.ToAPIError(err)
 		said.Node = name // whose device it is
 		return answer, said
 	default:
@@ -139,7 +139,7 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 		id = m.ID
 	}
 	d, err := onMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
-	d.Cause = causes.OfDevice(d) // another member sends none
+	d.Cause = causes.FromDevice(d) // another member sends none
 	return d, err
 }
 
@@ -159,8 +159,8 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 		Slots: uint32(max(status.Info.Slots, 0)), Combines: status.Combines, Weakness: status.Weakness,
 	}}
 	d := api.DeviceDetails{
-		Device: apiform.Device(row, view.VersionsPerNode()[n.ID()]), Label: text.Printable(status.Info.Label), Model: text.Printable(status.Info.Model),
-		Firmware: text.Printable(status.Info.Firmware), LoggedIn: status.Info.LoggedIn, FreeSlots: status.Info.FreeSlots,
+		Device: apiform.Device(row, view.VersionsPerNode()[n.ID()]), Label: text.SanitiseLabel(status.Info.Label), Model: text.SanitiseLabel(status.Info.Model),
+		Firmware: text.SanitiseLabel(status.Info.Firmware), LoggedIn: status.Info.LoggedIn, FreeSlots: status.Info.FreeSlots,
 		UserTries: status.Tries.User, SOTries: status.Tries.SO,
 	}
 	d.ReportedAt = status.ProbedAt.UTC()

@@ -56,7 +56,7 @@ func (d *Direct) Call(ctx context.Context, route string, query, answer any) (age
 	}
 	if err != nil {
 		d.refused.Store(true)
-		said := s.Refusal(err)
+		said := s.TranslateAndLogError(err)
 		s.Metrics.answered(route, string(said.Code), time.Since(started))
 		return 0, said
 	}
@@ -82,7 +82,7 @@ func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.K
 	s := d.Server
 	right, err := verbsFromWire([]api.Verb{verb})
 	if err != nil {
-		return api.Key{}, s.Refusal(err)
+		return api.Key{}, s.TranslateAndLogError(err)
 	}
 	caller := d.caller()
 	key, versions, err := s.keys.LookUpForOperation(ctx, caller, ref, right)
@@ -91,7 +91,7 @@ func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.K
 			s.keys.OperationLog.Record(ctx, caller, nil, name, number, right, err)
 			_, err = s.keys.AuditResult(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, right, keys.OperationResult{}, err)
 		}
-		return api.Key{}, s.Refusal(err)
+		return api.Key{}, s.TranslateAndLogError(err)
 	}
 	wire := api.Key{Name: key.Name, Type: string(key.Type), Usage: verbsToWire(key.Usage), Newest: uint32(key.Newest)}
 	wire.Labels = make(map[string]string, len(key.Labels))

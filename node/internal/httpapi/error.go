@@ -36,7 +36,7 @@ const (
 	hintDisk        = "make room on that node's disk, or ask another node: it goes on by itself, and nothing was changed"
 	hintPIN         = "on that node: nodectl device enter pin, then try again"
 	hintProgram     = "correct the program that embeds this node, and start it again: see Replica in package node"
-	hintEmptyFolder = "a node joins another cluster only with an empty data folder" + hints.KeepDataFolder
+	hintEmptyFolder = "a node joins another cluster only with an empty data folder" + hints.KeepDataDir
 )
 
 func meanings() []meaning {
@@ -47,20 +47,20 @@ func meanings() []meaning {
 		{local.ErrAuditSink, api.CodeUnavailable, "ask another node; this one goes on by itself when the sink works again"},
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
-		{local.ErrSealed, api.CodeSealed, hints.Of(api.CodeSealed)},
+		{local.ErrSealed, api.CodeSealed, hints.Default(api.CodeSealed)},
 		{local.ErrNoCluster, api.CodeWrongState, "nodectl cluster init or cluster join, over the node's socket"},
 		{local.ErrHasCluster, api.CodeExists, hintEmptyFolder},
 		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
-		{local.ErrBackupTooOld, api.CodeWrongState, hints.LaterBackup},
+		{local.ErrBackupTooOld, api.CodeWrongState, hints.RestoreLaterBackup},
 		{replog.ErrHostRestored, api.CodeWrongState,
 			"keys can be used meanwhile; to go on, at this node: nodectl cluster resume"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
 		{local.ErrRebuilding, api.CodeUnavailable, hints.FinishRebuild},
 		{local.ErrDKEKNotImported, api.CodeNoDKEK, hints.FinishRebuild},
-		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Of(api.CodeNoDKEK)},
-		{local.ErrUnchanged, api.CodeUnchanged, hints.Of(api.CodeUnchanged)},
+		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Default(api.CodeNoDKEK)},
+		{local.ErrUnchanged, api.CodeUnchanged, hints.Default(api.CodeUnchanged)},
 		{local.ErrTooFewShares, api.CodeWrongState, "nodectl dkek status names the holders without a readable share, and says why"},
 		{device.ErrRekey, api.CodeUnavailable, "nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintFill},
@@ -68,31 +68,31 @@ func meanings() []meaning {
 			"use the device that belongs to this node; or, where nothing in this one is needed: " +
 				"nodectl device replace --node NODE --reason TEXT, which initialises it"},
 		{local.ErrNotHere, api.CodeUnavailable, "see nodectl cluster status: the nodes whose devices hold the key do not answer"},
-		{local.ErrForbidden, api.CodeForbidden, hints.Of(api.CodeForbidden)},
+		{local.ErrForbidden, api.CodeForbidden, hints.Default(api.CodeForbidden)},
 		{replog.ErrRemoved, api.CodeUnavailable, "ask another node"},
 		{replog.ErrClosed, api.CodeUnavailable, "ask another node"},
-		{hostlog.ErrDetached, api.CodeNoQuorum, "correct the program that embeds this node: it has to call Replica.Attach when it has opened its log"},
-		{replog.ErrNoLeader, api.CodeNoQuorum, hints.Of(api.CodeNoQuorum)},
+		{hostlog.ErrNotAttached, api.CodeNoQuorum, "correct the program that embeds this node: it has to call Replica.Attach when it has opened its log"},
+		{replog.ErrNoLeader, api.CodeNoQuorum, hints.Default(api.CodeNoQuorum)},
 		{replog.ErrMmapUnsupported, api.CodeUnsupported,
 			"stop the node, move its data folder to a local disk (ext4, xfs), name that folder in dir, and start it"},
 		{replog.ErrDisk, api.CodeNoQuorum, hintDisk},
 		{device.ErrSlotReservation, api.CodeNoQuorum, hintDisk},
 		{replog.ErrNotLeader, api.CodeNoQuorum, "another node has begun to lead: try again"},
 		{replog.ErrNotAppended, api.CodeNoQuorum, "nothing was changed: try again"},
-		{replog.ErrTooLarge, api.CodeTooLarge, hints.Of(api.CodeTooLarge)},
+		{replog.ErrTooLarge, api.CodeTooLarge, hints.Default(api.CodeTooLarge)},
 		{device.ErrSOPINRejected, api.CodeWrongPIN, "on that node: nodectl device enter so-pin"},
 		{device.ErrSOPINLastTry, api.CodePINBlocked, "put in another device, then nodectl device replace --node NODE --reason TEXT"},
 		{device.ErrPINRejected, api.CodeWrongPIN, "enter another PIN, or set a new one by the SO-PIN, on that node: nodectl device pin unblock"},
-		{device.ErrPINLastTry, api.CodePINBlocked, hints.Of(api.CodePINBlocked)},
+		{device.ErrPINLastTry, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
 		{device.ErrPINDerived, api.CodeNotAllowed, "put the PIN into a file, name that in the device's URI (pin-source=file:PATH), " +
 			"start again, then nodectl device pin unblock; or keep the derived PIN: pin unblock without a source sets it again"},
 		{device.ErrNoSOPIN, api.CodeWrongState, "on that node: nodectl device enter so-pin, then try again"},
 		{device.ErrNoPIN, api.CodeSealed, hintPIN},
 		{hsm.ErrDefaultPIN, api.CodeNotAllowed,
 			"stop the node, set PINs of your own with nodectl device pin change --device URI (and --so), put them where the node reads them, and start it"},
-		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Of(api.CodePINBlocked)},
+		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
 		{hsm.ErrDecryption, api.CodeDecryption, "the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
-		{hsm.ErrUnsupported, api.CodeUnsupported, hints.Of(api.CodeUnsupported)},
+		{hsm.ErrUnsupported, api.CodeUnsupported, hints.Default(api.CodeUnsupported)},
 		{hsm.ErrBadInput, api.CodeBadRequest, ""},
 		{hsm.ErrTooLarge, api.CodeTooLarge, "sign or take the MAC of its hash; or encrypt a random data key with the custodians, and the " +
 			"document with that; for an HMAC, choose a hash that is as long as the key"},
@@ -105,9 +105,9 @@ func meanings() []meaning {
 	}
 }
 
-// Explain translates an error for the caller.
-func (s *Server) Explain(err error) *api.Error {
-	said := &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Of(api.CodeInternal)}
+// ToAPIError translates an error for the caller.
+func (s *Server) ToAPIError(err error) *api.Error {
+	said := &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Default(api.CodeInternal)}
 	var known *api.Error
 	var refused *fsm.Error
 	var pin *hsm.PINError
@@ -119,7 +119,7 @@ func (s *Server) Explain(err error) *api.Error {
 		said = &copied
 	case errors.As(err, &refused) && !errors.Is(err, replog.ErrOutcomeUnknown):
 		said.Code, said.Message, said.Hint = api.Code(refused.Code), refused.Message, ""
-		if causes.IsNoCommand(refused.Message) { // also from another node
+		if causes.IsAlteredEntry(refused.Message) { // also from another node
 			said.Hint = hintProgram
 		}
 		if fsm.IsClientNotListed(refused) {
@@ -133,7 +133,7 @@ func (s *Server) Explain(err error) *api.Error {
 	case errors.As(err, &over):
 		said.Code, said.Message, said.Hint = api.CodeWrongState, over.Detail, ""
 	case errors.As(err, &pin) && !errors.Is(err, hsm.ErrPINBlocked):
-		said.Code, said.Hint = api.CodeWrongPIN, hints.Of(api.CodeWrongPIN)
+		said.Code, said.Hint = api.CodeWrongPIN, hints.Default(api.CodeWrongPIN)
 		if pin.Left >= 0 {
 			said.TriesLeft = &pin.Left
 		}
@@ -161,7 +161,7 @@ func (s *Server) Explain(err error) *api.Error {
 	} else if errors.As(err, new(members.LastCopyError)) {
 		said.Cause = api.CauseLastCopy
 	} else if refused != nil || far != nil { // neither the state nor a member can send a cause
-		said.Cause = causes.OfError(said)
+		said.Cause = causes.FromError(said)
 	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.DKEKBeingCreatedError)) {
 		said.Cause = api.CauseDKEKNotCreated
 	}
@@ -189,10 +189,10 @@ func (s *Server) translate(said *api.Error, err error) {
 	case (old || said.Code == api.CodeNoQuorum) && errors.As(err, &led):
 		said.Hint = leadElsewhere(led)
 	case (old || said.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) && s.node.IsHostBackupTooOld():
-		said.Hint = "the backup is from before the custodians had a cluster: " + hints.LaterBackup
+		said.Hint = "the backup is from before the custodians had a cluster: " + hints.RestoreLaterBackup
 	case old && errors.Is(err, replog.ErrHostRestored):
 		said.Hint = "to go on, at this node: nodectl cluster resume"
-	case said.Hint == hints.Of(api.CodeNoQuorum) && s.node.IsCatchingUp():
+	case said.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
 		said.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"
 	}
 	var elsewhere *replog.NotLeaderError
@@ -201,9 +201,9 @@ func (s *Server) translate(said *api.Error, err error) {
 	}
 }
 
-// Refusal is Explain, and logs the error if the API has no code for it.
-func (s *Server) Refusal(err error) *api.Error {
-	said := s.Explain(err)
+// TranslateAndLogError is Explain, and logs the error if the API has no code for it.
+func (s *Server) TranslateAndLogError(err error) *api.Error {
+	said := s.ToAPIError(err)
 	if said.Code == api.CodeInternal {
 		s.node.Logger().Error("api: a request failed", "reason", err)
 	}
@@ -212,7 +212,7 @@ func (s *Server) Refusal(err error) *api.Error {
 
 // fail answers with an error and returns its code.
 func (s *Server) fail(w http.ResponseWriter, err error) api.Code {
-	said := s.Refusal(err)
+	said := s.TranslateAndLogError(err)
 	content, err := json.Marshal(said)
 	if err != nil {
 		content = []byte(`{"code":"internal","message":"the error cannot be written"}`)

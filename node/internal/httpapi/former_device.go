@@ -86,7 +86,7 @@ func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 		return hints.RescueFirst
 	}
 	if unlisted {
-		return hints.Retire(hints.Unlisted)
+		return hints.RetireDevice(hints.UnlistedDevices)
 	}
 	advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
 	view := s.node.View()

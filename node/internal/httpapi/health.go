@@ -15,7 +15,7 @@ func (s *Server) Health() api.Health {
 	n := s.node
 	h := api.Health{State: api.StateOpen, Version: buildVersion(), Quorum: n.HasQuorum()}
 	view := n.View()
-	switch err := s.Standing(view); {
+	switch err := s.ReadinessErr(view); {
 	case err == nil:
 		h.Ready = true
 	case errors.Is(err, local.ErrStale):
@@ -36,8 +36,8 @@ func (s *Server) Health() api.Health {
 	return h
 }
 
-// Standing says what keeps this node from using keys, or nil.
-func (s *Server) Standing(view *fsm.View) error {
+// ReadinessErr says what keeps this node from using keys, or nil.
+func (s *Server) ReadinessErr(view *fsm.View) error {
 	n := s.node
 	if err := n.SealedErr(); err != nil {
 		return err

@@ -38,7 +38,7 @@ func (s *Server) wantedWarning(w *warnings, view *fsm.View) {
 		return
 	}
 	var wanted examples
-	for _, e := range s.keys.LastUses.Wanted(view) {
+	for _, e := range s.keys.LastUses.PendingDeletionEvents(view) {
 		wanted.add(func() string {
 			return fmt.Sprintf("%s@%d (by %s %.64s at %s)", e.Key, e.Version, e.Kind, api.OneLine(e.Caller), local.FromLogTime(e.At).Format(time.RFC3339))
 		})

@@ -79,5 +79,5 @@ func (r *request) limited(ctx context.Context, inputs [][]byte) context.Context 
 	if r.caller.client == nil || len(r.caller.client.Limits) == 0 {
 		return ctx
 	}
-	return limit.With(ctx, &limit.Request{Repeated: r.http.Header.Get(api.HeaderRepeated) != "", Inputs: inputs})
+	return limit.WithRequest(ctx, &limit.Request{IsRetry: r.http.Header.Get(api.HeaderRepeated) != "", Inputs: inputs})
 }

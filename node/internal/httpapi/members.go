@@ -21,7 +21,7 @@ func (s *Server) listenToMembers() {
 	// catch up must be able to say why.
 	local.HandleAnyPeer(s.node, "node.word", func(context.Context, dkek.Fingerprint, struct{}) (local.StatusReport, error) { return s.report(), nil })
 	answerMembers(s, MethodDevice, s.detailsForMember)
-	answerMembers(s, orders.Method, s.acts.Do)
+	answerMembers(s, orders.Method, s.acts.Execute)
 	local.Handle(s.node, MethodLoad, s.answerLoad)
 }
 
@@ -31,9 +31,9 @@ func answerMembers[Q, A any](s *Server, method string, answer func(ctx context.C
 	local.Handle(s.node, method, func(ctx context.Context, _ *fsm.Member, q Q) (A, error) {
 		a, err := answer(ctx, q)
 		if err != nil {
-			said := s.Explain(err)
+			said := s.ToAPIError(err)
 			text := said.Message
-			if said.Hint != "" && said.Hint != hints.Of(said.Code) { // the member that asks knows only the general hint
+			if said.Hint != "" && said.Hint != hints.Default(said.Code) { // the member that asks knows only the general hint
 				text += ": " + said.Hint
 			}
 			err = &local.PeerError{Code: string(said.Code), Message: text}
@@ -76,12 +76,12 @@ func (s *Server) report() local.StatusReport {
 // waits says in which ceremonies this node cannot do its part, and why.
 func (s *Server) waits() (list []local.BlockedCeremony) {
 	for id, err := range s.ceremonies.StepErrors() {
-		said := s.Explain(device.RedactPINPath(err))
+		said := s.ToAPIError(device.RedactPINPath(err))
 		why := api.Plain(said.Message)
 		if said.Hint != "" {
 			why += ": " + said.Hint
 		}
-		list = append(list, local.BlockedCeremony{Ceremony: id, Reason: text.Clip(api.OneLine(why), fsm.MaxReasonLen)})
+		list = append(list, local.BlockedCeremony{Ceremony: id, Reason: text.Truncate(api.OneLine(why), fsm.MaxReasonLen)})
 	}
 	return list
 }

@@ -328,7 +328,7 @@ func coverageDesc() *prometheus.Desc {
 // Collect implements prometheus.Collector.
 func (g *gauges) Collect(out chan<- prometheus.Metric) {
 	f, n := g.server, g.server.node
-	in := &gaugeInput{view: n.View(), health: f.Health(), age: f.stateAge(false), disk: datadir.DiskOf(f.settings.Dir), gossip: n.GossipScore()}
+	in := &gaugeInput{view: n.View(), health: f.Health(), age: f.stateAge(false), disk: datadir.DiskUsage(f.settings.Dir), gossip: n.GossipScore()}
 	in.status, in.farthest = f.statusAsHeard(in.view, false), f.farthest()
 	in.clocks, in.backupAge = n.ClockComparison(in.view), -1
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {

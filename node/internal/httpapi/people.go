@@ -44,8 +44,10 @@ func showPolicy(ctx context.Context, r *request) (api.Policy, error) {
 	return r.policy()
 }
 
-// Pins returns the members in this node's state, and the operators that it has pinned.
-func (s *Server) Pins() (api.Cluster, api.OperatorSet) { return s.cluster(s.node.View()), s.pinned() }
+// ClusterAndPinnedOperators returns the members in this node's state, and the operators that it has pinned.
+func (s *Server) ClusterAndPinnedOperators() (api.Cluster, api.OperatorSet) {
+	return s.cluster(s.node.View()), s.pinned()
+}
 
 // pinned is the operator set that this node believes, whatever the log says.
 func (s *Server) pinned() api.OperatorSet {
@@ -105,7 +107,7 @@ func (r *request) clientToWire(c *fsm.Client, at *times) api.Client {
 	wire.Added, wire.Granted = actToWire(r.view, c.Acts.Added), actToWire(r.view, c.Acts.Granted)
 	wire.AddedAt, wire.Ended = at.of(c.Index), c.Expired(r.view.Now(r.node.Now()))
 	for i := range c.Limits {
-		wire.Limits[i].Used = int64(r.server.keys.Limits.Used(c, &c.Limits[i]))
+		wire.Limits[i].Used = int64(r.server.keys.Limits.Usage(c, &c.Limits[i]))
 	}
 	return wire
 }
@@ -204,7 +206,7 @@ func listAudit(ctx context.Context, r *request, q *api.AuditQuery) (api.Audit, e
 	if err := r.refreshView(ctx); err != nil {
 		return api.Audit{}, err
 	}
-	filter, err := audit.FilterOf(r.view, q)
+	filter, err := audit.ParseFilter(r.view, q)
 	if err != nil {
 		return api.Audit{}, err
 	}

@@ -36,12 +36,12 @@ func plainFieldsOf(t reflect.Type) plainFields {
 func (f plainFields) decode(body []byte, q any) bool {
 	into := reflect.ValueOf(q).Elem()
 	s, seen := plainjson.Scanner(body), 0
-	ok := s.Sequence("{", "}", func() bool {
-		name, isText := s.Text()
+	ok := s.ScanSequence("{", "}", func() bool {
+		name, isText := s.ScanString()
 		field, known := f[string(name)]
 		isNew := seen&(1<<field) == 0
 		seen |= 1 << field
-		return isText && known && isNew && s.Skip(":") && plainValue(&s, into.Field(field))
+		return isText && known && isNew && s.Consume(":") && plainValue(&s, into.Field(field))
 	})
 	if ok = ok && s.AtEnd(); !ok {
 		into.SetZero()
@@ -53,13 +53,13 @@ func plainValue(s *plainjson.Scanner, field reflect.Value) (ok bool) {
 	switch into := field.Addr().Interface().(type) {
 	case *string:
 		var text []byte
-		text, ok = s.Text()
+		text, ok = s.ScanString()
 		*into = string(text)
 	case *[]byte:
-		*into, ok = s.Bytes()
+		*into, ok = s.ScanBase64()
 	case *[][]byte:
-		ok = s.Sequence("[", "]", func() bool {
-			one, ok := s.Bytes()
+		ok = s.ScanSequence("[", "]", func() bool {
+			one, ok := s.ScanBase64()
 			*into = append(*into, one)
 			return ok
 		})

@@ -15,14 +15,14 @@ func planEndpoints() map[string]endpoint {
 			return r.board().List(r.boardCaller(), r.node.Now()), nil
 		}),
 		api.PlanShow: withBody(func(_ context.Context, r *request, q *api.PlanQuery) (api.PostedPlan, error) {
-			return r.board().Show(r.boardCaller(), q.ID, r.node.Now())
+			return r.board().Lookup(r.boardCaller(), q.ID, r.node.Now())
 		}),
 		api.PlanPost: withBody(func(_ context.Context, r *request, q *api.PlanPostRequest) (api.PostedPlan, error) {
 			by := r.boardCaller()
 			posted, err := r.board().Post(by, *q, r.node.Now())
 			if err == nil && by.Role == api.Operator {
 				report := api.PlanReport{Name: by.Name, Fingerprint: by.Fingerprint, PlanProgress: q.PlanProgress}
-				r.server.parts.Peers.NotePlan(q.ID, r.server.plans.Summary(q.ID), report)
+				r.server.parts.Peers.RecordPlanReport(q.ID, r.server.plans.Summary(q.ID), report)
 			}
 			return posted, err
 		}),

@@ -44,7 +44,7 @@ func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCh
 	check, err := r.server.ceremonies.CheckRekey(ctx, hosts[0], hosts[1])
 	wire := api.RekeyCheck{
 		Obstacles: append([]string{}, check.Obstacles...), Outages: check.Outages, MissingShares: check.MissingShares,
-		Warnings: check.Warnings, WarningCauses: safety.CausesOf(check.Warnings),
+		Warnings: check.Warnings, WarningCauses: safety.WarningCauses(check.Warnings),
 	}
 	if m, ok := r.view.Member(check.Writer); ok {
 		wire.Writer = m.Name
@@ -103,7 +103,7 @@ func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Reke
 	r := &api.Rekey{
 		FormerKCV: former.KCV.String(), ReplacedAt: new(local.FromLogTime(cluster.Replaced)), NotRewrapped: counts.NotRewrapped,
 		FormerBlobs: counts.FormerBlobs,
-		EscrowDue:   facts.EscrowDue(), FormerHolders: facts.Former.Holders(safety.Away), FormerThreshold: facts.Former.Threshold,
+		EscrowDue:   facts.EscrowDue(), FormerHolders: facts.Former.Holders(safety.ShareUnavailable), FormerThreshold: facts.Former.Threshold,
 	}
 	for _, m := range view.MembersWithFormerDKEK() {
 		r.NotRefilled = append(r.NotRefilled, m.Name)
@@ -126,8 +126,8 @@ func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Reke
 			"or after a rekey without a plan nodectl dkek reshare --retire --before FILE --backup FILE",
 			r.ReplacedAt.UTC().Format(time.DateOnly))
 	}
-	if lost := facts.Lost(); lost != "" && former.RetainsShares() {
-		r.Todo = lost + ": " + facts.Advice()
+	if lost := facts.DescribeShareLoss(); lost != "" && former.RetainsShares() {
+		r.Todo = lost + ": " + facts.RecoveryAdvice()
 	}
 	return r
 }
@@ -136,13 +136,13 @@ func replaced(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Reke
 func refillTodo(facts safety.Facts, notRefilled []string) string {
 	text := fmt.Sprintf("the former DKEK opens new backups until the devices of %s have the new one, "+
 		"and no key can be made or rotated until enough devices have it", strings.Join(notRefilled, ", "))
-	refills := facts.Refills()
+	refills := facts.PendingRefills()
 	waits := slices.Concat(refills.Unavailable, refills.Failures, refills.Outages)
 	if facts.EscrowDue() {
 		waits = append(waits, "the rekey waits for an escrow or export of the new DKEK: nodectl dkek escrow, or go on with --without-escrow")
 	}
-	if shortage := facts.Shortage(); shortage != "" {
-		waits = []string{shortage + ": " + facts.Advice()}
+	if shortage := facts.DescribeShareShortage(); shortage != "" {
+		waits = []string{shortage + ": " + facts.RecoveryAdvice()}
 	}
 	if len(waits) > 0 {
 		text += ". First, " + strings.Join(waits, "; ") + ". Then"

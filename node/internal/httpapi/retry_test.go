@@ -78,5 +78,5 @@ func toldOf(n *node.Node, err error) *api.Error {
 	if coded, ok := local.ToWireError(err).(interface{ ErrorCode() string }); ok {
 		remote.Code = coded.ErrorCode()
 	}
-	return clustertest.APIOf(n).Explain(local.FromWireError(remote))
+	return clustertest.APIOf(n).ToAPIError(local.FromWireError(remote))
 }

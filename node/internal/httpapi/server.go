@@ -54,7 +54,7 @@ type Server struct {
 	node      *local.Node
 	lifecycle Lifecycle
 	settings  Settings
-	parts     Parts
+	parts     Components
 
 	// Set by Open, before the node is unsealed. The API answers before these parts can be built, so code that
 	// runs for a sealed node must ask Sealed before it reads one of these fields.
@@ -62,8 +62,8 @@ type Server struct {
 	device     *device.Device
 	keys       *keys.Keys
 	ceremonies *ceremony.Manager
-	audit      *audit.Files
-	acts       *orders.Orders
+	audit      *audit.FileStore
+	acts       *orders.Executor
 
 	routes  map[string]endpoint // by pattern
 	named   map[string]endpoint // by name
@@ -78,30 +78,30 @@ type Server struct {
 	fetchLimits  sync.Map                    // a *fetchLimit for each fetcher's fingerprint
 }
 
-// Parts are the parts that a node has even while it is sealed.
-type Parts struct {
+// Components are the parts that a node has even while it is sealed.
+type Components struct {
 	Members *members.Manager
-	Drills  *drill.Drills
-	Escrows *escrows.Escrows
-	Backups *backup.Backups
-	Survey  *survey.Survey
+	Drills  *drill.Manager
+	Escrows *escrows.Tracker
+	Backups *backup.Manager
+	Survey  *survey.Collector
 	Peers   *survey.Peers
 	Fencer  *recovery.Fencer
 	Sinks   *audit.Sinks     // nil: none
-	Logins  *login.Logins    // nil: none
+	Logins  *login.Manager   // nil: none
 	Replica *hostlog.Replica // nil: the node has its own log
 }
 
 // Lifecycle is what only the node as a whole can do.
 type Lifecycle interface {
-	// Begin fills in Cluster, Member and Hosted. hostChecked says that all servers of a host can read the command.
-	Begin(ctx context.Context, first fsm.Init, hostChecked bool) error
+	// InitCluster fills in Cluster, Member and Hosted. hostChecked says that all servers of a host can read the command.
+	InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
 	Reseal(ctx context.Context, present, next *hsm.Secret) error
 	CheckSeal(copied *hsm.Secret) error
-	SealCopied() *time.Time // when somebody last showed a copy of the seal secret; nil: never
-	Distrust() []error      // what is damaged in its records
+	SealCopyVerifiedAt() *time.Time // when somebody last showed a copy of the seal secret; nil: never
+	Distrust() []error              // what is damaged in its records
 	CertificateWarning() string
 	SpaceErr() error // which large file is not written, and why
 }
@@ -114,7 +114,7 @@ type Settings struct {
 	Digests map[string]string // see [api.NodeStatus.SettingDigests]
 }
 
-func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Parts) *Server {
+func New(n *local.Node, lifecycle Lifecycle, settings Settings, parts Components) *Server {
 	s := &Server{node: n, lifecycle: lifecycle, settings: settings, parts: parts, routes: map[string]endpoint{}, closing: make(chan struct{})}
 	s.Metrics = newMetrics(s)
 	n.SetStatusReporter(local.StatusReporter{Report: s.report, RefusedVersions: s.refusedHere})
@@ -141,7 +141,7 @@ func (s *Server) server(who func(*http.Request, *fsm.View) Caller) *http.Server 
 	protocols.SetHTTP1(true)
 	protocols.SetHTTP2(true)
 	return &http.Server{
-		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.Answer(w, r, who) }),
+		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.HandleRequest(w, r, who) }),
 		ReadHeaderTimeout: readHeaderTimeout, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
 		MaxHeaderBytes: maxHeader, Protocols: protocols,
 		ErrorLog:    slog.NewLogLogger(s.node.Logger().Handler(), slog.LevelDebug),
@@ -170,9 +170,9 @@ func (s *Server) Close() {
 	}
 }
 
-// Answer handles every request: it finds the route, identifies the caller, calls the endpoint,
+// HandleRequest handles every request: it finds the route, identifies the caller, calls the endpoint,
 // and writes the answer.
-func (s *Server) Answer(w http.ResponseWriter, req *http.Request, who func(*http.Request, *fsm.View) Caller) {
+func (s *Server) HandleRequest(w http.ResponseWriter, req *http.Request, who func(*http.Request, *fsm.View) Caller) {
 	started := time.Now()
 	ctx := newRequestContext(req.Context(), started.Add(requestTimeout))
 	defer ctx.close()
@@ -246,8 +246,8 @@ func (s *Server) stateAge(fresh bool) float64 {
 	return float64(max(age.Milliseconds(), 1)) / 1000
 }
 
-// Open gives the API the parts that a node has once it is unsealed.
-func (s *Server) Open(pins *approval.PinnedOperators, device *device.Device, keys *keys.Keys, ceremonies *ceremony.Manager, audit *audit.Files) {
+// SetUnsealedComponents gives the API the parts that a node has once it is unsealed.
+func (s *Server) SetUnsealedComponents(pins *approval.PinnedOperators, device *device.Device, keys *keys.Keys, ceremonies *ceremony.Manager, audit *audit.FileStore) {
 	s.pins, s.device, s.keys, s.ceremonies, s.audit = pins, device, keys, ceremonies, audit
-	s.acts = &orders.Orders{Node: s.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
+	s.acts = &orders.Executor{Node: s.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
 }

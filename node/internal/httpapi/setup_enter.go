@@ -28,7 +28,7 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 	} else if q.TransferLead {
 		return api.Ack{}, r.server.transferLead(ctx, doc)
 	}
-	if first, ok := doc.Init(); ok && first.Node == r.node.ID().String() {
+	if first, ok := doc.InitTerms(); ok && first.Node == r.node.ID().String() {
 		err = p.begin(ctx, r, first, r.server.coversHost(doc))
 	} else if err = p.checkToken(doc, q.Token); err == nil {
 		_, err = joinCluster(ctx, r, &api.JoinRequest{Token: q.Token})

@@ -16,10 +16,10 @@ func (s *Server) describeHost() *api.HostLog {
 		return nil
 	}
 	h := &api.HostLog{Servers: []api.HostServer{}}
-	if cluster, ok := hostlog.StateOf(s.parts.Replica).Machine.State().Cluster(); ok {
+	if cluster, ok := hostlog.ReplicaState(s.parts.Replica).Machine.State().Cluster(); ok {
 		h.Cluster = cluster.ID.String()
 	}
-	if log := hostlog.LogOf(s.parts.Replica); log != nil {
+	if log := hostlog.AttachedLog(s.parts.Replica); log != nil {
 		h.Leader = log.Leader()
 		for _, m := range log.Members() {
 			h.Servers = append(h.Servers, api.HostServer(m))
@@ -38,7 +38,7 @@ func (s *Server) coversHost(doc *plandoc.Document) bool {
 
 // transferLead lets the node that begins the cluster of a plan lead the host's log, if this one does.
 func (s *Server) transferLead(ctx context.Context, doc *plandoc.Document) error {
-	first, begins := doc.Init()
+	first, begins := doc.InitTerms()
 	i := slices.IndexFunc(doc.Members, func(m plandoc.Member) bool { return begins && m.ID == first.Node })
 	if h := s.describeHost(); i < 0 || h == nil || h.Cluster != "" {
 		return notAllowed("the leadership is transferred only to begin a cluster on a host's log")
@@ -49,7 +49,7 @@ func (s *Server) transferLead(ctx context.Context, doc *plandoc.Document) error 
 		return nil
 	}
 	defer s.transferring.Unlock()
-	log, ok := hostlog.LogOf(s.parts.Replica).(hostlog.HostTransfer)
+	log, ok := hostlog.AttachedLog(s.parts.Replica).(hostlog.HostTransfer)
 	if !ok || !log.MayTransfer() {
 		return &api.Error{Code: api.CodeUnsupported, Message: "its host offers no transfer now"}
 	}

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// ShowKey returns a key from the newest state that is available.
-func (s *Server) ShowKey(ctx context.Context, ref string) (api.Key, error) {
+// DescribeKey returns a key from the newest state that is available.
+func (s *Server) DescribeKey(ctx context.Context, ref string) (api.Key, error) {
 	r := &request{server: s, node: s.node}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Key{}, err
@@ -21,8 +21,8 @@ func (s *Server) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 	return r.keyToWire(key, version.N), nil
 }
 
-// ShowKeys yields the keys of a query, whatever its limit, from the newest state that is available.
-func (s *Server) ShowKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api.Key], error) {
+// ListKeys yields the keys of a query, whatever its limit, from the newest state that is available.
+func (s *Server) ListKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api.Key], error) {
 	r := &request{server: s, node: s.node}
 	if err := r.refreshView(ctx); err != nil {
 		return nil, err

@@ -24,7 +24,7 @@ func (s *Server) StartSocket() error {
 		return &SocketError{path, err}
 	}
 	own := &ownUsers{UnixListener: listener, refused: func(why error) { s.node.Logger().Warn("socket: a caller was refused", "reason", why) }}
-	s.node.Go(func(context.Context) { s.run(s.socket, accept.Retrying(own, s.node.Logger())) })
+	s.node.Go(func(context.Context) { s.run(s.socket, accept.WithRetry(own, s.node.Logger())) })
 	return nil
 }
 
@@ -64,7 +64,7 @@ func (l *ownUsers) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		peer, err := unixsocket.PeerOf(conn)
+		peer, err := unixsocket.PeerCredentials(conn)
 		if err == nil && (peer.UID == 0 || peer.UID == os.Geteuid()) {
 			return conn, nil
 		}

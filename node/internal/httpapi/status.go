@@ -36,7 +36,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 		Node: api.NodeStatus{
 			Name: n.Name(), Address: n.AdvertiseAddress(), State: health.State, Missing: health.Missing,
 			Cause: health.Cause, Version: health.Version,
-			Embedded: local.IsEmbedded(), Time: n.Now().UTC(), Disk: datadir.DiskOf(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopied(),
+			Embedded: local.IsEmbedded(), Time: n.Now().UTC(), Disk: datadir.DiskUsage(s.settings.Dir), SealCopyChecked: s.lifecycle.SealCopyVerifiedAt(),
 		},
 		LogTime: local.FromLogTime(view.Time()),
 	}
@@ -73,7 +73,7 @@ func (s *Server) statusAsHeard(view *fsm.View, fresh bool) api.Status {
 	status.Drills = &drills
 	s.addProtections(view, &status)
 	if s.parts.Logins != nil {
-		status.RefusedLogins = s.parts.Logins.Refused()
+		status.RefusedLogins = s.parts.Logins.RecentRefusals()
 	}
 	w := s.warnings(view, &status, due)
 	status.Warnings, status.Topics, status.WarningCauses = w.texts, w.topics, w.causes

@@ -24,10 +24,10 @@ func (s *Server) sinkWarnings(w *warnings) {
 		case sink.LastError != "":
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
 				"on this node: the audit sink %s fails, and %s for it: %s",
-				sink.Name, words.Count(sink.Behind, "record waits", "records wait"), sink.LastError)
-		case sink.Gap != "":
+				sink.Name, words.Count(sink.Backlog, "record waits", "records wait"), sink.LastError)
+		case sink.GapReason != "":
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
-				"on this node: the audit sink %s still lacks %s", sink.Name, sink.Gap)
+				"on this node: the audit sink %s still lacks %s", sink.Name, sink.GapReason)
 		}
 		w.add(api.TopicAudit, sink.Lost > 0,
 			"on this node: %s since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them",
@@ -52,7 +52,7 @@ func sinkTable() []sinkMetric {
 		{desc("keycustodian_audit_sink_up", "1 where an audit sink took the last records that it was sent."), prometheus.GaugeValue,
 			func(s audit.SinkState) float64 { return one(s.LastError == "") }},
 		{desc("keycustodian_audit_sink_behind", "Records that an audit sink has yet to get."), prometheus.GaugeValue,
-			func(s audit.SinkState) float64 { return float64(s.Behind) }},
+			func(s audit.SinkState) float64 { return float64(s.Backlog) }},
 		{desc("keycustodian_audit_sink_lost_total", "Records that an audit sink will never get."), prometheus.CounterValue,
 			func(s audit.SinkState) float64 { return float64(s.Lost) }},
 	}

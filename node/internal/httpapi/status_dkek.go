@@ -38,7 +38,7 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	d.State, d.Proven, d.Epoch, d.Threshold = "proven", true, proven.Plan.Epoch, proven.Plan.Threshold
 	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
 	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyOf(view, facts, proven)
-	wrapping := facts.Wrapping()
+	wrapping := facts.WrappingKCVs()
 	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, wrapping)
 	for _, o := range view.RemovedOperators() {
 		d.FormerOperators = append(d.FormerOperators, o.Name)
@@ -51,8 +51,8 @@ func (s *Server) dkek(view *fsm.View, at *times) api.DKEK {
 	} else if len(wrapping) > 2 {
 		d.FilesIncomplete = true // members exchange only the records of the last two DKEKs
 	}
-	d.Recovery = &api.KeyRecovery{Way: facts.Way(), Advice: facts.Advice()}
-	if kcv, ok := facts.OpensBackup(); ok {
+	d.Recovery = &api.KeyRecovery{Way: facts.RecoveryMethod(), Advice: facts.RecoveryAdvice()}
+	if kcv, ok := facts.BackupRecoveryKCV(); ok {
 		d.Recovery.RebuildKCV = kcv.String()
 	}
 	if staged, ok := stagedAfter(view, proven); ok {
@@ -148,8 +148,8 @@ func reshareDue(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) string
 			why = append(why, part.text+strings.Join(part.names, ", "))
 		}
 	}
-	if why != nil && facts.Lost() != "" {
-		why = append(why, "fewer holders than it takes have their share: "+facts.Advice())
+	if why != nil && facts.DescribeShareLoss() != "" {
+		why = append(why, "fewer holders than it takes have their share: "+facts.RecoveryAdvice())
 	}
 	return strings.Join(why, "; ")
 }
@@ -203,7 +203,7 @@ func (s *Server) canLose(view *fsm.View) api.CanLose {
 	}
 	voters += s.votersWithoutCustodian(view)
 	lose.Voters = max(0, able-(voters/2+1))
-	lose.Shares = survey.Reported(s.node, view).SpareShares()
+	lose.Shares = survey.ReportedFacts(s.node, view).SpareShares()
 	lose.Nodes = min(lose.Voters, lose.Shares)
 	return lose
 }
@@ -222,8 +222,8 @@ func (s *Server) restore(view *fsm.View, quorum bool) api.Restore {
 		r.Why = cmp.Or(s.blind(), "the cluster has no DKEK yet")
 		return r
 	}
-	facts := survey.Reported(s.node, view)
-	r.Needed, r.Holders, r.Why = proven.Plan.Threshold, append(r.Holders, facts.Present.Holders(safety.Good)...), facts.Shortage()
+	facts := survey.ReportedFacts(s.node, view)
+	r.Needed, r.Holders, r.Why = proven.Plan.Threshold, append(r.Holders, facts.Current.Holders(safety.ShareAvailable)...), facts.DescribeShareShortage()
 	switch r.Possible = r.Why == ""; {
 	case !r.Possible:
 	case !quorum:
@@ -244,7 +244,7 @@ func (s *Server) anyRecords(view *fsm.View) bool {
 	for m := range view.Members() {
 		said := s.node.MemberStatus(m.ID)
 		// Below command version 7 only Missing tells it, unless the member lacks something else too.
-		fails := said.AuditSinkFailing || causes.SinkFails(said.Problem)
+		fails := said.AuditSinkFailing || causes.IsSinkFailure(said.Problem)
 		if s.node.CanParticipate(m.ID) && !fails {
 			return true
 		}

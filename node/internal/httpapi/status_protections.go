@@ -17,7 +17,7 @@ func (s *Server) addProtections(view *fsm.View, status *api.Status) {
 	status.StoppedPlans = s.parts.Peers.StoppedPlans(view)
 	status.BackupGap = backupGap(view, status.Backup, status.Keys.Versions)
 	if len(status.Members) > 0 {
-		status.Offsite = s.parts.Backups.Offsite(view, status.Keys.Versions)
+		status.Offsite = s.parts.Backups.OffsiteStatus(view, status.Keys.Versions)
 	}
 	status.Protections = safety.Protections(status)
 }
@@ -34,7 +34,7 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 		first = at.after(newest.Index)
 	}
 	for r := range view.Audit(first) {
-		if !backup.AddsVersion(r) {
+		if !backup.AddsKeyVersion(r) {
 			continue
 		}
 		if gap.Versions++; gap.Versions == 1 {

@@ -36,7 +36,7 @@ func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 			continue
 		}
 		said, text := s.node.MemberStatus(m.ID), s.snapshotProgress(m.ID)
-		if s.node.IsReachable(m.ID) && causes.ReceivesSnapshot(said.Problem) {
+		if s.node.IsReachable(m.ID) && causes.IsReceivingSnapshot(said.Problem) {
 			text = said.Problem
 		}
 		w.add(api.TopicSnapshot, text != "" && !said.LogUnwritable, "%s is %.300s", m.Name, text)

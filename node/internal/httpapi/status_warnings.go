@@ -81,8 +81,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.add(api.TopicRebuild, view.Rebuilding(), "the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
 	proven, hasDKEK := view.ProvenSharing()
 	facts := s.parts.Survey.Facts(view)
-	lost := facts.Lost()
-	w.add(api.TopicLost, lost != "", "%s: %s", lost, facts.Advice())
+	lost := facts.DescribeShareLoss()
+	w.add(api.TopicLost, lost != "", "%s: %s", lost, facts.RecoveryAdvice())
 	w.add(api.TopicRestore, hasDKEK && lost == "" && !status.Restore.Possible, "a lost device could not be replaced now: %s", status.Restore.Why)
 	protectionWarnings(&w, status.Protections)
 	voters := view.Count(fsm.TableMembers)
@@ -90,7 +90,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
 		missing = "remove those that were replaced, and " + missing
 	}
-	enough := hasDKEK && status.Quorum && facts.Shortage() == "" // otherwise too many are lost already
+	enough := hasDKEK && status.Quorum && facts.DescribeShareShortage() == "" // otherwise too many are lost already
 	w.add(api.TopicMargin, voters >= 3 && enough && status.CanLose.Nodes == 0, "no further node may be lost: %s", missing)
 	w.addAll(api.TopicShared, device.SharedDeviceWarnings(view)...)
 	s.membersWarnings(&w, view, *status)
@@ -194,7 +194,7 @@ func (s *Server) membersWarnings(w *warnings, view *fsm.View, status api.Status)
 		said := s.node.MemberStatus(m.ID)
 		w.add(api.TopicSealed, said.State == api.StateSealed && s.node.IsReachable(m.ID),
 			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, said.Problem)
-		unwritten := causes.CannotWrite(said.Problem)
+		unwritten := causes.IsWriteFailure(said.Problem)
 		w.add(api.TopicDisk, said.State == api.StateOpen && s.node.IsReachable(m.ID) && unwritten, "%s has %.300s", m.Name, said.Problem)
 		serves := m.Device != nil && view.IsFormer(m.Device.KCV)
 		if m.Device != nil && (len(m.Device.BlobKinds) == 0 || ok && m.Device.KCV != proven.KCV && !serves) { // without a DKEK, dkek create fills the others

@@ -22,7 +22,7 @@ func (r *request) useKeyForItems(ctx context.Context, use keys.Operation, items 
 	wire := make([]api.Result, len(results))
 	for i, result := range results {
 		if result.Err != nil {
-			wire[i].Error = r.server.Refusal(result.Err)
+			wire[i].Error = r.server.TranslateAndLogError(result.Err)
 		} else if wire[i].Output = result.Output; result.Output == nil {
 			wire[i].Output = []byte{} // an empty plaintext is not left out
 		}

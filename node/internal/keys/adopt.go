@@ -144,7 +144,7 @@ func (k *Keys) importQuarantined(
 		// key under the current DKEK, and other work has to wait for that. The rewrap needs shares of
 		// the former DKEK. Poll the members, and refuse if too few of those shares are available.
 		k.node.RefreshReports(ctx, view)
-		if !survey.Reported(k.node, view).Former.Usable() {
+		if !survey.ReportedFacts(k.node, view).Former.Usable() {
 			return nil, &fsm.Error{
 				Code:    fsm.WrongState,
 				Message: "the device has the former DKEK, and too few holders of that one answer to rewrap this key",

@@ -328,7 +328,7 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 
 // awaitStateChange returns nil when changed is closed or the timeout has elapsed. It returns an
 // error if ctx is done or the node shuts down first. While it waits, it suspends the timeouts that
-// outer layers have set with [approvalwait.Timeout].
+// outer layers have set with [approvalwait.WithTimeout].
 func (k *Keys) awaitStateChange(ctx context.Context, changed <-chan struct{}, timeout time.Duration) error {
 	defer approvalwait.Begin(ctx)()
 	timer := time.NewTimer(timeout)

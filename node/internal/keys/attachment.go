@@ -84,8 +84,8 @@ func (s *attachmentStore) remove(id fsm.CeremonyID) {
 func WithAttachment(ctx context.Context, message []byte) context.Context {
 	options, _ := ctx.Value(approvalOptionsKey{}).(timedApprovalOptions)
 	options.Attach = api.AttachAll
-	// The context carries two values: the changed options, and the message (see [tobesigned.From]).
-	return tobesigned.With(context.WithValue(ctx, approvalOptionsKey{}, options), message)
+	// The context carries two values: the changed options, and the message (see [tobesigned.FromContext]).
+	return tobesigned.WithMessage(context.WithValue(ctx, approvalOptionsKey{}, options), message)
 }
 
 // openSigningInput returns the input that an open ceremony is to approve for signing, and how long the
@@ -118,7 +118,7 @@ func (k *Keys) storeAndOfferAttachment(ctx context.Context, id fsm.CeremonyID, k
 	if !k.isAttachmentMissing(id) {
 		return
 	}
-	message := tobesigned.From(ctx)
+	message := tobesigned.FromContext(ctx)
 	if !kinds.Permits(message) {
 		return
 	}
@@ -136,7 +136,7 @@ func (k *Keys) verifyAndStoreAttachment(id fsm.CeremonyID, message []byte) bool 
 		return false
 	}
 	hash, err := api.HashNamed(input.Hash)
-	if err != nil || !tobesigned.HasDigest(message, hash, input.Digest) {
+	if err != nil || !tobesigned.MatchesDigest(message, hash, input.Digest) {
 		return false
 	}
 	if added := k.attachments.add(id, message); !added {

@@ -20,13 +20,13 @@ import (
 // Its caller repeats the request until it is approved, and the approval itself limits the number of
 // operations.
 func (k *Keys) checkAndChargeLimits(ctx context.Context, caller local.Caller, auth *authorisedOp, op *Operation) error {
-	if !limit.Applies(auth.view, caller) {
+	if !limit.AppliesTo(auth.view, caller) {
 		return nil
 	}
 	if auth.rule != nil { // op requires approvals
 		return k.checkAllowedHours(ctx, caller, auth, op)
 	}
-	return k.Limits.Admit(ctx, auth.view, caller, limit.Use{
+	return k.Limits.Admit(ctx, auth.view, caller, limit.Operation{
 		Key:        auth.key,
 		Version:    auth.version.N,
 		Verb:       op.Verb,

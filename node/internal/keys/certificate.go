@@ -53,7 +53,7 @@ func (k *Keys) SetCertificate(
 	if key.Type.Symmetric() {
 		return local.BadRequest("key %s is of type %s: only a key pair has a certificate", name, key.Type)
 	}
-	chain, err := certs.Parse(version.Material.Public, der)
+	chain, err := certs.ParseChain(version.Material.Public, der)
 	if err != nil {
 		return local.BadRequest("%s@%d: %s", name, version.N, api.OneLine(err.Error()))
 	}
@@ -65,7 +65,7 @@ func (k *Keys) SetCertificate(
 		body.Expires = max(0, expires.UnixMilli())
 		body.Notice = max(0, warnFrom.UnixMilli())
 		body.Chain = der
-		body.Subject = text.Clip(api.OneLine(chain[0].Subject.String()), fsm.MaxShortTextLen)
+		body.Subject = text.Truncate(api.OneLine(chain[0].Subject.String()), fsm.MaxShortTextLen)
 	}
 	// proposeChange would pass a name and a version number to the callback, but body is already
 	// complete.

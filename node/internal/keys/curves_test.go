@@ -84,7 +84,7 @@ func TestTheHostChecksThePeersPoint(t *testing.T) {
 		for _, keyType := range []hsm.KeyType{hsm.ECDSABrainpoolP256r1, hsm.ECDSASecp256k1} {
 			key, err := m.CreateKey(ctx, node.KeySpec{Name: string(keyType), Type: keyType, Usage: fsm.Derive})
 			clustertest.Must(t, err)
-			peer := keytypetest.Public(t, keytype.Named(keyType)).(*ecdsa.PublicKey)
+			peer := keytypetest.Public(t, keytype.ByName(keyType)).(*ecdsa.PublicKey)
 			want, err := key.Derive(ctx, peer)
 			clustertest.Must(t, err)
 			point, err := keytype.MarshalPoint(peer)
@@ -101,7 +101,7 @@ func TestTheHostChecksThePeersPoint(t *testing.T) {
 			for _, input := range [][]byte{
 				nil, {0}, {4}, point, append([]byte{4}, make([]byte, 64)...),
 				append([]byte{2}, bytes.Repeat([]byte{0xff}, 32)...),
-				keytypetest.PublicDER(t, keytype.OfCurve(elliptic.P256())),
+				keytypetest.PublicDER(t, keytype.ByCurve(elliptic.P256())),
 			} {
 				_, err := key.Use(ctx, node.KeyUse{Verb: fsm.Derive, Input: input})
 				wantErrorWith(t, err, "not on the key's curve, "+peer.Params().Name)

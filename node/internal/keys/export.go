@@ -202,7 +202,7 @@ func (k *Keys) buildExportFile(
 		Blob:   version.Material.Blob,
 		Type:   key.Type,
 		Public: public,
-		Label:  text.Clip(fmt.Sprintf("%s@%d", key.Name, version.N), hsm.MaxLabel),
+		Label:  text.Truncate(fmt.Sprintf("%s@%d", key.Name, version.N), hsm.MaxLabel),
 	}
 	if version.N == 1 {
 		copyIdentityToFile(key, &file)
@@ -239,7 +239,7 @@ func (k *Keys) commitExport(ctx context.Context, id fsm.CeremonyID, caller local
 		Ceremony: id,
 		Node:     node.ID(),
 		Outcome:  fsm.OutcomeSuccess,
-		Detail:   text.Clip(fmt.Sprintf("handed to %s by %s", caller.Name, node.Name()), fsm.MaxReasonLen),
+		Detail:   text.Truncate(fmt.Sprintf("handed to %s by %s", caller.Name, node.Name()), fsm.MaxReasonLen),
 	})
 	if err != nil {
 		return err

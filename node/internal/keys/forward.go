@@ -123,7 +123,7 @@ func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req Fo
 				// Record the reported load for this class of operation (target.work). The last two
 				// arguments are the duration of the call and the part that the peer spent on it. The
 				// rest is network latency.
-				k.peerLoads.Answered(peer, target.work, balanced.deviceLoad(),
+				k.peerLoads.RecordResponse(peer, target.work, balanced.deviceLoad(),
 					time.Since(start), durationFromMicros(balanced.ElapsedMicros))
 			}
 			return balanced.Response, balanced.Busy, err
@@ -136,7 +136,7 @@ func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req Fo
 	err = k.node.CallMember(ctx, peer, MethodForward, req, &resp)
 	if err == nil {
 		elapsed := time.Since(start)
-		k.peerLoads.Answered(peer, target.work, balance.Load{Takes: elapsed}, elapsed, elapsed)
+		k.peerLoads.RecordResponse(peer, target.work, balance.Load{Duration: elapsed}, elapsed, elapsed)
 	}
 	return resp, false, err
 }

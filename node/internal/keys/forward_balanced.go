@@ -49,10 +49,10 @@ type BalancedResponse struct {
 // deviceLoad returns the load that the response reports.
 func (r BalancedResponse) deviceLoad() balance.Load {
 	return balance.Load{
-		Wait:    durationFromMicros(r.WaitMicros),
-		Overdue: durationFromMicros(r.OverdueMicros),
-		Takes:   durationFromMicros(r.OperationMicros),
-		Width:   r.Parallelism,
+		Wait:        durationFromMicros(r.WaitMicros),
+		Overdue:     durationFromMicros(r.OverdueMicros),
+		Duration:    durationFromMicros(r.OperationMicros),
+		Concurrency: r.Parallelism,
 	}
 }
 
@@ -92,8 +92,8 @@ func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member,
 		load := k.localDeviceLoad(work)
 		resp.WaitMicros = load.Wait.Microseconds()
 		resp.OverdueMicros = load.Overdue.Microseconds()
-		resp.OperationMicros = load.Takes.Microseconds()
-		resp.Parallelism = load.Width
+		resp.OperationMicros = load.Duration.Microseconds()
+		resp.Parallelism = load.Concurrency
 	}
 	return resp, nil
 }
@@ -110,15 +110,15 @@ const loadPollTimeout = time.Second
 // pollDeviceLoad queries the load of a peer that this node is avoiding because it was slow or busy,
 // to find out whether it has recovered. It runs in the background, and no operation waits for it.
 //
-// [balance.Others.BeginAsking] decides whether a poll is due, and must have returned true.
-// pollDeviceLoad passes the result to EndAsking, which makes the next poll possible.
+// [balance.PeerLoads.TryBeginPoll] decides whether a poll is due, and must have returned true.
+// pollDeviceLoad passes the result to EndPoll, which makes the next poll possible.
 func (k *Keys) pollDeviceLoad(peer dkek.NodeID, stateIndex uint64) {
 	ctx, cancel := context.WithTimeout(k.node.Context(), k.node.ScaleTimeout(loadPollTimeout))
 	defer cancel()
 	var resp BalancedResponse
 	start := time.Now()
 	err := k.node.CallMember(ctx, peer, MethodDeviceLoad, DeviceLoadRequest{StateIndex: stateIndex}, &resp)
-	k.peerLoads.EndAsking(peer, resp.deviceLoad(), time.Since(start), err == nil)
+	k.peerLoads.EndPoll(peer, resp.deviceLoad(), time.Since(start), err == nil)
 }
 
 // handleDeviceLoad serves [MethodDeviceLoad]. It waits for a recent state just as a forwarded
@@ -135,17 +135,17 @@ func (k *Keys) handleDeviceLoad(ctx context.Context, _ *fsm.Member, req DeviceLo
 	if !k.device.IsHardware() {
 		return BalancedResponse{}, nil
 	}
-	load := k.localDeviceLoad(balance.Work{}) // the fields used below do not depend on the work
+	load := k.localDeviceLoad(balance.OperationKind{}) // the fields used below do not depend on the work
 	return BalancedResponse{
 		WaitMicros:    load.Wait.Microseconds(),
 		OverdueMicros: load.Overdue.Microseconds(),
-		Parallelism:   load.Width,
+		Parallelism:   load.Concurrency,
 	}, nil
 }
 
 // forwardedWork classifies a forwarded operation, so that its cost in this node's device can be
 // estimated. It does not authorise the operation.
-func (k *Keys) forwardedWork(req ForwardRequest) balance.Work {
+func (k *Keys) forwardedWork(req ForwardRequest) balance.OperationKind {
 	view := k.node.View()
 	op := &authorisedOp{view: view} // only used to call workFor
 	if key, ok := view.Key(req.Key); ok {

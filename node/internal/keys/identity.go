@@ -22,7 +22,7 @@ func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) map[
 		return spec.Labels
 	}
 	labels := maps.Collect(maps.All(spec.Labels))
-	identity := keylabel.Identity(spec.Name, file.ID, file.Label)
+	identity := keylabel.IdentityAttributes(spec.Name, file.ID, file.Label)
 	// The key's name is a label too. If another key owns that label, NAME@1 tells the agent not to use the name. A key
 	// without an identity is left as it is, because a rebuild must not change the labels of its backup.
 	name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: spec.Name}
@@ -33,7 +33,7 @@ func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) map[
 		if _, isSet := labels[attribute.Key]; isSet || len(labels) >= fsm.MaxLabels {
 			continue
 		}
-		if attribute.Obstacle() != "" || isAttributeInUse(view, attribute) {
+		if attribute.RejectionReason() != "" || isAttributeInUse(view, attribute) {
 			attribute.Value = ""
 		}
 		labels[attribute.Key] = attribute.Value
@@ -51,7 +51,7 @@ func isAttributeInUse(view *fsm.View, attribute keylabel.Attribute) bool {
 			}
 		}
 	}
-	for _, value := range attribute.Spellings() {
+	for _, value := range attribute.LookupValues() {
 		for key := range view.KeysWith(fsm.Label{Key: attribute.Key, Value: value}, "", "") {
 			if version, ok := view.Version(key.ID, 1); ok && version.State.Live() {
 				return true

@@ -66,7 +66,7 @@ func TestAnImportedKeyRetainsItsIDAndLabel(t *testing.T) {
 			if got := key.Labels[keylabel.PKCS11ID] + "|" + key.Labels[keylabel.PKCS11Label]; got != test.stored {
 				t.Errorf("%s has %q, want %q", test.name, got, test.stored)
 			}
-			warnings := keyidentity.Warnings(ctx, remote.KeyList, key, keylabel.Identity(test.name, id, test.label))
+			warnings := keyidentity.Warnings(ctx, remote.KeyList, key, keylabel.IdentityAttributes(test.name, id, test.label))
 			if (warnings == nil) != (test.warning == "") || !strings.Contains(fmt.Sprint(warnings), test.warning) {
 				t.Errorf("%s: warnings %q, want %q", test.name, warnings, test.warning)
 			}

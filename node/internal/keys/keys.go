@@ -42,12 +42,12 @@ type Keys struct {
 	OperationLog operationLog     // counts key operations, and writes the counts to the node's logger
 	LastUses     *lastuse.Tracker // records when keys were last used
 	HostLogKeys  HostLogKeys      // the keys with which the host program encrypts its Raft log
-	Limits       *limit.Limits    // enforces the rate limits of clients
+	Limits       *limit.Limiter   // enforces the rate limits of clients
 
 	// The next three fields serve to choose the device that performs a key operation.
-	peerLoads        *balance.Others   // the estimated load of the other nodes' devices
-	latencyDeviation balance.Deviation // how much longer than expected operations usually take
-	legacyPeers      legacyPeerSet     // members whose release is too old for MethodBalancedForward
+	peerLoads        *balance.PeerLoads // the estimated load of the other nodes' devices
+	latencyDeviation balance.Deviation  // how much longer than expected operations usually take
+	legacyPeers      legacyPeerSet      // members whose release is too old for MethodBalancedForward
 
 	lostSkips    lostSkipCache   // members to skip when searching for versions that a restore dropped
 	attachments  attachmentStore // the messages to be signed, for approvers to inspect
@@ -78,7 +78,7 @@ func New(node *local.Node, config Config) *Keys {
 		rules:           config.Rules,
 		openCeremony:    config.OpenCeremony,
 		HostLogKeys:     HostLogKeys{configured: config.HostLogKeys},
-		peerLoads:       balance.NewOthers(),
+		peerLoads:       balance.NewPeerLoads(),
 		OperationLog:    operationLog{node: node, errorCode: config.ErrorCode},
 		Limits:          limit.Open(node),
 		slotPairLock:    wait.NewLock(),

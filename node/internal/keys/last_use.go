@@ -46,9 +46,9 @@ func (e *notEnabledError) Unwrap() []error {
 // of which device performed it. Of the failures, only a [notEnabledError] is recorded.
 func (k *Keys) recordLastUse(caller local.Caller, op *Operation, version uint64, opErr error) {
 	if opErr == nil {
-		k.LastUses.Used(caller, op.Verb, op.Key, version)
+		k.LastUses.RecordOperation(caller, op.Verb, op.Key, version)
 	} else if notEnabledErr, ok := errors.AsType[*notEnabledError](opErr); ok {
-		k.LastUses.Refused(caller, op.Verb, op.Key, notEnabledErr.version)
+		k.LastUses.RecordRefusal(caller, op.Verb, op.Key, notEnabledErr.version)
 	}
 }
 
@@ -80,5 +80,5 @@ func (k *Keys) QueryLastUses(ctx context.Context, view *fsm.View, caller local.C
 			numbers = append(numbers, version.N)
 		}
 	}
-	return k.LastUses.OfKey(ctx, view, key.Name, numbers), nil // OfKey queries the members
+	return k.LastUses.QueryKey(ctx, view, key.Name, numbers), nil // QueryKey queries the members
 }

@@ -64,7 +64,7 @@ func TestLastUseAtAnotherNode(t *testing.T) {
 			t.Errorf("the use at %v is lost, but uses are said to be known since %v", lost, got.Since)
 		}
 
-		local.Handle(clustertest.LocalOf(f.follower.Node), lastuse.MethodOfKey, func(context.Context, *fsm.Member, any) (any, error) {
+		local.Handle(clustertest.LocalOf(f.follower.Node), lastuse.MethodQueryKey, func(context.Context, *fsm.Member, any) (any, error) {
 			return nil, &transport.RemoteError{Code: transport.CodeUnknownMethod}
 		})
 		if got := f.lastUses("k"); !slices.Equal(got.Older, []string{name}) || len(got.Silent) > 0 {

@@ -40,8 +40,8 @@ func (k *Keys) Get(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *
 	if client, ok := view.Client(caller.Fingerprint); err == nil && ok && client.Role == fsm.RoleUser {
 		// An operator should be able to see that a client still needs a version that is pending deletion.
 		// An agent looks a key up first, and does not attempt an operation with such a version, so the
-		// lookup is the only sign. LookedUp records it, and ignores versions in any other state.
-		k.LastUses.LookedUp(caller, key.Name, version)
+		// lookup is the only sign. RecordLookup records it, and ignores versions in any other state.
+		k.LastUses.RecordLookup(caller, key.Name, version)
 	}
 	return key, version, err
 }

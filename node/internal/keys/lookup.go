@@ -52,8 +52,8 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 	}
 
 	// If the version is pending deletion, record the lookup, so that an operator can see that the version
-	// is still needed. LookedUp ignores a lookup by the caller that requested the deletion.
-	k.LastUses.LookedUp(caller, name, version)
+	// is still needed. RecordLookup ignores a lookup by the caller that requested the deletion.
+	k.LastUses.RecordLookup(caller, name, version)
 	return key, versions, nil
 }
 

@@ -95,7 +95,7 @@ func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 		return body
 	}
 
-	reason = text.Clip(api.OneLine(reason), fsm.MaxReasonLen)
+	reason = text.Truncate(api.OneLine(reason), fsm.MaxReasonLen)
 	switch b := body.(type) {
 	case *fsm.KeyState:
 		if !b.Disable {

@@ -367,11 +367,11 @@ func (k *Keys) queueAndOperate(ctx context.Context, auth *authorisedOp, op *Oper
 	if dev.IsHardware() {
 		// A turn is the operation's place in the queue. Take blocks until op may start, and End frees the
 		// place and lets the queue measure the device's speed.
-		var turn *balance.Turn
-		if turn, err = dev.Queue().Take(ctx, auth.workFor(op.Verb, op.Input, k.node.ID())); err != nil {
+		var turn *balance.Ticket
+		if turn, err = dev.Queue().Acquire(ctx, auth.workFor(op.Verb, op.Input, k.node.ID())); err != nil {
 			return err
 		}
-		defer func() { turn.End(k.classifyTurnEnd(ctx, err)) }()
+		defer func() { turn.Release(k.classifyTurnEnd(ctx, err)) }()
 	}
 	return k.loadAndOperate(ctx, auth, op, result)
 }
@@ -388,12 +388,12 @@ func (k *Keys) queueAndOperateDetached(ctx context.Context, auth *authorisedOp, 
 	if !k.device.IsHardware() {
 		return k.loadAndOperate(ctx, auth, op, result)
 	}
-	turn, err := k.device.Queue().Take(ctx, auth.workFor(op.Verb, op.Input, k.node.ID()))
+	turn, err := k.device.Queue().Acquire(ctx, auth.workFor(op.Verb, op.Input, k.node.ID()))
 	if err != nil {
 		return err
 	}
 	turnEnd := balance.Failed // the turn yields no measurement, unless the device responds in time
-	defer func() { turn.End(turnEnd) }()
+	defer func() { turn.Release(turnEnd) }()
 	if err := ctx.Err(); err != nil {
 		return err
 	}
@@ -469,14 +469,14 @@ func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Opera
 }
 
 // classifyTurnEnd tells the device's queue whether the duration of an operation that ended with err
-// is a measurement of the device's speed ([balance.Done]), only a lower bound ([balance.Cancelled]), or
+// is a measurement of the device's speed ([balance.Succeeded]), only a lower bound ([balance.Cancelled]), or
 // meaningless ([balance.Failed]).
-func (k *Keys) classifyTurnEnd(ctx context.Context, err error) balance.End {
+func (k *Keys) classifyTurnEnd(ctx context.Context, err error) balance.Outcome {
 	switch {
 	case k.device.IsGenerating():
 		return balance.Failed // the generation of a key may have delayed the operation
 	case err == nil:
-		return balance.Done
+		return balance.Succeeded
 	case ctx.Err() != nil:
 		return balance.Cancelled
 	}

@@ -149,11 +149,11 @@ func (b *batchRun) performFirstItem(ctx context.Context, trace *RouteTrace) (wor
 		// Keep an item queued behind each one in progress, so that the devices are never idle.
 		return 2 * parallelism
 	case !k.wasHandledLocally(b.results[0].OperationResult):
-		// Each item is likely to wait for another node to perform it. batch.Parallel is the number of
+		// Each item is likely to wait for another node to perform it. batch.Concurrency is the number of
 		// goroutines for items that wait for the network.
-		return batch.Parallel
-	case b.Partial && limit.Applies(k.node.View(), b.caller):
-		return batch.Parallel // each item may wait for another node to count it against a limit
+		return batch.Concurrency
+	case b.Partial && limit.AppliesTo(k.node.View(), b.caller):
+		return batch.Concurrency // each item may wait for another node to count it against a limit
 	}
 	// The items run in this process. Start only as many goroutines as the work justifies.
 	return min(parallelism, int(remainingWork/minWorkPerWorker))
@@ -175,7 +175,7 @@ func (b *batchRun) performItem(ctx context.Context, i int, trace *RouteTrace) (p
 	op := b.Operation
 	op.Input, op.Additional = b.Items[i].Input, b.Items[i].Additional
 	if b.Partial {
-		ctx = limit.ForItem(ctx) // charge the caller's limits for this item alone
+		ctx = limit.ItemContext(ctx) // charge the caller's limits for this item alone
 	}
 	result, err := b.keys.performWithRotationRetry(ctx, b.caller, op, b.version, trace, b.authCache)
 	b.results[i] = ItemResult{result, err}
@@ -235,7 +235,7 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 	// Nothing is cached for a caller with rate limits, because each item may have to be counted against
 	// them. Nor is anything cached for the host program. It may be authorised only by an exemption for
 	// the key that encrypts its Raft log (see [HostLogKeys]), and that exemption can lapse at any time.
-	if !limit.Applies(auth.view, caller) && caller.Kind != local.CallerSelf {
+	if !limit.AppliesTo(auth.view, caller) && caller.Kind != local.CallerSelf {
 		cache.Store(&batchAuthEntry{*auth, result, start})
 	}
 	return auth, result, nil

@@ -161,7 +161,7 @@ func TestARefusedForwardedUseIsLoggedAndRecorded(t *testing.T) {
 		content, err := os.ReadFile(filepath.Join(folder, refusing.Name))
 		clustertest.Must(t, err)
 		var recorded []string
-		for r := range auditlog.In(content) {
+		for r := range auditlog.ParseLine(content) {
 			if r.Via != "" {
 				recorded = append(recorded, fmt.Sprint(r.Name, " ", r.Outcome, " via ", r.Via))
 			}

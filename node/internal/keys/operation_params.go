@@ -72,7 +72,7 @@ func (op *Operation) normalise(key *fsm.Key) error {
 			return local.BadRequest("%s takes no hash and no scheme", op.Verb)
 		}
 		op.normalisePeerKey(key)
-		err = validatePeerKey(keytype.Named(key.Type), op.Input)
+		err = validatePeerKey(keytype.ByName(key.Type), op.Input)
 	}
 	if err != nil {
 		return err
@@ -112,8 +112,8 @@ func (op *Operation) normalisePeerKey(key *fsm.Key) {
 	// The input has one of two forms, and each of the two steps leaves the other form alone. Standard
 	// converts a SubjectPublicKeyInfo. ParsePoint parses a bare point on the key's curve, which MarshalPoint
 	// then encodes uncompressed.
-	op.Input = publickey.Standard(op.Input)
-	if peer, err := publickey.ParsePoint(keytype.Named(key.Type).Curve, op.Input); err == nil {
+	op.Input = publickey.NormaliseSPKI(op.Input)
+	if peer, err := publickey.ParsePoint(keytype.ByName(key.Type).Curve, op.Input); err == nil {
 		if point, err := keytype.MarshalPoint(peer); err == nil {
 			op.Input = point
 		}
@@ -130,7 +130,7 @@ func validatePeerKey(keyType keytype.Type, peer []byte) error {
 	if err != nil {
 		public, err = keytype.ParsePoint(keyType.Curve, peer)
 	}
-	if err != nil || keytype.OfPublic(public).Name != keyType.Name {
+	if err != nil || keytype.FromPublicKey(public).Name != keyType.Name {
 		return local.BadRequest("the peer's public key is not on the key's curve, %s", keyType.Curve.Params().Name)
 	}
 	return nil
@@ -139,7 +139,7 @@ func validatePeerKey(keyType keytype.Type, peer []byte) error {
 // normaliseMAC validates the parameters of a MAC. On success, op.Hash is set for an HMAC key, by
 // default to the hash of the key's type, and is 0 for an AES key.
 func (op *Operation) normaliseMAC(key *fsm.Key) error {
-	keyHash := keytype.Named(key.Type).Hash // the hash of an HMAC key's type; 0 for an AES key
+	keyHash := keytype.ByName(key.Type).Hash // the hash of an HMAC key's type; 0 for an AES key
 	op.Hash = cmp.Or(op.Hash, keyHash)
 	switch {
 	case keyHash == 0 && (op.Hash != 0 || op.Scheme != ""):

@@ -184,7 +184,7 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 	}
 	if !slices.ContainsFunc(local.SortedMembers(view), maySupportType) {
 		message := fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", request.Type)
-		if keytype.Named(request.Type).Generic {
+		if keytype.ByName(request.Type).Generic {
 			message += ", for which software devices have no constant-time arithmetic: " + hints.CurveDevice
 		}
 		return nil, &fsm.Error{Code: fsm.WrongState, Message: message}

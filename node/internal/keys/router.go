@@ -37,7 +37,7 @@ const (
 	// MinHedgeDelay is the minimum time for which a node waits for a device before it also tries the
 	// next one. The actual delay is longer if the device is expected to be slow or busy, or if
 	// operations usually take longer than estimated.
-	MinHedgeDelay = balance.Soon
+	MinHedgeDelay = balance.HealthyLatency
 	// maxForwardAttempts limits the attempts for one operation in two ways. After this many failures,
 	// no further peer is tried. After this many busy responses, peers may no longer decline.
 	maxForwardAttempts = 4
@@ -50,11 +50,11 @@ const (
 
 // A routeTarget is a device to which an operation can be routed.
 type routeTarget struct {
-	member           *fsm.Member   // the device's owner; nil for this node's own device
-	work             balance.Work  // classifies the operation, for estimating its duration
-	tried            bool          // an attempt was started; reset if the member declines it
-	wasBusy          bool          // the member has declined once, and may not decline again
-	expectedDuration time.Duration // the estimate made when the last attempt started
+	member           *fsm.Member           // the device's owner; nil for this node's own device
+	work             balance.OperationKind // classifies the operation, for estimating its duration
+	tried            bool                  // an attempt was started; reset if the member declines it
+	wasBusy          bool                  // the member has declined once, and may not decline again
+	expectedDuration time.Duration         // the estimate made when the last attempt started
 }
 
 // An operationRouter holds the state of one call to [Keys.routeToFastest].
@@ -201,8 +201,8 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 	for _, peer := range k.forwardCandidates(auth) {
 		r.targets = append(r.targets, &routeTarget{member: peer, work: auth.workFor(r.op.Verb, r.op.Input, peer.ID)})
 		// A peer that was slow or busy may receive no more operations, and then only a poll shows that
-		// it has recovered. If such a poll is due, BeginAsking marks it as started and returns true.
-		if k.peerLoads.BeginAsking(peer.ID) {
+		// it has recovered. If such a poll is due, TryBeginPoll marks it as started and returns true.
+		if k.peerLoads.TryBeginPoll(peer.ID) {
 			go k.pollDeviceLoad(peer.ID, auth.view.Index())
 		}
 	}
@@ -243,18 +243,18 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 		return hedgedCall[attemptOutcome]{}, false
 	}
 	if trace := r.auth.trace; trace != nil && trace.OnEstimate != nil && r.attempts == 0 {
-		trace.OnEstimate(load.Expected()) // notifies the caller of the expected duration
+		trace.OnEstimate(load.ExpectedLatency()) // notifies the caller of the expected duration
 	}
 	r.attempts++
 	r.inFlight++
 	target.tried = true
-	target.expectedDuration = load.Expected()
+	target.expectedDuration = load.ExpectedLatency()
 
 	// load.Timeout is about twice the expected duration. On a busy machine, however, all operations take
 	// longer than estimated, and each would be hedged and so performed twice. Add a margin: a multiple of
 	// the usual excess over the estimate.
 	const excessFactor = 4
-	margin := excessFactor * k.latencyDeviation.Usual()
+	margin := excessFactor * k.latencyDeviation.Average()
 	call := hedgedCall[attemptOutcome]{hedgeDelay: max(MinHedgeDelay, load.Timeout()) + margin}
 	if target.member == nil {
 		call.run = r.localCall(target)
@@ -266,14 +266,14 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 	switch {
 	case target.wasBusy || r.busyResponses >= maxForwardAttempts:
 		maxCost = 0 // the peer must accept the operation, however long it takes
-	case !load.Known:
+	case !load.Measured:
 		// The peer's speed has not been measured. If it needs longer than the hedge delay, it is better
 		// that it declines and reports its speed than that the operation is performed twice.
 		maxCost = min(maxCost, call.hedgeDelay)
 	}
 	// Add the operation to the peer's estimated load, so that concurrent operations do not all pick
 	// that peer. load.Took is the duration of one such operation, as last measured.
-	k.peerLoads.Sent(target.member.ID, load.Took)
+	k.peerLoads.RecordRequest(target.member.ID, load.LastDuration)
 	call.run = r.remoteCall(target, maxCost, call.hedgeDelay)
 	return call, true
 }
@@ -290,9 +290,9 @@ func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load
 	// receives work and is measured again. Takes is a device's time for one operation, or 0 if unknown.
 	localWork := r.auth.workFor(r.op.Verb, r.op.Input, k.node.ID())
 	localLoad := k.localDeviceLoad(localWork)
-	fastest := k.peerLoads.Fastest(localWork, localLoad.Takes)
-	if localLoad.Takes == 0 {
-		localLoad.Takes = fastest
+	fastest := k.peerLoads.MinDuration(localWork, localLoad.Duration)
+	if localLoad.Duration == 0 {
+		localLoad.Duration = fastest
 	}
 
 	for _, target := range r.targets {
@@ -364,7 +364,7 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 		if err != nil && outcome.elapsed >= hedgeDelay {
 			// The call failed slowly, or was cancelled because another device won the race. Raise the
 			// peer's estimate, so that later operations avoid it.
-			r.keys.peerLoads.Late(target.member.ID, target.work, outcome.elapsed)
+			r.keys.peerLoads.RecordTimeout(target.member.ID, target.work, outcome.elapsed)
 		}
 
 		if err != nil {
@@ -394,7 +394,7 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 // invalid signature. final is true if every other device would reject the input too.
 func (r *operationRouter) checkResponse(resp ForwardResponse) (err error, final bool) {
 	if inputErr, ok := inputErrors[resp.InputError]; ok {
-		err = &hsm.Error{Op: r.op.Verb.String(), Device: text.Printable(resp.DeviceSerial), Err: inputErr}
+		err = &hsm.Error{Op: r.op.Verb.String(), Device: text.SanitiseLabel(resp.DeviceSerial), Err: inputErr}
 		return err, resp.InputError != inputErrorTooLarge
 	}
 	options := hsm.SignOptions{Scheme: r.op.Scheme, Hash: r.op.Hash}
@@ -448,21 +448,21 @@ func (a *authorisedOp) isHeldBy(id dkek.NodeID) bool {
 
 // workFor classifies the operation for the given node's device. Durations are measured separately for
 // each class.
-func (a *authorisedOp) workFor(verb fsm.Verbs, input []byte, id dkek.NodeID) balance.Work {
+func (a *authorisedOp) workFor(verb fsm.Verbs, input []byte, id dkek.NodeID) balance.OperationKind {
 	if a.key == nil { // a request for random bytes
-		return balance.Work{Verb: verb}
+		return balance.OperationKind{Verb: verb}
 	}
 	// Load means that the device must first unwrap the key, which takes extra time.
-	work := balance.Work{Verb: verb, Type: a.key.Type, Load: !a.isHeldBy(id)}
+	work := balance.OperationKind{Verb: verb, Type: a.key.Type, LoadsKey: !a.isHeldBy(id)}
 	if a.key.Type.Symmetric() && verb != fsm.MAC {
 		// A card's time for AES-GCM grows with the length of the input.
-		work.Size = balance.SizeOf(input)
+		work.SizeClass = balance.SizeClass(input)
 	}
 	return work
 }
 
 // localDeviceLoad returns the load of this node's device, and its speed for the given kind of work.
-func (k *Keys) localDeviceLoad(work balance.Work) balance.Load {
+func (k *Keys) localDeviceLoad(work balance.OperationKind) balance.Load {
 	load := k.device.Queue().Load(work)
 	if k.device.IsGenerating() {
 		load.Wait += keyGenerationEstimate
@@ -479,13 +479,13 @@ func (k *Keys) parallelism(localOnly bool) int {
 	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)
 	}
-	total := k.device.Queue().Load(balance.Work{}).Width // operations at a time; independent of the Work
+	total := k.device.Queue().Load(balance.OperationKind{}).Concurrency // operations at a time; independent of the Work
 	if localOnly {
 		return total
 	}
 	for m := range k.node.View().Members() {
 		if m.ID != k.node.ID() {
-			total += k.peerLoads.Width(m.ID)
+			total += k.peerLoads.Concurrency(m.ID)
 		}
 	}
 	return total

@@ -51,18 +51,18 @@ func Open(n *local.Node) *Tracker {
 
 // Start registers the calls that other members make, and keeps the file up to date until the node closes.
 func (t *Tracker) Start() {
-	local.Handle(t.node, MethodOfKey, t.answerOfKey)
+	local.Handle(t.node, MethodQueryKey, t.answerOfKey)
 	local.Handle(t.node, methodWanted, t.answerWanted)
 	t.node.Go(t.keepSaved)
 }
 
-// Used notes a use that has succeeded.
-func (t *Tracker) Used(caller local.Caller, verb fsm.Verbs, key string, version uint64) {
+// RecordOperation notes a use that has succeeded.
+func (t *Tracker) RecordOperation(caller local.Caller, verb fsm.Verbs, key string, version uint64) {
 	t.record.add(t.event(caller, verb, key, version))
 }
 
-// Refused notes that a caller who has the right has asked for a version that is not enabled.
-func (t *Tracker) Refused(caller local.Caller, verb fsm.Verbs, key string, version *fsm.Version) {
+// RecordRefusal notes that a caller who has the right has asked for a version that is not enabled.
+func (t *Tracker) RecordRefusal(caller local.Caller, verb fsm.Verbs, key string, version *fsm.Version) {
 	e := t.event(caller, verb, key, version.N)
 	e.Refused = true
 	if version.State == fsm.Pending {
@@ -71,11 +71,11 @@ func (t *Tracker) Refused(caller local.Caller, verb fsm.Verbs, key string, versi
 	t.record.add(e)
 }
 
-// LookedUp notes a client's lookup of a version whose deletion is pending. An agent looks a key up before it signs, and
+// RecordLookup notes a client's lookup of a version whose deletion is pending. An agent looks a key up before it signs, and
 // then refuses by itself, so this is all that a node sees. The client that deleted the version only checks its work.
-func (t *Tracker) LookedUp(caller local.Caller, key string, version *fsm.Version) {
+func (t *Tracker) RecordLookup(caller local.Caller, key string, version *fsm.Version) {
 	if version.State == fsm.Pending && (version.Deleted == nil || version.Deleted.By.Fingerprint != caller.Fingerprint) {
-		t.Refused(caller, fsm.List, key, version)
+		t.RecordRefusal(caller, fsm.List, key, version)
 	}
 }
 
@@ -106,8 +106,8 @@ func (t *Tracker) keepSaved(ctx context.Context) {
 
 func (t *Tracker) save() (size int, err error) {
 	content, err := t.record.encode()
-	if folder, onDisk := t.node.Files().(datadir.Folder); err == nil && onDisk {
-		err = datadir.CheckSpace(datadir.DiskOf(string(folder)), fileName, int64(len(content)))
+	if folder, onDisk := t.node.Files().(datadir.Dir); err == nil && onDisk {
+		err = datadir.CheckSpace(datadir.DiskUsage(string(folder)), fileName, int64(len(content)))
 	}
 	if err == nil {
 		err = t.node.Files().Write(fileName, content)

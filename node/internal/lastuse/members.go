@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// MethodOfKey asks a member for the last events of some versions of a key.
-	MethodOfKey = "key.last-uses"
+	// MethodQueryKey asks a member for the last events of some versions of a key.
+	MethodQueryKey = "key.last-uses"
 	// methodWanted asks a member which versions were asked for while their deletion is pending.
 	methodWanted = "key.wanted"
 
@@ -54,8 +54,8 @@ func (t *Tracker) answerOfKey(_ context.Context, _ *fsm.Member, q question) (a a
 	return a, nil
 }
 
-// OfKey asks all members for the last use and the last refusal of these versions of a key.
-func (t *Tracker) OfKey(ctx context.Context, view *fsm.View, key string, versions []uint64) api.LastUses {
+// QueryKey asks all members for the last use and the last refusal of these versions of a key.
+func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, versions []uint64) api.LastUses {
 	type result struct {
 		answer
 		err error
@@ -70,7 +70,7 @@ func (t *Tracker) OfKey(ctx context.Context, view *fsm.View, key string, version
 		if m.ID == t.node.ID() {
 			r.answer, r.err = t.answerOfKey(ctx, m, q)
 		} else {
-			r.err = t.node.CallMember(ctx, m.ID, MethodOfKey, q, &r.answer)
+			r.err = t.node.CallMember(ctx, m.ID, MethodQueryKey, q, &r.answer)
 		}
 		return r
 	})
@@ -127,7 +127,7 @@ func (t *Tracker) answerWanted(context.Context, *fsm.Member, local.Empty) ([]Eve
 	return stillPending(t.node.View(), slices.Collect(t.record.refused.all)), nil
 }
 
-// Refresh asks the other members for their part of [Tracker.Wanted]. It asks nobody if no deletion is pending.
+// Refresh asks the other members for their part of [Tracker.PendingDeletionEvents]. It asks nobody if no deletion is pending.
 func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	if !hasPending(view) {
 		return
@@ -138,7 +138,7 @@ func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 		}
 		return events
 	})
-	all := t.Wanted(view) // keeps what a member said before it fell silent
+	all := t.PendingDeletionEvents(view) // keeps what a member said before it fell silent
 	for _, a := range answers {
 		all = append(all, a.Result...)
 	}
@@ -152,9 +152,9 @@ func hasPending(view *fsm.View) bool {
 	return false
 }
 
-// Wanted returns the last requests for versions whose deletion is pending, the newest first: those at this node, and those
+// PendingDeletionEvents returns the last requests for versions whose deletion is pending, the newest first: those at this node, and those
 // that [Tracker.Refresh] has heard of.
-func (t *Tracker) Wanted(view *fsm.View) []Event {
+func (t *Tracker) PendingDeletionEvents(view *fsm.View) []Event {
 	all := slices.Collect(t.record.refused.all)
 	if heard := t.heard.Load(); heard != nil {
 		all = append(all, *heard...)

@@ -26,7 +26,7 @@ type saving struct {
 }
 
 // save writes the counts if they have changed.
-func (l *Limits) save(last *saving) {
+func (l *Limiter) save(last *saving) {
 	last.at = time.Now()
 	if l.ledger.sweep(last.at) == last.version {
 		return
@@ -49,7 +49,7 @@ func (l *Limits) save(last *saving) {
 	last.failed = err != nil
 }
 
-func (l *Limits) load() error {
+func (l *Limiter) load() error {
 	rest, err := l.node.Files().Read(countsFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil

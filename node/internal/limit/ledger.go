@@ -42,16 +42,16 @@ type Quota struct {
 	Seconds uint64  `cbor:"3,keyasint"`
 }
 
-// Take asks to count the uses of one request against all its quotas, or against none.
-type Take struct {
+// ConsumeRequest asks to count the uses of one request against all its quotas, or against none.
+type ConsumeRequest struct {
 	Quotas   []Quota `cbor:"1,keyasint"`
 	Uses     uint64  `cbor:"2,keyasint"`
-	Digest   []byte  `cbor:"3,keyasint,omitempty"` // see Use.digest
+	Digest   []byte  `cbor:"3,keyasint,omitempty"` // see Operation.digest
 	Repeated bool    `cbor:"4,keyasint,omitempty"` // see Request
 }
 
-// Taken is the answer to a Take.
-type Taken struct {
+// ConsumeResponse is the answer to a Take.
+type ConsumeResponse struct {
 	Wait  uint64 `cbor:"1,keyasint,omitempty"` // milliseconds until there is room; 0: the uses were counted
 	Quota uint64 `cbor:"2,keyasint,omitempty"` // the index of the quota that has room last
 }
@@ -72,8 +72,8 @@ type CountsRequest struct {
 	After uint64 `cbor:"2,keyasint,omitempty"`
 }
 
-// Counts is the answer to a CountsRequest.
-type Counts struct {
+// CountsResponse is the answer to a CountsRequest.
+type CountsResponse struct {
 	Counts []Count       `cbor:"1,keyasint,omitempty"`
 	Next   CountsRequest `cbor:"2,keyasint"`
 	More   bool          `cbor:"3,keyasint,omitempty"`
@@ -153,7 +153,7 @@ func (l *ledger) full() bool {
 }
 
 // take counts the uses of a request that the node via has got, if all quotas have room for them.
-func (l *ledger) take(q Take, via dkek.NodeID, now time.Time) (taken Taken) {
+func (l *ledger) take(q ConsumeRequest, via dkek.NodeID, now time.Time) (taken ConsumeResponse) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.repeats(q, via, now) {
@@ -164,7 +164,7 @@ func (l *ledger) take(q Take, via dkek.NodeID, now time.Time) (taken Taken) {
 		for used := sum(entries); used+q.Uses > quota.Count && len(entries) > 0; entries = entries[1:] {
 			used -= entries[0].uses
 			if wait := roundedUp(entries[0].ends.Sub(now)); wait > taken.Wait {
-				taken = Taken{wait, uint64(i)}
+				taken = ConsumeResponse{wait, uint64(i)}
 			}
 		}
 	}
@@ -193,7 +193,7 @@ func (l *ledger) add(quota Quota, uses uint64, now time.Time) {
 
 // repeats reports whether the request was counted already, when the client sent it to another node.
 // Either of the two may arrive first. Each node can do a counted request once.
-func (l *ledger) repeats(q Take, via dkek.NodeID, now time.Time) bool {
+func (l *ledger) repeats(q ConsumeRequest, via dkek.NodeID, now time.Time) bool {
 	if len(q.Digest) != sha256.Size {
 		return false
 	}
@@ -206,7 +206,7 @@ func (l *ledger) repeats(q Take, via dkek.NodeID, now time.Time) bool {
 	return true
 }
 
-func (l *ledger) remember(q Take, via dkek.NodeID, now time.Time) {
+func (l *ledger) remember(q ConsumeRequest, via dkek.NodeID, now time.Time) {
 	if len(q.Digest) != sha256.Size {
 		return
 	}
@@ -238,10 +238,10 @@ func (l *ledger) merge(counts []Count, now time.Time) {
 
 // changes returns up to most counts that have changed since an earlier answer. If that was of another
 // process, all have.
-func (l *ledger) changes(q CountsRequest, most int, now time.Time) Counts {
+func (l *ledger) changes(q CountsRequest, most int, now time.Time) CountsResponse {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	answer := Counts{Next: CountsRequest{l.run, l.version}}
+	answer := CountsResponse{Next: CountsRequest{l.run, l.version}}
 	if q.Run != l.run {
 		q.After = 0
 	}

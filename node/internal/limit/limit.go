@@ -24,8 +24,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Limits checks uses against the limits in the state, and keeps their counts.
-type Limits struct {
+// Limiter checks uses against the limits in the state, and keeps their counts.
+type Limiter struct {
 	node   *local.Node
 	ledger *ledger
 
@@ -34,8 +34,8 @@ type Limits struct {
 }
 
 // Open returns the limits of a node, with the counts from before its start. It starts nothing.
-func Open(n *local.Node) *Limits {
-	l := &Limits{node: n, ledger: newLedger(), peers: map[dkek.NodeID]*peer{}}
+func Open(n *local.Node) *Limiter {
+	l := &Limiter{node: n, ledger: newLedger(), peers: map[dkek.NodeID]*peer{}}
 	if err := l.load(); err != nil {
 		n.Logger().Warn("limits: the counts of uses cannot be read, and are fetched from the other members", "reason", err)
 	}
@@ -43,17 +43,17 @@ func Open(n *local.Node) *Limits {
 }
 
 // Start answers the members, copies their counts and saves them, until the node ends.
-func (l *Limits) Start(m *local.Membership) {
-	local.Handle(l.node, MethodTake, l.answerTake)
-	local.Handle(l.node, MethodCounts, func(_ context.Context, _ *fsm.Member, q CountsRequest) (Counts, error) {
+func (l *Limiter) Start(m *local.Membership) {
+	local.Handle(l.node, MethodConsume, l.answerTake)
+	local.Handle(l.node, MethodCounts, func(_ context.Context, _ *fsm.Member, q CountsRequest) (CountsResponse, error) {
 		return l.ledger.changes(q, maxPage, time.Now()), nil
 	})
 	changed := m.State.Watch(fsm.TableClients)
 	l.node.Go(func(ctx context.Context) { l.keep(ctx, changed) })
 }
 
-// Use is a use of a key that its caller has the right to.
-type Use struct {
+// Operation is a use of a key that its caller has the right to.
+type Operation struct {
 	Key               *fsm.Key
 	Version           uint64
 	Verb              fsm.Verbs
@@ -63,8 +63,8 @@ type Use struct {
 
 // Request is what is known of the request that a use belongs to.
 type Request struct {
-	// Repeated says that the client has sent the same request to another node before.
-	Repeated bool
+	// IsRetry says that the client has sent the same request to another node before.
+	IsRetry bool
 	// Inputs are those of all uses of the request, if it has several. The first use counts them all.
 	Inputs  [][]byte
 	counted atomic.Bool
@@ -72,15 +72,15 @@ type Request struct {
 
 type requestKey struct{}
 
-// With returns a context for the uses of one request.
-func With(ctx context.Context, r *Request) context.Context {
+// WithRequest returns a context for the uses of one request.
+func WithRequest(ctx context.Context, r *Request) context.Context {
 	return context.WithValue(ctx, requestKey{}, r)
 }
 
-// ForItem returns a context for one use of a request whose uses are admitted one by one.
-func ForItem(ctx context.Context) context.Context {
+// ItemContext returns a context for one use of a request whose uses are admitted one by one.
+func ItemContext(ctx context.Context) context.Context {
 	if r, ok := ctx.Value(requestKey{}).(*Request); ok {
-		return With(ctx, &Request{Repeated: r.Repeated})
+		return WithRequest(ctx, &Request{IsRetry: r.IsRetry})
 	}
 	return ctx
 }
@@ -96,12 +96,12 @@ func limitsOf(view *fsm.View, caller local.Caller) *fsm.Client {
 	return nil
 }
 
-// Applies reports whether the caller has any limit.
-func Applies(view *fsm.View, caller local.Caller) bool { return limitsOf(view, caller) != nil }
+// AppliesTo reports whether the caller has any limit.
+func AppliesTo(view *fsm.View, caller local.Caller) bool { return limitsOf(view, caller) != nil }
 
 // CheckHours refuses a use outside the hours of the caller's limits, by this node's clock. It counts
 // nothing.
-func (l *Limits) CheckHours(view *fsm.View, caller local.Caller, key string) error {
+func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) error {
 	client := limitsOf(view, caller)
 	if client == nil {
 		return nil
@@ -131,7 +131,7 @@ func (l *Limits) CheckHours(view *fsm.View, caller local.Caller, key string) err
 
 // Admit checks a use against the caller's limits, and counts it. Only the node that got the request
 // calls it, whichever device does the use.
-func (l *Limits) Admit(ctx context.Context, view *fsm.View, caller local.Caller, use Use) error {
+func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller, use Operation) error {
 	client := limitsOf(view, caller)
 	if client == nil {
 		return nil
@@ -146,7 +146,7 @@ func (l *Limits) Admit(ctx context.Context, view *fsm.View, caller local.Caller,
 	if err := l.CheckHours(view, caller, use.Key.Name); err != nil {
 		return err
 	}
-	q := Take{Uses: uint64(max(1, len(request.Inputs))), Repeated: request.Repeated}
+	q := ConsumeRequest{Uses: uint64(max(1, len(request.Inputs))), Repeated: request.IsRetry}
 	var limits []*fsm.UseLimit
 	for i := range client.Limits {
 		limit := &client.Limits[i]
@@ -174,8 +174,8 @@ func (l *Limits) Admit(ctx context.Context, view *fsm.View, caller local.Caller,
 	return nil
 }
 
-// Used returns how many uses count against a limit, as far as this node has heard.
-func (l *Limits) Used(client *fsm.Client, limit *fsm.UseLimit) uint64 {
+// Usage returns how many uses count against a limit, as far as this node has heard.
+func (l *Limiter) Usage(client *fsm.Client, limit *fsm.UseLimit) uint64 {
 	return l.ledger.used(quotaOf(client, limit).ID, time.Now())
 }
 
@@ -191,7 +191,7 @@ func refusal(now time.Time, wait time.Duration, format string, args ...any) erro
 	return &api.Error{
 		Code: api.CodeLimited, RetryAfterSeconds: seconds,
 		Message: fmt.Sprintf(format, args...) + fmt.Sprintf(": try again in %v, at %s", words.Duration(rounded), at),
-		Hint:    hints.Of(api.CodeLimited),
+		Hint:    hints.Default(api.CodeLimited),
 	}
 }
 
@@ -203,7 +203,7 @@ func quotaOf(client *fsm.Client, limit *fsm.UseLimit) Quota {
 
 // digest identifies the content of a request, so that its repetition at another node is not counted
 // again. It is nil if the input may be a secret that other members must not be able to guess.
-func (u *Use) digest(client *fsm.Client, inputs [][]byte) []byte {
+func (u *Operation) digest(client *fsm.Client, inputs [][]byte) []byte {
 	if u.Verb&(fsm.Encrypt|fsm.MAC) != 0 && len(u.Key.Policy.Clients) > 0 {
 		return nil
 	}

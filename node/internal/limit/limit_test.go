@@ -19,8 +19,8 @@ import (
 
 var began = time.Unix(1e9, 0)
 
-func one(count, seconds uint64) Take {
-	return Take{Quotas: []Quota{{Count: count, Seconds: seconds}}, Uses: 1}
+func one(count, seconds uint64) ConsumeRequest {
+	return ConsumeRequest{Quotas: []Quota{{Count: count, Seconds: seconds}}, Uses: 1}
 }
 
 // No span of the limit's time has more uses than it allows. A use is refused only if a span that is a
@@ -63,9 +63,9 @@ func TestWindowSlides(t *testing.T) {
 
 func TestAllQuotasOrNone(t *testing.T) {
 	l, wide, narrow := newLedger(), Quota{quotaID{1}, 10, 60}, Quota{quotaID{2}, 1, 600}
-	q := Take{Quotas: []Quota{wide, narrow}, Uses: 1}
+	q := ConsumeRequest{Quotas: []Quota{wide, narrow}, Uses: 1}
 	l.take(q, dkek.NodeID{}, began)
-	if taken := l.take(q, dkek.NodeID{}, began); taken != (Taken{610_000, 1}) || l.used(wide.ID, began) != 1 {
+	if taken := l.take(q, dkek.NodeID{}, began); taken != (ConsumeResponse{610_000, 1}) || l.used(wide.ID, began) != 1 {
 		t.Errorf("%+v, and %d uses of the other quota", taken, l.used(wide.ID, began))
 	}
 }
@@ -102,7 +102,7 @@ func TestRepeatsCountOnce(t *testing.T) {
 func TestDigests(t *testing.T) {
 	client, key := &fsm.Client{}, &fsm.Key{}
 	seen := map[string]bool{}
-	for i, u := range []Use{
+	for i, u := range []Operation{
 		{Key: key}, {Key: &fsm.Key{ID: fsm.KeyID{1}}}, {Key: key, Version: 1}, {Key: key, Verb: fsm.MAC}, {Key: key, Input: []byte{1}},
 		{Key: key, Additional: []byte{1}}, {Key: key, Parameters: [2]string{"", "pss"}},
 	} {
@@ -115,7 +115,7 @@ func TestDigests(t *testing.T) {
 		}
 	}
 	named := &fsm.Key{Policy: fsm.KeyPolicy{Clients: []dkek.Fingerprint{{1}}}}
-	if secret := (Use{Key: named, Verb: fsm.Encrypt}); secret.digest(client, nil) != nil {
+	if secret := (Operation{Key: named, Verb: fsm.Encrypt}); secret.digest(client, nil) != nil {
 		t.Error("the hash of a plaintext leaves the node, for a key that names its clients")
 	}
 }
@@ -235,17 +235,17 @@ func FuzzFile(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	localtest.FuzzFile(f, n, countsFile, seed, func(*testing.T, []byte) error { return (&Limits{node: n, ledger: newLedger()}).load() })
+	localtest.FuzzFile(f, n, countsFile, seed, func(*testing.T, []byte) error { return (&Limiter{node: n, ledger: newLedger()}).load() })
 }
 
 func FuzzAnswers(f *testing.F) {
 	localtest.FuzzAnswers(f, func(t *testing.T, answer any) {
-		if counts, ok := answer.(*Counts); ok {
+		if counts, ok := answer.(*CountsResponse); ok {
 			l := newLedger()
 			l.merge(counts.Counts, began)
 			if l.sweep(began.Add(2 * fsm.MaxUsePeriod)); l.entries != 0 {
 				t.Errorf("%+v never expires", counts)
 			}
 		}
-	}, Counts{Counts: []Count{{Run: 1, Uses: 1, Left: 1 << 63}}, More: true}, Taken{1, 1})
+	}, CountsResponse{Counts: []Count{{Run: 1, Uses: 1, Left: 1 << 63}}, More: true}, ConsumeResponse{1, 1})
 }

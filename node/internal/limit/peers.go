@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// MethodTake asks the member that counts for a client to count uses.
-	MethodTake = "limit.take"
+	// MethodConsume asks the member that counts for a client to count uses.
+	MethodConsume = "limit.take"
 	// MethodCounts asks a member for the counts that it knows.
 	MethodCounts = "limit.counts"
 
@@ -37,7 +37,7 @@ type peer struct {
 	sought  atomic.Bool   // count has asked it in vain since it fell silent
 }
 
-func (l *Limits) peer(id dkek.NodeID) *peer {
+func (l *Limiter) peer(id dkek.NodeID) *peer {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.peers[id] == nil {
@@ -67,7 +67,7 @@ func counters(view *fsm.View, client dkek.Fingerprint) []dkek.NodeID {
 
 // take has uses counted by the first of the client's counters that answers. That is this node at the
 // latest.
-func (l *Limits) take(ctx context.Context, view *fsm.View, client dkek.Fingerprint, q Take) (taken Taken, err error) {
+func (l *Limiter) take(ctx context.Context, view *fsm.View, client dkek.Fingerprint, q ConsumeRequest) (taken ConsumeResponse, err error) {
 	for _, id := range counters(view, client) {
 		if id == l.node.ID() {
 			break
@@ -77,7 +77,7 @@ func (l *Limits) take(ctx context.Context, view *fsm.View, client dkek.Fingerpri
 			continue
 		}
 		asking, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(takeTimeout))
-		err = l.node.CallMember(asking, id, MethodTake, q, &taken)
+		err = l.node.CallMember(asking, id, MethodConsume, q, &taken)
 		cancel()
 		if err == nil || ctx.Err() != nil {
 			return taken, err
@@ -87,22 +87,22 @@ func (l *Limits) take(ctx context.Context, view *fsm.View, client dkek.Fingerpri
 	return l.count(ctx, l.node.ID(), q)
 }
 
-func (l *Limits) answerTake(ctx context.Context, from *fsm.Member, q Take) (Taken, error) {
+func (l *Limiter) answerTake(ctx context.Context, from *fsm.Member, q ConsumeRequest) (ConsumeResponse, error) {
 	valid := func(quota Quota) bool {
 		return q.Uses <= quota.Count && quota.Count <= fsm.MaxUseCount && quota.Seconds > 0 && quota.Seconds <= uint64(fsm.MaxUsePeriod/time.Second)
 	}
 	if q.Uses == 0 || len(q.Quotas) > fsm.MaxUseLimits || slices.ContainsFunc(q.Quotas, func(quota Quota) bool { return !valid(quota) }) {
-		return Taken{}, local.BadRequest("no limit allows such uses")
+		return ConsumeResponse{}, local.BadRequest("no limit allows such uses")
 	}
 	if l.ledger.full() {
-		return Taken{}, &fsm.Error{Code: fsm.TooMany, Message: "this node has no room for further counts"}
+		return ConsumeResponse{}, &fsm.Error{Code: fsm.TooMany, Message: "this node has no room for further counts"}
 	}
 	return l.count(ctx, from.ID, q)
 }
 
 // count counts uses here. Others may have counted while this node was down or cut off. So it first
 // copies the counts of the members that it has not asked yet, and of the asking one if that was silent.
-func (l *Limits) count(ctx context.Context, via dkek.NodeID, q Take) (Taken, error) {
+func (l *Limiter) count(ctx context.Context, via dkek.NodeID, q ConsumeRequest) (ConsumeResponse, error) {
 	var copying sync.WaitGroup
 	for m := range l.node.View().Members() {
 		if m.ID == l.node.ID() {
@@ -123,16 +123,16 @@ func (l *Limits) count(ctx context.Context, via dkek.NodeID, q Take) (Taken, err
 	}
 	copying.Wait()
 	if err := ctx.Err(); err != nil {
-		return Taken{}, fmt.Errorf("node: counting the use: %w", err)
+		return ConsumeResponse{}, fmt.Errorf("node: counting the use: %w", err)
 	}
 	return l.ledger.take(q, via, time.Now()), nil
 }
 
 // copyFrom fetches the counts that have changed at a member. The caller holds p.copying.
-func (l *Limits) copyFrom(ctx context.Context, id dkek.NodeID, p *peer) {
+func (l *Limiter) copyFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 	var err error
 	for pages, more := 0, true; more && err == nil && pages <= maxEntries/maxPage; pages++ {
-		var answer Counts
+		var answer CountsResponse
 		asking, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(copyTimeout))
 		if err = l.node.CallMember(asking, id, MethodCounts, p.next, &answer); err == nil {
 			l.ledger.merge(answer.Counts[:min(len(answer.Counts), maxPage)], time.Now())
@@ -150,7 +150,7 @@ func (l *Limits) copyFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 }
 
 // keep copies the members' counts and saves them, as long as any client has a limit with a count.
-func (l *Limits) keep(ctx context.Context, changed <-chan struct{}) {
+func (l *Limiter) keep(ctx context.Context, changed <-chan struct{}) {
 	var saved saving
 	defer l.save(&saved)
 	ticker := time.NewTicker(copyEvery)
@@ -184,7 +184,7 @@ func anyCount(view *fsm.View) bool {
 }
 
 // copyAll begins to copy from each member. One that is slow delays no other.
-func (l *Limits) copyAll(ctx context.Context) {
+func (l *Limiter) copyAll(ctx context.Context) {
 	for m := range l.node.View().Members() {
 		if m.ID == l.node.ID() {
 			continue

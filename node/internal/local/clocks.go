@@ -56,14 +56,14 @@ type ClockComparison struct {
 // offsets in a cluster whose status nobody requests.
 func (n *Node) StartClockPolling() {
 	n.Go(func(ctx context.Context) {
-		tick := wait.Tick(clockPollInterval) // fires once, unlike time.Tick
+		tick := wait.AfterAligned(clockPollInterval) // fires once, unlike time.Tick
 		for {
 			n.RefreshReports(ctx, n.View())
 			select {
 			case <-ctx.Done():
 				return
 			case <-tick:
-				tick = wait.Tick(clockPollInterval)
+				tick = wait.AfterAligned(clockPollInterval)
 			}
 		}
 	})

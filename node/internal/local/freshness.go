@@ -150,7 +150,7 @@ func (n *Node) nextConfirmDelay() time.Duration {
 		return DecodeID(id[:], peer.ID) && n.IsReachable(id)
 	}
 	// With some host programs, a read barrier needs no log entry while a majority of the voters is reachable.
-	if log.ReadsAreFree(isReachable) {
+	if log.CanReadWithoutAppend(isReachable) {
 		return confirmInterval
 	}
 	return max(confirmInterval, cluster.Policy.StaleTime()/confirmationsPerStaleLimit)

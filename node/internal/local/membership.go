@@ -121,5 +121,5 @@ func (n *Node) HostCluster() (*fsm.Cluster, bool) {
 	if n.config.HostReplica == nil {
 		return nil, false
 	}
-	return hostlog.StateOf(n.config.HostReplica).Machine.State().Cluster()
+	return hostlog.ReplicaState(n.config.HostReplica).Machine.State().Cluster()
 }

@@ -233,14 +233,14 @@ func (n *Node) Go(loop func(ctx context.Context)) {
 // is nil, there are only the periodic calls.
 func (n *Node) StartChangeLoop(changed <-chan struct{}, interval time.Duration, step func(ctx context.Context)) {
 	n.Go(func(ctx context.Context) {
-		tick := wait.Tick(interval) // fires once, unlike time.Tick
+		tick := wait.AfterAligned(interval) // fires once, unlike time.Tick
 		for {
 			select {
 			case <-ctx.Done():
 				return
 			case <-changed:
 			case <-tick:
-				tick = wait.Tick(interval)
+				tick = wait.AfterAligned(interval)
 			}
 			step(ctx)
 		}
@@ -257,7 +257,7 @@ func (n *Node) SetFailpointHook(hook func(ctx context.Context, point string) err
 // an error. The caller should abort its current step if there is an error. Without a hook,
 // Failpoint returns nil.
 func (n *Node) Failpoint(ctx context.Context, point string) error {
-	fault.Reach(point) // may kill or suspend the process, but only in builds with the "faults" tag
+	fault.Failpoint(point) // may kill or suspend the process, but only in builds with the "faults" tag
 	if hook := n.failpointHook.Load(); hook != nil {
 		return (*hook)(ctx, point)
 	}

@@ -86,9 +86,9 @@ func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err er
 		apiErr.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
 	}
 	if errors.As(err, new(*transport.FingerprintError)) {
-		// hints.Emptied gives the advice for a member that has lost its data directory.
+		// hints.RejoinEmptiedNode gives the advice for a member that has lost its data directory.
 		apiErr.Hint = "a node with another key answers at its address; " +
-			hints.Emptied(name, "nodectl --addr unix:SOCKET ") +
+			hints.RejoinEmptiedNode(name, "nodectl --addr unix:SOCKET ") +
 			"; for other causes see nodectl cluster diagnose"
 	}
 	if replacement := ReplacementName(view, id); replacement != "" {

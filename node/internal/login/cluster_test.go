@@ -247,7 +247,7 @@ func TestLoginsAreLimitedAndRecorded(t *testing.T) {
 		f.sign(m, "transit", session).want(200, "")
 		content, _ := os.ReadFile(path)
 		got := ""
-		for r := range auditlog.In(content) {
+		for r := range auditlog.ParseLine(content) {
 			if r.Kind == auditlog.KindUse && r.Caller == "client" && subject.Value(r.Detail, "source") != "" {
 				got += r.Action + " " + r.Name + " " + subject.Value(r.Detail, "subject") + " " + r.Outcome + ";"
 			}

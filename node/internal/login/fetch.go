@@ -56,8 +56,8 @@ func (j JWKS) CheckHosts() error {
 	return nil
 }
 
-// Roots reads CAFile. Without one it returns nil, which stands for the system's authorities.
-func (j JWKS) Roots() (*x509.CertPool, error) {
+// LoadRootCAs reads CAFile. Without one it returns nil, which stands for the system's authorities.
+func (j JWKS) LoadRootCAs() (*x509.CertPool, error) {
 	if j.CAFile == "" {
 		return nil, nil
 	}
@@ -75,7 +75,7 @@ func (j JWKS) Roots() (*x509.CertPool, error) {
 // fetch makes one request. It uses no http.Client, and so follows no redirect.
 func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
 	if j.Transport == nil {
-		roots, err := j.Roots()
+		roots, err := j.LoadRootCAs()
 		if err != nil {
 			return nil, err
 		}

@@ -36,7 +36,7 @@ func parseJWT(token string) (*jose.JSONWebSignature, error) {
 }
 
 // verify returns the payload if a key of the binding has signed it. Keys and addresses in the header are ignored.
-func (l *Logins) verify(ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature) ([]byte, error) {
+func (l *Manager) verify(ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature) ([]byte, error) {
 	set := l.setAt(sourceOf(binding))
 	if set == nil {
 		return l.verifyWith(ctx, pinned(binding), signed)
@@ -66,7 +66,7 @@ func pinned(binding *fsm.LoginBinding) (keys []issuerkeys.Key) {
 func fits(key issuerkeys.Key, kid string) bool { return kid == "" || key.ID == "" || key.ID == kid }
 
 // verifyWith tries a bounded number of keys. Callers wait in the order of their arrival.
-func (l *Logins) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *jose.JSONWebSignature) ([]byte, error) {
+func (l *Manager) verifyWith(ctx context.Context, keys []issuerkeys.Key, signed *jose.JSONWebSignature) ([]byte, error) {
 	select {
 	case l.verifying <- struct{}{}:
 		defer func() { <-l.verifying }()

@@ -54,7 +54,7 @@ type setFile struct {
 }
 
 // setAt returns the set of a source, or nil if this node does not allow that.
-func (l *Logins) setAt(source keySource) *keySet {
+func (l *Manager) setAt(source keySource) *keySet {
 	if !l.jwks.allows(source.address) {
 		return nil
 	}
@@ -68,7 +68,7 @@ func (l *Logins) setAt(source keySource) *keySet {
 }
 
 // readSet treats a damaged file as a missing one: the next fetch replaces it.
-func (l *Logins) readSet(source keySource) *setState {
+func (l *Manager) readSet(source keySource) *setState {
 	var file setFile
 	content, err := l.node.Files().Read(source.file())
 	if err == nil && local.WireDecoder.Unmarshal(content, &file) == nil && file.Format == 1 {
@@ -82,7 +82,7 @@ func (l *Logins) readSet(source keySource) *setState {
 
 // refresh fetches a set, unless that was tried within fetchPause. ctx ends only the wait for another fetch: otherwise
 // callers who hang up could make every fetch fail.
-func (l *Logins) refresh(ctx context.Context, set *keySet) {
+func (l *Manager) refresh(ctx context.Context, set *keySet) {
 	if set.fetching.Acquire(ctx) != nil {
 		return
 	}
@@ -94,13 +94,13 @@ func (l *Logins) refresh(ctx context.Context, set *keySet) {
 	set.asked = now
 	next := *set.state.Load()
 	if err := l.fetchInto(&next, set.keySource); err != nil && l.node.Context().Err() == nil {
-		next.failure = text.Clip(api.OneLine(err.Error()), 300)
+		next.failure = text.Truncate(api.OneLine(err.Error()), 300)
 		l.node.Logger().Warn("an issuer's keys were not refreshed", "address", set.address, "error", next.failure)
 	}
 	set.state.Store(&next)
 }
 
-func (l *Logins) fetchInto(state *setState, source keySource) error {
+func (l *Manager) fetchInto(state *setState, source keySource) error {
 	content, discovered, err := l.jwks.fetchSet(l.node.Context(), source)
 	if err != nil {
 		return err
@@ -124,14 +124,14 @@ func (l *Logins) fetchInto(state *setState, source keySource) error {
 }
 
 // roles returns the login clients that have not ended.
-func (l *Logins) roles(view *fsm.View) []*fsm.Client {
+func (l *Manager) roles(view *fsm.View) []*fsm.Client {
 	return slices.DeleteFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool {
 		return c.Auth != fsm.AuthLogin || c.Expired(view.Now(l.node.Now()))
 	})
 }
 
 // Start keeps the sets of all roles fresh, also without logins, and deletes the other sets.
-func (l *Logins) Start() {
+func (l *Manager) Start() {
 	l.node.StartChangeLoop(nil, 10*time.Second, func(ctx context.Context) {
 		for _, role := range l.roles(l.node.View()) {
 			if set := l.setAt(sourceOf(role.Login)); set != nil {
@@ -146,7 +146,7 @@ func (l *Logins) Start() {
 	})
 }
 
-func (l *Logins) deleteUnusedSets() {
+func (l *Manager) deleteUnusedSets() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	needed := map[string]bool{}
@@ -165,7 +165,7 @@ func (l *Logins) deleteUnusedSets() {
 }
 
 // Warnings says which roles cannot log in at this node, now or soon. It maps each line to its cause, if any.
-func (l *Logins) Warnings(view *fsm.View) map[string]api.Cause {
+func (l *Manager) Warnings(view *fsm.View) map[string]api.Cause {
 	affected, cause, warnings := map[string][]string{}, map[string]api.Cause{}, map[string]api.Cause{}
 	for _, role := range l.roles(view) {
 		if problem := l.problem(role.Login); problem != "" {
@@ -185,7 +185,7 @@ func (l *Logins) Warnings(view *fsm.View) map[string]api.Cause {
 	return warnings
 }
 
-func (l *Logins) problem(binding *fsm.LoginBinding) string {
+func (l *Manager) problem(binding *fsm.LoginBinding) string {
 	source := sourceOf(binding)
 	set, host := l.setAt(source), endpoint(source.address)
 	switch {

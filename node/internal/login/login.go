@@ -37,8 +37,8 @@ var errUnverified = refuse("the role is unknown, or this node has no key of its 
 
 func refuse(why string) error { return &api.Error{Code: api.CodeForbidden, Message: why} }
 
-// Logins is a node's part in logins. Its methods may be called concurrently.
-type Logins struct {
+// Manager is a node's part in logins. Its methods may be called concurrently.
+type Manager struct {
 	node      *local.Node
 	jwks      JWKS
 	verifying chan struct{} // bounds the processors that verify JWTs
@@ -52,10 +52,10 @@ type Logins struct {
 }
 
 // New makes the part. It reads no file and starts nothing.
-func New(node *local.Node, jwks JWKS) *Logins {
-	return &Logins{
+func New(node *local.Node, jwks JWKS) *Manager {
+	return &Manager{
 		node: node, jwks: jwks, verifying: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
-		sessions: sessionCache{verified: map[dkek.Hash]*statement{}}, logged: throttle.Log{Every: time.Minute},
+		sessions: sessionCache{verified: map[dkek.Hash]*statement{}}, logged: throttle.Log{Interval: time.Minute},
 		refusals: refusals{newest: map[refused]refusal{}},
 		sets:     map[keySource]*keySet{}, refilled: map[dkek.Fingerprint]time.Time{},
 	}
@@ -63,7 +63,7 @@ func New(node *local.Node, jwks JWKS) *Logins {
 
 // Login returns a session if the JWT meets the binding of the client that role names. It confirms a refusal with the
 // newest state. source is the caller's address, for the record.
-func (l *Logins) Login(ctx context.Context, view *fsm.View, mount, role, token, source string) (Session, error) {
+func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token, source string) (Session, error) {
 	signed, err := parseJWT(token)
 	if err != nil {
 		plain, mounted := clientOfRole(view, role), clientOfRole(view, mount+"-"+role)
@@ -128,7 +128,7 @@ func clientOfRole(view *fsm.View, role string) *fsm.Client {
 func shownTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 
 // withinRate counts a login. Only correct ones get here, so wrong ones cannot use up a role's rate.
-func (l *Logins) withinRate(role dkek.Fingerprint) bool {
+func (l *Manager) withinRate(role dkek.Fingerprint) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
@@ -142,7 +142,7 @@ func (l *Logins) withinRate(role dkek.Fingerprint) bool {
 }
 
 // record writes a login with a verified signature to the sinks, which only count repeated refusals. It logs a success.
-func (l *Logins) record(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
+func (l *Manager) record(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
 	use := local.AuditedOperation{IsLogin: true, Outcome: outcome,
 		Caller: local.Caller{Kind: local.CallerClient, Fingerprint: s.Client.Fingerprint, Name: s.Client.Name}}
 	if refusal != nil {
@@ -157,7 +157,7 @@ func (l *Logins) record(ctx context.Context, s Session, source string, outcome a
 	if refusal != nil {
 		return nil
 	}
-	if due, omitted := l.logged.Due(s.Client.Name); due {
+	if due, omitted := l.logged.Allow(s.Client.Name); due {
 		l.node.Logger().Info("login", "role", s.Client.Name, "subject", s.Subject, "source", source, "omitted", omitted)
 	}
 	return nil

@@ -65,8 +65,8 @@ func (r *refusals) expire() {
 	maps.DeleteFunc(r.newest, func(_ refused, last refusal) bool { return time.Since(last.at) >= refusalsKept })
 }
 
-// Refused describes the logins that this node has lately refused, the newest first.
-func (l *Logins) Refused() (lines []string) {
+// RecentRefusals describes the logins that this node has lately refused, the newest first.
+func (l *Manager) RecentRefusals() (lines []string) {
 	r := &l.refusals
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -86,8 +86,8 @@ func (l *Logins) Refused() (lines []string) {
 type attempt struct{ role, kid, source string }
 
 // noteRefusal keeps a refusal for operators. Nothing that an anonymous caller wrote gets into the status.
-func (l *Logins) noteRefusal(a attempt, client *fsm.Client, s Session, err error) {
-	who, reason := refused{signed: s.Client != nil}, text.Clip(api.OneLine(api.Plain(err.Error())), 400)
+func (l *Manager) noteRefusal(a attempt, client *fsm.Client, s Session, err error) {
+	who, reason := refused{signed: s.Client != nil}, text.Truncate(api.OneLine(api.Plain(err.Error())), 400)
 	if client != nil {
 		who.client = client.Name
 	}
@@ -100,7 +100,7 @@ func (l *Logins) noteRefusal(a attempt, client *fsm.Client, s Session, err error
 	}
 }
 
-func (l *Logins) whyUnverified(client *fsm.Client, kid string) string {
+func (l *Manager) whyUnverified(client *fsm.Client, kid string) string {
 	if client == nil {
 		return "no login has this name, which is the field role in the node's log"
 	}

@@ -29,7 +29,7 @@ type Session struct {
 	Client  *fsm.Client
 	Subject string // the JWT's claim sub, for display
 	Issued  time.Time
-	Ends    time.Time
+	Expires time.Time
 	// Workload is what approvals are bound to. It is zero below [fsm.WorkloadsSince].
 	Workload fsm.Workload
 }
@@ -63,13 +63,13 @@ func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Se
 	}
 	issued := time.UnixMilli(s.Ends).Add(-lifetime(s.Seconds))
 	return Session{
-		Token: token, Client: client, Subject: s.Subject, Issued: issued, Ends: time.UnixMilli(ends),
+		Token: token, Client: client, Subject: s.Subject, Issued: issued, Expires: time.UnixMilli(ends),
 		Workload: s.workload(view, token),
 	}
 }
 
 // issue signs a new session for a JWT with this whole subject.
-func (l *Logins) issue(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
+func (l *Manager) issue(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
 	key := l.node.CurrentKey()
 	s := &statement{
 		Cluster: l.node.ClusterID(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
@@ -108,9 +108,9 @@ func parseSession(token string) (*statement, fsm.Signed) {
 	return &s, signed
 }
 
-// Check returns the session that a token stands for in this state. Call it in [local.Node.DecideWithRecheck]: the state may not
+// VerifySession returns the session that a token stands for in this state. Call it in [local.Node.DecideWithRecheck]: the state may not
 // have the client or the signer yet. Only the checks of signature and binding are cached.
-func (l *Logins) Check(view *fsm.View, token string) (Session, error) {
+func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	hash := sha256.Sum256([]byte(token))
 	s, cached := l.sessions.get(hash)
 	var signed fsm.Signed

@@ -14,7 +14,7 @@ import (
 
 // displaySubject returns a JWT's subject as sessions, logs and records show it. Different subjects can have the same
 // result, so it must not be used to identify a workload.
-func displaySubject(subject string) string { return text.Clip(api.OneLine(subject), maxSubject) }
+func displaySubject(subject string) string { return text.Truncate(api.OneLine(subject), maxSubject) }
 
 // identifiesWorkload reports whether a decoded subject stands for exactly one value of the claim. The JSON decoder
 // replaces every invalid sequence with U+FFFD, so a subject with that character does not.

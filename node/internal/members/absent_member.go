@@ -135,11 +135,11 @@ func (m *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, member *fsm
 		return api.Plain(err.Error()) // the message on one line, without package prefixes
 	}
 	// Removal returns what the cluster would lose together with the member, or nil.
-	if loss := facts.Removal(member.ID); loss != nil {
-		return "it may be needed: without it " + loss.What
+	if loss := facts.RemovalLoss(member.ID); loss != nil {
+		return "it may be needed: without it " + loss.Description
 	}
-	// LastCopies describes the quarantined keys of which the member may have the last copy, or returns "".
-	if copies := facts.LastCopies(member.ID); copies != "" {
+	// DescribeLastCopies describes the quarantined keys of which the member may have the last copy, or returns "".
+	if copies := facts.DescribeLastCopies(member.ID); copies != "" {
 		return "it may have " + copies
 	}
 	return ""

@@ -92,7 +92,7 @@ func (m *Manager) StartAddressExchange(clusterID dkek.ClusterID) {
 		book:            m.Directory.AddressBook,
 		wake:            make(chan struct{}, 1),
 		targets:         map[string]*exchangeTarget{},
-		warnThrottle:    throttle.Log{Every: math.MaxInt64}, // log each warning once
+		warnThrottle:    throttle.Log{Interval: math.MaxInt64}, // log each warning once
 	}
 	m.AddressExchange.Store(x)
 	local.HandleAnyPeer(m.node, MethodExchangeAddresses,
@@ -105,7 +105,7 @@ func (m *Manager) StartAddressExchange(clusterID dkek.ClusterID) {
 
 // run maintains the address book and starts the exchanges that are due, until ctx is done.
 func (x *addressExchange) run(ctx context.Context) {
-	tick := wait.Tick(minExchangeInterval) // fires once, unlike time.Tick
+	tick := wait.AfterAligned(minExchangeInterval) // fires once, unlike time.Tick
 	for {
 		if x.mayAnnounce.Load() {
 			if err := x.ensureOwnStatement(0 /* afterSequence */); err != nil {
@@ -128,7 +128,7 @@ func (x *addressExchange) run(ctx context.Context) {
 			return
 		case <-x.wake:
 		case <-tick:
-			tick = wait.Tick(minExchangeInterval)
+			tick = wait.AfterAligned(minExchangeInterval)
 		}
 	}
 }
@@ -314,7 +314,7 @@ func (x *addressExchange) exchangeAtAddr(ctx context.Context, addr string) (acke
 		return true, nil
 	}
 	harmless := errors.Is(err, errOwnAddress) || errors.Is(err, context.Canceled)
-	if !harmless && slices.Contains(x.configuredAddrs, addr) && x.warnThrottle.DueError(addr, err) {
+	if !harmless && slices.Contains(x.configuredAddrs, addr) && x.warnThrottle.AllowError(addr, err) {
 		x.node.Logger().Warn("peers: no member of this cluster answers at this address", "address", addr, "reason", err)
 	}
 	return false, err

@@ -275,7 +275,7 @@ func (d *directory) Load() error {
 		// Start anyway, since the seed nodes are needed only until the node has caught up once. If it
 		// never did, the operator has to repeat the join with a new join token.
 		d.node.Logger().Warn("sponsors: the file is damaged and is ignored: "+
-			"if this node does not catch up, join it again with an empty data folder"+hints.KeepDataFolder,
+			"if this node does not catch up, join it again with an empty data folder"+hints.KeepDataDir,
 			"file", seedNodesFile, "reason", err)
 		return nil
 	}

@@ -95,7 +95,7 @@ func (m *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[me
 	}
 	seemsRemovable := func(member *fsm.Member) bool { return m.RemovalBlocker(view, facts, member) == "" }
 	if slices.ContainsFunc(overdue, seemsRemovable) {
-		facts = m.survey.Verified(ctx, view)
+		facts = m.survey.CollectVerifiedFacts(ctx, view)
 	}
 	for _, member := range overdue {
 		if m.RemovalBlocker(view, facts, member) == "" {

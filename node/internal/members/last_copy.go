@@ -39,7 +39,7 @@ func WithLastCopyAccepted(ctx context.Context) context.Context {
 // quarantined key, unless that was accepted with removal.AcceptLoss or [WithLastCopyAccepted].
 // facts describes the members' devices, including their quarantined keys.
 func checkLastCopies(ctx context.Context, facts safety.Facts, leaving *fsm.Member, removal *fsm.MemberRemove) error {
-	description := facts.LastCopies(leaving.ID) // "" if the member has no last copy
+	description := facts.DescribeLastCopies(leaving.ID) // "" if the member has no last copy
 	if description == "" || removal.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil {
 		return nil
 	}

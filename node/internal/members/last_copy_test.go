@@ -157,7 +157,7 @@ func TestAnAbsentMemberWithALastCopyIsKept(t *testing.T) {
 		clustertest.DevicesReady(c)
 		view := c.Leader().View()
 		row, _ := view.Member(c.Members[0].ID())
-		facts := survey.Reported(clustertest.LocalOf(c.Leader().Node), view)
+		facts := survey.ReportedFacts(clustertest.LocalOf(c.Leader().Node), view)
 		keeps := func() string { return clustertest.MembersOf(c.Leader().Node).RemovalBlocker(view, facts, row) }
 		if why := keeps(); why != "" {
 			t.Fatalf("without a quarantined key: %s", why)

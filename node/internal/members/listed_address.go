@@ -23,7 +23,7 @@ import (
 // a log entry that is applied later may change the address.
 func (m *Manager) syncListedAddress(ctx context.Context) {
 	startupList := m.Directory.StartupList.Load() // the members as saved by the previous run, or nil
-	warnThrottle := throttle.Log{Every: time.Hour}
+	warnThrottle := throttle.Log{Interval: time.Hour}
 	ticker := time.NewTicker(reconcileInterval)
 	defer ticker.Stop()
 	for {
@@ -38,7 +38,7 @@ func (m *Manager) syncListedAddress(ctx context.Context) {
 			addr := uniqueAddress(addressOwners(m.node.View()), m.node.ID().String(), m.node.AdvertiseAddress())
 			if self.Addr != addr {
 				err := m.proposeAddress(ctx, addr, startupList)
-				if err != nil && ctx.Err() == nil && warnThrottle.DueError(addr, err) {
+				if err != nil && ctx.Err() == nil && warnThrottle.AllowError(addr, err) {
 					m.node.Logger().Warn("members: the new address is not announced yet",
 						"address", m.node.AdvertiseAddress(), "reason", err)
 				}

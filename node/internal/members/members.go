@@ -52,8 +52,8 @@ var _ RaftGroup = (*replog.Raft)(nil)
 type Manager struct {
 	roundTrips      roundTripTracker
 	node            *local.Node
-	survey          *survey.Survey // gathers the facts that decide whether a removal is safe
-	configuredAddrs []string       // addresses from the configuration at which members may be
+	survey          *survey.Collector // gathers the facts that decide whether a removal is safe
+	configuredAddrs []string          // addresses from the configuration at which members may be
 
 	bootID          bootID                          // identifies this process
 	Directory       *directory                      // looks up members by key, ID or address
@@ -74,7 +74,7 @@ type Manager struct {
 //
 // configuredAddrs are addresses at which other members may be. removeAfter is how long a member's
 // server must be missing from a host program's log before the leader may remove the member.
-func New(node *local.Node, survey *survey.Survey, configuredAddrs []string, removeAfter time.Duration) *Manager {
+func New(node *local.Node, survey *survey.Collector, configuredAddrs []string, removeAfter time.Duration) *Manager {
 	indexes, err := OpenPeerIndexes(node.Files())
 	if err != nil {
 		node.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
@@ -267,16 +267,16 @@ func (m *Manager) disconnectUnlessDelayed(pending map[dkek.Fingerprint]bool) {
 // that the directory no longer lists. The sweep also catches a peer that this node admitted while
 // its state was stale, and whose removal it never saw as a separate change.
 func (m *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan struct{}) {
-	tick := wait.Tick(reconcileInterval)   // fires once, unlike time.Tick
-	var previous map[dkek.Fingerprint]bool // the last result of admittedFingerprints
-	pending := map[dkek.Fingerprint]bool{} // removed clients and operators that are yet to be disconnected
-	var sweepAfter time.Time               // postpones the sweep by disconnectDelay after a member's removal
+	tick := wait.AfterAligned(reconcileInterval) // fires once, unlike time.Tick
+	var previous map[dkek.Fingerprint]bool       // the last result of admittedFingerprints
+	pending := map[dkek.Fingerprint]bool{}       // removed clients and operators that are yet to be disconnected
+	var sweepAfter time.Time                     // postpones the sweep by disconnectDelay after a member's removal
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick:
-			tick = wait.Tick(reconcileInterval)
+			tick = wait.AfterAligned(reconcileInterval)
 			m.disconnectUnlessDelayed(pending)
 			if time.Now().After(sweepAfter) {
 				m.node.Server().DisconnectRemoved()

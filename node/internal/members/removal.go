@@ -105,7 +105,7 @@ func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) erro
 // checkRemoval polls the members, and returns an error if the removal would cost the cluster any of these:
 //
 //   - Its quorum.
-//   - The ability to provision a device or to serve a key; see [safety.Facts.Removal].
+//   - The ability to provision a device or to serve a key; see [safety.Facts.RemovalLoss].
 //   - The last copy of a quarantined key; see [checkLastCopies].
 //
 // removal.AcceptLoss overrides the last two checks, but never allows the number of holders among the
@@ -116,9 +116,9 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 		return nil // the state machine rejects the command, or repeats its result if this is a retry
 	}
 	// Verified refreshes the members' status reports, and makes the reachable holders read their shares again.
-	facts := m.survey.Verified(ctx, view)
+	facts := m.survey.CollectVerifiedFacts(ctx, view)
 	// loss is nil if the removal does not cost the ability to provision a device or to serve a key.
-	loss := facts.Removal(leaving.ID)
+	loss := facts.RemovalLoss(leaving.ID)
 	if m.node.CountsForQuorum(leaving) {
 		if err := m.checkQuorumWithout(view, leaving); err != nil {
 			return err
@@ -129,9 +129,9 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	}
 
 	// The removal causes a loss, so it is refused unless an operator can accept the loss and has done so.
-	refusal := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.What, loss.Remedy)
+	refusal := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.Description, loss.Remedy)
 	// AcceptLoss also gives up the last copies of keys, so the operator must learn of them now.
-	if copies := facts.LastCopies(leaving.ID); copies != "" { // copies describes them for the message
+	if copies := facts.DescribeLastCopies(leaving.ID); copies != "" { // copies describes them for the message
 		refusal += ". It may also have " + copies
 	}
 	switch {

@@ -50,8 +50,8 @@ type usedOrder struct {
 	Expires int64         `cbor:"2,keyasint"`
 }
 
-// Orders carries out what operators have signed for this node's device.
-type Orders struct {
+// Executor carries out what operators have signed for this node's device.
+type Executor struct {
 	Node       *local.Node
 	Pins       *approval.PinnedOperators
 	Device     *device.Device
@@ -60,9 +60,9 @@ type Orders struct {
 	mu         sync.Mutex // the file
 }
 
-// Do checks an operator's order and carries it out, once. It believes no member that passes the
+// Execute checks an operator's order and carries it out, once. It believes no member that passes the
 // order on, not even the leader: the operators are the pinned ones.
-func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
+func (o *Executor) Execute(ctx context.Context, q Request) (api.Ack, error) {
 	n := o.Node
 	view, unconfirmed := n.BestEffortView(ctx) // the operator may have been added a moment ago
 	o.Pins.Sync(view)
@@ -100,7 +100,7 @@ func (o *Orders) Do(ctx context.Context, q Request) (api.Ack, error) {
 
 // WipeForSocket erases this node's device without a signature, for the administrator of this machine,
 // who could take the device out as well. It refuses the device of any other node.
-func (o *Orders) WipeForSocket(ctx context.Context, node dkek.NodeID, serial string) error {
+func (o *Executor) WipeForSocket(ctx context.Context, node dkek.NodeID, serial string) error {
 	if node != o.Node.ID() {
 		return &api.Error{Code: api.CodeForbidden, Message: "the socket wipes this node's own device only", Hint: "ask as an operator"}
 	}
@@ -108,7 +108,7 @@ func (o *Orders) WipeForSocket(ctx context.Context, node dkek.NodeID, serial str
 }
 
 // meansThis refuses an order for another node, device or incarnation.
-func (o *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
+func (o *Executor) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
 	n := o.Node
 	refuse := func(format string, args ...any) error {
 		return &fsm.Error{Code: fsm.Conflict, Message: "the operator's order is for " + fmt.Sprintf(format, args...) + ": nothing was done"}
@@ -125,14 +125,14 @@ func (o *Orders) meansThis(ctx context.Context, s *fsm.DeviceStatement) error {
 	}
 	if s.DeviceKind != info.Kind || s.DeviceSerial != info.Serial {
 		return refuse("device %.32s %.64s, and the one here is %s %.64s",
-			text.Printable(s.DeviceKind), text.Printable(s.DeviceSerial), info.Kind, text.Printable(info.Serial))
+			text.SanitiseLabel(s.DeviceKind), text.SanitiseLabel(s.DeviceSerial), info.Kind, text.SanitiseLabel(info.Serial))
 	}
 	return nil
 }
 
 // use records on disk that an order is used, and refuses an order that was used before or has
 // expired. The log's time counts too: an expired order stays expired if the clock is set back.
-func (o *Orders) use(s *fsm.DeviceStatement) error {
+func (o *Executor) use(s *fsm.DeviceStatement) error {
 	switch now := o.now(); {
 	case now >= s.Expires:
 		return o.Node.ExpiredError(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
@@ -147,7 +147,7 @@ func (o *Orders) use(s *fsm.DeviceStatement) error {
 }
 
 // record writes to disk that an order, or the ceremony that permits one, is used. It refuses the second use.
-func (o *Orders) record(order usedOrder) error {
+func (o *Executor) record(order usedOrder) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	now := o.now()
@@ -175,7 +175,7 @@ func (o *Orders) record(order usedOrder) error {
 	return nil
 }
 
-func (o *Orders) load() ([]usedOrder, error) {
+func (o *Executor) load() ([]usedOrder, error) {
 	content, err := o.Node.Files().Read(deviceActFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -192,7 +192,7 @@ func (o *Orders) load() ([]usedOrder, error) {
 }
 
 // decideAside adopts or deletes an object that is kept aside, as an operator has signed.
-func (o *Orders) decideAside(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
+func (o *Executor) decideAside(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
 	if s.Act == fsm.ActDelete {
 		return o.Keys.DeleteQuarantined(ctx, caller, hsm.Slot(s.Slot))
 	}

@@ -17,7 +17,7 @@ func FuzzOrders(f *testing.F) {
 		f.Fatal(err)
 	}
 	localtest.FuzzFile(f, n, deviceActFile, seed, func(*testing.T, []byte) error {
-		_, err := (&Orders{Node: n}).load()
+		_, err := (&Executor{Node: n}).load()
 		return err
 	})
 }
@@ -30,7 +30,7 @@ func TestReleasedOrdersAreRead(t *testing.T) {
 		t.Fatalf("no released version has any: %v", err)
 	}
 	for _, folder := range folders {
-		acts := Orders{Node: local.New(local.Config{Files: datadir.Folder(folder)})}
+		acts := Executor{Node: local.New(local.Config{Files: datadir.Dir(folder)})}
 		if used, err := acts.load(); err != nil || len(used) != 1 || used[0].Expires == 0 {
 			t.Errorf("%s: %v, %v", folder, used, err)
 		}

@@ -8,9 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Ask asks for the approvals that dual control demands for an order, at the member that the operator has
-// called. Whether the order is carried out is decided by [Orders.Do] alone.
-func (o *Orders) Ask(ctx context.Context, q Request) error {
+// AwaitPermit asks for the approvals that dual control demands for an order, at the member that the operator has
+// called. Whether the order is carried out is decided by [Executor.Execute] alone.
+func (o *Executor) AwaitPermit(ctx context.Context, q Request) error {
 	view := o.Node.View()
 	o.Pins.Sync(view)
 	s, err := fsm.VerifyDeviceStatement(o.Pins.Current(), q.Statement, q.By)
@@ -26,11 +26,11 @@ func (o *Orders) Ask(ctx context.Context, q Request) error {
 	})
 }
 
-func (o *Orders) now() int64 { return max(o.Node.View().Time(), o.Node.Now().UnixMilli()) }
+func (o *Executor) now() int64 { return max(o.Node.View().Time(), o.Node.Now().UnixMilli()) }
 
 // takePermit returns nil if dual control does not stand against an order. This node has then checked the
 // approvals against its own pins, and has recorded their use in the log and on its disk.
-func (o *Orders) takePermit(ctx context.Context, view *fsm.View, asked *fsm.Permit) error {
+func (o *Executor) takePermit(ctx context.Context, view *fsm.View, asked *fsm.Permit) error {
 	if asked == nil || !o.Pins.DualControl() && !view.DualControl() {
 		return nil
 	}

@@ -30,8 +30,8 @@ func IsPlain[T string | []byte](text T) bool {
 // Scanner is the unread rest of a JSON text.
 type Scanner []byte
 
-// Skip reads white space, and then this token if it comes next.
-func (s *Scanner) Skip(token string) (found bool) {
+// Consume reads white space, and then this token if it comes next.
+func (s *Scanner) Consume(token string) (found bool) {
 	if len(*s) > 0 && (*s)[0] <= ' ' {
 		*s = bytes.TrimLeft(*s, " \t\r\n")
 	}
@@ -40,25 +40,25 @@ func (s *Scanner) Skip(token string) (found bool) {
 }
 
 // AtEnd reports whether only white space is left.
-func (s *Scanner) AtEnd() bool { return s.Skip("") && len(*s) == 0 }
+func (s *Scanner) AtEnd() bool { return s.Consume("") && len(*s) == 0 }
 
-// Sequence reads an object or a list that is not empty. member reads what is between two commas.
-func (s *Scanner) Sequence(opening, closing string, member func() bool) bool {
-	ok := s.Skip(opening) && member()
-	for ok && s.Skip(",") {
+// ScanSequence reads an object or a list that is not empty. member reads what is between two commas.
+func (s *Scanner) ScanSequence(opening, closing string, member func() bool) bool {
+	ok := s.Consume(opening) && member()
+	for ok && s.Consume(",") {
 		ok = member()
 	}
-	return ok && s.Skip(closing)
+	return ok && s.Consume(closing)
 }
 
-// Text reads a plain string. The result is a part of the JSON text.
-func (s *Scanner) Text() ([]byte, bool) {
+// ScanString reads a plain string. The result is a part of the JSON text.
+func (s *Scanner) ScanString() ([]byte, bool) {
 	text, ok := s.quoted()
 	return text, ok && IsPlain(text)
 }
 
-// Bytes reads a string of base64.
-func (s *Scanner) Bytes() ([]byte, bool) {
+// ScanBase64 reads a string of base64.
+func (s *Scanner) ScanBase64() ([]byte, bool) {
 	text, ok := s.quoted()
 	raw := make([]byte, base64.StdEncoding.DecodedLen(len(text)))
 	n, err := base64.StdEncoding.Decode(raw, text)
@@ -66,7 +66,7 @@ func (s *Scanner) Bytes() ([]byte, bool) {
 }
 
 func (s *Scanner) quoted() (text []byte, ok bool) {
-	if s.Skip(`"`) {
+	if s.Consume(`"`) {
 		text, *s, ok = bytes.Cut(*s, []byte(`"`))
 	}
 	return text, ok

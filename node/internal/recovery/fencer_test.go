@@ -116,7 +116,7 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 				if !errors.Is(err, local.ErrFenced) {
 					t.Fatalf("%s: want ErrFenced, got %v", m.Name, err)
 				}
-				e := clustertest.APIOf(m.Node).Explain(err)
+				e := clustertest.APIOf(m.Node).ToAPIError(err)
 				if e.Code != api.CodeUnavailable || e.Cause != api.CauseFenced {
 					t.Errorf("%s: %#v", m.Name, e)
 				}

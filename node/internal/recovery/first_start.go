@@ -115,7 +115,7 @@ func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error
 	wg.Wait()
 
 	if firstErr := cmp.Or(splitErrs...); firstErr != nil && !slices.Contains(restoreInEffect, true) {
-		return hints.With(`keep this node stopped, and see "If the lost nodes return" in docs/repair/repair-quorum.md`,
+		return hints.Wrap(`keep this node stopped, and see "If the lost nodes return" in docs/repair/repair-quorum.md`,
 			fmt.Errorf("node: start refused: %w: %w", ErrSplitBrain, firstErr))
 	}
 	return ctx.Err() // if ctx is done, the absence of responses proves nothing

@@ -89,8 +89,8 @@ func missingDevices(
 // device was recorded as lost.
 func describeDevice(device fsm.FormerDevice) string {
 	// An entry without a serial number stands for the devices that did not fit into the state's list.
-	// Messages and commands refer to it by the name hints.Unlisted.
-	name := "device " + cmp.Or(device.Serial, hints.Unlisted)
+	// Messages and commands refer to it by the name hints.UnlistedDevices.
+	name := "device " + cmp.Or(device.Serial, hints.UnlistedDevices)
 	if device.Lost != "" { // Lost is the reason that an operator gave
 		return fmt.Sprintf("%s was recorded as lost with the DKEK %v (%s)", name, device.KCV, device.Lost)
 	}
@@ -149,7 +149,7 @@ func forgottenDeviceWarnings(n *local.Node, view *fsm.View, statement *fsm.Recov
 		notes = append(notes, fmt.Sprintf("WARNING: %s, and the cluster forgets that with this plan. "+
 			"If somebody else may have it, record that afterwards: "+
 			"nodectl device retire %s --lost --kcv %v --reason TEXT",
-			describeDevice(device), cmp.Or(device.Serial, hints.Unlisted), device.KCV))
+			describeDevice(device), cmp.Or(device.Serial, hints.UnlistedDevices), device.KCV))
 	}
 	return notes
 }

@@ -118,7 +118,7 @@ func (s *StoppedNode) readAppliedIndex() (replog.Position, error) {
 		return replog.Position{}, errors.New(
 			"the file \"mark\" is missing, so this node cannot tell what a backup would lose: " +
 				"restore at other members, name this one as lost there, and join it again with an empty data folder" +
-				hints.KeepDataFolder)
+				hints.KeepDataDir)
 	}
 	if err != nil {
 		return replog.Position{}, err

@@ -397,18 +397,18 @@ func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.No
 	// view is the backup's state, and the sharing may be newer. Two fields are therefore overwritten from
 	// dealingPlan: Present, the shares of the current DKEK, and the check value of the former DKEK, the one
 	// that a rekey replaced. facts.Advice uses all this to suggest a way out if too few holders remain.
-	facts := survey.Stored(view)
-	facts.Present = survey.Shares(view, dealingPlan)
+	facts := survey.StoredFacts(view)
+	facts.Current = survey.ShareFacts(view, dealingPlan)
 	if dealingPlan.Former != nil {
 		facts.Former.KCV = dealingPlan.Former.KCV
 	}
 	facts = facts.Without(lost...)
 
-	holders := facts.Present.Holders(safety.Good)
-	if !facts.Present.Usable() { // fewer holders than the threshold
+	holders := facts.Current.Holders(safety.ShareAvailable)
+	if !facts.Current.Usable() { // fewer holders than the threshold
 		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: "+
 			"no device can be filled any more; %s",
-			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, facts.Advice())
+			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, facts.RecoveryAdvice())
 	}
 	return fmt.Sprintf("%d holders of epoch %d are left (%s), %d are needed: devices can be filled; reshare soon",
 		len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold)

@@ -564,7 +564,7 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	member, ok := backup.Machine.State().Member(n.ID())
 	if !ok {
 		return errors.New("this node is no member in the backup: " +
-			"restore at those that are, and join it again with an empty data folder" + hints.KeepDataFolder)
+			"restore at those that are, and join it again with an empty data folder" + hints.KeepDataDir)
 	}
 	// During a rotation of its node key, the node also has a next key, and the state may have either.
 	identity := n.Identity()
@@ -572,7 +572,7 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	hasNextKey := identity.NextKey != nil && member.Fingerprint == identity.NextKey.Fingerprint
 	if !hasCurrentKey && !hasNextKey {
 		return errors.New("this node's key was rotated after the backup was made: " +
-			"name it as lost at the others, and join it again with an empty data folder" + hints.KeepDataFolder)
+			"name it as lost at the others, and join it again with an empty data folder" + hints.KeepDataDir)
 	}
 	return nil
 }
@@ -603,7 +603,7 @@ func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reins
 		case i >= 0 && stored.Members[i].Fingerprint != m.Fingerprint:
 			return fmt.Errorf("the key of %s was rotated after the backup was made, "+
 				"and its former key would count again: "+
-				"name it with --lost, and join it again with an empty data folder"+hints.KeepDataFolder, m.Name)
+				"name it with --lost, and join it again with an empty data folder"+hints.KeepDataDir, m.Name)
 		}
 	}
 	return nil

@@ -541,7 +541,7 @@ func mustRead(m *node.Memory, t *testing.T, name string) []byte {
 func forgeNumbers(t *testing.T, dir string) {
 	t.Helper()
 	err := (&replog.OfflineLog{Dir: filepath.Join(dir, "raft")}).WriteAppliedIndex(replog.Position{Incarnation: math.MaxUint64, Index: math.MaxUint64})
-	peers, openErr := members.OpenPeerIndexes(datadir.Folder(dir))
+	peers, openErr := members.OpenPeerIndexes(datadir.Dir(dir))
 	for id := range peers.All() {
 		peers.Advance(raft.ServerID(id), math.MaxUint64)
 	}

@@ -216,13 +216,13 @@ const laterBackupAdvice = "Take a backup from after the rewrap"
 // remain to rewrap the keys. Otherwise it returns nil. formerPlan is the dealing plan of that DKEK's last
 // sharing, and advice tells the operators what to do.
 func formerHoldersWarning(view *fsm.View, formerPlan *dkek.Plan, lost []dkek.NodeID, advice string) []string {
-	remaining := survey.Shares(view, formerPlan).Without(lost...)
-	goodShares := len(remaining.Holders(safety.Good))
+	remaining := survey.ShareFacts(view, formerPlan).Without(lost...)
+	goodShares := len(remaining.Holders(safety.ShareAvailable))
 	if goodShares >= formerPlan.Threshold {
 		return nil
 	}
 	for _, holder := range remaining.Shares {
-		if holder.State == safety.Damaged {
+		if holder.State == safety.ShareDamaged {
 			advice += ". The share of " + holder.Name +
 				" is recorded as damaged, and is not counted even if it was repaired since"
 		}

@@ -49,7 +49,7 @@ func (b *commandBatcher[F]) submitAndWait(command []byte) F {
 	b.inFlight--
 	if b.inFlight == 0 {
 		b.flushLocked()
-		b.drained.Fire()
+		b.drained.Broadcast()
 	}
 	return future
 }

@@ -20,11 +20,11 @@ import (
 // This file lets end-to-end tests inject faults into the log of a node that runs as a separate
 // process. It is compiled only with the build tag "faults". There are two mechanisms.
 //
-// A failpoint ([fault.Reach]) is a named point in the code at which a test can have the process
+// A failpoint ([fault.Failpoint]) is a named point in the code at which a test can have the process
 // killed or paused.
 //
 // A torn write is a write that the test causes to go wrong. The test names a target, such as "log",
-// and [atomicfile.TearNow] returns that request once, at the next write to the target. The request's
+// and [atomicfile.ConsumeFault] returns that request once, at the next write to the target. The request's
 // How field is one of:
 //
 //   - "fail": the write returns an error, although some or all of it may have reached the disk.
@@ -110,15 +110,15 @@ type tornBoltFile struct {
 func (f *tornBoltFile) write(target string, doWrite func() error) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	tear := atomicfile.TearNow(target)
+	tear := atomicfile.ConsumeFault(target)
 	switch {
 	case tear == nil:
 		return doWrite()
-	case tear.How == "fail" && tear.Random.IntN(2) == 0:
-		return atomicfile.ErrTorn
-	case tear.How == "fail":
+	case tear.Mode == "fail" && tear.Random.IntN(2) == 0:
+		return atomicfile.ErrInjectedFault
+	case tear.Mode == "fail":
 		doWrite() // a write that is reported as failed may nevertheless have taken effect
-		return atomicfile.ErrTorn
+		return atomicfile.ErrInjectedFault
 	}
 
 	// The request is "cut" or "lost".
@@ -129,7 +129,7 @@ func (f *tornBoltFile) write(target string, doWrite func() error) error {
 	if err == nil {
 		doWrite()
 	}
-	atomicfile.Die()
+	atomicfile.KillProcess()
 	return nil // not reached
 }
 
@@ -150,28 +150,28 @@ func (s tornSnapshotStore) Create(
 // A tornSnapshotSink is the sink of a [tornSnapshotStore].
 type tornSnapshotSink struct {
 	raft.SnapshotSink
-	crashOnClose *atomicfile.Torn // the "lost" request that Close must carry out, or nil
+	crashOnClose *atomicfile.WriteFault // the "lost" request that Close must carry out, or nil
 }
 
 // Write writes p, unless a test has requested a fault. For "fail" and "cut", it writes a random
 // prefix of p, and then returns an error or kills the process. It defers "lost" until Close.
 func (s *tornSnapshotSink) Write(p []byte) (int, error) {
-	tear := atomicfile.TearNow("snapshots")
+	tear := atomicfile.ConsumeFault("snapshots")
 	if tear == nil {
 		return s.SnapshotSink.Write(p)
 	}
-	if tear.How == "lost" {
+	if tear.Mode == "lost" {
 		s.crashOnClose = tear
 		return s.SnapshotSink.Write(p)
 	}
 
 	prefix := p[:tear.Random.IntN(len(p)+1)]
 	n, err := s.SnapshotSink.Write(prefix)
-	if tear.How == "cut" {
-		atomicfile.Die()
+	if tear.Mode == "cut" {
+		atomicfile.KillProcess()
 	}
 	if err == nil {
-		err = atomicfile.ErrTorn
+		err = atomicfile.ErrInjectedFault
 	}
 	return n, err
 }
@@ -183,7 +183,7 @@ func (s *tornSnapshotSink) Close() error {
 		if s.crashOnClose.Random.IntN(2) == 0 {
 			s.SnapshotSink.Close()
 		}
-		atomicfile.Die()
+		atomicfile.KillProcess()
 	}
 	return s.SnapshotSink.Close()
 }
@@ -198,7 +198,7 @@ func (s failpointLogStore) StoreLogs(entries []*raft.Log) error {
 	err := s.LogStore.StoreLogs(entries)
 	for _, entry := range entries {
 		if entry.Type == raft.LogCommand {
-			fault.Reach("appended " + commandName(entry.Data))
+			fault.Failpoint("appended " + commandName(entry.Data))
 		}
 	}
 	return err
@@ -209,7 +209,7 @@ type failpointMachine struct{ Machine }
 
 func (m failpointMachine) Apply(index uint64, command []byte) (any, error) {
 	result, err := m.Machine.Apply(index, command)
-	fault.Reach("applied " + commandName(command))
+	fault.Failpoint("applied " + commandName(command))
 	return result, err
 }
 

@@ -52,7 +52,7 @@ func (a *fsmAdapter) ApplyBatch(entries []*raft.Log) []any {
 		}
 		results[i] = a.applyEntry(entry)
 	}
-	a.appliedChanged.Fire()
+	a.appliedChanged.Broadcast()
 	return results
 }
 
@@ -144,7 +144,7 @@ func (a *fsmAdapter) Restore(content io.ReadCloser) error {
 	// would block until the next command.
 	a.appliedIndex.Store(max(a.machine.AppliedIndex(), meta.ConfigurationIndex))
 	a.failIfRemoved(meta.Configuration)
-	a.appliedChanged.Fire()
+	a.appliedChanged.Broadcast()
 	return nil
 }
 

@@ -63,7 +63,7 @@ func (t *idleThrottle) setResponsive(id raft.ServerID, responsive bool) {
 	if !responsive {
 		delete(t.confirmedCommit, id)
 		if t.responsive[id] {
-			t.sendHeld.Fire()
+			t.sendHeld.Broadcast()
 		}
 	}
 	t.responsive[id] = responsive
@@ -87,14 +87,14 @@ func (t *idleThrottle) reset() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	clear(t.confirmedCommit)
-	t.dropHeld.Fire()
+	t.dropHeld.Broadcast()
 }
 
 // pause drops the held requests, and disables the throttle until a matching call of resume. It is
 // needed for a leadership transfer and for the shutdown, in which Raft would wait for a held request.
 func (t *idleThrottle) pause() {
 	t.pauseCount.Add(1)
-	t.dropHeld.Fire()
+	t.dropHeld.Broadcast()
 }
 
 // resume undoes one call of pause.
@@ -141,7 +141,7 @@ func (l notifyingLog) StoreLogs(entries []*raft.Log) error {
 	err := l.snapshotAlignedLog.StoreLogs(entries)
 	if err == nil {
 		l.idleThrottle.lastStoredIndex.Store(entries[len(entries)-1].Index)
-		l.idleThrottle.dropHeld.Fire()
+		l.idleThrottle.dropHeld.Broadcast()
 	}
 	return err
 }

@@ -114,7 +114,7 @@ func drainLeaderNotifications(notify <-chan bool, done <-chan struct{}) (isLeade
 // If the takeover fails, it tries to transfer leadership to another member. Raft cannot step down
 // without a successor, so it also retries the takeover after each heartbeat timeout.
 func (l *Raft) runLeaderTerm(ctx context.Context) {
-	defer l.leaderChanged.Fire()
+	defer l.leaderChanged.Broadcast()
 	defer l.leaderTerm.Store(nil)
 
 	term := l.raft.CurrentTerm()
@@ -129,7 +129,7 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 		}
 	}
 	l.takeoverDone.Store(true)
-	l.leaderChanged.Fire()
+	l.leaderChanged.Broadcast()
 
 	<-ctx.Done()
 	l.takeoverDone.Store(false)
@@ -178,16 +178,16 @@ func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
 // It also does the log's periodic work, which includes persisting the applied index. It runs until
 // l.stopLoops is closed.
 func (l *Raft) monitorLoop(events <-chan raft.Observation) {
-	tick := wait.Tick(AppliedIndexSyncInterval)
+	tick := wait.AfterAligned(AppliedIndexSyncInterval)
 	for {
 		select {
 		case <-events:
 			l.tracker.idleThrottle.reset()
 		case <-tick:
-			tick = wait.Tick(AppliedIndexSyncInterval)
+			tick = wait.AfterAligned(AppliedIndexSyncInterval)
 			// An idle leader holds back redundant requests. Send them now and then, because Raft
 			// notices a broken connection only when it uses the connection.
-			l.tracker.idleThrottle.sendHeld.Fire()
+			l.tracker.idleThrottle.sendHeld.Broadcast()
 			if err := l.appliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
 			}
@@ -209,7 +209,7 @@ func (l *Raft) refreshLeaderState() {
 	if l.appearsRemoved(leaderlessSince) {
 		l.fail(fmt.Errorf("node: %w", ErrRemoved))
 	}
-	l.leaderChanged.Fire()
+	l.leaderChanged.Broadcast()
 }
 
 // appearsRemoved reports whether this node should conclude that it has been removed from the cluster.

@@ -238,7 +238,7 @@ func (l *OfflineLog) Replace(snapshot InitialSnapshot) error {
 	} else if err := l.replaceOnDisk(snapshot); err != nil {
 		return err
 	}
-	fault.Reach("stores laid") // a failpoint, at which tests can crash the process
+	fault.Failpoint("stores laid") // a failpoint, at which tests can crash the process
 	return nil
 }
 
@@ -299,13 +299,13 @@ func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot Init
 //
 // [RecoverInterruptedReplace] handles a crash between these steps.
 func swapDirectories(buildDir, dir, archiveDir string) error {
-	fault.Reach("stores built") // a failpoint for tests
+	fault.Failpoint("stores built") // a failpoint for tests
 	nextDir := dir + ".next"
 	if err := os.Rename(buildDir, nextDir); err != nil {
 		return err
 	}
 	parent := filepath.Dir(dir)
-	if err := atomicfile.SyncFolder(parent); err != nil {
+	if err := atomicfile.SyncDir(parent); err != nil {
 		return err
 	}
 
@@ -316,16 +316,16 @@ func swapDirectories(buildDir, dir, archiveDir string) error {
 		if err := os.Rename(dir, archiveDir); err != nil {
 			return err
 		}
-		if err := atomicfile.SyncFolder(parent); err != nil {
+		if err := atomicfile.SyncDir(parent); err != nil {
 			return err
 		}
 	}
 
-	fault.Reach("stores moved")
+	fault.Failpoint("stores moved")
 	if err := os.Rename(nextDir, dir); err != nil {
 		return err
 	}
-	return atomicfile.SyncFolder(parent)
+	return atomicfile.SyncDir(parent)
 }
 
 // RecoverInterruptedReplace cleans up after a crash that occurred while [OfflineLog.Replace] was
@@ -350,5 +350,5 @@ func RecoverInterruptedReplace(dir string) error {
 	if err := os.Rename(nextDir, dir); err != nil {
 		return err
 	}
-	return atomicfile.SyncFolder(filepath.Dir(dir))
+	return atomicfile.SyncDir(filepath.Dir(dir))
 }

@@ -206,7 +206,7 @@ func (p *trackingPipeline) forwardResponses(record func(raft.AppendFuture)) {
 			rejected = !response.Success || response.Term > request.Term
 			if !rejected {
 				p.lastAccepted.Store(request)
-				p.acceptedChanged.Fire()
+				p.acceptedChanged.Broadcast()
 			}
 		}
 	}

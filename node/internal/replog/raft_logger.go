@@ -17,7 +17,7 @@ func NewRaftLogger(logger *slog.Logger) hclog.Logger {
 	// The level Off only disables hclog's own output. The sink still receives every record, and
 	// filters by the level of the slog logger.
 	root := hclog.NewInterceptLogger(&hclog.LoggerOptions{Name: "raft", Level: hclog.Off})
-	root.RegisterSink(&slogSink{logger: logger, warnLimiter: throttle.Log{Every: repeatWarningInterval}})
+	root.RegisterSink(&slogSink{logger: logger, warnLimiter: throttle.Log{Interval: repeatWarningInterval}})
 	return root
 }
 
@@ -52,7 +52,7 @@ func (s *slogSink) Accept(name string, level hclog.Level, message string, args .
 
 	attrs := make([]any, 0, len(args)+4) // with room for the two added key-value pairs
 	if level >= hclog.Warn {
-		shouldLog, omitted := s.warnLimiter.Due(message + peerFromLogArgs(args))
+		shouldLog, omitted := s.warnLimiter.Allow(message + peerFromLogArgs(args))
 		if !shouldLog {
 			return
 		}

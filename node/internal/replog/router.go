@@ -84,7 +84,7 @@ func NewRouter(log RouterBackend, selfID string, peers PeerClient,
 func (r *Router) LeaderChanged() <-chan struct{} { return r.leaderChanged.Next() }
 
 // NotifyLeaderChanged wakes all goroutines that are waiting for a change of leader.
-func (r *Router) NotifyLeaderChanged() { r.leaderChanged.Fire() }
+func (r *Router) NotifyLeaderChanged() { r.leaderChanged.Broadcast() }
 
 // SetLeaderKnown records whether this member knows of a leader. It returns the start of the current
 // period without a leader, or the zero time if known is true.

@@ -165,7 +165,7 @@ func (s *fileSnapshotSink) commit() error {
 		return err
 	}
 	s.dir = finalDir // so that Cancel removes the right directory if the sync fails
-	return atomicfile.SyncFolder(s.store.dir)
+	return atomicfile.SyncDir(s.store.dir)
 }
 
 // Cancel removes the unfinished snapshot and frees its disk space.

@@ -64,7 +64,7 @@ func (g *snapshotSpaceGuard) recordResult(err error, incomingIndex uint64) error
 	}
 	g.failure.Store(&snapshotFailure{since: since, err: err, incomingIndex: incomingIndex})
 	if g.writeFailed != nil {
-		g.writeFailed.Fire()
+		g.writeFailed.Broadcast()
 	}
 	return err
 }
@@ -190,12 +190,12 @@ func (s *spaceCheckedSink) recheckSpace(n int64) error {
 // and returns it. If the disk is full and its size is known, the error states how much space was
 // available and how much is needed.
 func (s *spaceCheckedSink) recordFailure(err error) error {
-	if disk := s.store.diskSpace(); datadir.IsFull(err) && disk != nil {
+	if disk := s.store.diskSpace(); datadir.IsDiskFull(err) && disk != nil {
 		// Report s.written as the available space: the snapshot used that much before the disk filled
 		// up. The last argument is the snapshot's size, as far as it is known.
-		err = datadir.OutOfSpace(err, disk, s.description, s.written, max(s.totalSize, s.written))
+		err = datadir.DiskFullError(err, disk, s.description, s.written, max(s.totalSize, s.written))
 	}
-	return s.store.recordResult(datadir.NotWritten(s.description, err), s.incomingIndex)
+	return s.store.recordResult(datadir.WrapWriteError(s.description, err), s.incomingIndex)
 }
 
 // Close completes the snapshot, and records the outcome in the store.

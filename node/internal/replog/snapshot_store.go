@@ -117,7 +117,7 @@ func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapsho
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
 	}
 	store := &snapshotStore{SnapshotStore: &fileSnapshotStore{fileStore, snapshotsDir}}
-	store.statDisk = func() *api.Disk { return datadir.DiskOf(dir) }
+	store.statDisk = func() *api.Disk { return datadir.DiskUsage(dir) }
 
 	list, err := store.List()
 	if err != nil {

@@ -215,7 +215,7 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 	}
 	if statErr != nil {
 		// The file has just been created. It survives a power failure only if its directory is synced.
-		if err := atomicfile.SyncFolder(filepath.Dir(path)); err != nil {
+		if err := atomicfile.SyncDir(filepath.Dir(path)); err != nil {
 			store.Close()
 			return nil, err
 		}

@@ -79,7 +79,7 @@ func (m *monitoredLog) recordResult(err error) error {
 		}
 	}
 	m.failure.Store(&diskFailure{since: since, err: fmt.Errorf("%w: %w", ErrDisk, err)})
-	m.writeFailed.Fire()
+	m.writeFailed.Broadcast()
 	return err
 }
 

@@ -106,7 +106,7 @@ func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAd
 	previous := t.acks[id]
 	if previous.term < request.Term || (previous.term == request.Term && previous.round <= round) {
 		t.acks[id] = memberAck{term: request.Term, round: round, receivedAt: time.Now()}
-		t.acksChanged.Fire()
+		t.acksChanged.Broadcast()
 	}
 	return nil
 }

@@ -103,7 +103,7 @@ func (s *session) drive(ctx context.Context, op *operator.Operator) error {
 // approving returns the program of an approver. If no node has the plan after a moment, it takes the file.
 func approving(plan planProgress) program {
 	return func(ctx context.Context, op *operator.Operator) error {
-		retry.Pause(ctx, 10*time.Millisecond)
+		retry.Sleep(ctx, 10*time.Millisecond)
 		p, err := op.ReviewPlan(ctx, plan.id)
 		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) || err == nil && p.Refusal != nil {
 			p, err = op.ReadPlan(ctx, plan.file)

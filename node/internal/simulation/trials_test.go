@@ -90,7 +90,7 @@ func (w *world) worksAt(m *member, v storedVersion) bool {
 	defer d.Slots().ReleaseKey(loaded)
 	operation := device.Operation{Verb: fsm.Sign, Version: v.Version, Input: make([]byte, 32)}
 	if v.key.Type.Symmetric() {
-		operation.Verb, operation.Hash = fsm.MAC, keytype.Named(v.key.Type).Hash
+		operation.Verb, operation.Hash = fsm.MAC, keytype.ByName(v.key.Type).Hash
 	} else if operation.Scheme = device.DefaultScheme(v.key.Type); isEC(v.key.Name) {
 		operation.Hash = crypto.SHA256
 	}

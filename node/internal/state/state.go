@@ -24,7 +24,7 @@ type State struct {
 	shown    atomic.Bool              // Show was called
 	mu       sync.Mutex
 	watchers []watcher
-	changed  map[fsm.VersionRef]bool // see ChangedVersions
+	changed  map[fsm.VersionRef]bool // see DrainChangedVersions
 	missed   bool                    // some are not in changed
 }
 
@@ -35,8 +35,8 @@ const maxChanged = 1 << 16
 // to the cluster that the first command names.
 func New(cluster dkek.ClusterID) *State { return &State{Machine: fsm.New(), Cluster: cluster} }
 
-// Show makes State return this view until the machine has come as far.
-func (s *State) Show(view *fsm.View) {
+// SetStandInView makes State return this view until the machine has come as far.
+func (s *State) SetStandInView(view *fsm.View) {
 	s.kept.Store(view)
 	s.shown.Store(true)
 	s.changeAll()
@@ -83,9 +83,9 @@ func (s *State) wake(tables uint64) {
 	}
 }
 
-// ChangedVersions returns the versions whose rows or coverage have changed since the last call, and for
+// DrainChangedVersions returns the versions whose rows or coverage have changed since the last call, and for
 // each whether it is new. all is false if any version may have changed. Read the state afterwards.
-func (s *State) ChangedVersions() (refs map[fsm.VersionRef]bool, all bool) {
+func (s *State) DrainChangedVersions() (refs map[fsm.VersionRef]bool, all bool) {
 	s.State() // which notices that a view from Show is past
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -184,7 +184,7 @@ func (s *State) State() *fsm.View {
 	if kept == nil {
 		return now
 	}
-	if PositionOf(now).Before(PositionOf(kept)) {
+	if ViewPosition(now).Before(ViewPosition(kept)) {
 		return kept
 	}
 	if s.kept.CompareAndSwap(kept, nil) {
@@ -194,13 +194,13 @@ func (s *State) State() *fsm.View {
 }
 
 // LagsBehind reports whether the log has not brought the state as far as a view that State returned.
-func (s *State) LagsBehind(view *fsm.View) bool { return s.Position().Before(PositionOf(view)) }
+func (s *State) LagsBehind(view *fsm.View) bool { return s.Position().Before(ViewPosition(view)) }
 
 // Position returns how far the log has brought the state in the history of its cluster.
-func (s *State) Position() replog.Position { return PositionOf(s.Machine.State()) }
+func (s *State) Position() replog.Position { return ViewPosition(s.Machine.State()) }
 
-// PositionOf returns the incarnation and index of a state, or the zero position if it has no cluster.
-func PositionOf(view *fsm.View) replog.Position {
+// ViewPosition returns the incarnation and index of a state, or the zero position if it has no cluster.
+func ViewPosition(view *fsm.View) replog.Position {
 	if cluster, ok := view.Cluster(); ok {
 		return replog.Position{Incarnation: cluster.Incarnation, Index: view.Index()}
 	}

@@ -61,7 +61,7 @@ func (p *Peers) Refresh(ctx context.Context, view *fsm.View) {
 	if !p.started.Load() {
 		return
 	}
-	p.plans.Ask(ctx, view, func(from dkek.NodeID, theirs report, err error) {
+	p.plans.QueryMembers(ctx, view, func(from dkek.NodeID, theirs report, err error) {
 		p.notePlans(theirs.Plans)
 		p.mu.Lock()
 		defer p.mu.Unlock()

@@ -31,8 +31,8 @@ type progress struct {
 	Running     bool   `cbor:"11,keyasint"` // in that report
 }
 
-// NotePlan records what an operator has posted about a plan: the author's progress, or anybody's cancellation.
-func (p *Peers) NotePlan(id string, plan plandoc.Summary, by api.PlanReport) {
+// RecordPlanReport records what an operator has posted about a plan: the author's progress, or anybody's cancellation.
+func (p *Peers) RecordPlanReport(id string, plan plandoc.Summary, by api.PlanReport) {
 	news := progress{
 		ID: id, Intention: plan.Intention, Incarnation: plan.Incarnation, Steps: plan.Steps,
 		Created: plan.Created.UnixMilli(), Deadline: plan.Deadline.UnixMilli(), Ended: by.State == api.PlanCancelled,
@@ -62,7 +62,7 @@ func merged(known, news []progress, now time.Time) []progress {
 	all := slices.Clone(known)
 	for _, n := range news {
 		for _, field := range []*string{&n.ID, &n.Author, &n.Intention} {
-			*field = text.Clip(api.OneLine(*field), maxPlanText)
+			*field = text.Truncate(api.OneLine(*field), maxPlanText)
 		}
 		n.Reported = min(n.Reported, now.UnixMilli())
 		i := slices.IndexFunc(all, func(p progress) bool { return p.ID == n.ID })
@@ -102,7 +102,7 @@ func (p progress) forgotten(now time.Time) bool {
 func (p *Peers) StoppedPlans(view *fsm.View) (stopped []api.StoppedPlan) {
 	now := p.node.Now()
 	for _, plan := range p.plans.Value() {
-		runs := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportLasts
+		runs := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportTTL
 		mayHaveBegun := plan.Done > 0 || plan.Running // a program that is killed does not report its last steps
 		if mayHaveBegun && !runs && !plan.Ended && !plan.forgotten(now) && plan.Incarnation == view.Incarnation() {
 			stopped = append(stopped,

@@ -32,7 +32,7 @@ type QuarantineRequest struct {
 
 // Start serves [MethodQuarantine], and polls the members until the node stops. The polling lets this node know what a
 // member had in quarantine after that member has failed.
-func (s *Survey) Start() {
+func (s *Collector) Start() {
 	local.Handle(s.Node, MethodQuarantine,
 		func(ctx context.Context, _ *fsm.Member, q QuarantineRequest) (safety.Quarantine, error) {
 			return s.OwnQuarantine(ctx, q.Inspect)
@@ -44,7 +44,7 @@ func (s *Survey) Start() {
 
 // refreshQuarantines caches the quarantine of each member. If a member cannot report it, its previous report is
 // retained, since the keys are most likely still in the device.
-func (s *Survey) refreshQuarantines(ctx context.Context, view *fsm.View, inspect bool) {
+func (s *Collector) refreshQuarantines(ctx context.Context, view *fsm.View, inspect bool) {
 	timeout := quarantineTimeout
 	if inspect {
 		timeout = inspectionTimeout
@@ -73,13 +73,13 @@ func truncateReport(report safety.Quarantine) safety.Quarantine {
 		report.Keys, report.Truncated = report.Keys[:MaxQuarantined], true
 	}
 	for i, key := range report.Keys {
-		report.Keys[i].Label = text.Printable(key.Label)
+		report.Keys[i].Label = text.SanitiseLabel(key.Label)
 	}
 	return report
 }
 
 // quarantineOf returns the last report of a member, without the keys that have been adopted.
-func (s *Survey) quarantineOf(view *fsm.View, id dkek.NodeID) safety.Quarantine {
+func (s *Collector) quarantineOf(view *fsm.View, id dkek.NodeID) safety.Quarantine {
 	cached, _ := s.quarantines.Load(id)
 	report, _ := cached.(safety.Quarantine)
 	report.Keys = slices.DeleteFunc(slices.Clone(report.Keys), func(key safety.QuarantinedKey) bool {

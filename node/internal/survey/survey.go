@@ -23,14 +23,14 @@ const (
 	unreadable = "cannot read its share"
 )
 
-// Survey collects the facts for one node.
-type Survey struct {
+// Collector collects the facts for one node.
+type Collector struct {
 	Node    *local.Node
-	Escrows *escrows.Escrows
-	Backups *backup.Backups
+	Escrows *escrows.Tracker
+	Backups *backup.Manager
 	Peers   *Peers
-	// Readable asks a holder to read its share. It is called only while this node is a member.
-	Readable func(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error)
+	// ProbeShare asks a holder to read its share. It is called only while this node is a member.
+	ProbeShare func(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error)
 	// OwnQuarantine returns the quarantined keys in this node's device. See [QuarantineRequest] for inspect.
 	OwnQuarantine func(ctx context.Context, inspect bool) (safety.Quarantine, error)
 
@@ -38,7 +38,7 @@ type Survey struct {
 }
 
 // Refresh asks the members for their reports and records.
-func (s *Survey) Refresh(ctx context.Context, view *fsm.View) {
+func (s *Collector) Refresh(ctx context.Context, view *fsm.View) {
 	var asking sync.WaitGroup
 	asking.Go(func() { s.Backups.Refresh(ctx, view) })
 	asking.Go(func() { s.Escrows.Refresh(ctx, view) })
@@ -48,18 +48,18 @@ func (s *Survey) Refresh(ctx context.Context, view *fsm.View) {
 }
 
 // Facts returns the facts as the members last reported them. It asks nobody.
-func (s *Survey) Facts(view *fsm.View) safety.Facts {
-	f := Reported(s.Node, view)
-	f.Present.Files, f.Former.Files = s.Escrows.HasFiles(view, f.Present.KCV), s.Escrows.HasFiles(view, f.Former.KCV)
-	f.Backup = s.Backups.Facts(view)
+func (s *Collector) Facts(view *fsm.View) safety.Facts {
+	f := ReportedFacts(s.Node, view)
+	f.Current.HasFiles, f.Former.HasFiles = s.Escrows.HasFiles(view, f.Current.KCV), s.Escrows.HasFiles(view, f.Former.KCV)
+	f.Backup = s.Backups.SafetyFacts(view)
 	for i, d := range f.Devices {
 		f.Devices[i].Quarantine = s.quarantineOf(view, d.Node)
 	}
 	return f
 }
 
-// WithKeyNames is Facts with the names of the key versions that devices refuse, for callers who may list all keys.
-func (s *Survey) WithKeyNames(view *fsm.View) safety.Facts {
+// FactsWithKeyNames is Facts with the names of the key versions that devices refuse, for callers who may list all keys.
+func (s *Collector) FactsWithKeyNames(view *fsm.View) safety.Facts {
 	f := s.Facts(view)
 	for i := range f.Devices {
 		d := &f.Devices[i]
@@ -73,9 +73,9 @@ func (s *Survey) WithKeyNames(view *fsm.View) safety.Facts {
 	return f
 }
 
-// Verified returns the facts after each holder that answers has read its shares again. A holder does that only once a day
+// CollectVerifiedFacts returns the facts after each holder that answers has read its shares again. A holder does that only once a day
 // by itself, which is not enough for a step that cannot be undone.
-func (s *Survey) Verified(ctx context.Context, view *fsm.View) safety.Facts {
+func (s *Collector) CollectVerifiedFacts(ctx context.Context, view *fsm.View) safety.Facts {
 	s.Refresh(ctx, view)
 	s.refreshQuarantines(ctx, view, true)
 	f := s.Facts(view)
@@ -83,7 +83,7 @@ func (s *Survey) Verified(ctx context.Context, view *fsm.View) safety.Facts {
 		return f
 	}
 	if proven, ok := view.ProvenSharing(); ok {
-		s.verify(ctx, proven, f.Present.Shares)
+		s.verify(ctx, proven, f.Current.Shares)
 	}
 	if former, ok := view.FormerSharing(); ok {
 		s.verify(ctx, former, f.Former.Shares)
@@ -91,49 +91,49 @@ func (s *Survey) Verified(ctx context.Context, view *fsm.View) safety.Facts {
 	return f
 }
 
-func (s *Survey) verify(ctx context.Context, sharing *fsm.SharingRow, shares []safety.Share) {
+func (s *Collector) verify(ctx context.Context, sharing *fsm.SharingRow, shares []safety.Share) {
 	var asking sync.WaitGroup
 	for i := range shares {
 		share := &shares[i]
-		if share.State == safety.Removed || !s.Node.CanParticipate(share.Node) {
+		if share.State == safety.ShareRemoved || !s.Node.CanParticipate(share.Node) {
 			continue
 		}
 		asking.Go(func() {
-			switch readable, err := s.Readable(ctx, sharing, share.Node); {
+			switch readable, err := s.ProbeShare(ctx, sharing, share.Node); {
 			case err == nil && readable:
-				share.State, share.Why = safety.Good, ""
-			case err == nil && share.State > safety.Damaged:
-				share.State, share.Why = safety.Damaged, unreadable
-			case share.State == safety.Good:
-				share.State, share.Why = safety.Away, silent
+				share.State, share.Reason = safety.ShareAvailable, ""
+			case err == nil && share.State > safety.ShareDamaged:
+				share.State, share.Reason = safety.ShareDamaged, unreadable
+			case share.State == safety.ShareAvailable:
+				share.State, share.Reason = safety.ShareUnavailable, silent
 			}
 		})
 	}
 	asking.Wait()
 }
 
-// Reported returns the facts about shares, devices and keys, without escrows and backups.
-func Reported(n *local.Node, view *fsm.View) safety.Facts {
-	f := Stored(view)
+// ReportedFacts returns the facts about shares, devices and keys, without escrows and backups.
+func ReportedFacts(n *local.Node, view *fsm.View) safety.Facts {
+	f := StoredFacts(view)
 	proven, _ := view.ProvenSharing()
 	former, _ := view.FormerSharing()
-	lost := safety.LostDevicesIn(view)
+	lost := safety.LostDevicesFromView(view)
 	for _, m := range local.SortedMembers(view) {
 		said := n.MemberStatus(m.ID)
 		if why := whyAway(n, m, said); why != "" {
-			lower(f.Present, m.ID, safety.Away, why)
-			lower(f.Former, m.ID, safety.Away, why)
+			lower(f.Current, m.ID, safety.ShareUnavailable, why)
+			lower(f.Former, m.ID, safety.ShareUnavailable, why)
 		} else if proven != nil && (m.Share == nil || !local.ShareBelongsTo(m.Share, proven)) {
-			lower(f.Present, m.ID, safety.Away, "has not reported its share")
+			lower(f.Current, m.ID, safety.ShareUnavailable, "has not reported its share")
 		}
 		// If the member is further behind, its report is about the former DKEK of an earlier rekey.
 		if said.FormerShareMissing && former != nil && said.AppliedIndex >= min(former.Proven, view.Index()) {
-			lower(f.Former, m.ID, safety.Damaged, unreadable)
+			lower(f.Former, m.ID, safety.ShareDamaged, unreadable)
 		}
 		if m.Device == nil {
 			continue
 		}
-		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Answers: n.CanParticipate(m.ID), Refill: RefillOf(view, m.ID)}
+		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Responsive: n.CanParticipate(m.ID), Refill: ProvisionApprovalIndex(view, m.ID)}
 		if said.State == api.StateSealed { // it could not report that its device is out of use
 			d.State = "locked"
 		}
@@ -167,13 +167,13 @@ func whyAway(n *local.Node, m *fsm.Member, said local.StatusReport) string {
 func lower(d safety.DKEK, id dkek.NodeID, state safety.ShareState, why string) {
 	for i, share := range d.Shares {
 		if share.Node == id && share.State > state {
-			d.Shares[i].State, d.Shares[i].Why = state, why
+			d.Shares[i].State, d.Shares[i].Reason = state, why
 		}
 	}
 }
 
-// RefillOf returns [safety.Device.Refill].
-func RefillOf(view *fsm.View, id dkek.NodeID) uint64 {
+// ProvisionApprovalIndex returns [safety.Device.Refill].
+func ProvisionApprovalIndex(view *fsm.View, id dkek.NodeID) uint64 {
 	for c := range view.OpenCeremonies() {
 		if c.Kind == fsm.CeremonyProvision && c.Approved != 0 && slices.Contains(c.Recipients, id) {
 			return c.Approved
@@ -182,38 +182,38 @@ func RefillOf(view *fsm.View, id dkek.NodeID) uint64 {
 	return 0
 }
 
-// Stored returns the facts about shares and keys that a state has, as if every member answered.
-func Stored(view *fsm.View) (f safety.Facts) {
+// StoredFacts returns the facts about shares and keys that a state has, as if every member answered.
+func StoredFacts(view *fsm.View) (f safety.Facts) {
 	proven, ok := view.ProvenSharing()
 	if !ok {
 		return f
 	}
 	cluster, _ := view.Cluster()
-	f.Present, f.Hosted = Shares(view, &proven.Plan), cluster.Hosted
-	f.Present.KCV = proven.KCV
+	f.Current, f.Hosted = ShareFacts(view, &proven.Plan), cluster.Hosted
+	f.Current.KCV = proven.KCV
 	if former, ok := view.FormerSharing(); ok {
-		f.Former, f.RewrapDue = Shares(view, &former.Plan), view.RewrapDue()
+		f.Former, f.RewrapDue = ShareFacts(view, &former.Plan), view.RewrapDue()
 	}
 	if proven.Plan.Former != nil {
 		f.Former.KCV = proven.Plan.Former.KCV
 	}
 	for class, count := range view.Census() {
 		if class.State.Live() {
-			f.Keys = append(f.Keys, safety.Keys{VersionClass: class, Count: count, HeldBy: slices.Collect(class.Holders())})
+			f.Keys = append(f.Keys, safety.KeyGroup{VersionClass: class, Count: count, HeldBy: slices.Collect(class.Holders())})
 		}
 	}
 	return f
 }
 
-// Shares returns what a state knows about the shares of a plan.
-func Shares(view *fsm.View, plan *dkek.Plan) safety.DKEK {
+// ShareFacts returns what a state knows about the shares of a plan.
+func ShareFacts(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 	d := safety.DKEK{Epoch: plan.Epoch, Threshold: plan.Threshold}
 	for _, h := range plan.Holders {
-		share := safety.Share{Node: h.Node, Name: local.MemberName(view, h.Node), State: safety.Good}
+		share := safety.Share{Node: h.Node, Name: local.MemberName(view, h.Node), State: safety.ShareAvailable}
 		if m, ok := view.Member(h.Node); !ok {
-			share.State, share.Why = safety.Removed, "no member"
+			share.State, share.Reason = safety.ShareRemoved, "no member"
 		} else if m.LostShareOf(plan) {
-			share.State, share.Why = safety.Damaged, m.Share.Text
+			share.State, share.Reason = safety.ShareDamaged, m.Share.Text
 		}
 		d.Shares = append(d.Shares, share)
 	}
@@ -221,8 +221,8 @@ func Shares(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 	return d
 }
 
-// Concerns reports whether a ceremony can have warnings: it begins a rekey, follows one, or permits a loss.
-func Concerns(view *fsm.View, o *fsm.CeremonyRequest) bool {
+// MayHaveWarnings reports whether a ceremony can have warnings: it begins a rekey, follows one, or permits a loss.
+func MayHaveWarnings(view *fsm.View, o *fsm.CeremonyRequest) bool {
 	if o.Permit != nil {
 		return o.Permit.Remove != nil || o.Permit.Device != nil
 	}
@@ -234,28 +234,28 @@ func Concerns(view *fsm.View, o *fsm.CeremonyRequest) bool {
 }
 
 // Warnings returns what the approvers of a ceremony should know. It asks nobody.
-func (s *Survey) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.CeremonyRequest) []string {
+func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, open *fsm.CeremonyRequest) []string {
 	switch {
 	case c.Outcome != fsm.OutcomeOpen || c.Approved != 0:
 		return nil
-	case ChangesNothing(view, open):
+	case IsNoOp(view, open):
 		return []string{"this is already in force: approving it only voids the requests that are open under it"}
 	}
 	var warnings []string
-	if Concerns(view, open) {
-		warnings = s.Facts(view).Warnings(open, c.Recipients)
+	if MayHaveWarnings(view, open) {
+		warnings = s.Facts(view).CeremonyWarnings(open, c.Recipients)
 	}
 	if open.Escrow != nil {
-		warnings = append(warnings, safety.WeakerEscrow(open.Escrow, s.Escrows.Newest(view))...)
+		warnings = append(warnings, safety.WeakEscrowWarnings(open.Escrow, s.Escrows.Newest(view))...)
 	}
 	if proven, ok := view.ProvenSharing(); ok {
-		warnings = append(warnings, safety.LoweredThreshold(open, proven.Plan.Threshold)...)
+		warnings = append(warnings, safety.LoweredThresholdWarnings(open, proven.Plan.Threshold)...)
 	}
 	return warnings
 }
 
-// ChangesNothing reports whether a ceremony request sets the operators and the policy, or a key's rule, to what is in force.
-func ChangesNothing(view *fsm.View, o *fsm.CeremonyRequest) bool {
+// IsNoOp reports whether a ceremony request sets the operators and the policy, or a key's rule, to what is in force.
+func IsNoOp(view *fsm.View, o *fsm.CeremonyRequest) bool {
 	switch {
 	case o.Proposal != nil:
 		cluster, ok := view.Cluster()

@@ -7,8 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Clip shortens a text to at most this many bytes, without cutting a character in two.
-func Clip(text string, most int) string {
+// Truncate shortens a text to at most this many bytes, without cutting a character in two.
+func Truncate(text string, most int) string {
 	if len(text) <= most {
 		return text
 	}
@@ -18,8 +18,8 @@ func Clip(text string, most int) string {
 	return text[:most]
 }
 
-// Printable replaces control characters and invalid UTF-8 by question marks, and cuts the text to [hsm.MaxLabel] bytes.
-func Printable(text string) string {
+// SanitiseLabel replaces control characters and invalid UTF-8 by question marks, and cuts the text to [hsm.MaxLabel] bytes.
+func SanitiseLabel(text string) string {
 	text = strings.Map(func(r rune) rune {
 		if r < 0x20 || 0x7f <= r && r < 0xa0 || r == 0xfffd {
 			return '?'

@@ -12,9 +12,9 @@ const maxEntries = 256
 
 // Log decides which repeated messages are logged.
 type Log struct {
-	Every time.Duration // the shortest time between two records of the same message
-	mu    sync.Mutex
-	said  map[string]*entry
+	Interval time.Duration // the shortest time between two records of the same message
+	mu       sync.Mutex
+	said     map[string]*entry
 }
 
 // entry describes a message that was logged.
@@ -23,14 +23,14 @@ type entry struct {
 	since int // how often it was suppressed since then
 }
 
-// Due reports whether a message must be logged now, and how often it was suppressed since the last
+// Allow reports whether a message must be logged now, and how often it was suppressed since the last
 // time.
-func (s *Log) Due(what string) (bool, int) {
+func (s *Log) Allow(what string) (bool, int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := time.Now()
 	c := s.said[what]
-	if c != nil && now.Sub(c.at) < s.Every {
+	if c != nil && now.Sub(c.at) < s.Interval {
 		c.since++
 		return false, 0
 	}
@@ -50,8 +50,8 @@ func (s *Log) Due(what string) (bool, int) {
 // connection.
 var ownPort = regexp.MustCompile(`\S+->`)
 
-// DueError is Due for an error. The same error on another connection counts as the same message.
-func (s *Log) DueError(about string, err error) bool {
-	due, _ := s.Due(about + " " + ownPort.ReplaceAllString(err.Error(), ""))
+// AllowError is Due for an error. The same error on another connection counts as the same message.
+func (s *Log) AllowError(about string, err error) bool {
+	due, _ := s.Allow(about + " " + ownPort.ReplaceAllString(err.Error(), ""))
 	return due
 }

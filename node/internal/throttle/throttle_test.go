@@ -13,7 +13,7 @@ import (
 func TestAComplaintIsWrittenOnceInAWhile(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := Log{Every: time.Hour}
+		c := Log{Interval: time.Hour}
 		for _, step := range []struct {
 			about, reason string
 			after         time.Duration
@@ -27,7 +27,7 @@ func TestAComplaintIsWrittenOnceInAWhile(t *testing.T) {
 			{"a:1", "read tcp 127.0.0.1:41003->127.0.0.2:7400: i/o timeout", time.Hour, true},
 		} {
 			virtualtime.Sleep(step.after)
-			if due := c.DueError(step.about, errors.New(step.reason)); due != step.due {
+			if due := c.AllowError(step.about, errors.New(step.reason)); due != step.due {
 				t.Errorf("%s, %s: due %v", step.about, step.reason, due)
 			}
 		}

@@ -35,13 +35,13 @@ func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, e
 	var s login.Session // a token has only the client
 	if err := p.Node.DecideWithRecheck(r.Context(), view, func(view *fsm.View) (err error) {
 		if isSession {
-			s, err = p.Logins.Check(view, token)
+			s, err = p.Logins.VerifySession(view, token)
 		} else {
 			s.Client, err = p.clientOf(view, token)
 		}
 		return err
 	}); err != nil {
-		return id, p.API.Explain(err)
+		return id, p.API.ToAPIError(err)
 	}
 	if err := p.reserve(r, s.Client.Name); err != nil {
 		return id, err
@@ -52,7 +52,7 @@ func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, e
 func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 	client := s.Client
 	id := vault.Identity{Client: client.Name, Subject: s.Subject, Prefixes: client.Prefixes}
-	id.Issued, id.Ends = s.Issued, s.Ends
+	id.Issued, id.Ends = s.Issued, s.Expires
 	if id.Ends.IsZero() && client.Ends != 0 {
 		id.Issued, id.Ends = local.FromLogTime(client.EndSet), local.FromLogTime(client.Ends)
 	}
@@ -115,7 +115,7 @@ func (p *Port) Login(r *http.Request, role, jwt string) (string, vault.Identity,
 	}
 	s, err := p.Logins.Login(r.Context(), view, authmount.Name(r.URL.Path), role, jwt, connectionOf(r).RemoteHost())
 	if err != nil {
-		return "", vault.Identity{}, p.API.Explain(err)
+		return "", vault.Identity{}, p.API.ToAPIError(err)
 	}
 	return s.Token, p.identity(r, s), nil
 }

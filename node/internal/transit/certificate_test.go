@@ -28,7 +28,7 @@ func TestRequestsAndChainsOfBrainpoolKeys(t *testing.T) {
 			distinct[i] = slices.Clone(der)
 			distinct[i][len(der)-1] += byte(i)
 		}
-		body := func(chain [][]byte) string { return fmt.Sprintf(`{"certificate_chain":%q}`, certs.PEM(chain)) }
+		body := func(chain [][]byte) string { return fmt.Sprintf(`{"certificate_chain":%q}`, certs.EncodePEM(chain)) }
 		f.want(400, f.owner, "PUT a/keys/meter/set-certificate", body(distinct), "limit of 32")
 		f.want(200, f.owner, "PUT a/keys/meter/set-certificate", body(slices.Repeat(distinct[:1], 33)))
 		f.want(200, f.owner, "GET a/keys/meter", "", "BEGIN CERTIFICATE")

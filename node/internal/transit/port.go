@@ -44,7 +44,7 @@ const (
 type Config struct {
 	Node        *local.Node
 	API         *httpapi.Server
-	Logins      *login.Logins
+	Logins      *login.Manager
 	Certificate func() *tls.Certificate // returns nil while there is no usable one
 }
 
@@ -64,7 +64,7 @@ type Port struct {
 // Serve answers on a listener until Close. The node may be sealed.
 func Serve(listener net.Listener, config Config) *Port {
 	p := &Port{Config: config, listener: listener, bodies: semaphore.NewWeighted(maxInFlight)}
-	p.handler, p.refusals.Every = vault.NewShared(p), logEvery
+	p.handler, p.refusals.Interval = vault.NewShared(p), logEvery
 	p.server = &http.Server{
 		Handler: p, MaxHeaderBytes: maxHeader, ReadHeaderTimeout: headerTimeout,
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
@@ -72,7 +72,7 @@ func Serve(listener net.Listener, config Config) *Port {
 		BaseContext: func(net.Listener) context.Context { return p.Node.Context() },
 		ConnContext: withConnection, ConnState: p.connState,
 	}
-	limited := transport.NewTokenListener(accept.Retrying(listener, p.Node.Logger()))
+	limited := transport.NewTokenListener(accept.WithRetry(listener, p.Node.Logger()))
 	// Without HTTP/2, the limit on connections is also one on requests.
 	settings := &tls.Config{MinVersion: tls.VersionTLS12, NextProtos: []string{"http/1.1"}, GetCertificate: p.certificate}
 	p.Node.Go(func(context.Context) {
@@ -127,7 +127,7 @@ func (p *Port) Close() {
 // Health implements [vault.Host]. It asks no other node.
 func (p *Port) Health() vault.Health {
 	view := p.Node.View()
-	err := p.API.Standing(view)
+	err := p.API.ReadinessErr(view)
 	return vault.Health{
 		Sealed: errors.Is(err, local.ErrSealed), Quorum: p.Node.HasQuorum(),
 		Ready: err == nil && !p.stopping.Load() && !view.Rebuilding(),
@@ -138,7 +138,7 @@ func (p *Port) Health() vault.Health {
 func (p *Port) Refused(r *http.Request, what vault.Refusal) {
 	status := strconv.Itoa(what.Status)
 	p.API.Metrics.TransitRefusals.WithLabelValues(status, what.Reason).Inc()
-	if due, omitted := p.refusals.Due(status + what.Reason); due {
+	if due, omitted := p.refusals.Allow(status + what.Reason); due {
 		p.Node.Logger().Warn("the Transit port refused a request", "status", what.Status, "reason", what.Reason,
 			"field", what.Field, "client", what.Client, "source", connectionOf(r).RemoteHost(), "omitted", omitted)
 	}

@@ -8,14 +8,14 @@ import (
 	"time"
 )
 
-// AtOnce is for timers that fire immediately. Zero would do, but Go 1.26's race detector crashes
+// MinDelay is for timers that fire immediately. Zero would do, but Go 1.26's race detector crashes
 // if goroutines of a synctest bubble use such timers at the same time, since these timers then
 // share one context.
-const AtOnce = time.Nanosecond
+const MinDelay = time.Nanosecond
 
 // Sleep waits for d. It reports false if ctx ended first.
 func Sleep(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(max(d, AtOnce))
+	timer := time.NewTimer(max(d, MinDelay))
 	defer timer.Stop()
 	select {
 	case <-timer.C:
@@ -25,9 +25,9 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Tick returns a channel that gets one value within d: at the last whole second, or at the next multiple of a shorter
+// AfterAligned returns a channel that gets one value within d: at the last whole second, or at the next multiple of a shorter
 // d. So periodic tasks share one wake-up of the process, which costs more than most of them do.
-func Tick(d time.Duration) <-chan time.Time {
+func AfterAligned(d time.Duration) <-chan time.Time {
 	now := time.Now()
 	return time.After(now.Add(d).Truncate(min(d, time.Second)).Sub(now))
 }
@@ -67,8 +67,8 @@ func (s *Signal) Next() <-chan struct{} {
 	return s.ch
 }
 
-// Fire wakes all that wait on a channel from Next.
-func (s *Signal) Fire() {
+// Broadcast wakes all that wait on a channel from Next.
+func (s *Signal) Broadcast() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.ch != nil {
@@ -112,11 +112,11 @@ func (g *Gate) Close(ctx context.Context) {
 	g.mu.Lock()
 	g.closed = true
 	g.mu.Unlock()
-	g.Await(ctx)
+	g.AwaitEmpty(ctx)
 }
 
-// Await waits until all callers have left or ctx ends.
-func (g *Gate) Await(ctx context.Context) {
+// AwaitEmpty waits until all callers have left or ctx ends.
+func (g *Gate) AwaitEmpty(ctx context.Context) {
 	g.mu.Lock()
 	if g.inside == 0 {
 		g.mu.Unlock()

@@ -17,7 +17,7 @@ func TestTicksFallOnWholeSeconds(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			start := time.Now()
 			time.Sleep(test.from)
-			if got := (<-Tick(test.period)).Sub(start); got != test.want {
+			if got := (<-AfterAligned(test.period)).Sub(start); got != test.want {
 				t.Errorf("from %v with a period of %v: at %v, want %v", test.from, test.period, got, test.want)
 			}
 		})

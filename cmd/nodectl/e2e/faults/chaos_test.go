@@ -184,7 +184,7 @@ func (f *chaos) until(what string, so func() bool) {
 // await waits for a condition. It returns false if that was not met within SettleTime, or the
 // test has ended.
 func (f *chaos) await(so func() bool) bool {
-	for began := time.Now(); !so(); time.Sleep(demo.PollEvery) {
+	for began := time.Now(); !so(); time.Sleep(demo.PollInterval) {
 		if time.Since(began) > proctest.SettleTime || f.T.Context().Err() != nil {
 			return false
 		}

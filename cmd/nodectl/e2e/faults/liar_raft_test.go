@@ -217,7 +217,7 @@ func (u *lyingLeader) reign(do func(term uint64)) {
 				select {
 				case <-done:
 					return
-				case <-time.After(demo.PollEvery):
+				case <-time.After(demo.PollInterval):
 				}
 			}
 			select {

@@ -36,8 +36,8 @@ type agentOptions struct {
 	patience          time.Duration
 }
 
-// AgentCommand returns nodectl agent. Unless tune is nil, it runs in the background while the agent serves sockets.
-func AgentCommand(a *cli.App, tune func()) *cobra.Command {
+// Command returns nodectl agent. Unless tune is nil, it runs in the background while the agent serves sockets.
+func Command(a *cli.App, tune func()) *cobra.Command {
 	var o agentOptions
 	c := &cobra.Command{
 		Use:   "agent [flags] [-- COMMAND ARGS...]",
@@ -104,16 +104,16 @@ docs/integration/agent.md leads to a recipe for each program.`,
 	flags.StringVar(&o.listen, "listen", "",
 		"`HOST:PORT` on loopback for Vault's clients that cannot use a socket; they need the token in the file vault-token")
 	flags.StringVar(&o.metrics, "metrics", "", "`HOST:PORT` for Prometheus")
-	cli.WaitFlags(c, &a.Approval.Wait, new(bool),
+	cli.AddWaitFlags(c, &a.Approval.Wait, new(bool),
 		"let programs wait for the approvals that a key needs; otherwise their calls fail until those are given")
 	flags.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers of such calls")
-	a.Attaches(c)
+	a.AddAttachFlag(c)
 	flags.BoolVar(&o.env, "env", false, "print the variables of the agent that runs in --dir")
 	flags.BoolVar(&o.stdio, "stdio", false,
 		"speak p11-kit's protocol on standard input and output, for \"remote: |nodectl agent --stdio\" in a module file of p11-kit")
 	flags.BoolVar(&o.relay, "relay", false,
 		"with --env: print the address of PKCS#11 that outlasts restarts of the agent; alone: be the relay that this address starts")
-	cli.DurationVar(flags, &o.patience, "patience", relay.DefaultPatience,
+	cli.DurationVar(flags, &o.patience, "patience", relay.DefaultReconnectTimeout,
 		"`DURATION` for which a relay waits for an unavailable agent")
 	return c
 }
@@ -124,7 +124,7 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	if len(command) > 0 {
 		level = slog.LevelWarn // the command writes to stderr too
 	} else {
-		service.Survive() // with a command, only once there is one to pass SIGHUP on to
+		service.IgnoreHUPAndPIPE() // with a command, only once there is one to pass SIGHUP on to
 	}
 	uses := newUseLog(a.Err, level)
 	defer uses.flush()
@@ -154,31 +154,31 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	if o.metrics != "" {
 		listener, err := net.Listen("tcp", o.metrics)
 		if err != nil {
-			return cli.Hint("choose another port", fmt.Errorf("metrics: %w", err))
+			return cli.WithHint("choose another port", fmt.Errorf("metrics: %w", err))
 		}
-		a.Say("for Prometheus: http://%s/metrics", listener.Addr())
+		a.Infof("for Prometheus: http://%s/metrics", listener.Addr())
 		go func() {
 			failed <- served.http(ctx, agentSocket{Listener: listener}, &http.Server{Handler: uses.metrics()})
 		}()
 	}
 	go uses.run(ctx)
-	go s.KeepFresh(ctx, time.Tick(fileCheckEvery), uses.logger)
+	go s.RefreshLoop(ctx, time.Tick(fileCheckEvery), uses.logger)
 	variables := variablesOf(a, o, sockets.list)
 	if len(command) > 0 {
 		return runWith(a, append(variables, withBao(a.Getenv, sockets.variablesOfTCP())...), command)
 	}
 	if sockets.tcp != "" {
-		a.Say("for Vault's clients that cannot use a socket: VAULT_ADDR=http://%s, with the token in %s", sockets.tcp, sockets.tokenFile)
+		a.Infof("for Vault's clients that cannot use a socket: VAULT_ADDR=http://%s, with the token in %s", sockets.tcp, sockets.tokenFile)
 	}
-	if err := a.Show(variables, exports(variables)); err != nil && !errors.Is(err, syscall.EPIPE) {
+	if err := a.PrintResult(variables, exports(variables)); err != nil && !errors.Is(err, syscall.EPIPE) {
 		return err
 	}
-	daemon.Tell(a.Getenv, uses.logger, "READY=1")
+	daemon.NotifyOrWarn(a.Getenv, uses.logger, "READY=1")
 	select {
 	case <-ctx.Done():
 	case err = <-failed:
 	}
-	daemon.Tell(a.Getenv, uses.logger, "STOPPING=1")
+	daemon.NotifyOrWarn(a.Getenv, uses.logger, "STOPPING=1")
 	cancel()
 	serving.Wait()
 	return err
@@ -186,21 +186,21 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 
 // agentClient connects as the client whose rights the programs get.
 func agentClient(ctx context.Context, a *cli.App, o agentOptions, uses *useLog) (*cli.Session, *served, error) {
-	if err := service.HideMemory(); err != nil {
+	if err := service.SetNonDumpable(); err != nil {
 		return nil, nil, err
 	}
 	a.Approval.Progress = func(p api.Pending) {
 		uses.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony, "approvals", p.Approvals, "needed", p.Needed)
 	}
-	a.NoSSHAgent = checkNotItself(a, o)
+	a.SSHAgentErr = checkNotItself(a, o)
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 	if s.Signer == nil {
 		s.Close()
-		return nil, nil, cli.Hint("leave out --addr and NODECTL_ADDR, or name the nodes' ports",
-			cli.Usage("a node's own socket does not act on keys: the agent needs a client's key"))
+		return nil, nil, cli.WithHint("leave out --addr and NODECTL_ADDR, or name the nodes' ports",
+			cli.UsageErrorf("a node's own socket does not act on keys: the agent needs a client's key"))
 	}
 	var state string
 	if o.kmsKey != "" {

@@ -29,13 +29,13 @@ type variable struct {
 func exports(variables []variable) func(io.Writer) {
 	return func(w io.Writer) {
 		for _, v := range variables {
-			fmt.Fprintf(w, "export %s=%s\n", v.Name, Quoted(v.Value))
+			fmt.Fprintf(w, "export %s=%s\n", v.Name, ShellQuote(v.Value))
 		}
 	}
 }
 
-// Quoted quotes a word for a shell.
-func Quoted(word string) string { return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'" }
+// ShellQuote quotes a word for a shell.
+func ShellQuote(word string) string { return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'" }
 
 // agentStartTime is how long an agent may take to open its sockets.
 const agentStartTime = 5 * time.Second
@@ -55,7 +55,7 @@ func showVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 	for {
 		open, err := allSocketsIn(ctx, folder, o)
 		if err != nil {
-			return cli.Hint("ask its user to start it with a --group that you are in", err)
+			return cli.WithHint("ask its user to start it with a --group that you are in", err)
 		}
 		missing := o.missingIn(open)
 		if open != nil && missing == "" {
@@ -63,15 +63,15 @@ func showVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 				return showRelayAddress(a, folder, o.patience)
 			}
 			all := variablesOf(a, o, open)
-			return a.Show(all, exports(all))
+			return a.PrintResult(all, exports(all))
 		}
 		select {
 		case <-ctx.Done():
 			if missing != "" {
-				return cli.Hint("start one: nodectl agent --dir "+Quoted(folder)+" --protocols "+strings.Join(o.protocols, ","),
+				return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(folder)+" --protocols "+strings.Join(o.protocols, ","),
 					fmt.Errorf("no agent answers for %s in %s", missing, folder))
 			}
-			return cli.Hint("start one: nodectl agent --dir "+Quoted(folder), fmt.Errorf("no agent answers in %s", folder))
+			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(folder), fmt.Errorf("no agent answers in %s", folder))
 		case <-time.After(agentStartTime / 50):
 		}
 	}
@@ -120,12 +120,12 @@ func runWith(a *cli.App, variables []variable, command []string) error {
 	for _, v := range variables {
 		c.Env = append(c.Env, v.Name+"="+v.Value)
 	}
-	service.Survive()
+	service.IgnoreHUPAndPIPE()
 	signals := make(chan os.Signal, 10)
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGUSR1, syscall.SIGUSR2)
 	defer signal.Stop(signals)
 	if err := c.Start(); err != nil {
-		return &cli.CommandEnded{Code: notStarted(err), Cause: err}
+		return &cli.ExitError{Code: notStarted(err), Cause: err}
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- c.Wait() }()
@@ -155,7 +155,7 @@ func howEnded(err error) error {
 		return err
 	}
 	if status, ok := exit.Sys().(syscall.WaitStatus); ok && status.Signaled() {
-		return &cli.CommandEnded{Code: 128 + int(status.Signal())} // as in shells
+		return &cli.ExitError{Code: 128 + int(status.Signal())} // as in shells
 	}
-	return &cli.CommandEnded{Code: exit.ExitCode()}
+	return &cli.ExitError{Code: exit.ExitCode()}
 }

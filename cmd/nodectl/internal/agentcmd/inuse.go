@@ -37,7 +37,7 @@ func variablesOf(a *cli.App, o agentOptions, sockets []agentSocket) []variable {
 		all = append(all, withBao(a.Getenv, socket.variables(socket.path))...)
 	}
 	if kept != nil {
-		a.Say("the variables for %s name another server and stay as they are; to use this agent instead, add --protocols %s",
+		a.Infof("the variables for %s name another server and stay as they are; to use this agent instead, add --protocols %s",
 			strings.Join(kept, " and "), strings.Join(names, ","))
 	}
 	return all

@@ -21,6 +21,6 @@ func checkNotItself(a *cli.App, o agentOptions) error {
 	if filepath.Clean(asked) != own && !os.SameFile(ownFile, askedFile) {
 		return nil
 	}
-	return cli.Hint("start it with the SSH_AUTH_SOCK of the ssh-agent that has the client's key",
+	return cli.WithHint("start it with the SSH_AUTH_SOCK of the ssh-agent that has the client's key",
 		errors.New("the key is in ssh-agent, but SSH_AUTH_SOCK is this agent's own socket"))
 }

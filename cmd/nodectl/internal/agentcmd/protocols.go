@@ -70,15 +70,15 @@ func (o agentOptions) checkProtocols() error {
 	switch {
 	case o.protocols == nil:
 	case len(o.protocols) == 0 || slices.ContainsFunc(o.protocols, unknown):
-		return cli.Usage("--protocols %.200q: want some of pkcs11, vault, ssh and kms, with commas between them", strings.Join(o.protocols, ","))
+		return cli.UsageErrorf("--protocols %.200q: want some of pkcs11, vault, ssh and kms, with commas between them", strings.Join(o.protocols, ","))
 	case o.listen != "" && !o.allows("vault"):
-		return cli.Usage("--listen is for the protocol vault: add it to --protocols")
+		return cli.UsageErrorf("--listen is for the protocol vault: add it to --protocols")
 	case o.kmsKey != "" && !o.allows("kms"):
-		return cli.Usage("--kms-key is for the protocol kms: add it to --protocols")
+		return cli.UsageErrorf("--kms-key is for the protocol kms: add it to --protocols")
 	case o.stdio && slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
-		return cli.Usage("--stdio speaks only pkcs11: leave out --protocols")
+		return cli.UsageErrorf("--stdio speaks only pkcs11: leave out --protocols")
 	case o.kmsKey == "" && o.named("kms") && !o.env:
-		return cli.Usage("the protocol kms needs a key: name it with --kms-key")
+		return cli.UsageErrorf("the protocol kms needs a key: name it with --kms-key")
 	}
 	return nil
 }

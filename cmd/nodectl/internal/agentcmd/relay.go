@@ -40,19 +40,19 @@ const (
 func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error) {
 	switch {
 	case !o.relay && c.Flags().Changed("patience"):
-		return cli.Usage("--patience is for --relay")
+		return cli.UsageErrorf("--patience is for --relay")
 	case !o.relay:
 		return nil
 	case o.patience <= 0 || o.patience > time.Hour:
-		return cli.Usage("--patience %v: want more than 0, and at most an hour", o.patience)
+		return cli.UsageErrorf("--patience %v: want more than 0, and at most an hour", o.patience)
 	case len(command) > 0:
-		return cli.Usage("--relay runs no command: set the variable that --env --relay prints")
+		return cli.UsageErrorf("--relay runs no command: set the variable that --env --relay prints")
 	case slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
-		return cli.Usage("--relay speaks only pkcs11: leave out --protocols")
+		return cli.UsageErrorf("--relay speaks only pkcs11: leave out --protocols")
 	}
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Changed && !slices.Contains([]string{"relay", "patience", "dir", "env", "protocols"}, f.Name) {
-			err = cli.Usage("--%s is not for --relay: a relay has the settings of the agent in --dir", f.Name)
+			err = cli.UsageErrorf("--%s is not for --relay: a relay has the settings of the agent in --dir", f.Name)
 		}
 	})
 	return err
@@ -60,7 +60,7 @@ func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error)
 
 func relayArguments(folder string, patience time.Duration) []string {
 	arguments := []string{"agent", "--relay", "--dir", folder}
-	if patience != relay.DefaultPatience {
+	if patience != relay.DefaultReconnectTimeout {
 		arguments = append(arguments, "--patience", patience.String())
 	}
 	return arguments
@@ -70,20 +70,20 @@ func relayArguments(folder string, patience time.Duration) []string {
 // itself, and has no way to write every backslash.
 func showRelayAddress(a *cli.App, folder string, patience time.Duration) error {
 	if closed := closedAt(ownPath(), socketGroup(filepath.Join(folder, "pkcs11"))); closed != "" {
-		a.Say("warning: by the mode of %s other users, such as a server's workers, cannot run the nodectl in this address: "+
+		a.Infof("warning: by the mode of %s other users, such as a server's workers, cannot run the nodectl in this address: "+
 			"for them, install it in /usr/local/bin and print the address with that one", closed)
 	}
 	words := append([]string{ownPath()}, relayArguments(folder, patience)...)
 	for i, word := range words {
 		if strings.Contains(word, `\`) {
-			return cli.Usage("%s: the address of a relay cannot have a backslash", word)
+			return cli.UsageErrorf("%s: the address of a relay cannot have a backslash", word)
 		}
 		if strings.ContainsAny(word, " \t\n\v\f\r'\"") {
 			words[i] = `"` + strings.ReplaceAll(word, `"`, `\"`) + `"`
 		}
 	}
 	all := []variable{{p11KitAddress, "|" + strings.Join(words, " ")}}
-	return a.Show(all, exports(all))
+	return a.PrintResult(all, exports(all))
 }
 
 // ownPath returns the path by which nodectl was started. A link is not resolved, because an upgrade may
@@ -110,14 +110,14 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 		return detach(a, relayArguments(folder, o.patience))
 	}
 	pid, _ := strconv.Atoi(number)
-	service.Survive()
+	service.IgnoreHUPAndPIPE()
 	_ = os.WriteFile("/proc/self/comm", []byte(relayName), 0) // only Linux has it
 	go releaseStderr(ctx, pid)
 	socket := filepath.Join(folder, "pkcs11")
 	log := slog.New(slog.NewTextHandler(a.Err, nil)).With("process", relayName, "socket", socket)
 	client := relay.New(relay.Config{
-		Dial:     func(ctx context.Context) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", socket) },
-		Patience: o.patience, Program: name, PID: pid, Log: log,
+		Dial:             func(ctx context.Context) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", socket) },
+		ReconnectTimeout: o.patience, Program: name, PID: pid, Log: log,
 	})
 	token, err := pkcs11.New(pkcs11.Config{Custodian: client, Origin: client, Report: func(function, subject string, err error) {
 		if err == nil || errors.As(err, new(*api.Error)) || errors.Is(err, context.Canceled) { // the agent has logged it, or is away
@@ -138,7 +138,7 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 func detach(a *cli.App, arguments []string) error {
 	in, _ := a.In.(*os.File)
 	if info, err := in.Stat(); err != nil || info.Mode()&(fs.ModeSocket|fs.ModeNamedPipe) == 0 {
-		return cli.Usage("p11-kit starts a relay: add --env to print the address for that")
+		return cli.UsageErrorf("p11-kit starts a relay: add --env to print the address for that")
 	}
 	parent := programOf("pkcs11", os.Getppid(), os.Getuid())
 	c := &exec.Cmd{

@@ -53,7 +53,7 @@ func (s *served) check(ctx context.Context) error {
 		if info, err := os.Stat(folder); err != nil {
 			return fmt.Errorf("--certificates: %w", err)
 		} else if !info.IsDir() {
-			return cli.Usage("--certificates %s: want a folder", folder)
+			return cli.UsageErrorf("--certificates %s: want a folder", folder)
 		}
 	}
 	if s.options.kmsKey == "" {
@@ -65,7 +65,7 @@ func (s *served) check(ctx context.Context) error {
 	var said *api.Error
 	switch {
 	case err == nil && !strings.HasPrefix(key.Type, "aes-"):
-		return cli.Usage("--kms-key %s: want an AES key, not one of type %s", key.Name, key.Type)
+		return cli.UsageErrorf("--kms-key %s: want an AES key, not one of type %s", key.Name, key.Type)
 	case errors.As(err, &said) && said.Code.Exit() != api.ExitRetry:
 		return fmt.Errorf("--kms-key: %w", err)
 	}
@@ -102,7 +102,7 @@ func (s *served) serve(ctx context.Context, socket agentSocket) error {
 // ssh serves until ctx ends, and then answers the requests that it has.
 func (s *served) ssh(ctx context.Context, socket agentSocket) error {
 	config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates, Log: s.uses.logger, Memory: &ssh.Memory{}}
-	requests, cancel := service.Grace(ctx)
+	requests, cancel := service.WithGracePeriod(ctx)
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
 	return unlessEnded(ctx, s.each(requests, socket, func(request context.Context, conn net.Conn) error {
@@ -127,7 +127,7 @@ func untilGone(ctx context.Context, conn net.Conn) (_ context.Context, watched i
 		_, err := io.Copy(read, conn)
 		read.CloseWithError(err)
 	}()
-	ctx = approvalwait.Watch(ctx, func() func() {
+	ctx = approvalwait.WithObserver(ctx, func() func() {
 		forget := context.AfterFunc(gone, cancel)
 		return func() { forget() }
 	})
@@ -152,7 +152,7 @@ func (s *served) pkcs11() (*pkcs11.Server, error) {
 func (s *served) programOrRelay(token *pkcs11.Server) func(context.Context, net.Conn) error {
 	relays := &relay.Server{
 		Custodian: s.custodian, Cluster: s.origin.clusterID, Prefix: s.options.prefix,
-		Certificates: token.Certificates, KeepKeys: s.options.keepKeys,
+		Certificates: token.Certificates, DenyDelete: s.options.keepKeys,
 		Report: func(p agent.Program, key, text string) {
 			s.uses.add(agent.Use{Program: p, Operation: "relay", Key: key, Err: errors.New(text)})
 		},
@@ -182,7 +182,7 @@ func (s *served) reportPKCS11(program agent.Program) func(function, subject stri
 
 // agentOnPipes serves the program that started this process, over stdin and stdout.
 func agentOnPipes(ctx context.Context, a *cli.App, o agentOptions) error {
-	service.Survive()
+	service.IgnoreHUPAndPIPE()
 	uses := newUseLog(a.Err, slog.LevelWarn)
 	defer uses.flush()
 	s, served, err := agentClient(ctx, a, o, uses)
@@ -221,7 +221,7 @@ func (p pipes) Close() error                { return errors.Join(p.in.Close(), p
 // each answers every connection in a goroutine of its own. Once the socket is closed, it returns when these have ended.
 func (s *served) each(ctx context.Context, socket agentSocket, answer func(context.Context, net.Conn) error) error {
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
-	listener := accept.Retrying(socket, s.uses.logger)
+	listener := accept.WithRetry(socket, s.uses.logger)
 	var open sync.WaitGroup
 	for {
 		conn, err := listener.Accept()
@@ -267,7 +267,7 @@ func (s *served) http(ctx context.Context, socket agentSocket, server *http.Serv
 // programAt returns the program at the other end of a connection, as far as the kernel tells.
 func programAt(conn net.Conn, protocol string) agent.Program {
 	if local, ok := conn.(*net.UnixConn); ok {
-		if peer, err := unixsocket.PeerOf(local); err == nil {
+		if peer, err := unixsocket.PeerCredentials(local); err == nil {
 			return programOf(protocol, peer.PID, peer.UID)
 		}
 	}

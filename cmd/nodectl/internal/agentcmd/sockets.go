@@ -67,7 +67,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 		return s, err
 	}
 	if o.kmsKey == "" && o.allows("kms") && slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" }) {
-		return s, cli.Usage("systemd gave the socket kms: name the key for it with --kms-key")
+		return s, cli.UsageErrorf("systemd gave the socket kms: name the key for it with --kms-key")
 	}
 	if o.listen != "" {
 		if err := listenTCP(a, s, o); err != nil {
@@ -76,7 +76,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	}
 	if len(s.list) > 0 && s.list[0].path != "" { // given by systemd
 		if name := o.missingIn(s.list); name != "" {
-			return s, cli.Hint("add a line ListenStream= for it to the socket unit", cli.Usage("--protocols names %s, but systemd gave no such socket", name))
+			return s, cli.WithHint("add a line ListenStream= for it to the socket unit", cli.UsageErrorf("--protocols names %s, but systemd gave no such socket", name))
 		}
 		return s, nil
 	}
@@ -107,7 +107,7 @@ func (s *agentSockets) open(a *cli.App, folder string, o agentOptions) error {
 		return err
 	}
 	if closed := closedAt(folder, group); group != nobodyElse && closed != "" {
-		a.Say("warning: by its mode the group %s cannot enter %s, and so cannot reach the sockets: name another folder with --dir", o.group, closed)
+		a.Infof("warning: by its mode the group %s cannot enter %s, and so cannot reach the sockets: name another folder with --dir", o.group, closed)
 	}
 	for _, p := range protocols {
 		if !o.allows(p.name) || p.name == "kms" && o.kmsKey == "" {
@@ -116,7 +116,7 @@ func (s *agentSockets) open(a *cli.App, folder string, o agentOptions) error {
 		path := filepath.Join(folder, p.name)
 		listener, err := listenFor(path, group)
 		if err != nil {
-			return cli.Hint("use the agent that runs there: nodectl agent --env --dir "+Quoted(folder)+"; or name another folder with --dir",
+			return cli.WithHint("use the agent that runs there: nodectl agent --env --dir "+ShellQuote(folder)+"; or name another folder with --dir",
 				fmt.Errorf("socket %s: %w", path, err))
 		}
 		s.list = append(s.list, agentSocket{protocol: p, Listener: listener, path: path})
@@ -129,7 +129,7 @@ func (s *agentSockets) open(a *cli.App, folder string, o agentOptions) error {
 func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	host, _, err := net.SplitHostPort(o.listen)
 	if ip := net.ParseIP(host); err != nil || host != "localhost" && (ip == nil || !ip.IsLoopback()) {
-		return cli.Usage("--listen %.200q: want a port on loopback, as 127.0.0.1:8200: requests are not encrypted", o.listen)
+		return cli.UsageErrorf("--listen %.200q: want a port on loopback, as 127.0.0.1:8200: requests are not encrypted", o.listen)
 	}
 	folder, err := agentState(a, o.state)
 	if err != nil {
@@ -146,7 +146,7 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	}
 	listener, err := net.Listen("tcp", o.listen)
 	if err != nil {
-		return cli.Hint("choose another port", err)
+		return cli.WithHint("choose another port", err)
 	}
 	vault, _ := protocolCalled("vault")
 	s.tcp = listener.Addr().String()
@@ -188,7 +188,7 @@ func folderOf(a *cli.App, given, ofService, ofUser, inHome, flag string) (string
 	if home := a.Getenv("HOME"); home != "" && inHome != "" {
 		return filepath.Join(home, inHome, "keycustodian"), nil
 	}
-	return "", cli.Usage("there is no usual folder here ($%s is not set): name one with %s", ofUser, flag)
+	return "", cli.UsageErrorf("there is no usual folder here ($%s is not set): name one with %s", ofUser, flag)
 }
 
 const nobodyElse = -1 // stands for no group
@@ -218,12 +218,12 @@ func socketFolder(path string, group int) error {
 	case err != nil:
 		return err
 	case !info.IsDir():
-		return cli.Usage("--dir %s: want a folder", path)
+		return cli.UsageErrorf("--dir %s: want a folder", path)
 	case info.Mode().Perm()&0o022 != 0:
-		return cli.Hint("chmod go-w "+Quoted(path)+", or name another folder with --dir",
+		return cli.WithHint("chmod go-w "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: want a folder that only its owner can write to", path))
 	case group != nobodyElse && info.Mode().Perm()&0o011 == 0:
-		return cli.Hint("give the folder to the group and chmod g+x "+Quoted(path)+", or name another folder with --dir",
+		return cli.WithHint("give the folder to the group and chmod g+x "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: the group of --group cannot enter this folder", path))
 	}
 	return nil
@@ -274,7 +274,7 @@ func givenSockets(a *cli.App) (list []agentSocket, err error) {
 		p, known := protocolCalled(filepath.Base(path))
 		if !known {
 			listener.Close()
-			return list, cli.Hint("name the files in ListenStream= pkcs11, vault, ssh or kms",
+			return list, cli.WithHint("name the files in ListenStream= pkcs11, vault, ssh or kms",
 				fmt.Errorf("systemd gave the socket %s, whose name is no protocol", path))
 		}
 		list = append(list, agentSocket{protocol: p, Listener: listener, path: path})

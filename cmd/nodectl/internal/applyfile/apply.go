@@ -65,18 +65,18 @@ was removed is refused, unless --revive-token names its client.`,
 	}
 	c.RunE = func(c *cobra.Command, args []string) (err error) {
 		if x.onlyDiff && (x.plan.DryRun || c.Flags().Changed("plan-out")) {
-			return cli.Usage("--diff makes no plan, so it cannot be combined with --dry-run or --plan-out")
+			return cli.UsageErrorf("--diff makes no plan, so it cannot be combined with --dry-run or --plan-out")
 		}
 		if x.createKeys && x.skipNewKeys {
-			return cli.Usage("--create-keys cannot be combined with --skip-new-keys")
+			return cli.UsageErrorf("--create-keys cannot be combined with --skip-new-keys")
 		}
 		x.path = args[0]
 		if x.file, err = Load(c.Context(), a, x.path); err != nil {
 			return err
 		} else if x.prune && x.file.Clients == nil {
-			return cli.Usage("--prune needs the section clients in the file; clients: {} removes all clients")
+			return cli.UsageErrorf("--prune needs the section clients in the file; clients: {} removes all clients")
 		}
-		return a.InSession(c, x.run)
+		return a.WithSession(c, x.run)
 	}
 	c.Flags().BoolVar(&x.onlyDiff, "diff", false, "only show the differences, and exit with 7 if there are any")
 	c.Flags().BoolVar(&x.prune, "prune", false, "also remove the clients that the file lacks")
@@ -84,7 +84,7 @@ was removed is refused, unless --revive-token names its client.`,
 	c.Flags().BoolVar(&x.skipNewKeys, "skip-new-keys", false, "create no key, so that all can still be imported")
 	c.Flags().StringSliceVar(&x.reviveTokens, "revive-token", nil,
 		"`NAME` of a client whose token was removed, and is to work again; repeatable")
-	x.plan.Add(a, c)
+	x.plan.Register(a, c)
 	return c
 }
 
@@ -134,7 +134,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		}
 	}
 	for _, warning := range result.Warnings {
-		a.Say("warning: %s: %s", x.path, warning)
+		a.Infof("warning: %s: %s", x.path, warning)
 	}
 	if x.onlyDiff {
 		return result.showDiff(a)
@@ -157,7 +157,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if errors.Is(err, operator.ErrUnchanged) {
 		return result.showDiff(a)
 	} else if errors.Is(err, operator.ErrInvalid) {
-		return cli.Hint("nothing was changed; if the plan is too large, divide the file and apply each part", err)
+		return cli.WithHint("nothing was changed; if the plan is too large, divide the file and apply each part", err)
 	} else if err != nil {
 		return err
 	}
@@ -171,18 +171,18 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		return err
 	}
 	if slices.ContainsFunc(d.changes, createsKey) {
-		a.Say("warning: the new keys may be in no backup file yet: run nodectl cluster backup --out FILE")
+		a.Infof("warning: the new keys may be in no backup file yet: run nodectl cluster backup --out FILE")
 	}
 	if resumed { // the cluster may have changed since that plan was made
 		if d, err = x.compare(ctx, s); err != nil {
 			return err
 		} else if len(d.changes) > 0 {
-			return cli.Hint("give the same command again, which makes a new plan",
+			return cli.WithHint("give the same command again, which makes a new plan",
 				errors.New("the plan is done, but other changes since its start make the cluster differ from the file"))
 		}
 	}
-	result.Plan = new(plancmd.ReviewOf(p))
-	if err := a.Show(result, func(io.Writer) {}); err != nil || result.leftOut() == 0 {
+	result.Plan = new(plancmd.NewReview(p))
+	if err := a.PrintResult(result, func(io.Writer) {}); err != nil || result.leftOut() == 0 {
 		return err
 	}
 	return result.stillDiffers(a)
@@ -193,12 +193,12 @@ func (r applyResult) leftOut() int { return len(r.ToImport) + len(r.ForeignToken
 // stillDiffers ends a command after which the cluster differs from the file.
 func (r applyResult) stillDiffers(a *cli.App) error {
 	if r.rebuilding {
-		a.Say(hints.FinishRebuild)
+		a.Infof(hints.FinishRebuild)
 	} else if len(r.ToImport) > 0 {
-		a.Say("%s missing: run nodectl key import-backup FILE, and apply the file again; for keys that no backup has, "+
+		a.Infof("%s missing: run nodectl key import-backup FILE, and apply the file again; for keys that no backup has, "+
 			"then add --create-keys", words.Count(len(r.ToImport), "key is", "keys are"))
 	}
-	return &cli.CommandEnded{Code: api.ExitDrift}
+	return &cli.ExitError{Code: api.ExitDrift}
 }
 
 func firstNames(names []string) string {
@@ -210,15 +210,15 @@ func firstNames(names []string) string {
 
 func noteUnlisted(a *cli.App, what string, names []string) {
 	if len(names) > 0 {
-		a.Say("note: the file lacks %s; such %s", firstNames(names), what)
+		a.Infof("note: the file lacks %s; such %s", firstNames(names), what)
 	}
 }
 
 func (r applyResult) showDiff(a *cli.App) error {
 	if len(r.Changes)+r.leftOut() == 0 {
-		return a.Done(r, "no changes: the cluster matches the file")
+		return a.ReportSuccess(r, "no changes: the cluster matches the file")
 	}
-	err := a.Show(r, func(w io.Writer) {
+	err := a.PrintResult(r, func(w io.Writer) {
 		for _, change := range r.Changes {
 			lines := slices.Clone(change.Details)
 			for _, warning := range change.Warnings {
@@ -236,13 +236,13 @@ func (r applyResult) showDiff(a *cli.App) error {
 	if err != nil {
 		return err
 	}
-	a.Say("%s; nothing was changed", words.Count(len(r.Changes)+r.leftOut(), "difference"))
+	a.Infof("%s; nothing was changed", words.Count(len(r.Changes)+r.leftOut(), "difference"))
 	return r.stillDiffers(a)
 }
 
 // compare reads the cluster, and returns how it differs from the file.
 func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, error) {
-	ctx, unconfirmed := retry.WatchReads(ctx)
+	ctx, unconfirmed := retry.TrackStaleReads(ctx)
 	cluster, complete, err := fetch(ctx, s, "", len(x.file.Keys)+maxUnlistedKeys)
 	if err == nil && !complete {
 		err = x.fetchOtherKeys(ctx, s, cluster)
@@ -264,9 +264,9 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 	}
 	if err != nil {
 		if len(d.foreignTokens) > 0 { // a key may name only these
-			s.App.Say("warning: %s: %s", x.path, foreignTokensText(d.foreignTokens))
+			s.App.Infof("warning: %s: %s", x.path, foreignTokensText(d.foreignTokens))
 		}
-		return nil, cli.Hint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
+		return nil, cli.WithHint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
 	}
 	if describe.IsRebuilding(d.policy) || x.skipNewKeys {
 		d.leaveOutNewKeys(func(api.KeyCreateRequest) bool { return true })

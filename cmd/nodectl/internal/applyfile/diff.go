@@ -180,7 +180,7 @@ func (d *diff) wasApprover(fingerprint string) bool {
 func (d *diff) canBeMet(wire api.KeyRule, counts func(fingerprint string) bool) bool {
 	rule := describe.RuleFromWire(wire)
 	present := slices.DeleteFunc(rule.Named(), func(o fsm.Operator) bool { return !counts(o.Fingerprint().String()) })
-	return rule.Spare(present, trust.MakeSet(dkek.ClusterID{}, 1, 1, d.cluster.Operators)) >= 0
+	return rule.Spare(present, trust.NewOperatorSet(dkek.ClusterID{}, 1, 1, d.cluster.Operators)) >= 0
 }
 
 // checkApprovable refuses a change for which the caller cannot get the approvals that a key's rule demands.

@@ -186,7 +186,7 @@ func (d *diff) compareAuth(want Client, c *operator.ClientChange) error {
 	case want.Ends == nil && isNew && want.Auth == api.AuthToken:
 		return at.Errorf("a new token needs its end: a day, a time or never")
 	case want.Ends == nil && isNew && former != nil:
-		return at.Errorf("it replaces a client that ends at %s: give an end, or never", describe.ClientEnd(former))
+		return at.Errorf("it replaces a client that ends at %s: give an end, or never", describe.ClientExpiry(former))
 	case want.Ends == nil, !isNew && former != nil && former.Equal(*want.Ends):
 		c.After.EndsAt = former
 	case want.Ends.After(time.Now()):
@@ -203,7 +203,7 @@ func (d *diff) namedTokens(want Key, before []string) (names []string, _ error) 
 		switch c := d.keyless[f]; {
 		case slices.Contains(before, f):
 		case c.Auth == api.AuthLogin:
-			return nil, want.Field("clients").Errorf("client %s %s", c.Name, describe.NamedLogin)
+			return nil, want.Field("clients").Errorf("client %s %s", c.Name, describe.LoginClientRefusal)
 		case c.Auth == api.AuthToken:
 			names = append(names, c.Name)
 		}

@@ -22,7 +22,7 @@ var schema []byte
 // maxExportKeys is more keys than fit into a file. Export stops reading there.
 const maxExportKeys = MaxBytes / 100
 
-var errTooLong = cli.Hint("export the keys in parts, with --prefix",
+var errTooLong = cli.WithHint("export the keys in parts, with --prefix",
 	fmt.Errorf("the file would be longer than the %d MiB that nodectl apply reads", MaxBytes>>20))
 
 // ExportCommand returns nodectl export.
@@ -43,10 +43,10 @@ are left out. docs/tasks/apply.md describes the fields.`,
 	}
 	write := func(content []byte) error {
 		if out != "-" {
-			if json.Valid(cli.FormerContent(out)) && !json.Valid(content) {
-				a.Say("warning: %s was JSON, and is replaced with YAML: to keep its format, add -o json", out)
+			if json.Valid(cli.ExistingContent(out)) && !json.Valid(content) {
+				a.Infof("warning: %s was JSON, and is replaced with YAML: to keep its format, add -o json", out)
 			}
-			return a.WriteOut(out, content, 0o644)
+			return a.WriteOutput(out, content, 0o644)
 		}
 		_, err := a.Out.Write(content)
 		return err
@@ -55,7 +55,7 @@ are left out. docs/tasks/apply.md describes the fields.`,
 		if wantsSchema {
 			return write(schema)
 		}
-		return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+		return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 			cluster, complete, err := fetch(ctx, s, prefix, maxExportKeys)
 			if err != nil || !complete {
 				return cmp.Or(err, errTooLong)
@@ -75,7 +75,7 @@ are left out. docs/tasks/apply.md describes the fields.`,
 	c.Flags().StringVar(&out, "out", "-", "`FILE` to write, in JSON if its name ends with .json; - is stdout")
 	c.Flags().StringVar(&prefix, "prefix", "", "only the keys and rules whose names begin with `PREFIX`")
 	c.Flags().BoolVar(&wantsSchema, "schema", false, "write the file's JSON Schema for editors; needs no cluster")
-	cli.Replaces(c, "out")
+	cli.MarkOutputFlags(c, "out")
 	return c
 }
 
@@ -97,7 +97,7 @@ func fetch(ctx context.Context, s *cli.Session, prefix string, mostKeys int) (_ 
 	if err := s.Call(ctx, api.ClientList, nil, &clients); err != nil { // warns if the node's state may be old
 		return nil, false, err
 	}
-	defer s.App.Busy("reading the keys and rules")()
+	defer s.App.StartProgress("reading the keys and rules")()
 	operators, err := s.OperatorList(ctx)
 	if err != nil {
 		return nil, false, err
@@ -117,7 +117,7 @@ func fetch(ctx context.Context, s *cli.Session, prefix string, mostKeys int) (_ 
 		}
 		c.Keys = append(c.Keys, key)
 	}
-	rules, err := describe.AllRules(ctx, s.KeyRuleList)
+	rules, err := describe.FetchAllRules(ctx, s.KeyRuleList)
 	c.Rules = slices.DeleteFunc(rules.Rules, func(r api.KeyRule) bool { return !strings.HasPrefix(r.Key, prefix) })
 	return c, mostKeys >= 0, err
 }

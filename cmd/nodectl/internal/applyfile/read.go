@@ -28,7 +28,7 @@ const (
 
 // Load reads a file, or stdin for "-". The paths of public keys in it are relative to its folder.
 func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
-	content, err := a.ReadIn(ctx, path, MaxBytes, "divide it into several files, and apply each")
+	content, err := a.ReadInput(ctx, path, MaxBytes, "divide it into several files, and apply each")
 	if err != nil {
 		return nil, err
 	}
@@ -40,7 +40,7 @@ func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
 		return public, secret.RedactPathError(err, secret.RedactKeyPath)
 	})
 	if err != nil {
-		return nil, cli.Hint("correct the file; docs/tasks/apply.md describes it", fmt.Errorf("%s: %w", path, err))
+		return nil, cli.WithHint("correct the file; docs/tasks/apply.md describes it", fmt.Errorf("%s: %w", path, err))
 	}
 	return f, nil
 }
@@ -161,7 +161,7 @@ func readLabels(v value) map[string]string {
 	labels := map[string]string{}
 	for _, label := range v.entries() {
 		labels[label.name] = label.text()
-		fault := keycmd.LabelFault(label.name, label.text())
+		fault := keycmd.InvalidLabelReason(label.name, label.text())
 		label.require(fault == "", "%s", fault)
 		label.require(label.name != "", "a label needs a name")
 	}

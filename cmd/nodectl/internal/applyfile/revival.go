@@ -15,7 +15,7 @@ import (
 // removedFingerprints returns the set of the keys, tokens and logins that were removed at some time. It also searches
 // the audit records, because nodes of release 0.5.0 have no list, and the list may begin later than a node's records.
 func removedFingerprints(ctx context.Context, s *cli.Session) map[string]bool {
-	removed := describe.RemovedClients(ctx, s.Client)
+	removed := describe.FetchRemovedClients(ctx, s.Client)
 	page, _ := s.AuditList(ctx, api.AuditQuery{Kind: "client.remove", Newest: true, Limit: api.MaxPage})
 	for _, record := range page.Records {
 		_, facts := record.Subject()
@@ -66,7 +66,7 @@ func (x *applyCommand) checkRevivals(d *diff) error {
 	if names == nil {
 		return nil
 	}
-	return cli.Hint("nothing was changed. Delete these clients from the file, or give them new tokens. "+
+	return cli.WithHint("nothing was changed. Delete these clients from the file, or give them new tokens. "+
 		"If nobody else has the tokens, add --revive-token "+strings.Join(names, ","),
 		fmt.Errorf("%s: the tokens of these clients were removed, and may have been stolen: %s",
 			x.path, firstNames(names)))

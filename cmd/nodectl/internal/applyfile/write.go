@@ -151,7 +151,7 @@ func newClientEntry(c api.Client, clusters []string) clientEntry {
 		e.Public = publicPEM(c.Public)
 	}
 	if e.Auth = c.Auth; c.EndsAt != nil || c.Auth == api.AuthToken {
-		e.Ends = describe.ClientEnd(c.EndsAt)
+		e.Ends = describe.ClientExpiry(c.EndsAt)
 	}
 	if c.Auth == api.AuthToken {
 		e.Clusters = clusters
@@ -171,7 +171,7 @@ func newClientEntry(c api.Client, clusters []string) clientEntry {
 			limit = limitEntry{Hours: h.From + "-" + h.Until, Days: strings.Join(h.Days, ","), Zone: h.Zone}
 		}
 		if l.Count > 0 {
-			limit.Rate = clientcmd.RateText(l)
+			limit.Rate = clientcmd.FormatRate(l)
 		}
 		e.Limits[l.Keys] = limit
 	}

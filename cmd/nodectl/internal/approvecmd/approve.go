@@ -37,8 +37,8 @@ const ceremonyDigits = 2 * len(fsm.CeremonyID{})
 
 // A flag that asks for a check or a file is never ignored.
 var (
-	errFile = cli.Usage("--file compares the input of a ceremony, and this is not the ID of one")
-	errOut  = cli.Usage("--out is for the signature of a recovery plan, and this is not the file of one")
+	errFile = cli.UsageErrorf("--file compares the input of a ceremony, and this is not the ID of one")
+	errOut  = cli.UsageErrorf("--out is for the signature of a recovery plan, and this is not the file of one")
 )
 
 type options struct {
@@ -59,7 +59,7 @@ func Command(a *cli.App) *cobra.Command {
 	}
 	c.Flags().StringVar(&o.file, "file", "", "approve only if this `FILE` is the input that the key is used for")
 	c.Flags().StringVar(&o.out, "out", "", "`FILE` for the signature of a recovery plan; it must not exist yet")
-	o.plan.AddForApprover(a, c)
+	o.plan.RegisterApproverFlags(a, c)
 	return c
 }
 
@@ -72,11 +72,11 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	case o.out != "":
 		return operatorcmd.SignPlan(a, c, name, o.out)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
-		return cli.Usage("this is a recovery plan, which is signed offline: add --out FILE for your signature")
+		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
 	case isID && a.Yes && len(name) < ceremonyDigits: // a node could offer something else that begins alike
-		return cli.Usage("--yes needs the whole ID")
+		return cli.UsageErrorf("--yes needs the whole ID")
 	}
-	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		if plancmd.IsID(name) {
 			name = strings.ToLower(name)
 		}
@@ -113,7 +113,7 @@ func isCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) 
 	}
 	switch _, err := s.Operator().ReviewPlan(ctx, name); {
 	case found && err == nil:
-		return false, cli.Usage("the IDs of a ceremony and of a plan begin with %s: give more digits", name)
+		return false, cli.UsageErrorf("the IDs of a ceremony and of a plan begin with %s: give more digits", name)
 	case !found && errors.Is(err, notFound):
 		return false, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no ceremony or plan %s", name),
 			Hint: "see nodectl ceremony list and nodectl plan list; nodes forget plans when they restart, " +

@@ -39,7 +39,7 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
   nodectl audit --after 1000 -o json`,
 		RunE: func(c *cobra.Command, _ []string) (err error) {
 			if query.Limit < 0 {
-				return cli.Usage("--limit is 0 or more")
+				return cli.UsageErrorf("--limit is 0 or more")
 			}
 			if query.Newest && !c.Flags().Changed("limit") {
 				query.Limit = newestRecords
@@ -51,13 +51,13 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 			if query.Until, err = parseTime("--until", query.Until, now); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				all, err := fetchRecords(ctx, s, query)
 				if err != nil {
 					return err
 				}
 				defer sayMissing(a, query, all) // below the table
-				return a.Show(all, func(w io.Writer) { showRecords(w, all.Records) })
+				return a.PrintResult(all, func(w io.Writer) { showRecords(w, all.Records) })
 			})
 		},
 	}
@@ -91,7 +91,7 @@ func parseTime(flag, text string, now time.Time) (string, error) {
 	}
 	ago, err := cli.ParseDuration(strings.TrimSuffix(text, " ago"))
 	if err != nil {
-		return "", cli.Usage("%s %.40q: want a time such as 2026-01-05 or 2026-01-05T10:00:00Z, "+
+		return "", cli.UsageErrorf("%s %.40q: want a time such as 2026-01-05 or 2026-01-05T10:00:00Z, "+
 			"or how long ago it was, such as 2h or 7d", flag, text)
 	}
 	return now.Add(-ago.Abs()).UTC().Format(time.RFC3339Nano), nil
@@ -106,8 +106,8 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 		}
 		var page api.Audit
 		err := s.Call(ctx, api.AuditList, query, &page)
-		if causes.OfError(err) == api.CauseUnknownParameter {
-			return all, cli.Hint("upgrade the node, ask another one with --addr, or give only --after and --limit",
+		if causes.FromError(err) == api.CauseUnknownParameter {
+			return all, cli.WithHint("upgrade the node, ask another one with --addr, or give only --after and --limit",
 				errors.New("the node is of an older release, which cannot search its audit records"))
 		} else if err != nil {
 			return all, err
@@ -141,16 +141,16 @@ func sayMissing(a *cli.App, query api.AuditQuery, list api.Audit) {
 		}
 	}
 	for _, gap := range gaps {
-		a.Say("note: this node does not have records %d to %d: ask a member that is older with --addr, "+
+		a.Infof("note: this node does not have records %d to %d: ask a member that is older with --addr, "+
 			"or read an audit sink", gap.First, gap.Last)
 	}
 	switch {
 	case list.Next == 0:
 	case query.Newest:
-		a.Say("there may be earlier ones: --before %d", list.Next)
+		a.Infof("there may be earlier ones: --before %d", list.Next)
 	case query.Since+query.Until+query.Actor+query.Key+query.Kind != "":
-		a.Say("there may be more: --after %d", list.Next)
+		a.Infof("there may be more: --after %d", list.Next)
 	default:
-		a.Say("there are more: --after %d", list.Next)
+		a.Infof("there are more: --after %d", list.Next)
 	}
 }

@@ -15,7 +15,7 @@ import (
 )
 
 func showRecords(w io.Writer, records []api.AuditRecord) {
-	cli.Head(w, "SEQ", cli.Column{Name: "AT", Plain: "TIME"}, "ACTION", cli.Column{Name: "TARGET", ID: true},
+	cli.Header(w, "SEQ", cli.Column{Name: "AT", TerminalName: "TIME"}, "ACTION", cli.Column{Name: "TARGET", ID: true},
 		cli.Column{Name: "ACTOR", ID: true, Optional: 1}, cli.Column{Name: "NODE", ID: true, Optional: 2},
 		cli.Column{Name: "DETAIL", ID: true})
 	for _, r := range records {

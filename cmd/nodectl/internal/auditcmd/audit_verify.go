@@ -19,7 +19,7 @@ import (
 
 func auditVerifyCommand(a *cli.App) *cobra.Command {
 	var heads []string
-	var wanted auditlog.Wanted
+	var wanted auditlog.Expectations
 	c := &cobra.Command{
 		Use: "verify FILE...", Short: "check the records of audit sinks, offline", Args: cobra.MinimumNArgs(1),
 		Long: `Checks that no record in the files was changed, and that none is missing between
@@ -42,7 +42,7 @@ an earlier check printed.`,
 			for _, text := range heads {
 				head, ok := auditlog.ParseHash(strings.TrimSpace(text))
 				if !ok {
-					return cli.Usage("--head %.80q is not the hash of a record: 64 hexadecimal digits", text)
+					return cli.UsageErrorf("--head %.80q is not the hash of a record: 64 hexadecimal digits", text)
 				}
 				wanted.Heads = append(wanted.Heads, head)
 			}
@@ -50,13 +50,13 @@ an earlier check printed.`,
 			defer cancel()
 			var verifier auditlog.Verifier
 			for _, path := range files {
-				_, err := cli.FromInput(ctx, a, path, func(r io.Reader) (struct{}, error) {
+				_, err := cli.ReadInputFunc(ctx, a, path, func(r io.Reader) (struct{}, error) {
 					return struct{}{}, verifier.Read(path, r)
 				})
 				if errors.As(err, new(*fs.PathError)) {
 					return err
 				} else if err != nil {
-					return cli.Hint("get the file again, or unpack what is left of it", fmt.Errorf("%s: %w", path, err))
+					return cli.WithHint("get the file again, or unpack what is left of it", fmt.Errorf("%s: %w", path, err))
 				}
 			}
 			return showVerified(a, verifier.Report(wanted))
@@ -71,12 +71,12 @@ an earlier check printed.`,
 
 func showVerified(a *cli.App, report auditlog.Report) error {
 	if len(report.Chains) == 0 && report.ProblemCount == 0 {
-		return cli.Hint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, "+
+		return cli.WithHint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, "+
 			"and so does journalctl -o cat",
 			fmt.Errorf("no audit record is in the %s of these files", words.Count(report.OtherLines, "line")))
 	}
-	err := a.Show(report, func(w io.Writer) {
-		cli.Head(w, "CHAIN", "OF", "STARTED", "RECORDS", "ANCHORED", "HEAD")
+	err := a.PrintResult(report, func(w io.Writer) {
+		cli.Header(w, "CHAIN", "OF", "STARTED", "RECORDS", "ANCHORED", "HEAD")
 		for _, c := range report.Chains {
 			of, started, anchored := words.ShortID(c.Cluster), "", "no"
 			if c.Kind == auditlog.KindUse {
@@ -109,6 +109,6 @@ func showVerified(a *cli.App, report auditlog.Report) error {
 	if report.ProblemCount > 1 {
 		first = fmt.Sprintf("%d problems, the first: %s", report.ProblemCount, first)
 	}
-	return cli.Hint("name all files of the sink, the rotated ones too; "+
+	return cli.WithHint("name all files of the sink, the rotated ones too; "+
 		"another sink or nodectl audit shows what the records were", errors.New(first))
 }

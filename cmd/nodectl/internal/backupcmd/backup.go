@@ -50,16 +50,16 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 			if err := backupfile.CheckAbsent(out); err != nil { // before a passphrase is asked for
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				b, err := s.Operator().Backup(ctx, out)
 				if err != nil {
 					return err
 				}
-				checks, err := backupfile.Compare(b, s.File)
+				checks, err := backupfile.CheckOrigin(b, s.File)
 				if err != nil {
 					return err
 				}
-				a.Say("wrote %s, read it again and verified it", out)
+				a.Infof("wrote %s, read it again and verified it", out)
 				return showBackup(a, b, checks, nil)
 			})
 		},
@@ -100,28 +100,28 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			known, err := a.ClusterFile(ctx)
+			known, err := a.ReadClusterFile(ctx)
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
 			q := backupfile.Query{Cluster: cmp.Or(known, &client.ClusterFile{}).Cluster.ID, SkipUnfinished: own.escrow != ""}
-			path, err := backupfile.Pick(ctx, a, args[0], q)
+			path, err := backupfile.SelectNewest(ctx, a, args[0], q)
 			if err != nil {
 				return err
 			}
-			b, err := backupfile.Verify(ctx, a.Busy, path, path)
+			b, err := backupfile.Verify(ctx, a.StartProgress, path, path)
 			if err != nil {
 				return err
 			}
 			if own.escrow != "" {
 				warnOfOutdatedBackup(ctx, a, path, b, known)
 			}
-			checks, err := backupfile.Compare(b, known)
+			checks, err := backupfile.CheckOrigin(b, known)
 			if err != nil {
 				return fmt.Errorf("%s: %w", path, err)
 			}
 			if known == nil {
-				a.Say("note: there is no cluster file to compare it with: check yourself that these are your operators")
+				a.Infof("note: there is no cluster file to compare it with: check yourself that these are your operators")
 			}
 			rehearsal, err := own.rehearse(ctx, a, path, b)
 			if err != nil {
@@ -179,7 +179,7 @@ type memberShown struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
-func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks, rehearsal []plancmd.Line) error {
+func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks, rehearsal []plancmd.Line) error {
 	shown := describeBackup(b)
 	shown.Rebuild, shown.Rehearsal = neededToRebuild(b.State, shown), rehearsal
 	shown.Verified = !checks.Older && !checks.UnknownSigner
@@ -190,7 +190,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.Checks, rehe
 	} else if len(checks.Unchecked) > 0 {
 		verified = "partly"
 	}
-	return a.Show(shown, func(w io.Writer) {
+	return a.PrintResult(shown, func(w io.Writer) {
 		cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
 		cli.Row(w, "incarnation", shown.Incarnation)
 		cli.Row(w, "index", shown.Index)

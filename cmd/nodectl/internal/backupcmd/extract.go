@@ -36,10 +36,10 @@ have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses
 			if err != nil {
 				return err
 			}
-			a.Say("wrote %s, which is unsigned: pass it to nodectl cluster setup --from, with --accept-unsigned", out)
+			a.Infof("wrote %s, which is unsigned: pass it to nodectl cluster setup --from, with --accept-unsigned", out)
 			shown := describeBackup(b)
 			shown.Restore, shown.Rebuild = "not possible: it is unsigned", neededToRebuild(b.State, shown)
-			return a.Show(shown, func(w io.Writer) {
+			return a.PrintResult(shown, func(w io.Writer) {
 				cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
 				cli.Row(w, "last change", words.Time(shown.Time))
 				cli.Row(w, "keys", shown.Keys)
@@ -57,7 +57,7 @@ have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses
 // extractToFile creates the file out only if the extraction succeeds.
 func extractToFile(ctx context.Context, snapshot string, offset int64, out string) (*fsm.BackupSummary, error) {
 	if info, err := os.Stat(snapshot); err == nil && !info.Mode().IsRegular() {
-		return nil, cli.Usage("%s must be a regular file, such as state.bin in a Raft snapshot's directory", snapshot)
+		return nil, cli.UsageErrorf("%s must be a regular file, such as state.bin in a Raft snapshot's directory", snapshot)
 	} else if err := backupfile.CheckAbsent(out); err != nil {
 		return nil, err
 	}
@@ -81,5 +81,5 @@ func extractToFile(ctx context.Context, snapshot string, offset int64, out strin
 	if err := temp.Commit(); err != nil {
 		return nil, err
 	}
-	return b, atomicfile.SyncFolder(filepath.Dir(out))
+	return b, atomicfile.SyncDir(filepath.Dir(out))
 }

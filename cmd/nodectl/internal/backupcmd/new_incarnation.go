@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// GoOnCommand returns nodectl cluster resume.
-func GoOnCommand(a *cli.App) *cobra.Command {
+// ResumeCommand returns nodectl cluster resume.
+func ResumeCommand(a *cli.App) *cobra.Command {
 	var o offline
 	c := &cobra.Command{
 		Use: "resume --plan FILE", Aliases: []string{"go-on"},
@@ -51,7 +51,7 @@ run, use nodectl cluster restore.`,
 				return planGoingOn(ctx, a, &o)
 			}
 			if o.reason != "" {
-				return cli.Usage("the reason is in the plan that was signed: give --signature alone")
+				return cli.UsageErrorf("the reason is in the plan that was signed: give --signature alone")
 			}
 			return goOn(ctx, a, &o)
 		},
@@ -66,11 +66,11 @@ run, use nodectl cluster restore.`,
 
 func planGoingOn(ctx context.Context, a *cli.App, o *offline) error {
 	if _, err := os.Lstat(o.plan); !errors.Is(err, fs.ErrNotExist) {
-		return cli.Hint("name another file, or carry it out with --signature",
+		return cli.WithHint("name another file, or carry it out with --signature",
 			fmt.Errorf("%s is there already", o.plan))
 	}
 	var answer api.IncarnationPlan
-	if err := a.Ask(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: o.reason}, &answer); err != nil {
+	if err := a.Call(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: o.reason}, &answer); err != nil {
 		return err
 	}
 	return wrotePlan(a, o.plan, answer.Plan)
@@ -94,10 +94,10 @@ func goOn(ctx context.Context, a *cli.App, o *offline) error {
 		q.Approvals = append(q.Approvals, api.Approval{Operator: signed.Operator.String(), Signature: signed.Signature})
 	}
 	var ack api.Ack
-	if err := a.Ask(ctx, api.ClusterGoOn, q, &ack); err != nil {
-		return hints.ForCode(api.CodeNotAllowed,
+	if err := a.Call(ctx, api.ClusterGoOn, q, &ack); err != nil {
+		return hints.WrapIfCode(api.CodeNotAllowed,
 			"send the plan to the node that made it, with the signatures of enough operators", err)
 	}
-	return a.Done(plan, "incarnation %d has begun: check nodectl cluster status, "+
+	return a.ReportSuccess(plan, "incarnation %d has begun: check nodectl cluster status, "+
 		"and the quarantined objects with nodectl device quarantine", statement.Incarnation)
 }

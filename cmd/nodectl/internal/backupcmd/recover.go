@@ -36,7 +36,7 @@ func (o *offline) add(c *cobra.Command) {
 		"continue even if data is lost; without this flag the error says what would be lost")
 	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
 	c.MarkFlagRequired("plan")
-	o.config.Add(c)
+	o.config.RegisterFlags(c)
 }
 
 // openStopped opens the data folder of the node that the flags name.
@@ -54,14 +54,14 @@ func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *offline) 
 		}
 	}
 	if _, err := os.Stat(o.config.Dir); err != nil {
-		return nil, cli.Hint("name the node's data folder: --config FILE or --dir FOLDER", err)
+		return nil, cli.WithHint("name the node's data folder: --config FILE or --dir FOLDER", err)
 	}
 	s, err := node.OpenStopped(ctx, config)
 	switch {
 	case errors.Is(err, node.ErrInUse):
-		return nil, cli.Hint("stop the node first: systemctl stop keycustodian", err)
+		return nil, cli.WithHint("stop the node first: systemctl stop keycustodian", err)
 	case errors.Is(err, node.ErrSealed):
-		return nil, cli.Hint("give the node's seal secret: --seal-source file:PATH or prompt", err)
+		return nil, cli.WithHint("give the node's seal secret: --seal-source file:PATH or prompt", err)
 	}
 	return s, err
 }
@@ -104,7 +104,7 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 				})
 			}
 			if len(o.lost) > 0 || o.reason != "" || o.acceptLoss {
-				return cli.Usage("the signed plan says what is lost, and why: give --signature or --lost")
+				return cli.UsageErrorf("the signed plan says what is lost, and why: give --signature or --lost")
 			}
 			return carryOut(ctx, a, c, &o, carrying{
 				begins: "the cluster begins incarnation %d",
@@ -125,7 +125,7 @@ func plan(
 	ctx context.Context, a *cli.App, c *cobra.Command, o *offline, make func(*node.Stopped) (*node.RecoveryPlan, error),
 ) error {
 	if _, err := os.Lstat(o.plan); !errors.Is(err, fs.ErrNotExist) {
-		return cli.Hint("name another file, or carry it out with --signature",
+		return cli.WithHint("name another file, or carry it out with --signature",
 			fmt.Errorf("%s is there already", o.plan))
 	}
 	s, err := openStopped(ctx, a, c, o)
@@ -133,11 +133,11 @@ func plan(
 		return err
 	}
 	defer s.Close()
-	done := a.Busy("asking the other members")
+	done := a.StartProgress("asking the other members")
 	plan, err := make(s)
 	done()
 	if err != nil {
-		return cli.Hint("nothing was changed", err)
+		return cli.WithHint("nothing was changed", err)
 	}
 	content, err := plan.Encode()
 	if err != nil {
@@ -156,9 +156,9 @@ func wrotePlan(a *cli.App, path string, content []byte) error {
 		return err
 	}
 	for _, note := range plan.Notes {
-		a.Say("%s", note)
+		a.Infof("%s", note)
 	}
-	return a.Done(plan, "wrote %s; nothing is changed yet. next: "+
+	return a.ReportSuccess(plan, "wrote %s; nothing is changed yet. next: "+
 		"as many operators as must approve run nodectl approve PLAN --out SIGNATURE, "+
 		"then repeat this command with --plan and --signature", path)
 }
@@ -197,13 +197,13 @@ func carryOut(ctx context.Context, a *cli.App, c *cobra.Command, o *offline, car
 		return err
 	}
 	defer s.Close()
-	done := a.Busy("asking the other members")
+	done := a.StartProgress("asking the other members")
 	err = carry.out(s, plan, approvals)
 	done()
 	if err != nil {
-		return cli.Hint("the node's next start would see no change: fix the cause, and run this again"+carry.unless, err)
+		return cli.WithHint("the node's next start would see no change: fix the cause, and run this again"+carry.unless, err)
 	}
-	return a.Done(plan, "incarnation %d begins here: %s", statement.Incarnation, carry.then)
+	return a.ReportSuccess(plan, "incarnation %d begins here: %s", statement.Incarnation, carry.then)
 }
 
 // signedPlan reads a plan with its signatures, and prints the plan's notes.
@@ -216,7 +216,7 @@ func signedPlan(
 	}
 	approvals, err := operatorcmd.ReadSignatures(ctx, a, o.signatures)
 	for _, note := range plan.Notes {
-		a.Say("%s", note)
+		a.Infof("%s", note)
 	}
 	return plan, statement, approvals, err
 }

@@ -35,9 +35,9 @@ func (f *rehearsalFlags) rehearse(
 	if *f == (rehearsalFlags{}) {
 		return nil, nil
 	} else if f.escrow == "" || identity == "" {
-		return nil, cli.Usage("give your escrow file with --escrow, and its age key with --identity")
+		return nil, cli.UsageErrorf("give your escrow file with --escrow, and its age key with --identity")
 	}
-	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.ForBackup(b), filepath.Dir(backup))
+	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.PreferencesForBackup(b), filepath.Dir(backup))
 	if err != nil {
 		return nil, err
 	}
@@ -50,11 +50,11 @@ func (f *rehearsalFlags) rehearse(
 
 // warnOfOutdatedBackup prints what the neighbouring backups and the cluster files show to be newer than b.
 func warnOfOutdatedBackup(ctx context.Context, a *cli.App, path string, b *fsm.BackupSummary, known *client.ClusterFile) {
-	for _, warning := range backupfile.Outdated(ctx, a.Busy, path, b, known) {
-		a.Say("warning: %s", warning)
+	for _, warning := range backupfile.OutdatedWarnings(ctx, a.StartProgress, path, b, known) {
+		a.Infof("warning: %s", warning)
 	}
-	if successor := a.SuccessorOf(b.Cluster.String()); successor != "" {
-		a.Say("warning: %s is outdated: your cluster files show that its cluster was rebuilt as %s", path, successor)
+	if successor := a.SuccessorClusterID(b.Cluster.String()); successor != "" {
+		a.Infof("warning: %s is outdated: your cluster files show that its cluster was rebuilt as %s", path, successor)
 	}
 }
 

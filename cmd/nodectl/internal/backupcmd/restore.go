@@ -67,11 +67,11 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 				}
 				q.Match = func(f backupfile.File) bool { return signed.Restore != nil && f.Hash == signed.Restore.Backup }
 			}
-			path, err := backupfile.Pick(ctx, a, args[0], q)
+			path, err := backupfile.SelectNewest(ctx, a, args[0], q)
 			if err != nil {
 				return err
 			}
-			b, closeFile, err := backupfile.Open(ctx, a.Busy, path, fsm.ReadBackupPartial)
+			b, closeFile, err := backupfile.Open(ctx, a.StartProgress, path, fsm.ReadBackupPartial)
 			if err != nil {
 				return err
 			}
@@ -86,7 +86,7 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 				})
 			}
 			if len(o.lost)+len(back)+len(clientsBack) > 0 || o.reason != "" || o.acceptLoss || known > 0 {
-				return cli.Usage("the signed plan says what is lost, and why: give --signature alone")
+				return cli.UsageErrorf("the signed plan says what is lost, and why: give --signature alone")
 			}
 			return carryOut(ctx, a, c, &o, carrying{
 				begins: "this node begins incarnation %d with the backup instead of its log",
@@ -96,7 +96,7 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 					"or they will overwrite its log",
 				out: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					for _, note := range s.NotesOn(plan, b) {
-						a.Say("%s", note)
+						a.Infof("%s", note)
 					}
 					return s.Restore(ctx, plan, approvals, b)
 				},

@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-func CeremonyCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("ceremony", "review, approve and deny requests that need approvals", ceremonyList(a),
+func Command(a *cli.App) *cobra.Command {
+	return cli.GroupCommand("ceremony", "review, approve and deny requests that need approvals", ceremonyList(a),
 		ceremonyWatch(a), ceremonyShow(a), ceremonyApprove(a), ceremonyDeny(a))
 }
 
@@ -32,8 +32,8 @@ type CeremonyFlags struct {
 	apart          time.Duration
 }
 
-// Add adds the flags to a command.
-func (f *CeremonyFlags) Add(c *cobra.Command) {
+// Register adds the flags to a command.
+func (f *CeremonyFlags) Register(c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the audit log")
 	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony expires after `DURATION`, 24h at most")
 	cli.DurationVar(c.Flags(), &f.apart, "clocks-apart", operator.DefaultClockSkew,
@@ -42,7 +42,7 @@ func (f *CeremonyFlags) Add(c *cobra.Command) {
 	if f.WaitsByDefault {
 		usage += " (the default)"
 	}
-	cli.WaitFlags(c, &f.wait, &f.NoWait, usage)
+	cli.AddWaitFlags(c, &f.wait, &f.NoWait, usage)
 }
 
 // Terms returns the reason and the lifetime that the flags ask for.
@@ -50,19 +50,19 @@ func (f *CeremonyFlags) Terms() api.CeremonyTerms {
 	return api.CeremonyTerms{Reason: f.Reason, ExpiresSeconds: int64(f.expires / time.Second)}
 }
 
-// Waits reports whether the command is to wait for the end of the ceremony.
-func (f *CeremonyFlags) Waits() bool { return f.wait || f.WaitsByDefault && !f.NoWait }
+// ShouldWait reports whether the command is to wait for the end of the ceremony.
+func (f *CeremonyFlags) ShouldWait() bool { return f.wait || f.WaitsByDefault && !f.NoWait }
 
 // Validate returns a usage error if a duration is out of its range, or if flags contradict each other.
 func (f *CeremonyFlags) Validate() error {
 	if f.expires < time.Minute || f.expires > fsm.MaxCeremonyTTL {
-		return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
+		return cli.UsageErrorf("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	if f.IfChanged && f.force {
-		return cli.Usage("give --if-changed or --force, not both")
+		return cli.UsageErrorf("give --if-changed or --force, not both")
 	}
 	if f.apart < 0 || f.apart > fsm.MaxCeremonyTTL {
-		return cli.Usage("--clocks-apart is between 0 and %s", words.Duration(fsm.MaxCeremonyTTL))
+		return cli.UsageErrorf("--clocks-apart is between 0 and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	return nil
 }
@@ -82,16 +82,16 @@ func RunCeremony[R any](
 	if err := f.Validate(); err != nil {
 		return err
 	}
-	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		op := f.Operator(s)
 		approved, err := open(op, ctx, request)
 		if err == nil {
 			sayWriters(ctx, s, approved)
 		}
-		if err == nil && f.Waits() {
+		if err == nil && f.ShouldWait() {
 			approved, err = op.Wait(ctx, approved)
 		}
-		return ShowOpened(a, approved, err)
+		return PrintOpenResult(a, approved, err)
 	})
 }
 
@@ -101,13 +101,13 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 		Use: "show ID", Short: "show what a ceremony is about, and what it would change", Args: cobra.ExactArgs(1),
 		Example: "  nodectl ceremony show 74415eeb\n  nodectl ceremony show 74415eeb --save request.bin",
 		RunE: func(c *cobra.Command, args []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				found, err := FindCeremony(ctx, s, args[0])
 				if err != nil {
 					return err
 				}
 				if a.Output == "json" && save == "" {
-					return a.Show(found, nil)
+					return a.PrintResult(found, nil)
 				}
 				r, err := s.Operator().Explain(ctx, found)
 				if err == nil && save != "" {
@@ -117,7 +117,7 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 					return err
 				}
 				if a.Output == "json" {
-					return a.Show(found, nil)
+					return a.PrintResult(found, nil)
 				}
 				err = showReview(a, a.Out, r)
 				return cmp.Or(err, r.Refusal)
@@ -152,7 +152,7 @@ shown decoded. A line marked ! grants unusual privileges, or could not be interp
 		Example: "  nodectl ceremony list\n  nodectl ceremony approve 74415eeb\n  nodectl ceremony approve 74415eeb --file release.tar",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return Approve(ctx, s, args[0], file)
 			})
 		},
@@ -175,9 +175,9 @@ a ceremony can end it with their denial alone.`,
 		Example: `  nodectl ceremony deny 74415eeb --reason "not the file of the release"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
-				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
+				return cli.UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return deny(ctx, s, args[0], reason)
 			})
 		},

@@ -19,21 +19,21 @@ func sayWriters(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	if err != nil || o.Escrow == nil && o.Kind != fsm.CeremonyExport {
 		return
 	}
-	s.App.Say("next, once it is approved, write the files, each on its node")
+	s.App.Infof("next, once it is approved, write the files, each on its node")
 	status, _ := s.ClusterStatus(ctx) // without a status, assume the packaged service
-	nodectl := hints.AtSocket(status.Node.Embedded)
+	nodectl := hints.SocketCommand(status.Node.Embedded)
 	if !status.Node.Embedded {
-		defer s.App.Say("note: that is the socket of the packaged service; " +
+		defer s.App.Infof("note: that is the socket of the packaged service; " +
 			"another node's is in its setting socket, or else in its data folder")
 	}
 	for _, id := range o.Quorum {
-		s.App.Say("on %s: %s dkek export FILE.pbe", describe.NodeName(s.Members(), id), nodectl)
+		s.App.Infof("on %s: %s dkek export FILE.pbe", describe.NodeName(s.Members(), id), nodectl)
 	}
 	if o.Escrow == nil {
 		return
 	}
 	writers := describe.EscrowWriters(o.Escrow, s.Members())
 	for _, node := range slices.Sorted(maps.Keys(writers)) {
-		s.App.Say("on %s, for %s: %s dkek escrow FOLDER", node, strings.Join(writers[node], ", "), nodectl)
+		s.App.Infof("on %s, for %s: %s dkek escrow FOLDER", node, strings.Join(writers[node], ", "), nodectl)
 	}
 }

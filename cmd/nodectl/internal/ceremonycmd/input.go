@@ -24,7 +24,7 @@ func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
 		return nil
 	}
 	fmt.Fprintln(out)
-	return a.Print(out, func(w io.Writer) {
+	return a.PrintTable(out, func(w io.Writer) {
 		if in.Missing != "" {
 			cli.Row(w, "TO BE SIGNED", "NOT SHOWN: "+in.Missing)
 		}
@@ -55,17 +55,17 @@ func saveInput(r *operator.Review, path string) error {
 	}
 	in := r.Input
 	if in == nil || in.Message == nil {
-		return cli.Hint("ask the caller for them, and compare: nodectl ceremony approve ID --file FILE",
+		return cli.WithHint("ask the caller for them, and compare: nodectl ceremony approve ID --file FILE",
 			errors.New("this ceremony has no bytes to save"))
 	}
-	return cli.WriteOut(path, in.Message, 0o600)
+	return cli.WriteOutput(path, in.Message, 0o600)
 }
 
 // compareFile returns an error unless a file is the one input that a ceremony permits. If the file has the
 // bytes to be signed, in describes them afterwards.
 func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *operator.Input, path string) error {
 	if in == nil {
-		return cli.Hint("nothing was signed; leave out --file only if you approve what is shown above",
+		return cli.WithHint("nothing was signed; leave out --file only if you approve what is shown above",
 			errors.New("this ceremony names no input that a file could be compared with"))
 	}
 	hash, err := api.HashNamed(in.Hash)
@@ -87,7 +87,7 @@ func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *op
 				"whose digest covers other data, such as the time; such programs need nodectl agent --wait or " +
 				"nodectl key request. If it is a plain signature of the file, do not approve it"
 		}
-		return cli.Hint("nothing was signed: "+advice+"; to end it: nodectl ceremony deny "+o.Ceremony.String(),
+		return cli.WithHint("nothing was signed: "+advice+"; to end it: nodectl ceremony deny "+o.Ceremony.String(),
 			fmt.Errorf("%s is not what was asked for: its %s would be %x", path, in.What, digest))
 	}
 	if in.Missing != "" {
@@ -123,12 +123,12 @@ func digestOf(
 	case fsm.ActionDerive:
 		content, err = a.ReadPeerKey(ctx, path, "give the peer's public key")
 	case fsm.ActionDecrypt:
-		content, err = a.ReadIn(ctx, path, api.MaxCiphertext, "give the ciphertext")
-		if decoded := textfile.Encoded(content, "ciphertext"); len(decoded) > 0 {
+		content, err = a.ReadInput(ctx, path, api.MaxCiphertext, "give the ciphertext")
+		if decoded := textfile.DecodeCandidates(content, "ciphertext"); len(decoded) > 0 {
 			content = decoded[0]
 		}
 	default:
-		return cli.FromInput(ctx, a, path, func(r io.Reader) ([]byte, error) {
+		return cli.ReadInputFunc(ctx, a, path, func(r io.Reader) ([]byte, error) {
 			_, err := io.Copy(io.MultiWriter(digest, kept), r)
 			return digest.Sum(nil), err
 		})

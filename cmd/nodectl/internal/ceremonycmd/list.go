@@ -35,22 +35,22 @@ func ceremonyList(a *cli.App) *cobra.Command {
 		Example: "  nodectl ceremony list --mine\n  nodectl ceremony list --all",
 		RunE: func(c *cobra.Command, _ []string) error {
 			if all && mine {
-				return cli.Usage("--mine lists only open ceremonies: leave out --all")
+				return cli.UsageErrorf("--mine lists only open ceremonies: leave out --all")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var list api.Ceremonies
-			if err := a.Ask(ctx, api.CeremonyList, api.CeremonyListQuery{Open: !all, Mine: mine, Limit: api.MaxPage}, &list); err != nil {
+			if err := a.Call(ctx, api.CeremonyList, api.CeremonyListQuery{Open: !all, Mine: mine, Limit: api.MaxPage}, &list); err != nil {
 				return err
 			}
 			if list.More || len(list.Ceremonies) >= api.MaxPage {
-				defer a.Say("these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones", len(list.Ceremonies))
+				defer a.Infof("these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones", len(list.Ceremonies))
 			}
-			return a.Show(list, func(w io.Writer) {
-				cli.Head(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS", cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")
+			return a.PrintResult(list, func(w io.Writer) {
+				cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS", cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")
 				for _, l := range list.Ceremonies {
-					cli.Row(w, l.ID, l.Kind, describe.State(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed),
-						words.Time(l.ExpiresAt), AskerOf(l), askedFor(l))
+					cli.Row(w, l.ID, l.Kind, describe.CeremonyState(l), fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed),
+						words.Time(l.ExpiresAt), RequesterName(l), askedFor(l))
 				}
 			})
 		},
@@ -60,8 +60,8 @@ func ceremonyList(a *cli.App) *cobra.Command {
 	return c
 }
 
-// AskerOf names who asked for a ceremony, or else the node that opened it.
-func AskerOf(c api.Ceremony) string {
+// RequesterName names who asked for a ceremony, or else the node that opened it.
+func RequesterName(c api.Ceremony) string {
 	if c.AskedBy == nil {
 		return c.OpenedBy
 	}
@@ -95,7 +95,7 @@ It runs until it is interrupted, or your key is removed. While no node with a
 majority answers, it says so once and keeps trying.`,
 		Example: "  nodectl ceremony watch\n  nodectl ceremony watch --output json",
 		RunE: func(c *cobra.Command, _ []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return watch(ctx, a, func(q api.CeremonyListQuery) (list api.Ceremonies, err error) {
 					_, err = s.Do(ctx, api.CeremonyList, q, &list)
 					return list, err
@@ -117,19 +117,19 @@ func watch(ctx context.Context, a *cli.App, ask func(api.CeremonyListQuery) (api
 			return err
 		case err != nil:
 			if !failing {
-				a.Say("warning: new ceremonies are not seen until a node answers again: %v", err)
+				a.Infof("warning: new ceremonies are not seen until a node answers again: %v", err)
 			}
 			failing, query.After = true, 0 // a restore may give new ones a lower place in the log
 		default:
 			if failing {
-				a.Say("a node answers again")
+				a.Infof("a node answers again")
 			}
 			if err := printNew(a, list, printed); err != nil {
 				return err
 			}
 			failing, query.After = false, list.Newest
 		}
-		if err := retry.Pause(ctx, watchPause); errors.Is(err, context.Canceled) {
+		if err := retry.Sleep(ctx, watchPause); errors.Is(err, context.Canceled) {
 			return nil
 		} else if err != nil {
 			return err
@@ -145,8 +145,8 @@ func printNew(a *cli.App, list api.Ceremonies, printed map[string]time.Time) err
 		if printed[c.ID] = time.Now(); known {
 			continue
 		}
-		err := a.ShowLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s", c.ID, c.Kind, words.Time(c.ExpiresAt),
-			AskerOf(c), askedFor(c)))
+		err := a.PrintResultLine(c, fmt.Sprintf("%s  %s  until %s  asked by %s  %s", c.ID, c.Kind, words.Time(c.ExpiresAt),
+			RequesterName(c), askedFor(c)))
 		if err != nil {
 			return err
 		}

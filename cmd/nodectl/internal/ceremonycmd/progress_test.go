@@ -23,7 +23,7 @@ func TestWaitsAreSaidInProse(t *testing.T) {
 		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.Metrics: // nodectl does not wait for these
 			continue
 		}
-		if text := describe.Doing(route.Name); text != route.Doing || strings.Contains(text, ".") ||
+		if text := describe.RouteActivity(route.Name); text != route.Doing || strings.Contains(text, ".") ||
 			strings.ToLower(text[:1]) != text[:1] {
 			t.Errorf("%s: %q", route.Name, text)
 		}
@@ -42,7 +42,7 @@ func TestUnlockingAKeyFileSaysSo(t *testing.T) {
 		t.Skip("takes long: a passphrase")
 	}
 	said := make(spoken, 1000)
-	a := &cli.App{Streams: cli.Streams{Err: said}, Slow: time.Millisecond, Getenv: func(string) string { return "" }}
+	a := &cli.App{Streams: cli.Streams{Err: said}, ProgressDelay: time.Millisecond, Getenv: func(string) string { return "" }}
 	folder := t.TempDir()
 	pass, key := filepath.Join(folder, "pass"), filepath.Join(folder, "key.pem")
 	if err := os.WriteFile(pass, []byte("passphrase"), 0o600); err != nil {
@@ -52,7 +52,7 @@ func TestUnlockingAKeyFileSaysSo(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	private, _, _, err := cli.MakeKey(t.Context(), "alice", source)
+	private, _, _, err := cli.GenerateKey(t.Context(), "alice", source)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -71,7 +71,7 @@ func TestUnlockingAKeyFileSaysSo(t *testing.T) {
 // The backup is a pipe: the test writes to it only after nodectl has said that it reads.
 func TestReadingABackupSaysSo(t *testing.T) {
 	said := make(spoken, 1000)
-	a := &cli.App{Streams: cli.Streams{Err: said}, Slow: time.Millisecond, Getenv: func(string) string { return "" }}
+	a := &cli.App{Streams: cli.Streams{Err: said}, ProgressDelay: time.Millisecond, Getenv: func(string) string { return "" }}
 	backup := filepath.Join(t.TempDir(), "backup")
 	if err := syscall.Mkfifo(backup, 0o600); err != nil {
 		t.Fatal(err)
@@ -87,7 +87,7 @@ func TestReadingABackupSaysSo(t *testing.T) {
 		}
 		os.WriteFile(backup, []byte("none"), 0o600)
 	}()
-	if _, err := backupfile.Verify(t.Context(), a.Busy, backup, backup); err == nil {
+	if _, err := backupfile.Verify(t.Context(), a.StartProgress, backup, backup); err == nil {
 		t.Error("it is taken for a backup")
 	}
 }

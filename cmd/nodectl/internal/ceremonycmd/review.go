@@ -31,9 +31,9 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 		return cmp.Or(err, refusal)
 	}
 	if file != "" {
-		a.Say("%s is what was asked for", file)
+		a.Infof("%s is what was asked for", file)
 	} else if r.Input != nil && r.Input.Message == nil {
-		a.Say("note: the input was not compared with a copy of your own: --file FILE does that")
+		a.Infof("note: the input was not compared with a copy of your own: --file FILE does that")
 	}
 	sayOwnRequest(ctx, s, r.Ceremony)
 	if err := confirmApproval(ctx, s, r); err != nil {
@@ -43,8 +43,8 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	if err != nil {
 		return withRuleHint(r.Ceremony, err)
 	}
-	a.Say("approved: %d of %d", len(after.Approvals), after.Needed)
-	return a.Show(after, func(w io.Writer) { cli.Row(w, after.ID) })
+	a.Infof("approved: %d of %d", len(after.Approvals), after.Needed)
+	return a.PrintResult(after, func(w io.Writer) { cli.Row(w, after.ID) })
 }
 
 // deny shows a ceremony, and signs against it.
@@ -63,7 +63,7 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	}
 	ended := found.State == api.CeremonyDone || found.State == api.CeremonyFailed // Deny refuses those
 	// a script may deny without --yes: that gives nothing away
-	if a.Asked() && !ended {
+	if a.IsInteractive() && !ended {
 		if err := a.Confirm(ctx, "deny ceremony "+found.ID); err != nil {
 			return err
 		}
@@ -73,22 +73,22 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 		return withRuleHint(found, err)
 	}
 	if after.Outcome == "" {
-		a.Say("denied, but the ceremony stays open: it removes somebody, and enough others can still approve it")
+		a.Infof("denied, but the ceremony stays open: it removes somebody, and enough others can still approve it")
 	} else {
-		a.Say("denied")
+		a.Infof("denied")
 	}
-	return a.Show(after, func(w io.Writer) { cli.Row(w, after.ID) })
+	return a.PrintResult(after, func(w io.Writer) { cli.Row(w, after.ID) })
 }
 
 func withRuleHint(c api.Ceremony, err error) error {
 	if c.Key == "" {
 		return err
 	}
-	return hints.ForCode(api.CodeNotAllowed, "nodectl key rule show "+c.Key+" names those who may approve", err)
+	return hints.WrapIfCode(api.CodeNotAllowed, "nodectl key rule show "+c.Key+" names those who may approve", err)
 }
 
 func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
-	return a.Print(out, func(w io.Writer) {
+	return a.PrintTable(out, func(w io.Writer) {
 		for _, line := range r.Lines {
 			if line.Detail && line.Label != "" {
 				line.Label = "  " + line.Label
@@ -102,15 +102,15 @@ func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
 // names, and the question says so. --yes accepts none.
 func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) error {
 	question, members := "approve ceremony "+r.Ceremony.ID, r.NewMembers
-	if len(members) == 0 || s.App.Yes || !s.App.Asked() {
-		s.Trust().NoteNew(members)
+	if len(members) == 0 || s.App.Yes || !s.App.IsInteractive() {
+		s.TrustStore().ReportUnaccepted(members)
 		return s.App.Confirm(ctx, question)
 	}
-	s.App.Say("compare the keys of new members with what cluster join printed on those machines")
-	if err := s.App.Confirm(ctx, "accept "+describe.Names(members)+" as members, and "+question); err != nil {
+	s.App.Infof("compare the keys of new members with what cluster join printed on those machines")
+	if err := s.App.Confirm(ctx, "accept "+describe.MemberNames(members)+" as members, and "+question); err != nil {
 		return err
 	}
-	return s.Trust().Accept(members)
+	return s.TrustStore().AcceptMembers(members)
 }
 
 // sayOwnRequest tells somebody who approves their own request about a key whether its rule counts that.
@@ -124,9 +124,9 @@ func sayOwnRequest(ctx context.Context, s *cli.Session, c api.Ceremony) {
 		return
 	}
 	if list.Rules[0].ExcludesAsker {
-		s.App.Say("note: this is your own request, and the rule of key %s does not count your approval of it", c.Key)
+		s.App.Infof("note: this is your own request, and the rule of key %s does not count your approval of it", c.Key)
 	} else {
-		s.App.Say("note: this is your own request, and the rule of key %s lets an approver approve that: "+
+		s.App.Infof("note: this is your own request, and the rule of key %s lets an approver approve that: "+
 			"nodectl key rule set --exclude-asker forbids it", c.Key)
 	}
 }

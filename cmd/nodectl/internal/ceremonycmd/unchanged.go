@@ -13,16 +13,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// AddUnchanged adds the flags of a command that can open a ceremony which changes nothing.
-func (f *CeremonyFlags) AddUnchanged(c *cobra.Command) {
+// RegisterIfChanged adds the flags of a command that can open a ceremony which changes nothing.
+func (f *CeremonyFlags) RegisterIfChanged(c *cobra.Command) {
 	c.Flags().BoolVar(&f.IfChanged, "if-changed", false,
 		"open no ceremony if nothing would change; otherwise it is skipped only if it would void others")
 	c.Flags().BoolVar(&f.force, "force", false, "open the ceremony even if it changes nothing and voids others")
 }
 
-// SkipsUnchanged reports whether to skip a ceremony that changes nothing. Scripts expect its ID, so by default it is
+// ShouldSkipUnchanged reports whether to skip a ceremony that changes nothing. Scripts expect its ID, so by default it is
 // skipped only if it would void an open one: of this key, or any if key is empty.
-func (f *CeremonyFlags) SkipsUnchanged(ctx context.Context, op *operator.Operator, key string) (bool, error) {
+func (f *CeremonyFlags) ShouldSkipUnchanged(ctx context.Context, op *operator.Operator, key string) (bool, error) {
 	if f.IfChanged || f.force {
 		return f.IfChanged, nil
 	}
@@ -34,12 +34,12 @@ func (f *CeremonyFlags) SkipsUnchanged(ctx context.Context, op *operator.Operato
 	return list.More || slices.ContainsFunc(list.Ceremonies, voided), err
 }
 
-// ShowOpened prints the result of a command that opens a ceremony. [operator.ErrUnchanged] is a success.
-func ShowOpened(a *cli.App, c api.Ceremony, err error) error {
+// PrintOpenResult prints the result of a command that opens a ceremony. [operator.ErrUnchanged] is a success.
+func PrintOpenResult(a *cli.App, c api.Ceremony, err error) error {
 	if errors.Is(err, operator.ErrUnchanged) {
-		return a.Done(map[string]string{"state": api.CeremonyDone, "outcome": "unchanged"}, "%v", err)
+		return a.ReportSuccess(map[string]string{"state": api.CeremonyDone, "outcome": "unchanged"}, "%v", err)
 	} else if err != nil {
 		return err
 	}
-	return a.Show(c, func(w io.Writer) { cli.Row(w, c.ID) })
+	return a.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }

@@ -22,8 +22,8 @@ import (
 
 // Command returns nodectl key certificate.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("certificate", "a key's certificates: store, show, sign",
-		a.Repeats(set(a)), show(a), a.Asks(sign(a)), a.Asks(rollover(a)), a.Repeats(remove(a)))
+	return cli.GroupCommand("certificate", "a key's certificates: store, show, sign",
+		a.WithRequestIDFlag(set(a)), show(a), a.WithApprovalFlags(sign(a)), a.WithApprovalFlags(rollover(a)), a.WithRequestIDFlag(remove(a)))
 }
 
 func set(a *cli.App) *cobra.Command {
@@ -39,10 +39,10 @@ verify is stored with a warning. For a CA, the command also names the chains
 that still have its former certificate.`,
 		Example: "  nodectl key certificate set web/www fullchain.pem\n  nodectl key certificate set web/www www.crt issuing-ca.crt",
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				all, err := ReadCertificates(ctx, a, args[1:]...)
 				if err != nil {
 					return err
@@ -57,29 +57,29 @@ that still have its former certificate.`,
 				}
 				expires, _ := chain.Expiry()
 				if expires.Before(time.Now()) {
-					a.Say("warning: a certificate of the chain has expired")
+					a.Infof("warning: a certificate of the chain has expired")
 				}
-				WarnOfFaults(a, chain)
+				PrintChainWarnings(a, chain)
 				warnOfFormerChains(ctx, s, chain[0])
-				return a.Done(key, "%s has the certificate of %s and %s, until %s",
-					ref, certs.Name(chain[0]), words.Count(len(chain)-1, "issuer"), words.Time(expires))
+				return a.ReportSuccess(key, "%s has the certificate of %s and %s, until %s",
+					ref, certs.QuotedSubject(chain[0]), words.Count(len(chain)-1, "issuer"), words.Time(expires))
 			})
 		},
 	}
 }
 
-// WarnOfFaults says why verifiers may refuse a chain that is stored.
-func WarnOfFaults(a *cli.App, chain certs.Chain) {
+// PrintChainWarnings says why verifiers may refuse a chain that is stored.
+func PrintChainWarnings(a *cli.App, chain certs.Chain) {
 	for _, fault := range faultsOf(chain) {
-		a.Say("warning: the chain may not verify: %v", fault)
+		a.Infof("warning: the chain may not verify: %v", fault)
 	}
 }
 
 func faultsOf(chain certs.Chain) []error {
-	faults := chain.Faults(time.Now())
+	faults := chain.Problems(time.Now())
 	for i := 1; i < len(chain); i++ {
 		if _, err := limitNames(chain[i], chain[:i]); err != nil {
-			faults = append(faults, fmt.Errorf("the certificate of %s %w", certs.Identify(chain[i]), err))
+			faults = append(faults, fmt.Errorf("the certificate of %s %w", certs.Describe(chain[i]), err))
 		}
 	}
 	return faults
@@ -88,7 +88,7 @@ func faultsOf(chain certs.Chain) []error {
 // ReadCertificates reads all certificates of some files.
 func ReadCertificates(ctx context.Context, a *cli.App, paths ...string) (all []*x509.Certificate, err error) {
 	for _, path := range paths {
-		found, err := readFile(ctx, a, path, "give a file with certificates in PEM or DER", certs.Read)
+		found, err := readFile(ctx, a, path, "give a file with certificates in PEM or DER", certs.Decode)
 		if err != nil {
 			return nil, err
 		}
@@ -99,12 +99,12 @@ func ReadCertificates(ctx context.Context, a *cli.App, paths ...string) (all []*
 
 // readFile reads a file, or stdin for -, and names it in an error.
 func readFile[T any](ctx context.Context, a *cli.App, path, hint string, parse func([]byte) (T, error)) (found T, err error) {
-	content, err := a.ReadIn(ctx, path, certs.MaxFile, hint)
+	content, err := a.ReadInput(ctx, path, certs.MaxFile, hint)
 	if err != nil {
 		return found, err
 	}
 	if found, err = parse(content); err != nil {
-		err = cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+		err = cli.WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	return found, err
 }
@@ -124,19 +124,19 @@ func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certi
 	for _, v := range slices.Backward(key.Versions) {
 		var chain certs.Chain
 		var others []*x509.Certificate
-		if chain, others, err = certs.Order(v.Public, all); err == nil {
+		if chain, others, err = certs.BuildChain(v.Public, all); err == nil {
 			for _, c := range others {
-				s.App.Say("note: the certificate of %s is not in the chain, and is left out %s",
-					certs.Name(c), certs.Details(c))
+				s.App.Infof("note: the certificate of %s is not in the chain, and is left out %s",
+					certs.QuotedSubject(c), certs.Details(c))
 			}
 			return fmt.Sprintf("%s@%d", key.Name, v.Number), chain, nil
 		}
 	}
-	return "", nil, cli.Hint("compare nodectl key public "+ref+" with openssl x509 -pubkey -noout", fmt.Errorf("%s: %w", ref, err))
+	return "", nil, cli.WithHint("compare nodectl key public "+ref+" with openssl x509 -pubkey -noout", fmt.Errorf("%s: %w", ref, err))
 }
 
 func errNoPair(key api.Key) error {
-	return cli.Hint("name an RSA, ECDSA or Ed25519 key", fmt.Errorf("key %s is of type %s: only a key pair has a certificate", key.Name, key.Type))
+	return cli.WithHint("name an RSA, ECDSA or Ed25519 key", fmt.Errorf("key %s is of type %s: only a key pair has a certificate", key.Name, key.Type))
 }
 
 func show(a *cli.App) *cobra.Command {
@@ -145,19 +145,19 @@ func show(a *cli.App) *cobra.Command {
 		Use: "show NAME", Short: "print the certificate chain of a key as PEM", Args: cobra.ExactArgs(1),
 		Example: "  nodectl key certificate show web/www > fullchain.pem\n  nodectl key certificate show ca/root@1 --text",
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				found, chain, err := storedChain(ctx, s, args[0])
 				if err != nil {
 					return err
 				}
 				if !inWords && a.Output != "json" {
-					_, err := a.Out.Write(certs.PEM(found.Chain))
+					_, err := a.Out.Write(certs.EncodePEM(found.Chain))
 					return err
 				}
-				return a.Show(found, func(w io.Writer) {
+				return a.PrintResult(found, func(w io.Writer) {
 					for i, c := range chain {
 						describe(w, fmt.Sprintf("certificate %d", i+1), c.RawTBSCertificate)
 					}
@@ -178,12 +178,12 @@ func storedChain(ctx context.Context, s *cli.Session, ref string) (found api.Cer
 	if err := s.Call(ctx, api.KeyPublic, api.KeyQuery{Key: fmt.Sprintf("%s@%d", found.Key, found.Version)}, &public); err != nil {
 		return found, nil, err
 	}
-	chain, err := certs.Parse(public.Public, found.Chain)
+	chain, err := certs.ParseChain(public.Public, found.Chain)
 	if err == nil && len(chain) == 0 {
 		err = errors.New("it is empty")
 	}
 	if err != nil {
-		return found, nil, cli.Hint("store the right one with nodectl key certificate set", fmt.Errorf("the chain of %s: %w", ref, err))
+		return found, nil, cli.WithHint("store the right one with nodectl key certificate set", fmt.Errorf("the chain of %s: %w", ref, err))
 	}
 	return found, chain, nil
 }
@@ -204,14 +204,14 @@ func remove(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			var key api.Key
-			if err := a.Ask(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: args[0], Chain: [][]byte{}}, &key); err != nil {
+			if err := a.Call(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: args[0], Chain: [][]byte{}}, &key); err != nil {
 				return err
 			}
-			return a.Done(key, "%s has no certificate; that revokes nothing", args[0])
+			return a.ReportSuccess(key, "%s has no certificate; that revokes nothing", args[0])
 		},
 	}
 }

@@ -69,7 +69,7 @@ func saveKeys(a *cli.App, out string, keys []byte) error {
 	if err != nil {
 		return fmt.Errorf("%s is not replaced, because its private key cannot be saved: %w", out, err)
 	}
-	a.Say("warning: %s is replaced without its private key, which is saved in %s", out, path)
+	a.Infof("warning: %s is replaced without its private key, which is saved in %s", out, path)
 	return nil
 }
 
@@ -84,21 +84,21 @@ func checkReplaced(
 		return nil, nil, err
 	}
 	own := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
-		issuer := func(ca *x509.Certificate) bool { return certs.SameHolder(c, ca) || certs.Issued(c, ca) }
-		return !certs.SameHolder(c, next) && slices.ContainsFunc(chain, issuer)
+		issuer := func(ca *x509.Certificate) bool { return certs.SameSubjectAndKey(c, ca) || certs.IsIssuerOf(c, ca) }
+		return !certs.SameSubjectAndKey(c, next) && slices.ContainsFunc(chain, issuer)
 	})
-	for last := len(own) - 1; last > 0 && renewed(own[0]) && certs.Issued(own[last], own[last-1]); last-- {
+	for last := len(own) - 1; last > 0 && renewed(own[0]) && certs.IsIssuerOf(own[last], own[last-1]); last-- {
 		own = own[:last]
 	}
 	if len(own) != 1 {
-		return nil, nil, cli.Hint("give another --out, or remove the file",
+		return nil, nil, cli.WithHint("give another --out, or remove the file",
 			fmt.Errorf("%s is not replaced: it has only the issuer's chain, or several other certificates", out))
 	}
 	if len(all) > 1 {
 		warnings = append(warnings, out+" is replaced without the issuers' certificates that it had")
 	}
-	if !certs.SameHolder(next, own[0]) {
-		warnings = append(warnings, out+" is replaced, and had another name or key: "+certs.Identify(own[0]))
+	if !certs.SameSubjectAndKey(next, own[0]) {
+		warnings = append(warnings, out+" is replaced, and had another name or key: "+certs.Describe(own[0]))
 	} else if own[0].SerialNumber.Cmp(next.SerialNumber) != 0 && own[0].NotAfter.After(next.NotBefore) {
 		warnings = append(warnings, out+" is replaced, and its certificate has not expired "+certs.Details(own[0]))
 	}
@@ -137,9 +137,9 @@ func replaceable[T x509.Certificate | x509.CertificateRequest](
 		known = len(all)
 	}
 	if err != nil || known < max(1, begun, len(file.Blocks)) {
-		return nil, nil, cli.Hint("give another --out",
+		return nil, nil, cli.WithHint("give another --out",
 			fmt.Errorf("%s is not replaced: it has something other than a %s (%s)",
-				out, kind, cmp.Or(file.Types(), "no PEM")))
+				out, kind, cmp.Or(file.DescribeTypes(), "no PEM")))
 	}
 	return all, keys, nil
 }

@@ -55,7 +55,7 @@ func (f *revoking) add(c *cobra.Command) {
 
 // Revocations is the checked content of the next CRL of a CA.
 type Revocations struct {
-	*crl.Next
+	*crl.Builder
 	issuer   *x509.Certificate
 	versions []api.KeyVersion // of the CA's key
 	given    []*crl.List
@@ -75,12 +75,12 @@ func (f *revoking) read(
 ) (*Revocations, error) {
 	reason, err := crl.ParseReason(f.reason)
 	if err != nil {
-		return nil, cli.Usage("--revoke-reason: %v", err)
+		return nil, cli.UsageErrorf("--revoke-reason: %v", err)
 	}
 	r := &Revocations{issuer: chain[0], versions: versions, out: out}
 	for _, path := range f.everyFrom.values {
 		if path != "" && path != f.from && !slices.Contains(f.merged, path) {
-			a.Say("warning: only the last --from is read: give --merge %s to keep its revocations", path)
+			a.Infof("warning: only the last --from is read: give --merge %s to keep its revocations", path)
 		}
 	}
 	for _, path := range append([]string{f.from}, f.merged...) {
@@ -103,28 +103,28 @@ func (f *revoking) read(
 		return nil, err
 	}
 	if len(lists) == 0 && !f.imports {
-		a.Say("warning: no former CRL is given: unless this is the CA's first, --from keeps its revocations")
+		a.Infof("warning: no former CRL is given: unless this is the CA's first, --from keeps its revocations")
 	}
-	if r.Next, err = crl.Merge(r.issuer, lists); err != nil {
-		return nil, cli.Hint("give this CA's complete CRL or its index.txt, and one --out for each scope", err)
+	if r.Builder, err = crl.Merge(r.issuer, lists); err != nil {
+		return nil, cli.WithHint("give this CA's complete CRL or its index.txt, and one --out for each scope", err)
 	}
 	for _, c := range revoked {
 		if c.Raw != nil && !r.Covers(c) {
-			return nil, cli.Hint(fmt.Sprintf("use its own CRL; --revoke=%#x lists it anyway", c.SerialNumber),
-				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s", certs.Name(c)))
+			return nil, cli.WithHint(fmt.Sprintf("use its own CRL; --revoke=%#x lists it anyway", c.SerialNumber),
+				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s", certs.QuotedSubject(c)))
 		}
 		if err := r.Revoke(c.SerialNumber, reason); err != nil {
-			return nil, cli.Hint("issue a new certificate", err)
+			return nil, cli.WithHint("issue a new certificate", err)
 		}
 		if c.Raw != nil {
-			a.Say("serial number %#x is the certificate of %s", c.SerialNumber, certs.Name(c))
+			a.Infof("serial number %#x is the certificate of %s", c.SerialNumber, certs.QuotedSubject(c))
 		}
 	}
 	if r.RevokesRoot(r.issuer) {
-		a.Say("warning: the CRL lists its own root, %s: the CA revokes itself", certs.Identify(r.issuer))
+		a.Infof("warning: the CRL lists its own root, %s: the CA revokes itself", certs.Describe(r.issuer))
 	}
 	for _, warning := range r.Warnings {
-		a.Say("warning: %s", warning)
+		a.Infof("warning: %s", warning)
 	}
 	return r, nil
 }
@@ -135,30 +135,30 @@ func (r *Revocations) readFormer(ctx context.Context, a *cli.App, path string) (
 	if path == "" { // a script's variable before the first CRL
 		return nil, nil
 	}
-	content, err := a.ReadIn(ctx, path, crl.MaxFile, hint)
+	content, err := a.ReadInput(ctx, path, crl.MaxFile, hint)
 	if err != nil {
 		return nil, err
 	}
 	lists, err := crl.Read(content)
 	if err != nil {
-		return nil, cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+		return nil, cli.WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	for i, l := range lists {
-		if !hasIssuersName(r.issuer) && l.Records(r.issuer) {
-			return nil, cli.Hint(hint, fmt.Errorf("%s is the index of the CA above: it lists this CA", path))
+		if !hasIssuersName(r.issuer) && l.HasIndexEntry(r.issuer) {
+			return nil, cli.WithHint(hint, fmt.Errorf("%s is the index of the CA above: it lists this CA", path))
 		} else if l.Raw == nil {
-			a.Say("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's", path)
-			a.Say("note: its last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
+			a.Infof("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's", path)
+			a.Infof("note: its last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
 		} else if err = r.checkSigner(l); err != nil {
 			if len(lists) > 1 {
-				a.Say("warning: %s: CRL %d is left out: %v", path, i+1, err)
+				a.Infof("warning: %s: CRL %d is left out: %v", path, i+1, err)
 			}
 			continue
 		}
 		own = append(own, l)
 	}
 	if own == nil {
-		return nil, cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+		return nil, cli.WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	return own, nil
 }
@@ -185,7 +185,7 @@ func (r *Revocations) versionOf(l *crl.List) uint32 {
 }
 
 func (r *Revocations) hasName(l *crl.List) bool {
-	return certnames.Equal(l.Issuer, r.issuer.RawSubject)
+	return certnames.EqualDN(l.Issuer, r.issuer.RawSubject)
 }
 
 // warnOfOtherVersions names the key's other CAs of the same name whose CRLs were not given.
@@ -194,9 +194,9 @@ func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, k
 		ref := fmt.Sprintf("%s@%d", key.key.Name, v.Number)
 		_, chain, err := storedChain(ctx, s, ref)
 		signed := func(l *crl.List) bool { return certs.CheckSignature(l.Raw, chain[0].PublicKey) == nil }
-		if err == nil && certnames.Equal(chain[0].RawSubject, r.issuer.RawSubject) &&
+		if err == nil && certnames.EqualDN(chain[0].RawSubject, r.issuer.RawSubject) &&
 			time.Now().Before(chain[0].NotAfter) && !slices.ContainsFunc(r.given, signed) {
-			s.App.Say("warning: %s has the same CA name, and certtool keeps only the newest CRL of a name: "+
+			s.App.Infof("warning: %s has the same CA name, and certtool keeps only the newest CRL of a name: "+
 				"give that version's CRL as --merge, or certtool accepts what it revokes", ref)
 		}
 	}
@@ -227,7 +227,7 @@ func (r *Revocations) withReplaced(
 		err = errors.New("it is not a single CRL")
 	} else if err == nil {
 		if err = r.checkSigner(found[0]); err != nil && r.hasName(found[0]) && len(found[0].Entries) == 0 {
-			a.Say("warning: %s is replaced: it is an empty CRL of this name, but %v", r.out, err)
+			a.Infof("warning: %s is replaced: it is an empty CRL of this name, but %v", r.out, err)
 			return lists, nil
 		} else if found[0].OtherKey {
 			err = fmt.Errorf("it is the CRL of version %d, whose certificates need it: NAME@%[1]d signs the next one",
@@ -235,7 +235,7 @@ func (r *Revocations) withReplaced(
 		}
 	}
 	if err != nil {
-		return nil, cli.Hint("give another --out", fmt.Errorf("%s is not replaced: %w", r.out, err))
+		return nil, cli.WithHint("give another --out", fmt.Errorf("%s is not replaced: %w", r.out, err))
 	}
 	old, listed := found[0], map[string]bool{}
 	for _, c := range revoked {
@@ -247,11 +247,11 @@ func (r *Revocations) withReplaced(
 		}
 	}
 	if slices.ContainsFunc(old.Entries, func(e crl.Entry) bool { return !listed[e.Serial.Text(16)] }) {
-		return nil, cli.Hint("give --from "+r.out+" to keep them, or another --out",
+		return nil, cli.WithHint("give --from "+r.out+" to keep them, or another --out",
 			fmt.Errorf("%s has revocations that the new list would lack", r.out))
 	}
 	if !r.hasName(old) {
-		a.Say("warning: %s is from another CA name, whose certificates still need their own CRL", r.out)
+		a.Infof("warning: %s is from another CA name, whose certificates still need their own CRL", r.out)
 	}
 	forgetFinished(ctx, r.out, old.Raw)
 	return append(slices.DeleteFunc(lists, func(l *crl.List) bool { return bytes.Equal(l.Raw, old.Raw) }), old), nil

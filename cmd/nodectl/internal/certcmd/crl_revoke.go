@@ -34,10 +34,10 @@ func toRevoke(ctx context.Context, a *cli.App, which string, chain certs.Chain) 
 		for _, path := range similar { // db01 beside db01.crt is a mistyped file name
 			found, err := ReadCertificates(ctx, a, path)
 			if err == nil && which[0] >= 'a' && found[0].SerialNumber.Cmp(serial) != 0 {
-				return nil, cli.Hint("give "+path+", or write 0x"+which, fmt.Errorf("there is no file %s", which))
+				return nil, cli.WithHint("give "+path+", or write 0x"+which, fmt.Errorf("there is no file %s", which))
 			}
 		}
-		a.Say("warning: there is no file %s, so it is read as the hexadecimal serial number %#x", which, serial)
+		a.Infof("warning: there is no file %s, so it is read as the hexadecimal serial number %#x", which, serial)
 	}
 	return []*x509.Certificate{{SerialNumber: serial}}, nil
 }
@@ -51,32 +51,32 @@ func issuedIn(ctx context.Context, a *cli.App, path string, chain certs.Chain) (
 	issuer, own := chain[0], slices.Clone(chain)
 	for i := 0; i < len(own); i++ {
 		for _, c := range found {
-			if !own.Has(c) && (certs.SameHolder(c, own[i]) || certs.Issued(c, own[i])) {
+			if !own.Contains(c) && (certs.SameSubjectAndKey(c, own[i]) || certs.IsIssuerOf(c, own[i])) {
 				own = append(own, c)
 			}
 		}
 	}
 	for _, c := range found {
 		// A link certificate or a certificate of the CA itself is revoked only if it is alone in its file.
-		if own.Has(c) && len(found) > 1 {
-			a.Say("warning: %s: the certificate of %s is in the CA's own chain: not revoked", path, certs.Name(c))
+		if own.Contains(c) && len(found) > 1 {
+			a.Infof("warning: %s: the certificate of %s is in the CA's own chain: not revoked", path, certs.QuotedSubject(c))
 			continue
 		}
-		if !certnames.Equal(c.RawIssuer, issuer.RawSubject) {
-			return nil, cli.Hint("its own issuer revokes it",
-				fmt.Errorf("%s: the certificate of %s is from another issuer", path, certs.Name(c)))
+		if !certnames.EqualDN(c.RawIssuer, issuer.RawSubject) {
+			return nil, cli.WithHint("its own issuer revokes it",
+				fmt.Errorf("%s: the certificate of %s is from another issuer", path, certs.QuotedSubject(c)))
 		}
-		if err := certs.CheckSignature(c.Raw, issuer.PublicKey); errors.Is(err, certs.ErrAlgorithm) {
-			a.Say("warning: %s: the certificate of %s matches this CA only by name: %v", path, certs.Name(c), err)
+		if err := certs.CheckSignature(c.Raw, issuer.PublicKey); errors.Is(err, certs.ErrUnsupportedAlgorithm) {
+			a.Infof("warning: %s: the certificate of %s matches this CA only by name: %v", path, certs.QuotedSubject(c), err)
 		} else if err != nil {
-			return nil, cli.Hint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover; "+
+			return nil, cli.WithHint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover; "+
 				"--revoke=%#x lists its number without this check", c.SerialNumber),
-				fmt.Errorf("%s: the certificate of %s does not verify with this key: %w", path, certs.Name(c), err))
+				fmt.Errorf("%s: the certificate of %s does not verify with this key: %w", path, certs.QuotedSubject(c), err))
 		}
 		issued = append(issued, c)
 	}
 	if issued == nil {
-		return nil, cli.Hint("give a certificate that this CA has issued, or a serial number",
+		return nil, cli.WithHint("give a certificate that this CA has issued, or a serial number",
 			fmt.Errorf("%s has only the CA's own chain", path))
 	}
 	return issued, nil

@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Sign signs the CRL with a version of a key, and writes it.
-func (r *Revocations) Sign(ctx context.Context, s *cli.Session, ref string, validFor time.Duration) error {
+// SignAndWrite signs the CRL with a version of a key, and writes it.
+func (r *Revocations) SignAndWrite(ctx context.Context, s *cli.Session, ref string, validFor time.Duration) error {
 	key, err := findSigner(ctx, s, ref)
 	if err != nil {
 		return err
@@ -30,12 +30,12 @@ func (r *Revocations) Sign(ctx context.Context, s *cli.Session, ref string, vali
 func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFor time.Duration) error {
 	algorithm := certs.AlgorithmFor(key.public)
 	build := func(d draft, key crypto.Signer) ([]byte, error) {
-		signed, err := r.ToBeSigned(r.issuer, algorithm.DER, d.Time.Unix(), d.Time.Add(-earlier), d.Time.Add(validFor))
+		signed, err := r.MarshalTBS(r.issuer, algorithm.DER, d.Time.Unix(), d.Time.Add(-earlier), d.Time.Add(validFor))
 		if algorithm.Hash == 0 && len(signed) > api.MaxMessage {
 			err = fmt.Errorf("the CRL has %d bytes, and an Ed25519 key signs at most %d", len(signed), api.MaxMessage)
 		}
 		if err != nil {
-			return nil, cli.Hint("give an index.txt without the expired certificates, and a new --out", err)
+			return nil, cli.WithHint("give an index.txt without the expired certificates, and a new --out", err)
 		}
 		return certs.Sign(key, signed)
 	}
@@ -43,7 +43,7 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 		if key.key.Rule == nil || len(signed) <= api.MaxAttached {
 			return nil
 		}
-		return r.offer(a, crl.Unsigned(signed, algorithm.DER))
+		return r.offer(a, crl.MarshalUnsigned(signed, algorithm.DER))
 	})
 	if err != nil {
 		return err
@@ -52,7 +52,7 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 		return err
 	} else if !bytes.Equal(now, r.replaced) {
 		removeCRLDraft(r.out)
-		return cli.Hint("run the command again, with --from "+r.out,
+		return cli.WithHint("run the command again, with --from "+r.out,
 			fmt.Errorf("%s has changed since it was read, and is not replaced", r.out))
 	}
 	if err := key.give(a, r.out, "crl", "X509 CRL", der); err != nil {
@@ -67,15 +67,15 @@ func unsignedPath(out string) string { return draftPath(out) + ".unsigned" }
 // offer writes a CRL that a ceremony cannot carry into a file for the approvers.
 func (r *Revocations) offer(a *cli.App, der []byte) error {
 	if !takesDraft(r.out) {
-		a.Say("warning: the CRL is too long for a ceremony, so approvers see only its digest; " +
+		a.Infof("warning: the CRL is too long for a ceremony, so approvers see only its digest; " +
 			"with --out FILE they get a file to compare")
 		return nil
 	}
 	path := unsignedPath(r.out)
-	if err := a.WriteOut(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o644); err != nil {
+	if err := a.WriteOutput(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o644); err != nil {
 		return err
 	}
-	a.Say("note: the CRL is too long for a ceremony: send the approvers %s, for ceremony approve ID --file FILE", path)
+	a.Infof("note: the CRL is too long for a ceremony: send the approvers %s, for ceremony approve ID --file FILE", path)
 	return nil
 }
 

@@ -105,11 +105,11 @@ func TestCRLHasTheAlgorithmOfItsKey(t *testing.T) {
 func TestRevokeTakesAllOrRefuses(t *testing.T) {
 	t.Chdir(t.TempDir())
 	ca := newRevoker(t, nil)
-	ca.save("chain", certs.PEM([][]byte{ca.root.Raw, ca.leaf(1), newRevoker(t, ca.private).root.Raw, ca.leaf(2)}))
-	ca.save("mixed", certs.PEM([][]byte{ca.leaf(1), newRevoker(t, nil).leaf(2)}))
+	ca.save("chain", certs.EncodePEM([][]byte{ca.root.Raw, ca.leaf(1), newRevoker(t, ca.private).root.Raw, ca.leaf(2)}))
+	ca.save("mixed", certs.EncodePEM([][]byte{ca.leaf(1), newRevoker(t, nil).leaf(2)}))
 	ca.save("db01.crt", ca.root.Raw)
 	ca.save("ab.pem", ca.leaf(0xab))
-	ca.save("own", certs.PEM([][]byte{ca.root.Raw, ca.root.Raw}))
+	ca.save("own", certs.EncodePEM([][]byte{ca.root.Raw, ca.root.Raw}))
 	const ecdsaWith = "\xce\x3d\x04\x03"
 	ca.save("unknown-hash", bytes.ReplaceAll(ca.leaf(3), []byte(ecdsaWith+"\x02"), []byte(ecdsaWith+"\x09")))
 	for i, c := range [][2]string{

@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
-// RequestCommand returns nodectl key csr.
-func RequestCommand(a *cli.App) *cobra.Command {
+// CSRCommand returns nodectl key csr.
+func CSRCommand(a *cli.App) *cobra.Command {
 	var n names
 	var out string
 	var asDER bool
@@ -26,11 +26,11 @@ If the key needs approvals, the approvers see the decoded request. The same comm
 succeeds once it is approved.`,
 		Example: `  nodectl key csr web/www --subject "CN=www.example.org" --dns www.example.org --out www.csr`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			if n.subject == "" && !n.hasAlternatives() {
-				return cli.Usage("want --subject, or a name such as --dns")
+				return cli.UsageErrorf("want --subject, or a name such as --dns")
 			}
 			h, err := n.parse()
 			if err != nil {
@@ -41,7 +41,7 @@ succeeds once it is approved.`,
 				return err
 			}
 			h.warn(a)
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				if _, _, err := replaceable(ctx, out, "certificate request", publickey.ParseRequest, nil); err != nil {
 					return err
 				}
@@ -61,6 +61,6 @@ succeeds once it is approved.`,
 	n.add(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the request; - is stdout")
 	c.Flags().BoolVar(&asDER, "der", false, "write DER instead of PEM")
-	cli.Replaces(c, "out")
-	return a.Asks(c)
+	cli.MarkOutputFlags(c, "out")
+	return a.WithApprovalFlags(c)
 }

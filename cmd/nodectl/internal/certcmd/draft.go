@@ -55,7 +55,7 @@ func (k *signer) signDraft(
 	if err != nil {
 		return nil, err
 	}
-	if err := a.Print(a.Err, func(w io.Writer) { describe(w, "signing", signed) }); err != nil {
+	if err := a.PrintTable(a.Err, func(w io.Writer) { describe(w, "signing", signed) }); err != nil {
 		return nil, err
 	}
 	if k.key.Rule != nil && takesDraft(out) {
@@ -84,7 +84,7 @@ func draftFor(ctx context.Context, out string, key *signer, build maker) (draft,
 			}
 			kept.released, _ = parseUnsigned(signed) // nil for a CRL
 		}
-		return kept, nil, cli.Hint("repeat the earlier command exactly, or delete that file to ask for new approvals; "+
+		return kept, nil, cli.WithHint("repeat the earlier command exactly, or delete that file to ask for new approvals; "+
 			"that drops what it would issue or revoke, which nodectl ceremony list and ceremony show tell",
 			fmt.Errorf("%s is from a command with other flags or files, or from another release", draftPath(out)))
 	}
@@ -117,7 +117,7 @@ func (d draft) keep(out string) error {
 		err = atomicfile.Write(draftPath(out), content, 0o644)
 	}
 	if at := (*fs.PathError)(nil); errors.As(err, &at) {
-		return cli.Hint("the folder of --out must be there, and be yours to write to", err)
+		return cli.WithHint("the folder of --out must be there, and be yours to write to", err)
 	}
 	return err
 }

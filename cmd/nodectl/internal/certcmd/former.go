@@ -32,12 +32,12 @@ func warnOfFormerChains(ctx context.Context, s *cli.Session, renewed *x509.Certi
 			return found, err
 		})
 	if len(refs) > 0 {
-		s.App.Say("warning: these chains still have a former certificate of %s: %s; renew each with "+
+		s.App.Infof("warning: these chains still have a former certificate of %s: %s; renew each with "+
 			"nodectl key certificate show NAME | nodectl key certificate set NAME - RENEWED.crt",
-			certs.Name(renewed), strings.Join(refs, ", "))
+			certs.QuotedSubject(renewed), strings.Join(refs, ", "))
 	}
 	if err != nil {
-		s.App.Say("warning: not all chains were searched for a former certificate of %s: %v", certs.Name(renewed), err)
+		s.App.Infof("warning: not all chains were searched for a former certificate of %s: %v", certs.QuotedSubject(renewed), err)
 	}
 }
 
@@ -46,8 +46,8 @@ func formerChains(renewed *x509.Certificate, list func(after string) (api.Keys, 
 	fetch func(ref string) (api.Certificate, error)) (refs []string, err error) {
 	isFormer := func(der []byte) bool { // a root and its link certificate do not replace each other
 		c, err := certs.ParseCertificate(der)
-		return err == nil && certs.SameHolder(c, renewed) && !c.Equal(renewed) &&
-			certs.Issued(c, c) == certs.Issued(renewed, renewed)
+		return err == nil && certs.SameSubjectAndKey(c, renewed) && !c.Equal(renewed) &&
+			certs.IsIssuerOf(c, c) == certs.IsIssuerOf(renewed, renewed)
 	}
 	var page api.Keys
 	fetched := 0

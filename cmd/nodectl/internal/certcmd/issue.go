@@ -58,27 +58,27 @@ func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purpose
 func (f *issuing) validate(c *cobra.Command, self bool) error {
 	switch {
 	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permitted) > 0):
-		return cli.Usage("--path-length and --permit-dns go with --ca or --cross")
+		return cli.UsageErrorf("--path-length and --permit-dns go with --ca or --cross")
 	case f.allNames && !c.Flags().Changed("csr"):
-		return cli.Usage("--all-names goes with --csr")
+		return cli.UsageErrorf("--all-names goes with --csr")
 	case f.pathLength < -1:
-		return cli.Usage("--path-length is 0 or more")
+		return cli.UsageErrorf("--path-length is 0 or more")
 	case self && f.subject == "":
-		return cli.Usage("--self wants --subject")
+		return cli.UsageErrorf("--self wants --subject")
 	}
 	for _, name := range f.purposes {
 		if _, known := purposes[name]; !known {
-			return cli.Usage("--for %.40q: want %s", name, purposeNames())
+			return cli.UsageErrorf("--for %.40q: want %s", name, purposeNames())
 		}
 	}
 	for _, domain := range f.permitted {
 		if !hostName.MatchString(strings.TrimPrefix(domain, ".")) || strings.Contains(domain, "*") {
-			return cli.Usage("--permit-dns %.80q is no domain: example.org includes all names below it", domain)
+			return cli.UsageErrorf("--permit-dns %.80q is no domain: example.org includes all names below it", domain)
 		}
 	}
 	for _, text := range f.crlURLs {
 		if u, err := url.Parse(text); err != nil || !u.IsAbs() {
-			return cli.Usage("--crl-url %.80q is no URL", text)
+			return cli.UsageErrorf("--crl-url %.80q is no URL", text)
 		}
 	}
 	_, err := f.parse()
@@ -92,7 +92,7 @@ func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateReque
 		return nil, err
 	}
 	if issuer != nil && f.ca && (issuer.MaxPathLen > 0 || issuer.MaxPathLenZero) && (f.pathLength < 0 || f.pathLength >= issuer.MaxPathLen) {
-		return nil, cli.Hint("give a smaller --path-length, or make no CA",
+		return nil, cli.WithHint("give a smaller --path-length, or make no CA",
 			fmt.Errorf("the issuer's certificate allows only %d CAs below it", issuer.MaxPathLen))
 	}
 	if f.predecessor != nil {
@@ -108,7 +108,7 @@ func (f *issuing) maker(issuer *x509.Certificate, request *x509.CertificateReque
 			c.AuthorityKeyId = keyID(parent) // package x509 sets none if the names are equal, or the issuer has none
 		}
 		if c.NotAfter.After(parent.NotAfter) {
-			return nil, cli.Hint("give a shorter --valid-for, or renew the issuer's certificate with --renew",
+			return nil, cli.WithHint("give a shorter --valid-for, or renew the issuer's certificate with --renew",
 				fmt.Errorf("the certificate would end at %s, and its issuer's ends at %s", words.Time(c.NotAfter),
 					words.Time(parent.NotAfter)))
 		}
@@ -134,7 +134,7 @@ func (f *issuing) template(request *x509.CertificateRequest) (*x509.Certificate,
 		return nil, err
 	}
 	if bytes.Equal(h.subject, emptySubject) && (f.ca || len(h.alternatives) == 0) {
-		return nil, cli.Hint("give --subject, or --all-names if it has only names such as a UPN",
+		return nil, cli.WithHint("give --subject, or --all-names if it has only names such as a UPN",
 			errors.New("the request has no subject"))
 	}
 	for _, name := range f.purposes {

@@ -41,7 +41,7 @@ func checkLimits(tbs []byte, chain certs.Chain) (warnings []string, err error) {
 	}
 	c, err := parseUnsigned(tbs)
 	if err != nil {
-		return nil, cli.Hint("give other names", fmt.Errorf("the certificate would be unreadable: %w", err))
+		return nil, cli.WithHint("give other names", fmt.Errorf("the certificate would be unreadable: %w", err))
 	}
 	if hasIssuersName(c) && bytes.Equal(c.RawSubjectPublicKeyInfo, chain[0].RawSubjectPublicKeyInfo) {
 		return nil, nil
@@ -50,14 +50,14 @@ func checkLimits(tbs []byte, chain certs.Chain) (warnings []string, err error) {
 	for i, ca := range chain {
 		whose := "the issuer's certificate"
 		if i > 0 {
-			whose = "in the issuer's chain, the certificate of " + certs.Name(ca)
+			whose = "in the issuer's chain, the certificate of " + certs.QuotedSubject(ca)
 		}
 		for _, l := range limits {
 			if warning, err := l.check(ca, below); err != nil {
 				if i > 0 {
 					l.hint += "; if verifiers trust a CA below that one, give its chain as --issuer FILE"
 				}
-				return nil, cli.Hint(l.hint, fmt.Errorf("%s %w", whose, err))
+				return nil, cli.WithHint(l.hint, fmt.Errorf("%s %w", whose, err))
 			} else if warning != "" {
 				warnings = append(warnings, whose+" "+warning)
 			}
@@ -85,7 +85,7 @@ func parseUnsigned(tbs []byte) (*x509.Certificate, error) {
 }
 
 // hasIssuersName reports whether a certificate is self-issued, as roots and the links of a rollover are.
-func hasIssuersName(c *x509.Certificate) bool { return certnames.Equal(c.RawSubject, c.RawIssuer) }
+func hasIssuersName(c *x509.Certificate) bool { return certnames.EqualDN(c.RawSubject, c.RawIssuer) }
 
 func limitCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	if !isCA(ca) {
@@ -135,7 +135,7 @@ func limitPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
 }
 
 func limitNames(ca *x509.Certificate, below certs.Chain) (string, error) {
-	at := slices.IndexFunc(ca.Extensions, func(e pkix.Extension) bool { return e.Id.Equal(certnames.OIDConstraints) })
+	at := slices.IndexFunc(ca.Extensions, func(e pkix.Extension) bool { return e.Id.Equal(certnames.OIDNameConstraints) })
 	if at < 0 {
 		return "", nil
 	}
@@ -144,13 +144,13 @@ func limitNames(ca *x509.Certificate, below certs.Chain) (string, error) {
 		if c.IsCA && hasIssuersName(c) {
 			continue
 		}
-		own, err := certnames.Constrained(c)
+		own, err := certnames.ConstrainedNames(c)
 		if err != nil {
-			return "", fmt.Errorf("has name constraints, and %s cannot meet them: %w", certs.Name(c), err)
+			return "", fmt.Errorf("has name constraints, and %s cannot meet them: %w", certs.QuotedSubject(c), err)
 		}
 		all = append(all, own...)
 	}
-	return certnames.Check(all, ca.Extensions[at].Value)
+	return certnames.CheckConstraints(all, ca.Extensions[at].Value)
 }
 
 // limitPurposes takes a CA's extended key usage as a limit for all below it, as openssl and Go do.
@@ -188,7 +188,7 @@ func purposesOf(c *x509.Certificate) (oids []string) {
 func limitUnknown(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	var unknown []string
 	for _, oid := range ca.UnhandledCriticalExtensions {
-		if !oid.Equal(certnames.OIDConstraints) && !oid.Equal(certnames.OIDAlternatives) {
+		if !oid.Equal(certnames.OIDNameConstraints) && !oid.Equal(certnames.OIDSubjectAltName) {
 			unknown = append(unknown, "the critical extension "+oid.String())
 		}
 	}

@@ -114,8 +114,8 @@ func sketch(text string) *x509.Certificate {
 			constraints += element(0xa0+byte(i), list)
 		}
 	}
-	extend(certnames.OIDAlternatives, alternatives)
-	extend(certnames.OIDConstraints, constraints)
+	extend(certnames.OIDSubjectAltName, alternatives)
+	extend(certnames.OIDNameConstraints, constraints)
 	return c
 }
 
@@ -261,7 +261,7 @@ func TestLimitsAgreeWithOpenSSL(t *testing.T) {
 		files["between"] = append(files["between"], der[1:root]...)
 	}
 	for name, der := range files {
-		orPanic(0, os.WriteFile(filepath.Join(dir, name), certs.PEM(der), 0o600))
+		orPanic(0, os.WriteFile(filepath.Join(dir, name), certs.EncodePEM(der), 0o600))
 	}
 	said := map[x509.ExtKeyUsage]string{}
 	for _, name := range []string{"server", "client"} {

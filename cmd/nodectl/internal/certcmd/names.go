@@ -45,16 +45,16 @@ func (h *holder) extensions() ([]pkix.Extension, error) {
 	if len(h.alternatives) == 0 {
 		return nil, nil
 	}
-	e, err := certnames.Extension(h.alternatives, bytes.Equal(h.subject, emptySubject))
+	e, err := certnames.SANExtension(h.alternatives, bytes.Equal(h.subject, emptySubject))
 	if err != nil {
-		return nil, cli.Hint("give other names", err)
+		return nil, cli.WithHint("give other names", err)
 	}
 	return []pkix.Extension{e}, nil
 }
 
 func (h *holder) warn(a *cli.App) {
 	for _, warning := range h.warnings {
-		a.Say("warning: %s", warning)
+		a.Infof("warning: %s", warning)
 	}
 }
 
@@ -64,7 +64,7 @@ func (n *names) parse() (*holder, error) {
 	if n.subject != "" {
 		subject, warning, err := certnames.ParseSubject(n.subject)
 		if err != nil {
-			return nil, cli.Usage("--subject: %v", err)
+			return nil, cli.UsageErrorf("--subject: %v", err)
 		}
 		if h.subject = subject; warning != "" {
 			h.warnings = []string{"--subject: " + warning}
@@ -72,20 +72,20 @@ func (n *names) parse() (*holder, error) {
 	}
 	for _, name := range n.dns {
 		if !hostName.MatchString(name) || net.ParseIP(name) != nil {
-			return nil, cli.Usage("--dns %.80q is no host name in ASCII: an address goes with --ip, and other letters as xn--", name)
+			return nil, cli.UsageErrorf("--dns %.80q is no host name in ASCII: an address goes with --ip, and other letters as xn--", name)
 		}
 		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.DNS, Value: name})
 	}
 	for _, text := range n.emails {
 		if address, err := mail.ParseAddress(text); err != nil || address.Address != text {
-			return nil, cli.Usage("--email %.80q is no mail address", text)
+			return nil, cli.UsageErrorf("--email %.80q is no mail address", text)
 		}
 		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.Email, Value: text})
 	}
 	for _, text := range n.ips {
 		ip := net.ParseIP(text)
 		if ip == nil {
-			return nil, cli.Usage("--ip %.80q is no IP address", text)
+			return nil, cli.UsageErrorf("--ip %.80q is no IP address", text)
 		} else if ip.To4() != nil {
 			ip = ip.To4()
 		}
@@ -94,7 +94,7 @@ func (n *names) parse() (*holder, error) {
 	for _, text := range n.uris {
 		uri, err := url.Parse(text)
 		if err != nil || !uri.IsAbs() {
-			return nil, cli.Usage("--uri %.80q is no URI with a scheme", text)
+			return nil, cli.UsageErrorf("--uri %.80q is no URI with a scheme", text)
 		}
 		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.URI, Value: uri.String()})
 	}

@@ -69,9 +69,9 @@ type reissue struct {
 func newReissue(former, holder, issuer *x509.Certificate, keepSerial bool) (*reissue, error) {
 	r := &reissue{former: former}
 	if _, err := asn1.Unmarshal(former.RawTBSCertificate, &r.tbs); err != nil {
-		return nil, cli.Hint("make a new one with --csr or --self", fmt.Errorf("the former certificate: %w", err))
+		return nil, cli.WithHint("make a new one with --csr or --self", fmt.Errorf("the former certificate: %w", err))
 	}
-	self, sameName := holder == issuer, certnames.Equal(former.RawIssuer, issuer.RawSubject)
+	self, sameName := holder == issuer, certnames.EqualDN(former.RawIssuer, issuer.RawSubject)
 	renewal := self && holder == former || sameName && certs.CheckSignature(former.Raw, issuer.PublicKey) == nil
 	r.tbs.Subject.FullBytes, r.tbs.Key.FullBytes = holder.RawSubject, holder.RawSubjectPublicKeyInfo
 	r.tbs.Issuer.FullBytes, r.keepSerial = issuer.RawSubject, keepSerial && sameName
@@ -165,12 +165,12 @@ func (r *reissue) setCA(pathLength int) {
 
 // maker says what differs, and returns how the certificate is made.
 func (r *reissue) maker(a *cli.App, validFor time.Duration) maker {
-	a.Say("note: made from the certificate of %s, with a new validity", certs.Identify(r.former))
+	a.Infof("note: made from the certificate of %s, with a new validity", certs.Describe(r.former))
 	for _, remark := range r.remarks {
-		a.Say("%s", remark)
+		a.Infof("%s", remark)
 	}
 	if !r.latestEnd.IsZero() && time.Until(r.latestEnd) < validFor {
-		a.Say("note: it ends with the CA's certificate at %s, sooner than --valid-for", words.Time(r.latestEnd))
+		a.Infof("note: it ends with the CA's certificate at %s, sooner than --valid-for", words.Time(r.latestEnd))
 	}
 	return func(d draft, key crypto.Signer) ([]byte, error) {
 		c, end := r.tbs, d.Time.Add(validFor)
@@ -190,7 +190,7 @@ func sooner(a, b time.Time) time.Time {
 	return slices.MinFunc([]time.Time{a, b}, time.Time.Compare).UTC()
 }
 
-var encode = crl.Element
+var encode = crl.EncodeDER
 
 // keyID returns a certificate's subject key ID, or else the one that openssl would give it (RFC 5280, 4.2.1.2).
 func keyID(c *x509.Certificate) []byte {
@@ -205,7 +205,7 @@ func keyID(c *x509.Certificate) []byte {
 	return sum[:]
 }
 
-func isCA(c *x509.Certificate) bool { return certs.MaySign(c, x509.KeyUsageCertSign) }
+func isCA(c *x509.Certificate) bool { return certs.IsCAWithUsage(c, x509.KeyUsageCertSign) }
 
 // namedBySerial reports whether what a CA has issued probably names the CA's serial number. easy-rsa writes it
 // into all certificates, the CA's own included, and openssl falls back to it if the CA has no key ID.

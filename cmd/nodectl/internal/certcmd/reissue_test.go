@@ -86,7 +86,7 @@ func FuzzRenewal(f *testing.F) {
 	f.Fuzz(func(t *testing.T, der []byte) {
 		if former, err := certs.ParseCertificate(der); err == nil {
 			c, _ := reissued(t, former, issuer, true, issuing{permitted: []string{"example.org"}})
-			if c != nil && !certs.SameHolder(c, former) {
+			if c != nil && !certs.SameSubjectAndKey(c, former) {
 				t.Error("the name or the key differs")
 			}
 		}
@@ -153,7 +153,7 @@ func TestAReleasedDraftGoesOn(t *testing.T) {
 
 func TestOnlyCertificatesAreReplaced(t *testing.T) {
 	der, out := formerRoot(t, 0, x509.Certificate{}).Raw, filepath.Join(t.TempDir(), "out")
-	one, key := string(certs.PEM([][]byte{der})), string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY"}))
+	one, key := string(certs.EncodePEM([][]byte{der})), string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY"}))
 	for content, want := range map[string]bool{
 		"": true, one: true, string(der): true, one + one: true, string(der) + string(der): false, key: false,
 		one + key: false, one + key[:30]: false, "notes": false,

@@ -47,10 +47,10 @@ func (f *signing) signAgain(ctx context.Context, s *cli.Session, key *signer) er
 	defer warnOfFormerChains(ctx, s, c)
 	ref, stored := findStored(ctx, s, key, c.RawSubjectPublicKeyInfo)
 	if issuer == former {
-		return storeOwn(ctx, s, key, c.Raw, stored != nil && certs.SameHolder(stored, c) && certs.Issued(c, stored))
+		return storeOwn(ctx, s, key, c.Raw, stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(c, stored))
 	}
-	if stored != nil && certs.SameHolder(stored, c) && certs.Issued(issuer, stored) {
-		s.App.Say("note: %s still has a former certificate; store the new one with "+
+	if stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(issuer, stored) {
+		s.App.Infof("note: %s still has a former certificate; store the new one with "+
 			"nodectl key certificate show %s | nodectl key certificate set %[1]s RENEWED.crt -", ref, key.ref())
 	}
 	return nil
@@ -65,13 +65,13 @@ func (f *signing) readFormer(ctx context.Context, s *cli.Session, key *signer) (
 	}
 	which, hint := "that "+key.ref()+" has signed", "name the key version that issued it; --cross signs another CA's"
 	fits := func(c *x509.Certificate) bool {
-		if err := certs.CheckSignature(c.Raw, key.public); !errors.Is(err, certs.ErrAlgorithm) {
+		if err := certs.CheckSignature(c.Raw, key.public); !errors.Is(err, certs.ErrUnsupportedAlgorithm) {
 			return err == nil
 		}
 		which = "whose signature by " + key.ref() + " can be checked"
 		hint = "with an algorithm such as MD5 only the stored root is renewed: see nodectl key certificate show"
 		_, stored := findStored(ctx, s, key, key.version.Public)
-		return c.Equal(stored) && certs.Issued(c, c)
+		return c.Equal(stored) && certs.IsIssuerOf(c, c)
 	}
 	if f.cross != "" {
 		which, hint = "of a CA with another key", "--renew signs the key's own root again, and --csr signs a request"
@@ -79,16 +79,16 @@ func (f *signing) readFormer(ctx context.Context, s *cli.Session, key *signer) (
 	}
 	var found certs.Chain
 	for _, c := range all {
-		if fits(c) && !found.Has(c) {
+		if fits(c) && !found.Contains(c) {
 			found = append(found, c)
 		} else if len(all) > 1 {
-			s.App.Say("note: the certificate of %s is left out", certs.Identify(c))
+			s.App.Infof("note: the certificate of %s is left out", certs.Describe(c))
 		}
 	}
 	if len(found) == 0 {
-		return nil, cli.Hint(hint, fmt.Errorf("%s has no certificate %s", path, which))
+		return nil, cli.WithHint(hint, fmt.Errorf("%s has no certificate %s", path, which))
 	} else if len(found) > 1 {
-		return nil, cli.Hint("give a file with only one", fmt.Errorf("%s has %d certificates %s", path, len(found), which))
+		return nil, cli.WithHint("give a file with only one", fmt.Errorf("%s has %d certificates %s", path, len(found), which))
 	}
 	return found[0], nil
 }
@@ -103,7 +103,7 @@ func (f *issuing) amend(r *reissue) error {
 		r.set(31, "CRL distribution points", false, encode(tags.SEQUENCE, points...))
 	}
 	if c := r.former; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
-		return cli.Usage("--path-length can only narrow the certificate's own, which is %d", c.MaxPathLen)
+		return cli.UsageErrorf("--path-length can only narrow the certificate's own, which is %d", c.MaxPathLen)
 	} else if f.pathLength >= 0 {
 		r.setCA(f.pathLength)
 	}
@@ -113,7 +113,7 @@ func (f *issuing) amend(r *reissue) error {
 				strings.HasSuffix(strings.ToLower(domain), "."+strings.ToLower(strings.TrimPrefix(has, ".")))
 		}
 		if has := r.former.PermittedDNSDomains; len(has) > 0 && !slices.ContainsFunc(has, covers) {
-			return cli.Usage("--permit-dns can only narrow the certificate's own domains, which are %q", has)
+			return cli.UsageErrorf("--permit-dns can only narrow the certificate's own domains, which are %q", has)
 		}
 		permitted = append(permitted, encode(tags.SEQUENCE, encode(0x82, []byte(domain))))
 	}
@@ -125,9 +125,9 @@ func (f *issuing) amend(r *reissue) error {
 		Excluded  asn1.RawValue   `asn1:"optional,tag:1"`
 	}
 	for _, e := range r.former.Extensions {
-		if e.Id.Equal(certnames.OIDConstraints) {
+		if e.Id.Equal(certnames.OIDNameConstraints) {
 			if _, err := asn1.Unmarshal(e.Value, &former); err != nil {
-				return cli.Usage("--permit-dns: the certificate's name constraints cannot be read: %v", err)
+				return cli.UsageErrorf("--permit-dns: the certificate's name constraints cannot be read: %v", err)
 			}
 		}
 	}

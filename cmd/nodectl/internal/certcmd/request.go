@@ -12,9 +12,9 @@ import (
 
 // sayLeftOut names what the certificate will not have of a request. Errors are left to template.
 func (f *issuing) sayLeftOut(a *cli.App, r *x509.CertificateRequest) {
-	_, present := certnames.Requested(r)
-	if slices.ContainsFunc(present, func(e pkix.Extension) bool { return !e.Id.Equal(certnames.OIDAlternatives) }) {
-		a.Say("note: the request asks for extensions; only its names are taken, and --ca and --for decide the rest")
+	_, present := certnames.RequestedExtensions(r)
+	if slices.ContainsFunc(present, func(e pkix.Extension) bool { return !e.Id.Equal(certnames.OIDSubjectAltName) }) {
+		a.Infof("note: the request asks for extensions; only its names are taken, and --ca and --for decide the rest")
 	}
 	if h, err := f.chooseNames(r); err == nil {
 		h.warn(a)
@@ -30,13 +30,13 @@ func (f *issuing) chooseNames(r *x509.CertificateRequest) (*holder, error) {
 	}
 	if h.subject == nil {
 		h.subject = r.RawSubject
-	} else if len(r.RawSubject) > len(emptySubject) && !certnames.Equal(h.subject, r.RawSubject) {
+	} else if len(r.RawSubject) > len(emptySubject) && !certnames.EqualDN(h.subject, r.RawSubject) {
 		h.warnings = append(h.warnings, fmt.Sprintf("--subject replaces the request's subject %+.200q", r.Subject))
 	}
-	extensions, present := certnames.Requested(r)
-	asked, err := certnames.Alternatives(extensions)
+	extensions, present := certnames.RequestedExtensions(r)
+	asked, err := certnames.ParseSANs(extensions)
 	if err != nil {
-		return nil, cli.Hint("make the request again", err)
+		return nil, cli.WithHint("make the request again", err)
 	}
 	settled := map[certnames.Name]bool{}
 	for _, n := range h.alternatives {
@@ -60,14 +60,14 @@ func (f *issuing) chooseNames(r *x509.CertificateRequest) (*holder, error) {
 		}
 		settled[n] = true
 	}
-	further, err := certnames.Alternatives(present)
+	further, err := certnames.ParseSANs(present)
 	if err != nil {
 		h.warnings = append(h.warnings, "the request's second list of names is damaged, and is left out")
 	}
 	for _, n := range further {
 		leaveOut(n, "it is in a second list of extensions")
 	}
-	hasHost := certnames.Has(h.alternatives, certnames.DNS) || certnames.Has(h.alternatives, certnames.IP)
+	hasHost := certnames.HasKind(h.alternatives, certnames.DNS) || certnames.HasKind(h.alternatives, certnames.IP)
 	if slices.Contains(f.purposes, "server") && !f.ca && !hasHost {
 		h.warnings = append(h.warnings, "the certificate has no DNS name or IP address, "+
 			"and many TLS clients ignore the CN: give --dns or --ip")

@@ -42,18 +42,18 @@ If the key needs approvals, each certificate needs its own. The same command res
 where it stopped: it keeps the files that are there, and a stored new root.`,
 		Example: "  nodectl key certificate rollover ca/root@1 --valid-for 3650d --dir rollover",
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cmp.Or(cli.CheckKey(args[0]), cli.CheckKey(cmp.Or(f.to, args[0]))); err != nil {
+			if err := cmp.Or(cli.CheckKeyRef(args[0]), cli.CheckKeyRef(cmp.Or(f.to, args[0]))); err != nil {
 				return err
 			}
 			if !strings.Contains(args[0], "@") || f.dir == "" || f.validFor < time.Minute {
-				return cli.Usage("want the old version, such as ca/root@1, --dir, and --valid-for of a minute or more")
+				return cli.UsageErrorf("want the old version, such as ca/root@1, --dir, and --valid-for of a minute or more")
 			}
 			h, err := f.parse()
 			if err != nil {
 				return err
 			}
 			h.warn(a)
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return f.run(ctx, s, args[0], h.subject)
 			})
 		},
@@ -70,12 +70,12 @@ func (f *rolling) run(ctx context.Context, s *cli.Session, ref string, subject [
 	if err != nil {
 		return err
 	} else if old == nil {
-		return cli.Hint("store its root with nodectl key certificate set", fmt.Errorf("%s has no certificate", ref))
+		return cli.WithHint("store its root with nodectl key certificate set", fmt.Errorf("%s has no certificate", ref))
 	}
 	var newKey *signer
 	var root *x509.Certificate
 	if newest := oldKey.key.Newest; f.to == "" && newest > oldKey.version.Number+1 {
-		return cli.Usage("%s has several later versions: name the new one with --to", ref)
+		return cli.UsageErrorf("%s has several later versions: name the new one with --to", ref)
 	} else if f.to != "" || newest > oldKey.version.Number {
 		if newKey, root, err = findRoot(ctx, s, cmp.Or(f.to, oldKey.key.Name)); err != nil {
 			return err
@@ -84,18 +84,18 @@ func (f *rolling) run(ctx context.Context, s *cli.Session, ref string, subject [
 	if subject == nil {
 		subject = cmp.Or(root, old).RawSubject
 	}
-	switch sameName := certnames.Equal(subject, old.RawSubject); {
+	switch sameName := certnames.EqualDN(subject, old.RawSubject); {
 	case newKey != nil && newKey.holds(old):
-		return cli.Usage("%s is the old key: nodectl key certificate sign --renew keeps the key", newKey.ref())
-	case root != nil && !certnames.Equal(subject, root.RawSubject):
-		return cli.Usage("%s already has a root with another name than --subject", newKey.ref())
+		return cli.UsageErrorf("%s is the old key: nodectl key certificate sign --renew keeps the key", newKey.ref())
+	case root != nil && !certnames.EqualDN(subject, root.RawSubject):
+		return cli.UsageErrorf("%s already has a root with another name than --subject", newKey.ref())
 	case sameName && (len(old.SubjectKeyId) == 0 || root != nil && len(root.SubjectKeyId) == 0):
-		return cli.Usage("a root has no key ID, so OpenSSL could not tell the two apart: give a new name with --subject")
+		return cli.UsageErrorf("a root has no key ID, so OpenSSL could not tell the two apart: give a new name with --subject")
 	case !sameName && (old.MaxPathLenZero || root != nil && root.MaxPathLenZero):
-		return cli.Usage("a root has path length 0, so a link to another name could not verify")
+		return cli.UsageErrorf("a root has path length 0, so a link to another name could not verify")
 	}
 	if err := os.MkdirAll(f.dir, 0o755); err != nil {
-		return cli.Hint("give another --dir", err)
+		return cli.WithHint("give another --dir", err)
 	}
 	if newKey == nil {
 		if newKey, err = f.rotate(ctx, s, oldKey.key.Name); err != nil {
@@ -119,15 +119,15 @@ func (f *rolling) run(ctx context.Context, s *cli.Session, ref string, subject [
 	if _, err := f.ensure(ctx, s.App, oldWithNew, newKey, old, old, root); err != nil {
 		return err
 	}
-	if certnames.Equal(subject, old.RawSubject) {
+	if certnames.EqualDN(subject, old.RawSubject) {
 		advice := "give the other key's CRL as --merge for each new one"
 		if newKey.key.Name != oldKey.key.Name {
 			advice = "list each revoked serial number in both CRLs"
 		}
-		s.App.Say("warning: both roots have the same name, and certtool keeps only the newest CRL of a name: "+
+		s.App.Infof("warning: both roots have the same name, and certtool keeps only the newest CRL of a name: "+
 			"%s, or it accepts revoked certificates", advice)
 	}
-	return s.App.Done(api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{root.Raw}},
+	return s.App.ReportSuccess(api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{root.Raw}},
 		"%s is the new root, and %s has its certificate and both links. Go on signing CRLs with %s too, for all "+
 			"that it has issued", newKey.ref(), f.dir, ref)
 }
@@ -136,7 +136,7 @@ func (f *rolling) run(ctx context.Context, s *cli.Session, ref string, subject [
 func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.Certificate, error) {
 	key, err := findSigner(ctx, s, ref)
 	if err == nil && key.version.State != api.VersionEnabled {
-		err = cli.Hint("both keys must sign; see nodectl key show", fmt.Errorf("%s is %s", key.ref(), key.version.State))
+		err = cli.WithHint("both keys must sign; see nodectl key show", fmt.Errorf("%s is %s", key.ref(), key.version.State))
 	}
 	if err != nil || key.version.Certificate == nil {
 		return key, nil, err
@@ -145,11 +145,11 @@ func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.C
 	switch {
 	case err != nil:
 		return nil, nil, err
-	case !isCA(chain[0]) || !certs.Issued(chain[0], chain[0]):
-		err = cli.Hint("an issuing CA needs no links: rotate its key, and have its issuer sign a request",
+	case !isCA(chain[0]) || !certs.IsIssuerOf(chain[0], chain[0]):
+		err = cli.WithHint("an issuing CA needs no links: rotate its key, and have its issuer sign a request",
 			fmt.Errorf("the certificate of %s is not that of a root CA", key.ref()))
 	case time.Now().After(chain[0].NotAfter):
-		err = cli.Hint("renew it with nodectl key certificate sign --renew",
+		err = cli.WithHint("renew it with nodectl key certificate sign --renew",
 			fmt.Errorf("the root of %s has expired", key.ref()))
 	}
 	return key, chain[0], err
@@ -165,12 +165,12 @@ func (f *rolling) rotate(ctx context.Context, s *cli.Session, name string) (*sig
 	if err := s.Call(ctx, api.KeyRotate, api.KeyRequest{Key: name}, &key); err != nil {
 		return nil, err
 	}
-	s.App.Say("rotated: %s without a version now means %[1]s@%d", name, key.Newest)
+	s.App.Infof("rotated: %s without a version now means %[1]s@%d", name, key.Newest)
 	return findSigner(ctx, s, fmt.Sprintf("%s@%d", name, key.Newest))
 }
 
 func errOtherRollover(path string) error {
-	return cli.Hint("give another --dir", fmt.Errorf("%s is not from this rollover, and is not replaced", path))
+	return cli.WithHint("give another --dir", fmt.Errorf("%s is not from this rollover, and is not replaced", path))
 }
 
 // ensure returns the certificate in a file of the rollover. If there is none, it makes one as [newReissue] does.
@@ -182,16 +182,16 @@ func (f *rolling) ensure(
 		found, err := ReadCertificates(ctx, a, path)
 		if err != nil || len(found) != 1 || certs.CheckSignature(found[0].Raw, key.public) != nil ||
 			!bytes.Equal(found[0].RawSubjectPublicKeyInfo, holder.RawSubjectPublicKeyInfo) ||
-			!certnames.Equal(found[0].RawSubject, holder.RawSubject) {
+			!certnames.EqualDN(found[0].RawSubject, holder.RawSubject) {
 			return nil, errOtherRollover(path)
 		}
-		a.Say("%s is kept: %s", path, certs.Identify(found[0]))
+		a.Infof("%s is kept: %s", path, certs.Describe(found[0]))
 		removeDraft(path)
 		return found[0], nil
 	}
 	if holder == issuer && holder.Raw != nil {
-		a.Say("note: %s keeps the root that it has: %s", key.ref(), certs.Identify(holder))
-		return holder, a.WriteOut(path, certs.PEM([][]byte{holder.Raw}), 0o644)
+		a.Infof("note: %s keeps the root that it has: %s", key.ref(), certs.Describe(holder))
+		return holder, a.WriteOutput(path, certs.EncodePEM([][]byte{holder.Raw}), 0o644)
 	}
 	r, err := newReissue(former, holder, issuer, holder == former && namedBySerial(former))
 	if err != nil {
@@ -201,8 +201,8 @@ func (f *rolling) ensure(
 	if holder != issuer {
 		chain, r.latestEnd = certs.Chain{issuer}, sooner(holder.NotAfter, issuer.NotAfter)
 	}
-	a.Say("making %s with %s", path, key.ref())
+	a.Infof("making %s with %s", path, key.ref())
 	return key.certify(ctx, a, path, chain, r.maker(a, f.validFor), func(der []byte) error {
-		return a.WriteOut(path, certs.PEM([][]byte{der}), 0o644)
+		return a.WriteOutput(path, certs.EncodePEM([][]byte{der}), 0o644)
 	})
 }

@@ -57,17 +57,17 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
   nodectl key certificate sign ca/root --crl --from root.crl --revoke issuing.crt --valid-for 180d --out root.crl`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			if err := f.validate(c); err != nil {
 				return err
 			}
 			if noWait, _ := c.Flags().GetBool("no-wait"); noWait && c.Flags().Changed("no-wait") && !takesDraft(f.out) {
-				return cli.Usage("--no-wait needs --out FILE: the draft for the next run is kept beside that file")
+				return cli.UsageErrorf("--no-wait needs --out FILE: the draft for the next run is kept beside that file")
 			}
 			a.Approval.Wait = a.Approval.Wait || !takesDraft(f.out)
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
 		},
 	}
 	flags := c.Flags()
@@ -82,7 +82,7 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 	flags.StringVar(&f.issuer, "issuer", "", "`FILE` with the key's certificate, in place of the stored one")
 	flags.StringVar(&f.out, "out", "-", "`FILE` for the result; - is stdout")
 	flags.BoolVar(&f.der, "der", false, "write DER instead of PEM")
-	cli.Replaces(c, "out")
+	cli.MarkOutputFlags(c, "out")
 	f.issuing.add(c)
 	f.revoking.add(c)
 	return c
@@ -92,13 +92,13 @@ func (f *signing) validate(c *cobra.Command) error {
 	f.chooseSerial = !c.Flags().Changed("keep-serial")
 	modes := []bool{f.self, f.request != "", f.renew != "", f.cross != "", f.crl}
 	if len(slices.DeleteFunc(modes, func(given bool) bool { return !given })) != 1 {
-		return cli.Usage("want one of --self, --csr FILE and --crl, or --renew FILE or --cross FILE")
+		return cli.UsageErrorf("want one of --self, --csr FILE and --crl, or --renew FILE or --cross FILE")
 	}
 	if f.validFor < time.Minute {
-		return cli.Usage("want --valid-for, a minute or more, such as 365d")
+		return cli.UsageErrorf("want --valid-for, a minute or more, such as 365d")
 	}
 	if f.out != "-" && slices.Contains(append([]string{f.request, f.issuer, f.cross}, f.revoked...), f.out) {
-		return cli.Usage("--out would overwrite %s", f.out)
+		return cli.UsageErrorf("--out would overwrite %s", f.out)
 	}
 	foreign := map[string]bool{
 		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revoked == nil,
@@ -110,7 +110,7 @@ func (f *signing) validate(c *cobra.Command) error {
 	foreign["keep-serial"] = f.renew == ""
 	for name, wrong := range foreign {
 		if wrong && c.Flags().Changed(name) {
-			return cli.Usage("--%s does not go with this kind of signature: see --help", name)
+			return cli.UsageErrorf("--%s does not go with this kind of signature: see --help", name)
 		}
 	}
 	return f.issuing.validate(c, f.self)
@@ -165,7 +165,7 @@ func (f *signing) maker(ctx context.Context, s *cli.Session, key *signer, chain 
 	request := &x509.CertificateRequest{PublicKey: key.public, RawSubjectPublicKeyInfo: key.version.Public}
 	if !f.self {
 		issuer = chain[0]
-		request, err = readFile(ctx, s.App, f.request, "give a certificate request in PEM or DER", certs.ReadRequest)
+		request, err = readFile(ctx, s.App, f.request, "give a certificate request in PEM or DER", certs.DecodeRequest)
 		if err != nil {
 			return nil, err
 		}
@@ -173,12 +173,12 @@ func (f *signing) maker(ctx context.Context, s *cli.Session, key *signer, chain 
 	f.sayLeftOut(s.App, request)
 	if h, err := f.chooseNames(request); err == nil && f.ca {
 		switch ref, stored := findStored(ctx, s, key, request.RawSubjectPublicKeyInfo); {
-		case stored != nil && isCA(stored) && certnames.Equal(stored.RawSubject, h.subject):
+		case stored != nil && isCA(stored) && certnames.EqualDN(stored.RawSubject, h.subject):
 			f.predecessor = stored
-			s.App.Say("note: %s has a certificate of this name, of which only the subject and the key ID are kept; "+
+			s.App.Infof("note: %s has a certificate of this name, of which only the subject and the key ID are kept; "+
 				"--renew also keeps the extensions, and the serial number if it is needed", ref)
 		case stored != nil || !f.self:
-			s.App.Say("note: this makes a new CA; one that has already issued certificates needs --renew or --cross")
+			s.App.Infof("note: this makes a new CA; one that has already issued certificates needs --renew or --cross")
 		}
 	}
 	return f.issuing.maker(issuer, request, f.validFor)
@@ -200,7 +200,7 @@ func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (ce
 			hint = fmt.Sprintf("sign with %s@%d, which has one, or repeat an unfinished rollover; otherwise %s",
 				key.key.Name, others[0].Number, hint)
 		}
-		err = cli.Hint(hint, errors.New(key.ref()+" has no certificate"))
+		err = cli.WithHint(hint, errors.New(key.ref()+" has no certificate"))
 	default:
 		_, chain, err = storedChain(ctx, s, key.ref())
 	}
@@ -211,8 +211,8 @@ func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (ce
 	if f.crl {
 		usage, what = x509.KeyUsageCRLSign, "CRLs"
 	}
-	if !certs.MaySign(chain[0], usage) {
-		return nil, cli.Hint("a CA's certificate is made with --ca", fmt.Errorf("the certificate of %s does not let it sign %s", key.ref(), what))
+	if !certs.IsCAWithUsage(chain[0], usage) {
+		return nil, cli.WithHint("a CA's certificate is made with --ca", fmt.Errorf("the certificate of %s does not let it sign %s", key.ref(), what))
 	}
 	return chain, nil
 }
@@ -220,12 +220,12 @@ func (f *signing) issuerOf(ctx context.Context, s *cli.Session, key *signer) (ce
 // storeOwn stores a self-signed certificate with a key that has none, or in place of the one that it renews.
 func storeOwn(ctx context.Context, s *cli.Session, key *signer, der []byte, renews bool) error {
 	if key.version.Certificate != nil && !renews {
-		s.App.Say("note: %s keeps the certificate that it has; nodectl key certificate set replaces it", key.ref())
+		s.App.Infof("note: %s keeps the certificate that it has; nodectl key certificate set replaces it", key.ref())
 		return nil
 	}
 	if err := s.Call(ctx, api.KeyCertificateSet, api.KeyCertificateRequest{Key: key.ref(), Chain: [][]byte{der}}, new(api.Key)); err != nil {
-		return cli.Hint("the certificate is written; store it with nodectl key certificate set", err)
+		return cli.WithHint("the certificate is written; store it with nodectl key certificate set", err)
 	}
-	s.App.Say("stored with %s", key.ref())
+	s.App.Infof("stored with %s", key.ref())
 	return nil
 }

@@ -36,14 +36,14 @@ func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error
 		return nil, errNoPair(key)
 	}
 	if hsm.KeyType(key.Type).Family() == hsm.FamilyMLDSA {
-		return nil, cli.Hint("use a key of RSA, ECDSA or Ed25519; key certificate set stores a certificate that another CA has issued for this one",
+		return nil, cli.WithHint("use a key of RSA, ECDSA or Ed25519; key certificate set stores a certificate that another CA has issued for this one",
 			fmt.Errorf("key %s is of type %s: %w", key.Name, key.Type, certs.ErrMLDSA))
 	}
 	k := &signer{key: key, version: version}
 	k.sign = func(message []byte, hash crypto.Hash) ([]byte, error) {
-		request := api.SignRequest{Key: k.ref(), Hash: api.HashName(hash), Inputs: [][]byte{tobesigned.Input(hash, message)}}
+		request := api.SignRequest{Key: k.ref(), Hash: api.HashName(hash), Inputs: [][]byte{tobesigned.SignerInput(hash, message)}}
 		var response api.SignResponse
-		if err := s.Call(tobesigned.With(ctx, message), api.KeySign, request, &response); err != nil {
+		if err := s.Call(tobesigned.WithMessage(ctx, message), api.KeySign, request, &response); err != nil {
 			return nil, err
 		}
 		if len(response.Signatures) != 1 {
@@ -78,12 +78,12 @@ func (k *signer) otherCertified() (found []api.KeyVersion) {
 
 // give writes what was signed to a file or to stdout.
 func (k *signer) give(a *cli.App, out, field, kind string, der []byte) error {
-	r := cli.Result{Key: k.key.Name, Version: k.version.Number, Field: field, Bytes: der, Done: "signed by " + k.ref()}
+	r := cli.Result{Key: k.key.Name, Version: k.version.Number, Field: field, Bytes: der, SuccessMessage: "signed by " + k.ref()}
 	if !k.asDER {
 		r.Bytes, r.Text = pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), true
-		if _, err := asn1.Unmarshal(cli.FormerContent(out), new([]asn1.RawValue)); err == nil {
-			a.Say("warning: %s was DER, and is replaced with PEM: key certificate sign and key csr take --der", out)
+		if _, err := asn1.Unmarshal(cli.ExistingContent(out), new([]asn1.RawValue)); err == nil {
+			a.Infof("warning: %s was DER, and is replaced with PEM: key certificate sign and key csr take --der", out)
 		}
 	}
-	return a.Give(out, r)
+	return a.WriteResult(out, r)
 }

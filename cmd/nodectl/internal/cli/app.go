@@ -43,12 +43,12 @@ type App struct {
 	timeout                        time.Duration
 	Yes                            bool
 	StepRetries                    uint            // how many more repeated steps of a plan are signed without a question
-	Unasked                        bool            // nothing may be asked on a terminal
-	Request                        string          // --request-id
+	NoPrompt                       bool            // nothing may be asked on a terminal
+	RequestID                      string          // --request-id
 	repeatable                     bool            // the command has that flag
 	Approval                       client.Approval // how approvals are asked for
-	Slow                           time.Duration   // an operation that takes longer prints what it does; 0 is a second
-	NoSSHAgent                     error           // why the caller's key cannot be one in ssh-agent; nil if it can
+	ProgressDelay                  time.Duration   // an operation that takes longer prints what it does; 0 is a second
+	SSHAgentErr                    error           // why the caller's key cannot be one in ssh-agent; nil if it can
 	keys                           *ownKeys
 	approvesOwn                    bool // an operator approves their own request under dual control
 }
@@ -57,7 +57,7 @@ type App struct {
 func (a *App) Run(ctx context.Context, args []string) int {
 	a.keys = &ownKeys{loaded: map[string]crypto.Signer{}}
 	defer a.keys.close()
-	root := a.Root()
+	root := a.RootCommand()
 	root.SetArgs(args)
 	root.SetIn(a.In)
 	root.SetErr(a.Err)
@@ -69,7 +69,7 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	})
 	c, err := root.ExecuteContextC(ctx)
 	if err == nil {
-		a.Report(mistypedInHelp(c))
+		a.ReportError(mistypedInHelp(c))
 	}
 	if errors.Is(err, operator.ErrInvalid) {
 		err = &UsageError{Cause: err}
@@ -78,11 +78,11 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	if errors.As(err, &wrong) && wrong.command == "" {
 		wrong.command = c.CommandPath()
 	}
-	return a.Report(err)
+	return a.ReportError(err)
 }
 
-// Root returns the command nodectl with the flags that all commands share.
-func (a *App) Root() *cobra.Command {
+// RootCommand returns the command nodectl with the flags that all commands share.
+func (a *App) RootCommand() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "nodectl NOUN VERB",
 		Short: "run and use a cluster that keeps keys",
@@ -94,10 +94,10 @@ func (a *App) Root() *cobra.Command {
 				return &UsageError{Cause: err}
 			}
 			if a.Output != "text" && a.Output != "wide" && a.Output != "json" {
-				return Usage("output %q is not text, wide or json", a.Output)
+				return UsageErrorf("output %q is not text, wide or json", a.Output)
 			}
 			a.repeatable = c.Flags().Lookup("request-id") != nil
-			if _, err := ParseRequestID(a.Request); a.Request != "" && err != nil {
+			if _, err := ParseRequestID(a.RequestID); a.RequestID != "" && err != nil {
 				return err
 			}
 			return a.checkOutputs(c.Flags())
@@ -113,7 +113,7 @@ func (a *App) Root() *cobra.Command {
 	flags.StringVarP(&a.Output, "output", "o", "text", "`FORMAT` of data: text, wide (tables are not fitted to the terminal) or json")
 	DurationVar(flags, &a.timeout, "timeout", 0, "give up after `DURATION`; 0 is never")
 	root.SetHelpFunc(func(c *cobra.Command, _ []string) { help.Print(c.OutOrStdout(), c) })
-	root.SetUsageFunc(func(c *cobra.Command) error { help.Usage(c.OutOrStderr(), c); return nil })
+	root.SetUsageFunc(func(c *cobra.Command) error { help.PrintUsage(c.OutOrStderr(), c); return nil })
 	root.SetOut(a.Out) // before the commands for completion, which keep it
 	a.Commands(a, root)
 	prepare(root)
@@ -124,9 +124,9 @@ func (a *App) Root() *cobra.Command {
 // mostExamples is how many of its verbs' examples a noun shows.
 const mostExamples = 3
 
-// Noun groups verbs, the most important ones first. Its examples are theirs. Without a verb the
+// GroupCommand groups verbs, the most important ones first. Its examples are theirs. Without a verb the
 // command returns a usage error that lists them.
-func Noun(use, short string, verbs ...*cobra.Command) *cobra.Command {
+func GroupCommand(use, short string, verbs ...*cobra.Command) *cobra.Command {
 	c := &cobra.Command{Use: use + " VERB", Short: short}
 	c.AddCommand(verbs...)
 	var examples []string
@@ -147,7 +147,7 @@ func prepare(c *cobra.Command) {
 			if err := args(c, given); err != nil && c.HasSubCommands() && len(given) > 0 {
 				return unknownVerb(c, given[0])
 			} else if err != nil {
-				return Usage("want %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
+				return UsageErrorf("want %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
 			}
 			return nil
 		}
@@ -158,7 +158,7 @@ func prepare(c *cobra.Command) {
 			if len(given) > 0 {
 				return unknownVerb(c, given[0])
 			}
-			return Usage("want one of %s", strings.Join(verbsOf(c), ", "))
+			return UsageErrorf("want one of %s", strings.Join(verbsOf(c), ", "))
 		}
 	}
 	for _, verb := range c.Commands() {
@@ -169,8 +169,8 @@ func prepare(c *cobra.Command) {
 // Context returns the command's context, with --timeout and --request-id.
 func (a *App) Context(c *cobra.Command) (context.Context, context.CancelFunc) {
 	ctx := c.Context()
-	if a.Request != "" {
-		id, _ := ParseRequestID(a.Request) // was checked before the command began
+	if a.RequestID != "" {
+		id, _ := ParseRequestID(a.RequestID) // was checked before the command began
 		ctx = client.WithRequestID(ctx, id)
 	}
 	if a.timeout > 0 {
@@ -179,10 +179,10 @@ func (a *App) Context(c *cobra.Command) (context.Context, context.CancelFunc) {
 	return context.WithCancel(ctx)
 }
 
-// Repeats adds --request-id to a verb that makes one change. A node makes a change once,
+// WithRequestIDFlag adds --request-id to a verb that makes one change. A node makes a change once,
 // however often it is asked for under the same ID.
-func (a *App) Repeats(c *cobra.Command) *cobra.Command {
-	c.Flags().StringVar(&a.Request, "request-id", "", "repeat a change whose outcome was unknown, with the request `ID` from its error: it is made once")
+func (a *App) WithRequestIDFlag(c *cobra.Command) *cobra.Command {
+	c.Flags().StringVar(&a.RequestID, "request-id", "", "repeat a change whose outcome was unknown, with the request `ID` from its error: it is made once")
 	return c
 }
 
@@ -190,12 +190,12 @@ func (a *App) Repeats(c *cobra.Command) *cobra.Command {
 func ParseRequestID(text string) (id [16]byte, err error) {
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(id) || [16]byte(raw) == id {
-		return id, Usage("--request-id %.40q is not the ID of a request: 32 hexadecimal digits", text)
+		return id, UsageErrorf("--request-id %.40q is not the ID of a request: 32 hexadecimal digits", text)
 	}
 	return [16]byte(raw), nil
 }
 
-// Another runs another command line in the same process.
-func (a *App) Another(ctx context.Context, args []string, s Streams, getenv func(string) string) int {
+// RunNested runs another command line in the same process.
+func (a *App) RunNested(ctx context.Context, args []string, s Streams, getenv func(string) string) int {
 	return (&App{Streams: s, Getenv: getenv, Commands: a.Commands}).Run(ctx, args)
 }

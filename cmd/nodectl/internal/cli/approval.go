@@ -13,47 +13,47 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// WaitFlags adds --wait and --no-wait, which exclude each other. Without either, both variables are false.
-func WaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
+// AddWaitFlags adds --wait and --no-wait, which exclude each other. Without either, both variables are false.
+func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
 	c.Flags().BoolVar(wait, "wait", false, usage)
 	c.Flags().BoolVar(noWait, "no-wait", false, "do not wait for approvals, or for the end of a ceremony")
 	c.PreRunE = func(c *cobra.Command, _ []string) error {
 		if *wait && *noWait {
-			return Usage("give --wait or --no-wait, not both")
+			return UsageErrorf("give --wait or --no-wait, not both")
 		}
 		*noWait = *noWait || c.Flags().Changed("wait") && !*wait
 		return nil
 	}
 }
 
-// Asks adds the flags of a verb that the rule of its key, or dual control, may demand approvals for.
-func (a *App) Asks(c *cobra.Command) *cobra.Command {
+// WithApprovalFlags adds the flags of a verb that the rule of its key, or dual control, may demand approvals for.
+func (a *App) WithApprovalFlags(c *cobra.Command) *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the audit log, and for the approvers if any are needed")
-	WaitFlags(c, &a.Approval.Wait, new(bool), "wait for the approvals that are needed, with progress")
+	AddWaitFlags(c, &a.Approval.Wait, new(bool), "wait for the approvals that are needed, with progress")
 	if f.Lookup("expires") == nil { // a join token has its own
 		SecondsVar(f, &a.Approval.Expires, "expires", 0,
 			"the approvals can be given and used for `DURATION`, 24h at most; by default 1h. It does not "+
 				"limit the result")
 	}
-	return a.ReportsPending(c)
+	return a.WithApprovalProgress(c)
 }
 
-// ReportsPending is [App.Asks] without the flags, for a command that fills in a.Approval itself.
-func (a *App) ReportsPending(c *cobra.Command) *cobra.Command {
+// WithApprovalProgress is [App.WithApprovalFlags] without the flags, for a command that fills in a.Approval itself.
+func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if d := a.Approval.Expires; d != 0 && (d < time.Minute || d > fsm.MaxCeremonyTTL) {
-			return Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
+			return UsageErrorf("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
 		}
 		if len(a.Approval.Reason) > fsm.MaxReasonLen || !utf8.ValidString(a.Approval.Reason) {
-			return Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
+			return UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 		}
 		var last api.Pending
 		var seen time.Time
 		a.Approval.Progress = func(p api.Pending) {
 			last, seen = p, time.Now()
-			a.SayPending(p)
+			a.LogPending(p)
 		}
 		err := run(c, args)
 		if last.Ceremony != "" && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) {
@@ -61,20 +61,20 @@ func (a *App) ReportsPending(c *cobra.Command) *cobra.Command {
 			return &stillPending{err, last}
 		}
 		if said := (*api.Error)(nil); errors.As(err, &said) && said.Pending != nil {
-			return Hint("approvers run nodectl ceremony approve "+said.Pending.Ceremony+"; then repeat this command, or add --wait to it", err)
+			return WithHint("approvers run nodectl ceremony approve "+said.Pending.Ceremony+"; then repeat this command, or add --wait to it", err)
 		}
 		return err
 	}
 	return c
 }
 
-// Lasting marks a command, with those below it, as one whose result could be taken to end with --expires. It warns that it does not.
-func (a *App) Lasting(c *cobra.Command) *cobra.Command {
+// WithExpiresWarning marks a command, with those below it, as one whose result could be taken to end with --expires. It warns that it does not.
+func (a *App) WithExpiresWarning(c *cobra.Command) *cobra.Command {
 	c.PersistentPostRun = func(ran *cobra.Command, _ []string) {
 		if ran.Flags().Changed("expires") && !ran.Flags().Changed("valid-for") {
-			a.Say("warning: --expires limits only the time for approvals: the right or change itself does not expire, and stays until somebody undoes it")
+			a.Infof("warning: --expires limits only the time for approvals: the right or change itself does not expire, and stays until somebody undoes it")
 			if ran.Flag("valid-for") != nil {
-				a.Say("warning: to give the client an end, run nodectl client set --valid-for")
+				a.Infof("warning: to give the client an end, run nodectl client set --valid-for")
 			}
 		}
 	}
@@ -89,8 +89,8 @@ type stillPending struct {
 
 func (e *stillPending) Unwrap() error { return e.error }
 
-// SayPending says what a command waits for.
-func (a *App) SayPending(p api.Pending) {
-	a.Say("waiting for approvals, %d of %d, for %s at most: nodectl ceremony approve %s",
+// LogPending says what a command waits for.
+func (a *App) LogPending(p api.Pending) {
+	a.Infof("waiting for approvals, %d of %d, for %s at most: nodectl ceremony approve %s",
 		p.Approvals, p.Needed, words.Duration(time.Duration(p.SecondsLeft)*time.Second), p.Ceremony)
 }

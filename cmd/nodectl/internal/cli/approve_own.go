@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// ask sends a request. If it has to wait for approvals, a [App.Guarded] command gives the caller's own.
+// ask sends a request. If it has to wait for approvals, a [App.WithDualControl] command gives the caller's own.
 func (s *Session) ask(ctx context.Context, name string, request, response any) (client.Answer, error) {
 	if s.App.approvesOwn && s.Signer != nil {
 		switch q := request.(type) {
@@ -36,13 +36,13 @@ func sendGuarded[R operator.GuardedRequest](
 	return operator.SendGuarded(ctx, s.Operator(), send, request)
 }
 
-// Guarded adds the flags of a command that dual control may demand approvals for. An operator who runs the
+// WithDualControl adds the flags of a command that dual control may demand approvals for. An operator who runs the
 // command then signs their own approval.
-func (a *App) Guarded(c *cobra.Command) *cobra.Command {
+func (a *App) WithDualControl(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
 		a.approvesOwn = true
 		return run(c, args)
 	}
-	return a.Asks(c)
+	return a.WithApprovalFlags(c)
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Attaches adds the flag that says which bytes to be signed the approvers of a key can read.
-func (a *App) Attaches(c *cobra.Command) {
+// AddAttachFlag adds the flag that says which bytes to be signed the approvers of a key can read.
+func (a *App) AddAttachFlag(c *cobra.Command) {
 	a.Approval.Attach = api.AttachKnown
 	c.Flags().Var((*attachFlag)(&a.Approval.Attach), "attach",
 		"`WHICH` bytes approvers see, if the key needs approvals: known (certificates, CRLs, requests, and what SSH signs), all or none")

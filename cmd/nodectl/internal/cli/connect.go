@@ -18,8 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// First returns the flag, else the variable, else the default.
-func (a *App) First(flag, variable, otherwise string) string {
+// FlagOrEnv returns the flag, else the variable, else the default.
+func (a *App) FlagOrEnv(flag, variable, otherwise string) string {
 	if flag != "" {
 		return flag
 	}
@@ -40,10 +40,10 @@ func (a *App) home(name string) string {
 
 // ClusterPath returns the path of the cluster file: from --cluster, else from NODECTL_CLUSTER, else the default.
 func (a *App) ClusterPath() string {
-	return a.First(a.cluster, "NODECTL_CLUSTER", a.home("cluster.json"))
+	return a.FlagOrEnv(a.cluster, "NODECTL_CLUSTER", a.home("cluster.json"))
 }
 
-func (a *App) keyPath() string { return a.First(a.Key, "NODECTL_KEY", a.home("key.pem")) }
+func (a *App) keyPath() string { return a.FlagOrEnv(a.Key, "NODECTL_KEY", a.home("key.pem")) }
 
 // Session is a connection to a cluster, or to one node's socket.
 type Session struct {
@@ -61,10 +61,10 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	var follows bool
 	var config client.Config
 	var addresses []string
-	if text := strings.TrimSpace(a.First(a.Addr, "NODECTL_ADDR", "")); text != "" {
+	if text := strings.TrimSpace(a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")); text != "" {
 		addresses = strings.Split(text, ",")
 	}
-	file, err := a.ClusterFile(ctx)
+	file, err := a.ReadClusterFile(ctx)
 	socket := len(addresses) == 1 && strings.HasPrefix(addresses[0], "unix:")
 	switch {
 	case err == nil:
@@ -72,9 +72,9 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	case socket && errors.Is(err, fs.ErrNotExist):
 	case socket && errors.Is(err, fs.ErrPermission) && a.ClusterPath() == a.home("cluster.json"): // HOME is another user's
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, Hint("give the cluster file with NODECTL_CLUSTER or --cluster: cluster init writes it, and any operator may pass it on", err)
+		return nil, WithHint("give the cluster file with NODECTL_CLUSTER or --cluster: cluster init writes it, and any operator may pass it on", err)
 	default:
-		return nil, a.BadClusterFile(err)
+		return nil, a.WithClusterFileHint(err)
 	}
 	if addresses != nil {
 		config.Addresses = addresses
@@ -85,24 +85,24 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 			return nil, err
 		}
 		config.Key = s.Signer
-		if info, err := os.Stat(a.ClusterPath()); err == nil && info.Mode().IsRegular() && !a.Unasked { // a completion must not wait
+		if info, err := os.Stat(a.ClusterPath()); err == nil && info.Mode().IsRegular() && !a.NoPrompt { // a completion must not wait
 			config.File, follows = a.ClusterPath(), !file.HasOperator(s.Signer)
 		}
 	}
 	if s.Client, err = client.New(config); err != nil {
-		return nil, Hint("addresses are host:port,host:port or unix:/path", &UsageError{Cause: err})
+		return nil, WithHint("addresses are host:port,host:port or unix:/path", &UsageError{Cause: err})
 	}
-	s.Trust().Follows = follows
+	s.TrustStore().ClientUpdatesFile = follows
 	return s, nil
 }
 
-// BadClusterFile adds a hint to the error of a cluster file that cannot be used.
-func (a *App) BadClusterFile(err error) error {
+// WithClusterFileHint adds a hint to the error of a cluster file that cannot be used.
+func (a *App) WithClusterFileHint(err error) error {
 	var unread *fs.PathError // the file could not be read, so its content is not at fault
 	if errors.As(err, &unread) {
 		return err
 	}
-	return Hint("get another copy of the cluster file, from an operator whom you trust", fmt.Errorf("%s: %s", a.ClusterPath(), api.Plain(err.Error())))
+	return WithHint("get another copy of the cluster file, from an operator whom you trust", fmt.Errorf("%s: %s", a.ClusterPath(), api.Plain(err.Error())))
 }
 
 // OperatorKey returns the caller's key. On a socket it reads the key at the first call.
@@ -120,37 +120,37 @@ func (s *Session) OperatorKey(ctx context.Context) (crypto.Signer, error) {
 // Call sends a request. If the answer takes its time, Call says so on stderr.
 func (s *Session) Call(ctx context.Context, name string, request, response any) error {
 	if s.App.Approval.Wait { // it shows its own progress
-		return s.Wait(ctx, name, request, response)
+		return s.CallNoProgress(ctx, name, request, response)
 	}
-	done := s.App.Busy(describe.Doing(name))
+	done := s.App.StartProgress(describe.RouteActivity(name))
 	answer, err := s.ask(ctx, name, request, response)
 	done()
-	s.SayNotes(answer, err)
+	s.LogResponseWarnings(answer, err)
 	return err
 }
 
-// Wait is Call without the message that it takes its time, for callers that show progress
+// CallNoProgress is Call without the message that it takes its time, for callers that show progress
 // themselves.
-func (s *Session) Wait(ctx context.Context, name string, request, response any) error {
+func (s *Session) CallNoProgress(ctx context.Context, name string, request, response any) error {
 	answer, err := s.ask(ctx, name, request, response)
-	s.SayNotes(answer, err)
+	s.LogResponseWarnings(answer, err)
 	return err
 }
 
-// SayNotes says on stderr if an answer may be old, or lacks its audit record.
-func (s *Session) SayNotes(answer client.Answer, err error) {
+// LogResponseWarnings says on stderr if an answer may be old, or lacks its audit record.
+func (s *Session) LogResponseWarnings(answer client.Answer, err error) {
 	if err != nil {
 		return
 	}
-	for _, text := range describe.AnswerNotes(answer, s.File != nil) {
-		s.App.Say("note: %s", text)
+	for _, text := range describe.ResponseNotes(answer, s.File != nil) {
+		s.App.Infof("note: %s", text)
 	}
 }
 
-// Member finds a node by its name, its ID or a unique prefix of either. A prefix of an ID needs
+// FindMember finds a node by its name, its ID or a unique prefix of either. A prefix of an ID needs
 // at least api.ShortestID characters.
-func (s *Session) Member(ctx context.Context, text string) (api.Endpoint, error) {
-	return s.Trust().Member(ctx, text)
+func (s *Session) FindMember(ctx context.Context, text string) (api.Endpoint, error) {
+	return s.TrustStore().ResolveMember(ctx, text)
 }
 
 // Members returns the members in the cluster file.
@@ -161,34 +161,34 @@ func (s *Session) Members() []api.Endpoint {
 	return s.File.Cluster.Members
 }
 
-// InSession opens a session, does work in it, and ends it.
-func (a *App) InSession(c *cobra.Command, work func(ctx context.Context, s *Session) error) error {
+// WithSession opens a session, does work in it, and ends it.
+func (a *App) WithSession(c *cobra.Command, work func(ctx context.Context, s *Session) error) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return err
 	}
-	defer s.End(ctx)
+	defer s.RefreshAndClose(ctx)
 	return work(ctx, s)
 }
 
-// Ask opens a session, sends one request, and ends the session.
-func (a *App) Ask(ctx context.Context, name string, request, response any) error {
+// Call opens a session, sends one request, and ends the session.
+func (a *App) Call(ctx context.Context, name string, request, response any) error {
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return err
 	}
-	defer s.End(ctx)
+	defer s.RefreshAndClose(ctx)
 	return s.Call(ctx, name, request, response)
 }
 
-// Socket is a client for the node's own socket, without credentials.
-func (a *App) Socket() (*client.Client, error) {
-	c, err := client.New(client.Config{Addresses: []string{a.First(a.Addr, "NODECTL_ADDR", "")}})
+// SocketClient is a client for the node's own socket, without credentials.
+func (a *App) SocketClient() (*client.Client, error) {
+	c, err := client.New(client.Config{Addresses: []string{a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")}})
 	if err != nil {
-		return nil, Hint("give the node's socket: --addr unix:/run/keycustodian/socket for the packaged service",
-			Usage("this is done on the node itself, over its unix socket"))
+		return nil, WithHint("give the node's socket: --addr unix:/run/keycustodian/socket for the packaged service",
+			UsageErrorf("this is done on the node itself, over its unix socket"))
 	}
 	return c, nil
 }

@@ -7,10 +7,10 @@ import (
 	"path/filepath"
 )
 
-// FilesInUse calls do with the path and the content of each regular file in a folder while a
+// WalkLiveDir calls do with the path and the content of each regular file in a folder while a
 // node writes to it. A node replaces a file by renaming a new one, so a listed file may be gone
-// when it is opened. FilesInUse leaves such a file out.
-func FilesInUse(folder fs.FS, do func(path string, content []byte) error) error {
+// when it is opened. WalkLiveDir leaves such a file out.
+func WalkLiveDir(folder fs.FS, do func(path string, content []byte) error) error {
 	return fs.WalkDir(folder, ".", func(path string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.Type().IsRegular() {
 			return nil
@@ -29,9 +29,9 @@ func FilesInUse(folder fs.FS, do func(path string, content []byte) error) error 
 	})
 }
 
-// CopyInUse copies the files of a folder while a node writes to it, where os.CopyFS may fail.
-func CopyInUse(to string, from fs.FS) error {
-	return FilesInUse(from, func(path string, content []byte) error {
+// CopyLiveDir copies the files of a folder while a node writes to it, where os.CopyFS may fail.
+func CopyLiveDir(to string, from fs.FS) error {
+	return WalkLiveDir(from, func(path string, content []byte) error {
 		target := filepath.Join(to, path)
 		if err := os.MkdirAll(filepath.Dir(target), 0o700); err != nil {
 			return err

@@ -29,7 +29,7 @@ func TestAFolderInUseIsCopied(t *testing.T) {
 	}
 	for gone, kept := range map[string]int{"": 4, ".members.X.new": 3, "raft/snapshots/1": 3} {
 		to := filepath.Join(t.TempDir(), "copy")
-		if err := CopyInUse(to, renamed{files, gone}); err != nil {
+		if err := CopyLiveDir(to, renamed{files, gone}); err != nil {
 			t.Errorf("without %q: %v", gone, err)
 		}
 		copied := 0
@@ -43,7 +43,7 @@ func TestAFolderInUseIsCopied(t *testing.T) {
 			t.Errorf("without %q: %d files are copied, want %d", gone, copied, kept)
 		}
 	}
-	if err := CopyInUse(t.TempDir(), os.DirFS(filepath.Join(t.TempDir(), "none"))); !errors.Is(err, fs.ErrNotExist) {
+	if err := CopyLiveDir(t.TempDir(), os.DirFS(filepath.Join(t.TempDir(), "none"))); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("a folder that is not there: %v", err)
 	}
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// EnterCommand returns a command that gives a node one secret. path has the words after nodectl.
-func (a *App) EnterCommand(path, route, what, short string) *cobra.Command {
+// SendSecretCommand returns a command that gives a node one secret. path has the words after nodectl.
+func (a *App) SendSecretCommand(path, route, what, short string) *cobra.Command {
 	var source string
 	c := &cobra.Command{
 		Use: path[strings.LastIndex(path, " ")+1:], Short: short, Args: cobra.NoArgs,
@@ -19,12 +19,12 @@ func (a *App) EnterCommand(path, route, what, short string) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var health api.Health
-			question := Question{What: what, Source: source, Key: route == api.SecretSeal}
-			if err := a.Enter(ctx, route, &health, question); err != nil {
+			question := SecretInput{Name: what, Source: source, IsSealSecret: route == api.SecretSeal}
+			if err := a.SendSecrets(ctx, route, &health, question); err != nil {
 				return err
 			}
-			a.Say("the node is %s", health.State)
-			return a.Show(health, func(w io.Writer) { Row(w, health.State, health.Missing) })
+			a.Infof("the node is %s", health.State)
+			return a.PrintResult(health, func(w io.Writer) { Row(w, health.State, health.Missing) })
 		},
 	}
 	c.Flags().StringVar(&source, "source", "prompt", SourceHelp)

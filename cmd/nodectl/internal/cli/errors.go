@@ -29,20 +29,20 @@ type UsageError struct {
 func (e *UsageError) Error() string { return e.Cause.Error() }
 func (e *UsageError) Unwrap() error { return e.Cause }
 
-// Usage returns a [UsageError] with a formatted message.
-func Usage(format string, args ...any) error {
+// UsageErrorf returns a [UsageError] with a formatted message.
+func UsageErrorf(format string, args ...any) error {
 	return &UsageError{Cause: fmt.Errorf(format, args...)}
 }
 
-// Hint adds to err a hint, which tells the user what to do.
-func Hint(hint string, err error) error { return &hints.Error{Cause: err, Hint: hint} }
+// WithHint adds to err a hint, which tells the user what to do.
+func WithHint(hint string, err error) error { return &hints.Error{Cause: err, Hint: hint} }
 
-// Report prints an error with its hint and returns the exit code.
-func (a *App) Report(err error) int {
+// ReportError prints an error with its hint and returns the exit code.
+func (a *App) ReportError(err error) int {
 	if err == nil {
 		return api.ExitDone
 	}
-	var ended *CommandEnded
+	var ended *ExitError
 	if errors.As(err, &ended) {
 		if ended.Cause != nil {
 			a.report(err, ended.Cause.Error(), "")
@@ -54,7 +54,7 @@ func (a *App) Report(err error) int {
 }
 
 func (a *App) report(err error, message, hint string) {
-	message, hint = Lower(api.OneLine(secret.Scrub(message))), api.OneLine(secret.Scrub(hint))
+	message, hint = LowerFirst(api.OneLine(secret.Scrub(message))), api.OneLine(secret.Scrub(hint))
 	if a.Output == "json" {
 		a.reportJSON(err, message, hint)
 		return
@@ -72,7 +72,7 @@ func ExitCode(err error) int {
 	var silent *client.UnreachableError
 	var pin *client.PinError
 	var doubtful *client.OutcomeUnknownError
-	var refused *RefusedForGood
+	var refused *PermanentError
 	switch {
 	case errors.As(err, &wrong):
 		return api.ExitUsage
@@ -120,13 +120,13 @@ func (a *App) HintFor(err error) string {
 		return "the node that answers is too old for this command: upgrade it (docs/tasks/upgrade.md), or name a newer one with --addr"
 	case errors.As(err, &said):
 		if said.Hint == "" && !saysHow(said) {
-			return hints.Of(said.Code)
+			return hints.Default(said.Code)
 		}
 		return said.Hint
 	case errors.As(err, &pin):
 		return "the cluster file may be old, or this is another host: compare fingerprints with nodectl cluster members -o wide on a node you trust"
-	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, IsPortForNodes):
-		return PortForNodes
+	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, IsPeerPortError):
+		return PeerPortHint
 	case errors.As(err, &silent) && slices.ContainsFunc(silent.Tries, isHungUp):
 		return "the program at that address takes no client of the nodes. " +
 			"If they run inside it and share its port, they need one for their API: APIListen in their Config"
@@ -160,13 +160,13 @@ func (a *App) HintFor(err error) string {
 // SocketHint is the hint for a user who may not open a node's socket.
 const SocketHint = "only root and the node's own user may open its socket: run the command with sudo"
 
-// PortForNodes is the hint for a client that connects to a port without the API.
-const PortForNodes = "this port is for the other nodes only where api-listen is set: give the address in api-listen with --addr or NODECTL_ADDR, " +
+// PeerPortHint is the hint for a client that connects to a port without the API.
+const PeerPortHint = "this port is for the other nodes only where api-listen is set: give the address in api-listen with --addr or NODECTL_ADDR, " +
 	"and bring the cluster file up to date: nodectl --addr HOST:PORT cluster refresh"
 
-// IsPortForNodes reports whether err is how a node refuses a client at a port without the API:
+// IsPeerPortError reports whether err is how a node refuses a client at a port without the API:
 // the TLS alert internal_error.
-func IsPortForNodes(err error) bool {
+func IsPeerPortError(err error) bool {
 	var refused *net.OpError
 	return errors.As(err, &refused) && refused.Op == "remote error" && refused.Err.Error() == tls.AlertError(80).Error()
 }
@@ -183,9 +183,9 @@ func saysHow(said *api.Error) bool {
 	return (said.Code == api.CodeBadRequest || said.Code == api.CodeWrongState || said.Code == api.CodeExists) && strings.Contains(said.Message, "nodectl ")
 }
 
-// Lower makes the first letter of a sentence small, unless the first word is a name or an
+// LowerFirst makes the first letter of a sentence small, unless the first word is a name or an
 // abbreviation.
-func Lower(text string) string {
+func LowerFirst(text string) string {
 	word, _, _ := strings.Cut(text, " ")
 	if word == "" || word[0] < 'A' || word[0] > 'Z' || strings.ContainsFunc(word[1:], func(r rune) bool { return r < 'a' || r > 'z' }) {
 		return text
@@ -193,24 +193,24 @@ func Lower(text string) string {
 	return strings.ToLower(word) + text[len(word):]
 }
 
-// CommandEnded carries the exit code of a command that failed and has reported why, or that
+// ExitError carries the exit code of a command that failed and has reported why, or that
 // could not be started.
-type CommandEnded struct {
+type ExitError struct {
 	Code  int
 	Cause error
 }
 
-func (e *CommandEnded) Error() string {
+func (e *ExitError) Error() string {
 	if e.Cause != nil {
 		return e.Cause.Error()
 	}
 	return fmt.Sprintf("the command ended with exit code %d", e.Code)
 }
 
-// RefusedForGood is a start that would fail in the same way again. Its exit code is 4, after
+// PermanentError is a start that would fail in the same way again. Its exit code is 4, after
 // which systemd does not restart the node. A node that stops for such a reason while it runs
 // exits with 1: systemd starts it once more, and that start ends with 4.
-type RefusedForGood struct{ Cause error }
+type PermanentError struct{ Cause error }
 
-func (e *RefusedForGood) Error() string { return e.Cause.Error() }
-func (e *RefusedForGood) Unwrap() error { return e.Cause }
+func (e *PermanentError) Error() string { return e.Cause.Error() }
+func (e *PermanentError) Unwrap() error { return e.Cause }

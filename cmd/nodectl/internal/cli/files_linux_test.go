@@ -44,7 +44,7 @@ func TestAnOperatorWithALinkedClusterFileGetsAPrivateCopy(t *testing.T) {
 	memberstest.Agree(4, f.a, f.b, f.c, f.x)
 	f.command("operator", "a b c x")
 	f.linkIntoUnwritableDirectory()
-	f.must(f.session("operator").Trust().Refresh(t.Context()))
+	f.must(f.session("operator").TrustStore().Refresh(t.Context()))
 	if _, err := os.Readlink(f.path); err != nil {
 		t.Fatalf("the link was replaced although nothing has changed: %v", err)
 	}
@@ -53,11 +53,11 @@ func TestAnOperatorWithALinkedClusterFileGetsAPrivateCopy(t *testing.T) {
 	var messages strings.Builder
 	s := f.session("operator")
 	s.App.Err = &messages
-	f.must(s.Trust().Refresh(t.Context()))
+	f.must(s.TrustStore().Refresh(t.Context()))
 	if !strings.Contains(messages.String(), "was a symbolic link") {
 		t.Errorf("no warning in %q", &messages)
 	}
-	if got := memberstest.Names(f.session("operator").Trust().NewMembers()); got != "x y" {
+	if got := memberstest.Names(f.session("operator").TrustStore().UnacceptedMembers()); got != "x y" {
 		t.Errorf("the members that are not accepted are %q", got)
 	}
 }
@@ -67,9 +67,9 @@ func TestAPrivateCopyAcceptsNoFurtherMembers(t *testing.T) {
 	memberstest.Agree(4, f.a, f.b, f.c, f.x)
 	f.command("operator", "a b c x")
 	f.linkIntoUnwritableDirectory()
-	_, err := clusterfile.Detach(f.path)
+	_, err := clusterfile.DetachSymlink(f.path)
 	f.must(err)
-	if got := memberstest.Names(f.session("operator").Trust().NewMembers()); got != "x" {
+	if got := memberstest.Names(f.session("operator").TrustStore().UnacceptedMembers()); got != "x" {
 		t.Errorf("the members that are not accepted are %q", got)
 	}
 }
@@ -81,8 +81,8 @@ func TestAPrivateCopyKeepsTheDroppedMembers(t *testing.T) {
 	f.command("client", "b c x")
 	f.linkIntoUnwritableDirectory()
 	s := f.session("operator")
-	f.must(s.Trust().Accept(s.Trust().NewMembers()))
-	if err := f.session("operator").Trust().Refresh(t.Context()); !errors.Is(err, trust.ErrMemberGone) {
+	f.must(s.TrustStore().AcceptMembers(s.TrustStore().UnacceptedMembers()))
+	if err := f.session("operator").TrustStore().Refresh(t.Context()); !errors.Is(err, trust.ErrMemberGone) {
 		t.Errorf("the operator could sign: %v", err)
 	}
 }
@@ -90,7 +90,7 @@ func TestAPrivateCopyKeepsTheDroppedMembers(t *testing.T) {
 func TestTheErrorOfAnOutputNamesTheLink(t *testing.T) {
 	f := newSharedFile(t)
 	f.linkIntoUnwritableDirectory()
-	err := WriteOut(f.path, nil, 0o644)
+	err := WriteOutput(f.path, nil, 0o644)
 	if err == nil || !strings.Contains(err.Error(), "symbolic link") {
 		t.Fatal(err)
 	}
@@ -106,7 +106,7 @@ func TestReplacingAHardLinkWarns(t *testing.T) {
 	}
 	for _, want := range []bool{true, false} {
 		var messages strings.Builder
-		err := (&App{Streams: Streams{Err: &messages}}).Give("crl", Result{Bytes: []byte("new")})
+		err := (&App{Streams: Streams{Err: &messages}}).WriteResult("crl", Result{Bytes: []byte("new")})
 		if err != nil || strings.Contains(messages.String(), "hard links") != want {
 			t.Errorf("%v, and the messages are %q", err, &messages)
 		}
@@ -124,7 +124,7 @@ func TestAnOutputWhoseAccessWidensWarns(t *testing.T) {
 	syscall.Setfsuid(65534)
 	defer syscall.Setfsuid(0)
 	var messages strings.Builder
-	err := (&App{Streams: Streams{Err: &messages}}).WriteOut("export", []byte("new"), 0o644)
+	err := (&App{Streams: Streams{Err: &messages}}).WriteOutput("export", []byte("new"), 0o644)
 	if err != nil || !strings.Contains(messages.String(), "and mode 600, and now has 65534:") {
 		t.Errorf("%v, and the messages are %q", err, &messages)
 	}

@@ -15,7 +15,7 @@ import (
 // If a refusal already says what to do, nodectl adds no general hint.
 func TestNoGeneralHintBelowTheWayOut(t *testing.T) {
 	for _, code := range []api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeExists} {
-		for message, want := range map[string]string{"it is none": hints.Of(code), "it is none: nodectl device list --local shows it": ""} {
+		for message, want := range map[string]string{"it is none": hints.Default(code), "it is none: nodectl device list --local shows it": ""} {
 			if got := new(cli.App).HintFor(&api.Error{Code: code, Message: message}); got != want {
 				t.Errorf("%s, %q: %q", code, message, got)
 			}

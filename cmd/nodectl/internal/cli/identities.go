@@ -31,7 +31,7 @@ func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Ide
 	defer secret.Wipe(content)
 	found, err := parseIdentities(string(content))
 	if err != nil {
-		return nil, Hint("age-keygen writes such a file", fmt.Errorf("%s: %w", path, err))
+		return nil, WithHint("age-keygen writes such a file", fmt.Errorf("%s: %w", path, err))
 	}
 	return found, nil
 }

@@ -29,8 +29,8 @@ func SecretFileError(input string, err error, show func(path string) string) err
 	return err
 }
 
-// FromInput is userfile.Read, but - is stdin.
-func FromInput[T any](ctx context.Context, a *App, path string, read func(io.Reader) (T, error)) (T, error) {
+// ReadInputFunc is userfile.Read, but - is stdin.
+func ReadInputFunc[T any](ctx context.Context, a *App, path string, read func(io.Reader) (T, error)) (T, error) {
 	if path == "-" {
 		return userfile.Await(ctx, "stdin", func() (T, error) { return read(a.In) })
 	}
@@ -42,14 +42,14 @@ func ReadFile(ctx context.Context, path string, most int64, hint string) ([]byte
 	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) { return upTo(file, path, most, hint) })
 }
 
-// ReadIn is ReadFile, but - is stdin.
-func (a *App) ReadIn(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
-	return FromInput(ctx, a, path, func(r io.Reader) ([]byte, error) { return upTo(r, path, most, hint) })
+// ReadInput is ReadFile, but - is stdin.
+func (a *App) ReadInput(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
+	return ReadInputFunc(ctx, a, path, func(r io.Reader) ([]byte, error) { return upTo(r, path, most, hint) })
 }
 
-// ReadText is ReadIn for a text that may have been saved by an editor: see [textfile.Plain].
+// ReadText is ReadInput for a text that may have been saved by an editor: see [textfile.Plain].
 func (a *App) ReadText(ctx context.Context, path string, most int64, hint string) ([]byte, error) {
-	content, err := a.ReadIn(ctx, path, most, hint)
+	content, err := a.ReadInput(ctx, path, most, hint)
 	if err != nil {
 		return nil, err
 	}
@@ -62,13 +62,13 @@ func upTo(r io.Reader, path string, most int64, hint string) ([]byte, error) {
 		return nil, err
 	}
 	if int64(len(content)) > most {
-		return nil, Hint(hint, fmt.Errorf("%s is longer than %d bytes", path, most))
+		return nil, WithHint(hint, fmt.Errorf("%s is longer than %d bytes", path, most))
 	}
 	return content, nil
 }
 
-// ClusterFile reads the caller's cluster file.
-func (a *App) ClusterFile(ctx context.Context) (*client.ClusterFile, error) {
+// ReadClusterFile reads the caller's cluster file.
+func (a *App) ReadClusterFile(ctx context.Context) (*client.ClusterFile, error) {
 	path := a.ClusterPath()
 	return userfile.Await(ctx, path, func() (*client.ClusterFile, error) { return client.ReadClusterFile(path) })
 }
@@ -81,8 +81,8 @@ func CheckName(name string) error {
 	return nil
 }
 
-// NameOf makes a node's or person's name from the name of a file: "keys/Alice.pem" gives alice.
-func NameOf(path string) string {
+// NameFromPath makes a node's or person's name from the name of a file: "keys/Alice.pem" gives alice.
+func NameFromPath(path string) string {
 	base := filepath.Base(path)
 	base, _, _ = strings.Cut(base, ".")
 	return strings.Map(func(r rune) rune {

@@ -31,7 +31,7 @@ const MaxKeyFile = callerkey.MaxSize
 func readPrivate(ctx context.Context, path string) ([]byte, error) {
 	content, err := readKeyFile(ctx, path)
 	if err == nil && callerkey.IsPublic(content) {
-		return nil, Hint("name the file with the private half: mostly it has the same name, without .pub",
+		return nil, WithHint("name the file with the private half: mostly it has the same name, without .pub",
 			fmt.Errorf("%s: not a private key, but a PUBLIC KEY", path))
 	}
 	return content, err
@@ -45,9 +45,9 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 		if err != nil || callerkey.IsPublic(content) {
 			return content, err
 		}
-		if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsLocked(content) {
+		if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsVisiblyEncrypted(content) {
 			secret.Wipe(content)
-			return nil, Hint("chmod 600 it, or if that changes nothing, "+noModes+"; if others had the time to read it, replace the key",
+			return nil, WithHint("chmod 600 it, or if that changes nothing, "+noModes+"; if others had the time to read it, replace the key",
 				fmt.Errorf("%s is open to every user", path))
 		}
 		return content, nil
@@ -59,7 +59,7 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, err error) {
 	if path == "-" {
 		path = "stdin"
-		content, err = a.ReadIn(ctx, "-", MaxKeyFile, "that is no key")
+		content, err = a.ReadInput(ctx, "-", MaxKeyFile, "that is no key")
 	} else {
 		content, err = readPrivate(ctx, path)
 		err = SecretFileError("--identity", err, secret.RedactKeyPath)
@@ -67,7 +67,7 @@ func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, e
 	if err != nil {
 		return nil, err
 	}
-	return withBusy(a, ctx, path, "", func(ask func() ([]string, error)) ([]byte, error) { return callerkey.Open(content, ask) })
+	return withBusy(a, ctx, path, "", func(ask func() ([]string, error)) ([]byte, error) { return callerkey.DecryptIfNeeded(content, ask) })
 }
 
 // withBusy reads a key file by calling read, which may ask for passphrases. It says what it does after
@@ -80,11 +80,11 @@ func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(a
 		if err != nil {
 			return nil, err
 		}
-		all, err := callerkey.Passphrases(ctx, source)
+		all, err := callerkey.FetchPassphrases(ctx, source)
 		if err != nil {
-			return nil, Hint("give the passphrase with --passphrase-file, or on a terminal", err)
+			return nil, WithHint("give the passphrase with --passphrase-file, or on a terminal", err)
 		}
-		done = a.Busy("unlocking the key file")
+		done = a.StartProgress("unlocking the key file")
 		return all, nil
 	})
 	if err == nil {
@@ -98,19 +98,19 @@ func withBusy[T any](a *App, ctx context.Context, path, hint string, read func(a
 	if hint == "" || errors.As(err, &known) {
 		return key, err
 	}
-	return key, Hint(hint, err)
+	return key, WithHint(hint, err)
 }
 
 // PassphraseSource returns where the passphrase of a key file comes from: the file that the user named, or else a
 // prompt. With confirm, the prompt asks twice.
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
-	if path := a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
+	if path := a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
 		if secret.RedactPath(path) != path { // the error cannot name the file
 			return secret.ParseSource("file:"+path, "--passphrase-file or NODECTL_PASSPHRASE_FILE takes the path of a file")
 		}
 		return secret.ParseSource("file:"+path, "passphrase")
 	}
-	if a.Unasked {
+	if a.NoPrompt {
 		return nil, errors.New("the passphrase would have to be asked for")
 	}
 	ask, err := secret.ParseSource("prompt", "passphrase")
@@ -140,9 +140,9 @@ func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	}, nil
 }
 
-// MakeKey makes an Ed25519 key and returns the content of its two files. With a passphrase the
+// GenerateKey makes an Ed25519 key and returns the content of its two files. With a passphrase the
 // private one is encrypted.
-func MakeKey(ctx context.Context, name string, passphrase secret.Source) (private, public []byte, fingerprint client.Fingerprint, err error) {
+func GenerateKey(ctx context.Context, name string, passphrase secret.Source) (private, public []byte, fingerprint client.Fingerprint, err error) {
 	pub, priv, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, nil, fingerprint, err
@@ -173,12 +173,12 @@ func MakeKey(ctx context.Context, name string, passphrase secret.Source) (privat
 }
 
 func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]byte, error) {
-	all, err := callerkey.Passphrases(ctx, passphrase)
+	all, err := callerkey.FetchPassphrases(ctx, passphrase)
 	if err != nil {
-		return nil, Hint("give the passphrase with --passphrase-file, or on a terminal", err)
+		return nil, WithHint("give the passphrase with --passphrase-file, or on a terminal", err)
 	}
 	if secret.IsBlank([]byte(all[0])) {
-		return nil, Hint("write one into the file, or leave out --passphrase-file",
+		return nil, WithHint("write one into the file, or leave out --passphrase-file",
 			errors.New("the passphrase is empty, except for blanks or a byte-order mark"))
 	}
 	recipient, err := age.NewScryptRecipient(all[0])
@@ -200,29 +200,29 @@ func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]
 	return out.Bytes(), nil
 }
 
-// ReadPublic reads the file of one public key; - is stdin. It returns the name in the file, if there is
+// ReadPublicKey reads the file of one public key; - is stdin. It returns the name in the file, if there is
 // one, and the key as a SubjectPublicKeyInfo.
-func (a *App) ReadPublic(ctx context.Context, path, hint string) (name string, spki []byte, err error) {
-	content, err := a.ReadIn(ctx, path, MaxKeyFile, hint)
+func (a *App) ReadPublicKey(ctx context.Context, path, hint string) (name string, spki []byte, err error) {
+	content, err := a.ReadInput(ctx, path, MaxKeyFile, hint)
 	if err != nil {
 		return "", nil, err
 	}
 	name, spki, err = callerkey.ParsePublic(content)
 	if err != nil {
-		return "", nil, Hint(hint, fmt.Errorf("%s: %w", path, err))
+		return "", nil, WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	return name, spki, nil
 }
 
-// ReadPeerKey reads the public key of the other party to a key agreement. Unlike [App.ReadPublic], it accepts every
+// ReadPeerKey reads the public key of the other party to a key agreement. Unlike [App.ReadPublicKey], it accepts every
 // curve that a key in the cluster can have.
 func (a *App) ReadPeerKey(ctx context.Context, path, hint string) (spki []byte, err error) {
-	content, err := a.ReadIn(ctx, path, MaxKeyFile, hint)
+	content, err := a.ReadInput(ctx, path, MaxKeyFile, hint)
 	if err != nil {
 		return nil, err
 	}
 	if _, spki, err = callerkey.ParseAnyPublic(content); err != nil {
-		return nil, Hint(hint, fmt.Errorf("%s: %w", path, err))
+		return nil, WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	return spki, nil
 }
@@ -236,12 +236,12 @@ const noModes = "mount the disk for yourself alone, with -o umask=077"
 // WritePrivate is WriteNew for a secret. If every user could read it, as on a disk without modes, it
 // removes the file, unless the secret is encrypted under a passphrase.
 func WritePrivate(path string, content []byte) error {
-	if err := WriteNew(path, content, 0o600); err != nil || callerkey.IsLocked(content) {
+	if err := WriteNew(path, content, 0o600); err != nil || callerkey.IsVisiblyEncrypted(content) {
 		return err
 	}
 	info, err := os.Stat(path)
 	if err == nil && info.Mode().IsRegular() && info.Mode().Perm()&0o007 != 0 {
-		return errors.Join(Hint(noModes+", and repeat this", fmt.Errorf("every user of this machine can read %s: it was removed", path)), os.Remove(path))
+		return errors.Join(WithHint(noModes+", and repeat this", fmt.Errorf("every user of this machine can read %s: it was removed", path)), os.Remove(path))
 	}
 	return err
 }
@@ -250,20 +250,20 @@ func WritePrivate(path string, content []byte) error {
 func WriteNew(path string, content []byte, mode os.FileMode) error {
 	err := secret.WriteNewFile(path, content, mode)
 	if errors.Is(err, fs.ErrExist) {
-		return Hint("choose another name: a key that is overwritten is gone", fmt.Errorf("%s is there already", path))
+		return WithHint("choose another name: a key that is overwritten is gone", fmt.Errorf("%s is there already", path))
 	}
 	return err
 }
 
-// Unwritten reports whether there is no file at path, or only the empty one that a kill during WriteNew leaves.
-func Unwritten(path string) bool {
+// IsMissingOrEmpty reports whether there is no file at path, or only the empty one that a kill during WriteNew leaves.
+func IsMissingOrEmpty(path string) bool {
 	info, err := os.Lstat(path)
 	return errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode().IsRegular() && info.Size() == 0
 }
 
-// RemoveUnwritten removes the file at path if it is empty.
-func RemoveUnwritten(path string) {
-	if Unwritten(path) {
+// RemoveIfEmpty removes the file at path if it is empty.
+func RemoveIfEmpty(path string) {
+	if IsMissingOrEmpty(path) {
 		os.Remove(path)
 	}
 }

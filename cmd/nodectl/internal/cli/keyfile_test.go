@@ -9,7 +9,7 @@ import (
 )
 
 func FuzzKeyFiles(f *testing.F) {
-	private, public, _, err := cli.MakeKey(f.Context(), "alice", nil)
+	private, public, _, err := cli.GenerateKey(f.Context(), "alice", nil)
 	if err != nil {
 		f.Fatal(err)
 	}

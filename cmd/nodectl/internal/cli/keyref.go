@@ -10,17 +10,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// CheckKey checks NAME or NAME@VERSION.
-func CheckKey(key string) error {
+// CheckKeyRef checks NAME or NAME@VERSION.
+func CheckKeyRef(key string) error {
 	name, version, versioned := strings.Cut(key, "@")
 	if err := fsm.ValidateKeyName(name); err != nil {
 		return &UsageError{Cause: err}
 	}
 	if versioned {
 		if n, err := strconv.ParseUint(version, 10, 32); err != nil || n == 0 || strconv.FormatUint(n, 10) != version {
-			refusal := Usage("version %.40q of %s is not a number from 1", version, name)
+			refusal := UsageErrorf("version %.40q of %s is not a number from 1", version, name)
 			if strings.IndexAny(version, "-,") > 0 {
-				return Hint("give one version at a time: only key delete and key undelete take several", refusal)
+				return WithHint("give one version at a time: only key delete and key undelete take several", refusal)
 			}
 			return refusal
 		}
@@ -36,7 +36,7 @@ func (s *Session) KeyVersion(ctx context.Context, name string) (api.Key, api.Key
 	}
 	want := key.Newest
 	if _, text, ok := strings.Cut(name, "@"); ok {
-		n, _ := strconv.ParseUint(text, 10, 32) // CheckKey has checked it
+		n, _ := strconv.ParseUint(text, 10, 32) // CheckKeyRef has checked it
 		want = uint32(n)
 	}
 	for _, v := range key.Versions {

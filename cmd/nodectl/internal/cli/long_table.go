@@ -11,7 +11,7 @@ import (
 	"unicode/utf8"
 )
 
-// longTable aligns a table as [App.Print] does in a pipe, with much less memory: it keeps the rows compressed
+// longTable aligns a table as [App.PrintTable] does in a pipe, with much less memory: it keeps the rows compressed
 // until the widths are known. It uses no temporary file, so it also works where nothing can be written.
 type longTable struct {
 	widths     []int
@@ -25,7 +25,7 @@ func newLongTable() *longTable {
 	return t
 }
 
-// add takes the rows that text writes with [Head] and [Row].
+// add takes the rows that text writes with [Header] and [Row].
 func (t *longTable) add(text func(io.Writer)) error {
 	var part strings.Builder
 	text(&part)

@@ -25,10 +25,10 @@ The key never leaves this machine: nodes see signatures only.`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if out == "" {
-				return Usage("%s new wants --out FILE", noun)
+				return UsageErrorf("%s new wants --out FILE", noun)
 			}
 			if name == "" {
-				name = NameOf(out)
+				name = NameFromPath(out)
 			}
 			refusal := fsm.ValidateName(name)
 			if noun == "client" {
@@ -38,16 +38,16 @@ The key never leaves this machine: nodes see signatures only.`,
 				return &UsageError{Cause: refusal}
 			}
 			if prompt != "" && prompt != "prompt" {
-				return Hint("--passphrase prompt asks; --passphrase-file FILE reads", Usage("a passphrase is never given as a flag"))
+				return WithHint("--passphrase prompt asks; --passphrase-file FILE reads", UsageErrorf("a passphrase is never given as a flag"))
 			}
 			var source secret.Source
-			if prompt != "" || a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", "") != "" {
+			if prompt != "" || a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", "") != "" {
 				var err error
 				if source, err = a.PassphraseSource(true); err != nil {
 					return err
 				}
 			}
-			private, public, fingerprint, err := MakeKey(c.Context(), name, source)
+			private, public, fingerprint, err := GenerateKey(c.Context(), name, source)
 			if err != nil {
 				return err
 			}
@@ -58,8 +58,8 @@ The key never leaves this machine: nodes see signatures only.`,
 			if err := WriteNew(out+".pub", public, 0o644); err != nil {
 				return err
 			}
-			a.Say("wrote %s (keep it) and %s.pub (give it to the cluster)", out, out)
-			return a.Show(map[string]string{"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub"},
+			a.Infof("wrote %s (keep it) and %s.pub (give it to the cluster)", out, out)
+			return a.PrintResult(map[string]string{"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub"},
 				func(w io.Writer) { Row(w, fingerprint) })
 		},
 	}

@@ -11,9 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Offer prompts for an optional choice, and repeats the prompt until the response is yes or no. The end of the input
-// counts as no. Call it only if [App.Asked] reports a terminal.
-func (a *App) Offer(ctx context.Context, question string) (bool, error) {
+// PromptYesNo prompts for an optional choice, and repeats the prompt until the response is yes or no. The end of the input
+// counts as no. Call it only if [App.IsInteractive] reports a terminal.
+func (a *App) PromptYesNo(ctx context.Context, question string) (bool, error) {
 	for {
 		fmt.Fprintf(a.Err, "%s (yes/no): ", question)
 		response, err := secret.Await(ctx, func() (word string, _ error) {

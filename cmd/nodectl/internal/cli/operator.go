@@ -8,12 +8,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Trust returns the guard of the session's cluster file.
-func (s *Session) Trust() *trust.Store {
+// TrustStore returns the guard of the session's cluster file.
+func (s *Session) TrustStore() *trust.Store {
 	if a := s.App; s.trust == nil {
 		s.trust = &trust.Store{
-			Client: s.Client, File: s.File, Path: a.ClusterPath(), Say: a.Say, Busy: a.Busy,
-			Note: func(format string, args ...any) { a.Say("note: "+format, args...) },
+			Client: s.Client, File: s.File, Path: a.ClusterPath(), Infof: a.Infof, Busy: a.StartProgress,
+			Notef: func(format string, args ...any) { a.Infof("note: "+format, args...) },
 		}
 	}
 	return s.trust
@@ -52,13 +52,13 @@ func (a *App) answer(ctx context.Context, q operator.Question) error {
 func (a *App) confirmRetry(ctx context.Context, text string) error {
 	if a.StepRetries > 0 {
 		a.StepRetries--
-		a.Say("note: %s", text)
+		a.Infof("note: %s", text)
 		return nil
 	}
 	asking := *a
 	asking.Yes = false
 	if asking.Confirm(ctx, text) != nil {
-		return Hint("see why the earlier one ended with nodectl ceremony show; "+
+		return WithHint("see why the earlier one ended with nodectl ceremony show; "+
 			"then give the same command on a terminal, or with --retries 1",
 			fmt.Errorf("%s: %w", text, operator.ErrNotConfirmed))
 	}
@@ -76,7 +76,7 @@ func (a *App) eventPrinter() func(operator.Event) {
 		switch e.Kind {
 		case operator.EventBusy:
 			if !a.Approval.Wait { // that shows its own progress
-				endBusy = a.Busy(e.Text)
+				endBusy = a.StartProgress(e.Text)
 			}
 		case operator.EventProgress:
 			line.Show(e.Text)
@@ -85,10 +85,10 @@ func (a *App) eventPrinter() func(operator.Event) {
 			line = a.ProgressLine()
 		case operator.EventInfo:
 			line.End()
-			a.Say("%s", e.Text)
+			a.Infof("%s", e.Text)
 		default:
 			line.End()
-			a.Say("%s: %s", e.Kind, e.Text)
+			a.Infof("%s: %s", e.Kind, e.Text)
 		}
 	}
 }

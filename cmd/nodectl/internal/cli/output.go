@@ -23,16 +23,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Show prints data as JSON with --output json, else as text prints it.
-func (a *App) Show(data any, text func(w io.Writer)) error {
+// PrintResult prints data as JSON with --output json, else as text prints it.
+func (a *App) PrintResult(data any, text func(w io.Writer)) error {
 	if a.Output == "json" {
 		return writeJSON(a.Out, data, "  ")
 	}
-	return a.Print(a.Out, text)
+	return a.PrintTable(a.Out, text)
 }
 
-// ShowLine is Show for one of many results that come over time: it is one line, also in JSON.
-func (a *App) ShowLine(data any, text string) error {
+// PrintResultLine is Show for one of many results that come over time: it is one line, also in JSON.
+func (a *App) PrintResultLine(data any, text string) error {
 	if a.Output == "json" {
 		return writeJSON(a.Out, data, "")
 	}
@@ -68,8 +68,8 @@ func undrawn(content []byte) []byte {
 	return plain
 }
 
-// Figure is a measured number with about three digits.
-func Figure(x float64) string {
+// FormatFloat is a measured number with about three digits.
+func FormatFloat(x float64) string {
 	digits := 0
 	if x > 0 {
 		digits = max(0, 2-int(math.Floor(math.Log10(x))))
@@ -77,8 +77,8 @@ func Figure(x float64) string {
 	return strconv.FormatFloat(x, 'f', min(digits, 2), 64)
 }
 
-// Say prints a message on stderr.
-func (a *App) Say(format string, args ...any) {
+// Infof prints a message on stderr.
+func (a *App) Infof(format string, args ...any) {
 	fmt.Fprintln(a.Err, api.OneLine(fmt.Sprintf(format, args...)))
 }
 
@@ -89,16 +89,16 @@ func YesNo(b bool) string {
 	return "no"
 }
 
-// DataKey is the hint for content that is too long to be encrypted at once.
-const DataKey = "encrypt a random data key with the custodians and the document with that"
+// DataKeyHint is the hint for content that is too long to be encrypted at once.
+const DataKeyHint = "encrypt a random data key with the custodians and the document with that"
 
 // Confirm asks on the terminal, unless --yes was given.
 func (a *App) Confirm(ctx context.Context, what string) error {
 	if a.Yes {
 		return nil
 	}
-	if !a.Asked() {
-		return Hint("read what that does, then give --yes", Usage("%s: not done without --yes", what))
+	if !a.IsInteractive() {
+		return WithHint("read what that does, then give --yes", UsageErrorf("%s: not done without --yes", what))
 	}
 	fmt.Fprintf(a.Err, "%s\ntype yes to go on: ", api.OneLine(what))
 	answer, err := secret.Await(ctx, func() (answer string, _ error) {
@@ -109,20 +109,20 @@ func (a *App) Confirm(ctx context.Context, what string) error {
 		fmt.Fprintln(a.Err)
 	}
 	if answer != "yes" {
-		return Hint("nothing was changed", errors.New("not confirmed"))
+		return WithHint("nothing was changed", errors.New("not confirmed"))
 	}
 	return nil
 }
 
-// Asked reports whether a person at a terminal can answer questions.
-func (a *App) Asked() bool {
+// IsInteractive reports whether a person at a terminal can answer questions.
+func (a *App) IsInteractive() bool {
 	file, ok := a.In.(*os.File)
 	return ok && term.IsTerminal(int(file.Fd()))
 }
 
-// Standing returns a node's state and what it lacks. What it lacks may already begin with the
+// FormatNodeState returns a node's state and what it lacks. What it lacks may already begin with the
 // state.
-func Standing(state, missing string) string {
+func FormatNodeState(state, missing string) string {
 	switch {
 	case missing == "":
 		return state
@@ -132,14 +132,14 @@ func Standing(state, missing string) string {
 	return state + ": " + missing
 }
 
-// UnknownObjects tells of objects in a device whose node has yet to get the cluster's state.
-func UnknownObjects(count int) string {
+// UnknownObjectsMessage tells of objects in a device whose node has yet to get the cluster's state.
+func UnknownObjectsMessage(count int) string {
 	return "it is not known yet whether " + words.Count(count, "object in it belongs to a key", "objects in it belong to keys") +
 		": the cluster's state has yet to reach its node"
 }
 
-// OnlyCopy warns of the first quarantined object that a custodian made before this incarnation. It is empty if there is none.
-func OnlyCopy(node string, aside []api.AsideObject, incarnation uint64) string {
+// OnlyCopyWarning warns of the first quarantined object that a custodian made before this incarnation. It is empty if there is none.
+func OnlyCopyWarning(node string, aside []api.AsideObject, incarnation uint64) string {
 	for _, o := range aside {
 		if o.Incarnation > 0 && o.Incarnation < incarnation {
 			return fmt.Sprintf("a quarantined object such as %.64q may be the only copy of a key that was made after the backup, or lost in a recovery: "+
@@ -161,7 +161,7 @@ func ParseVerbs(names []string) ([]api.Verb, error) {
 			known = known || name == string(v)
 		}
 		if !known {
-			return nil, Usage("unknown verb %.40q: one of %s", name, describe.JoinVerbs(api.Verbs()))
+			return nil, UsageErrorf("unknown verb %.40q: one of %s", name, describe.JoinVerbs(api.Verbs()))
 		}
 		verbs = append(verbs, api.Verb(name))
 	}

@@ -15,9 +15,9 @@ import (
 
 const replacesFile = "replaces-file"
 
-// Replaces marks flags that name a file which the command writes even if it exists. The command then refuses to run if
+// MarkOutputFlags marks flags that name a file which the command writes even if it exists. The command then refuses to run if
 // that is the caller's key, a secret that another flag names, or a file that the command trusts.
-func Replaces(c *cobra.Command, flags ...string) {
+func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		if err := c.Flags().SetAnnotation(name, replacesFile, []string{"true"}); err != nil {
 			panic(err) // the flag is not defined
@@ -25,12 +25,12 @@ func Replaces(c *cobra.Command, flags ...string) {
 	}
 }
 
-// checkOutputs carries out [Replaces].
+// checkOutputs carries out [MarkOutputFlags].
 func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	var outputs []*pflag.Flag
 	inputs := map[string]string{ // paths by their flags
 		"key": a.keyPath(), "cluster": a.ClusterPath(),
-		"passphrase-file": a.First(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""),
+		"passphrase-file": a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""),
 	}
 	flags.Visit(func(f *pflag.Flag) {
 		path, isSecret := strings.CutPrefix(f.Value.String(), "file:")
@@ -43,7 +43,7 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	for _, output := range outputs {
 		for name, path := range inputs {
 			if isSameFile(output.Value.String(), path) {
-				return Usage("--%s would replace the file of --%s: name another file", output.Name, name)
+				return UsageErrorf("--%s would replace the file of --%s: name another file", output.Name, name)
 			}
 		}
 	}
@@ -57,8 +57,8 @@ func isSameFile(one, other string) bool {
 	return errA == nil && errB == nil && a.Mode().IsRegular() && os.SameFile(a, b)
 }
 
-// Writable checks that a file with this name can be written, and leaves nothing behind.
-func Writable(name string) error {
+// CheckWritable checks that a file with this name can be written, and leaves nothing behind.
+func CheckWritable(name string) error {
 	if info, err := os.Stat(name); err == nil && info.IsDir() {
 		return &fs.PathError{Op: "write", Path: name, Err: syscall.EISDIR}
 	} else if atomicfile.IsStream(name) {
@@ -75,8 +75,8 @@ func Writable(name string) error {
 	return nil
 }
 
-// FormerContent returns what an output to path would replace, if that can be read.
-func FormerContent(path string) (content []byte) {
+// ExistingContent returns what an output to path would replace, if that can be read.
+func ExistingContent(path string) (content []byte) {
 	if path != "-" && !atomicfile.IsStream(path) {
 		content, _ = os.ReadFile(path)
 	}

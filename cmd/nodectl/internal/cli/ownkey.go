@@ -48,14 +48,14 @@ func (a *App) LoadKey(ctx context.Context) (crypto.Signer, error) {
 }
 
 func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
-	if callerkey.NamesAgent(name) {
+	if callerkey.IsAgentKeyName(name) {
 		return a.keyInAgent(ctx, name, nil)
 	}
 	content, err := readKeyFile(ctx, name)
 	err = SecretFileError("--key or NODECTL_KEY", err, secret.RedactKeyPath)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, Hint("give your key file with NODECTL_KEY or --key; nodectl client new or operator new makes one", err)
+		return nil, WithHint("give your key file with NODECTL_KEY or --key; nodectl client new or operator new makes one", err)
 	case err != nil:
 		return nil, err
 	case callerkey.IsPublic(content):
@@ -67,15 +67,15 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 }
 
 func (a *App) keyInAgent(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
-	if a.Unasked {
+	if a.NoPrompt {
 		return nil, errors.New("a key in ssh-agent may have to be touched")
 	}
-	if a.NoSSHAgent != nil {
-		return nil, a.NoSSHAgent
+	if a.SSHAgentErr != nil {
+		return nil, a.SSHAgentErr
 	}
-	key, err := callerkey.InAgent(ctx, name, public, client.SSHAgentConfig{
+	key, err := callerkey.OpenAgentKey(ctx, name, public, client.SSHAgentConfig{
 		Socket:  a.Getenv("SSH_AUTH_SOCK"),
-		Waiting: func() { a.Say("waiting for ssh-agent: touch your key, or confirm its use") },
+		Waiting: func() { a.Infof("waiting for ssh-agent: touch your key, or confirm its use") },
 	})
 	if err != nil {
 		return nil, err

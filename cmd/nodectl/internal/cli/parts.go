@@ -6,9 +6,9 @@ import (
 	"io"
 )
 
-// List prints a result that has a list part by part, so that the list need not fit into memory. In JSON
-// the output is that of [App.Show] for an object with the list and a field "next".
-type List struct {
+// ListPrinter prints a result that has a list part by part, so that the list need not fit into memory. In JSON
+// the output is that of [App.PrintResult] for an object with the list and a field "next".
+type ListPrinter struct {
 	app     *App
 	field   string
 	parts   int
@@ -16,23 +16,23 @@ type List struct {
 	piped   *longTable // nil for JSON, and on a terminal
 }
 
-// List begins a result whose list has this name in JSON. It prints nothing yet.
-func (a *App) List(field string) *List {
-	l := &List{app: a, field: field}
+// NewListPrinter begins a result whose list has this name in JSON. It prints nothing yet.
+func (a *App) NewListPrinter(field string) *ListPrinter {
+	l := &ListPrinter{app: a, field: field}
 	if _, terminal := terminalWidth(a.Out); !terminal && a.Output != "json" {
 		l.piped = newLongTable()
 	}
 	return l
 }
 
-// AddPart adds further entries. JSON is printed at once, and so is a table on a terminal, where each part has its own
-// headings. In a pipe all parts are one table, which [List.End] prints.
-func AddPart[T any](l *List, entries []T, headings []any, row func(io.Writer, T)) error {
+// AddPage adds further entries. JSON is printed at once, and so is a table on a terminal, where each part has its own
+// headings. In a pipe all parts are one table, which [List.Finish] prints.
+func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Writer, T)) error {
 	a := l.app
 	if l.parts++; a.Output != "json" {
 		text := func(w io.Writer) {
 			if l.parts == 1 || l.piped == nil {
-				Head(w, headings...)
+				Header(w, headings...)
 			}
 			for _, entry := range entries {
 				row(w, entry)
@@ -41,7 +41,7 @@ func AddPart[T any](l *List, entries []T, headings []any, row func(io.Writer, T)
 		if l.piped != nil {
 			return l.piped.add(text)
 		}
-		return a.Print(a.Out, text)
+		return a.PrintTable(a.Out, text)
 	}
 	var out, one bytes.Buffer
 	if l.parts == 1 {
@@ -62,8 +62,8 @@ func AddPart[T any](l *List, entries []T, headings []any, row func(io.Writer, T)
 	return err
 }
 
-// End ends the result, after one part at least. next is where a further list would begin, or empty.
-func (l *List) End(next string) error {
+// Finish ends the result, after one part at least. next is where a further list would begin, or empty.
+func (l *ListPrinter) Finish(next string) error {
 	if l.piped != nil {
 		return l.piped.print(l.app.Out)
 	}

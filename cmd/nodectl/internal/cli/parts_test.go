@@ -17,17 +17,17 @@ func TestAListInParts(t *testing.T) {
 	for _, output := range []string{"json", "table"} {
 		for _, list := range []api.Keys{{Keys: []api.Key{}}, {Keys: keys}, {Keys: keys, Next: "c"}} {
 			var whole, parts strings.Builder
-			err := (&App{Streams: Streams{Out: &whole}, Output: output}).Show(list, func(w io.Writer) {
-				Head(w, "N", "TYPE", "L")
+			err := (&App{Streams: Streams{Out: &whole}, Output: output}).PrintResult(list, func(w io.Writer) {
+				Header(w, "N", "TYPE", "L")
 				for _, k := range list.Keys {
 					row(w, k)
 				}
 			})
-			l := (&App{Streams: Streams{Out: &parts}, Output: output}).List("keys")
+			l := (&App{Streams: Streams{Out: &parts}, Output: output}).NewListPrinter("keys")
 			for _, part := range append(slices.Collect(slices.Chunk(list.Keys, 2)), nil) {
-				err = errors.Join(err, AddPart(l, part, []any{"N", "TYPE", "L"}, row))
+				err = errors.Join(err, AddPage(l, part, []any{"N", "TYPE", "L"}, row))
 			}
-			if err = errors.Join(err, l.End(list.Next)); err != nil || parts.String() != whole.String() {
+			if err = errors.Join(err, l.Finish(list.Next)); err != nil || parts.String() != whole.String() {
 				t.Errorf("%s\nwant\n%s%v", &parts, &whole, err)
 			}
 		}

@@ -7,8 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 )
 
-// Prefixes describes the keys that a client may use. The empty prefix stands for all keys.
-func Prefixes(prefixes []string) Cell {
+// PrefixesCell describes the keys that a client may use. The empty prefix stands for all keys.
+func PrefixesCell(prefixes []string) Cell {
 	if slices.Contains(prefixes, "") {
 		return Cell{Pipe: "*", Terminal: describe.Prefixes(prefixes)}
 	}

@@ -52,16 +52,16 @@ func (p *progressLine) End() {
 	}
 }
 
-// Busy says on stderr what is being done, once that has taken a second; on a terminal also for
+// StartProgress says on stderr what is being done, once that has taken a second; on a terminal also for
 // how long. The caller must print nothing before it calls done, since both would end up in one
 // line.
-func (a *App) Busy(what string) (done func()) {
+func (a *App) StartProgress(what string) (done func()) {
 	stop, stopped := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(stopped)
 		line := a.ProgressLine()
 		defer line.End()
-		second := time.NewTicker(cmp.Or(a.Slow, time.Second))
+		second := time.NewTicker(cmp.Or(a.ProgressDelay, time.Second))
 		defer second.Stop()
 		for began := time.Now(); ; {
 			select {

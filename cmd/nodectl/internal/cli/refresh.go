@@ -14,40 +14,40 @@ import (
 )
 
 const (
-	// RefreshAfter is how old a cluster file may get before the next command
+	// RefreshInterval is how old a cluster file may get before the next command
 	// that reaches the cluster refreshes it.
-	RefreshAfter   = 10 * time.Minute
-	refreshTimeout = 5 * time.Second
+	RefreshInterval = 10 * time.Minute
+	refreshTimeout  = 5 * time.Second
 )
 
-// End refreshes the cluster file if it is old, and closes the session. A failure here does not
+// RefreshAndClose refreshes the cluster file if it is old, and closes the session. A failure here does not
 // fail the command, which is done.
-func (s *Session) End(ctx context.Context) {
-	if s.Trust().Follows {
+func (s *Session) RefreshAndClose(ctx context.Context) {
+	if s.TrustStore().ClientUpdatesFile {
 		if !s.closeUnlessInterrupted(ctx) {
 			return
 		}
 		pins := s.Pins()
-		s.Trust().NoteSaved()
+		s.TrustStore().ReportAddedMembers()
 		if pins.Warning != nil {
-			s.App.Say("note: %v", pins.Warning)
+			s.App.Infof("note: %v", pins.Warning)
 		}
 		return
 	}
 	defer s.closeUnlessInterrupted(ctx)
 	info, err := os.Stat(s.App.ClusterPath())
-	if s.File == nil || err != nil || time.Since(info.ModTime()) < RefreshAfter {
+	if s.File == nil || err != nil || time.Since(info.ModTime()) < RefreshInterval {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
 	if cluster, err := s.Refresh(ctx); err == nil {
-		if err := s.Trust().Save(ctx, cluster); err != nil {
+		if err := s.TrustStore().Save(ctx, cluster); err != nil {
 			hint := ""
 			if errors.Is(err, trust.ErrMemberGone) {
 				hint = "; if that is right: nodectl cluster refresh"
 			}
-			s.App.Say("note: the cluster file was not refreshed: %s%s", api.Plain(err.Error()), hint)
+			s.App.Infof("note: the cluster file was not refreshed: %s%s", api.Plain(err.Error()), hint)
 		}
 	}
 }
@@ -68,27 +68,27 @@ func (s *Session) closeUnlessInterrupted(ctx context.Context) bool {
 	}
 }
 
-// PinOperators follows the signed changes of the operators in the cluster file. A failure does not fail the command.
-func (s *Session) PinOperators(ctx context.Context) {
+// UpdatePinnedOperators follows the signed changes of the operators in the cluster file. A failure does not fail the command.
+func (s *Session) UpdatePinnedOperators(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
-	if _, err := s.Trust().Operators(ctx); err != nil {
-		s.App.Say("warning: the cluster file may pin former operators: %s; an operator updates it with nodectl operator pin", api.Plain(err.Error()))
+	if _, err := s.TrustStore().RefreshOperators(ctx); err != nil {
+		s.App.Infof("warning: the cluster file may pin former operators: %s; an operator updates it with nodectl operator pin", api.Plain(err.Error()))
 	}
 }
 
-// KeepFresh refreshes the members and the cluster file until ctx ends: at once, and every [RefreshAfter]. It also does
+// RefreshLoop refreshes the members and the cluster file until ctx ends: at once, and every [RefreshInterval]. It also does
 // so at a tick if the client has followed a change, or the file could not be written. Those tries log only the first failure.
-func (s *Session) KeepFresh(ctx context.Context, ticks <-chan time.Time, log *slog.Logger) {
+func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *slog.Logger) {
 	var last time.Time
 	var version string
 	var unsaved bool
 	for {
-		pins, due := s.Pins(), time.Since(last) >= RefreshAfter
+		pins, due := s.Pins(), time.Since(last) >= RefreshInterval
 		if due || unsaved || isUnsaved(pins.Warning) || pins.Cluster.Version() != version {
 			cluster, err := s.Refresh(ctx)
 			if err == nil && s.File != nil {
-				err = s.Trust().Save(ctx, cluster)
+				err = s.TrustStore().Save(ctx, cluster)
 			}
 			switch {
 			case ctx.Err() != nil:

@@ -15,7 +15,7 @@ func (f *sharedFile) contact(want string) {
 	f.t.Helper()
 	s := f.session("operator")
 	f.must(s.Call(f.t.Context(), api.WhoAmI, nil, nil))
-	s.End(f.t.Context())
+	s.RefreshAndClose(f.t.Context())
 	if got := memberstest.Names(f.session("operator").Members()); got != want {
 		f.t.Fatalf("the file has %q, want %q", got, want)
 	}
@@ -35,17 +35,17 @@ func TestAnOperatorsFileDropsARemovedNodeAtItsNextContact(t *testing.T) {
 	}
 
 	// Signing still needs the operator's acknowledgement, and plans are still compared with the removed node.
-	if err := s.Trust().Refresh(t.Context()); !errors.Is(err, trust.ErrMemberGone) {
+	if err := s.TrustStore().Refresh(t.Context()); !errors.Is(err, trust.ErrMemberGone) {
 		t.Errorf("the operator could sign: %v", err)
 	}
-	if got := memberstest.Names(s.Trust().Members()); got != "a b c" {
+	if got := memberstest.Names(s.TrustStore().Members()); got != "a b c" {
 		t.Errorf("plans are compared with %q", got)
 	}
 	s = f.session("operator")
 	gone, err := s.Operator().RefreshMembers(t.Context())
-	f.must(errors.Join(err, s.Trust().Refresh(t.Context())))
+	f.must(errors.Join(err, s.TrustStore().Refresh(t.Context())))
 	got := [3]string{
-		memberstest.Names(gone), memberstest.Names(s.Trust().Members()), memberstest.Names(s.Trust().NewMembers()),
+		memberstest.Names(gone), memberstest.Names(s.TrustStore().Members()), memberstest.Names(s.TrustStore().UnacceptedMembers()),
 	}
 	if want := [3]string{"a", "b c x", "x"}; got != want {
 		t.Errorf("the gone, present and new members are %q, want %q", got, want)
@@ -59,7 +59,7 @@ func TestAClientLearnsOfMembersThatAnOperatorDidNotAdd(t *testing.T) {
 	f.contact("b c")
 	s := f.session("client")
 	f.must(s.Call(t.Context(), api.WhoAmI, nil, nil))
-	s.End(t.Context())
+	s.RefreshAndClose(t.Context())
 	if got := memberstest.Names(f.session("client").Members()); got != "b c x" {
 		t.Errorf("the file has %q", got)
 	}

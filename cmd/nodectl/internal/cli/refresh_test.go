@@ -63,7 +63,7 @@ func (f *sharedFile) command(who, want string) {
 	f.must(os.Chtimes(f.path, time.Time{}, time.Now().Add(-time.Hour)))
 	s := f.session(who)
 	f.must(s.Call(f.t.Context(), api.WhoAmI, nil, nil))
-	s.End(f.t.Context())
+	s.RefreshAndClose(f.t.Context())
 	if got := memberstest.Names(f.session(who).Members()); got != want {
 		f.t.Fatalf("after a command of the %s the file has %q, want %q", who, got, want)
 	}
@@ -77,23 +77,23 @@ func TestAClientFollowsAndTheOperatorKeepsTheGuard(t *testing.T) {
 	memberstest.Agree(7, f.c, f.x, f.y)
 	agent := f.session("client")
 	list, err := agent.Refresh(t.Context())
-	f.must(errors.Join(err, agent.Trust().Save(t.Context(), list)))
+	f.must(errors.Join(err, agent.TrustStore().Save(t.Context(), list)))
 	f.command("operator", "c x y")
 
 	for _, who := range []string{"operator", "client"} { // the client may have become an operator
-		if err := f.session(who).Trust().Refresh(t.Context()); !errors.Is(err, trust.ErrMemberGone) {
+		if err := f.session(who).TrustStore().Refresh(t.Context()); !errors.Is(err, trust.ErrMemberGone) {
 			t.Errorf("the %s could sign: %v", who, err)
 		}
 	}
 	f.must(os.WriteFile(f.path+".pending", []byte("{"), 0o600))
-	if err := f.session("operator").Trust().Refresh(t.Context()); err == nil {
+	if err := f.session("operator").TrustStore().Refresh(t.Context()); err == nil {
 		t.Error("a damaged file ends the guard")
 	}
 	s := f.session("operator")
-	s.Trust().Trusting = true
-	f.must(s.Trust().Refresh(t.Context()))
-	f.must(f.session("operator").Trust().Refresh(t.Context()))
-	if got := memberstest.Names(s.Trust().NewMembers()); got != "x y" {
+	s.TrustStore().TrustRemovals = true
+	f.must(s.TrustStore().Refresh(t.Context()))
+	f.must(f.session("operator").TrustStore().Refresh(t.Context()))
+	if got := memberstest.Names(s.TrustStore().UnacceptedMembers()); got != "x y" {
 		t.Errorf("the members that are not accepted are %q", got)
 	}
 }
@@ -113,7 +113,7 @@ func TestALongSessionKeepsOperatorsThatWerePinnedMeanwhile(t *testing.T) {
 	later.File.Operators.Number = 2
 	f.must(later.File.Write(f.path))
 	memberstest.Agree(4, f.a, f.b, f.c, f.x)
-	f.must(long.Trust().Refresh(t.Context()))
+	f.must(long.TrustStore().Refresh(t.Context()))
 	if file := f.session("operator").File; file.Operators.Number != 2 || len(file.Cluster.Members) != 4 {
 		t.Errorf("the file has set %d and %d members", file.Operators.Number, len(file.Cluster.Members))
 	}
@@ -127,7 +127,7 @@ func TestAnInterruptedCommandDoesNotWaitForTheRefresh(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
 	f.must(s.Call(ctx, api.WhoAmI, nil, nil))
 	interrupt()
-	s.End(ctx)
+	s.RefreshAndClose(ctx)
 	if got := memberstest.Names(f.session("operator").Members()); got != "a b c" {
 		t.Errorf("it waited until the file had %q", got)
 	}
@@ -147,7 +147,7 @@ func TestMembersThatWereNotSavedAreNotCalledNew(t *testing.T) {
 	f.blockSaving()
 	memberstest.Agree(5, f.a, f.b, f.x)
 	f.must(s.Call(t.Context(), api.WhoAmI, nil, nil))
-	s.End(t.Context())
+	s.RefreshAndClose(t.Context())
 	if got := said.String(); strings.Contains(got, "new in") || !strings.Contains(got, "make its folder writable") {
 		t.Error(got)
 	}
@@ -165,7 +165,7 @@ func TestALongSessionWarnsOnceAndSavesLater(t *testing.T) {
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
-	running.Go(func() { s.KeepFresh(ctx, ticks, slog.New(slog.NewTextHandler(&logged, nil))) })
+	running.Go(func() { s.RefreshLoop(ctx, ticks, slog.New(slog.NewTextHandler(&logged, nil))) })
 	tick()
 	unblock := f.blockSaving()
 	memberstest.Agree(5, f.a, f.b, f.x)

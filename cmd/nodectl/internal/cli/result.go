@@ -14,19 +14,19 @@ import (
 
 // Result is the output of a verb that uses a key.
 type Result struct {
-	Key     string // its name
-	Version uint32
-	Field   string // the name of the bytes in JSON
-	Bytes   []byte
-	Secret  bool   // others must not read them: the file gets mode 0600
-	Text    bool   // they are ASCII: a terminal may show them, and JSON has them as a string
-	Done    string // message after they are written; may be empty
+	Key            string // its name
+	Version        uint32
+	Field          string // the name of the bytes in JSON
+	Bytes          []byte
+	Secret         bool   // others must not read them: the file gets mode 0600
+	Text           bool   // they are ASCII: a terminal may show them, and JSON has them as a string
+	SuccessMessage string // message after they are written; may be empty
 }
 
-// Give writes a result to a file or to stdout: only the bytes. With --output json it prints an
+// WriteResult writes a result to a file or to stdout: only the bytes. With --output json it prints an
 // object, in which the bytes are base64. If they went to a file, the object has that file's
 // name as "out" instead.
-func (a *App) Give(out string, r Result) error {
+func (a *App) WriteResult(out string, r Result) error {
 	shown := map[string]any{"key": r.Key, "version": r.Version}
 	switch {
 	case out != "-":
@@ -34,7 +34,7 @@ func (a *App) Give(out string, r Result) error {
 		if r.Secret {
 			mode = 0o600
 		}
-		if err := a.WriteOut(out, r.Bytes, mode); err != nil {
+		if err := a.WriteOutput(out, r.Bytes, mode); err != nil {
 			return err
 		}
 		shown["out"] = out
@@ -44,64 +44,64 @@ func (a *App) Give(out string, r Result) error {
 		shown[r.Field] = r.Bytes
 	default:
 		if file, ok := a.Out.(*os.File); ok && !r.Text && term.IsTerminal(int(file.Fd())) {
-			return Usage("the result is binary: give --out FILE or -o json, or send stdout elsewhere")
+			return UsageErrorf("the result is binary: give --out FILE or -o json, or send stdout elsewhere")
 		}
 		if _, err := a.Out.Write(r.Bytes); err != nil {
 			return err
 		}
 	}
-	if r.Done != "" {
-		a.Say("%s", r.Done)
+	if r.SuccessMessage != "" {
+		a.Infof("%s", r.SuccessMessage)
 	}
 	if a.Output == "json" {
-		return a.Show(shown, nil)
+		return a.PrintResult(shown, nil)
 	}
 	return nil
 }
 
-// WriteOut calls the function [WriteOut], and warns if that has changed who can access the file.
-func (a *App) WriteOut(path string, content []byte, mode fs.FileMode) error {
+// WriteOutput calls the function [WriteOutput], and warns if that has changed who can access the file.
+func (a *App) WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	old, _ := os.Stat(path) // nil if there is none
-	if err := WriteOut(path, content, mode); err != nil {
+	if err := WriteOutput(path, content, mode); err != nil {
 		return err
 	}
-	a.WarnOfChangedAccess(path, old)
+	a.WarnIfAccessChanged(path, old)
 	return nil
 }
 
-// WarnOfChangedAccess warns if the file at path did not preserve the owner, the mode or the hard links of old, the
+// WarnIfAccessChanged warns if the file at path did not preserve the owner, the mode or the hard links of old, the
 // file that it replaced. old is nil if there was none.
-func (a *App) WarnOfChangedAccess(path string, old fs.FileInfo) {
+func (a *App) WarnIfAccessChanged(path string, old fs.FileInfo) {
 	now, err := os.Stat(path)
 	if old == nil || err != nil {
 		return
 	}
 	if was, is := atomicfile.OwnerOf(old), atomicfile.OwnerOf(now); was != is || old.Mode()&^now.Mode() != 0 {
-		a.Say("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it",
+		a.Infof("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it",
 			path, was.User, was.Group, old.Mode().Perm(), is.User, is.Group, now.Mode().Perm())
 	}
 	if !os.SameFile(old, now) && atomicfile.HardLinks(old) > 1 {
-		a.Say("warning: %s had other hard links, which still have the old content: use symbolic links instead", path)
+		a.Infof("warning: %s had other hard links, which still have the old content: use symbolic links instead", path)
 	}
 }
 
-// WriteOut is [atomicfile.WriteOutput] with hints. Unless mode is 0600, use [App.WriteOut]: a file whose owner cannot
+// WriteOutput is [atomicfile.WriteOutput] with hints. Unless mode is 0600, use [App.WriteOutput]: a file whose owner cannot
 // be preserved gets this mode, which may be wider than its old one.
-func WriteOut(path string, content []byte, mode fs.FileMode) error {
+func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	err := atomicfile.WriteOutput(path, content, mode)
 	var at *fs.PathError // names the temporary file
 	if errors.As(err, &at) {
 		err = fmt.Errorf("write %s: %w", path, at.Err)
 		if errors.Is(err, fs.ErrNotExist) {
-			err = Hint("its folder must be there, and be yours to write to", err)
+			err = WithHint("its folder must be there, and be yours to write to", err)
 		}
 	}
 	return err
 }
 
-// Done says that a change was made. There is nothing to print on stdout, except the answer with
+// ReportSuccess says that a change was made. There is nothing to print on stdout, except the answer with
 // --output json.
-func (a *App) Done(answer any, format string, args ...any) error {
-	a.Say(format, args...)
-	return a.Show(answer, func(io.Writer) {})
+func (a *App) ReportSuccess(answer any, format string, args ...any) error {
+	a.Infof(format, args...)
+	return a.PrintResult(answer, func(io.Writer) {})
 }

@@ -13,17 +13,17 @@ import (
 // SourceHelp is the part of a flag's help that lists the sources of a secret.
 const SourceHelp = "read from `SOURCE`: file:PATH, credential:NAME, fd:N or prompt"
 
-// Question is a secret to fetch: its name and its source.
-type Question struct {
-	What, Source string // without a source the node uses its own
-	Key          bool   // a 256-bit seal secret
+// SecretInput is a secret to fetch: its name and its source.
+type SecretInput struct {
+	Name, Source string // without a source the node uses its own
+	IsSealSecret bool   // a 256-bit seal secret
 }
 
-// Enter fetches secrets and sends them over the node's socket: once, except that a rejected PIN is sent
+// SendSecrets fetches secrets and sends them over the node's socket: once, except that a rejected PIN is sent
 // again as the first release read its file, if that differs ([secret.Alternatives]). The node never sends the
 // last try.
-func (a *App) Enter(ctx context.Context, route string, response any, questions ...Question) error {
-	socket, err := a.Socket()
+func (a *App) SendSecrets(ctx context.Context, route string, response any, questions ...SecretInput) error {
+	socket, err := a.SocketClient()
 	if err != nil {
 		return err
 	}
@@ -39,13 +39,13 @@ func (a *App) Enter(ctx context.Context, route string, response any, questions .
 			bodies = append(bodies, nil)
 			continue
 		}
-		source, err := secret.ParseSource(q.Source, q.What)
+		source, err := secret.ParseSource(q.Source, q.Name)
 		if err != nil {
 			return &UsageError{Cause: err}
 		}
 		var s *secret.Bytes
-		if q.Key {
-			s, err = secret.ReadKey(ctx, source, q.What)
+		if q.IsSealSecret {
+			s, err = secret.ReadKey(ctx, source, q.Name)
 		} else {
 			s, err = source(ctx)
 		}
@@ -58,7 +58,7 @@ func (a *App) Enter(ctx context.Context, route string, response any, questions .
 		}
 		s.Wipe()
 	}
-	defer a.Busy(describe.Doing(route))()
+	defer a.StartProgress(describe.RouteActivity(route))()
 	_, err = socket.Enter(ctx, route, response, bodies...)
 	if len(others) > 0 && errors.Is(err, &api.Error{Code: api.CodeWrongPIN}) {
 		_, err = socket.Enter(ctx, route, response, append(others[:1:1], bodies[1:]...)...)
@@ -75,5 +75,5 @@ func WithSourceHint(source string, err error) error {
 	if source == "prompt" {
 		again = "type it again"
 	}
-	return Hint(again+", or give the secret from elsewhere: file:PATH, credential:NAME, fd:N or prompt", err)
+	return WithHint(again+", or give the secret from elsewhere: file:PATH, credential:NAME, fd:N or prompt", err)
 }

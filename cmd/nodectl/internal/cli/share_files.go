@@ -22,13 +22,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// ParseAt reads --at: it returns how many share files are typed in at each member.
-func ParseAt(where []string) (parts []api.ImportPart, err error) {
+// ParseAtFlag reads --at: it returns how many share files are typed in at each member.
+func ParseAtFlag(where []string) (parts []api.ImportPart, err error) {
 	for _, text := range where {
 		name, count, found := strings.Cut(text, "=")
 		n, err := strconv.Atoi(cmp.Or(count, "1"))
 		if err != nil || found && count == "" || n < 1 || n > fsm.MaxShareFiles {
-			return nil, Usage("--at %.80q: want NODE=COUNT, of 1 to %d files", text, fsm.MaxShareFiles)
+			return nil, UsageErrorf("--at %.80q: want NODE=COUNT, of 1 to %d files", text, fsm.MaxShareFiles)
 		}
 		parts = append(parts, api.ImportPart{Node: name, Files: n})
 	}
@@ -68,28 +68,28 @@ func (a *App) PickEscrow(
 	parsed, _ := escrowfile.Parse(name, file.Content) // fails only for a directory
 	if file.Content == nil {
 		current := a.ClusterID(ctx)
-		preferences = append(slices.Insert(preferences, 0, escrowfile.OwnedBy(keys)), escrowfile.OfCluster(current))
-		if parsed, err = escrowfile.Pick(a.Say, name, preferences...); err != nil {
+		preferences = append(slices.Insert(preferences, 0, escrowfile.PreferEncryptedTo(keys)), escrowfile.PreferCluster(current))
+		if parsed, err = escrowfile.Select(a.Infof, name, preferences...); err != nil {
 			return file, err
 		}
 		file.Name, file.Content = parsed.Path, parsed.Content
 	}
-	successor := a.SuccessorOf(parsed.Sharing.Plan.Cluster.String())
-	if warning := parsed.Outdated(ctx, a.Busy, successor, backupDirs...); warning != "" {
-		a.Say("warning: %s", warning)
+	successor := a.SuccessorClusterID(parsed.Sharing.Plan.Cluster.String())
+	if warning := parsed.OutdatedWarning(ctx, a.StartProgress, successor, backupDirs...); warning != "" {
+		a.Infof("warning: %s", warning)
 	}
 	return file, nil
 }
 
 // ClusterID returns the ID in the cluster file, or "" if that cannot be read.
 func (a *App) ClusterID(ctx context.Context) string {
-	known, _ := a.ClusterFile(ctx)
+	known, _ := a.ReadClusterFile(ctx)
 	return cmp.Or(known, &client.ClusterFile{}).Cluster.ID
 }
 
-// SuccessorOf returns the ID in the current cluster file if a rebuild has set aside that of the given cluster, or else
+// SuccessorClusterID returns the ID in the current cluster file if a rebuild has set aside that of the given cluster, or else
 // "". The user may have named either file with --cluster.
-func (a *App) SuccessorOf(cluster string) string {
+func (a *App) SuccessorClusterID(cluster string) string {
 	path := strings.TrimSuffix(a.ClusterPath(), clusterfile.FormerPath("", cluster))
 	if _, err := os.Stat(clusterfile.FormerPath(path, cluster)); err != nil {
 		return ""

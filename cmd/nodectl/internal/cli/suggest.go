@@ -67,11 +67,11 @@ func unknownVerb(noun *cobra.Command, word string) error {
 	if len(like) == 0 {
 		like = elsewhere(noun.Root(), func(name string) bool { return len(near(word, []string{name})) > 0 })
 	}
-	err := Usage("unknown command %.40q: one of %s", secret.RedactName(word), strings.Join(names, ", "))
+	err := UsageErrorf("unknown command %.40q: one of %s", secret.RedactName(word), strings.Join(names, ", "))
 	if len(like) == 0 {
 		return err
 	}
-	return Hint("did you mean "+strings.Join(like, " or ")+"? See "+path+" --help", err)
+	return WithHint("did you mean "+strings.Join(like, " or ")+"? See "+path+" --help", err)
 }
 
 func verbsOf(noun *cobra.Command) []string {
@@ -126,7 +126,7 @@ func wrongFlag(c *cobra.Command, err error) error {
 	if len(like) == 0 {
 		return wrong
 	}
-	return Hint("did you mean --"+strings.Join(like, " or --")+"? See "+c.CommandPath()+" --help", wrong)
+	return WithHint("did you mean --"+strings.Join(like, " or --")+"? See "+c.CommandPath()+" --help", wrong)
 }
 
 // withoutSecret returns an error of the flag parser without an argument that may be a secret: PEM begins

@@ -19,8 +19,8 @@ import (
 
 // Column is a column of a table. Only its Name matters in a pipe, where scripts read it.
 type Column struct {
-	Name  string // the heading
-	Plain string // the heading on a terminal, if it is another
+	Name         string // the heading
+	TerminalName string // the heading on a terminal, if it is another
 	// ID allows hexadecimal IDs to be cut to their [words.ShortID] form. It must not be set if a command
 	// takes them only whole.
 	ID bool
@@ -41,8 +41,8 @@ func (c Cell) For(w io.Writer) string {
 	return c.Pipe
 }
 
-// Head begins a table, which ends at an empty line. A heading is a [Column], or only its name.
-func Head(w io.Writer, headings ...any) {
+// Header begins a table, which ends at an empty line. A heading is a [Column], or only its name.
+func Header(w io.Writer, headings ...any) {
 	columns, names := make([]Column, len(headings)), make([]any, len(headings))
 	for i, heading := range headings {
 		column, ok := heading.(Column)
@@ -50,7 +50,7 @@ func Head(w io.Writer, headings ...any) {
 			column.Name = fmt.Sprint(heading)
 		}
 		names[i] = column.Name
-		column.Name = api.OneLine(cmp.Or(column.Plain, column.Name))
+		column.Name = api.OneLine(cmp.Or(column.TerminalName, column.Name))
 		columns[i] = column
 	}
 	if s, ok := w.(*screen); ok {
@@ -81,8 +81,8 @@ func Row(w io.Writer, cells ...any) {
 	fmt.Fprintln(w, strings.Join(texts, "\t"))
 }
 
-// Print aligns the rows that text writes. If out is a terminal, they are fitted to its width.
-func (a *App) Print(out io.Writer, text func(w io.Writer)) error {
+// PrintTable aligns the rows that text writes. If out is a terminal, they are fitted to its width.
+func (a *App) PrintTable(out io.Writer, text func(w io.Writer)) error {
 	if width, ok := terminalWidth(out); ok {
 		return a.printFitted(out, width, text)
 	}
@@ -105,7 +105,7 @@ func (a *App) printFitted(out io.Writer, width int, text func(w io.Writer)) erro
 	}
 	_, err := io.WriteString(out, page.String())
 	if cut {
-		a.Say("shortened to fit the terminal: -o wide shows everything")
+		a.Infof("shortened to fit the terminal: -o wide shows everything")
 	}
 	return err
 }

@@ -13,7 +13,7 @@ const (
 )
 
 func someTable(w io.Writer) {
-	Head(w, "NAME", Column{Name: "ID", ID: true}, Column{Name: "SUFFRAGE", Plain: "ROLE", Optional: 2}, Column{Name: "ADDRESS", Optional: 1}, "EMPTY", "WHY")
+	Header(w, "NAME", Column{Name: "ID", ID: true}, Column{Name: "SUFFRAGE", TerminalName: "ROLE", Optional: 2}, Column{Name: "ADDRESS", Optional: 1}, "EMPTY", "WHY")
 	Row(w, "a", someID, "voter", "10.0.0.1:7400", "", "its disk is full, and it has stopped")
 	Row(w, "東京都", someID, Cell{Pipe: "", Terminal: "none"}, "", "", "")
 }
@@ -55,7 +55,7 @@ func TestWideAndPipesHaveEverything(t *testing.T) {
 	var wide, piped strings.Builder
 	a := &App{Streams: Streams{Out: &piped, Err: &wide}, Output: "wide"}
 	a.printFitted(&wide, 40, someTable)
-	a.Show(nil, someTable)
+	a.PrintResult(nil, someTable)
 	for got, want := range map[*strings.Builder]string{
 		&wide:  "NAME ID ROLE ADDRESS EMPTY WHY\na ID voter 10.0.0.1:7400 - its disk is full, and it has stopped\n東京都 ID none - - -\n",
 		&piped: "NAME ID SUFFRAGE ADDRESS EMPTY WHY\na ID voter 10.0.0.1:7400 - its disk is full, and it has stopped\n東京都 ID - - - -\n",
@@ -76,7 +76,7 @@ func TestWhatIsCopiedStaysWhole(t *testing.T) {
 		fmt.Fprintln(w)
 		Row(w, someID+" "+someID)
 		fmt.Fprintln(w)
-		Head(w, "HEAD", "STATE", "WHY")
+		Header(w, "HEAD", "STATE", "WHY")
 		Row(w, someID, "unchecked", "late\x1b")
 		fmt.Fprint(w, "\t\tmend: install -m 644 one-long-name another-long-name\n")
 	})

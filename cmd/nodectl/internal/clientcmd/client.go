@@ -19,8 +19,10 @@ import (
 
 // Command returns nodectl client.
 func Command(a *cli.App) *cobra.Command {
-	guarded := func(c *cobra.Command) *cobra.Command { return a.Lasting(a.Guarded(a.Repeats(c))) }
-	return cli.Noun("client", "programs, auditors and approvers that use the cluster",
+	guarded := func(c *cobra.Command) *cobra.Command {
+		return a.WithExpiresWarning(a.WithDualControl(a.WithRequestIDFlag(c)))
+	}
+	return cli.GroupCommand("client", "programs, auditors and approvers that use the cluster",
 		clientNew(a), guarded(clientAdd(a)), clientList(a),
 		guarded(clientSet(a)), guarded(clientLimit(a)), guarded(clientUnlimit(a)), clientRemove(a))
 }
@@ -38,7 +40,7 @@ func clientNew(a *cli.App) *cobra.Command {
 			return newKey(c, args)
 		} else if out == "" || out == "-" ||
 			slices.ContainsFunc([]string{"name", "passphrase", "passphrase-file"}, c.Flags().Changed) {
-			return cli.Usage("client new --token wants --out FILE, and takes no name or passphrase")
+			return cli.UsageErrorf("client new --token wants --out FILE, and takes no name or passphrase")
 		}
 		return newToken(c.Context(), a, out)
 	}
@@ -53,20 +55,20 @@ func clientList(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var list api.Clients
-			if err := a.Ask(ctx, api.ClientList, nil, &list); err != nil {
+			if err := a.Call(ctx, api.ClientList, nil, &list); err != nil {
 				return err
 			}
-			return a.Show(list, func(w io.Writer) { showClients(w, list.Clients) })
+			return a.PrintResult(list, func(w io.Writer) { showClients(w, list.Clients) })
 		},
 	}
 }
 
 func showClients(w io.Writer, clients []api.Client) {
-	cli.Head(w, "NAME", "ROLE", "PREFIXES", "VERBS", cli.Column{Name: "FINGERPRINT", Optional: 3},
-		cli.Column{Name: "ADDED-BY", Plain: "ADDED BY", Optional: 1},
-		cli.Column{Name: "RIGHTS-FROM", Plain: "RIGHTS FROM", Optional: 2})
+	cli.Header(w, "NAME", "ROLE", "PREFIXES", "VERBS", cli.Column{Name: "FINGERPRINT", Optional: 3},
+		cli.Column{Name: "ADDED-BY", TerminalName: "ADDED BY", Optional: 1},
+		cli.Column{Name: "RIGHTS-FROM", TerminalName: "RIGHTS FROM", Optional: 2})
 	for _, c := range clients {
-		cli.Row(w, c.Name, c.Role, cli.Prefixes(c.Prefixes), verbsOf(c), c.Fingerprint, c.Added, c.Granted)
+		cli.Row(w, c.Name, c.Role, cli.PrefixesCell(c.Prefixes), verbsOf(c), c.Fingerprint, c.Added, c.Granted)
 	}
 	if slices.ContainsFunc(clients, hasLimits) {
 		fmt.Fprintln(w)
@@ -82,7 +84,7 @@ func showAuth(w io.Writer, clients []api.Client) {
 	for i, c := range slices.DeleteFunc(slices.Clone(clients), isPlain) {
 		if i == 0 {
 			fmt.Fprintln(w)
-			cli.Head(w, "CLIENT", "AUTH", "ENDS", "ENDED", "LOGIN")
+			cli.Header(w, "CLIENT", "AUTH", "ENDS", "ENDED", "LOGIN")
 		}
 		var terms []string
 		for _, row := range describe.Login(c.Login) {
@@ -96,7 +98,7 @@ func endOf(c api.Client) string {
 	if c.EndsAt != nil {
 		c.EndsAt = new(c.EndsAt.Truncate(time.Second))
 	}
-	return describe.ClientEnd(c.EndsAt)
+	return describe.ClientExpiry(c.EndsAt)
 }
 
 func verbsOf(c api.Client) cli.Cell {
@@ -113,7 +115,7 @@ func clientRemove(a *cli.App) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 		Example: "  nodectl client remove app",
 		RunE: func(c *cobra.Command, args []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return Remove(ctx, s, args[0]) })
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return Remove(ctx, s, args[0]) })
 		},
 	}
 }
@@ -126,20 +128,20 @@ func Remove(ctx context.Context, s *cli.Session, client string) error {
 		return err
 	}
 	for _, l := range removed.Limits {
-		s.App.Say("dropped its limit on %s: %s", l.Keys, limitText(l))
+		s.App.Infof("dropped its limit on %s: %s", l.Keys, limitText(l))
 	}
 	if len(removed.Limits) > 0 {
-		s.App.Say("a client that is added again has no limits; " +
+		s.App.Infof("a client that is added again has no limits; " +
 			"nodectl client set changes rights and keeps them")
 	}
-	named := describe.KeysNaming(ctx, s.Client, removed.Name, removed.Fingerprint)
-	for _, warning := range append(describe.StrandedWithout(ctx, s.Client, client), named...) {
-		s.App.Say("warning: %s", warning)
+	named := describe.RestrictedKeyWarnings(ctx, s.Client, removed.Name, removed.Fingerprint)
+	for _, warning := range append(describe.ApproverRemovalWarnings(ctx, s.Client, client), named...) {
+		s.App.Infof("warning: %s", warning)
 	}
 	consequence := "the next apply adds it again"
 	if removed.Auth == api.AuthToken {
 		consequence = "apply refuses the file"
 	}
-	s.App.Say("note: if a file for nodectl apply has this client, remove it there too, or %s", consequence)
-	return s.App.Done(ack, "removed %s", client)
+	s.App.Infof("note: if a file for nodectl apply has this client, remove it there too, or %s", consequence)
+	return s.App.ReportSuccess(ack, "removed %s", client)
 }

@@ -51,7 +51,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) == 1 { // as operator add takes it
 				if x.keyPath != "" {
-					return cli.Usage("want one file with a public key, and the client's name in --name")
+					return cli.UsageErrorf("want one file with a public key, and the client's name in --name")
 				}
 				x.keyPath = args[0]
 			}
@@ -104,7 +104,7 @@ func validForFlag(c *cobra.Command, seconds *int64) {
 func (x *addCommand) check(given func(flag string) bool) (err error) {
 	q := &x.request
 	if q.Name == "" {
-		return cli.Usage("client add wants --name NAME")
+		return cli.UsageErrorf("client add wants --name NAME")
 	}
 	if err := fsm.ValidateClientName(fsm.Role(q.Role), q.Name); err != nil {
 		return &cli.UsageError{Cause: err}
@@ -119,27 +119,27 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 	}
 	switch hasRights := len(x.verbs) > 0 || len(q.Prefixes) > 0; {
 	case q.Auth == api.AuthKey && x.keyPath == "":
-		return cli.Usage("client add wants --public FILE.pub, --token or --issuer")
+		return cli.UsageErrorf("client add wants --public FILE.pub, --token or --issuer")
 	case q.Auth != api.AuthKey && x.keyPath != "", q.Auth == api.AuthLogin && x.token:
-		return cli.Usage("a client has only one of a key, a token and a login; --token takes no value")
+		return cli.UsageErrorf("a client has only one of a key, a token and a login; --token takes no value")
 	case given("out") && (!x.token || x.out == ""):
-		return cli.Usage("--out names the file for --token")
+		return cli.UsageErrorf("--out names the file for --token")
 	case !slices.Contains([]api.Who{api.User, api.Auditor, api.Approver, api.Fetcher}, q.Role):
-		return cli.Usage("role %.40q is not user, auditor or approver, nor fetcher", q.Role)
+		return cli.UsageErrorf("role %.40q is not user, auditor or approver, nor fetcher", q.Role)
 	case q.Role == api.Fetcher && (hasRights || q.Auth != api.AuthKey):
-		return cli.Usage("a fetcher requires --public, and cannot have a token, a login, verbs or prefixes")
+		return cli.UsageErrorf("a fetcher requires --public, and cannot have a token, a login, verbs or prefixes")
 	case q.Role != api.User && q.Auth != api.AuthKey:
-		return cli.Usage("a %s is always a user: an %s needs a key", q.Auth, q.Role)
+		return cli.UsageErrorf("a %s is always a user: an %s needs a key", q.Auth, q.Role)
 	case x.token && !given("valid-for"):
-		return cli.Usage("a token wants --valid-for, such as 90d or forever")
+		return cli.UsageErrorf("a token wants --valid-for, such as 90d or forever")
 	case q.Role == api.Approver && hasRights:
-		return cli.Hint("nodectl key rule set --approvers names it for a key",
-			cli.Usage("an approver has no verbs and no prefixes"))
+		return cli.WithHint("nodectl key rule set --approvers names it for a key",
+			cli.UsageErrorf("an approver has no verbs and no prefixes"))
 	case q.Role == api.Auditor && hasRights:
-		return cli.Usage("an auditor reads: it has no verbs and no prefixes")
+		return cli.UsageErrorf("an auditor reads: it has no verbs and no prefixes")
 	case q.Role == api.User && (len(x.verbs) == 0 || len(q.Prefixes) == 0):
-		return cli.Hint(`--prefix "" is every key, --verbs all is every verb`,
-			cli.Usage("a user wants --prefix and --verbs"))
+		return cli.WithHint(`--prefix "" is every key, --verbs all is every verb`,
+			cli.UsageErrorf("a user wants --prefix and --verbs"))
 	}
 	q.Verbs, err = cli.ParseVerbs(x.verbs)
 	return err
@@ -148,8 +148,8 @@ func (x *addCommand) check(given func(flag string) bool) (err error) {
 func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	l := &x.login
 	if l.Issuer == "" || l.Audience == "" || len(x.claims)+len(x.patterns) == 0 || x.sources() != 1 {
-		return cli.Hint("--claim-pattern can replace --claim, and --discovery-url can replace --jwks-url",
-			cli.Usage("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
+		return cli.WithHint("--claim-pattern can replace --claim, and --discovery-url can replace --jwks-url",
+			cli.UsageErrorf("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
 	}
 	if err := x.readPatterns(a); err != nil {
 		return err
@@ -158,7 +158,7 @@ func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	for _, claim := range x.claims {
 		name, value, _ := strings.Cut(claim, "=")
 		if value == "" || l.Claims[name] != "" {
-			return cli.Usage("--claim wants NAME=VALUE, and each name only once")
+			return cli.UsageErrorf("--claim wants NAME=VALUE, and each name only once")
 		}
 		l.Claims[name] = value
 	}
@@ -172,12 +172,12 @@ func (x *addCommand) readPatterns(a *cli.App) error {
 	for _, given := range slices.Compact(slices.Sorted(slices.Values(x.patterns))) {
 		name, pattern, _ := strings.Cut(given, "=")
 		if pattern == "" {
-			return cli.Usage("--claim-pattern wants NAME=PATTERN")
+			return cli.UsageErrorf("--claim-pattern wants NAME=PATTERN")
 		}
 		x.login.ClaimPatterns[name] = append(x.login.ClaimPatterns[name], pattern)
 	}
 	for _, row := range describe.ClaimPatterns(&x.login) {
-		a.Say("%s: %s", strings.ToLower(row[0]), row[1])
+		a.Infof("%s: %s", strings.ToLower(row[0]), row[1])
 	}
 	return nil
 }
@@ -188,7 +188,7 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 	}
 	switch x.request.Auth {
 	case api.AuthKey:
-		_, x.request.Public, err = a.ReadPublic(ctx, x.keyPath, cli.PublicKeyHint)
+		_, x.request.Public, err = a.ReadPublicKey(ctx, x.keyPath, cli.PublicKeyHint)
 	case api.AuthLogin:
 		err = x.readLogin(ctx, a)
 	}
@@ -199,7 +199,7 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 	if err != nil {
 		return err
 	}
-	defer s.End(ctx)
+	defer s.RefreshAndClose(ctx)
 	if x.token {
 		return addToken(ctx, s, x.request, x.out)
 	}
@@ -208,21 +208,21 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 		return err
 	}
 	x.sayHost(a)
-	return a.Show(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
+	return a.PrintResult(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
 }
 
 func add(ctx context.Context, s *cli.Session, request api.ClientAddRequest) (added api.Client, _ error) {
 	if err := s.Call(ctx, api.ClientAdd, request, &added); err != nil {
 		if request.Role == api.Fetcher { // nodes up to release 0.5.0 only report an unknown role
-			err = hints.ForCode(api.CodeBadRequest,
+			err = hints.WrapIfCode(api.CodeBadRequest,
 				"if the role is unknown, upgrade all nodes and run nodectl cluster upgrade", err)
 		}
-		return added, hints.ForCode(api.CodeExists,
+		return added, hints.WrapIfCode(api.CodeExists,
 			"nodectl client set changes the rights of a client; for a new one choose another name and key, "+
 				"or free them with nodectl client remove", err)
 	}
-	if s.App.Say("added %s %s", added.Role, added.Name); added.EndsAt != nil {
-		s.App.Say("it ends at %s; nodectl client set --valid-for moves the end", endOf(added))
+	if s.App.Infof("added %s %s", added.Role, added.Name); added.EndsAt != nil {
+		s.App.Infof("it ends at %s; nodectl client set --valid-for moves the end", endOf(added))
 	}
 	return added, nil
 }

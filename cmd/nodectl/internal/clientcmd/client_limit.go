@@ -41,8 +41,8 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 				return err
 			}
 			if rate == "" && hours == "" && days == "" {
-				return cli.Hint("nodectl client unlimit removes a limit",
-					cli.Usage("client limit wants --rate, --hours or --days"))
+				return cli.WithHint("nodectl client unlimit removes a limit",
+					cli.UsageErrorf("client limit wants --rate, --hours or --days"))
 			}
 			if limit.Count, limit.PerSeconds, err = ParseRate(rate); err != nil {
 				return err
@@ -50,7 +50,7 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 			if limit.Hours, err = ParseHours(hours, days, zone); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return setLimit(ctx, s, args[0], limit)
 			})
 		},
@@ -74,13 +74,13 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 	}
 	for _, l := range before {
 		if l.Keys == limit.Keys {
-			s.App.Say("this replaces its limit on %s, which was: %s", l.Keys, limitText(l))
+			s.App.Infof("this replaces its limit on %s, which was: %s", l.Keys, limitText(l))
 		} else if strings.EqualFold(l.Keys, limit.Keys) {
-			s.App.Say("warning: its limit on %s covers the same keys, and still applies: %s", l.Keys, limitText(l))
+			s.App.Infof("warning: its limit on %s covers the same keys, and still applies: %s", l.Keys, limitText(l))
 		}
 	}
 	warnOfNoEffect(ctx, s, limit)
-	return s.App.Show(client, func(w io.Writer) { showLimits(w, client) })
+	return s.App.PrintResult(client, func(w io.Writer) { showLimits(w, client) })
 }
 
 // findClient finds a client by its name or fingerprint. It returns an empty one if the list fails,
@@ -101,7 +101,7 @@ func findClient(ctx context.Context, s *cli.Session, client string) api.Client {
 func limitText(l api.Limit) string {
 	var parts []string
 	if l.Count > 0 {
-		parts = append(parts, RateText(l))
+		parts = append(parts, FormatRate(l))
 	}
 	if l.Hours != nil {
 		parts = append(parts, l.Hours.String())
@@ -109,8 +109,8 @@ func limitText(l api.Limit) string {
 	return strings.Join(parts, " and ")
 }
 
-// RateText reverses ParseRate.
-func RateText(l api.Limit) string {
+// FormatRate reverses ParseRate.
+func FormatRate(l api.Limit) string {
 	return fmt.Sprintf("%d/%s", l.Count, api.FormatSeconds(l.PerSeconds))
 }
 
@@ -131,11 +131,11 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 			}
 			var client api.Client
 			request := api.ClientUnlimitRequest{Client: args[0], Keys: keys}
-			if err := a.Ask(ctx, api.ClientUnlimit, request, &client); err != nil {
-				return hints.ForCode(api.CodeNotFound, "nodectl client list shows the limits", err)
+			if err := a.Call(ctx, api.ClientUnlimit, request, &client); err != nil {
+				return hints.WrapIfCode(api.CodeNotFound, "nodectl client list shows the limits", err)
 			}
-			a.Say("removed the limit of %s on %s", client.Name, keys)
-			return a.Show(client, func(w io.Writer) { showLimits(w, client) })
+			a.Infof("removed the limit of %s on %s", client.Name, keys)
+			return a.PrintResult(client, func(w io.Writer) { showLimits(w, client) })
 		},
 	}
 	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
@@ -146,8 +146,8 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error) {
 	switch named := len(args) == 2; {
 	case named == c.Flags().Changed("prefix"):
-		return "", cli.Hint(`--prefix "" is every key`,
-			cli.Usage("client %s wants a key's name after the client, or --prefix", c.Name()))
+		return "", cli.WithHint(`--prefix "" is every key`,
+			cli.UsageErrorf("client %s wants a key's name after the client, or --prefix", c.Name()))
 	case named:
 		return args[1], nil
 	}
@@ -163,10 +163,10 @@ func warnOfNoEffect(ctx context.Context, s *cli.Session, limit api.Limit) {
 	var key api.Key
 	err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key)
 	if key.Rule != nil && limit.Count > 0 {
-		a.Say("warning: key %s needs approvals, and a rate does not count approved uses", keys)
+		a.Infof("warning: key %s needs approvals, and a rate does not count approved uses", keys)
 	}
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-		a.Say("warning: there is no key %s: the limit restricts nothing until it is made, unless a key differs only "+
+		a.Infof("warning: there is no key %s: the limit restricts nothing until it is made, unless a key differs only "+
 			"in case; for all keys that begin so, use --prefix", keys)
 	}
 }
@@ -179,17 +179,17 @@ func ParseRate(text string) (count, seconds int64, err error) {
 	number, per, _ := strings.Cut(text, "/")
 	count, err = strconv.ParseInt(strings.TrimSpace(number), 10, 64)
 	if per = strings.TrimSpace(per); err != nil || count < 1 || per == "" {
-		return 0, 0, cli.Usage("--rate %.40q: want a number of uses above 0 and a time, as 100/h or 5/10m", text)
+		return 0, 0, cli.UsageErrorf("--rate %.40q: want a number of uses above 0 and a time, as 100/h or 5/10m", text)
 	}
 	if per[0] > '9' {
 		per = "1" + per
 	}
 	period, err := cli.ParseDuration(per)
 	if err != nil {
-		return 0, 0, cli.Usage("--rate %.40q: %v", text, err)
+		return 0, 0, cli.UsageErrorf("--rate %.40q: %v", text, err)
 	}
 	if period < time.Second || period%time.Second != 0 {
-		return 0, 0, cli.Usage("--rate %.40q: the time must be whole seconds, one at least", text)
+		return 0, 0, cli.UsageErrorf("--rate %.40q: the time must be whole seconds, one at least", text)
 	}
 	return count, int64(period / time.Second), nil
 }
@@ -200,15 +200,15 @@ func ParseHours(span, days, zone string) (*api.Hours, error) {
 	case span == "" && days == "" && zone == "":
 		return nil, nil
 	case span == "" && days == "":
-		return nil, cli.Usage("--zone goes with --hours or --days")
+		return nil, cli.UsageErrorf("--zone goes with --hours or --days")
 	case zone == "":
-		return nil, cli.Usage("--hours and --days want --zone, as Europe/Berlin or UTC")
+		return nil, cli.UsageErrorf("--hours and --days want --zone, as Europe/Berlin or UTC")
 	case span == "":
 		span = "00:00-24:00"
 	}
 	from, until, ok := strings.Cut(span, "-")
 	if !ok {
-		return nil, cli.Usage("--hours %.40q: want a beginning and an end, as 08:00-18:00", span)
+		return nil, cli.UsageErrorf("--hours %.40q: want a beginning and an end, as 08:00-18:00", span)
 	}
 	clock := func(text string) string {
 		if text = strings.TrimSpace(text); !strings.Contains(text, ":") {
@@ -238,7 +238,7 @@ func parseDays(text string) (names []string, err error) {
 		first, last := index(from), index(until)
 		if first < 0 || last < 0 {
 			return nil,
-				cli.Usage("--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
+				cli.UsageErrorf("--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
 		}
 		for i := range (last-first+7)%7 + 1 {
 			names = append(names, week[(first+i)%7][:3])
@@ -252,12 +252,12 @@ func showLimits(w io.Writer, clients ...api.Client) {
 	if !slices.ContainsFunc(clients, hasLimits) {
 		return
 	}
-	cli.Head(w, "CLIENT", "KEYS", "RATE", "USED", "HOURS")
+	cli.Header(w, "CLIENT", "KEYS", "RATE", "USED", "HOURS")
 	for _, c := range clients {
 		for _, l := range c.Limits {
 			rate, used, hours := "", "", ""
 			if l.Count > 0 {
-				rate, used = RateText(l), fmt.Sprint(l.Used)
+				rate, used = FormatRate(l), fmt.Sprint(l.Used)
 			}
 			if l.Hours != nil {
 				hours = l.Hours.String()

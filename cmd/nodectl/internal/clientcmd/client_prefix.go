@@ -25,7 +25,7 @@ func checkPrefixes(a *cli.App, prefixes []string) error {
 			}
 		}
 		if meant != prefix {
-			a.Say("warning: a prefix begins a key's name, which has no operation in it: "+
+			a.Infof("warning: a prefix begins a key's name, which has no operation in it: "+
 				"if %.128q is a Transit path, the prefix is %.128q", prefix, meant)
 		}
 	}

@@ -45,9 +45,9 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 			request.Forever = movesEnd && request.ValidForSeconds == 0
 			changesLogin := login.sources() > 0 || c.Flags().Changed("session-length")
 			if login.sources() > 1 {
-				return cli.Usage("a login has only one of --issuer-keys, --jwks-url and --discovery-url")
+				return cli.UsageErrorf("a login has only one of --issuer-keys, --jwks-url and --discovery-url")
 			} else if len(changes) == 0 && !movesEnd && !changesLogin {
-				return cli.Usage("client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
+				return cli.UsageErrorf("client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
 					"or --valid-for, or a login's keys or --session-length")
 			}
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
@@ -62,7 +62,7 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 			if err := checkPrefixes(a, slices.Concat(request.Prefixes, request.AddPrefixes)); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				if changesLogin {
 					if request.Login, err = login.change(ctx, a, c.Flags().Changed("session-length")); err != nil {
 						return err
@@ -70,15 +70,15 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 				}
 				var change api.ClientChange
 				if err := s.Call(ctx, api.ClientSet, request, &change); err != nil {
-					return hints.ForCode(api.CodeNotFound,
+					return hints.WrapIfCode(api.CodeNotFound,
 						"nodectl client list shows the clients and their prefixes", err)
 				}
 				for _, line := range changesOf(change.Before, change.After) {
-					a.Say("%s", line)
+					a.Infof("%s", line)
 				}
 				warnAboutLogin(a, change.After.Login)
 				login.sayHost(a)
-				return a.Show(change, func(w io.Writer) { showClients(w, []api.Client{change.After}) })
+				return a.PrintResult(change, func(w io.Writer) { showClients(w, []api.Client{change.After}) })
 			})
 		},
 	}
@@ -103,8 +103,8 @@ func changesOf(before, after api.Client) (lines []string) {
 			lines = append(lines, fmt.Sprintf("%s %s: %s", after.Name, what, list))
 		}
 	}
-	add("gets the prefixes", cli.Prefixes(gained).Terminal)
-	add("loses the prefixes", cli.Prefixes(lost).Terminal)
+	add("gets the prefixes", cli.PrefixesCell(gained).Terminal)
+	add("loses the prefixes", cli.PrefixesCell(lost).Terminal)
 	add("gets the verbs", describe.JoinVerbs(without(after.Verbs, before.Verbs)))
 	add("loses the verbs", describe.JoinVerbs(without(before.Verbs, after.Verbs)))
 	if endOf(before) != endOf(after) {

@@ -39,9 +39,9 @@ func tokenFingerprint(cluster, token string) (string, error) {
 
 // newToken is client new --token.
 func newToken(ctx context.Context, a *cli.App, out string) error {
-	file, err := a.ClusterFile(ctx)
+	file, err := a.ReadClusterFile(ctx)
 	if err != nil {
-		return cli.Hint("a token is for one cluster: give its file with NODECTL_CLUSTER or --cluster", err)
+		return cli.WithHint("a token is for one cluster: give its file with NODECTL_CLUSTER or --cluster", err)
 	}
 	token := drawToken()
 	fingerprint, err := tokenFingerprint(file.Cluster.ID, token)
@@ -51,8 +51,8 @@ func newToken(ctx context.Context, a *cli.App, out string) error {
 	if err := cli.WritePrivate(out, []byte(token)); err != nil {
 		return err
 	}
-	a.Say("wrote %s (keep it secret); for nodectl apply, give the client auth: token, ends, and this fingerprint", out)
-	return a.Show(map[string]string{"fingerprint": fingerprint, "out": out},
+	a.Infof("wrote %s (keep it secret); for nodectl apply, give the client auth: token, ends, and this fingerprint", out)
+	return a.PrintResult(map[string]string{"fingerprint": fingerprint, "out": out},
 		func(w io.Writer) { cli.Row(w, fingerprint) })
 }
 
@@ -93,47 +93,47 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	if err != nil {
 		return err
 	}
-	s.App.Say("the token is shown only once: the cluster has only its hash")
-	err = s.App.Show(struct {
+	s.App.Infof("the token is shown only once: the cluster has only its hash")
+	err = s.App.PrintResult(struct {
 		api.Client
 		Token string `json:"token"`
 	}{added, token}, func(w io.Writer) { fmt.Fprintln(w, token) })
 	if err != nil {
-		return cli.Hint("the token is lost: run nodectl client remove "+added.Name+", and add it again", err)
+		return cli.WithHint("the token is lost: run nodectl client remove "+added.Name+", and add it again", err)
 	}
 	return nil
 }
 
 // refuseRepetition refuses a command without --out that is a repetition, or may need one.
 func refuseRepetition(ctx context.Context, s *cli.Session) error {
-	if s.App.Request != "" {
-		return cli.Hint("if nodectl client list shows the client, remove it; then add it without --request-id",
-			cli.Usage("--request-id needs the first command's token, which only --out FILE keeps"))
+	if s.App.RequestID != "" {
+		return cli.WithHint("if nodectl client list shows the client, remove it; then add it without --request-id",
+			cli.UsageErrorf("--request-id needs the first command's token, which only --out FILE keeps"))
 	}
 	policy, err := s.PolicyShow(ctx)
 	if err == nil && describe.HasDualControl(policy) {
-		return cli.Usage("under dual control, --token wants --out FILE: the approvals are for one token")
+		return cli.UsageErrorf("under dual control, --token wants --out FILE: the approvals are for one token")
 	}
 	return err
 }
 
 // keepToken returns the token in a file. It writes the drawn one if there is none yet.
 func keepToken(ctx context.Context, path, drawn string) (string, error) {
-	if cli.Unwritten(path) {
-		cli.RemoveUnwritten(path)
-		if err := cli.WriteOut(path+pendingSuffix, nil, 0o600); err != nil {
+	if cli.IsMissingOrEmpty(path) {
+		cli.RemoveIfEmpty(path)
+		if err := cli.WriteOutput(path+pendingSuffix, nil, 0o600); err != nil {
 			return "", err
 		}
 		return drawn, cli.WritePrivate(path, []byte(drawn))
 	}
 	const hint = "give --out the name of a new file"
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o007 != 0) {
-		return "", cli.Hint(hint, fmt.Errorf("%s exists, and is not a private file", path))
+		return "", cli.WithHint(hint, fmt.Errorf("%s exists, and is not a private file", path))
 	}
 	content, err := cli.ReadFile(ctx, path, cli.MaxKeyFile, hint)
 	token := strings.TrimSpace(string(content))
 	if err == nil && !tokenForm.MatchString(token) {
-		return "", cli.Hint(hint, fmt.Errorf("%s exists, and has no token", path))
+		return "", cli.WithHint(hint, fmt.Errorf("%s exists, and has no token", path))
 	}
 	return token, err
 }
@@ -142,28 +142,28 @@ func keepToken(ctx context.Context, path, drawn string) (string, error) {
 func addKeptToken(
 	ctx context.Context, s *cli.Session, request api.ClientAddRequest, path string, isNew bool,
 ) (err error) {
-	reading, unconfirmed := retry.WatchReads(ctx)
+	reading, unconfirmed := retry.TrackStaleReads(ctx)
 	added := findClient(reading, s, request.Fingerprint)
 	if isResultOf(added, request) {
 		if err := unconfirmed(); err != nil {
 			return err
 		}
-		s.App.Say("%s has this token and these rights already; it ends: %s", added.Name, endOf(added))
+		s.App.Infof("%s has this token and these rights already; it ends: %s", added.Name, endOf(added))
 	} else if _, err = os.Stat(path + pendingSuffix); err != nil {
-		return cli.Hint("for a new token, delete that file or name another; nodectl client set changes a client",
+		return cli.WithHint("for a new token, delete that file or name another; nodectl client set changes a client",
 			fmt.Errorf("%s has an earlier token, which is not added again", path))
 	} else if added, err = add(ctx, s, request); err != nil {
 		if isNew && isRefusal(err) {
 			return errors.Join(err, os.Remove(path), os.Remove(path+pendingSuffix))
 		}
-		s.App.Say("kept %s and %s: a repeated command uses that token", path, path+pendingSuffix)
+		s.App.Infof("kept %s and %s: a repeated command uses that token", path, path+pendingSuffix)
 		return err
 	}
 	if err := os.Remove(path + pendingSuffix); err != nil && !os.IsNotExist(err) {
 		return err
 	}
-	s.App.Say("its token is in %s; the output has its fingerprint, which is not the token and no secret", path)
-	return s.App.Show(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
+	s.App.Infof("its token is in %s; the output has its fingerprint, which is not the token and no secret", path)
+	return s.App.PrintResult(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
 }
 
 // isRefusal reports whether a request has certainly added no client, and waits for no approvals.

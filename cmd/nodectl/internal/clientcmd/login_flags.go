@@ -58,19 +58,19 @@ func (x *loginFlags) read(ctx context.Context, a *cli.App) error {
 		return nil
 	}
 	if x.keysFlag.count > 1 {
-		a.Say("warning: only the last --issuer-keys counts: to pin several keys, put them into one file")
+		a.Infof("warning: only the last --issuer-keys counts: to pin several keys, put them into one file")
 	}
 	const hint = "give the issuer's public keys or certificates as PEM, or its JWK set"
-	content, err := a.ReadIn(ctx, x.issuerKeys, cli.MaxKeyFile, hint)
+	content, err := a.ReadInput(ctx, x.issuerKeys, cli.MaxKeyFile, hint)
 	if err != nil {
 		return err
 	}
 	var skipped []string
 	if x.login.Keys, skipped, err = issuerkeys.Parse(content); err != nil {
-		return cli.Hint(hint, fmt.Errorf("%s: %w", x.issuerKeys, err))
+		return cli.WithHint(hint, fmt.Errorf("%s: %w", x.issuerKeys, err))
 	}
 	for _, line := range skipped {
-		a.Say("warning: %s: %s", x.issuerKeys, line)
+		a.Infof("warning: %s: %s", x.issuerKeys, line)
 	}
 	return nil
 }
@@ -87,14 +87,14 @@ func (x *loginFlags) change(ctx context.Context, a *cli.App, withLength bool) (*
 // warnAboutLogin prints the warnings about a login, which may be nil.
 func warnAboutLogin(a *cli.App, login *api.LoginBinding) {
 	for _, warning := range describe.LoginWarnings(login) {
-		a.Say("warning: %s", warning)
+		a.Infof("warning: %s", warning)
 	}
 }
 
 // sayHost names the host that nodes must be allowed to fetch from, if any.
 func (x *loginFlags) sayHost(a *cli.App) {
 	if keys, err := url.Parse(cmp.Or(x.login.JWKSURL, x.login.DiscoveryURL)); err == nil && keys.Host != "" {
-		a.Say("each node with a Transit port needs %s in its setting jwks-hosts; "+
+		a.Infof("each node with a Transit port needs %s in its setting jwks-hosts; "+
 			"nodectl cluster diagnose names those that cannot fetch the keys", keys.Host)
 	}
 }

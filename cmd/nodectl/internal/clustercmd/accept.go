@@ -27,21 +27,21 @@ the cluster file.`,
 		RunE: func(c *cobra.Command, names []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			file, err := a.ClusterFile(ctx)
+			file, err := a.ReadClusterFile(ctx)
 			if err != nil {
-				return a.BadClusterFile(err)
+				return a.WithClusterFileHint(err)
 			}
 			var named []api.Endpoint
 			for _, name := range names {
 				m, err := trust.FindMember(file.Cluster.Members, name)
 				if err != nil {
-					return cli.Hint("nodectl cluster refresh brings the cluster file up to date, "+
+					return cli.WithHint("nodectl cluster refresh brings the cluster file up to date, "+
 						"and lists its members", err)
 				}
 				named = append(named, m)
 			}
 			pins := trust.Store{File: file, Path: a.ClusterPath()}
-			members := append([]api.Endpoint{}, pins.NewMembers()...)
+			members := append([]api.Endpoint{}, pins.UnacceptedMembers()...)
 			members = slices.DeleteFunc(members, func(m api.Endpoint) bool {
 				return named != nil && !slices.Contains(named, m)
 			})
@@ -49,18 +49,18 @@ the cluster file.`,
 				Accepted []api.Endpoint `json:"accepted"`
 			}{members}
 			if len(members) == 0 {
-				return a.Done(accepted, "nothing to accept")
+				return a.ReportSuccess(accepted, "nothing to accept")
 			}
 			for _, m := range members {
-				a.Say("new member %s", describe.Member(m))
+				a.Infof("new member %s", describe.Member(m))
 			}
-			if err := a.Confirm(ctx, "accept "+describe.Names(members)); err != nil {
+			if err := a.Confirm(ctx, "accept "+describe.MemberNames(members)); err != nil {
 				return err
 			}
-			if err := pins.Accept(members); err != nil {
+			if err := pins.AcceptMembers(members); err != nil {
 				return err
 			}
-			return a.Done(accepted, "accepted %s", describe.Names(members))
+			return a.ReportSuccess(accepted, "accepted %s", describe.MemberNames(members))
 		},
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")

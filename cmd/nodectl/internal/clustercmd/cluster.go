@@ -15,7 +15,7 @@ import (
 
 // Command returns nodectl cluster.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("cluster", "set up, diagnose, change, back up and restore the cluster",
+	return cli.GroupCommand("cluster", "set up, diagnose, change, back up and restore the cluster",
 		clusterSetup(a),
 		replacecmd.ChangeCommand(a),
 		clusterInit(a),
@@ -27,25 +27,25 @@ func Command(a *cli.App) *cobra.Command {
 		clusterRotateKey(a),
 		clusterReconnect(a),
 		clusterStatus(a),
-		diagnose.ClusterDiagnose(a),
+		diagnose.Command(a),
 		clusterRefresh(a),
 		clusterAccept(a),
 		backupcmd.BackupCommand(a),
 		backupcmd.RestoreCommand(a),
 		backupcmd.RecoverCommand(a),
-		backupcmd.GoOnCommand(a),
+		backupcmd.ResumeCommand(a),
 		clusterUpgrade(a),
 	)
 }
 
 // askSocket sends one request to a node over its own socket.
 func askSocket(ctx context.Context, a *cli.App, name string, request, response any) error {
-	socket, err := a.Socket()
+	socket, err := a.SocketClient()
 	if err != nil {
 		return err
 	}
 	defer socket.Close()
-	defer a.Busy(describe.Doing(name))()
+	defer a.StartProgress(describe.RouteActivity(name))()
 	_, err = socket.Do(ctx, name, request, response)
 	return err
 }

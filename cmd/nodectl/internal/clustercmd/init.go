@@ -42,7 +42,7 @@ with dual control, an escrow and a backup.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if len(operators) == 0 {
-				return cli.Usage("cluster init wants --operator FILE.pub: somebody must approve")
+				return cli.UsageErrorf("cluster init wants --operator FILE.pub: somebody must approve")
 			}
 			request := api.InitRequest{Name: name, Approvals: max(approvals, 1), DualControl: dualControl}
 			if err := cli.CheckName(name); err != nil {
@@ -52,7 +52,7 @@ with dual control, an escrow and a backup.`,
 			if request.Operators, err = operatorcmd.ReadOperators(ctx, a, operators); err != nil {
 				return err
 			}
-			set := trust.MakeSet(dkek.ClusterID{}, 1, request.Approvals, request.Operators)
+			set := trust.NewOperatorSet(dkek.ClusterID{}, 1, request.Approvals, request.Operators)
 			if err := set.Validate(); err != nil {
 				return &cli.UsageError{Cause: err}
 			}
@@ -60,12 +60,12 @@ with dual control, an escrow and a backup.`,
 				out = a.ClusterPath()
 			}
 			if _, err := os.Lstat(out); !errors.Is(err, fs.ErrNotExist) {
-				return cli.Hint("name another file with --out, or move it away",
+				return cli.WithHint("name another file with --out, or move it away",
 					fmt.Errorf("%s is there already: it belongs to a cluster", out))
 			}
 			if dualControl {
 				if request.Approvals == 1 {
-					a.Say("warning: " + describe.OneApproval)
+					a.Infof("warning: " + describe.SingleApprovalWarning)
 				}
 			}
 			return initCluster(ctx, a, request, out)
@@ -93,27 +93,27 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 		return err
 	}
 	// Pin the operators that were typed here, not those that the node returned.
-	set := trust.MakeSet(id, 1, request.Approvals, request.Operators)
+	set := trust.NewOperatorSet(id, 1, request.Approvals, request.Operators)
 	if digest := set.Digest().String(); digest != made.Operators.Digest {
-		return cli.Hint("do not use this cluster", fmt.Errorf("the node pinned other operators than were given"))
+		return cli.WithHint("do not use this cluster", fmt.Errorf("the node pinned other operators than were given"))
 	}
-	wire := trust.SetToWire(set)
+	wire := trust.OperatorSetToWire(set)
 	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: made.Cluster, Operators: &wire}
 	if err := file.Write(out); err != nil {
 		return err
 	}
 	if made.Before {
-		a.Say("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: "+
+		a.Infof("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: "+
 			"give operators and clients a copy",
 			made.Cluster.ID, made.Cluster.Name, out)
 	} else {
-		a.Say("made cluster %s (%s); wrote %s: give operators and clients a copy",
+		a.Infof("made cluster %s (%s); wrote %s: give operators and clients a copy",
 			made.Cluster.ID, made.Cluster.Name, out)
 	}
 	if len(made.Cluster.Members) <= 1 || !made.Before {
-		a.Say("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
-		a.Say(hints.OrImport)
+		a.Infof("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
+		a.Infof(hints.OrImportDKEK)
 	}
 	made.Before = false // a repeated command prints the same result, also as JSON
-	return a.Show(made, func(w io.Writer) { cli.Row(w, made.Cluster.ID) })
+	return a.PrintResult(made, func(w io.Writer) { cli.Row(w, made.Cluster.ID) })
 }

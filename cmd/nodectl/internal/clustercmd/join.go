@@ -34,7 +34,7 @@ it before they run nodectl cluster accept.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if (file == "") == (len(args) == 0) {
-				return cli.Usage("cluster join wants a token: --token-file FILE, or the token itself")
+				return cli.UsageErrorf("cluster join wants a token: --token-file FILE, or the token itself")
 			}
 			var text string
 			if file != "" {
@@ -51,32 +51,32 @@ it before they run nodectl cluster accept.`,
 				if file != "" {
 					err = fmt.Errorf("%s: %w", file, err)
 				}
-				return cli.Hint("copy it whole, or make another with nodectl cluster token", err)
+				return cli.WithHint("copy it whole, or make another with nodectl cluster token", err)
 			}
 			var joined api.JoinResponse
 			if err := askSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
 				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
-					err = hints.ForCode(code, "a token works once, and until it expires: "+
+					err = hints.WrapIfCode(code, "a token works once, and until it expires: "+
 						"ask an operator for another, nodectl cluster token", err)
 				}
 				return err
 			}
 			status := sayOwnKey(ctx, a)
 			if joined.Before {
-				a.Say("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
-				return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
+				a.Infof("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
+				return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 			}
 			next := "nodectl dkek create; if there is a DKEK already, " +
 				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device"
 			if slices.Contains(status.Topics, api.TopicRebuild) {
 				next = hints.FinishRebuild
 			} else if status.DKEK.KCV == "" {
-				next += "; " + hints.OrImport
+				next += "; " + hints.OrImportDKEK
 			}
-			a.Say("node %s joined cluster %s. next: %s", joined.Node, joined.Cluster.ID, next)
-			a.Say("if the cluster has keys, make a backup now (nodectl cluster backup): " +
+			a.Infof("node %s joined cluster %s. next: %s", joined.Node, joined.Cluster.ID, next)
+			a.Infof("if the cluster has keys, make a backup now (nodectl cluster backup): " +
 				"this node cannot restore earlier ones")
-			return a.Show(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
+			return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 		},
 	}
 	c.Flags().StringVar(&file, "token-file", "", "`FILE` with the token; - is stdin")
@@ -87,11 +87,11 @@ it before they run nodectl cluster accept.`,
 // node's list of members, which another node has sent. It returns the status, or an empty one.
 func sayOwnKey(ctx context.Context, a *cli.App) (status api.Status) {
 	if err := askSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
-		a.Say("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it",
+		a.Infof("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it",
 			api.Plain(err.Error()))
 		return status
 	}
-	a.Say("this is %s: each operator compares that key before nodectl cluster accept",
+	a.Infof("this is %s: each operator compares that key before nodectl cluster accept",
 		describe.Member(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
 	return status
 }

@@ -18,17 +18,17 @@ func clusterMembers(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var list api.Members
-			if err := a.Ask(ctx, api.MemberList, nil, &list); err != nil {
+			if err := a.Call(ctx, api.MemberList, nil, &list); err != nil {
 				return err
 			}
-			return a.Show(list, func(w io.Writer) { showMembers(w, list.Members) })
+			return a.PrintResult(list, func(w io.Writer) { showMembers(w, list.Members) })
 		},
 	}
 }
 
 func showMembers(w io.Writer, members []api.Member) {
-	cli.Head(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS",
-		cli.Column{Name: "SUFFRAGE", Plain: "ROLE"}, "STATE",
+	cli.Header(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS",
+		cli.Column{Name: "SUFFRAGE", TerminalName: "ROLE"}, "STATE",
 		"REACHABLE", cli.Column{Name: "FINGERPRINT", ID: true, Optional: 2})
 	for _, m := range members {
 		suffrage := m.Suffrage
@@ -60,20 +60,20 @@ those addresses.`,
 			}
 			defer s.Close()
 			if s.File == nil {
-				return cli.Usage("there is no cluster file to refresh")
+				return cli.UsageErrorf("there is no cluster file to refresh")
 			}
 			gone, err := s.Operator().RefreshMembers(ctx)
 			if err != nil {
 				return err
 			}
 			for _, m := range gone {
-				a.Say("gone from the cluster file: %s", describe.Member(m))
+				a.Infof("gone from the cluster file: %s", describe.Member(m))
 			}
-			s.Trust().NoteNew(s.Trust().NewMembers())
-			if s.File.Operators != nil && !s.Trust().Follows { // most clients may not ask
-				s.PinOperators(ctx)
+			s.TrustStore().ReportUnaccepted(s.TrustStore().UnacceptedMembers())
+			if s.File.Operators != nil && !s.TrustStore().ClientUpdatesFile { // most clients may not ask
+				s.UpdatePinnedOperators(ctx)
 			}
-			return a.Show(s.File.Cluster, func(w io.Writer) {
+			return a.PrintResult(s.File.Cluster, func(w io.Writer) {
 				for _, m := range s.File.Cluster.Members {
 					cli.Row(w, m.Name, m.ID, m.Address, m.Fingerprint)
 				}

@@ -31,15 +31,15 @@ can be repeated, and exits 1 where no member answers at any of the addresses.`,
 			if err := askSocket(ctx, a, api.ClusterReconnect, request, &found); err != nil {
 				return err
 			}
-			err := a.Show(found, func(w io.Writer) {
-				cli.Head(w, "ADDRESS", "MEMBER", cli.Column{Name: "ID", ID: true}, "ERROR")
+			err := a.PrintResult(found, func(w io.Writer) {
+				cli.Header(w, "ADDRESS", "MEMBER", cli.Column{Name: "ID", ID: true}, "ERROR")
 				for _, answer := range found.Answers {
 					cli.Row(w, answer.Address, answer.Name, answer.Node, api.OneLine(answer.Error))
 				}
 			})
 			isMember := func(answer api.ReconnectAnswer) bool { return answer.Node != "" }
 			if err == nil && !slices.ContainsFunc(found.Answers, isMember) {
-				err = cli.Hint("give the present address of a running member: advertise or listen in its configuration",
+				err = cli.WithHint("give the present address of a running member: advertise or listen in its configuration",
 					errors.New("no member answers there"))
 			}
 			return err

@@ -42,8 +42,8 @@ NODE is the whole name, or at least 4 characters of the ID: a script that remove
 node-1 a second time must not remove node-10.`,
 		Example: "  nodectl cluster remove node-2",
 		RunE: func(c *cobra.Command, args []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				m, err := s.Trust().ExactMember(ctx, args[0])
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				m, err := s.TrustStore().ResolveMemberExact(ctx, args[0])
 				if err != nil {
 					return err
 				}
@@ -62,7 +62,7 @@ node-1 a second time must not remove node-10.`,
 					return err
 				}
 				refreshAfterRemoval(ctx, s, m)
-				return a.Done(ack, "removed %s; if nodectl dkek status still names it as a holder, "+
+				return a.ReportSuccess(ack, "removed %s; if nodectl dkek status still names it as a holder, "+
 					"nodectl dkek reshare makes its share worthless, "+
 					"but not its device. The other operators run nodectl cluster refresh before they approve anything",
 					m.Name)
@@ -72,7 +72,7 @@ node-1 a second time must not remove node-10.`,
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	c.Flags().BoolVar(&acceptLoss, "accept-loss", false,
 		"remove it even if too few good shares remain, or it has the last copy of a quarantined key")
-	return a.Guarded(c)
+	return a.WithDualControl(c)
 }
 
 func clusterLeave(a *cli.App) *cobra.Command {
@@ -90,12 +90,12 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			if err != nil {
 				return err
 			}
-			m, err := s.Trust().ExactMember(ctx, node)
+			m, err := s.TrustStore().ResolveMemberExact(ctx, node)
 			others := otherAddresses(s.Members(), m)
 			if err == nil {
 				warnOfRemoval(ctx, s, m)
 			}
-			s.End(ctx)
+			s.RefreshAndClose(ctx)
 			if err != nil {
 				return err
 			}
@@ -107,7 +107,7 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			only.Addr = m.Address
 			var ack api.Ack
 			var doubtful *client.OutcomeUnknownError
-			left := only.Ask(ctx, api.MemberLeave, api.MemberLeaveRequest{Node: m.ID}, &ack)
+			left := only.Call(ctx, api.MemberLeave, api.MemberLeaveRequest{Node: m.ID}, &ack)
 			if left != nil && !errors.As(left, &doubtful) {
 				return left
 			}
@@ -121,13 +121,13 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			if left != nil && slices.Contains(s.Members(), m) {
 				return left
 			}
-			for _, text := range describe.DevicesOfRemoved(ctx, s.Client, m) {
-				a.Say("%s", text)
+			for _, text := range describe.RemovedMemberDevices(ctx, s.Client, m) {
+				a.Infof("%s", text)
 			}
-			for _, text := range describe.KeysNaming(ctx, s.Client, m.Name, m.Fingerprint) {
-				a.Say("warning: %s", text)
+			for _, text := range describe.RestrictedKeyWarnings(ctx, s.Client, m.Name, m.Fingerprint) {
+				a.Infof("warning: %s", text)
 			}
-			return a.Done(ack, "%s has left", m.Name)
+			return a.ReportSuccess(ack, "%s has left", m.Name)
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "`NODE` that leaves")
@@ -137,8 +137,8 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 }
 
 func warnOfRemoval(ctx context.Context, s *cli.Session, m api.Endpoint) {
-	for _, text := range describe.Lowered(ctx, s.Client, (*safety.Projection).Remove, m.ID) {
-		s.App.Say("warning: %s", text)
+	for _, text := range describe.LoweredProtections(ctx, s.Client, (*safety.Projection).Remove, m.ID) {
+		s.App.Infof("warning: %s", text)
 	}
 }
 
@@ -147,11 +147,11 @@ func warnOfRemoval(ctx context.Context, s *cli.Session, m api.Endpoint) {
 func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoint) {
 	gone, err := s.Operator().RefreshMembers(ctx)
 	if err != nil {
-		s.App.Say("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
+		s.App.Infof("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
 	}
 	for _, m := range gone {
 		if m.ID != removed.ID {
-			s.App.Say("gone from the cluster file: %s", describe.Member(m))
+			s.App.Infof("gone from the cluster file: %s", describe.Member(m))
 		}
 	}
 }

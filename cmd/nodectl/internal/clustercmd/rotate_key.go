@@ -31,7 +31,7 @@ after several rotations. Rotate one node at a time.`,
 			if err := askSocket(ctx, a, api.ClusterRotate, api.RotateNodeKeyRequest{Node: node}, &rotated); err != nil {
 				return err
 			}
-			return a.Show(rotated, func(w io.Writer) { cli.Row(w, rotated.Fingerprint) })
+			return a.PrintResult(rotated, func(w io.Writer) { cli.Row(w, rotated.Fingerprint) })
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "`NODE` that must be the one behind the socket")

@@ -31,7 +31,7 @@ func clusterSetup(a *cli.App) *cobra.Command {
 	var rebuild operator.Rebuild
 	var source plancmd.SourceFlags
 	var requireAudit bool
-	flags := plancmd.Flags{Others: "the other operators give the same command, with their own keys"}
+	flags := plancmd.Flags{ApproverHint: "the other operators give the same command, with their own keys"}
 	c := &cobra.Command{
 		Use: "setup CODE... [FILE.person...]", Short: "make a cluster of prepared nodes, with an escrow and a backup",
 		Long: `Makes a cluster of the nodes whose codes nodectl node setup has printed, with dual
@@ -67,20 +67,20 @@ See docs/repair/repair-everything.md.`,
 					setup.Name = ""
 				}
 			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() {
-				return cli.Usage("a rebuild needs the file of a backup: --from FILE")
+				return cli.UsageErrorf("a rebuild needs the file of a backup: --from FILE")
 			}
 			if c.Flags().Changed("require-audit") {
 				setup.RequireAudit = &requireAudit
-			} else if a.Asked() && !a.Yes && !flags.DryRun {
-				setup.OfferAudit = func(ctx context.Context) (bool, error) { return a.Offer(ctx, auditOffer) }
+			} else if a.IsInteractive() && !a.Yes && !flags.DryRun {
+				setup.OfferAudit = func(ctx context.Context) (bool, error) { return a.PromptYesNo(ctx, auditOffer) }
 			}
 			if setup.DKEK, err = source.Read(ctx, a, &flags); err != nil {
 				return err
 			}
-			setup.EscrowKeys = flags.EscrowKeys(a)
+			setup.EscrowKeys = flags.EscrowKeyLoader(a)
 			canSend := setup.From != nil && c.Flags().Changed("escrow") && setup.EscrowKeys != nil
 			if flags.Options.SendShare && !canSend {
-				return cli.Usage("--send-share requires --from, --escrow and your escrow key (--identity)")
+				return cli.UsageErrorf("--send-share requires --from, --escrow and your escrow key (--identity)")
 			}
 			return runSetup(ctx, a, setup, &flags)
 		},
@@ -104,9 +104,9 @@ See docs/repair/repair-everything.md.`,
 		"accept that the people with these `NAMES` have keys of removed operators")
 	f.BoolVar(&flags.Options.SendShare, "send-share", false,
 		"in a rebuild, send your escrow share to its node, encrypted, instead of entering the file there")
-	source.Add(c)
-	flags.Add(a, c)
-	flags.AddFiles(c)
+	source.Register(c)
+	flags.Register(a, c)
+	flags.RegisterFileFlags(c)
 	return c
 }
 
@@ -115,7 +115,7 @@ func readSetup(ctx context.Context, a *cli.App, args []string, setup *operator.S
 	for _, arg := range args {
 		if nodecode.HasPrefix(arg) {
 			if _, err := nodecode.Parse(arg); err != nil {
-				return cli.Hint(nodecode.WrappedHint, cli.Usage("node %d: %v", len(setup.Nodes)+1, err))
+				return cli.WithHint(nodecode.LineWrapHint, cli.UsageErrorf("node %d: %v", len(setup.Nodes)+1, err))
 			}
 			setup.Nodes = append(setup.Nodes, arg)
 			continue
@@ -130,11 +130,11 @@ func readSetup(ctx context.Context, a *cli.App, args []string, setup *operator.S
 	}
 	switch {
 	case len(setup.Nodes) == 0 || (len(setup.People) == 0 && (!isRebuild || setup.NoEscrow)):
-		return cli.Usage("give the codes that nodectl node setup printed, and the files that nodectl person new wrote")
+		return cli.UsageErrorf("give the codes that nodectl node setup printed, and the files that nodectl person new wrote")
 	case setup.NoEscrow && setup.EscrowThreshold != 0:
-		return cli.Usage("give --no-escrow or --escrow-threshold, not both")
+		return cli.UsageErrorf("give --no-escrow or --escrow-threshold, not both")
 	case len(setup.Escrow) == 1:
-		return cli.Usage("an escrow needs at least two persons: name more, or give --no-escrow")
+		return cli.UsageErrorf("an escrow needs at least two persons: name more, or give --no-escrow")
 	}
 	return cli.CheckName(setup.Name)
 }
@@ -193,14 +193,14 @@ func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, f
 	}
 	person := setup.Escrow[i]
 	hint := fmt.Sprintf("give %s.key, which nodectl person new wrote, with --identity", person.Name)
-	load := flags.EscrowKeys(s.App)
+	load := flags.EscrowKeyLoader(s.App)
 	if load == nil {
-		return cli.Hint(hint, cli.Usage("your escrow key is needed to check your escrow file"))
+		return cli.WithHint(hint, cli.UsageErrorf("your escrow key is needed to check your escrow file"))
 	}
 	keys, err := load(ctx)
 	fits := func(k *age.X25519Identity) bool { return k.Recipient().String() == person.Recipient }
 	if err == nil && !slices.ContainsFunc(keys, fits) {
-		return cli.Hint(hint, fmt.Errorf("your escrow key is not the one in the person file of %s", person.Name))
+		return cli.WithHint(hint, fmt.Errorf("your escrow key is not the one in the person file of %s", person.Name))
 	}
 	return err
 }

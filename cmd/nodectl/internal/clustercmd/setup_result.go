@@ -56,9 +56,9 @@ func showSetup(ctx context.Context, a *cli.App, c *client.Client, p *operator.Pl
 	r.addLosses(status)
 	if r.Escrow != nil {
 		ended, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony}) // old ceremonies are forgotten
-		r.Sharing = causes.SharingOf(ended)
+		r.Sharing = causes.EscrowSharingHash(ended)
 	}
-	return a.Show(r, func(w io.Writer) {
+	return a.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)
 		cli.Row(w, "cluster file", r.ClusterFile)
 		cli.Row(w, "KCV", r.KCV)

@@ -43,7 +43,7 @@ It does not wait for devices.`,
 			if err != nil {
 				return err
 			}
-			defer s.End(ctx)
+			defer s.RefreshAndClose(ctx)
 			var st api.Status
 			if wait {
 				st, err = awaitStatus(ctx, s)
@@ -59,16 +59,16 @@ It does not wait for devices.`,
 			}
 			for _, row := range st.Protections {
 				if row.Recommendation != "" && a.Output != "json" { // on stderr, because scripts parse the table
-					a.Say("warning: %s", row.Recommendation)
+					a.Infof("warning: %s", row.Recommendation)
 				}
 			}
-			return a.Show(st, func(w io.Writer) {
+			return a.PrintResult(st, func(w io.Writer) {
 				// The table of members has the keys that the leader sent.
 				if a.Output == "wide" && st.Node.Fingerprint != "" {
 					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
 				}
 				if text := (cli.Cell{Pipe: describeOffsite(st.Offsite)}).For(w); text != "" {
-					a.Say("off-site backup: %s", text) // on stderr, because scripts parse the table
+					a.Infof("off-site backup: %s", text) // on stderr, because scripts parse the table
 				}
 				showStatus(w, st)
 				if a.Output == "wide" {
@@ -90,7 +90,7 @@ func onlyCopies(ctx context.Context, s *cli.Session, st api.Status) (warnings []
 			continue
 		}
 		d, err := s.DeviceInfo(ctx, api.DeviceQuery{Node: m.ID})
-		if text := cli.OnlyCopy(m.Name, d.Aside, st.Cluster.Incarnation); err == nil && text != "" {
+		if text := cli.OnlyCopyWarning(m.Name, d.Aside, st.Cluster.Incarnation); err == nil && text != "" {
 			warnings = append(warnings, "on "+m.Name+": "+text)
 		}
 	}
@@ -110,7 +110,7 @@ func describeOffsite(o *api.Offsite) string {
 
 func showStatus(w io.Writer, st api.Status) {
 	cli.Row(w, "cluster", st.Cluster.ID+" "+st.Cluster.Name)
-	cli.Row(w, "answered by", st.Node.Name+", "+cli.Standing(st.Node.State, st.Node.Missing))
+	cli.Row(w, "answered by", st.Node.Name+", "+cli.FormatNodeState(st.Node.State, st.Node.Missing))
 	quorum := "yes"
 	if !st.Quorum {
 		quorum = "NO: changes are refused"
@@ -155,7 +155,7 @@ func showStatus(w io.Writer, st api.Status) {
 		keys += fmt.Sprintf(", %d older than the DKEK", st.Keys.Older)
 	}
 	rowOfState("keys", keys)
-	dkekcmd.ShowDKEK(w, st.DKEK)
+	dkekcmd.PrintDKEK(w, st.DKEK)
 	approvers := ""
 	if n := st.CanLose.Approvers; n != nil {
 		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
@@ -210,7 +210,7 @@ func showStatus(w io.Writer, st api.Status) {
 	fmt.Fprintln(w)
 	showMembers(w, st.Members)
 	fmt.Fprintln(w)
-	devicecmd.ShowDevices(w, st.Devices)
+	devicecmd.PrintDevices(w, st.Devices)
 }
 
 // showUnknown names the protections that the node cannot judge. Those that are bad are among the warnings.
@@ -223,7 +223,7 @@ func showUnknown(w io.Writer, st api.Status) {
 	default:
 		for _, row := range st.Protections {
 			if row.State == api.ProtectionUnknown {
-				cli.Row(w, "unknown", safety.Label(row.Name)+": "+row.Text)
+				cli.Row(w, "unknown", safety.ProtectionLabel(row.Name)+": "+row.Text)
 			}
 		}
 	}
@@ -231,9 +231,9 @@ func showUnknown(w io.Writer, st api.Status) {
 
 func showProtections(w io.Writer, rows []api.Protection) {
 	fmt.Fprintln(w)
-	cli.Head(w, "PROTECTION", "STATE", "FOUND")
+	cli.Header(w, "PROTECTION", "STATE", "FOUND")
 	for _, row := range rows {
-		cli.Row(w, safety.Label(row.Name), row.State, row.Text)
+		cli.Row(w, safety.ProtectionLabel(row.Name), row.State, row.Text)
 	}
 }
 

@@ -33,7 +33,7 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 			return api.Status{}, err
 		}
 		line.Show("waiting: " + api.OneLine(reason))
-		if retry.Pause(ctx, pollInterval) != nil {
+		if retry.Sleep(ctx, pollInterval) != nil {
 			if !errors.Is(ctx.Err(), context.DeadlineExceeded) {
 				return api.Status{}, ctx.Err()
 			}
@@ -49,7 +49,7 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 func whyNotConfirmed(st api.Status) string {
 	switch {
 	case st.Cluster.ID == "":
-		return fmt.Sprintf("%s is %s", st.Node.Name, cli.Standing(st.Node.State, st.Node.Missing))
+		return fmt.Sprintf("%s is %s", st.Node.Name, cli.FormatNodeState(st.Node.State, st.Node.Missing))
 	case !st.Quorum:
 		return st.Node.Name + " has no quorum"
 	case st.StateAgeSeconds != 0 || len(st.Members) == 0:

@@ -30,7 +30,7 @@ nodectl cluster change --add needs no join token, and also gives the node keys a
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if expires < time.Minute || expires > fsm.MaxJoinTokenTTL {
-				return cli.Usage("--expires is between 1 minute and %s", words.Duration(fsm.MaxJoinTokenTTL))
+				return cli.UsageErrorf("--expires is between 1 minute and %s", words.Duration(fsm.MaxJoinTokenTTL))
 			}
 			if name != "" {
 				if err := cli.CheckName(name); err != nil {
@@ -46,7 +46,7 @@ nodectl cluster change --add needs no join token, and also gives the node keys a
 	c.Flags().StringVar(&via, "via", "",
 		"`NODE` that lets the new node join; by default the first in the cluster file that answers")
 	c.AddCommand(tokenList(a), tokenRemove(a))
-	return a.Guarded(c)
+	return a.WithDualControl(c)
 }
 
 // makeToken registers a token and prints it.
@@ -55,15 +55,15 @@ func makeToken(ctx context.Context, a *cli.App, request api.TokenCreateRequest, 
 	if err != nil {
 		return err
 	}
-	defer s.End(ctx)
+	defer s.RefreshAndClose(ctx)
 	text, made, err := s.Operator().CreateJoinToken(ctx, request, via)
 	if err != nil {
 		return err
 	}
 	restrictOutputFile(a.Out)
-	a.Say("the token works once, until %s; anybody who has it can add one node: keep it secret",
+	a.Infof("the token works once, until %s; anybody who has it can add one node: keep it secret",
 		words.Time(made.ExpiresAt))
-	return a.Show(map[string]any{"token": text, "fingerprint": made.Fingerprint, "expires_at": made.ExpiresAt},
+	return a.PrintResult(map[string]any{"token": text, "fingerprint": made.Fingerprint, "expires_at": made.ExpiresAt},
 		func(w io.Writer) { cli.Row(w, text) })
 }
 
@@ -86,12 +86,12 @@ func tokenList(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var list api.Tokens
-			if err := a.Ask(ctx, api.TokenList, nil, &list); err != nil {
+			if err := a.Call(ctx, api.TokenList, nil, &list); err != nil {
 				return err
 			}
-			return a.Show(list, func(w io.Writer) {
-				cli.Head(w, cli.Column{Name: "FINGERPRINT", ID: true}, "NAME", "EXPIRES", "USED",
-					cli.Column{Name: "MADE-BY", Plain: "MADE BY"})
+			return a.PrintResult(list, func(w io.Writer) {
+				cli.Header(w, cli.Column{Name: "FINGERPRINT", ID: true}, "NAME", "EXPIRES", "USED",
+					cli.Column{Name: "MADE-BY", TerminalName: "MADE BY"})
 				for _, t := range list.Tokens {
 					cli.Row(w, t.Fingerprint, t.Name, words.Time(t.ExpiresAt), cli.YesNo(t.Used), t.Made)
 				}
@@ -108,10 +108,10 @@ func tokenRemove(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var ack api.Ack
-			if err := a.Ask(ctx, api.TokenRemove, api.TokenRemoveRequest{Fingerprint: args[0]}, &ack); err != nil {
+			if err := a.Call(ctx, api.TokenRemove, api.TokenRemoveRequest{Fingerprint: args[0]}, &ack); err != nil {
 				return err
 			}
-			return a.Done(ack, "removed token %s", args[0])
+			return a.ReportSuccess(ack, "removed token %s", args[0])
 		},
 	}
 }

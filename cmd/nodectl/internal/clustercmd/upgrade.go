@@ -23,7 +23,7 @@ older nodectl can no longer make or read backups. So upgrade nodectl first on th
 machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 		Example: "  nodectl cluster upgrade",
 		RunE: func(c *cobra.Command, _ []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var status api.Status
 				if err := s.Call(ctx, api.ClusterStatus, nil, &status); err != nil {
 					return err
@@ -34,7 +34,7 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 				}
 				result := api.Upgrade{CommandVersion: newest}
 				if newest == status.CommandVersion && status.Quorum && status.StateAgeSeconds == 0 {
-					return a.Done(result,
+					return a.ReportSuccess(result,
 						"nothing to do: the cluster is at command version %d, and no member reads a newer one", newest)
 				}
 				what := fmt.Sprintf("the cluster goes to command version %d for good: "+
@@ -45,7 +45,7 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 				if err := s.Call(ctx, api.ClusterUpgrade, api.UpgradeRequest{}, &result); err != nil {
 					return err
 				}
-				return a.Done(result, "the cluster is at command version %d", result.CommandVersion)
+				return a.ReportSuccess(result, "the cluster is at command version %d", result.CommandVersion)
 			})
 		},
 	}

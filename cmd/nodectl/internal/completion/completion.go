@@ -114,7 +114,7 @@ func completion(
 ) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	return func(_ *cobra.Command, _ []string, prefix string) ([]string, cobra.ShellCompDirective) {
 		quiet := *a
-		quiet.Err, quiet.Unasked = io.Discard, true
+		quiet.Err, quiet.NoPrompt = io.Discard, true
 		all, directive := offer(&quiet, prefix)
 		var fitting []string
 		for _, text := range all {

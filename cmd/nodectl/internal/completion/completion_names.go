@@ -30,7 +30,7 @@ func publicFiles(*cli.App, string) ([]string, cobra.ShellCompDirective) {
 func knownCluster(a *cli.App) *client.ClusterFile {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	file, _ := a.ClusterFile(ctx)
+	file, _ := a.ReadClusterFile(ctx)
 	return file
 }
 
@@ -123,7 +123,7 @@ func ceremonyIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	query := api.CeremonyListQuery{Limit: maxCandidates}
 	return fromCluster(a, api.CeremonyList, query, func(list api.Ceremonies) (ids []string) {
 		for _, c := range list.Ceremonies {
-			ids = append(ids, c.ID+"\t"+c.Kind+", "+describe.State(c))
+			ids = append(ids, c.ID+"\t"+c.Kind+", "+describe.CeremonyState(c))
 		}
 		return ids
 	})
@@ -165,7 +165,7 @@ func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []st
 	}
 	defer s.Close()
 	// The keys that came in time.
-	list, _ := keycmd.Keys(ctx, s, api.KeyListQuery{Prefix: prefix, Limit: api.MaxPage}, api.MaxPage)
+	list, _ := keycmd.ListKeys(ctx, s, api.KeyListQuery{Prefix: prefix, Limit: api.MaxPage}, api.MaxPage)
 	for _, k := range list.Keys {
 		all = append(all, texts(k)...)
 	}

@@ -42,7 +42,7 @@ func start(a *cli.App, commands [][]string) (err error) {
 		}
 		go func() {
 			if err := browser.Wait(); err != nil && (i == len(commands)-1 || start(a, commands[i+1:]) != nil) {
-				a.Say("note: %s: %v; paste the address into a browser", command[0], err)
+				a.Infof("note: %s: %v; paste the address into a browser", command[0], err)
 			}
 		}()
 		break

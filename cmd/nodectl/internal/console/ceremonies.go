@@ -43,8 +43,8 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 	shown := []listed{}
 	mine := c.waitingForCaller(ctx, list.Ceremonies)
 	for _, one := range list.Ceremonies {
-		plan, step, _ := marker.Step(one.Reason)
-		shown = append(shown, listed{one, ceremonycmd.AskerOf(one), operator.Purpose(one), mine[one.ID], plan, step})
+		plan, step, _ := marker.ParseStep(one.Reason)
+		shown = append(shown, listed{one, ceremonycmd.RequesterName(one), operator.Purpose(one), mine[one.ID], plan, step})
 	}
 	return map[string]any{"ceremonies": shown}, nil
 }
@@ -83,15 +83,15 @@ func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any
 				return err
 			}
 			if r.Digest != q.Digest {
-				return cli.Hint("nothing was signed. The bytes of a ceremony never change: tell the other operators",
+				return cli.WithHint("nothing was signed. The bytes of a ceremony never change: tell the other operators",
 					errors.New("the node now gives other bytes to sign than those that were shown"))
 			}
 			if approve {
 				if after, err = op.Approve(ctx, r); err == nil {
-					s.App.Say("approved ceremony %s: %d of %d", after.ID, len(after.Approvals), after.Needed)
+					s.App.Infof("approved ceremony %s: %d of %d", after.ID, len(after.Approvals), after.Needed)
 				}
 			} else if after, err = op.Deny(ctx, r, q.Reason); err == nil {
-				s.App.Say("denied ceremony %s", after.ID)
+				s.App.Infof("denied ceremony %s", after.ID)
 			}
 			return err
 		})
@@ -109,7 +109,7 @@ type replaceRequest struct {
 // the cluster file: a node that lies cannot put one member's name on another's ID.
 func (c *cluster) replace(ctx context.Context, q replaceRequest) (any, error) {
 	if strings.TrimSpace(q.Reason) == "" {
-		return nil, cli.Usage("give a reason: other operators read it")
+		return nil, cli.UsageErrorf("give a reason: other operators read it")
 	}
 	var opened api.Ceremony
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
@@ -125,9 +125,9 @@ func (c *cluster) replace(ctx context.Context, q replaceRequest) (any, error) {
 			}
 			request.Replaces = gone.ID
 		}
-		if !slices.Contains(s.Members(), target) || slices.Contains(s.Trust().NewMembers(), target) {
-			return cli.Hint("compare that key with the one that nodectl cluster status shows on the node itself, and run nodectl cluster accept",
-				cli.Usage("you have not accepted node %s with the key %s as a member", target.Name, target.Fingerprint))
+		if !slices.Contains(s.Members(), target) || slices.Contains(s.TrustStore().UnacceptedMembers(), target) {
+			return cli.WithHint("compare that key with the one that nodectl cluster status shows on the node itself, and run nodectl cluster accept",
+				cli.UsageErrorf("you have not accepted node %s with the key %s as a member", target.Name, target.Fingerprint))
 		}
 		opened, err = s.Operator().ReplaceDevice(ctx, request)
 		return err
@@ -137,9 +137,9 @@ func (c *cluster) replace(ctx context.Context, q replaceRequest) (any, error) {
 
 // memberCalled finds a member by its whole name.
 func memberCalled(ctx context.Context, s *cli.Session, name string) (api.Endpoint, error) {
-	m, err := s.Member(ctx, name)
+	m, err := s.FindMember(ctx, name)
 	if err == nil && m.Name != name {
-		err = cli.Usage("no member is called %.80q", name)
+		err = cli.UsageErrorf("no member is called %.80q", name)
 	}
 	return m, err
 }

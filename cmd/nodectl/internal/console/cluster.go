@@ -81,12 +81,12 @@ func (c *cluster) endpoints() map[string]endpoint {
 // connect reads the key and the cluster file. It asks no node: the console is also for a cluster
 // that is down.
 func connect(ctx context.Context, a *cli.App) (*cluster, error) {
-	if strings.HasPrefix(strings.TrimSpace(a.First(a.Addr, "NODECTL_ADDR", "")), "unix:") {
-		return nil, cli.Hint("give the nodes' HOST:PORT with --addr, or no address: then the cluster file has them",
-			cli.Usage("the console acts with your key, and a node's socket takes none"))
+	if strings.HasPrefix(strings.TrimSpace(a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")), "unix:") {
+		return nil, cli.WithHint("give the nodes' HOST:PORT with --addr, or no address: then the cluster file has them",
+			cli.UsageErrorf("the console acts with your key, and a node's socket takes none"))
 	}
 	if info, err := os.Stat(a.ClusterPath()); err == nil && !info.Mode().IsRegular() {
-		return nil, cli.Hint("name a file with NODECTL_CLUSTER or --cluster",
+		return nil, cli.WithHint("name a file with NODECTL_CLUSTER or --cluster",
 			fmt.Errorf("%s is no regular file, and the console reads it again and again", a.ClusterPath()))
 	}
 	s, err := a.Connect(ctx)
@@ -105,19 +105,19 @@ func (c *cluster) close() {
 
 // file reads the cluster file as it is now: other commands may have changed it.
 func (c *cluster) file(ctx context.Context) (*client.ClusterFile, error) {
-	file, err := c.app.ClusterFile(ctx)
+	file, err := c.app.ReadClusterFile(ctx)
 	if err != nil {
-		return nil, c.app.BadClusterFile(err)
+		return nil, c.app.WithClusterFileHint(err)
 	}
 	if file.Cluster.ID != c.first.Cluster.ID {
-		return nil, cli.Hint("start the console again", errors.New("the cluster file is now that of another cluster"))
+		return nil, cli.WithHint("start the console again", errors.New("the cluster file is now that of another cluster"))
 	}
 	return file, nil
 }
 
 func (c *cluster) newClient(file *client.ClusterFile) (*client.Client, error) {
 	config := file.Config(c.key)
-	if text := strings.TrimSpace(c.app.First(c.app.Addr, "NODECTL_ADDR", "")); text != "" {
+	if text := strings.TrimSpace(c.app.FlagOrEnv(c.app.Addr, "NODECTL_ADDR", "")); text != "" {
 		config.Addresses = strings.Split(text, ",")
 	}
 	return client.New(config)
@@ -135,7 +135,7 @@ func (c *cluster) ask(ctx context.Context, route string, request, response any) 
 	}
 	_, err = shared.Do(ctx, route, request, response)
 	if errors.Is(err, context.DeadlineExceeded) {
-		return cli.Hint("the findings of the overview say which nodes answer", fmt.Errorf("no answer in time: %w", err))
+		return cli.WithHint("the findings of the overview say which nodes answer", fmt.Errorf("no answer in time: %w", err))
 	}
 	return err
 }
@@ -169,7 +169,7 @@ func (c *cluster) inSession(ctx context.Context, work func(s *cli.Session) error
 	var said strings.Builder
 	app := *c.app
 	app.Streams = cli.Streams{Out: io.Discard, Err: io.MultiWriter(&said, c.app.Err)}
-	app.Slow = 2 * requestTime // the page shows that it waits
+	app.ProgressDelay = 2 * requestTime // the page shows that it waits
 	err = work(&cli.Session{Client: own, App: &app, File: file, Signer: c.key})
 	for line := range strings.Lines(said.String()) {
 		notes = append(notes, strings.TrimSpace(line))
@@ -197,6 +197,6 @@ func (c *cluster) state(ctx context.Context, _ nothing) (any, error) {
 
 // diagnosis leaves out the ceremonies that wait for approvals: the overview shows them with their buttons.
 func (c *cluster) diagnosis(ctx context.Context, _ nothing) (any, error) {
-	causes, err := diagnose.Causes(ctx, c.app, c.key)
+	causes, err := diagnose.FindCauses(ctx, c.app, c.key)
 	return slices.DeleteFunc(append([]diagnose.Cause{}, causes...), diagnose.Cause.AwaitsApprovals), err
 }

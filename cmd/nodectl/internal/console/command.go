@@ -45,8 +45,8 @@ which other users can read. The console outlives its terminal: --timeout ends it
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			service.Survive()
-			if err := service.HideMemory(); err != nil {
+			service.IgnoreHUPAndPIPE()
+			if err := service.SetNonDumpable(); err != nil {
 				return err
 			}
 			log := service.NewLog(a.Err)
@@ -58,7 +58,7 @@ which other users can read. The console outlives its terminal: --timeout ends it
 			defer cluster.close()
 			listener, err := net.Listen("tcp", at.String())
 			if err != nil {
-				return cli.Hint("give another port with --listen; port 0 is any free one", err)
+				return cli.WithHint("give another port with --listen; port 0 is any free one", err)
 			}
 			return serve(ctx, a, log.Logger, listener, cluster, open)
 		},
@@ -72,8 +72,8 @@ which other users can read. The console outlives its terminal: --timeout ends it
 func loopback(text string) (netip.AddrPort, error) {
 	at, err := netip.ParseAddrPort(text)
 	if err != nil || !at.Addr().IsLoopback() {
-		return at, cli.Hint("give 127.0.0.1:PORT or [::1]:PORT; from another machine, forward the same port with ssh -L",
-			cli.Usage("--listen %.80q is no loopback address with a port", text))
+		return at, cli.WithHint("give 127.0.0.1:PORT or [::1]:PORT; from another machine, forward the same port with ssh -L",
+			cli.UsageErrorf("--listen %.80q is no loopback address with a port", text))
 	}
 	return at, nil
 }
@@ -81,16 +81,16 @@ func loopback(text string) (netip.AddrPort, error) {
 // serve answers the page until ctx ends.
 func serve(ctx context.Context, a *cli.App, log *slog.Logger, listener net.Listener, cluster *cluster, open bool) error {
 	show := func(address string) error {
-		return a.Show(map[string]string{"address": address}, func(w io.Writer) { cli.Row(w, address) })
+		return a.PrintResult(map[string]string{"address": address}, func(w io.Writer) { cli.Row(w, address) })
 	}
 	g := newGuard(listener.Addr().String(), func(next string) {
-		a.Say("a browser has opened the console; if that was not you, end it now. For another tab:")
+		a.Infof("a browser has opened the console; if that was not you, end it now. For another tab:")
 		if err := show(next); err != nil {
-			a.Say("note: the next address was not printed: %v", err)
+			a.Infof("note: the next address was not printed: %v", err)
 		}
 	})
 	defer listener.Close()
-	a.Say("whoever opens this address acts with your key until you end the console; it works once:")
+	a.Infof("whoever opens this address acts with your key until you end the console; it works once:")
 	first := g.address()
 	if err := show(first); err != nil {
 		return err
@@ -98,7 +98,7 @@ func serve(ctx context.Context, a *cli.App, log *slog.Logger, listener net.Liste
 	if open {
 		remove, err := openBrowser(a, first)
 		if err != nil {
-			a.Say("note: no browser was opened: %v; paste the address into one", err)
+			a.Infof("note: no browser was opened: %v; paste the address into one", err)
 		}
 		defer remove()
 	}

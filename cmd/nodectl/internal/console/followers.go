@@ -92,7 +92,7 @@ func (all *followers) agree(id, question string) error {
 	defer all.mu.Unlock()
 	f := all.byPlan[id]
 	if f == nil || question == "" || f.shown.Question != question {
-		return cli.Usage("this question is no longer open")
+		return cli.UsageErrorf("this question is no longer open")
 	}
 	f.shown.Question = ""
 	close(f.agreed)

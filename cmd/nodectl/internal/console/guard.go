@@ -112,7 +112,7 @@ func takes[Request, Answer any](answer func(context.Context, Request) (Answer, e
 			err = errors.New("more follows its end")
 		}
 		if err != nil {
-			return nil, cli.Hint("load the page again", cli.Usage("the request cannot be read: %v", err))
+			return nil, cli.WithHint("load the page again", cli.UsageErrorf("the request cannot be read: %v", err))
 		}
 		return answer(ctx, request)
 	}

@@ -33,12 +33,12 @@ type key struct {
 }
 
 func keyOf(k api.Key) key {
-	shown := key{Key: k, States: keycmd.StatesOf(k)}
+	shown := key{Key: k, States: keycmd.FormatVersionStates(k)}
 	if k.Rule != nil {
-		shown.RuleText = keycmd.RuleText(k.Rule)
+		shown.RuleText = keycmd.FormatRule(k.Rule)
 	}
 	for _, v := range k.Versions {
-		shown.VersionTexts = append(shown.VersionTexts, describe.Version(v))
+		shown.VersionTexts = append(shown.VersionTexts, describe.VersionState(v))
 		if len(v.Public) > 0 && !v.Gone() {
 			shown.PublicPEM, shown.PublicOf = string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public})), v.Number
 		}
@@ -75,20 +75,20 @@ func (c *cluster) keyTypes(context.Context, nothing) (any, error) {
 
 // askKey sends a request about NAME or NAME@VERSION, to which the answer is the key.
 func (c *cluster) askKey(ctx context.Context, route, name string, request any) (any, error) {
-	if err := cli.CheckKey(name); err != nil {
+	if err := cli.CheckKeyRef(name); err != nil {
 		return nil, err
 	}
 	var k api.Key
 	err := c.ask(ctx, route, request, &k)
 	if errors.As(err, new(*client.OutcomeUnknownError)) {
-		c.app.Say("perhaps done for %s: %s", name, describe.Doing(route))
-		return nil, cli.Hint("look at the key before you repeat this: the change may have been made", errors.New(api.Plain(err.Error())))
+		c.app.Infof("perhaps done for %s: %s", name, describe.RouteActivity(route))
+		return nil, cli.WithHint("look at the key before you repeat this: the change may have been made", errors.New(api.Plain(err.Error())))
 	}
 	if err != nil {
 		return nil, err
 	}
 	if route != api.KeyShow {
-		c.app.Say("done for %s: %s", name, describe.Doing(route))
+		c.app.Infof("done for %s: %s", name, describe.RouteActivity(route))
 	}
 	return keyOf(k), nil
 }
@@ -100,7 +100,7 @@ func (c *cluster) showKey(ctx context.Context, q api.KeyRequest) (any, error) {
 func (c *cluster) lastUses(ctx context.Context, q api.KeyRequest) (any, error) {
 	var uses api.LastUses
 	err := c.ask(ctx, api.KeyLastUses, api.KeyQuery(q), &uses)
-	return keycmd.ReportUses(q.Key, uses, err), nil
+	return keycmd.NewLastUseReport(q.Key, uses, err), nil
 }
 
 func (c *cluster) changeKey(route string) func(context.Context, api.KeyRequest) (any, error) {
@@ -128,18 +128,18 @@ func (c *cluster) createKey(ctx context.Context, q createRequest) (any, error) {
 // deletion tells the wait of the cluster's policy, and what is lost with it and without any.
 func (c *cluster) deletion(ctx context.Context, q api.KeyRequest) (any, error) {
 	var policy api.Policy
-	reading, unconfirmed := retry.WatchReads(ctx) // an old policy may have a shorter wait
+	reading, unconfirmed := retry.TrackStaleReads(ctx) // an old policy may have a shorter wait
 	if err := cmp.Or(c.ask(reading, api.PolicyShow, nil, &policy), unconfirmed()); err != nil {
 		return nil, err
 	}
-	effect := keycmd.EffectOnKey(ctx, c.ask, q.Key)
+	effect := keycmd.DescribeDeletionEffect(ctx, c.ask, q.Key)
 	if effect != "" {
 		effect = ". " + effect
 	}
 	return map[string]any{
 		"after_seconds": policy.DeleteAfterSeconds,
-		"loss":          keycmd.DeletionOf(q.Key, policy.DeleteAfterSeconds < 60) + effect,
-		"loss_at_once":  keycmd.DeletionOf(q.Key, true) + effect,
+		"loss":          keycmd.DeletionWarning(q.Key, policy.DeleteAfterSeconds < 60) + effect,
+		"loss_at_once":  keycmd.DeletionWarning(q.Key, true) + effect,
 	}, nil
 }
 
@@ -151,10 +151,10 @@ type deleteRequest struct {
 
 func (c *cluster) deleteKey(ctx context.Context, q deleteRequest) (any, error) {
 	if strings.TrimSpace(q.Typed) != q.Key {
-		return nil, cli.Usage("nothing was deleted: type %.140s to confirm", q.Key)
+		return nil, cli.UsageErrorf("nothing was deleted: type %.140s to confirm", q.Key)
 	}
 	if q.AfterSeconds == nil || *q.AfterSeconds < 0 || *q.AfterSeconds > int64(fsm.MaxDeleteWait/time.Second) {
-		return nil, cli.Usage("the wait is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
+		return nil, cli.UsageErrorf("the wait is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 	}
 	return c.askKey(ctx, api.KeyDelete, q.Key, api.KeyDeleteRequest{Key: q.Key, AfterSeconds: q.AfterSeconds})
 }

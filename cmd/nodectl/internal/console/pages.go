@@ -96,7 +96,7 @@ func (c *cluster) operators(ctx context.Context, _ nothing) (any, error) {
 	if err := c.ask(ctx, api.PolicyShow, nil, &policy); err != nil {
 		return nil, err
 	}
-	rules, err := describe.AllRules(ctx, func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
+	rules, err := describe.FetchAllRules(ctx, func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
 		var page api.KeyRules
 		err := c.ask(ctx, api.KeyRuleList, q, &page)
 		return page, err

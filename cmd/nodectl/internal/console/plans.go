@@ -26,7 +26,7 @@ type shownPlan struct {
 }
 
 func (c *cluster) shownPlan(p *operator.Plan) shownPlan {
-	return shownPlan{plancmd.ReviewOf(p), plancmd.StateOf(p), len(p.Steps), c.followers.state(p.ID)}
+	return shownPlan{plancmd.NewReview(p), plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID)}
 }
 
 // plans lists the plans without their steps.
@@ -82,7 +82,7 @@ func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Sessio
 			return err
 		}
 		if p.ID != id {
-			return cli.Usage("give the whole ID of the plan")
+			return cli.UsageErrorf("give the whole ID of the plan")
 		}
 		err = work(s, p)
 		shown = c.shownPlan(p)
@@ -99,7 +99,7 @@ func (c *cluster) reviewPlan(ctx context.Context, q planRequest) (any, error) {
 func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 	shown, err := c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
 		if p.Mine {
-			return cli.Usage("you are the author of this plan: to resume it, give the command that made it again")
+			return cli.UsageErrorf("you are the author of this plan: to resume it, give the command that made it again")
 		}
 		return s.Operator().ApprovePlan(ctx, p)
 	})
@@ -112,8 +112,8 @@ func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 }
 
 func (c *cluster) followPlan(ctx context.Context, f *follower, p *operator.Plan) error {
-	c.app.Say("approved plan %s: the console signs its steps", p.ID)
-	defer c.app.Say("the console no longer signs steps of plan %s", p.ID)
+	c.app.Infof("approved plan %s: the console signs its steps", p.ID)
+	defer c.app.Infof("the console no longer signs steps of plan %s", p.ID)
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
 		config := s.OperatorConfig()
 		toTerminal := config.Notify
@@ -138,7 +138,7 @@ func (c *cluster) cancelPlan(ctx context.Context, q planRequest) (any, error) {
 	return c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
 		err := s.Operator().CancelPlan(ctx, p, q.Reason)
 		if err == nil {
-			s.App.Say("cancelled plan %s", p.ID)
+			s.App.Infof("cancelled plan %s", p.ID)
 		}
 		return err
 	})

@@ -24,11 +24,11 @@ func (c *cluster) revocation(ctx context.Context, q revokeRequest) (map[string][
 	defer cancel()
 	var warnings []string
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
-		list, err := describe.AllRules(ctx, s.KeyRuleList)
+		list, err := describe.FetchAllRules(ctx, s.KeyRuleList)
 		if err != nil {
 			return err
 		}
-		warnings = append(rulesNaming(list.Rules, q.Fingerprint), describe.KeysNaming(ctx, s.Client, q.Name, q.Fingerprint)...)
+		warnings = append(rulesNaming(list.Rules, q.Fingerprint), describe.RestrictedKeyWarnings(ctx, s.Client, q.Name, q.Fingerprint)...)
 		var policy api.Policy
 		if err = s.Call(ctx, api.PolicyShow, nil, &policy); describe.HasDualControl(policy) {
 			warnings = append(warnings, "dual control is on: revoking needs no approval, but adding the client again does")
@@ -38,7 +38,7 @@ func (c *cluster) revocation(ctx context.Context, q revokeRequest) (map[string][
 	return map[string][]string{"warnings": warnings}, err
 }
 
-// rulesNaming warns of the rules that would lose an approver. describe.StrandedWithout is right only after the removal.
+// rulesNaming warns of the rules that would lose an approver. describe.ApproverRemovalWarnings is right only after the removal.
 func rulesNaming(rules []api.KeyRule, fingerprint string) (warnings []string) {
 	for _, rule := range rules {
 		counts := func(o api.OperatorKey) bool {
@@ -51,7 +51,7 @@ func rulesNaming(rules []api.KeyRule, fingerprint string) (warnings []string) {
 		if len(rule.Approvers)-len(rule.Former) <= rule.Approvals {
 			effect = "without this approver, the key can neither be used nor get another rule"
 		}
-		warnings = append(warnings, fmt.Sprintf("the rule of key %s needs %s: %s", rule.Key, keycmd.RuleText(&rule), effect))
+		warnings = append(warnings, fmt.Sprintf("the rule of key %s needs %s: %s", rule.Key, keycmd.FormatRule(&rule), effect))
 	}
 	return warnings
 }

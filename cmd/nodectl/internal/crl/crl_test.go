@@ -57,11 +57,11 @@ func former(number int64, all entries, more ...pkix.Extension) *List {
 }
 
 // written returns the next CRL as package x509 reads it.
-func written(n *Next) *x509.RevocationList {
-	return must(x509.ParseRevocationList(Unsigned(must(n.ToBeSigned(ca, algorithm, 5, now, now)), algorithm)))
+func written(n *Builder) *x509.RevocationList {
+	return must(x509.ParseRevocationList(MarshalUnsigned(must(n.MarshalTBS(ca, algorithm, 5, now, now)), algorithm)))
 }
 
-func summary(n *Next, err error) string {
+func summary(n *Builder, err error) string {
 	if err != nil {
 		return err.Error()
 	}
@@ -210,9 +210,9 @@ func continues(t *testing.T, content []byte) {
 	}
 	n.Covers(ca)
 	n.number.SetInt64(0)
-	if signed, err := n.ToBeSigned(ca, algorithm, 5, now, now); err == nil {
-		again := must(Merge(ca, []*List{must(parse(Unsigned(signed, algorithm)))}))
-		if again.number.SetInt64(0); !bytes.Equal(signed, must(again.ToBeSigned(ca, algorithm, 5, now, now))) {
+	if signed, err := n.MarshalTBS(ca, algorithm, 5, now, now); err == nil {
+		again := must(Merge(ca, []*List{must(parse(MarshalUnsigned(signed, algorithm)))}))
+		if again.number.SetInt64(0); !bytes.Equal(signed, must(again.MarshalTBS(ca, algorithm, 5, now, now))) {
 			t.Fatalf("%x changes", signed)
 		}
 	}

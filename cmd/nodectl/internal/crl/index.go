@@ -87,9 +87,9 @@ func parseIndex(text string) (*List, error) {
 	return l, nil
 }
 
-// Records reports whether an index.txt has a line with a certificate's end, serial number and common name.
+// HasIndexEntry reports whether an index.txt has a line with a certificate's end, serial number and common name.
 // openssl escapes some characters of a name, so a line with a backslash needs only the first two.
-func (l *List) Records(c *x509.Certificate) bool {
+func (l *List) HasIndexEntry(c *x509.Certificate) bool {
 	end := c.NotAfter.UTC().Format("060102150405Z")
 	line := regexp.MustCompile(fmt.Sprintf(`(?i)%s[\t ].*[\t ]0*%x[\t ].*`, end, c.SerialNumber)).FindString(l.index)
 	return line != "" && (c.Subject.CommonName == "" || strings.Contains(line, `\`) ||
@@ -101,7 +101,7 @@ func indexEntry(serial, revocation string) (e Entry, err error) {
 	date, rest, _ := strings.Cut(revocation, ",")
 	name, detail, _ := strings.Cut(rest, ",")
 	var since time.Time
-	short, long := Element(asn1.UTCTime, []byte(date)), Element(asn1.GeneralizedTime, []byte(date))
+	short, long := EncodeDER(asn1.UTCTime, []byte(date)), EncodeDER(asn1.GeneralizedTime, []byte(date))
 	if !readTime(&short, &since) && !readTime(&long, &since) {
 		return e, fmt.Errorf("%.40q is no time", date)
 	}
@@ -119,7 +119,7 @@ func indexEntry(serial, revocation string) (e Entry, err error) {
 	if reason == hold && instruction != nil {
 		e.extensions = append(e.extensions, newExtension(oidInstruction, instruction))
 	} else if reason != hold && generalizedTime.MatchString(detail) {
-		e.extensions = append(e.extensions, newExtension(oidInvalidity, Element(asn1.GeneralizedTime, []byte(detail))))
+		e.extensions = append(e.extensions, newExtension(oidInvalidity, EncodeDER(asn1.GeneralizedTime, []byte(detail))))
 	} else {
 		return e, fmt.Errorf("%.40q does not go with the reason %s", detail, name)
 	}

@@ -37,8 +37,8 @@ var (
 	ofOneKey = []string{"1.3.6.1.5.5.7.1.1", "1.3.6.1.4.1.311.21.1"}
 )
 
-// Next is the content of the next CRL.
-type Next struct {
+// Builder is the content of the next CRL.
+type Builder struct {
 	Warnings []string // name all that is left out or changed
 
 	entries    []Entry
@@ -48,12 +48,12 @@ type Next struct {
 }
 
 // Merge joins the former lists of a CA. Where they differ, the newer one counts, and an index.txt is the oldest.
-func Merge(issuer *x509.Certificate, lists []*List) (*Next, error) {
+func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 	lists = slices.SortedStableFunc(slices.Values(lists), func(a, b *List) int {
 		return cmp.Or(a.issued.Compare(b.issued), a.number.Cmp(&b.number))
 	})
 	complete := slices.DeleteFunc(slices.Clone(lists), func(l *List) bool { return l.Raw == nil || l.base != nil })
-	n := &Next{places: map[string]int{}}
+	n := &Builder{places: map[string]int{}}
 	holds := map[string]int{} // how many lists have each
 	for _, l := range lists {
 		if l.base != nil && !slices.ContainsFunc(complete, func(c *List) bool { return c.number.Cmp(l.base) >= 0 }) {
@@ -96,11 +96,11 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Next, error) {
 	return n, nil
 }
 
-func (n *Next) warn(format string, args ...any) {
+func (n *Builder) warn(format string, args ...any) {
 	n.Warnings = append(n.Warnings, fmt.Sprintf(format, args...))
 }
 
-func (n *Next) carryExtensions(l *List, issuer *x509.Certificate) {
+func (n *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 	for _, e := range l.extensions {
 		why := outdated[e.oid]
 		switch kept := n.extensions.value(e.oid); {
@@ -122,7 +122,7 @@ func (n *Next) carryExtensions(l *List, issuer *x509.Certificate) {
 }
 
 // add takes an entry of a newer list. It does not turn a revocation into a hold, or drop all its details.
-func (n *Next) add(e Entry) {
+func (n *Builder) add(e Entry) {
 	old := n.find(e.Serial)
 	if old == nil {
 		n.places[e.Serial.Text(16)], n.entries = len(n.entries), append(n.entries, e)
@@ -134,7 +134,7 @@ func (n *Next) add(e Entry) {
 	}
 }
 
-func (n *Next) find(serial *big.Int) *Entry {
+func (n *Builder) find(serial *big.Int) *Entry {
 	if i, listed := n.places[serial.Text(16)]; listed {
 		return &n.entries[i]
 	}
@@ -142,7 +142,7 @@ func (n *Next) find(serial *big.Int) *Entry {
 }
 
 // Revoke lists a serial number. One that is listed keeps its time, and gets the reason if that is given or ends a hold.
-func (n *Next) Revoke(serial *big.Int, reason Reason) error {
+func (n *Builder) Revoke(serial *big.Int, reason Reason) error {
 	switch old := n.find(serial); {
 	case old == nil && reason == released:
 		n.warn("%#x is not on hold", serial)
@@ -164,17 +164,17 @@ func (n *Next) Revoke(serial *big.Int, reason Reason) error {
 
 // isOwn reports whether an entry for a serial number would revoke the root that signs it.
 func isOwn(issuer *x509.Certificate, serial *big.Int) bool {
-	return issuer.SerialNumber.Cmp(serial) == 0 && certs.Issued(issuer, issuer)
+	return issuer.SerialNumber.Cmp(serial) == 0 && certs.IsIssuerOf(issuer, issuer)
 }
 
 // RevokesRoot reports whether the list has the serial number of the root that signs it.
-func (n *Next) RevokesRoot(issuer *x509.Certificate) bool {
+func (n *Builder) RevokesRoot(issuer *x509.Certificate) bool {
 	e := n.find(issuer.SerialNumber)
 	return e != nil && e.reason() != released && isOwn(issuer, e.Serial)
 }
 
 // Count returns the number of entries.
-func (n *Next) Count() (count int) {
+func (n *Builder) Count() (count int) {
 	for _, e := range n.entries {
 		if e.reason() != released {
 			count++
@@ -184,7 +184,7 @@ func (n *Next) Count() (count int) {
 }
 
 // Covers reports false if the issuing distribution point excludes a certificate, by its kind or by its CRL URLs.
-func (n *Next) Covers(c *x509.Certificate) bool {
+func (n *Builder) Covers(c *x509.Certificate) bool {
 	const onlyUsers, onlyCAs, uri = 0x81, 0x82, 0x86
 	var scope, point, names, field der
 	var tag asn1.Tag

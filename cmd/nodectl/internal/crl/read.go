@@ -84,7 +84,7 @@ func Read(content []byte) (lists []*List, err error) {
 		}
 	}
 	if lists == nil {
-		return nil, fmt.Errorf("there is no CRL in it, only %s", file.Types())
+		return nil, fmt.Errorf("there is no CRL in it, only %s", file.DescribeTypes())
 	}
 	return lists, nil
 }

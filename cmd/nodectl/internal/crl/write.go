@@ -10,9 +10,9 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
-// ToBeSigned returns a TBSCertList of version 2, in which new entries have the time from. Its CRL number is number,
+// MarshalTBS returns a TBSCertList of version 2, in which new entries have the time from. Its CRL number is number,
 // unless that is not above those of the former lists. algorithm is an AlgorithmIdentifier in DER.
-func (n *Next) ToBeSigned(
+func (n *Builder) MarshalTBS(
 	issuer *x509.Certificate, algorithm []byte, number int64, from, until time.Time,
 ) ([]byte, error) {
 	var entries []byte
@@ -25,7 +25,7 @@ func (n *Next) ToBeSigned(
 		}
 	}
 	if entries != nil {
-		entries = Element(asn1.SEQUENCE, entries)
+		entries = EncodeDER(asn1.SEQUENCE, entries)
 	}
 	var own extensions
 	if len(issuer.SubjectKeyId) > 0 {
@@ -36,25 +36,25 @@ func (n *Next) ToBeSigned(
 		next.Add(&n.number, big.NewInt(1))
 	}
 	own = slices.Concat(own, extensions{newExtension(oidNumber, encodeNumber(next))}, n.extensions)
-	signed := Element(asn1.SEQUENCE, encodeNumber(big.NewInt(1)), algorithm, issuer.RawSubject, encodeTime(from),
-		encodeTime(until), entries, Element(tag0, own.encode()))
+	signed := EncodeDER(asn1.SEQUENCE, encodeNumber(big.NewInt(1)), algorithm, issuer.RawSubject, encodeTime(from),
+		encodeTime(until), entries, EncodeDER(tag0, own.encode()))
 	if n.Count() > MaxEntries || len(signed) > MaxFile*7/10 || len(own) > maxExtensions { // Read must take its PEM
 		return nil, errTooLong
 	}
 	return signed, nil
 }
 
-// Unsigned returns a CRL with an empty signature, which other programs can print.
-func Unsigned(signed, algorithm []byte) []byte {
-	return Element(asn1.SEQUENCE, signed, algorithm, Element(asn1.BIT_STRING, []byte{0}))
+// MarshalUnsigned returns a CRL with an empty signature, which other programs can print.
+func MarshalUnsigned(signed, algorithm []byte) []byte {
+	return EncodeDER(asn1.SEQUENCE, signed, algorithm, EncodeDER(asn1.BIT_STRING, []byte{0}))
 }
 
 func keyID(issuer *x509.Certificate) der {
-	return Element(asn1.SEQUENCE, Element(asn1.Tag(0).ContextSpecific(), issuer.SubjectKeyId))
+	return EncodeDER(asn1.SEQUENCE, EncodeDER(asn1.Tag(0).ContextSpecific(), issuer.SubjectKeyId))
 }
 
 func (e Entry) encode() der {
-	return Element(asn1.SEQUENCE, encodeNumber(e.Serial), e.since, e.extensions.encode())
+	return EncodeDER(asn1.SEQUENCE, encodeNumber(e.Serial), e.since, e.extensions.encode())
 }
 
 func (all extensions) encode() (list der) {
@@ -64,22 +64,22 @@ func (all extensions) encode() (list der) {
 	if list == nil {
 		return nil
 	}
-	return Element(asn1.SEQUENCE, list)
+	return EncodeDER(asn1.SEQUENCE, list)
 }
 
 func (r Reason) extensions() extensions {
 	if r == NoReason {
 		return nil
 	}
-	return extensions{newExtension(oidReason, Element(asn1.ENUM, []byte{byte(r)}))}
+	return extensions{newExtension(oidReason, EncodeDER(asn1.ENUM, []byte{byte(r)}))}
 }
 
 func newExtension(oid string, value der) extension {
-	return extension{oid, Element(asn1.SEQUENCE, encodeOID(oid), Element(asn1.OCTET_STRING, value)), value}
+	return extension{oid, EncodeDER(asn1.SEQUENCE, encodeOID(oid), EncodeDER(asn1.OCTET_STRING, value)), value}
 }
 
-// Element returns one DER value.
-func Element(tag asn1.Tag, parts ...[]byte) cryptobyte.String {
+// EncodeDER returns one DER value.
+func EncodeDER(tag asn1.Tag, parts ...[]byte) cryptobyte.String {
 	var b cryptobyte.Builder
 	b.AddASN1(tag, func(b *cryptobyte.Builder) { b.AddBytes(slices.Concat(parts...)) })
 	return b.BytesOrPanic()
@@ -96,7 +96,7 @@ func encodeOID(dotted string) der {
 	if len(dotted) <= maxNumber {
 		if oid, err := x509.ParseOID(dotted); err == nil {
 			content, _ := oid.MarshalBinary() // it never fails
-			return Element(asn1.OBJECT_IDENTIFIER, content)
+			return EncodeDER(asn1.OBJECT_IDENTIFIER, content)
 		}
 	}
 	return nil
@@ -105,7 +105,7 @@ func encodeOID(dotted string) der {
 func encodeTime(t time.Time) der {
 	text := []byte(t.UTC().Format("20060102150405Z"))
 	if year := t.UTC().Year(); year >= 1950 && year < 2050 {
-		return Element(asn1.UTCTime, text[2:])
+		return EncodeDER(asn1.UTCTime, text[2:])
 	}
-	return Element(asn1.GeneralizedTime, text)
+	return EncodeDER(asn1.GeneralizedTime, text)
 }

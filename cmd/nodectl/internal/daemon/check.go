@@ -36,19 +36,19 @@ type checker struct {
 // refusal returns the first reason for which a start ends. A start calls it before it creates anything.
 func (c *checker) refusal() error {
 	if err := drivers.Check(c.cfg.Device); errors.Is(err, drivers.ErrNoHardware) {
-		return cli.Hint(localdevice.DeviceHint(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
+		return cli.WithHint(localdevice.DeviceHint(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
 	} else if err != nil { // a node that starts sealed opens its device much later
 		return localdevice.WithDeviceHint(c.cfg, err)
 	}
 	if err := canMake(c.cfg.Dir); err != nil {
-		return cli.Hint("make the data folder for the node's user, or name another with dir", fmt.Errorf("data folder: %w", err))
+		return cli.WithHint("make the data folder for the node's user, or name another with dir", fmt.Errorf("data folder: %w", err))
 	}
 	if err := c.addresses(); err != nil {
 		return WithStartHint(c.cfg, err)
 	}
 	if path := c.cfg.PIDFile; path != "" && !c.madeByService("pid-file", path) {
 		if err := c.canWrite(path); err != nil {
-			return cli.Hint("name a file that the node's user can write", fmt.Errorf("pid-file: %w", err))
+			return cli.WithHint("name a file that the node's user can write", fmt.Errorf("pid-file: %w", err))
 		}
 	}
 	return nil
@@ -99,7 +99,7 @@ func (c *checker) madeByService(setting, path string) bool {
 // check is nodectl run --check. Beyond what ends a start it refuses all with which the node would run,
 // but not do what its configuration says.
 func check(ctx context.Context, a *cli.App, cfg *settings.Config) error {
-	c := &checker{cfg: cfg, warn: func(format string, args ...any) { a.Say("warning: "+format, args...) }}
+	c := &checker{cfg: cfg, warn: func(format string, args ...any) { a.Infof("warning: "+format, args...) }}
 	if err := c.refusal(); err != nil {
 		return err
 	}
@@ -117,9 +117,9 @@ func check(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 	if info, err := os.Stat(cfg.Dir); err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != os.Geteuid() {
 		c.warn("%s belongs to another user: to check that user's rights, run the check as that user", cfg.Dir)
 	}
-	return a.Show(cfg.Shown(), func(w io.Writer) {
+	return a.PrintResult(cfg.Redacted(), func(w io.Writer) {
 		for _, s := range cfg.Settings() {
-			cli.Row(w, s.Name+":", cfg.Shown()[s.Name])
+			cli.Row(w, s.Name+":", cfg.Redacted()[s.Name])
 		}
 	})
 }
@@ -133,14 +133,14 @@ func (c *checker) folder(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if !Readable(c.cfg.SealSource) {
+	if !IsRereadableSource(c.cfg.SealSource) {
 		config.Seal = func(context.Context) (*secret.Bytes, error) { return nil, errNotRead }
 	}
 	switch err := config.Check(ctx); {
 	case err == nil, errors.Is(err, errNotRead):
 		return nil
 	case errors.Is(err, node.ErrSealed):
-		return cli.Hint("seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt",
+		return cli.WithHint("seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt",
 			fmt.Errorf("seal-source: %w", err))
 	case errors.Is(err, node.ErrConfig):
 		return &cli.UsageError{Cause: err}
@@ -157,7 +157,7 @@ func (c *checker) certificate(context.Context) error {
 	pair := certfile.Open(c.cfg.APICert, c.cfg.APICertKey)
 	warning := pair.Warning(time.Now())
 	if pair.Current() == nil {
-		return cli.Hint("api-cert and api-cert-key are PEM files of one pair, which the node's user can read", errors.New("api-cert: "+warning))
+		return cli.WithHint("api-cert and api-cert-key are PEM files of one pair, which the node's user can read", errors.New("api-cert: "+warning))
 	}
 	if warning != "" {
 		c.warn("api-cert: %s", warning)
@@ -183,7 +183,7 @@ func (c *checker) sinks(ctx context.Context) error {
 			c.warn("audit sink %s: %v", sink.Name, err)
 		default:
 			failed = append(failed,
-				cli.Hint("see docs/tasks/audit.md; while a required sink fails, the node uses no keys", fmt.Errorf("audit sink %s: %w", sink.Name, err)))
+				cli.WithHint("see docs/tasks/audit.md; while a required sink fails, the node uses no keys", fmt.Errorf("audit sink %s: %w", sink.Name, err)))
 		}
 	}
 	return errors.Join(failed...)
@@ -195,7 +195,7 @@ func (c *checker) backups(context.Context) error {
 		return nil
 	}
 	if err := canMake(dir); err != nil {
-		return cli.Hint("make the folder for the node's user", fmt.Errorf("backup-dir: %w", err))
+		return cli.WithHint("make the folder for the node's user", fmt.Errorf("backup-dir: %w", err))
 	}
 	if _, err := os.Stat(dir); err != nil {
 		c.warn("backup-dir: %v: the node makes it, even if its disk is not mounted", err)
@@ -203,8 +203,8 @@ func (c *checker) backups(context.Context) error {
 	return nil
 }
 
-// Readable reports whether a check may read a secret. Pipes and descriptors can be read only once.
-func Readable(source string) bool {
+// IsRereadableSource reports whether a check may read a secret. Pipes and descriptors can be read only once.
+func IsRereadableSource(source string) bool {
 	if strings.HasPrefix(source, "credential:") {
 		return os.Getenv("CREDENTIALS_DIRECTORY") != ""
 	}

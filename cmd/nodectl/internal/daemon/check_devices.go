@@ -22,16 +22,16 @@ func (c *checker) devices(ctx context.Context) error {
 	failed := c.deviceFiles(ctx, "device", c.cfg.Device)
 	if c.cfg.Scratch == "" {
 		if c.cfg.DrillEvery != "" && !devicekind.OfURI(c.cfg.Device).Software {
-			failed = append(failed, cli.Hint("set scratch, or schedule the drills at another node",
+			failed = append(failed, cli.WithHint("set scratch, or schedule the drills at another node",
 				errors.New("drill-every: a node whose device is hardware needs a scratch device for a drill")))
 		}
 		return errors.Join(failed...)
 	}
 	if err := drivers.Check(c.cfg.Scratch); err != nil {
-		return errors.Join(append(failed, cli.Hint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
+		return errors.Join(append(failed, cli.WithHint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
 	}
 	if err := checkScratchURI(c.cfg.Device, c.cfg.Scratch); err != nil {
-		failed = append(failed, cli.Hint(ScratchHint, fmt.Errorf("scratch: %w", err)))
+		failed = append(failed, cli.WithHint(ScratchHint, fmt.Errorf("scratch: %w", err)))
 	}
 	return errors.Join(append(failed, c.deviceFiles(ctx, "scratch", c.cfg.Scratch)...)...)
 }
@@ -59,7 +59,7 @@ func checkScratchURI(device, scratch string) error {
 func (c *checker) deviceFiles(ctx context.Context, setting, uri string) (failed []error) {
 	note := func(err error) {
 		if err != nil {
-			failed = append(failed, cli.Hint("correct the URI, or let the node's user have the file that it names", fmt.Errorf("%s: %w", setting, err)))
+			failed = append(failed, cli.WithHint("correct the URI, or let the node's user have the file that it names", fmt.Errorf("%s: %w", setting, err)))
 		}
 	}
 	_, query, _ := strings.Cut(uri, "?")
@@ -76,7 +76,7 @@ func (c *checker) deviceFiles(ctx context.Context, setting, uri string) (failed 
 		note(err)
 	}
 	for _, s := range []struct{ name, parameter string }{{"PIN", "pin-source"}, {"SO-PIN", "so-pin-source"}, {"seal secret", "seal-source"}} {
-		if !Readable(values.Get(s.parameter)) {
+		if !IsRereadableSource(values.Get(s.parameter)) {
 			continue
 		}
 		source, err := secret.ParseSource(values.Get(s.parameter), s.name)

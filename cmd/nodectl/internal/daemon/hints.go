@@ -22,19 +22,19 @@ func WithStartHint(cfg *settings.Config, err error) error {
 		err = fmt.Errorf("%s: %w", folder, err)
 	}
 	err = fmt.Errorf("node %s: %w", cfg.Name, err)
-	switch hint := localdevice.MachineHint(err); {
+	switch hint := localdevice.OSErrorHint(err); {
 	case errors.As(err, &known):
-		return cli.Hint(known.Hint, err)
+		return cli.WithHint(known.Hint, err)
 	case errors.Is(err, node.ErrInUse):
-		return cli.Hint("one process has a data folder at a time: stop the other one", err)
+		return cli.WithHint("one process has a data folder at a time: stop the other one", err)
 	case hint != "":
-		return cli.Hint(hint, err)
+		return cli.WithHint(hint, err)
 	case errors.Is(err, fs.ErrNotExist) && !errors.As(err, &damaged):
-		return cli.Hint("make or mount the folder that the error names, or name another", err)
+		return cli.WithHint("make or mount the folder that the error names, or name another", err)
 	case errors.As(err, &socket):
-		return cli.Hint("correct the setting socket: it needs a path that no file has and at which no program listens", err)
+		return cli.WithHint("correct the setting socket: it needs a path that no file has and at which no program listens", err)
 	}
-	return cli.Hint("repair or restore what the error names, and start again. Only if that is impossible: nodectl cluster remove "+cfg.Name+
-		" on another node, then start with an empty data folder"+hints.KeepDataFolder+
+	return cli.WithHint("repair or restore what the error names, and start again. Only if that is impossible: nodectl cluster remove "+cfg.Name+
+		" on another node, then start with an empty data folder"+hints.KeepDataDir+
 		", and join, as the plan of nodectl node replace does", err)
 }

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Tell is Notify for a service, which goes on after an error.
-func Tell(getenv func(string) string, log *slog.Logger, state string) {
+// NotifyOrWarn is Notify for a service, which goes on after an error.
+func NotifyOrWarn(getenv func(string) string, log *slog.Logger, state string) {
 	if err := Notify(getenv, state); err != nil {
 		log.Warn("systemd was not told", "error", err)
 	}

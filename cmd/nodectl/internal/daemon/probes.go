@@ -30,7 +30,7 @@ type probes struct {
 func listenForProbes(address string) (net.Listener, error) {
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
-		return nil, cli.Hint("give health-listen a free port of this machine", fmt.Errorf("health-listen: %w", err))
+		return nil, cli.WithHint("give health-listen a free port of this machine", fmt.Errorf("health-listen: %w", err))
 	}
 	return listener, nil
 }

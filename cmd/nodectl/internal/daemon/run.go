@@ -52,6 +52,6 @@ than the data that the node had.`,
 	}
 	c.Flags().StringVar(&path, "config", "", "YAML `FILE`")
 	c.Flags().BoolVar(&checkOnly, "check", false, "check the configuration and the files that it names, print it, and do not run")
-	cfg.Add(c)
+	cfg.RegisterFlags(c)
 	return c
 }

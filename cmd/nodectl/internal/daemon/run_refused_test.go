@@ -182,8 +182,8 @@ func TestAClientAtThePortForNodesIsToldSo(t *testing.T) {
 			t.Errorf("%v: %v, and the hint is %q", c.addresses, err, way)
 		}
 	}
-	w := diagnose.Witness{Endpoint: api.Endpoint{Address: m.listen}, Err: ask(m.listen), Connects: true}
-	if s := w.Silence(); !strings.Contains(s.Fix, "api-listen") {
+	w := diagnose.NodeProbe{Endpoint: api.Endpoint{Address: m.listen}, Err: ask(m.listen), Connects: true}
+	if s := w.ExplainFailure(); !strings.Contains(s.Fix, "api-listen") {
 		t.Errorf("cluster diagnose says %q, and to mend it %q", s.Seen, s.Fix)
 	}
 }

@@ -42,14 +42,14 @@ type Opener func(ctx context.Context, cfg *settings.Config, logger *slog.Logger)
 // Serve runs a node until ctx ends, which is an orderly end, or until it stops
 // by itself, which is a failure.
 func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) error {
-	service.Survive() // SIGHUP needs no action: the node notices changed files by itself
+	service.IgnoreHUPAndPIPE() // SIGHUP needs no action: the node notices changed files by itself
 	log := service.NewLog(a.Err)
 	logger, err := cfg.Logger(log)
 	if err != nil {
 		return err
 	}
 	a.Err, log.Logger = log, logger // the last error must not block either
-	tell := func(state string) { Tell(a.Getenv, logger, state) }
+	tell := func(state string) { NotifyOrWarn(a.Getenv, logger, state) }
 	var health probes // before the node, whose start can take minutes
 	stopProbes, err := health.serve(cfg.HealthListen, logger)
 	if err != nil {
@@ -61,13 +61,13 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	endReports()
 	if err != nil {
 		if node.Final(err) {
-			err = &cli.RefusedForGood{Cause: err}
+			err = &cli.PermanentError{Cause: err}
 		}
 		var known *hints.Error
 		if errors.As(err, &known) {
 			return err
 		}
-		return cli.Hint("correct the configuration (nodectl run --check) or the files that it names, and start again", err)
+		return cli.WithHint("correct the configuration (nodectl run --check) or the files that it names, and start again", err)
 	}
 	release, err := writePID(cfg.PIDFile)
 	if err != nil {
@@ -98,20 +98,20 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	stopped := n.Err() // before Close, which may replace it with a reason of its own
 	if err := n.Close(closing); err != nil {
 		err = errors.Join(stopped, fmt.Errorf("the node did not shut down properly: %w", err))
-		if hint := localdevice.MachineHint(err); hint != "" {
-			return cli.Hint(hint, err)
+		if hint := localdevice.OSErrorHint(err); hint != "" {
+			return cli.WithHint(hint, err)
 		}
 		return err
 	}
 	if errors.Is(stopped, fsm.ErrUnknownKind) {
-		return cli.Hint("start the build that the other members run, or a later one: docs/tasks/upgrade.md",
-			&cli.RefusedForGood{Cause: fmt.Errorf("the node stopped by itself: %w", stopped)})
+		return cli.WithHint("start the build that the other members run, or a later one: docs/tasks/upgrade.md",
+			&cli.PermanentError{Cause: fmt.Errorf("the node stopped by itself: %w", stopped)})
 	}
 	if errors.Is(stopped, node.ErrRestoreAbandoned) { // its next start would succeed, and stop again
-		stopped = &cli.RefusedForGood{Cause: stopped}
+		stopped = &cli.PermanentError{Cause: stopped}
 	}
 	if stopped != nil {
-		return cli.Hint("see the log above; nodectl cluster status on another node shows the state of the cluster",
+		return cli.WithHint("see the log above; nodectl cluster status on another node shows the state of the cluster",
 			fmt.Errorf("the node stopped by itself: %w", stopped))
 	}
 	return nil

@@ -82,7 +82,7 @@ func TestServeEnds(t *testing.T) {
 		t.Errorf("systemd would start it again and again: %v", err)
 	}
 	for code, err := range map[int]error{
-		api.ExitFinal:  cli.Hint("a way", fmt.Errorf("node a: %w", &node.RolledBackError{})),
+		api.ExitFinal:  cli.WithHint("a way", fmt.Errorf("node a: %w", &node.RolledBackError{})),
 		api.ExitFailed: &node.DamagedLogError{Cause: syscall.EIO}, // the disk may work again
 	} {
 		start = func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) { return nil, err }

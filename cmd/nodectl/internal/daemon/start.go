@@ -18,16 +18,16 @@ import (
 
 // Start opens the device and the node that a configuration describes.
 func Start(ctx context.Context, cfg *settings.Config, logger *slog.Logger) (Daemon, error) {
-	return StartTimed(ctx, cfg, logger, node.Timing{})
+	return StartWithTiming(ctx, cfg, logger, node.Timing{})
 }
 
-// StartTimed checks the settings and starts a node with this timing. The round trip comes from the settings.
-func StartTimed(ctx context.Context, cfg *settings.Config, logger *slog.Logger, timing node.Timing) (Daemon, error) {
+// StartWithTiming checks the settings and starts a node with this timing. The round trip comes from the settings.
+func StartWithTiming(ctx context.Context, cfg *settings.Config, logger *slog.Logger, timing node.Timing) (Daemon, error) {
 	if err := (&checker{cfg: cfg, starting: true}).refusal(); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
-		return nil, cli.Hint("make the data folder, or name another with dir", err)
+		return nil, cli.WithHint("make the data folder, or name another with dir", err)
 	}
 	c, err := NodeConfig(cfg, logger)
 	if err != nil {
@@ -56,12 +56,12 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	if c.Advertise, err = advertised(cfg); err != nil {
 		return c, err
 	}
-	if c.Timing.RoundTrip, err = cfg.GreatestRoundTrip(); err != nil {
+	if c.Timing.RoundTrip, err = cfg.MaxRoundTrip(); err != nil {
 		return c, err
 	}
 	c.JWKS.Hosts = cfg.JWKSHostList()
 	if err := c.JWKS.Check(); err != nil {
-		return c, cli.Usage("%v", err)
+		return c, cli.UsageErrorf("%v", err)
 	}
 	c.JWKS.CAFile = cfg.JWKSCA // a file that cannot be read does not stop the node
 	c.Backups.Dir = cfg.Backups.Dir
@@ -70,10 +70,10 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	}
 	if cfg.AuditKeep != "" {
 		if c.AuditKeep, err = cli.ParseDuration(cfg.AuditKeep); err != nil {
-			return c, cli.Usage("audit-keep %.40q: %v", cfg.AuditKeep, err)
+			return c, cli.UsageErrorf("audit-keep %.40q: %v", cfg.AuditKeep, err)
 		}
 		if c.AuditKeep < node.MinAuditKeep {
-			return c, cli.Usage("audit-keep %.40q is less than a day: without the setting, records stay for ever", cfg.AuditKeep)
+			return c, cli.UsageErrorf("audit-keep %.40q is less than a day: without the setting, records stay for ever", cfg.AuditKeep)
 		}
 	}
 	for _, required := range []bool{true, false} {
@@ -91,7 +91,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 		}
 		return token, nil
 	}
-	if c.DrillEvery, err = cfg.DrillTime(); err != nil {
+	if c.DrillEvery, err = cfg.DrillInterval(); err != nil {
 		return c, err
 	}
 	if cfg.Scratch != "" {
@@ -118,11 +118,11 @@ func advertised(cfg *settings.Config) (string, error) {
 	}
 	host, _, err := net.SplitHostPort(cfg.Listen)
 	if err != nil {
-		return "", cli.Usage("listen %.80q is not host:port", cfg.Listen)
+		return "", cli.UsageErrorf("listen %.80q is not host:port", cfg.Listen)
 	}
 	if ip := net.ParseIP(host); host == "" || ip != nil && ip.IsUnspecified() {
-		return "", cli.Hint("add advertise: HOST:PORT of this machine",
-			cli.Usage("listen %.80q means every address of the machine, and others need one of them", cfg.Listen))
+		return "", cli.WithHint("add advertise: HOST:PORT of this machine",
+			cli.UsageErrorf("listen %.80q means every address of the machine, and others need one of them", cfg.Listen))
 	}
 	return cfg.Listen, nil
 }

@@ -126,7 +126,7 @@ func (d *Demo) tampered(ctx context.Context) error {
 func (d *Demo) stolen(ctx context.Context) error {
 	n := d.nodes[0]
 	copied := &demoNode{name: "thief", dir: filepath.Join(d.dir, "thief")}
-	if err := cli.CopyInUse(copied.dir, os.DirFS(n.dir)); err != nil {
+	if err := cli.CopyLiveDir(copied.dir, os.DirFS(n.dir)); err != nil {
 		return err
 	}
 	guess := filepath.Join(d.dir, "seal", "guess")

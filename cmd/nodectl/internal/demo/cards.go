@@ -37,7 +37,7 @@ type demoCards struct {
 func newDemoCards(_ context.Context, dir string) (demoDevices, error) {
 	rig, err := pcsctest.Start(demoReaders)
 	if err != nil {
-		return nil, cli.Hint("run it as root, and install Debian's pcscd and vsmartcard-vpcd", err)
+		return nil, cli.WithHint("run it as root, and install Debian's pcscd and vsmartcard-vpcd", err)
 	}
 	if err := os.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket()); err != nil {
 		return nil, errors.Join(err, rig.Close())
@@ -133,7 +133,7 @@ func noticed(ctx context.Context, serial string) error {
 		if slices.ContainsFunc(readers, func(r pcsc.Reader) bool { return r.Serial == serial }) {
 			return nil
 		}
-		if err := retry.Pause(ctx, 50*time.Millisecond); err != nil {
+		if err := retry.Sleep(ctx, 50*time.Millisecond); err != nil {
 			return err
 		}
 	}

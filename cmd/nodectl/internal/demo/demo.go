@@ -103,7 +103,7 @@ func (d *Demo) tell(ctx context.Context) error {
 		d.chapter = i + 1
 		fmt.Fprintf(d.App.Out, "\n%d of %d: %s\n", d.chapter, len(chapters), chapter.title)
 		if err := chapter.tell(ctx); err != nil {
-			return cli.Hint("this is a bug: please report it with the whole output", fmt.Errorf("demo: %s: %w", chapter.title, err))
+			return cli.WithHint("this is a bug: please report it with the whole output", fmt.Errorf("demo: %s: %w", chapter.title, err))
 		}
 	}
 	fmt.Fprintf(d.App.Out, "\nEvery step was proven, in %.1f s. Nothing is left in %s.\n", time.Since(d.started).Seconds(), filepath.Dir(d.dir))
@@ -144,7 +144,7 @@ func (d *Demo) until(ctx context.Context, what func() string, done func() (bool,
 			return err
 		}
 		line.Show("      " + what())
-		if err := retry.Pause(ctx, 20*time.Millisecond); err != nil {
+		if err := retry.Sleep(ctx, 20*time.Millisecond); err != nil {
 			return fmt.Errorf("waiting: %s: %w", what(), err)
 		}
 	}

@@ -35,7 +35,7 @@ func TestTheDemoWaitsForALeader(t *testing.T) {
 		answers := []error{
 			fmt.Errorf("%w: %w", node.ErrNotAppended, node.ErrNoLeader), &api.Error{Code: api.CodeNoQuorum}, want,
 		}
-		err := d.Led(t.Context(), func() error {
+		err := d.RetryOnNoLeader(t.Context(), func() error {
 			answer := answers[0]
 			answers = answers[1:]
 			return answer

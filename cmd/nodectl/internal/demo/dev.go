@@ -79,16 +79,16 @@ here. nodectl cluster status warns of this.`,
   nodectl dev --dir /tmp/mixed --device soft,pkcs11`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if dir == "" {
-				return cli.Usage("dev wants --dir D, a folder for everything")
+				return cli.UsageErrorf("dev wants --dir D, a folder for everything")
 			}
 			if count < 1 || count > maxNodes {
-				return cli.Usage("--nodes is 1 to %d", maxNodes)
+				return cli.UsageErrorf("--nodes is 1 to %d", maxNodes)
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			for _, kind := range kinds {
 				if kind != "soft" && kind != pkcs11.Kind {
-					return cli.Usage("device %.40q: want soft or pkcs11", kind)
+					return cli.UsageErrorf("device %.40q: want soft or pkcs11", kind)
 				}
 			}
 			return runDev(ctx, a, dir, count, c.Flags().Changed("nodes"), kinds, transit)
@@ -105,7 +105,7 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 	// The kernel ends a child when the thread that started it ends, see devNode.start.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	service.Survive()
+	service.IgnoreHUPAndPIPE()
 	unix.Umask(0o077)
 	d, release, err := prepareDev(ctx, a, dir, count, asked, kinds)
 	if err != nil {
@@ -113,7 +113,7 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 	}
 	defer release()
 	defer d.stop()
-	if transit = transit || !cli.Unwritten(d.transitFile("ca.pem")); transit {
+	if transit = transit || !cli.IsMissingOrEmpty(d.transitFile("ca.pem")); transit {
 		if err := d.configureTransit(ctx); err != nil {
 			return err
 		}
@@ -140,7 +140,7 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, asked bool, 
 		}
 	}
 	fmt.Fprintf(a.Out, "ready\n. %s\n", words.ShellQuote(filepath.Join(d.dir, "env")))
-	a.Say("%s until this is interrupted", words.Count(len(d.nodes), "node runs", "nodes run"))
+	a.Infof("%s until this is interrupted", words.Count(len(d.nodes), "node runs", "nodes run"))
 	d.watch(ctx)
 	return nil
 }
@@ -155,9 +155,9 @@ func prepareDev(ctx context.Context, a *cli.App, dir string, count int, asked bo
 	if err := os.MkdirAll(filepath.Join(dir, "seal"), 0o700); err != nil {
 		return nil, nil, err
 	}
-	lock, err := cli.TakeFile(ctx, filepath.Join(dir, "lock"), 0)
-	if errors.Is(err, cli.ErrTaken) {
-		return nil, nil, cli.Hint("stop the other one, or take another folder", fmt.Errorf("%s is in use by another nodectl dev", dir))
+	lock, err := cli.LockFile(ctx, filepath.Join(dir, "lock"), 0)
+	if errors.Is(err, cli.ErrLocked) {
+		return nil, nil, cli.WithHint("stop the other one, or take another folder", fmt.Errorf("%s is in use by another nodectl dev", dir))
 	}
 	if err != nil {
 		return nil, nil, err
@@ -180,8 +180,8 @@ func (d *dev) prepare(ctx context.Context, count int, asked bool) (err error) {
 		return err
 	}
 	if len(there) > 0 && asked && len(there) != count {
-		return cli.Hint("leave out --nodes to resume it, or take another folder",
-			cli.Usage("%s holds a cluster of %s, not %d", d.dir, words.Count(len(there), "node"), count))
+		return cli.WithHint("leave out --nodes to resume it, or take another folder",
+			cli.UsageErrorf("%s holds a cluster of %s, not %d", d.dir, words.Count(len(there), "node"), count))
 	}
 	if len(there) > 0 {
 		count = len(there)
@@ -199,7 +199,7 @@ func (d *dev) prepare(ctx context.Context, count int, asked bool) (err error) {
 		return err
 	}
 	for i := range count {
-		n := &devNode{number: i + 1, name: fmt.Sprintf("node-%d", i+1), dir: filepath.Join(d.dir, fmt.Sprintf("node-%d", i+1)), say: d.app.Say}
+		n := &devNode{number: i + 1, name: fmt.Sprintf("node-%d", i+1), dir: filepath.Join(d.dir, fmt.Sprintf("node-%d", i+1)), say: d.app.Infof}
 		insert := n.softDevice
 		if d.kinds[i%len(d.kinds)] == pkcs11.Kind {
 			insert = func() (demoURIs, error) { return d.tokens.makeFor(ctx, n.name) }
@@ -233,7 +233,7 @@ func (d *dev) writeEnv() error {
 	text := fmt.Sprintf("export NODECTL_ADDR=%s\nexport NODECTL_CLUSTER=%s\nexport NODECTL_KEY=%s\n",
 		words.ShellQuote(strings.Join(addresses, ",")), words.ShellQuote(d.cluster), words.ShellQuote(d.operator))
 	if d.tokens != nil {
-		text += "export SOFTHSM2_CONF=" + words.ShellQuote(d.tokens.Conf()) + "\n"
+		text += "export SOFTHSM2_CONF=" + words.ShellQuote(d.tokens.ConfigPath()) + "\n"
 	}
 	return os.WriteFile(filepath.Join(d.dir, "env"), []byte(text), 0o600)
 }
@@ -262,7 +262,7 @@ func (d *dev) watch(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case n := <-ended:
-			d.app.Say("%s has ended (%v): nodectl run --config %s starts it again", n.name, cmp.Or[any](n.err, "exit status 0"), n.config)
+			d.app.Infof("%s has ended (%v): nodectl run --config %s starts it again", n.name, cmp.Or[any](n.err, "exit status 0"), n.config)
 		}
 	}
 }
@@ -287,7 +287,7 @@ func (d *dev) stop() {
 		case <-n.done:
 		case <-late:
 			late = closedTimer()
-			d.app.Say("%s did not shut down in time: killed", n.name)
+			d.app.Infof("%s did not shut down in time: killed", n.name)
 			n.signal(unix.SIGKILL)
 			<-n.done
 		}

@@ -31,7 +31,7 @@ func (d *dev) callAt(addr, in string, args ...string) (string, error) {
 func (d *dev) callUntil(ctx context.Context, addr, in string, args ...string) (string, error) {
 	var out, prose bytes.Buffer
 	env := map[string]string{"NODECTL_CLUSTER": d.cluster, "NODECTL_KEY": d.operator, "NODECTL_ADDR": addr}
-	code := d.app.Another(ctx, args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &prose},
+	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &prose},
 		func(name string) string { return env[name] })
 	if code != api.ExitDone {
 		lines := strings.Split(strings.TrimSpace(prose.String()), "\n")
@@ -42,7 +42,7 @@ func (d *dev) callUntil(ctx context.Context, addr, in string, args ...string) (s
 			lines[i] = strings.TrimPrefix(strings.TrimPrefix(line, "nodectl: "), "hint: ")
 		}
 		command := strings.Join(args[:min(2, len(args))], " ")
-		return "", cli.Hint(lines[len(lines)-1], fmt.Errorf("%s: %s", command, lines[max(0, len(lines)-2)]))
+		return "", cli.WithHint(lines[len(lines)-1], fmt.Errorf("%s: %s", command, lines[max(0, len(lines)-2)]))
 	}
 	return out.String(), nil
 }
@@ -72,7 +72,7 @@ func (d *dev) form(ctx context.Context) error {
 		if err == nil || try == dealTries || ctx.Err() != nil {
 			return err
 		}
-		d.app.Say("dealing the DKEK again: %v", err)
+		d.app.Infof("dealing the DKEK again: %v", err)
 	}
 }
 
@@ -90,7 +90,7 @@ func (d *dev) join(ctx context.Context, n *devNode) error {
 		if _, err := d.callAt("unix:"+n.socket, token, "cluster", "join", "--token-file", "-"); err != nil {
 			return err
 		}
-		d.app.Say("%s joined", n.name)
+		d.app.Infof("%s joined", n.name)
 	}
 	return n.until(ctx, "votes", func() (bool, error) {
 		status, err := d.status()
@@ -137,12 +137,12 @@ func (d *dev) deal(ctx context.Context) error {
 	if status.DKEK.State == "proven" {
 		return nil
 	}
-	d.app.Say("dealing the DKEK")
+	d.app.Infof("dealing the DKEK")
 	began := time.Now()
 	const reason = "first deal of a development cluster"
 	if _, err := d.callUntil(ctx, "", "", "dkek", "create", "--reason", reason); err != nil {
 		return cmp.Or(ctx.Err(), err)
 	}
-	d.app.Say("the DKEK is dealt and proven, in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))
+	d.app.Infof("the DKEK is dealt and proven, in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))
 	return nil
 }

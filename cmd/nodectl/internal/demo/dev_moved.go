@@ -118,7 +118,7 @@ func (d *dev) settle(ctx context.Context) error {
 		if n.former != "" {
 			where = n.former
 		}
-		return cli.Hint("a cluster and its copy have the same nodes, so only one of them can run: "+
+		return cli.WithHint("a cluster and its copy have the same nodes, so only one of them can run: "+
 			"stop the other one first, or make a new cluster in an empty folder",
 			fmt.Errorf("%s of %s runs already, from %s: one of the folders is a copy of the other", n.name, d.dir, where))
 	}
@@ -135,7 +135,7 @@ func (d *dev) settle(ctx context.Context) error {
 	if moved == "" {
 		return nil
 	}
-	d.app.Say("this folder was moved or copied from %s: its configurations and %s now name this place", moved, filepath.Join(d.dir, "env"))
+	d.app.Infof("this folder was moved or copied from %s: its configurations and %s now name this place", moved, filepath.Join(d.dir, "env"))
 	return d.writeEnv()
 }
 

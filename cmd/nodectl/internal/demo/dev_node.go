@@ -30,8 +30,8 @@ import (
 const (
 	// startTime is how long a node may take to start while its process runs.
 	startTime = 3 * time.Minute
-	// PollEvery is the pause between two checks while a command waits for a node.
-	PollEvery = 50 * time.Millisecond
+	// PollInterval is the pause between two checks while a command waits for a node.
+	PollInterval = 50 * time.Millisecond
 	// maxSocketPath is the longest path of a socket. The system's limit is a little higher.
 	maxSocketPath = 100
 )
@@ -70,7 +70,7 @@ func (n *devNode) prepare(seal string, port int, insert func() (demoURIs, error)
 		return err
 	}
 	if n.listen, n.socket = values["listen"], values["socket"]; n.listen == "" || n.socket == "" {
-		return cli.Hint("delete the folder and start again, or put listen and socket back", fmt.Errorf("%s lacks listen or socket", n.config))
+		return cli.WithHint("delete the folder and start again, or put listen and socket back", fmt.Errorf("%s lacks listen or socket", n.config))
 	}
 	return nil
 }
@@ -80,7 +80,7 @@ func (n *devNode) make(seal string, port int, insert func() (demoURIs, error)) e
 		return err
 	}
 	if _, err := os.Stat(seal); errors.Is(err, fs.ErrNotExist) {
-		if err := WriteSeal(seal); err != nil {
+		if err := GenerateSealFile(seal); err != nil {
 			return err
 		}
 	}
@@ -128,8 +128,8 @@ func (n *devNode) softDevice() (demoURIs, error) {
 	return demoURIs{device: "soft:" + (&url.URL{Path: filepath.Join(n.dir, "device")}).EscapedPath()}, nil
 }
 
-// WriteSeal writes a new random seal secret to a file.
-func WriteSeal(path string) error {
+// GenerateSealFile writes a new random seal secret to a file.
+func GenerateSealFile(path string) error {
 	seal := secret.Random(secret.KeySize)
 	defer seal.Wipe()
 	var err error
@@ -255,11 +255,11 @@ func (n *devNode) until(ctx context.Context, what string, is func() (bool, error
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-n.done:
-			return cli.Hint("fix what its log says; nothing that it kept is lost", fmt.Errorf("%s has ended (%v): %s", n.name, n.err, n.lastWords()))
-		case <-time.After(PollEvery):
+			return cli.WithHint("fix what its log says; nothing that it kept is lost", fmt.Errorf("%s has ended (%v): %s", n.name, n.err, n.lastWords()))
+		case <-time.After(PollInterval):
 		}
 		if time.Now().After(limit) {
-			return cli.Hint("see its log: "+filepath.Join(n.dir, "log"), fmt.Errorf("not within %s: %s %s", words.Duration(startTime), n.name, what))
+			return cli.WithHint("see its log: "+filepath.Join(n.dir, "log"), fmt.Errorf("not within %s: %s %s", words.Duration(startTime), n.name, what))
 		}
 	}
 }

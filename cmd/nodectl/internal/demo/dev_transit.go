@@ -41,7 +41,7 @@ func (d *dev) configureTransit(ctx context.Context) error {
 		case s["transit-listen"] != "":
 			continue
 		case s["api-cert"] != "" || n.answers(ctx):
-			return cli.Hint("stop the node, and remove any api-cert from "+n.config,
+			return cli.WithHint("stop the node, and remove any api-cert from "+n.config,
 				fmt.Errorf("%s cannot get a Transit port while it runs or has its own certificate", n.name))
 		}
 		n.settings["transit-listen"] = address(ports[i])
@@ -50,7 +50,7 @@ func (d *dev) configureTransit(ctx context.Context) error {
 			return err
 		}
 	}
-	if cli.Unwritten(d.transitFile("ca.pem")) {
+	if cli.IsMissingOrEmpty(d.transitFile("ca.pem")) {
 		return d.writeCertificates()
 	}
 	return nil
@@ -98,12 +98,12 @@ func (d *dev) writeTransitEnv() error {
 	}
 	path, env := d.transitFile("token"), filepath.Join(d.dir, "transit.env")
 	exists := slices.ContainsFunc(list.Clients, func(c api.Client) bool { return c.Name == "transit" })
-	if !exists || cli.Unwritten(path) {
+	if !exists || cli.IsMissingOrEmpty(path) {
 		os.Remove(path)
 		_, err := d.call("", "client", "add", "--name", "transit", "--token", "--valid-for", "forever",
 			"--prefix", "transit/", "--verbs", "all", "--out", path)
 		if err != nil { // the nodes must run, so that the user can remove the cause
-			d.app.Say("warning: %s was not written: %v", env, err)
+			d.app.Infof("warning: %s was not written: %v", env, err)
 			return errors.Join(os.RemoveAll(path), os.RemoveAll(env))
 		}
 	}
@@ -111,7 +111,7 @@ func (d *dev) writeTransitEnv() error {
 	if err != nil {
 		return err
 	}
-	d.app.Say("for Vault's clients: . %s", words.ShellQuote(env))
+	d.app.Infof("for Vault's clients: . %s", words.ShellQuote(env))
 	return secret.WriteFile(env, fmt.Appendf(nil,
 		"export VAULT_ADDR=%s\nexport VAULT_CACERT=%s\nexport VAULT_TOKEN=%s\n",
 		words.ShellQuote("https://"+d.nodes[0].settings["transit-listen"]), words.ShellQuote(d.transitFile("ca.pem")),

@@ -10,5 +10,5 @@ import (
 )
 
 func newDemoCards(context.Context, string) (demoDevices, error) {
-	return nil, cli.Hint("on Linux: make build-hardware, or install the package keycustodian-hardware", drivers.ErrNoHardware)
+	return nil, cli.WithHint("on Linux: make build-hardware, or install the package keycustodian-hardware", drivers.ErrNoHardware)
 }

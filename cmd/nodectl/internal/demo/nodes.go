@@ -132,9 +132,9 @@ func (d *Demo) leader(ctx context.Context) (leader *demoNode, err error) {
 	return leader, err
 }
 
-// Led runs do, which needs a leader, again while there is none. All nodes share this machine:
+// RetryOnNoLeader runs do, which needs a leader, again while there is none. All nodes share this machine:
 // while it is busy, a leader may be silent for so long that the others elect another one.
-func (d *Demo) Led(ctx context.Context, do func() error) error {
+func (d *Demo) RetryOnNoLeader(ctx context.Context, do func() error) error {
 	return d.until(ctx, func() string { return "waiting for a leader" }, func() (bool, error) {
 		err := do()
 		if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.Code.Exit() == api.ExitRetry {
@@ -147,9 +147,9 @@ func (d *Demo) Led(ctx context.Context, do func() error) error {
 	})
 }
 
-// ask is [Demo.Led] for a call with a request and a result.
+// ask is [Demo.RetryOnNoLeader] for a call with a request and a result.
 func ask[Q, R any](ctx context.Context, d *Demo, call func(context.Context, Q) (R, error), q Q) (result R, err error) {
-	err = d.Led(ctx, func() (err error) {
+	err = d.RetryOnNoLeader(ctx, func() (err error) {
 		result, err = call(ctx, q)
 		return err
 	})
@@ -159,7 +159,7 @@ func ask[Q, R any](ctx context.Context, d *Demo, call func(context.Context, Q) (
 // join adds a node to the cluster, and waits until it has a vote. Alice then accepts its key.
 func (d *Demo) join(ctx context.Context, n *demoNode) error {
 	var text string
-	err := d.Led(ctx, func() (err error) {
+	err := d.RetryOnNoLeader(ctx, func() (err error) {
 		text, _, err = d.operator.CreateJoinToken(ctx, api.TokenCreateRequest{Name: n.name}, "")
 		return err
 	})
@@ -180,7 +180,7 @@ func (d *Demo) join(ctx context.Context, n *demoNode) error {
 	if err != nil {
 		return err
 	}
-	return d.Led(ctx, func() error { return d.operator.AcceptMembers(ctx, n.Fingerprint().String()) })
+	return d.RetryOnNoLeader(ctx, func() error { return d.operator.AcceptMembers(ctx, n.Fingerprint().String()) })
 }
 
 // sharingAfter waits for a ceremony, and returns its sharing once every node has it: the chapters read each node's

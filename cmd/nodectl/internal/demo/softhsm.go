@@ -31,7 +31,7 @@ var softHSMModules = []string{
 // OpenSoftHSM makes the folder, or opens an existing one.
 func OpenSoftHSM(dir string) (*SoftHSM, error) {
 	if !drivers.HasHardware {
-		return nil, cli.Hint(localdevice.DeviceHint(drivers.ErrNoHardware), drivers.ErrNoHardware)
+		return nil, cli.WithHint(localdevice.DeviceHint(drivers.ErrNoHardware), drivers.ErrNoHardware)
 	}
 	s := &SoftHSM{dir: dir}
 	for _, module := range softHSMModules {
@@ -40,30 +40,30 @@ func OpenSoftHSM(dir string) (*SoftHSM, error) {
 		}
 	}
 	if _, err := exec.LookPath("softhsm2-util"); err != nil || s.Module == "" {
-		return nil, cli.Hint("apt-get install softhsm2", errors.New("SoftHSM2 is not installed"))
+		return nil, cli.WithHint("apt-get install softhsm2", errors.New("SoftHSM2 is not installed"))
 	}
 	tokens := filepath.Join(dir, "tokens")
 	if strings.ContainsAny(tokens, " \t\n#") {
-		return nil, cli.Hint("take another folder", fmt.Errorf("SoftHSM2's configuration cannot name %q", tokens))
+		return nil, cli.WithHint("take another folder", fmt.Errorf("SoftHSM2's configuration cannot name %q", tokens))
 	}
 	if err := os.MkdirAll(tokens, 0o700); err != nil {
 		return nil, err
 	}
-	if err := secret.WriteFile(s.Conf(), fmt.Appendf(nil, "directories.tokendir = %s\n", tokens)); err != nil {
+	if err := secret.WriteFile(s.ConfigPath(), fmt.Appendf(nil, "directories.tokendir = %s\n", tokens)); err != nil {
 		return nil, err
 	}
 	return s, nil
 }
 
-// Conf returns the path of SoftHSM2's configuration file.
-func (s *SoftHSM) Conf() string { return filepath.Join(s.dir, "softhsm2.conf") }
+// ConfigPath returns the path of SoftHSM2's configuration file.
+func (s *SoftHSM) ConfigPath() string { return filepath.Join(s.dir, "softhsm2.conf") }
 
 // use makes this process, and the processes that it starts, see these tokens and no others.
-func (s *SoftHSM) use() error { return os.Setenv("SOFTHSM2_CONF", s.Conf()) }
+func (s *SoftHSM) use() error { return os.Setenv("SOFTHSM2_CONF", s.ConfigPath()) }
 
-// Make makes a token for a node, and returns its URI. It draws the token's PINs and writes them
+// CreateToken makes a token for a node, and returns its URI. It draws the token's PINs and writes them
 // to files in the same folder, whose names begin with name.
-func (s *SoftHSM) Make(ctx context.Context, name, label string) (uri string, err error) {
+func (s *SoftHSM) CreateToken(ctx context.Context, name, label string) (uri string, err error) {
 	// softhsm2-util takes PINs as arguments, which every user can see: they are replaced at
 	// once.
 	first, mark := strings.ToLower(rand.Text()), rand.Text()
@@ -112,10 +112,10 @@ func (s *SoftHSM) own(ctx context.Context, uri, label string, first *secret.Byte
 
 // makeFor makes a node's token, and a scratch token in which the node proves shares.
 func (s *SoftHSM) makeFor(ctx context.Context, name string) (uris demoURIs, err error) {
-	if uris.device, err = s.Make(ctx, name, name); err != nil {
+	if uris.device, err = s.CreateToken(ctx, name, name); err != nil {
 		return uris, err
 	}
-	uris.scratch, err = s.Make(ctx, name+"-scratch", node.ScratchLabel)
+	uris.scratch, err = s.CreateToken(ctx, name+"-scratch", node.ScratchLabel)
 	return uris, err
 }
 

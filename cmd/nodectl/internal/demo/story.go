@@ -70,7 +70,7 @@ func (d *Demo) deal(ctx context.Context) error {
 func (d *Demo) makeKeys(ctx context.Context) error {
 	for i, kind := range d.devices.keyTypes() {
 		at := d.nodes[i%len(d.nodes)]
-		done := d.App.Busy("making " + string(kind))
+		done := d.App.StartProgress("making " + string(kind))
 		key, err := at.CreateKey(ctx, node.KeySpec{Name: "demo/" + string(kind), Type: kind})
 		done()
 		if err != nil {
@@ -101,7 +101,7 @@ func (d *Demo) useKeys(ctx context.Context) error {
 // checkKeys uses every key at one node, and checks the results with the standard library.
 func (d *Demo) checkKeys(ctx context.Context, n *demoNode) error {
 	for _, made := range d.keys {
-		err := d.Led(ctx, func() error {
+		err := d.RetryOnNoLeader(ctx, func() error {
 			key, err := n.Key(ctx, made.name)
 			if err != nil {
 				return err

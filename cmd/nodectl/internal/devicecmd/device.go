@@ -9,24 +9,24 @@ import (
 )
 
 // Command returns nodectl device.
-func Command(a *cli.App, machine *localdevice.Surroundings) *cobra.Command {
-	here := localdevice.SurroundingsOf(a, machine)
-	return cli.Noun("device", "inspect, provision and wipe the nodes' HSMs",
+func Command(a *cli.App, machine *localdevice.HostEnv) *cobra.Command {
+	here := localdevice.HostEnvOrDefault(a, machine)
+	return cli.GroupCommand("device", "inspect, provision and wipe the nodes' HSMs",
 		deviceList(a, here),
 		deviceInfo(a),
 		deviceSpeed(a),
 		deviceReplace(a),
-		a.Guarded(deviceWipe(a)),
+		a.WithDualControl(deviceWipe(a)),
 		deviceRetire(a),
 		deviceReseal(a),
-		localdevice.DevicePIN(a),
+		localdevice.PINCommand(a),
 		deviceEnter(a),
 		deviceAside(a),
-		localdevice.DeviceInit(a),
+		localdevice.InitCommand(a),
 		deviceMechanisms(a),
 		deviceObjects(a),
-		localdevice.DeviceEnroll(a),
-		localdevice.DeviceDoctor(a, here),
-		localdevice.DeviceEmulate(a),
+		localdevice.EnrollCommand(a),
+		localdevice.DoctorCommand(a, here),
+		localdevice.EmulateCommand(a),
 	)
 }

@@ -9,10 +9,10 @@ import (
 )
 
 func deviceEnter(a *cli.App) *cobra.Command {
-	return cli.Noun("enter", "give a node a secret that it waits for, over its socket",
-		a.EnterCommand("device enter seal", api.SecretSeal, "seal secret", "give a sealed node its seal secret, as nodectl seal enter does"),
-		a.EnterCommand("device enter pin", api.SecretPIN, "PIN", "give the node its device's PIN; a wrong one costs one try"),
-		a.EnterCommand("device enter so-pin", api.SecretSOPIN, "SO-PIN", "give the node the SO-PIN for one device wipe or device replace"))
+	return cli.GroupCommand("enter", "give a node a secret that it waits for, over its socket",
+		a.SendSecretCommand("device enter seal", api.SecretSeal, "seal secret", "give a sealed node its seal secret, as nodectl seal enter does"),
+		a.SendSecretCommand("device enter pin", api.SecretPIN, "PIN", "give the node its device's PIN; a wrong one costs one try"),
+		a.SendSecretCommand("device enter so-pin", api.SecretSOPIN, "SO-PIN", "give the node the SO-PIN for one device wipe or device replace"))
 }
 
 func deviceReseal(a *cli.App) *cobra.Command {
@@ -30,14 +30,14 @@ the node reads it at its next start: without its seal secret the node is lost.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var ack api.Ack
-			err := a.Enter(ctx, api.DeviceReseal, &ack,
-				cli.Question{What: "present seal secret", Source: present, Key: true},
-				cli.Question{What: "new seal secret", Source: next, Key: true})
+			err := a.SendSecrets(ctx, api.DeviceReseal, &ack,
+				cli.SecretInput{Name: "present seal secret", Source: present, IsSealSecret: true},
+				cli.SecretInput{Name: "new seal secret", Source: next, IsSealSecret: true})
 			if err != nil {
-				return hints.ForCode(api.CodeNotAllowed,
+				return hints.WrapIfCode(api.CodeNotAllowed,
 					"give the seal secret that the node runs under with --present", err)
 			}
-			return a.Done(ack, "sealed under the new secret: the old seal secret opens nothing any more")
+			return a.ReportSuccess(ack, "sealed under the new secret: the old seal secret opens nothing any more")
 		},
 	}
 	c.Flags().StringVar(&present, "present", "prompt", "the present seal secret, "+cli.SourceHelp)

@@ -31,17 +31,17 @@ token it says whether it can be a member's device; some tell that only with the 
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if l.Named() {
+			if l.IsSpecified() {
 				return showLocalInfo(ctx, a, l)
 			}
 			var d api.DeviceDetails
-			if err := a.Ask(ctx, api.DeviceInfo, query, &d); err != nil {
+			if err := a.Call(ctx, api.DeviceInfo, query, &d); err != nil {
 				return err
 			}
-			return a.Show(d, func(w io.Writer) { showDetails(w, d) })
+			return a.PrintResult(d, func(w io.Writer) { showDetails(w, d) })
 		},
 	}
-	l = localdevice.LocalDevice(a, c).TakesPIN(c)
+	l = localdevice.AddFlags(a, c).WithPINFlags(c)
 	c.Flags().Lookup("pin-source").Usage = "with --device or --config, log in with the device's PIN, " +
 		cli.SourceHelp + "; by default without a login"
 	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; by default the one that answers")
@@ -53,10 +53,10 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "device", d.Kind+" "+d.Serial)
 	cli.Row(w, "model", d.Model+" "+d.Firmware)
 	state := d.State
-	if state == "gone" && causes.OfDevice(d) == api.CauseDeviceInUse {
+	if state == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse {
 		state = "in use" // the node cannot open it, but it is there
 	}
-	cli.Row(w, "state", cli.Standing(state, d.Why))
+	cli.Row(w, "state", cli.FormatNodeState(state, d.Why))
 	cli.Row(w, "logged in", cli.YesNo(d.LoggedIn))
 	cli.Row(w, "KCV", d.KCV)
 	cli.Row(w, "DKEK", whereDKEK(d.Device))
@@ -77,7 +77,7 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 		cli.Row(w, "full", "to load another key when it is used, the node removes the one that is used least")
 	}
 	cli.Row(w, "tries left",
-		fmt.Sprintf("PIN %s, SO-PIN %s", localdevice.Count(d.UserTries), localdevice.Count(d.SOTries)))
+		fmt.Sprintf("PIN %s, SO-PIN %s", localdevice.FormatCount(d.UserTries), localdevice.FormatCount(d.SOTries)))
 	cli.Row(w, "types", strings.Join(d.Types, " "))
 	blobs := strings.Join(d.BlobKinds, ", ")
 	if blobs == "" {
@@ -91,7 +91,7 @@ func showDetails(w io.Writer, d api.DeviceDetails) {
 		cli.Row(w, cli.Cell{Pipe: "kept aside", Terminal: "quarantined"}, fmt.Sprintf("slot %d %s %q: %s", o.Slot, o.Type, o.Label, o.Why))
 	}
 	if d.UnknownObjects > 0 {
-		cli.Row(w, "objects", cli.UnknownObjects(d.UnknownObjects))
+		cli.Row(w, "objects", cli.UnknownObjectsMessage(d.UnknownObjects))
 	}
 }
 
@@ -107,7 +107,7 @@ func showLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error 
 			return err
 		}
 	}
-	seen, err := localdevice.Look(ctx, token)
+	seen, err := localdevice.Inspect(ctx, token)
 	if err != nil {
 		return l.WithHint(err)
 	}
@@ -118,5 +118,5 @@ func showLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error 
 		}
 		seen.KCV = dkek.KCV(status.KCV).String()
 	}
-	return a.Show(seen, func(w io.Writer) { seen.Rows(w) })
+	return a.PrintResult(seen, func(w io.Writer) { seen.PrintRows(w) })
 }

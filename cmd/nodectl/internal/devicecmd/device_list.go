@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func deviceList(a *cli.App, machine localdevice.Surroundings) *cobra.Command {
+func deviceList(a *cli.App, machine localdevice.HostEnv) *cobra.Command {
 	var here bool
 	var module string
 	c := &cobra.Command{
@@ -40,17 +40,17 @@ that cannot be a member's device; device info tests the others.`,
 			defer cancel()
 			switch {
 			case here && module != "":
-				return localdevice.TokensList(ctx, a, machine, module)
+				return localdevice.PrintTokens(ctx, a, machine, module)
 			case here:
-				return localdevice.ReadersList(ctx, a, machine)
+				return localdevice.PrintReaders(ctx, a, machine)
 			case module != "":
-				return cli.Usage("--module is for --local: the tokens of this machine")
+				return cli.UsageErrorf("--module is for --local: the tokens of this machine")
 			}
 			var list api.Devices
-			if err := a.Ask(ctx, api.DeviceList, nil, &list); err != nil {
+			if err := a.Call(ctx, api.DeviceList, nil, &list); err != nil {
 				return err
 			}
-			return a.Show(list, func(w io.Writer) { ShowDevices(w, list.Devices) })
+			return a.PrintResult(list, func(w io.Writer) { PrintDevices(w, list.Devices) })
 		},
 	}
 	c.Flags().BoolVar(&here, "local", false, "list the card readers of this machine")
@@ -58,18 +58,18 @@ that cannot be a member's device; device info tests the others.`,
 	return c
 }
 
-// ShowDevices prints the table of device list.
-func ShowDevices(w io.Writer, devices []api.Device) {
+// PrintDevices prints the table of device list.
+func PrintDevices(w io.Writer, devices []api.Device) {
 	failedRank := 11
 	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Restored != nil && d.Restored.Failed > 0 }) {
 		failedRank = 0 // a failure is never left out
 	}
-	cli.Head(w, "NODE", cli.Column{Name: "KIND", Optional: 1}, cli.Column{Name: "SERIAL", Optional: 2}, "STATE",
+	cli.Header(w, "NODE", cli.Column{Name: "KIND", Optional: 1}, cli.Column{Name: "SERIAL", Optional: 2}, "STATE",
 		cli.Column{Name: "KCV", Optional: 3}, "KEYS", cli.Column{Name: "FAILED", Optional: failedRank},
 		cli.Column{Name: "SLOTS", Optional: 7}, cli.Column{Name: "DKEK", Optional: 6},
-		cli.Column{Name: "RATE", Plain: "USES/S", Optional: 4}, cli.Column{Name: "WAITING", Optional: 5},
-		cli.Column{Name: "UNDER-WAY", Plain: "RUNNING", Optional: 9},
-		cli.Column{Name: "AT-ONCE", Plain: "PARALLEL", Optional: 10},
+		cli.Column{Name: "RATE", TerminalName: "USES/S", Optional: 4}, cli.Column{Name: "WAITING", Optional: 5},
+		cli.Column{Name: "UNDER-WAY", TerminalName: "RUNNING", Optional: 9},
+		cli.Column{Name: "AT-ONCE", TerminalName: "PARALLEL", Optional: 10},
 		cli.Column{Name: "CAPACITY", Optional: 8}, "WEAKNESS")
 	for _, d := range devices {
 		failed := ""
@@ -92,9 +92,9 @@ func loadOf(l *api.DeviceLoad) []any {
 	}
 	capacity := ""
 	if l.Capacity > 0 {
-		capacity = cli.Figure(l.Capacity)
+		capacity = cli.FormatFloat(l.Capacity)
 	}
-	return []any{cli.Figure(l.Rate), l.Waiting, l.UnderWay, l.AtOnce, capacity}
+	return []any{cli.FormatFloat(l.Rate), l.Waiting, l.UnderWay, l.AtOnce, capacity}
 }
 
 // keysOf says how many key versions a device holds, and of how many that it should hold.

@@ -80,18 +80,18 @@ device enroll found.`,
 			list := abilities(token.Capabilities())
 			switch {
 			case !token.Capabilities().Wraps():
-				a.Say("%v", hsm.ErrWrapsNothing)
+				a.Infof("%v", hsm.ErrWrapsNothing)
 			case len(list) == 0:
-				a.Say("it makes no keys before it is enrolled: nodectl device enroll")
+				a.Infof("it makes no keys before it is enrolled: nodectl device enroll")
 			}
-			return a.Show(list, func(w io.Writer) {
-				cli.Head(w, "TYPE", "SIGN", "DECRYPT", "DERIVE", "SYMMETRIC")
+			return a.PrintResult(list, func(w io.Writer) {
+				cli.Header(w, "TYPE", "SIGN", "DECRYPT", "DERIVE", "SYMMETRIC")
 				for _, x := range list {
 					x.row(w)
 				}
 			})
 		},
 	}
-	l = localdevice.LocalDevice(a, c)
+	l = localdevice.AddFlags(a, c)
 	return c
 }

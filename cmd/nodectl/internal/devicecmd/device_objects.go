@@ -28,7 +28,7 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 			if err := l.Login(ctx, token); err != nil {
 				return err
 			}
-			done := a.Busy("reading the keys")
+			done := a.StartProgress("reading the keys")
 			objects, err := token.List(ctx)
 			done()
 			if err != nil {
@@ -36,18 +36,18 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 			}
 			for _, o := range objects {
 				if o.Certificate != nil { // not a row, because scripts count those
-					a.Say("slot %d also has a certificate %q, stored with that key", o.Slot, o.Label)
+					a.Infof("slot %d also has a certificate %q, stored with that key", o.Slot, o.Label)
 				}
 			}
-			return a.Show(localdevice.SeenKeys(objects), func(w io.Writer) {
-				cli.Head(w, "SLOT", "TYPE", "LABEL", cli.Column{Name: "FINGERPRINT", ID: true},
+			return a.PrintResult(localdevice.DescribeObjects(objects), func(w io.Writer) {
+				cli.Header(w, "SLOT", "TYPE", "LABEL", cli.Column{Name: "FINGERPRINT", ID: true},
 					cli.Column{Name: "TAG", Optional: 1})
-				for _, o := range localdevice.SeenKeys(objects) {
+				for _, o := range localdevice.DescribeObjects(objects) {
 					cli.Row(w, o.Slot, o.Type, o.Label, o.Fingerprint, o.Tag)
 				}
 			})
 		},
 	}
-	l = localdevice.LocalDevice(a, c).TakesPIN(c)
+	l = localdevice.AddFlags(a, c).WithPINFlags(c)
 	return c
 }

@@ -28,19 +28,19 @@ func deviceAside(a *cli.App) *cobra.Command {
 			RunE: func(c *cobra.Command, args []string) error {
 				slot, err := strconv.ParseUint(args[0], 10, 32)
 				if err != nil {
-					return cli.Usage("slot %.40q is not a number", args[0])
+					return cli.UsageErrorf("slot %.40q is not a number", args[0])
 				}
 				if act == fsm.ActAdopt {
 					if name != "" {
-						if err := cli.CheckKey(name); err != nil {
+						if err := cli.CheckKeyRef(name); err != nil {
 							return err
 						}
 					}
-					return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+					return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 						return adopt(ctx, s, node, uint32(slot), name, deletes)
 					})
 				}
-				return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 					return deleteObject(ctx, s, node, uint32(slot))
 				})
 			},
@@ -55,7 +55,7 @@ func deviceAside(a *cli.App) *cobra.Command {
 		} else {
 			c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 		}
-		return a.Guarded(c)
+		return a.WithDualControl(c)
 	}
 	c := deviceAsideList(a)
 	c.AddCommand(
@@ -89,7 +89,7 @@ func deleteObject(ctx context.Context, s *cli.Session, node string, slot uint32)
 	if err != nil {
 		return err
 	}
-	return s.App.Done(ack, "deleted %s: %s", object, name)
+	return s.App.ReportSuccess(ack, "deleted %s: %s", object, name)
 }
 
 // adopt makes an object a key, and says what became of both. name may be empty.
@@ -101,11 +101,11 @@ func adopt(ctx context.Context, s *cli.Session, node string, slot uint32, name s
 	}
 	if name == "" {
 		if !ours || len(object.Label) >= hsm.MaxLabel || !strings.Contains(object.Label, "@") {
-			return cli.Usage("slot %d of node %s holds no object whose label says which key it was: give --name",
+			return cli.UsageErrorf("slot %d of node %s holds no object whose label says which key it was: give --name",
 				slot, node)
 		}
 		name = object.Label
-		if err := cli.CheckKey(name); err != nil {
+		if err := cli.CheckKeyRef(name); err != nil {
 			return err
 		}
 	}
@@ -121,17 +121,17 @@ func adopt(ctx context.Context, s *cli.Session, node string, slot uint32, name s
 		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // a custodian's object is gone already
 			return fmt.Errorf("%s, but was not deleted: %w", adopted, err)
 		}
-		return a.Done(ack, "%s, and was deleted there", adopted)
+		return a.ReportSuccess(ack, "%s, and was deleted there", adopted)
 	}
 	if !ours {
-		return a.Done(ack, "%s; an object of another program stays there too, with its label and ID: "+
+		return a.ReportSuccess(ack, "%s; an object of another program stays there too, with its label and ID: "+
 			"nodectl device aside delete %d --node %s deletes it",
 			adopted, slot, node)
 	}
 	if _, stays, err := custodiansObject(ctx, s, node, slot); stays || err != nil { // the node's deletion may fail
-		return a.Done(ack, "%s; nodectl device quarantine --node %s shows whether it is still quarantined", adopted, node)
+		return a.ReportSuccess(ack, "%s; nodectl device quarantine --node %s shows whether it is still quarantined", adopted, node)
 	}
-	return a.Done(ack, "%s, and is no longer kept aside", adopted)
+	return a.ReportSuccess(ack, "%s, and is no longer kept aside", adopted)
 }
 
 // custodiansObject returns the object that is quarantined in a slot, if a custodian made it.
@@ -162,22 +162,22 @@ delete them; that works even if the device cannot be used.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var d api.DeviceDetails
-			if err := a.Ask(ctx, api.DeviceInfo, query, &d); err != nil {
+			if err := a.Call(ctx, api.DeviceInfo, query, &d); err != nil {
 				return err
 			}
 			if d.UnknownObjects > 0 {
-				a.Say("%s", cli.UnknownObjects(d.UnknownObjects))
+				a.Infof("%s", cli.UnknownObjectsMessage(d.UnknownObjects))
 			}
 			if d.MoreAside > 0 {
-				defer a.Say("%s in higher slots: they are listed when these are gone",
+				defer a.Infof("%s in higher slots: they are listed when these are gone",
 					words.Count(d.MoreAside, "more object is", "more objects are"))
 			}
 			for _, o := range d.Copies {
-				a.Say("not listed: slot %d, %q: %s, and stays for the program that made it", o.Slot, o.Label, o.Why)
+				a.Infof("not listed: slot %d, %q: %s, and stays for the program that made it", o.Slot, o.Label, o.Why)
 			}
 			aside := append([]api.AsideObject{}, d.Aside...) // in JSON an empty list, not null
-			return a.Show(aside, func(w io.Writer) {
-				cli.Head(w, "SLOT", "TYPE", "LABEL", "INCARNATION", "WHY")
+			return a.PrintResult(aside, func(w io.Writer) {
+				cli.Header(w, "SLOT", "TYPE", "LABEL", "INCARNATION", "WHY")
 				for _, o := range aside {
 					cli.Row(w, o.Slot, o.Type, o.Label, o.Incarnation, o.Why)
 				}

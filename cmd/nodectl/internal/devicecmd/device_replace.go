@@ -36,7 +36,7 @@ waits for both.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if f.Reason == "" {
-				return cli.Usage("device replace wants --reason TEXT: other operators read it")
+				return cli.UsageErrorf("device replace wants --reason TEXT: other operators read it")
 			}
 			request := api.ReplaceRequest{Node: node, Replaces: replaces, NewDKEK: newDKEK, CeremonyTerms: f.Terms()}
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ReplaceDevice, request)
@@ -46,7 +46,7 @@ waits for both.`,
 	c.Flags().StringVar(&replaces, "replaces", "", "`NODE` that is gone, and whose share is dropped")
 	c.Flags().BoolVar(&newDKEK, "new-dkek", false,
 		"in a rekey before the rewrap: give it the new DKEK, so that it makes keys, and not the former one")
-	f.Add(c)
+	f.Register(c)
 	c.MarkFlagRequired("node")
 	return c
 }

@@ -38,19 +38,19 @@ is then its serial.`,
   nodectl device retire DENK0100000 --lost --reason "stolen from the rack"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Kept && (wiped || request.Lost) {
-				return cli.Usage("--kept cannot be combined with --wiped or --lost")
+				return cli.UsageErrorf("--kept cannot be combined with --wiped or --lost")
 			}
 			if (wiped == request.Lost && !request.Kept) || request.Reason == "" {
-				return cli.Usage("device retire wants either --wiped or --lost or --kept, and --reason TEXT")
+				return cli.UsageErrorf("device retire wants either --wiped or --lost or --kept, and --reason TEXT")
 			}
 			if _, err := dkek.ParseKCV(request.KCV); request.KCV != "" && (err != nil || !request.Lost) {
-				return cli.Usage("--kcv goes with --lost, and wants 16 hexadecimal digits, " +
+				return cli.UsageErrorf("--kcv goes with --lost, and wants 16 hexadecimal digits, " +
 					"as nodectl dkek status shows them")
 			}
 			if request.KCV != "" && len(args) > 1 { // a stray word would be recorded as a lost device, permanently
-				return cli.Usage("--kcv requires exactly one device")
+				return cli.UsageErrorf("--kcv requires exactly one device")
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var last api.Ack
 				for _, device := range args {
 					request.Serial = device
@@ -58,10 +58,10 @@ is then its serial.`,
 					if err != nil {
 						return err
 					}
-					a.Say("%s", describe.Retired(d, request))
+					a.Infof("%s", describe.DeviceRetirement(d, request))
 					last = ack
 				}
-				return a.Show(last, func(io.Writer) {})
+				return a.PrintResult(last, func(io.Writer) {})
 			})
 		},
 	}

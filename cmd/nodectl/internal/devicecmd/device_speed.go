@@ -54,22 +54,22 @@ the command says so.`,
 			case err != nil:
 				return &cli.UsageError{Cause: err}
 			case t.Symmetric():
-				return cli.Usage("a key of type %s does not sign: name another --type", t)
+				return cli.UsageErrorf("a key of type %s does not sign: name another --type", t)
 			case lasts < minSpeedTime || lasts > maxSpeedTime:
-				return cli.Usage("--for is between 50ms and 10m: the time of each of many measurements")
+				return cli.UsageErrorf("--for is between 50ms and 10m: the time of each of many measurements")
 			case callers < 1 || callers > maxSpeedCallers:
-				return cli.Usage("--callers is between 1 and %d", maxSpeedCallers)
+				return cli.UsageErrorf("--callers is between 1 and %d", maxSpeedCallers)
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				m := &speedRun{app: a, keyType: t, lasts: lasts, callers: callerSteps(callers)}
 				result, err := m.run(ctx, s)
 				if result != nil {
-					if failed := a.Show(result, result.show); failed != nil {
+					if failed := a.PrintResult(result, result.show); failed != nil {
 						return failed
 					}
 				}
 				if errors.Is(err, context.Canceled) {
-					return cli.Hint("run it again when you like", errors.New("interrupted"))
+					return cli.WithHint("run it again when you like", errors.New("interrupted"))
 				}
 				return err
 			})
@@ -136,7 +136,7 @@ func (r *speedResult) show(w io.Writer) {
 	for _, d := range measured {
 		head = append(head, strings.ToUpper(d.Node))
 	}
-	cli.Head(w, head...)
+	cli.Header(w, head...)
 	// After an interruption, the last row may have only some devices.
 	rows := r.Cluster
 	for _, d := range measured {
@@ -148,12 +148,12 @@ func (r *speedResult) show(w io.Writer) {
 		cells := []any{row.Callers, "", ""}
 		if i < len(r.Cluster) {
 			share := fmt.Sprintf("%.0f%%", math.Round(100*r.Cluster[i].Share))
-			cells = []any{row.Callers, cli.Figure(r.Cluster[i].Rate), share}
+			cells = []any{row.Callers, cli.FormatFloat(r.Cluster[i].Rate), share}
 		}
 		for _, d := range measured {
 			cell := ""
 			if i < len(d.Alone) {
-				cell = cli.Figure(d.Alone[i].Rate)
+				cell = cli.FormatFloat(d.Alone[i].Rate)
 			}
 			cells = append(cells, cell)
 		}

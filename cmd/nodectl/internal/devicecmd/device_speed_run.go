@@ -71,7 +71,7 @@ func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 		return nil, err
 	}
 	if m.few {
-		m.app.Say("note: some measurements had fewer than %d signatures: give more time with --for", fewSignatures)
+		m.app.Infof("note: some measurements had fewer than %d signatures: give more time with --for", fewSignatures)
 	}
 	result.finish()
 	return result, err
@@ -80,14 +80,14 @@ func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 // connect makes clients for each member.
 func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	if s.File == nil {
-		return cli.Hint("give the cluster file with NODECTL_CLUSTER or --cluster",
+		return cli.WithHint("give the cluster file with NODECTL_CLUSTER or --cluster",
 			errors.New("the addresses of the members are not known"))
 	}
 	signer, err := s.OperatorKey(ctx)
 	if err != nil {
 		return err
 	}
-	if err := s.Trust().Refresh(ctx); err != nil {
+	if err := s.TrustStore().Refresh(ctx); err != nil {
 		return err
 	}
 	addresses := s.File.Addresses()
@@ -119,7 +119,7 @@ func (m *speedRun) chooseKeyName(ctx context.Context) error {
 	if who.Role != api.Operator {
 		for _, verb := range []api.Verb{api.VerbCreate, api.VerbSign, api.VerbManage} {
 			if len(who.Prefixes) == 0 || !slices.Contains(who.Verbs, verb) {
-				return cli.Hint("ask as an operator, or as a user who may create, sign and manage",
+				return cli.WithHint("ask as an operator, or as a user who may create, sign and manage",
 					&api.Error{
 						Code:    api.CodeForbidden,
 						Message: fmt.Sprintf("%s %s may not %s keys", who.Role, who.Name, verb),
@@ -157,7 +157,7 @@ func (m *speedRun) each(ctx context.Context, limit time.Duration, try func(conte
 	}
 	for i, err := range failed {
 		if errors.Is(err, errEarlier) {
-			return cli.Hint("upgrade that node first", fmt.Errorf("node %s %w", nodes[i].device.Node, err))
+			return cli.WithHint("upgrade that node first", fmt.Errorf("node %s %w", nodes[i].device.Node, err))
 		}
 		if err != nil {
 			m.exclude(nodes[i], err)
@@ -180,7 +180,7 @@ func (m *speedRun) exclude(n *speedNode, why error) {
 		why = fmt.Errorf("its node does not answer: %w", silent.Tries[0])
 	}
 	n.device.Why = api.Plain(why.Error())
-	m.app.Say("note: the device of %s is not measured: %s", n.device.Node, n.device.Why)
+	m.app.Infof("note: the device of %s is not measured: %s", n.device.Node, n.device.Why)
 }
 
 // probe asks a node for a signature with the key that does not exist yet.
@@ -213,9 +213,9 @@ func (m *speedRun) withKey(ctx context.Context, s *cli.Session) (*speedResult, e
 	}
 	if kept := m.delete(uncut, s); kept != nil {
 		if err != nil {
-			m.app.Say("nodectl: %v", err)
+			m.app.Infof("nodectl: %v", err)
 		}
-		return nil, cli.Hint("if it is there, delete it: nodectl key delete "+m.key+" --after 0s --yes",
+		return nil, cli.WithHint("if it is there, delete it: nodectl key delete "+m.key+" --after 0s --yes",
 			fmt.Errorf("the temporary key %s was not deleted: %w", m.key, kept))
 	}
 	return result, err
@@ -259,7 +259,7 @@ func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 			takes += time.Duration(callers) * n.takes
 		}
 	}
-	m.app.Say("%d measurements take about %s; the key %s is deleted afterwards", count,
+	m.app.Infof("%d measurements take about %s; the key %s is deleted afterwards", count,
 		words.Duration(takes.Round(time.Second)), m.key)
 	line := m.app.ProgressLine()
 	defer line.End()

@@ -28,12 +28,12 @@ command, with device enter so-pin. The node uses an entered SO-PIN once, so ente
 again before device replace.`,
 		Example: "  nodectl device wipe --node node-2",
 		RunE: func(c *cobra.Command, _ []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				d, ack, err := s.Operator().WipeDevice(ctx, node)
 				if err != nil {
 					return err
 				}
-				return a.Done(ack, "erased; nodectl device replace --node %s fills it again, with --reason TEXT",
+				return a.ReportSuccess(ack, "erased; nodectl device replace --node %s fills it again, with --reason TEXT",
 					d.Name)
 			})
 		},

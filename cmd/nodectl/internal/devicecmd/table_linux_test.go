@@ -15,6 +15,6 @@ func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 	}}
 	released := "NODE KIND SERIAL STATE KCV KEYS FAILED SLOTS DKEK RATE WAITING UNDER-WAY AT-ONCE CAPACITY WEAKNESS" +
 		" node-1 smartcard-hsm DENK0100000 ready 0123456789ABCDEF 0 of 0 7 0 put together by the host - - - - - -"
-	show := func(w io.Writer) { ShowDevices(w, rows) }
+	show := func(w io.Writer) { PrintDevices(w, rows) }
 	proctest.CheckTable(t, show, released, []string{"FAILED"}, []string{"WEAKNESS"})
 }

@@ -26,6 +26,6 @@ func (e *examination) findAbsent() {
 		default:
 			what += "; the custodian will be removed, unless the server comes back"
 		}
-		e.found(localdevice.Warned, m.Name, "removal", what, fix)
+		e.found(localdevice.VerdictWarning, m.Name, "removal", what, fix)
 	}
 }

@@ -43,8 +43,8 @@ var errEndless = errors.New("its status is that of no cluster")
 // errImpostor: a node claims to be another one.
 var errImpostor = errors.New("it has not the key of the member that it says it is")
 
-// Witness is a node that was asked, at one address.
-type Witness struct {
+// NodeProbe is a node that was asked, at one address.
+type NodeProbe struct {
 	api.Endpoint // its ID, name and fingerprint are empty where only the address is known
 	status       *api.Status
 	device       *api.DeviceDetails
@@ -57,7 +57,7 @@ type Witness struct {
 
 // is reports whether the witness is this member. A node without its seal secret does not know
 // its ID, so its name counts.
-func (w *Witness) is(m api.Member) bool {
+func (w *NodeProbe) is(m api.Member) bool {
 	if w.status != nil && w.status.Node.ID == "" && w.ID == "" {
 		return w.status.Node.Name == m.Name
 	}
@@ -66,7 +66,7 @@ func (w *Witness) is(m api.Member) bool {
 
 // outside reports whether the node is not in this cluster. A sealed node may not know its
 // cluster, and counts as inside.
-func (w *Witness) outside(cluster string) bool {
+func (w *NodeProbe) outside(cluster string) bool {
 	if w.status == nil {
 		return false
 	}
@@ -83,22 +83,22 @@ type askRound struct {
 	pins    []string
 	asked   map[string]bool // addresses
 	first   []api.Endpoint
-	heard   []*Witness
+	heard   []*NodeProbe
 }
 
 // newRound finds out which nodes to ask, and with which key.
 func newRound(ctx context.Context, a *cli.App, key func(context.Context) (crypto.Signer, error)) (*askRound, error) {
 	r := &askRound{asked: map[string]bool{}}
-	if text := a.First(a.Addr, "NODECTL_ADDR", ""); text != "" {
+	if text := a.FlagOrEnv(a.Addr, "NODECTL_ADDR", ""); text != "" {
 		for address := range strings.SplitSeq(text, ",") {
 			if _, err := client.New(client.Config{Addresses: []string{address}, Members: []string{strings.Repeat("0", 64)}}); err != nil {
-				return nil, cli.Hint("addresses are host:port or unix:/path, with commas between them", &cli.UsageError{Cause: err})
+				return nil, cli.WithHint("addresses are host:port or unix:/path, with commas between them", &cli.UsageError{Cause: err})
 			}
 			r.first = append(r.first, api.Endpoint{Address: address})
 		}
 	}
 	local := slices.ContainsFunc(r.first, func(m api.Endpoint) bool { return strings.HasPrefix(m.Address, "unix:") })
-	file, err := a.ClusterFile(ctx)
+	file, err := a.ReadClusterFile(ctx)
 	switch {
 	case err == nil:
 		r.cluster, r.pins = file.Cluster.ID, file.Fingerprints()
@@ -106,9 +106,9 @@ func newRound(ctx context.Context, a *cli.App, key func(context.Context) (crypto
 			return slices.ContainsFunc(file.Cluster.Members, func(m api.Endpoint) bool { return m.Address == given.Address })
 		}), file.Cluster.Members...)
 	case !errors.Is(err, fs.ErrNotExist):
-		return nil, a.BadClusterFile(err)
+		return nil, a.WithClusterFileHint(err)
 	case !local:
-		return nil, cli.Hint("give the cluster file with NODECTL_CLUSTER or --cluster, or a node's socket with --addr", err)
+		return nil, cli.WithHint("give the cluster file with NODECTL_CLUSTER or --cluster, or a node's socket with --addr", err)
 	}
 	if r.signer, err = key(ctx); err != nil && !(local && errors.Is(err, fs.ErrNotExist)) {
 		return nil, err
@@ -126,7 +126,7 @@ func (r *askRound) askAll(ctx context.Context) {
 				continue
 			}
 			r.asked[m.Address] = true
-			w := &Witness{Endpoint: m}
+			w := &NodeProbe{Endpoint: m}
 			r.heard = append(r.heard, w)
 			asking.Go(func() { r.ask(ctx, w) })
 		}
@@ -145,7 +145,7 @@ func (r *askRound) unheard() []api.Endpoint {
 			continue
 		}
 		for _, m := range w.status.Cluster.Members {
-			there := slices.ContainsFunc(r.heard, func(o *Witness) bool { return o.ID == m.ID && o.status != nil })
+			there := slices.ContainsFunc(r.heard, func(o *NodeProbe) bool { return o.ID == m.ID && o.status != nil })
 			_, wrong := client.ParseFingerprint(m.Fingerprint)
 			if !there && !r.asked[m.Address] && wrong == nil && len(r.heard)+len(next) < len(r.first)+askedAtMost {
 				r.pins = append(r.pins, m.Fingerprint)
@@ -157,8 +157,8 @@ func (r *askRound) unheard() []api.Endpoint {
 }
 
 // ask asks one node for its status and its device, or else for its health.
-func (r *askRound) ask(all context.Context, w *Witness) {
-	ctx, cancel := approvalwait.Timeout(all, answerFor) // not while a key in ssh-agent waits for a touch
+func (r *askRound) ask(all context.Context, w *NodeProbe) {
+	ctx, cancel := approvalwait.WithTimeout(all, answerFor) // not while a key in ssh-agent waits for a touch
 	defer cancel()
 	socket := strings.HasPrefix(w.Address, "unix:")
 	c, err := client.New(client.Config{Addresses: []string{w.Address}, Members: r.pins, Key: r.signer})
@@ -202,7 +202,7 @@ func (r *askRound) ask(all context.Context, w *Witness) {
 // identify accepts a status as that of the node which it names, if the node at this address has
 // the key that the cluster file has for it. The connection alone accepts any member's key, and
 // a member that lies must not put the blame on another one.
-func (r *askRound) identify(ctx context.Context, w *Witness, status *api.Status) error {
+func (r *askRound) identify(ctx context.Context, w *NodeProbe, status *api.Status) error {
 	if max(len(status.Members), len(status.Cluster.Members), len(status.Devices), len(status.Ceremonies)) > askedAtMost {
 		return errEndless
 	}
@@ -256,7 +256,7 @@ func (r *askRound) awaitLate(ctx context.Context) {
 	asking.Wait()
 }
 
-func (r *askRound) stillBehind(ctx context.Context, w *Witness, goal uint64) uint64 {
+func (r *askRound) stillBehind(ctx context.Context, w *NodeProbe, goal uint64) uint64 {
 	c, err := client.New(client.Config{Addresses: []string{w.Address}, Members: r.pins, Key: r.signer})
 	if err != nil {
 		return 0
@@ -270,7 +270,7 @@ func (r *askRound) stillBehind(ctx context.Context, w *Witness, goal uint64) uin
 		if last >= goal {
 			return 0
 		}
-		if retry.Pause(ctx, 200*time.Millisecond) != nil {
+		if retry.Sleep(ctx, 200*time.Millisecond) != nil {
 			return goal - last
 		}
 	}

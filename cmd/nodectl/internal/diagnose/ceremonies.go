@@ -18,7 +18,7 @@ func (e *examination) findCeremonies() {
 			continue // the nodes warn of it
 		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
-			e.found(localdevice.Warned, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
+			e.found(localdevice.VerdictWarning, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
 				c.Kind, c.ID, len(c.Approvals),
 				words.Count(c.Needed, "approval"), words.Time(c.ExpiresAt)),
 				"nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)

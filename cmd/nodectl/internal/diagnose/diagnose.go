@@ -29,7 +29,7 @@ type Cause struct {
 	awaitsApprovals bool
 }
 
-func ClusterDiagnose(a *cli.App) *cobra.Command {
+func Command(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "diagnose", Short: "ask every node, and show what is wrong and what fixes it", Args: cobra.NoArgs,
 		Long: `Asks every node that it can find: at the addresses of --addr, which may be several
@@ -52,7 +52,7 @@ sealed.`,
 			if err != nil {
 				return err
 			}
-			done := a.Busy("asking every node")
+			done := a.StartProgress("asking every node")
 			r.askAll(ctx)
 			done()
 			if err := ctx.Err(); err != nil && !errors.Is(err, context.DeadlineExceeded) { // after --timeout the answers that came in time count
@@ -66,8 +66,8 @@ sealed.`,
 	}
 }
 
-// Causes is nodectl cluster diagnose for a caller that has read its key already.
-func Causes(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, error) {
+// FindCauses is nodectl cluster diagnose for a caller that has read its key already.
+func FindCauses(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, error) {
 	r, err := newRound(ctx, a, func(context.Context) (crypto.Signer, error) { return key, nil })
 	if err != nil {
 		return nil, err
@@ -83,8 +83,8 @@ func Causes(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, error)
 }
 
 func showCauses(a *cli.App, causes []Cause) error {
-	err := a.Show(causes, func(w io.Writer) {
-		cli.Head(w, "VERDICT", "NODE", "CHECK", "FOUND")
+	err := a.PrintResult(causes, func(w io.Writer) {
+		cli.Header(w, "VERDICT", "NODE", "CHECK", "FOUND")
 		for _, c := range causes {
 			cli.Row(w, c.Verdict, c.Node, c.Check, c.What)
 			if c.Fix != "" {
@@ -99,31 +99,31 @@ func showCauses(a *cli.App, causes []Cause) error {
 	for i, c := range causes {
 		verdicts[i] = c.Verdict
 	}
-	return localdevice.BrokenOf(verdicts)
+	return localdevice.ErrorIfBroken(verdicts)
 }
 
 // examination holds the nodes' answers, and the causes that follow from them.
 type examination struct {
-	heard   []*Witness  // in the cluster, or without an answer
-	outside []*Witness  // in no cluster, or in another one
-	best    *api.Status // the status that knows most; nil without any
-	members []subject   // by name
+	heard   []*NodeProbe // in the cluster, or without an answer
+	outside []*NodeProbe // in no cluster, or in another one
+	best    *api.Status  // the status that knows most; nil without any
+	members []subject    // by name
 	causes  []Cause
 }
 
 // subject is a member, with its own answer and what others say about it.
 type subject struct {
 	api.Member
-	self    *Witness // nil: it did not answer
-	silence silence  // why it did not answer
-	seen    []string // names of the other nodes that it answers
-	not     []string // names of those that it does not answer
-	mute    float64  // the shortest time, in seconds, for which one of these has not heard it; -1: none ever has
+	self    *NodeProbe // nil: it did not answer
+	silence silence    // why it did not answer
+	seen    []string   // names of the other nodes that it answers
+	not     []string   // names of those that it does not answer
+	mute    float64    // the shortest time, in seconds, for which one of these has not heard it; -1: none ever has
 }
 
 // diagnose concludes from the answers what is wrong. An empty cluster ID stands for the cluster
 // of the status that knows most.
-func diagnose(cluster string, heard []*Witness) []Cause {
+func diagnose(cluster string, heard []*NodeProbe) []Cause {
 	e := &examination{}
 	e.gather(cluster, heard)
 	fenced := e.findSecondCluster()
@@ -137,16 +137,16 @@ func diagnose(cluster string, heard []*Witness) []Cause {
 	} {
 		look()
 	}
-	severity := []localdevice.Verdict{localdevice.Broken, localdevice.Warned, localdevice.Unchecked, localdevice.Fine}
+	severity := []localdevice.Verdict{localdevice.VerdictBroken, localdevice.VerdictWarning, localdevice.VerdictUnchecked, localdevice.VerdictOK}
 	slices.SortStableFunc(e.causes, func(x, y Cause) int {
 		return cmp.Compare(slices.Index(severity, x.Verdict), slices.Index(severity, y.Verdict))
 	})
-	if len(e.causes) == 0 || e.causes[0].Verdict != localdevice.Broken {
+	if len(e.causes) == 0 || e.causes[0].Verdict != localdevice.VerdictBroken {
 		answer := e.names(func(p *subject) bool { return p.self != nil })
-		e.found(localdevice.Fine, "", "cluster", fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(answer), len(e.members)), "")
+		e.found(localdevice.VerdictOK, "", "cluster", fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(answer), len(e.members)), "")
 	}
 	// A stopped plan comes first, because the advice for other findings could make it invalid.
-	if i := slices.IndexFunc(e.causes, func(c Cause) bool { return c.Check == safety.Label(api.ProtectionPlans) }); i > 0 {
+	if i := slices.IndexFunc(e.causes, func(c Cause) bool { return c.Check == safety.ProtectionLabel(api.ProtectionPlans) }); i > 0 {
 		return slices.Concat(e.causes[i:i+1], e.causes[:i], e.causes[i+1:])
 	}
 	return e.causes
@@ -174,7 +174,7 @@ func (e *examination) found(v localdevice.Verdict, node, check, what, fix string
 }
 
 // gather finds the status that knows most, and each member's own answer.
-func (e *examination) gather(cluster string, heard []*Witness) {
+func (e *examination) gather(cluster string, heard []*NodeProbe) {
 	if best := bestOf(heard); cluster == "" && best != nil {
 		cluster = best.Cluster.ID
 	}
@@ -204,7 +204,7 @@ func (e *examination) gather(cluster string, heard []*Witness) {
 }
 
 // bestOf returns the status that knows most.
-func bestOf(heard []*Witness) (best *api.Status) {
+func bestOf(heard []*NodeProbe) (best *api.Status) {
 	for _, w := range heard {
 		if w.status != nil && (best == nil || knowsMore(w.status, best)) {
 			best = w.status

@@ -26,11 +26,11 @@ func (p *subject) restored() bool {
 // findRestored reports such members together: one command mends all of them.
 func (e *examination) findRestored() {
 	if names := e.names(func(p *subject) bool { return p.speaks() && p.self.status.Node.BackupTooOld }); len(names) > 0 {
-		e.found(localdevice.Broken, "", "restored",
+		e.found(localdevice.VerdictBroken, "", "restored",
 			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+strings.Join(names, ", ")+
-				" noticed: changes are refused, and the cluster cannot go on from that backup", hints.LaterBackup+"; see "+afterRestore)
+				" noticed: changes are refused, and the cluster cannot go on from that backup", hints.RestoreLaterBackup+"; see "+afterRestore)
 	} else if names := e.names((*subject).restored); len(names) > 0 {
-		e.found(localdevice.Broken, "", "restored",
+		e.found(localdevice.VerdictBroken, "", "restored",
 			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+" noticed: changes are refused",
 			"at "+names[0]+": "+atSocket+"cluster resume; see "+afterRestore)
 	}
@@ -46,15 +46,15 @@ func (e *examination) findHostLog() {
 	join := "nodectl cluster token; and with that token, on its node: " + atSocket + "cluster join"
 	leader, without := e.best.HostLog.Leader, e.best.HostLog.WithoutCustodian
 	if e.ledElsewhere() && !slices.Contains(without, leader) {
-		e.found(localdevice.Broken, leader, "leader",
+		e.found(localdevice.VerdictBroken, leader, "leader",
 			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made", lead+"; or bring its custodian back")
 	}
 	for _, name := range without {
 		if name == leader {
-			e.found(localdevice.Broken, name, "leader",
+			e.found(localdevice.VerdictBroken, name, "leader",
 				"it leads the host's log, and has no custodian in this cluster: nothing can be changed, and no key can be made", lead+"; then "+join)
 		} else {
-			e.found(localdevice.Warned, name, "custodian",
+			e.found(localdevice.VerdictWarning, name, "custodian",
 				"it is a member of the host's log, and has no custodian in this cluster: if it leads, nothing can be changed", join)
 		}
 	}

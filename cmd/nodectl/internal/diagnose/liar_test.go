@@ -162,7 +162,7 @@ func TestDiagnoseBlamesNobodyByAnothersWord(t *testing.T) {
 			r := roundOf(t, liar, honest)
 			r.askAll(t.Context())
 			for _, c := range diagnose("ours", r.heard) {
-				if c.Node == "honest" && c.Verdict != localdevice.Fine {
+				if c.Node == "honest" && c.Verdict != localdevice.VerdictOK {
 					t.Errorf("%+v", c)
 				}
 			}
@@ -184,15 +184,15 @@ func TestDiagnoseTellsWhatItHeardInTime(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), patience)
 		r.askAll(ctx)
 		cancel()
-		heard := func(n *teller) *Witness {
-			return r.heard[slices.IndexFunc(r.heard, func(w *Witness) bool { return w.Name == n.Name })]
+		heard := func(n *teller) *NodeProbe {
+			return r.heard[slices.IndexFunc(r.heard, func(w *NodeProbe) bool { return w.Name == n.Name })]
 		}
 		if w := heard(quick); w.status == nil && patience < 5*time.Minute {
 			continue
 		} else if w.status == nil {
 			t.Errorf("%s was not heard: %v", quick.Name, w.Err)
 		}
-		if said := heard(slow).Silence(); said.means != "" || !strings.Contains(said.Seen+said.Fix, "--timeout") {
+		if said := heard(slow).ExplainFailure(); said.means != "" || !strings.Contains(said.Seen+said.Fix, "--timeout") {
 			t.Errorf("of %s: %+v", slow.Name, said)
 		}
 		return
@@ -222,9 +222,9 @@ func TestDiagnoseKnowsWhatIsNoNode(t *testing.T) {
 				}
 			}()
 			r := roundOf(t, newTeller(t, "other"))
-			w := &Witness{Endpoint: api.Endpoint{Address: listener.Addr().String()}}
+			w := &NodeProbe{Endpoint: api.Endpoint{Address: listener.Addr().String()}}
 			r.ask(t.Context(), w)
-			if s := w.Silence(); s.means != "" || !strings.Contains(s.Seen, "no node") {
+			if s := w.ExplainFailure(); s.means != "" || !strings.Contains(s.Seen, "no node") {
 				t.Errorf("%v: %+v", w.Err, s)
 			}
 		})

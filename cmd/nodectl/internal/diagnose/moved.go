@@ -13,12 +13,12 @@ import (
 func (e *examination) findMoved() {
 	var names, addresses []string
 	for _, w := range e.lookingForOthers() {
-		if slices.ContainsFunc(e.heard, func(o *Witness) bool { return o.status != nil && misses(w.status, o.status) }) {
+		if slices.ContainsFunc(e.heard, func(o *NodeProbe) bool { return o.status != nil && misses(w.status, o.status) }) {
 			names, addresses = append(names, w.status.Node.Name), append(addresses, w.status.Node.Address)
 		}
 	}
 	if len(names) > 1 {
-		e.found(localdevice.Broken, "", "address", strings.Join(names, ", ")+" run, but look for each other at old addresses",
+		e.found(localdevice.VerdictBroken, "", "address", strings.Join(names, ", ")+" run, but look for each other at old addresses",
 			"on "+names[0]+": "+atSocket+"cluster reconnect "+strings.Join(addresses[1:], " "))
 	}
 }
@@ -28,13 +28,13 @@ func (e *examination) findMoved() {
 func (e *examination) findAlone() {
 	apart := slices.ContainsFunc(e.causes, func(c Cause) bool { return c.Check == "address" })
 	if alone := e.lookingForOthers(); len(alone) > 0 && !apart {
-		e.say(alone[0].status, alone[0].status.Node.Name, map[api.Topic]localdevice.Verdict{api.TopicAddress: localdevice.Broken})
+		e.say(alone[0].status, alone[0].status.Node.Name, map[api.Topic]localdevice.Verdict{api.TopicAddress: localdevice.VerdictBroken})
 	}
 }
 
 // lookingForOthers returns the nodes that have no quorum and do not find all members.
-func (e *examination) lookingForOthers() []*Witness {
-	return slices.DeleteFunc(slices.Clone(e.heard), func(w *Witness) bool {
+func (e *examination) lookingForOthers() []*NodeProbe {
+	return slices.DeleteFunc(slices.Clone(e.heard), func(w *NodeProbe) bool {
 		return w.status == nil || len(w.status.Node.Silent) == 0 || !first(e.heard, w)
 	})
 }

@@ -24,17 +24,17 @@ func (e *examination) findUntold() {
 	onItsMachine := "on a node's own machine, " + atSocket + "cluster diagnose"
 	switch {
 	case e.best == nil && len(e.heard) == 0: // all are in other clusters, or in none, which findStrange reports
-		if !slices.ContainsFunc(e.outside, func(w *Witness) bool { return w.status.Cluster.ID == "" }) {
-			e.found(localdevice.Broken, "", "cluster", "no member of this cluster answers", "check the cluster file and the addresses")
+		if !slices.ContainsFunc(e.outside, func(w *NodeProbe) bool { return w.status.Cluster.ID == "" }) {
+			e.found(localdevice.VerdictBroken, "", "cluster", "no member of this cluster answers", "check the cluster file and the addresses")
 		}
-	case e.best == nil && slices.ContainsFunc(e.heard, func(w *Witness) bool { return w.health != nil }):
-		e.found(localdevice.Broken, "", "key", fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.heard)),
+	case e.best == nil && slices.ContainsFunc(e.heard, func(w *NodeProbe) bool { return w.health != nil }):
+		e.found(localdevice.VerdictBroken, "", "key", fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.heard)),
 			"give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)
 	case e.best == nil:
-		e.found(localdevice.Broken, "", "quorum",
+		e.found(localdevice.VerdictBroken, "", "quorum",
 			fmt.Sprintf("no node tells its status, of %d that were asked", len(e.heard)), "see below what each lacks; "+onItsMachine)
 	case len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed:
-		e.found(localdevice.Broken, e.best.Node.Name, "cluster", "the cluster's state has yet to reach it: "+e.best.Node.Missing,
+		e.found(localdevice.VerdictBroken, e.best.Node.Name, "cluster", "the cluster's state has yet to reach it: "+e.best.Node.Missing,
 			"check that it and the other members reach each other")
 	}
 }
@@ -59,26 +59,26 @@ func (e *examination) findQuorum() {
 	alone := able < need && len(unseen) == 0 // certain, even if a node has not noticed it yet
 	switch {
 	case voters == 0: // a sealed node does not know them
-	case !alone && (e.best.Quorum || slices.ContainsFunc(e.heard, func(w *Witness) bool { return w.health != nil && w.health.Quorum })):
+	case !alone && (e.best.Quorum || slices.ContainsFunc(e.heard, func(w *NodeProbe) bool { return w.health != nil && w.health.Quorum })):
 		for i := range e.members {
 			if p := &e.members[i]; p.speaks() && !p.self.status.Quorum {
-				e.found(localdevice.Broken, p.Name, "quorum",
+				e.found(localdevice.VerdictBroken, p.Name, "quorum",
 					"it hears from no majority"+since(p.self.status.StateAgeSeconds)+", and others do: it refuses changes",
 					"see what cuts it off from the others")
 			}
 		}
 	case able < need && len(unseen) >= need:
-		e.found(localdevice.Broken, "", "quorum",
+		e.found(localdevice.VerdictBroken, "", "quorum",
 			fmt.Sprintf("none is seen from here: %d of %d voters take part, and %s, which do not answer here, may have one",
 				able, voters, strings.Join(unseen, ", ")),
 			"first ask from a machine that reaches them: if they have a quorum, there is nothing to recover")
 	case able < need:
-		e.found(localdevice.Broken, "", "quorum", fmt.Sprintf("none: %d of %d voters take part, and %d are needed. %d more must come back, of: %s",
+		e.found(localdevice.VerdictBroken, "", "quorum", fmt.Sprintf("none: %d of %d voters take part, and %d are needed. %d more must come back, of: %s",
 			able, voters, need, need-able, strings.Join(missing, ", ")),
 			"bring them back, as described for each below. Only if somebody has made sure at their machines that they can never come back: "+lastResort)
 	case e.ledElsewhere(): // findHostLog has reported it
 	default:
-		e.found(localdevice.Broken, "", "quorum", fmt.Sprintf("none, although %d of %d voters run and %d are enough", able, voters, need),
+		e.found(localdevice.VerdictBroken, "", "quorum", fmt.Sprintf("none, although %d of %d voters run and %d are enough", able, voters, need),
 			"see below whether they reach each other and can write. After a start they take some seconds: look again")
 	}
 }
@@ -89,9 +89,9 @@ func (e *examination) findFar() {
 		if w.status == nil || !first(e.heard, w) {
 			continue
 		}
-		v := localdevice.Warned
+		v := localdevice.VerdictWarning
 		if !w.status.Quorum {
-			v = localdevice.Broken
+			v = localdevice.VerdictBroken
 		}
 		e.say(w.status, w.Name, map[api.Topic]localdevice.Verdict{api.TopicDistance: v})
 	}
@@ -134,7 +134,7 @@ func (e *examination) findCuts() {
 			delete(both, cut{name, other})
 			delete(both, cut{other, name})
 		}
-		e.found(localdevice.Broken, name, "network",
+		e.found(localdevice.VerdictBroken, name, "network",
 			fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
 	}
 	for len(oneWay) > 0 {
@@ -144,14 +144,14 @@ func (e *examination) findCuts() {
 			for _, other := range fromOthers {
 				delete(oneWay, cut{from, other})
 			}
-			e.found(localdevice.Broken, from, "network", fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut",
+			e.found(localdevice.VerdictBroken, from, "network", fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut",
 				strings.Join(fromOthers, ", ")), fmt.Sprintf(hint, fromOthers[0]))
 			continue
 		}
 		for _, other := range others {
 			delete(oneWay, cut{other, name})
 		}
-		e.found(localdevice.Broken, name, "network",
+		e.found(localdevice.VerdictBroken, name, "network",
 			fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut", strings.Join(others, ", ")), fmt.Sprintf(hint, name))
 	}
 }
@@ -196,7 +196,7 @@ func (e *examination) member(name string) *subject {
 func (e *examination) findSealed() {
 	for _, w := range e.heard {
 		if w.status != nil && w.status.Node.State == api.StateSealed && w.status.Node.ID == "" && first(e.heard, w) {
-			e.found(localdevice.Broken, w.Name, "sealed", cli.Standing(w.status.Node.State, w.status.Node.Missing),
+			e.found(localdevice.VerdictBroken, w.Name, "sealed", cli.FormatNodeState(w.status.Node.State, w.status.Node.Missing),
 				"what it says; or, on that node: "+atSocket+"device enter seal")
 		}
 	}
@@ -204,7 +204,7 @@ func (e *examination) findSealed() {
 
 // first reports whether w is the first answer of its node, which may have been asked at two
 // addresses.
-func first(heard []*Witness, w *Witness) bool {
+func first(heard []*NodeProbe, w *NodeProbe) bool {
 	for _, other := range heard {
 		if other.status != nil && other.Name == w.Name && other.status.Node.ID == w.status.Node.ID {
 			return other == w
@@ -220,13 +220,13 @@ func (e *examination) findUnready() {
 		if !p.speaks() || p.self.status.Node.State == api.StateOpen || e.explained(p.Name) || p.restored() {
 			continue
 		}
-		e.found(localdevice.Broken, p.Name, "node", cli.Standing(p.self.status.Node.State, p.self.status.Node.Missing),
+		e.found(localdevice.VerdictBroken, p.Name, "node", cli.FormatNodeState(p.self.status.Node.State, p.self.status.Node.Missing),
 			"what it says; its log has more: journalctl -u keycustodian")
 	}
 }
 
 func (e *examination) explained(name string) bool {
-	return slices.ContainsFunc(e.causes, func(c Cause) bool { return c.Node == name && c.Verdict == localdevice.Broken }) || e.best.DKEK.State == "none"
+	return slices.ContainsFunc(e.causes, func(c Cause) bool { return c.Node == name && c.Verdict == localdevice.VerdictBroken }) || e.best.DKEK.State == "none"
 }
 
 // findLate finds nodes whose log lags. After a restore of the program around the nodes, each shows the
@@ -237,7 +237,7 @@ func (e *examination) findLate() {
 	}
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() && p.self.behind > 0 && p.self.status.Node.State == api.StateOpen {
-			e.found(localdevice.Warned, p.Name, "log",
+			e.found(localdevice.VerdictWarning, p.Name, "log",
 				fmt.Sprintf("it lags by %s, and did not catch up in %s", words.Count(p.self.behind, "entry", "entries"), words.Duration(catchUpFor)),
 				"see what slows it: its disk, its processor, the network")
 		}
@@ -270,13 +270,13 @@ func (e *examination) findDiffering() {
 		}
 		slices.Sort(rest)
 		if most == nil && len(states[index]) > 1 {
-			e.found(localdevice.Broken, "", "state",
+			e.found(localdevice.VerdictBroken, "", "state",
 				fmt.Sprintf("the states of %s after entry %d differ, and no majority shows which is right", strings.Join(rest, ", "), index),
 				"remove none of them, and keep their data folders: bring the other members back, and look again")
 		}
 		for _, name := range rest {
 			if most != nil {
-				e.found(localdevice.Broken, name, "state", fmt.Sprintf("its state after entry %d is not that of %s", index, strings.Join(most, ", ")),
+				e.found(localdevice.VerdictBroken, name, "state", fmt.Sprintf("its state after entry %d is not that of %s", index, strings.Join(most, ", ")),
 					"it may have keys that no other node has: import them before you replace it, "+
 						"see docs/repair/repair-diverged.md")
 			}

@@ -18,7 +18,7 @@ func TestOutputDrawsNothing(t *testing.T) {
 		var out bytes.Buffer
 		a := &cli.App{Output: format}
 		a.Out = &out
-		finding := localdevice.Finding{Check: "check", Verdict: localdevice.Warned, What: text, Fix: text}
+		finding := localdevice.Finding{Check: "check", Verdict: localdevice.VerdictWarning, What: text, Fix: text}
 		if err := showCauses(a, []Cause{{Finding: finding, Node: text}}); err != nil {
 			t.Fatal(err)
 		}

@@ -20,15 +20,15 @@ func (e *examination) findProtections() {
 	}
 	const mostRows = 32 // a node's answer must not hide the other findings
 	for _, row := range rows[:min(len(rows), mostRows)] {
-		verdict := localdevice.Warned
+		verdict := localdevice.VerdictWarning
 		switch {
 		case row.State == api.ProtectionGood || row.Name == api.ProtectionFailures:
 			continue
 		case row.State != api.ProtectionBad:
-			verdict = localdevice.Unchecked
+			verdict = localdevice.VerdictUnchecked
 		case row.Name == api.ProtectionKeyDevices:
-			verdict = localdevice.Broken
+			verdict = localdevice.VerdictBroken
 		}
-		e.found(verdict, "", safety.Label(row.Name), row.Text, row.Remedy)
+		e.found(verdict, "", safety.ProtectionLabel(row.Name), row.Text, row.Remedy)
 	}
 }

@@ -21,13 +21,13 @@ func TestProtectionsAreReported(t *testing.T) {
 		},
 	}
 	var got []localdevice.Verdict
-	causes := diagnose("1", []*Witness{{status: st}})
+	causes := diagnose("1", []*NodeProbe{{status: st}})
 	for _, c := range causes {
 		if c.What == "row" {
 			got = append(got, c.Verdict)
 		}
 	}
-	want := []localdevice.Verdict{localdevice.Warned, localdevice.Broken, localdevice.Unchecked}
+	want := []localdevice.Verdict{localdevice.VerdictWarning, localdevice.VerdictBroken, localdevice.VerdictUnchecked}
 	if !slices.Equal(got, want) || causes[0].Check != "plans" {
 		t.Errorf("the causes are %+v", causes)
 	}

@@ -26,9 +26,9 @@ func (e *examination) findDisks() {
 		if !p.speaks() || p.self.status.Node.Disk == nil {
 			continue
 		}
-		v, free := localdevice.Warned, p.self.status.Node.Disk.Free
+		v, free := localdevice.VerdictWarning, p.self.status.Node.Disk.Free
 		if free < diskFull {
-			v = localdevice.Broken
+			v = localdevice.VerdictBroken
 		}
 		if free < diskLow {
 			e.found(v, p.Name, "disk", fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
@@ -43,7 +43,7 @@ func (e *examination) findDevices() {
 		return
 	}
 	if e.best.DKEK.State == "none" && len(e.best.Members) > 0 && !slices.Contains(e.best.Topics, api.TopicRebuild) {
-		e.found(localdevice.Broken, "", "DKEK", "the cluster has none yet: it can make no keys; "+hints.OrImport, "nodectl dkek create")
+		e.found(localdevice.VerdictBroken, "", "DKEK", "the cluster has none yet: it can make no keys; "+hints.OrImportDKEK, "nodectl dkek create")
 	}
 	for i := range e.members {
 		p := &e.members[i]
@@ -60,21 +60,21 @@ func (e *examination) findDevices() {
 			continue
 		}
 		if what, fix := e.deviceProblem(p.Name, d); what != "" {
-			e.found(localdevice.Broken, p.Name, "device", what, fix)
+			e.found(localdevice.VerdictBroken, p.Name, "device", what, fix)
 		}
 		if r := d.Restored; r != nil && r.Failed > 0 {
-			e.found(localdevice.Warned, p.Name, "device", fmt.Sprintf("%s could not be loaded or proven, of %d", words.Count(r.Failed, "key version"), r.Total),
+			e.found(localdevice.VerdictWarning, p.Name, "device", fmt.Sprintf("%s could not be loaded or proven, of %d", words.Count(r.Failed, "key version"), r.Total),
 				"the node tries again by itself, and its log says why: journalctl -u keycustodian")
 		}
 		if len(d.Aside) > 0 {
 			what := words.Count(len(d.Aside)+d.MoreAside, "object in it belongs", "objects in it belong") + " to no key"
-			if warning := cli.OnlyCopy(p.Name, d.Aside, e.best.Cluster.Incarnation); warning != "" {
+			if warning := cli.OnlyCopyWarning(p.Name, d.Aside, e.best.Cluster.Incarnation); warning != "" {
 				what += "; " + warning
 			}
-			e.found(localdevice.Warned, p.Name, "device", what, "nodectl device aside --node "+p.Name)
+			e.found(localdevice.VerdictWarning, p.Name, "device", what, "nodectl device aside --node "+p.Name)
 		}
 		if d.UnknownObjects > 0 {
-			e.found(localdevice.Unchecked, p.Name, "device", cli.UnknownObjects(d.UnknownObjects), "")
+			e.found(localdevice.VerdictUnchecked, p.Name, "device", cli.UnknownObjectsMessage(d.UnknownObjects), "")
 		}
 	}
 }
@@ -90,9 +90,9 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	}
 	replace := "nodectl device replace --node " + name + ` --reason "new device"`
 	switch {
-	case d.State == "gone" && causes.OfDevice(d) == api.CauseDeviceStorage:
+	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceStorage:
 		return which + " cannot be used" + why, "make its storage writable again, then the node goes on by itself; see on that node nodectl device doctor"
-	case d.State == "gone" && causes.OfDevice(d) == api.CauseDeviceInUse:
+	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse:
 		return which + " cannot be used" + why, "end the other program that uses it, then the node goes on by itself; see on that node nodectl device doctor"
 	case d.State == "gone":
 		return which + " is gone" + why, "put it back, or see on that node nodectl device doctor; where it is dead, put in a blank one, then " + replace
@@ -122,18 +122,18 @@ func (e *examination) findTries(name string, d api.DeviceDetails) {
 		return
 	}
 	s := localdevice.DeviceSummary{UserTries: d.UserTries, SOTries: d.SOTries}
-	if f := s.FindTries(); s.UserTries >= 0 && f.Verdict != localdevice.Fine {
+	if f := s.CheckPINTries(); s.UserTries >= 0 && f.Verdict != localdevice.VerdictOK {
 		fix := "find the right PIN before another one is sent; on that node: " + atSocket + "device enter pin"
-		if f.Verdict == localdevice.Broken {
+		if f.Verdict == localdevice.VerdictBroken {
 			fix = "on that node: " + atSocket + "device pin unblock"
 		}
 		e.found(f.Verdict, name, f.Check, f.What, fix)
 	}
-	if f := s.FindSOTries(); s.SOTries >= 0 && f.Verdict != localdevice.Fine {
-		if f.Verdict == localdevice.Broken {
+	if f := s.CheckSOPINTries(); s.SOTries >= 0 && f.Verdict != localdevice.VerdictOK {
+		if f.Verdict == localdevice.VerdictBroken {
 			f.Fix = "its keys go on working, but plan for another device: a blocked PIN can never be unblocked"
 		}
-		e.found(localdevice.Warned, name, f.Check, f.What, f.Fix)
+		e.found(localdevice.VerdictWarning, name, f.Check, f.What, f.Fix)
 	}
 }
 
@@ -156,12 +156,12 @@ func (e *examination) findRestore() {
 		if way := e.best.DKEK.Recovery; way != nil && e.best.Quorum { // its other steps need a quorum
 			fix = way.Advice
 		}
-		e.found(localdevice.Broken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
+		e.found(localdevice.VerdictBroken, "", "shares", fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
 	case e.best.Quorum && e.best.DKEK.Recovery != nil && e.best.DKEK.Recovery.Way != api.ByShares:
-		e.found(localdevice.Broken, "", "shares", "no blank device could be filled now: "+r.Why, e.best.DKEK.Recovery.Advice)
+		e.found(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why, e.best.DKEK.Recovery.Advice)
 	case e.best.Quorum:
 		if !r.Possible {
-			e.found(localdevice.Broken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
+			e.found(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why, "mend what is above")
 		}
 		if lose.Nodes > 0 || len(e.members) < 3 {
 			return
@@ -174,7 +174,7 @@ func (e *examination) findRestore() {
 		if replaced := e.names(func(p *subject) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
 			fix = "first remove those that were replaced: " + strings.Join(replaced, ", ")
 		}
-		e.found(localdevice.Warned, "", "margin", "no further node may be lost: "+why, fix)
+		e.found(localdevice.VerdictWarning, "", "margin", "no further node may be lost: "+why, fix)
 	}
 }
 
@@ -186,7 +186,7 @@ func (e *examination) findVersions() {
 	next := slices.ContainsFunc(e.best.Members, func(m api.Member) bool { return m.ReadsTo > e.best.CommandVersion })
 	for _, m := range e.best.Members {
 		if next && m.ReadsTo <= e.best.CommandVersion && m.ReplacedBy == "" {
-			e.found(localdevice.Warned, m.Name, "version", fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
+			e.found(localdevice.VerdictWarning, m.Name, "version", fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
 				m.ReadsTo, cmp.Or(m.Version, "its program is not known")),
 				"bring it back if it is away, and upgrade it; only where it never comes back: nodectl cluster remove "+m.Name)
 		}
@@ -195,36 +195,36 @@ func (e *examination) findVersions() {
 
 // findLost reports lost shares, the worst of all warnings.
 func (e *examination) findLost() {
-	e.say(e.best, "", map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.Broken})
+	e.say(e.best, "", map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.VerdictBroken})
 }
 
 // findSaid passes on those warnings of the nodes that no check here covers.
 func (e *examination) findSaid() {
 	e.say(e.best, "", map[api.Topic]localdevice.Verdict{
-		api.TopicShared: localdevice.Broken, api.TopicClock: localdevice.Broken, api.TopicWeakKeys: localdevice.Broken,
-		api.TopicDisk: localdevice.Warned, api.TopicCeremony: localdevice.Broken, api.TopicReshare: localdevice.Warned,
-		api.TopicDrill: localdevice.Warned, api.TopicDrillDue: localdevice.Warned, api.TopicCopies: localdevice.Warned,
-		api.TopicBackup: localdevice.Warned, api.TopicRule: localdevice.Broken, api.TopicWeakness: localdevice.Warned, api.TopicEscrow: localdevice.Warned,
-		api.TopicDeletedInUse: localdevice.Warned, api.TopicDeletedByClient: localdevice.Warned,
-		api.TopicFormerOperator: localdevice.Warned,
-		api.TopicFormerDevice:   localdevice.Warned,
-		api.TopicKeyCertificate: localdevice.Warned,
-		api.TopicRotation:       localdevice.Warned,
-		api.TopicClientEnd:      localdevice.Warned,
-		api.TopicKeyClients:     localdevice.Warned,
-		api.TopicRekey:          localdevice.Warned,
-		api.TopicSnapshot:       localdevice.Warned,
-		api.TopicLimit:          localdevice.Warned,
-		api.TopicRebuild:        localdevice.Broken,
+		api.TopicShared: localdevice.VerdictBroken, api.TopicClock: localdevice.VerdictBroken, api.TopicWeakKeys: localdevice.VerdictBroken,
+		api.TopicDisk: localdevice.VerdictWarning, api.TopicCeremony: localdevice.VerdictBroken, api.TopicReshare: localdevice.VerdictWarning,
+		api.TopicDrill: localdevice.VerdictWarning, api.TopicDrillDue: localdevice.VerdictWarning, api.TopicCopies: localdevice.VerdictWarning,
+		api.TopicBackup: localdevice.VerdictWarning, api.TopicRule: localdevice.VerdictBroken, api.TopicWeakness: localdevice.VerdictWarning, api.TopicEscrow: localdevice.VerdictWarning,
+		api.TopicDeletedInUse: localdevice.VerdictWarning, api.TopicDeletedByClient: localdevice.VerdictWarning,
+		api.TopicFormerOperator: localdevice.VerdictWarning,
+		api.TopicFormerDevice:   localdevice.VerdictWarning,
+		api.TopicKeyCertificate: localdevice.VerdictWarning,
+		api.TopicRotation:       localdevice.VerdictWarning,
+		api.TopicClientEnd:      localdevice.VerdictWarning,
+		api.TopicKeyClients:     localdevice.VerdictWarning,
+		api.TopicRekey:          localdevice.VerdictWarning,
+		api.TopicSnapshot:       localdevice.VerdictWarning,
+		api.TopicLimit:          localdevice.VerdictWarning,
+		api.TopicRebuild:        localdevice.VerdictBroken,
 	})
 	for i := range e.members {
 		if p := &e.members[i]; p.speaks() {
 			e.say(p.self.status, p.Name, map[api.Topic]localdevice.Verdict{
-				api.TopicRecord: localdevice.Broken, api.TopicAudit: localdevice.Broken, api.TopicCertificate: localdevice.Warned,
-				api.TopicLogin: localdevice.Warned,
+				api.TopicRecord: localdevice.VerdictBroken, api.TopicAudit: localdevice.VerdictBroken, api.TopicCertificate: localdevice.VerdictWarning,
+				api.TopicLogin: localdevice.VerdictWarning,
 			})
 			for _, line := range p.self.status.RefusedLogins { // no warning: it is unknown whose they are
-				e.found(localdevice.Unchecked, p.Name, string(api.TopicLogin), line, "")
+				e.found(localdevice.VerdictUnchecked, p.Name, string(api.TopicLogin), line, "")
 			}
 		}
 	}
@@ -241,8 +241,8 @@ func (e *examination) say(status *api.Status, node string, topics map[api.Topic]
 		if !ok {
 			continue
 		}
-		fix, cause := "", causes.OfWarning(status.WarningCauses, topic, text)
-		if topic == api.TopicCopies && causes.LacksRemedy(status, text) {
+		fix, cause := "", causes.FromWarning(status.WarningCauses, topic, text)
+		if topic == api.TopicCopies && causes.IsMissingRemedy(status, text) {
 			fix = "each device takes up what it lacks by itself: nodectl device list says how far they are"
 		}
 		if cause == api.CauseBackupFails {

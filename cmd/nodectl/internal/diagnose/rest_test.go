@@ -24,7 +24,7 @@ func TestDistanceIsNamedFirst(t *testing.T) {
 	status := &api.Status{Node: api.NodeStatus{ID: "1", Name: "a"}, Cluster: api.Cluster{ID: "c"},
 		Members:  []api.Member{{ID: "1", Name: "a", Suffrage: "voter"}},
 		Warnings: []string{"the round trip to b (600ms) is longer"}, Topics: []api.Topic{api.TopicDistance}}
-	first := diagnose("c", []*Witness{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status}})[0]
+	first := diagnose("c", []*NodeProbe{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status}})[0]
 	if first.Check != "distance" || first.Node != "a" || first.Verdict != "broken" {
 		t.Errorf("%+v", first)
 	}
@@ -33,7 +33,7 @@ func TestDistanceIsNamedFirst(t *testing.T) {
 func TestRefusedLoginsAreShownButAreNoWarning(t *testing.T) {
 	status := &api.Status{Node: api.NodeStatus{ID: "1", Name: "a"}, Cluster: api.Cluster{ID: "c"},
 		Members: []api.Member{{ID: "1", Name: "a", Suffrage: "voter"}}, RefusedLogins: []string{"logins as shop"}}
-	for _, c := range diagnose("c", []*Witness{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status}}) {
+	for _, c := range diagnose("c", []*NodeProbe{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status}}) {
 		if c.What == "logins as shop" && c.Node == "a" && c.Verdict == "not checked" {
 			return
 		}
@@ -48,7 +48,7 @@ func TestAnObjectMayBeTheOnlyCopy(t *testing.T) {
 	for made, want := range []bool{false, true, false} {
 		device := &api.DeviceDetails{Aside: []api.AsideObject{{Slot: 7, Label: "ca@1", Incarnation: uint64(made)}}}
 		said := false
-		for _, c := range diagnose("c", []*Witness{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status, device: device}}) {
+		for _, c := range diagnose("c", []*NodeProbe{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status, device: device}}) {
 			said = said || strings.Contains(c.What, "only copy") && strings.Contains(c.What, "adopt 7 --node a") && c.Verdict == "warning"
 		}
 		if said != want {

@@ -16,8 +16,8 @@ import (
 )
 
 // ward3 returns the answers of three healthy nodes.
-func ward3() []*Witness {
-	var all []*Witness
+func ward3() []*NodeProbe {
+	var all []*NodeProbe
 	for i := range 3 {
 		st := &api.Status{
 			Cluster: api.Cluster{ID: "ours"},
@@ -31,7 +31,7 @@ func ward3() []*Witness {
 			st.Members = append(st.Members,
 				api.Member{ID: fmt.Sprint(j), Name: "abc"[j : j+1], Suffrage: "voter", Reachable: true, ReadsTo: 3, Address: "x", APIAddress: "x"})
 		}
-		all = append(all, &Witness{
+		all = append(all, &NodeProbe{
 			Endpoint: api.Endpoint{ID: st.Node.ID, Name: st.Node.Name, Address: "unix:/none"}, status: st,
 			device: &api.DeviceDetails{Device: api.Device{Kind: "soft", Serial: "S", State: "ready", KCV: "ab"}, UserTries: 3, SOTries: 15},
 		})
@@ -40,7 +40,7 @@ func ward3() []*Witness {
 }
 
 // misses makes a node say that others do not answer it.
-func (w *Witness) misses(others ...int) {
+func (w *NodeProbe) misses(others ...int) {
 	for _, i := range others {
 		w.status.Members[i].Reachable, w.status.Members[i].SilentSeconds = false, 90
 	}
@@ -48,7 +48,7 @@ func (w *Witness) misses(others ...int) {
 
 // looksFor makes a node without a quorum say that others do not answer at the addresses that it
 // knows.
-func (w *Witness) looksFor(others ...*Witness) {
+func (w *NodeProbe) looksFor(others ...*NodeProbe) {
 	w.status.Quorum = false
 	for _, other := range others {
 		w.status.Node.Silent = append(w.status.Node.Silent, other.ID)
@@ -56,12 +56,12 @@ func (w *Witness) looksFor(others ...*Witness) {
 	w.status.Warnings, w.status.Topics = []string{"no member answers"}, []api.Topic{api.TopicAddress}
 }
 
-func (w *Witness) silent() { w.fails(syscall.ECONNREFUSED) }
+func (w *NodeProbe) silent() { w.fails(syscall.ECONNREFUSED) }
 
-func (w *Witness) fails(err error) { w.status, w.device, w.Err = nil, nil, err }
+func (w *NodeProbe) fails(err error) { w.status, w.device, w.Err = nil, nil, err }
 
 // tells makes a node tell only its health, because of err.
-func (w *Witness) tells(err error) {
+func (w *NodeProbe) tells(err error) {
 	w.fails(err)
 	w.health = &api.Health{State: api.StateOpen, Quorum: true}
 }
@@ -69,11 +69,11 @@ func (w *Witness) tells(err error) {
 // Each combination of answers leads to exactly these findings.
 func TestDiagnoseConcludes(t *testing.T) {
 	for name, test := range map[string]struct {
-		says func(a, b, c *Witness)
+		says func(a, b, c *NodeProbe)
 		want []string // verdict, node, check, and the beginning of the text; there are no other findings
 	}{
-		"all is well": {func(a, b, c *Witness) {}, []string{"ok//cluster/3 of 3 members answer"}},
-		"c was replaced": {func(a, b, c *Witness) {
+		"all is well": {func(a, b, c *NodeProbe) {}, []string{"ok//cluster/3 of 3 members answer"}},
+		"c was replaced": {func(a, b, c *NodeProbe) {
 			c.silent()
 			a.misses(2)
 			b.misses(2)
@@ -82,50 +82,50 @@ func TestDiagnoseConcludes(t *testing.T) {
 		}, []string{
 			"warning/c/member/it was replaced by d, and is still a member", "warning//margin/no further node may be lost", "ok//cluster/2 of 3 members answer",
 		}},
-		"c is cut off": {func(a, b, c *Witness) {
+		"c is cut off": {func(a, b, c *NodeProbe) {
 			a.misses(2)
 			b.misses(2)
 			c.misses(0, 1)
 			c.status.Quorum, c.status.StateAgeSeconds = false, 90
 		}, []string{"broken/c/quorum/it hears from no majority for 1 minute 30 seconds", "broken/c/network/it and a, b do not reach each other"}},
-		"nobody reaches anybody": {func(a, b, c *Witness) {
+		"nobody reaches anybody": {func(a, b, c *NodeProbe) {
 			a.misses(1, 2)
 			b.misses(0, 2)
 			c.misses(0, 1)
-			for _, w := range []*Witness{a, b, c} {
+			for _, w := range []*NodeProbe{a, b, c} {
 				w.status.Quorum = false
 			}
 		}, []string{
 			"broken//quorum/none, although 3 of 3 voters run and 2 are enough", "broken/a/network/it and b, c do not", "broken/b/network/it and c do not",
 		}},
-		"a has yet to notice that it is alone": {func(a, b, c *Witness) { b.silent(); c.silent(); a.misses(1, 2) },
+		"a has yet to notice that it is alone": {func(a, b, c *NodeProbe) { b.silent(); c.silent(); a.misses(1, 2) },
 			[]string{"broken//quorum/none: 1 of 3 voters take part, and 2 are needed", "broken/b/node/it is down", "broken/c/node/it is down"}},
-		"c does not reach the others": {func(a, b, c *Witness) { c.misses(0, 1) }, []string{"broken/c/network/it does not reach a, b, but they reach it"}},
-		"b does not reach c":          {func(a, b, c *Witness) { b.misses(2) }, []string{"broken/c/network/it reaches b, but they do not reach it"}},
-		"c is not reached from here only": {func(a, b, c *Witness) { c.silent() },
+		"c does not reach the others": {func(a, b, c *NodeProbe) { c.misses(0, 1) }, []string{"broken/c/network/it does not reach a, b, but they reach it"}},
+		"b does not reach c":          {func(a, b, c *NodeProbe) { b.misses(2) }, []string{"broken/c/network/it reaches b, but they do not reach it"}},
+		"c is not reached from here only": {func(a, b, c *NodeProbe) { c.silent() },
 			[]string{"warning/c/node/it runs and answers a, b, but not here: nothing listens at unix:/none", "ok//cluster/2 of 3 members answer here"}},
-		"c is down": {func(a, b, c *Witness) { c.silent(); a.misses(2); b.misses(2) },
+		"c is down": {func(a, b, c *NodeProbe) { c.silent(); a.misses(2); b.misses(2) },
 			[]string{"broken/c/node/it is down: nothing listens at unix:/none: " +
 				"it does not run, or waits for its seal secret; nor does it answer a, b for 1 minute 30 seconds"}},
-		"nobody answers": {func(a, b, c *Witness) { a.silent(); b.silent(); c.silent() },
+		"nobody answers": {func(a, b, c *NodeProbe) { a.silent(); b.silent(); c.silent() },
 			[]string{
 				"broken//quorum/no node tells its status, of 3 that were asked", "broken/a/node/it is down",
 				"broken/b/node/it is down", "broken/c/node/it is down",
 			}},
-		"only a answers, and the others may go on without it": {func(a, b, c *Witness) {
+		"only a answers, and the others may go on without it": {func(a, b, c *NodeProbe) {
 			b.fails(syscall.EHOSTUNREACH)
 			c.fails(syscall.EHOSTUNREACH)
 			a.misses(1, 2)
 			a.status.Quorum = false
 		}, []string{"broken//quorum/none is seen from here: 1 of 3 voters take part, and b, c, which do not answer here, may have one",
 			"broken/b/node/it does not answer: unix:/none cannot be reached; nor does it answer a", "broken/c/node/it does not answer"}},
-		"only a tells all, and the others have a quorum without it": {func(a, b, c *Witness) {
+		"only a tells all, and the others have a quorum without it": {func(a, b, c *NodeProbe) {
 			b.tells(nil)
 			c.tells(nil)
 			a.misses(1, 2)
 			a.status.Quorum = false
 		}, []string{"broken/a/quorum/it hears from no majority, and others do", "not checked/b/node/it tells this caller", "not checked/c/node/"}},
-		"only a tells all, and nobody has a quorum": {func(a, b, c *Witness) {
+		"only a tells all, and nobody has a quorum": {func(a, b, c *NodeProbe) {
 			b.tells(nil)
 			c.tells(nil)
 			a.misses(1, 2)
@@ -134,7 +134,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			"broken//quorum/none, although 3 of 3 voters run",
 			"not checked/b/node/it tells this caller only that it is open, and hears from no majority", "not checked/c/node/",
 		}},
-		"only a answers, and one other may run": {func(a, b, c *Witness) {
+		"only a answers, and one other may run": {func(a, b, c *NodeProbe) {
 			b.fails(syscall.EHOSTUNREACH)
 			c.silent()
 			a.misses(1, 2)
@@ -143,57 +143,57 @@ func TestDiagnoseConcludes(t *testing.T) {
 			"broken//quorum/none: 1 of 3 voters take part, and 2 are needed. 1 more must come back, of: b, c",
 			"broken/b/node/it does not answer", "broken/c/node/it is down",
 		}},
-		"this user may not open the socket": {func(a, b, c *Witness) { c.fails(syscall.EACCES) },
+		"this user may not open the socket": {func(a, b, c *NodeProbe) { c.fails(syscall.EACCES) },
 			[]string{"warning/c/node/it runs and answers a, b, but not here: this user may not open unix:/none", "ok//"}},
-		"c's name is not known here": {func(a, b, c *Witness) { c.fails(&net.DNSError{Name: "c.example", IsNotFound: true}) },
+		"c's name is not known here": {func(a, b, c *NodeProbe) { c.fails(&net.DNSError{Name: "c.example", IsNotFound: true}) },
 			[]string{"warning/c/node/it runs and answers a, b, but not here: the name c.example has no address here", "ok//"}},
-		"no TLS at c's port": {func(a, b, c *Witness) { c.fails(tls.RecordHeaderError{}) },
+		"no TLS at c's port": {func(a, b, c *NodeProbe) { c.fails(tls.RecordHeaderError{}) },
 			[]string{"warning/c/node/it runs and answers a, b, but not here: a program that is no node answers at unix:/none", "ok//"}},
-		"without a key": {func(a, b, c *Witness) { c.tells(nil) },
+		"without a key": {func(a, b, c *NodeProbe) { c.tells(nil) },
 			[]string{"not checked/c/node/it tells this caller only that it is open", "ok//cluster/"}},
-		"with a key that may not": {func(a, b, c *Witness) {
-			for _, w := range []*Witness{a, b, c} {
+		"with a key that may not": {func(a, b, c *NodeProbe) {
+			for _, w := range []*NodeProbe{a, b, c} {
 				w.tells(&api.Error{Code: api.CodeForbidden})
 			}
 		}, []string{
 			"broken//key/no node tells this caller more than its health, of 3 that were asked",
 			"not checked/a/node/", "not checked/b/node/", "not checked/c/node/",
 		}},
-		"c waits for its PIN": {func(a, b, c *Witness) {
+		"c waits for its PIN": {func(a, b, c *NodeProbe) {
 			c.status.Node.State, c.status.Node.Missing = api.StateSealed, "sealed: no PIN"
 			c.device.State, c.device.Why = "locked", "no PIN"
 		}, []string{"broken/c/device/soft S is locked: no PIN"}},
-		"c waits for its seal secret": {func(a, b, c *Witness) {
+		"c waits for its seal secret": {func(a, b, c *NodeProbe) {
 			c.status.Node = api.NodeStatus{Name: "c", State: api.StateSealed, Missing: "sealed: no secret"}
 		},
 			[]string{"broken/c/sealed/sealed: no secret"}},
-		"c is in no cluster": {func(a, b, c *Witness) {
+		"c is in no cluster": {func(a, b, c *NodeProbe) {
 			c.ID, c.status = "new", &api.Status{Node: api.NodeStatus{ID: "new", Name: "d", State: api.StateUnready}}
 		}, []string{"broken/c/cluster/it is in no cluster", "warning/c/node/it runs and answers a, b, but not here: its address is not known"}},
-		"c is of another cluster": {func(a, b, c *Witness) { c.ID, c.status.Cluster.ID, c.status.Node.Applied = "new", "theirs", 99 },
+		"c is of another cluster": {func(a, b, c *NodeProbe) { c.ID, c.status.Cluster.ID, c.status.Node.Applied = "new", "theirs", 99 },
 			[]string{"warning/c/node/", "warning/c/cluster/it is in another cluster, theirs", "ok//cluster/2 of 3"}},
-		"c waits for the state of the cluster": {func(a, b, c *Witness) {
+		"c waits for the state of the cluster": {func(a, b, c *NodeProbe) {
 			c.status.Members, c.status.Quorum, c.status.Node.State, c.status.Node.Missing = nil, false, api.StateUnready, "the state has yet to arrive"
 		}, []string{"broken/c/quorum/it hears from no majority"}},
-		"c has moved, and has no state yet": {func(a, b, c *Witness) {
+		"c has moved, and has no state yet": {func(a, b, c *NodeProbe) {
 			a.misses(2)
 			b.misses(2)
 			c.looksFor(a, b)
 			c.status.Members = nil
 		}, []string{"broken/c/quorum/it hears from no majority", "broken/c/address/no member answers"}},
-		"all have moved, and c has the former addresses": {func(a, b, c *Witness) {
-			for _, w := range []*Witness{a, b, c} {
+		"all have moved, and c has the former addresses": {func(a, b, c *NodeProbe) {
+			for _, w := range []*NodeProbe{a, b, c} {
 				w.status.Node.Address = "new " + w.Name
 			}
-			for _, w := range []*Witness{a, b} {
+			for _, w := range []*NodeProbe{a, b} {
 				w.status.Members[0].Address, w.status.Members[1].Address = "new a", "new b"
 				w.misses(2)
 			}
 			c.misses(0, 1)
 			c.looksFor(a, b)
 		}, []string{"broken/c/quorum/it hears from no majority", "broken/c/address/no member answers"}},
-		"c is cut off, and nobody has moved": {func(a, b, c *Witness) {
-			for _, w := range []*Witness{a, b, c} {
+		"c is cut off, and nobody has moved": {func(a, b, c *NodeProbe) {
+			for _, w := range []*NodeProbe{a, b, c} {
 				w.status.Node.Address = "x"
 			}
 			a.misses(2)
@@ -201,87 +201,87 @@ func TestDiagnoseConcludes(t *testing.T) {
 			c.misses(0, 1)
 			c.looksFor(a, b)
 		}, []string{"broken/c/quorum/it hears from no majority", "broken/c/network/it and a, b do not reach each other", "broken/c/address/no member answers"}},
-		"c does not know yet whose its objects are": {func(a, b, c *Witness) { c.device.UnknownObjects = 2 },
+		"c does not know yet whose its objects are": {func(a, b, c *NodeProbe) { c.device.UnknownObjects = 2 },
 			[]string{"not checked/c/device/it is not known yet whether 2 objects in it belong to keys", "ok//cluster/"}},
-		"c's device is gone, and says so twice": {func(a, b, c *Witness) {
+		"c's device is gone, and says so twice": {func(a, b, c *NodeProbe) {
 			c.status.Node.State, c.status.Node.Missing = api.StateUnready, "the device is gone"
 			c.device.State, c.device.Why = "gone", "pulled"
 		}, []string{"broken/c/device/soft S is gone: pulled"}},
-		"c has not found its device since its start": {func(a, b, c *Witness) {
+		"c has not found its device since its start": {func(a, b, c *NodeProbe) {
 			c.device.State, c.device.Kind, c.device.Serial = "gone", "", ""
 		}, []string{"broken/c/device/its device is gone"}},
-		"c's device has another DKEK": {func(a, b, c *Witness) { c.device.State, c.device.KCV = "foreign DKEK", "cd" },
+		"c's device has another DKEK": {func(a, b, c *NodeProbe) { c.device.State, c.device.KCV = "foreign DKEK", "cd" },
 			[]string{"broken/c/device/soft S holds another DKEK than the cluster's"}},
-		"c's device is blank": {func(a, b, c *Witness) {
+		"c's device is blank": {func(a, b, c *NodeProbe) {
 			c.device.State, c.device.KCV, c.device.UserTries, c.device.SOTries = "blank", "", 0, 0
 		},
 			[]string{"broken/c/device/soft S (blank) does not hold the DKEK"}},
-		"c's PINs": {func(a, b, c *Witness) { c.device.UserTries, c.device.SOTries = 0, 2 },
+		"c's PINs": {func(a, b, c *NodeProbe) { c.device.UserTries, c.device.SOTries = 0, 2 },
 			[]string{"broken/c/PIN tries/the PIN is blocked", "warning/c/SO-PIN tries/2 left"}},
-		"c's SO-PIN is blocked, and its keys work": {func(a, b, c *Witness) { c.device.SOTries = 0 },
+		"c's SO-PIN is blocked, and its keys work": {func(a, b, c *NodeProbe) { c.device.SOTries = 0 },
 			[]string{"warning/c/SO-PIN tries/the SO-PIN is blocked for good", "ok//"}},
-		"disks": {func(a, b, c *Witness) { b.status.Node.Disk.Free, c.status.Node.Disk.Free = 100<<20, 0 },
+		"disks": {func(a, b, c *NodeProbe) { b.status.Node.Disk.Free, c.status.Node.Disk.Free = 100<<20, 0 },
 			[]string{"broken/c/disk/0 MiB", "warning/b/disk/100 MiB"}},
-		"c differs": {func(a, b, c *Witness) { c.status.Node.Digest = "e" }, []string{"broken/c/state/its state after entry 9 is not that of a, b"}},
-		"a and c differ, and nobody knows who is right": {func(a, b, c *Witness) { b.silent(); c.status.Node.Digest = "e" },
+		"c differs": {func(a, b, c *NodeProbe) { c.status.Node.Digest = "e" }, []string{"broken/c/state/its state after entry 9 is not that of a, b"}},
+		"a and c differ, and nobody knows who is right": {func(a, b, c *NodeProbe) { b.silent(); c.status.Node.Digest = "e" },
 			[]string{"broken//state/the states of a, c after entry 9 differ, and no majority shows which is right", "warning/b/node/"}},
-		"c lags": {func(a, b, c *Witness) { c.status.Node.Applied, c.behind = 2, 7 }, []string{"warning/c/log/it lags by 7 entries", "ok//cluster/"}},
-		"a share too few": {func(a, b, c *Witness) {
+		"c lags": {func(a, b, c *NodeProbe) { c.status.Node.Applied, c.behind = 2, 7 }, []string{"warning/c/log/it lags by 7 entries", "ok//cluster/"}},
+		"a share too few": {func(a, b, c *NodeProbe) {
 			a.status.Restore = api.Restore{Needed: 2, Holders: []string{"a"}, Why: "shares are lost"}
 		}, []string{"broken//shares/no blank device could be filled now: shares are lost. 1 more must come back"}},
-		"shares are lost for good": {func(a, b, c *Witness) {
+		"shares are lost for good": {func(a, b, c *NodeProbe) {
 			a.status.Restore = api.Restore{Needed: 2, Holders: []string{"a"}, Why: "shares are lost"}
 			a.status.Warnings, a.status.Topics = []string{"beyond reach"}, []api.Topic{api.TopicLost}
 		}, []string{"broken//lost/beyond reach"}},
-		"no voter may be lost": {func(a, b, c *Witness) { a.status.CanLose = api.CanLose{Shares: 1} },
+		"no voter may be lost": {func(a, b, c *NodeProbe) { a.status.CanLose = api.CanLose{Shares: 1} },
 			[]string{"warning//margin/no further node may be lost: with one voter less there is no quorum", "ok//"}},
-		"c holds a version back": {func(a, b, c *Witness) { a.status.Members[0].ReadsTo, a.status.Members[1].ReadsTo = 4, 4 },
+		"c holds a version back": {func(a, b, c *NodeProbe) { a.status.Members[0].ReadsTo, a.status.Members[1].ReadsTo = 4, 4 },
 			[]string{"warning/c/version/it reads commands up to version 3 only", "ok//cluster/"}},
-		"the host has removed c": {func(a, b, c *Witness) {
+		"the host has removed c": {func(a, b, c *NodeProbe) {
 			at := time.Unix(1e9, 0)
 			a.status.Members[2].Removal = &api.Removal{At: &at}
 		}, []string{
 			"warning/c/removal/its server is no longer in the host's log; the custodian will be removed at 2001-09-09T01:46:40Z, unless", "ok//cluster/",
 		}},
-		"the host has removed c, whose share is needed": {func(a, b, c *Witness) { a.status.Members[2].Removal = &api.Removal{Prevented: "too few"} },
+		"the host has removed c, whose share is needed": {func(a, b, c *NodeProbe) { a.status.Members[2].Removal = &api.Removal{Prevented: "too few"} },
 			[]string{
 				"warning/c/removal/its server is no longer in the host's log; the custodian stays a member, since it cannot be removed: too few",
 				"ok//cluster/",
 			}},
-		"a ceremony waits": {func(a, b, c *Witness) {
+		"a ceremony waits": {func(a, b, c *NodeProbe) {
 			a.status.Ceremonies = []api.Ceremony{
 				{ID: "1", Kind: "drill", State: api.CeremonyOpen, Needed: 2, ExpiresAt: time.Unix(1e9, 0), Approvals: make([]api.Approval, 1)},
 			}
 		}, []string{"warning//ceremony/drill 1 has 1 of 2 approvals, and ends at 2001-09-09T01:46:40Z", "ok//cluster/"}},
-		"d leads the host's log without a custodian": {func(a, b, c *Witness) {
-			for _, w := range []*Witness{a, b, c} {
+		"d leads the host's log without a custodian": {func(a, b, c *NodeProbe) {
+			for _, w := range []*NodeProbe{a, b, c} {
 				w.status.Quorum, w.status.HostLog = false, &api.HostLog{Leader: "d", WithoutCustodian: []string{"d", "e"}}
 				w.status.Warnings, w.status.Topics = []string{"d leads"}, []api.Topic{api.TopicLeader}
 			}
 		}, []string{"broken/d/leader/it leads the host's log, and has no custodian", "warning/e/custodian/it is a member of the host's log"}},
-		"d has no custodian, and b leads the host's log": {func(a, b, c *Witness) {
+		"d has no custodian, and b leads the host's log": {func(a, b, c *NodeProbe) {
 			a.status.HostLog = &api.HostLog{Leader: "b", WithoutCustodian: []string{"d"}}
 		}, []string{"warning/d/custodian/it is a member of the host's log", "ok//cluster/3 of 3"}},
-		"c leads the host's log, and its custodian is down": {func(a, b, c *Witness) {
+		"c leads the host's log, and its custodian is down": {func(a, b, c *NodeProbe) {
 			c.silent()
-			for _, w := range []*Witness{a, b} {
+			for _, w := range []*NodeProbe{a, b} {
 				w.misses(2)
 				w.status.Quorum, w.status.HostLog = false, &api.HostLog{Leader: "c"}
 				w.status.Warnings, w.status.Topics = []string{"c leads"}, []api.Topic{api.TopicLeader}
 			}
 		}, []string{"broken/c/leader/it leads the host's log, and its custodian does not answer", "broken/c/node/it is down"}},
-		"the program around the nodes was restored": {func(a, b, c *Witness) {
-			for _, w := range []*Witness{b, c} {
+		"the program around the nodes was restored": {func(a, b, c *NodeProbe) {
+			for _, w := range []*NodeProbe{b, c} {
 				w.status.Warnings, w.status.Topics = []string{"put back"}, []api.Topic{api.TopicRestored}
 			}
 			c.status.Node.State, c.status.Node.Missing = api.StateUnready, "put back"
 		}, []string{"broken//restored/the program around the nodes was restored from a backup, as b, c noticed: changes are refused"}},
-		"what nodes warn of": {func(a, b, c *Witness) {
+		"what nodes warn of": {func(a, b, c *NodeProbe) {
 			a.status.Warnings, a.status.Topics = []string{"no quorum", "a's clock", "few copies"}, []api.Topic{api.TopicQuorum, api.TopicClock, api.TopicCopies}
 			b.status.Warnings, b.status.Topics = []string{"on this node: x", "b's clock"}, []api.Topic{api.TopicRecord, api.TopicClock}
 			c.status.Warnings, c.status.Topics = []string{"c's certificate"}, []api.Topic{api.TopicCertificate}
 		}, []string{"broken//clock/a's clock", "broken/b/record/on this node: x", "warning//copies/few copies", "warning/c/certificate/c's certificate"}},
-		"logins fail at b and c": {func(a, b, c *Witness) {
+		"logins fail at b and c": {func(a, b, c *NodeProbe) {
 			b.status.Warnings, b.status.Topics = []string{"no host"}, []api.Topic{api.TopicLogin}
 			c.status.Warnings, c.status.Topics = []string{"no keys"}, []api.Topic{api.TopicLogin}
 		}, []string{"warning/b/login/no host", "warning/c/login/no keys", "ok//cluster/"}},
@@ -291,7 +291,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			test.says(heard[0], heard[1], heard[2])
 			var got []string
 			for _, c := range diagnose("ours", heard) {
-				if c.Verdict != localdevice.Fine && c.Verdict != localdevice.Unchecked && c.Fix == "" &&
+				if c.Verdict != localdevice.VerdictOK && c.Verdict != localdevice.VerdictUnchecked && c.Fix == "" &&
 					!slices.Contains([]string{"clock", "record", "lost", "address"}, c.Check) {
 					t.Errorf("nothing mends %+v", c)
 				}
@@ -337,7 +337,7 @@ func TestDiagnoseInAnotherProgram(t *testing.T) {
 	for _, embedded := range []bool{false, true} {
 		heard := ward3()
 		a, b, c := heard[0], heard[1], heard[2]
-		for _, w := range []*Witness{a, b} {
+		for _, w := range []*NodeProbe{a, b} {
 			w.status.Node.Embedded = embedded
 			w.misses(2)
 		}
@@ -375,23 +375,23 @@ func TestDiagnoseEmbeddedNodesWithoutACluster(t *testing.T) {
 func TestAdviceForDevices(t *testing.T) {
 	const replace = `nodectl device replace --node c --reason "new device"`
 	for name, test := range map[string]struct {
-		says func(a, c *Witness)
+		says func(a, c *NodeProbe)
 		want string
 	}{
-		"blank": {func(_, c *Witness) { c.device.State, c.device.KCV = "blank", "" }, replace},
-		"blank, and a ceremony waits": {func(a, c *Witness) {
+		"blank": {func(_, c *NodeProbe) { c.device.State, c.device.KCV = "blank", "" }, replace},
+		"blank, and a ceremony waits": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "blank", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "provision", State: api.CeremonyOpen}}
 		}, "see whether ceremony 7 fills it already: nodectl ceremony show 7; only if not: " + replace},
-		"half filled by a ceremony": {func(a, c *Witness) {
+		"half filled by a ceremony": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "shares missing", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "provision", State: api.CeremonyApproved}}
 		}, "see whether ceremony 7 fills it already: nodectl ceremony show 7; only if not: put back"},
-		"another ceremony": {func(a, c *Witness) {
+		"another ceremony": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "blank", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "govern", State: api.CeremonyOpen}}
 		}, replace},
-		"keys that were not loaded": {func(_, c *Witness) { c.device.Restored = &api.Restored{Total: 3, Failed: 2} },
+		"keys that were not loaded": {func(_, c *NodeProbe) { c.device.Restored = &api.Restored{Total: 3, Failed: 2} },
 			"the node tries again by itself, and its log says why"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -431,7 +431,7 @@ func TestDiagnoseNamesAnEmptiedDataFolder(t *testing.T) {
 		if !reached {
 			heard[0].misses(2)
 			heard[1].misses(2)
-			socket := &Witness{
+			socket := &NodeProbe{
 				Endpoint: api.Endpoint{Name: "c", Address: "unix:/c"}, status: &api.Status{Node: api.NodeStatus{Name: "c", State: api.StateOpen}},
 			}
 			heard, want = append(heard, socket), 2

@@ -17,9 +17,9 @@ func (e *examination) findSecondCluster() (fenced bool) {
 			if w.status.Topics[i] != api.TopicSecondCluster {
 				continue
 			}
-			verdict, cause := localdevice.Warned, w.status.WarningCauses[text]
+			verdict, cause := localdevice.VerdictWarning, w.status.WarningCauses[text]
 			if cause == api.CauseFenced || cause == api.CauseNotFenced {
-				verdict = localdevice.Broken
+				verdict = localdevice.VerdictBroken
 			}
 			fenced = fenced || cause == api.CauseFenced
 			e.found(verdict, w.status.Node.Name, string(api.TopicSecondCluster), text, "")

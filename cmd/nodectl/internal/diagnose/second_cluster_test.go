@@ -11,7 +11,7 @@ import (
 func TestEitherSideReportsASecondCluster(t *testing.T) {
 	const text = "a member was declared lost"
 	for cause, want := range map[api.Cause]localdevice.Verdict{
-		api.CauseFenced: localdevice.Broken, api.CauseNotFenced: localdevice.Broken, "": localdevice.Warned,
+		api.CauseFenced: localdevice.VerdictBroken, api.CauseNotFenced: localdevice.VerdictBroken, "": localdevice.VerdictWarning,
 	} {
 		heard := ward3()
 		status := heard[1].status

@@ -33,8 +33,8 @@ const (
 	elseStranger = "else another host has its address, or it is in another cluster"
 )
 
-// Silence explains, from its error, why the witness gave no status, and what to do about it.
-func (w *Witness) Silence() silence {
+// ExplainFailure explains, from its error, why the witness gave no status, and what to do about it.
+func (w *NodeProbe) ExplainFailure() silence {
 	var stranger *client.PinError
 	var said *api.Error
 	var unnamed *net.DNSError
@@ -59,8 +59,8 @@ func (w *Witness) Silence() silence {
 	case errors.Is(w.Err, syscall.ECONNREFUSED), errors.Is(w.Err, fs.ErrNotExist):
 		return silence{"nothing listens at " + w.Address, ": it does not run, or waits for its seal secret",
 			"on its machine: systemctl status keycustodian; if it waits, " + atSocket + "device enter seal; if its address has changed, ask there with --addr"}
-	case cli.IsPortForNodes(w.Err):
-		return silence{w.Address + " accepts connections, but answers no client", "", cli.PortForNodes}
+	case cli.IsPeerPortError(w.Err):
+		return silence{w.Address + " accepts connections, but answers no client", "", cli.PeerPortHint}
 	case w.hurried:
 		return silence{w.Address + " did not answer in time", "", "give it a longer --timeout"}
 	case w.Connects && !timedOut(w.Err):
@@ -89,13 +89,13 @@ func connects(address string) bool {
 // silenceOf returns what was seen at the addresses of a member that gives no answer.
 func (e *examination) silenceOf(m api.Member) silence {
 	if w := e.failureOf(m); w != nil {
-		return w.Silence()
+		return w.ExplainFailure()
 	}
 	return silence{"its address is not known", "", "give it with --addr"}
 }
 
 // failureOf returns the first failed attempt to ask a member, or nil.
-func (e *examination) failureOf(m api.Member) *Witness {
+func (e *examination) failureOf(m api.Member) *NodeProbe {
 	for _, w := range e.heard {
 		if w.Err != nil && (w.ID == m.ID || w.Address == m.APIAddress || w.Address == m.Address) {
 			return w
@@ -124,7 +124,7 @@ func (e *examination) findSilent() {
 			if p.State != "" && p.State != api.StateOpen {
 				what += "; they call it " + p.State
 			}
-			e.found(localdevice.Warned, p.Name, "node", fmt.Sprintf("it runs and answers %s, but not here: %s", strings.Join(p.seen, ", "), what),
+			e.found(localdevice.VerdictWarning, p.Name, "node", fmt.Sprintf("it runs and answers %s, but not here: %s", strings.Join(p.seen, ", "), what),
 				fix+"; or ask from another machine")
 			continue
 		}
@@ -135,12 +135,12 @@ func (e *examination) findSilent() {
 			what += fmt.Sprintf("; nor does it answer %s%s", strings.Join(p.not, ", "), since(p.mute))
 		}
 		if w := e.failureOf(p.Member); w != nil && errors.As(w.Err, new(*client.PinError)) { // only here: a member that others reach has its data
-			fix = ifRotated + "; " + hints.Emptied(p.Name, atSocket) + "; " + elseStranger
+			fix = ifRotated + "; " + hints.RejoinEmptiedNode(p.Name, atSocket) + "; " + elseStranger
 		} else if e.best != nil && e.best.Restore.Possible && e.best.HostLog == nil {
 			fix += "; if its machine is lost: nodectl node replace " + p.Name + " (docs/repair/repair-node.md)" +
 				", or without a new one nodectl cluster change --remove " + p.Name
 		}
-		e.found(localdevice.Broken, p.Name, "node", what, fix)
+		e.found(localdevice.VerdictBroken, p.Name, "node", what, fix)
 	}
 }
 
@@ -150,16 +150,16 @@ func (e *examination) findReplaced(p *subject) {
 	if p.takesPart() {
 		fix += "; or if it stays, give it a share again: nodectl dkek reshare"
 	}
-	e.found(localdevice.Warned, p.Name, "member", "it was replaced by "+p.ReplacedBy+", and is still a member", fix)
+	e.found(localdevice.VerdictWarning, p.Name, "member", "it was replaced by "+p.ReplacedBy+", and is still a member", fix)
 }
 
 // findTightLipped reports a node that tells only its health.
-func (e *examination) findTightLipped(name string, w *Witness) {
-	state := cli.Standing(w.health.State, w.health.Missing)
+func (e *examination) findTightLipped(name string, w *NodeProbe) {
+	state := cli.FormatNodeState(w.health.State, w.health.Missing)
 	if !w.health.Quorum {
 		state += ", and hears from no majority"
 	}
-	e.found(localdevice.Unchecked, name, "node", "it tells this caller only that it is "+state, "give an operator's or auditor's key with NODECTL_KEY")
+	e.found(localdevice.VerdictUnchecked, name, "node", "it tells this caller only that it is "+state, "give an operator's or auditor's key with NODECTL_KEY")
 }
 
 // findStrange reports nodes that are not in the cluster, and given addresses at which no member
@@ -171,13 +171,13 @@ func (e *examination) findStrange() {
 		case id == "" && slices.ContainsFunc(e.members, func(p subject) bool {
 			return p.Name == w.Name && len(p.not) > 0 && len(p.seen) == 0 && p.self == nil
 		}):
-			e.found(localdevice.Broken, w.Name, "cluster", "it is in no cluster, and has the name of a member that does not answer",
-				hints.Emptied(w.Name, atSocket))
+			e.found(localdevice.VerdictBroken, w.Name, "cluster", "it is in no cluster, and has the name of a member that does not answer",
+				hints.RejoinEmptiedNode(w.Name, atSocket))
 		case id == "":
-			e.found(localdevice.Broken, w.Name, "cluster", "it is in no cluster",
+			e.found(localdevice.VerdictBroken, w.Name, "cluster", "it is in no cluster",
 				"on that node: "+atSocket+"cluster init to begin one, or cluster join with a token of an existing one")
 		default:
-			e.found(localdevice.Warned, w.Name, "cluster", fmt.Sprintf("it is in another cluster, %.32s", id),
+			e.found(localdevice.VerdictWarning, w.Name, "cluster", fmt.Sprintf("it is in another cluster, %.32s", id),
 				"leave it out of --addr and NODECTL_ADDR, or give the cluster file of that cluster")
 		}
 	}
@@ -190,11 +190,11 @@ func (e *examination) findStrange() {
 			e.findTightLipped(w.Address, w)
 			continue
 		}
-		v := localdevice.Warned
+		v := localdevice.VerdictWarning
 		if e.best == nil {
-			v = localdevice.Broken
+			v = localdevice.VerdictBroken
 		}
-		s := w.Silence()
+		s := w.ExplainFailure()
 		e.found(v, "", "address", s.Seen+s.means, s.Fix)
 	}
 }

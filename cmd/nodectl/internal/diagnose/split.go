@@ -30,10 +30,10 @@ func (e *examination) findSplit() bool {
 	}
 	what := fmt.Sprintf("%s has the state of a recovery or restore, and %s has the former state", newest.Node.Name, former.Node.Name)
 	if former.Quorum {
-		e.found(localdevice.Broken, "", "cluster", what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
+		e.found(localdevice.VerdictBroken, "", "cluster", what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
 			`wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`)
 	} else if !e.best.Quorum {
-		e.found(localdevice.Broken, "", "cluster", what,
+		e.found(localdevice.VerdictBroken, "", "cluster", what,
 			"a restore must be carried out on a majority of the voters, or given up: see step 5 of docs/repair/repair-logs.md")
 	}
 	return former.Quorum

@@ -19,7 +19,7 @@ import (
 
 // Command returns nodectl dkek.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("dkek", "the DKEK (device key encryption key), which wraps every key, and its shares",
+	return cli.GroupCommand("dkek", "the DKEK (device key encryption key), which wraps every key, and its shares",
 		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
 		dkekEscrow(a), dkekCheck(a))
 }
@@ -45,7 +45,7 @@ nodectl cluster setup includes this step.`,
 	}
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -106,19 +106,19 @@ changed. Afterwards the DKEK counts as imported.`,
 			}
 			switch {
 			case len(people.files) > 0 && (len(where)+len(files)+len(names)+request.Threshold > 0 || passwords.given()):
-				return cli.Usage("give --escrow alone: open the reshare with --at first, " +
+				return cli.UsageErrorf("give --escrow alone: open the reshare with --at first, " +
 					"and type in .pbe files in another run")
 			case len(people.files) > 0:
 				return typeEscrow(a, c, fsm.CeremonyReshare, people)
 			case people.given():
-				return cli.Usage("--identity and --with belong to --escrow FILE")
+				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
 			case len(files) > 0 && (len(where) > 0 || len(names) > 0 || request.Threshold != 0):
-				return cli.Usage("open the reshare with --at first; " +
+				return cli.UsageErrorf("open the reshare with --at first; " +
 					"type in the share files on the nodes when it is approved")
 			case len(files) > 0:
 				return typeShares(a, c, fsm.CeremonyReshare, files, passwords)
 			case passwords.given():
-				return cli.Usage("--password-source and --password-parts are for share files: name them")
+				return cli.UsageErrorf("--password-source and --password-parts are for share files: name them")
 			}
 			request.CeremonyTerms = f.Terms()
 			request.Holders = names
@@ -126,7 +126,7 @@ changed. Afterwards the DKEK counts as imported.`,
 				return retire.run(a, c, f, request)
 			}
 			var err error
-			if request.At, err = cli.ParseAt(where); err != nil {
+			if request.At, err = cli.ParseAtFlag(where); err != nil {
 				return err
 			}
 			f.NoWait = f.NoWait || len(where) > 0 // the files are still to be typed in
@@ -142,7 +142,7 @@ changed. Afterwards the DKEK counts as imported.`,
 		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
 	people.add(c)
 	retire.add(a, c)
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -166,7 +166,7 @@ that a restore would work.`,
 	c.Flags().IntVar(&request.Sample, "sample", 10, "how `MANY` wrapped keys are verified")
 	c.Flags().BoolVar(&request.InForce, "in-force", false,
 		"drill the active shares, even if newer ones await verification")
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -178,15 +178,15 @@ func dkekStatus(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var d api.DKEK
-			if err := a.Ask(ctx, api.DKEKStatus, nil, &d); err != nil {
+			if err := a.Call(ctx, api.DKEKStatus, nil, &d); err != nil {
 				return err
 			}
-			return a.Show(d, func(w io.Writer) { ShowDKEK(w, d) })
+			return a.PrintResult(d, func(w io.Writer) { PrintDKEK(w, d) })
 		},
 	}
 }
 
-func ShowDKEK(w io.Writer, d api.DKEK) {
+func PrintDKEK(w io.Writer, d api.DKEK) {
 	cli.Row(w, "DKEK", d.State)
 	if d.State == "none" || d.State == "unknown" {
 		return

@@ -44,7 +44,7 @@ with nodectl dkek status.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if identity == "" {
-				return cli.Usage("give the age key that the file is for with --identity")
+				return cli.UsageErrorf("give the age key that the file is for with --identity")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -72,9 +72,9 @@ func showPaper(a *cli.App, file operator.EscrowFile) error {
 	if err != nil {
 		return err
 	} else if a.Output == "json" {
-		return a.Show(map[string]string{"paper": parsed.Paper()}, nil)
+		return a.PrintResult(map[string]string{"paper": parsed.PaperText()}, nil)
 	}
-	_, err = io.WriteString(a.Out, parsed.Paper()) // Show would shorten the lines in a narrow terminal
+	_, err = io.WriteString(a.Out, parsed.PaperText()) // Show would shorten the lines in a narrow terminal
 	return err
 }
 
@@ -83,7 +83,7 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 		operator.EscrowInfo
 		Good bool `json:"good"`
 	}{info, true}
-	return a.Show(shown, func(w io.Writer) {
+	return a.PrintResult(shown, func(w io.Writer) {
 		cli.Row(w, "share", "good: it matches its dealers' commitments")
 		cli.Row(w, "person", shown.Person+" "+shown.Recipient)
 		cli.Row(w, "cluster", shown.Cluster+" "+shown.ClusterName)
@@ -115,9 +115,9 @@ func (f *keeperFlags) given() bool { return len(f.files)+len(f.identities)+len(f
 func typeEscrow(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f keeperFlags) error {
 	switch {
 	case len(f.identities) != len(f.files):
-		return cli.Usage("%d --identity for %d --escrow: give each its own", len(f.identities), len(f.files))
+		return cli.UsageErrorf("%d --identity for %d --escrow: give each its own", len(f.identities), len(f.files))
 	case len(f.with) < 2:
-		return cli.Usage("name with --with all the people who give a share, as nodectl dkek check shows them")
+		return cli.UsageErrorf("name with --with all the people who give a share, as nodectl dkek check shows them")
 	}
 	return enterAtNode(a, c, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
 		files := make([]operator.EscrowFile, len(f.files))

@@ -50,7 +50,7 @@ change that.`,
 			}
 			for _, path := range args {
 				if filepath.Ext(path) != ".person" {
-					return cli.Usage("open the escrow with --person first, or with files NAME.person; " +
+					return cli.UsageErrorf("open the escrow with --person first, or with files NAME.person; " +
 						"write the files on the nodes when it is approved")
 				}
 				p, err := personcmd.Read(c.Context(), a, path)
@@ -70,27 +70,27 @@ change that.`,
 		"`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; repeatable")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"how `MANY` of the people can reconstruct the DKEK, 2 at least")
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
 // escrowTo reads --person into a request.
 func escrowTo(request *api.EscrowRequest, people []string) error {
 	if len(people) < 2 || len(people) > dkek.MaxHolders {
-		return cli.Usage("give --person NAME=RECIPIENT for 2 to %d people to open the escrow, "+
+		return cli.UsageErrorf("give --person NAME=RECIPIENT for 2 to %d people to open the escrow, "+
 			"or the folder to write its files into", dkek.MaxHolders)
 	}
 	if request.Threshold < 2 || request.Threshold > len(people) {
-		return cli.Usage("--threshold says how many of the %d people it takes: 2 to %[1]d", len(people))
+		return cli.UsageErrorf("--threshold says how many of the %d people it takes: 2 to %[1]d", len(people))
 	}
 	for i, text := range people { // errors do not repeat it: a secret key may stand where the recipient should
 		name, rest, found := strings.Cut(text, "=")
 		recipient, node, at := strings.Cut(rest, "@")
 		if !found || at && node == "" {
-			return cli.Usage("--person, number %d: want NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
+			return cli.UsageErrorf("--person, number %d: want NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
 		}
 		if err := escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}); err != nil {
-			return cli.Usage("--person, number %d: %v", i+1, err)
+			return cli.UsageErrorf("--person, number %d: %v", i+1, err)
 		}
 		request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: recipient, Node: node})
 	}
@@ -112,7 +112,7 @@ func writeEscrow(a *cli.App, c *cobra.Command, folder string) error {
 		for _, path := range paths {
 			files = append(files, file{strings.TrimSuffix(filepath.Base(path), ".escrow"), path})
 		}
-		return a.Show(struct {
+		return a.PrintResult(struct {
 			Ceremony string `json:"ceremony"`
 			Files    []file `json:"files"`
 		}{ceremony.ID, files}, func(w io.Writer) {
@@ -127,7 +127,7 @@ func writeEscrow(a *cli.App, c *cobra.Command, folder string) error {
 func atNode(a *cli.App, c *cobra.Command, act func(context.Context, *cli.Session) error) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
-	socket, err := a.Socket()
+	socket, err := a.SocketClient()
 	if err != nil {
 		return err
 	}

@@ -45,7 +45,7 @@ does not change that.`,
 		RunE: func(c *cobra.Command, files []string) error {
 			if len(files) == 1 {
 				if len(names) > 0 {
-					return cli.Usage("open the export with --holder first; " +
+					return cli.UsageErrorf("open the export with --holder first; " +
 						"write the file on the holder when it is approved")
 				}
 				return writeShare(a, c, files[0], password)
@@ -58,7 +58,7 @@ does not change that.`,
 	c.Flags().StringArrayVar(&names, "holder", nil,
 		"`NODE` that writes a file; repeatable, exactly as many as the threshold")
 	c.Flags().StringVar(&password, "password-source", "prompt", "the file's password, "+cli.SourceHelp)
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -70,7 +70,7 @@ func writeShare(a *cli.App, c *cobra.Command, name, source string) error {
 		if err != nil {
 			return err
 		}
-		return a.Show(after, func(w io.Writer) { cli.Row(w, name) })
+		return a.PrintResult(after, func(w io.Writer) { cli.Row(w, name) })
 	})
 }
 
@@ -89,7 +89,7 @@ func shareKey(ctx context.Context, a *cli.App, name, source string) (*secret.Byt
 		}
 		defer again.Wipe()
 		if !again.Equal(password) {
-			return nil, cli.Hint("try again; nothing was released", errors.New("the two passwords differ"))
+			return nil, cli.WithHint("try again; nothing was released", errors.New("the two passwords differ"))
 		}
 	}
 	blank := password.Len() == 0
@@ -97,7 +97,7 @@ func shareKey(ctx context.Context, a *cli.App, name, source string) (*secret.Byt
 		password.With(func(p []byte) { blank = secret.IsBlank(p) })
 	}
 	if blank {
-		return nil, cli.Hint("give one that nobody can guess: it alone protects the file",
+		return nil, cli.WithHint("give one that nobody can guess: it alone protects the file",
 			errors.New("the password is empty"))
 	}
 	line := a.ProgressLine()

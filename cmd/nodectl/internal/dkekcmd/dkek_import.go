@@ -56,32 +56,32 @@ share.`,
 		RunE: func(c *cobra.Command, files []string) error {
 			switch {
 			case len(people.files) > 0 && (len(where)+len(files) > 0 || passwords.given()):
-				return cli.Usage("give --escrow alone: open the import with --at first, " +
+				return cli.UsageErrorf("give --escrow alone: open the import with --at first, " +
 					"and type in .pbe files in another run")
 			case len(people.files) > 0:
 				return typeEscrow(a, c, fsm.CeremonyCreate, people)
 			case people.given():
-				return cli.Usage("--identity and --with belong to --escrow FILE")
+				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
 			case len(where) == 0 && len(files) == 0:
-				return cli.Usage("give --at NODE=COUNT to open the import, or the share files to type them in")
+				return cli.UsageErrorf("give --at NODE=COUNT to open the import, or the share files to type them in")
 			case len(where) > 0 && len(files) > 0:
-				return cli.Usage("open the import with --at first; " +
+				return cli.UsageErrorf("open the import with --at first; " +
 					"type in the share files on the nodes when it is approved")
 			case len(files) > 0:
 				return typeShares(a, c, fsm.CeremonyCreate, files, passwords)
 			case len(passwords.parts) > 0:
-				return cli.Usage("--password-parts is for share files: name them")
+				return cli.UsageErrorf("--password-parts is for share files: name them")
 			}
 			request.CeremonyTerms = f.Terms()
 			_, err := dkek.ParseKCV(request.KCV)
 			if request.KCV != "" && err != nil {
-				return cli.Usage("--kcv: %v", err)
+				return cli.UsageErrorf("--kcv: %v", err)
 			}
-			if request.At, err = cli.ParseAt(where); err != nil {
+			if request.At, err = cli.ParseAtFlag(where); err != nil {
 				return err
 			}
 			if request.KCV == "" {
-				a.Say("note: without --kcv nothing shows that a share file is missing or belongs to another DKEK: " +
+				a.Infof("note: without --kcv nothing shows that a share file is missing or belongs to another DKEK: " +
 					"compare the KCV at the end")
 			}
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ImportDKEK, request)
@@ -96,7 +96,7 @@ share.`,
 		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
 	passwords.add(c)
 	people.add(c)
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -137,6 +137,6 @@ func enterAtNode(
 		if err := s.Call(ctx, api.DKEKStatus, nil, &d); err != nil {
 			return err
 		}
-		return a.Show(d, func(w io.Writer) { cli.Row(w, "KCV", d.KCV) })
+		return a.PrintResult(d, func(w io.Writer) { cli.Row(w, "KCV", d.KCV) })
 	})
 }

@@ -31,7 +31,7 @@ func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }
 // perFile returns, for each of count files, the source of its password, or those of its parts.
 func (f *passwordFlags) perFile(count int) ([][]string, error) {
 	if len(f.parts) > 1 && len(f.parts) != count {
-		return nil, cli.Usage("%d numbers of custodians for %s: give one, or one for each", len(f.parts),
+		return nil, cli.UsageErrorf("%d numbers of custodians for %s: give one, or one for each", len(f.parts),
 			words.Count(count, "file"))
 	}
 	sources, total := make([][]string, count), 0
@@ -41,7 +41,7 @@ func (f *passwordFlags) perFile(count int) ([][]string, error) {
 			parts = f.parts[min(i, len(f.parts)-1)]
 		}
 		if parts < 1 || parts > passwordparts.Max {
-			return nil, cli.Usage("--password-parts %d: want 1 to %d custodians", parts, passwordparts.Max)
+			return nil, cli.UsageErrorf("--password-parts %d: want 1 to %d custodians", parts, passwordparts.Max)
 		}
 		for range parts {
 			source := "prompt"
@@ -53,7 +53,7 @@ func (f *passwordFlags) perFile(count int) ([][]string, error) {
 		}
 	}
 	if len(f.sources) > 1 && len(f.sources) != total {
-		return nil, cli.Usage("%d sources for %d passwords and parts of passwords: give one, or one for each",
+		return nil, cli.UsageErrorf("%d sources for %d passwords and parts of passwords: give one, or one for each",
 			len(f.sources), total)
 	}
 	return sources, nil
@@ -89,7 +89,7 @@ func askParts(ctx context.Context, files []string, sources [][]string) ([]passwo
 		}
 		for j := range i {
 			if all[i].SamePassword(&all[j]) {
-				return all, cli.Hint("give each file the parts that sc-hsm-tool showed for it",
+				return all, cli.WithHint("give each file the parts that sc-hsm-tool showed for it",
 					fmt.Errorf("the parts for %s are those for %s", name, files[j]))
 			}
 		}

@@ -53,7 +53,7 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 				return err
 			}
 			r.Terms = f.Terms()
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				if check {
 					return showRekeyCheck(ctx, s, r)
 				}
@@ -62,13 +62,13 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 					return err
 				}
 				if state.Step == api.RekeyRefill && state.Waiting != "" {
-					return cli.Hint("run this again later", errors.New(state.Waiting))
+					return cli.WithHint("run this again later", errors.New(state.Waiting))
 				}
 				now, err := rekeyStatus(ctx, s)
 				if err != nil {
 					return err
 				}
-				return a.Show(now, func(w io.Writer) { showRekey(w, now) })
+				return a.PrintResult(now, func(w io.Writer) { showRekey(w, now) })
 			})
 		},
 	}
@@ -83,7 +83,7 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 	c.Flags().BoolVar(&r.AcceptOutage, "accept-outage", false,
 		"erase a card or token even if no other device serves its keys meanwhile")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -91,7 +91,7 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 func advance(
 	ctx context.Context, s *cli.Session, f ceremonycmd.CeremonyFlags, p operator.Procedure,
 ) (operator.State, error) {
-	if f.Waits() {
+	if f.ShouldWait() {
 		return f.Operator(s).Run(ctx, p)
 	}
 	return f.Operator(s).Step(ctx, p)
@@ -99,7 +99,7 @@ func advance(
 
 func rekeyStatus(ctx context.Context, s *cli.Session) (*api.Rekey, error) {
 	var st api.Status
-	err := s.Wait(ctx, api.ClusterStatus, nil, &st)
+	err := s.CallNoProgress(ctx, api.ClusterStatus, nil, &st)
 	return cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone, Todo: "the DKEK was never replaced"}), err
 }
 
@@ -113,14 +113,14 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 		return err
 	}
 	for _, warning := range found.Warnings {
-		s.App.Say("warning: %s", warning)
+		s.App.Infof("warning: %s", warning)
 	}
-	err = s.App.Show(found, func(w io.Writer) {
+	err = s.App.PrintResult(found, func(w io.Writer) {
 		if now.Step != api.RekeyDone {
 			showRekey(w, now)
 		}
 		if found.Writer != "" {
-			cli.Row(w, "keys are rewrapped by", describe.Hosts(found.RekeyHosts))
+			cli.Row(w, "keys are rewrapped by", describe.RekeyHosts(found.RekeyHosts))
 		}
 		for _, obstacle := range found.Obstacles {
 			cli.Row(w, "obstacle", obstacle)
@@ -130,7 +130,7 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 		}
 	})
 	if len(found.Obstacles) > 0 {
-		return cli.Hint("do what is listed, and check again",
+		return cli.WithHint("do what is listed, and check again",
 			fmt.Errorf("%s the rekey", words.Count(len(found.Obstacles), "thing blocks", "things block")))
 	}
 	return err

@@ -33,11 +33,11 @@ func (f *retireFlags) add(a *cli.App, c *cobra.Command) {
 func (f *retireFlags) validate(fromFiles bool) error {
 	switch {
 	case !f.wanted && *f != retireFlags{}:
-		return cli.Usage("--before, --backup and --no-compare belong to --retire")
+		return cli.UsageErrorf("--before, --backup and --no-compare belong to --retire")
 	case f.wanted && fromFiles:
-		return cli.Usage("--retire takes no share files: reshare from them first")
+		return cli.UsageErrorf("--retire takes no share files: reshare from them first")
 	case f.wanted && (f.after == "" || (f.before == "") != f.noCompare):
-		return cli.Usage("--retire wants --backup FILE for a new backup, " +
+		return cli.UsageErrorf("--retire wants --backup FILE for a new backup, " +
 			"and either --before FILE with the backup from before the rekey, or --no-compare")
 	}
 	return nil
@@ -48,7 +48,7 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 	if err := flags.Validate(); err != nil {
 		return err
 	}
-	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		state, err := advance(ctx, s, flags, operator.Retire{
 			Before: f.before, After: f.after, WithoutComparison: f.noCompare, Again: true,
 			Holders: q.Holders, Threshold: q.Threshold, Terms: q.CeremonyTerms,
@@ -58,9 +58,9 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		}
 		if d, err := s.DKEKStatus(ctx); err == nil && state.Done {
 			for _, text := range escrowfile.RetirementAdvice(".", d) {
-				a.Say("warning: %s", text) // released scripts tolerate only new lines with this prefix
+				a.Infof("warning: %s", text) // released scripts tolerate only new lines with this prefix
 			}
 		}
-		return a.Show(state.Ceremonies[0], func(w io.Writer) { cli.Row(w, state.Ceremonies[0].ID) })
+		return a.PrintResult(state.Ceremonies[0], func(w io.Writer) { cli.Row(w, state.Ceremonies[0].ID) })
 	})
 }

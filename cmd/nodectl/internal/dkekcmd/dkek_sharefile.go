@@ -24,12 +24,12 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 			return nil, cli.SecretFileError("FILE", err, secret.RedactKeyPath)
 		}
 		if len(content) != keyblob.ShareFile || !bytes.HasPrefix(content, []byte("Salted__")) {
-			return nil, cli.Hint(hint,
+			return nil, cli.WithHint(hint,
 				fmt.Errorf("%s is no share file: such a file has %d bytes and begins with Salted__", name,
 					keyblob.ShareFile))
 		}
 		if i := slices.IndexFunc(contents, func(other []byte) bool { return bytes.Equal(other, content) }); i >= 0 {
-			return nil, cli.Hint("give each share file once: the same share twice cancels itself out",
+			return nil, cli.WithHint("give each share file once: the same share twice cancels itself out",
 				fmt.Errorf("%s is the same file as %s", name, files[i]))
 		}
 		contents = append(contents, content)
@@ -57,7 +57,7 @@ func openShares(
 		if custodians := len(sources[i]); custodians > 1 {
 			share, err = openShareFile(ctx, a, name, contents[i], parts[i].Passwords()...)
 			if errors.Is(err, keyblob.ErrWrongPassword) {
-				err = cli.Hint("compare every share value with what sc-hsm-tool showed; "+
+				err = cli.WithHint("compare every share value with what sc-hsm-tool showed; "+
 					"if all are right, it takes more custodians (its --pwd-shares-threshold), "+
 					"or the file was changed. The node was given nothing",
 					fmt.Errorf("the parts of %d custodians do not open %s", custodians, name))
@@ -71,7 +71,7 @@ func openShares(
 		shares = append(shares, share)
 		for j, other := range shares[:i] {
 			if share.Equal(other) {
-				return shares, cli.Hint("give each share once: the same share twice cancels itself out",
+				return shares, cli.WithHint("give each share once: the same share twice cancels itself out",
 					fmt.Errorf("%s holds the same share as %s", name, files[j]))
 			}
 		}
@@ -88,7 +88,7 @@ func openWithPassword(
 	}
 	share, err := openShareFile(ctx, a, name, content, append([]*secret.Bytes{password}, secret.Alternatives(password)...)...)
 	if errors.Is(err, keyblob.ErrWrongPassword) {
-		return nil, cli.Hint("try again; the node was given nothing. If custodians have parts of the password, "+
+		return nil, cli.WithHint("try again; the node was given nothing. If custodians have parts of the password, "+
 			"say how many with --password-parts",
 			fmt.Errorf("wrong password of %s, or the file was changed", name))
 	}

@@ -24,7 +24,7 @@ import (
 // Command returns nodectl cluster backup fetch.
 func Command(a *cli.App) *cobra.Command {
 	var once bool
-	dir := &directory{retention: backuppolicy.Retention{Every: 24 * time.Hour}}
+	dir := &directory{retention: backuppolicy.Retention{Interval: 24 * time.Hour}}
 	c := &cobra.Command{
 		Use: "fetch --dir FOLDER", Short: "fetch, verify and store each new backup, until stopped",
 		Long: `Keeps a directory supplied with the cluster's newest backup. Run it on a machine that is
@@ -39,16 +39,16 @@ failure, and keeps the members in its cluster file up to date.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) (err error) {
 			if dir.path == "" || dir.retention.Keep < 1 {
-				return cli.Usage("--dir is required, and --keep must be at least 1")
+				return cli.UsageErrorf("--dir is required, and --keep must be at least 1")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := service.HideMemory(); err != nil {
+			if err := service.SetNonDumpable(); err != nil {
 				return err
 			}
 			dir.log = service.NewLog(a.Err).Logger
 			f := &fetcher{dir: dir, clusterPath: a.ClusterPath()}
-			if list := a.First(a.Addr, "NODECTL_ADDR", ""); list != "" {
+			if list := a.FlagOrEnv(a.Addr, "NODECTL_ADDR", ""); list != "" {
 				f.addresses = strings.Split(list, ",")
 			}
 			if f.key, err = a.LoadKey(ctx); err != nil {
@@ -65,7 +65,7 @@ failure, and keeps the members in its cluster file up to date.`,
 				_, err := f.poll(ctx)
 				return err
 			}
-			service.Survive()
+			service.IgnoreHUPAndPIPE()
 			f.run(ctx)
 			return nil
 		},

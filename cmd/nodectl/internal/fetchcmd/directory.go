@@ -152,12 +152,12 @@ func (d *directory) load(ctx context.Context, name string, at time.Time, trusted
 // verifyFile checks that a file is an intact backup which does not contradict the cluster file.
 func verifyFile(
 	ctx context.Context, path string, trusted client.ClusterFile,
-) (*fsm.BackupSummary, backupfile.Checks, error) {
+) (*fsm.BackupSummary, backupfile.OriginChecks, error) {
 	b, err := backupfile.Verify(ctx, func(string) func() { return func() {} }, "the backup", path)
 	if err != nil {
-		return nil, backupfile.Checks{}, err
+		return nil, backupfile.OriginChecks{}, err
 	}
-	checks, err := backupfile.Compare(b, &trusted)
+	checks, err := backupfile.CheckOrigin(b, &trusted)
 	return b, checks, err
 }
 
@@ -201,10 +201,10 @@ func (d *directory) verifyAndStore(
 	if err := temp.Commit(); err != nil {
 		return nil, err
 	}
-	if err := atomicfile.SyncFolder(d.path); err != nil {
+	if err := atomicfile.SyncDir(d.path); err != nil {
 		return nil, err
 	}
 	d.log.Info("backup stored", "file", path, "index", b.Index, "keys", b.State.Count(fsm.TableKeys))
-	trusted.Operators = new(trust.SetToWire(b.Sets[len(b.Sets)-1]))
+	trusted.Operators = new(trust.OperatorSetToWire(b.Sets[len(b.Sets)-1]))
 	return b, trusted.Write(prefix + "cluster.json")
 }

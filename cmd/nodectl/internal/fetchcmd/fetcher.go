@@ -67,7 +67,7 @@ func (f *fetcher) reloadClusterFile() error {
 		return err
 	}
 	if file.HasOperator(f.key) {
-		return hints.With("create a key with nodectl client new, and add it with nodectl client add --role fetcher",
+		return hints.Wrap("create a key with nodectl client new, and add it with nodectl client add --role fetcher",
 			errors.New("this command runs unattended, and does not accept an operator's key"))
 	}
 	config := file.Config(f.key)
@@ -107,7 +107,7 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	if err := f.dir.scanAndPrune(ctx, f.trusted()); err != nil {
 		return 0, err
 	}
-	if !f.dir.retention.Due(f.dir.history, time.Now()) {
+	if !f.dir.retention.IsDue(f.dir.history, time.Now()) {
 		check, err := f.client.ClusterBackupCheck(ctx, api.BackupCheckRequest{Digest: f.dir.newest.digest.String()})
 		if err != nil || !check.Behind {
 			return 0, err

@@ -68,7 +68,7 @@ func (s *site) startCluster(nodes int) {
 func (s *site) newFetcher() *fetcher {
 	log := slog.New(slog.NewTextHandler(s.t.Output(), nil))
 	f := &fetcher{
-		dir:         &directory{path: s.dir, log: log, retention: backuppolicy.Retention{Every: time.Hour, Keep: 1}},
+		dir:         &directory{path: s.dir, log: log, retention: backuppolicy.Retention{Interval: time.Hour, Keep: 1}},
 		clusterPath: s.clusterPath, key: s.key.Key, dial: s.Network.Host("127.0.3.1").Dial,
 	}
 	s.must(f.reloadClusterFile())
@@ -264,7 +264,7 @@ func TestFetchKeepsTheFilesOfAFormerCluster(t *testing.T) {
 		pattern, before := namePrefix(f.trusted())+"*", s.files("*")
 		s.CrashAll()
 		s.startCluster(1)
-		f.dial, f.dir.retention.Every = s.Network.Host("127.0.3.1").Dial, time.Second
+		f.dial, f.dir.retention.Interval = s.Network.Host("127.0.3.1").Dial, time.Second
 		for range 3 {
 			s.poll(f)
 		}
@@ -299,7 +299,7 @@ func TestAFalseIndexDoesNotStopTheFetcher(t *testing.T) {
 func TestOneMemberCannotDisplaceTheBackupsOfAllOthers(t *testing.T) {
 	inSite(t, 3, func(t *testing.T, s *site) {
 		f := s.newFetcher()
-		f.dir.retention.Every = time.Second
+		f.dir.retention.Interval = time.Second
 		addresses := f.client.Addresses()
 		honest := s.fetchFrom(f, addresses[0]).file.Name
 		for range 3 {

@@ -10,11 +10,11 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Edition is what the last line of a man page says about its program.
-type Edition struct{ Version, Date string }
+// ManFooter is what the last line of a man page says about its program.
+type ManFooter struct{ Version, Date string }
 
 // WriteManual writes a man page for each command from c on to a folder.
-func WriteManual(folder string, c *cobra.Command, e Edition) error {
+func WriteManual(folder string, c *cobra.Command, e ManFooter) error {
 	if err := os.WriteFile(filepath.Join(folder, page(c)+".1"), []byte(manPage(c, e)), 0o644); err != nil {
 		return err
 	}
@@ -33,7 +33,7 @@ func WriteManual(folder string, c *cobra.Command, e Edition) error {
 func page(c *cobra.Command) string { return strings.ReplaceAll(c.CommandPath(), " ", "-") }
 
 // manPage writes a page in the man macros of roff.
-func manPage(c *cobra.Command, e Edition) string {
+func manPage(c *cobra.Command, e ManFooter) string {
 	var out strings.Builder
 	line := func(format string, args ...any) { fmt.Fprintf(&out, format+"\n", args...) }
 	line(`.TH %s 1 "%s" "keycustodian %s"`, strings.ToUpper(roff(page(c))), roff(e.Date), roff(e.Version))
@@ -93,7 +93,7 @@ func manFlags(line func(string, ...any), title string, set *pflag.FlagSet) {
 		if f.Shorthand != "" {
 			name = "-" + f.Shorthand + ", " + name
 		}
-		if otherwise := Default(f); otherwise != "" {
+		if otherwise := FlagDefault(f); otherwise != "" {
 			usage += " (default " + otherwise + ")"
 		}
 		line(".TP\n\\fB%s\\fR %s\n%s", roff(name), roff(value), roff(usage))

@@ -21,11 +21,11 @@ func Print(w io.Writer, c *cobra.Command) {
 		fmt.Fprintln(w, fill(b.lead, b.text))
 	}
 	fmt.Fprintln(w)
-	Usage(w, c)
+	PrintUsage(w, c)
 }
 
-// Usage writes what follows the description in the help of a command.
-func Usage(w io.Writer, c *cobra.Command) {
+// PrintUsage writes what follows the description in the help of a command.
+func PrintUsage(w io.Writer, c *cobra.Command) {
 	if len(c.Groups()) > 0 {
 		overview(w, c)
 		return
@@ -75,15 +75,15 @@ func flags(w io.Writer, title string, set *pflag.FlagSet) {
 	if set.HasAvailableFlags() {
 		set.VisitAll(func(f *pflag.Flag) {
 			if f.Value.Type() == "duration" {
-				f.DefValue = cmp.Or(Default(f), "0") // pflag shows no default for 0
+				f.DefValue = cmp.Or(FlagDefault(f), "0") // pflag shows no default for 0
 			}
 		})
 		fmt.Fprintf(w, "\n%s:\n%s", title, set.FlagUsagesWrapped(Width))
 	}
 }
 
-// Default returns the default of a flag as people type it, or "" if it is not worth showing.
-func Default(f *pflag.Flag) string {
+// FlagDefault returns the default of a flag as people type it, or "" if it is not worth showing.
+func FlagDefault(f *pflag.Flag) string {
 	if slices.Contains([]string{"false", "0", "0s", "[]"}, f.DefValue) {
 		return ""
 	}

@@ -41,7 +41,7 @@ See docs/tasks/attestation.md.`,
 				return err
 			}
 			if c.Flags().Changed("public") && f.public == "" { // an unset variable must not skip the comparison
-				return cli.Usage("--public needs the name of a file")
+				return cli.UsageErrorf("--public needs the name of a file")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -52,20 +52,20 @@ See docs/tasks/attestation.md.`,
 	c.Flags().StringVar(&f.bundle, "bundle", "", "`FILE` that --out wrote, to verify without a cluster")
 	c.Flags().StringVar(&f.public, "public", "", "`FILE` with the expected public key, or its certificate or request")
 	c.Flags().StringVar(&f.out, "out", "", "`FILE` for the bundle, if the statement is verified")
-	cli.Replaces(c, "out")
+	cli.MarkOutputFlags(c, "out")
 	return c
 }
 
 func (f attestFlags) validate(args []string) error {
 	switch {
 	case (len(args) == 0) == (f.bundle == ""):
-		return cli.Usage("give either the NAME of a key or --bundle FILE")
+		return cli.UsageErrorf("give either the NAME of a key or --bundle FILE")
 	case f.root == "":
-		return cli.Hint(rootHint, cli.Usage("key attest needs --root FILE"))
+		return cli.WithHint(rootHint, cli.UsageErrorf("key attest needs --root FILE"))
 	case f.out == "-":
-		return cli.Usage("--out needs a file, because the result is printed on stdout")
+		return cli.UsageErrorf("--out needs a file, because the result is printed on stdout")
 	case len(args) == 1:
-		return cli.CheckKey(args[0])
+		return cli.CheckKeyRef(args[0])
 	}
 	return nil
 }
@@ -84,7 +84,7 @@ func (f attestFlags) attest(ctx context.Context, a *cli.App, args []string) erro
 	if f.bundle != "" {
 		check.claim, err = readBundle(ctx, a, f.bundle)
 	} else {
-		err = a.Ask(ctx, api.KeyAttestationShow, api.KeyQuery{Key: args[0]}, &check.claim)
+		err = a.Call(ctx, api.KeyAttestationShow, api.KeyQuery{Key: args[0]}, &check.claim)
 	}
 	if err != nil {
 		return err
@@ -99,7 +99,7 @@ func (f attestFlags) attest(ctx context.Context, a *cli.App, args []string) erro
 		}
 		result.Out = f.out
 	}
-	if err := a.Show(result, result.print); err != nil {
+	if err := a.PrintResult(result, result.print); err != nil {
 		return err
 	}
 	return result.failure()

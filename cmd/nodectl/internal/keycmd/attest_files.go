@@ -37,7 +37,7 @@ func writeBundle(a *cli.App, path string, claim api.Attestation) error {
 	if err != nil {
 		return err
 	}
-	return a.WriteOut(path, append(content, '\n'), 0o644)
+	return a.WriteOutput(path, append(content, '\n'), 0o644)
 }
 
 func readBundle(ctx context.Context, a *cli.App, path string) (api.Attestation, error) {
@@ -55,12 +55,12 @@ func readExpectedKey(ctx context.Context, a *cli.App, path string) ([]byte, erro
 func readParsed[T api.Attestation | *cvc.Root | []byte](
 	ctx context.Context, a *cli.App, path string, most int64, hint string, parse func([]byte) (T, error),
 ) (parsed T, err error) {
-	content, err := a.ReadIn(ctx, path, most, hint)
+	content, err := a.ReadInput(ctx, path, most, hint)
 	if err != nil {
 		return parsed, err
 	}
 	if parsed, err = parse(content); err != nil {
-		err = cli.Hint(hint, fmt.Errorf("%s: %s", path, withoutPackage(err)))
+		err = cli.WithHint(hint, fmt.Errorf("%s: %s", path, withoutPackage(err)))
 	}
 	return parsed, err
 }
@@ -81,7 +81,7 @@ func parseBundle(content []byte) (api.Attestation, error) {
 
 // parseRoot reads a root certificate in binary, hexadecimal, base64 or PEM.
 func parseRoot(content []byte) (*cvc.Root, error) {
-	if decoded := textfile.Encoded(content, "root"); len(decoded) > 0 {
+	if decoded := textfile.DecodeCandidates(content, "root"); len(decoded) > 0 {
 		content = decoded[0]
 	}
 	return cvc.ParseRoot(content)
@@ -90,11 +90,11 @@ func parseRoot(content []byte) (*cvc.Root, error) {
 // parseExpectedKey returns the SubjectPublicKeyInfo of a public key, of a certificate request, or of
 // the first certificate in a file.
 func parseExpectedKey(content []byte) ([]byte, error) {
-	if all, err := certs.Read(bytes.Clone(content)); len(all) > 0 {
+	if all, err := certs.Decode(bytes.Clone(content)); len(all) > 0 {
 		return all[0].RawSubjectPublicKeyInfo, err
 	}
-	if request, err := certs.ReadRequest(bytes.Clone(content)); err == nil {
-		return publickey.Standard(request.RawSubjectPublicKeyInfo), nil
+	if request, err := certs.DecodeRequest(bytes.Clone(content)); err == nil {
+		return publickey.NormaliseSPKI(request.RawSubjectPublicKeyInfo), nil
 	}
 	_, spki, err := callerkey.ParseAnyPublic(content)
 	return spki, err

@@ -75,7 +75,7 @@ func (c attestCheck) run() (attestResult, error) {
 		}
 	}
 	if r.Reason = strings.Join(reasons, "; "); r.Result != resultInvalid {
-		return r, cli.Hint("try a newer nodectl", fmt.Errorf("the statement cannot be checked: %s", r.Reason))
+		return r, cli.WithHint("try a newer nodectl", fmt.Errorf("the statement cannot be checked: %s", r.Reason))
 	}
 	return r, nil
 }
@@ -103,7 +103,7 @@ func (c attestCheck) verify(stored api.AttestationStatement) (cvc.Statement, err
 
 // verified adds to r what the statement says.
 func (c attestCheck) verified(r attestResult, s cvc.Statement) attestResult {
-	r.Result, r.Type, r.Serial = resultVerified, keytype.OfPublic(s.Public).Name, s.Serial
+	r.Result, r.Type, r.Serial = resultVerified, keytype.FromPublicKey(s.Public).Name, s.Serial
 	r.PublicSHA256, r.PublicMatches = fmt.Sprintf("%x", sha256.Sum256(c.claim.Public)), c.expected != nil
 	r.Chain, r.NotProven = append([]string{s.Device}, s.Issuers...), notProven
 	r.Proves = fmt.Sprintf("that card %s generated this key pair, if you trust the root %s", s.Serial, r.Root)
@@ -145,7 +145,7 @@ func (r attestResult) failure() error {
 	case resultAbsent:
 		code, format = api.ExitAbsent, "%s@%d has no attestation: %s"
 	}
-	return &cli.CommandEnded{Code: code, Cause: fmt.Errorf(format, r.Key, r.Version, r.Reason)}
+	return &cli.ExitError{Code: code, Cause: fmt.Errorf(format, r.Key, r.Version, r.Reason)}
 }
 
 func withoutPackage(err error) string { return strings.TrimPrefix(err.Error(), "cvc: ") }

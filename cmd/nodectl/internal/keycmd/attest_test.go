@@ -49,7 +49,7 @@ func attestOffline(t *testing.T, b bundle, public []byte) (code int, output stri
 	var out strings.Builder
 	a := &cli.App{
 		Streams: cli.Streams{Out: &out, Err: &out}, Getenv: func(string) string { return "" },
-		Commands: func(a *cli.App, root *cobra.Command) { root.AddCommand(KeyCommand(a)) },
+		Commands: func(a *cli.App, root *cobra.Command) { root.AddCommand(Command(a)) },
 	}
 	code = a.Run(t.Context(), args)
 	_, err := os.Stat(dir + "out")

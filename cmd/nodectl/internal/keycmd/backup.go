@@ -53,11 +53,11 @@ cluster. This command needs an operator's key.`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if options.As != "" && len(args) != 2 {
-				return cli.Usage("--as requires the name of exactly one key of the backup")
+				return cli.UsageErrorf("--as requires the name of exactly one key of the backup")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			progress := &importProgress{line: a.ProgressLine(), shown: time.Now(), every: cmp.Or(a.Slow, time.Second)}
+			progress := &importProgress{line: a.ProgressLine(), shown: time.Now(), every: cmp.Or(a.ProgressDelay, time.Second)}
 			if !a.ProgressLine().Terminal {
 				progress.every *= 10
 			}
@@ -65,18 +65,18 @@ cluster. This command needs an operator's key.`,
 			open := func(file io.ReaderAt) (*keybackup.File, error) { return keybackup.Open(file, options) }
 			own := sync.OnceValue(func() string { return a.ClusterID(ctx) })
 			isForeign := func(f backupfile.File) bool { return f.Cluster.String() != own() }
-			path, err := backupfile.Pick(ctx, a, args[0], backupfile.Query{Match: isForeign, SkipUnfinished: true})
+			path, err := backupfile.SelectNewest(ctx, a, args[0], backupfile.Query{Match: isForeign, SkipUnfinished: true})
 			if err != nil {
 				return err
 			}
-			b, closeFile, err := backupfile.Open(ctx, a.Busy, path, open)
+			b, closeFile, err := backupfile.Open(ctx, a.StartProgress, path, open)
 			if errors.Is(err, keybackup.ErrNoKey) {
-				return cli.Hint("see what is in it with nodectl cluster backup inspect", err)
+				return cli.WithHint("see what is in it with nodectl cluster backup inspect", err)
 			} else if err != nil {
 				return err
 			}
 			defer closeFile()
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return importBackup(ctx, s, b, progress)
 			})
 		},
@@ -115,13 +115,13 @@ func (p *importProgress) call(ctx context.Context, s *cli.Session, route string,
 	answer, err := s.Do(ctx, route, request, response)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	s.SayNotes(answer, err)
+	s.LogResponseWarnings(answer, err)
 	return err
 }
 
 func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File, progress *importProgress) error {
 	call := func(ctx context.Context, route string, request, response any) error {
-		ctx, unconfirmed := retry.WatchReads(ctx)
+		ctx, unconfirmed := retry.TrackStaleReads(ctx)
 		err := progress.call(ctx, s, route, request, response)
 		if err == nil && route == api.KeyShow { // it decides which versions are here already
 			return unconfirmed()
@@ -134,27 +134,27 @@ func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File, progre
 	report, err := b.Import(ctx, call)
 	progress.line.End()
 	for _, item := range report.Notes {
-		s.App.Say("note: %s", item)
+		s.App.Infof("note: %s", item)
 	}
 	for _, item := range report.LeftOut {
-		s.App.Say("left out: %s", item)
+		s.App.Infof("left out: %s", item)
 	}
 	if report.Imported > 0 {
-		s.App.Say("note: the versions count as imported now: only the backup says when and where they were made")
+		s.App.Infof("note: the versions count as imported now: only the backup says when and where they were made")
 	}
 	for _, warning := range report.Warnings {
-		s.App.Say("warning: %s", warning)
+		s.App.Infof("warning: %s", warning)
 	}
-	s.App.Say("imported %s; %s here already", words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
+	s.App.Infof("imported %s; %s here already", words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
 	switch {
 	case errors.Is(err, keybackup.ErrNeedsRule):
-		return cli.Hint("give each a rule with nodectl key rule set, and run the same command again; --without-rules imports them with none", err)
+		return cli.WithHint("give each a rule with nodectl key rule set, and run the same command again; --without-rules imports them with none", err)
 	case errors.Is(err, keybackup.ErrForged):
-		return cli.Hint("do not use it, and delete it: the backup is forged, see nodectl cluster backup inspect", err)
+		return cli.WithHint("do not use it, and delete it: the backup is forged, see nodectl cluster backup inspect", err)
 	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // it has its hint
 		return err
 	case err != nil:
-		return cli.Hint("what was imported stays: fix this and run the same command again", err)
+		return cli.WithHint("what was imported stays: fix this and run the same command again", err)
 	}
-	return s.App.Show(report, func(w io.Writer) { cli.Row(w, "imported", report.Imported) })
+	return s.App.PrintResult(report, func(w io.Writer) { cli.Row(w, "imported", report.Imported) })
 }

@@ -26,7 +26,7 @@ func findClients(ctx context.Context, s *cli.Session, named []string, checks ...
 		return nil, nil
 	}
 	if count := len(slices.Compact(slices.Sorted(slices.Values(named)))); count > fsm.MaxKeyClients {
-		return nil, cli.Hint("leave out --client: then all clients with the key's prefix may use it",
+		return nil, cli.WithHint("leave out --client: then all clients with the key's prefix may use it",
 			fmt.Errorf("%d clients: a key has %d at most", count, fsm.MaxKeyClients))
 	}
 	byName, known, err := whoIsKnown(ctx, s)
@@ -41,19 +41,19 @@ func findClients(ctx context.Context, s *cli.Session, named []string, checks ...
 		case err != nil && byName[text] != "":
 			text = byName[text]
 		case err != nil && secret:
-			return nil, cli.Hint("give its fingerprint: only operators and auditors may list the clients' names",
-				cli.Usage("--client %.80q is not a fingerprint", text))
+			return nil, cli.WithHint("give its fingerprint: only operators and auditors may list the clients' names",
+				cli.UsageErrorf("--client %.80q is not a fingerprint", text))
 		case err != nil:
-			return nil, cli.Hint(seeClients, cli.Usage("no client is called %.80q", text))
+			return nil, cli.WithHint(seeClients, cli.UsageErrorf("no client is called %.80q", text))
 		case fingerprint == client.Fingerprint{}:
-			return nil, cli.Hint(seeClients, cli.Usage("no client can have the fingerprint %s", text))
+			return nil, cli.WithHint(seeClients, cli.UsageErrorf("no client can have the fingerprint %s", text))
 		case !secret && known[strings.ToLower(text)] == nil:
 			const unknown = "no client has the fingerprint "
 			const until = ": it cannot use the key until nodectl client add adds it"
-			if !s.App.Asked() {
-				s.App.Say("warning: %s%s%s", unknown, text, until)
+			if !s.App.IsInteractive() {
+				s.App.Infof("warning: %s%s%s", unknown, text, until)
 			} else if err := s.App.Confirm(ctx, unknown+text+until); err != nil {
-				return nil, cli.Hint(seeClients, err)
+				return nil, cli.WithHint(seeClients, err)
 			}
 		}
 		for _, check := range checks {
@@ -72,15 +72,15 @@ type clientCheck func(*cli.App, api.Client) error
 
 func refuseLogin(_ *cli.App, c api.Client) error {
 	if c.Auth == api.AuthLogin {
-		return cli.Hint("name a client that has a key, or restrict the key by prefixes alone",
-			fmt.Errorf("client %s %s", c.Name, describe.NamedLogin))
+		return cli.WithHint("name a client that has a key, or restrict the key by prefixes alone",
+			fmt.Errorf("client %s %s", c.Name, describe.LoginClientRefusal))
 	}
 	return nil
 }
 
 func warnOfToken(a *cli.App, c api.Client) error {
 	if c.Auth == api.AuthToken {
-		a.Say("warning: client %s %s", c.Name, describe.NamedToken)
+		a.Infof("warning: client %s %s", c.Name, describe.TokenClientWarning)
 	}
 	return nil
 }

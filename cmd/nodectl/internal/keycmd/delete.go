@@ -46,34 +46,34 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 				return err
 			}
 			if after < 0 || after > fsm.MaxDeleteWait {
-				return cli.Usage("--after is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
+				return cli.UsageErrorf("--after is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 			}
 			seconds := int64(after / time.Second)
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				ref, err := narrowRanges(ctx, s, args[0])
 				if err != nil || ref == "" {
 					return err
 				}
 				if !c.Flags().Changed("after") {
-					policy, err := retry.ConfirmedPolicy(ctx, s.Client)
+					policy, err := retry.FetchConfirmedPolicy(ctx, s.Client)
 					if err != nil {
 						return err
 					}
 					seconds = policy.DeleteAfterSeconds
 				}
-				if effect := EffectOnKey(ctx, s.Call, ref); effect != "" {
-					a.Say("warning: %s", effect)
+				if effect := DescribeDeletionEffect(ctx, s.Call, ref); effect != "" {
+					a.Infof("warning: %s", effect)
 				}
 				// A script need not confirm what can be called off. The request names the wait,
 				// so that it stays the same if the policy changes meanwhile.
 				atOnce := seconds < 60
 				var uses *api.LastUses
-				warnsFirst := a.Asked() && !a.Yes || a.Approval.Wait // otherwise a slow member must not use up the command's time
+				warnsFirst := a.IsInteractive() && !a.Yes || a.Approval.Wait // otherwise a slow member must not use up the command's time
 				if warnsFirst {
 					uses = warnOfUses(ctx, s, ref)
 				}
-				if a.Asked() || atOnce {
-					if err := a.Confirm(ctx, DeletionOf(ref, atOnce)); err != nil {
+				if a.IsInteractive() || atOnce {
+					if err := a.Confirm(ctx, DeletionWarning(ref, atOnce)); err != nil {
 						return err
 					}
 				}
@@ -87,7 +87,7 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 					return withRangesHint(ref, err)
 				}
 				if !atOnce {
-					defer a.Say("nodectl key undelete %s calls it off", ref) // after a long list of versions
+					defer a.Infof("nodectl key undelete %s calls it off", ref) // after a long list of versions
 				}
 				return showUsedKey(a, key, uses)
 			})
@@ -98,8 +98,8 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 	return c
 }
 
-// DeletionOf says what is lost by a deletion.
-func DeletionOf(ref string, atOnce bool) string {
+// DeletionWarning says what is lost by a deletion.
+func DeletionWarning(ref string, atOnce bool) string {
 	what, when := "every version of key "+ref, "after the wait"
 	if _, ranges := fsm.CutVersionRanges(ref); ranges != "" {
 		what = "each of the key versions " + ref
@@ -115,11 +115,11 @@ func DeletionOf(ref string, atOnce bool) string {
 // checkKeyOrRanges checks NAME, NAME@VERSION or NAME@RANGES.
 func checkKeyOrRanges(ref string) error {
 	ref, ranges := fsm.CutVersionRanges(ref)
-	if err := cli.CheckKey(ref); err != nil || ranges == "" {
+	if err := cli.CheckKeyRef(ref); err != nil || ranges == "" {
 		return err
 	}
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
-		return cli.Usage("%s", err.Message)
+		return cli.UsageErrorf("%s", err.Message)
 	}
 	return nil
 }
@@ -132,7 +132,7 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 		return ref, nil
 	}
 	var key api.Key
-	ctx, unconfirmed := retry.WatchReads(ctx)
+	ctx, unconfirmed := retry.TrackStaleReads(ctx)
 	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); mayNotKnow(err) {
 		return ref, nil
 	} else if err != nil {
@@ -144,7 +144,7 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 	if err := ranges.CheckBelow(uint64(key.Newest)); err != nil {
 		return "", &api.Error{Code: api.CodeWrongState, Message: err.Message, Hint: "see nodectl key show " + name}
 	}
-	kept := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return !describe.IsUndeleted(v) })
+	kept := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool { return !describe.IsLiveVersion(v) })
 	var numbers []uint64
 	for _, v := range kept {
 		if ranges.Has(uint64(v.Number)) {
@@ -152,11 +152,11 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 		}
 	}
 	if len(numbers) == 0 {
-		s.App.Say("no version of %s is left to delete; to change the wait of a pending one, undelete it first", ref)
+		s.App.Infof("no version of %s is left to delete; to change the wait of a pending one, undelete it first", ref)
 		return "", showKey(s.App, key)
 	}
-	if len(numbers) > 1 && len(numbers) == len(kept) { // EffectOnKey warns of a single one
-		s.App.Say("warning: these are the last versions: without them %s cannot be used or rotated", name)
+	if len(numbers) > 1 && len(numbers) == len(kept) { // DescribeDeletionEffect warns of a single one
+		s.App.Infof("warning: these are the last versions: without them %s cannot be used or rotated", name)
 	}
 	ref = name + "@" + string(fsm.FormatVersionRanges(numbers))
 	return ref, checkKeyOrRanges(ref)
@@ -167,6 +167,6 @@ func withRangesHint(ref string, err error) error {
 	if _, ranges := fsm.CutVersionRanges(ref); ranges == "" {
 		return err
 	}
-	return hints.ForCode(api.CodeBadRequest,
+	return hints.WrapIfCode(api.CodeBadRequest,
 		"nodes up to 0.3.0 take one version at a time: upgrade them, then run nodectl cluster upgrade", err)
 }

@@ -39,7 +39,7 @@ type files struct{ in, out, aad string }
 func (f *files) add(c *cobra.Command, aad bool) {
 	c.Flags().StringVar(&f.in, "in", "-", "`FILE` to read; - is stdin")
 	c.Flags().StringVar(&f.out, "out", "-", "`FILE` to write; - is stdout")
-	cli.Replaces(c, "out")
+	cli.MarkOutputFlags(c, "out")
 	if aad {
 		c.Flags().StringVar(&f.aad, "aad", "", "`TEXT` that is authenticated with it (AES-GCM), or the label of OAEP")
 	}
@@ -58,15 +58,15 @@ with NAME@2.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			plaintext, err := a.ReadIn(ctx, f.in, api.MaxMessage, cli.DataKey)
+			plaintext, err := a.ReadInput(ctx, f.in, api.MaxMessage, cli.DataKeyHint)
 			if err != nil {
 				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
 			defer secret.Wipe(plaintext)
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				key, version, err := s.KeyVersion(ctx, args[0])
 				if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
 					return err
@@ -81,8 +81,8 @@ with NAME@2.`,
 					return err
 				}
 				name := nameIn(args[0])
-				return a.Give(f.out, cli.Result{Key: name, Version: response.Version, Field: "ciphertext", Bytes: response.Ciphertext,
-					Done: fmt.Sprintf("encrypted with %s@%d", name, response.Version)})
+				return a.WriteResult(f.out, cli.Result{Key: name, Version: response.Version, Field: "ciphertext", Bytes: response.Ciphertext,
+					SuccessMessage: fmt.Sprintf("encrypted with %s@%d", name, response.Version)})
 			})
 		},
 	}
@@ -104,7 +104,7 @@ func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label st
 		return nil, fmt.Errorf("the public key of %s is a %T", key.Name, public)
 	}
 	if most := rsaKey.Size() - 2*sha256.Size - 2; len(plaintext) > most {
-		return nil, cli.Hint("encrypt a random data key with it and the file with that",
+		return nil, cli.WithHint("encrypt a random data key with it and the file with that",
 			fmt.Errorf("%s encrypts up to %d bytes, not %d", key.Name, most, len(plaintext)))
 	}
 	return rsa.EncryptOAEP(sha256.New(), rand.Reader, rsaKey, plaintext, []byte(label))
@@ -125,10 +125,10 @@ rule. --scheme or --hash names the one to use.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			ciphertext, err := a.ReadIn(ctx, f.in, api.MaxCiphertext, "that is longer than anything that key encrypt writes: give a file that it wrote")
+			ciphertext, err := a.ReadInput(ctx, f.in, api.MaxCiphertext, "that is longer than anything that key encrypt writes: give a file that it wrote")
 			if err != nil {
 				return err
 			}
@@ -138,7 +138,7 @@ rule. --scheme or --hash names the one to use.`,
 				return err
 			}
 			defer secret.Wipe(response.Plaintext)
-			return a.Give(f.out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "plaintext", Bytes: response.Plaintext, Secret: true})
+			return a.WriteResult(f.out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "plaintext", Bytes: response.Plaintext, Secret: true})
 		},
 	}
 	f.add(c, true)
@@ -153,8 +153,8 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	if err != nil {
 		return response, err
 	}
-	defer s.End(ctx)
-	if decoded := textfile.Encoded(request.Ciphertext, "ciphertext"); len(decoded) > 0 { // chance makes no such bytes
+	defer s.RefreshAndClose(ctx)
+	if decoded := textfile.DecodeCandidates(request.Ciphertext, "ciphertext"); len(decoded) > 0 { // chance makes no such bytes
 		request.Ciphertext = decoded[0]
 	}
 	failed := s.Call(ctx, api.KeyDecrypt, request, &response)
@@ -164,7 +164,7 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	request.Hash = api.SHA1 // only RSA keys take a hash or a scheme
 	legacy := s.Call(ctx, api.KeyDecrypt, request, &response)
 	if legacy == nil {
-		a.Say("note: it was encrypted with OAEP and SHA-1")
+		a.Infof("note: it was encrypted with OAEP and SHA-1")
 		return response, nil
 	}
 	if isUnapproved(legacy) {
@@ -174,7 +174,7 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	if len(request.Additional) == 0 {
 		err := s.Call(ctx, api.KeyDecrypt, request, &response)
 		if err == nil {
-			a.Say("note: it was encrypted with PKCS #1 v1.5, which does not show whether it was changed")
+			a.Infof("note: it was encrypted with PKCS #1 v1.5, which does not show whether it was changed")
 			return response, nil
 		}
 		if isUnapproved(err) {
@@ -182,7 +182,7 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 		}
 	}
 	if errors.Is(legacy, &api.Error{Code: api.CodeNotAllowed}) {
-		failed = cli.Hint("it was changed, or belongs to another key, version (NAME@2) or --aad; "+
+		failed = cli.WithHint("it was changed, or belongs to another key, version (NAME@2) or --aad; "+
 			"if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", failed)
 	}
 	return response, failed
@@ -201,27 +201,27 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			if peer == "" {
-				return cli.Usage("key derive wants --peer FILE.pub")
+				return cli.UsageErrorf("key derive wants --peer FILE.pub")
 			}
 			spki, err := a.ReadPeerKey(ctx, peer, "give the peer's public key: openssl pkey -pubout writes it")
 			if err != nil {
 				return err
 			}
 			var response api.DeriveResponse
-			if err := a.Ask(ctx, api.KeyDerive, api.DeriveRequest{Key: args[0], Peer: spki}, &response); err != nil {
+			if err := a.Call(ctx, api.KeyDerive, api.DeriveRequest{Key: args[0], Peer: spki}, &response); err != nil {
 				return err
 			}
 			defer secret.Wipe(response.Shared)
-			return a.Give(out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "shared", Bytes: response.Shared, Secret: true})
+			return a.WriteResult(out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "shared", Bytes: response.Shared, Secret: true})
 		},
 	}
 	c.Flags().StringVar(&peer, "peer", "", "`FILE` with the peer's public key, PEM")
 	c.Flags().StringVar(&out, "out", "-", "`FILE` to write; - is stdout")
-	cli.Replaces(c, "out")
+	cli.MarkOutputFlags(c, "out")
 	return c
 }
 
@@ -234,16 +234,16 @@ func RandomCommand(a *cli.App) *cobra.Command {
 			defer cancel()
 			n, err := strconv.Atoi(args[0])
 			if err != nil || n < 1 || n > api.MaxRandom {
-				return cli.Usage("%.40q is not a number of bytes from 1 to %d", args[0], api.MaxRandom)
+				return cli.UsageErrorf("%.40q is not a number of bytes from 1 to %d", args[0], api.MaxRandom)
 			}
 			var response api.RandomResponse
-			if err := a.Ask(ctx, api.Random, api.RandomQuery{Bytes: n}, &response); err != nil {
+			if err := a.Call(ctx, api.Random, api.RandomQuery{Bytes: n}, &response); err != nil {
 				return err
 			}
 			if len(response.Random) != n {
 				return fmt.Errorf("the node answered with %d bytes", len(response.Random))
 			}
-			return a.Show(response,
+			return a.PrintResult(response,
 				func(w io.Writer) { cli.Row(w, hex.EncodeToString(response.Random)) })
 		},
 	}

@@ -37,19 +37,19 @@ nobody else can: the approvals name your key. The audit records show each time.`
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if (len(args) == 1) == (ceremony != "") {
-				return cli.Usage("give the key's name, or with --ceremony the export that was opened for it")
+				return cli.UsageErrorf("give the key's name, or with --ceremony the export that was opened for it")
 			}
 			if _, err := os.Lstat(out); err == nil {
-				return cli.Hint("name another file, or move that one away", fmt.Errorf("%s is there already", out))
+				return cli.WithHint("name another file, or move that one away", fmt.Errorf("%s is there already", out))
 			}
 			if ceremony != "" {
-				return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 					opened, err := ceremonycmd.FindCeremony(ctx, s, ceremony)
 					if err != nil {
 						return err
 					}
 					if !strings.EqualFold(opened.ID, ceremony) {
-						return trust.ErrAnotherCeremony
+						return trust.ErrCeremonyMismatch
 					}
 					if wait, _ := c.Flags().GetBool("wait"); wait {
 						if opened, err = s.Operator().WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
@@ -59,19 +59,19 @@ nobody else can: the approvals name your key. The audit records show each time.`
 					return fetchKey(ctx, s, opened, out)
 				})
 			}
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			if err := f.Validate(); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return exportKey(ctx, s, args[0], out, f) })
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return exportKey(ctx, s, args[0], out, f) })
 		},
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` to write, which must not exist yet")
 	c.Flags().StringVar(&ceremony, "ceremony", "", "fetch the file of an approved export: its `ID`")
 	c.MarkFlagRequired("out")
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -82,13 +82,13 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 	if err != nil {
 		return err
 	}
-	if !f.Waits() {
+	if !f.ShouldWait() {
 		state := "when it is approved"
 		if opened.State == api.CeremonyApproved { // a script's next command would refuse an existing file
 			state = "no file with --no-wait, but it is approved"
 		}
-		s.App.Say("%s: nodectl key export --ceremony %s --out %s", state, opened.ID, out)
-		return s.App.Show(opened, func(w io.Writer) { cli.Row(w, opened.ID) })
+		s.App.Infof("%s: nodectl key export --ceremony %s --out %s", state, opened.ID, out)
+		return s.App.PrintResult(opened, func(w io.Writer) { cli.Row(w, opened.ID) })
 	}
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
 		return err
@@ -104,7 +104,7 @@ func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) e
 		return err
 	}
 	if err != nil {
-		return hints.ForCode(api.CodeNotAllowed,
+		return hints.WrapIfCode(api.CodeNotAllowed,
 			fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s", o.Export.Name, o.Export.N, out), err)
 	}
 	key, err := keyfile.Read(file)
@@ -112,26 +112,26 @@ func fetchKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) e
 		return err
 	}
 	if err := cli.WriteNew(out, file, 0o600); err != nil {
-		return cli.Hint("fetch it again, into a file that can be written: nodectl key export --ceremony "+c.ID+" --out FILE", err)
+		return cli.WithHint("fetch it again, into a file that can be written: nodectl key export --ceremony "+c.ID+" --out FILE", err)
 	}
-	s.App.Say("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
+	s.App.Infof("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
 		out, o.Export.Name, o.Export.N, key.KCV[:])
 	warnOfExposure(ctx, s, o.Export.Name, o.Export.N)
-	return s.App.Show(c, func(w io.Writer) { cli.Row(w, c.ID) })
+	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }
 
 // warnOfExposure says what the cluster knows against an exported version, since the file has no place for that.
 func warnOfExposure(ctx context.Context, s *cli.Session, name string, n uint64) {
 	var key api.Key
 	if _, err := s.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {
-		s.App.Say("warning: the node does not say whether the key is weak or older than the DKEK: see nodectl key show %s", name)
+		s.App.Infof("warning: the node does not say whether the key is weak or older than the DKEK: see nodectl key show %s", name)
 	}
 	for _, v := range key.Versions {
 		if uint64(v.Number) == n && v.Older {
-			s.App.Say("warning: a former DKEK and an old backup give %s@%d, and the file does not say so: import it with nodectl key import --older", name, n)
+			s.App.Infof("warning: a former DKEK and an old backup give %s@%d, and the file does not say so: import it with nodectl key import --older", name, n)
 		}
 		if uint64(v.Number) == n && v.Weak != "" {
-			s.App.Say("warning: %s@%d is weak, and the file does not say so: %s", name, n, v.Weak)
+			s.App.Infof("warning: %s@%d is weak, and the file does not say so: %s", name, n, v.Weak)
 		}
 	}
 }

@@ -23,7 +23,7 @@ Warnings name all others that are left out. After an interruption, run it again.
 		Example: `  nodectl key export-all keys --prefix signing/ --reason "back to a card"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			flags.Options.Folder = args[0]
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				op := s.Operator()
 				p, err := op.PlanExport(ctx, prefix, args[0], flags.Reason, flags.Expires)
 				if errors.Is(err, operator.ErrUnchanged) {
@@ -39,6 +39,6 @@ Warnings name all others that are left out. After an interruption, run it again.
 		},
 	}
 	c.Flags().StringVar(&prefix, "prefix", "", "only keys whose names begin with `PREFIX`")
-	flags.Add(a, c)
+	flags.Register(a, c)
 	return c
 }

@@ -80,9 +80,9 @@ the import delete the file, and the key in the system that it came from.`,
 				return err
 			}
 			if request.Older && wrapped == nil {
-				return cli.Usage("--older is only for a key that is wrapped under the DKEK")
+				return cli.UsageErrorf("--older is only for a key that is wrapped under the DKEK")
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if request.Clients, err = findClients(ctx, s, terms.clients, refuseLogin, warnOfToken); err != nil {
 					return err
 				}
@@ -109,13 +109,13 @@ func checkImport(a *cli.App, request api.KeyImportRequest, files int, terms keyT
 	}
 	switch {
 	case request.Version == 0 || int(request.Version)+files >= math.MaxInt32:
-		return cli.Usage("--version is a number from 1")
+		return cli.UsageErrorf("--version is a number from 1")
 	case request.Version > 1 && terms.given():
-		return cli.Usage("a further version has the usage, labels and policy of its key: leave them out")
-	case a.Request != "" && files > 1:
-		return cli.Usage("--request-id is for one file: give only the file whose outcome was unknown")
+		return cli.UsageErrorf("a further version has the usage, labels and policy of its key: leave them out")
+	case a.RequestID != "" && files > 1:
+		return cli.UsageErrorf("--request-id is for one file: give only the file whose outcome was unknown")
 	case trust && request.Type == "":
-		return cli.Usage("--trust-type needs --type")
+		return cli.UsageErrorf("--trust-type needs --type")
 	case request.Type == "":
 		return nil
 	}
@@ -134,7 +134,7 @@ const unsupportedHint = "use this key where it is, or make one of a type that no
 // they are wrapped, and otherwise adds their keys to private.
 func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyImportRequest, trust bool, private *privateImport) (wrapped [][]byte, err error) {
 	for i, path := range paths {
-		content, err := a.ReadIn(ctx, path, keyread.MaxFile, "that is no key: nodectl key import --help lists the formats")
+		content, err := a.ReadInput(ctx, path, keyread.MaxFile, "that is no key: nodectl key import --help lists the formats")
 		if err != nil {
 			return nil, cli.SecretFileError(fmt.Sprintf("FILE %d", i+1), err, secret.RedactKeyPath)
 		}
@@ -156,16 +156,16 @@ func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyIm
 			return nil, err
 		}
 		if numbered && (len(paths) > 1 || request.Version != 1) {
-			return nil, cli.Usage("the versions in %s have their numbers: give that file alone, and no --version", path)
+			return nil, cli.UsageErrorf("the versions in %s have their numbers: give that file alone, and no --version", path)
 		}
 	}
 	switch {
 	case wrapped != nil && private.versions != nil:
-		return nil, cli.Usage("some files are wrapped and some are not: import them one after the other, with --version")
+		return nil, cli.UsageErrorf("some files are wrapped and some are not: import them one after the other, with --version")
 	case wrapped != nil && (private.node != "" || private.ceremony.NoWait):
-		return nil, cli.Usage("a wrapped key needs no ceremony: leave out --node and --no-wait; --addr names the node that unwraps it")
-	case wrapped == nil && a.Request != "":
-		return nil, cli.Usage("--request-id is for wrapped keys: repeat the command without it, and it imports what is left")
+		return nil, cli.UsageErrorf("a wrapped key needs no ceremony: leave out --node and --no-wait; --addr names the node that unwraps it")
+	case wrapped == nil && a.RequestID != "":
+		return nil, cli.UsageErrorf("--request-id is for wrapped keys: repeat the command without it, and it imports what is left")
 	}
 	return wrapped, nil
 }
@@ -173,30 +173,30 @@ func readKeys(ctx context.Context, a *cli.App, paths []string, request api.KeyIm
 // readWrapped says what is in a wrapped file, and returns it. With trust it adds the given type if the file does not say its own.
 func readWrapped(a *cli.App, path string, content []byte, given string, trust bool) ([]byte, error) {
 	if path == "-" {
-		return nil, cli.Usage("a wrapped key is read from a file, not from stdin")
+		return nil, cli.UsageErrorf("a wrapped key is read from a file, not from stdin")
 	}
 	key, err := keyfile.Read(content)
 	if errors.Is(err, keyfile.ErrUnsupported) {
-		return nil, cli.Hint(unsupportedHint, fmt.Errorf("%s: %w", path, err))
+		return nil, cli.WithHint(unsupportedHint, fmt.Errorf("%s: %w", path, err))
 	}
 	if err != nil {
-		return nil, cli.Hint("give what sc-hsm-tool --wrap-key has written", fmt.Errorf("%s: %w", path, err))
+		return nil, cli.WithHint("give what sc-hsm-tool --wrap-key has written", fmt.Errorf("%s: %w", path, err))
 	}
 	what := string(key.Type)
 	switch {
 	case what == "" && given == "":
-		return nil, cli.Hint("give it with --type", cli.Usage("%s does not say which type of key of %s it holds", path, key.Family))
+		return nil, cli.WithHint("give it with --type", cli.UsageErrorf("%s does not say which type of key of %s it holds", path, key.Family))
 	case what == "" || key.MayHold(hsm.KeyType(given)):
 		what = given
 	case given == "" && key.CurveAssumed:
-		a.Say("warning: %s does not name its curve, so %s is assumed: specify any other with --type", path, what)
+		a.Infof("warning: %s does not name its curve, so %s is assumed: specify any other with --type", path, what)
 	case given != "" && given != what:
-		return nil, cli.Usage("%s holds a key of type %s, not %s", path, what, given)
+		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s", path, what, given)
 	}
 	if key.Label != "" {
 		what += fmt.Sprintf(", label %q", key.Label)
 	}
-	a.Say("%s: a key of type %s, wrapped under a DKEK with check value %X", path, what, key.KCV[:])
+	a.Infof("%s: a key of type %s, wrapped under a DKEK with check value %X", path, what, key.KCV[:])
 	if trust {
 		if content, err = sayType(content, hsm.KeyType(given)); err != nil {
 			return nil, fmt.Errorf("%s: %w", path, err)
@@ -213,7 +213,7 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 		request.File = files[i]
 		if err := s.Call(ctx, api.KeyImport, request, &key); err != nil {
 			if i > 0 {
-				s.App.Say("the versions up to %s@%d are imported; go on with --version %d, without usage, labels or policy",
+				s.App.Infof("the versions up to %s@%d are imported; go on with --version %d, without usage, labels or policy",
 					request.Name, request.Version-1, request.Version)
 			}
 			err = withImportHint(request, fmt.Errorf("%s: %w", path, err))
@@ -231,19 +231,19 @@ func importKeys(ctx context.Context, s *cli.Session, request api.KeyImportReques
 // warnOfDropped says what an imported file has and the cluster lacks.
 func warnOfDropped(ctx context.Context, s *cli.Session, path string, request api.KeyImportRequest, key api.Key) {
 	file, _ := keyfile.Read(request.File) // readWrapped has read it
-	a, identity := s.App, keylabel.Identity(key.Name, file.ID, file.Label)
+	a, identity := s.App, keylabel.IdentityAttributes(key.Name, file.ID, file.Label)
 	if identity != nil && request.Version > 1 {
-		a.Say("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
+		a.Infof("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
 	} else if request.Version <= 1 {
 		for _, text := range keyidentity.Warnings(ctx, s.KeyList, key, identity) {
-			a.Say("warning: %s", text)
+			a.Infof("warning: %s", text)
 		}
 	}
 	for _, v := range key.Versions {
 		if v.Number == request.Version && file.Certificate != nil && v.Certificate == nil {
-			a.Say("warning: the certificate in %s is not stored: see nodectl key certificate set", path)
+			a.Infof("warning: the certificate in %s is not stored: see nodectl key certificate set", path)
 		} else if v.Number == request.Version && file.HasCV && !v.HasAttestation {
-			a.Say("warning: the attestation or CV certificate in %s is not stored: keep the file if you need it", path)
+			a.Infof("warning: the attestation or CV certificate in %s is not stored: keep the file if you need it", path)
 		}
 	}
 }
@@ -261,21 +261,21 @@ func sayType(file []byte, given hsm.KeyType) ([]byte, error) {
 // withImportHint adds a hint to a refusal that has none.
 func withImportHint(request api.KeyImportRequest, err error) error {
 	var said *api.Error
-	if errors.As(err, &said) && causes.OfError(said) == api.CauseDKEKNotCreated { // a new DKEK would not unwrap the key
+	if errors.As(err, &said) && causes.FromError(said) == api.CauseDKEKNotCreated { // a new DKEK would not unwrap the key
 		return &api.Error{Code: said.Code, Message: "the cluster has no DKEK yet", Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
 	}
 	file, readErr := keyfile.Read(request.File)
 	if readErr == nil && file.Type.Legacy() {
-		err = hints.ForCode(api.CodeNotAllowed, legacyHint(string(file.Type), ", in addition to an operator's key"), err)
+		err = hints.WrapIfCode(api.CodeNotAllowed, legacyHint(string(file.Type), ", in addition to an operator's key"), err)
 	}
 	var known *hints.Error
 	if errors.As(err, &known) {
 		return err
 	}
-	err = hints.ForCode(api.CodeNotAllowed, "use an operator's key: --key FILE", err)
-	err = hints.ForCode(api.CodeConflict,
+	err = hints.WrapIfCode(api.CodeNotAllowed, "use an operator's key: --key FILE", err)
+	err = hints.WrapIfCode(api.CodeConflict,
 		"wrap the key in a device that has the cluster's DKEK: nodectl dkek status has its check value", err)
-	return hints.ForCode(api.CodeExists, existsHint, err)
+	return hints.WrapIfCode(api.CodeExists, existsHint, err)
 }
 
 // looksWrapped reports whether a file that cannot be read is meant to be a wrapped key.

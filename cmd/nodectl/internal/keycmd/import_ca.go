@@ -54,10 +54,10 @@ the CRL. After an interruption, or with --no-wait, the same command does what is
 	flags.BoolVar(&f.noRevocations, "no-revocations", false, "the CA has never revoked a certificate")
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` until the next CRL, such as 180d")
 	flags.StringVar(&f.out, "out", "", "`FILE` for the new CRL")
-	cli.Replaces(c, "out")
+	cli.MarkOutputFlags(c, "out")
 	f.private.addFlags(c, a)
 	f.terms.add(c)
-	return a.ReportsPending(c)
+	return a.WithApprovalProgress(c)
 }
 
 func (f *caImport) validate(name string) (request api.KeyImportRequest, err error) {
@@ -65,11 +65,11 @@ func (f *caImport) validate(name string) (request api.KeyImportRequest, err erro
 	switch request.Labels, request.Usage, err = f.terms.parse(); {
 	case err != nil:
 	case f.noRevocations == (len(f.revocations) > 0) || slices.Contains(f.revocations, ""):
-		err = cli.Usage("want either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
+		err = cli.UsageErrorf("want either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
 	case f.validFor < time.Minute || f.out == "" || f.out == "-":
-		err = cli.Usage("want --out FILE and --valid-for, a minute or more, for the new CRL")
+		err = cli.UsageErrorf("want --out FILE and --valid-for, a minute or more, for the new CRL")
 	case len(request.Usage) > 0 && !slices.Contains(request.Usage, api.VerbSign):
-		err = cli.Usage("the --usage of a CA's key must include sign")
+		err = cli.UsageErrorf("the --usage of a CA's key must include sign")
 	default:
 		if err = CheckKeyName(name); err == nil {
 			err = f.private.ceremony.Validate()
@@ -94,14 +94,14 @@ func (f *caImport) readKey(
 	case versions[0].Type.Family() == hsm.FamilyMLDSA:
 		err = certs.ErrMLDSA
 	case len(versions[0].chain) == 0:
-		return nil, cli.Hint("nothing was sent; give the CA's own certificate with --certificate",
+		return nil, cli.WithHint("nothing was sent; give the CA's own certificate with --certificate",
 			fmt.Errorf("there is no certificate for the key in %s", path))
 	default:
 		if err = certcmd.CheckCA(versions[0].chain[0]); err == nil {
 			return versions[0].chain, nil
 		}
 	}
-	return nil, cli.Hint("nothing was sent; nodectl key import takes such a key", fmt.Errorf("%s: %w", path, err))
+	return nil, cli.WithHint("nothing was sent; nodectl key import takes such a key", fmt.Errorf("%s: %w", path, err))
 }
 
 func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
@@ -111,7 +111,7 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	}
 	terms := f.private.ceremony.Terms() // also for the approval of the CRL
 	a.Approval.Reason, a.Approval.Expires = terms.Reason, time.Duration(terms.ExpiresSeconds)*time.Second
-	a.Approval.Wait = f.private.ceremony.Waits()
+	a.Approval.Wait = f.private.ceremony.ShouldWait()
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	defer f.private.wipe()
@@ -121,26 +121,26 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	}
 	revocations, err := certcmd.ReadRevocations(ctx, a, chain[0], f.revocations, f.out)
 	if err != nil {
-		return cli.Hint("nothing was sent; --revocations takes this CA's last CRL or its index.txt, "+
+		return cli.WithHint("nothing was sent; --revocations takes this CA's last CRL or its index.txt, "+
 			"and --out a new file or one of these CRLs", err)
 	}
 	ref := fmt.Sprintf("%s@%d", name, f.private.versions[0].number)
-	return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
+	return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 		if request.Clients, err = findClients(ctx, s, f.terms.clients, refuseLogin, warnOfToken); err != nil {
 			return err
 		}
 		return f.private.run(ctx, s, request, func(_ *cli.App, key api.Key) error {
 			f.private.wipe() // the approvals for the CRL can take hours
-			if err := revocations.Sign(ctx, s, ref, f.validFor); err != nil {
-				a.Say("keep the key file: the CRL is not written yet")
+			if err := revocations.SignAndWrite(ctx, s, ref, f.validFor); err != nil {
+				a.Infof("keep the key file: the CRL is not written yet")
 				return err
 			}
-			if err := certcmd.ReportIssuing(ctx, s, ref, chain); err != nil {
+			if err := certcmd.PrintIssuerStatus(ctx, s, ref, chain); err != nil {
 				return err
 			}
-			a.Say("revoking works: %s has %s; publish it, and give it as --from for the next CRL",
+			a.Infof("revoking works: %s has %s; publish it, and give it as --from for the next CRL",
 				f.out, words.Count(revocations.Count(), "revocation"))
-			a.Say("destroy the key file and its copies only when you have a backup from after this import " +
+			a.Infof("destroy the key file and its copies only when you have a backup from after this import " +
 				"(nodectl cluster backup) and an escrow of the DKEK (nodectl dkek escrow)")
 			warnOfNoBackup(ctx, s, key.Versions[len(key.Versions)-1].CreatedAt)
 			return nil
@@ -155,9 +155,9 @@ func warnOfNoBackup(ctx context.Context, s *cli.Session, imported time.Time) {
 		return
 	}
 	if b := status.Backup; b == nil || b.Unconfirmed || b.At.Before(imported) {
-		s.App.Say("warning: the cluster knows of no backup with this key")
+		s.App.Infof("warning: the cluster knows of no backup with this key")
 	}
 	if status.DKEK.Escrow == nil {
-		s.App.Say("warning: the cluster knows of no escrow of its DKEK")
+		s.App.Infof("warning: the cluster knows of no escrow of its DKEK")
 	}
 }

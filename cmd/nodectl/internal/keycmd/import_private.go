@@ -45,7 +45,7 @@ func (p *privateImport) addFlags(c *cobra.Command, a *cli.App) {
 	f.StringVar(&p.node, "node", "",
 		"`NODE` that gets a private key; by default one with a software device, or the one that answers")
 	p.ceremony.WaitsByDefault = true
-	p.ceremony.Add(c)
+	p.ceremony.Register(c)
 }
 
 func (p *privateImport) wipe() {
@@ -62,9 +62,9 @@ func (p *privateImport) add(ctx context.Context, a *cli.App, path string, conten
 		if err != nil {
 			return nil, err
 		}
-		all, err := callerkey.Passphrases(ctx, source)
+		all, err := callerkey.FetchPassphrases(ctx, source)
 		if err != nil && p.passphrase == "prompt" {
-			return nil, cli.Hint("give it on a terminal, or with --import-passphrase file:PATH", err)
+			return nil, cli.WithHint("give it on a terminal, or with --import-passphrase file:PATH", err)
 		}
 		return all, err
 	}}
@@ -80,14 +80,14 @@ func (p *privateImport) add(ctx context.Context, a *cli.App, path string, conten
 	}
 	last, what := &p.versions[len(p.versions)-1], "a key"
 	if last.Type != p.versions[0].Type {
-		return false, cli.Usage("%s holds a key of type %s, and the first file one of type %s", path, last.Type, p.versions[0].Type)
+		return false, cli.UsageErrorf("%s holds a key of type %s, and the first file one of type %s", path, last.Type, p.versions[0].Type)
 	}
 	if f.Versions != nil {
 		what = words.Count(len(f.Keys), "version")
 	}
-	a.Say("%s: %s of type %s, in %s", path, what, last.Type, f.Format)
+	a.Infof("%s: %s of type %s, in %s", path, what, last.Type, f.Format)
 	for _, warning := range f.Warnings {
-		a.Say("warning: %s: %s", path, warning)
+		a.Infof("warning: %s: %s", path, warning)
 	}
 	last.chain = chainIn(a, path, last.Public, append(f.Certificates, p.certificates...))
 	return f.Versions != nil, nil
@@ -98,25 +98,25 @@ func withReadHint(err error) error {
 	case errors.As(err, new(*hints.Error)):
 		return err
 	case errors.Is(err, plainkey.ErrUnsupported):
-		return cli.Hint(unsupportedHint, err)
+		return cli.WithHint(unsupportedHint, err)
 	case errors.Is(err, keyread.ErrPassphrase):
-		return cli.Hint("check the passphrase; --import-passphrase says where it comes from", err)
+		return cli.WithHint("check the passphrase; --import-passphrase says where it comes from", err)
 	}
-	return cli.Hint("nothing was sent; nodectl key import --help lists the formats", err)
+	return cli.WithHint("nothing was sent; nodectl key import --help lists the formats", err)
 }
 
 // chainIn returns the chain of a key among the certificates of its file, and names the others.
 func chainIn(a *cli.App, path string, public []byte, all []*x509.Certificate) certs.Chain {
-	chain, others, err := certs.Order(public, all)
+	chain, others, err := certs.BuildChain(public, all)
 	if err != nil {
 		others = all
 	}
 	for _, c := range others {
-		a.Say("note: %s: the certificate of %s is not in the key's chain, and is left out %s",
-			path, certs.Name(c), certs.Details(c))
+		a.Infof("note: %s: the certificate of %s is not in the key's chain, and is left out %s",
+			path, certs.QuotedSubject(c), certs.Details(c))
 	}
 	if len(chain) > 0 {
-		certcmd.WarnOfFaults(a, chain)
+		certcmd.PrintChainWarnings(a, chain)
 	}
 	return chain
 }
@@ -126,7 +126,7 @@ func (p *privateImport) run(
 	ctx context.Context, s *cli.Session, wanted api.KeyImportRequest, then func(*cli.App, api.Key) error,
 ) error {
 	keyType := p.versions[0].Type
-	q := operator.KeyImport{NoWait: !p.ceremony.Waits(), Request: api.PrivateImportRequest{
+	q := operator.KeyImport{NoWait: !p.ceremony.ShouldWait(), Request: api.PrivateImportRequest{
 		Name: wanted.Name, Usage: wanted.Usage, Labels: wanted.Labels, Copies: wanted.Copies,
 		Clients: wanted.Clients, Legacy: wanted.Legacy, Node: p.node, CeremonyTerms: p.ceremony.Terms(),
 	}}
@@ -140,14 +140,14 @@ func (p *privateImport) run(
 		return err
 	case err != nil:
 		if keyType.Legacy() {
-			err = hints.ForCode(api.CodeNotAllowed, legacyHint(string(keyType), ""), err)
+			err = hints.WrapIfCode(api.CodeNotAllowed, legacyHint(string(keyType), ""), err)
 		}
-		return hints.ForCode(api.CodeExists, existsHint, err)
+		return hints.WrapIfCode(api.CodeExists, existsHint, err)
 	case pending != nil:
-		s.App.Say("the node imports the keys when the ceremony is approved; " +
+		s.App.Infof("the node imports the keys when the ceremony is approved; " +
 			"then repeat this command, which does what is left")
-		return s.App.Show(pending, func(w io.Writer) { cli.Row(w, pending.ID) })
+		return s.App.PrintResult(pending, func(w io.Writer) { cli.Row(w, pending.ID) })
 	}
-	s.App.Say("the key is imported; whoever has a copy of its file has the key too")
+	s.App.Infof("the key is imported; whoever has a copy of its file has the key too")
 	return then(s.App, key)
 }

@@ -23,25 +23,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func KeyCommand(a *cli.App) *cobra.Command {
-	return cli.Noun("key", "create, use, rotate and destroy keys",
-		a.Repeats(keyCreate(a)), a.Lasting(a.Repeats(keyImport(a))), keyImportBackup(a), keyExport(a), keyExportAll(a),
+func Command(a *cli.App) *cobra.Command {
+	return cli.GroupCommand("key", "create, use, rotate and destroy keys",
+		a.WithRequestIDFlag(keyCreate(a)), a.WithExpiresWarning(a.WithRequestIDFlag(keyImport(a))), keyImportBackup(a), keyExport(a), keyExportAll(a),
 		keyList(a), keyShow(a), keyPublic(a),
-		a.Asks(keySign(a)), keyVerify(a), keyEncrypt(a), a.Asks(keyDecrypt(a)), a.Asks(keyDerive(a)), a.Asks(keyMAC(a)),
+		a.WithApprovalFlags(keySign(a)), keyVerify(a), keyEncrypt(a), a.WithApprovalFlags(keyDecrypt(a)), a.WithApprovalFlags(keyDerive(a)), a.WithApprovalFlags(keyMAC(a)),
 		keyImportCA(a), keyAttest(a),
-		certcmd.RequestCommand(a), certcmd.Command(a), a.Lasting(keyRule(a)), a.Lasting(keySet(a)), a.Asks(keyRequest(a)), a.Repeats(keySchedule(a)),
-		a.Repeats(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
-		a.Repeats(keyChange(a, "disable", "disable a key, or one version", api.KeyDisable)),
-		a.Lasting(a.Asks(a.Repeats(keyChange(a, "enable", "enable a disabled key or version", api.KeyEnable)))),
-		a.Lasting(a.Guarded(a.Repeats(keyDelete(a)))),
-		a.Repeats(keyChange(a, "undelete", "cancel a pending deletion", api.KeyUndelete)),
-		a.Repeats(keyLabels(a)), a.Repeats(keyDestroyExcept(a)))
+		certcmd.CSRCommand(a), certcmd.Command(a), a.WithExpiresWarning(keyRule(a)), a.WithExpiresWarning(keySet(a)), a.WithApprovalFlags(keyRequest(a)), a.WithRequestIDFlag(keySchedule(a)),
+		a.WithRequestIDFlag(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
+		a.WithRequestIDFlag(keyChange(a, "disable", "disable a key, or one version", api.KeyDisable)),
+		a.WithExpiresWarning(a.WithApprovalFlags(a.WithRequestIDFlag(keyChange(a, "enable", "enable a disabled key or version", api.KeyEnable)))),
+		a.WithExpiresWarning(a.WithDualControl(a.WithRequestIDFlag(keyDelete(a)))),
+		a.WithRequestIDFlag(keyChange(a, "undelete", "cancel a pending deletion", api.KeyUndelete)),
+		a.WithRequestIDFlag(keyLabels(a)), a.WithRequestIDFlag(keyDestroyExcept(a)))
 }
 
 // CheckKeyName is fsm.ValidateKeyName with a usage error.
 func CheckKeyName(name string) error {
-	if whole, _, versioned := strings.Cut(name, "@"); versioned && cli.CheckKey(name) == nil {
-		return cli.Usage("this is for a whole key: give its name without a version, %s", whole)
+	if whole, _, versioned := strings.Cut(name, "@"); versioned && cli.CheckKeyRef(name) == nil {
+		return cli.UsageErrorf("this is for a whole key: give its name without a version, %s", whole)
 	}
 	if err := fsm.ValidateKeyName(name); err != nil {
 		return &cli.UsageError{Cause: err}
@@ -87,20 +87,20 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 				return err
 			}
 			request.Copies, request.Legacy = terms.copies, terms.legacy
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if request.Clients, err = findClients(ctx, s, terms.clients, refuseLogin); err != nil {
 					return err
 				}
 				var key api.Key
 				if err := s.Call(ctx, api.KeyCreate, request, &key); err != nil {
 					if hsm.KeyType(request.Type).Legacy() {
-						err = hints.ForCode(api.CodeNotAllowed,
+						err = hints.WrapIfCode(api.CodeNotAllowed,
 							legacyHint(request.Type, ", in addition to the right to create: nodectl client list"), err)
 					}
 					return withUpgradeHint(ctx, s, hsm.KeyType(request.Type), err)
 				}
 				for _, token := range key.TokenClients { // from the answer, since a user may not list the clients
-					a.Say("warning: client %s %s", token, describe.NamedToken)
+					a.Infof("warning: client %s %s", token, describe.TokenClientWarning)
 				}
 				warnOfOneClient(a, key.Name, key.Clients)
 				return showKey(a, key)
@@ -147,7 +147,7 @@ func (k *keyTerms) given() bool {
 
 // legacyHint is the hint for a refused weak type. It ends with what else the caller needs.
 func legacyHint(keyType, also string) string {
-	if keytype.Named(keyType).Generic {
+	if keytype.ByName(keyType).Generic {
 		return "no cluster accepts " + keyType + " keys without a card or token that holds them, --legacy, " +
 			"and a policy that allows the type (docs/tasks/keys.md)" + also
 	}
@@ -157,7 +157,7 @@ func legacyHint(keyType, also string) string {
 // withUpgradeHint adds a hint to a refusal if the cluster's command version is too low for a curve. A node of an older
 // release does not know that an upgrade would help.
 func withUpgradeHint(ctx context.Context, s *cli.Session, keyType hsm.KeyType, err error) error {
-	if !keytype.Named(keyType).Generic || !errors.As(err, new(*api.Error)) {
+	if !keytype.ByName(keyType).Generic || !errors.As(err, new(*api.Error)) {
 		return err
 	}
 	var status api.Status
@@ -167,7 +167,7 @@ func withUpgradeHint(ctx context.Context, s *cli.Session, keyType hsm.KeyType, e
 	if status.CommandVersion == 0 || status.CommandVersion >= fsm.KeyTypeSince(keyType) {
 		return err
 	}
-	return hints.With("for keys of type "+string(keyType)+", upgrade every node and run nodectl cluster upgrade", err)
+	return hints.Wrap("for keys of type "+string(keyType)+", upgrade every node and run nodectl cluster upgrade", err)
 }
 
 func TypeNames() []string {
@@ -186,13 +186,13 @@ func ParseLabels(texts []string) (map[string]string, error) {
 	for _, text := range texts {
 		name, value, ok := strings.Cut(text, "=")
 		if !ok || name == "" {
-			return nil, cli.Usage("label %.80q is not NAME=VALUE", text)
+			return nil, cli.UsageErrorf("label %.80q is not NAME=VALUE", text)
 		}
 		if _, given := labels[name]; given {
-			return nil, cli.Usage("label %.80q is given twice", name)
+			return nil, cli.UsageErrorf("label %.80q is given twice", name)
 		}
-		if fault := LabelFault(name, value); fault != "" {
-			return nil, cli.Hint("correct the label; nothing was sent", fmt.Errorf("label %.80q: %s", name, fault))
+		if fault := InvalidLabelReason(name, value); fault != "" {
+			return nil, cli.WithHint("correct the label; nothing was sent", fmt.Errorf("label %.80q: %s", name, fault))
 		}
 		if labels == nil {
 			labels = map[string]string{}
@@ -202,8 +202,8 @@ func ParseLabels(texts []string) (map[string]string, error) {
 	return labels, nil
 }
 
-// LabelFault says why a node would refuse a label. The node does not say which one it refuses.
-func LabelFault(name, value string) string {
+// InvalidLabelReason says why a node would refuse a label. The node does not say which one it refuses.
+func InvalidLabelReason(name, value string) string {
 	switch {
 	case len(name) > fsm.MaxLabelKeyLen:
 		return fmt.Sprintf("its name is longer than %d bytes", fsm.MaxLabelKeyLen)
@@ -219,7 +219,7 @@ func LabelFault(name, value string) string {
 
 // keyChange makes a verb whose only argument is a key.
 func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
-	which, check := "NAME is all versions, NAME@2 is one.", cli.CheckKey
+	which, check := "NAME is all versions, NAME@2 is one.", cli.CheckKeyRef
 	switch verb {
 	case "rotate":
 		which = "The versions before it stay as they are: NAME@1 goes on working.\nThe new version is enabled, even if all others are disabled."
@@ -234,16 +234,16 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 	}
 	return &cobra.Command{
 		Use: verb + " NAME", Short: short, Args: cobra.ExactArgs(1),
-		Long:    cli.Lower(short) + ".\n\n" + which,
+		Long:    cli.LowerFirst(short) + ".\n\n" + which,
 		Example: "  nodectl key " + verb + " tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := check(args[0]); err != nil {
 				return err
 			}
 			if verb == "rotate" && strings.Contains(args[0], "@") {
-				return cli.Usage("a key is rotated, not a version of it")
+				return cli.UsageErrorf("a key is rotated, not a version of it")
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var key api.Key
 				if err := s.Call(ctx, route, api.KeyRequest{Key: args[0]}, &key); err != nil {
 					return withRangesHint(args[0], err)
@@ -283,7 +283,7 @@ func keyLabels(a *cli.App) *cobra.Command {
 				labels = map[string]string{}
 			}
 			var key api.Key
-			if err := a.Ask(ctx, api.KeyLabels, api.KeyLabelsRequest{Key: args[0], Labels: labels}, &key); err != nil {
+			if err := a.Call(ctx, api.KeyLabels, api.KeyLabelsRequest{Key: args[0], Labels: labels}, &key); err != nil {
 				return err
 			}
 			return showKey(a, key)
@@ -306,13 +306,13 @@ that were removed from the cluster do not have to confirm. NODE is a node's whol
 name, or at least 4 characters of its ID.`,
 		Example: "  nodectl key destroy-except old@1 --node node-2",
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var names, ids []string
 				for _, text := range nodes {
-					m, err := s.Trust().ExactMember(ctx, text)
+					m, err := s.TrustStore().ResolveMemberExact(ctx, text)
 					if err != nil {
 						return err
 					}

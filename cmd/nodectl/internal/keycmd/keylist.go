@@ -28,7 +28,7 @@ func showKey(a *cli.App, key api.Key) error { return showUsedKey(a, key, nil) }
 func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 	warnOfOneHome(a, key)
 	warnIfLocked(a, key)
-	return a.Show(shownKey{key, uses}, func(w io.Writer) {
+	return a.PrintResult(shownKey{key, uses}, func(w io.Writer) {
 		cli.Row(w, "name", key.Name)
 		cli.Row(w, "type", key.Type)
 		cli.Row(w, "usage", describe.JoinVerbs(key.Usage))
@@ -37,7 +37,7 @@ func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 			cli.Row(w, "clients", "only "+strings.Join(key.Clients, ", "))
 		}
 		if key.Rule != nil {
-			cli.Row(w, "approvals", RuleText(key.Rule))
+			cli.Row(w, "approvals", FormatRule(key.Rule))
 		}
 		cli.Row(w, "copies", cli.Cell{Pipe: fmt.Sprint(key.Copies),
 			Terminal: "at least " + words.Count(key.Copies, "device") + " must hold a new version"})
@@ -50,7 +50,7 @@ func showUsedKey(a *cli.App, key api.Key, uses *api.LastUses) error {
 				words.Count(key.Omitted, "old destroyed version"), key.Name))
 		}
 		for _, v := range key.Versions {
-			cli.Row(w, fmt.Sprintf("version %d", v.Number), describe.Version(v))
+			cli.Row(w, fmt.Sprintf("version %d", v.Number), describe.VersionState(v))
 		}
 	})
 }
@@ -65,10 +65,10 @@ func warnOfOneHome(a *cli.App, key api.Key) {
 	switch {
 	case len(v.Homes) != 1 || v.DeleteAt != nil:
 	case len(v.LaterHomes) > 0:
-		a.Say("warning: only the device of %s can hold %s@%d until the rekey has refilled %s: nodectl dkek rekey",
+		a.Infof("warning: only the device of %s can hold %s@%d until the rekey has refilled %s: nodectl dkek rekey",
 			v.Homes[0], key.Name, v.Number, strings.Join(v.LaterHomes, ", "))
 	default:
-		a.Say("warning: no second home: only the device of %s can hold %s@%d. "+
+		a.Infof("warning: no second home: only the device of %s can hold %s@%d. "+
 			"If it dies, the key comes back only into one that does %s and reads keys wrapped as %s",
 			v.Homes[0], key.Name, v.Number, key.Type, v.BlobKind)
 	}
@@ -99,9 +99,9 @@ previous list.`,
   nodectl key list --limit 50 --after db/tables-2025`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if limit < 0 {
-				return cli.Usage("--limit is 0 or more")
+				return cli.UsageErrorf("--limit is 0 or more")
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) (err error) {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if query.Client != "" {
 					if query.Client, err = findNamedClient(ctx, s, query.Client); err != nil {
 						return err
@@ -125,9 +125,9 @@ previous list.`,
 	return c
 }
 
-// StatesOf counts a key's versions by their states: "enabled", or "2 enabled, 1
+// FormatVersionStates counts a key's versions by their states: "enabled", or "2 enabled, 1
 // destroyed, 1 weak".
-func StatesOf(k api.Key) string {
+func FormatVersionStates(k api.Key) string {
 	weak, older := 0, 0
 	for _, v := range k.Versions {
 		if v.Weak != "" && !v.Gone() {
@@ -191,10 +191,10 @@ manage also see who last used it, and which nodes' operations are not known. Tha
 to stderr, or with -o json into the field last_uses.`,
 		Example: "  nodectl key show tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var key api.Key
 				if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: args[0]}, &key); err != nil {
 					return err
@@ -217,14 +217,14 @@ func keyPublic(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			var found api.PublicKey
-			if err := a.Ask(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
+			if err := a.Call(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
 				return err
 			}
-			return a.Show(found, func(w io.Writer) {
+			return a.PrintResult(found, func(w io.Writer) {
 				w.Write(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: found.Public}))
 			})
 		},

@@ -15,11 +15,11 @@ import (
 // partVersions is of how many versions a long list has the keys in memory.
 const partVersions = 10_000
 
-// Keys reads pages until there are no more keys, or it has limit keys. A limit of 0 is none.
-func Keys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) (api.Keys, error) {
+// ListKeys reads pages until there are no more keys, or it has limit keys. A limit of 0 is none.
+func ListKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) (api.Keys, error) {
 	pages := keyPages{session: s, query: query, left: limit}
 	list, err := pages.read(ctx, math.MaxInt)
-	s.SayNotes(pages.oldest, err)
+	s.LogResponseWarnings(pages.oldest, err)
 	return list, err
 }
 
@@ -35,7 +35,7 @@ type keyPages struct {
 // read returns the keys of the next pages, until they have this many versions. The last part has a Next if
 // the limit has cut the list.
 func (p *keyPages) read(ctx context.Context, versions int) (part api.Keys, err error) {
-	defer p.session.App.Busy(describe.Doing(api.KeyList))()
+	defer p.session.App.StartProgress(describe.RouteActivity(api.KeyList))()
 	part.Keys = []api.Key{}
 	for !p.ended && versions > 0 {
 		var page api.Keys
@@ -65,7 +65,7 @@ func (p *keyPages) read(ctx context.Context, versions int) (part api.Keys, err e
 // printKeys prints a list of keys. It reads a long one in parts.
 func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit int) error {
 	a, pages := s.App, keyPages{session: s, query: query, left: limit}
-	out := a.List("keys")
+	out := a.NewListPrinter("keys")
 	for first := true; ; first = false {
 		part, err := pages.read(ctx, partVersions)
 		if err != nil {
@@ -76,24 +76,24 @@ func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limi
 		if rules {
 			headings = append(headings, "APPROVALS")
 		}
-		if err := cli.AddPart(out, part.Keys, headings, func(w io.Writer, k api.Key) { cli.Row(w, keyCells(k)[:len(headings)]...) }); err != nil {
+		if err := cli.AddPage(out, part.Keys, headings, func(w io.Writer, k api.Key) { cli.Row(w, keyCells(k)[:len(headings)]...) }); err != nil {
 			return err
 		}
 		if !pages.ended {
 			continue
 		}
-		s.SayNotes(pages.oldest, nil)
+		s.LogResponseWarnings(pages.oldest, nil)
 		if part.Next != "" {
-			defer a.Say("there may be more: --after %s", part.Next)
+			defer a.Infof("there may be more: --after %s", part.Next)
 		}
-		return out.End(part.Next)
+		return out.Finish(part.Next)
 	}
 }
 
 func keyCells(k api.Key) []any {
 	rule := ""
 	if k.Rule != nil {
-		rule = RuleText(k.Rule)
+		rule = FormatRule(k.Rule)
 	}
-	return []any{k.Name, k.Type, len(k.Versions) + k.Omitted, StatesOf(k) + deletersOf(k), labelText(k.Labels), rule}
+	return []any{k.Name, k.Type, len(k.Versions) + k.Omitted, FormatVersionStates(k) + deletersOf(k), labelText(k.Labels), rule}
 }

@@ -22,8 +22,8 @@ const (
 	usesNamed = 5
 )
 
-// UseReport says who last used a key. It is empty for a caller who may not know.
-type UseReport struct {
+// LastUseReport says who last used a key. It is empty for a caller who may not know.
+type LastUseReport struct {
 	Uses  *api.LastUses `json:"-"`     // nil without an answer
 	Lines []string      `json:"lines"` // for people
 	// Warns is set if the key was asked for, or if that is not known of every member.
@@ -31,7 +31,7 @@ type UseReport struct {
 }
 
 // askUses reports the last uses of a key or its versions. It does not fail: the report says what is not known.
-func askUses(ctx context.Context, s *cli.Session, ref string) UseReport {
+func askUses(ctx context.Context, s *cli.Session, ref string) LastUseReport {
 	ctx, cancel := context.WithTimeout(ctx, usesTimeout)
 	defer cancel()
 	var uses api.LastUses
@@ -39,7 +39,7 @@ func askUses(ctx context.Context, s *cli.Session, ref string) UseReport {
 	_, err := s.Do(ctx, api.KeyLastUses, api.KeyQuery{Key: asked}, &uses)
 	outside := func(u api.LastUse) bool { return ranges != "" && !ranges.Has(uint64(u.Version)) }
 	uses.Used, uses.Refused = slices.DeleteFunc(uses.Used, outside), slices.DeleteFunc(uses.Refused, outside)
-	return ReportUses(ref, uses, err)
+	return NewLastUseReport(ref, uses, err)
 }
 
 // mayNotKnow reports whether a question was refused because the caller lacks the right.
@@ -47,17 +47,17 @@ func mayNotKnow(err error) bool {
 	return errors.Is(err, &api.Error{Code: api.CodeForbidden}) || errors.Is(err, &api.Error{Code: api.CodeNotAllowed})
 }
 
-// ReportUses puts a node's answer, or the error of the request, into words.
-func ReportUses(ref string, uses api.LastUses, err error) UseReport {
+// NewLastUseReport puts a node's answer, or the error of the request, into words.
+func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	switch {
 	case mayNotKnow(err):
-		return UseReport{}
+		return LastUseReport{}
 	case retry.IsUnknownRoute(err):
-		return UseReport{Warns: true, Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}
+		return LastUseReport{Warns: true, Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}
 	case err != nil:
-		return UseReport{Warns: true, Lines: []string{fmt.Sprintf("the uses of %s are not known: %s", ref, api.Plain(err.Error()))}}
+		return LastUseReport{Warns: true, Lines: []string{fmt.Sprintf("the uses of %s are not known: %s", ref, api.Plain(err.Error()))}}
 	}
-	r := UseReport{Uses: &uses, Warns: len(uses.Used)+len(uses.Refused)+len(uses.Silent)+len(uses.Older) > 0}
+	r := LastUseReport{Uses: &uses, Warns: len(uses.Used)+len(uses.Refused)+len(uses.Silent)+len(uses.Older) > 0}
 	r.addUses(uses.Used, "was last used")
 	r.addUses(uses.Refused, "was not enabled when it was asked for")
 	if len(uses.Used) == 0 {
@@ -74,11 +74,11 @@ func ReportUses(ref string, uses api.LastUses, err error) UseReport {
 	return r
 }
 
-func (r *UseReport) add(format string, args ...any) {
+func (r *LastUseReport) add(format string, args ...any) {
 	r.Lines = append(r.Lines, api.OneLine(fmt.Sprintf(format, args...)))
 }
 
-func (r *UseReport) addUses(uses []api.LastUse, what string) {
+func (r *LastUseReport) addUses(uses []api.LastUse, what string) {
 	for _, u := range uses[:min(len(uses), usesNamed)] {
 		r.add("%s@%d %s at %s by %s %s (%s, at %s)", r.Uses.Key, u.Version, what, words.Time(u.At), u.Role, u.Caller,
 			u.Verb, u.Node)
@@ -89,12 +89,12 @@ func (r *UseReport) addUses(uses []api.LastUse, what string) {
 }
 
 // say prints the report on stderr, after this label if it warns. Otherwise it is printed only for a person at a terminal.
-func (r UseReport) say(a *cli.App, label string) {
+func (r LastUseReport) say(a *cli.App, label string) {
 	for _, line := range r.Lines {
 		if r.Warns {
-			a.Say("%s: %s", label, line)
-		} else if a.Asked() || a.Output == "wide" {
-			a.Say("%s", line)
+			a.Infof("%s: %s", label, line)
+		} else if a.IsInteractive() || a.Output == "wide" {
+			a.Infof("%s", line)
 		}
 	}
 }

@@ -16,27 +16,27 @@ import (
 // warnOfOneClient warns that a new key depends on one client's key.
 func warnOfOneClient(a *cli.App, name string, clients []string) {
 	if len(clients) == 1 {
-		a.Say("warning: only one client can use %s. If that client's key is lost or replaced, %[1]s is locked "+
+		a.Infof("warning: only one client can use %s. If that client's key is lost or replaced, %[1]s is locked "+
 			"until operators approve another one: nodectl key set %[1]s --client CLIENT", name)
 	}
 }
 
 // warnIfLocked warns of a key that is not deleted, but that nobody can use, or not by its name.
 func warnIfLocked(a *cli.App, key api.Key) {
-	if !slices.ContainsFunc(key.Versions, describe.IsUndeleted) {
+	if !slices.ContainsFunc(key.Versions, describe.IsLiveVersion) {
 		return
 	}
 	if len(key.Clients) > 0 && len(key.AbsentClients) == len(key.Clients) {
-		a.Say("warning: nobody can use %s: its named clients are gone, or were never added. Name another one: nodectl key set %[1]s --client CLIENT", key.Name)
+		a.Infof("warning: nobody can use %s: its named clients are gone, or were never added. Name another one: nodectl key set %[1]s --client CLIENT", key.Name)
 	}
-	if !describe.IsUndeleted(key.Versions[len(key.Versions)-1]) {
-		a.Say("warning: the newest version of %s is deleted, so a use must name an older one until the key is rotated: nodectl key rotate %[1]s", key.Name)
+	if !describe.IsLiveVersion(key.Versions[len(key.Versions)-1]) {
+		a.Infof("warning: the newest version of %s is deleted, so a use must name an older one until the key is rotated: nodectl key rotate %[1]s", key.Name)
 	}
 }
 
-// EffectOnKey says what the deletion of NAME@VERSION does to the rest of its key. It returns "" if nothing,
+// DescribeDeletionEffect says what the deletion of NAME@VERSION does to the rest of its key. It returns "" if nothing,
 // or if the caller may not see the key.
-func EffectOnKey(ctx context.Context, ask func(ctx context.Context, route string, request, answer any) error, ref string) string {
+func DescribeDeletionEffect(ctx context.Context, ask func(ctx context.Context, route string, request, answer any) error, ref string) string {
 	_, text, _ := strings.Cut(ref, "@")
 	number, err := strconv.ParseUint(text, 10, 32)
 	var key api.Key
@@ -44,7 +44,7 @@ func EffectOnKey(ctx context.Context, ask func(ctx context.Context, route string
 		return ""
 	}
 	if !slices.ContainsFunc(key.Versions,
-		func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsUndeleted(v) }) {
+		func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsLiveVersion(v) }) {
 		return fmt.Sprintf("%s is the last version: without it %s cannot be rotated, and its name cannot be used for another key", ref, key.Name)
 	}
 	if uint32(number) != key.Newest {

@@ -30,22 +30,22 @@ needs the same permission as making one.`,
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			_, unknown := HashNamed(request.Hash)
-			if err := errors.Join(cli.CheckKey(args[0]), unknown); err != nil {
+			_, unknown := ParseHash(request.Hash)
+			if err := errors.Join(cli.CheckKeyRef(args[0]), unknown); err != nil {
 				return err
 			}
 			verifies := c.Flags().Changed("verify")
 			expected, err := hex.DecodeString(given)
 			if verifies && (err != nil || len(expected) == 0) {
-				return cli.Usage("--verify takes a MAC in hexadecimal digits")
+				return cli.UsageErrorf("--verify takes a MAC in hexadecimal digits")
 			}
 			request.Key = args[0]
-			request.Message, err = a.ReadIn(ctx, f.in, api.MaxMessage, "hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
+			request.Message, err = a.ReadInput(ctx, f.in, api.MaxMessage, "hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
 			if err != nil {
 				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
 			var response api.MACResponse
-			switch err := a.Ask(ctx, api.KeyMAC, request, &response); {
+			switch err := a.Call(ctx, api.KeyMAC, request, &response); {
 			case err != nil:
 				return err
 			case verifies:
@@ -54,7 +54,7 @@ needs the same permission as making one.`,
 				cli.Row(a.Out, hex.EncodeToString(response.MAC))
 				return nil
 			}
-			return a.Give(f.out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "mac", Bytes: response.MAC})
+			return a.WriteResult(f.out, cli.Result{Key: nameIn(args[0]), Version: response.Version, Field: "mac", Bytes: response.MAC})
 		},
 	}
 	f.add(c, false)
@@ -69,7 +69,7 @@ func compareMAC(a *cli.App, name string, made api.MACResponse, expected []byte) 
 	valid := hmac.Equal(made.MAC, expected)
 	if valid || a.Output == "json" {
 		shown := map[string]any{"valid": valid, "key": name, "version": made.Version}
-		if err := a.Show(shown, func(w io.Writer) { cli.Row(w, "valid") }); err != nil || valid {
+		if err := a.PrintResult(shown, func(w io.Writer) { cli.Row(w, "valid") }); err != nil || valid {
 			return err
 		}
 	}
@@ -77,5 +77,5 @@ func compareMAC(a *cli.App, name string, made api.MACResponse, expected []byte) 
 	if len(expected) != len(made.MAC) {
 		hint = fmt.Sprintf("it has %d bytes and not %d: it is cut off, or was made with another --hash", len(expected), len(made.MAC))
 	}
-	return cli.Hint(hint, fmt.Errorf("the MAC does not verify under %s@%d", name, made.Version))
+	return cli.WithHint(hint, fmt.Errorf("the MAC does not verify under %s@%d", name, made.Version))
 }

@@ -16,14 +16,14 @@ func noteRotated(a *cli.App, key api.Key) {
 		older[v.State] = older[v.State] || v.Number < key.Newest
 	}
 	if older[api.VersionDisabled] && !older[api.VersionEnabled] {
-		a.Say("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s", key.Name, key.Newest)
+		a.Infof("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s", key.Name, key.Newest)
 	}
 	warnOfMissingCertificate(a, key)
 }
 
 func warnOfMissingCertificate(a *cli.App, key api.Key) {
-	if warning := describe.MissingCertificate(key); warning != "" {
-		a.Say("warning: %s", warning)
+	if warning := describe.MissingCertificateWarning(key); warning != "" {
+		a.Infof("warning: %s", warning)
 	}
 }
 
@@ -40,7 +40,7 @@ func noteEnabled(a *cli.App, key api.Key) {
 		}
 	}
 	if below != nil {
-		a.Say("note: the versions %v are enabled, although min_decryption_version was set to %d through Vault's Transit API; "+
+		a.Infof("note: the versions %v are enabled, although min_decryption_version was set to %d through Vault's Transit API; "+
 			"to disable them, set it again, or run nodectl key disable %s@VERSION for each", below, minimum, key.Name)
 	}
 }

@@ -22,7 +22,7 @@ import (
 )
 
 func keyRule(a *cli.App) *cobra.Command {
-	return cli.Noun("rule", "approval rules (M of N) of keys", ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
+	return cli.GroupCommand("rule", "approval rules (M of N) of keys", ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
 }
 
 func ruleSet(a *cli.App) *cobra.Command {
@@ -51,7 +51,7 @@ its rule any more. So name more approvers than must approve.`,
   nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Approvals < 1 {
-				return cli.Hint("nodectl key rule remove takes a rule away", cli.Usage("--approvals is 1 or more"))
+				return cli.WithHint("nodectl key rule remove takes a rule away", cli.UsageErrorf("--approvals is 1 or more"))
 			}
 			request.Key = args[0]
 			return changeRule(a, c, request, f)
@@ -62,8 +62,8 @@ its rule any more. So name more approvers than must approve.`,
 		"`NAMES` of the operators and approvers who may approve; by default all present operators")
 	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false, "do not count an approver's approval of their own request")
 	c.MarkFlagRequired("approvals")
-	f.Add(c)
-	f.AddUnchanged(c)
+	f.Register(c)
+	f.RegisterIfChanged(c)
 	return c
 }
 
@@ -77,7 +77,7 @@ func ruleRemove(a *cli.App) *cobra.Command {
 			return changeRule(a, c, api.KeyRuleRequest{Key: args[0]}, f)
 		},
 	}
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -88,7 +88,7 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 	}
 	request.CeremonyTerms = f.Terms()
 	open := func(op *operator.Operator, ctx context.Context, q api.KeyRuleRequest) (_ api.Ceremony, err error) {
-		if q.IfChanged, err = f.SkipsUnchanged(ctx, op, q.Key); err != nil {
+		if q.IfChanged, err = f.ShouldSkipUnchanged(ctx, op, q.Key); err != nil {
 			return api.Ceremony{}, err
 		}
 		return op.SetKeyRule(ctx, q)
@@ -96,8 +96,8 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 	return ceremonycmd.RunCeremony(a, c, f, open, request)
 }
 
-// RuleText is "2 of alice, bob, carol".
-func RuleText(rule *api.KeyRule) string {
+// FormatRule is "2 of alice, bob, carol".
+func FormatRule(rule *api.KeyRule) string {
 	var names []string
 	for _, o := range rule.Approvers {
 		switch {
@@ -126,18 +126,18 @@ func ruleList(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			list, err := describe.AllRules(ctx, func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
+			list, err := describe.FetchAllRules(ctx, func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
 				var page api.KeyRules
-				err := a.Ask(ctx, api.KeyRuleList, q, &page)
+				err := a.Call(ctx, api.KeyRuleList, q, &page)
 				return page, err
 			})
 			if err != nil {
 				return err
 			}
-			return a.Show(list, func(w io.Writer) {
-				cli.Head(w, "KEY", "APPROVALS")
+			return a.PrintResult(list, func(w io.Writer) {
+				cli.Header(w, "KEY", "APPROVALS")
 				for _, rule := range list.Rules {
-					cli.Row(w, rule.Key, RuleText(&rule))
+					cli.Row(w, rule.Key, FormatRule(&rule))
 				}
 			})
 		},
@@ -160,20 +160,20 @@ or a node has joined.`,
 				return err
 			}
 			var list api.KeyRules
-			if err := a.Ask(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: args[0]}, &list); err != nil {
+			if err := a.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: args[0]}, &list); err != nil {
 				return err
 			}
 			if len(list.Rules) == 0 {
-				return cli.Hint("nodectl key rule list shows those that have one", fmt.Errorf("key %s has no rule", args[0]))
+				return cli.WithHint("nodectl key rule list shows those that have one", fmt.Errorf("key %s has no rule", args[0]))
 			}
 			rule := &list.Rules[0]
-			return a.Show(rule, func(w io.Writer) {
+			return a.PrintResult(rule, func(w io.Writer) {
 				cli.Row(w, "key", rule.Key)
-				cli.Row(w, "approvals", RuleText(rule))
+				cli.Row(w, "approvals", FormatRule(rule))
 				for _, o := range rule.Approvers {
 					cli.Row(w, "  approver", o.Name+" "+o.Fingerprint)
 				}
-				cli.Row(w, "own requests", describe.OwnRequest(rule.ExcludesAsker))
+				cli.Row(w, "own requests", describe.SelfApproval(rule.ExcludesAsker))
 				if len(rule.Clients) > 0 {
 					cli.Row(w, "operators", "must approve too: to enable, delete or export the key, and to change the rule")
 				}
@@ -199,11 +199,11 @@ While a request for the same NUMBER is open, the same command finds it again. It
 refused if that request has been used, or has another reason or less time.`,
 		Example: `  nodectl key request release --count 20 --expires 2h --reason "1.4" --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := cli.CheckKey(args[0]); err != nil {
+			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			request.Key, request.Reason, request.ExpiresSeconds = args[0], a.Approval.Reason, int64(a.Approval.Expires/time.Second)
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return requestUses(ctx, s, request, a.Approval.Wait) })
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return requestUses(ctx, s, request, a.Approval.Wait) })
 		},
 	}
 	c.Flags().IntVar(&request.Count, "count", 0, "`NUMBER` of different inputs, up to 1000")
@@ -221,26 +221,26 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 	}
 	id, err := cli.ParseRequestID(c.ID)
 	if err != nil {
-		return trust.ErrAnotherCeremony
+		return trust.ErrCeremonyMismatch
 	}
 	ctx = client.WithRequestID(ctx, id)
-	s.App.Say("ceremony %s is %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, c.State,
+	s.App.Infof("ceremony %s is %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, c.State,
 		words.Time(c.ExpiresAt))
 	line := s.App.ProgressLine()
 	for wait && c.State == api.CeremonyOpen {
 		line.Show(fmt.Sprintf("waiting for approvals, %d of %d", len(c.Approvals), c.Needed))
-		err := retry.Pause(ctx, time.Second)
+		err := retry.Sleep(ctx, time.Second)
 		if err == nil {
-			err = s.Wait(ctx, api.KeyUses, request, &c)
+			err = s.CallNoProgress(ctx, api.KeyUses, request, &c)
 		}
 		if err != nil && (!retry.IsTransient(err) || time.Now().After(c.ExpiresAt)) {
 			line.End()
-			return cli.Hint("the ceremony goes on without you", err)
+			return cli.WithHint("the ceremony goes on without you", err)
 		}
 	}
 	line.End()
 	if c.State == api.CeremonyFailed {
 		return fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, c.Detail)
 	}
-	return s.App.Show(c, func(w io.Writer) { cli.Row(w, c.ID) })
+	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }

@@ -8,7 +8,7 @@ import (
 
 func TestRuleTextSaysWhyAnApproverDoesNotCount(t *testing.T) {
 	t.Parallel()
-	got := RuleText(&api.KeyRule{
+	got := FormatRule(&api.KeyRule{
 		Approvals: 1, Approvers: []api.OperatorKey{{Name: "a"}, {Name: "b"}, {Name: "c"}, {Name: "d"}},
 		Clients: []string{"a", "b", "c"}, Former: []string{"b", "c", "d"}, Ended: []string{"c"},
 	})

@@ -33,12 +33,12 @@ schedule.`,
 				return err
 			}
 			var key api.Key
-			if err := a.Ask(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: args[0], RotateEverySeconds: seconds}, &key); err != nil {
+			if err := a.Call(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: args[0], RotateEverySeconds: seconds}, &key); err != nil {
 				return err
 			}
 			if seconds != 0 && slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Certificate != nil }) {
-				a.Say("note: %s has a certificate, and its new versions will have none", key.Name)
-				a.Say("warning: after each rotation, programs that select %s by name need a new certificate", key.Name)
+				a.Infof("note: %s has a certificate, and its new versions will have none", key.Name)
+				a.Infof("warning: after each rotation, programs that select %s by name need a new certificate", key.Name)
 			}
 			warnOfMissingCertificate(a, key)
 			return showKey(a, key)
@@ -55,7 +55,7 @@ func addRotateEvery(c *cobra.Command, every *time.Duration) {
 
 func rotationSeconds(every time.Duration) (int64, error) {
 	if err := fsm.ValidateRotationInterval(every.Milliseconds()); err != nil {
-		return 0, cli.Usage("--rotate-every: %s", err.Message)
+		return 0, cli.UsageErrorf("--rotate-every: %s", err.Message)
 	}
 	return int64(every / time.Second), nil
 }

@@ -38,15 +38,15 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 			}
 			replaces, amends := len(request.Clients) > 0, len(request.AddClients)+len(request.RemoveClients) > 0
 			if replaces && amends || request.AnyClient && (replaces || amends) {
-				return cli.Usage("--client and --any-client replace the whole list, and go with no other flag about clients")
+				return cli.UsageErrorf("--client and --any-client replace the whole list, and go with no other flag about clients")
 			}
 			if c.Flags().Changed("copies") {
 				request.Copies = &copies
 			} else if !request.AnyClient && !replaces && !amends {
-				return cli.Usage("key set wants --client, --add-client, --remove-client, --any-client or --copies")
+				return cli.UsageErrorf("key set wants --client, --add-client, --remove-client, --any-client or --copies")
 			}
 			request.Key, request.CeremonyTerms = args[0], f.Terms()
-			if err := a.InSession(c, func(ctx context.Context, s *cli.Session) error { return resolveClients(ctx, s, &request) }); err != nil {
+			if err := a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return resolveClients(ctx, s, &request) }); err != nil {
 				return err
 			}
 			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).SetKeyPolicy, request)
@@ -62,7 +62,7 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 		"name no clients: every client with the permission may use it")
 	flags.IntVar(&copies, "copies", 0, "how `MANY` devices must hold a new version; 0 is the cluster's policy")
 	flags.BoolVar(&a.Yes, "yes", false, "do not ask")
-	f.Add(c)
+	f.Register(c)
 	return c
 }
 
@@ -78,7 +78,7 @@ func resolveClients(ctx context.Context, s *cli.Session, request *api.KeySetRequ
 				continue
 			}
 			if err := s.App.Confirm(ctx,
-				fmt.Sprintf("key %s can then be used by %s", request.Key, s.Trust().CallerOf(ctx, found))); err != nil {
+				fmt.Sprintf("key %s can then be used by %s", request.Key, s.TrustStore().LookupCaller(ctx, found))); err != nil {
 				return err
 			}
 		}
@@ -99,7 +99,7 @@ func findNamedClient(ctx context.Context, s *cli.Session, text string) (string, 
 	}
 	found, err := findClients(ctx, s, []string{text})
 	if errors.As(err, new(*cli.UsageError)) {
-		return "", cli.Hint("give its fingerprint: nodectl key show lists those that a key names, also of removed clients", err)
+		return "", cli.WithHint("give its fingerprint: nodectl key show lists those that a key names, also of removed clients", err)
 	}
 	if err != nil {
 		return "", err

@@ -38,16 +38,16 @@ func (i *input) add(c *cobra.Command) {
 
 func (i *input) validate() error {
 	if (i.in == "") == (i.digest == "") {
-		return cli.Usage("want one of --in FILE and --digest HEX")
+		return cli.UsageErrorf("want one of --in FILE and --digest HEX")
 	}
-	if _, err := HashNamed(i.hash); err != nil {
+	if _, err := ParseHash(i.hash); err != nil {
 		return err
 	}
 	return nil
 }
 
-// HashNamed is api.HashNamed with a usage error.
-func HashNamed(name string) (crypto.Hash, error) {
+// ParseHash is api.HashNamed with a usage error.
+func ParseHash(name string) (crypto.Hash, error) {
 	hash, err := api.HashNamed(name)
 	if err != nil {
 		return 0, &cli.UsageError{Cause: err}
@@ -68,26 +68,26 @@ func (i *input) scheme() string {
 func readInput(ctx context.Context, a *cli.App, i *input, keyType hsm.KeyType) (data []byte, hash string, err error) {
 	switch family := keyType.Family(); {
 	case keyType.Symmetric():
-		return nil, "", cli.Hint("use key mac", cli.Usage("an %s key does not sign", strings.ToUpper(string(family))))
+		return nil, "", cli.WithHint("use key mac", cli.UsageErrorf("an %s key does not sign", strings.ToUpper(string(family))))
 	case keyType.SignsMessages() && (i.hash != "" || i.digest != "" || i.pss):
-		return nil, "", cli.Usage("a key of type %s signs the file itself: give --in, and no --hash, --digest or --pss", keyType)
+		return nil, "", cli.UsageErrorf("a key of type %s signs the file itself: give --in, and no --hash, --digest or --pss", keyType)
 	case keyType.SignsMessages():
-		data, err = a.ReadIn(ctx, i.in, api.MaxMessage,
+		data, err = a.ReadInput(ctx, i.in, api.MaxMessage,
 			"hash it first, and sign the hash: openssl dgst -sha256 -binary; RSA and ECDSA keys sign files of any length")
 		return data, "", err
 	case i.pss && family == hsm.FamilyEC:
-		return nil, "", cli.Usage("--pss is for RSA keys")
+		return nil, "", cli.UsageErrorf("--pss is for RSA keys")
 	case i.digest != "":
 		return parseDigest(i.digest, i.hash)
 	}
 	if hash = i.hash; hash == "" {
 		hash = api.SHA256
 	}
-	h, err := HashNamed(hash)
+	h, err := ParseHash(hash)
 	if err != nil {
 		return nil, "", err
 	}
-	data, err = cli.FromInput(ctx, a, i.in, func(r io.Reader) ([]byte, error) {
+	data, err = cli.ReadInputFunc(ctx, a, i.in, func(r io.Reader) ([]byte, error) {
 		digest := h.New()
 		_, err := io.Copy(io.MultiWriter(digest, &i.content), r)
 		return digest.Sum(nil), err
@@ -99,22 +99,22 @@ func readInput(ctx context.Context, a *cli.App, i *input, keyType hsm.KeyType) (
 func parseDigest(text, hash string) ([]byte, string, error) {
 	digest, err := hex.DecodeString(text)
 	if err != nil {
-		return nil, "", cli.Usage("--digest is not hexadecimal")
+		return nil, "", cli.UsageErrorf("--digest is not hexadecimal")
 	}
 	if hash == "" {
 		for _, name := range []string{api.SHA256, api.SHA384, api.SHA512} {
-			if h, _ := HashNamed(name); h.Size() == len(digest) {
+			if h, _ := ParseHash(name); h.Size() == len(digest) {
 				return digest, name, nil
 			}
 		}
-		return nil, "", cli.Usage("a digest of %d bytes is of no known hash", len(digest))
+		return nil, "", cli.UsageErrorf("a digest of %d bytes is of no known hash", len(digest))
 	}
-	h, err := HashNamed(hash)
+	h, err := ParseHash(hash)
 	if err != nil {
 		return nil, "", err
 	}
 	if h.Size() != len(digest) {
-		return nil, "", cli.Usage("a digest of %s has %d bytes, not %d", hash, h.Size(), len(digest))
+		return nil, "", cli.UsageErrorf("a digest of %s has %d bytes, not %d", hash, h.Size(), len(digest))
 	}
 	return digest, hash, nil
 }
@@ -138,10 +138,10 @@ lists who may approve.`,
   openssl dgst -sha256 -verify tables.pub -signature release.sig release.tar`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := errors.Join(cli.CheckKey(args[0]), i.validate()); err != nil {
+			if err := errors.Join(cli.CheckKeyRef(args[0]), i.validate()); err != nil {
 				return err
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var keyType hsm.KeyType
 				key, version, err := s.KeyVersion(ctx, args[0])
 				switch {
@@ -158,21 +158,21 @@ lists who may approve.`,
 					request.Key = fmt.Sprintf("%s@%d", key.Name, version.Number)
 				}
 				var response api.SignResponse
-				if err := s.Call(tobesigned.With(ctx, i.content.Bytes()), api.KeySign, request, &response); err != nil {
+				if err := s.Call(tobesigned.WithMessage(ctx, i.content.Bytes()), api.KeySign, request, &response); err != nil {
 					return err
 				}
 				if len(response.Signatures) != 1 {
 					return fmt.Errorf("the node answered with %d signatures", len(response.Signatures))
 				}
-				return a.Give(out, cli.Result{Key: response.Key, Version: response.Version, Field: "signature", Bytes: response.Signatures[0],
-					Done: fmt.Sprintf("signed by %s@%d", response.Key, response.Version)})
+				return a.WriteResult(out, cli.Result{Key: response.Key, Version: response.Version, Field: "signature", Bytes: response.Signatures[0],
+					SuccessMessage: fmt.Sprintf("signed by %s@%d", response.Key, response.Version)})
 			})
 		},
 	}
 	i.add(c)
-	a.Attaches(c)
+	a.AddAttachFlag(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the signature; - is stdout")
-	cli.Replaces(c, "out")
+	cli.MarkOutputFlags(c, "out")
 	return c
 }
 
@@ -190,18 +190,18 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := errors.Join(cli.CheckKey(args[0]), i.validate()); err != nil {
+			if err := errors.Join(cli.CheckKeyRef(args[0]), i.validate()); err != nil {
 				return err
 			}
 			if sig == "" {
-				return cli.Usage("key verify wants --sig FILE")
+				return cli.UsageErrorf("key verify wants --sig FILE")
 			}
-			written, err := a.ReadIn(ctx, sig, maxSignature, "that is no signature: give the file that key sign wrote")
+			written, err := a.ReadInput(ctx, sig, maxSignature, "that is no signature: give the file that key sign wrote")
 			if err != nil {
 				return err
 			}
 			var found api.PublicKey
-			if err := a.Ask(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
+			if err := a.Call(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
 				return err
 			}
 			data, hash, err := readInput(ctx, a, &i, hsm.KeyType(found.Type))
@@ -212,7 +212,7 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if err != nil {
 				return err
 			}
-			h, err := HashNamed(cmp.Or(hash, api.SHA256)) // a key that signs messages needs none
+			h, err := ParseHash(cmp.Or(hash, api.SHA256)) // a key that signs messages needs none
 			if err != nil {
 				return err
 			}
@@ -220,12 +220,12 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			shown := map[string]any{"valid": valid, "key": found.Key, "version": found.Version}
 			if !valid {
 				if a.Output == "json" {
-					if err := a.Show(shown, nil); err != nil {
+					if err := a.PrintResult(shown, nil); err != nil {
 						return err
 					}
 				}
-				if _, err := signature.Read(public, written); err != nil {
-					return cli.Hint("give the file that key sign wrote", fmt.Errorf("%s: %w", sig, err))
+				if _, err := signature.Parse(public, written); err != nil {
+					return cli.WithHint("give the file that key sign wrote", fmt.Errorf("%s: %w", sig, err))
 				}
 				hint := "it may be by another version (NAME@1), hash or file"
 				if hash == "" {
@@ -234,10 +234,10 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 				if found := flagsThatVerify(ctx, i, public, written); found != "" {
 					hint = "it is good with " + found
 				}
-				return cli.Hint(hint, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
+				return cli.WithHint(hint, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
 			}
-			a.Say("good signature by %s@%d", found.Key, found.Version)
-			return a.Show(shown, func(w io.Writer) { cli.Row(w, "valid") })
+			a.Infof("good signature by %s@%d", found.Key, found.Version)
+			return a.PrintResult(shown, func(w io.Writer) { cli.Row(w, "valid") })
 		},
 	}
 	i.add(c)
@@ -252,7 +252,7 @@ const maxSignature = 32 << 10
 // another one. It reads the file again, so it returns "" if that was a pipe.
 func flagsThatVerify(ctx context.Context, i input, public crypto.PublicKey, written []byte) string {
 	info, err := os.Stat(i.in)
-	if i.digest == "" && (err != nil || !info.Mode().IsRegular()) || keytype.OfPublic(public).SignsMessages() {
+	if i.digest == "" && (err != nil || !info.Mode().IsRegular()) || keytype.FromPublicKey(public).SignsMessages() {
 		return ""
 	}
 	for _, hash := range []string{api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5} {
@@ -261,7 +261,7 @@ func flagsThatVerify(ctx context.Context, i input, public crypto.PublicKey, writ
 		if err != nil {
 			continue
 		}
-		h, _ := HashNamed(hash)
+		h, _ := ParseHash(hash)
 		for _, other.pss = range []bool{false, true} {
 			if _, isRSA := public.(*rsa.PublicKey); other.pss && !isRSA || !signature.Verify(public, data, written, h, other.pss) {
 				continue

@@ -12,16 +12,16 @@ import (
 )
 
 // fromGenericCurve reads PKCS #8 or SEC 1 with a named curve that package keytype supports and crypto/x509 does not.
-// It returns [ErrUnknown] for any other input.
+// It returns [ErrUnknownFormat] for any other input.
 func fromGenericCurve(der []byte) (*File, error) {
 	format := "PKCS #8"
 	if converted := convertSEC1(der); converted != nil {
 		defer secret.Wipe(converted)
 		format, der = "SEC 1", converted
 	}
-	keyType := keytype.OfPrivate(der)
+	keyType := keytype.FromPKCS8(der)
 	if !keyType.Generic {
-		return nil, ErrUnknown
+		return nil, ErrUnknownFormat
 	}
 	key, err := keytype.ParsePrivate(der)
 	if err != nil {

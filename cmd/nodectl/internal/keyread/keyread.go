@@ -24,8 +24,8 @@ import (
 // MaxFile is the longest file that is read, in bytes. Vault's export of 1,000 RSA-4096 keys fits.
 const MaxFile = 4 << 20
 
-// ErrUnknown means that a file is in none of the formats.
-var ErrUnknown = errors.New("it has no private key in PEM, DER or PKCS #12, is no export of Vault, and no wrapped key of sc-hsm-tool")
+// ErrUnknownFormat means that a file is in none of the formats.
+var ErrUnknownFormat = errors.New("it has no private key in PEM, DER or PKCS #12, is no export of Vault, and no wrapped key of sc-hsm-tool")
 
 // ErrPassphrase means that a passphrase does not open a file.
 var ErrPassphrase = errors.New("the passphrase is wrong, or the file is damaged")
@@ -70,12 +70,12 @@ func Read(content []byte, o Options) (f *File, err error) {
 }
 
 func read(content []byte, o Options) (_ *File, failed error) {
-	if f, err := fromDER(content, o); !errors.Is(err, ErrUnknown) {
+	if f, err := fromDER(content, o); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
 	text := textfile.Plain(bytes.Clone(content))
 	defer secret.Wipe(text)
-	if f, err := fromVault(text, o.Type); !errors.Is(err, ErrUnknown) {
+	if f, err := fromVault(text, o.Type); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
 	defer func() {
@@ -83,7 +83,7 @@ func read(content []byte, o Options) (_ *File, failed error) {
 			failed = cmp.Or(malformedExport(text), failed)
 		}
 	}()
-	if f, err := fromPEM(text, o); !errors.Is(err, ErrUnknown) {
+	if f, err := fromPEM(text, o); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
 	if bytes.HasPrefix(text, []byte("PuTTY-User-Key-File")) {
@@ -110,10 +110,10 @@ func fromDER(der []byte, o Options) (*File, error) {
 	if key, err := x509.ParsePKCS8PrivateKey(der); err == nil {
 		return one("PKCS #8", key)
 	}
-	if f, err := fromGenericCurve(der); !errors.Is(err, ErrUnknown) {
+	if f, err := fromGenericCurve(der); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
-	if f, err := fromMLDSA(der); !errors.Is(err, ErrUnknown) {
+	if f, err := fromMLDSA(der); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
 	if key, err := x509.ParsePKCS1PrivateKey(der); err == nil {
@@ -127,7 +127,7 @@ func fromDER(der []byte, o Options) (*File, error) {
 	}
 	var parts []asn1.RawValue
 	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 2 || len(der) <= 32 { // 32 bytes may be a key, and look like DER
-		return nil, ErrUnknown
+		return nil, ErrUnknownFormat
 	}
 	switch first, second := parts[0], parts[1]; {
 	case first.Tag == asn1.TagSequence && second.Tag == asn1.TagOctetString:
@@ -135,12 +135,12 @@ func fromDER(der []byte, o Options) (*File, error) {
 	case first.Tag == asn1.TagInteger && bytes.Equal(first.Bytes, []byte{3}):
 		return fromPKCS12(der, o)
 	case first.Tag == asn1.TagInteger:
-		what := cmp.Or(privatekey.Unsupported(der), "its key is damaged, or is a DSA key")
+		what := cmp.Or(privatekey.DescribeUnsupported(der), "its key is damaged, or is a DSA key")
 		return nil, fmt.Errorf("%w: %s", plainkey.ErrUnsupported, what)
 	case first.Tag == asn1.TagSequence:
 		return nil, errors.New("it has no private key: it looks like a certificate, a request or a public key")
 	}
-	return nil, ErrUnknown
+	return nil, ErrUnknownFormat
 }
 
 func fromEncryptedPKCS8(der []byte, o Options) (*File, error) {
@@ -180,7 +180,7 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 			private = append(private, block)
 			defer secret.Wipe(block.Bytes)
 		} else if strings.HasSuffix(block.Type, "CERTIFICATE") {
-			found, err := certs.Read(pem.EncodeToMemory(&pem.Block{Type: block.Type, Bytes: block.Bytes}))
+			found, err := certs.Decode(pem.EncodeToMemory(&pem.Block{Type: block.Type, Bytes: block.Bytes}))
 			if certificates = append(certificates, found...); block.Type == "CERTIFICATE" {
 				unreadable = cmp.Or(unreadable, err)
 			} else if err != nil {
@@ -192,14 +192,14 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 	case unreadable != nil:
 		return nil, fmt.Errorf("a certificate in it cannot be read: %w", unreadable)
 	case len(file.Blocks) == 0:
-		return nil, ErrUnknown
+		return nil, ErrUnknownFormat
 	case len(private) == 0:
-		return nil, fmt.Errorf("it has no private key, only %s", file.Types())
+		return nil, fmt.Errorf("it has no private key, only %s", file.DescribeTypes())
 	case len(private) > 1:
 		return nil, fmt.Errorf("it has %d private keys: give each in a file of its own", len(private))
 	}
 	f, err := fromBlock(private[0], o)
-	if errors.Is(err, ErrUnknown) {
+	if errors.Is(err, ErrUnknownFormat) {
 		return nil, fmt.Errorf("its %.40s is damaged", private[0].Type)
 	}
 	if err == nil {
@@ -229,14 +229,14 @@ func fromBlock(block *pem.Block, o Options) (*File, error) {
 
 // fromBytes reads a key that is only its bytes, as they are or in hexadecimal or base64. It also reads DER in these encodings.
 func fromBytes(content []byte, o Options) (*File, error) {
-	decoded := textfile.Encoded(content, "key")
+	decoded := textfile.DecodeCandidates(content, "key")
 	defer func() {
 		for _, raw := range decoded {
 			secret.Wipe(raw)
 		}
 	}()
 	for _, der := range decoded {
-		if f, err := fromDER(der, o); !errors.Is(err, ErrUnknown) {
+		if f, err := fromDER(der, o); !errors.Is(err, ErrUnknownFormat) {
 			return f, err
 		}
 	}
@@ -264,7 +264,7 @@ func fromBytes(content []byte, o Options) (*File, error) {
 			return nil, fmt.Errorf("it has %d bytes: if they are a key, give --type %s", size, strings.Join(fitting, " or "))
 		}
 	}
-	return nil, ErrUnknown
+	return nil, ErrUnknownFormat
 }
 
 // symmetric takes over the bytes of a key.

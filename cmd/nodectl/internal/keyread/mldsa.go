@@ -26,11 +26,11 @@ func fromMLDSA(der []byte) (*File, error) {
 		Key       asn1.RawValue // points into der, which the caller wipes
 	}
 	if _, err := asn1.Unmarshal(der, &info); err != nil {
-		return nil, ErrUnknown
+		return nil, ErrUnknownFormat
 	}
 	parameters, known := parameterSets[info.Algorithm.Algorithm.String()]
 	if !known {
-		return nil, ErrUnknown
+		return nil, ErrUnknownFormat
 	}
 	var both struct{ Seed, Expanded asn1.RawValue }
 	if _, err := asn1.Unmarshal(info.Key.Bytes, &both); err != nil {

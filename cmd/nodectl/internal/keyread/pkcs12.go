@@ -57,7 +57,7 @@ func fromPKCS12(der []byte, o Options) (*File, error) {
 	if f, err := b.open(""); !errors.Is(err, privatekey.ErrPassphrase) {
 		return f, err
 	}
-	return privatekey.Unlock(o.passphrases, b.open)
+	return privatekey.TryPassphrases(o.passphrases, b.open)
 }
 
 // scan checks the rounds of each key derivation that is visible without the passphrase: the library has no limit.

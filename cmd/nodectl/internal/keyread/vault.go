@@ -33,12 +33,12 @@ type export struct {
 func fromVault(text []byte, given hsm.KeyType) (*File, error) {
 	var e export
 	if err := json.Unmarshal(text, &e); errors.As(err, new(*json.SyntaxError)) {
-		return nil, ErrUnknown
+		return nil, ErrUnknownFormat
 	} else if e.Data != nil {
 		e = *e.Data
 	}
 	if e.Type == "" {
-		return nil, ErrUnknown
+		return nil, ErrUnknownFormat
 	}
 	if given.Family() == hsm.FamilyHMAC {
 		e.Type = "hmac"
@@ -107,7 +107,7 @@ func malformedExport(text []byte) error {
 
 func vaultKey(kind, text string) (plainkey.Key, error) {
 	raw, err := base64.StdEncoding.DecodeString(text)
-	switch row := keytype.Named(kind); {
+	switch row := keytype.ByName(kind); {
 	case text == "":
 		return plainkey.Key{}, errors.New("it has no private key: read export/encryption-key/NAME or export/signing-key/NAME")
 	case err == nil && (kind == "aes128-gcm96" && len(raw) == 16 || kind == "aes256-gcm96" && len(raw) == 32):
@@ -127,10 +127,10 @@ func vaultKey(kind, text string) (plainkey.Key, error) {
 	defer secret.Wipe(copied)
 	never := Options{Passphrases: func() ([]string, error) { return nil, errors.New("an export of Vault never is") }}
 	f, err := fromPEM(copied, never)
-	if errors.Is(err, ErrUnknown) {
+	if errors.Is(err, ErrUnknownFormat) {
 		f, err = fromBytes(copied, never)
 	}
-	if errors.Is(err, ErrUnknown) || err != nil && kind == "ed25519" {
+	if errors.Is(err, ErrUnknownFormat) || err != nil && kind == "ed25519" {
 		err = errors.New("it is no private key")
 	}
 	if err != nil {

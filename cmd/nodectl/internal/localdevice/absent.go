@@ -33,7 +33,7 @@ func (l *Local) checkExists() error {
 	case l.path != "":
 		hint = "start the node, which makes it (nodectl run), or make it as the node's user: nodectl device init --config FILE"
 	}
-	return cli.Hint(hint, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
+	return cli.WithHint(hint, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
 }
 
 // hasRun reports whether the node of --config has started before.
@@ -52,14 +52,14 @@ func exists(path string) bool {
 func (l *Local) findAbsent(ctx context.Context, err error) Finding {
 	path := drivers.Absent(l.cfg.Device)
 	if l.path == "" || l.hasRun() || !exists(filepath.Dir(path)) && !l.makesFolder(path) {
-		return Finding{"device", Broken, err.Error(), l.App.HintFor(err)}
+		return Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
 	}
 	if l.cfg.SealSource != "prompt" { // the node asks for that one when it starts
 		seal, err := l.seal(ctx)
 		if err != nil {
-			return Finding{"device", Broken, err.Error(), l.App.HintFor(err)}
+			return Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
 		}
 		seal.Wipe()
 	}
-	return Finding{"device", Fine, "there is none yet: the node makes its device when it first starts", ""}
+	return Finding{"device", VerdictOK, "there is none yet: the node makes its device when it first starts", ""}
 }

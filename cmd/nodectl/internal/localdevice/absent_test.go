@@ -54,23 +54,23 @@ func TestDoctorBeforeTheFirstStart(t *testing.T) {
 		write(config, fmt.Sprintf("dir: %s\nlisten: 127.0.0.1:7400\nseal-source: file:%s\n%s", data, seal, more))
 		findings, code, _ := p.examined("--config", config)
 		f := findings["device"]
-		if f.Verdict != v || !strings.Contains(f.What, what) || !strings.Contains(f.Fix, fix) || (code == 0) != (v == localdevice.Fine) {
+		if f.Verdict != v || !strings.Contains(f.What, what) || !strings.Contains(f.Fix, fix) || (code == 0) != (v == localdevice.VerdictOK) {
 			t.Errorf("%+v, exit code %d", f, code)
 		}
 	}
-	examined(localdevice.Broken, "seal secret", "correct seal-source", "")
+	examined(localdevice.VerdictBroken, "seal secret", "correct seal-source", "")
 	write(seal, strings.Repeat("0f", 32))
-	examined(localdevice.Fine, "the node makes its device when it first starts", "", "")
-	examined(localdevice.Broken, "there is no such device", "make the folder", "device: soft:"+dir+"/none/device\n")
+	examined(localdevice.VerdictOK, "the node makes its device when it first starts", "", "")
+	examined(localdevice.VerdictBroken, "there is no such device", "make the folder", "device: soft:"+dir+"/none/device\n")
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
 		t.Errorf("the doctor made the data folder (%v)", err)
 	}
 	if err := os.Mkdir(data, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	examined(localdevice.Fine, "the node makes its device when it first starts", "", "")
+	examined(localdevice.VerdictOK, "the node makes its device when it first starts", "", "")
 	write(filepath.Join(data, "identity"), "{}") // the node has run
-	examined(localdevice.Broken, "there is no such device", "nodectl device replace", "")
+	examined(localdevice.VerdictBroken, "there is no such device", "nodectl device replace", "")
 	if files, err := os.ReadDir(data); err != nil || len(files) != 1 {
 		t.Errorf("the doctor made %v (%v)", files, err)
 	}

@@ -21,10 +21,10 @@ import (
 type Verdict string
 
 const (
-	Fine      Verdict = "ok"
-	Warned    Verdict = "warning"
-	Broken    Verdict = "broken"
-	Unchecked Verdict = "not checked"
+	VerdictOK        Verdict = "ok"
+	VerdictWarning   Verdict = "warning"
+	VerdictBroken    Verdict = "broken"
+	VerdictUnchecked Verdict = "not checked"
 )
 
 // Finding is the result of a check, and the command that fixes the problem.
@@ -35,7 +35,7 @@ type Finding struct {
 	Fix     string  `json:"mend,omitempty"`
 }
 
-func DeviceDoctor(a *cli.App, here Surroundings) *cobra.Command {
+func DoctorCommand(a *cli.App, here HostEnv) *cobra.Command {
 	var l *Local
 	var tryDefault bool
 	var module string
@@ -57,8 +57,8 @@ costs a try for the life of the device.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			device := []Finding{{"device", Unchecked, "none was named", "nodectl device doctor --device URI"}}
-			if l.Named() {
+			device := []Finding{{"device", VerdictUnchecked, "none was named", "nodectl device doctor --device URI"}}
+			if l.IsSpecified() {
 				device = l.examine(ctx, tryDefault)
 			}
 			if module == "" { // the module of the configuration, which is read by now
@@ -73,7 +73,7 @@ costs a try for the life of the device.`,
 			return diagnosis(a, append(here.examine(ctx), device...))
 		},
 	}
-	l = LocalDevice(a, c)
+	l = AddFlags(a, c)
 	c.Flags().StringVar(&module, "module", "", "look at the PKCS#11 module at `PATH`, and its tokens")
 	c.Flags().BoolVar(&tryDefault, "try-default-pins", false,
 		"find out whether the PIN is the well-known default, at the cost of a try if it is not")
@@ -82,8 +82,8 @@ costs a try for the life of the device.`,
 
 // diagnosis shows the findings. It returns an error if something is broken.
 func diagnosis(a *cli.App, findings []Finding) error {
-	err := a.Show(findings, func(w io.Writer) {
-		cli.Head(w, "VERDICT", "CHECK", "FOUND")
+	err := a.PrintResult(findings, func(w io.Writer) {
+		cli.Header(w, "VERDICT", "CHECK", "FOUND")
 		for _, f := range findings {
 			cli.Row(w, f.Verdict, f.Check, f.What)
 			if f.Fix != "" {
@@ -98,21 +98,21 @@ func diagnosis(a *cli.App, findings []Finding) error {
 	for i, f := range findings {
 		verdicts[i] = f.Verdict
 	}
-	return BrokenOf(verdicts)
+	return ErrorIfBroken(verdicts)
 }
 
-// BrokenOf returns an error if something is broken.
-func BrokenOf(verdicts []Verdict) error {
+// ErrorIfBroken returns an error if something is broken.
+func ErrorIfBroken(verdicts []Verdict) error {
 	count := 0
 	for _, v := range verdicts {
-		if v == Broken {
+		if v == VerdictBroken {
 			count++
 		}
 	}
 	if count == 0 {
 		return nil
 	}
-	return cli.Hint("fix them from the top, and run it again", fmt.Errorf("%d of %d findings are broken", count, len(verdicts)))
+	return cli.WithHint("fix them from the top, and run it again", fmt.Errorf("%d of %d findings are broken", count, len(verdicts)))
 }
 
 // examine checks the device.
@@ -122,12 +122,12 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 		return []Finding{l.findAbsent(ctx, err)}
 	}
 	if err != nil {
-		f := Finding{"device", Broken, err.Error(), l.App.HintFor(err)}
+		f := Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
 		switch {
 		case errors.Is(err, hsm.ErrInUse):
-			f.Verdict = Unchecked
+			f.Verdict = VerdictUnchecked
 		case errors.Is(err, pkcs11.ErrModule):
-			f.Verdict, f.Fix = Unchecked, "fix the module first, as described above"
+			f.Verdict, f.Fix = VerdictUnchecked, "fix the module first, as described above"
 		case errors.Is(err, pkcs11.ErrNotInFolder): // its error has its own hint
 		case errors.Is(err, hsm.ErrGone) && devicekind.OfURI(l.cfg.Device).Module:
 			f.Fix = noTokenHint
@@ -137,11 +137,11 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 		return []Finding{f}
 	}
 	defer token.Close()
-	seen, err := Look(ctx, token)
+	seen, err := Inspect(ctx, token)
 	if err != nil {
-		return []Finding{{"device", Broken, err.Error(), l.App.HintFor(l.WithHint(err))}}
+		return []Finding{{"device", VerdictBroken, err.Error(), l.App.HintFor(l.WithHint(err))}}
 	}
-	findings := []Finding{{"device", Fine, fmt.Sprintf("%s %s, firmware %s", seen.Kind, seen.Serial, seen.Firmware), ""}}
+	findings := []Finding{{"device", VerdictOK, fmt.Sprintf("%s %s, firmware %s", seen.Kind, seen.Serial, seen.Firmware), ""}}
 	if seen.Member != cannotBeMember { // otherwise it gets no DKEK
 		findings = append(findings, seen.findDKEK())
 	}
@@ -149,53 +149,53 @@ func (l *Local) examine(ctx context.Context, tryDefault bool) []Finding {
 	case devicekind.Named(seen.Kind).Module: // the findings of the module cover its PINs
 		return append(findings, seen.findMember(token.Capabilities().Types), findProtection())
 	case seen.State != string(hsm.Blank):
-		findings = append(findings, seen.FindTries(), seen.FindSOTries(), l.findDefaultPIN(ctx, token, seen.Serial, tryDefault), seen.findDefaultSOPIN())
+		findings = append(findings, seen.CheckPINTries(), seen.CheckSOPINTries(), l.findDefaultPIN(ctx, token, seen.Serial, tryDefault), seen.findDefaultSOPIN())
 	}
 	return append(findings, seen.findMemory(), findEnrolment(token))
 }
 
 func (s DeviceSummary) findDKEK() Finding {
-	f := Finding{Check: "DKEK", Verdict: Fine, What: s.dkek()}
+	f := Finding{Check: "DKEK", Verdict: VerdictOK, What: s.dkek()}
 	switch hsm.State(s.State) {
 	case hsm.Blank:
-		f.Verdict, f.What, f.Fix = Warned, "the device is blank", "nodectl device init --device URI, then nodectl dkek create, dkek import or device replace"
+		f.Verdict, f.What, f.Fix = VerdictWarning, "the device is blank", "nodectl device init --device URI, then nodectl dkek create, dkek import or device replace"
 	case hsm.SharesMissing:
-		f.Verdict, f.Fix = Warned, "nodectl dkek create or dkek import, or nodectl device replace --node NODE --reason TEXT"
+		f.Verdict, f.Fix = VerdictWarning, "nodectl dkek create or dkek import, or nodectl device replace --node NODE --reason TEXT"
 	case hsm.NoBackup:
-		f.Verdict, f.Fix = Broken, "nodectl device init --device URI, which deletes its keys"
+		f.Verdict, f.Fix = VerdictBroken, "nodectl device init --device URI, which deletes its keys"
 		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised it
-			f.Verdict, f.Fix = Warned, f.Fix+"; to keep those of other programs, add initialised=yes to the URI"
+			f.Verdict, f.Fix = VerdictWarning, f.Fix+"; to keep those of other programs, add initialised=yes to the URI"
 		}
 	case unseen:
-		f.Verdict, f.Fix = Unchecked, "nodectl device info --device URI --pin-source SOURCE"
+		f.Verdict, f.Fix = VerdictUnchecked, "nodectl device info --device URI --pin-source SOURCE"
 	}
 	return f
 }
 
-// FindTries examines how many tries the PIN has left.
-func (s DeviceSummary) FindTries() Finding {
-	f := Finding{Check: "PIN tries", Verdict: Fine, What: Count(s.UserTries) + " left"}
+// CheckPINTries examines how many tries the PIN has left.
+func (s DeviceSummary) CheckPINTries() Finding {
+	f := Finding{Check: "PIN tries", Verdict: VerdictOK, What: FormatCount(s.UserTries) + " left"}
 	switch s.UserTries {
 	case -1:
-		f.Verdict, f.What = Unchecked, "the device does not tell"
+		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
 	case 0:
-		f.Verdict, f.What, f.Fix = Broken, "the PIN is blocked", "nodectl device pin unblock --device URI"
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the PIN is blocked", "nodectl device pin unblock --device URI"
 	case 1, 2:
-		f.Verdict, f.Fix = Warned, "log in with the right PIN: nodectl device objects --device URI"
+		f.Verdict, f.Fix = VerdictWarning, "log in with the right PIN: nodectl device objects --device URI"
 	}
 	return f
 }
 
-// FindSOTries examines how many tries the SO-PIN has left.
-func (s DeviceSummary) FindSOTries() Finding {
-	f := Finding{Check: "SO-PIN tries", Verdict: Fine, What: Count(s.SOTries) + " left for the life of the device"}
+// CheckSOPINTries examines how many tries the SO-PIN has left.
+func (s DeviceSummary) CheckSOPINTries() Finding {
+	f := Finding{Check: "SO-PIN tries", Verdict: VerdictOK, What: FormatCount(s.SOTries) + " left for the life of the device"}
 	switch {
 	case s.SOTries < 0:
-		f.Verdict, f.What = Unchecked, "the device does not tell"
+		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
 	case s.SOTries == 0:
-		f.Verdict, f.What, f.Fix = Broken, "the SO-PIN is blocked for good", "put in a blank device, then nodectl device replace --node NODE --reason TEXT"
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the SO-PIN is blocked for good", "put in a blank device, then nodectl device replace --node NODE --reason TEXT"
 	case s.SOTries <= 5:
-		f.Verdict, f.Fix = Warned, "find the right SO-PIN before it is sent again, or plan for another device"
+		f.Verdict, f.Fix = VerdictWarning, "find the right SO-PIN before it is sent again, or plan for another device"
 	}
 	return f
 }
@@ -204,11 +204,11 @@ func (s DeviceSummary) FindSOTries() Finding {
 // sends a PIN that the device rejected before.
 func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial string, try bool) Finding {
 	f := Finding{
-		Check: "default PIN", Verdict: Unchecked, What: "the check costs a try if the PIN is another one",
+		Check: "default PIN", Verdict: VerdictUnchecked, What: "the check costs a try if the PIN is another one",
 		Fix: "nodectl device doctor --device URI --try-default-pins",
 	}
 	if token.PINDerived {
-		return Finding{"default PIN", Fine, "the PIN follows from the seal secret", ""}
+		return Finding{"default PIN", VerdictOK, "the PIN follows from the seal secret", ""}
 	}
 	if !try {
 		return f
@@ -225,9 +225,9 @@ func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial stri
 	var wrong *hsm.PINError
 	switch {
 	case err == nil:
-		f.Verdict, f.What, f.Fix = Broken, "the PIN is that of the manuals", "nodectl device pin change --device URI"
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the PIN is that of the manuals", "nodectl device pin change --device URI"
 	case errors.As(err, &wrong):
-		f.Verdict, f.What, f.Fix = Fine, "the PIN is another one; the next login with the right PIN restores the try", ""
+		f.Verdict, f.What, f.Fix = VerdictOK, "the PIN is another one; the next login with the right PIN restores the try", ""
 	case errors.Is(err, errSentBefore):
 		f.What, f.Fix = err.Error(), "log in with the PIN that you know: nodectl device info --device URI --pin-source SOURCE"
 	default:
@@ -237,28 +237,28 @@ func (l *Local) findDefaultPIN(ctx context.Context, token hsm.Token, serial stri
 }
 
 func (s DeviceSummary) findDefaultSOPIN() Finding {
-	return Finding{"default SO-PIN", Unchecked, "a wrong guess would cost a try for the life of the device",
+	return Finding{"default SO-PIN", VerdictUnchecked, "a wrong guess would cost a try for the life of the device",
 		"if it may be the one of the manuals: nodectl device pin change --so --device URI"}
 }
 
 func (s DeviceSummary) findMemory() Finding {
-	f := Finding{Check: "memory", Verdict: Fine, What: fmt.Sprintf("%s of %d slots free, %s bytes", Count(s.FreeSlots), s.Slots, Count(s.FreeBytes))}
+	f := Finding{Check: "memory", Verdict: VerdictOK, What: fmt.Sprintf("%s of %d slots free, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes))}
 	const rsa4096 = 4 << 10 // space for a key of the largest type and its files
 	switch {
 	case s.FreeSlots == 0 || s.FreeBytes == 0:
-		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrFull)
+		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrFull)
 	case s.FreeBytes > 0 && s.FreeBytes < rsa4096:
-		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrFull)
+		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrFull)
 	case s.FreeSlots < 0 && s.FreeBytes < 0:
-		f.Verdict, f.What = Unchecked, "the device does not tell"
+		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
 	}
 	return f
 }
 
 func findEnrolment(token hsm.Token) Finding {
 	if n := len(token.Capabilities().Types); n > 0 {
-		return Finding{"enrolment", Fine, fmt.Sprintf("keys of %s can be restored from their backup", words.Count(n, "type")), ""}
+		return Finding{"enrolment", VerdictOK, fmt.Sprintf("keys of %s can be restored from their backup", words.Count(n, "type")), ""}
 	}
-	return Finding{"enrolment", Warned, "the device's URI names no enrolment, so no key is made there",
+	return Finding{"enrolment", VerdictWarning, "the device's URI names no enrolment, so no key is made there",
 		"nodectl device enroll --device URI --out FILE, then enrolment=FILE in the URI"}
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// Surroundings describe the machine: what a device needs, and where to look for it.
-type Surroundings struct {
+// HostEnv describe the machine: what a device needs, and where to look for it.
+type HostEnv struct {
 	Root     string // root folder of the file system: "/"
 	Hardware bool   // this binary has the hardware drivers
 	Uid      int
@@ -38,27 +38,27 @@ type Reader struct {
 }
 
 // Path returns a path below Root.
-func (s Surroundings) Path(p string) string { return filepath.Join(s.Root, p) }
+func (s HostEnv) Path(p string) string { return filepath.Join(s.Root, p) }
 
 // examine checks the machine.
-func (s Surroundings) examine(ctx context.Context) []Finding {
+func (s HostEnv) examine(ctx context.Context) []Finding {
 	findings := []Finding{s.findDriver(), s.findUSB(), s.findCCID(), s.findService(), s.findPolkit()}
 	findings = append(findings, s.findReaders(ctx)...)
 	return append(findings, s.findOpenSC()...)
 }
 
-func (s Surroundings) findDriver() Finding {
+func (s HostEnv) findDriver() Finding {
 	if s.Hardware {
-		return Finding{"driver", Fine, "built with the hardware drivers (tag pkcs11): smartcard-hsm:, pkcs11: and soft:", ""}
+		return Finding{"driver", VerdictOK, "built with the hardware drivers (tag pkcs11): smartcard-hsm:, pkcs11: and soft:", ""}
 	}
-	return Finding{"driver", Warned, "built without the tag pkcs11: soft: devices only", hardwareBuild}
+	return Finding{"driver", VerdictWarning, "built without the tag pkcs11: soft: devices only", hardwareBuild}
 }
 
 // tokens are the USB devices with a SmartCard-HSM and its reader in one, by vendor and product.
 var tokens = map[string]string{"20a0:4230": "Nitrokey HSM", "04e6:5816": "SmartCard-HSM USB token", "04e6:5817": "SmartCard-HSM USB token"}
 
 // findUSB looks for such tokens on the USB bus. A card may also be in an ordinary reader.
-func (s Surroundings) findUSB() Finding {
+func (s HostEnv) findUSB() Finding {
 	entries, _ := filepath.Glob(s.Path("/sys/bus/usb/devices/*/idVendor"))
 	var found []string
 	for _, entry := range entries {
@@ -72,22 +72,22 @@ func (s Surroundings) findUSB() Finding {
 		}
 	}
 	if len(found) == 0 {
-		return Finding{"USB", Unchecked, "no Nitrokey HSM or SmartCard-HSM token is on the bus: a card may be in another reader", "lsusb"}
+		return Finding{"USB", VerdictUnchecked, "no Nitrokey HSM or SmartCard-HSM token is on the bus: a card may be in another reader", "lsusb"}
 	}
-	return Finding{"USB", Fine, strings.Join(found, ", "), ""}
+	return Finding{"USB", VerdictOK, strings.Join(found, ", "), ""}
 }
 
 // findCCID looks for pcscd's driver for USB readers.
-func (s Surroundings) findCCID() Finding {
+func (s HostEnv) findCCID() Finding {
 	bundles, _ := filepath.Glob(s.Path("/usr/lib*/pcsc/drivers/ifd-ccid.bundle"))
 	if more, _ := filepath.Glob(s.Path("/usr/lib*/*/pcsc/drivers/ifd-ccid.bundle")); len(bundles)+len(more) == 0 {
-		return Finding{"reader driver", Warned, "pcscd has no driver for USB readers (CCID)", "apt-get install libccid"}
+		return Finding{"reader driver", VerdictWarning, "pcscd has no driver for USB readers (CCID)", "apt-get install libccid"}
 	}
-	return Finding{"reader driver", Fine, "CCID", ""}
+	return Finding{"reader driver", VerdictOK, "CCID", ""}
 }
 
 // findService checks that pcscd listens.
-func (s Surroundings) findService() Finding {
+func (s HostEnv) findService() Finding {
 	const check = "pcscd"
 	socket := s.Getenv("PCSCLITE_CSOCK_NAME")
 	if socket == "" {
@@ -97,31 +97,31 @@ func (s Surroundings) findService() Finding {
 	switch {
 	case err == nil:
 		conn.Close()
-		return Finding{check, Fine, "listens at " + socket, ""}
+		return Finding{check, VerdictOK, "listens at " + socket, ""}
 	case errors.Is(err, fs.ErrNotExist):
 		for _, program := range []string{"/usr/sbin/pcscd", "/usr/local/sbin/pcscd", "/usr/bin/pcscd"} {
 			if _, err := os.Stat(s.Path(program)); err == nil {
-				return Finding{check, Broken, "is not running: there is no " + socket, "systemctl enable --now pcscd.socket"}
+				return Finding{check, VerdictBroken, "is not running: there is no " + socket, "systemctl enable --now pcscd.socket"}
 			}
 		}
-		return Finding{check, Broken, "is not installed", "apt-get install pcscd"}
+		return Finding{check, VerdictBroken, "is not installed", "apt-get install pcscd"}
 	case errors.Is(err, fs.ErrPermission):
-		return Finding{check, Broken, fmt.Sprintf("user %d may not use %s", s.Uid, socket),
+		return Finding{check, VerdictBroken, fmt.Sprintf("user %d may not use %s", s.Uid, socket),
 			"ls -l " + socket + "; it needs mode 0666, since polkit decides who may do what"}
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return Finding{check, Broken, "does not run, and left its socket behind", "systemctl restart pcscd.socket"}
+		return Finding{check, VerdictBroken, "does not run, and left its socket behind", "systemctl restart pcscd.socket"}
 	}
-	return Finding{check, Broken, err.Error(), "systemctl restart pcscd.socket"}
+	return Finding{check, VerdictBroken, err.Error(), "systemctl restart pcscd.socket"}
 }
 
 // findPolkit looks for a polkit rule that lets this user use pcscd, if polkit is installed.
-func (s Surroundings) findPolkit() Finding {
+func (s HostEnv) findPolkit() Finding {
 	const check, action = "polkit", "org.debian.pcsc-lite."
 	if s.Uid == 0 {
-		return Finding{check, Fine, "root is not refused; the node's own user may be", ""}
+		return Finding{check, VerdictOK, "root is not refused; the node's own user may be", ""}
 	}
 	if !s.exists("/usr/lib/polkit-1/polkitd", "/usr/libexec/polkitd", "/usr/lib/policykit-1/polkitd") {
-		return Finding{check, Fine, "is not installed, so it refuses nobody", ""}
+		return Finding{check, VerdictOK, "is not installed, so it refuses nobody", ""}
 	}
 	unread := false
 	for _, folder := range []string{"/etc/polkit-1/rules.d", "/usr/local/share/polkit-1/rules.d", "/usr/share/polkit-1/rules.d"} {
@@ -131,18 +131,18 @@ func (s Surroundings) findPolkit() Finding {
 			content, err := os.ReadFile(filepath.Join(s.Path(folder), rule.Name()))
 			unread = unread || errors.Is(err, fs.ErrPermission)
 			if strings.Contains(string(content), action) {
-				return Finding{check, Fine, "has a rule about pcscd: " + rule.Name(), ""}
+				return Finding{check, VerdictOK, "has a rule about pcscd: " + rule.Name(), ""}
 			}
 		}
 	}
 	const install = "install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"
 	if unread {
-		return Finding{check, Unchecked, "its rules cannot be read by this user", "run it as root; where no rule is about pcscd: " + install}
+		return Finding{check, VerdictUnchecked, "its rules cannot be read by this user", "run it as root; where no rule is about pcscd: " + install}
 	}
-	return Finding{check, Warned, fmt.Sprintf("is installed, and no rule lets user %d use pcscd outside a desktop session", s.Uid), install}
+	return Finding{check, VerdictWarning, fmt.Sprintf("is installed, and no rule lets user %d use pcscd outside a desktop session", s.Uid), install}
 }
 
-func (s Surroundings) exists(paths ...string) bool {
+func (s HostEnv) exists(paths ...string) bool {
 	for _, p := range paths {
 		if _, err := os.Stat(s.Path(p)); err == nil {
 			return true
@@ -152,17 +152,17 @@ func (s Surroundings) exists(paths ...string) bool {
 }
 
 // findReaders asks pcscd for the readers.
-func (s Surroundings) findReaders(ctx context.Context) []Finding {
+func (s HostEnv) findReaders(ctx context.Context) []Finding {
 	const check = "reader"
 	if !s.Hardware {
-		return []Finding{{check, Unchecked, "this build cannot ask pcscd", hardwareBuild}}
+		return []Finding{{check, VerdictUnchecked, "this build cannot ask pcscd", hardwareBuild}}
 	}
 	readers, err := s.Readers(ctx)
 	if err != nil {
-		return []Finding{{check, Broken, err.Error(), readerHint(err)}}
+		return []Finding{{check, VerdictBroken, err.Error(), readerHint(err)}}
 	}
 	if len(readers) == 0 {
-		return []Finding{{check, Broken, "there is none", noReaderHint}}
+		return []Finding{{check, VerdictBroken, "there is none", noReaderHint}}
 	}
 	var findings []Finding
 	for _, r := range readers {
@@ -177,16 +177,16 @@ const (
 )
 
 func (r Reader) finding() Finding {
-	f := Finding{Check: "reader", Verdict: Fine, What: r.Name + ": "}
+	f := Finding{Check: "reader", Verdict: VerdictOK, What: r.Name + ": "}
 	switch {
 	case r.Why != "" && r.Serial != "":
 		f.What += "SmartCard-HSM " + r.Serial + ", which a node or nodectl uses"
 	case r.Why != "":
-		f.Verdict, f.What, f.Fix = Warned, f.What+r.Why, cmp.Or(r.Fix, "pull the card and put it back")
+		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+r.Why, cmp.Or(r.Fix, "pull the card and put it back")
 	case r.Card == "":
-		f.Verdict, f.What, f.Fix = Warned, f.What+"no card is in it", "put the card in"
+		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+"no card is in it", "put the card in"
 	case r.Card != SmartCardHSM:
-		f.Verdict, f.What, f.Fix = Warned, f.What+"its card is no SmartCard-HSM", "put a SmartCard-HSM in"
+		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+"its card is no SmartCard-HSM", "put a SmartCard-HSM in"
 	default:
 		f.What += "SmartCard-HSM " + r.Serial
 	}
@@ -198,7 +198,7 @@ const SmartCardHSM = "smartcard-hsm"
 
 // findOpenSC checks OpenSC's configuration, for people who use its PKCS#11 module or tools in
 // addition to the node. The node does not use OpenSC.
-func (s Surroundings) findOpenSC() []Finding {
+func (s HostEnv) findOpenSC() []Finding {
 	const check = "OpenSC"
 	path := s.Getenv("OPENSC_CONF")
 	named := path != ""
@@ -208,11 +208,11 @@ func (s Surroundings) findOpenSC() []Finding {
 	content, err := os.ReadFile(s.Path(path))
 	switch {
 	case err != nil && named:
-		return []Finding{{check, Broken, "OPENSC_CONF names " + path + ", which cannot be read", "unset OPENSC_CONF, or name a file that is there"}}
+		return []Finding{{check, VerdictBroken, "OPENSC_CONF names " + path + ", which cannot be read", "unset OPENSC_CONF, or name a file that is there"}}
 	case errors.Is(err, fs.ErrNotExist):
-		return []Finding{{check, Fine, "is not installed; the node does not need it", ""}}
+		return []Finding{{check, VerdictOK, "is not installed; the node does not need it", ""}}
 	case err != nil:
-		return []Finding{{check, Unchecked, err.Error(), ""}}
+		return []Finding{{check, VerdictUnchecked, err.Error(), ""}}
 	}
 	var wrong []string
 	for _, w := range []struct {
@@ -230,9 +230,9 @@ func (s Surroundings) findOpenSC() []Finding {
 		}
 	}
 	if len(wrong) == 0 {
-		return []Finding{{check, Fine, path + " is right for one card in each slot", ""}}
+		return []Finding{{check, VerdictOK, path + " is right for one card in each slot", ""}}
 	}
-	return []Finding{{check, Warned, fmt.Sprintf("%s lacks %s; it matters to pkcs11-tool and its like, not to a node", path, strings.Join(wrong, ", ")),
+	return []Finding{{check, VerdictWarning, fmt.Sprintf("%s lacks %s; it matters to pkcs11-tool and its like, not to a node", path, strings.Join(wrong, ", ")),
 		"install -m 644 docs/examples/opensc.conf /etc/keycustodian/opensc.conf, and OPENSC_CONF=/etc/keycustodian/opensc.conf"}}
 }
 

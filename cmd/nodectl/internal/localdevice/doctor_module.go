@@ -17,26 +17,26 @@ import (
 )
 
 // examineModule checks a PKCS#11 module and what it needs of this machine.
-func (s Surroundings) examineModule(ctx context.Context, module string) []Finding {
+func (s HostEnv) examineModule(ctx context.Context, module string) []Finding {
 	findings := []Finding{s.findDriver(), s.findModule(module)}
-	if findings[1].Verdict == Broken {
+	if findings[1].Verdict == VerdictBroken {
 		return findings
 	}
 	if pkcs11.IsSoftHSM(module) {
 		f := s.findSoftHSM()
-		if findings = append(findings, f); f.Verdict == Broken {
+		if findings = append(findings, f); f.Verdict == VerdictBroken {
 			return findings
 		}
 	}
 	return append(findings, s.findTokens(ctx, module)...)
 }
 
-// Machines are the processors for which modules are built, by their Go names.
-var Machines = map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64, "386": elf.EM_386, "arm": elf.EM_ARM}
+// ELFMachines are the processors for which modules are built, by their Go names.
+var ELFMachines = map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64, "386": elf.EM_386, "arm": elf.EM_ARM}
 
 // findModule checks the module's file, since the dynamic linker does not say why it refuses
 // one.
-func (s Surroundings) findModule(module string) Finding {
+func (s HostEnv) findModule(module string) Finding {
 	const check = "module"
 	install := "find / -name '*pkcs11*.so', and give the path as module-path; else install its maker's package"
 	if pkcs11.IsSoftHSM(module) {
@@ -45,52 +45,52 @@ func (s Surroundings) findModule(module string) Finding {
 	file, err := os.Open(s.Path(module))
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return Finding{check, Broken, module + " does not exist", install}
+		return Finding{check, VerdictBroken, module + " does not exist", install}
 	case err != nil:
-		return Finding{check, Broken, err.Error(), "ls -l " + module}
+		return Finding{check, VerdictBroken, err.Error(), "ls -l " + module}
 	}
 	defer file.Close()
 	library, err := elf.NewFile(file)
 	if err != nil {
-		return Finding{check, Broken, module + " is no shared library", install}
+		return Finding{check, VerdictBroken, module + " is no shared library", install}
 	}
-	if want, known := Machines[runtime.GOARCH]; known && library.Machine != want {
-		return Finding{check, Broken, fmt.Sprintf("%s is for another processor (%v) than this nodectl (%s)", module, library.Machine, runtime.GOARCH),
+	if want, known := ELFMachines[runtime.GOARCH]; known && library.Machine != want {
+		return Finding{check, VerdictBroken, fmt.Sprintf("%s is for another processor (%v) than this nodectl (%s)", module, library.Machine, runtime.GOARCH),
 			"install its maker's package for " + runtime.GOARCH}
 	}
-	return Finding{check, Fine, module, ""}
+	return Finding{check, VerdictOK, module, ""}
 }
 
 // softHSM returns the configuration file that SoftHSM2 reads, and the reason.
-func (s Surroundings) softHSM() (path, why string) {
+func (s HostEnv) softHSM() (path, why string) {
 	return pkcs11.SoftHSMConfiguration(s.Getenv, func(path string) bool { return s.exists(path) })
 }
 
 // findSoftHSM checks that this user can use the configuration and the folder of tokens.
-func (s Surroundings) findSoftHSM() Finding {
+func (s HostEnv) findSoftHSM() Finding {
 	const check = "SoftHSM2"
 	const own = "or name a configuration of your own, whose folder of tokens is yours: export SOFTHSM2_CONF=FILE"
 	conf, why := s.softHSM()
 	if hint, err := s.barred(conf, 4); err != nil {
-		return Finding{check, Broken, "its configuration: " + err.Error(), hint + "; " + own}
+		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), hint + "; " + own}
 	}
 	content, err := os.ReadFile(s.Path(conf))
 	if err != nil {
-		return Finding{check, Broken, "its configuration: " + err.Error(), own}
+		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), own}
 	}
 	folder := pkcs11.SoftHSMFolder(content)
 	if hint, err := s.barred(folder, 7); err != nil {
-		return Finding{check, Broken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err), hint + "; " + own}
+		return Finding{check, VerdictBroken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err), hint + "; " + own}
 	}
 	const write = 2 // W_OK
 	if errors.Is(syscall.Access(s.Path(folder), write), syscall.EROFS) {
-		return Finding{check, Broken, folder + " is on a read-only file system, and SoftHSM2 writes there at each login",
+		return Finding{check, VerdictBroken, folder + " is on a read-only file system, and SoftHSM2 writes there at each login",
 			"findmnt --target " + folder + ", then mount it with the option rw"}
 	}
 	if info, err := os.Stat(s.Path(folder)); err == nil && info.Mode().Perm()&0o007 != 0 {
-		return Finding{check, Warned, folder + " is open to all users, and only its PINs keep them from the keys", "chmod o= " + folder}
+		return Finding{check, VerdictWarning, folder + " is open to all users, and only its PINs keep them from the keys", "chmod o= " + folder}
 	}
-	return Finding{check, Fine, fmt.Sprintf("tokens in %s, by %s, %s", folder, conf, why), ""}
+	return Finding{check, VerdictOK, fmt.Sprintf("tokens in %s, by %s, %s", folder, conf, why), ""}
 }
 
 // missingPathFixes are the commands that make a missing path, by what it is needed for: a folder on
@@ -100,7 +100,7 @@ var missingPathFixes = map[fs.FileMode]string{1: "mkdir -p ", 4: "install -m 644
 // barred returns why this user may not access a file with these permission bits, and the
 // command that allows it. It checks the folders above first. It returns nil if the user may, or
 // if the system has no owners of files.
-func (s Surroundings) barred(path string, bits fs.FileMode) (hint string, err error) {
+func (s HostEnv) barred(path string, bits fs.FileMode) (hint string, err error) {
 	if dir := filepath.Dir(path); dir != path {
 		if hint, err := s.barred(dir, 1); err != nil {
 			return hint, err
@@ -136,17 +136,17 @@ func (s Surroundings) barred(path string, bits fs.FileMode) (hint string, err er
 }
 
 // findTokens asks the module for its tokens.
-func (s Surroundings) findTokens(ctx context.Context, module string) []Finding {
+func (s HostEnv) findTokens(ctx context.Context, module string) []Finding {
 	const check = "token"
 	if !s.Hardware {
-		return []Finding{{check, Unchecked, "this build cannot ask a module", hardwareBuild}}
+		return []Finding{{check, VerdictUnchecked, "this build cannot ask a module", hardwareBuild}}
 	}
 	tokens, err := s.Tokens(ctx, module)
 	if err != nil {
-		return []Finding{{"module", Broken, err.Error(), "see whether another program works with it: pkcs11-tool --module " + module + " --list-slots"}}
+		return []Finding{{"module", VerdictBroken, err.Error(), "see whether another program works with it: pkcs11-tool --module " + module + " --list-slots"}}
 	}
 	if what, hint := s.noToken(module, tokens); what != "" {
-		return []Finding{{check, Broken, what, hint}}
+		return []Finding{{check, VerdictBroken, what, hint}}
 	}
 	var findings []Finding
 	for _, t := range tokens {
@@ -161,7 +161,7 @@ func (s Surroundings) findTokens(ctx context.Context, module string) []Finding {
 func isToken(t pkcs11.Found) bool { return t.Serial != "" || t.Why != "" }
 
 // noToken says why a module shows no token, and what to do. It returns "" if there is a token.
-func (s Surroundings) noToken(module string, found []pkcs11.Found) (what, hint string) {
+func (s HostEnv) noToken(module string, found []pkcs11.Found) (what, hint string) {
 	switch {
 	case slices.ContainsFunc(found, isToken):
 		return "", ""
@@ -178,20 +178,20 @@ func (s Surroundings) noToken(module string, found []pkcs11.Found) (what, hint s
 const noTokenHint = "plug it in; if its module uses card readers: nodectl device doctor"
 
 func findToken(t pkcs11.Found) Finding {
-	f := Finding{"token", Fine, fmt.Sprintf("%q, serial %s, PIN %s, SO-PIN %s", t.Token, t.Serial, t.PIN, t.SOPIN), ""}
+	f := Finding{"token", VerdictOK, fmt.Sprintf("%q, serial %s, PIN %s, SO-PIN %s", t.Token, t.Serial, t.PIN, t.SOPIN), ""}
 	switch {
 	case t.Why != "":
-		f.Verdict, f.What, f.Fix = Warned, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why), "pull it, and put it back"
+		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why), "pull it, and put it back"
 	case t.WrapsNothing:
-		f.Verdict, f.What, f.Fix = Warned, fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing), DeviceHint(hsm.ErrWrapsNothing)
+		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing), DeviceHint(hsm.ErrWrapsNothing)
 	case t.SOPIN == pkcs11.PINLocked:
-		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrSOPINBlocked)
+		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrSOPINBlocked)
 	case t.PIN == pkcs11.PINLocked:
-		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrPINBlocked)
+		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrPINBlocked)
 	case t.PIN == pkcs11.PINMissing:
-		f.Verdict, f.Fix = Warned, DeviceHint(hsm.ErrNotInitialised)
+		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrNotInitialised)
 	case t.PIN == pkcs11.PINLow || t.PIN == pkcs11.PINLast:
-		f.Verdict, f.Fix = Warned, "log in with the right PIN: nodectl device objects --device URI"
+		f.Verdict, f.Fix = VerdictWarning, "log in with the right PIN: nodectl device objects --device URI"
 	}
 	return f
 }

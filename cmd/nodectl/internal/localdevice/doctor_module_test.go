@@ -19,7 +19,7 @@ const testModule = "/usr/lib/softhsm/libsofthsm2.so"
 func withModule(t *testing.T) *patient {
 	t.Helper()
 	p := healthy(t)
-	p.write(testModule, header(localdevice.Machines[runtime.GOARCH]))
+	p.write(testModule, header(localdevice.ELFMachines[runtime.GOARCH]))
 	p.write("/etc/softhsm/softhsm2.conf", "# tokens\ndirectories.tokendir = /var/lib/softhsm/tokens/\n")
 	p.write("/var/lib/softhsm/tokens/generation", "")
 	p.own("/", 0o755)
@@ -55,7 +55,7 @@ func (p *patient) shows(tokens ...pkcs11.Found) {
 func TestHealthyModule(t *testing.T) {
 	findings, code, prose := withModule(t).examined("--module", testModule)
 	for _, f := range findings {
-		if f.Verdict != localdevice.Fine && f.Check != "device" {
+		if f.Verdict != localdevice.VerdictOK && f.Check != "device" {
 			t.Errorf("%+v", f)
 		}
 	}
@@ -78,36 +78,36 @@ func TestIllModules(t *testing.T) {
 		v         localdevice.Verdict
 		what, fix string
 	}{
-		"no tag":     {func(p *patient) { p.Hardware = false }, "token", localdevice.Unchecked, "cannot ask", "make build-hardware"},
-		"no module":  {func(p *patient) { p.remove(testModule) }, "module", localdevice.Broken, "does not exist", "apt-get install softhsm2"},
-		"no library": {func(p *patient) { p.write(testModule, "text") }, "module", localdevice.Broken, "no shared library", "apt-get install softhsm2"},
-		"another processor": {func(p *patient) { p.write(testModule, header(elf.EM_S390)) }, "module", localdevice.Broken,
+		"no tag":     {func(p *patient) { p.Hardware = false }, "token", localdevice.VerdictUnchecked, "cannot ask", "make build-hardware"},
+		"no module":  {func(p *patient) { p.remove(testModule) }, "module", localdevice.VerdictBroken, "does not exist", "apt-get install softhsm2"},
+		"no library": {func(p *patient) { p.write(testModule, "text") }, "module", localdevice.VerdictBroken, "no shared library", "apt-get install softhsm2"},
+		"another processor": {func(p *patient) { p.write(testModule, header(elf.EM_S390)) }, "module", localdevice.VerdictBroken,
 			"another processor (EM_S390)", runtime.GOARCH},
 		"it does not begin": {func(p *patient) {
 			p.Tokens = func(context.Context, string) ([]pkcs11.Found, error) { return nil, pkcs11.ErrModule }
-		}, "module", localdevice.Broken, "does not work", "pkcs11-tool --module"},
-		"no configuration": {func(p *patient) { p.remove("/etc/softhsm/softhsm2.conf") }, "SoftHSM2", localdevice.Broken,
+		}, "module", localdevice.VerdictBroken, "does not work", "pkcs11-tool --module"},
+		"no configuration": {func(p *patient) { p.remove("/etc/softhsm/softhsm2.conf") }, "SoftHSM2", localdevice.VerdictBroken,
 			"softhsm2.conf does not exist", "SOFTHSM2_CONF"},
 		"configured elsewhere": {func(p *patient) { p.env("SOFTHSM2_CONF", "/none/conf") }, "SoftHSM2",
-			localdevice.Broken, "/none does not exist", "SOFTHSM2_CONF"},
+			localdevice.VerdictBroken, "/none does not exist", "SOFTHSM2_CONF"},
 		"no folder of tokens": {func(p *patient) { p.remove("/var/lib/softhsm/tokens") }, "SoftHSM2",
-			localdevice.Broken, "tokens does not exist", "mkdir -m 700 /var/lib/softhsm/tokens"},
-		"not in its group": {func(p *patient) { p.Gids = nil }, "SoftHSM2", localdevice.Broken,
+			localdevice.VerdictBroken, "tokens does not exist", "mkdir -m 700 /var/lib/softhsm/tokens"},
+		"not in its group": {func(p *patient) { p.Gids = nil }, "SoftHSM2", localdevice.VerdictBroken,
 			"may not use /var/lib/softhsm/tokens (mode 0770", "usermod -aG"},
-		"a folder for its owner": {func(p *patient) { p.own("/var/lib/softhsm/tokens", 0o700) }, "SoftHSM2", localdevice.Broken, "mode 0700", "ls -ld"},
+		"a folder for its owner": {func(p *patient) { p.own("/var/lib/softhsm/tokens", 0o700) }, "SoftHSM2", localdevice.VerdictBroken, "mode 0700", "ls -ld"},
 		"a folder for everybody": {func(p *patient) { p.own("/var/lib/softhsm/tokens", 0o777) },
-			"SoftHSM2", localdevice.Warned, "open to all users", "chmod o="},
-		"no token": {func(p *patient) { p.shows() }, "token", localdevice.Broken, "shows none", "plug it in"},
-		"a new token": {func(p *patient) { p.shows(pkcs11.Found{PIN: pkcs11.PINMissing}) }, "token", localdevice.Broken,
+			"SoftHSM2", localdevice.VerdictWarning, "open to all users", "chmod o="},
+		"no token": {func(p *patient) { p.shows() }, "token", localdevice.VerdictBroken, "shows none", "plug it in"},
+		"a new token": {func(p *patient) { p.shows(pkcs11.Found{PIN: pkcs11.PINMissing}) }, "token", localdevice.VerdictBroken,
 			"none was ever initialised", "softhsm2-util --init-token"},
-		"a token in another folder": {func(p *patient) { p.shows(pkcs11.Found{PIN: pkcs11.PINMissing}) }, "token", localdevice.Broken,
+		"a token in another folder": {func(p *patient) { p.shows(pkcs11.Found{PIN: pkcs11.PINMissing}) }, "token", localdevice.VerdictBroken,
 			"/etc/softhsm/softhsm2.conf, as SOFTHSM2_CONF is not set", "export SOFTHSM2_CONF=FILE"},
-		"a token without a PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINMissing }), "token", localdevice.Warned, "PIN not set", "device init"},
-		"a wrong PIN":           {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLow }), "token", localdevice.Warned, "wrong last time", "the right PIN"},
-		"the last try":          {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLast }), "token", localdevice.Warned, "one try left", "the right PIN"},
-		"a locked PIN":          {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLocked }), "token", localdevice.Warned, "PIN locked", "pin unblock"},
-		"a locked SO-PIN":       {token(func(f *pkcs11.Found) { f.SOPIN = pkcs11.PINLocked }), "token", localdevice.Warned, "SO-PIN locked", "blank one"},
-		"a token that is ill":   {token(func(f *pkcs11.Found) { f.Why = "CKR_DEVICE_ERROR" }), "token", localdevice.Warned, "CKR_DEVICE_ERROR", "pull it"},
+		"a token without a PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINMissing }), "token", localdevice.VerdictWarning, "PIN not set", "device init"},
+		"a wrong PIN":           {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLow }), "token", localdevice.VerdictWarning, "wrong last time", "the right PIN"},
+		"the last try":          {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLast }), "token", localdevice.VerdictWarning, "one try left", "the right PIN"},
+		"a locked PIN":          {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLocked }), "token", localdevice.VerdictWarning, "PIN locked", "pin unblock"},
+		"a locked SO-PIN":       {token(func(f *pkcs11.Found) { f.SOPIN = pkcs11.PINLocked }), "token", localdevice.VerdictWarning, "SO-PIN locked", "blank one"},
+		"a token that is ill":   {token(func(f *pkcs11.Found) { f.Why = "CKR_DEVICE_ERROR" }), "token", localdevice.VerdictWarning, "CKR_DEVICE_ERROR", "pull it"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := withModule(t)
@@ -117,7 +117,7 @@ func TestIllModules(t *testing.T) {
 			if f.Verdict != c.v || !strings.Contains(f.What, c.what) || !strings.Contains(f.Fix, c.fix) {
 				t.Errorf("%s: %+v, want %s, %q, %q", c.check, f, c.v, c.what, c.fix)
 			}
-			if (code == 0) != (c.v != localdevice.Broken) {
+			if (code == 0) != (c.v != localdevice.VerdictBroken) {
 				t.Errorf("exit code %d: %s", code, prose)
 			}
 		})

@@ -12,13 +12,13 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 )
 
-// SurroundingsOf returns the given surroundings, or those of this machine.
-func SurroundingsOf(a *cli.App, given *Surroundings) Surroundings {
+// HostEnvOrDefault returns the given surroundings, or those of this machine.
+func HostEnvOrDefault(a *cli.App, given *HostEnv) HostEnv {
 	if given != nil {
 		return *given
 	}
 	groups, _ := os.Getgroups() // without groups, no group lets this user access anything
-	return Surroundings{
+	return HostEnv{
 		Root: "/", Hardware: drivers.HasHardware, Uid: os.Geteuid(), Gids: append(groups, os.Getegid()), Getenv: a.Getenv,
 		Readers: readersHere, Tokens: drivers.Tokens,
 	}
@@ -32,14 +32,14 @@ func readersHere(ctx context.Context) ([]Reader, error) {
 	}
 	list := make([]Reader, len(found))
 	for i, r := range found {
-		list[i] = ReaderOf(r)
+		list[i] = DescribeReader(r)
 	}
 	return list, nil
 }
 
-// ReaderOf converts a reader for display. If another program uses the card, its type is known
+// DescribeReader converts a reader for display. If another program uses the card, its type is known
 // from its answer to reset.
-func ReaderOf(r pcsc.Reader) Reader {
+func DescribeReader(r pcsc.Reader) Reader {
 	shown := Reader{Name: r.Name, Serial: r.Serial}
 	switch {
 	case r.SmartCardHSM:

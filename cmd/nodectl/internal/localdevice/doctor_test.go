@@ -24,7 +24,7 @@ import (
 // patient is a machine for the doctor: a folder serves as its root.
 type patient struct {
 	*testing.T
-	localdevice.Surroundings
+	localdevice.HostEnv
 }
 
 // healthy returns a machine on which everything is right, for a user who is not root.
@@ -35,7 +35,7 @@ func healthy(t *testing.T) *patient {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(root) })
-	p := &patient{t, localdevice.Surroundings{Root: root, Hardware: true, Uid: 1000, Getenv: func(string) string { return "" }}}
+	p := &patient{t, localdevice.HostEnv{Root: root, Hardware: true, Uid: 1000, Getenv: func(string) string { return "" }}}
 	p.Readers = func(context.Context) ([]localdevice.Reader, error) {
 		return []localdevice.Reader{{Name: "Nitrokey 00", Card: localdevice.SmartCardHSM, Serial: "DENK0100000"}}, nil
 	}
@@ -91,7 +91,7 @@ func (p *patient) examined(args ...string) (findings map[string]localdevice.Find
 	}
 	a := &cli.App{
 		Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &errs}, Getenv: getenv,
-		Devices: cardtest.Open, Commands: commands(&p.Surroundings),
+		Devices: cardtest.Open, Commands: commands(&p.HostEnv),
 	}
 	code = a.Run(p.Context(), append([]string{"device", "doctor", "-o", "json"}, args...))
 	var list []localdevice.Finding
@@ -101,7 +101,7 @@ func (p *patient) examined(args ...string) (findings map[string]localdevice.Find
 	findings = map[string]localdevice.Finding{}
 	for _, f := range list {
 		findings[f.Check] = f
-		if f.Fix == "" && f.Verdict != localdevice.Fine && f.Check != "memory" {
+		if f.Fix == "" && f.Verdict != localdevice.VerdictOK && f.Check != "memory" {
 			p.Errorf("%s: %s and no way to mend it", f.Check, f.What)
 		}
 	}
@@ -115,7 +115,7 @@ func (p *patient) wants(check string, v localdevice.Verdict, what, fix string) {
 	if f.Verdict != v || !strings.Contains(f.What, what) || !strings.Contains(f.Fix, fix) {
 		p.Errorf("%s: %+v, want %s, %q, %q", check, f, v, what, fix)
 	}
-	if (code == 0) != (v != localdevice.Broken) {
+	if (code == 0) != (v != localdevice.VerdictBroken) {
 		p.Errorf("%s: exit code %d: %s", check, code, prose)
 	}
 }
@@ -123,7 +123,7 @@ func (p *patient) wants(check string, v localdevice.Verdict, what, fix string) {
 func TestHealthyMachine(t *testing.T) {
 	findings, code, prose := healthy(t).examined()
 	for _, f := range findings {
-		if f.Verdict != localdevice.Fine && f.Check != "device" {
+		if f.Verdict != localdevice.VerdictOK && f.Check != "device" {
 			t.Errorf("%+v", f)
 		}
 	}
@@ -139,39 +139,39 @@ func TestIllMachines(t *testing.T) {
 		v         localdevice.Verdict
 		what, fix string
 	}{
-		"no tag":   {func(p *patient) { p.Hardware = false }, "driver", localdevice.Warned, "without the tag pkcs11", "make build-hardware"},
-		"no token": {func(p *patient) { p.remove("/sys") }, "USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},
+		"no tag":   {func(p *patient) { p.Hardware = false }, "driver", localdevice.VerdictWarning, "without the tag pkcs11", "make build-hardware"},
+		"no token": {func(p *patient) { p.remove("/sys") }, "USB", localdevice.VerdictUnchecked, "no Nitrokey HSM", "lsusb"},
 		"another token": {func(p *patient) { p.write("/sys/bus/usb/devices/1-2/idProduct", "0001\n") },
-			"USB", localdevice.Unchecked, "no Nitrokey HSM", "lsusb"},
-		"no CCID": {func(p *patient) { p.remove("/usr/lib/pcsc") }, "reader driver", localdevice.Warned, "no driver", "libccid"},
-		"pcscd not running": {func(p *patient) { p.remove("/run") }, "pcscd", localdevice.Broken, "is not running",
+			"USB", localdevice.VerdictUnchecked, "no Nitrokey HSM", "lsusb"},
+		"no CCID": {func(p *patient) { p.remove("/usr/lib/pcsc") }, "reader driver", localdevice.VerdictWarning, "no driver", "libccid"},
+		"pcscd not running": {func(p *patient) { p.remove("/run") }, "pcscd", localdevice.VerdictBroken, "is not running",
 			"systemctl enable --now pcscd.socket"},
 		"pcscd not installed": {func(p *patient) { p.remove("/run"); p.remove("/usr/sbin") },
-			"pcscd", localdevice.Broken, "is not installed", "apt-get install pcscd"},
-		"pcscd dead": {dead, "pcscd", localdevice.Broken, "left its socket behind", "systemctl restart pcscd.socket"},
+			"pcscd", localdevice.VerdictBroken, "is not installed", "apt-get install pcscd"},
+		"pcscd dead": {dead, "pcscd", localdevice.VerdictBroken, "left its socket behind", "systemctl restart pcscd.socket"},
 		"pcscd elsewhere": {func(p *patient) { p.env("PCSCLITE_CSOCK_NAME", "/none/comm") },
-			"pcscd", localdevice.Broken, "no /none/comm", "systemctl"},
+			"pcscd", localdevice.VerdictBroken, "no /none/comm", "systemctl"},
 		"no polkit rule": {func(p *patient) { p.remove("/etc/polkit-1") }, "polkit",
-			localdevice.Warned, "no rule lets user 1000", "keycustodian-pcsc.rules"},
+			localdevice.VerdictWarning, "no rule lets user 1000", "keycustodian-pcsc.rules"},
 		"no polkit": {func(p *patient) { p.remove("/etc/polkit-1"); p.remove("/usr/lib/polkit-1") },
-			"polkit", localdevice.Fine, "is not installed", ""},
-		"root":            {func(p *patient) { p.remove("/etc/polkit-1"); p.Uid = 0 }, "polkit", localdevice.Fine, "root", ""},
-		"no reader":       {readers(), "reader", localdevice.Broken, "there is none", "lsusb"},
-		"an empty reader": {readers(localdevice.Reader{Name: "R"}), "reader", localdevice.Warned, "no card", "put the card in"},
+			"polkit", localdevice.VerdictOK, "is not installed", ""},
+		"root":            {func(p *patient) { p.remove("/etc/polkit-1"); p.Uid = 0 }, "polkit", localdevice.VerdictOK, "root", ""},
+		"no reader":       {readers(), "reader", localdevice.VerdictBroken, "there is none", "lsusb"},
+		"an empty reader": {readers(localdevice.Reader{Name: "R"}), "reader", localdevice.VerdictWarning, "no card", "put the card in"},
 		"another card": {readers(localdevice.Reader{Name: "R", Card: "other"}), "reader",
-			localdevice.Warned, "no SmartCard-HSM", "put a SmartCard-HSM in"},
-		"a card that is taken": {readers(localdevice.ReaderOf(pcsc.Reader{
+			localdevice.VerdictWarning, "no SmartCard-HSM", "put a SmartCard-HSM in"},
+		"a card that is taken": {readers(localdevice.DescribeReader(pcsc.Reader{
 			Name: "R", Occupied: true, ATR: []byte("THSM1"), Err: &pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000B},
-		})), "reader", localdevice.Warned, "in use by another process (8010000B)", "end the other program"},
-		"a card that is silent": {readers(localdevice.ReaderOf(pcsc.Reader{Name: "R", Occupied: true, Err: pcsc.ErrSilent})),
-			"reader", localdevice.Warned, "does not answer", "pull the card"},
-		"a card of no such kind": {readers(localdevice.ReaderOf(pcsc.Reader{Name: "R", Occupied: true, Err: hsm.ErrUnsupported})),
-			"reader", localdevice.Warned, "no SmartCard-HSM", "put a SmartCard-HSM in"},
+		})), "reader", localdevice.VerdictWarning, "in use by another process (8010000B)", "end the other program"},
+		"a card that is silent": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: pcsc.ErrSilent})),
+			"reader", localdevice.VerdictWarning, "does not answer", "pull the card"},
+		"a card of no such kind": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: hsm.ErrUnsupported})),
+			"reader", localdevice.VerdictWarning, "no SmartCard-HSM", "put a SmartCard-HSM in"},
 		"OpenSC as it comes": {func(p *patient) { p.write("/etc/opensc/opensc.conf", "app default {\n # max_virtual_slots = 64;\n}\n") }, "OpenSC",
-			localdevice.Warned, "lacks max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true", "docs/examples/opensc.conf"},
-		"no OpenSC": {func(p *patient) { p.remove("/etc/opensc") }, "OpenSC", localdevice.Fine, "is not installed", ""},
+			localdevice.VerdictWarning, "lacks max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true", "docs/examples/opensc.conf"},
+		"no OpenSC": {func(p *patient) { p.remove("/etc/opensc") }, "OpenSC", localdevice.VerdictOK, "is not installed", ""},
 		"OPENSC_CONF to where nothing is": {func(p *patient) { p.env("OPENSC_CONF", "/none") },
-			"OpenSC", localdevice.Broken, "names /none", "unset OPENSC_CONF"},
+			"OpenSC", localdevice.VerdictBroken, "names /none", "unset OPENSC_CONF"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := healthy(t)
@@ -210,8 +210,8 @@ func TestAdvisedFiles(t *testing.T) {
 		}
 		p.write(path, string(content))
 	}
-	p.wants("OpenSC", localdevice.Fine, "right", "")
-	p.wants("polkit", localdevice.Fine, "60-keycustodian.rules", "")
+	p.wants("OpenSC", localdevice.VerdictOK, "right", "")
+	p.wants("polkit", localdevice.VerdictOK, "60-keycustodian.rules", "")
 }
 
 // initialisedCard makes a card in a folder, with this PIN.
@@ -255,26 +255,26 @@ func TestDoctorAndPINs(t *testing.T) {
 		})
 	}
 	findings, code, _ := p.examined("--device", uri)
-	if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.Fix, "--try-default-pins") || code != 0 {
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.Fix, "--try-default-pins") || code != 0 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
-	if f := findings["default SO-PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.Fix, "pin change --so") {
+	if f := findings["default SO-PIN"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.Fix, "pin change --so") {
 		t.Errorf("%+v", f)
 	}
-	if f := findings["DKEK"]; f.Verdict != localdevice.Warned || !strings.Contains(f.What, "shares are missing") {
+	if f := findings["DKEK"]; f.Verdict != localdevice.VerdictWarning || !strings.Contains(f.What, "shares are missing") {
 		t.Errorf("%+v", f)
 	}
 	tries(3)
 	findings, code, _ = p.examined("--device", uri, "--try-default-pins")
-	if f := findings["default PIN"]; f.Verdict != localdevice.Fine || code != 0 {
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictOK || code != 0 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 	tries(2)
 	findings, _, _ = p.examined("--device", uri, "--try-default-pins")
-	if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "not sent again") || strings.Contains(f.Fix, "--again") {
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.What, "not sent again") || strings.Contains(f.Fix, "--again") {
 		t.Errorf("%+v", f)
 	}
-	if f := findings["PIN tries"]; f.Verdict != localdevice.Warned {
+	if f := findings["PIN tries"]; f.Verdict != localdevice.VerdictWarning {
 		t.Errorf("%+v", f)
 	}
 	tries(2)
@@ -284,7 +284,7 @@ func TestDoctorAndPINs(t *testing.T) {
 	change(func(d hsm.Device) { _ = d.Login(t.Context(), hsm.NewSecret([]byte("000000"))) })
 	for range 2 {
 		findings, _, _ = p.examined("--device", uri, "--try-default-pins")
-		if f := findings["default PIN"]; f.Verdict != localdevice.Unchecked ||
+		if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked ||
 			!strings.Contains(f.What, "too few tries") || !strings.Contains(f.Fix, "right PIN") {
 			t.Errorf("%+v", f)
 		}
@@ -305,7 +305,7 @@ func TestDoctorAndPINs(t *testing.T) {
 
 	uri, change = initialisedCard(t, hsm.DefaultPIN)
 	findings, code, _ = p.examined("--device", uri, "--try-default-pins")
-	if f := findings["default PIN"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Fix, "pin change") || code != 1 {
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictBroken || !strings.Contains(f.Fix, "pin change") || code != 1 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 	change(func(d hsm.Device) {
@@ -314,7 +314,7 @@ func TestDoctorAndPINs(t *testing.T) {
 		}
 	})
 	findings, code, _ = p.examined("--device", uri)
-	if f := findings["PIN tries"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Fix, "unblock") || code != 1 {
+	if f := findings["PIN tries"]; f.Verdict != localdevice.VerdictBroken || !strings.Contains(f.Fix, "unblock") || code != 1 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 }
@@ -323,27 +323,27 @@ func TestDoctorAndPINs(t *testing.T) {
 func TestDoctorAndDevices(t *testing.T) {
 	p := healthy(t)
 	findings, code, _ := p.examined("--device", "card:"+t.TempDir())
-	if f := findings["DKEK"]; f.Verdict != localdevice.Warned || !strings.Contains(f.Fix, "device init") || code != 0 {
+	if f := findings["DKEK"]; f.Verdict != localdevice.VerdictWarning || !strings.Contains(f.Fix, "device init") || code != 0 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 	uri, change := initialisedCard(t, "271828")
 	change(func(hsm.Device) {
 		findings, code, _ = p.examined("--device", uri)
-		if f := findings["device"]; f.Verdict != localdevice.Unchecked || !strings.Contains(f.What, "in use") ||
+		if f := findings["device"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.What, "in use") ||
 			!strings.Contains(f.Fix, "ask the node") || code != 0 {
 			t.Errorf("%+v, exit code %d", f, code)
 		}
 	})
 	findings, code, _ = p.examined("--device", "soft:?memory")
-	if _, machine := findings["pcscd"]; machine || findings["device"].Verdict != localdevice.Fine || code != 0 {
+	if _, machine := findings["pcscd"]; machine || findings["device"].Verdict != localdevice.VerdictOK || code != 0 {
 		t.Errorf("%+v, exit code %d", findings, code)
 	}
 	findings, code, _ = p.examined("--device", "gone:")
-	if f := findings["device"]; f.Verdict != localdevice.Broken || !strings.Contains(f.Fix, "put the card into a reader") || code != 1 {
+	if f := findings["device"]; f.Verdict != localdevice.VerdictBroken || !strings.Contains(f.Fix, "put the card into a reader") || code != 1 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 	findings, code, _ = p.examined("--device", "soft:/nowhere/device")
-	if f := findings["device"]; f.Verdict != localdevice.Broken || code != 1 {
+	if f := findings["device"]; f.Verdict != localdevice.VerdictBroken || code != 1 {
 		t.Errorf("%+v, exit code %d", f, code)
 	}
 }
@@ -354,7 +354,7 @@ func TestReadersOfThisMachine(t *testing.T) {
 		localdevice.Reader{Name: "C", Card: localdevice.SmartCardHSM, Why: "in use"})(p)
 	list := func() (out, errs string, code int) {
 		var o, e bytes.Buffer
-		a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &o, Err: &e}, Getenv: p.Getenv, Commands: commands(&p.Surroundings)}
+		a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &o, Err: &e}, Getenv: p.Getenv, Commands: commands(&p.HostEnv)}
 		code = a.Run(t.Context(), []string{"device", "list", "--local"})
 		return o.String(), e.String(), code
 	}
@@ -363,7 +363,7 @@ func TestReadersOfThisMachine(t *testing.T) {
 		strings.Join(strings.Fields(lines[1]), " ") != "A smartcard-hsm DENK0100000 -" || !strings.HasSuffix(lines[3], "in use") {
 		t.Errorf("exit code %d: %s%s", code, out, errs)
 	}
-	p.Surroundings.Readers = readersWithout
+	p.HostEnv.Readers = readersWithout
 	if out, errs, code = list(); code != 1 || !strings.Contains(errs, "hint: use the build with the hardware drivers") {
 		t.Errorf("exit code %d: %s%s", code, out, errs)
 	}

@@ -23,7 +23,7 @@ import (
 // redial is how long an emulated card waits before it connects to its reader again.
 const redial = 500 * time.Millisecond
 
-func DeviceEmulate(a *cli.App) *cobra.Command {
+func EmulateCommand(a *cli.App) *cobra.Command {
 	var dir, host string
 	var port uint16
 	var takes time.Duration
@@ -47,15 +47,15 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			service.Survive()
+			service.IgnoreHUPAndPIPE()
 			card, err := emulated(dir, takes)
 			if err != nil {
 				return err
 			}
 			defer card.Close()
-			a.Say("an emulated card, for tests and development: it is no safe place for keys")
+			a.Infof("an emulated card, for tests and development: it is no safe place for keys")
 			shown := map[string]string{"serial": card.Serial(), "dir": dir}
-			if err := a.Show(shown, func(w io.Writer) { cli.Row(w, card.Serial()) }); err != nil {
+			if err := a.PrintResult(shown, func(w io.Writer) { cli.Row(w, card.Serial()) }); err != nil {
 				return err
 			}
 			return plug(ctx, a, card, net.JoinHostPort(host, strconv.Itoa(int(port))))
@@ -72,7 +72,7 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 // emulated opens the card in a folder, or makes one in memory. A use of a key takes this long.
 func emulated(dir string, takes time.Duration) (*applet.Card, error) {
 	if takes < 0 || takes > time.Minute {
-		return nil, cli.Usage("--takes %v: want 0s to 1m", takes)
+		return nil, cli.UsageErrorf("--takes %v: want 0s to 1m", takes)
 	}
 	options := applet.Options{Dir: dir, UseTime: takes}
 	if dir == "" {
@@ -82,11 +82,11 @@ func emulated(dir string, takes time.Duration) (*applet.Card, error) {
 	var file *os.PathError
 	switch {
 	case errors.Is(err, hsm.ErrStorage) && errors.As(err, &file) && filepath.Base(file.Path) == "quirks.json":
-		return nil, cli.Hint("correct that file, or delete it; docs/tasks/smartcard-hsm.md#emulate-a-card shows its fields", file)
+		return nil, cli.WithHint("correct that file, or delete it; docs/tasks/smartcard-hsm.md#emulate-a-card shows its fields", file)
 	case errors.Is(err, hsm.ErrInUse):
-		return nil, cli.Hint("a card is in one reader at a time: end the other nodectl device emulate, or name another folder", fmt.Errorf("%s: %w", dir, err))
+		return nil, cli.WithHint("a card is in one reader at a time: end the other nodectl device emulate, or name another folder", fmt.Errorf("%s: %w", dir, err))
 	case errors.Is(err, hsm.ErrStorage):
-		return nil, cli.Hint("name a folder that nodectl device emulate made, or one that does not exist yet", fmt.Errorf("%s: %w", dir, err))
+		return nil, cli.WithHint("name a folder that nodectl device emulate made, or one that does not exist yet", fmt.Errorf("%s: %w", dir, err))
 	}
 	return card, err
 }
@@ -112,7 +112,7 @@ func plug(ctx context.Context, a *cli.App, card *applet.Card, reader string) err
 		default:
 			line.Show("the reader at " + reader + " closed the connection: connecting again")
 		}
-		if retry.Pause(ctx, redial) != nil {
+		if retry.Sleep(ctx, redial) != nil {
 			continue // shows how the connection ended
 		}
 	}

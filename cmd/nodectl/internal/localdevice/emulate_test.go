@@ -118,7 +118,7 @@ func TestEmulateBeforeReader(t *testing.T) {
 		if time.Now().After(deadline) {
 			t.Fatalf("it said %s", said)
 		}
-		if err := retry.Pause(ctx, 5*time.Millisecond); err != nil {
+		if err := retry.Sleep(ctx, 5*time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -31,7 +31,7 @@ type enrolling struct {
 	report       enrol.Report
 }
 
-func DeviceEnroll(a *cli.App) *cobra.Command {
+func EnrollCommand(a *cli.App) *cobra.Command {
 	var e enrolling
 	c := &cobra.Command{
 		Use: "enroll --device URI --out FILE", Short: "find out which types of key a device can restore", Args: cobra.NoArgs,
@@ -68,7 +68,7 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 			return e.run(ctx)
 		},
 	}
-	e.Local = LocalDevice(a, c).TakesPIN(c)
+	e.Local = AddFlags(a, c).WithPINFlags(c)
 	e.enrols = true
 	e.options = hsm.InitOptions{Shares: 1}
 	c.Flags().StringVar(&e.out, "out", "", "`FILE` that is written")
@@ -81,7 +81,7 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 	c.Flags().StringVar(&e.reportFile, "report", "",
 		"also try what is unverified on hardware, and write a report without serial numbers to `FILE`")
 	c.MarkFlagRequired("out")
-	cli.Replaces(c, "out", "report")
+	cli.MarkOutputFlags(c, "out", "report")
 	return c
 }
 
@@ -90,7 +90,7 @@ func (e *enrolling) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := cli.Writable(e.out); err != nil { // fail before the test, not minutes later
+	if err := cli.CheckWritable(e.out); err != nil { // fail before the test, not minutes later
 		return err
 	}
 	if e.reportFile != "" {
@@ -124,7 +124,7 @@ func (e *enrolling) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 		if len(e.types) > 0 {
 			hint = "leave --types out, which tests all types that the device may support"
 		}
-		return cli.Hint(hint, e.failed(record))
+		return cli.WithHint(hint, e.failed(record))
 	}
 	if err := e.ask(ctx, token); err != nil {
 		return e.WithHint(err)
@@ -142,14 +142,14 @@ func (e *enrolling) save(record enrol.Record) error {
 	if err := record.Write(e.out); err != nil {
 		return err
 	}
-	e.App.WarnOfChangedAccess(e.out, old)
+	e.App.WarnIfAccessChanged(e.out, old)
 	path, err := filepath.Abs(e.out) // a node runs in another folder
 	if err != nil {
 		path = e.out
 	}
-	e.App.Say("%d of %d types can be restored: name the file in the device's URI, enrolment=%s", len(record.Types()), len(record.Results), path)
-	return e.App.Show(record, func(w io.Writer) {
-		cli.Head(w, "TYPE", cli.Column{Name: "COMES BACK", Plain: "RESTORABLE"}, "FAILED AT", "WHY")
+	e.App.Infof("%d of %d types can be restored: name the file in the device's URI, enrolment=%s", len(record.Types()), len(record.Results), path)
+	return e.App.PrintResult(record, func(w io.Writer) {
+		cli.Header(w, "TYPE", cli.Column{Name: "COMES BACK", TerminalName: "RESTORABLE"}, "FAILED AT", "WHY")
 		for _, r := range record.Results {
 			cli.Row(w, r.Type, cli.YesNo(r.Back), r.Step, r.Why)
 		}
@@ -254,7 +254,7 @@ func (e *enrolling) mayEmpty(ctx context.Context, token hsm.Token, info hsm.Info
 	if len(objects) == 0 {
 		return nil
 	}
-	return cli.Hint("delete it with its program; or delete everything there first: nodectl device init --device URI",
+	return cli.WithHint("delete it with its program; or delete everything there first: nodectl device init --device URI",
 		fmt.Errorf("%s %s is not initialised for the test: it holds in slot %d an object of another program (%s %q)",
 			info.Kind, info.Serial, objects[0].Slot, objects[0].Type, objects[0].Label))
 }
@@ -265,14 +265,14 @@ func (e *enrolling) mayBegin(ctx context.Context, token hsm.Token, info hsm.Info
 		return e.WithHint(err)
 	}
 	if (info.State == hsm.Blank || info.State == hsm.SharesMissing) && !e.scratch {
-		return cli.Hint("give --scratch for a throw-away one; if the device will get a member's DKEK anyway, enrol it after that, while its node is stopped",
+		return cli.WithHint("give --scratch for a throw-away one; if the device will get a member's DKEK anyway, enrol it after that, while its node is stopped",
 			fmt.Errorf("%s %s has no DKEK, so it wraps nothing: it cannot be enrolled", info.Kind, info.Serial))
 	}
 	if info.State == hsm.NoBackup {
 		return e.WithHint(&hsm.Error{Op: "enrol", Device: info.Kind + " " + info.Serial, Err: hsm.ErrNoBackup})
 	}
 	if info.State == hsm.Ready && e.scratch { // perhaps from an interrupted run
-		e.App.Say("%s %s has a DKEK and keeps it: it is enrolled with that one", info.Kind, info.Serial)
+		e.App.Infof("%s %s has a DKEK and keeps it: it is enrolled with that one", info.Kind, info.Serial)
 	}
 	return nil
 }
@@ -302,7 +302,7 @@ func (e *enrolling) fill(ctx context.Context, token hsm.Token) error {
 			return e.WithHint(err)
 		}
 	}
-	e.App.Say("the device has a throw-away DKEK now: make no keys under it; nodectl dkek create, dkek import or device replace initialises it again")
+	e.App.Infof("the device has a throw-away DKEK now: make no keys under it; nodectl dkek create, dkek import or device replace initialises it again")
 	return nil
 }
 
@@ -312,7 +312,7 @@ func (e *enrolling) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 		return enrol.Record{}, err
 	}
 	if err := enrol.KnowsFirmware(before); err != nil {
-		return enrol.Record{}, cli.Hint("use a device of which nodectl device info shows a firmware", err)
+		return enrol.Record{}, cli.WithHint("use a device of which nodectl device info shows a firmware", err)
 	}
 	line := e.App.ProgressLine()
 	defer line.End()
@@ -358,11 +358,11 @@ func (e *enrolling) tryExport(ctx context.Context, token hsm.Token, record *enro
 	}
 	switch record.PINExport {
 	case enrol.ExportPossible:
-		e.App.Say("weakness: %s: it clears its DKEK, takes another, and wraps its keys under that", record.Weakness())
+		e.App.Infof("weakness: %s: it clears its DKEK, takes another, and wraps its keys under that", record.Weakness())
 	case enrol.ExportRefused:
-		e.App.Say("the card refuses to clear its DKEK, so the PIN alone takes no key out in that way")
+		e.App.Infof("the card refuses to clear its DKEK, so the PIN alone takes no key out in that way")
 	default:
-		e.App.Say("not tried whether the PIN alone takes keys out of the card: %s", why)
+		e.App.Infof("not tried whether the PIN alone takes keys out of the card: %s", why)
 	}
 	return nil
 }

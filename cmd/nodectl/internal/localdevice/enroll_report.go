@@ -13,26 +13,26 @@ import (
 
 // enrolWithReport enrols the device, and writes the report even if that fails.
 func (e *enrolling) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) error {
-	if !e.scratch || !e.Named() {
-		return cli.Usage("--report needs --device URI and --scratch: it tests an empty device under a throw-away DKEK")
+	if !e.scratch || !e.IsSpecified() {
+		return cli.UsageErrorf("--report needs --device URI and --scratch: it tests an empty device under a throw-away DKEK")
 	}
 	out, _ := filepath.Abs(e.out)
 	if report, _ := filepath.Abs(e.reportFile); report == out {
-		return cli.Usage("--report and --out name the same file")
+		return cli.UsageErrorf("--report and --out name the same file")
 	}
-	if err := cli.Writable(e.reportFile); err != nil {
+	if err := cli.CheckWritable(e.reportFile); err != nil {
 		return err
 	}
 	failure := e.enrol(e.report.Observe(ctx), wanted)
 	if errors.Is(failure, enrol.ErrNotScratch) { // an earlier report of the device stays
-		return cli.Hint("use a spare device; if nothing on this one is needed, as after an earlier enrolment, "+
+		return cli.WithHint("use a spare device; if nothing on this one is needed, as after an earlier enrolment, "+
 			"empty it first with nodectl device init --device URI, or with its vendor's tool", failure)
 	}
 	e.report.Failure = failure
-	if err := e.App.WriteOut(e.reportFile, e.report.Text(), 0o644); err != nil {
+	if err := e.App.WriteOutput(e.reportFile, e.report.Text(), 0o644); err != nil {
 		return errors.Join(failure, err)
 	}
-	e.App.Say("the report is in %s: unlike this output, it has no serial number, label or path", e.reportFile)
+	e.App.Infof("the report is in %s: unlike this output, it has no serial number, label or path", e.reportFile)
 	return failure
 }
 

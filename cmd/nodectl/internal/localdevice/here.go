@@ -12,17 +12,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ReadersList runs device list --local.
-func ReadersList(ctx context.Context, a *cli.App, here Surroundings) error {
-	done := a.Busy("asking the readers")
+// PrintReaders runs device list --local.
+func PrintReaders(ctx context.Context, a *cli.App, here HostEnv) error {
+	done := a.StartProgress("asking the readers")
 	readers, err := here.Readers(ctx)
 	done()
 	if err != nil {
-		return cli.Hint(readerHint(err), err)
+		return cli.WithHint(readerHint(err), err)
 	}
 	list := append([]Reader{}, readers...) // in JSON an empty list, not null
-	return a.Show(list, func(w io.Writer) {
-		cli.Head(w, "READER", "CARD", "SERIAL", "WHY NOT")
+	return a.PrintResult(list, func(w io.Writer) {
+		cli.Header(w, "READER", "CARD", "SERIAL", "WHY NOT")
 		for _, r := range list {
 			cli.Row(w, r.Name, r.Card, r.Serial, r.Why)
 		}
@@ -35,13 +35,13 @@ type LocalToken struct {
 	URI string `json:"uri"` // empty if it has no serial yet
 }
 
-// TokensList runs device list --local --module.
-func TokensList(ctx context.Context, a *cli.App, here Surroundings, module string) error {
-	done := a.Busy("asking the module")
+// PrintTokens runs device list --local --module.
+func PrintTokens(ctx context.Context, a *cli.App, here HostEnv, module string) error {
+	done := a.StartProgress("asking the module")
 	found, err := here.Tokens(ctx, module)
 	done()
 	if err != nil {
-		return cli.Hint(DeviceHint(err), err)
+		return cli.WithHint(DeviceHint(err), err)
 	}
 	list := make([]LocalToken, len(found))
 	for i, f := range found {
@@ -50,15 +50,15 @@ func TokensList(ctx context.Context, a *cli.App, here Surroundings, module strin
 		}
 	}
 	if what, hint := here.noToken(module, found); what != "" {
-		a.Say("no token: %s: %s", what, hint)
+		a.Infof("no token: %s: %s", what, hint)
 	}
 	for _, t := range list {
 		if t.WrapsNothing && t.Serial != "" {
-			a.Say("%s %s: %v", api.OneLine(t.Token), api.OneLine(t.Serial), hsm.ErrWrapsNothing)
+			a.Infof("%s %s: %v", api.OneLine(t.Token), api.OneLine(t.Serial), hsm.ErrWrapsNothing)
 		}
 	}
-	return a.Show(list, func(w io.Writer) {
-		cli.Head(w, "TOKEN", "MODEL", "PIN", "SO-PIN", "MEMBER", "URI")
+	return a.PrintResult(list, func(w io.Writer) {
+		cli.Header(w, "TOKEN", "MODEL", "PIN", "SO-PIN", "MEMBER", "URI")
 		for _, t := range list {
 			uri := t.URI
 			if uri == "" {

@@ -26,7 +26,7 @@ type initialising struct {
 	keepsLabel, setsTries bool // whether --label is missing, and --tries is given
 }
 
-func DeviceInit(a *cli.App) *cobra.Command {
+func InitCommand(a *cli.App) *cobra.Command {
 	var i initialising
 	c := &cobra.Command{
 		Use: "init --device URI", Short: "wipe a device and give it PINs of your own", Args: cobra.NoArgs,
@@ -67,7 +67,7 @@ initialise it again, with the PINs that its node has.`,
 			return i.run(ctx, token)
 		},
 	}
-	i.Local = LocalDevice(a, c).spendsTries(c)
+	i.Local = AddFlags(a, c).spendsTries(c)
 	i.makes = true
 	c.Flags().StringVar(&i.PIN, "pin-source", "",
 		"the new PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
@@ -89,11 +89,11 @@ initialise it again, with the PINs that its node has.`,
 func (i *initialising) checkOptions() error {
 	switch o := i.options; {
 	case len(o.Label) > 32:
-		return cli.Usage("--label has %d bytes: at most 32 fit", len(o.Label))
+		return cli.UsageErrorf("--label has %d bytes: at most 32 fit", len(o.Label))
 	case o.Shares < 1 || o.Shares > 255:
-		return cli.Usage("--shares %d: a DKEK has 1 to 255 shares", o.Shares)
+		return cli.UsageErrorf("--shares %d: a DKEK has 1 to 255 shares", o.Shares)
 	case o.Tries < 0 || o.Tries > 10: // 0 is the default
-		return cli.Usage("--tries %d: a PIN has 1 to 10 tries", o.Tries)
+		return cli.UsageErrorf("--tries %d: a PIN has 1 to 10 tries", o.Tries)
 	}
 	return nil
 }
@@ -109,16 +109,16 @@ func (i *initialising) run(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return err
 	}
-	i.App.Print(i.App.Err, seen.Rows)
+	i.App.PrintTable(i.App.Err, seen.PrintRows)
 	if seen.Objects == nil {
-		i.App.Say("give --present-pin-source to see what is on it")
+		i.App.Infof("give --present-pin-source to see what is on it")
 	}
 	if seen.Objects == nil && seen.Member != "" {
-		i.App.Say("warning: without its present PIN, the token could not be tested fully before it is erased; " +
+		i.App.Infof("warning: without its present PIN, the token could not be tested fully before it is erased; " +
 			"it is tested again afterwards")
 	}
 	if i.setsTries && devicekind.Named(seen.Kind).FixedTries {
-		i.App.Say("--tries has no effect: a PKCS#11 token decides itself how many wrong PINs block it")
+		i.App.Infof("--tries has no effect: a PKCS#11 token decides itself how many wrong PINs block it")
 	}
 	if i.keepsLabel {
 		i.options.Label = seen.Label
@@ -134,7 +134,7 @@ func (i *initialising) run(ctx context.Context, token hsm.Token) error {
 			return err
 		}
 	} else if i.newSO != "" {
-		return cli.Usage("--new-so-pin-source is for a device that has an SO-PIN: this one is blank and takes that of --so-pin-source")
+		return cli.UsageErrorf("--new-so-pin-source is for a device that has an SO-PIN: this one is blank and takes that of --so-pin-source")
 	}
 	options, err := i.secrets(ctx, token, seen.Serial, blank)
 	defer options.PIN.Wipe()
@@ -164,12 +164,12 @@ func (i *initialising) run(ctx context.Context, token hsm.Token) error {
 
 // look is Look, with the present PIN if the device shows its content only to its user.
 func (i *initialising) look(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
-	seen, err := Look(ctx, token)
+	seen, err := Inspect(ctx, token)
 	if err == nil && seen.Objects == nil && i.present != "" {
 		if err := i.loginAtPresent(ctx, token); err != nil {
 			return seen, err
 		}
-		seen, err = Look(ctx, token)
+		seen, err = Inspect(ctx, token)
 	}
 	if err != nil {
 		return seen, i.WithHint(err)
@@ -186,7 +186,7 @@ func (i *initialising) loginAtPresent(ctx context.Context, token hsm.Token) erro
 
 // initialise sends the SO-PIN. A blank card does not compare it, but a blank token may.
 func (i *initialising) initialise(ctx context.Context, token hsm.Token, kind, serial string, blank bool, options hsm.InitOptions) error {
-	defer i.App.Busy("initialising")()
+	defer i.App.StartProgress("initialising")()
 	send := func() error { return token.Initialise(ctx, options) }
 	if blank && !devicekind.Named(kind).ChecksSOPINWhenBlank || token.PINDerived || !hsm.NeedsSOPIN(token.Device) {
 		return send()
@@ -196,16 +196,16 @@ func (i *initialising) initialise(ctx context.Context, token hsm.Token, kind, se
 
 // done shows the device after its initialisation.
 func (i *initialising) done(ctx context.Context, token hsm.Token) error {
-	seen, err := Look(ctx, token)
+	seen, err := Inspect(ctx, token)
 	if err != nil {
 		return i.WithHint(err)
 	}
 	if seen.Member == cannotBeMember {
-		return cli.Hint("take another token",
+		return cli.WithHint("take another token",
 			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s", seen.Kind, seen.Serial, seen.MemberWhy))
 	}
-	i.App.Say("%s %s is initialised for a DKEK of %s", seen.Kind, seen.Serial, words.Count(i.options.Shares, "share"))
-	return i.App.Show(seen, func(w io.Writer) { seen.Rows(w) })
+	i.App.Infof("%s %s is initialised for a DKEK of %s", seen.Kind, seen.Serial, words.Count(i.options.Shares, "share"))
+	return i.App.PrintResult(seen, func(w io.Writer) { seen.PrintRows(w) })
 }
 
 // confirm asks before keys are deleted. happens says what happens to the device.
@@ -214,11 +214,11 @@ func (i *initialising) confirm(ctx context.Context, seen DeviceSummary, happens 
 	case i.yes == seen.Serial:
 		return nil
 	case i.yes != "":
-		return cli.Usage("--yes names device %.40s, and this is %s: nothing was changed", i.yes, seen.Serial)
+		return cli.UsageErrorf("--yes names device %.40s, and this is %s: nothing was changed", i.yes, seen.Serial)
 	}
 	what := fmt.Sprintf("%s %s %s, and %s", seen.Kind, seen.Serial, happens, seen.loss())
-	if !i.App.Asked() {
-		return cli.Hint("read what will be lost, then give --yes "+seen.Serial, cli.Usage("%s: not done without --yes %s", what, seen.Serial))
+	if !i.App.IsInteractive() {
+		return cli.WithHint("read what will be lost, then give --yes "+seen.Serial, cli.UsageErrorf("%s: not done without --yes %s", what, seen.Serial))
 	}
 	return i.App.Confirm(ctx, what)
 }
@@ -250,7 +250,7 @@ func (i *initialising) secrets(ctx context.Context, token hsm.Token, serial stri
 		next.Wipe()
 		return options, i.WithHint(err)
 	}
-	i.App.Say("the SO-PIN is changed")
+	i.App.Infof("the SO-PIN is changed")
 	options.SOPIN.Wipe()
 	options.SOPIN = next
 	return options, nil
@@ -259,13 +259,13 @@ func (i *initialising) secrets(ctx context.Context, token hsm.Token, serial stri
 // refused adds a hint to the error of an initialisation.
 func (i *initialising) refused(err error) error {
 	if errors.Is(err, hsm.ErrWrapsNothing) {
-		return cli.Hint("nothing on it was changed; "+DeviceHint(err), err)
+		return cli.WithHint("nothing on it was changed; "+DeviceHint(err), err)
 	}
 	if errors.Is(err, hsm.ErrDefaultPIN) {
-		return cli.Hint("give another with --pin-source; an SO-PIN that the device has is replaced by --new-so-pin-source", err)
+		return cli.WithHint("give another with --pin-source; an SO-PIN that the device has is replaced by --new-so-pin-source", err)
 	}
 	if errors.Is(err, hsm.ErrBadInput) {
-		return cli.Hint("correct what the error names: --label, --shares, --tries or the PIN", err)
+		return cli.WithHint("correct what the error names: --label, --shares, --tries or the PIN", err)
 	}
 	return i.WithHint(err)
 }

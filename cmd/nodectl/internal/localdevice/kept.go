@@ -14,7 +14,7 @@ import (
 // command logs in first.
 func (i *initialising) runKept(ctx context.Context, token hsm.Token) error {
 	if i.newSO != "" {
-		return cli.Usage("--new-so-pin-source is not for a token with initialised=yes: its owner keeps its SO-PIN")
+		return cli.UsageErrorf("--new-so-pin-source is not for a token with initialised=yes: its owner keeps its SO-PIN")
 	}
 	pin, err := i.enter(ctx, token, i.PIN, token.PIN, "PIN")
 	if err != nil {
@@ -24,11 +24,11 @@ func (i *initialising) runKept(ctx context.Context, token hsm.Token) error {
 	if err := unfit(ctx, token); err != nil {
 		return i.refused(err)
 	}
-	seen, err := Look(ctx, token)
+	seen, err := Inspect(ctx, token)
 	if err != nil {
 		return i.WithHint(err)
 	}
-	i.App.Print(i.App.Err, seen.Rows)
+	i.App.PrintTable(i.App.Err, seen.PrintRows)
 	if seen.State != string(hsm.Blank) {
 		if err := i.confirm(ctx, seen, "loses what keycustodian has put there"); err != nil {
 			return err

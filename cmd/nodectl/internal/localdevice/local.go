@@ -39,8 +39,8 @@ type Local struct {
 	makes   bool // makes a software device that does not exist
 }
 
-// LocalDevice gives a command the flags that name a device.
-func LocalDevice(a *cli.App, c *cobra.Command) *Local {
+// AddFlags gives a command the flags that name a device.
+func AddFlags(a *cli.App, c *cobra.Command) *Local {
 	l := &Local{App: a}
 	c.Flags().StringVar(&l.cfg.Device, "device", "",
 		"open the device of this `URI` here, while no node has it: smartcard-hsm:serial=..., pkcs11:serial=... or soft:/path")
@@ -48,8 +48,8 @@ func LocalDevice(a *cli.App, c *cobra.Command) *Local {
 	return l
 }
 
-// TakesPIN adds the flags of commands that log in.
-func (l *Local) TakesPIN(c *cobra.Command) *Local {
+// WithPINFlags adds the flags of commands that log in.
+func (l *Local) WithPINFlags(c *cobra.Command) *Local {
 	c.Flags().StringVar(&l.PIN, "pin-source", "",
 		"the device's PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
 	return l.spendsTries(c)
@@ -61,13 +61,13 @@ func (l *Local) spendsTries(c *cobra.Command) *Local {
 	return l
 }
 
-// Named reports whether the command line names a device to open here.
-func (l *Local) Named() bool { return l.cfg.Device != "" || l.path != "" }
+// IsSpecified reports whether the command line names a device to open here.
+func (l *Local) IsSpecified() bool { return l.cfg.Device != "" || l.path != "" }
 
 // Open opens the device. The caller closes it.
 func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
-	if !l.Named() {
-		return hsm.Token{}, cli.Usage("which device? Give --device URI, or the --config FILE of its node")
+	if !l.IsSpecified() {
+		return hsm.Token{}, cli.UsageErrorf("which device? Give --device URI, or the --config FILE of its node")
 	}
 	if err := l.load(ctx); err != nil {
 		return hsm.Token{}, err
@@ -122,7 +122,7 @@ func (l *Local) seal(ctx context.Context) (*secret.Bytes, error) {
 	}
 	seal, err := secret.ReadKey(ctx, source, what)
 	if err != nil {
-		return nil, cli.Hint("correct seal-source in "+l.path, err)
+		return nil, cli.WithHint("correct seal-source in "+l.path, err)
 	}
 	return seal, nil
 }
@@ -141,7 +141,7 @@ func (l *Local) WithHint(err error) error {
 	if uri := drivers.Redact(l.cfg.Device); !errors.As(err, &device) && !strings.Contains(err.Error(), uri) { // the error does not name it yet
 		err = fmt.Errorf("device %s: %w", uri, err)
 	}
-	return cli.Hint(hint, err)
+	return cli.WithHint(hint, err)
 }
 
 // Login logs in to a device that was opened here.
@@ -209,7 +209,7 @@ func (l *Local) mayTry(ctx context.Context, token hsm.Token, kind pinKind) (hsm.
 		left, what = tries.SO, "SO-PIN"
 	}
 	if left == 1 && !l.lastTry {
-		return info, cli.Hint("make sure that it is right, then give --last-try; otherwise set a new PIN: nodectl device pin unblock",
+		return info, cli.WithHint("make sure that it is right, then give --last-try; otherwise set a new PIN: nodectl device pin unblock",
 			fmt.Errorf("%s %s: one try of the %s is left, so none was sent", info.Kind, info.Serial, what))
 	}
 	return info, nil
@@ -230,7 +230,7 @@ func (l *Local) fetch(ctx context.Context, from string, otherwise hsm.Source, wh
 	}
 	fetched, err := source(ctx)
 	if err != nil {
-		return nil, cli.Hint("correct the source of the "+what+", or give another: file:PATH, credential:NAME, fd:N or prompt", err)
+		return nil, cli.WithHint("correct the source of the "+what+", or give another: file:PATH, credential:NAME, fd:N or prompt", err)
 	}
 	return fetched, nil
 }
@@ -250,7 +250,7 @@ func (l *Local) fetchNew(ctx context.Context, from string, otherwise hsm.Source,
 	defer again.Wipe()
 	if !first.Equal(again) {
 		first.Wipe()
-		return nil, cli.Hint("nothing was changed: run it again", fmt.Errorf("%s: the two differ", what))
+		return nil, cli.WithHint("nothing was changed: run it again", fmt.Errorf("%s: the two differ", what))
 	}
 	return first, nil
 }

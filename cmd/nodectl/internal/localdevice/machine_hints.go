@@ -35,8 +35,8 @@ var machineHints = []struct {
 	{syscall.EISDIR, "a folder has the name of a file: put the file back, or name another"},
 }
 
-// MachineHint returns the hint for an error of the operating system, else "".
-func MachineHint(err error) string {
+// OSErrorHint returns the hint for an error of the operating system, else "".
+func OSErrorHint(err error) string {
 	if listen := new(net.OpError); errors.As(err, &listen) && listen.Op == "listen" && listen.Net == "tcp" && errors.Is(err, fs.ErrPermission) {
 		return "a port below 1024 needs root, or AmbientCapabilities=CAP_NET_BIND_SERVICE in the unit: or choose a higher port"
 	}
@@ -51,17 +51,17 @@ func MachineHint(err error) string {
 // WithDeviceHint adds a hint to the error of a device that cannot be opened.
 func WithDeviceHint(cfg *settings.Config, err error) error {
 	err = fmt.Errorf("device %s: %w", drivers.Redact(cfg.Device), err)
-	switch hint := MachineHint(err); {
+	switch hint := OSErrorHint(err); {
 	case errors.Is(err, hsm.ErrInUse):
-		return cli.Hint("only one process can use a device at a time: stop the other one", err)
+		return cli.WithHint("only one process can use a device at a time: stop the other one", err)
 	case hint != "":
-		return cli.Hint(hint, err)
+		return cli.WithHint(hint, err)
 	case errors.Is(err, fs.ErrNotExist):
-		return cli.Hint(noFolderHint, err)
+		return cli.WithHint(noFolderHint, err)
 	case errors.Is(err, hsm.ErrStorage):
-		return cli.Hint("the device's file is damaged or was sealed under another secret: "+
+		return cli.WithHint("the device's file is damaged or was sealed under another secret: "+
 			"put the right one back, or delete the file and run "+
 			"nodectl device replace --node NODE --reason TEXT, which restores its keys from the cluster", err)
 	}
-	return cli.Hint("correct the device's URI, or plug it in", err)
+	return cli.WithHint("correct the device's URI, or plug it in", err)
 }

@@ -22,10 +22,10 @@ func TestMain(m *testing.M) {
 }
 
 // commands adds nodectl device, and the nouns that set up a cluster. A nil machine is the real one.
-func commands(machine *localdevice.Surroundings) func(*cli.App, *cobra.Command) {
+func commands(machine *localdevice.HostEnv) func(*cli.App, *cobra.Command) {
 	return func(a *cli.App, root *cobra.Command) {
 		root.AddCommand(devicecmd.Command(a, machine),
-			operatorcmd.Command(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.KeyCommand(a))
+			operatorcmd.Command(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.Command(a))
 	}
 }
 

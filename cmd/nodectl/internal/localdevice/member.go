@@ -67,30 +67,30 @@ func (s DeviceSummary) asMember() string {
 
 // findMember is asMember for the doctor. types are the key types that the token generates and wraps.
 func (s DeviceSummary) findMember(types []hsm.KeyType) Finding {
-	common := len(slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.Named(t).Generic }))
-	f := Finding{Check: "member", Verdict: Fine, What: "it can be a member's device, and makes and wraps keys of "}
+	common := len(slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.ByName(t).Generic }))
+	f := Finding{Check: "member", Verdict: VerdictOK, What: "it can be a member's device, and makes and wraps keys of "}
 	f.What += words.Count(common, "type")
 	if generic := len(types) - common; generic > 0 {
 		f.What += fmt.Sprintf(", plus %d that a software device refuses", generic)
 	}
 	switch {
 	case s.Member == cannotBeMember:
-		f.Verdict, f.What, f.Fix = Broken, "it cannot be a member's device: "+s.MemberWhy, DeviceHint(hsm.ErrWrapsNothing)
+		f.Verdict, f.What, f.Fix = VerdictBroken, "it cannot be a member's device: "+s.MemberWhy, DeviceHint(hsm.ErrWrapsNothing)
 	case s.Member != canBeMember:
-		f.Verdict = Unchecked
+		f.Verdict = VerdictUnchecked
 		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
 		f.Fix = "nodectl device info --device URI --pin-source SOURCE"
 	case len(types) == 0: // its enrolment names none
-		f.Verdict, f.What, f.Fix = Broken, "it makes no keys that could be restored", "take another token"
+		f.Verdict, f.What, f.Fix = VerdictBroken, "it makes no keys that could be restored", "take another token"
 	}
 	return f
 }
 
-// Unusable returns why the device cannot become a member's, as far as the summary shows.
-func (s DeviceSummary) Unusable() error {
-	for _, f := range []Finding{s.findMember(hsm.KeyTypes()), s.FindTries(), s.FindSOTries()} {
-		if f.Verdict == Broken {
-			return cli.Hint(f.Fix, fmt.Errorf("%s %s: %s", s.Kind, s.Serial, f.What))
+// CheckUsable returns why the device cannot become a member's, as far as the summary shows.
+func (s DeviceSummary) CheckUsable() error {
+	for _, f := range []Finding{s.findMember(hsm.KeyTypes()), s.CheckPINTries(), s.CheckSOPINTries()} {
+		if f.Verdict == VerdictBroken {
+			return cli.WithHint(f.Fix, fmt.Errorf("%s %s: %s", s.Kind, s.Serial, f.What))
 		}
 	}
 	return nil
@@ -98,6 +98,6 @@ func (s DeviceSummary) Unusable() error {
 
 // findProtection says what the doctor, which sends no PIN, cannot find out about a token.
 func findProtection() Finding {
-	return Finding{"protection", Unchecked, "only its user can check that the token protects the keys on it",
+	return Finding{"protection", VerdictUnchecked, "only its user can check that the token protects the keys on it",
 		"nodectl device info --device URI --pin-source SOURCE"}
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func DevicePIN(a *cli.App) *cobra.Command {
-	return cli.Noun("pin", "change or unblock the PIN of a node's device, or of a device on this machine", devicePINChange(a), devicePINUnblock(a))
+func PINCommand(a *cli.App) *cobra.Command {
+	return cli.GroupCommand("pin", "change or unblock the PIN of a node's device, or of a device on this machine", devicePINChange(a), devicePINUnblock(a))
 }
 
 func devicePINChange(a *cli.App) *cobra.Command {
@@ -33,18 +33,18 @@ accepted as present ones, and not as new ones.`,
   nodectl device pin change --so --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			switch {
-			case l.Named() && so:
+			case l.IsSpecified() && so:
 				return pinHere(a, c, l, pinChange{from: from, next: next, proves: soPIN, sets: soPIN, send: ChangeSOPIN})
-			case l.Named():
+			case l.IsSpecified():
 				return pinHere(a, c, l, pinChange{from: from, next: next, proves: userPIN, sets: userPIN,
 					send: func(ctx context.Context, t hsm.Token, old, new *hsm.Secret) error { return t.ChangePIN(ctx, old, new) }})
 			case so:
-				return cli.Usage("--so needs the device itself: stop its node, and give --device URI or --config FILE")
+				return cli.UsageErrorf("--so needs the device itself: stop its node, and give --device URI or --config FILE")
 			}
-			return setPIN(a, c, api.DevicePINChange, cli.Question{What: "present PIN", Source: from}, cli.Question{What: "new PIN", Source: next})
+			return setPIN(a, c, api.DevicePINChange, cli.SecretInput{Name: "present PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
 		},
 	}
-	l = LocalDevice(a, c).spendsTries(c)
+	l = AddFlags(a, c).spendsTries(c)
 	c.Flags().StringVar(&from, "source", "prompt", "the present PIN, "+cli.SourceHelp)
 	c.Flags().StringVar(&next, "new-source", "prompt", "the new PIN, "+cli.SourceHelp)
 	c.Flags().BoolVar(&so, "so", false, "change the SO-PIN")
@@ -66,14 +66,14 @@ have open. Without a source it then uses the sources of the URI, else it asks.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket device pin unblock
   nodectl device pin unblock --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			if l.Named() {
+			if l.IsSpecified() {
 				return pinHere(a, c, l, pinChange{from: from, next: next, proves: soPIN, sets: userPIN,
 					send: func(ctx context.Context, t hsm.Token, so, new *hsm.Secret) error { return t.UnblockPIN(ctx, so, new) }})
 			}
-			return setPIN(a, c, api.DevicePINUnblock, cli.Question{What: "SO-PIN", Source: from}, cli.Question{What: "new PIN", Source: next})
+			return setPIN(a, c, api.DevicePINUnblock, cli.SecretInput{Name: "SO-PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
 		},
 	}
-	l = LocalDevice(a, c).spendsTries(c)
+	l = AddFlags(a, c).spendsTries(c)
 	c.Flags().StringVar(&from, "so-pin-source", "", "the SO-PIN, "+cli.SourceHelp+"; by default the node's own")
 	c.Flags().StringVar(&from, "source", "", "`SOURCE`, the same as --so-pin-source")
 	c.Flags().StringVar(&next, "new-source", "",
@@ -81,17 +81,17 @@ have open. Without a source it then uses the sources of the URI, else it asks.`,
 	return c
 }
 
-func setPIN(a *cli.App, c *cobra.Command, route string, present, next cli.Question) error {
+func setPIN(a *cli.App, c *cobra.Command, route string, present, next cli.SecretInput) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	var ack api.Ack
-	if err := a.Enter(ctx, route, &ack, present, next); err != nil {
+	if err := a.SendSecrets(ctx, route, &ack, present, next); err != nil {
 		return err
 	}
 	if next.Source == "" {
-		return a.Done(ack, "the device's PIN is the one that the node uses, with all tries left")
+		return a.ReportSuccess(ack, "the device's PIN is the one that the node uses, with all tries left")
 	}
-	return a.Done(ack, "the PIN is changed: change it where the node reads it too")
+	return a.ReportSuccess(ack, "the PIN is changed: change it where the node reads it too")
 }
 
 // pinChange is a new PIN for a device that the command opens itself.
@@ -119,7 +119,7 @@ func pinHere(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
 	}
 	defer token.Close()
 	if token.PINDerived && (!p.unblocks() || p.next != "") {
-		return cli.Hint("device pin unblock without --new-source gives the device the PIN that follows from the seal secret",
+		return cli.WithHint("device pin unblock without --new-source gives the device the PIN that follows from the seal secret",
 			errors.New("the device's PIN follows from its seal secret, so no other PIN was set: the node would not know it at its next start"))
 	}
 	info, err := l.mayTry(ctx, token, p.proves) // before the command asks for a PIN
@@ -150,5 +150,5 @@ func pinHere(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
 	if err := l.setAnew(ctx, info.Serial, p.sets, was, next); err != nil {
 		return err
 	}
-	return a.Done(api.Ack{}, "the %s is changed: change it where the node reads it too", p.sets)
+	return a.ReportSuccess(api.Ack{}, "the %s is changed: change it where the node reads it too", p.sets)
 }

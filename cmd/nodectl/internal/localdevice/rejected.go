@@ -80,7 +80,7 @@ func rejectedOf(ctx context.Context, a *cli.App, serial string) (*rejectedHere, 
 		return nil, err
 	}
 	name := filepath.Join(folder, "rejected-"+hex.EncodeToString([]byte(serial)))
-	lock, err := cli.TakeFile(ctx, name+".lock", answerTime)
+	lock, err := cli.LockFile(ctx, name+".lock", answerTime)
 	if err != nil {
 		return nil, err
 	}
@@ -172,7 +172,7 @@ func (l *Local) guardOnce(ctx context.Context, serial string, kind pinKind, now 
 	defer r.close()
 	hash := r.hash(kind, pin)
 	if i := slices.IndexFunc(r.Hashes, hash.same); i >= 0 && !l.again && !now.costNone(r.Hashes[i]) {
-		return cli.Hint("give the right one; if another program has set this one since, add --again",
+		return cli.WithHint("give the right one; if another program has set this one since, add --again",
 			fmt.Errorf("%s: %s: %w", serial, kind, errSentBefore))
 	}
 	r.Hashes = slices.DeleteFunc(r.Hashes, hash.same)
@@ -201,10 +201,10 @@ func (l *Local) guardOnce(ctx context.Context, serial string, kind pinKind, now 
 }
 
 func unrecorded(err error) error {
-	if errors.Is(err, cli.ErrTaken) {
-		return cli.Hint("try again when it has ended", fmt.Errorf("the PIN was not sent, because another nodectl is sending one to this device: %w", err))
+	if errors.Is(err, cli.ErrLocked) {
+		return cli.WithHint("try again when it has ended", fmt.Errorf("the PIN was not sent, because another nodectl is sending one to this device: %w", err))
 	}
-	return cli.Hint("name a folder that can be written with XDG_STATE_HOME", fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err))
+	return cli.WithHint("name a folder that can be written with XDG_STATE_HOME", fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err))
 }
 
 // setAnew forgets the rejected PINs of a kind, after a new PIN was set. It records the former

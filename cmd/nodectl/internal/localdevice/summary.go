@@ -51,8 +51,8 @@ type seenKey struct {
 // unseen is the state of a device that shows it only to its user.
 const unseen = "not shown without a login"
 
-// Look reads what a device shows. Some show more after a login.
-func Look(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
+// Inspect reads what a device shows. Some show more after a login.
+func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	info, err := token.Info(ctx)
 	if err != nil {
 		return DeviceSummary{}, err
@@ -71,7 +71,7 @@ func Look(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 		if errors.Is(err, hsm.ErrNotInitialised) {
 			err = nil
 		}
-		s.Objects = SeenKeys(objects)
+		s.Objects = DescribeObjects(objects)
 		return s, err
 	}
 	tries, err := token.Tries(ctx)
@@ -86,7 +86,7 @@ func Look(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	if errors.Is(err, hsm.ErrUnsupported) {
 		return s, nil
 	}
-	s.Objects = SeenKeys(objects)
+	s.Objects = DescribeObjects(objects)
 	return s, err
 }
 
@@ -97,8 +97,8 @@ func peek(ctx context.Context, token hsm.Token) ([]hsm.Object, error) {
 	return nil, hsm.ErrUnsupported
 }
 
-// SeenKeys converts the objects of a device to the form in which commands show them.
-func SeenKeys(objects []hsm.Object) []seenKey {
+// DescribeObjects converts the objects of a device to the form in which commands show them.
+func DescribeObjects(objects []hsm.Object) []seenKey {
 	keys := make([]seenKey, 0, len(objects))
 	for _, o := range objects {
 		keys = append(keys, seenKey{
@@ -123,8 +123,8 @@ func publicFingerprint(public crypto.PublicKey) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// Rows writes the description of the device as rows of a table.
-func (s DeviceSummary) Rows(w io.Writer) {
+// PrintRows writes the description of the device as rows of a table.
+func (s DeviceSummary) PrintRows(w io.Writer) {
 	cli.Row(w, "device", s.Kind+" "+s.Serial)
 	cli.Row(w, "label", s.Label)
 	cli.Row(w, "model", strings.TrimSpace(s.Model+" "+s.Firmware))
@@ -133,8 +133,8 @@ func (s DeviceSummary) Rows(w io.Writer) {
 	if s.KCV != "" {
 		cli.Row(w, "KCV", s.KCV)
 	}
-	cli.Row(w, "tries left", fmt.Sprintf("PIN %s, SO-PIN %s", Count(s.UserTries), Count(s.SOTries)))
-	cli.Row(w, "free", fmt.Sprintf("%s of %d slots, %s bytes", Count(s.FreeSlots), s.Slots, Count(s.FreeBytes)))
+	cli.Row(w, "tries left", fmt.Sprintf("PIN %s, SO-PIN %s", FormatCount(s.UserTries), FormatCount(s.SOTries)))
+	cli.Row(w, "free", fmt.Sprintf("%s of %d slots, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes)))
 	if s.Weakness != "" {
 		cli.Row(w, "weakness", s.Weakness)
 	}
@@ -180,8 +180,8 @@ func (s DeviceSummary) dkek() string {
 	return "complete"
 }
 
-// Count formats a number. A negative one is unknown.
-func Count(n int) string {
+// FormatCount formats a number. A negative one is unknown.
+func FormatCount(n int) string {
 	if n < 0 {
 		return "unknown"
 	}

@@ -24,14 +24,14 @@ func (w *ward) box() *demo.SoftHSM {
 	if err != nil {
 		w.Fatal(err)
 	}
-	w.Setenv("SOFTHSM2_CONF", s.Conf())
+	w.Setenv("SOFTHSM2_CONF", s.ConfigPath())
 	return s
 }
 
 // token makes a token in the box with its own PINs, as device init leaves it.
 func (w *ward) token(s *demo.SoftHSM) (uri string) {
 	w.Helper()
-	uri, err := s.Make(w.Context(), "a", "a")
+	uri, err := s.CreateToken(w.Context(), "a", "a")
 	if err != nil {
 		w.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func provokeTokens() map[string]func(w *ward) string {
 		"The token wraps no keys": func(w *ward) string {
 			s := w.box()
 			uri := w.token(s)
-			conf, err := os.OpenFile(s.Conf(), os.O_APPEND|os.O_WRONLY, 0)
+			conf, err := os.OpenFile(s.ConfigPath(), os.O_APPEND|os.O_WRONLY, 0)
 			if err != nil {
 				w.Fatal(err)
 			}
@@ -164,7 +164,7 @@ func TestTokenWithoutItsVariable(t *testing.T) {
 	if said := d.nodectl(0, "device", "list", "--local", "--module", s.Module); !strings.Contains(said, elsewhere+", as SOFTHSM2_CONF is not set") {
 		t.Errorf("list says:\n%s", said)
 	}
-	t.Setenv("SOFTHSM2_CONF", s.Conf())
+	t.Setenv("SOFTHSM2_CONF", s.ConfigPath())
 	d.nodectl(0, "device", "info", "--device", uri)
 }
 

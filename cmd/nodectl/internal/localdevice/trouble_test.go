@@ -74,7 +74,7 @@ func (w *ward) objects(uri, pin string, more ...string) string {
 func (w *ward) reported(err error) string {
 	var said bytes.Buffer
 	a := &cli.App{Streams: cli.Streams{Err: &said}, Getenv: func(string) string { return "" }}
-	a.Report((&localdevice.Local{App: a}).WithHint(err))
+	a.ReportError((&localdevice.Local{App: a}).WithHint(err))
 	return said.String()
 }
 

@@ -36,7 +36,7 @@ fullchain.pem and privkey.pem in the current directory. You can append other fla
 		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
 		RunE: func(c *cobra.Command, addresses []string) error {
 			if from == "" {
-				return cli.Usage("--from is required")
+				return cli.UsageErrorf("--from is required")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -49,15 +49,15 @@ fullchain.pem and privkey.pem in the current directory. You can append other fla
 }
 
 func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, addresses []string) error {
-	known, err := a.ClusterFile(ctx)
+	known, err := a.ReadClusterFile(ctx)
 	if err != nil {
 		return err
 	}
-	path, err = backupfile.Pick(ctx, a, path, backupfile.Query{Cluster: known.Cluster.ID, SkipUnfinished: true})
+	path, err = backupfile.SelectNewest(ctx, a, path, backupfile.Query{Cluster: known.Cluster.ID, SkipUnfinished: true})
 	if err != nil {
 		return err
 	}
-	backup, err := backupfile.Verify(ctx, a.Busy, path, path)
+	backup, err := backupfile.Verify(ctx, a.StartProgress, path, path)
 	if err != nil {
 		return err
 	}
@@ -68,18 +68,18 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	byName := func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }
 	members := slices.SortedFunc(backup.State.Members(), byName)
 	if len(addresses) > len(members) {
-		return cli.Usage("the backup has only %s: add more machines afterwards", words.Count(len(members), "node"))
+		return cli.UsageErrorf("the backup has only %s: add more machines afterwards", words.Count(len(members), "node"))
 	}
 	var commands []string
 	for i, address := range addresses {
 		if members[i].ValidSettings() == nil {
-			a.Say("warning: the backup does not record the settings of %q: "+
+			a.Infof("warning: the backup does not record the settings of %q: "+
 				"add the flags for its audit sinks, ports and schedules", members[i].Name)
 		}
 		commands = append(commands, formatSetupCommand(members[i], operators, address, sshUser))
 	}
-	a.Say("review these commands before you run them, and replace any value that begins with %s", placeholder)
-	return a.Show(map[string][]string{"commands": commands}, func(io.Writer) {
+	a.Infof("review these commands before you run them, and replace any value that begins with %s", placeholder)
+	return a.PrintResult(map[string][]string{"commands": commands}, func(io.Writer) {
 		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // never wrapped
 	})
 }

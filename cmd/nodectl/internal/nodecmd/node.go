@@ -10,6 +10,6 @@ import (
 
 // Command returns nodectl node.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("node", "set up, replace or profile a machine of the cluster",
+	return cli.GroupCommand("node", "set up, replace or profile a machine of the cluster",
 		nodeSetup(a), nodePrepare(a), nodeCommands(a), replacecmd.Command(a), nodeProfile(a))
 }

@@ -23,7 +23,7 @@ func parseOperatorKey(text string) (api.OperatorKey, error) {
 		_, err = x509.ParsePKIXPublicKey(public)
 	}
 	if err != nil || fsm.ValidateName(name) != nil {
-		return api.OperatorKey{}, cli.Usage("--operator-key must be NAME:KEY, as nodectl node commands prints it")
+		return api.OperatorKey{}, cli.UsageErrorf("--operator-key must be NAME:KEY, as nodectl node commands prints it")
 	}
 	return api.OperatorKey{Name: name, Public: public, Fingerprint: fsm.FingerprintOf(public).String()}, nil
 }

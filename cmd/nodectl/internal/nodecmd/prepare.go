@@ -28,7 +28,7 @@ it restarts before that. Then run this command again.`,
 			if err := s.readOperators(ctx, c.Flags().Changed("cluster")); err != nil {
 				return err
 			}
-			a.Addr = a.First(a.Addr, "NODECTL_ADDR", "")
+			a.Addr = a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")
 			return s.run(ctx, s.unsealed)
 		},
 	}
@@ -50,7 +50,7 @@ func (s *setup) addPrepareFlags(c *cobra.Command) {
 func (s *setup) unsealed(ctx context.Context) (api.Status, error) {
 	status, err := s.settled(ctx)
 	if err == nil && status.Node.State == api.StateSealed {
-		err = cli.Hint("give it what it lacks with nodectl --addr "+s.app.Addr+" device enter, and run this again",
+		err = cli.WithHint("give it what it lacks with nodectl --addr "+s.app.Addr+" device enter, and run this again",
 			&api.Error{Code: api.CodeSealed, Message: status.Node.Missing})
 	}
 	return status, err

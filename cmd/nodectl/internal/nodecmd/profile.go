@@ -25,40 +25,40 @@ may be sealed.`,
 			request := api.ProfileRequest{Kind: api.ProfileCPU, Seconds: int(duration / time.Second)}
 			switch {
 			case out == "" || out == "-":
-				return cli.Usage("want --out FILE")
+				return cli.UsageErrorf("want --out FILE")
 			case goroutines && c.Flags().Changed("for"):
-				return cli.Usage("a goroutine profile has no duration: leave out --for")
+				return cli.UsageErrorf("a goroutine profile has no duration: leave out --for")
 			case goroutines:
 				request = api.ProfileRequest{Kind: api.ProfileGoroutine}
 			case request.Seconds < 1 || request.Seconds > api.MaxProfileSeconds:
-				return cli.Usage("--for takes 1s to %ds", api.MaxProfileSeconds)
+				return cli.UsageErrorf("--for takes 1s to %ds", api.MaxProfileSeconds)
 			}
 			if err := checkProfilePath(out); err != nil {
 				return err
 			}
-			socket, err := a.Socket()
+			socket, err := a.SocketClient()
 			if err != nil {
 				return err
 			}
 			defer socket.Close()
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			done := a.Busy("taking the profile")
+			done := a.StartProgress("taking the profile")
 			profile, err := socket.NodeProfile(ctx, request)
 			done()
 			if err != nil {
 				return err
 			}
-			if err := cli.WriteOut(out, profile.Pprof, 0o600); err != nil {
+			if err := cli.WriteOutput(out, profile.Pprof, 0o600); err != nil {
 				return err
 			}
-			return a.Done(map[string]string{"out": out}, "wrote %s: read it with go tool pprof", out)
+			return a.ReportSuccess(map[string]string{"out": out}, "wrote %s: read it with go tool pprof", out)
 		},
 	}
 	c.Flags().StringVar(&out, "out", "", "write the profile to `FILE`")
 	c.Flags().BoolVar(&goroutines, "goroutines", false, "record where all goroutines are now, instead of CPU use")
 	cli.SecondsVar(c.Flags(), &duration, "for", 10*time.Second, "sample CPU use for `DURATION`, at most 1m")
-	cli.Replaces(c, "out")
+	cli.MarkOutputFlags(c, "out")
 	return c
 }
 
@@ -66,7 +66,7 @@ may be sealed.`,
 // one, because the node's machine has files with secrets.
 func checkProfilePath(path string) error {
 	if _, err := os.Stat(path); err == nil && filepath.Ext(path) != ".pprof" {
-		return cli.Usage("%s exists: a profile replaces only a file whose name ends in .pprof", path)
+		return cli.UsageErrorf("%s exists: a profile replaces only a file whose name ends in .pprof", path)
 	}
-	return cli.Writable(path)
+	return cli.CheckWritable(path)
 }

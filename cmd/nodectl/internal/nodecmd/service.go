@@ -63,7 +63,7 @@ func findService(configPath, startCommand string) (s service, err error) {
 
 func (s *service) check(ctx context.Context) error {
 	if s.systemd && (s.user == nil || systemctl(ctx, "cat", serviceName) != nil) {
-		return cli.Hint("install the package (docs/getting-started/install.md), and run this as root",
+		return cli.WithHint("install the package (docs/getting-started/install.md), and run this as root",
 			errors.New("the service needs root, and the unit and the user "+serviceName))
 	}
 	return nil
@@ -87,11 +87,11 @@ func (s *service) makeFolder(dir string, forNode bool) error {
 		err = os.Chmod(unfinished, 0o755)
 	}
 	if err != nil {
-		return cli.Hint("run this as root, or name folders of your own with --config and --dir",
+		return cli.WithHint("run this as root, or name folders of your own with --config and --dir",
 			fmt.Errorf("make %s: %w", dir, errors.Unwrap(err)))
 	}
 	s.made = append(s.made, dir)
-	return errors.Join(os.Rename(unfinished, dir), atomicfile.SyncFolder(filepath.Dir(dir)))
+	return errors.Join(os.Rename(unfinished, dir), atomicfile.SyncDir(filepath.Dir(dir)))
 }
 
 // removeFolders removes those that makeFolder has made, if they are still empty.

@@ -73,7 +73,7 @@ or else as a background process.`,
 			}
 			for _, setting := range s.cfg.Settings() {
 				if strings.Contains(setting.Value(), placeholder) {
-					return cli.Usage("replace the placeholder %s in --%s", placeholder, setting.Name)
+					return cli.UsageErrorf("replace the placeholder %s in --%s", placeholder, setting.Name)
 				}
 			}
 			if certificateOnStdin {
@@ -97,7 +97,7 @@ or else as a background process.`,
 		"another node's configuration `FILE`, whose settings are the defaults, except those specific to its machine")
 	f.BoolVar(&certificateOnStdin, "api-cert-stdin", false,
 		"read api-cert and api-cert-key from stdin, and store them beside the configuration")
-	s.cfg.Add(c)
+	s.cfg.RegisterFlags(c)
 	f.Lookup("seal-source").Usage = "where the node gets its seal secret: `SOURCE` is credential:seal (the TPM), " +
 		"file:PATH or prompt; by default the TPM if there is one, else prompt"
 	f.Lookup("backup-dir").Usage = "`FOLDER` for backups; by default " + serviceBackups + ", or with --dir beside that"
@@ -110,17 +110,17 @@ or else as a background process.`,
 func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) {
 	r, count := &s.request, len(s.operatorFiles)+len(s.operatorKeys)
 	if hasCluster == (count > 0) || hasCluster && r.Approvals != 0 {
-		return cli.Usage("give either --operator and --approvals for a new cluster, or --cluster for an existing one")
+		return cli.UsageErrorf("give either --operator and --approvals for a new cluster, or --cluster for an existing one")
 	}
 	if hasCluster && r.Adopt {
-		return cli.Usage("--adopt is for a new cluster: give --operator instead of --cluster")
+		return cli.UsageErrorf("--adopt is for a new cluster: give --operator instead of --cluster")
 	} else if hasCluster {
-		file, err := s.app.ClusterFile(ctx)
+		file, err := s.app.ReadClusterFile(ctx)
 		if err != nil {
 			return err
 		}
 		if file.Operators == nil {
-			return cli.Hint("give an operator's cluster file", fmt.Errorf("%s names no operators", s.app.ClusterPath()))
+			return cli.WithHint("give an operator's cluster file", fmt.Errorf("%s names no operators", s.app.ClusterPath()))
 		}
 		r.Cluster, r.Operators, r.Approvals = file.Cluster.ID, file.Operators.Operators, file.Operators.Approvals
 		return nil
@@ -129,7 +129,7 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 		r.Approvals = min(2, count)
 	}
 	if r.Approvals < 1 || r.Approvals > count {
-		return cli.Usage("--approvals must be from 1 to %d, the number of operators", count)
+		return cli.UsageErrorf("--approvals must be from 1 to %d, the number of operators", count)
 	}
 	if r.Operators, err = operatorcmd.ReadOperators(ctx, s.app, s.operatorFiles); err != nil {
 		return err
@@ -149,7 +149,7 @@ func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status,
 	if err := secret.SetNonDumpable(); err != nil {
 		return err
 	}
-	if s.socket, err = s.app.Socket(); err != nil {
+	if s.socket, err = s.app.SocketClient(); err != nil {
 		return err
 	}
 	defer s.socket.Close()
@@ -167,16 +167,16 @@ func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status,
 	if err != nil {
 		return err
 	}
-	s.app.Say("%s has the key %s and device %s %s", s.cfg.Name, status.Node.Fingerprint, device.Kind, device.Serial)
+	s.app.Infof("%s has the key %s and device %s %s", s.cfg.Name, status.Node.Fingerprint, device.Kind, device.Serial)
 	member := status.Cluster.ID != ""
 	switch {
 	case !member:
 		err = s.prepare(ctx, device)
 	case s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID:
-		err = cli.Hint("use another machine", errors.New("this node is a member of another cluster"))
+		err = cli.WithHint("use another machine", errors.New("this node is a member of another cluster"))
 	default:
 		// A node that has just started does not know the cluster's name yet.
-		s.app.Say("%s is already a member of cluster %s", s.cfg.Name, status.Cluster.ID)
+		s.app.Infof("%s is already a member of cluster %s", s.cfg.Name, status.Cluster.ID)
 		err = s.enterSOPIN(ctx, device) // it may have restarted in the middle of the plan
 	}
 	if err != nil {
@@ -186,7 +186,7 @@ func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status,
 	if err != nil {
 		return err
 	}
-	return s.app.Show(struct {
+	return s.app.PrintResult(struct {
 		Code    string `json:"code"`
 		Member  bool   `json:"member"`
 		Changed bool   `json:"changed"`
@@ -196,7 +196,7 @@ func (s *setup) run(ctx context.Context, open func(context.Context) (api.Status,
 // install checks the machine, writes the files that are missing, and starts the node.
 func (s *setup) install(ctx context.Context) error {
 	if s.newConfig && s.hasData() {
-		return cli.Hint("name that node's configuration with --config, or choose another --dir and --device",
+		return cli.WithHint("name that node's configuration with --config, or choose another --dir and --device",
 			fmt.Errorf("%s or the device belongs to a node already, and %s does not exist", s.cfg.Dir, s.configPath))
 	}
 	seal, err := s.planSeal(ctx)

@@ -23,19 +23,19 @@ const maxCertificateSize = 1 << 20
 func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error {
 	const hint = "pipe in the certificate chain and its key: cat fullchain.pem privkey.pem | nodectl node setup ..."
 	if flags.Changed("api-cert") || flags.Changed("api-cert-key") {
-		return cli.Usage("--api-cert-stdin conflicts with --api-cert and --api-cert-key")
+		return cli.UsageErrorf("--api-cert-stdin conflicts with --api-cert and --api-cert-key")
 	}
 	dir, err := filepath.Abs(filepath.Dir(s.configPath))
 	if err != nil {
 		return err
 	}
-	input, err := s.app.ReadIn(ctx, "-", maxCertificateSize, hint)
+	input, err := s.app.ReadInput(ctx, "-", maxCertificateSize, hint)
 	if err != nil {
 		return err
 	}
 	parsed, err := textfile.Blocks(input)
 	if err != nil {
-		return cli.Hint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
+		return cli.WithHint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
 	}
 	chain, key := filepath.Join(dir, "fullchain.pem"), filepath.Join(dir, "privkey.pem")
 	s.tlsFiles = map[string][]byte{}
@@ -47,11 +47,11 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 		s.tlsFiles[path] = append(s.tlsFiles[path], pem.EncodeToMemory(block)...)
 	}
 	if _, err := tls.X509KeyPair(s.tlsFiles[chain], s.tlsFiles[key]); err != nil {
-		return cli.Hint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
+		return cli.WithHint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
 	}
 	for path, content := range s.tlsFiles {
 		if stored, _ := os.ReadFile(path); len(stored) > 0 && !bytes.Equal(stored, content) {
-			return cli.Hint("to use the existing files, name them with --api-cert and --api-cert-key",
+			return cli.WithHint("to use the existing files, name them with --api-cert and --api-cert-key",
 				fmt.Errorf("%s exists with other content, and is not overwritten", path))
 		}
 	}
@@ -61,7 +61,7 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 // writeTLSFilesAndCheck runs check, which needs those files. A failure leaves no new private key behind.
 func (s *setup) writeTLSFilesAndCheck(ctx context.Context, seal sealPlan) (err error) {
 	for path, content := range s.tlsFiles {
-		if !cli.Unwritten(path) {
+		if !cli.IsMissingOrEmpty(path) {
 			continue
 		}
 		if err := s.write(path, content, 0o600, true); err != nil {

@@ -36,7 +36,7 @@ func (s *setup) check(ctx context.Context, seal sealPlan) error {
 		if err != nil && !s.hasData() {
 			return err
 		} else if err != nil { // a member must still start
-			s.app.Say("warning: %v", err)
+			s.app.Infof("warning: %v", err)
 		}
 	}
 	if seal.copy {
@@ -55,7 +55,7 @@ func (s *setup) check(ctx context.Context, seal sealPlan) error {
 		return err
 	}
 	if clockUnsynchronised() {
-		s.app.Say("warning: this machine's clock is not synchronised: turn on NTP, since approvals expire by the clock")
+		s.app.Infof("warning: this machine's clock is not synchronised: turn on NTP, since approvals expire by the clock")
 	}
 	if s.hasData() || devicekind.OfURI(s.cfg.Device).Software {
 		return nil
@@ -70,7 +70,7 @@ func (s *setup) askAsNode(ctx context.Context, args ...string) ([]byte, error) {
 		return nil, err
 	}
 	for _, setting := range s.cfg.Settings() {
-		c.Env = append(c.Environ(), setting.Variable()+"="+setting.Value())
+		c.Env = append(c.Environ(), setting.EnvVar()+"="+setting.Value())
 	}
 	if slices.Contains(args, "--device") { // it may be the scratch device, and the two settings must differ
 		c.Env = append(c.Env, "KEYCUSTODIAN_SCRATCH=")
@@ -81,9 +81,9 @@ func (s *setup) askAsNode(ctx context.Context, args ...string) ([]byte, error) {
 	for line := range strings.Lines(messages.String()) {
 		var failure struct{ Message, Hint string }
 		if err != nil && json.Unmarshal([]byte(line), &failure) == nil {
-			return nil, cli.Hint(failure.Hint, errors.New(failure.Message))
+			return nil, cli.WithHint(failure.Hint, errors.New(failure.Message))
 		}
-		s.app.Say("%s", strings.TrimSpace(line))
+		s.app.Infof("%s", strings.TrimSpace(line))
 	}
 	return out, err
 }
@@ -105,18 +105,18 @@ func (s *setup) checkHardware(ctx context.Context) error {
 	if err := s.checkUnused(seen.Serial, seen.State == string(hsm.Ready), len(seen.Objects)); err != nil {
 		return err
 	}
-	if err := seen.Unusable(); err != nil {
+	if err := seen.CheckUsable(); err != nil {
 		return err
 	}
 	if !strings.Contains(s.cfg.Device, "serial=") && devicekind.Named(seen.Kind).Module {
-		return cli.Usage("name the token with serial=%s, since its label changes when it gets the DKEK", seen.Serial)
+		return cli.UsageErrorf("name the token with serial=%s, since its label changes when it gets the DKEK", seen.Serial)
 	}
 	if !devicekind.Named(seen.Kind).Module && s.deviceParameter("enrolment") == "" {
-		return cli.Hint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/tasks/smartcard-hsm.md",
+		return cli.WithHint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/tasks/smartcard-hsm.md",
 			errors.New("the card has no enrolment, so it would make no keys"))
 	}
 	if err := s.checkScratch(ctx, seen.Serial); err != nil {
-		return cli.Hint(daemon.ScratchHint, fmt.Errorf("scratch: %w", err))
+		return cli.WithHint(daemon.ScratchHint, fmt.Errorf("scratch: %w", err))
 	}
 	return s.checkSOPIN(ctx)
 }
@@ -124,13 +124,13 @@ func (s *setup) checkHardware(ctx context.Context) error {
 // checkScratch refuses a scratch device that the node would not use. One that nodes share may be absent.
 func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 	if s.cfg.Scratch == "" {
-		s.app.Say("warning: without --scratch this node verifies no shares, so no reshare or replacement of a node "+
+		s.app.Infof("warning: without --scratch this node verifies no shares, so no reshare or replacement of a node "+
 			"can finish: %s", daemon.ScratchHint)
 		return nil
 	}
 	switch seen, err := s.examine(ctx, s.cfg.Scratch); {
 	case err != nil:
-		s.app.Say("warning: the scratch device is not checked: %v", err)
+		s.app.Infof("warning: the scratch device is not checked: %v", err)
 	case seen.Serial == ownSerial:
 		return errors.New("it is the node's own device")
 	case seen.State != string(hsm.Blank) && seen.Label != node.ScratchLabel:
@@ -142,11 +142,11 @@ func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 // checkUnused refuses a device that would lose something when the cluster initialises it.
 func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	if s.request.Adopt && !hasDKEK {
-		return cli.Hint("see docs/tasks/existing-card.md; for a blank device, leave out --adopt",
+		return cli.WithHint("see docs/tasks/existing-card.md; for a blank device, leave out --adopt",
 			fmt.Errorf("the device %s has no complete DKEK from share files, so no key can leave it", serial))
 	} else if !s.request.Adopt && (hasDKEK || objects > 0 && s.deviceParameter("initialised") != "yes") {
 		uri := strings.ReplaceAll(cmp.Or(drivers.Redact(s.cfg.Device), "URI"), "'", `'\''`)
-		return cli.Hint("to keep a card's DKEK and keys, add --adopt: see docs/tasks/existing-card.md. "+
+		return cli.WithHint("to keep a card's DKEK and keys, add --adopt: see docs/tasks/existing-card.md. "+
 			"If it has only the throw-away DKEK of its enrolment, "+
 			"or nothing that is needed, erase it while no node runs, and repeat node setup. The enrolment stays "+
 			"valid. To erase it: nodectl device init --device '"+uri+"'",
@@ -164,11 +164,11 @@ func (s *setup) checkSOPIN(ctx context.Context) error {
 	if !s.needsSOPIN() {
 		return nil
 	}
-	if s.soPINSource == "prompt" && !s.app.Asked() {
-		return cli.Usage("the device needs its SO-PIN, and there is no terminal: give --so-pin-source")
+	if s.soPINSource == "prompt" && !s.app.IsInteractive() {
+		return cli.UsageErrorf("the device needs its SO-PIN, and there is no terminal: give --so-pin-source")
 	}
 	source, err := secret.ParseSource(s.soPINSource, "SO-PIN")
-	if err == nil && daemon.Readable(s.soPINSource) {
+	if err == nil && daemon.IsRereadableSource(s.soPINSource) {
 		var soPIN *secret.Bytes
 		soPIN, err = source(ctx)
 		soPIN.Wipe()

@@ -31,12 +31,12 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 	if err != nil {
 		return fmt.Errorf("--settings-from: %w", err)
 	}
-	if s.newConfig = cli.Unwritten(s.configPath); s.newConfig {
+	if s.newConfig = cli.IsMissingOrEmpty(s.configPath); s.newConfig {
 		defaults, copied := s.defaults(), s.copiedSettings(other)
 		maps.Copy(defaults, copied)
 		s.defaulted = map[string]bool{}
 		for _, setting := range s.cfg.Settings() { // only the flags have set values so far
-			given := cmp.Or(setting.Value(), s.app.Getenv(setting.Variable()), copied[setting.Variable()])
+			given := cmp.Or(setting.Value(), s.app.Getenv(setting.EnvVar()), copied[setting.EnvVar()])
 			s.defaulted[setting.Name] = given == ""
 		}
 		err = s.cfg.Load(ctx, c, func(name string) string { return cmp.Or(s.app.Getenv(name), defaults[name]) }, "")
@@ -58,10 +58,10 @@ func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, other 
 	}
 	for _, setting := range present.Settings() {
 		if flag := c.Flags().Lookup(setting.Name); flag.Changed && flag.Value.String() != setting.Value() {
-			return cli.Hint("edit "+flag.Name+" in the file, and restart the node: the file is never overwritten",
-				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, present.Shown()[flag.Name]))
+			return cli.WithHint("edit "+flag.Name+" in the file, and restart the node: the file is never overwritten",
+				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, present.Redacted()[flag.Name]))
 		} else if setting.Scope == settings.Required && other[setting.Name] != "" && setting.Value() == "" {
-			return cli.Hint("edit the file, and restart the node if it runs: the file is never overwritten",
+			return cli.WithHint("edit the file, and restart the node if it runs: the file is never overwritten",
 				fmt.Errorf("%s exists without %s, which --settings-from has", s.configPath, setting.Name))
 		}
 	}
@@ -71,7 +71,7 @@ func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, other 
 
 // defaults returns those that differ from the defaults of nodectl run, by the names of their variables.
 func (s *setup) defaults() map[string]string {
-	variable := func(name string) string { return settings.Setting{Name: name}.Variable() }
+	variable := func(name string) string { return settings.Setting{Name: name}.EnvVar() }
 	defaults := map[string]string{variable("backup-dir"): serviceBackups}
 	if dir := cmp.Or(s.cfg.Dir, s.app.Getenv(variable("dir"))); dir != "" {
 		defaults[variable("backup-dir")] = filepath.Clean(dir) + "-backups"
@@ -99,7 +99,7 @@ func (s *setup) writeConfig() error {
 // write makes a file that must not exist yet. Owner and mode are set before the content, so that a kill leaves either
 // a finished file or an empty one.
 func (s *setup) write(path string, content []byte, mode os.FileMode, forNode bool) error {
-	cli.RemoveUnwritten(path)
+	cli.RemoveIfEmpty(path)
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 	if err != nil {
 		return err
@@ -112,16 +112,16 @@ func (s *setup) write(path string, content []byte, mode os.FileMode, forNode boo
 	if err == nil {
 		_, err = file.Write(content)
 	}
-	if err := errors.Join(err, file.Sync(), file.Close(), atomicfile.SyncFolder(filepath.Dir(path))); err != nil {
+	if err := errors.Join(err, file.Sync(), file.Close(), atomicfile.SyncDir(filepath.Dir(path))); err != nil {
 		return errors.Join(err, os.Remove(path))
 	}
-	s.app.Say("wrote %s", path)
+	s.app.Infof("wrote %s", path)
 	return nil
 }
 
 // hasData reports whether the machine has something that is encrypted with the node's seal secret.
 func (s *setup) hasData() bool {
 	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
-	return !cli.Unwritten(filepath.Join(s.cfg.Dir, "identity")) ||
-		device != "" && s.deviceParameter("seal-source") == "" && !cli.Unwritten(device)
+	return !cli.IsMissingOrEmpty(filepath.Join(s.cfg.Dir, "identity")) ||
+		device != "" && s.deviceParameter("seal-source") == "" && !cli.IsMissingOrEmpty(device)
 }

@@ -73,7 +73,7 @@ func (s *setup) checkSandbox(unit string) error {
 					break
 				}
 				if property := hiddenBy[dir]; property != "" && strings.Contains(unit, property) {
-					return cli.Hint("choose a path elsewhere, such as below /srv",
+					return cli.WithHint("choose a path elsewhere, such as below /srv",
 						fmt.Errorf("%s: the service does not see %s: its unit has %s", setting.Name, dir, property))
 				}
 			}

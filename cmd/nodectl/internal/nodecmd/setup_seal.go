@@ -54,20 +54,20 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	if err := s.checkSealPlaces(); err != nil {
 		return p, err
 	}
-	p.copy = cli.Unwritten(s.sealCopy())
+	p.copy = cli.IsMissingOrEmpty(s.sealCopy())
 	if !p.copy {
 		if p.secret, err = readSeal(ctx, s.sealCopy()); err != nil {
 			return p, err
 		}
 	}
-	if !cli.Unwritten(s.sealPath()) {
+	if !cli.IsMissingOrEmpty(s.sealPath()) {
 		copied := p.secret
 		defer copied.Wipe()
 		if p.secret, err = s.machineSeal(ctx); err == nil && !p.copy && !p.secret.Equal(copied) {
-			err = cli.Hint("use another folder for the copy",
+			err = cli.WithHint("use another folder for the copy",
 				fmt.Errorf("%s and %s have different seal secrets", s.sealCopy(), s.sealPath()))
 		} else if err == nil && s.checkOwnCopy(p.secret) != nil {
-			s.app.Say("warning: the node gets the existing seal secret in %s: no other node may have had it", s.sealPath())
+			s.app.Infof("warning: the node gets the existing seal secret in %s: no other node may have had it", s.sealPath())
 		}
 		return p, err
 	}
@@ -97,7 +97,7 @@ func sealHash(seal *secret.Bytes) []byte {
 // checkOwnCopy refuses a copy for a new node, unless an interrupted run on this machine has written it.
 func (s *setup) checkOwnCopy(copied *secret.Bytes) error {
 	if recorded, _ := os.ReadFile(s.sealRecord()); !bytes.Equal(recorded, sealHash(copied)) {
-		return cli.Hint("no two nodes may share a secret: stop this node if it runs, and give another --seal-copy",
+		return cli.WithHint("no two nodes may share a secret: stop this node if it runs, and give another --seal-copy",
 			fmt.Errorf("%s may be the seal secret of another node: node setup did not write it here", s.sealCopy()))
 	}
 	return nil
@@ -107,11 +107,11 @@ func (s *setup) checkSealPlaces() error {
 	source := s.cfg.SealSource
 	switch {
 	case s.sealCopyDir == "":
-		return cli.Usage("give --seal-copy FOLDER: without a copy of its seal secret, the node cannot be repaired")
+		return cli.UsageErrorf("give --seal-copy FOLDER: without a copy of its seal secret, the node cannot be repaired")
 	case source == sealInTPM && !s.service.systemd && s.startCommand == "":
-		return cli.Usage("seal-source %s needs the systemd service", sealInTPM)
+		return cli.UsageErrorf("seal-source %s needs the systemd service", sealInTPM)
 	case source != "prompt" && !filepath.IsAbs(s.sealPath()):
-		return cli.Usage("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
+		return cli.UsageErrorf("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
 	}
 	copyPath, err := filepath.Abs(s.sealCopy())
 	if err != nil {
@@ -119,7 +119,7 @@ func (s *setup) checkSealPlaces() error {
 	}
 	for _, place := range []string{s.cfg.Dir, s.cfg.Backups.Dir, s.sealPath()} {
 		if below, err := filepath.Rel(place, copyPath); err == nil && filepath.IsLocal(below) {
-			return cli.Usage("the copy of the seal secret must be apart from %s", place)
+			return cli.UsageErrorf("the copy of the seal secret must be apart from %s", place)
 		}
 	}
 	return nil
@@ -175,7 +175,7 @@ func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, er
 	c.Stdin = bytes.NewReader(input)
 	out, err := output(c)
 	if err != nil {
-		return nil, cli.Hint("the TPM needs systemd 250 and its libraries (Debian: tpm2-tools); "+
+		return nil, cli.WithHint("the TPM needs systemd 250 and its libraries (Debian: tpm2-tools); "+
 			"to do without it, give --seal-source prompt", err)
 	}
 	return out, nil
@@ -184,14 +184,14 @@ func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, er
 // checkPrivateFolder checks that a file can be made in a folder, and that not every user can read it.
 func (s *setup) checkPrivateFolder(dir string, forNode bool) error {
 	probe := filepath.Join(dir, ".keycustodian-probe-"+s.cfg.Name) // nodes may share the folder
-	cli.RemoveUnwritten(probe)
-	defer cli.RemoveUnwritten(probe)
+	cli.RemoveIfEmpty(probe)
+	defer cli.RemoveIfEmpty(probe)
 	err := cli.WritePrivate(probe, nil)
 	if errors.Is(err, os.ErrNotExist) {
-		return cli.Hint("mount its disk, or make the folder", fmt.Errorf("%s does not exist", secret.RedactPath(dir)))
+		return cli.WithHint("mount its disk, or make the folder", fmt.Errorf("%s does not exist", secret.RedactPath(dir)))
 	}
 	if err == nil && forNode && (s.service.give(probe) != nil || !s.service.canRead(probe)) {
-		return cli.Hint("let that user enter the folder; mount a FAT disk with -o umask=077,uid="+serviceName,
+		return cli.WithHint("let that user enter the folder; mount a FAT disk with -o umask=077,uid="+serviceName,
 			fmt.Errorf("the node's user cannot have a file in %s", dir))
 	}
 	return err
@@ -203,7 +203,7 @@ func (s *setup) writeSeal(p sealPlan) error {
 		if err := secret.WriteFile(s.sealRecord(), sealHash(p.secret)); err != nil {
 			return err
 		}
-		cli.RemoveUnwritten(s.sealCopy())
+		cli.RemoveIfEmpty(s.sealCopy())
 		if err := sealcmd.WriteCopy(s.app, p.secret, s.sealCopy(), s.cfg.Name); err != nil {
 			return err
 		}

@@ -53,7 +53,7 @@ func (s *setup) copiedSettings(other map[string]string) map[string]string {
 		if setting.Scope == settings.Preferred && isFurtherPort(setting.Name) && !canListen(value) {
 			continue // the address belongs to the other machine, or both nodes run on this one
 		}
-		copied[setting.Variable()] = value
+		copied[setting.EnvVar()] = value
 	}
 	return copied
 }
@@ -76,7 +76,7 @@ func (s *setup) warnOfUncopiedSettings(c *cobra.Command, other map[string]string
 		}
 	}
 	if len(names) > 0 {
-		s.app.Say("warning: these settings were not copied from %s: %s. If this node needs them, set them in %s",
+		s.app.Infof("warning: these settings were not copied from %s: %s. If this node needs them, set them in %s",
 			s.settingsFrom, strings.Join(names, ", "), s.configPath)
 	}
 }
@@ -90,7 +90,7 @@ func (s *setup) warnOfUncopiedSettings(c *cobra.Command, other map[string]string
 func (s *setup) checkRunningSettings(status api.Status) error {
 	running, configured := status.Node.SettingDigests, s.cfg.Digests()
 	if running == nil {
-		s.app.Say("warning: the running node does not report its settings: restart it if you have changed them")
+		s.app.Infof("warning: the running node does not report its settings: restart it if you have changed them")
 		return nil
 	}
 	var names []string
@@ -103,7 +103,7 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 			continue
 		}
 		names = append(names, setting.Name)
-		isDefault := setting.Value() == setting.Otherwise || setting.Value() == s.cfg.DefaultDevice()
+		isDefault := setting.Value() == setting.Default || setting.Value() == s.cfg.DefaultDevice()
 		valueIgnored = valueIgnored || !isDefault
 	}
 	if len(names) == 0 {
@@ -111,9 +111,9 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 	}
 	err := fmt.Errorf("the node runs with other settings than those configured: %s", strings.Join(names, ", "))
 	if !valueIgnored || status.Cluster.ID != "" {
-		s.app.Say("warning: %v. Restart the node to apply %s", err, s.configPath)
+		s.app.Infof("warning: %v. Restart the node to apply %s", err, s.configPath)
 		return nil
 	}
-	return cli.Hint("stop the node (under systemd: systemctl stop "+serviceName+"), and repeat this command; if the "+
+	return cli.WithHint("stop the node (under systemd: systemctl stop "+serviceName+"), and repeat this command; if the "+
 		"difference remains, check the service's flags and KEYCUSTODIAN_ variables, which override the file", err)
 }

@@ -68,11 +68,11 @@ func TestEverySettingIsCopiedOrListed(t *testing.T) {
 		}
 		var messages strings.Builder
 		s, command := setup{app: &cli.App{Streams: cli.Streams{Err: &messages}}}, &cobra.Command{}
-		s.cfg.Add(command)
+		s.cfg.RegisterFlags(command)
 		other := map[string]string{setting.Name: value}
 		// Value.Set does not mark the flag as changed.
 		flag := command.Flags().Lookup(setting.Name)
-		if err := flag.Value.Set(s.copiedSettings(other)[setting.Variable()]); err != nil {
+		if err := flag.Value.Set(s.copiedSettings(other)[setting.EnvVar()]); err != nil {
 			t.Fatal(err)
 		}
 		s.warnOfUncopiedSettings(command, other)
@@ -88,7 +88,7 @@ func TestEverySettingIsComparedWithTheRunningNode(t *testing.T) {
 	for _, setting := range started.Settings() {
 		var messages strings.Builder
 		s, command := setup{app: &cli.App{Streams: cli.Streams{Err: &messages}}}, &cobra.Command{}
-		s.cfg.Add(command)
+		s.cfg.RegisterFlags(command)
 		s.cfg.Name = started.Name
 		if err := command.Flags().Set(setting.Name, "edited"); err != nil {
 			t.Fatal(err)

@@ -36,7 +36,7 @@ func (s *setup) listens() bool {
 
 // await waits until done returns true.
 func (s *setup) await(ctx context.Context, done func() bool) error {
-	defer s.app.Busy("waiting for the node")()
+	defer s.app.StartProgress("waiting for the node")()
 	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("the node did not start in %v", startTimeout))
 	defer cancel()
 	for tick := time.Tick(50 * time.Millisecond); !done(); {
@@ -69,7 +69,7 @@ func (s *setup) start(ctx context.Context) (err error) {
 		err = s.await(ctx, s.listens)
 	}
 	if err != nil {
-		return cli.Hint("see "+log+", and then run this command again", fmt.Errorf("start the node: %w", err))
+		return cli.WithHint("see "+log+", and then run this command again", fmt.Errorf("start the node: %w", err))
 	}
 	return nil
 }
@@ -87,7 +87,7 @@ func (s *setup) startUnit(ctx context.Context) error {
 	if err := systemctl(ctx, "daemon-reload"); err != nil {
 		return err
 	}
-	s.app.Say("enabling and starting %s.service", serviceName)
+	s.app.Infof("enabling and starting %s.service", serviceName)
 	return systemctl(ctx, "enable", "--now", serviceName)
 }
 
@@ -110,8 +110,8 @@ func (s *setup) startProcess(logPath string, ended func(error)) error {
 		err := c.Wait()
 		ended(cmp.Or(err, errors.New("it has ended")))
 	}()
-	s.app.Say("started the node as process %d, with its log in %s", c.Process.Pid, logPath)
-	s.app.Say("warning: nothing starts it after a reboot: let your service manager run nodectl run --config %s",
+	s.app.Infof("started the node as process %d, with its log in %s", c.Process.Pid, logPath)
+	s.app.Infof("warning: nothing starts it after a reboot: let your service manager run nodectl run --config %s",
 		s.configPath)
 	return nil
 }
@@ -132,10 +132,10 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		return status, err
 	}
 	if n := status.Node; n.Name != s.cfg.Name || n.Address != cmp.Or(s.cfg.Advertise, s.cfg.Listen) {
-		return status, cli.Hint("if you have changed its configuration, restart it",
+		return status, cli.WithHint("if you have changed its configuration, restart it",
 			fmt.Errorf("another node runs here: %s at %s", n.Name, n.Address))
 	}
-	if path := s.sealCopy(); !cli.Unwritten(path) {
+	if path := s.sealCopy(); !cli.IsMissingOrEmpty(path) {
 		if !s.hasData() { // the node would take any secret
 			copied, err := readSeal(ctx, path)
 			if err != nil {
@@ -147,13 +147,13 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 			}
 		}
 		s.changed = s.changed || status.Node.State == api.StateSealed
-		if _, err := sealcmd.Check(ctx, s.app, "file:"+path); err != nil {
+		if _, err := sealcmd.CheckCopy(ctx, s.app, "file:"+path); err != nil {
 			return status, err
 		}
 		os.Remove(s.sealRecord())
-		s.app.Say("checked %s: take it away from this machine, and keep it apart from other nodes' copies", path)
+		s.app.Infof("checked %s: take it away from this machine, and keep it apart from other nodes' copies", path)
 		if daemon.SameDisk(s.cfg.Dir, path) {
-			s.app.Say("warning: %s is on the disk that holds the node's data, which it decrypts", path)
+			s.app.Infof("warning: %s is on the disk that holds the node's data, which it decrypts", path)
 		}
 	}
 	if status, err = s.unsealed(ctx); err != nil {
@@ -180,12 +180,12 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 		return err
 	}
 	if len(state.Problems) > 0 {
-		return cli.Hint("correct that (docs/repair/repair-device.md#errors), and run this command again",
+		return cli.WithHint("correct that (docs/repair/repair-device.md#errors), and run this command again",
 			fmt.Errorf("%s cannot enter a cluster: %s", s.cfg.Name, strings.Join(state.Problems, "; ")))
 	}
 	for _, o := range cmp.Or(state.Card, &api.CardInventory{}).Objects {
 		if o.Obstacle != "" {
-			s.app.Say("warning: %q in slot %d cannot move: %s", o.Label, o.Slot, o.Obstacle)
+			s.app.Infof("warning: %q in slot %d cannot move: %s", o.Label, o.Slot, o.Obstacle)
 		}
 	}
 	s.sayPrepared()
@@ -205,24 +205,24 @@ func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
 	if !needed || d.KCV != "" {
 		return nil
 	}
-	return s.app.Enter(ctx, api.SecretSOPIN, &api.Health{}, cli.Question{What: "SO-PIN", Source: s.soPINSource})
+	return s.app.SendSecrets(ctx, api.SecretSOPIN, &api.Health{}, cli.SecretInput{Name: "SO-PIN", Source: s.soPINSource})
 }
 
 func (s *setup) sayPrepared() {
 	if s.cfg.SealSource == "prompt" {
-		s.app.Say("warning: no TPM keeps the seal secret. After each start the node waits for: "+
+		s.app.Infof("warning: no TPM keeps the seal secret. After each start the node waits for: "+
 			"nodectl --addr %s seal enter", s.app.Addr)
 	} else if config, err := daemon.NodeConfig(&s.cfg, nil); !s.embedded && err == nil && config.SealWeakness != "" {
-		s.app.Say("warning: the seal secret is badly protected: %s", config.SealWeakness)
+		s.app.Infof("warning: the seal secret is badly protected: %s", config.SealWeakness)
 	}
-	s.app.Say("%s waits for a plan that %d of these operators approve:", s.cfg.Name, s.request.Approvals)
+	s.app.Infof("%s waits for a plan that %d of these operators approve:", s.cfg.Name, s.request.Approvals)
 	for _, o := range s.request.Operators {
-		s.app.Say("  %s %s", o.Name, o.Fingerprint)
+		s.app.Infof("  %s %s", o.Name, o.Fingerprint)
 	}
 	if s.request.Cluster != "" {
-		s.app.Say("one of them runs nodectl cluster change --add CODE, or nodectl node replace NODE --with CODE")
+		s.app.Infof("one of them runs nodectl cluster change --add CODE, or nodectl node replace NODE --with CODE")
 	}
-	s.app.Say("give each of them this node code yourself:")
+	s.app.Infof("give each of them this node code yourself:")
 }
 
 func (s *setup) code(ctx context.Context, n api.NodeStatus, device api.DeviceDetails) (nodecode.Code, error) {

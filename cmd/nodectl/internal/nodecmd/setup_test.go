@@ -106,7 +106,7 @@ func crash(ts *testscript.TestScript, _ bool, _ []string) {
 	if ts.Setenv("NODE", ""); err != nil || syscall.Kill(pid, syscall.SIGKILL) != nil {
 		return
 	}
-	lock, err := cli.TakeFile(context.Background(), ts.MkAbs("data/lock"), proctest.SettleTime)
+	lock, err := cli.LockFile(context.Background(), ts.MkAbs("data/lock"), proctest.SettleTime)
 	ts.Check(err)
 	lock.Close()
 	s := setup{app: &cli.App{Streams: cli.Streams{Err: io.Discard}}}

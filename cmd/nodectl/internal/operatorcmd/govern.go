@@ -21,14 +21,14 @@ func govern(
 	if err := f.Validate(); err != nil {
 		return err
 	}
-	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-		set, err := s.Trust().Operators(ctx)
+	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+		set, err := s.TrustStore().RefreshOperators(ctx)
 		if err != nil {
 			return err
 		}
 		request.Number = set.Number
 		if change != nil {
-			policy, err := retry.ConfirmedPolicy(ctx, s.Client)
+			policy, err := retry.FetchConfirmedPolicy(ctx, s.Client)
 			if err != nil {
 				return err
 			}
@@ -40,23 +40,23 @@ func govern(
 			request.Policy = &policy
 		}
 		op := f.Operator(s)
-		if request.IfChanged, err = f.SkipsUnchanged(ctx, op, ""); err != nil {
+		if request.IfChanged, err = f.ShouldSkipUnchanged(ctx, op, ""); err != nil {
 			return err
 		}
 		ceremony, err := op.Govern(ctx, request)
-		if err == nil && f.Waits() {
+		if err == nil && f.ShouldWait() {
 			ceremony, err = op.Wait(ctx, ceremony)
 		}
 		if err == nil {
 			sayLeftBehind(ctx, s, set, ceremony)
 			if status, err := s.Client.ClusterStatus(ctx); err == nil && status.HostLog != nil {
-				a.Say("note: back up the host program once this change is done: cluster resume refuses earlier backups")
+				a.Infof("note: back up the host program once this change is done: cluster resume refuses earlier backups")
 			}
 		}
 		if err == nil && ceremony.State == api.CeremonyDone {
-			s.PinOperators(ctx) // node setup reads the pinned set, and a rebuild compares its backup with it
+			s.UpdatePinnedOperators(ctx) // node setup reads the pinned set, and a rebuild compares its backup with it
 		}
-		return ceremonycmd.ShowOpened(a, ceremony, err)
+		return ceremonycmd.PrintOpenResult(a, ceremony, err)
 	})
 }
 
@@ -66,12 +66,12 @@ func sayLeftBehind(ctx context.Context, s *cli.Session, set fsm.OperatorSet, c a
 	if err != nil || o.Proposal == nil || c.State != api.CeremonyDone {
 		return
 	}
-	rows := describe.LeftBy(ctx, s.Client, describe.RemovedBy(set, o))
+	rows := describe.OperatorRemovalEffects(ctx, s.Client, describe.RemovedOperators(set, o))
 	for _, row := range rows {
-		s.App.Say("%s: %s", row[0], row[1])
+		s.App.Infof("%s: %s", row[0], row[1])
 	}
 	if len(rows) > 0 {
-		s.App.Say("the removal is done: undo what you do not want, " +
+		s.App.Infof("the removal is done: undo what you do not want, " +
 			"and let the other clients and deletions stand with nodectl operator accept")
 	}
 }
@@ -84,12 +84,12 @@ func operatorPin(a *cli.App) *cobra.Command {
 		Long: `Follows the signed changes of the operator set from the one in the cluster file,
 and writes the newest there. Commands that need it do the same by themselves.`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
-				set, err := s.Trust().Operators(ctx)
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				set, err := s.TrustStore().RefreshOperators(ctx)
 				if err != nil {
 					return err
 				}
-				return a.Done(trust.SetToWire(set), "pinned operator set %d: digest %s", set.Number, set.Digest())
+				return a.ReportSuccess(trust.OperatorSetToWire(set), "pinned operator set %d: digest %s", set.Number, set.Digest())
 			})
 		},
 	}

@@ -29,17 +29,17 @@ as schedules, imports, certificates, limits and disabled keys, from the newest
 			if len(args) == 1 {
 				query.Operator = args[0]
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var made api.Made
 				if err := s.Call(ctx, api.OperatorMade, query, &made); err != nil {
 					return err
 				}
-				for _, note := range describe.MadeGaps(made) {
-					defer a.Say("note: %s", note)
+				for _, note := range describe.ActivityGaps(made) {
+					defer a.Infof("note: %s", note)
 				}
-				return a.Show(made, func(w io.Writer) {
-					cli.Head(w, "KIND", "NAME", "DETAILS")
-					for _, item := range describe.MadeItems(made, api.MaxPage) {
+				return a.PrintResult(made, func(w io.Writer) {
+					cli.Header(w, "KIND", "NAME", "DETAILS")
+					for _, item := range describe.ActivityItems(made, api.MaxPage) {
 						cli.Row(w, item.Kind, item.Name, item.Details)
 					}
 				})
@@ -64,17 +64,17 @@ Accept a client only if the former operator cannot have its private key.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if (request.Client == "") == (request.Deletion == "") {
-				return cli.Usage("operator accept wants either --client or --deletion")
+				return cli.UsageErrorf("operator accept wants either --client or --deletion")
 			}
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var ack api.Ack
 				if err := s.Call(ctx, api.OperatorAccept, request, &ack); err != nil {
-					return hints.ForCode(api.CodeWrongState, "nodectl operator made lists what is left to accept", err)
+					return hints.WrapIfCode(api.CodeWrongState, "nodectl operator made lists what is left to accept", err)
 				}
 				if request.Client != "" {
-					return a.Done(ack, "accepted client %s: it keeps its rights", request.Client)
+					return a.ReportSuccess(ack, "accepted client %s: it keeps its rights", request.Client)
 				}
-				return a.Done(ack, "accepted the deletion of %s: it is destroyed when its wait is over",
+				return a.ReportSuccess(ack, "accepted the deletion of %s: it is destroyed when its wait is over",
 					request.Deletion)
 			})
 		},

@@ -16,10 +16,10 @@ import (
 
 // Command returns nodectl operator.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("operator", "the people who manage the cluster and approve ceremonies",
+	return cli.GroupCommand("operator", "the people who manage the cluster and approve ceremonies",
 		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a),
 		operatorSign(a),
-		operatorMade(a), a.Repeats(operatorAccept(a)))
+		operatorMade(a), a.WithRequestIDFlag(operatorAccept(a)))
 }
 
 func operatorNew(a *cli.App) *cobra.Command {
@@ -32,11 +32,11 @@ func operatorNew(a *cli.App) *cobra.Command {
 
 // readOperator reads an operator's .pub file.
 func readOperator(ctx context.Context, a *cli.App, path, given string) (api.OperatorKey, error) {
-	name, spki, err := a.ReadPublic(ctx, path, cli.PublicKeyHint)
+	name, spki, err := a.ReadPublicKey(ctx, path, cli.PublicKeyHint)
 	if err != nil {
 		return api.OperatorKey{}, err
 	}
-	name = cmp.Or(given, name, cli.NameOf(path))
+	name = cmp.Or(given, name, cli.NameFromPath(path))
 	if err := cli.CheckName(name); err != nil {
 		return api.OperatorKey{}, err
 	}
@@ -58,12 +58,12 @@ func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.Opera
 		}
 		for j, other := range list {
 			if other.Fingerprint == operator.Fingerprint {
-				return nil, cli.Hint("leave "+path+" out: each operator counts once",
-					cli.Usage("%s and %s are the same operator", paths[j], path))
+				return nil, cli.WithHint("leave "+path+" out: each operator counts once",
+					cli.UsageErrorf("%s and %s are the same operator", paths[j], path))
 			}
 			if other.Name == operator.Name {
-				return nil, cli.Hint("change the name in the first line of "+paths[i],
-					cli.Usage("%s and %s are both called %s", paths[j], path, operator.Name))
+				return nil, cli.WithHint("change the name in the first line of "+paths[i],
+					cli.UsageErrorf("%s and %s are both called %s", paths[j], path, operator.Name))
 			}
 		}
 		list = append(list, operator)
@@ -85,7 +85,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if name != "" && len(args) > 1 {
-				return cli.Usage("--name is for one file")
+				return cli.UsageErrorf("--name is for one file")
 			}
 			request := api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}
 			for _, path := range args {
@@ -100,8 +100,8 @@ func operatorAdd(a *cli.App) *cobra.Command {
 	}
 	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; by default the one in the file, or the file's")
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
-	f.Add(c)
-	return a.Lasting(c)
+	f.Register(c)
+	return a.WithExpiresWarning(c)
 }
 
 func operatorRemove(a *cli.App) *cobra.Command {
@@ -126,8 +126,8 @@ members stay: this command lists them, and so does nodectl operator made.`,
 		},
 	}
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
-	f.Add(c)
-	return a.Lasting(c)
+	f.Register(c)
+	return a.WithExpiresWarning(c)
 }
 
 func operatorList(a *cli.App) *cobra.Command {
@@ -138,15 +138,15 @@ func operatorList(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var set api.OperatorSet
-			if err := a.Ask(ctx, api.OperatorList, nil, &set); err != nil {
+			if err := a.Call(ctx, api.OperatorList, nil, &set); err != nil {
 				return err
 			}
-			return a.Show(set, func(w io.Writer) {
-				cli.Head(w, "NAME", "FINGERPRINT")
+			return a.PrintResult(set, func(w io.Writer) {
+				cli.Header(w, "NAME", "FINGERPRINT")
 				for _, o := range set.Operators {
 					cli.Row(w, o.Name, o.Fingerprint)
 				}
-				a.Say("set %d: %d of %d must approve", set.Number, set.Approvals, len(set.Operators))
+				a.Infof("set %d: %d of %d must approve", set.Number, set.Approvals, len(set.Operators))
 			})
 		},
 	}

@@ -54,7 +54,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	if err != nil {
 		return err
 	}
-	file, err := a.ClusterFile(ctx)
+	file, err := a.ReadClusterFile(ctx)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -64,11 +64,11 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 		return err
 	}
 	for _, note := range plan.Notes {
-		a.Say("reported by the node, unverified: %s", note)
+		a.Infof("reported by the node, unverified: %s", note)
 	}
-	a.Say("reason: %s", statement.Reason)
+	a.Infof("reason: %s", statement.Reason)
 	if a.Yes { // otherwise it is in the question
-		a.Say("the plan: %s", review.Summary)
+		a.Infof("the plan: %s", review.Summary)
 	}
 	if err := a.Confirm(ctx, review.Summary); err != nil {
 		return err
@@ -80,7 +80,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
 	isSigner := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public) == approval.Operator }
 	if file != nil && file.Operators != nil && statement.LogKey == "" && !slices.ContainsFunc(file.Operators.Operators, isSigner) {
-		a.Say("warning: your cluster file has no operator with your key, so the node may refuse this signature")
+		a.Infof("warning: your cluster file has no operator with your key, so the node may refuse this signature")
 	}
 	content, err := json.MarshalIndent(signed, "", "  ")
 	if err != nil {
@@ -89,7 +89,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	if err := cli.WriteNew(out, append(content, '\n'), 0o644); err != nil {
 		return err
 	}
-	return a.Done(signed, "signed; wrote %s: take it to the node", out)
+	return a.ReportSuccess(signed, "signed; wrote %s: take it to the node", out)
 }
 
 // ReadSignatures reads files of operator sign. The node checks them.
@@ -103,7 +103,7 @@ func ReadSignatures(ctx context.Context, a *cli.App, paths []string) ([]fsm.Appr
 		}
 		approval, err := ParseSignature(content)
 		if err != nil {
-			return nil, cli.Hint("it is what nodectl operator sign writes",
+			return nil, cli.WithHint("it is what nodectl operator sign writes",
 				fmt.Errorf("%s is no signature: %w", path, err))
 		}
 		approvals = append(approvals, approval)

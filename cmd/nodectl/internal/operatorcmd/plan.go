@@ -18,7 +18,7 @@ func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan,
 	}
 	plan, statement, err := node.ParseRecoveryPlan(content)
 	if err != nil {
-		return nil, nil, cli.Hint("make a new plan: nodectl cluster recover or restore; "+
+		return nil, nil, cli.WithHint("make a new plan: nodectl cluster recover or restore; "+
 			"a file of --plan-out is approved with nodectl approve FILE, without --out",
 			fmt.Errorf("%s: %w", path, err))
 	}

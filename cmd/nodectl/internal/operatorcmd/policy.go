@@ -59,8 +59,8 @@ working sink, provided that the ceremony changes nothing else.`,
 		"require every node to have a required audit sink; --require-audit=false turns it off")
 	flags.BoolVar(&endRebuild, "end-rebuild", false,
 		"end an unfinished cluster setup --from, without comparing the keys with the backup")
-	f.Add(c)
-	f.AddUnchanged(c)
+	f.Register(c)
+	f.RegisterIfChanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		changes := map[string]func(*api.Policy){
 			"copies":       func(p *api.Policy) { p.Copies = to.Copies },
@@ -80,7 +80,7 @@ working sink, provided that the ceremony changes nothing else.`,
 			"end-rebuild": func(p *api.Policy) {
 				if endRebuild {
 					p.Rebuilding = new(false)
-					a.Say("warning: this ends a rebuild although nobody has compared the keys with the backup")
+					a.Infof("warning: this ends a rebuild although nobody has compared the keys with the backup")
 				}
 			},
 			"legacy": func(p *api.Policy) {
@@ -103,17 +103,17 @@ working sink, provided that the ceremony changes nothing else.`,
 			}
 		})
 	}
-	return a.Lasting(c)
+	return a.WithExpiresWarning(c)
 }
 
 func showPolicy(a *cli.App, c *cobra.Command) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	var p api.Policy
-	if err := a.Ask(ctx, api.PolicyShow, nil, &p); err != nil {
+	if err := a.Call(ctx, api.PolicyShow, nil, &p); err != nil {
 		return err
 	}
-	return a.Show(p, func(w io.Writer) {
+	return a.PrintResult(p, func(w io.Writer) {
 		cli.Row(w, "copies", p.Copies)
 		cli.Row(w, "stale for", describe.Seconds(p.StaleForSeconds))
 		cli.Row(w, "deletion after", describe.Seconds(p.DeleteAfterSeconds))

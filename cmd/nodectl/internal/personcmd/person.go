@@ -21,19 +21,19 @@ import (
 
 // Command returns nodectl person.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("person", "make the keys of an operator or of a keeper of the escrow", personNew(a))
+	return cli.GroupCommand("person", "make the keys of an operator or of a keeper of the escrow", personNew(a))
 }
 
 // Read reads a person file that the user has named.
 func Read(ctx context.Context, a *cli.App, path string) (personfile.Person, error) {
 	const hint = "give the file NAME.person that nodectl person new wrote"
-	content, err := a.ReadIn(ctx, path, cli.MaxKeyFile, hint)
+	content, err := a.ReadInput(ctx, path, cli.MaxKeyFile, hint)
 	if err != nil {
 		return personfile.Person{}, err
 	}
 	p, err := personfile.Parse(content)
 	if err != nil {
-		return p, cli.Hint(hint, fmt.Errorf("%s: %w", path, err))
+		return p, cli.WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	return p, nil
 }
@@ -58,11 +58,11 @@ place of NAME.pem.`,
 				return err
 			}
 			if len(name) > dkek.MaxPersonNameLen {
-				return cli.Usage("a person's name has at most %d characters", dkek.MaxPersonNameLen)
+				return cli.UsageErrorf("a person's name has at most %d characters", dkek.MaxPersonNameLen)
 			}
 			path := base + personfile.Extension
-			if !cli.Unwritten(path) {
-				a.Say("%s exists already: nothing was changed", path)
+			if !cli.IsMissingOrEmpty(path) {
+				a.Infof("%s exists already: nothing was changed", path)
 			} else if err := create(c.Context(), a, name, base, plain); err != nil {
 				return err
 			}
@@ -74,7 +74,7 @@ place of NAME.pem.`,
 			shown := map[string]string{
 				"name": p.Name, "fingerprint": fingerprint, "recipient": p.Recipient, "public": path,
 			}
-			return a.Show(shown, func(w io.Writer) {
+			return a.PrintResult(shown, func(w io.Writer) {
 				cli.Row(w, "operator key", fingerprint)
 				cli.Row(w, "escrow key", p.Recipient)
 			})
@@ -97,14 +97,14 @@ func create(ctx context.Context, a *cli.App, name, base string, plain bool) (err
 	if err := atomicfile.Write(base+personfile.Extension, p.Encode(), 0o644); err != nil {
 		return err
 	}
-	a.Say("wrote %s, which is public: give it to the operators, and to whoever sets up a node",
+	a.Infof("wrote %s, which is public: give it to the operators, and to whoever sets up a node",
 		base+personfile.Extension)
 	return nil
 }
 
 // operatorKey returns the public half of the key of --key, or else of the one at path, which it makes if needed.
 func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool) (spki []byte, err error) {
-	if a.Key == "" && !cli.Unwritten(path) {
+	if a.Key == "" && !cli.IsMissingOrEmpty(path) {
 		a.Key = path
 	}
 	if a.Key != "" {
@@ -120,34 +120,34 @@ func operatorKey(ctx context.Context, a *cli.App, name, path string, plain bool)
 			return nil, err
 		}
 	}
-	private, public, _, err := cli.MakeKey(ctx, name, passphrase)
+	private, public, _, err := cli.GenerateKey(ctx, name, passphrase)
 	if err != nil {
 		return nil, err
 	}
 	defer secret.Wipe(private)
-	cli.RemoveUnwritten(path)
+	cli.RemoveIfEmpty(path)
 	if err := cli.WritePrivate(path, private); err != nil {
 		return nil, err
 	}
-	a.Say("wrote %s, your operator key: keep it secret, and keep a copy", path)
+	a.Infof("wrote %s, your operator key: keep it secret, and keep a copy", path)
 	_, spki, err = callerkey.ParsePublic(public)
 	return spki, err
 }
 
 // escrowKey returns the recipient of the age key at path, which it makes if needed.
 func escrowKey(ctx context.Context, a *cli.App, path string) (string, error) {
-	if cli.Unwritten(path) {
+	if cli.IsMissingOrEmpty(path) {
 		identity, err := age.GenerateX25519Identity()
 		if err != nil {
 			return "", err
 		}
 		text := fmt.Appendf(nil, "# public key: %s\n%s\n", identity.Recipient(), identity)
 		defer secret.Wipe(text)
-		cli.RemoveUnwritten(path)
+		cli.RemoveIfEmpty(path)
 		if err := cli.WritePrivate(path, text); err != nil {
 			return "", err
 		}
-		a.Say("wrote %s, your escrow key: keep it secret, and apart from your escrow file", path)
+		a.Infof("wrote %s, your escrow key: keep it secret, and apart from your escrow file", path)
 	}
 	found, err := a.ReadIdentities(ctx, path)
 	if err != nil {

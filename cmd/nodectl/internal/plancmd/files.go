@@ -12,15 +12,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// AddFiles adds the flags for plans that write backups or escrow files.
-func (f *Flags) AddFiles(c *cobra.Command) {
+// RegisterFileFlags adds the flags for plans that write backups or escrow files.
+func (f *Flags) RegisterFileFlags(c *cobra.Command) {
 	c.Flags().StringVar(&f.Options.Folder, "dir", ".", "`FOLDER` for the backups and escrow files of the plan")
 	c.Flags().StringVar(&f.identity, "identity", "",
 		"`KEYFILE` with your age key, to check your escrow file; by default NAME.key beside your NAME.pem")
 }
 
-// EscrowKeys returns a function that reads the caller's age keys once, or nil if no such file is known.
-func (f *Flags) EscrowKeys(a *cli.App) func(context.Context) ([]*age.X25519Identity, error) {
+// EscrowKeyLoader returns a function that reads the caller's age keys once, or nil if no such file is known.
+func (f *Flags) EscrowKeyLoader(a *cli.App) func(context.Context) ([]*age.X25519Identity, error) {
 	if f.identity == "" {
 		f.identity = a.EscrowKeyPath()
 	}
@@ -38,14 +38,14 @@ func (f *Flags) EscrowKeys(a *cli.App) func(context.Context) ([]*age.X25519Ident
 
 // prepareFiles makes sure, before the review, that the caller can store the files of a plan.
 func (f *Flags) prepareFiles(a *cli.App, p *operator.Plan) error {
-	f.EscrowKeys(a)
+	f.EscrowKeyLoader(a)
 	for _, s := range p.Steps {
 		if s.Kind != "escrow" && (s.Kind != "backup" || !p.Mine) {
 			continue
 		}
 		probe, err := os.MkdirTemp(f.Options.Folder, ".nodectl")
 		if err != nil {
-			return cli.Hint("name a folder that exists and that you can write to with --dir",
+			return cli.WithHint("name a folder that exists and that you can write to with --dir",
 				fmt.Errorf("the plan's files cannot be stored: %w", err))
 		}
 		return os.Remove(probe)

@@ -21,7 +21,7 @@ import (
 )
 
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("plan", "list, show and cancel plans: several steps with one review",
+	return cli.GroupCommand("plan", "list, show and cancel plans: several steps with one review",
 		planList(a), planShow(a), planApprove(a), planCancel(a))
 }
 
@@ -32,7 +32,7 @@ var IsID = regexp.MustCompile(`^[0-9a-fA-F]{1,64}$`).MatchString
 func withPlan(
 	a *cli.App, c *cobra.Command, name string, work func(context.Context, *operator.Operator, *operator.Plan) error,
 ) error {
-	return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		op := s.Operator()
 		p, err := find(ctx, op, name)
 		if err != nil {
@@ -49,11 +49,11 @@ func find(ctx context.Context, op *operator.Operator, name string) (*operator.Pl
 	const hint = "give an ID from nodectl plan list, or a file that --plan-out has written"
 	content, err := cli.ReadFile(ctx, name, 2*api.MaxPlan, hint)
 	if err != nil {
-		return nil, cli.Hint(hint, err)
+		return nil, cli.WithHint(hint, err)
 	}
 	p, err := op.ReadPlan(ctx, content)
 	if errors.Is(err, operator.ErrInvalid) {
-		return nil, cli.Hint(hint+"; a recovery plan is signed with nodectl approve FILE --out SIGNATURE", err)
+		return nil, cli.WithHint(hint+"; a recovery plan is signed with nodectl approve FILE --out SIGNATURE", err)
 	}
 	return p, err
 }
@@ -67,7 +67,7 @@ A plan is running while its author's command runs, and stopped otherwise. The
 description is the author's own: nodectl plan show says what a plan really does.`,
 		Example: "  nodectl plan list\n  nodectl plan list --all",
 		RunE: func(c *cobra.Command, _ []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error {
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				plans, err := s.Operator().Plans(ctx)
 				if err != nil {
 					return err
@@ -84,17 +84,17 @@ func showList(a *cli.App, plans []*operator.Plan, all bool) error {
 	listed := []Review{}
 	for _, p := range plans {
 		if all || p.State != api.PlanDone && p.Refusal == nil {
-			listed = append(listed, ReviewOf(p))
+			listed = append(listed, NewReview(p))
 		}
 	}
 	if hidden := len(plans) - len(listed); hidden > 0 {
-		a.Say("note: --all also lists %s", words.Count(hidden, "ended or invalid plan"))
+		a.Infof("note: --all also lists %s", words.Count(hidden, "ended or invalid plan"))
 	}
-	return a.Show(map[string][]Review{"plans": listed}, func(w io.Writer) {
-		cli.Head(w, cli.Column{Name: "ID", ID: true}, "AUTHOR", "STATE", "STEPS", "APPROVED",
+	return a.PrintResult(map[string][]Review{"plans": listed}, func(w io.Writer) {
+		cli.Header(w, cli.Column{Name: "ID", ID: true}, "AUTHOR", "STATE", "STEPS", "APPROVED",
 			cli.Column{Name: "EXPIRES", Optional: 1}, "DESCRIPTION")
 		for _, p := range listed {
-			cli.Row(w, p.ID, p.Author, StateOf(p.Plan), fmt.Sprintf("%d/%d", p.Done, len(p.Steps)),
+			cli.Row(w, p.ID, p.Author, DisplayState(p.Plan), fmt.Sprintf("%d/%d", p.Done, len(p.Steps)),
 				cli.YesNo(p.Approved), words.Time(p.Deadline), strings.TrimSuffix(p.Intention+": "+p.Reason, ": "))
 		}
 	})
@@ -106,7 +106,7 @@ func planShow(a *cli.App) *cobra.Command {
 		Example: "  nodectl plan show 5d1c09be",
 		RunE: func(c *cobra.Command, args []string) error {
 			return withPlan(a, c, args[0], func(_ context.Context, _ *operator.Operator, p *operator.Plan) error {
-				return a.Show(ReviewOf(p), func(w io.Writer) {
+				return a.PrintResult(NewReview(p), func(w io.Writer) {
 					writeReview(w, p)
 					writeProgress(w, p)
 				})
@@ -128,17 +128,17 @@ A second ceremony for a step that you have signed needs your answer or --retries
 --yes does not cover it. With --yes, give the whole ID or a file.`,
 		Example: "  nodectl plan approve 5d1c09be\n  nodectl plan approve replace.plan",
 		RunE: func(c *cobra.Command, args []string) error {
-			return a.InSession(c, func(ctx context.Context, s *cli.Session) error { return f.Approve(ctx, s, args[0]) })
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.Approve(ctx, s, args[0]) })
 		},
 	}
-	f.AddForApprover(a, c)
+	f.RegisterApproverFlags(a, c)
 	return c
 }
 
-// AddForApprover adds the flags that [Flags.Approve] reads.
-func (f *Flags) AddForApprover(a *cli.App, c *cobra.Command) {
+// RegisterApproverFlags adds the flags that [Flags.Approve] reads.
+func (f *Flags) RegisterApproverFlags(a *cli.App, c *cobra.Command) {
 	addAnswerFlags(a, c)
-	f.AddFiles(c)
+	f.RegisterFileFlags(c)
 }
 
 // Approve reviews and follows somebody else's plan, which an ID or a file names.
@@ -149,20 +149,20 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 		return err
 	}
 	if p.Mine {
-		return cli.Hint("to resume it, give the command that made it again",
-			cli.Usage("you are the author of plan %.16s", p.ID))
+		return cli.WithHint("to resume it, give the command that made it again",
+			cli.UsageErrorf("you are the author of plan %.16s", p.ID))
 	}
 	// An author can make two plans whose IDs begin alike, and exchange them after one was read.
 	if s.App.Yes && !p.Approved && IsID(name) && len(name) < len(p.ID) {
-		return cli.Hint("copy it from the review that you have read: nodectl plan show",
-			cli.Usage("--yes needs the whole ID of the plan"))
+		return cli.WithHint("copy it from the review that you have read: nodectl plan show",
+			cli.UsageErrorf("--yes needs the whole ID of the plan"))
 	}
 	late := p.State == api.PlanDone
 	if err := f.Run(ctx, s.App, op, p); err != nil || !late {
 		return err
 	}
-	if err := s.Trust().Refresh(ctx); errors.Is(err, operator.ErrMemberGone) { // only following a plan drops its pins
-		s.App.Say("warning: %s, but your cluster file still trusts it: if that is right, run nodectl cluster refresh", api.Plain(err.Error()))
+	if err := s.TrustStore().Refresh(ctx); errors.Is(err, operator.ErrMemberGone) { // only following a plan drops its pins
+		s.App.Infof("warning: %s, but your cluster file still trusts it: if that is right, run nodectl cluster refresh", api.Plain(err.Error()))
 	}
 	return nil
 }
@@ -179,9 +179,9 @@ stop. A client with the role approver ends only its own part.`,
 		Example: `  nodectl plan cancel 5d1c09be --reason "wrong machine"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
-				return cli.Usage("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
+				return cli.UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 			} else if _, err := os.Stat(a.ClusterPath()); os.IsNotExist(err) {
-				return cli.Hint("give the cluster file with --cluster; "+abandonSetup, err)
+				return cli.WithHint("give the cluster file with --cluster; "+abandonSetup, err)
 			}
 			return withPlan(a, c, args[0], func(ctx context.Context, op *operator.Operator, p *operator.Plan) error {
 				return cancel(ctx, a, op, p, reason)
@@ -194,7 +194,7 @@ stop. A client with the role approver ends only its own part.`,
 }
 
 func cancel(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan, reason string) error {
-	if a.Asked() { // a script needs no --yes, as for ceremony deny
+	if a.IsInteractive() { // a script needs no --yes, as for ceremony deny
 		question := fmt.Sprintf("cancel plan %.16s of %s after %s", p.ID, p.Author, stepsDone(p))
 		if err := a.Confirm(ctx, question); err != nil {
 			return err
@@ -204,8 +204,8 @@ func cancel(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.
 		return err
 	}
 	if p.Done >= len(p.Steps) {
-		return a.Done(ReviewOf(p), "plan %.16s was already done, and its steps stay in force", p.ID)
+		return a.ReportSuccess(NewReview(p), "plan %.16s was already done, and its steps stay in force", p.ID)
 	}
-	a.Say("cancelled plan %.16s after %s; these steps are not known to be done:", p.ID, stepsDone(p))
-	return a.Show(ReviewOf(p), func(w io.Writer) { writeSteps(w, p, p.Done) })
+	a.Infof("cancelled plan %.16s after %s; these steps are not known to be done:", p.ID, stepsDone(p))
+	return a.PrintResult(NewReview(p), func(w io.Writer) { writeSteps(w, p, p.Done) })
 }

@@ -26,8 +26,8 @@ type Line struct {
 	Warning bool   `json:"warning,omitempty"`
 }
 
-// ReviewOf returns the JSON form of a plan.
-func ReviewOf(p *operator.Plan) Review {
+// NewReview returns the JSON form of a plan.
+func NewReview(p *operator.Plan) Review {
 	r := Review{Plan: p}
 	for _, l := range p.Lines {
 		r.Summary = append(r.Summary, Line{Label: l.Label, Text: l.Text, Warning: l.Warning})
@@ -46,8 +46,8 @@ func refusalOf(p *operator.Plan) error {
 	return p.Refusal
 }
 
-// StateOf returns the state of a plan, or "invalid" if it has not ended and cannot go on.
-func StateOf(p *operator.Plan) string {
+// DisplayState returns the state of a plan, or "invalid" if it has not ended and cannot go on.
+func DisplayState(p *operator.Plan) string {
 	if p.State != api.PlanCancelled && refusalOf(p) != nil {
 		return "invalid"
 	}
@@ -90,7 +90,7 @@ func writeSteps(w io.Writer, p *operator.Plan, from int) {
 }
 
 func writeProgress(w io.Writer, p *operator.Plan) {
-	cli.Row(w, "state (unverified)", StateOf(p)+", "+stepsDone(p)+" done")
+	cli.Row(w, "state (unverified)", DisplayState(p)+", "+stepsDone(p)+" done")
 	for _, r := range p.Reports {
 		cli.Row(w, "  "+r.Name, strings.TrimSuffix(string(r.State)+": "+r.Detail, ": "))
 	}

@@ -25,18 +25,18 @@ type Flags struct {
 	// Options are set by the command's own flags.
 	Options operator.PlanOptions
 	// Others, if set, says what the other approvers do instead of nodectl plan approve.
-	Others string
+	ApproverHint string
 
 	out, identity string
 }
 
-// Add adds the flags to a command.
-func (f *Flags) Add(a *cli.App, c *cobra.Command) {
+// Register adds the flags to a command.
+func (f *Flags) Register(a *cli.App, c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the approvers and for the audit log")
 	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour, "no step of the plan is signed after `DURATION`")
 	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
 	c.Flags().StringVar(&f.out, "plan-out", "", "also write the signed plan to `FILE`, for nodectl approve")
-	cli.Replaces(c, "plan-out")
+	cli.MarkOutputFlags(c, "plan-out")
 	addAnswerFlags(a, c)
 }
 
@@ -51,7 +51,7 @@ func (f *Flags) Run(ctx context.Context, a *cli.App, op *operator.Operator, p *o
 	if err := f.Follow(ctx, a, op, p); err != nil || f.DryRun {
 		return err
 	}
-	return a.Show(ReviewOf(p), func(io.Writer) {})
+	return a.PrintResult(NewReview(p), func(io.Writer) {})
 }
 
 // Follow shows a plan, asks for the caller's approval unless the journal has it, and follows the plan to its end. It
@@ -59,15 +59,15 @@ func (f *Flags) Run(ctx context.Context, a *cli.App, op *operator.Operator, p *o
 func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	switch {
 	case f.DryRun && f.out != "":
-		return cli.Usage("give --dry-run or --plan-out, not both: a dry run signs no plan")
+		return cli.UsageErrorf("give --dry-run or --plan-out, not both: a dry run signs no plan")
 	case f.DryRun:
-		err := a.Show(ReviewOf(p), func(w io.Writer) { writeReview(w, p) })
+		err := a.PrintResult(NewReview(p), func(w io.Writer) { writeReview(w, p) })
 		return cmp.Or(err, refusalOf(p))
 	case len(p.Steps) == 0:
-		a.Say("there is nothing to do")
+		a.Infof("there is nothing to do")
 		return nil
 	case p.State == api.PlanDone && (p.Mine || !p.Approved || p.Refusal != nil):
-		a.Say("plan %.16s is already done; nothing was changed", p.ID)
+		a.Infof("plan %.16s is already done; nothing was changed", p.ID)
 		return nil
 	}
 	if err := f.prepareFiles(a, p); err != nil {
@@ -83,9 +83,9 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	if err := op.FollowPlan(ctx, p, f.Options); err != nil {
 		return explainInterruption(ctx, p, err)
 	}
-	a.Say("plan %.16s is done: %s", p.ID, stepsDone(p))
+	a.Infof("plan %.16s is done: %s", p.ID, stepsDone(p))
 	if p.Mine && slices.ContainsFunc(p.Steps, func(s operator.PlanStep) bool { return s.Kind == "remove" }) {
-		a.Say("warning: operators who took no part still trust the removed node, until they run nodectl cluster refresh")
+		a.Infof("warning: operators who took no part still trust the removed node, until they run nodectl cluster refresh")
 	}
 	return nil
 }
@@ -93,20 +93,20 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 func (f *Flags) sayWhatFollows(a *cli.App, p *operator.Plan) {
 	hasCeremony := func(s operator.PlanStep) bool { return s.Ceremony != "" }
 	if p.Mine && p.Needed > 1 && slices.ContainsFunc(p.Steps, hasCeremony) {
-		a.Say("%s", cmp.Or(f.Others, "the other approvers run: nodectl plan approve "+p.ID))
+		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers run: nodectl plan approve "+p.ID))
 	} else if !p.Mine && p.State != api.PlanDone {
-		a.Say("leave this command running: it checks and signs each step when %s begins it", p.Author)
+		a.Infof("leave this command running: it checks and signs each step when %s begins it", p.Author)
 	}
 }
 
 func approve(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	if p.Approved {
 		if p.Refusal == nil && p.State != api.PlanDone {
-			a.Say("resuming plan %.16s, which you have approved: %s done", p.ID, stepsDone(p))
+			a.Infof("resuming plan %.16s, which you have approved: %s done", p.ID, stepsDone(p))
 		}
 		return p.Refusal
 	}
-	if err := a.Print(a.Err, func(w io.Writer) { writeReview(w, p) }); err != nil || p.Refusal != nil {
+	if err := a.PrintTable(a.Err, func(w io.Writer) { writeReview(w, p) }); err != nil || p.Refusal != nil {
 		return cmp.Or(err, p.Refusal)
 	}
 	if err := a.Confirm(ctx, fmt.Sprintf("approve plan %.16s and all its steps", p.ID)); err != nil {
@@ -123,7 +123,7 @@ func (f *Flags) writeFile(a *cli.App, p *operator.Plan) error {
 	if err != nil {
 		return err
 	}
-	return a.WriteOut(f.out, content, 0o644)
+	return a.WriteOutput(f.out, content, 0o644)
 }
 
 // abandonSetup is the advice for the time without a cluster file, which nodectl plan cancel needs.
@@ -143,5 +143,5 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit {
 		hint = "give the same command again to resume; " + abandonSetup
 	}
-	return cli.Hint(hint, fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
+	return cli.WithHint(hint, fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
 }

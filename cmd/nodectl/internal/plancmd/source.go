@@ -20,8 +20,8 @@ type SourceFlags struct {
 	with, at    []string
 }
 
-// Add adds the flags to a command.
-func (f *SourceFlags) Add(c *cobra.Command) {
+// Register adds the flags to a command.
+func (f *SourceFlags) Register(c *cobra.Command) {
 	c.Flags().StringVar(&f.escrow, "escrow", "", "take the DKEK from the escrow that your `FILE` belongs to, or pick one from a directory")
 	c.Flags().StringSliceVar(&f.with, "with", nil,
 		"`NAMES` of the people who will enter their escrow files; by default operators first")
@@ -40,11 +40,11 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 	if f.kcv != "" {
 		kcv, err := dkek.ParseKCV(f.kcv)
 		if err != nil {
-			return nil, cli.Usage("--kcv: %v", err)
+			return nil, cli.UsageErrorf("--kcv: %v", err)
 		}
 		source.KCV = kcv.String()
 	}
-	if source.At, err = cli.ParseAt(f.at); err != nil || f.escrow == "" || userfile.IsDir(f.escrow) {
+	if source.At, err = cli.ParseAtFlag(f.at); err != nil || f.escrow == "" || userfile.IsDir(f.escrow) {
 		return source, err
 	}
 	file, err := a.ReadEscrow(ctx, f.escrow, "")
@@ -52,14 +52,14 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 		return nil, err
 	}
 	source.Escrow = file.Content
-	if file.Identities = flags.EscrowKeys(a); file.Identities == nil {
+	if file.Identities = flags.EscrowKeyLoader(a); file.Identities == nil {
 		file.Identities = func(context.Context) ([]*age.X25519Identity, error) { return nil, nil }
 	}
 	if _, err = file.Check(ctx); errors.Is(err, escrow.ErrWrongIdentity) {
 		if flags.Options.SendShare {
-			return nil, cli.Hint("--send-share requires your own escrow file and escrow key (--identity)", err)
+			return nil, cli.WithHint("--send-share requires your own escrow file and escrow key (--identity)", err)
 		}
-		a.Say("note: %s is not for your escrow key, so its share is not checked: its owner can run nodectl dkek check",
+		a.Infof("note: %s is not for your escrow key, so its share is not checked: its owner can run nodectl dkek check",
 			f.escrow)
 		return source, nil
 	}

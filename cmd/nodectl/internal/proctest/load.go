@@ -119,7 +119,7 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 		case dice < 0 || old == nil:
 			if !l.mayMake() {
 				// Otherwise it would only use keys, and keep the nodes too busy for anything else.
-				retry.Pause(ctx, demo.PollEvery)
+				retry.Sleep(ctx, demo.PollInterval)
 				continue
 			}
 			name, typ := fmt.Sprintf("%s/%d-%05d", l.Folder, worker, n), l.KeyType(rng)
@@ -136,7 +136,7 @@ func (l *Ledger) Run(ctx context.Context, worker int, connect func(*rand.Rand) (
 			if used := l.any(rng); used != nil {
 				l.use(ctx, c, used)
 			} else {
-				retry.Pause(ctx, demo.PollEvery)
+				retry.Sleep(ctx, demo.PollInterval)
 			}
 		}
 	}

@@ -74,7 +74,7 @@ func RunNode() {
 		if err != nil {
 			return nil, err
 		}
-		return daemon.StartTimed(ctx, cfg, logger, node.Timing{Heartbeat: heartbeat})
+		return daemon.StartWithTiming(ctx, cfg, logger, node.Timing{Heartbeat: heartbeat})
 	}
 	a := &cli.App{
 		Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv,

@@ -104,7 +104,7 @@ func (s *SecretSearch) search(folder string, said map[string][]byte) {
 	s.t.Helper()
 	places := map[string][]byte{}
 	maps.Copy(places, said)
-	if err := cli.FilesInUse(os.DirFS(folder), func(path string, content []byte) error {
+	if err := cli.WalkLiveDir(os.DirFS(folder), func(path string, content []byte) error {
 		places[filepath.Join(folder, path)] = content
 		return nil
 	}); err != nil {

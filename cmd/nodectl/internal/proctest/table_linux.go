@@ -16,7 +16,7 @@ import (
 func CheckTable(t testing.TB, show func(io.Writer), piped string, shown, hidden []string) {
 	t.Helper()
 	var out strings.Builder
-	(&cli.App{Streams: cli.Streams{Out: &out}}).Show(nil, show)
+	(&cli.App{Streams: cli.Streams{Out: &out}}).PrintResult(nil, show)
 	if strings.Join(strings.Fields(out.String()), " ") != piped {
 		t.Errorf("in a pipe:\n%s", &out)
 	}
@@ -44,7 +44,7 @@ func onTerminal(t testing.TB, width uint16, show func(io.Writer)) string {
 	}
 	go func() {
 		defer terminal.Close()
-		(&cli.App{Streams: cli.Streams{Out: terminal, Err: terminal}}).Show(nil, show)
+		(&cli.App{Streams: cli.Streams{Out: terminal, Err: terminal}}).PrintResult(nil, show)
 	}()
 	text, _ := io.ReadAll(screen) // it ends with EIO
 	return strings.ReplaceAll(string(text), "\r", "")

@@ -44,7 +44,7 @@ func Eventually(t testing.TB, what string, check func(ctx context.Context) error
 		if ctx.Err() == nil || last == nil {
 			last = err
 		}
-		if retry.Pause(ctx, pauseAfter(time.Since(began))) != nil {
+		if retry.Sleep(ctx, pauseAfter(time.Since(began))) != nil {
 			t.Fatalf("not so after %v: %s: %v", SettleTime, what, last)
 		}
 	}
@@ -53,7 +53,7 @@ func Eventually(t testing.TB, what string, check func(ctx context.Context) error
 // pauseAfter returns the pause after a check that took this long. A check that starts a process would otherwise take
 // the processor from the nodes for which it waits.
 func pauseAfter(took time.Duration) time.Duration {
-	return min(max(demo.PollEvery, 4*took), time.Second)
+	return min(max(demo.PollInterval, 4*took), time.Second)
 }
 
 func (p *Cluster) Eventually(what string, check func(ctx context.Context) error) {

@@ -17,7 +17,7 @@ func TestBytesLeaveTheRelayOnlyWhenTheAgentAsks(t *testing.T) {
 			t.Fatalf("without a rule: %v, and the bytes were sent %d times", err, reads)
 		}
 		r.cluster.set(func(ctx context.Context) error {
-			got = string(tobesigned.From(ctx)) + string(tobesigned.From(ctx))
+			got = string(tobesigned.FromContext(ctx)) + string(tobesigned.FromContext(ctx))
 			return nil
 		})
 		if _, err := r.Sign(ctx, "app/a", make([]byte, 32), crypto.SHA256); err != nil || reads != 1 || got != "messagemessage" {
@@ -29,8 +29,8 @@ func TestBytesLeaveTheRelayOnlyWhenTheAgentAsks(t *testing.T) {
 func TestAnOlderRelayIsServedWithoutBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, got := newRig(t), []byte("not asked for")
-		r.cluster.set(func(ctx context.Context) error { got = tobesigned.From(ctx); return nil })
-		conn, err := r.connect(t.Context(), DefaultPatience)
+		r.cluster.set(func(ctx context.Context) error { got = tobesigned.FromContext(ctx); return nil })
+		conn, err := r.connect(t.Context(), DefaultReconnectTimeout)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// DefaultPatience is enough for a restart of the agent.
-	DefaultPatience = 5 * time.Second
+	// DefaultReconnectTimeout is enough for a restart of the agent.
+	DefaultReconnectTimeout = 5 * time.Second
 	// startPatience multiplies the patience for a program's first look at the token. A server ends if that fails.
 	startPatience = 6
 
@@ -34,9 +34,9 @@ const (
 // Config says how a relay reaches its agent.
 type Config struct {
 	Dial func(context.Context) (net.Conn, error)
-	// Patience is how long the agent may be away before calls fail. It is counted from the first call that
+	// ReconnectTimeout is how long the agent may be away before calls fail. It is counted from the first call that
 	// misses the agent. Later calls fail quickly, because each of them blocks a whole worker of nginx.
-	Patience time.Duration
+	ReconnectTimeout time.Duration
 	// Program and PID name the program in the agent's log.
 	Program string
 	PID     int
@@ -99,7 +99,7 @@ func (c *Client) ask(ctx context.Context, r request, patience time.Duration) ([]
 func (c *Client) exchange(ctx context.Context, conn net.Conn, message []byte) (answers []answer, heard time.Time, err error) {
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
-	silence := max(c.config.Patience, minSilence)
+	silence := max(c.config.ReconnectTimeout, minSilence)
 	heard = time.Now()
 	if err = conn.SetDeadline(heard.Add(silence)); err == nil {
 		_, err = conn.Write(message)
@@ -120,7 +120,7 @@ func (c *Client) exchange(ctx context.Context, conn net.Conn, message []byte) (a
 			return answers, heard, nil
 		case a.WantsMessage:
 			// If the agent has stopped waiting and closed the connection, its answer is still there to be read.
-			_ = (&sender{conn: conn}).write(attachment{tobesigned.From(ctx)})
+			_ = (&sender{conn: conn}).write(attachment{tobesigned.FromContext(ctx)})
 		}
 		_ = conn.SetDeadline(heard.Add(silence)) // fails only if the connection is closed, which the next read tells
 	}
@@ -208,7 +208,7 @@ func (c *Client) missed(since time.Time, cause error) {
 		c.away.since = since
 	}
 	c.away.last = time.Now()
-	if !c.away.logged && time.Since(c.away.since) >= min(warnAfter, c.config.Patience) {
+	if !c.away.logged && time.Since(c.away.since) >= min(warnAfter, c.config.ReconnectTimeout) {
 		c.away.logged = true
 		c.config.Log.Warn("the agent does not answer", "error", cause, "hint", noAgentHint)
 	}

@@ -75,7 +75,7 @@ func TestWaitsAreBounded(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newRig(t)
 				r.listen(c.accept)
-				for _, want := range []time.Duration{DefaultPatience, 0, 0} {
+				for _, want := range []time.Duration{DefaultReconnectTimeout, 0, 0} {
 					if d, err := took(r.sign); !hasCode(err, api.CodeUnavailable) || !strings.Contains(err.Error(), c.said) || d < want || d > want+briefly {
 						t.Errorf("%v after %v: want %v", err, d, want)
 					}
@@ -101,7 +101,7 @@ func TestAFrozenAgentEndsACall(t *testing.T) {
 			r.server.greet(conn)
 			conn.Read(make([]byte, 1))
 		})
-		if d, err := took(r.sign); !hasCode(err, api.CodeUnavailable) || d != DefaultPatience {
+		if d, err := took(r.sign); !hasCode(err, api.CodeUnavailable) || d != DefaultReconnectTimeout {
 			t.Errorf("%v after %v", err, d)
 		}
 	})
@@ -144,7 +144,7 @@ func TestListsDuringAnOutage(t *testing.T) {
 			}
 		}
 		r.stop()
-		time.AfterFunc(5*DefaultPatience, r.start)
+		time.AfterFunc(5*DefaultReconnectTimeout, r.start)
 		lists("the first list waits longer")
 
 		r.cluster.set(func(ctx context.Context) error {

@@ -17,7 +17,7 @@ var _ agent.Custodian = (*Client)(nil)
 // Identity returns the cluster's ID and the agent's prefix, as the agent last gave them.
 func (c *Client) Identity(ctx context.Context) (cluster, prefix string, err error) {
 	if c.lastGreeting() == nil {
-		conn, err := c.connect(ctx, startPatience*c.config.Patience)
+		conn, err := c.connect(ctx, startPatience*c.config.ReconnectTimeout)
 		if err != nil {
 			return "", "", err
 		}
@@ -48,7 +48,7 @@ func (c *Client) list(ctx context.Context, id listID) ([]answer, error) {
 	c.mu.Lock()
 	kept, known := c.kept[id]
 	c.mu.Unlock()
-	patience := c.config.Patience
+	patience := c.config.ReconnectTimeout
 	if !known {
 		patience *= startPatience
 	}
@@ -168,7 +168,7 @@ func (c *Client) Report(ctx context.Context, key, text string) error {
 }
 
 func (c *Client) askKey(ctx context.Context, r request) (api.Key, error) {
-	answers, err := c.ask(ctx, r, c.config.Patience)
+	answers, err := c.ask(ctx, r, c.config.ReconnectTimeout)
 	if err != nil {
 		return api.Key{}, err
 	}
@@ -179,7 +179,7 @@ func (c *Client) askKey(ctx context.Context, r request) (api.Key, error) {
 }
 
 func (c *Client) askData(ctx context.Context, r request) (data []byte, err error) {
-	answers, err := c.ask(ctx, r, c.config.Patience)
+	answers, err := c.ask(ctx, r, c.config.ReconnectTimeout)
 	for _, a := range answers { // none for an empty plaintext
 		data = append(data, a.Data...)
 	}

@@ -16,7 +16,7 @@ var _ agent.Certifier = (*Client)(nil)
 
 // Certificate implements agent.Certifier.
 func (c *Client) Certificate(ctx context.Context, key string) (chain [][]byte, err error) {
-	answers, err := c.ask(ctx, request{Method: methodChain, Key: key}, c.config.Patience)
+	answers, err := c.ask(ctx, request{Method: methodChain, Key: key}, c.config.ReconnectTimeout)
 	for _, a := range answers {
 		chain = append(chain, a.Data)
 	}
@@ -50,7 +50,7 @@ func (s *Server) managed(ctx context.Context, c *call) (manager, api.Key, error)
 		return nil, api.Key{}, unsupported("the method %.40q", c.Method)
 	}
 	key, err := s.Custodian.Key(ctx, c.Key)
-	if family := keytype.Named(key.Type).Family; err == nil && family != keytype.RSA && family != keytype.EC && family != keytype.AES {
+	if family := keytype.ByName(key.Type).Family; err == nil && family != keytype.RSA && family != keytype.EC && family != keytype.AES {
 		err = &api.Error{Code: api.CodeUnsupported, Message: "a relay changes only the keys that PKCS #11 has", Hint: "use nodectl key"}
 	}
 	return m, key, err
@@ -77,7 +77,7 @@ func (s *Server) setChain(ctx context.Context, c *call) error {
 }
 
 func (s *Server) delete(ctx context.Context, c *call) error {
-	if s.KeepKeys {
+	if s.DenyDelete {
 		return &api.Error{Code: api.CodeNotAllowed, Message: "the agent runs with --pkcs11-keep-keys", Hint: "use nodectl key delete"}
 	}
 	m, _, err := s.managed(ctx, c)

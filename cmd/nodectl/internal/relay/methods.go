@@ -153,7 +153,7 @@ func (s *Server) create(ctx context.Context, c *call) error {
 
 // ofToken reports whether a request is for a pair of the token's families, and leaves the rest to the cluster's policy.
 func ofToken(spec *api.KeyCreateRequest) bool {
-	family := keytype.Named(spec.Type).Family
+	family := keytype.ByName(spec.Type).Family
 	pair := family == keytype.RSA || family == keytype.EC || family == "" // the cluster says what is wrong with an unknown type
 	return pair && !spec.Legacy && spec.Copies == 0 && len(spec.Clients) == 0 && spec.RotateEverySeconds == 0
 }

@@ -128,7 +128,7 @@ func newRig(t *testing.T) *rig {
 		default:
 		}
 	}))
-	r.Client = New(Config{Dial: r.dial, Patience: DefaultPatience, Program: "nginx", PID: 7, Log: slog.New(slog.NewTextHandler(&r.log, nil))})
+	r.Client = New(Config{Dial: r.dial, ReconnectTimeout: DefaultReconnectTimeout, Program: "nginx", PID: 7, Log: slog.New(slog.NewTextHandler(&r.log, nil))})
 	r.start()
 	t.Cleanup(func() { r.stop(); r.serving.Wait() })
 	return r

@@ -20,10 +20,10 @@ const relayTime = 30 * time.Second
 
 // Server is the agent's side.
 type Server struct {
-	Custodian agent.Custodian
-	Cluster   func() string // returns the ID from which the token's serial number is derived
-	Prefix    string        // relays see, use and make only keys whose names begin with it
-	KeepKeys  bool          // relays delete no key
+	Custodian  agent.Custodian
+	Cluster    func() string // returns the ID from which the token's serial number is derived
+	Prefix     string        // relays see, use and make only keys whose names begin with it
+	DenyDelete bool          // relays delete no key
 	// Certificates returns those that the token has, as DER.
 	Certificates func() [][]byte
 	// Report is told of a call of a program that its relay has refused.

@@ -54,7 +54,7 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 			if err := o.read(c.Context(), a, args); err != nil {
 				return err
 			}
-			return a.InSession(c, o.run)
+			return a.WithSession(c, o.run)
 		},
 	}
 	f := c.Flags()
@@ -67,9 +67,9 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 	f.BoolVar(&o.Rekey, "rekey", false, "replace the DKEK, with a new escrow for the named people")
 	f.BoolVar(&o.Retire, "retire", false, "erase the shares of the former DKEK")
 	o.rekey.add(c)
-	o.source.Add(c)
-	o.plan.Add(a, c)
-	o.plan.AddFiles(c)
+	o.source.Register(c)
+	o.plan.Register(a, c)
+	o.plan.RegisterFileFlags(c)
 	return c
 }
 
@@ -78,7 +78,7 @@ func (o *changeOptions) read(ctx context.Context, a *cli.App, args []string) (er
 	if err := checkCodes("--add", o.Add...); err != nil {
 		return err
 	} else if len(args) > 0 && !o.Rekey {
-		return cli.Usage("only --rekey takes arguments: repeat --add or --remove for each node")
+		return cli.UsageErrorf("only --rekey takes arguments: repeat --add or --remove for each node")
 	} else if o.Escrow, err = o.rekey.readPeople(ctx, a, args); err != nil {
 		return err
 	}
@@ -104,17 +104,17 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	}
 	d, err := s.DKEKStatus(ctx)
 	if err != nil {
-		return cli.Hint(repeatHint, err)
+		return cli.WithHint(repeatHint, err)
 	}
-	secondCluster := describe.SecondClusterRuns(ctx, s.Client)
-	r := changeResult{Review: plancmd.ReviewOf(p), KCV: d.KCV, Next: o.advice(d, secondCluster)}
+	secondCluster := describe.IsSecondClusterRunning(ctx, s.Client)
+	r := changeResult{Review: plancmd.NewReview(p), KCV: d.KCV, Next: o.advice(d, secondCluster)}
 	if st, _ := s.ClusterStatus(ctx); len(st.RebuiltFrom) > 0 && len(d.FormerDevices) > 0 {
 		r.Next = append([]string{hints.BeforeWipingInherited}, r.Next...)
 	}
 	if o.Rekey {
 		r.Sharing = escrowSharing(ctx, s, d)
 	}
-	return s.App.Show(r, func(w io.Writer) {
+	return s.App.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "KCV", r.KCV)
 		if r.Sharing != "" {
 			cli.Row(w, "sharing", r.Sharing+": nodectl dkek check must show this for every new escrow file")
@@ -159,5 +159,5 @@ func escrowSharing(ctx context.Context, s *cli.Session, d api.DKEK) string {
 		return ""
 	}
 	ended, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: d.Escrow.Ceremony}) // old ceremonies are forgotten
-	return causes.SharingOf(ended)
+	return causes.EscrowSharingHash(ended)
 }

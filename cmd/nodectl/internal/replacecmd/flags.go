@@ -35,7 +35,7 @@ func (o *rekeyFlags) add(c *cobra.Command) {
 // readPeople returns the people of the new escrow, from person files and from --person.
 func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string) (people []api.EscrowPerson, _ error) {
 	if n := len(paths) + len(o.people); n == 1 || o.threshold != 0 && (o.threshold < 2 || o.threshold > n) {
-		return nil, cli.Usage("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
+		return nil, cli.UsageErrorf("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
 	}
 	for _, path := range paths {
 		p, err := personcmd.Read(ctx, a, path)
@@ -47,7 +47,7 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 	for i, text := range o.people { // errors do not repeat it: a secret key may stand where the recipient should
 		name, recipient, found := strings.Cut(text, "=")
 		if !found || escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}) != nil {
-			return nil, cli.Usage("--person, number %d: want a name and a public age key, as in carol=age1...", i+1)
+			return nil, cli.UsageErrorf("--person, number %d: want a name and a public age key, as in carol=age1...", i+1)
 		}
 		people = append(people, api.EscrowPerson{Name: name, Recipient: recipient})
 	}
@@ -58,7 +58,7 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 func checkCodes(flag string, nodes ...string) error {
 	for _, text := range nodes {
 		if _, err := nodecode.Parse(text); err != nil && nodecode.HasPrefix(text) {
-			return cli.Hint(nodecode.WrappedHint, cli.Usage("%s: %v", flag, err))
+			return cli.WithHint(nodecode.LineWrapHint, cli.UsageErrorf("%s: %v", flag, err))
 		}
 	}
 	return nil

@@ -57,7 +57,7 @@ func Command(a *cli.App) *cobra.Command {
 			if err := o.read(c.Context(), a, args); err != nil {
 				return err
 			}
-			return a.InSession(c, o.run)
+			return a.WithSession(c, o.run)
 		},
 	}
 	f := c.Flags()
@@ -67,8 +67,8 @@ func Command(a *cli.App) *cobra.Command {
 		"go on even if the member has the last working device or the last copy of a key")
 	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
 	o.rekey.add(c)
-	o.plan.Add(a, c)
-	o.plan.AddFiles(c)
+	o.plan.Register(a, c)
+	o.plan.RegisterFileFlags(c)
 	return c
 }
 
@@ -81,9 +81,9 @@ func (o *options) read(ctx context.Context, a *cli.App, args []string) (err erro
 	}
 	switch people := len(args[1:]) + len(o.rekey.people); {
 	case !o.Stolen && (o.Retire || people > 0 || o.Hosts != api.RekeyHosts{}):
-		return cli.Usage("--retire, --writer, --checker and the people of an escrow need --stolen")
+		return cli.UsageErrorf("--retire, --writer, --checker and the people of an escrow need --stolen")
 	case !o.Stolen && o.With == "":
-		return cli.Usage("give --with the code that nodectl node setup printed on the new machine")
+		return cli.UsageErrorf("give --with the code that nodectl node setup printed on the new machine")
 	}
 	o.Escrow, err = o.rekey.readPeople(ctx, a, args[1:])
 	return err
@@ -103,11 +103,11 @@ func (o *options) run(ctx context.Context, s *cli.Session) error {
 	if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
 		return err
 	}
-	r := result{Review: plancmd.ReviewOf(p)}
+	r := result{Review: plancmd.NewReview(p)}
 	if err := o.findWhatIsLeft(ctx, s, &r); err != nil {
-		return cli.Hint(repeatHint, err)
+		return cli.WithHint(repeatHint, err)
 	}
-	return s.App.Show(r, r.write)
+	return s.App.PrintResult(r, r.write)
 }
 
 const repeatHint = "the plan is done; give the same command again to see what is left for you"
@@ -154,7 +154,7 @@ func (o *options) findWhatIsLeft(ctx context.Context, s *cli.Session, r *result)
 		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, st.DKEK)...)
 	}
 	if r.Sharing = escrowSharing(ctx, s, st.DKEK); r.Sharing != "" {
-		s.App.Say("nodectl dkek check must show the sharing %s for every new escrow file", r.Sharing)
+		s.App.Infof("nodectl dkek check must show the sharing %s for every new escrow file", r.Sharing)
 	}
 	return nil
 }

@@ -17,8 +17,8 @@ import (
 
 // Command returns nodectl seal.
 func Command(a *cli.App) *cobra.Command {
-	return cli.Noun("seal", "unseal a node, and make or check a copy of its seal secret",
-		a.EnterCommand("seal enter", api.SecretSeal, "seal secret", "unseal a node with its seal secret, over its socket"),
+	return cli.GroupCommand("seal", "unseal a node, and make or check a copy of its seal secret",
+		a.SendSecretCommand("seal enter", api.SecretSeal, "seal secret", "unseal a node with its seal secret, over its socket"),
 		sealNew(a), sealCopy(a), sealCheck(a))
 }
 
@@ -82,10 +82,10 @@ func copyFlags(c *cobra.Command, out, name *string) {
 // showCopy writes the copy that the flags name, and shows the result.
 func showCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if out == "" {
-		return cli.Usage("want --out FILE")
+		return cli.UsageErrorf("want --out FILE")
 	}
 	if name == "" {
-		name = cli.NameOf(out)
+		name = cli.NameFromPath(out)
 	}
 	if err := cli.CheckName(name); err != nil {
 		return err
@@ -93,7 +93,7 @@ func showCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if err := WriteCopy(a, seal, out, name); err != nil {
 		return err
 	}
-	return a.Show(map[string]string{"name": name, "out": out}, func(io.Writer) {})
+	return a.PrintResult(map[string]string{"name": name, "out": out}, func(io.Writer) {})
 }
 
 // WriteCopy writes a copy of a node's seal secret to a new file that only its owner can read.
@@ -109,7 +109,7 @@ func WriteCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if err != nil {
 		return err
 	}
-	a.Say("wrote %s: keep it where the node's disk is not", out)
+	a.Infof("wrote %s: keep it where the node's disk is not", out)
 	return nil
 }
 
@@ -132,19 +132,19 @@ A node that waits for its seal secret gets it from this command.`,
 			if len(files) > 0 {
 				source = "file:" + files[0]
 			}
-			health, err := Check(ctx, a, source)
+			health, err := CheckCopy(ctx, a, source)
 			if err != nil {
 				return err
 			}
-			return a.Done(health, "this is the node's seal secret: keep the copy apart from its disk")
+			return a.ReportSuccess(health, "this is the node's seal secret: keep the copy apart from its disk")
 		},
 	}
 	return c
 }
 
-// Check has the node compare a copy with its seal secret. A node that waits for its secret takes the copy.
-func Check(ctx context.Context, a *cli.App, source string) (health api.Health, err error) {
-	err = a.Enter(ctx, api.SecretSeal, &health, cli.Question{What: "seal secret", Source: source, Key: true})
+// CheckCopy has the node compare a copy with its seal secret. A node that waits for its secret takes the copy.
+func CheckCopy(ctx context.Context, a *cli.App, source string) (health api.Health, err error) {
+	err = a.SendSecrets(ctx, api.SecretSeal, &health, cli.SecretInput{Name: "seal secret", Source: source, IsSealSecret: true})
 	return health, withMismatchHint(err)
 }
 
@@ -152,7 +152,7 @@ func Check(ctx context.Context, a *cli.App, source string) (health api.Health, e
 func withMismatchHint(err error) error {
 	var said *api.Error
 	if errors.As(err, &said) && said.Code == api.CodeWrongState {
-		return cli.Hint("find the right copy, or make one now, while the node runs: docs/repair/repair-start.md#restore-the-seal-secret",
+		return cli.WithHint("find the right copy, or make one now, while the node runs: docs/repair/repair-start.md#restore-the-seal-secret",
 			errors.New("this is another seal secret than the node's"))
 	}
 	return err

@@ -24,14 +24,14 @@ const (
 )
 
 // ServeHTTP answers until ctx ends, and returns nil when the requests under way are answered or their
-// [Grace] is over. It sets the server's limits, log, base context and ConnState.
+// [WithGracePeriod] is over. It sets the server's limits, log, base context and ConnState.
 func ServeHTTP(ctx context.Context, server *http.Server, listener net.Listener, log *slog.Logger) error {
 	return ServeLimited(ctx, server, listener, maxConnections, log)
 }
 
 // ServeLimited is [ServeHTTP] with a lower limit of TCP connections.
 func ServeLimited(ctx context.Context, server *http.Server, listener net.Listener, limit int, log *slog.Logger) error {
-	requests, cancel := Grace(ctx)
+	requests, cancel := WithGracePeriod(ctx)
 	defer cancel()
 	open := &connections{quiet: map[net.Conn]*list.Element{}}
 	if listener.Addr().Network() == "tcp" { // others than the owner can connect, and must not use up the descriptors
@@ -44,7 +44,7 @@ func ServeLimited(ctx context.Context, server *http.Server, listener net.Listene
 	server.RegisterOnShutdown(open.closeSilent)
 	defer server.Close()
 	failed := make(chan error, 1)
-	go func() { failed <- server.Serve(accept.Retrying(listener, log)) }()
+	go func() { failed <- server.Serve(accept.WithRetry(listener, log)) }()
 	select {
 	case err := <-failed:
 		if ctx.Err() == nil {

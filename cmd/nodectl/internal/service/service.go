@@ -17,15 +17,15 @@ import (
 // unread takes signals that need no action. Package signal drops them when it is full.
 var unread = make(chan os.Signal, 1)
 
-// Survive keeps SIGHUP and SIGPIPE from ending the process, for the rest of its life. SIGHUP comes from
+// IgnoreHUPAndPIPE keeps SIGHUP and SIGPIPE from ending the process, for the rest of its life. SIGHUP comes from
 // a terminal that closes and from programs that renew certificates or rotate logs. SIGPIPE comes when
 // the reader of the log has gone. systemd takes both for a clean end, and would not restart the service.
 //
 // The signals are caught, not ignored: a child process would inherit that they are ignored.
-func Survive() { signal.Notify(unread, syscall.SIGHUP, syscall.SIGPIPE) }
+func IgnoreHUPAndPIPE() { signal.Notify(unread, syscall.SIGHUP, syscall.SIGPIPE) }
 
-// HideMemory is for a process that holds a caller's key. Programs that it starts are not affected.
-func HideMemory() error {
+// SetNonDumpable is for a process that holds a caller's key. Programs that it starts are not affected.
+func SetNonDumpable() error {
 	if err := secret.SetNonDumpable(); err != nil {
 		return fmt.Errorf("keep the key out of core dumps: %w", err)
 	}
@@ -35,8 +35,8 @@ func HideMemory() error {
 // lastAnswers is how long requests under way may take after the signal to stop.
 const lastAnswers = 3 * time.Second
 
-// Grace returns the context for requests. It ends some seconds after ctx, or with cancel.
-func Grace(ctx context.Context) (_ context.Context, cancel func()) {
+// WithGracePeriod returns the context for requests. It ends some seconds after ctx, or with cancel.
+func WithGracePeriod(ctx context.Context) (_ context.Context, cancel func()) {
 	requests, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	go func() {
 		defer cancel()

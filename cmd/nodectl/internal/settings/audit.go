@@ -40,12 +40,12 @@ func sinkSetting(required bool) string {
 func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 	for _, required := range []bool{true, false} {
 		for _, url := range c.SinkURLs(required) {
-			if sinks, err = auditsink.Add(sinks, url, required, c.Name); err != nil {
-				return nil, cli.Hint("see docs/tasks/audit.md; a comma in a URL is written as %2C", cli.Usage("%s: %v", sinkSetting(required), err))
+			if sinks, err = auditsink.ParseAndAppend(sinks, url, required, c.Name); err != nil {
+				return nil, cli.WithHint("see docs/tasks/audit.md; a comma in a URL is written as %2C", cli.UsageErrorf("%s: %v", sinkSetting(required), err))
 			}
 			if path, isFile := strings.CutPrefix(sinks[len(sinks)-1].Name, "file:"); isFile && c.isNodesOwn(path) {
-				return nil, cli.Hint("name a file elsewhere, such as /var/log/keycustodian/audit.jsonl",
-					cli.Usage("%s: %s is in the data folder, or is a file of the device or the seal secret", sinkSetting(required), path))
+				return nil, cli.WithHint("name a file elsewhere, such as /var/log/keycustodian/audit.jsonl",
+					cli.UsageErrorf("%s: %s is in the data folder, or is a file of the device or the seal secret", sinkSetting(required), path))
 			}
 		}
 	}

@@ -14,22 +14,22 @@ type Backups struct{ Dir, Every, Keep string }
 // Parse returns how often backups are written and how many are kept, or 0 for the defaults.
 func (b Backups) Parse() (every time.Duration, keep int, err error) {
 	if b.Dir == "" && b != (Backups{}) {
-		return 0, 0, cli.Usage("backup-every and backup-keep need backup-dir: without it no backups are written")
+		return 0, 0, cli.UsageErrorf("backup-every and backup-keep need backup-dir: without it no backups are written")
 	}
 	if b.Dir != "" && !filepath.IsAbs(b.Dir) {
-		return 0, 0, cli.Usage("backup-dir %.80q is not an absolute path", b.Dir)
+		return 0, 0, cli.UsageErrorf("backup-dir %.80q is not an absolute path", b.Dir)
 	}
 	if b.Every != "" {
 		if every, err = cli.ParseDuration(b.Every); err != nil {
-			return 0, 0, cli.Usage("backup-every %.40q: %v", b.Every, err)
+			return 0, 0, cli.UsageErrorf("backup-every %.40q: %v", b.Every, err)
 		}
 		if every < time.Second {
-			return 0, 0, cli.Usage("backup-every %.40q is less than a second", b.Every)
+			return 0, 0, cli.UsageErrorf("backup-every %.40q is less than a second", b.Every)
 		}
 	}
 	if b.Keep != "" {
 		if keep, err = strconv.Atoi(b.Keep); err != nil || keep < 1 {
-			return 0, 0, cli.Usage("backup-keep %.40q is not a number of backups, 1 or more", b.Keep)
+			return 0, 0, cli.UsageErrorf("backup-keep %.40q is not a number of backups, 1 or more", b.Keep)
 		}
 	}
 	return every, keep, nil

@@ -62,9 +62,9 @@ type Config struct {
 
 // Setting is one line of the table from which flags, variables, fields and help are made.
 type Setting struct {
-	Name, Otherwise, help string
-	value                 *string
-	Scope                 Scope
+	Name, Default, help string
+	value               *string
+	Scope               Scope
 }
 
 // Scope determines whether node setup --settings-from copies a setting from another node.
@@ -137,19 +137,19 @@ func (c *Config) Settings() []Setting {
 	}
 }
 
-// Add adds a flag for every setting.
-func (c *Config) Add(command *cobra.Command) {
+// RegisterFlags adds a flag for every setting.
+func (c *Config) RegisterFlags(command *cobra.Command) {
 	for _, s := range c.Settings() {
 		help := s.help
-		if s.Otherwise != "" {
-			help += fmt.Sprintf(" (default %q)", s.Otherwise)
+		if s.Default != "" {
+			help += fmt.Sprintf(" (default %q)", s.Default)
 		}
 		command.Flags().StringVar(s.value, s.Name, "", help)
 	}
 }
 
-// Variable is the environment variable of a setting.
-func (s Setting) Variable() string {
+// EnvVar is the environment variable of a setting.
+func (s Setting) EnvVar() string {
 	return "KEYCUSTODIAN_" + strings.ToUpper(strings.ReplaceAll(s.Name, "-", "_"))
 }
 
@@ -199,7 +199,7 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 			if errors.As(err, &known) {
 				hint = known.Hint
 			}
-			return cli.Hint(hint, &cli.UsageError{Cause: fmt.Errorf("%s: %w", path, err)})
+			return cli.WithHint(hint, &cli.UsageError{Cause: fmt.Errorf("%s: %w", path, err)})
 		}
 		if err := checkPlace(path, file["dir"]); err != nil {
 			return err
@@ -211,12 +211,12 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 			if *s.value == "" {
 				return emptySetting(s.Name)
 			}
-		case getenv(s.Variable()) != "":
-			*s.value = getenv(s.Variable())
+		case getenv(s.EnvVar()) != "":
+			*s.value = getenv(s.EnvVar())
 		case file[s.Name] != "":
 			*s.value = file[s.Name]
 		default:
-			*s.value = s.Otherwise
+			*s.value = s.Default
 		}
 		*s.value = strings.TrimSpace(*s.value)
 	}
@@ -235,13 +235,13 @@ func checkPlace(path, dir string) error {
 	if errHere != nil || errThere == nil && os.SameFile(here, there) {
 		return nil
 	}
-	return cli.Hint("correct the paths in it; in a folder of nodectl dev, nodectl dev --dir FOLDER does that when it starts",
-		cli.Usage("%s was moved or copied: it has the data folder %s beside it, but names %s", path, beside, dir))
+	return cli.WithHint("correct the paths in it; in a folder of nodectl dev, nodectl dev --dir FOLDER does that when it starts",
+		cli.UsageErrorf("%s was moved or copied: it has the data folder %s beside it, but names %s", path, beside, dir))
 }
 
 // emptySetting refuses an empty setting, since its default is most likely not what was meant.
 func emptySetting(name string) error {
-	return cli.Hint("give it a value, or leave it out for its default", cli.Usage("%s is empty", name))
+	return cli.WithHint("give it a value, or leave it out for its default", cli.UsageErrorf("%s is empty", name))
 }
 
 // Parse reads YAML: one mapping from settings to text, or to a list for a setting with several
@@ -305,15 +305,15 @@ func (c *Config) validate() error {
 	if c.Name == "" {
 		host, err := os.Hostname()
 		if err != nil {
-			return cli.Usage("the host has no name: give --name")
+			return cli.UsageErrorf("the host has no name: give --name")
 		}
-		c.Name = cli.NameOf(host)
+		c.Name = cli.NameFromPath(host)
 	}
 	if err := cli.CheckName(c.Name); err != nil {
 		return err
 	}
 	if c.Dir == "" || !filepath.IsAbs(c.Dir) {
-		return cli.Usage("dir %.80q is not an absolute path", c.Dir)
+		return cli.UsageErrorf("dir %.80q is not an absolute path", c.Dir)
 	}
 	if c.Socket == "" {
 		c.Socket = filepath.Join(c.Dir, "socket")
@@ -322,20 +322,20 @@ func (c *Config) validate() error {
 		c.Device = c.DefaultDevice()
 	}
 	if c.Scratch == c.Device {
-		return cli.Usage("scratch is the node's own device: name another one, as it is erased for every proof")
+		return cli.UsageErrorf("scratch is the node's own device: name another one, as it is erased for every proof")
 	}
 	if strings.Contains(c.Scratch, "source=fd:") || strings.Contains(c.Scratch, "source=prompt") {
-		return cli.Usage("scratch: its PINs are fetched for every proof: give sources that can be read again, file:PATH or credential:NAME")
+		return cli.UsageErrorf("scratch: its PINs are fetched for every proof: give sources that can be read again, file:PATH or credential:NAME")
 	}
 	if strings.Contains(c.Device, "so-pin-source=fd:") || strings.Contains(c.Device, "so-pin-source=prompt") {
-		return cli.Hint("leave it out, and before a ceremony: nodectl device enter so-pin",
-			cli.Usage("device: its SO-PIN is read before and after shares are asked for: "+
+		return cli.WithHint("leave it out, and before a ceremony: nodectl device enter so-pin",
+			cli.UsageErrorf("device: its SO-PIN is read before and after shares are asked for: "+
 				"so-pin-source needs a source that can be read again, file:PATH or credential:NAME"))
 	}
-	if _, err := c.GreatestRoundTrip(); err != nil {
+	if _, err := c.MaxRoundTrip(); err != nil {
 		return err
 	}
-	if _, err := c.DrillTime(); err != nil {
+	if _, err := c.DrillInterval(); err != nil {
 		return err
 	}
 	if _, err := secret.ParseSource(c.SealSource, "seal-source"); err != nil {
@@ -350,40 +350,40 @@ func (c *Config) validate() error {
 		}
 		host, port, err := net.SplitHostPort(l.address)
 		if err != nil || strings.ContainsAny(l.address, " \t") {
-			return cli.Usage("%s %.80q is not host:port", l.name, l.address)
+			return cli.UsageErrorf("%s %.80q is not host:port", l.name, l.address)
 		}
 		if _, err := net.LookupPort("tcp", port); err != nil {
-			return cli.Usage("%s %.80q: %.40s is no port: it is a number up to 65535", l.name, l.address, port)
+			return cli.UsageErrorf("%s %.80q: %.40s is no port: it is a number up to 65535", l.name, l.address, port)
 		}
 		if ip := net.ParseIP(host); strings.HasSuffix(l.name, "advertise") && (host == "" || ip != nil && ip.IsUnspecified()) {
-			return cli.Usage("%s %.80q is no address that others can reach", l.name, l.address)
+			return cli.UsageErrorf("%s %.80q is no address that others can reach", l.name, l.address)
 		}
 	}
 	if c.APIListen != "" && samePort(c.Listen, c.APIListen) {
-		return cli.Hint("give api-listen a port of its own, or leave api-listen out: the API is then at listen",
-			cli.Usage("api-listen %q and listen %q are the same port", c.APIListen, c.Listen))
+		return cli.WithHint("give api-listen a port of its own, or leave api-listen out: the API is then at listen",
+			cli.UsageErrorf("api-listen %q and listen %q are the same port", c.APIListen, c.Listen))
 	}
 	for _, address := range c.PeerList() {
 		if err := fsm.ValidateAddress(address); err != nil {
-			return cli.Usage("peers: %v", err)
+			return cli.UsageErrorf("peers: %v", err)
 		}
 	}
 	if host, _, _ := net.SplitHostPort(c.Listen); c.Advertise == "" && (host == "" || net.ParseIP(host).IsUnspecified()) {
-		return cli.Usage("listen %q is no address at which others can reach this node: give --advertise HOST:PORT", c.Listen)
+		return cli.UsageErrorf("listen %q is no address at which others can reach this node: give --advertise HOST:PORT", c.Listen)
 	}
 	if (c.APICert == "") != (c.APICertKey == "") {
-		return cli.Usage("api-cert and api-cert-key go together")
+		return cli.UsageErrorf("api-cert and api-cert-key go together")
 	}
 	if c.TransitListen != "" && (samePort(c.Listen, c.TransitListen) || samePort(c.APIListen, c.TransitListen)) {
-		return cli.Usage("transit-listen %q needs a port of its own", c.TransitListen)
+		return cli.UsageErrorf("transit-listen %q needs a port of its own", c.TransitListen)
 	}
 	for _, other := range []string{c.Listen, c.APIListen, c.TransitListen} {
 		if samePort(other, c.HealthListen) {
-			return cli.Usage("health-listen %q needs a port of its own", c.HealthListen)
+			return cli.UsageErrorf("health-listen %q needs a port of its own", c.HealthListen)
 		}
 	}
 	if c.TransitListen != "" && c.APICert == "" {
-		return cli.Usage("transit-listen needs api-cert and api-cert-key: its clients check an ordinary certificate")
+		return cli.UsageErrorf("transit-listen needs api-cert and api-cert-key: its clients check an ordinary certificate")
 	}
 	if _, _, err := c.Backups.Parse(); err != nil {
 		return err
@@ -437,8 +437,8 @@ func addressList(text string) []string {
 	return addresses
 }
 
-// Shown returns the settings for display, without what may be a secret.
-func (c *Config) Shown() map[string]string {
+// Redacted returns the settings for display, without what may be a secret.
+func (c *Config) Redacted() map[string]string {
 	values := map[string]string{}
 	for _, s := range c.Settings() {
 		values[s.Name] = *s.value

@@ -21,17 +21,17 @@ func explainYAML(content []byte, err error) error {
 	for line := range strings.Lines(string(textfile.Plain(bytes.Clone(content)))) {
 		number++
 		if !utf8.ValidString(line) {
-			return cli.Hint("save the file in UTF-8", fmt.Errorf("line %d: it is not UTF-8", number))
+			return cli.WithHint("save the file in UTF-8", fmt.Errorf("line %d: it is not UTF-8", number))
 		}
 		if strings.HasPrefix(strings.TrimLeft(line, " "), "\t") {
-			return cli.Hint("write blanks in place of the tabs", fmt.Errorf("line %d: YAML takes no tabs there", number))
+			return cli.WithHint("write blanks in place of the tabs", fmt.Errorf("line %d: YAML takes no tabs there", number))
 		}
 		name, value, found := strings.Cut(line, ":")
 		value = strings.TrimSpace(value)
 		switch {
 		case !found || value == "" || strings.HasPrefix(strings.TrimSpace(name), "#"):
 		case strings.ContainsAny(value[:1], "%@`&*!|>"), value[0] == '[' && !strings.HasSuffix(value, "]"):
-			return cli.Hint(fmt.Sprintf("put it in quotes: %s: \"VALUE\"", secret.RedactName(strings.TrimSpace(name))),
+			return cli.WithHint(fmt.Sprintf("put it in quotes: %s: \"VALUE\"", secret.RedactName(strings.TrimSpace(name))),
 				fmt.Errorf("line %d: the value begins with %q, which means something else in YAML", number, value[:1]))
 		}
 	}

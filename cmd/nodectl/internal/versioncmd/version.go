@@ -112,9 +112,9 @@ versions of Raft and memberlist.`,
   nodectl version -o json`,
 		RunE: func(*cobra.Command, []string) error {
 			b := thisBuild(release)
-			err := a.Show(b, b.write)
+			err := a.PrintResult(b, b.write)
 			if !b.Wipes {
-				a.Say("copies of secrets may stay in this program's memory: for a node, use make build, " +
+				a.Infof("copies of secrets may stay in this program's memory: for a node, use make build, " +
 					"make build-hardware or a package, on Linux")
 			}
 			return err
@@ -138,7 +138,7 @@ pages already.`,
 				return err
 			}
 			b := thisBuild(release)
-			return help.WriteManual(args[0], c.Root(), help.Edition{Version: b.Release, Date: b.Date})
+			return help.WriteManual(args[0], c.Root(), help.ManFooter{Version: b.Release, Date: b.Date})
 		},
 	}
 }

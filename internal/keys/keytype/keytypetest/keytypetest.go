@@ -23,7 +23,7 @@ func Each(t *testing.T, supported, refused string, supports func(keytype.Type) b
 	t.Helper()
 	yes, no := strings.Fields(supported), strings.Fields(refused)
 	for _, name := range slices.Concat(yes, no) {
-		if keytype.Named(name).Name == "" {
+		if keytype.ByName(name).Name == "" {
 			t.Errorf("%s is no key type", name)
 		}
 	}

@@ -9,18 +9,18 @@ import (
 
 type watchKey struct{}
 
-// Watch returns a context for a custodian's Key or Encrypt, and a function that reports whether such a call was
+// WithTracking returns a context for a custodian's Key or Encrypt, and a function that reports whether such a call was
 // answered from a state that may be old. Under it, Encrypt first asks a majority for the newest version.
-func Watch(ctx context.Context) (_ context.Context, wasStale func() bool) {
+func WithTracking(ctx context.Context) (_ context.Context, wasStale func() bool) {
 	seen := new(atomic.Bool)
 	return context.WithValue(ctx, watchKey{}, seen), seen.Load
 }
 
-// IsWatched reports whether a context comes from [Watch].
-func IsWatched(ctx context.Context) bool { return ctx.Value(watchKey{}) != nil }
+// IsTracked reports whether a context comes from [WithTracking].
+func IsTracked(ctx context.Context) bool { return ctx.Value(watchKey{}) != nil }
 
-// Report is called by a custodian that answers from a state that may be old.
-func Report(ctx context.Context) {
+// Mark is called by a custodian that answers from a state that may be old.
+func Mark(ctx context.Context) {
 	if seen, ok := ctx.Value(watchKey{}).(*atomic.Bool); ok {
 		seen.Store(true)
 	}

@@ -12,9 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Unconfirmed is for a key that a node without a majority has shown. It returns an error that says to
+// CheckStaleVersion is for a key that a node without a majority has shown. It returns an error that says to
 // try again if ref is NAME@VERSION, and that version is not enabled.
-func Unconfirmed(key api.Key, ref string) error {
+func CheckStaleVersion(key api.Key, ref string) error {
 	for _, v := range key.Versions {
 		if v.State != api.VersionEnabled && ref == refOf(key, v.Number) {
 			return &api.Error{Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
@@ -24,9 +24,9 @@ func Unconfirmed(key api.Key, ref string) error {
 	return nil
 }
 
-// Confirm is called before a program is told that NAME or NAME@VERSION cannot be used. It returns an
+// ConfirmWithQuorum is called before a program is told that NAME or NAME@VERSION cannot be used. It returns an
 // error that says to try again if no majority confirms that. show is Custodian.Key.
-func Confirm(ctx context.Context, show func(context.Context, string) (api.Key, error), ref string) error {
+func ConfirmWithQuorum(ctx context.Context, show func(context.Context, string) (api.Key, error), ref string) error {
 	key, err := show(ctx, ref)
 	if err == nil && !strings.Contains(ref, "@") {
 		_, err = show(ctx, refOf(key, key.Newest))

@@ -28,7 +28,7 @@ func (dr *Drafter) adoptions(
 		if traits := devicekind.Named(code.DeviceKind); traits.Software || traits.Module {
 			continue
 		}
-		state, err := dr.AskPrepared(ctx, joiningMember(code).Endpoint, nil)
+		state, err := dr.QuerySetupState(ctx, joiningMember(code).Endpoint, nil)
 		switch card := state.Card; {
 		case err != nil && s.DKEK != nil: // otherwise checkPrepared reports it, if the node is still needed
 			return nil, err
@@ -36,10 +36,10 @@ func (dr *Drafter) adoptions(
 		case s.From != nil: // its keys could get other names than their rules have
 			return nil, fmt.Errorf("a rebuild adopts no keys: set up %s with a blank device", code.Name)
 		case s.DKEK == nil:
-			return nil, hints.With("say with --at where its share files are entered: see docs/tasks/existing-card.md",
+			return nil, hints.Wrap("say with --at where its share files are entered: see docs/tasks/existing-card.md",
 				fmt.Errorf("the card of %s keeps its keys, so the cluster must import its DKEK", code.Name))
 		case s.DKEK.KCV != "" && !strings.EqualFold(s.DKEK.KCV, card.KCV):
-			return nil, hints.With("leave out --kcv, and use only cards with the same DKEK",
+			return nil, hints.Wrap("leave out --kcv, and use only cards with the same DKEK",
 				fmt.Errorf("the card of %s has the DKEK %.16q, not %.16q", code.Name, card.KCV, s.DKEK.KCV))
 		default:
 			s.DKEK = new(*s.DKEK) // the caller's stays as it is
@@ -71,8 +71,8 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 				name, owners[name], o.Name))
 			o.Label = ""
 		}
-		for _, attribute := range keylabel.Identity(o.Name, ids[i], o.Label) {
-			if obstacle, owner := attribute.Obstacle(), owners[attribute]; obstacle != "" || owner != "" {
+		for _, attribute := range keylabel.IdentityAttributes(o.Name, ids[i], o.Label) {
+			if obstacle, owner := attribute.RejectionReason(), owners[attribute]; obstacle != "" || owner != "" {
 				reason := cmp.Or(obstacle, "it stays with key "+owner)
 				warnings = append(warnings, fmt.Sprintf("key %s does not get the %v: %s", o.Name, attribute, reason))
 			} else {

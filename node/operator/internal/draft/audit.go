@@ -37,8 +37,8 @@ func withRequiredAudit(d engine.Draft) engine.Draft {
 }
 
 // planRequiresAudit reports whether the remaining steps of a set-up specify required auditing.
-func planRequiresAudit(p *engine.Reviewed) bool {
-	create, resume := plan.Find[*plan.Create](p.Steps), plan.Find[*plan.Resume](p.Steps)
+func planRequiresAudit(p *engine.ReviewedPlan) bool {
+	create, resume := plan.FindTerms[*plan.Create](p.Steps), plan.FindTerms[*plan.Resume](p.Steps)
 	return (create != nil && create.RequireAudit) || (resume != nil && describe.RequiresAudit(resume.Policy))
 }
 
@@ -67,8 +67,8 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 		case s.RequireAudit == nil && on:
 			return withRequiredAudit(d), nil
 		case s.RequireAudit != nil && *s.RequireAudit != on && !canTurnOn:
-			return d, hints.With(fmt.Sprintf("first run nodectl operator policy --require-audit=%t", *s.RequireAudit),
-				session.Invalid("the cluster already exists, and its policy has require-audit=%t", on))
+			return d, hints.Wrap(fmt.Sprintf("first run nodectl operator policy --require-audit=%t", *s.RequireAudit),
+				session.Invalidf("the cluster already exists, and its policy has require-audit=%t", on))
 		}
 		return d, nil
 	}
@@ -76,7 +76,7 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 		return d, nil
 	}
 	for _, m := range d.Members {
-		state, err := dr.AskPrepared(ctx, m.Endpoint, nil)
+		state, err := dr.QuerySetupState(ctx, m.Endpoint, nil)
 		if err != nil {
 			return d, err
 		}
@@ -97,7 +97,7 @@ func (r *changer) checkMemberSinks() error {
 	for _, m := range r.st.Members {
 		noSink := m.Settings != nil && !m.Settings.RequiredSink
 		if r.st.RequireAudit && noSink && !r.leaves(m.ID) {
-			return session.Block(session.GuardObstacle, hints.AddSink,
+			return session.NewBlocked(session.GuardObstacle, hints.AddSink,
 				fmt.Errorf("the policy requires auditing, but member %s has no required audit sink", m.Name))
 		}
 	}

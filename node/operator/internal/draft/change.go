@@ -17,7 +17,7 @@ import (
 // PlanChanges returns a plan that makes some changes, at most one for each client, key and rule.
 func (dr *Drafter) PlanChanges(
 	ctx context.Context, intention, reason string, lifetime time.Duration, changes []plan.Change,
-) (*engine.Reviewed, error) {
+) (*engine.ReviewedPlan, error) {
 	p, err := dr.FindPlan(ctx, intention)
 	resumable := p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine
 	if err != nil || resumable {
@@ -25,7 +25,7 @@ func (dr *Drafter) PlanChanges(
 	} else if len(changes) == 0 {
 		return nil, session.ErrUnchanged
 	}
-	steps, err := Order(changes)
+	steps, err := OrderChanges(changes)
 	if err != nil {
 		return nil, err
 	}
@@ -34,21 +34,21 @@ func (dr *Drafter) PlanChanges(
 		return nil, err
 	}
 	for _, s := range steps {
-		if c, ok := s.(*plan.ClientChange); ok && status.CommandVersion < fsm.InlineLimitsSince && c.IsCombined() {
-			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+		if c, ok := s.(*plan.ClientChange); ok && status.CommandVersion < fsm.InlineLimitsSince && c.NeedsInlineLimits() {
+			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("setting the rights and limits of client %s in one step needs command version %d",
 					c.Name, fsm.InlineLimitsSince))
-		} else if ok && status.CommandVersion < fsm.ClientAuthSince && c.HasAuthOrEnd() {
-			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+		} else if ok && status.CommandVersion < fsm.ClientAuthSince && c.HasAuthOrExpiry() {
+			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the token, login or end of client %s needs command version %d",
 					c.Name, fsm.ClientAuthSince))
 		} else if ok && status.CommandVersion < fsm.LoginOptionsSince &&
 			((*fsm.LoginBinding)(c.Login).HasOptions() || c.LoginChange() != nil) {
-			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the change of keys, discovery address, session length or claim pattern of %s "+
 					"needs command version %d", c.Name, fsm.LoginOptionsSince))
 		} else if ok && status.CommandVersion < fsm.FetchersSince && c.Role == api.Fetcher {
-			return nil, hints.With("nothing was changed; first run nodectl cluster upgrade",
+			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the role fetcher of client %s needs command version %d", c.Name, fsm.FetchersSince))
 		}
 	}
@@ -93,8 +93,8 @@ type subjectPhase struct {
 	phase   phase
 }
 
-// Order returns the steps for some changes.
-func Order(changes []plan.Change) ([]plan.Terms, error) {
+// OrderChanges returns the steps for some changes.
+func OrderChanges(changes []plan.Change) ([]plan.Terms, error) {
 	o := &ordering{
 		rounds: map[subjectPhase]int{}, rules: map[string]*plan.RuleChange{}, needed: map[string]bool{},
 		added: map[string]bool{},
@@ -153,7 +153,7 @@ func (o *ordering) addRule(c plan.RuleChange) {
 }
 
 func (o *ordering) needApprovers(rule api.KeyRule) {
-	for _, fingerprint := range plan.ClientsIn(rule) {
+	for _, fingerprint := range plan.ClientApprovers(rule) {
 		o.needed[fingerprint] = true
 	}
 }
@@ -219,15 +219,15 @@ func (o *ordering) changeUser(c plan.ClientChange) error {
 		o.add(phaseRevoke, &first)
 	}
 	c.Before = first.After // c is now the rest of the change
-	loses := slices.IndexFunc(o.replaced, func(key string) bool { return c.Before.ExceedsOn(key, c.After) })
+	loses := slices.IndexFunc(o.replaced, func(key string) bool { return c.Before.ExceedsForKey(key, c.After) })
 	switch {
 	case c.Before.Equal(c.After): // the first step was the whole change
 	case loses < 0:
 		o.add(phaseUsers, &c)
-	case !slices.ContainsFunc(o.replaced, func(key string) bool { return c.After.ExceedsOn(key, c.Before) }):
+	case !slices.ContainsFunc(o.replaced, func(key string) bool { return c.After.ExceedsForKey(key, c.Before) }):
 		o.add(phaseEarlyUsers, &c)
 	default:
-		return hints.With("nothing was changed; apply these two changes one after the other", fmt.Errorf(
+		return hints.Wrap("nothing was changed; apply these two changes one after the other", fmt.Errorf(
 			"client %s cannot change together with the rule or clients of key %s: between the steps "+
 				"it could do what is allowed neither before nor after", c.Name, o.replaced[loses]))
 	}

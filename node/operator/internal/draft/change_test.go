@@ -17,7 +17,7 @@ import (
 
 // access is a model of all that decides about the uses of one client.
 type access struct {
-	rights *plan.Rights
+	rights *plan.Permissions
 	keys   map[string]*api.KeyCreateRequest
 	rules  map[string]api.KeyRule
 }
@@ -38,7 +38,7 @@ var (
 
 func (a access) allows(u modelUse) bool {
 	key, rule := a.keys[u.key], a.rules[u.key]
-	if a.rights == nil || key == nil || !a.rights.Covers(u.key) || wire.VerbSet(a.rights.Verbs)&plan.UsageOf(key)&u.verb == 0 {
+	if a.rights == nil || key == nil || !a.rights.CoversKey(u.key) || wire.VerbSet(a.rights.Verbs)&plan.EffectiveUsage(key)&u.verb == 0 {
 		return false
 	}
 	refuses := func(l api.Limit) bool {
@@ -75,14 +75,14 @@ func subset[T any](rng *rand.Rand, all ...T) (some []T) {
 
 func drawAccess(rng *rand.Rand) access {
 	a := access{keys: map[string]*api.KeyCreateRequest{}, rules: map[string]api.KeyRule{}}
-	r := &plan.Rights{Prefixes: subset(rng, "a/", "a/10", "b/")}
+	r := &plan.Permissions{Prefixes: subset(rng, "a/", "a/10", "b/")}
 	r.Verbs = subset(rng, api.VerbSign, api.VerbDecrypt, api.VerbList)
 	for _, keys := range subset(rng, "*", "a/*", "a/1", "b/1") {
 		l := api.Limit{Keys: keys, Count: rng.Int64N(3)}
 		if l.Count == 0 || rng.IntN(2) == 0 {
 			l.Hours = &api.Hours{From: "xy"[rng.IntN(2):][:1]}
 		}
-		if r.Reaches(l) {
+		if r.OverlapsLimit(l) {
 			r.Limits = append(r.Limits, l)
 		}
 	}
@@ -125,12 +125,12 @@ func (a *access) take(s plan.Terms) error {
 		a.rules[c.Key] = c.After
 	case *plan.ClientChange:
 		if !a.rights.Equal(c.Before) || c.After != nil && slices.ContainsFunc(c.After.Limits, func(l api.Limit) bool {
-			return (c.Before == nil || !wire.Restricts(c.Before.Limit(l.Keys))) && !c.After.Reaches(l)
+			return (c.Before == nil || !wire.LimitHasEffect(c.Before.Limit(l.Keys))) && !c.After.OverlapsLimit(l)
 		}) {
 			return fmt.Errorf("%+v cannot follow %+v", c.After, a.rights)
 		}
 		a.rights = c.After
-		return c.Check()
+		return c.Validate()
 	}
 	return nil
 }
@@ -138,10 +138,10 @@ func (a *access) take(s plan.Terms) error {
 // checkOrder reports whether the changes were accepted.
 func checkOrder(t *testing.T, rng *rand.Rand, now, after access) bool {
 	t.Helper()
-	steps, err := Order(now.changesTo(after))
+	steps, err := OrderChanges(now.changesTo(after))
 	if err != nil { // the hint says to divide them
 		half := access{after.rights, now.keys, now.rules}
-		if _, err := Order(access{now.rights, after.keys, after.rules}.changesTo(after)); err != nil {
+		if _, err := OrderChanges(access{now.rights, after.keys, after.rules}.changesTo(after)); err != nil {
 			t.Fatal(err)
 		}
 		checkOrder(t, rng, half, after)
@@ -192,7 +192,7 @@ func TestNoStepAllowsMoreThanBeforeOrAfter(t *testing.T) {
 	full := func(keys string) access {
 		a := drawAccess(rand.New(rand.NewPCG(1, 1)))
 		a.keys["a/1"].Clients = nil
-		a.rights = &plan.Rights{Prefixes: []string{"a/"}, Verbs: []api.Verb{api.VerbSign}, Limits: []api.Limit{{Keys: keys, Count: 1}}, EndsAt: nil}
+		a.rights = &plan.Permissions{Prefixes: []string{"a/"}, Verbs: []api.Verb{api.VerbSign}, Limits: []api.Limit{{Keys: keys, Count: 1}}, EndsAt: nil}
 		for i := range fsm.MaxUseLimits - 1 {
 			a.rights.Limits = append(a.rights.Limits, api.Limit{Keys: fmt.Sprint("a/x", i), Count: 1})
 		}
@@ -202,9 +202,9 @@ func TestNoStepAllowsMoreThanBeforeOrAfter(t *testing.T) {
 }
 
 func TestAClientKeepsWorkingWhileItGetsALimitedPrefix(t *testing.T) {
-	before := &plan.Rights{Prefixes: []string{"a/"}, Verbs: []api.Verb{api.VerbSign}}
-	after := &plan.Rights{Prefixes: []string{"a/", "b/"}, Verbs: before.Verbs, Limits: []api.Limit{{Keys: "b/*", Count: 1}}, EndsAt: nil}
-	steps, err := Order([]plan.Change{&plan.ClientChange{Before: before, After: after}})
+	before := &plan.Permissions{Prefixes: []string{"a/"}, Verbs: []api.Verb{api.VerbSign}}
+	after := &plan.Permissions{Prefixes: []string{"a/", "b/"}, Verbs: before.Verbs, Limits: []api.Limit{{Keys: "b/*", Count: 1}}, EndsAt: nil}
+	steps, err := OrderChanges([]plan.Change{&plan.ClientChange{Before: before, After: after}})
 	pauses := func(s plan.Terms) bool { return before.Exceeds(s.(*plan.ClientChange).After) }
 	if err != nil || len(steps) != 1 || slices.ContainsFunc(steps, pauses) {
 		t.Fatal(len(steps), err)

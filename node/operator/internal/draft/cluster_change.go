@@ -37,17 +37,17 @@ type ClusterChange struct {
 	AcceptLoss bool
 }
 
-var errNoneStays = session.Invalid("one of the present members must stay: remove it with a second command")
+var errNoneStays = session.Invalidf("one of the present members must stay: remove it with a second command")
 
 func (q ClusterChange) check() error {
 	changes := len(q.Add)+len(q.Remove) > 0 || q.Threshold != 0 || q.DKEK != nil || q.Rekey
 	switch {
 	case changes == q.Retire:
-		return session.Invalid("give --add, --remove, --threshold, --escrow, --at or --rekey, or else only --retire")
+		return session.Invalidf("give --add, --remove, --threshold, --escrow, --at or --rekey, or else only --retire")
 	case !q.Rekey && (q.Hosts != api.RekeyHosts{} || len(q.Escrow) > 0 || q.EscrowThreshold != 0):
-		return session.Invalid("--writer, --checker and the people of a new escrow need --rekey")
+		return session.Invalidf("--writer, --checker and the people of a new escrow need --rekey")
 	case slices.ContainsFunc(q.Remove, func(name string) bool { return fsm.ValidateName(name) != nil }):
-		return session.Invalid("--remove needs the name or ID of a member")
+		return session.Invalidf("--remove needs the name or ID of a member")
 	}
 	return nil
 }
@@ -64,14 +64,14 @@ func (q ClusterChange) intention() string {
 
 // PlanClusterChange returns the caller's earlier plan for the same change if that can go on or its results stand, and
 // otherwise a plan for what is left: the one that another operator is running, or a new one.
-func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*engine.Reviewed, error) {
+func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*engine.ReviewedPlan, error) {
 	if err := q.check(); err != nil {
 		return nil, err
 	} else if dr.Trust.File == nil {
-		return nil, session.Invalid("a change of the cluster needs a cluster file")
+		return nil, session.Invalidf("a change of the cluster needs a cluster file")
 	}
 	q.Escrow = sortedPeople(q.Escrow)
-	st, _, err := dr.Verbs.StatusWithout(ctx, api.Endpoint{})
+	st, _, err := dr.Verbs.StatusFromOtherMember(ctx, api.Endpoint{})
 	if err != nil {
 		return nil, err
 	}
@@ -127,7 +127,7 @@ func (r *changer) namesIn(ctx context.Context, classes []api.KeyClass) string {
 	return api.OneLine(strings.Join(names, ", "))
 }
 
-func (r *changer) wasDone() bool { return r.Earlier != nil && r.Earlier.State == api.PlanDone }
+func (r *changer) wasDone() bool { return r.Previous != nil && r.Previous.State == api.PlanDone }
 
 // findLeaving finds the present or former members that Remove names.
 func (r *changer) findLeaving(ctx context.Context) error {
@@ -137,14 +137,14 @@ func (r *changer) findLeaving(ctx context.Context) error {
 		}
 		old, _, err := r.findReplaced(ctx, Replacement{Node: name}, r.Add...)
 		switch gone := !wire.IsMember(r.st, old.ID); {
-		case errors.Is(err, &api.Error{Code: api.CodeNotFound}) && r.Earlier != nil:
+		case errors.Is(err, &api.Error{Code: api.CodeNotFound}) && r.Previous != nil:
 			continue // the earlier plan knew it, so the name is no mistake
 		case err != nil:
 			return err
 		case r.leaves(old.ID):
-			return session.Invalid("%s is named twice", old.Name)
-		case gone && clusterfile.Has(r.Trust.Members(), old): // its pin is dropped even if this draft fails
-			r.RememberRemoved(ctx, plandoc.Member{Endpoint: old})
+			return session.Invalidf("%s is named twice", old.Name)
+		case gone && clusterfile.ContainsMember(r.Trust.Members(), old): // its pin is dropped even if this draft fails
+			r.RecordRemovedMember(ctx, plandoc.Member{Endpoint: old})
 		case gone && r.wasDone():
 			continue
 		}
@@ -186,7 +186,7 @@ func (r *changer) checkMembers() error {
 	}
 	for _, m := range staying {
 		if !m.Reachable && (r.holds(m.ID) || slices.Contains(r.Add, m.Name)) {
-			return session.Block(session.GuardObstacle, "bring it back, or remove it with --remove "+m.Name,
+			return session.NewBlocked(session.GuardObstacle, "bring it back, or remove it with --remove "+m.Name,
 				fmt.Errorf("member %s does not answer, so it cannot get a share", m.Name))
 		}
 	}
@@ -204,8 +204,8 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 		len(rekey.FormerHolders) < rekey.FormerThreshold
 	switch {
 	case r.st.Restore.Possible:
-		if r.DKEK != nil && r.Earlier == nil {
-			r.Note("enough holders have their shares, so no files are needed")
+		if r.DKEK != nil && r.Previous == nil {
+			r.Notef("enough holders have their shares, so no files are needed")
 		}
 		return nil
 	case r.DKEK == nil, len(r.st.Restore.Holders) >= d.Threshold, formerLost,
@@ -218,7 +218,7 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	if r.from, err = r.DKEK.resolve(holders, r.Trust.File.Operators.Operators, d.KCV); err != nil {
 		return err
 	} else if r.from.KCV != d.KCV {
-		return session.Block(session.GuardEscrow, "nodectl dkek status lists the escrows and exports that fit",
+		return session.NewBlocked(session.GuardEscrow, "nodectl dkek status lists the escrows and exports that fit",
 			fmt.Errorf("the files are for the DKEK %s, and the cluster has %s", r.from.KCV, d.KCV))
 	}
 	return nil
@@ -230,15 +230,15 @@ func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (in
 	d, n := r.st.DKEK, len(shares.Holders)
 	switch least := policy.LeastThreshold(n); {
 	case n == 0 || n > fsm.MaxVoters:
-		return 0, session.Invalid("%d members would hold a share, and it must be from 1 to %d", n, fsm.MaxVoters)
+		return 0, session.Invalidf("%d members would hold a share, and it must be from 1 to %d", n, fsm.MaxVoters)
 	case r.Threshold != 0 && (r.Threshold < least || r.Threshold > n):
-		return 0, session.Invalid("for %s, --threshold must be from %d to %d", words.Count(n, "holder"), least, n)
+		return 0, session.Invalidf("for %s, --threshold must be from %d to %d", words.Count(n, "holder"), least, n)
 	case r.Threshold != 0 || n >= len(d.Holders):
 		return cmp.Or(r.Threshold, shares.Threshold), nil
 	case n > 1 && d.Threshold <= policy.LeastThreshold(len(d.Holders)):
 		return least, nil
 	case shares.Threshold >= n:
-		return 0, session.Block(session.GuardObstacle,
+		return 0, session.NewBlocked(session.GuardObstacle,
 			fmt.Sprintf("add a node, or choose a --threshold from %d to %d", least, n),
 			fmt.Errorf("the threshold is %d, and only %s would remain", d.Threshold, words.Count(n, "holder")))
 	}
@@ -254,7 +254,7 @@ func (r *changer) checkEarlyRemovals() error {
 		}
 		good = slices.DeleteFunc(good, func(name string) bool { return name == old.Name })
 		if len(good) < r.st.DKEK.Threshold {
-			return session.Block(session.GuardOrder, "set up the new nodes with new names and addresses",
+			return session.NewBlocked(session.GuardOrder, "set up the new nodes with new names and addresses",
 				fmt.Errorf("%s would have to leave before the reshare, and too few shares would remain", old.Name))
 		}
 	}
@@ -264,25 +264,25 @@ func (r *changer) checkEarlyRemovals() error {
 // chooseRekey decides whether the request begins a rekey, or means the last one. The same words begin another once
 // their plan is done and has expired.
 func (r *changer) chooseRekey() error {
-	d, now, p := r.st.DKEK, r.st.DKEK.Rekey, r.Earlier
+	d, now, p := r.st.DKEK, r.st.DKEK.Rekey, r.Previous
 	if !r.Rekey || now.ReplacedAt == nil {
 		return nil
 	}
 	own := p != nil && (p.Doc.KCV == now.FormerKCV || p.Doc.KCV == d.KCV)
-	ended, fits := wire.RekeyIsPast(r.st, now.FormerKCV, api.RekeyDrop), r.presentDKEKFits()
+	ended, fits := wire.IsRekeyStepDone(r.st, now.FormerKCV, api.RekeyDrop), r.presentDKEKFits()
 	when := words.Time(*now.ReplacedAt)
 	switch {
 	case fits && ended && own && r.wasDone() && p.Doc.Reason == r.Draft.Reason && time.Now().Before(p.Doc.Deadline):
-		r.Note("the DKEK was replaced at %s; to replace it again, give another --reason", when)
+		r.Notef("the DKEK was replaced at %s; to replace it again, give another --reason", when)
 	case now.Step == api.RekeyDone:
 		return nil
 	case fits && (!ended || own && !r.wasDone()):
-		r.Warn("this plan generates no DKEK: it finishes the rekey of %s", when)
+		r.Warnf("this plan generates no DKEK: it finishes the rekey of %s", when)
 	case ended:
-		return session.Block(session.GuardOrder, "run nodectl cluster change --retire, and then this command again",
+		return session.NewBlocked(session.GuardOrder, "run nodectl cluster change --retire, and then this command again",
 			fmt.Errorf("the DKEK %s, which was replaced at %s, is not retired yet", now.FormerKCV, when))
 	default:
-		return session.Block(session.GuardOrder,
+		return session.NewBlocked(session.GuardOrder,
 			"finish that rekey and retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
 			errors.New("an earlier rekey has not ended, and other people or devices may have its new DKEK"))
 	}

@@ -69,7 +69,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 				others = append(others, other.Address)
 			}
 		}
-		state, err := dr.AskPrepared(ctx, joiningMember(code).Endpoint, others)
+		state, err := dr.QuerySetupState(ctx, joiningMember(code).Endpoint, others)
 		if err != nil {
 			problems = append(problems, api.Plain(err.Error()))
 			continue
@@ -84,7 +84,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 	}
 	problems = slices.Concat(problems, dr.clockProblems(ahead), dr.hostProblems(hosted, codes, states))
 	if len(problems) > 0 {
-		return cmp.Or(ctx.Err(), hints.With("the plan has not begun: correct that, and give the same command again",
+		return cmp.Or(ctx.Err(), hints.Wrap("the plan has not begun: correct that, and give the same command again",
 			errors.New(strings.Join(problems, "; "))))
 	}
 	return nil
@@ -96,9 +96,9 @@ func (dr *Drafter) problemsOf(code nodecode.Code, state api.SetupState) []string
 	switch {
 	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
 		return []string{"it belongs to cluster " + state.Cluster}
-	case plan.PlainSet(named).Ref() != plan.PlainSet(*file.Operators).Ref():
+	case plan.OperatorsWithoutClusterID(named).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
 		problem := "nodectl node setup was given other operators or approvals there than the other nodes have"
-		if file.Cluster.ID != "" { // PreparePlans has pinned the present operators
+		if file.Cluster.ID != "" { // RefreshPinsAndIdentify has pinned the present operators
 			problem += ": copy your cluster file there, which is up to date now, " +
 				"and repeat nodectl node setup --cluster FILE"
 		}

@@ -28,7 +28,7 @@ const maxExports = 255
 // PlanExport returns the plan that exports the versions of keys with a prefix whose files a folder lacks.
 func (dr *Drafter) PlanExport(
 	ctx context.Context, prefix, folder, reason string, lifetime time.Duration,
-) (*engine.Reviewed, error) {
+) (*engine.ReviewedPlan, error) {
 	draft := engine.Draft{Intention: fmt.Sprintf("key export-all %q", prefix), Reason: reason, Lifetime: lifetime}
 	p, err := dr.FindPlan(ctx, draft.Intention)
 	if err != nil || p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine {
@@ -50,7 +50,7 @@ func (dr *Drafter) PlanExport(
 			}
 		}
 		if len(draft.Steps) > maxExports {
-			return nil, session.Invalid("a card holds %d key versions at most: choose fewer with --prefix", maxExports)
+			return nil, session.Invalidf("a card holds %d key versions at most: choose fewer with --prefix", maxExports)
 		}
 	}
 	if !found {
@@ -59,7 +59,7 @@ func (dr *Drafter) PlanExport(
 		return nil, session.ErrUnchanged
 	}
 	for kcv := range kcvs { // there can be two during a rekey
-		dr.Warn("the receiving card needs the DKEK with check value %s", kcv)
+		dr.Warnf("the receiving card needs the DKEK with check value %s", kcv)
 	}
 	return dr.NewPlan(ctx, draft)
 }
@@ -69,25 +69,25 @@ func (dr *Drafter) isExportDue(key api.Key, v api.KeyVersion, path string) (bool
 	switch content, err := os.ReadFile(path); {
 	case v.Gone():
 	case v.BlobKind != hsm.BlobSmartCardHSM || !keyblob.TypeOf(hsm.KeyType(key.Type).Family()).OfVendor():
-		dr.Warn("%s@%d is left out: no card reads its type or format", key.Name, v.Number)
+		dr.Warnf("%s@%d is left out: no card reads its type or format", key.Name, v.Number)
 	case !errors.Is(err, fs.ErrNotExist):
 		file, err := keyfile.Read(content)
 		if err != nil || dkek.KCV(file.KCV).String() != v.KCV {
-			return false, hints.With("name another folder", fmt.Errorf("%s is no key under the present DKEK", path))
+			return false, hints.Wrap("name another folder", fmt.Errorf("%s is no key under the present DKEK", path))
 		} else if public, _ := keytype.MarshalPublic(file.Public); !bytes.Equal(public, v.Public) {
-			return false, hints.With("name another folder", fmt.Errorf("%s has another key of that name", path))
+			return false, hints.Wrap("name another folder", fmt.Errorf("%s has another key of that name", path))
 		} else if v.Public == nil {
-			dr.Note("%s exists, and is kept: nothing shows whether it has this cluster's key", path)
+			dr.Notef("%s exists, and is kept: nothing shows whether it has this cluster's key", path)
 		}
 	case v.State != api.VersionEnabled:
-		dr.Warn("%s@%d is left out: it is not enabled", key.Name, v.Number)
+		dr.Warnf("%s@%d is left out: it is not enabled", key.Name, v.Number)
 	case key.Rule != nil:
-		dr.Warn("%s@%d is left out: it has a rule; use nodectl key export", key.Name, v.Number)
+		dr.Warnf("%s@%d is left out: it has a rule; use nodectl key export", key.Name, v.Number)
 	case v.Weak != "":
-		dr.Warn("%s@%d is left out: it is weak; use nodectl key export", key.Name, v.Number)
+		dr.Warnf("%s@%d is left out: it is weak; use nodectl key export", key.Name, v.Number)
 	default:
 		if v.Older {
-			dr.Warn("a former DKEK and an old backup give %s@%d, and its file does not say so", key.Name, v.Number)
+			dr.Warnf("a former DKEK and an old backup give %s@%d, and its file does not say so", key.Name, v.Number)
 		}
 		return true, nil
 	}

@@ -39,15 +39,15 @@ type changer struct {
 	openRekeyErr error
 }
 
-func (dr *Drafter) newChanger(q ClusterChange, intention string, st api.Status, earlier *engine.Reviewed) *changer {
+func (dr *Drafter) newChanger(q ClusterChange, intention string, st api.Status, earlier *engine.ReviewedPlan) *changer {
 	st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone}) // no rekey counts as a finished one
-	draft := engine.Draft{Intention: intention, Reason: q.Reason, Lifetime: q.Expires, Earlier: earlier}
+	draft := engine.Draft{Intention: intention, Reason: q.Reason, Lifetime: q.Expires, Previous: earlier}
 	return &changer{ClusterChange: q, Draft: draft, Drafter: dr, st: st}
 }
 
 // resumes reports whether the earlier plan is unfinished, and can go on.
 func (r *changer) resumes() bool {
-	p := r.Earlier
+	p := r.Previous
 	if p == nil || p.State == api.PlanDone || p.Refusal != nil || r.Retire && p.Doc.KCV != r.st.DKEK.KCV {
 		return false
 	}
@@ -77,7 +77,7 @@ func (r *changer) cannotFill() error {
 	if way := r.st.DKEK.Recovery; way != nil && way.Way != api.ByShares {
 		advice = way.Advice
 	}
-	return session.Block(session.GuardObstacle, advice, errors.New("no device can be filled now: "+r.st.Restore.Why))
+	return session.NewBlocked(session.GuardObstacle, advice, errors.New("no device can be filled now: "+r.st.Restore.Why))
 }
 
 // draftMembers lists the members with their devices, and finds the spares, which the command takes with this flag.
@@ -94,7 +94,7 @@ func (r *changer) draftMembers(ctx context.Context, flag string) error {
 		return err
 	}
 	for _, pinned := range r.Trust.Members() {
-		if d := wire.DeviceOf(r.st, pinned.ID); !r.leaves(pinned.ID) {
+		if d := wire.MemberDevice(r.st, pinned.ID); !r.leaves(pinned.ID) {
 			r.Members = append(r.Members, plandoc.Member{Endpoint: pinned, DeviceKind: d.Kind, DeviceSerial: d.Serial})
 		}
 	}
@@ -119,14 +119,14 @@ func (r *changer) draftSpares(ctx context.Context, flag string) error {
 		})
 		switch {
 		case i >= 0 && r.Members[i].Joins:
-			return session.Invalid("%s is named twice", r.Members[i].Name)
+			return session.Invalidf("%s is named twice", r.Members[i].Name)
 		case i >= 0: // the review shows it as new even if it has joined, since the approvers may not have it pinned
 			r.Members[i].Joins = true
 		case err != nil:
-			return session.Invalid("the new node is neither a member nor the code that nodectl node setup printed: %w",
+			return session.Invalidf("the new node is neither a member nor the code that nodectl node setup printed: %w",
 				err)
 		case !admits:
-			return session.Block(session.GuardObstacle,
+			return session.NewBlocked(session.GuardObstacle,
 				"upgrade a member, or let the new node join with a token (docs/tasks/members.md) "+
 					"and give "+flag+" its name",
 				errors.New("members of release 0.3.0 or older cannot admit a node by a plan"))
@@ -150,7 +150,7 @@ func (r *changer) newShares(ctx context.Context) (s plan.ShareTerms, _ fsm.Polic
 			s.Holders = append(s.Holders, m.ID)
 		}
 	}
-	shown, err := r.Client.PolicyShow(r.Traced(ctx))
+	shown, err := r.Client.PolicyShow(r.WithTrace(ctx))
 	policy := fsm.Policy{Threshold: shown.Threshold}
 	s.Threshold = max(r.st.DKEK.Threshold, policy.LeastThreshold(len(s.Holders)))
 	return s, policy, err
@@ -172,7 +172,7 @@ func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err e
 	for _, m := range r.Members {
 		r.add(r.fills(m), &plan.Provision{Node: m.ID})
 	}
-	r.add(r.from == nil && (r.renews || !shares.InForce(r.st.DKEK)), &plan.Reshare{ShareTerms: shares})
+	r.add(r.from == nil && (r.renews || !shares.MatchesSharing(r.st.DKEK)), &plan.Reshare{ShareTerms: shares})
 	r.draftRemovals(false)
 	if r.Rekey {
 		err = r.draftRekey(ctx, shares)
@@ -183,7 +183,7 @@ func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err e
 
 // fills reports whether the plan provisions a member's device: that of a spare, or of a holder after a loss of shares.
 func (r *changer) fills(m plandoc.Member) bool {
-	d := wire.DeviceOf(r.st, m.ID)
+	d := wire.MemberDevice(r.st, m.ID)
 	return d.KCV == "" && (m.Joins || r.DKEK != nil && !m.Leaves && r.holds(m.ID) && d.State == string(hsm.Blank))
 }
 
@@ -216,7 +216,7 @@ func (r *changer) checkLostDevices() error {
 		if m.Leaves || !getsDKEK {
 			continue
 		}
-		if err := verify.DeviceNotLost(safety.LostDevicesOf(r.st), m.Name, m.DeviceSerial, r.Draft.Reason); err != nil {
+		if err := verify.DeviceNotLost(safety.LostDevicesFromStatus(r.st), m.Name, m.DeviceSerial, r.Draft.Reason); err != nil {
 			return err
 		}
 	}
@@ -224,9 +224,9 @@ func (r *changer) checkLostDevices() error {
 }
 
 // checkDevices returns an error if a key would lose its last working device, or its last copy in quarantine.
-func (r *changer) checkDevices(p *engine.Reviewed) error {
+func (r *changer) checkDevices(p *engine.ReviewedPlan) error {
 	if r.stolen || r.AcceptLoss {
 		return nil
 	}
-	return verify.NoKeyLost(p.After, strings.ReplaceAll(describe.Names(r.leaving), ", ", " or "))
+	return verify.NoKeyLost(p.After, strings.ReplaceAll(describe.MemberNames(r.leaving), ", ", " or "))
 }

@@ -15,7 +15,7 @@ import (
 func checkNames(version uint64, steps []plan.Terms) error {
 	for _, s := range steps {
 		if name := wideName(s); name != "" && version < fsm.ExtendedNamesSince {
-			return hints.With("nothing was changed; first run nodectl cluster upgrade",
+			return hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
 				fmt.Errorf("the name %s needs command version %d", name, fsm.ExtendedNamesSince))
 		}
 	}

@@ -11,8 +11,8 @@ import (
 func TestAPlanWithWideNamesNeedsTheirVersion(t *testing.T) {
 	for i, step := range []plan.Terms{
 		&plan.KeyChange{After: api.KeyCreateRequest{Name: "kA"}}, &plan.RuleChange{Key: "kA"},
-		&plan.ClientChange{Name: "a_b"}, &plan.ClientChange{After: &plan.Rights{Prefixes: []string{"", "kA"}}},
-		&plan.ClientChange{After: &plan.Rights{Limits: []api.Limit{{Keys: "kA*"}}}},
+		&plan.ClientChange{Name: "a_b"}, &plan.ClientChange{After: &plan.Permissions{Prefixes: []string{"", "kA"}}},
+		&plan.ClientChange{After: &plan.Permissions{Limits: []api.Limit{{Keys: "kA*"}}}},
 	} {
 		steps := []plan.Terms{step}
 		if checkNames(fsm.ExtendedNamesSince-1, steps) == nil || checkNames(fsm.ExtendedNamesSince, steps) != nil {

@@ -25,17 +25,17 @@ import (
 func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoint) (string, error) {
 	cluster := cmp.Or(dr.Trust.File, &client.ClusterFile{}).Cluster
 	q := backupfile.Query{Cluster: cluster.ID, SkipUnfinished: true}
-	if userfile.IsDir(path) && cluster.ID != "" && clusterfile.Has(cluster.Members, first) {
+	if userfile.IsDir(path) && cluster.ID != "" && clusterfile.ContainsMember(cluster.Members, first) {
 		status, err := dr.Client.ClusterStatus(ctx)
 		if err != nil {
 			return "", err
 		}
 		// Any operator or member can post a plan, which must not steer the caller to an older backup.
-		planned, err := dr.plannedSteps(ctx, func(p *engine.Reviewed) bool { return p.Approved && isSetupOf(first)(p) })
+		planned, err := dr.plannedSteps(ctx, func(p *engine.ReviewedPlan) bool { return p.Approved && isSetupOf(first)(p) })
 		if err != nil {
 			return "", err
 		}
-		step := plan.Find[*plan.Import](planned)
+		step := plan.FindTerms[*plan.Import](planned)
 		q.Match = func(f backupfile.File) bool {
 			if step != nil {
 				return f.Hash.String() == step.Backup && f.Time == step.Made.UnixMilli()
@@ -43,20 +43,20 @@ func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoi
 			return slices.Index(status.RebuiltFrom, f.Cluster.String()) == 0
 		}
 	}
-	return backupfile.Pick(ctx, dr, path, q)
+	return backupfile.SelectNewest(ctx, dr, path, q)
 }
 
 // isSetupOf selects the plans that set up a cluster with the node first.
-func isSetupOf(first api.Endpoint) func(*engine.Reviewed) bool {
-	return func(p *engine.Reviewed) bool {
-		return p.Doc.Intention == "cluster setup" && clusterfile.Has(plan.EndpointsOf(p.Doc.Members), first)
+func isSetupOf(first api.Endpoint) func(*engine.ReviewedPlan) bool {
+	return func(p *engine.ReviewedPlan) bool {
+		return p.Doc.Intention == "cluster setup" && clusterfile.ContainsMember(plan.MemberEndpoints(p.Doc.Members), first)
 	}
 }
 
 // plannedSteps returns the steps of the selected plans that have not been cancelled, those of the newest plan first.
-func (dr *Drafter) plannedSteps(ctx context.Context, selects func(*engine.Reviewed) bool) ([]*plan.Step, error) {
+func (dr *Drafter) plannedSteps(ctx context.Context, selects func(*engine.ReviewedPlan) bool) ([]*plan.Step, error) {
 	var steps []*plan.Step
-	plans, err := dr.Plans(ctx)
+	plans, err := dr.ListPlans(ctx)
 	for _, p := range plans {
 		if p.State != api.PlanCancelled && selects(p) {
 			steps = append(steps, p.Steps...)
@@ -72,21 +72,21 @@ func (dr *Drafter) pickSetupEscrow(
 	if backup == nil {
 		return dr.pickEscrow(ctx, s.DKEK, isSetupOf(first))
 	}
-	preferences := escrowfile.ForBackup(backup.backup)
+	preferences := escrowfile.PreferencesForBackup(backup.backup)
 	if s.EscrowKeys != nil && s.DKEK.Escrow == nil { // the author of a set-up also receives other people's files
 		keys, err := s.EscrowKeys(ctx)
 		if err != nil {
 			return nil, err
 		}
-		preferences = append(preferences, escrowfile.OwnedBy(keys))
+		preferences = append(preferences, escrowfile.PreferEncryptedTo(keys))
 	}
 	return dr.pickEscrow(ctx, s.DKEK, isSetupOf(first), preferences...)
 }
 
 // pickChangeEscrow is pickEscrow for a running cluster. It prefers the newest completed escrow of the current DKEK.
 func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DKEK) (*DKEKSource, error) {
-	isUnfinished := func(p *engine.Reviewed) bool { return p.State != api.PlanDone && p.Refusal == nil }
-	return dr.pickEscrow(ctx, s, isUnfinished, escrowfile.OfDKEK(d.KCV), func(f escrowfile.File) bool {
+	isUnfinished := func(p *engine.ReviewedPlan) bool { return p.State != api.PlanDone && p.Refusal == nil }
+	return dr.pickEscrow(ctx, s, isUnfinished, escrowfile.PreferDKEK(d.KCV), func(f escrowfile.File) bool {
 		return d.Escrow != nil && d.Escrow.Ceremony == fsm.CeremonyID(f.Ceremony).String()
 	})
 }
@@ -95,12 +95,12 @@ func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DK
 // precedence over the preferences, so that a second operator and a repeated command arrive at the same plan.
 // It also converts a given Escrow to the binary form, and sets dr.EscrowDir.
 func (dr *Drafter) pickEscrow(
-	ctx context.Context, s *DKEKSource, selects func(*engine.Reviewed) bool, preferences ...escrowfile.Preference,
+	ctx context.Context, s *DKEKSource, selects func(*engine.ReviewedPlan) bool, preferences ...escrowfile.Preference,
 ) (*DKEKSource, error) {
 	if s != nil && s.Escrow != nil {
 		file, err := escrowfile.Parse("the escrow file", s.Escrow)
 		if err != nil {
-			return nil, session.Invalid("%w", err)
+			return nil, session.Invalidf("%w", err)
 		}
 		s = new(*s)
 		s.Escrow = file.Content
@@ -115,13 +115,13 @@ func (dr *Drafter) pickEscrow(
 	if err != nil {
 		return nil, err
 	}
-	required := []escrowfile.Preference{escrowfile.OfDKEK(strings.ToUpper(s.KCV)), escrowfile.SharedBy(s.With)}
+	required := []escrowfile.Preference{escrowfile.PreferDKEK(strings.ToUpper(s.KCV)), escrowfile.PreferHolders(s.With)}
 	for _, step := range steps {
-		if source := plan.SourceOf(step); source != nil {
-			required = append(required, escrowfile.OfSharing(source.Sharing))
+		if source := plan.StepSource(step); source != nil {
+			required = append(required, escrowfile.PreferSharing(source.Sharing))
 		}
 	}
-	file, err := escrowfile.Pick(dr.Say, s.EscrowPath, append(required, preferences...)...)
+	file, err := escrowfile.Select(dr.Infof, s.EscrowPath, append(required, preferences...)...)
 	picked := *s
 	picked.Escrow, picked.EscrowPath, dr.EscrowDir = file.Content, file.Path, s.EscrowPath
 	return &picked, err

@@ -42,7 +42,7 @@ type rebuilder struct {
 	Rebuild
 	backup *fsm.BackupSummary
 	former *fsm.Cluster
-	own    engine.OwnBackup
+	own    engine.LocalBackup
 
 	hasOldNodes bool                // the new cluster will not have the command version that inherits records
 	known       *client.ClusterFile // the caller's file of the backup's cluster, or nil
@@ -55,20 +55,20 @@ func (r *rebuilder) warn(format string, args ...any) {
 // openBackup verifies a backup by itself.
 func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error) {
 	if info, err := os.Stat(q.Backup); err == nil && !info.Mode().IsRegular() {
-		return nil, session.Invalid("%s is read several times, so it must be a regular file", q.Backup)
+		return nil, session.Invalidf("%s is read several times, so it must be a regular file", q.Backup)
 	}
 	scan := backupfile.Scan
 	if q.AcceptUnsigned {
-		scan = backupfile.ScanOrUnsigned
+		scan = backupfile.ScanAllowUnsigned
 	}
-	b, err := scan(ctx, dr.Busy, q.Backup, func(*fsm.Key) {}, func(*fsm.Version) {})
+	b, err := scan(ctx, dr.StartProgress, q.Backup, func(*fsm.Key) {}, func(*fsm.Version) {})
 	if err != nil {
 		return nil, err
 	} else if b.State.Rebuilding() {
-		return nil, hints.With("take a newer backup, or the one from which that rebuild began",
+		return nil, hints.Wrap("take a newer backup, or the one from which that rebuild began",
 			fmt.Errorf("%s was made during a rebuild, and may lack keys, clients and rules", q.Backup))
 	} else if _, ok := b.State.ProvenSharing(); !ok {
-		return nil, hints.With("take a newer backup", fmt.Errorf("%s was made before the cluster had a DKEK", q.Backup))
+		return nil, hints.Wrap("take a newer backup", fmt.Errorf("%s was made before the cluster had a DKEK", q.Backup))
 	}
 	r := &rebuilder{Rebuild: q, backup: b}
 	r.former, _ = b.State.Cluster() // every verified backup has one
@@ -91,41 +91,41 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	if err != nil {
 		return nil, err
 	} else if s.DKEK == nil {
-		return nil, session.Invalid("a rebuild needs the DKEK: give --escrow FILE, or --at NODE for share files")
+		return nil, session.Invalidf("a rebuild needs the DKEK: give --escrow FILE, or --at NODE for share files")
 	} else if r.backup.Unsigned() && s.keepsPeople() {
-		return nil, session.Invalid("an unsigned backup cannot confirm the escrow keys: name everybody's .person file")
+		return nil, session.Invalidf("an unsigned backup cannot confirm the escrow keys: name everybody's .person file")
 	}
 	id := r.backup.Cluster.String()
 	known, _ := client.ReadClusterFile(clusterfile.FormerPath(dr.Trust.Path, id)) // without it, the review warns
-	if file := dr.Trust.File; file != nil && file.Cluster.ID != "" && !clusterfile.Has(file.Cluster.Members, first) {
+	if file := dr.Trust.File; file != nil && file.Cluster.ID != "" && !clusterfile.ContainsMember(file.Cluster.Members, first) {
 		if known != nil && file.Cluster.ID != id {
-			return nil, hints.With("to give up that cluster and begin again, move "+dr.Trust.Path+" away",
+			return nil, hints.Wrap("to give up that cluster and begin again, move "+dr.Trust.Path+" away",
 				fmt.Errorf("your cluster file is of an earlier rebuild, and does not have the node %s", first.Name))
 		}
 		known = file
 	}
-	checks, err := backupfile.Compare(r.backup, known)
+	checks, err := backupfile.CheckOrigin(r.backup, known)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", r.Backup, err)
 	} else if err := checks.Err(); err != nil {
-		return nil, hints.With("take a newer backup; to use this one unchecked, name a new cluster file with --cluster",
+		return nil, hints.Wrap("take a newer backup; to use this one unchecked, name a new cluster file with --cluster",
 			fmt.Errorf("%s: %w", r.Backup, err))
 	}
 	r.known = known
 	r.warnOfOrigin(checks, known)
-	r.own.Warnings = append(r.own.Warnings, backupfile.Outdated(ctx, dr.Busy, r.Backup, r.backup, nil)...)
-	r.own.Warnings = append(r.own.Warnings, backupfile.WarningsOfSubdirectories(s.From.Backup, r.backup.Time)...)
+	r.own.Warnings = append(r.own.Warnings, backupfile.OutdatedWarnings(ctx, dr.StartProgress, r.Backup, r.backup, nil)...)
+	r.own.Warnings = append(r.own.Warnings, backupfile.SubdirectoryWarnings(s.From.Backup, r.backup.Time)...)
 	if known != nil && known == dr.Trust.File {
-		if dr.Answers(ctx) {
+		if dr.AnyMemberResponds(ctx) {
 			r.warn("a node of the former cluster still runs, and this plan does not stop it; " +
 				"to repair that cluster instead, see docs/repair/repair.md")
 		}
-		dr.Trust.File, dr.Replaces = nil, id
+		dr.Trust.File, dr.ReplacedClusterID = nil, id
 	}
 	return r, nil
 }
 
-func (r *rebuilder) warnOfOrigin(checks backupfile.Checks, known *client.ClusterFile) {
+func (r *rebuilder) warnOfOrigin(checks backupfile.OriginChecks, known *client.ClusterFile) {
 	if r.backup.Unsigned() {
 		if known == nil || known.Operators == nil {
 			r.warn("no cluster file of yours confirms the operators who approved the backup's rules")
@@ -151,7 +151,7 @@ func (r *rebuilder) kcv() string {
 // earlier steps, and the threshold of the escrow in s.
 func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *engine.Draft) error {
 	first, create := d.Steps[0].(*plan.Init), d.Steps[len(d.Steps)-1].(*plan.Create)
-	set := plan.PlainSet(*dr.Trust.File.Operators)
+	set := plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators)
 	if err := r.checkRemovedKeys(s, set); err != nil {
 		return err
 	}
@@ -162,7 +162,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if err != nil {
 		return err
 	}
-	keys, err := r.scanKeys(ctx, dr.Busy, create.From.KCV, s.DKEK.Escrow, devices)
+	keys, err := r.scanKeys(ctx, dr.StartProgress, create.From.KCV, s.DKEK.Escrow, devices)
 	if err != nil {
 		return err
 	}
@@ -187,7 +187,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	}
 	kcv, _ := dkek.ParseKCV(create.From.KCV) // scanKeys has checked it
 	stored, imported := keys.importedClasses(devices)
-	r.own.Summary, r.own.Status, r.own.Imported = r.backup, safety.StatusOfBackup(r.backup, kcv, stored), imported
+	r.own.Summary, r.own.Status, r.own.Imported = r.backup, safety.StatusFromBackup(r.backup, kcv, stored), imported
 	d.Backup, r.own.Escrow = &r.own, s.DKEK.Escrow
 	resume := &plan.Resume{Policy: apiform.Policy(policy)}
 	if r.former.Policy.RequireAudit {
@@ -200,23 +200,23 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 // isOvertaken reports whether the policy was changed outside the plan of an unfinished rebuild, for example to turn
 // required auditing off. The new operator set has the number that the plan expects after its own last change, so the
 // plan still matches the pins, although none of its remaining ceremonies can be signed.
-func (dr *Drafter) isOvertaken(ctx context.Context, p *engine.Reviewed) bool {
-	if plan.Find[*plan.Resume](p.Steps) == nil || dr.Trust.File.Operators.Number <= p.Sets[0].Number {
+func (dr *Drafter) isOvertaken(ctx context.Context, p *engine.ReviewedPlan) bool {
+	if plan.FindTerms[*plan.Resume](p.Steps) == nil || dr.Trust.File.Operators.Number <= p.Sets[0].Number {
 		return false
 	}
-	policy, err := retry.ConfirmedPolicy(ctx, dr.Client)
+	policy, err := retry.FetchConfirmedPolicy(ctx, dr.Client)
 	return err == nil && describe.IsRebuilding(policy)
 }
 
 // checkNotEnded refuses to leave anything out of a rebuild that has ended, which is when its plan has no import.
-func (dr *Drafter) checkNotEnded(q *Rebuild, p *engine.Reviewed) error {
-	if q == nil || plan.Find[*plan.Import](p.Steps) != nil {
+func (dr *Drafter) checkNotEnded(q *Rebuild, p *engine.ReviewedPlan) error {
+	if q == nil || plan.FindTerms[*plan.Import](p.Steps) != nil {
 		return nil
 	} else if len(q.WithoutKeys)+len(q.WithoutClients) > 0 {
-		return hints.With("use nodectl client remove or key disable; for the escrow and backup, repeat this command "+
+		return hints.Wrap("use nodectl client remove or key disable; for the escrow and backup, repeat this command "+
 			"without those flags", errors.New("the rebuild has ended, so no key or client can be left out any more"))
 	}
-	dr.Warn("the rebuild has ended, and this plan takes nothing from %s", q.Backup)
+	dr.Warnf("the rebuild has ended, and this plan takes nothing from %s", q.Backup)
 	return nil
 }
 
@@ -230,7 +230,7 @@ func (dr *Drafter) newDevices(
 		case err != nil:
 			return nil, err
 		case slices.Index(st.RebuiltFrom, r.backup.Cluster.String()) != 0:
-			return nil, hints.With("a rebuild needs nodes that are in no cluster; nodectl key import-backup adds keys",
+			return nil, hints.Wrap("a rebuild needs nodes that are in no cluster; nodectl key import-backup adds keys",
 				fmt.Errorf("%s is in a cluster that was not begun from a backup of cluster %s",
 					members[0].Name, r.backup.Cluster))
 		case st.DKEK.KCV != "": // from here on, a majority of the nodes is enough
@@ -239,7 +239,7 @@ func (dr *Drafter) newDevices(
 		}
 	}
 	for _, m := range members {
-		state, err := dr.AskPrepared(ctx, m.Endpoint, nil)
+		state, err := dr.QuerySetupState(ctx, m.Endpoint, nil)
 		if err != nil {
 			return nil, err
 		} else if state.Settings == nil {

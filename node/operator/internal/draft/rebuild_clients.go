@@ -24,7 +24,7 @@ func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 	clients := slices.SortedFunc(r.backup.State.Clients(), byName)
 	for _, name := range r.WithoutClients {
 		if !slices.ContainsFunc(clients, func(c *fsm.Client) bool { return c.Name == name }) {
-			return nil, session.Invalid("the backup has no client %.63q to leave out", name)
+			return nil, session.Invalidf("the backup has no client %.63q to leave out", name)
 		}
 	}
 	byFormerOperator := func(a *fsm.Attribution) bool {
@@ -51,11 +51,11 @@ func (r *rebuilder) clientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 		if rule, ok := r.ruleFor(record, set, approvers); ok {
 			changes = append(changes, &plan.RuleChange{Key: record.Name, After: ruleToWire(rule)})
 		} else if !slices.Contains(r.WithoutKeys, record.Name) {
-			return nil, hints.With("name more operators in nodectl node setup, or leave the key out with --without-key",
+			return nil, hints.Wrap("name more operators in nodectl node setup, or leave the key out with --without-key",
 				fmt.Errorf("key %s needs the approval of %s, and too few people are left", record.Name, record.Rule))
 		}
 	}
-	return Order(changes)
+	return OrderChanges(changes)
 }
 
 // keepsClient reports whether a client gets a step. A user that has ended since the backup gets one, so that the
@@ -86,8 +86,8 @@ func addition(c *fsm.Client) *plan.ClientChange {
 	if c.Login != nil { // a changed login is added with its present binding, and so gets another fingerprint
 		client.Fingerprint = c.Login.Fingerprint().String()
 	}
-	rights := &plan.Rights{Prefixes: client.Prefixes, Verbs: client.Verbs, EndsAt: client.EndsAt}
-	rights.Limits = slices.DeleteFunc(client.Limits, func(l api.Limit) bool { return !rights.Reaches(l) })
+	rights := &plan.Permissions{Prefixes: client.Prefixes, Verbs: client.Verbs, EndsAt: client.EndsAt}
+	rights.Limits = slices.DeleteFunc(client.Limits, func(l api.Limit) bool { return !rights.OverlapsLimit(l) })
 	return &plan.ClientChange{
 		Name: c.Name, Fingerprint: client.Fingerprint, Role: client.Role, Public: c.Public, Auth: client.Auth,
 		Login: client.Login, After: rights,

@@ -54,12 +54,12 @@ func (k *backupKeys) sortedClasses() []keyClass {
 func (k *backupKeys) importedClasses(devices []api.Device) (before, after []api.KeyClass) {
 	for _, c := range k.sortedClasses() {
 		class := api.KeyClass{Type: string(c.keyType), BlobKind: c.blobKind, Versions: len(k.classes[c])}
-		importer, homes := wire.ImportAt(devices, class.Type, class.BlobKind)
+		importer, homes := wire.ChooseImportDevice(devices, class.Type, class.BlobKind)
 		if homes == nil {
 			continue
 		}
 		before = append(before, class)
-		class.BlobKind = wire.FirstOf(importer.BlobKinds, func(kind string) bool { // one that all homes can read
+		class.BlobKind = wire.FindFirst(importer.BlobKinds, func(kind string) bool { // one that all homes can read
 			return !slices.ContainsFunc(devices, func(d api.Device) bool {
 				return slices.Contains(homes, d.Name) && !slices.Contains(d.BlobKinds, kind)
 			})
@@ -81,14 +81,14 @@ func (k *backupKeys) legacyTypes() (types []hsm.KeyType) {
 // scanKeys finds out which key versions come back with a DKEK, and sets the options of their import. escrowFile may be
 // nil. With nil devices, any device is assumed.
 func (r *rebuilder) scanKeys(
-	ctx context.Context, busy backupfile.Busy, checkValue string, escrowFile []byte, devices []api.Device,
+	ctx context.Context, busy backupfile.ProgressFunc, checkValue string, escrowFile []byte, devices []api.Device,
 ) (*backupKeys, error) {
 	kcv, _ := dkek.ParseKCV(checkValue) // checkDKEK refuses zero
 	if err := r.checkDKEK(kcv, escrowFile); err != nil {
 		return nil, err
 	}
 	r.own.Options.Skip = func(key *fsm.Key, v *fsm.Version) bool {
-		_, homes := wire.ImportAt(devices, string(key.Type), v.Material.BlobKind)
+		_, homes := wire.ChooseImportDevice(devices, string(key.Type), v.Material.BlobKind)
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || devices != nil && homes == nil
 	}
 	var wanted verify.KeyVersionSet
@@ -96,7 +96,7 @@ func (r *rebuilder) scanKeys(
 	byID, unknown := map[fsm.KeyID]*fsm.Key{}, slices.Clone(r.WithoutKeys)
 	var coverage ruleCoverage
 	addKey := func(key *fsm.Key) { byID[key.ID] = key }
-	again, err := backupfile.ScanOrUnsigned(ctx, busy, r.Backup, addKey, func(v *fsm.Version) {
+	again, err := backupfile.ScanAllowUnsigned(ctx, busy, r.Backup, addKey, func(v *fsm.Version) {
 		key := cmp.Or(byID[v.Key], &fsm.Key{})
 		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
 		unknown = slices.DeleteFunc(unknown, func(given string) bool { return given == key.Name || given == name })
@@ -126,7 +126,7 @@ func (r *rebuilder) scanKeys(
 	if err != nil || again.Hash != r.backup.Hash {
 		return nil, cmp.Or(err, fmt.Errorf("%s has changed while it was read", r.Backup))
 	} else if len(unknown) > 0 {
-		return nil, session.Invalid("the backup has no key %.200q to leave out", unknown[0])
+		return nil, session.Invalidf("the backup has no key %.200q to leave out", unknown[0])
 	}
 	for _, names := range found.classes {
 		slices.Sort(names)
@@ -173,8 +173,8 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 		c, recorded := view.Ceremony(file.Ceremony)
 		switch {
 		case recorded && c.Outcome == fsm.OutcomeSuccess &&
-			causes.SharingOf(api.Ceremony{Detail: c.Detail}) != file.SharingHash().String():
-			return hints.With("give another file", errors.New(what+" not of the sharing that the backup records"))
+			causes.EscrowSharingHash(api.Ceremony{Detail: c.Detail}) != file.SharingHash().String():
+			return hints.Wrap("give another file", errors.New(what+" not of the sharing that the backup records"))
 		case recorded && c.Outcome != fsm.OutcomeSuccess && c.Outcome != fsm.OutcomeOpen:
 			r.warn("%s from an escrow that was not completed, so others may have no file of it", what)
 		case file.Sharing.Plan.Cluster != r.backup.Cluster:
@@ -186,7 +186,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 		}
 	}
 	if !fits {
-		return hints.With(hint,
+		return hints.Wrap(hint,
 			fmt.Errorf("%s for the DKEK %v, and %s needs the DKEK %s", what, kcv, r.Backup, r.kcv()))
 	}
 	exposed := kcv != proven.KCV
@@ -207,11 +207,11 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 	var losses []string
 	hint := "give the files of the other DKEK, or another backup"
 	if len(found.otherDKEK) > 0 {
-		losses = []string{"a rekey was under way, and only the other DKEK opens " + wire.SomeOf(found.otherDKEK)}
+		losses = []string{"a rekey was under way, and only the other DKEK opens " + wire.JoinTruncated(found.otherDKEK)}
 	}
 	for _, class := range found.sortedClasses() {
-		keys := fmt.Sprintf("%s (%s, format %s)", wire.SomeOf(found.classes[class]), class.keyType, class.blobKind)
-		_, homes := wire.ImportAt(devices, string(class.keyType), class.blobKind)
+		keys := fmt.Sprintf("%s (%s, format %s)", wire.JoinTruncated(found.classes[class]), class.keyType, class.blobKind)
+		_, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind)
 		if most := found.copies[class]; homes != nil && most > len(homes) {
 			r.warn("keys of type %s wanted up to %d copies, and will want %d", class.keyType, most, len(homes))
 		}
@@ -220,21 +220,21 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 		case homes == nil:
 			hint = "add a node whose device can, such as a temporary one with a software device, " +
 				"which sees the DKEK and converts keys (docs/repair/repair-everything.md)"
-			if keytype.Named(class.keyType).Generic {
+			if keytype.ByName(class.keyType).Generic {
 				hint = "software devices and nodes before release 0.6.0 cannot hold " + string(class.keyType) + ": " +
 					hints.WrappedCurveDevice
 			}
 			losses = append(losses, "no new device can import "+keys)
 		default:
-			r.warn("only %s can hold %s", wire.SomeOf(homes), keys)
+			r.warn("only %s can hold %s", wire.JoinTruncated(homes), keys)
 		}
 	}
 	if len(losses) > 0 && !r.AcceptLoss {
-		return hints.With(hint+"; with --accept-loss, a rebuild leaves them out",
+		return hints.Wrap(hint+"; with --accept-loss, a rebuild leaves them out",
 			errors.New(strings.Join(losses, "; ")))
 	}
 	if len(r.WithoutKeys) > 0 {
-		losses = append(losses, wire.SomeOf(r.WithoutKeys))
+		losses = append(losses, wire.JoinTruncated(r.WithoutKeys))
 	}
 	for _, text := range losses {
 		r.warn("left out: %s; one operator who has the backup can import that later, under any name", text)

@@ -27,7 +27,7 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	}
 	last := r.former.Operators // the newest set of the lost cluster that the caller knows of
 	if r.known != nil && r.known.Operators != nil && r.known.Operators.Number > last.Number {
-		last = plan.PlainSet(*r.known.Operators)
+		last = plan.OperatorsWithoutClusterID(*r.known.Operators)
 	}
 	all := fsm.OperatorSet{Operators: slices.Concat(r.backup.State.RemovedOperators(), r.former.Operators.Operators)}
 	checkKey := func(name string, public []byte) {
@@ -57,7 +57,7 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	slices.Sort(refused)
 	hint := "use a new .person file or leave that person out, also in nodectl node setup; if nobody else can " +
 		"have the key, every operator adds --readmit " + words.ShellQuote(strings.Join(slices.Compact(refused), ","))
-	return hints.With(hint,
+	return hints.Wrap(hint,
 		fmt.Errorf("a removed key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
 }
 

@@ -31,17 +31,17 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 	const hint = "use your own newest escrow file (--escrow DIRECTORY picks it), or name everybody's .person file: " +
 		"see docs/repair/repair-everything.md"
 	if s.DKEK.Escrow == nil || s.EscrowKeys == nil {
-		return hints.With(hint, errors.New("a rebuild without .person files requires your escrow file and escrow key"))
+		return hints.Wrap(hint, errors.New("a rebuild without .person files requires your escrow file and escrow key"))
 	}
-	file, err := localfile.EscrowFile{Name: "--escrow", Content: s.DKEK.Escrow, Identities: s.EscrowKeys}.Check(ctx)
+	file, err := localfile.EscrowFile{Name: "--escrow", Content: s.DKEK.Escrow, Identities: s.EscrowKeys}.Verify(ctx)
 	if err == nil {
 		err = r.checkHoldersCurrent(file, s.People)
 	}
 	if err != nil {
-		return hints.With(hint, err)
+		return hints.Wrap(hint, err)
 	}
 	if differences := operatorDifferences(confirmed, prepared); differences != nil {
-		return hints.With("if that is intended, name the .person file of everybody who stays",
+		return hints.Wrap("if that is intended, name the .person file of everybody who stays",
 			fmt.Errorf("the nodes have different operators: %s", api.OneLine(strings.Join(differences, "; "))))
 	}
 	// The first person carries the plan out, so it must be one whose share is needed anyway.

@@ -38,7 +38,7 @@ func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile [
 	devices, files := r.deviceRecords(kcv), r.fileRecords(kcv, escrowFile)
 
 	all, err := fsm.NewInheritance(slices.Concat(keys.destroyed, identities, grants, removals, devices, files))
-	r.own.Records = engine.OwnRecords{
+	r.own.Records = engine.InheritedRecords{
 		Batches: all.Batches, Access: slices.Concat(devices, files), LeftOut: keys.leftOut,
 	}
 	keys.step.Records = &plan.Records{
@@ -126,10 +126,10 @@ func (r *rebuilder) fileRecords(kcv dkek.KCV, escrowFile []byte) (records []fsm.
 // checkHasRecords refuses a plan that omits the records of the caller's draft, as a plan by release 0.5.0 does. So that
 // an upgrade does not interrupt a rebuild, it accepts a plan that the caller has already approved, or whose rebuild has
 // ended, which the pins show as a newer operator set.
-func (dr *Drafter) checkHasRecords(p *engine.Reviewed, draft engine.Draft) error {
+func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) error {
 	isOmitted := func(step plan.Terms) bool {
 		drafted, isImport := step.(*plan.Import)
-		planned := plan.Find[*plan.Import](p.Steps)
+		planned := plan.FindTerms[*plan.Import](p.Steps)
 		return isImport && drafted.Records != nil && planned != nil && planned.Records == nil
 	}
 	if !slices.ContainsFunc(draft.Steps, isOmitted) || p.Approved || dr.Trust.File.Operators.Number > p.Sets[0].Number {
@@ -137,15 +137,15 @@ func (dr *Drafter) checkHasRecords(p *engine.Reviewed, draft engine.Draft) error
 	}
 	hint := fmt.Sprintf("%s must run nodectl plan cancel %.16s, and repeat the command with a release after 0.5.0",
 		p.Author, p.ID)
-	return hints.With(hint,
+	return hints.Wrap(hint,
 		fmt.Errorf("the plan of %s omits the records of what was removed, destroyed or exposed", p.Author))
 }
 
 // withRecordsAsIn returns a drafted step in the form in which it is compared with a plan. Whether the plan may omit
 // the records is for [Drafter.checkHasRecords] to decide.
-func withRecordsAsIn(p *engine.Reviewed, step plan.Terms) plan.Terms {
+func withRecordsAsIn(p *engine.ReviewedPlan, step plan.Terms) plan.Terms {
 	drafted, isImport := step.(*plan.Import)
-	if planned := plan.Find[*plan.Import](p.Steps); !isImport || planned == nil || planned.Records != nil {
+	if planned := plan.FindTerms[*plan.Import](p.Steps); !isImport || planned == nil || planned.Records != nil {
 		return step
 	}
 	stripped := *drafted

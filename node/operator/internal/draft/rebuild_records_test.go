@@ -12,7 +12,7 @@ func TestAPlanMayHaveNoRecordsButNotOtherOnes(t *testing.T) {
 	drafted := &plan.Import{Records: &plan.Records{Digest: "own"}}
 	for records, want := range map[*plan.Records]bool{nil: true, {Digest: "own"}: true, {Digest: "other"}: false} {
 		planned := &plan.Import{Records: records}
-		p := &engine.Reviewed{Plan: &plan.Plan{Steps: []*plan.Step{{Terms: planned}}}}
+		p := &engine.ReviewedPlan{Plan: &plan.Plan{Steps: []*plan.Step{{Terms: planned}}}}
 		if got := reflect.DeepEqual(withRecordsAsIn(p, drafted), planned); got != want {
 			t.Errorf("a plan with the records %+v matches: %t", records, got)
 		}

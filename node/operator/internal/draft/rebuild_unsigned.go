@@ -30,9 +30,9 @@ func (r *rebuilder) warnOfCoverage(c ruleCoverage) {
 	slices.Sort(c.withRule)
 	slices.Sort(c.withoutRule)
 	if c.withoutRule != nil {
-		r.warn("check that none of these keys had a rule: %s", wire.SomeOf(c.withoutRule))
+		r.warn("check that none of these keys had a rule: %s", wire.JoinTruncated(c.withoutRule))
 	}
 	for some := range slices.Chunk(c.withRule, 10) {
-		r.warn("compare the keys that have a rule with public keys that you trust: %s", wire.SomeOf(some))
+		r.warn("compare the keys that have a rule with public keys that you trust: %s", wire.JoinTruncated(some))
 	}
 }

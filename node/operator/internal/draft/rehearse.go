@@ -26,7 +26,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	if err != nil {
 		return nil, err
 	}
-	file, err := own.Check(ctx)
+	file, err := own.Verify(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -35,7 +35,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 		return nil, err
 	}
 	sharing := file.Sharing.Plan
-	keys, err := r.scanKeys(ctx, dr.Busy, sharing.KCV.String(), content, nil)
+	keys, err := r.scanKeys(ctx, dr.StartProgress, sharing.KCV.String(), content, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -46,14 +46,14 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	lines := []review.Line{
 		{Label: "your share", Text: "good: it matches its dealers' commitments, and names the DKEK of all these keys"},
 		{Label: "it takes", Text: fmt.Sprintf("any %d of %s, whose files must all show the sharing %v",
-			sharing.Threshold, wire.SomeOf(file.Names()), file.SharingHash())},
+			sharing.Threshold, wire.JoinTruncated(file.Names()), file.SharingHash())},
 	}
 	for _, text := range r.contents(keys, steps) {
 		lines = append(lines, review.Line{Label: "comes back", Text: api.OneLine(text)})
 	}
 	const limits = "the DKEK was not assembled, so a false share from a dealer or a bad wrapped key shows only in a " +
 		"rebuild; the other people's files, and changes after the backup, are not known"
-	lines = append(lines, review.Warnings(r.own.Warnings)...)
+	lines = append(lines, review.WarningLines(r.own.Warnings)...)
 	return append(lines, review.Line{Label: "not proven", Text: limits}), nil
 }
 
@@ -62,7 +62,7 @@ func (r *rebuilder) contents(keys *backupKeys, steps []plan.Terms) (texts []stri
 	for _, class := range keys.sortedClasses() {
 		names := keys.classes[class]
 		texts = append(texts, fmt.Sprintf("%s of type %s, for devices that read the format %s: %s",
-			words.Count(len(names), "key version"), class.keyType, class.blobKind, wire.SomeOf(names)))
+			words.Count(len(names), "key version"), class.keyType, class.blobKind, wire.JoinTruncated(names)))
 	}
 	names, size := map[string][]string{}, planReserve
 	for _, step := range steps {
@@ -78,7 +78,7 @@ func (r *rebuilder) contents(keys *backupKeys, steps []plan.Terms) (texts []stri
 		size += len(`{"kind":"client","terms":},`) + len(encoded.Terms)
 	}
 	for _, kind := range slices.Sorted(maps.Keys(names)) {
-		texts = append(texts, kind+" "+wire.SomeOf(names[kind]))
+		texts = append(texts, kind+" "+wire.JoinTruncated(names[kind]))
 	}
 	if size > api.MaxPlan {
 		r.warn("the clients and rules may not fit into one plan: see docs/repair/repair-everything.md")

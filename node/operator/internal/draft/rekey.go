@@ -27,23 +27,23 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	case r.rekeyed:
 		rekey.Former = now.FormerKCV // an earlier plan has dealt the new DKEK
 	case now.Step == api.RekeyDeal && len(now.Ceremonies) > 0:
-		r.openRekeyErr = session.Block(session.GuardOrder,
+		r.openRekeyErr = session.NewBlocked(session.GuardOrder,
 			"end it (nodectl ceremony deny "+now.Ceremonies[0]+"), and give the same command again",
 			errors.New("the first ceremony of another rekey is open"))
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
 	case now.Step != api.RekeyDone && !r.stolen: // its DKEK waits for drills
-		return session.Block(session.GuardOrder, now.Todo, errors.New("an earlier rekey has not ended"))
+		return session.NewBlocked(session.GuardOrder, now.Todo, errors.New("an earlier rekey has not ended"))
 	case now.Step != api.RekeyDone:
-		return session.Block(session.GuardOrder,
+		return session.NewBlocked(session.GuardOrder,
 			"make its share worthless now (nodectl dkek reshare), finish that rekey and "+
 				"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
 			fmt.Errorf("an earlier rekey has not ended, and %s may have its new DKEK", r.leaving[0].Name))
 	default:
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
 	}
-	if wire.RekeyIsPast(r.st, rekey.Former, api.RekeyDrop) {
+	if wire.IsRekeyStepDone(r.st, rekey.Former, api.RekeyDrop) {
 		return nil
-	} else if !wire.RekeyIsPast(r.st, rekey.Former, api.RekeyRewrap) {
+	} else if !wire.IsRekeyStepDone(r.st, rekey.Former, api.RekeyRewrap) {
 		if err := r.draftRewrap(rekey, shares); err != nil {
 			return err
 		}
@@ -59,11 +59,11 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	for _, software := range []bool{true, false} { // software devices first
 		for _, m := range r.Members {
 			// A spare is filled before the deal, so it will have the former DKEK too.
-			hasFormer := wire.DeviceOf(r.st, m.ID).KCV == rekey.Former || (m.Joins || r.fills(m)) && !r.rekeyed
+			hasFormer := wire.MemberDevice(r.st, m.ID).KCV == rekey.Former || (m.Joins || r.fills(m)) && !r.rekeyed
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
-				if text := describe.ErasedByRekey(ctx, r.Client, wire.DeviceOf(r.st, m.ID)); text != "" {
-					r.Warn("%s", text)
+				if text := describe.RekeyErasureWarning(ctx, r.Client, wire.MemberDevice(r.st, m.ID)); text != "" {
+					r.Warnf("%s", text)
 				}
 			}
 		}
@@ -84,7 +84,7 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 			return !m.Leaves && !hasOtherRole && wanted
 		})
 		if found < 0 {
-			return hints.With("add --writer NODE --checker NODE, with two members that you trust with that",
+			return hints.Wrap("add --writer NODE --checker NODE, with two members that you trust with that",
 				errors.New("two different members that stay must rewrap the keys, and their hosts see every key"))
 		}
 		names[i], ids[i] = r.Members[found].Name, r.Members[found].ID
@@ -109,7 +109,7 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, found api.RekeyCheck) erro
 	}
 	writer := slices.IndexFunc(shares.Holders, r.knowsPlans)
 	if writer < 0 {
-		return session.Block(session.GuardEscrow,
+		return session.NewBlocked(session.GuardEscrow,
 			"upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
 			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
 	}
@@ -145,7 +145,7 @@ func (r *changer) checkOutages(found api.RekeyCheck) error {
 	if _, dealsFirst := r.Steps[0].(*plan.Deal); !dealsFirst {
 		return nil
 	}
-	return session.Block(session.GuardObstacle,
+	return session.NewBlocked(session.GuardObstacle,
 		"nothing was changed; add a node that can hold those keys with --add, "+
 			"or run nodectl dkek rekey --accept-outage instead (docs/tasks/rekey.md)",
 		errors.New("the rekey is blocked: "+strings.Join(found.Outages, "; ")))
@@ -153,10 +153,10 @@ func (r *changer) checkOutages(found api.RekeyCheck) error {
 
 // warnOfObstacles only warns: the spare may remove an obstacle, and the steps before the rekey should not wait.
 func (r *changer) warnOfObstacles(shares plan.ShareTerms, found api.RekeyCheck) {
-	reshares := r.renews || !shares.InForce(r.st.DKEK)
+	reshares := r.renews || !shares.MatchesSharing(r.st.DKEK)
 	for _, text := range slices.Concat(found.Obstacles, found.Warnings) {
 		if !reshares || !slices.Contains(found.MissingShares, text) {
-			r.Warn("this may stop the replacement of the DKEK: %s", text)
+			r.Warnf("this may stop the replacement of the DKEK: %s", text)
 		}
 	}
 }
@@ -166,7 +166,7 @@ func (r *changer) draftRetire(shares plan.ShareTerms) error {
 		retire := &plan.Retire{RekeyTerms: plan.RekeyTerms{Former: now.FormerKCV}, ShareTerms: shares}
 		r.Steps = []plan.Terms{retire, &plan.Backup{}}
 	} else if now.Step != api.RekeyDone {
-		return session.Block(session.GuardOrder, "finish it first: nodectl cluster change --rekey FILE.person...",
+		return session.NewBlocked(session.GuardOrder, "finish it first: nodectl cluster change --rekey FILE.person...",
 			errors.New("a rekey is under way, and its next step is "+now.Step))
 	}
 	return nil

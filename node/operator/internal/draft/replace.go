@@ -62,10 +62,10 @@ type replacer struct {
 
 // PlanReplacement returns the caller's earlier plan for the same replacement if that is done or can go on, and
 // otherwise a plan for what is left: the one that another operator is running, or a new one.
-func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.Reviewed, error) {
+func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.ReviewedPlan, error) {
 	hasTheftOptions := q.Retire || q.Hosts != api.RekeyHosts{} || len(q.Escrow)+q.EscrowThreshold > 0
 	if !q.Stolen && (q.With == "" || hasTheftOptions) {
-		return nil, session.Invalid(
+		return nil, session.Invalidf(
 			"unless a node is stolen, its replacement needs With, and has no hosts, escrow or retire")
 	}
 	old, st, findErr := dr.findReplaced(ctx, q)
@@ -74,7 +74,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	}
 	for _, m := range st.Members {
 		if !m.Reachable && m.ID != old.ID && findErr == nil {
-			dr.Warn("member %s does not answer either: bring it back, or replace it too", m.Name)
+			dr.Warnf("member %s does not answer either: bring it back, or replace it too", m.Name)
 		}
 	}
 	earlier, err := dr.FindPlan(ctx, q.intention())
@@ -100,7 +100,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 
 // stands reports whether an earlier plan is done, and its results still hold. A name can be used again, and a restore
 // can undo a plan.
-func (r *replacer) stands(p *engine.Reviewed) bool {
+func (r *replacer) stands(p *engine.ReviewedPlan) bool {
 	if !r.wasDone() || r.Retire && p.Doc.KCV != r.st.DKEK.KCV {
 		return false
 	}
@@ -112,7 +112,7 @@ func (r *replacer) stands(p *engine.Reviewed) bool {
 
 // isRekeyed reports whether the DKEK in force is one that the old member cannot have seen.
 func (r *replacer) isRekeyed() bool {
-	d := wire.LastDeviceOf(r.st, r.old.ID)
+	d := wire.LastFormerDevice(r.st, r.old.ID)
 	replacedAt := r.st.DKEK.Rekey.ReplacedAt
 	leftWithOtherDKEK := !wire.IsMember(r.st, r.old.ID) && d.Node != "" && d.KCV != r.st.DKEK.KCV
 	return leftWithOtherDKEK && replacedAt != nil && d.Left.Before(*replacedAt)
@@ -125,7 +125,7 @@ func (r *replacer) draft(ctx context.Context) error {
 	if err := r.draftMembers(ctx, "--with"); err != nil {
 		return err
 	} else if r.spareAddsNoHolder() {
-		return session.Block(session.GuardObstacle,
+		return session.NewBlocked(session.GuardObstacle,
 			"give --with a new machine, or a member without a share; to go on with one "+
 				"member less, use nodectl cluster change --remove, or --stolen without --with after a theft",
 			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.spares[0].Name, r.old.Name))
@@ -135,16 +135,16 @@ func (r *replacer) draft(ctx context.Context) error {
 	case err != nil:
 		return err
 	case shares.Threshold > len(shares.Holders):
-		return session.Block(session.GuardObstacle, "bring the other holders back, or name a new machine with --with",
+		return session.NewBlocked(session.GuardObstacle, "bring the other holders back, or name a new machine with --with",
 			fmt.Errorf("%d holders are needed, and only %d would remain", shares.Threshold, len(shares.Holders)))
 	case !r.Retire:
 		if err := r.checkLostDevices(); err != nil {
 			return err
 		}
 		return r.draftSteps(ctx, shares)
-	case r.removesMember() || wire.LastDeviceOf(r.st, r.old.ID).KCV == now.KCV || now.Rekey.FormerKCV == "" ||
-		!wire.RekeyIsPast(r.st, now.Rekey.FormerKCV, api.RekeyDrop):
-		return session.Block(session.GuardOrder, "see nodectl dkek status, and give the command without --retire first",
+	case r.removesMember() || wire.LastFormerDevice(r.st, r.old.ID).KCV == now.KCV || now.Rekey.FormerKCV == "" ||
+		!wire.IsRekeyStepDone(r.st, now.Rekey.FormerKCV, api.RekeyDrop):
+		return session.NewBlocked(session.GuardOrder, "see nodectl dkek status, and give the command without --retire first",
 			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
 	}
 	return r.draftRetire(shares)
@@ -152,6 +152,6 @@ func (r *replacer) draft(ctx context.Context) error {
 
 // spareAddsNoHolder reports whether the spare has a share that it did not get in place of the old member.
 func (r *replacer) spareAddsNoHolder() bool {
-	begun := r.Earlier != nil && slices.Contains(plan.EndpointsOf(r.Earlier.Doc.Members), r.old)
+	begun := r.Previous != nil && slices.Contains(plan.MemberEndpoints(r.Previous.Doc.Members), r.old)
 	return r.spares != nil && r.holds(r.spares[0].ID) && !begun && (r.holds(r.old.ID) || r.removesMember())
 }

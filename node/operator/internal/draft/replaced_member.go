@@ -22,14 +22,14 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	if err != nil {
 		return err
 	}
-	if wire.IsMember(st, old.ID) || wire.LastDeviceOf(st, old.ID).Open > 0 { // otherwise both are done
+	if wire.IsMember(st, old.ID) || wire.LastFormerDevice(st, old.ID).Open > 0 { // otherwise both are done
 		text := fmt.Sprintf("%s (%s) will be removed permanently, and its device will be recorded as lost",
 			old.Name, old.ID)
-		if err := dr.Ask(ctx, session.TopicRemoveStolen, text); err != nil {
+		if err := dr.AskToConfirm(ctx, session.TopicRemoveStolen, text); err != nil {
 			return err
 		}
 	}
-	dr.RememberRemoved(ctx, plandoc.Member{Endpoint: old, Stolen: true})
+	dr.RecordRemovedMember(ctx, plandoc.Member{Endpoint: old, Stolen: true})
 	return dr.Verbs.RemoveStolen(ctx, old, q.Reason)
 }
 
@@ -40,23 +40,23 @@ func (dr *Drafter) findReplaced(
 	ctx context.Context, q Replacement, spares ...string,
 ) (old api.Endpoint, st api.Status, err error) {
 	if dr.Trust.File == nil || fsm.ValidateName(q.Node) != nil || q.Node == q.With {
-		return old, st, session.Invalid(
+		return old, st, session.Invalidf(
 			"a replacement needs a cluster file, and the name of a member other than the new one")
 	}
 	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.ValidateName(q.With) != nil {
-		return old, st, session.Invalid("%w", err)
+		return old, st, session.Invalidf("%w", err)
 	}
 	isOld := func(m api.Endpoint) bool { // never with Retire, which is about a former member
 		isCode := func(text string) bool { code, _ := nodecode.Parse(text); return code.ID.String() == m.ID }
 		isSpare := isCode(q.With) || slices.ContainsFunc(spares, isCode)
 		return (m.Name == q.Node || m.ID == q.Node) && !isSpare && !q.Retire
 	}
-	pinned := wire.FirstOf(dr.Trust.Members(), isOld)
-	if st, _, err = dr.Verbs.StatusWithout(ctx, pinned); err != nil {
+	pinned := wire.FindFirst(dr.Trust.Members(), isOld)
+	if st, _, err = dr.Verbs.StatusFromOtherMember(ctx, pinned); err != nil {
 		return old, st, err
 	}
 	// A node may name a member that is newer than the cluster file, but may not rename a pinned one.
-	joined := wire.FirstOf(st.Cluster.Members, func(m api.Endpoint) bool {
+	joined := wire.FindFirst(st.Cluster.Members, func(m api.Endpoint) bool {
 		return isOld(m) && !slices.ContainsFunc(dr.Trust.Members(), func(p api.Endpoint) bool { return p.ID == m.ID })
 	})
 	former, exposed, formerErr := dr.findFormer(ctx, st, q.Node)
@@ -73,7 +73,7 @@ func (dr *Drafter) findReplaced(
 	case former.ID != "":
 		return former, st, nil
 	case q.Retire:
-		return former, st, session.Block(session.GuardOrder, "give the command without --retire first; "+
+		return former, st, session.NewBlocked(session.GuardOrder, "give the command without --retire first; "+
 			"if that was done, and its records are lost: nodectl cluster change --retire",
 			fmt.Errorf("%s was not removed", q.Node))
 	}
@@ -85,13 +85,13 @@ func (dr *Drafter) findReplaced(
 // its device is not known to be wiped.
 func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (api.Endpoint, bool, error) {
 	var m plandoc.Member
-	j, err := dr.RemovedMembers(ctx)
+	j, err := dr.RemovedMembersJournal(ctx)
 	if err == nil {
 		m, err = journal.Read[plandoc.Member](j, "member-"+name)
 	}
 	ofMember := func(d api.FormerDevice) bool { return wire.IsMember(st, d.Node) }
 	st.DKEK.FormerDevices = slices.DeleteFunc(slices.Clone(st.DKEK.FormerDevices), ofMember)
-	d := wire.LastDeviceOf(st, name)
+	d := wire.LastFormerDevice(st, name)
 	if wire.IsMember(st, m.ID) || d.Node != "" && d.Node != m.ID { // the journal's record is out of date or missing
 		m = plandoc.Member{Endpoint: api.Endpoint{ID: d.Node, Name: d.Name}}
 	}
@@ -101,6 +101,6 @@ func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (
 // reusedName refuses to guess: either a good member would be removed, or a stolen one would stay.
 func reusedName(former, present api.Endpoint) error {
 	const hint = "give an ID in place of the name: %s for the former member, or %s to remove the present one"
-	return session.Block(session.GuardObstacle, fmt.Sprintf(hint, former.ID, present.ID),
+	return session.NewBlocked(session.GuardObstacle, fmt.Sprintf(hint, former.ID, present.ID),
 		fmt.Errorf("a new member has taken over the name %s, so nothing was changed", present.Name))
 }

@@ -49,7 +49,7 @@ type Setup struct {
 }
 
 // PlanSetup checks prepared nodes, and returns the plan that makes them a cluster with a DKEK, an escrow and a backup.
-func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, error) {
+func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan, error) {
 	codes, err := s.codes()
 	if err != nil {
 		return nil, err
@@ -59,7 +59,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	var confirmed fsm.OperatorSet
 	if err == nil && keepsPeople {
 		confirmed, err = backupfile.ConfirmedOperators(backup.backup, backup.known)
-		s.People = trust.SetToWire(confirmed).Operators
+		s.People = trust.OperatorSetToWire(confirmed).Operators
 	}
 	if err != nil {
 		return nil, err
@@ -70,20 +70,20 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 	requireAudit := s.RequireAudit != nil && *s.RequireAudit
 	if file := dr.Trust.File; file == nil || file.Cluster.ID == "" {
 		err = dr.pinPrepared(ctx, codes[0], s.People)
-	} else if !clusterfile.Has(file.Cluster.Members, joiningMember(codes[0]).Endpoint) {
-		err = hints.With("name a new file with --cluster or NODECTL_CLUSTER",
+	} else if !clusterfile.ContainsMember(file.Cluster.Members, joiningMember(codes[0]).Endpoint) {
+		err = hints.Wrap("name a new file with --cluster or NODECTL_CLUSTER",
 			fmt.Errorf("the cluster file %s exists, and does not have the node %s", dr.Trust.Path, codes[0].Name))
 	}
 	if err != nil {
 		return nil, err
 	}
-	own, err := dr.PreparePlans(ctx)
+	own, err := dr.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return nil, err
 	}
 	s.DKEK, err = dr.pickSetupEscrow(ctx, s, joiningMember(codes[0]).Endpoint, backup)
 	if err == nil && keepsPeople {
-		err = backup.fillEscrowHolders(ctx, &s, confirmed, plan.PlainSet(*dr.Trust.File.Operators))
+		err = backup.fillEscrowHolders(ctx, &s, confirmed, plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators))
 	}
 	if err != nil {
 		return nil, err
@@ -110,7 +110,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 		}
 		if p != nil && err == nil {
 			p.Backup = draft.Backup
-			dr.Forecast(ctx, p)
+			dr.AddForecast(ctx, p)
 		}
 		if p == nil && err == nil && isAuthor {
 			p, err = dr.newSetup(ctx, s, draft)
@@ -121,13 +121,13 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 			dr.AddCardWarnings(p, draft.CardWarnings)
 			return p, dr.checkNotEnded(s.From, p)
 		} else if firstTry && keepsPeople {
-			dr.Say("waiting for %s to run the same command; if they are away, name those present with --with",
+			dr.Infof("waiting for %s to run the same command; if they are away, name those present with --with",
 				author.Name)
 		} else if firstTry {
-			dr.Say("waiting for %s, who is named first, to give the same command; if they are away, "+
+			dr.Infof("waiting for %s, who is named first, to give the same command; if they are away, "+
 				"all name another person first", author.Name)
 		}
-		if err := retry.Pause(ctx, engine.PostEvery); err != nil {
+		if err := retry.Sleep(ctx, engine.PostInterval); err != nil {
 			return nil, err
 		}
 	}
@@ -136,19 +136,19 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.Reviewed, er
 // codes returns the nodes, sorted by name.
 func (s Setup) codes() (codes []nodecode.Code, _ error) {
 	if len(s.Nodes) == 0 || len(s.Nodes) > fsm.MaxVoters {
-		return nil, session.Invalid("a cluster is set up with 1 to %d nodes", fsm.MaxVoters)
+		return nil, session.Invalidf("a cluster is set up with 1 to %d nodes", fsm.MaxVoters)
 	} else if s.NoEscrow != (len(s.Escrow) == 0) && !s.keepsPeople() {
-		return nil, session.Invalid("give either Escrow or NoEscrow")
+		return nil, session.Invalidf("give either Escrow or NoEscrow")
 	}
 	for i, text := range s.Nodes {
 		c, err := nodecode.Parse(text)
 		if err != nil {
-			return nil, session.Invalid("node %d: %w", i+1, err)
+			return nil, session.Invalidf("node %d: %w", i+1, err)
 		}
 		for _, o := range codes {
 			sameDevice := c.DeviceSerial != "" && o.DeviceKind == c.DeviceKind && o.DeviceSerial == c.DeviceSerial
 			if o.Name == c.Name || o.Address == c.Address || sameDevice {
-				return nil, session.Invalid("the nodes %s and %s have the same name, address or device", o.Name, c.Name)
+				return nil, session.Invalidf("the nodes %s and %s have the same name, address or device", o.Name, c.Name)
 			}
 		}
 		codes = append(codes, c)
@@ -181,7 +181,7 @@ func (dr *Drafter) draftSetup(
 	}
 	d.Steps = append(d.Steps, create)
 	if backup != nil {
-		lost := safety.LostDevicesIn(backup.backup.State) // the new nodes get these records only after the DKEK
+		lost := safety.LostDevicesFromView(backup.backup.State) // the new nodes get these records only after the DKEK
 		for _, m := range d.Members {
 			if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, s.Reason); err != nil {
 				return d, err
@@ -202,15 +202,15 @@ func (dr *Drafter) draftSetup(
 
 // pinPrepared pins the first node and its operators, who must be among the people that the caller knows.
 func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people []api.OperatorKey) error {
-	state, err := dr.AskPrepared(ctx, joiningMember(first).Endpoint, nil)
+	state, err := dr.QuerySetupState(ctx, joiningMember(first).Endpoint, nil)
 	if err != nil {
 		return err
 	}
-	set := trust.SetToWire(plan.PlainSet(api.OperatorSet{Approvals: state.Approvals, Operators: state.Operators}))
+	set := trust.OperatorSetToWire(plan.OperatorsWithoutClusterID(api.OperatorSet{Approvals: state.Approvals, Operators: state.Operators}))
 	for _, o := range set.Operators {
 		same := func(p api.OperatorKey) bool { return p.Name == o.Name && bytes.Equal(p.Public, o.Public) }
 		if !slices.ContainsFunc(people, same) {
-			return hints.With("get each operator's person file from its owner, or repeat node setup without this one",
+			return hints.Wrap("get each operator's person file from its owner, or repeat node setup without this one",
 				fmt.Errorf("node %s has the operator %.63q with the key %s, which you have not named",
 					first.Name, o.Name, o.Fingerprint))
 		}
@@ -229,7 +229,7 @@ func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people 
 
 func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
 	for _, p := range people {
-		if o, ok := plan.PlainSet(*dr.Trust.File.Operators).Find(fsm.FingerprintOf(p.Public)); ok {
+		if o, ok := plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators).Find(fsm.FingerprintOf(p.Public)); ok {
 			return o
 		}
 	}
@@ -238,8 +238,8 @@ func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
 
 // findSetup returns a plan that does what the draft says, or nil. Of several, it takes the oldest with most approvals.
 // With anyAudit, a plan also matches if it adds required auditing, which its author may have chosen at a prompt.
-func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit bool) (found *engine.Reviewed, _ error) {
-	plans, err := dr.Plans(ctx)
+func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit bool) (found *engine.ReviewedPlan, _ error) {
+	plans, err := dr.ListPlans(ctx)
 	var conflictErr error
 	for _, p := range plans {
 		if p.Doc.Intention == draft.Intention && err == nil {
@@ -248,7 +248,7 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit b
 		if !p.Approved && p.State == api.PlanDone { // reports are not signed; following the plan asks a majority
 			p.State, p.Done = api.PlanStopped, 0
 		}
-		notJoined := clusterfile.Without(plan.EndpointsOf(draft.Members), dr.Trust.Members())
+		notJoined := clusterfile.SubtractMembers(plan.MemberEndpoints(draft.Members), dr.Trust.Members())
 		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0 // a plan that begins with a DKEK has no Join
 		refused := p.Refusal != nil && p.State != api.PlanDone
 		if p.Doc.Intention != draft.Intention || skipsJoins || refused || dr.isOvertaken(ctx, p) {
@@ -269,7 +269,7 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit b
 				found = p
 			}
 		} else if p.State == api.PlanRunning && !p.Mine {
-			conflictErr = hints.With("compare the node codes, files and flags with "+p.Author+
+			conflictErr = hints.Wrap("compare the node codes, files and flags with "+p.Author+
 				"; escrow files must have the same sharing, which nodectl dkek check shows",
 				fmt.Errorf("the plan of %s differs from your command in %s", p.Author, difference))
 		}
@@ -281,11 +281,11 @@ func (dr *Drafter) findSetup(ctx context.Context, draft engine.Draft, anyAudit b
 }
 
 // setupDifference names where a plan differs from a draft, or returns "".
-func setupDifference(p *engine.Reviewed, draft engine.Draft) string {
-	steps := stepsLeft(draft, p.Doc.Cluster, p.Doc.KCV, plan.Find[*plan.Resume](p.Steps) != nil)
+func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
+	steps := stepsLeft(draft, p.Doc.Cluster, p.Doc.KCV, plan.FindTerms[*plan.Resume](p.Steps) != nil)
 	if !slices.Equal(p.Doc.Members, draft.Members) {
 		return "the nodes"
-	} else if s := plan.Find[*plan.Import](p.Steps); s != nil && draft.Backup != nil &&
+	} else if s := plan.FindTerms[*plan.Import](p.Steps); s != nil && draft.Backup != nil &&
 		s.Backup != draft.Backup.Options.Hash.String() {
 		return "the backup, which was made at " + words.Time(s.Made)
 	}
@@ -314,7 +314,7 @@ func stepsLeft(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.
 	return draft.Steps[len(draft.Members)+1:] // also without each Join and the Create
 }
 
-func (dr *Drafter) newSetup(ctx context.Context, s Setup, draft engine.Draft) (*engine.Reviewed, error) {
+func (dr *Drafter) newSetup(ctx context.Context, s Setup, draft engine.Draft) (*engine.ReviewedPlan, error) {
 	draft, err := dr.chooseAudit(ctx, s, draft)
 	if err != nil {
 		return nil, err
@@ -324,20 +324,20 @@ func (dr *Drafter) newSetup(ctx context.Context, s Setup, draft engine.Draft) (*
 		if err != nil {
 			return nil, err
 		}
-		named := plan.EndpointsOf(draft.Members)
-		if len(clusterfile.Without(cluster.Members, named)) > 0 ||
+		named := plan.MemberEndpoints(draft.Members)
+		if len(clusterfile.SubtractMembers(cluster.Members, named)) > 0 ||
 			sharing.KCV != "" && len(named) > len(cluster.Members) {
 			hint := "nodectl cluster members lists them; nodectl cluster change --add adds one"
 			if sharing.KCV == "" {
 				hint = "it has no DKEK and no keys yet: wipe its nodes, move the cluster files away, and begin again"
 			}
-			return nil, hints.With(hint, errors.New("the cluster exists already, with other members"))
+			return nil, hints.Wrap(hint, errors.New("the cluster exists already, with other members"))
 		}
 		policy, err := dr.Client.PolicyShow(ctx)
 		if err != nil {
 			return nil, err
 		} else if describe.IsRebuilding(policy) && draft.Backup == nil {
-			return nil, session.Invalid("the cluster is being rebuilt: give its backup with --from")
+			return nil, session.Invalidf("the cluster is being rebuilt: give its backup with --from")
 		}
 		draft.Steps = stepsLeft(draft, cluster.ID, sharing.KCV, describe.IsRebuilding(policy))
 	}

@@ -44,16 +44,16 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 			return nil, err
 		}
 	case len(s.With) > 0 || len(s.At) == 0:
-		return nil, session.Invalid("give an escrow file with --escrow, or say with --at where share files are entered")
+		return nil, session.Invalidf("give an escrow file with --escrow, or say with --at where share files are entered")
 	case from.KCV == "":
-		return nil, session.Invalid("give the key check value of the share files with --kcv")
+		return nil, session.Invalidf("give the key check value of the share files with --kcv")
 	}
 	members = slices.DeleteFunc(slices.Clone(members), func(m plandoc.Member) bool { return m.Leaves })
 	for _, part := range s.At {
-		m := wire.FirstOf(members, func(m plandoc.Member) bool { return m.Name == part.Node || m.ID == part.Node })
+		m := wire.FindFirst(members, func(m plandoc.Member) bool { return m.Name == part.Node || m.ID == part.Node })
 		if m.ID == "" {
-			return nil, session.Invalid("files can be entered at %s, and not at %.64q",
-				describe.Names(plan.EndpointsOf(members)), part.Node)
+			return nil, session.Invalidf("files can be entered at %s, and not at %.64q",
+				describe.MemberNames(plan.MemberEndpoints(members)), part.Node)
 		}
 		from.At = append(from.At, api.ImportPart{Node: m.ID, Files: part.Files})
 	}
@@ -70,11 +70,11 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) error {
 	file, err := escrow.Parse(s.Escrow)
 	if err != nil {
-		return session.Invalid("the escrow file: %w", err)
+		return session.Invalidf("the escrow file: %w", err)
 	}
 	holders, needed, kcv := file.Names(), file.Sharing.Plan.Threshold, file.Sharing.Plan.KCV.String()
 	if s.KCV != "" && from.KCV != kcv {
-		return session.Invalid("the escrow file is for the DKEK %s, not %.16s", kcv, s.KCV)
+		return session.Invalidf("the escrow file is for the DKEK %s, not %.16s", kcv, s.KCV)
 	}
 	people := s.With
 	if len(people) == 0 {
@@ -92,7 +92,7 @@ func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) 
 	from.People = slices.Compact(slices.Sorted(slices.Values(people)))
 	isStranger := func(name string) bool { return !slices.Contains(holders, name) }
 	if len(from.People) != needed || slices.ContainsFunc(people, isStranger) {
-		return session.Invalid("--with must name exactly %d of %s", needed, strings.Join(holders, ", "))
+		return session.Invalidf("--with must name exactly %d of %s", needed, strings.Join(holders, ", "))
 	}
 	return nil
 }

@@ -18,7 +18,7 @@ import (
 // preferWaitingPlan returns another operator's running plan if it makes the same changes as own, the plan that the
 // caller is about to start or resume. Otherwise it returns own, or r.openRekeyErr. Without this, two operators who run
 // the same command would each wait for the other to approve a different plan.
-func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (*engine.Reviewed, error) {
+func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
 	if len(own.Steps) == 0 || !own.Mine {
 		return own, nil
 	}
@@ -26,8 +26,8 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (
 	case err != nil:
 		return nil, err
 	case waiting != nil:
-		r.Note("%s has already started this change: joining plan %.16s", waiting.Author, waiting.ID)
-		r.Forecast(ctx, waiting)
+		r.Notef("%s has already started this change: joining plan %.16s", waiting.Author, waiting.ID)
+		r.AddForecast(ctx, waiting)
 		return waiting, nil
 	}
 	if r.openRekeyErr != nil {
@@ -39,7 +39,7 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (
 		if waiting == nil {
 			return err
 		}
-		return session.Block(session.GuardOrder, fmt.Sprintf("join that plan: nodectl approve %.16s", waiting.ID),
+		return session.NewBlocked(session.GuardOrder, fmt.Sprintf("join that plan: nodectl approve %.16s", waiting.ID),
 			fmt.Errorf("%s has started the same change in the meantime", waiting.Author))
 	}
 	return own, nil
@@ -49,8 +49,8 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.Reviewed) (
 //
 // The caller may approve the result without reading it, as with --yes. An equal intention is therefore not enough,
 // because a plan's author can combine any intention with any steps. It only causes a warning that names the plan.
-func (r *changer) findWaitingPlan(ctx context.Context, own *engine.Reviewed) (*engine.Reviewed, error) {
-	plans, err := r.Plans(ctx)
+func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
+	plans, err := r.ListPlans(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -62,7 +62,7 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.Reviewed) (*e
 		case expiresInTime && reflect.DeepEqual(r.remainingChanges(p), r.remainingChanges(own)):
 			return p, nil
 		case p.Doc.Intention == own.Doc.Intention:
-			r.Warn("%s is already running a plan for this change, but its steps, reason or expiry differ; "+
+			r.Warnf("%s is already running a plan for this change, but its steps, reason or expiry differ; "+
 				"to review that plan instead of starting a second one, run: nodectl approve %.16s", p.Author, p.ID)
 		}
 	}
@@ -73,7 +73,7 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.Reviewed) (*e
 // reason, in which a phrase can override a check such as that for a lost device, and the epoch, which decides whether
 // a reshare counts as done. Members that have already been removed are omitted, because an author removes a dead member
 // without waiting for the other operators.
-func (r *changer) remainingChanges(p *engine.Reviewed) plandoc.Document {
+func (r *changer) remainingChanges(p *engine.ReviewedPlan) plandoc.Document {
 	changes := plandoc.Document{Epoch: p.Doc.Epoch, KCV: p.Doc.KCV, Reason: p.Doc.Reason}
 	for _, m := range p.Doc.Members {
 		if !m.Leaves || wire.IsMember(r.st, m.ID) {

@@ -31,24 +31,28 @@ func (a stepApprover) RefreshPins(ctx context.Context) error {
 	return a.run.Gate.RefreshMembersForStep(ctx, a.step)
 }
 
-// Forewarn shows nothing, since the review of the plan has these warnings.
-func (stepApprover) Forewarn(func() []string) {}
+// WarnIfUnseen shows nothing, since the review of the plan has these warnings.
+func (stepApprover) WarnIfUnseen(func() []string) {}
 
 // Confirm asks the person, unless the review of the step has answered the question.
 func (a stepApprover) Confirm(ctx context.Context, topic session.Topic, text string) error {
 	if slices.Contains(a.step.Answers, topic) {
 		return nil
 	}
-	return a.run.Ask(ctx, topic, text)
+	return a.run.AskToConfirm(ctx, topic, text)
 }
 
-func (a stepApprover) MayAttach(reason string) bool { return reason == a.step.CeremonyTerms().Reason }
+func (a stepApprover) MayReuseCeremony(reason string) bool {
+	return reason == a.step.CeremonyTerms().Reason
+}
 
 // AcceptsLifetime accepts any, since the lifetime shrinks towards the plan's deadline. The gate checks the expiry.
 func (stepApprover) AcceptsLifetime(_, _ time.Duration) bool { return true }
 
-// Examine leaves the members and the expiry to the gate, which compares both with the plan.
-func (stepApprover) Examine(context.Context, *fsm.CeremonyRequest, time.Duration) error { return nil }
+// CheckMembersAndExpiry leaves the members and the expiry to the gate, which compares both with the plan.
+func (stepApprover) CheckMembersAndExpiry(context.Context, *fsm.CeremonyRequest, time.Duration) error {
+	return nil
+}
 
 func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	if a.run.postpone(a.step, c) {
@@ -68,7 +72,7 @@ func (a stepApprover) SendGuarded(
 	if ok && apiErr.Code == api.CodeNotAllowed && r.wasDenied(ctx, a.step) {
 		// The node advises to give another reason, but the plan has fixed that.
 		const hint = "to ask again, make a new plan: nodectl plan cancel %.16s, and then the same command"
-		return hints.With(fmt.Sprintf(hint, r.plan.ID), sendErr)
+		return hints.Wrap(fmt.Sprintf(hint, r.plan.ID), sendErr)
 	} else if !ok || apiErr.Pending == nil {
 		return sendErr // it has succeeded or failed without a ceremony
 	}
@@ -77,10 +81,10 @@ func (a stepApprover) SendGuarded(
 		const hint = "run nodectl ceremony approve %.32[1]s or nodectl ceremony deny %.32[1]s, " +
 			"and give the same command again"
 		id := api.OneLine(c.ID)
-		err = hints.With(fmt.Sprintf(hint, id),
+		err = hints.Wrap(fmt.Sprintf(hint, id),
 			fmt.Errorf("ceremony %.32s already asks for the same change outside this plan", id))
 	} else if err == nil && !r.hasSigned(c) {
-		_, err = r.verbsFor(a.step).ApproveOwn(ctx, c)
+		_, err = r.verbsFor(a.step).ApproveOpened(ctx, c)
 	}
 	return cmp.Or(err, sendErr)
 }
@@ -89,6 +93,6 @@ func (a stepApprover) SendGuarded(
 func (r *Run) wasDenied(ctx context.Context, step *plan.Step) bool {
 	list, _ := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
 	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
-		return fsm.Outcome(c.Outcome) == fsm.OutcomeDenied && r.plan.StepNamedBy(c.Reason) == step
+		return fsm.Outcome(c.Outcome) == fsm.OutcomeDenied && r.plan.StepForReason(c.Reason) == step
 	})
 }

@@ -58,13 +58,13 @@ func (r *Run) signPostponed(ctx context.Context, open []begunStep) (*plan.Step, 
 			steps, ceremonies = append(steps, begun.Step), append(ceremonies, c)
 		}
 	}
-	r.postponed = nil // so that ApproveOwn signs now, and does not postpone again
+	r.postponed = nil // so that ApproveOpened signs now, and does not postpone again
 	r.checkAhead(ctx, ceremonies)
 	defer r.muteVerbs()()
 	for i, step := range steps {
 		ceremonies[i].Warnings = nil // the verb has shown them
 		_, err := r.Poll(ctx, noLimit, func() (bool, error) {
-			_, err := r.verbsFor(step).ApproveOwn(ctx, ceremonies[i])
+			_, err := r.verbsFor(step).ApproveOpened(ctx, ceremonies[i])
 			return true, err // Poll only repeats this after a transient error
 		})
 		if err != nil {
@@ -135,7 +135,7 @@ func (r *Run) createKey(ctx context.Context) error {
 	answers := make([]keyAnswer, len(steps))
 	var requests sync.WaitGroup
 	for i, s := range steps {
-		requests.Go(func() { _, answers[i].err = r.Client.KeyCreate(ctx, *s.NewKey()) })
+		requests.Go(func() { _, answers[i].err = r.Client.KeyCreate(ctx, *s.KeyCreateRequest()) })
 	}
 	requests.Wait()
 	for i := 1; i < len(steps); i++ {
@@ -151,7 +151,7 @@ func (r *Run) nextKeys() []*plan.Step {
 	steps := r.due[:min(len(r.due), maxKeyRequests)]
 	endsBatch := func(s *plan.Step) bool {
 		_, sent := r.created[s]
-		return !r.createsQuickly || sent || s.NewKey() == nil || strings.HasPrefix(s.NewKey().Type, "rsa")
+		return !r.createsQuickly || sent || s.KeyCreateRequest() == nil || strings.HasPrefix(s.KeyCreateRequest().Type, "rsa")
 	}
 	if i := slices.IndexFunc(steps, endsBatch); i >= 0 {
 		return steps[:max(i, 1)] // the first is due in any case

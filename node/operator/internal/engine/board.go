@@ -27,7 +27,7 @@ import (
 
 const (
 	boardTimeout = 3 * time.Second // for the answer of one member
-	PostEvery    = time.Second     // while a plan is followed
+	PostInterval = time.Second     // while a plan is followed
 )
 
 // askEach sends a request to all members at once, and returns the answers that arrive in time.
@@ -36,7 +36,7 @@ func askEach[T any](ctx context.Context, members []api.Endpoint, ask func(contex
 	var mu sync.Mutex
 	for _, m := range members {
 		group.Go(func() {
-			ctx, cancel := approvalwait.Timeout(client.WithMember(ctx, m), boardTimeout)
+			ctx, cancel := approvalwait.WithTimeout(client.WithMember(ctx, m), boardTimeout)
 			defer cancel()
 			if answer, err := ask(ctx); err == nil {
 				mu.Lock()
@@ -49,18 +49,18 @@ func askEach[T any](ctx context.Context, members []api.Endpoint, ask func(contex
 	return answers
 }
 
-// Plans reviews the plans that the members carry and those in the caller's journal, newest first.
-func (e *Engine) Plans(ctx context.Context) ([]*Reviewed, error) { return e.plansWith(ctx, "") }
+// ListPlans reviews the plans that the members carry and those in the caller's journal, newest first.
+func (e *Engine) ListPlans(ctx context.Context) ([]*ReviewedPlan, error) { return e.plansWith(ctx, "") }
 
 // ReviewPlan fetches a plan by its ID or a prefix of it, explains it, and checks it against the pins.
-func (e *Engine) ReviewPlan(ctx context.Context, id string) (*Reviewed, error) {
+func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, error) {
 	switch plans, err := e.plansWith(ctx, strings.ToLower(id)); {
 	case err != nil:
 		return nil, err
 	case len(plans) > 1:
-		return nil, session.Invalid("%d plans have an ID that begins with %.64q", len(plans), id)
+		return nil, session.Invalidf("%d plans have an ID that begins with %.64q", len(plans), id)
 	case len(plans) == 1:
-		e.Forecast(ctx, plans[0])
+		e.AddForecast(ctx, plans[0])
 		return plans[0], nil
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
@@ -70,8 +70,8 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*Reviewed, error) {
 }
 
 // plansWith merges the plans in the journal with those of the members, and reviews those whose ID has a prefix.
-func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*Reviewed, error) {
-	own, err := e.PreparePlans(ctx)
+func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*ReviewedPlan, error) {
+	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -102,7 +102,7 @@ func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*Reviewed, err
 	}
 	for id, posted := range byID {
 		if posted.Document == nil { // on a slow link, one operator's large plans must not hide those of others
-			e.Note("plan %.16q is left out, as no member has sent it in time: try nodectl plan show with that ID", id)
+			e.Notef("plan %.16q is left out, as no member has sent it in time: try nodectl plan show with that ID", id)
 			delete(byID, id)
 		}
 	}
@@ -112,17 +112,17 @@ func (e *Engine) plansWith(ctx context.Context, prefix string) ([]*Reviewed, err
 }
 
 // reviewAll returns the plans that can be parsed, newest first.
-func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*Reviewed, _ error) {
+func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*ReviewedPlan, _ error) {
 	for id, posted := range all {
 		if p, err := e.reviewPosted(posted, own); errors.Is(err, session.ErrInvalid) {
-			e.Note("plan %.16s is left out: %v", id, err)
+			e.Notef("plan %.16s is left out: %v", id, err)
 		} else if err != nil {
 			return nil, err
 		} else {
 			plans = append(plans, p)
 		}
 	}
-	slices.SortFunc(plans, func(a, b *Reviewed) int {
+	slices.SortFunc(plans, func(a, b *ReviewedPlan) int {
 		return cmp.Or(b.Doc.Created.Compare(a.Doc.Created), cmp.Compare(a.ID, b.ID))
 	})
 	return plans, nil
@@ -130,17 +130,17 @@ func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*
 
 // verifyReports returns one report for each person: their cancellation, or else the newest. A report keeps its
 // signature only if that is verified, which is not possible for approver clients.
-func (p *Reviewed) verifyReports(operators []api.OperatorKey, reports []api.PlanReport) []api.PlanReport {
+func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.PlanReport) []api.PlanReport {
 	newest, clients := map[string]api.PlanReport{}, p.ApproverClients()
 	for _, r := range reports {
-		if signer, ok := plandoc.Signer(operators, domainOf(r.PlanProgress), p.ID, r.Fingerprint, r.Signature); ok {
+		if signer, ok := plandoc.VerifySigner(operators, domainOf(r.PlanProgress), p.ID, r.Fingerprint, r.Signature); ok {
 			r.Name = signer.Name
 		} else if signer.Name != "" || !slices.Contains(clients, r.Fingerprint) {
 			continue // a forged report of an operator, or one of a stranger
 		} else {
 			r.Signature = nil
 		}
-		running := r.State == api.PlanRunning && r.AgeSeconds <= int64(plandoc.ReportLasts/time.Second)
+		running := r.State == api.PlanRunning && r.AgeSeconds <= int64(plandoc.ReportTTL/time.Second)
 		if r.State != api.PlanDone && r.State != api.PlanCancelled && !running {
 			r.State = api.PlanStopped
 		}
@@ -172,11 +172,11 @@ func undated(r api.PlanReport) api.PlanReport {
 }
 
 func reportOf(reports []api.PlanReport, fingerprint string) api.PlanReport {
-	return wire.FirstOf(reports, func(r api.PlanReport) bool { return r.Fingerprint == fingerprint })
+	return wire.FindFirst(reports, func(r api.PlanReport) bool { return r.Fingerprint == fingerprint })
 }
 
 // post gives members the plan and the caller's progress. It returns their reports, unverified.
-func (p *Reviewed) post(
+func (p *ReviewedPlan) post(
 	ctx context.Context, c *client.Client, members []api.Endpoint, progress api.PlanProgress,
 ) []api.PlanReport {
 	progress.Detail = fmt.Sprintf("%.*s", api.MaxPlanReport/4, api.OneLine(progress.Detail)) // up to 4 bytes per rune
@@ -195,15 +195,15 @@ func (p *Reviewed) post(
 
 // SyncPlan compares the caller's own plan with the members' reports. It records a cancellation that came while no
 // command ran. If the plan is done and the report of that was lost, it posts it again, since approvers wait for it.
-func (e *Engine) SyncPlan(ctx context.Context, p *Reviewed) error {
+func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 	own, members := p.Doc.Author, e.witnessesOf(p)
-	j := e.journals.Of(own, p.ID)
+	j := e.journals.Journal(own, p.ID)
 	cancellation, err := journal.Read[api.PlanReport](j, journal.RecordCancel)
 	if err != nil || cancellation.Signature != nil || !p.Mine || !p.Approved {
 		return err
 	}
 	for _, list := range askEach(ctx, members, e.Client.PlanList) {
-		posted := wire.FirstOf(list.Plans, func(o api.PostedPlan) bool { return o.ID == p.ID })
+		posted := wire.FindFirst(list.Plans, func(o api.PostedPlan) bool { return o.ID == p.ID })
 		p.Reports = append(p.Reports, posted.Reports...)
 	}
 	if err := e.reviewPlan(p, own, p.Reports); err != nil {
@@ -211,7 +211,7 @@ func (e *Engine) SyncPlan(ctx context.Context, p *Reviewed) error {
 	}
 	switch last := reportOf(p.Reports, own); {
 	case p.State == api.PlanCancelled:
-		e.Note("plan %.16s is not resumed: %v", p.ID, p.Refusal)
+		e.Notef("plan %.16s is not resumed: %v", p.ID, p.Refusal)
 		return journal.Write(j, journal.RecordCancel, undated(cancellationIn(p.Reports)))
 	case p.State == api.PlanDone && isDated(last) && last.Done < p.Done:
 		p.post(ctx, e.Client, members, api.PlanProgress{State: p.State, Done: p.Done, Signature: last.Signature})
@@ -227,7 +227,7 @@ func (r *Run) waitingForAuthor(signed time.Time) string {
 			cmp.Or(report.Detail, "no reason is known"))
 	}
 	// An older report is about an earlier step, or still asks for the caller's last signature.
-	if report.Detail != "" && report.Done >= r.next && time.Since(signed) > 4*PostEvery {
+	if report.Detail != "" && report.Done >= r.next && time.Since(signed) > 4*PostInterval {
 		return report.Detail
 	}
 	return fmt.Sprintf("waiting for %s to carry out %s", r.plan.Author, r.plan.Steps[r.next])
@@ -236,10 +236,10 @@ func (r *Run) waitingForAuthor(signed time.Time) string {
 // checkAuthorGoesOn returns an error if the author finished some time ago: nobody will carry out the next step.
 func (r *Run) checkAuthorGoesOn() error {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
-	if report.State != api.PlanDone || report.AgeSeconds <= int64(plandoc.ReportLasts/time.Second) {
+	if report.State != api.PlanDone || report.AgeSeconds <= int64(plandoc.ReportTTL/time.Second) {
 		return nil
 	}
-	return hints.With("there is nothing more to approve; if that result is wanted, the author gives the command again",
+	return hints.Wrap("there is nothing more to approve; if that result is wanted, the author gives the command again",
 		fmt.Errorf("%s has finished the plan, but the cluster does not show the result of %s: "+
 			"it may have been undone since", report.Name, r.plan.Steps[r.next]))
 }
@@ -249,7 +249,7 @@ func (r *Run) checkAuthorGoesOn() error {
 func (r *Run) authorHasFinished(last *plan.Step) bool {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if !isDated(report) {
-		r.Warn("no node has the author's progress: ask %s whether %s has succeeded", r.plan.Author, last)
+		r.Warnf("no node has the author's progress: ask %s whether %s has succeeded", r.plan.Author, last)
 	}
 	return !isDated(report) || report.Done > last.Index
 }
@@ -265,7 +265,7 @@ func awaited(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 	}
 	add := func(needed int, of []fsm.Operator) {
 		rest := slices.DeleteFunc(slices.Clone(of), func(o fsm.Operator) bool {
-			return wire.SignedBy(c, o.Fingerprint().String())
+			return wire.IsApprovedBy(c, o.Fingerprint().String())
 		})
 		if len(of)-len(rest) < needed {
 			people = append(people, rest...)

@@ -22,7 +22,7 @@ var ErrPlanCancelled = errors.New("the plan was cancelled")
 
 // CancelPlan ends a plan for the caller, denies its ceremonies that still wait for approvals, and tells the
 // others, whose programs stop if the caller is an operator.
-func (e *Engine) CancelPlan(ctx context.Context, p *Reviewed, reason string) error {
+func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string) error {
 	decision := api.PlanProgress{State: api.PlanCancelled, Detail: api.OneLine(reason)}
 	if err := e.recordDecision(ctx, p, journal.RecordCancel, decision); err != nil {
 		return err
@@ -33,14 +33,14 @@ func (e *Engine) CancelPlan(ctx context.Context, p *Reviewed, reason string) err
 	}
 	decision.Signature, decision.Done = reportOf(p.Reports, own).Signature, p.Done
 	if p.post(ctx, e.Client, e.witnessesOf(p), decision) == nil {
-		e.Warn("no node has taken the cancellation: tell the other approvers yourself")
+		e.Warnf("no node has taken the cancellation: tell the other approvers yourself")
 	}
 	if e.Trust.File.Cluster.ID == "" {
 		return nil // there is no cluster yet, and so no ceremony
 	}
-	list, err := e.Client.CeremonyList(e.Traced(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
+	list, err := e.Client.CeremonyList(e.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
-		if step := p.StepNamedBy(c.Reason); step != nil {
+		if step := p.StepForReason(c.Reason); step != nil {
 			err = errors.Join(err, e.denyStep(ctx, step, c.ID, decision.Detail))
 		}
 	}
@@ -49,21 +49,21 @@ func (e *Engine) CancelPlan(ctx context.Context, p *Reviewed, reason string) err
 
 // denyStep denies a ceremony of a cancelled plan, unless the nodes are already carrying it out.
 func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason string) error {
-	c, err := e.Client.CeremonyShow(e.Traced(ctx), api.CeremonyQuery{ID: id})
+	c, err := e.Client.CeremonyShow(e.WithTrace(ctx), api.CeremonyQuery{ID: id})
 	if err != nil || wire.HasEnded(c) {
 		return err
 	}
-	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepNamedBy(o.Reason) != step {
+	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForReason(o.Reason) != step {
 		return err // nil for a ceremony that only the unsigned list has put under this step
 	} else if c.State == api.CeremonyApproved && o.Permit == nil { // an approved permit can still be denied
-		e.Note("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
+		e.Notef("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
 		return nil
 	}
 	reason = strings.TrimSuffix(fmt.Sprintf("%v: %.200s", ErrPlanCancelled, reason), ": ")
 	if _, err = e.SignDenial(ctx, c, reason); err == nil {
-		e.Say("denied ceremony %s of %s", c.ID, step)
-	} else if now, _ := e.Client.CeremonyShow(e.Traced(ctx), api.CeremonyQuery{ID: id}); wire.HasEnded(now) {
-		e.Note("the ceremony of %s has ended meanwhile: %s", step, now.State)
+		e.Infof("denied ceremony %s of %s", c.ID, step)
+	} else if now, _ := e.Client.CeremonyShow(e.WithTrace(ctx), api.CeremonyQuery{ID: id}); wire.HasEnded(now) {
+		e.Notef("the ceremony of %s has ended meanwhile: %s", step, now.State)
 		return nil
 	}
 	return err
@@ -72,12 +72,12 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 // cancellationIn returns the cancellation of an operator among verified reports, or zero.
 func cancellationIn(reports []api.PlanReport) api.PlanReport {
 	isCancellation := func(r api.PlanReport) bool { return r.State == api.PlanCancelled && r.Signature != nil }
-	return wire.FirstOf(reports, isCancellation)
+	return wire.FindFirst(reports, isCancellation)
 }
 
 func cancelledBy(r api.PlanReport) error {
 	who := strings.TrimSuffix(cmp.Or(r.Name, "you")+": "+r.Detail, ": ")
-	return hints.With("finished steps stay in force; the author's command makes a new plan for what is left",
+	return hints.Wrap("finished steps stay in force; the author's command makes a new plan for what is left",
 		fmt.Errorf("%w by %s", ErrPlanCancelled, who))
 }
 
@@ -86,10 +86,10 @@ func cancelledBy(r api.PlanReport) error {
 func (r *Run) noteInfeasible(ctx context.Context) {
 	var infeasibleErr error
 	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *view) (bool, error) {
-		ctx, cancel := approvalwait.Timeout(ctx, gate.LagTimeout)
+		ctx, cancel := approvalwait.WithTimeout(ctx, gate.LagTimeout)
 		defer cancel()
 		for _, step := range r.plan.Steps[r.next:] {
-			s, ok := step.Terms.(plan.Dependent)
+			s, ok := step.Terms.(plan.FeasibilityChecker)
 			if !ok {
 				continue
 			}
@@ -113,7 +113,7 @@ func (r *Run) noteInfeasible(ctx context.Context) {
 }
 
 // refuseInfeasible is noteInfeasible for plans that are reviewed.
-func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*Reviewed) {
+func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*ReviewedPlan) {
 	for _, p := range plans {
 		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" { // a set-up may have no cluster to ask
 			r := &Run{Engine: e, plan: p, next: max(p.Done, 0), failures: map[string]int{}}
@@ -125,11 +125,11 @@ func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*Reviewed) {
 }
 
 // cancelInfeasible ends the plan that p takes over from, so that nobody and no ceremony waits for it any more.
-func (e *Engine) cancelInfeasible(ctx context.Context, p *Reviewed) {
+func (e *Engine) cancelInfeasible(ctx context.Context, p *ReviewedPlan) {
 	if old := p.earlier; old != nil && old.infeasibleErr != nil {
 		reason := fmt.Sprintf("%v; plan %.16s takes its place", old.infeasibleErr, p.ID)
 		if err := e.CancelPlan(ctx, old, reason); err != nil {
-			e.Warn("%v; run nodectl plan cancel %.16s", err, old.ID)
+			e.Warnf("%v; run nodectl plan cancel %.16s", err, old.ID)
 		}
 	}
 }

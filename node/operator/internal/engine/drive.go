@@ -34,13 +34,13 @@ func (r *Run) drive(ctx context.Context) error {
 		for end < len(steps) && steps[end].GroupStart == steps[r.next].GroupStart {
 			end++
 		}
-		if _, ok := steps[r.next].Terms.(plan.Dependent); ok {
+		if _, ok := steps[r.next].Terms.(plan.FeasibilityChecker); ok {
 			r.noteInfeasible(ctx)
 		}
 		if step, err := r.driveGroup(ctx, steps[r.next:end]); err != nil {
 			return resumable(fmt.Errorf("%s: %w", step, err))
 		}
-		confirmed, err := r.Poll(ctx, verbs.StallTime, func() (bool, error) {
+		confirmed, err := r.Poll(ctx, verbs.StallTimeout, func() (bool, error) {
 			err := r.advance(ctx, end)
 			if r.next < end {
 				r.report("waiting for the members to confirm " + steps[r.next].String())
@@ -51,7 +51,7 @@ func (r *Run) drive(ctx context.Context) error {
 			return resumable(err)
 		} else if !confirmed {
 			return resumable(fmt.Errorf("%s was carried out, but after %s no majority of the members shows its result",
-				steps[r.next], words.Duration(verbs.StallTime)))
+				steps[r.next], words.Duration(verbs.StallTimeout)))
 		}
 	}
 	return nil
@@ -120,7 +120,7 @@ func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ er
 		return none, nil
 	}
 	// If the ceremony ended long ago and the step is still not done, its result was lost, or still waits for a proof.
-	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTime || c.Outcome == string(fsm.OutcomeUnproven)
+	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTimeout || c.Outcome == string(fsm.OutcomeUnproven)
 	unsigned := c.State == api.CeremonyOpen && !r.hasSigned(c)
 	if err != nil || c.State == api.CeremonyFailed || unsigned || !recent {
 		return none, err
@@ -128,7 +128,7 @@ func (r *Run) resume(ctx context.Context, step *plan.Step) (none begunStep, _ er
 	return begunStep{Step: step, id: c.ID}, nil
 }
 
-// begin starts a step, and tries again for as long as its runner returns a plan.Waiting.
+// begin starts a step, and tries again for as long as its runner returns a plan.WaitingError.
 func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err error) {
 	r.report(step.String())
 	tried := false
@@ -144,7 +144,7 @@ func (r *Run) begin(ctx context.Context, step *plan.Step) (begun begunStep, err 
 		}
 		tried = true
 		c, err := r.perform(ctx, step)
-		if waitErr, ok := errors.AsType[plan.Waiting](err); ok {
+		if waitErr, ok := errors.AsType[plan.WaitingError](err); ok {
 			r.report(fmt.Sprintf("%s: %s", step, waitErr))
 			return false, nil
 		} else if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil {
@@ -193,8 +193,8 @@ func (r *Run) complete(ctx context.Context, begun begunStep) error {
 	default:
 		_, err = r.verbsFor(begun.Step).Wait(ctx, c)
 	}
-	if plan.SourceOf(begun.Step) != nil && c.State == api.CeremonyFailed {
-		return hints.With("give the same command again, and enter the files and --with names that it prints", err)
+	if plan.StepSource(begun.Step) != nil && c.State == api.CeremonyFailed {
+		return hints.Wrap("give the same command again, and enter the files and --with names that it prints", err)
 	}
 	return err
 }

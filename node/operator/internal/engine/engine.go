@@ -24,18 +24,18 @@ import (
 // Engine reviews, approves and follows plans for one person.
 type Engine struct {
 	*session.Session
-	Replaces  string // the ID of a former cluster whose cluster file a set-up may set aside
-	EscrowDir string // the directory of the escrow file from which the caller has drafted a plan
-	journals  journal.Store
+	ReplacedClusterID string // the ID of a former cluster whose cluster file a set-up may set aside
+	EscrowDir         string // the directory of the escrow file from which the caller has drafted a plan
+	journals          journal.Store
 }
 
 func New(s *session.Session) *Engine {
 	return &Engine{Session: s, journals: journal.Open(s.Trust.Path)}
 }
 
-// Reviewed is a plan with what the caller knows about it. The type Plan of package operator explains the first
+// ReviewedPlan is a plan with what the caller knows about it. The type Plan of package operator explains the first
 // group of fields.
-type Reviewed struct {
+type ReviewedPlan struct {
 	*plan.Plan
 
 	Author         string
@@ -47,11 +47,11 @@ type Reviewed struct {
 	Reports        []api.PlanReport
 	Refusal        error
 
-	Backup        *OwnBackup         // of a rebuild; nil if the caller has not given it
+	Backup        *LocalBackup       // of a rebuild; nil if the caller has not given it
 	After         *safety.Projection // the protections after the plan; nil if they are not known
 	effects       []review.Line      // what follows from those
 	drafted       bool               // this program has made the plan
-	earlier       *Reviewed          // the author's last plan with the same intention, if this one is a draft
+	earlier       *ReviewedPlan      // the author's last plan with the same intention, if this one is a draft
 	infeasibleErr error              // what has changed in the cluster so that the plan cannot go on
 	runners       []runner           // one for each step
 
@@ -60,13 +60,13 @@ type Reviewed struct {
 }
 
 // parseForReview returns a plan that has yet to be reviewed.
-func parseForReview(content []byte) (*Reviewed, error) {
+func parseForReview(content []byte) (*ReviewedPlan, error) {
 	parsed, err := plan.Parse(content)
 	if err != nil {
 		return nil, err
 	}
-	p := &Reviewed{Plan: parsed}
-	rebuilds := plan.Find[*plan.Import](p.Steps) != nil
+	p := &ReviewedPlan{Plan: parsed}
+	rebuilds := plan.FindTerms[*plan.Import](p.Steps) != nil
 	for _, step := range p.Steps {
 		next := newRunner(step.Terms)
 		if rebuilds && step.IsBatchableChange() {
@@ -83,8 +83,8 @@ type Draft struct {
 	Lifetime          time.Duration    // 0 is a day
 	Members           []plandoc.Member // the other pinned members are added
 	Steps             []plan.Terms
-	Earlier           *Reviewed // the caller's last plan with the same intention, or nil
-	Backup            *OwnBackup
+	Previous          *ReviewedPlan // the caller's last plan with the same intention, or nil
+	Backup            *LocalBackup
 
 	// CardWarnings are added to the review of each node's adoption, by node ID. They are not signed: every operator
 	// derives them from the node's inventory.
@@ -93,8 +93,8 @@ type Draft struct {
 
 // NewPlan returns a plan with the caller as its author. It signs and stores nothing. If the cluster file has no ID
 // yet, the plan is one that creates the cluster.
-func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*Reviewed, error) {
-	own, err := e.PreparePlans(ctx)
+func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error) {
+	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -105,13 +105,13 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*Reviewed, error) {
 		Incarnation: max(file.Cluster.Incarnation, 1), Operators: *file.Operators, Members: slices.Clone(draft.Members),
 	}
 	if doc.Cluster != "" {
-		sharing, err := e.Client.DKEKStatus(e.Traced(ctx))
+		sharing, err := e.Client.DKEKStatus(e.WithTrace(ctx))
 		if err != nil {
 			return nil, err
 		}
 		doc.Epoch, doc.KCV = sharing.Epoch, sharing.KCV
 	}
-	for _, m := range clusterfile.Without(e.Trust.Members(), plan.EndpointsOf(draft.Members)) {
+	for _, m := range clusterfile.SubtractMembers(e.Trust.Members(), plan.MemberEndpoints(draft.Members)) {
 		doc.Members = append(doc.Members, plandoc.Member{Endpoint: m})
 	}
 	doc.Steps = make([]plandoc.Step, len(draft.Steps))
@@ -128,16 +128,16 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*Reviewed, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.drafted, p.earlier, p.Backup = true, draft.Earlier, draft.Backup
+	p.drafted, p.earlier, p.Backup = true, draft.Previous, draft.Backup
 	if err := e.reviewPlan(p, own, nil); err != nil {
 		return p, err
 	}
-	e.Forecast(ctx, p)
+	e.AddForecast(ctx, p)
 	return p, nil
 }
 
-// PreparePlans updates the pins, and returns the caller's fingerprint. A member may be gone: the plan may remove it.
-func (e *Engine) PreparePlans(ctx context.Context) (own string, err error) {
+// RefreshPinsAndIdentify updates the pins, and returns the caller's fingerprint. A member may be gone: the plan may remove it.
+func (e *Engine) RefreshPinsAndIdentify(ctx context.Context) (own string, err error) {
 	file := e.Trust.File
 	awaitsSetup := file != nil && file.Operators != nil && file.Cluster.ID == "" // there is no cluster to ask yet
 	if !awaitsSetup {
@@ -154,8 +154,8 @@ func (e *Engine) PreparePlans(ctx context.Context) (own string, err error) {
 
 // FindPlan returns the newest plan with this intention that the caller has approved, or nil. It can be continued
 // unless its State is done or it has a Refusal.
-func (e *Engine) FindPlan(ctx context.Context, intention string) (*Reviewed, error) {
-	own, err := e.PreparePlans(ctx)
+func (e *Engine) FindPlan(ctx context.Context, intention string) (*ReviewedPlan, error) {
+	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -170,7 +170,7 @@ func (e *Engine) FindPlan(ctx context.Context, intention string) (*Reviewed, err
 			err := e.SyncPlan(ctx, p)
 			e.refuseInfeasible(ctx, p)
 			if p.infeasibleErr != nil {
-				e.Note("plan %.16s is not resumed: %v", p.ID, p.infeasibleErr)
+				e.Notef("plan %.16s is not resumed: %v", p.ID, p.infeasibleErr)
 			}
 			return p, err
 		}

@@ -16,9 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Forecast adds to the review of a plan which protections get worse. That rests on the nodes' reports, so it is not
+// AddForecast adds to the review of a plan which protections get worse. That rests on the nodes' reports, so it is not
 // signed, and waives no check.
-func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
+func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	if p.Refusal != nil || p.Approved || p.State == api.PlanDone || len(p.Steps) == 0 {
 		return // the caller has nothing to decide
 	}
@@ -34,14 +34,14 @@ func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
 	p.effects = append(p.effects, forecastHost(p.Plan, st)...)
 	for _, step := range p.Steps {
 		if s, ok := step.Terms.(*plan.Escrow); ok {
-			for _, text := range review.SharesOfFormerOperators(st.DKEK, s.People) {
+			for _, text := range review.RemovedOperatorWarnings(st.DKEK, s.People) {
 				warning := review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true}
 				p.effects = append(p.effects, warning)
 			}
 		}
 	}
 	var effects []safety.Effect
-	if p.Backup != nil && plan.Find[*plan.Import](p.Steps) != nil {
+	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
 		p.After, effects = e.projectRebuild(ctx, p, st)
 	} else {
 		p.After = e.project(ctx, st, p.Steps)
@@ -56,16 +56,16 @@ func (e *Engine) Forecast(ctx context.Context, p *Reviewed) {
 }
 
 // statusBefore returns a status with the facts of the protections. It is empty if there is no cluster yet.
-func (e *Engine) statusBefore(ctx context.Context, p *Reviewed) (api.Status, error) {
+func (e *Engine) statusBefore(ctx context.Context, p *ReviewedPlan) (api.Status, error) {
 	if e.Trust.File.Cluster.ID == "" {
 		return api.Status{}, nil
 	}
 	usable := func(st api.Status) bool { return st.Protections != nil && st.Quorum }
-	st, err := e.Client.ClusterStatus(e.Traced(ctx))
+	st, err := e.Client.ClusterStatus(e.WithTrace(ctx))
 	if err != nil || usable(st) {
 		return st, err
 	}
-	st = wire.FirstOf(askEach(ctx, e.witnessesOf(p), e.Client.ClusterStatus), usable)
+	st = wire.FindFirst(askEach(ctx, e.witnessesOf(p), e.Client.ClusterStatus), usable)
 	if !usable(st) {
 		return st, errors.New("no member of release 0.5.0 or later answers with a quorum")
 	}
@@ -74,19 +74,19 @@ func (e *Engine) statusBefore(ctx context.Context, p *Reviewed) (api.Status, err
 
 // project applies some steps to a status.
 func (e *Engine) project(ctx context.Context, st api.Status, steps []*plan.Step) *safety.Projection {
-	return plan.Project(st, steps, func(m plandoc.Member) api.SetupState { return e.describeJoining(ctx, m) })
+	return plan.ProjectProtections(st, steps, func(m plandoc.Member) api.SetupState { return e.describeJoining(ctx, m) })
 }
 
 // describeJoining returns what a prepared node says about itself. If it does not answer, its settings are unknown.
 func (e *Engine) describeJoining(ctx context.Context, m plandoc.Member) api.SetupState {
-	ctx, cancel := approvalwait.Timeout(ctx, 3*boardTimeout)
+	ctx, cancel := approvalwait.WithTimeout(ctx, 3*boardTimeout)
 	defer cancel()
-	state, _ := e.AskPrepared(ctx, m.Endpoint, nil)
+	state, _ := e.QuerySetupState(ctx, m.Endpoint, nil)
 	return state
 }
 
 // forecastSOPINs says which SO-PINs the steps of a plan will lack. For a set-up, the draft checks that instead.
-func (e *Engine) forecastSOPINs(ctx context.Context, p *Reviewed, st api.Status) (lines []review.Line) {
+func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Status) (lines []review.Line) {
 	for _, m := range p.Doc.Members {
 		steps := p.stepsThatInitialise(st, m.ID)
 		if len(steps) == 0 || devicekind.Named(m.DeviceKind).Software {
@@ -117,14 +117,14 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *Reviewed, st api.Status)
 }
 
 // stepsThatInitialise returns the numbers of the steps that have yet to initialise the device of a member.
-func (p *Reviewed) stepsThatInitialise(st api.Status, member string) (numbers []int) {
+func (p *ReviewedPlan) stepsThatInitialise(st api.Status, member string) (numbers []int) {
 	for _, step := range p.Steps {
 		due := false
 		switch s := step.Terms.(type) {
 		case *plan.Provision:
-			due = s.Node == member && wire.DeviceOf(st, member).KCV == "" // the device has no DKEK yet
+			due = s.Node == member && wire.MemberDevice(st, member).KCV == "" // the device has no DKEK yet
 		case *plan.Refill:
-			due = s.Node == member && (st.DKEK.KCV == s.Former || !wire.IsFilled(st, member))
+			due = s.Node == member && (st.DKEK.KCV == s.Former || !wire.IsProvisioned(st, member))
 		}
 		if due {
 			numbers = append(numbers, step.Index+1)
@@ -134,7 +134,7 @@ func (p *Reviewed) stepsThatInitialise(st api.Status, member string) (numbers []
 }
 
 // beginsWithLostDKEK reports whether the DKEK is or will be recorded as lost.
-func (p *Reviewed) beginsWithLostDKEK(st api.Status) bool {
+func (p *ReviewedPlan) beginsWithLostDKEK(st api.Status) bool {
 	stolen := func(id string) bool { m, _ := p.Member(id); return m.Stolen }
 	return slices.ContainsFunc(st.Devices, func(d api.Device) bool { return d.KCV == p.Doc.KCV && stolen(d.Node) }) ||
 		slices.ContainsFunc(st.DKEK.FormerDevices, func(d api.FormerDevice) bool {

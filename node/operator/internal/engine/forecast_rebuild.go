@@ -15,7 +15,7 @@ import (
 // projectRebuild compares the cluster that a rebuild will leave with the caller's own copy of the backup. st is the
 // status of the new cluster, and is empty unless the rebuild is resumed. Besides the projection, it returns the
 // differences that the table of protections does not cover.
-func (e *Engine) projectRebuild(ctx context.Context, p *Reviewed, st api.Status) (*safety.Projection, []safety.Effect) {
+func (e *Engine) projectRebuild(ctx context.Context, p *ReviewedPlan, st api.Status) (*safety.Projection, []safety.Effect) {
 	previous, next := safety.SettingsByNode{}, safety.SettingsByNode{}
 	for m := range p.Backup.Summary.State.Members() {
 		previous[m.Name] = m.ValidSettings()
@@ -43,14 +43,14 @@ func (e *Engine) projectRebuild(ctx context.Context, p *Reviewed, st api.Status)
 		}
 	}
 	if transitClients != nil && !hasTransitPort {
-		text := "no node reports a Transit port for the clients with a token or login (" + wire.SomeOf(transitClients) +
-			"): to set transit-listen, " + safety.ChangeSettings
+		text := "no node reports a Transit port for the clients with a token or login (" + wire.JoinTruncated(transitClients) +
+			"): to set transit-listen, " + safety.ChangeSettingsAdvice
 		effects = append(effects, safety.Effect{Text: text, Bad: true})
 	}
 
 	st.DKEK.KCV = p.Backup.Status.DKEK.KCV
 	st.DKEK.Files, st.DKEK.FormerDevices = p.inheritedAccess()
-	after := plan.Project(st, p.Steps, func(m plandoc.Member) api.SetupState { return states[m.ID] })
+	after := plan.ProjectProtections(st, p.Steps, func(m plandoc.Member) api.SetupState { return states[m.ID] })
 	after.CompareWithBackup(p.Backup.Status, p.Backup.Imported, spare.Operators)
-	return after, append(effects, after.ForgottenWarnings(p.Backup.Summary)...)
+	return after, append(effects, after.WarningsLostInRebuild(p.Backup.Summary)...)
 }

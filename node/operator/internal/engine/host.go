@@ -17,7 +17,7 @@ func hostTask(h *api.HostLog, p *plan.Plan, m plandoc.Member) string {
 	if h == nil || h.Servers == nil { // the nodes have their own log, or are too old to list the servers
 		return ""
 	}
-	server := wire.FirstOf(h.Servers, func(s api.HostServer) bool { return s.Name == m.Name })
+	server := wire.FindFirst(h.Servers, func(s api.HostServer) bool { return s.Name == m.Name })
 	reused := slices.ContainsFunc(p.Doc.Members, func(o plandoc.Member) bool { return o.Name == m.Name && !o.Leaves })
 	switch {
 	case m.Leaves && server.Name != "" && !reused:
@@ -30,15 +30,15 @@ func hostTask(h *api.HostLog, p *plan.Plan, m plandoc.Member) string {
 	return ""
 }
 
-// waitingForHost returns a [plan.Waiting] for a task, or nil if that is "".
+// waitingForHost returns a [plan.WaitingError] for a task, or nil if that is "".
 func waitingForHost(task string) error {
 	if task == "" {
 		return nil
 	}
-	return plan.Waiting("waiting for the host's administrator to " + task)
+	return plan.WaitingError("waiting for the host's administrator to " + task)
 }
 
-// awaitHost returns a [plan.Waiting] while the host's servers or its leader keep a member from joining or leaving.
+// awaitHost returns a [plan.WaitingError] while the host's servers or its leader keep a member from joining or leaving.
 func (r *Run) awaitHost(ctx context.Context, m plandoc.Member) error {
 	// A member whose server was removed may never learn of that, so a majority of those that stay is asked.
 	var task string
@@ -63,17 +63,17 @@ func (r *Run) awaitHost(ctx context.Context, m plandoc.Member) error {
 // leadAtFirst returns nil if the first node of a new cluster can append to its log. On a host's log only the leader
 // can, so the node there is asked to transfer the leadership. The plan thus does not depend on who leads.
 func (r *Run) leadAtFirst(ctx context.Context, first plandoc.Member, request api.SetupEnterRequest) error {
-	state, err := r.AskPrepared(ctx, first.Endpoint, nil)
+	state, err := r.QuerySetupState(ctx, first.Endpoint, nil)
 	h := state.HostLog
 	if err != nil || h == nil || h.Leader == first.Name {
 		return err
 	} else if task := hostTask(h, r.plan.Plan, first); task != "" {
 		return waitingForHost(task)
 	} else if h.Leader == "" {
-		return plan.Waiting("waiting until the host has elected a leader")
+		return plan.WaitingError("waiting until the host has elected a leader")
 	}
 	task := fmt.Sprintf("transfer the leadership from %s to %s", h.Leader, first.Name)
-	leader := wire.FirstOf(r.plan.Doc.Members, func(m plandoc.Member) bool { return m.Name == h.Leader })
+	leader := wire.FindFirst(r.plan.Doc.Members, func(m plandoc.Member) bool { return m.Name == h.Leader })
 	if leader.ID == "" {
 		return waitingForHost(task)
 	}
@@ -86,7 +86,7 @@ func (r *Run) leadAtFirst(ctx context.Context, first plandoc.Member, request api
 	if _, err := node.SetupEnter(ctx, request); err != nil {
 		return waitingForHost(fmt.Sprintf("%s (%s)", task, api.Plain(unprepared(leader.Endpoint, err).Error())))
 	}
-	return plan.Waiting("waiting until " + first.Name + " leads the host's Raft group")
+	return plan.WaitingError("waiting until " + first.Name + " leads the host's Raft group")
 }
 
 // forecastHost tells the reviewer which servers the host will have to change.

@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// OwnRecords are the records for the new cluster to inherit, as derived from the caller's copy of the backup.
-type OwnRecords struct {
+// InheritedRecords are the records for the new cluster to inherit, as derived from the caller's copy of the backup.
+type InheritedRecords struct {
 	Batches [][]byte              // see [fsm.Inheritance]
 	Access  []fsm.InheritedRecord // the records of devices and files, for the forecast
 	LeftOut map[string]bool       // see gate.Gate.LeftOut
@@ -23,7 +23,7 @@ type OwnRecords struct {
 // sendRecords makes the cluster's inherited records those of the plan. It runs before each attempt to end the
 // rebuild. The keys come first, because a device compares each imported symmetric key with every destroyed one.
 func (r *Run) sendRecords(ctx context.Context, step *plan.Step) error {
-	planned := plan.Find[*plan.Import](r.plan.Steps).Records
+	planned := plan.FindTerms[*plan.Import](r.plan.Steps).Records
 	if planned == nil {
 		return nil
 	}
@@ -37,7 +37,7 @@ func (r *Run) sendRecords(ctx context.Context, step *plan.Step) error {
 		if _, err := r.Client.ClusterInherit(ctx, api.InheritRequest{Batch: batch}); err != nil {
 			return err
 		}
-		if time.Since(reported) > PostEvery {
+		if time.Since(reported) > PostInterval {
 			reported = time.Now()
 			r.report(fmt.Sprintf("%s: %d of %d batches of records sent", step, i, len(batches)-1))
 		}
@@ -46,8 +46,8 @@ func (r *Run) sendRecords(ctx context.Context, step *plan.Step) error {
 }
 
 // inheritedAccess returns the files and former devices that the new cluster's status will show after the rebuild.
-func (p *Reviewed) inheritedAccess() (files []api.DKEKFiles, devices []api.FormerDevice) {
-	if s := plan.Find[*plan.Import](p.Steps); s == nil || s.Records == nil {
+func (p *ReviewedPlan) inheritedAccess() (files []api.DKEKFiles, devices []api.FormerDevice) {
+	if s := plan.FindTerms[*plan.Import](p.Steps); s == nil || s.Records == nil {
 		return nil, nil
 	}
 	for _, record := range p.Backup.Records.Access {

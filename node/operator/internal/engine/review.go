@@ -20,28 +20,28 @@ import (
 )
 
 // ReadPlan is ReviewPlan for the content of a file.
-func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*Reviewed, error) {
+func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*ReviewedPlan, error) {
 	var posted api.PostedPlan
 	if len(content) > 2*api.MaxPlan {
-		return nil, session.Invalid("this is not a plan: it has more than %d bytes", 2*api.MaxPlan)
+		return nil, session.Invalidf("this is not a plan: it has more than %d bytes", 2*api.MaxPlan)
 	} else if err := textfile.JSON(content, &posted, true); err != nil {
-		return nil, session.Invalid("this is not a plan: %w", err)
+		return nil, session.Invalidf("this is not a plan: %w", err)
 	}
-	own, err := e.PreparePlans(ctx)
+	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return nil, err
 	}
 	p, err := e.reviewPosted(posted, own)
 	if err == nil {
 		e.refuseInfeasible(ctx, p)
-		e.Forecast(ctx, p)
+		e.AddForecast(ctx, p)
 	}
 	return p, err
 }
 
-func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*Reviewed, error) {
+func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*ReviewedPlan, error) {
 	if api.PlanID(posted.Document) != posted.ID {
-		return nil, session.Invalid("the plan was changed: its content does not match its ID")
+		return nil, session.Invalidf("the plan was changed: its content does not match its ID")
 	}
 	p, err := parseForReview(posted.Document)
 	if err != nil {
@@ -51,8 +51,8 @@ func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*Reviewed, err
 }
 
 // reviewPlan sets the exported fields of a plan from its document, the pins, the journal and some reports.
-func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) error {
-	j, doc := e.journals.Of(own, p.ID), p.Doc
+func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanReport) error {
+	j, doc := e.journals.Journal(own, p.ID), p.Doc
 	approval, approvalErr := journal.Read[api.PlanReport](j, journal.RecordApproval)
 	recordedCancel, cancelErr := journal.Read[api.PlanReport](j, journal.RecordCancel)
 	confirmedDone, doneErr := journal.Read[int](j, journal.RecordDone)
@@ -63,7 +63,7 @@ func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) e
 	p.Mine, p.Approved = doc.Author == own, approval.Signature != nil
 	p.Reports = p.verifyReports(operators, append(slices.Clone(reports), approval, recordedCancel))
 	isAuthor := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == doc.Author }
-	author := wire.FirstOf(operators, isAuthor) // zero if the author is no pinned operator
+	author := wire.FindFirst(operators, isAuthor) // zero if the author is no pinned operator
 	p.Author = cmp.Or(author.Name, "unknown")
 	authorReport := reportOf(p.Reports, doc.Author) // it has a signature only if verifyReports has verified that
 	cancel := recordedCancel
@@ -78,7 +78,7 @@ func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) e
 	p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.infeasibleErr)
 	switch {
 	case author.Name == "" || authorReport.Signature == nil && !p.drafted:
-		p.Refusal = hints.With("its author must be an operator, and give the command again",
+		p.Refusal = hints.Wrap("its author must be an operator, and give the command again",
 			errors.New("the plan does not have the signature of its author"))
 	case cancel.Signature != nil && confirmedDone < len(p.Steps):
 		p.State, p.Refusal = api.PlanCancelled, cancelledBy(cancel)
@@ -93,7 +93,7 @@ func (e *Engine) reviewPlan(p *Reviewed, own string, reports []api.PlanReport) e
 }
 
 // AddCardWarnings adds a draft's [Draft.CardWarnings] to the review of its plan.
-func (e *Engine) AddCardWarnings(p *Reviewed, warnings map[string][]string) {
+func (e *Engine) AddCardWarnings(p *ReviewedPlan, warnings map[string][]string) {
 	for _, step := range p.Steps {
 		if adopt, ok := step.Terms.(*plan.Adopt); ok {
 			step.Warnings = append(step.Warnings, warnings[adopt.Node]...)
@@ -103,18 +103,18 @@ func (e *Engine) AddCardWarnings(p *Reviewed, warnings map[string][]string) {
 	p.Lines = e.explainPlan(p)
 }
 
-func (e *Engine) explainPlan(p *Reviewed) []review.Line {
+func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 	effects := p.effects
-	if p.Backup != nil && plan.Find[*plan.Import](p.Steps) != nil {
-		effects = append(review.Warnings(p.Backup.Warnings), effects...)
+	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
+		effects = append(review.WarningLines(p.Backup.Warnings), effects...)
 	}
-	return review.Plan(e.Session, review.PlanSummary{
+	return review.ExplainPlan(e.Session, review.PlanSummary{
 		ID: p.ID, Doc: p.Doc, Author: p.Author, Approved: p.Approved, Steps: p.StepReviews, Effects: effects,
 	})
 }
 
-// Posted returns the plan with its reports, in the form for a file or the journal.
-func (p *Reviewed) Posted() api.PostedPlan {
+// ToPostedPlan returns the plan with its reports, in the form for a file or the journal.
+func (p *ReviewedPlan) ToPostedPlan() api.PostedPlan {
 	posted := api.PostedPlan{ID: p.ID, Document: p.Content}
 	for _, report := range p.Reports {
 		posted.Reports = append(posted.Reports, undated(report))
@@ -123,8 +123,8 @@ func (p *Reviewed) Posted() api.PostedPlan {
 }
 
 // ApprovePlan signs a plan and records that in the caller's journal, unless it is there already.
-func (e *Engine) ApprovePlan(ctx context.Context, p *Reviewed) error {
-	own, err := e.PreparePlans(ctx)
+func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
+	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return err
 	}
@@ -143,15 +143,15 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *Reviewed) error {
 }
 
 // recordDecision signs the caller's approval or cancellation, and writes it to the journal with the plan.
-func (e *Engine) recordDecision(ctx context.Context, p *Reviewed, record string, decision api.PlanProgress) error {
+func (e *Engine) recordDecision(ctx context.Context, p *ReviewedPlan, record string, decision api.PlanProgress) error {
 	signed, err := e.SignStatement(ctx, domainOf(decision), []byte(p.ID))
 	if err != nil {
 		return err
 	}
 	decision.Signature = signed.Signature
 	own := signed.Operator.String()
-	j := e.journals.Of(own, p.ID)
-	if err := journal.Write(j, journal.RecordPlan, p.Posted()); err != nil {
+	j := e.journals.Journal(own, p.ID)
+	if err := journal.Write(j, journal.RecordPlan, p.ToPostedPlan()); err != nil {
 		return err
 	}
 	if err := journal.Write(j, record, undated(api.PlanReport{Fingerprint: own, PlanProgress: decision})); err != nil {

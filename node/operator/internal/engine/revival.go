@@ -22,7 +22,7 @@ func (c *clientRunner) recordRemoval(r *Run, step *plan.Step) error {
 	for _, later := range step.Plan.Steps[step.Index+1:] {
 		add, ok := later.Terms.(*plan.ClientChange)
 		if ok && add.Auth == api.AuthToken && add.Fingerprint == c.Fingerprint {
-			return journal.Write(r.journal, journal.RecordOfRenamedToken(later.Index), true)
+			return journal.Write(r.journal, journal.RenamedTokenRecordName(later.Index), true)
 		}
 	}
 	return nil
@@ -32,20 +32,20 @@ func (c *clientRunner) recordRemoval(r *Run, step *plan.Step) error {
 // token to rename it. An earlier step that removes the token is no proof of that, because the step also counts as done
 // if somebody else has removed the token, for example after a theft.
 func (c *clientRunner) mayRevive(r *Run, step *plan.Step) bool {
-	removedByPlan, _ := journal.Read[bool](r.journal, journal.RecordOfRenamedToken(step.Index)) // false if unreadable
+	removedByPlan, _ := journal.Read[bool](r.journal, journal.RenamedTokenRecordName(step.Index)) // false if unreadable
 	return c.Revives || removedByPlan
 }
 
 // forecastRevivals warns of the steps that add a removed key, token or login without stating that.
-func (e *Engine) forecastRevivals(ctx context.Context, p *Reviewed) (lines []review.Line) {
+func (e *Engine) forecastRevivals(ctx context.Context, p *ReviewedPlan) (lines []review.Line) {
 	if e.Trust.File.Cluster.ID == "" {
 		return nil // the plan sets up a new cluster
 	}
-	removed := sync.OnceValue(func() map[string]bool { return describe.RemovedClients(ctx, e.Client) })
+	removed := sync.OnceValue(func() map[string]bool { return describe.FetchRemovedClients(ctx, e.Client) })
 	for _, step := range p.Steps {
 		c, ok := step.Terms.(*plan.ClientChange)
 		if ok && c.Before == nil && !c.Revives && removed()[c.Fingerprint] {
-			text := review.Revival(c.Name, c.Auth)
+			text := review.ReaddedClientWarning(c.Name, c.Auth)
 			lines = append(lines, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
 		}
 	}

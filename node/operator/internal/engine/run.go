@@ -35,7 +35,7 @@ type Options struct {
 type Run struct {
 	*Engine
 	Gate       *gate.Gate
-	plan       *Reviewed
+	plan       *ReviewedPlan
 	options    Options
 	journal    journal.Journal
 	own        string // the caller's fingerprint
@@ -68,7 +68,7 @@ type shared struct {
 }
 
 // FollowPlan follows a plan that the caller has approved to its end, and keeps p up to date.
-func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) error {
+func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Options) error {
 	r, err := e.StartPlan(ctx, p, options)
 	if err != nil {
 		return err
@@ -83,17 +83,17 @@ func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) e
 		return kind == session.EventBusy || cause == api.CauseEscrowDue && p.EscrowsNewDKEK()
 	})
 	defer unmute()
-	defer e.Idle()
+	defer e.ShowIdle()
 	r.report("")
 	if r.post(ctx) == 0 {
-		e.Note("no node has taken the plan, as those up to 0.3.0 cannot: " +
+		e.Notef("no node has taken the plan, as those up to 0.3.0 cannot: " +
 			"upgrade a node, or the other approvers need it as a file, which the author writes with --plan-out FILE")
 	}
 	running, stop := context.WithCancel(ctx)
 	defer stop()
 	var poster sync.WaitGroup
 	poster.Go(func() {
-		for cancellationIn(r.reports()).Signature == nil && retry.Pause(running, PostEvery) == nil {
+		for cancellationIn(r.reports()).Signature == nil && retry.Sleep(running, PostInterval) == nil {
 			r.post(ctx) // if the end of the run interrupted it, it could arrive after the last report
 		}
 		stop() // a cancellation interrupts the steps
@@ -113,13 +113,13 @@ func (e *Engine) FollowPlan(ctx context.Context, p *Reviewed, options Options) e
 }
 
 // StartPlan checks a plan again, and returns a run that begins after the steps that the journal has as done.
-func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*Run, error) {
-	own, err := e.PreparePlans(ctx)
+func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options) (*Run, error) {
+	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
 		return nil, err
 	}
 	r := &Run{
-		Engine: e, plan: p, options: options, journal: e.journals.Of(own, p.ID), own: own,
+		Engine: e, plan: p, options: options, journal: e.journals.Journal(own, p.ID), own: own,
 		performed: map[int]bool{}, failures: map[string]int{}, created: keyAnswers{},
 	}
 	r.forget()
@@ -143,12 +143,12 @@ func (e *Engine) StartPlan(ctx context.Context, p *Reviewed, options Options) (*
 	case p.Refusal != nil:
 		return nil, p.Refusal
 	case !p.Approved:
-		return nil, session.Invalid("you have not approved plan %.16s", p.ID)
+		return nil, session.Invalidf("you have not approved plan %.16s", p.ID)
 	}
 	if err := p.checkOwnBackup(); err != nil {
 		return nil, err
 	}
-	r.shared.reports = p.Posted().Reports
+	r.shared.reports = p.ToPostedPlan().Reports
 	r.shared.progress.Signature = reportOf(p.Reports, own).Signature
 	for _, m := range p.Doc.Members {
 		if m.Leaves {
@@ -191,7 +191,7 @@ func (r *Run) report(detail string) {
 		r.options.Progress(r.next, detail)
 	}
 	if changed && detail != "" {
-		r.Progress(detail)
+		r.ShowProgress(detail)
 	}
 }
 
@@ -227,8 +227,8 @@ func (r *Run) acceptMembers() error {
 			keys = append(keys, m.Fingerprint)
 		}
 	}
-	if members := r.NewMembersWith(keys); len(members) > 0 {
-		return r.Trust.Accept(members)
+	if members := r.UnacceptedMembersByKey(keys); len(members) > 0 {
+		return r.Trust.AcceptMembers(members)
 	}
 	return nil
 }
@@ -253,14 +253,14 @@ func (r *Run) approveSteps(ctx context.Context) error {
 				return true, err
 			}
 			r.report(r.waitingForAuthor(signed))
-			_, err := r.PreparePlans(ctx) // notices a restore, and other members or operators
+			_, err := r.RefreshPinsAndIdentify(ctx) // notices a restore, and other members or operators
 			return false, cmp.Or(err, r.checkAuthorGoesOn())
 		})
 		if err != nil {
 			return err
 		}
 	}
-	_, err := r.PreparePlans(ctx)
+	_, err := r.RefreshPinsAndIdentify(ctx)
 	return err
 }
 
@@ -276,7 +276,7 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 	var steps []*plan.Step
 	var open []api.Ceremony
 	for _, listed := range slices.Backward(list.Ceremonies) {
-		step := r.plan.StepNamedBy(listed.Reason)
+		step := r.plan.StepForReason(listed.Reason)
 		// Any client can give a reason that names the plan. That must not stop it.
 		notByAuthor := listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.Doc.Author
 		if step == nil || handled[listed.ID] || notByAuthor {
@@ -294,7 +294,7 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 	r.checkAhead(ctx, open)
 	for i, c := range open {
 		// No step is expected: the gate finds it in the bytes to sign, and does not trust the list.
-		if _, err := r.approve(ctx, c, nil); errors.As(err, new(plan.Waiting)) {
+		if _, err := r.approve(ctx, c, nil); errors.As(err, new(plan.WaitingError)) {
 			continue
 		} else if err != nil {
 			return false, fmt.Errorf("%s: %w", steps[i], err)
@@ -318,11 +318,11 @@ func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) 
 	return after, err
 }
 
-func (r *Run) hasSigned(c api.Ceremony) bool { return wire.SignedBy(c, r.own) }
+func (r *Run) hasSigned(c api.Ceremony) bool { return wire.IsApprovedBy(c, r.own) }
 
 // resumable adds the hint to repeat the command to an error that has no other.
 func resumable(err error) error {
-	return hints.With(cmp.Or(session.Hint(err), "give the same command again: it goes on with this step"), err)
+	return hints.Wrap(cmp.Or(session.Hint(err), "give the same command again: it goes on with this step"), err)
 }
 
 // announce shows a ceremony that is about to be signed. For the author, the verb does that.

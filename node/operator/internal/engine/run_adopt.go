@@ -18,7 +18,7 @@ import (
 type adoptRunner struct{ *plan.Adopt }
 
 func (s *adoptRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
-	for _, o := range slices.Backward(s.Keys()) { // the last one is missing longest
+	for _, o := range slices.Backward(s.AdoptedObjects()) { // the last one is missing longest
 		if adopted, err := v.isAdopted(ctx, o); !adopted {
 			return false, err
 		}
@@ -34,10 +34,10 @@ func (e *Engine) isAdopted(ctx context.Context, o plan.CardObject) (bool, error)
 	} else if err != nil {
 		return false, err
 	}
-	v := wire.FirstOf(key.Versions, func(v api.KeyVersion) bool { return v.Number == 1 })
+	v := wire.FindFirst(key.Versions, func(v api.KeyVersion) bool { return v.Number == 1 })
 	same := hsm.KeyType(o.Type).Symmetric() || fsm.FingerprintOf(v.Public).String() == o.Fingerprint
 	if !same || key.Type != o.Type || v.Imported == "" {
-		return false, hints.With(adoptionHint, fmt.Errorf("key %s is not the one from slot %d", o.Name, o.Slot))
+		return false, hints.Wrap(adoptionHint, fmt.Errorf("key %s is not the one from slot %d", o.Name, o.Slot))
 	}
 	return !o.Certificate || v.Certificate != nil || v.Gone(), nil
 }
@@ -46,7 +46,7 @@ const adoptionHint = "the card still has all its keys: see docs/tasks/existing-c
 
 // do goes on after a key that is refused, so that this does not keep the others out.
 func (s *adoptRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, refused error) {
-	for _, o := range s.Keys() {
+	for _, o := range s.AdoptedObjects() {
 		adopted, err := r.isAdopted(ctx, o)
 		if err == nil && !adopted {
 			r.report(fmt.Sprintf("%s: %s", step, o.Name))
@@ -58,7 +58,7 @@ func (s *adoptRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api
 		if retry.IsTransient(err) {
 			return none, err
 		} else if err != nil {
-			refused = hints.With(adoptionHint, errors.Join(refused, fmt.Errorf("%s: %w", o.Name, err)))
+			refused = hints.Wrap(adoptionHint, errors.Join(refused, fmt.Errorf("%s: %w", o.Name, err)))
 		}
 	}
 	return none, refused

@@ -27,7 +27,7 @@ func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 		return api.Ceremony{}, err
 	}
 	policy := c.After
-	if c.EndsDualControl() {
+	if c.DisablesDualControl() {
 		policy.DualControl = new(false)
 	}
 	return r.verbsFor(step).Govern(ctx, api.GovernRequest{
@@ -66,7 +66,7 @@ func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	case err != nil || c.Matches(client, c.After): // a match leaves nothing to do
 		return none, err
 	case !c.Matches(client, c.Before):
-		return none, step.ChangedMeanwhile("client " + c.Name)
+		return none, step.ConflictError("client " + c.Name)
 	}
 	return none, c.send(ctx, r, step)
 }
@@ -92,14 +92,14 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err e
 			q.Revive = true
 			_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
 		}
-	} else if limits := plan.ChangedLimits(c.Before, c.After); len(limits) == 0 || c.IsCombined() {
+	} else if limits := plan.ChangedLimits(c.Before, c.After); len(limits) == 0 || c.NeedsInlineLimits() {
 		q := api.ClientSetRequest{Client: who, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs, Limits: limits}
 		q.Login = c.LoginChange()
-		if !c.Before.SameEnd(c.After) {
+		if !c.Before.SameExpiry(c.After) {
 			q.EndsAt, q.Forever = c.After.EndsAt, c.After.EndsAt == nil
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientSet, q)
-	} else if l := limits[0]; wire.Restricts(l) { // since it is not combined, this is the only change
+	} else if l := limits[0]; wire.LimitHasEffect(l) { // since it is not combined, this is the only change
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientLimit, api.ClientLimitRequest{Client: who, Limit: l})
 	} else {
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit, api.ClientUnlimitRequest{Client: who, Keys: l.Keys})
@@ -157,7 +157,7 @@ func (v *view) isHidden(err error) bool {
 // keyMatches reports whether each setting of a key, except for its copies, is that of a or of b. A mix is
 // possible because each setting has its own request.
 func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
-	fixedMatch := key.Type == a.Type && wire.VerbSet(key.Usage) == plan.UsageOf(a) && key.Legacy == a.Legacy
+	fixedMatch := key.Type == a.Type && wire.VerbSet(key.Usage) == plan.EffectiveUsage(a) && key.Legacy == a.Legacy
 	clientsMatch := slices.Equal(key.Clients, a.Clients) || slices.Equal(key.Clients, b.Clients)
 	labelsMatch := maps.Equal(key.Labels, a.Labels) || maps.Equal(key.Labels, b.Labels)
 	scheduleMatches := key.RotateEverySeconds == a.RotateEverySeconds || key.RotateEverySeconds == b.RotateEverySeconds
@@ -173,7 +173,7 @@ func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.C
 	}
 	key, err := remote.KeyShow(ctx, api.KeyQuery{Key: next.Name})
 	if err != nil || !keyMatches(key, cmp.Or(c.Before, &next), &next) {
-		return none, cmp.Or(err, step.ChangedMeanwhile(c.Subject()))
+		return none, cmp.Or(err, step.ConflictError(c.Subject()))
 	}
 	if !maps.Equal(key.Labels, next.Labels) {
 		_, err = remote.KeyLabels(ctx, api.KeyLabelsRequest{Key: next.Name, Labels: next.Labels})
@@ -190,7 +190,7 @@ func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.C
 type ruleRunner struct{ *plan.RuleChange }
 
 func (c *ruleRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
-	rule, err := v.verbsFor(step).PresentRule(ctx, c.Key)
+	rule, err := v.verbsFor(step).CurrentRule(ctx, c.Key)
 	if err == nil && !v.isOperator && rule.Approvals == 0 { // an approver sees only the rules that name them
 		return true, nil
 	}
@@ -202,14 +202,14 @@ func (c *ruleRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	if signed, err := r.signedFor(step); err == nil && signed.Ceremony != "" {
 		earlier, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
 		if err == nil && earlier.State == api.CeremonyOpen {
-			return r.verbsFor(step).ApproveOwn(ctx, earlier)
+			return r.verbsFor(step).ApproveOpened(ctx, earlier)
 		}
 	}
-	switch rule, err := r.verbsFor(step).PresentRule(ctx, c.Key); {
+	switch rule, err := r.verbsFor(step).CurrentRule(ctx, c.Key); {
 	case err != nil || rule.Equal(describe.RuleFromWire(c.After)): // a match leaves nothing to do
 		return none, err
 	case !rule.Equal(describe.RuleFromWire(c.Before)):
-		return none, step.ChangedMeanwhile("the rule of key " + c.Key)
+		return none, step.ConflictError("the rule of key " + c.Key)
 	}
 	q := api.KeyRuleRequest{
 		CeremonyTerms: step.CeremonyTerms(), Key: c.Key, Approvals: c.After.Approvals,

@@ -24,7 +24,7 @@ func (s *exportRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 		return v.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
 	})
 	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
-		counts := c.ID == signed.Ceremony || !v.isAuthor() && step.Plan.StepNamedBy(c.Reason) == step
+		counts := c.ID == signed.Ceremony || !v.isAuthor() && step.Plan.StepForReason(c.Reason) == step
 		return counts && c.State == api.CeremonyDone
 	}), err
 }
@@ -46,7 +46,7 @@ func (s *exportRunner) attend(ctx context.Context, r *Run, step *plan.Step) erro
 	}
 	file, err := r.verbsFor(step).FetchKey(ctx, c)
 	if err != nil {
-		return hints.With("give the same command again; if that fails too, run nodectl plan cancel first", err)
+		return hints.Wrap("give the same command again; if that fails too, run nodectl plan cancel first", err)
 	}
 	return atomicfile.Write(path, file, 0o600)
 }

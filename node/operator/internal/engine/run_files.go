@@ -35,7 +35,7 @@ type escrowRunner struct {
 }
 
 func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	if err := localfile.CheckFolder(cmp.Or(r.options.Folder, ".")); err != nil {
+	if err := localfile.CheckDir(cmp.Or(r.options.Folder, ".")); err != nil {
 		return api.Ceremony{}, err
 	}
 	// The step's reason already allows the collection. Approvers of release 0.4.0 could not read AllowCollection,
@@ -59,8 +59,8 @@ func (s *escrowRunner) done(ctx context.Context, v *view, step *plan.Step) (bool
 	}
 	for _, p := range s.People {
 		path, _, file := localfile.FindEscrowFile(v.options.Folder, o, p.Name)
-		if file != nil && causes.SharingOf(c) != file.SharingHash().String() {
-			return false, hints.With("do not rely on this escrow: tell the other operators",
+		if file != nil && causes.EscrowSharingHash(c) != file.SharingHash().String() {
+			return false, hints.Wrap("do not rely on this escrow: tell the other operators",
 				fmt.Errorf("%s is not of the sharing that the cluster has recorded", path))
 		}
 	}
@@ -153,9 +153,9 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, o *fsm.CeremonyReque
 	q.SHA256 = hash[:] // with the hash, the same request confirms that the file is stored
 	_, err := r.Client.EscrowCollect(ctx, q)
 	if err == nil || errors.Is(err, &api.Error{Code: api.CodeExists}) {
-		r.Say("wrote %s: %s", path, next)
+		r.Infof("wrote %s: %s", path, next)
 		if usual := name + ".escrow"; filepath.Base(path) != usual {
-			r.Note("%s is not of this escrow, and was left as it is", usual)
+			r.Notef("%s is not of this escrow, and was left as it is", usual)
 		}
 	}
 	return err
@@ -178,7 +178,7 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 			if keys, err := r.options.EscrowKeys(ctx); err != nil {
 				return err
 			} else if !slices.ContainsFunc(keys, fits) {
-				return hints.With("if you have that key, give it with --identity; otherwise run nodectl plan cancel",
+				return hints.Wrap("if you have that key, give it with --identity; otherwise run nodectl plan cancel",
 					fmt.Errorf("the plan encrypts the share of %s to %s, which is not your escrow key",
 						self, p.Recipient))
 			}
@@ -191,16 +191,16 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 func (r *Run) checkOwnEscrow(ctx context.Context, o *fsm.CeremonyRequest, name string) (err error) {
 	path, content, file := localfile.FindEscrowFile(r.options.Folder, o, name)
 	if _, hasShare := o.Escrow.Person(name); hasShare && file == nil {
-		r.Note("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)
+		r.Notef("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)
 	} else if hasShare && r.options.EscrowKeys != nil {
-		_, err = localfile.EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Check(ctx)
+		_, err = localfile.EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Verify(ctx)
 	}
 	return err
 }
 
 // askForFiles says once how people enter the files of a step, as soon as the nodes wait for them.
 func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
-	source := plan.SourceOf(step)
+	source := plan.StepSource(step)
 	if source == nil {
 		return nil
 	}
@@ -209,23 +209,23 @@ func (r *Run) askForFiles(ctx context.Context, step *plan.Step) error {
 	}
 	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
-		if c.State == api.CeremonyApproved && r.plan.StepNamedBy(c.Reason) == step && c.ID != r.askedFor {
+		if c.State == api.CeremonyApproved && r.plan.StepForReason(c.Reason) == step && c.ID != r.askedFor {
 			sent, err := r.sendShareIfRequested(ctx, step, c.ID)
 			if err != nil {
 				return err
 			}
 			r.askedFor = c.ID
-			r.Say("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
+			r.Infof("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
 			if sent && !slices.ContainsFunc(source.People, isNotOperator) {
 				continue // an operator who sends no share gets the commands from their own run
 			}
 			status, _ := r.Client.ClusterStatus(ctx) // without a status, assume the packaged service
-			nodectl := hints.AtSocket(status.Node.Embedded)
+			nodectl := hints.SocketCommand(status.Node.Embedded)
 			for _, line := range source.Commands(step, nodectl, r.escrowFileNames(source.Sharing)) {
-				r.Say("%s", line)
+				r.Infof("%s", line)
 			}
 			if source.Sharing != "" {
-				r.Say("use the files with sharing %.16s: --escrow DIRECTORY picks the right one", source.Sharing)
+				r.Infof("use the files with sharing %.16s: --escrow DIRECTORY picks the right one", source.Sharing)
 			}
 		}
 	}
@@ -252,7 +252,7 @@ func (*backupRunner) done(_ context.Context, v *view, step *plan.Step) (bool, er
 }
 
 func (*backupRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
-	_, err := localfile.Backup(ctx, r.Session, r.backupPath(step))
+	_, err := localfile.WriteBackup(ctx, r.Session, r.backupPath(step))
 	return none, err
 }
 

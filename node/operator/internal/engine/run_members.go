@@ -22,7 +22,7 @@ type removeRunner struct {
 func (s *removeRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	m, _ := step.Plan.Member(s.Node)
 	st, err := v.status(ctx)
-	deviceRecorded := !m.Stolen || wire.LastDeviceOf(st, m.ID).Open == 0 // no device waits to be recorded as lost
+	deviceRecorded := !m.Stolen || wire.LastFormerDevice(st, m.ID).Open == 0 // no device waits to be recorded as lost
 	return err == nil && !wire.IsMember(st, m.ID) && deviceRecorded, err
 }
 
@@ -39,12 +39,12 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 			return none, err
 		}
 	}
-	r.RememberRemoved(ctx, m) // first, since a host may remove the member with its server
+	r.RecordRemovedMember(ctx, m) // first, since a host may remove the member with its server
 	if err := r.awaitHost(ctx, m); err != nil {
 		return none, err
 	}
 	_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID})
-	if s.AcceptLoss && causes.OfError(err) == api.CauseLastCopy {
+	if s.AcceptLoss && causes.FromError(err) == api.CauseLastCopy {
 		_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
 	}
 	return none, err
@@ -55,7 +55,7 @@ type pinUpdater struct{}
 
 // attend updates the pins before the journal has the step as done.
 func (pinUpdater) attend(ctx context.Context, r *Run, _ *plan.Step) error {
-	if _, err := r.PreparePlans(ctx); err != nil {
+	if _, err := r.RefreshPinsAndIdentify(ctx); err != nil {
 		return err
 	}
 	return r.acceptMembers()
@@ -65,12 +65,12 @@ type provisionRunner struct{ *plan.Provision }
 
 func (s *provisionRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
-	if wire.DeviceOf(st, s.Node).State == api.DeviceFormer { // it is filled, and only a refill may erase it
+	if wire.MemberDevice(st, s.Node).State == api.DeviceFormer { // it is filled, and only a refill may erase it
 		return true, err
 	}
 	// After a later deal the device no longer has the DKEK in force, but this step must stay done.
 	refilledLater := !step.AfterNewDKEK && step.Plan.Steps[len(step.Plan.Steps)-1].AfterNewDKEK
-	return wire.IsFilled(st, s.Node) || refilledLater && wire.RekeyIsPast(st, step.Plan.Doc.KCV, api.RekeyDeal), err
+	return wire.IsProvisioned(st, s.Node) || refilledLater && wire.IsRekeyStepDone(st, step.Plan.Doc.KCV, api.RekeyDeal), err
 }
 
 func (s *provisionRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
@@ -86,7 +86,7 @@ type reshareRunner struct{ *plan.Reshare }
 
 func (s *reshareRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
-	return st.DKEK.Epoch > step.Plan.Doc.Epoch && s.InForce(st.DKEK), err
+	return st.DKEK.Epoch > step.Plan.Doc.Epoch && s.MatchesSharing(st.DKEK), err
 }
 
 func (s *reshareRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
@@ -95,23 +95,23 @@ func (s *reshareRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ce
 	return r.verbsFor(step).Reshare(ctx, q)
 }
 
-// RemovedMembers returns the records of members that the caller has removed, by name and by ID. A later plan needs the
+// RemovedMembersJournal returns the records of members that the caller has removed, by name and by ID. A later plan needs the
 // key of such a member, so that the other operators can drop it from their cluster files.
-func (e *Engine) RemovedMembers(ctx context.Context) (journal.Journal, error) {
+func (e *Engine) RemovedMembersJournal(ctx context.Context) (journal.Journal, error) {
 	_, own, err := e.Signer(ctx)
 	if err != nil {
 		return journal.Journal{}, err
 	}
-	return e.journals.Of(own, "removed"), nil
+	return e.journals.Journal(own, "removed"), nil
 }
 
-// RememberRemoved adds to RemovedMembers. It only warns of a failure: a full disk must not delay the removal.
-func (e *Engine) RememberRemoved(ctx context.Context, m plandoc.Member) {
-	j, err := e.RemovedMembers(ctx)
+// RecordRemovedMember adds to RemovedMembersJournal. It only warns of a failure: a full disk must not delay the removal.
+func (e *Engine) RecordRemovedMember(ctx context.Context, m plandoc.Member) {
+	j, err := e.RemovedMembersJournal(ctx)
 	if nameErr := cmp.Or(fsm.ValidateName(m.Name), fsm.ValidateName(m.ID)); nameErr != nil {
 		err = nameErr // a node must not choose the path
 	} else if err == nil {
-		err = j.Create()
+		err = j.CreateDir()
 	}
 	for _, name := range []string{m.Name, m.ID} {
 		if err == nil {
@@ -119,6 +119,6 @@ func (e *Engine) RememberRemoved(ctx context.Context, m plandoc.Member) {
 		}
 	}
 	if err != nil {
-		e.Warn("%v; the other operators may have to run nodectl cluster refresh", err)
+		e.Warnf("%v; the other operators may have to run nodectl cluster refresh", err)
 	}
 }

@@ -26,13 +26,13 @@ import (
 // parallelImports is how many keys are imported at a time, if all devices are software.
 const parallelImports = 32
 
-// OwnBackup is the caller's copy of the backup that a plan imports.
-type OwnBackup struct {
+// LocalBackup is the caller's copy of the backup that a plan imports.
+type LocalBackup struct {
 	Path     string
 	Escrow   []byte            // the content of the escrow file with which the caller drafted the plan
 	Options  keybackup.Options // its hash, and the versions that are left out
 	Warnings []string          // for the review: what does not come back as it was
-	Records  OwnRecords
+	Records  InheritedRecords
 	Summary  *fsm.BackupSummary
 	Status   api.Status     // of the cluster that wrote the backup, which the review compares the new one with
 	Imported []api.KeyClass // the key versions as the new cluster will store them
@@ -40,25 +40,25 @@ type OwnBackup struct {
 
 // checkOwnBackup refuses a plan that imports a backup, unless the caller has drafted the same plan from their own copy.
 // Otherwise the digest of the keys would be the author's word, and nobody would see what is left out.
-func (p *Reviewed) checkOwnBackup() error {
-	if p.Backup != nil || plan.Find[*plan.Import](p.Steps) == nil {
+func (p *ReviewedPlan) checkOwnBackup() error {
+	if p.Backup != nil || plan.FindTerms[*plan.Import](p.Steps) == nil {
 		return nil
 	}
-	return hints.With("give the same nodectl cluster setup --from as its author",
+	return hints.Wrap("give the same nodectl cluster setup --from as its author",
 		errors.New("this plan is a rebuild, which each operator must compare with their own copy of the backup"))
 }
 
 // howToApprove says what the other approvers of a plan do.
-func (p *Reviewed) howToApprove() string {
+func (p *ReviewedPlan) howToApprove() string {
 	if p.Backup != nil {
 		return "give the same command"
 	}
 	return fmt.Sprintf("run nodectl plan approve %.16s", p.ID)
 }
 
-// Answers reports whether any pinned member answers the caller, if only with a refusal.
-func (e *Engine) Answers(ctx context.Context) bool {
-	defer e.Busy("asking the former members")()
+// AnyMemberResponds reports whether any pinned member answers the caller, if only with a refusal.
+func (e *Engine) AnyMemberResponds(ctx context.Context) bool {
+	defer e.StartProgress("asking the former members")()
 	return slices.Contains(askEach(ctx, e.Trust.Members(), func(ctx context.Context) (bool, error) {
 		_, err := e.Client.WhoAmI(ctx)
 		return err == nil || errors.As(err, new(*api.Error)), nil
@@ -101,17 +101,17 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	options, reported := own.Options, time.Now()
 	options.Resume, options.Parallel = true, parallelImports
 	options.Progress = func(versions int) {
-		if time.Since(reported) > PostEvery {
+		if time.Since(reported) > PostInterval {
 			reported = time.Now()
 			r.report(fmt.Sprintf("%s: %d done", step, versions))
 		}
 	}
 	for _, m := range st.Members {
-		if m.Reachable && !wire.IsFilled(st, m.ID) { // the format of an imported key depends on all devices
-			return none, plan.Waiting("waiting until the device of " + m.Name + " is ready")
+		if m.Reachable && !wire.IsProvisioned(st, m.ID) { // the format of an imported key depends on all devices
+			return none, plan.WaitingError("waiting until the device of " + m.Name + " is ready")
 		}
 	}
-	file, closeFile, err := backupfile.Open(ctx, r.Busy, own.Path, func(f io.ReaderAt) (*keybackup.File, error) {
+	file, closeFile, err := backupfile.Open(ctx, r.StartProgress, own.Path, func(f io.ReaderAt) (*keybackup.File, error) {
 		return keybackup.Open(f, options)
 	})
 	if err != nil {
@@ -121,7 +121,7 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	report, err := file.Import(ctx, r.importThrough(st))
 	r.showReport(report)
 	if err != nil && !retry.IsTransient(err) && ctx.Err() == nil {
-		err = hints.With("correct that, and give the same command again; "+
+		err = hints.Wrap("correct that, and give the same command again; "+
 			"to leave a key out, all operators add --without-key NAME or NAME@VERSION", err)
 	}
 	return none, err
@@ -129,7 +129,7 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 
 // importThrough sends each import to a member whose device reads that key, and to the leader if that will do.
 func (r *Run) importThrough(st api.Status) keybackup.Call {
-	devices := append([]api.Device{wire.DeviceOf(st, st.Leader)},
+	devices := append([]api.Device{wire.MemberDevice(st, st.Leader)},
 		slices.DeleteFunc(slices.Clone(st.Devices), func(d api.Device) bool { return d.Node == st.Leader })...)
 	if leader, err := r.plan.Member(st.Leader); err == nil {
 		r.Client.Prefer(leader.Address)
@@ -140,7 +140,7 @@ func (r *Run) importThrough(st api.Status) keybackup.Call {
 			if err != nil {
 				return err
 			}
-			device, _ := wire.ImportAt(devices, q.Type, key.Kind)
+			device, _ := wire.ChooseImportDevice(devices, q.Type, key.Kind)
 			if m, err := r.plan.Member(device.Node); err == nil {
 				ctx = client.WithMember(ctx, m.Endpoint)
 			}
@@ -152,7 +152,7 @@ func (r *Run) importThrough(st api.Status) keybackup.Call {
 // showReport shows each kind of difference from the backup once, with some of its keys.
 func (r *Run) showReport(report keybackup.Report) {
 	for _, text := range report.Warnings {
-		r.Warn("%s", text)
+		r.Warnf("%s", text)
 	}
 	keys := map[string][]string{}
 	for i, item := range slices.Concat(report.LeftOut, report.Notes) {
@@ -162,7 +162,7 @@ func (r *Run) showReport(report keybackup.Report) {
 		keys[item.Why] = append(keys[item.Why], strings.TrimSuffix(fmt.Sprintf("%s@%d", item.Key, item.Version), "@0"))
 	}
 	for _, why := range slices.Sorted(maps.Keys(keys)) {
-		r.Note("%s: %s", wire.SomeOf(keys[why]), why)
+		r.Notef("%s: %s", wire.JoinTruncated(keys[why]), why)
 	}
 }
 

@@ -20,7 +20,7 @@ import (
 
 func (v *view) isPast(ctx context.Context, s plan.RekeyTerms, stage string) (bool, error) {
 	st, err := v.status(ctx)
-	return wire.RekeyIsPast(st, s.Former, stage), err
+	return wire.IsRekeyStepDone(st, s.Former, stage), err
 }
 
 // newestBackup returns the path of the last backup that the rekey has written, or else that of the first.
@@ -71,12 +71,12 @@ func (s *dealRunner) checkRefills(st api.Status) error {
 	refills := verify.ClassifyForReprovision(st)
 	stops := slices.Concat(refills.Unavailable, refills.Failures)
 	if len(refills.Hardware) > 1 {
-		stops = append(stops, refills.Failing()...)
+		stops = append(stops, refills.DescribeFailing()...)
 	}
 	if len(stops) == 0 {
 		return nil
 	}
-	return session.Block(session.GuardDevices,
+	return session.NewBlocked(session.GuardDevices,
 		"do what that says, and give the same command again; nodectl dkek rekey begins regardless",
 		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+strings.Join(stops, "; ")))
 }
@@ -99,7 +99,7 @@ type refillRunner struct{ *plan.Refill }
 
 func (s *refillRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
-	return wire.RekeyIsPast(st, s.Former, api.RekeyRewrap) && wire.IsFilled(st, s.Node), err
+	return wire.IsRekeyStepDone(st, s.Former, api.RekeyRewrap) && wire.IsProvisioned(st, s.Node), err
 }
 
 func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
@@ -118,8 +118,8 @@ func (s *dropRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, err
 // do only waits: the nodes carry this step out by themselves.
 func (s *dropRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	_, st, err := r.rekeyFor(ctx, step, s.RekeyTerms)
-	if err == nil && !wire.RekeyIsPast(st, s.Former, api.RekeyDrop) {
-		err = plan.Waiting(st.DKEK.Rekey.Todo)
+	if err == nil && !wire.IsRekeyStepDone(st, s.Former, api.RekeyDrop) {
+		err = plan.WaitingError(st.DKEK.Rekey.Todo)
 	}
 	return none, err
 }
@@ -133,7 +133,7 @@ func (s *retireRunner) done(ctx context.Context, v *view, _ *plan.Step) (bool, e
 func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	before := r.newestBackup(s.RekeyTerms)
 	if localfile.IsAbsent(before) {
-		return none, session.Block(session.GuardBackup,
+		return none, session.NewBlocked(session.GuardBackup,
 			"copy the backup from before the rekey there; if it is lost, see docs/tasks/rekey.md",
 			fmt.Errorf("%s does not exist", before))
 	}
@@ -145,8 +145,8 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		return none, err
 	}
 	c := state.Ceremonies[0]
-	if c.State == api.CeremonyOpen && step.Plan.StepNamedBy(c.Reason) != step { // this plan's approvers ignore it
-		return none, session.Block(session.GuardOrder,
+	if c.State == api.CeremonyOpen && step.Plan.StepForReason(c.Reason) != step { // this plan's approvers ignore it
+		return none, session.NewBlocked(session.GuardOrder,
 			"end it (nodectl ceremony deny "+c.ID+"), and give the same command again",
 			errors.New("another ceremony that retires the former DKEK is open"))
 	}

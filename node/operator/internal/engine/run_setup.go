@@ -45,7 +45,7 @@ func (s *initRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cerem
 		return api.Ceremony{}, err
 	}
 	if _, err = r.Client.SetupEnter(ctx, request); err != nil {
-		if leadErr := r.leadAtFirst(ctx, first, request); errors.As(leadErr, new(plan.Waiting)) {
+		if leadErr := r.leadAtFirst(ctx, first, request); errors.As(leadErr, new(plan.WaitingError)) {
 			err = leadErr // the host's leader has just changed
 		}
 	}
@@ -63,12 +63,12 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 		return err
 	}
 	file := *e.Trust.File
-	set := trust.SetToWire(trust.MakeSet(id, 1, file.Operators.Approvals, file.Operators.Operators))
+	set := trust.OperatorSetToWire(trust.NewOperatorSet(id, 1, file.Operators.Approvals, file.Operators.Operators))
 	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
 	// The policy may have changed since, as at the end of a rebuild. The first operators must have signed that:
 	// otherwise the file keeps the first set, whose digest differs.
-	unsaved := trust.Store{Client: e.Client, File: &file, Say: e.Say}
-	if _, err := unsaved.Operators(ctx); session.IsQueryFailure(ctx, err) {
+	unsaved := trust.Store{Client: e.Client, File: &file, Infof: e.Infof}
+	if _, err := unsaved.RefreshOperators(ctx); session.IsQueryFailure(ctx, err) {
 		return err
 	} else if pinned, err := e.Client.OperatorList(ctx); err != nil || pinned.Digest != file.Operators.Digest {
 		return cmp.Or(err, errors.New("the node is in a cluster with other operators: "+
@@ -86,18 +86,18 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 	if path == "" { // the pins are only in memory
 		return nil
 	} else if localfile.IsAbsent(path) {
-		if err := localfile.MakeFolder(filepath.Dir(path)); err != nil {
+		if err := localfile.MkdirAll(filepath.Dir(path)); err != nil {
 			return err
 		}
 		return file.Write(path)
 	}
 	present, err := client.ReadClusterFile(path)
-	if err == nil && present.Cluster.ID == e.Replaces {
-		former := clusterfile.FormerPath(path, e.Replaces)
+	if err == nil && present.Cluster.ID == e.ReplacedClusterID {
+		former := clusterfile.FormerPath(path, e.ReplacedClusterID)
 		if err := present.Write(former); err != nil {
 			return err
 		}
-		e.Say("the file of the former cluster is kept as %s", former)
+		e.Infof("the file of the former cluster is kept as %s", former)
 		return file.Write(path)
 	} else if err == nil && present.Cluster.ID != file.Cluster.ID {
 		return fmt.Errorf("%s belongs to another cluster, and is not overwritten", path)
@@ -105,7 +105,7 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 	return err
 }
 
-// enterRequest returns the plan with its approvals, or a [plan.Waiting] that says what the other operators do.
+// enterRequest returns the plan with its approvals, or a [plan.WaitingError] that says what the other operators do.
 func (r *Run) enterRequest(step *plan.Step, others string) (api.SetupEnterRequest, error) {
 	request := api.SetupEnterRequest{Plan: r.plan.Content}
 	var missing []fsm.Operator
@@ -118,7 +118,7 @@ func (r *Run) enterRequest(step *plan.Step, others string) (api.SetupEnterReques
 		}
 	}
 	if have, needed := len(request.Signatures), r.plan.Doc.Operators.Approvals; have < needed {
-		return request, plan.Waiting(fmt.Sprintf("%d of %d approvals; other operators %s; %s",
+		return request, plan.WaitingError(fmt.Sprintf("%d of %d approvals; other operators %s; %s",
 			have, needed, others, r.notApprovedBy(missing)))
 	}
 	return request, nil
@@ -133,7 +133,7 @@ type joinRunner struct {
 func (s *joinRunner) done(ctx context.Context, v *view, step *plan.Step) (bool, error) {
 	want, _ := step.Plan.Member(s.Node)
 	// Only pinned members are asked about later steps. A node that hid this one could confirm them alone.
-	if !clusterfile.Has(v.Trust.Members(), want.Endpoint) {
+	if !clusterfile.ContainsMember(v.Trust.Members(), want.Endpoint) {
 		return false, nil
 	}
 	status, err := v.status(ctx)
@@ -156,7 +156,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 		return none, err
 	}
 	defer node.Close()
-	catchingUpErr := plan.Waiting("waiting until " + m.Name + " has caught up, and votes")
+	catchingUpErr := plan.WaitingError("waiting until " + m.Name + " has caught up, and votes")
 	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
 	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
 		return none, fmt.Errorf("%s is in another cluster", m.Name)
@@ -200,13 +200,13 @@ func unprepared(m api.Endpoint, err error) error {
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
 		return fmt.Errorf("node %s is in a cluster of which you are no operator", m.Name)
 	}
-	return hints.With("check that the node runs, and that this machine reaches "+m.Address,
+	return hints.Wrap("check that the node runs, and that this machine reaches "+m.Address,
 		fmt.Errorf("node %s: %w", m.Name, err))
 }
 
-// AskPrepared returns what a prepared node says about itself, and lets it try to reach the addresses in peers.
-func (e *Engine) AskPrepared(ctx context.Context, m api.Endpoint, peers []string) (api.SetupState, error) {
-	defer e.Busy("checking node " + m.Name)()
+// QuerySetupState returns what a prepared node says about itself, and lets it try to reach the addresses in peers.
+func (e *Engine) QuerySetupState(ctx context.Context, m api.Endpoint, peers []string) (api.SetupState, error) {
+	defer e.StartProgress("checking node " + m.Name)()
 	node, err := e.Client.For(api.Cluster{Members: []api.Endpoint{m}})
 	if err != nil {
 		return api.SetupState{}, err

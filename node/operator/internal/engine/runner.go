@@ -13,7 +13,7 @@ type runner interface {
 	// under ctx go to the one member that v stands for.
 	done(ctx context.Context, v *view, step *plan.Step) (bool, error)
 	// do carries the step out for the author, with the verbs of verbsFor, and does not wait for approvals. It returns
-	// the ceremony to wait for, if any. It is called again after an interruption, after a plan.Waiting, and after the
+	// the ceremony to wait for, if any. It is called again after an interruption, after a plan.WaitingError, and after the
 	// ceremony is approved that the Pending of its error names. ctx has the terms for requests under dual control;
 	// other verbs need the step's CeremonyTerms.
 	do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error)

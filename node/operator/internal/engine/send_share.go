@@ -24,15 +24,15 @@ func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremon
 	}
 	switch node, err := r.sendShare(ctx, step, ceremony); {
 	case err == nil:
-		r.Say("sent your share to %s", node)
+		r.Infof("sent your share to %s", node)
 		return true, nil
 	case errors.Is(err, &api.Error{Code: api.CodeExists}):
-		r.Say("%s already has a share", node)
+		r.Infof("%s already has a share", node)
 		return true, nil
 	case retry.IsTransient(err) || ctx.Err() != nil || errors.Is(err, gate.ErrPlanDiffers):
 		return false, err
 	default:
-		r.Warn("your share was not sent: %v", err)
+		r.Warnf("your share was not sent: %v", err)
 	}
 	return false, nil
 }
@@ -44,7 +44,7 @@ func (r *Run) sendShare(ctx context.Context, step *plan.Step, ceremony string) (
 	if err != nil {
 		return "", err
 	}
-	source := plan.SourceOf(step)
+	source := plan.StepSource(step)
 	i := slices.Index(source.People, file.PersonName)
 	if i < 0 {
 		return "", fmt.Errorf("the plan does not use the share of %s", file.PersonName)

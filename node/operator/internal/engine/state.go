@@ -61,7 +61,7 @@ func (r *Run) viewOf(member string) *view {
 }
 
 // witnessesOf returns the pinned members that stay in a plan. While there are none, it returns all pinned members.
-func (e *Engine) witnessesOf(p *Reviewed) []api.Endpoint {
+func (e *Engine) witnessesOf(p *ReviewedPlan) []api.Endpoint {
 	staying := slices.DeleteFunc(slices.Clone(e.Trust.Members()), func(pinned api.Endpoint) bool {
 		m, err := p.Member(pinned.ID)
 		return err != nil || m.Leaves || m.Fingerprint != pinned.Fingerprint
@@ -176,7 +176,7 @@ func (r *Run) Poll(ctx context.Context, limit time.Duration, try func() (bool, e
 		default:
 			r.report("trying again: " + err.Error())
 		}
-		if err := retry.Pause(ctx, pause); err != nil {
+		if err := retry.Sleep(ctx, pause); err != nil {
 			return false, err
 		}
 	}
@@ -205,7 +205,7 @@ func (r *Run) IsStepPending(ctx context.Context, step *plan.Step) (bool, error) 
 
 // signedFor returns the last ceremony that the caller has signed for a step, or zero.
 func (r *Run) signedFor(step *plan.Step) (journal.SignedStep, error) {
-	return journal.Read[journal.SignedStep](r.journal, journal.RecordOfStep(step.Index))
+	return journal.Read[journal.SignedStep](r.journal, journal.StepRecordName(step.Index))
 }
 
 func (r *Run) RecordSignedStep(step *plan.Step, next journal.SignedStep, accept func(journal.SignedStep) error) error {
@@ -216,11 +216,11 @@ func (r *Run) RecordSignedStep(step *plan.Step, next journal.SignedStep, accept 
 	if err := accept(before); err != nil {
 		return err
 	}
-	return journal.Swap(r.journal, journal.RecordOfStep(step.Index), before, next)
+	return journal.CompareAndSwap(r.journal, journal.StepRecordName(step.Index), before, next)
 }
 
 func (r *Run) RecordNewKCV(kcv string) error {
-	return journal.Swap(r.journal, journal.RecordKCV, "", kcv)
+	return journal.CompareAndSwap(r.journal, journal.RecordKCV, "", kcv)
 }
 
 // CheckPlanStillValid returns an error if the plan must not go on.
@@ -232,7 +232,7 @@ func (r *Run) CheckPlanStillValid(ctx context.Context) error {
 		return err
 	}
 	if r.plan.Doc.Cluster == "" { // a set-up names no cluster, so the journal binds it to the first that is pinned
-		return journal.Swap(r.journal, journal.RecordCluster, "", r.Trust.File.Cluster.ID)
+		return journal.CompareAndSwap(r.journal, journal.RecordCluster, "", r.Trust.File.Cluster.ID)
 	}
 	return nil
 }

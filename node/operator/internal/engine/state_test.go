@@ -22,7 +22,7 @@ func TestOneMemberIsNoMajority(t *testing.T) {
 	} {
 		file, doc := &client.ClusterFile{}, &plandoc.Document{}
 		r := &Run{Engine: New(session.New(nil, file, "", 0, session.User{})), failures: map[string]int{}}
-		r.plan = &Reviewed{Plan: &plan.Plan{Doc: doc}}
+		r.plan = &ReviewedPlan{Plan: &plan.Plan{Doc: doc}}
 		r.forget()
 		says := map[*view]rune{}
 		for i, kind := range members {

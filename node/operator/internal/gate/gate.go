@@ -48,7 +48,7 @@ var (
 	ErrApprovalsClosed = errors.New("the ceremony no longer waits for approvals")
 
 	// errAuthorNotApproved means that the caller should retry once the plan's author has signed.
-	errAuthorNotApproved = plan.Waiting("the author of the plan has not approved the ceremony")
+	errAuthorNotApproved = plan.WaitingError("the author of the plan has not approved the ceremony")
 )
 
 // A Gate checks and signs the ceremonies of one plan for one approver. It is not safe for
@@ -134,7 +134,7 @@ func (g *Gate) Approve(ctx context.Context, c api.Ceremony, expected *plan.Step)
 //   - An error that wraps [ErrPlanDiffers], if c does not match the plan, or if a local failure prevents
 //     the comparison.
 //   - [ErrApprovalsClosed], if c is found to need no more approvals.
-//   - A [plan.Waiting], which means "try again later", if c must wait for the author's approval or for
+//   - A [plan.WaitingError], which means "try again later", if c must wait for the author's approval or for
 //     a device.
 //   - The unchanged error of a query (see [session.IsQueryFailure]), of [Gate.CheckPreconditions], of
 //     the prompt, or of [Environment.CheckPlanStillValid].
@@ -172,7 +172,7 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 	}
 	// The request's Reason, a text for the approvers, identifies the step. In a planned ceremony it
 	// starts with "[plan ID step N]".
-	step := g.Plan.StepNamedBy(req.Reason)
+	step := g.Plan.StepForReason(req.Reason)
 	if step == nil || (expected != nil && step != expected) {
 		return nil, nil, g.planDiffersError(c, fmt.Errorf("its reason is %.100q", req.Reason))
 	}
@@ -190,7 +190,7 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 // planDiffersError returns an error that wraps [ErrPlanDiffers], includes the text of err, and has
 // a hint that tells the approver what to do.
 func (g *Gate) planDiffersError(c api.Ceremony, err error) error {
-	return hints.With(fmt.Sprintf("tell the other operators, and see nodectl ceremony show %.32s; "+
+	return hints.Wrap(fmt.Sprintf("tell the other operators, and see nodectl ceremony show %.32s; "+
 		"to end the plan: nodectl plan cancel %.16s", api.OneLine(c.ID), g.Plan.ID),
 		fmt.Errorf("%w: %v", ErrPlanDiffers, err))
 }
@@ -205,7 +205,7 @@ func (g *Gate) recordIntentToSign(ctx context.Context, step *plan.Step, c api.Ce
 		if previous != (journal.SignedStep{}) && previous != next {
 			prompt := fmt.Sprintf("%s is tried again as ceremony %s; you have already signed ceremony %s for it, "+
 				"and that signature cannot be withdrawn", step, c.ID, previous.Ceremony)
-			return g.Session.Ask(ctx, session.TopicRepeatStep, prompt)
+			return g.Session.AskToConfirm(ctx, session.TopicRepeatStep, prompt)
 		}
 		return nil
 	})
@@ -220,14 +220,14 @@ func (g *Gate) recordIntentToSign(ctx context.Context, step *plan.Step, c api.Ce
 // its own checks.
 func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error) {
 	file, doc := s.Trust.File, p.Doc // the cluster file, and the signed content of the plan
-	// Operator sets are compared by Ref. PlainSet omits the cluster ID, as the sets in a plan do.
-	pinnedSet := plan.PlainSet(*file.Operators).Ref()
+	// Operator sets are compared by Ref. OperatorsWithoutClusterID omits the cluster ID, as the sets in a plan do.
+	pinnedSet := plan.OperatorsWithoutClusterID(*file.Operators).Ref()
 	// Members that join or leave during the plan may or may not be in the cluster file by now.
 	permanent := slices.DeleteFunc(slices.Clone(doc.Members), func(m plandoc.Member) bool {
 		return m.Joins || m.Leaves
 	})
-	notInPlan := clusterfile.Without(s.Trust.Members(), plan.EndpointsOf(doc.Members))
-	notInFile := clusterfile.Without(plan.EndpointsOf(permanent), s.Trust.Members())
+	notInPlan := clusterfile.SubtractMembers(s.Trust.Members(), plan.MemberEndpoints(doc.Members))
+	notInFile := clusterfile.SubtractMembers(plan.MemberEndpoints(permanent), s.Trust.Members())
 
 	switch {
 	case doc.Cluster != "" && doc.Cluster != file.Cluster.ID: // a plan that creates the cluster has no ID
@@ -244,7 +244,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 	case infeasibleErr != nil:
 		err = infeasibleErr
 	case len(notInPlan) > 0:
-		return hints.With("if that member was removed: nodectl cluster refresh; otherwise the author makes a new plan",
+		return hints.Wrap("if that member was removed: nodectl cluster refresh; otherwise the author makes a new plan",
 			fmt.Errorf("your cluster file has a member that the plan lacks: %s", describe.Member(notInPlan[0])))
 	case len(notInFile) > 0:
 		err = fmt.Errorf("the plan has a member that your cluster file lacks: %s", describe.Member(notInFile[0]))
@@ -257,7 +257,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 		}
 	}
 	if err != nil {
-		return hints.With("its author gives the command again, which makes a new plan for what is left", err)
+		return hints.Wrap("its author gives the command again, which makes a new plan for what is left", err)
 	}
 	return nil
 }

@@ -108,7 +108,7 @@ func (g *Gate) checkDualControl(ctx context.Context, terms *plan.Create) error {
 		return policy.DualControl != nil && *policy.DualControl, err
 	})
 	if err == nil && !enabled {
-		return hints.With("if you began it so: nodectl operator policy --dual-control, and then this command again",
+		return hints.Wrap("if you began it so: nodectl operator policy --dual-control, and then this command again",
 			fmt.Errorf("%w: the cluster was begun without dual control", ErrPlanDiffers))
 	}
 	return err
@@ -126,7 +126,7 @@ func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error
 	if err != nil || required {
 		return err
 	}
-	return hints.With("run nodectl operator policy --require-audit, and then this command again",
+	return hints.Wrap("run nodectl operator policy --require-audit, and then this command again",
 		fmt.Errorf("%w: the cluster's policy does not require auditing", ErrPlanDiffers))
 }
 
@@ -137,11 +137,11 @@ func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error
 // that, because its review announces the erasure, and checkCanReprovision checks that it is safe.
 func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, reason string) error {
 	return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
-		device := wire.DeviceOf(status, terms.Node)
+		device := wire.MemberDevice(status, terms.Node)
 		// During a rekey, NotRefilled names the members whose devices still have the former DKEK.
 		if rekey := status.DKEK.Rekey; rekey != nil && slices.Contains(rekey.NotRefilled, device.Name) {
 			// Block labels the error with the safeguard that refused, and adds a hint for the approver.
-			return session.Block(session.GuardOrder, "nodectl dkek rekey refills it",
+			return session.NewBlocked(session.GuardOrder, "nodectl dkek rekey refills it",
 				fmt.Errorf("the device of %s has the former DKEK", device.Name))
 		}
 		return verify.NoLostDeviceGetsDKEK(status, reason, func(id string) bool { return id == terms.Node })
@@ -149,7 +149,7 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, rea
 }
 
 // checkCanReprovision checks that a rekey may now load the new DKEK into the device of terms.Node,
-// which erases the device if it is hardware. The error is a [plan.Waiting] if a hardware device is
+// which erases the device if it is hardware. The error is a [plan.WaitingError] if a hardware device is
 // next, but another device is still loading its keys.
 func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) error {
 	if err := verify.SharesNotLost(status); err != nil {
@@ -161,11 +161,11 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 	}
 	// The planned rekey must have finished rewrapping the keys. terms.Former identifies that rekey by the
 	// check value of the DKEK that it replaces.
-	if !wire.RekeyIsPast(status, terms.Former, api.RekeyRewrap) {
-		return session.Block(session.GuardOrder, "nodectl dkek rekey does that",
+	if !wire.IsRekeyStepDone(status, terms.Former, api.RekeyRewrap) {
+		return session.NewBlocked(session.GuardOrder, "nodectl dkek rekey does that",
 			errors.New("the keys must be rewrapped first"))
 	}
-	memberName := wire.DeviceOf(status, terms.Node).Name
+	memberName := wire.MemberDevice(status, terms.Node).Name
 	if !slices.Contains(status.DKEK.Rekey.NotRefilled, memberName) {
 		// The device no longer holds the former DKEK, for example because an earlier attempt at
 		// this step has erased it.
@@ -179,14 +179,14 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 	case err != nil:
 		return err
 	case waitReason != "":
-		return plan.Waiting(waitReason)
+		return plan.WaitingError(waitReason)
 	case !devicekind.Named(allowed[0].Kind).Software:
 		// NextToReprovision has picked one hardware device, but the plan may use another order.
 		// Allow any available hardware device that still has the former DKEK.
 		allowed = verify.ClassifyForReprovision(status).Hardware
 	}
 	if !slices.ContainsFunc(allowed, func(d safety.Device) bool { return d.Name == memberName }) {
-		return session.Block(session.GuardDevices,
+		return session.NewBlocked(session.GuardDevices,
 			"nodectl dkek rekey --check says why; then give the same command again",
 			fmt.Errorf("the device of %s cannot be refilled now", memberName))
 	}
@@ -211,7 +211,7 @@ func (g *Gate) confirmPreviousValue(
 	if err != nil {
 		return err
 	}
-	return fmt.Errorf("%w, or the plan misstates it", step.ChangedMeanwhile(subject))
+	return fmt.Errorf("%w, or the plan misstates it", step.ConflictError(subject))
 }
 
 // confirmPreviousPolicy checks that the cluster's policy is the one that change claims to replace,

@@ -43,7 +43,7 @@ func TestAPlannedRefillHasTheGuardsOfARekey(t *testing.T) {
 		row.change(&st)
 		refill := &plan.Refill{RekeyTerms: plan.RekeyTerms{Former: former}, Provision: plan.Provision{Node: "b"}}
 		err, stopped := checkCanReprovision(refill, st, ""), &session.Blocked{}
-		if errors.As(err, &stopped); stopped.Guard != row.guard || errors.As(err, new(plan.Waiting)) != row.waits {
+		if errors.As(err, &stopped); stopped.Guard != row.guard || errors.As(err, new(plan.WaitingError)) != row.waits {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

@@ -35,7 +35,7 @@ import (
 // The mode is part of the cluster's policy. A new cluster starts as a single node, which sets the initial
 // policy and could misreport it.
 func (g *Gate) checkRebuildMode(ctx context.Context) error {
-	if plan.Find[*plan.Import](g.Plan.Steps) == nil {
+	if plan.FindTerms[*plan.Import](g.Plan.Steps) == nil {
 		return nil // only a rebuild imports a backup
 	}
 	rebuilding, err := g.Env.MajorityConfirms(ctx, func(ctx context.Context) (bool, error) {
@@ -43,7 +43,7 @@ func (g *Gate) checkRebuildMode(ctx context.Context) error {
 		return describe.IsRebuilding(policy), err
 	})
 	if err == nil && !rebuilding {
-		return hints.With("wipe the nodes, and begin again with nodectl node setup",
+		return hints.Wrap("wipe the nodes, and begin again with nodectl node setup",
 			fmt.Errorf("%w: the cluster would use keys before they have their rules", ErrPlanDiffers))
 	}
 	return err
@@ -74,7 +74,7 @@ func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error 
 		// rebuild, after which keys may legitimately change.
 		return cmp.Or(err, ErrApprovalsClosed)
 	}
-	return hints.With("undo that, as with nodectl client remove, and give the same command again; "+
+	return hints.Wrap("undo that, as with nodectl client remove, and give the same command again; "+
 		"nodectl audit shows who has changed what (docs/repair/repair-everything.md)",
 		errors.New("the rebuild is not ended: "+lastDiff))
 }
@@ -86,7 +86,7 @@ func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error 
 // They could hide it as a pending deletion, and cancel the deletion after the rebuild. If the backup has destroyed
 // versions, only versions that the plan leaves out may therefore be pending.
 func (g *Gate) diffKeys(ctx context.Context) (string, error) {
-	planned := plan.Find[*plan.Import](g.Plan.Steps)
+	planned := plan.FindTerms[*plan.Import](g.Plan.Steps)
 	hasDestroyed := planned.Records != nil && planned.Records.Destroyed > 0
 	var actual verify.KeyVersionSet
 	for key, err := range g.Session.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
@@ -94,7 +94,7 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 			return "", err
 		}
 		for _, version := range key.Versions {
-			if describe.IsUndeleted(version) { // enabled or disabled
+			if describe.IsLiveVersion(version) { // enabled or disabled
 				actual.Add(&key, &version)
 			} else if hasDestroyed && !version.Gone() && !g.LeftOut[version.Imported] {
 				return fmt.Sprintf("version %d of key %.128q is pending deletion, and could be a destroyed key: "+
@@ -118,7 +118,7 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 // diffRules describes the first approval rule in the plan that one member does not have, or returns
 // "" if the member has them all. It ignores the rules of other keys.
 func (g *Gate) diffRules(ctx context.Context) (string, error) {
-	list, err := describe.AllRules(ctx, g.Session.Client.KeyRuleList)
+	list, err := describe.FetchAllRules(ctx, g.Session.Client.KeyRuleList)
 	if err != nil {
 		return "", err
 	}
@@ -155,7 +155,7 @@ func (g *Gate) diffClients(ctx context.Context) (string, error) {
 // diffRecords describes how one member's inherited records differ from the planned ones, or returns "" if
 // they match. If the plan has none, the member must have none either.
 func (g *Gate) diffRecords(ctx context.Context) (string, error) {
-	planned := cmp.Or(plan.Find[*plan.Import](g.Plan.Steps).Records, &plan.Records{})
+	planned := cmp.Or(plan.FindTerms[*plan.Import](g.Plan.Steps).Records, &plan.Records{})
 	actual, err := g.Session.Client.ClusterInheritance(ctx)
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // release 0.5.0 has no such route
 		return "", err

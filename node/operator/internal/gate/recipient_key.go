@@ -20,7 +20,7 @@ func (g *Gate) RecipientKey(c api.Ceremony, step *plan.Step, memberID string) (n
 	if err := CheckStepTerms(step, req); err != nil {
 		return none, g.planDiffersError(c, err)
 	}
-	recipients, _ := trust.RecipientsOf(req) // checkAgainstPlan has verified them
+	recipients, _ := trust.VerifiedRecipients(req) // checkAgainstPlan has verified them
 	for _, recipient := range recipients {
 		if recipient.Node.Node.String() == memberID {
 			return recipient.Key, nil

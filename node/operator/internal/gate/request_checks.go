@@ -105,7 +105,7 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 		verify.Equal("operator set", req.Govern, operators.Ref()),
 		verify.Equal("reason", strconv.Quote(req.Reason), strconv.Quote(step.CeremonyTerms().Reason)),
 		verify.Equal("requester", req.Requester(operators).String(), doc.Author),
-		verify.Expiry(req, min(time.Until(doc.Deadline), plan.StepLifetime), skew),
+		verify.Expiry(req, min(time.Until(doc.Deadline), plan.StepTTL), skew),
 	)
 }
 
@@ -117,7 +117,7 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 //   - Any other member that the plan removes may open the ceremony or deal, but not receive shares.
 //   - A create or provision must load the DKEK into the planned devices, where the plan names them.
 func CheckParticipants(step *plan.Step, req *fsm.CeremonyRequest) error {
-	recipients, err := trust.RecipientsOf(req)
+	recipients, err := trust.VerifiedRecipients(req)
 	if err != nil {
 		return err
 	}
@@ -129,7 +129,7 @@ func CheckParticipants(step *plan.Step, req *fsm.CeremonyRequest) error {
 
 	// receivers are the nodes that get shares: the recipients in this ceremony, and the holders of any new
 	// sharing. req may deal that sharing itself, or announce a reshare that is approved along with it.
-	receivers := wire.HoldersOf(req)
+	receivers := wire.PlannedHolders(req)
 	for _, recipient := range recipients {
 		receivers = append(receivers, recipient.Node)
 	}

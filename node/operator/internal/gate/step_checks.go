@@ -90,7 +90,7 @@ func checkJoinStep(terms *plan.Join, step *plan.Step, req *fsm.CeremonyRequest) 
 func checkCreateStep(terms *plan.Create, step *plan.Step, req *fsm.CeremonyRequest) error {
 	// Parts lists how many share files are entered at which member. It returns nil if terms.From is nil.
 	err := cmp.Or(
-		verify.DealingPlan(req, plan.EndpointsOf(step.Plan.Doc.Members),
+		verify.DealingPlan(req, plan.MemberEndpoints(step.Plan.Doc.Members),
 			verify.SharingSpec{ShareFiles: terms.From.Parts()}),
 		verify.Equal("threshold", req.Plan.Threshold, terms.Threshold),
 	)
@@ -105,7 +105,7 @@ func checkCreateStep(terms *plan.Create, step *plan.Step, req *fsm.CeremonyReque
 func checkProvisionStep(terms *plan.Provision, step *plan.Step, req *fsm.CeremonyRequest) error {
 	// StayingMembers looks members up in the plan, and fails if the plan removes one of them.
 	target, err := step.Plan.StayingMembers(terms.Node)
-	return cmp.Or(err, verify.Recipients(req, plan.EndpointsOf(target)...))
+	return cmp.Or(err, verify.Recipients(req, plan.MemberEndpoints(target)...))
 }
 
 // checkReshareStep checks that a reshare has the planned holders, threshold and share files. change
@@ -118,7 +118,7 @@ func checkProvisionStep(terms *plan.Provision, step *plan.Step, req *fsm.Ceremon
 func checkReshareStep(
 	terms plan.ShareTerms, step *plan.Step, req *fsm.CeremonyRequest, change verify.DKEKChange,
 ) error {
-	recipients, err := trust.RecipientsOf(req)
+	recipients, err := trust.VerifiedRecipients(req)
 	if err != nil {
 		return err
 	}
@@ -131,14 +131,14 @@ func checkReshareStep(
 
 	// StayingMembers cannot fail here: plan.Parse makes the same call, and rejects the plan if it fails.
 	holders, _ := step.Plan.StayingMembers(terms.Holders...)
-	// A reshare can read the DKEK from people's files instead of the holders' shares. SourceOf describes
+	// A reshare can read the DKEK from people's files instead of the holders' shares. StepSource describes
 	// those files, and Parts lists how many are entered at which member. Without files, Parts returns nil.
 	want := verify.SharingSpec{
-		Holders:    plan.EndpointsOf(holders),
-		ShareFiles: plan.SourceOf(step).Parts(),
+		Holders:    plan.MemberEndpoints(holders),
+		ShareFiles: plan.StepSource(step).Parts(),
 		Change:     change,
 	}
-	if err := verify.DealingPlan(req, plan.EndpointsOf(step.Plan.Doc.Members), want); err != nil {
+	if err := verify.DealingPlan(req, plan.MemberEndpoints(step.Plan.Doc.Members), want); err != nil {
 		return err
 	}
 	return verify.Equal("threshold", req.Plan.Threshold, terms.Threshold)
@@ -150,7 +150,7 @@ func checkReshareStep(
 func checkRewrapStep(terms *plan.Rewrap, step *plan.Step, req *fsm.CeremonyRequest) error {
 	// StayingMembers cannot fail here: plan.Parse makes the same call, and rejects the plan if it fails.
 	hosts, _ := step.Plan.StayingMembers(terms.Writer, terms.Checker)
-	return cmp.Or(verify.Rewrap(req, plan.EndpointsOf(hosts)),
+	return cmp.Or(verify.Rewrap(req, plan.MemberEndpoints(hosts)),
 		verify.Equal("former DKEK", req.Rewrap.Former.KCV.String(), terms.Former))
 }
 
@@ -162,7 +162,7 @@ func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.Ceremo
 	// Changes reports whether the proposal differs from an operator set or from a policy. Only the operator
 	// set, which includes the number of approvals, is of interest here. The proposal's own policy is
 	// therefore passed as a dummy that always matches. ProposedPolicy checks the policy below.
-	if proposal.Changes(wantOperators, proposal.Policy) || proposal.EndsDualControl != change.EndsDualControl() {
+	if proposal.Changes(wantOperators, proposal.Policy) || proposal.EndsDualControl != change.DisablesDualControl() {
 		return errors.New("it proposes other operators, approvals or dual control than the step")
 	}
 	return verify.ProposedPolicy(change.After, proposal)
@@ -171,7 +171,7 @@ func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.Ceremo
 // checkClientStep checks that req permits the planned change of a client. The client's permissions
 // must match the step both after the change (Permit.Client) and before it (Permit.Before).
 func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error {
-	before, after := wire.ClientOf(req.Permit.Before), wire.ClientOf(req.Permit.Client)
+	before, after := wire.ToAPIClient(req.Permit.Before), wire.ToAPIClient(req.Permit.Client)
 	// Matches compares a client's identity and role with those in change, and its permissions with the
 	// second argument. For a new client, before and change.Before are both nil, which matches.
 	if !change.Matches(after, change.After) || !change.Matches(before, change.Before) {

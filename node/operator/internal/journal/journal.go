@@ -31,14 +31,14 @@ func Open(clusterFile string) Store {
 	return Store{folder: clusterFile + ".plans"}
 }
 
-// Of returns the journal of the person with the fingerprint own, for the plan with this ID.
-func (s Store) Of(own, id string) Journal {
+// Journal returns the journal of the person with the fingerprint own, for the plan with this ID.
+func (s Store) Journal(own, id string) Journal {
 	return Journal{folder: filepath.Join(s.folder, own[:16], id), memory: s.memory}
 }
 
 // Plans returns the plans in the caller's journal whose IDs begin with prefix.
 func (s Store) Plans(own, prefix string) (map[string]api.PostedPlan, error) {
-	root, ids := s.Of(own, ""), map[string]bool{} // root is the folder above the person's journals
+	root, ids := s.Journal(own, ""), map[string]bool{} // root is the folder above the person's journals
 	for path := range root.memory {
 		ids[filepath.Base(filepath.Dir(path))] = true
 	}
@@ -56,7 +56,7 @@ func (s Store) Plans(own, prefix string) (map[string]api.PostedPlan, error) {
 		if !isFolder || !strings.HasPrefix(id, prefix) {
 			continue
 		}
-		if posted, err := Read[api.PostedPlan](s.Of(own, id), RecordPlan); err != nil {
+		if posted, err := Read[api.PostedPlan](s.Journal(own, id), RecordPlan); err != nil {
 			return nil, err
 		} else if posted.ID == id {
 			plans[id] = posted
@@ -72,12 +72,12 @@ type Journal struct {
 	memory map[string][]byte // by path; nil if the records are on disk
 }
 
-// Create makes the folder of a journal that has no record of a plan.
-func (j Journal) Create() error {
+// CreateDir makes the folder of a journal that has no record of a plan.
+func (j Journal) CreateDir() error {
 	if j.memory != nil {
 		return nil
 	}
-	return localfile.MakeFolder(j.folder)
+	return localfile.MkdirAll(j.folder)
 }
 
 // The names of the records. Each signed step also has one: see SignedStep.
@@ -96,12 +96,12 @@ type SignedStep struct {
 	Hash     string `json:"hash"`
 }
 
-// RecordOfStep returns the name of the SignedStep of the step with this index.
-func RecordOfStep(index int) string { return fmt.Sprintf("step-%d", index+1) }
+// StepRecordName returns the name of the SignedStep of the step with this index.
+func StepRecordName(index int) string { return fmt.Sprintf("step-%d", index+1) }
 
-// RecordOfRenamedToken returns the name of the record that is true once the plan has removed the token which the step
+// RenamedTokenRecordName returns the name of the record that is true once the plan has removed the token which the step
 // with this index adds under another name.
-func RecordOfRenamedToken(index int) string { return fmt.Sprintf("rename-%d", index+1) }
+func RenamedTokenRecordName(index int) string { return fmt.Sprintf("rename-%d", index+1) }
 
 // Read returns the zero value if there is no such record.
 func Read[T any](j Journal, name string) (value T, err error) {
@@ -117,7 +117,7 @@ func Read[T any](j Journal, name string) (value T, err error) {
 		err = json.Unmarshal(content, &value)
 	}
 	if err != nil {
-		return value, hints.With("if it is damaged, remove the folder "+j.folder+" and review the plan again",
+		return value, hints.Wrap("if it is damaged, remove the folder "+j.folder+" and review the plan again",
 			fmt.Errorf("cannot read the journal record %s: %w", path, err))
 	}
 	return value, nil
@@ -131,23 +131,23 @@ func Write[T any](j Journal, name string, value T) (err error) {
 		return err
 	}
 	if name == RecordPlan { // a plan's first record
-		err = localfile.MakeFolder(j.folder)
+		err = localfile.MkdirAll(j.folder)
 	}
 	if err == nil {
 		err = clusterfile.Write(path, "", value)
 	}
 	if err == nil {
-		err = atomicfile.SyncFolder(j.folder)
+		err = atomicfile.SyncDir(j.folder)
 	}
 	if err != nil {
-		return hints.With("keep the cluster file in a folder that you can write to, with free space",
+		return hints.Wrap("keep the cluster file in a folder that you can write to, with free space",
 			fmt.Errorf("cannot write the journal of the plan: %w", err))
 	}
 	return nil
 }
 
-// Swap writes next if the record is still old, and returns an error if it is neither.
-func Swap[T comparable](j Journal, name string, old, next T) error {
+// CompareAndSwap writes next if the record is still old, and returns an error if it is neither.
+func CompareAndSwap[T comparable](j Journal, name string, old, next T) error {
 	busy := false // another program has the lock
 	if j.memory == nil {
 		var unlock func()
@@ -162,7 +162,7 @@ func Swap[T comparable](j Journal, name string, old, next T) error {
 	case present != old:
 		return fmt.Errorf("your journal has %v as the plan's %s, not %v", present, name, next)
 	case busy:
-		return hints.With("end your other program that follows this plan, and give the same command again",
+		return hints.Wrap("end your other program that follows this plan, and give the same command again",
 			fmt.Errorf("the journal %s is locked", j.folder))
 	}
 	return Write(j, name, next)

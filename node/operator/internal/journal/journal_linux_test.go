@@ -12,11 +12,11 @@ func TestNothingIsRecordedWhileAnotherProgramHasTheLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		j := Journal{folder: t.TempDir()}
 		unlock := clusterfile.Lock(filepath.Join(j.folder, RecordKCV))
-		if Swap(j, RecordKCV, "", "a") == nil {
+		if CompareAndSwap(j, RecordKCV, "", "a") == nil {
 			t.Error("the record was written without the lock")
 		}
 		unlock()
-		if err := Swap(j, RecordKCV, "", "b"); err != nil {
+		if err := CompareAndSwap(j, RecordKCV, "", "b"); err != nil {
 			t.Error(err)
 		}
 	})

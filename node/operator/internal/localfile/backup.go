@@ -19,8 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// Backup writes a backup of the cluster to a new file, with mode 0600.
-func Backup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSummary, error) {
+// WriteBackup writes a backup of the cluster to a new file, with mode 0600.
+func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSummary, error) {
 	if path == "" {
 		return nil, errors.New("the backup's file name is empty")
 	}
@@ -32,7 +32,7 @@ func Backup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSu
 	atomicfile.RemoveUnfinished(path)
 	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, hints.With("make the folder "+folder+", or name a file in another one",
+		return nil, hints.Wrap("make the folder "+folder+", or name a file in another one",
 			fmt.Errorf("%s: its folder is not there", path))
 	}
 	if err != nil {
@@ -47,28 +47,28 @@ func Backup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSu
 	if err != nil {
 		return nil, err
 	}
-	b, err := backupfile.Verify(ctx, s.Busy, path, name)
+	b, err := backupfile.Verify(ctx, s.StartProgress, path, name)
 	if err != nil {
 		return nil, err
 	}
-	checks, err := backupfile.Compare(b, s.Trust.File)
+	checks, err := backupfile.CheckOrigin(b, s.Trust.File)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	if checks.Older { // a new backup has the newest operators
-		return nil, hints.With("the node's state is old, or forged: take the backup at another node",
+		return nil, hints.Wrap("the node's state is old, or forged: take the backup at another node",
 			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", path))
 	}
 	if err := temp.Commit(); err != nil {
 		return nil, err
 	}
-	if err := atomicfile.SyncFolder(folder); err != nil {
+	if err := atomicfile.SyncDir(folder); err != nil {
 		return nil, err
 	}
 	// The client first asks the node that answered last, which sent the backup. Nodes up to 0.3.0 lack the route.
 	stored := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
 	if _, err := s.Client.ClusterBackupConfirm(ctx, stored); err != nil && !retry.IsUnknownRoute(err) {
-		s.Warn("%s is stored and verified, but the status may not show it: the confirmation failed: %v", path, err)
+		s.Warnf("%s is stored and verified, but the status may not show it: the confirmation failed: %v", path, err)
 	}
 	return b, nil
 }
@@ -87,5 +87,5 @@ func download(ctx context.Context, s *session.Session, file *atomicfile.File) er
 		_, err := io.Copy(file, r)
 		return err
 	}
-	return errors.Join(s.Client.ClusterBackup(client.WithBackupConfirmation(s.Traced(ctx)), receive), file.Sync())
+	return errors.Join(s.Client.ClusterBackup(client.WithBackupConfirmation(s.WithTrace(ctx)), receive), file.Sync())
 }

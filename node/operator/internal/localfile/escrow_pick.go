@@ -20,7 +20,7 @@ import (
 // plannedSharing returns the hash of the escrow that is named by the plan to which a ceremony belongs. It returns ""
 // if the node has no such plan. The plan is not verified: it only helps to choose among the user's own files.
 func plannedSharing(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest) string {
-	id, step, ok := marker.Step(o.Reason)
+	id, step, ok := marker.ParseStep(o.Reason)
 	if !ok {
 		return ""
 	}
@@ -47,7 +47,7 @@ func resolveEscrowFiles(
 	ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, with []string, files []EscrowFile,
 ) (resolved []EscrowFile, _ error) {
 	sharing := plannedSharing(ctx, s, o)
-	hasDKEK, isPlanned := escrowfile.OfDKEK(o.Plan.KCV.String()), escrowfile.OfSharing(sharing)
+	hasDKEK, isPlanned := escrowfile.PreferDKEK(o.Plan.KCV.String()), escrowfile.PreferSharing(sharing)
 	mustBePlanned := sharing != "" && len(files) < len(with)
 	for _, file := range files {
 		isDirectory := file.Content == nil && file.Identities != nil && userfile.IsDir(file.Name)
@@ -56,8 +56,8 @@ func resolveEscrowFiles(
 			if err != nil {
 				return nil, err
 			}
-			picked, err := escrowfile.Pick(s.Say, file.Name,
-				escrowfile.OwnedBy(keys), hasDKEK, isPlanned, escrowfile.SharedBy(with))
+			picked, err := escrowfile.Select(s.Infof, file.Name,
+				escrowfile.PreferEncryptedTo(keys), hasDKEK, isPlanned, escrowfile.PreferHolders(with))
 			if err != nil {
 				return nil, err
 			}
@@ -69,10 +69,10 @@ func resolveEscrowFiles(
 		} else if mustBePlanned && hasDKEK(parsed) && !isPlanned(parsed) {
 			err := fmt.Errorf("%v is of another escrow of this DKEK: the plan uses the sharing %.16s", parsed, sharing)
 			if isDirectory {
-				return nil, hints.With("use your file with that sharing; if you have none, "+
+				return nil, hints.Wrap("use your file with that sharing; if you have none, "+
 					"everybody must name a file of your escrow with --escrow", err)
 			}
-			s.Warn("%v; the ceremony will fail unless everybody uses the same escrow", err)
+			s.Warnf("%v; the ceremony will fail unless everybody uses the same escrow", err)
 		}
 		resolved = append(resolved, file)
 	}

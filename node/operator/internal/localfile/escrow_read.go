@@ -24,8 +24,8 @@ type EscrowFile struct {
 	Identities func(context.Context) ([]*age.X25519Identity, error)
 }
 
-// Check decrypts the share, verifies it against its dealers' commitments, and wipes it. It returns the parsed file.
-func (e EscrowFile) Check(ctx context.Context) (*escrow.File, error) {
+// Verify decrypts the share, verifies it against its dealers' commitments, and wipes it. It returns the parsed file.
+func (e EscrowFile) Verify(ctx context.Context) (*escrow.File, error) {
 	f, share, err := e.open(ctx)
 	if err == nil {
 		share.Wipe()
@@ -36,7 +36,7 @@ func (e EscrowFile) Check(ctx context.Context) (*escrow.File, error) {
 // open decrypts and verifies the share. The caller wipes it.
 func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error) {
 	if e.Identities == nil {
-		return nil, nil, session.Invalid("an EscrowFile needs Identities")
+		return nil, nil, session.Invalidf("an EscrowFile needs Identities")
 	}
 	f, err := escrowfile.Parse(e.Name, e.Content)
 	if err != nil {
@@ -50,13 +50,13 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error)
 	var shareErr *dkek.ShareError
 	switch {
 	case errors.Is(err, escrow.ErrWrongIdentity):
-		return nil, nil, hints.With("give the key of that recipient with --identity", fmt.Errorf("%s: %w", e.Name, err))
+		return nil, nil, hints.Wrap("give the key of that recipient with --identity", fmt.Errorf("%s: %w", e.Name, err))
 	case errors.As(err, &shareErr) && shareErr.Dealer != dkek.NodeID{}:
-		return nil, nil, hints.With("this file is useless: tell the operators which node dealt it, "+
+		return nil, nil, hints.Wrap("this file is useless: tell the operators which node dealt it, "+
 			"and let them make another escrow without that node",
 			fmt.Errorf("%s: node %v dealt %s a bad share: %v", e.Name, shareErr.Dealer, f.PersonName, shareErr.Reason))
 	case err != nil:
-		return nil, nil, hints.With("ask the operators for another escrow", fmt.Errorf("%s: %w", e.Name, err))
+		return nil, nil, hints.Wrap("ask the operators for another escrow", fmt.Errorf("%s: %w", e.Name, err))
 	}
 	return f.File, share, nil
 }
@@ -71,7 +71,7 @@ func EnterEscrowFiles(
 			total += n
 		}
 		if total != len(with) {
-			return nil, hints.With("open the ceremony for one file of each of these people",
+			return nil, hints.Wrap("open the ceremony for one file of each of these people",
 				fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(with), total))
 		}
 		files, err := resolveEscrowFiles(ctx, s, o, with, files)
@@ -98,12 +98,12 @@ func partials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.K
 		case first == nil:
 			first = file
 		case first.SharingHash() != file.SharingHash():
-			return shares, hints.With("compare the files with nodectl dkek check: "+
+			return shares, hints.Wrap("compare the files with nodectl dkek check: "+
 				"the line sharing is the same in all files of one escrow",
 				fmt.Errorf("%s is of another escrow than %s", name, files[0].Name))
 		}
 		if other, twice := seen[file.PersonName]; twice {
-			return shares, hints.With("give each person's file once: the same share twice cancels itself out",
+			return shares, hints.Wrap("give each person's file once: the same share twice cancels itself out",
 				fmt.Errorf("%s is %s's, as is %s", name, file.PersonName, other))
 		}
 		seen[file.PersonName] = name
@@ -112,14 +112,14 @@ func partials(ctx context.Context, files []EscrowFile, with []string, kcv dkek.K
 			if kcv == (dkek.KCV{}) {
 				wanted = "any"
 			}
-			return shares, hints.With("after a rekey, give the newer escrow file; "+
+			return shares, hints.Wrap("after a rekey, give the newer escrow file; "+
 				"without a plan, open an import from an escrow with the --kcv of its files",
 				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v",
 					name, file.Sharing.Plan.KCV, wanted))
 		}
 		partial, err := file.ComputePartial(share, with)
 		if err != nil {
-			return shares, hints.With("name with --with everybody who gives a share, the same names at each node",
+			return shares, hints.Wrap("name with --with everybody who gives a share, the same names at each node",
 				fmt.Errorf("%s: %w", name, err))
 		}
 		shares = append(shares, partial)

@@ -41,7 +41,7 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
 	}
 	err = c.checkReady("escrow", people != nil, "this node writes no file in the escrow that is open")
 	if err == nil {
-		err = CheckFolder(folder) // before any holder releases a share
+		err = CheckDir(folder) // before any holder releases a share
 	}
 	if err != nil {
 		return c.Ceremony, nil, err
@@ -49,7 +49,7 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
 	for _, name := range people {
 		content, err := fetchEscrowFile(ctx, s, c.terms, name)
 		if errors.Is(err, &api.Error{Code: api.CodeExists}) { // an earlier call has recorded it
-			s.Say("%s: no file written: %v", name, err)
+			s.Infof("%s: no file written: %v", name, err)
 			continue
 		}
 		path := filepath.Join(folder, name+".escrow")
@@ -65,7 +65,7 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
 		if err != nil {
 			return c.Ceremony, paths, err
 		}
-		s.Say("wrote %s: give it to %s, who checks it with nodectl dkek check", path, name)
+		s.Infof("wrote %s: give it to %s, who checks it with nodectl dkek check", path, name)
 		c.Ceremony = after
 		paths = append(paths, path)
 	}
@@ -76,9 +76,9 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, folder string) (
 func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, name string) ([]byte, error) {
 	for began := time.Now(); ; {
 		request := api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}
-		file, err := s.Client.EscrowFetch(s.Traced(ctx), request)
+		file, err := s.Client.EscrowFetch(s.WithTrace(ctx), request)
 		if !errors.Is(err, &api.Error{Code: api.CodeWrongState}) || time.Since(began) > fileRetryTime ||
-			retry.Pause(ctx, time.Second) != nil {
+			retry.Sleep(ctx, time.Second) != nil {
 			return file.File, err
 		}
 	}
@@ -99,12 +99,12 @@ func SaveEscrowFile(o *fsm.CeremonyRequest, name, path string, content []byte) e
 	}
 	err := writeVerified(path, content, verify)
 	if errors.Is(err, fs.ErrExist) {
-		return hints.With("name another folder: as long as the escrow is open, the same share is written again; "+
+		return hints.Wrap("name another folder: as long as the escrow is open, the same share is written again; "+
 			"keep the file that is there: it may belong to the only escrow of this DKEK or a former one",
 			fmt.Errorf("%s is there already, and is not overwritten", path))
 	}
 	if err != nil {
-		return hints.With("run it again, or name another folder: "+
+		return hints.Wrap("run it again, or name another folder: "+
 			"as long as the escrow is open, the same share is written again", err)
 	}
 	return nil
@@ -121,10 +121,10 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 		return c.Kind == fsm.CeremonyEscrow.String() && c.EndedAt != nil
 	})
 	if last < 0 {
-		return hints.With("an operator opens one first: "+open, errors.New("no escrow is open"))
+		return hints.Wrap("an operator opens one first: "+open, errors.New("no escrow is open"))
 	}
 	ended := words.Time(*list[last].EndedAt)
-	c, err := s.Client.CeremonyShow(s.Traced(ctx), api.CeremonyQuery{ID: list[last].ID})
+	c, err := s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: list[last].ID})
 	if err != nil {
 		return err
 	}
@@ -133,11 +133,11 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 		return err
 	}
 	if c.State != api.CeremonyDone || o.Escrow == nil {
-		return hints.With("destroy the files that were written, and ask an operator to open another: "+open,
+		return hints.Wrap("destroy the files that were written, and ask an operator to open another: "+open,
 			fmt.Errorf("no escrow is open: the last one, %s, ended at %s: %s", c.ID, ended,
-				strings.TrimSpace(describe.State(c)+" "+c.Detail)))
+				strings.TrimSpace(describe.CeremonyState(c)+" "+c.Detail)))
 	}
-	cluster, err := s.Client.ClusterShow(s.Traced(ctx))
+	cluster, err := s.Client.ClusterShow(s.WithTrace(ctx))
 	if err != nil {
 		return err
 	}
@@ -146,7 +146,7 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 		written = append(written, "at "+node+" of "+strings.Join(people, ", "))
 	}
 	slices.Sort(written)
-	return hints.With("a copy of a file is as good as the file; "+
+	return hints.Wrap("a copy of a file is as good as the file; "+
 		"if one is lost, ask an operator to open another escrow: "+open,
 		fmt.Errorf("no escrow is open: the last one, %s, was done at %s. Its files were written %s",
 			c.ID, ended, strings.Join(written, "; ")))

@@ -30,25 +30,25 @@ func IsAbsent(path string) bool {
 	return err != nil
 }
 
-func CheckFolder(path string) error {
+func CheckDir(path string) error {
 	info, err := os.Stat(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return hints.With("make the folder first, or name another", err)
+		return hints.Wrap("make the folder first, or name another", err)
 	case err == nil && !info.IsDir():
 		return &fs.PathError{Op: "write into", Path: path, Err: syscall.ENOTDIR}
 	}
 	return err
 }
 
-// MakeFolder creates a folder and its parents durably.
-func MakeFolder(path string) error {
+// MkdirAll creates a folder and its parents durably.
+func MkdirAll(path string) error {
 	if !IsAbsent(path) {
 		return nil
-	} else if err := MakeFolder(filepath.Dir(path)); err != nil {
+	} else if err := MkdirAll(filepath.Dir(path)); err != nil {
 		return err
 	}
-	return errors.Join(os.MkdirAll(path, 0o700), atomicfile.SyncFolder(filepath.Dir(path)))
+	return errors.Join(os.MkdirAll(path, 0o700), atomicfile.SyncDir(filepath.Dir(path)))
 }
 
 // writeVerified durably writes a new file that only its owner can read, reads it back, and verifies it. After an
@@ -83,10 +83,10 @@ func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.n
 // uninvolved is the error's text for a node without a part.
 func (c *localCeremony) checkReady(what string, takesPart bool, uninvolved string) error {
 	if !takesPart {
-		return hints.With("nodectl ceremony show "+c.ID+" shows which nodes do", errors.New(uninvolved))
+		return hints.Wrap("nodectl ceremony show "+c.ID+" shows which nodes do", errors.New(uninvolved))
 	}
 	if c.State == api.CeremonyOpen {
-		return hints.With(fmt.Sprintf("%d of %d operators have approved; others run nodectl ceremony approve %s",
+		return hints.Wrap(fmt.Sprintf("%d of %d operators have approved; others run nodectl ceremony approve %s",
 			len(c.Approvals), c.Needed, c.ID), fmt.Errorf("the %s is not approved yet", what))
 	}
 	return nil
@@ -140,18 +140,18 @@ func recordFile(ctx context.Context, s *session.Session, path string, q api.Writ
 	api.Ceremony, error,
 ) {
 	for began := time.Now(); ; {
-		after, err := s.Client.DKEKWritten(s.Traced(ctx), q)
+		after, err := s.Client.DKEKWritten(s.WithTrace(ctx), q)
 		if err == nil {
 			return after, nil
 		}
 		apiErr, ok := errors.AsType[*api.Error](err)
 		refused := ok && apiErr.Code.Exit() != api.ExitRetry
-		if refused || time.Since(began) > fileRetryTime || retry.Pause(ctx, time.Second) != nil {
+		if refused || time.Since(began) > fileRetryTime || retry.Sleep(ctx, time.Second) != nil {
 			hint := fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows "+
 				"file.written with %x, the file counts; if not, %s", q.SHA256, remedy)
 			// %v hides an unknown outcome, whose hint would replace this one.
 			err = fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", path, err)
-			return after, hints.With(hint, err)
+			return after, hints.Wrap(hint, err)
 		}
 	}
 }

@@ -26,17 +26,17 @@ func WriteShareFile(
 	const advice = "keep it and its password apart from the others"
 	if _, err := os.Lstat(path); err == nil {
 		if after, ok := findRecorded(ctx, s, path); ok {
-			s.Say("%s was written before, and the cluster has recorded it: %s", path, advice)
+			s.Infof("%s was written before, and the cluster has recorded it: %s", path, advice)
 			return after, nil
 		}
-		return api.Ceremony{}, hints.With("give another name; a file that an interrupted run left is a share too: "+
+		return api.Ceremony{}, hints.Wrap("give another name; a file that an interrupted run left is a share too: "+
 			"destroy it, unless nodectl audit -o wide shows file.written with its SHA-256",
 			fmt.Errorf("%s exists: files are not overwritten", path))
 	}
 	c, err := findLocal(ctx, s, fsm.CeremonyExport)
 	if c == nil {
 		return api.Ceremony{}, cmp.Or(err,
-			hints.With("an operator opens one first: nodectl dkek export", errors.New("no export is open")))
+			hints.Wrap("an operator opens one first: nodectl dkek export", errors.New("no export is open")))
 	}
 	writes := slices.ContainsFunc(c.terms.Quorum, c.isLocal)
 	if err := c.checkReady("export", writes, "this node writes no file in the export that is open"); err != nil {
@@ -47,7 +47,7 @@ func WriteShareFile(
 		return c.Ceremony, err
 	}
 	defer key.Wipe()
-	made, err := enterSecrets(s.Traced(ctx), s.Client.SecretShareKey, key)
+	made, err := enterSecrets(s.WithTrace(ctx), s.Client.SecretShareKey, key)
 	if err != nil {
 		return c.Ceremony, err
 	}
@@ -60,13 +60,13 @@ func WriteShareFile(
 	})
 	if err != nil {
 		const hint = "run it again: as long as the export is open, the same share is written again"
-		return c.Ceremony, hints.With(hint, err)
+		return c.Ceremony, hints.Wrap(hint, err)
 	}
 	hash := sha256.Sum256(made.File)
 	request := api.WrittenRequest{Ceremony: made.Ceremony, SHA256: hash[:]}
 	after, err := recordFile(ctx, s, path, request, "destroy it and run this again while the export is open")
 	if err == nil {
-		s.Say("wrote %s, one of several files that are all needed: %s", path, advice)
+		s.Infof("wrote %s, one of several files that are all needed: %s", path, advice)
 	}
 	return after, err
 }
@@ -84,13 +84,13 @@ func findRecorded(ctx context.Context, s *session.Session, path string) (api.Cer
 	hash := fmt.Sprintf("%x", sha256.Sum256(content))
 	query := api.AuditQuery{Limit: api.MaxPage}
 	for {
-		page, err := s.Client.AuditList(s.Traced(ctx), query)
+		page, err := s.Client.AuditList(s.WithTrace(ctx), query)
 		if err != nil {
 			return api.Ceremony{}, false
 		}
 		for _, r := range page.Records {
-			if causes.RecordsFile(r, hash) {
-				c, err := s.Client.CeremonyShow(s.Traced(ctx), api.CeremonyQuery{ID: r.Target})
+			if causes.RecordsShareFile(r, hash) {
+				c, err := s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: r.Target})
 				return c, err == nil
 			}
 		}
@@ -118,13 +118,13 @@ func EnterShares(
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	entered, err := enterSecrets(s.Traced(ctx), s.Client.SecretShares, shares...)
+	entered, err := enterSecrets(s.WithTrace(ctx), s.Client.SecretShares, shares...)
 	if errors.Is(err, &api.Error{Code: api.CodeExists}) {
-		s.Say("the node has its shares from an earlier run; waiting for those that are typed in at other nodes")
-		return s.Client.CeremonyShow(s.Traced(ctx), api.CeremonyQuery{ID: o.Ceremony.String()})
+		s.Infof("the node has its shares from an earlier run; waiting for those that are typed in at other nodes")
+		return s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: o.Ceremony.String()})
 	}
 	if err == nil {
-		s.Say("the node has dealt its shares; waiting for those that are typed in at other nodes")
+		s.Infof("the node has dealt its shares; waiting for those that are typed in at other nodes")
 	}
 	return entered, err
 }
@@ -137,14 +137,14 @@ func findAwaitingShares(
 	if kind == fsm.CeremonyReshare {
 		what, command = "reshare from share files", "reshare"
 	} else if kind != fsm.CeremonyCreate {
-		return nil, session.Invalid("a ceremony of kind %s takes no shares", kind)
+		return nil, session.Invalidf("a ceremony of kind %s takes no shares", kind)
 	}
 	const early = "with a plan, wait until that asks for the files"
 	c, err := findLocal(ctx, s, kind)
 	if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.NoCluster {
-		return nil, hints.With(refusal.Hint+"; "+early, err)
+		return nil, hints.Wrap(refusal.Hint+"; "+early, err)
 	} else if c == nil {
-		return nil, cmp.Or(err, hints.With("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; "+
+		return nil, cmp.Or(err, hints.Wrap("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; "+
 			"nodectl dkek status shows whether it is already done; "+early, fmt.Errorf("no %s is open", what)))
 	}
 	i := slices.IndexFunc(c.terms.Plan.Dealers, func(d dkek.Holder) bool { return c.isLocal(d.Node) })
@@ -152,7 +152,7 @@ func findAwaitingShares(
 		return nil, err
 	}
 	if approved := c.terms.Files[i]; approved != count {
-		return nil, hints.With("give all share files of this node at once",
+		return nil, hints.Wrap("give all share files of this node at once",
 			fmt.Errorf("got %s, but %s approved for this node",
 				words.Count(count, "share file"), words.Count(approved, "was", "were")))
 	}

@@ -22,8 +22,8 @@ type CardObject struct {
 	Name string `json:"name,omitempty"`
 }
 
-// Keys returns the objects that are adopted.
-func (s *Adopt) Keys() []CardObject {
+// AdoptedObjects returns the objects that are adopted.
+func (s *Adopt) AdoptedObjects() []CardObject {
 	return slices.DeleteFunc(slices.Clone(s.Objects), func(o CardObject) bool { return o.Name == "" })
 }
 
@@ -31,7 +31,7 @@ func (s *Adopt) Describe(step *Step) (Facts, error) {
 	m, err := step.Plan.Member(s.Node)
 	card := "the card of " + m.Name
 	facts := Facts{
-		Text:   fmt.Sprintf("adopt %s from %s, which is not initialised", words.Count(len(s.Keys()), "key"), card),
+		Text:   fmt.Sprintf("adopt %s from %s, which is not initialised", words.Count(len(s.AdoptedObjects()), "key"), card),
 		Pauses: "other programs cannot open " + card + " while its node runs; their keys stay in it",
 		Warnings: []string{
 			"whoever has " + card + " and its PIN can still use the originals, also after a key is deleted here",
@@ -56,7 +56,7 @@ func (s *Adopt) Describe(step *Step) (Facts, error) {
 		}
 		facts.Details = append(facts.Details, text+"; key "+o.Fingerprint)
 	}
-	if len(s.Keys()) < len(s.Objects) {
+	if len(s.AdoptedObjects()) < len(s.Objects) {
 		facts.Warnings = append(facts.Warnings,
 			"what is only in "+card+" is in no backup, and blocks a rekey until you delete it or replace the card")
 	}

@@ -72,13 +72,13 @@ func linkChanges(steps []*Step) {
 	}
 }
 
-// ChangedMeanwhile is the error of a step that does not find the value which it is to replace.
-func (step *Step) ChangedMeanwhile(what string) error {
+// ConflictError is the error of a step that does not find the value which it is to replace.
+func (step *Step) ConflictError(what string) error {
 	hint := fmt.Sprintf("run nodectl plan cancel %.16s, and give the same command again", step.Plan.ID)
-	if Find[*Import](step.Plan.Steps) != nil { // a new plan would have the same step
+	if FindTerms[*Import](step.Plan.Steps) != nil { // a new plan would have the same step
 		hint = "give the backup and the flags with which the rebuild began, or begin again on wiped nodes"
 	}
-	return hints.With(hint, fmt.Errorf("%s has changed since the plan was made", what))
+	return hints.Wrap(hint, fmt.Errorf("%s has changed since the plan was made", what))
 }
 
 // PolicyChange changes the policy, or how many operators must approve.
@@ -96,32 +96,32 @@ func (c *PolicyChange) Subject() string { return "policy" }
 func (c *PolicyChange) Explain() review.Step {
 	s := review.Step{Kind: "policy", Text: "change the policy"}
 	old, next := c.Before, c.After
-	s.Field("approvals", fmt.Sprint(c.ApprovalsBefore), fmt.Sprint(c.ApprovalsAfter))
-	s.Field("dual-control", fmt.Sprint(describe.HasDualControl(old)), fmt.Sprint(describe.HasDualControl(next)))
+	s.AddField("approvals", fmt.Sprint(c.ApprovalsBefore), fmt.Sprint(c.ApprovalsAfter))
+	s.AddField("dual-control", fmt.Sprint(describe.HasDualControl(old)), fmt.Sprint(describe.HasDualControl(next)))
 	if old.RequireAudit != nil || next.RequireAudit != nil {
-		s.Field("require-audit", fmt.Sprint(describe.RequiresAudit(old)), fmt.Sprint(describe.RequiresAudit(next)))
+		s.AddField("require-audit", fmt.Sprint(describe.RequiresAudit(old)), fmt.Sprint(describe.RequiresAudit(next)))
 	}
-	s.Field("copies", fmt.Sprint(old.Copies), fmt.Sprint(next.Copies))
-	s.Field("threshold", describe.Threshold(old), describe.Threshold(next))
-	s.Field("stale-for", describe.Seconds(old.StaleForSeconds), describe.Seconds(next.StaleForSeconds))
-	s.Field("delete-after", describe.Seconds(old.DeleteAfterSeconds), describe.Seconds(next.DeleteAfterSeconds))
-	s.Field("legacy", describe.Legacy(old), describe.Legacy(next))
+	s.AddField("copies", fmt.Sprint(old.Copies), fmt.Sprint(next.Copies))
+	s.AddField("threshold", describe.Threshold(old), describe.Threshold(next))
+	s.AddField("stale-for", describe.Seconds(old.StaleForSeconds), describe.Seconds(next.StaleForSeconds))
+	s.AddField("delete-after", describe.Seconds(old.DeleteAfterSeconds), describe.Seconds(next.DeleteAfterSeconds))
+	s.AddField("legacy", describe.Legacy(old), describe.Legacy(next))
 	s.Warnings = []string{"a change of the policy ends all other open ceremonies and plans"}
 	if describe.EndsRebuild(next) {
-		s.Warnings = append(s.Warnings, review.RebuildEnds)
+		s.Warnings = append(s.Warnings, review.EndRebuildWarning)
 	}
-	if describe.EndsRequireAudit(next) {
-		s.Warnings = append(s.Warnings, review.RequireAuditEnds)
+	if describe.DisablesRequireAudit(next) {
+		s.Warnings = append(s.Warnings, review.RequireAuditOffWarning)
 	}
-	if c.EndsDualControl() {
-		s.Warnings = append(s.Warnings, review.DualControlEnds)
+	if c.DisablesDualControl() {
+		s.Warnings = append(s.Warnings, review.DualControlOffWarning)
 	} else if describe.HasDualControl(next) && c.ApprovalsAfter == 1 {
-		s.Warnings = append(s.Warnings, describe.OneApproval)
+		s.Warnings = append(s.Warnings, describe.SingleApprovalWarning)
 	}
 	return s
 }
 
-func (c *PolicyChange) EndsDualControl() bool {
+func (c *PolicyChange) DisablesDualControl() bool {
 	return describe.HasDualControl(c.Before) && !describe.HasDualControl(c.After)
 }
 
@@ -135,7 +135,7 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	facts.Ceremony, facts.Fields = fsm.CeremonyOperatorChange, []string{"Proposal"}
 	facts.Group = "" // it ends all other open ceremonies, so it runs alone
 	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
-		facts.Warnings = append(facts.Warnings, review.AllMustApprove)
+		facts.Warnings = append(facts.Warnings, review.AllMustApproveWarning)
 	}
 	if describe.IsRebuilding(c.Before) && c.After.Rebuilding == nil {
 		return facts, errors.New("the cluster is being rebuilt, and the new policy does not say whether that goes on")

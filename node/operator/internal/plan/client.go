@@ -24,8 +24,8 @@ type ClientChange struct {
 	Public      []byte            `json:"public,omitempty"`
 	Auth        api.ClientAuth    `json:"auth,omitempty"`
 	Login       *api.LoginBinding `json:"login,omitempty"`
-	Before      *Rights           `json:"before,omitempty"` // nil if the client is added
-	After       *Rights           `json:"after,omitempty"`  // nil if it is removed
+	Before      *Permissions      `json:"before,omitempty"` // nil if the client is added
+	After       *Permissions      `json:"after,omitempty"`  // nil if it is removed
 	Revives     bool              `json:"revives,omitempty"`
 }
 
@@ -40,45 +40,45 @@ func (c *ClientChange) Explain() review.Step {
 		s.Text = "remove client " + c.Name
 	}
 	if c.Revives {
-		s.Warnings = []string{review.Revival(c.Name, c.Auth)}
+		s.Warnings = []string{review.ReaddedClientWarning(c.Name, c.Auth)}
 	}
 	// Field shows equal values once, so a client that is added or removed gets the same rights on both sides.
-	old, next := cmp.Or(c.Before, c.After, &Rights{}), cmp.Or(c.After, c.Before, &Rights{})
+	old, next := cmp.Or(c.Before, c.After, &Permissions{}), cmp.Or(c.After, c.Before, &Permissions{})
 	prefix := func(text string) string { return cmp.Or(text, "EVERY KEY") }
-	s.Field(string(c.Role), c.Fingerprint, c.Fingerprint)
-	s.Field("auth", string(c.Auth), string(c.Auth))
+	s.AddField(string(c.Role), c.Fingerprint, c.Fingerprint)
+	s.AddField("auth", string(c.Auth), string(c.Auth))
 	if c.Role == api.Fetcher {
-		s.Field("can read", review.FetcherAccess, review.FetcherAccess)
+		s.AddField("can read", review.FetcherAccessText, review.FetcherAccessText)
 	}
 	login := cmp.Or(next.Login, c.Login)
 	for _, row := range append(describe.Login(login), describe.LoginChange(c.Login, login)...) {
-		s.Field(row[0], row[1], row[1])
+		s.AddField(row[0], row[1], row[1])
 	}
 	if c.After != nil {
 		for _, warning := range describe.LoginWarnings(login) {
 			s.Warnings = append(s.Warnings, "client "+c.Name+": "+warning)
 		}
 	}
-	if c.HasAuthOrEnd() {
-		s.Field("ends", describe.ClientEnd(old.EndsAt), describe.ClientEnd(next.EndsAt))
+	if c.HasAuthOrExpiry() {
+		s.AddField("ends", describe.ClientExpiry(old.EndsAt), describe.ClientExpiry(next.EndsAt))
 	}
-	s.Field("prefixes", wire.JoinFunc(old.Prefixes, prefix), wire.JoinFunc(next.Prefixes, prefix))
-	s.Field("verbs", wire.VerbSet(old.Verbs).String(), wire.VerbSet(next.Verbs).String())
+	s.AddField("prefixes", wire.JoinFunc(old.Prefixes, prefix), wire.JoinFunc(next.Prefixes, prefix))
+	s.AddField("verbs", wire.VerbSet(old.Verbs).String(), wire.VerbSet(next.Verbs).String())
 	for _, keys := range limitKeys(old, next) {
-		s.Field("limit on "+keys, wire.LimitTerms(old.Limit(keys)), wire.LimitTerms(next.Limit(keys)))
+		s.AddField("limit on "+keys, wire.FormatLimitTerms(old.Limit(keys)), wire.FormatLimitTerms(next.Limit(keys)))
 	}
 	return s
 }
 
-// HasAuthOrEnd reports whether the step needs [fsm.ClientAuthSince].
-func (c *ClientChange) HasAuthOrEnd() bool {
-	hasEnd := func(r *Rights) bool { return r != nil && r.EndsAt != nil }
+// HasAuthOrExpiry reports whether the step needs [fsm.ClientAuthSince].
+func (c *ClientChange) HasAuthOrExpiry() bool {
+	hasEnd := func(r *Permissions) bool { return r != nil && r.EndsAt != nil }
 	return c.Auth != api.AuthKey || hasEnd(c.Before) || hasEnd(c.After)
 }
 
-// Check refuses terms that are not those of one request.
-func (c *ClientChange) Check() error {
-	for _, r := range []*Rights{c.Before, c.After} {
+// Validate refuses terms that are not those of one request.
+func (c *ClientChange) Validate() error {
+	for _, r := range []*Permissions{c.Before, c.After} {
 		switch {
 		case r == nil:
 		case len(r.Prefixes) > fsm.MaxClientPrefixes || len(r.Limits) > fsm.MaxUseLimits:
@@ -101,7 +101,7 @@ func (c *ClientChange) Check() error {
 
 // LoginChange returns what the step changes in a login, or nil.
 func (c *ClientChange) LoginChange() *api.LoginChange {
-	next := cmp.Or(c.After, &Rights{}).Login
+	next := cmp.Or(c.After, &Permissions{}).Login
 	return (*api.LoginChange)((*fsm.LoginBinding)(c.Login).ChangeTo((*fsm.LoginBinding)(next)))
 }
 
@@ -128,15 +128,15 @@ func (c *ClientChange) checkCredential() error {
 	return errors.New("a token or login is a user without a key, and there is no other kind")
 }
 
-// IsCombined reports whether the step changes a limit and anything else, which needs [fsm.InlineLimitsSince].
-func (c *ClientChange) IsCombined() bool {
-	before := cmp.Or(c.Before, &Rights{})
+// NeedsInlineLimits reports whether the step changes a limit and anything else, which needs [fsm.InlineLimitsSince].
+func (c *ClientChange) NeedsInlineLimits() bool {
+	before := cmp.Or(c.Before, &Permissions{})
 	n := len(ChangedLimits(before, cmp.Or(c.After, before)))
 	return n > 1 || n == 1 && !before.sameAccess(c.After)
 }
 
 func (c *ClientChange) Describe(step *Step) (Facts, error) {
-	if err := c.Check(); err != nil {
+	if err := c.Validate(); err != nil {
 		return Facts{}, err
 	}
 	facts := c.facts(step, c.Explain())
@@ -152,10 +152,10 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	}
 	facts.Details = append(facts.Details, "a later step changes these rights; they remain if the plan stops first")
 	last := c.later[len(c.later)-1].(*ClientChange)
-	if err := last.Check(); err != nil {
+	if err := last.Validate(); err != nil {
 		return facts, err
 	}
-	if c.After.Exceeds(cmp.Or(c.Before, &Rights{})) && c.After.Exceeds(cmp.Or(last.After, &Rights{})) {
+	if c.After.Exceeds(cmp.Or(c.Before, &Permissions{})) && c.After.Exceeds(cmp.Or(last.After, &Permissions{})) {
 		facts.Warnings = append(facts.Warnings,
 			"client "+c.Name+" first gets a prefix, verb or end that it does not keep")
 	}
@@ -163,17 +163,17 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 }
 
 // Matches reports whether a client is that of the change and has these rights, or whether both are nil.
-func (c *ClientChange) Matches(client *api.Client, r *Rights) bool {
+func (c *ClientChange) Matches(client *api.Client, r *Permissions) bool {
 	if client == nil || r == nil {
 		return client == nil && r == nil
 	}
 	return client.Name == c.Name && client.Fingerprint == c.Fingerprint && client.Role == c.Role &&
 		sameLogin(client.Login, cmp.Or(r.Login, c.Login)) &&
-		client.Auth == c.Auth && r.Equal(&Rights{client.Prefixes, client.Verbs, client.Limits, client.EndsAt, r.Login})
+		client.Auth == c.Auth && r.Equal(&Permissions{client.Prefixes, client.Verbs, client.Limits, client.EndsAt, r.Login})
 }
 
-// Rights are what a client may do, and until when.
-type Rights struct {
+// Permissions are what a client may do, and until when.
+type Permissions struct {
 	Prefixes []string    `json:"prefixes,omitempty"`
 	Verbs    []api.Verb  `json:"verbs,omitempty"`
 	Limits   []api.Limit `json:"limits,omitempty"`
@@ -183,56 +183,56 @@ type Rights struct {
 }
 
 // Equal reports whether both allow the same in the same words, or both are nil.
-func (r *Rights) Equal(other *Rights) bool {
+func (r *Permissions) Equal(other *Permissions) bool {
 	if r == nil || other == nil {
 		return r == other
 	}
 	return r.sameAccess(other) && len(ChangedLimits(r, other)) == 0
 }
 
-// Reaches reports whether a limit covers a key that these rights allow to use.
-func (r *Rights) Reaches(l api.Limit) bool {
+// OverlapsLimit reports whether a limit covers a key that these rights allow to use.
+func (r *Permissions) OverlapsLimit(l api.Limit) bool {
 	return wire.VerbSet(r.Verbs)&fsm.KeyVerbs != 0 && slices.ContainsFunc(r.Prefixes, func(prefix string) bool {
 		return strings.HasPrefix(strings.ToLower(l.Keys), strings.ToLower(prefix)) || LimitCovers(l, prefix)
 	})
 }
 
-func (r *Rights) sameAccess(other *Rights) bool {
+func (r *Permissions) sameAccess(other *Permissions) bool {
 	return wire.SameSet(r.Prefixes, other.Prefixes) && wire.VerbSet(r.Verbs) == wire.VerbSet(other.Verbs) &&
-		r.SameEnd(other) && sameLogin(r.Login, other.Login)
+		r.SameExpiry(other) && sameLogin(r.Login, other.Login)
 }
 
-func (r *Rights) SameEnd(other *Rights) bool {
+func (r *Permissions) SameExpiry(other *Permissions) bool {
 	return !r.outlasts(other) && !other.outlasts(r)
 }
 
-func (r *Rights) outlasts(other *Rights) bool {
+func (r *Permissions) outlasts(other *Permissions) bool {
 	return other.EndsAt != nil && (r.EndsAt == nil || r.EndsAt.After(*other.EndsAt))
 }
 
-func (r *Rights) Covers(name string) bool {
+func (r *Permissions) CoversKey(name string) bool {
 	return slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
 }
 
 // Exceeds reports whether r has a verb or a key that other lacks, ends later, or changes the login.
-func (r *Rights) Exceeds(other *Rights) bool {
+func (r *Permissions) Exceeds(other *Permissions) bool {
 	return wire.VerbSet(r.Verbs)&^wire.VerbSet(other.Verbs) != 0 || r.outlasts(other) || r.Login != nil ||
-		slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return !other.Covers(prefix) })
+		slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return !other.CoversKey(prefix) })
 }
 
-// ExceedsOn reports whether r may allow a use of a key that other refuses.
-func (r *Rights) ExceedsOn(key string, other *Rights) bool {
+// ExceedsForKey reports whether r may allow a use of a key that other refuses.
+func (r *Permissions) ExceedsForKey(key string, other *Permissions) bool {
 	stricter := func(l api.Limit) bool { return LimitCovers(l, key) && !limitWithin(r.Limit(l.Keys), l) }
-	onKey := &Rights{Prefixes: []string{key}, Verbs: r.Verbs, EndsAt: r.EndsAt}
-	return r.Covers(key) && (onKey.Exceeds(other) || slices.ContainsFunc(other.Limits, stricter))
+	onKey := &Permissions{Prefixes: []string{key}, Verbs: r.Verbs, EndsAt: r.EndsAt}
+	return r.CoversKey(key) && (onKey.Exceeds(other) || slices.ContainsFunc(other.Limits, stricter))
 }
 
 // RestrictedBy returns r with those changes towards next that only restrict, as far as nodes accept the result.
-func (r *Rights) RestrictedBy(next *Rights) *Rights {
+func (r *Permissions) RestrictedBy(next *Permissions) *Permissions {
 	commonVerbs := wire.VerbList(wire.VerbSet(r.Verbs) & wire.VerbSet(next.Verbs))
-	kept := &Rights{Verbs: commonVerbs, Limits: slices.Clone(r.Limits)}
+	kept := &Permissions{Verbs: commonVerbs, Limits: slices.Clone(r.Limits)}
 	kept.Prefixes = sortedSet(slices.DeleteFunc(slices.Concat(r.Prefixes, next.Prefixes),
-		func(prefix string) bool { return !r.Covers(prefix) || !next.Covers(prefix) }))
+		func(prefix string) bool { return !r.CoversKey(prefix) || !next.CoversKey(prefix) }))
 	if len(kept.Prefixes) == 0 || len(kept.Prefixes) > fsm.MaxClientPrefixes || len(kept.Verbs) == 0 {
 		return r
 	}
@@ -244,7 +244,7 @@ func (r *Rights) RestrictedBy(next *Rights) *Rights {
 		i := slices.IndexFunc(kept.Limits, func(old api.Limit) bool { return old.Keys == l.Keys })
 		if i >= 0 && limitWithin(l, kept.Limits[i]) {
 			kept.Limits[i] = l
-		} else if i < 0 && kept.Reaches(l) && len(kept.Limits) < fsm.MaxUseLimits {
+		} else if i < 0 && kept.OverlapsLimit(l) && len(kept.Limits) < fsm.MaxUseLimits {
 			kept.Limits = append(kept.Limits, l)
 		}
 	}
@@ -254,14 +254,14 @@ func (r *Rights) RestrictedBy(next *Rights) *Rights {
 func sortedSet(texts []string) []string { return slices.Compact(slices.Sorted(slices.Values(texts))) }
 
 // Limit returns the limit on some keys, which restricts nothing if there is none.
-func (r *Rights) Limit(keys string) api.Limit {
+func (r *Permissions) Limit(keys string) api.Limit {
 	if i := slices.IndexFunc(r.Limits, func(l api.Limit) bool { return l.Keys == keys }); i >= 0 {
 		return r.Limits[i]
 	}
 	return api.Limit{Keys: keys}
 }
 
-func limitKeys(a, b *Rights) (keys []string) {
+func limitKeys(a, b *Permissions) (keys []string) {
 	for _, l := range slices.Concat(a.Limits, b.Limits) {
 		keys = append(keys, l.Keys)
 	}
@@ -269,7 +269,7 @@ func limitKeys(a, b *Rights) (keys []string) {
 }
 
 // ChangedLimits returns the new value of each limit that differs.
-func ChangedLimits(before, after *Rights) (changed []api.Limit) {
+func ChangedLimits(before, after *Permissions) (changed []api.Limit) {
 	for _, keys := range limitKeys(before, after) {
 		if old, next := before.Limit(keys), after.Limit(keys); !limitWithin(old, next) || !limitWithin(next, old) {
 			changed = append(changed, next)

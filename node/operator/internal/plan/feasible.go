@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Dependent is a step that relies on the shares or devices that the cluster had when its plan was made.
-type Dependent interface {
+// FeasibilityChecker is a step that relies on the shares or devices that the cluster had when its plan was made.
+type FeasibilityChecker interface {
 	// CheckFeasible returns an error if a change has made the step impossible. Ignore it if the step is done.
 	CheckFeasible(st api.Status, step *Step) error
 }
@@ -41,7 +41,7 @@ func hostCombines(kind string) bool {
 func (s ShareTerms) CheckFeasible(st api.Status, step *Step) error {
 	for _, holder := range s.Holders {
 		m, _ := step.Plan.Member(holder)
-		if kind := wire.DeviceOf(st, holder).Kind; kind != "" && ExposesDKEKToHost(m.DeviceKind, kind) {
+		if kind := wire.MemberDevice(st, holder).Kind; kind != "" && ExposesDKEKToHost(m.DeviceKind, kind) {
 			return fmt.Errorf("%s has another kind of device than the plan names", m.Name)
 		}
 	}
@@ -53,7 +53,7 @@ func (*Escrow) CheckFeasible(st api.Status, step *Step) error { return step.chec
 
 func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
 	// A deal keeps the present holders and threshold, so even after a planned reshare they must be its own.
-	if st.DKEK.Epoch > step.Plan.Doc.Epoch && (!s.InForce(st.DKEK) || st.DKEK.KCV != s.Former) {
+	if st.DKEK.Epoch > step.Plan.Doc.Epoch && (!s.MatchesSharing(st.DKEK) || st.DKEK.KCV != s.Former) {
 		return errReshared
 	}
 	return s.ShareTerms.CheckFeasible(st, step)
@@ -61,7 +61,7 @@ func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
 
 func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
 	m, _ := step.Plan.Member(s.Node)
-	if serial := wire.DeviceOf(st, s.Node).Serial; serial != "" && m.DeviceSerial != "" && serial != m.DeviceSerial {
+	if serial := wire.MemberDevice(st, s.Node).Serial; serial != "" && m.DeviceSerial != "" && serial != m.DeviceSerial {
 		return fmt.Errorf("%s has another device than the plan names", m.Name)
 	}
 	return step.checkEpoch(st)
@@ -72,7 +72,7 @@ func (s *Drop) CheckFeasible(st api.Status, step *Step) error {
 		return errors.New("a later rekey has begun outside the plan")
 	}
 	for _, m := range step.Plan.Doc.Members {
-		if !m.Leaves && wire.DeviceOf(st, m.ID).KCV == s.Former && !step.Plan.refills(m.ID) {
+		if !m.Leaves && wire.MemberDevice(st, m.ID).KCV == s.Former && !step.Plan.refills(m.ID) {
 			return fmt.Errorf("the device of %s has the DKEK to be replaced, and the plan does not refill it", m.Name)
 		}
 	}

@@ -46,12 +46,12 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 	s := review.Step{Kind: "key", Text: "change key " + c.After.Name}
 	old, next := cmp.Or(c.Before, &c.After), &c.After
 	if c.Before == nil {
-		s.Text = fmt.Sprintf("create key %s (%s, for %s)", next.Name, next.Type, UsageOf(next))
+		s.Text = fmt.Sprintf("create key %s (%s, for %s)", next.Name, next.Type, EffectiveUsage(next))
 	}
 	before, after := keySettings(old), keySettings(next)
 	for _, name := range slices.Sorted(maps.Keys(after)) {
 		if before[name] != after[name] || c.Before == nil && after[name] != defaultKeySettings[name] {
-			s.Field(name, before[name], after[name])
+			s.AddField(name, before[name], after[name])
 		}
 	}
 	every := time.Duration(next.RotateEverySeconds) * time.Second
@@ -67,7 +67,7 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 	}
 	for _, name := range c.Tokens {
 		s.Warnings = append(s.Warnings,
-			api.OneLine(fmt.Sprintf("key %s: client %.63s %s", c.After.Name, name, describe.NamedToken)))
+			api.OneLine(fmt.Sprintf("key %s: client %.63s %s", c.After.Name, name, describe.TokenClientWarning)))
 	}
 	return s
 }
@@ -91,18 +91,18 @@ func keySettings(k *api.KeyCreateRequest) map[string]string {
 	return texts
 }
 
-func UsageOf(k *api.KeyCreateRequest) fsm.Verbs {
+func EffectiveUsage(k *api.KeyCreateRequest) fsm.Verbs {
 	return cmp.Or(wire.VerbSet(k.Usage), fsm.DefaultUsage(hsm.KeyType(k.Type)))
 }
 
 func (c *KeyChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.explain(step.Plan.Doc.Deadline))
 	old, next := cmp.Or(c.Before, &c.After), &c.After
-	if old.Name != next.Name || old.Type != next.Type || UsageOf(old) != UsageOf(next) || old.Legacy != next.Legacy {
+	if old.Name != next.Name || old.Type != next.Type || EffectiveUsage(old) != EffectiveUsage(next) || old.Legacy != next.Legacy {
 		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change")
 	}
 	if c.ChangesPolicy() {
-		facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyPolicy, []string{"KeyPolicy"}, ClientsIn(c.Rule)
+		facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyPolicy, []string{"KeyPolicy"}, ClientApprovers(c.Rule)
 	}
 	if slices.Equal(next.Clients, []string{NoClient}) {
 		facts.Pauses = fmt.Sprintf("nobody can use key %s until it has its new rule and clients", next.Name)
@@ -133,7 +133,7 @@ func (c *RuleChange) Subject() string { return "key " + c.Key }
 func (c *RuleChange) Explain() review.Step {
 	s := review.Step{Kind: "rule", Text: "set the rule of key " + c.Key}
 	old := describe.RuleFromWire(c.Before)
-	s.Field("rule", old.String(), describe.RuleFromWire(c.After).String())
+	s.AddField("rule", old.String(), describe.RuleFromWire(c.After).String())
 	for _, a := range c.After.Approvers {
 		who := "operator " + a.Name
 		if slices.Contains(c.After.Clients, a.Name) {
@@ -153,8 +153,8 @@ func (c *RuleChange) Explain() review.Step {
 	return s
 }
 
-// ClientsIn returns the fingerprints of the approvers of a rule that are clients.
-func ClientsIn(rule api.KeyRule) (fingerprints []string) {
+// ClientApprovers returns the fingerprints of the approvers of a rule that are clients.
+func ClientApprovers(rule api.KeyRule) (fingerprints []string) {
 	for _, approver := range describe.RuleFromWire(rule).Clients {
 		fingerprints = append(fingerprints, approver.Fingerprint().String())
 	}
@@ -164,14 +164,14 @@ func ClientsIn(rule api.KeyRule) (fingerprints []string) {
 func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
 	rule := describe.RuleFromWire(c.After)
-	facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyRule, []string{"Change"}, ClientsIn(c.Before)
+	facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyRule, []string{"Change"}, ClientApprovers(c.Before)
 	for _, a := range describe.RuleFromWire(c.Before).Named() { // a name may stay and get another key
 		if _, stays := (fsm.OperatorSet{Operators: rule.Named()}).Find(a.Fingerprint()); !stays {
 			facts.Details = append(facts.Details, fmt.Sprintf("no longer an approver: %s, %s", a.Name, a.Fingerprint()))
 		}
 	}
 	if rule.Approvals > 0 {
-		facts.Details = append(facts.Details, "own requests: "+describe.OwnRequest(rule.ExcludesAsker))
+		facts.Details = append(facts.Details, "own requests: "+describe.SelfApproval(rule.ExcludesAsker))
 	}
 	for _, a := range rule.Approvers {
 		if pinned, ok := step.Operators.Find(a.Fingerprint()); !ok || pinned.Name != a.Name {
@@ -184,8 +184,8 @@ func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	return facts, nil
 }
 
-// NewKey returns the request of a step that creates a key, and nil for other steps.
-func (step *Step) NewKey() *api.KeyCreateRequest {
+// KeyCreateRequest returns the request of a step that creates a key, and nil for other steps.
+func (step *Step) KeyCreateRequest() *api.KeyCreateRequest {
 	if c, ok := step.Terms.(*KeyChange); ok && c.Before == nil {
 		return &c.After
 	}

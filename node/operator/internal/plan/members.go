@@ -73,7 +73,7 @@ type Provision struct {
 func (s *Provision) Describe(step *Step) (Facts, error) {
 	target, err := step.Plan.StayingMembers(s.Node)
 	return Facts{
-		Text:     "load the DKEK and the keys into the device of " + describe.Names(EndpointsOf(target)),
+		Text:     "load the DKEK and the keys into the device of " + describe.MemberNames(MemberEndpoints(target)),
 		SeesDKEK: exposedHosts(target), Ceremony: fsm.CeremonyProvision,
 	}, err
 }
@@ -98,13 +98,13 @@ func (s ShareTerms) facts(step *Step, what string) (Facts, error) {
 	if n := len(s.Holders); err != nil || s.Threshold <= n/2 || s.Threshold > n {
 		return Facts{}, cmp.Or(err, fmt.Errorf("the threshold %d is no majority of %d holders", s.Threshold, n))
 	}
-	holders := EndpointsOf(members)
+	holders := MemberEndpoints(members)
 	facts := Facts{
-		Text:     fmt.Sprintf("%s: any %d of %s", what, s.Threshold, describe.Names(holders)),
+		Text:     fmt.Sprintf("%s: any %d of %s", what, s.Threshold, describe.MemberNames(holders)),
 		SeesDKEK: exposedHosts(members), Ceremony: fsm.CeremonyReshare, Fields: []string{"Plan"}, reshares: true,
 	}
 	for _, m := range step.Plan.Doc.Members {
-		if !m.Leaves && !clusterfile.Has(holders, m.Endpoint) {
+		if !m.Leaves && !clusterfile.ContainsMember(holders, m.Endpoint) {
 			facts.Warnings = append(facts.Warnings, "member "+m.Name+" gets no share")
 		}
 	}
@@ -114,7 +114,7 @@ func (s ShareTerms) facts(step *Step, what string) (Facts, error) {
 	return facts, nil
 }
 
-func (s ShareTerms) InForce(now api.DKEK) bool {
+func (s ShareTerms) MatchesSharing(now api.DKEK) bool {
 	var holders []string
 	for _, h := range now.Holders {
 		holders = append(holders, h.Node)

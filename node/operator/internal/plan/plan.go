@@ -29,11 +29,11 @@ type Plan struct {
 func Parse(content []byte) (*Plan, error) {
 	doc, err := plandoc.Parse(content)
 	if err != nil {
-		return nil, session.Invalid("%w", err)
+		return nil, session.Invalidf("%w", err)
 	}
-	p := &Plan{ID: api.PlanID(content), Content: content, Doc: doc, Sets: []fsm.OperatorSet{PlainSet(doc.Operators)}}
+	p := &Plan{ID: api.PlanID(content), Content: content, Doc: doc, Sets: []fsm.OperatorSet{OperatorsWithoutClusterID(doc.Operators)}}
 	if err := p.Sets[0].Validate(); err != nil {
-		return nil, session.Invalid("the operators of the plan: %w", err)
+		return nil, session.Invalidf("the operators of the plan: %w", err)
 	}
 	return p, p.readSteps()
 }
@@ -43,12 +43,12 @@ func (p *Plan) readSteps() error {
 	for i, encoded := range p.Doc.Steps {
 		row, ok := stepKinds[encoded.Kind]
 		if !ok {
-			return session.Invalid("step %d has the unknown kind %.40q: it may be from a newer release",
+			return session.Invalidf("step %d has the unknown kind %.40q: it may be from a newer release",
 				i+1, encoded.Kind)
 		}
 		s := reflect.New(reflect.TypeOf(row).Elem()).Interface().(Terms)
-		if err := plandoc.Decode(encoded.Terms, s); err != nil {
-			return session.Invalid("step %d (%s): %w", i+1, encoded.Kind, err)
+		if err := plandoc.DecodeCanonical(encoded.Terms, s); err != nil {
+			return session.Invalidf("step %d (%s): %w", i+1, encoded.Kind, err)
 		}
 		p.Steps = append(p.Steps, &Step{Terms: s, Plan: p, Index: i, GroupStart: i})
 	}
@@ -64,7 +64,7 @@ func (p *Plan) describeSteps() (err error) {
 		step.AfterNewDKEK = before.AfterNewDKEK || before.NewDKEK
 		step.AfterNewSharing = before.AfterNewSharing || before.reshares || step.AfterNewDKEK
 		if step.Facts, err = step.Describe(step); err != nil {
-			return session.Invalid("step %d (%s): %w", i+1, p.Doc.Steps[i].Kind, err)
+			return session.Invalidf("step %d (%s): %w", i+1, p.Doc.Steps[i].Kind, err)
 		}
 		if step.Group != "" && step.Group == before.Group {
 			step.GroupStart = before.GroupStart
@@ -79,12 +79,12 @@ func (p *Plan) describeSteps() (err error) {
 	return nil
 }
 
-// PlainSet returns an operator set without the cluster's ID, which a plan for a new cluster cannot know.
-func PlainSet(wire api.OperatorSet) fsm.OperatorSet {
-	return trust.MakeSet(dkek.ClusterID{}, max(wire.Number, 1), wire.Approvals, wire.Operators)
+// OperatorsWithoutClusterID returns an operator set without the cluster's ID, which a plan for a new cluster cannot know.
+func OperatorsWithoutClusterID(wire api.OperatorSet) fsm.OperatorSet {
+	return trust.NewOperatorSet(dkek.ClusterID{}, max(wire.Number, 1), wire.Approvals, wire.Operators)
 }
 
-func EndpointsOf(members []plandoc.Member) (all []api.Endpoint) {
+func MemberEndpoints(members []plandoc.Member) (all []api.Endpoint) {
 	for _, m := range members {
 		all = append(all, m.Endpoint)
 	}

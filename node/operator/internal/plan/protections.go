@@ -8,9 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Project applies some steps to a status. ask returns what a node that joins says about itself.
-func Project(st api.Status, steps []*Step, ask func(plandoc.Member) api.SetupState) *safety.Projection {
-	after := safety.Project(st)
+// ProjectProtections applies some steps to a status. ask returns what a node that joins says about itself.
+func ProjectProtections(st api.Status, steps []*Step, ask func(plandoc.Member) api.SetupState) *safety.Projection {
+	after := safety.NewProjection(st)
 	for _, step := range steps {
 		join := func(id string) {
 			if m, err := step.Plan.Member(id); err == nil && !wire.IsMember(st, id) {
@@ -31,7 +31,7 @@ type projecting struct {
 
 func (s *Join) project(p projecting)      { p.join(s.Node) }
 func (s *Remove) project(p projecting)    { p.Remove(s.Node) }
-func (s *Provision) project(p projecting) { p.Fill(s.Node) }
+func (s *Provision) project(p projecting) { p.Provision(s.Node) }
 func (s *Reshare) project(p projecting)   { p.Deal(s.Holders, s.Threshold) }
 func (s *Retire) project(p projecting)    { p.Deal(s.Holders, s.Threshold) }
 func (s *Drop) project(p projecting)      { p.Rekey(s.Former) }
@@ -64,7 +64,7 @@ func (s *Create) project(p projecting) {
 }
 
 func (c *PolicyChange) project(p projecting) {
-	p.Govern(len(p.step.Operators.Operators) - c.ApprovalsAfter)
+	p.SetSpareOperators(len(p.step.Operators.Operators) - c.ApprovalsAfter)
 	p.SetRequireAudit(describe.RequiresAudit(c.After))
 }
 
@@ -75,7 +75,7 @@ func (c *KeyChange) project(p projecting) {
 }
 
 func (s *Adopt) project(p projecting) {
-	for _, key := range s.Keys() {
+	for _, key := range s.AdoptedObjects() {
 		p.AdoptKey(s.Node, key.Type)
 	}
 }

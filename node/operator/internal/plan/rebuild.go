@@ -98,17 +98,17 @@ func (s *Resume) Describe(step *Step) (Facts, error) {
 		Pauses:   "no key can be used or created until the rebuild ends",
 		Ceremony: fsm.CeremonyOperatorChange, Fields: []string{"Proposal"},
 	}
-	if describe.EndsRequireAudit(s.Policy) {
-		facts.Warnings = []string{review.RequireAuditEnds}
+	if describe.DisablesRequireAudit(s.Policy) {
+		facts.Warnings = []string{review.RequireAuditOffWarning}
 	}
-	if Find[*Import](step.Plan.Steps[:step.Index]) == nil || s.Policy.Rebuilding != nil {
+	if FindTerms[*Import](step.Plan.Steps[:step.Index]) == nil || s.Policy.Rebuilding != nil {
 		return facts, errors.New("the import of a backup must come first, and the policy must end the rebuild")
 	}
 	return facts, nil
 }
 
-// Find returns the terms of the first step of a kind, or nil.
-func Find[T Terms](steps []*Step) (none T) {
+// FindTerms returns the terms of the first step of a kind, or nil.
+func FindTerms[T Terms](steps []*Step) (none T) {
 	for _, step := range steps {
 		if s, ok := step.Terms.(T); ok {
 			return s

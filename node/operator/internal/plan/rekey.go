@@ -61,8 +61,8 @@ func (s *Rewrap) Describe(step *Step) (Facts, error) {
 	}
 	names := api.RekeyHosts{Writer: hosts[0].Name, Checker: hosts[1].Name}
 	return Facts{
-		Text:     "wrap every key under the new DKEK, at " + describe.Hosts(names),
-		SeesDKEK: []string{names.Writer, names.Checker}, Warnings: []string{review.Exposure(names)},
+		Text:     "wrap every key under the new DKEK, at " + describe.RekeyHosts(names),
+		SeesDKEK: []string{names.Writer, names.Checker}, Warnings: []string{review.DescribeRewrapExposure(names)},
 		Ceremony: fsm.CeremonyRewrap, Fields: []string{"Rewrap"},
 	}, s.validate()
 }

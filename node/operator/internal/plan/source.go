@@ -27,8 +27,8 @@ type Source struct {
 // Parts returns where files are entered; nil for a nil Source.
 func (s *Source) Parts() []api.ImportPart { return cmp.Or(s, &Source{}).At }
 
-// SourceOf returns the Source of a step, or nil.
-func SourceOf(step *Step) *Source {
+// StepSource returns the Source of a step, or nil.
+func StepSource(step *Step) *Source {
 	switch s := step.Terms.(type) {
 	case *Create:
 		return s.From

@@ -102,10 +102,10 @@ const (
 	ByAuthor                   // only the author can see it; the others skip it unless it is last
 )
 
-// Waiting is the error of a step that must be tried again later. Its text says who has to do what.
-type Waiting string
+// WaitingError is the error of a step that must be tried again later. Its text says who has to do what.
+type WaitingError string
 
-func (w Waiting) Error() string { return string(w) }
+func (w WaitingError) Error() string { return string(w) }
 
 // Step is a step at its place in a plan.
 type Step struct {
@@ -134,19 +134,19 @@ func EncodeStep(s Terms) (plandoc.Step, error) {
 	return plandoc.Step{}, fmt.Errorf("%T is not in the table of steps", s)
 }
 
-// StepLifetime is the longest time for which the ceremony of a step is open.
-const StepLifetime = 12 * time.Hour
+// StepTTL is the longest time for which the ceremony of a step is open.
+const StepTTL = 12 * time.Hour
 
 // CeremonyTerms returns the terms for the ceremony of a step. Its reason names the plan and the step.
 func (step *Step) CeremonyTerms() api.CeremonyTerms {
 	reason := marker.WithStep(step.Plan.ID, step.Index+1, step.Plan.Doc.Reason)
-	lifetime := max(min(time.Until(step.Plan.Doc.Deadline)-time.Minute, StepLifetime), time.Minute)
+	lifetime := max(min(time.Until(step.Plan.Doc.Deadline)-time.Minute, StepTTL), time.Minute)
 	return api.CeremonyTerms{Reason: reason, ExpiresSeconds: int64(lifetime / time.Second)}
 }
 
-// StepNamedBy returns the step that the reason of a ceremony names, or nil.
-func (p *Plan) StepNamedBy(reason string) *Step {
-	if id, n, ok := marker.Step(reason); ok && id == p.ID[:32] && n <= len(p.Steps) {
+// StepForReason returns the step that the reason of a ceremony names, or nil.
+func (p *Plan) StepForReason(reason string) *Step {
+	if id, n, ok := marker.ParseStep(reason); ok && id == p.ID[:32] && n <= len(p.Steps) {
 		return p.Steps[n-1]
 	}
 	return nil

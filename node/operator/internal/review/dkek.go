@@ -46,7 +46,7 @@ func (x *explainer) explainReshare(context.Context) {
 	case o.Plan.IsRekey():
 		x.row("what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; "+
 			"uses go on")
-		if warning := FewerHolders(x.session, o); warning != "" {
+		if warning := FewerHoldersWarning(x.session, o); warning != "" {
 			x.warn(warning)
 		}
 	case o.Retire != dkek.KCV{}:
@@ -76,7 +76,7 @@ func (x *explainer) explainRewrap(context.Context) {
 
 // isRefill reports whether the node that answers takes a provision for a step of a rekey.
 func isRefill(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, node dkek.NodeID) bool {
-	d, err := s.Client.DKEKStatus(s.Traced(ctx))
+	d, err := s.Client.DKEKStatus(s.WithTrace(ctx))
 	if err != nil || d.Rekey == nil || d.KCV != o.Source.KCV.String() {
 		return false
 	}
@@ -106,8 +106,8 @@ func (x *explainer) explainEscrow(ctx context.Context) {
 	for _, d := range e.Plan.Dealers {
 		x.detail("dealt by", x.session.NodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))
 	}
-	d, _ := x.session.Client.DKEKStatus(x.session.Traced(ctx)) // a warning must not make the review fail
-	for _, text := range SharesOfFormerOperators(d, people) {
+	d, _ := x.session.Client.DKEKStatus(x.session.WithTrace(ctx)) // a warning must not make the review fail
+	for _, text := range RemovedOperatorWarnings(d, people) {
 		x.warnUnverified(text)
 	}
 }
@@ -122,28 +122,28 @@ func (x *explainer) explainDrill(context.Context) {
 	x.row("blobs to prove", strconv.Itoa(x.open.Sample))
 }
 
-// FewerHolders returns a warning if pinned members get no share of a new DKEK, or "".
-func FewerHolders(s *session.Session, o *fsm.CeremonyRequest) string {
+// FewerHoldersWarning returns a warning if pinned members get no share of a new DKEK, or "".
+func FewerHoldersWarning(s *session.Session, o *fsm.CeremonyRequest) string {
 	var holders []api.Endpoint
 	for _, h := range o.Plan.Holders {
-		holders = append(holders, s.MemberOf(h))
+		holders = append(holders, s.HolderEndpoint(h))
 	}
-	others := clusterfile.Without(s.Trust.Members(), holders)
+	others := clusterfile.SubtractMembers(s.Trust.Members(), holders)
 	if len(others) == 0 {
 		return ""
 	}
 	return fmt.Sprintf("any %d of %s will have the new DKEK, and no share goes to %s: "+
 		"that is right only if you know that they hold none now",
-		o.Plan.Threshold, describe.Names(holders), describe.Names(others))
+		o.Plan.Threshold, describe.MemberNames(holders), describe.MemberNames(others))
 }
 
-// Exposure says what the hosts of a rewrap see.
-func Exposure(h api.RekeyHosts) string {
-	return describe.Hosts(h) + " will see both DKEKs and every key"
+// DescribeRewrapExposure says what the hosts of a rewrap see.
+func DescribeRewrapExposure(h api.RekeyHosts) string {
+	return describe.RekeyHosts(h) + " will see both DKEKs and every key"
 }
 
-// SharesOfFormerOperators warns of the people whose operator key was removed, as a node reports it.
-func SharesOfFormerOperators(d api.DKEK, people []api.EscrowPerson) (warnings []string) {
+// RemovedOperatorWarnings warns of the people whose operator key was removed, as a node reports it.
+func RemovedOperatorWarnings(d api.DKEK, people []api.EscrowPerson) (warnings []string) {
 	for _, p := range people {
 		if slices.Contains(d.FormerOperators, p.Name) {
 			warnings = append(warnings, fmt.Sprintf("an operator key of %s was removed: check that %[1]s should get "+

@@ -21,7 +21,7 @@ import (
 func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 	code := ""
 	if x.open.Use != nil { // the summary and the input repeat these lines
-		code = Routine
+		code = LineRoutine
 	}
 	if u.N == 0 && u.Ranges == "" {
 		x.coded(code, "key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
@@ -32,7 +32,7 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 		x.coded(code, "its fingerprint", u.Material.String())
 	}
 	x.coded(code, "asked for by", by.String())
-	x.mark(UnknownKey, by.Role == "")
+	x.mark(LineUnknownKey, by.Role == "")
 	if !u.Workload.IsZero() {
 		x.row("only for workload", workloadText(u.Workload))
 	}
@@ -48,7 +48,7 @@ func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
 			words.Count(u.Count, "input")))
 	default:
 		x.coded(code, "permits", fmt.Sprintf("to %s this input, until it expires", u.Action))
-		what, _ := InputOf(u)
+		what, _ := DescribeInput(u)
 		x.coded(code, what, fmt.Sprintf("%x", u.Input.Digest))
 		if u.Input.Scheme != "" {
 			x.coded(code, "scheme", u.Input.Scheme+" "+u.Input.Hash)
@@ -125,13 +125,13 @@ func (x *explainer) explainRule(context.Context) {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
 		}
 		x.detail("approver", approver.Name+" "+approver.Fingerprint().String()+note)
-		x.mark(UnknownKey, note != "")
+		x.mark(LineUnknownKey, note != "")
 	}
 	for _, c := range o.Change.Rule.Clients {
 		x.detail("approver", c.Name+" "+c.Fingerprint().String()+"  no operator: "+
 			"compare the fingerprint with its owner")
 	}
-	x.row("own requests", describe.OwnRequest(o.Change.Rule.ExcludesAsker))
+	x.row("own requests", describe.SelfApproval(o.Change.Rule.ExcludesAsker))
 }
 
 // explainKeyPolicy shows how the clients and the copies of a key would change.
@@ -155,19 +155,19 @@ func (x *explainer) explainKeyPolicy(ctx context.Context) {
 		x.row("who may use it", "only its named clients")
 	}
 	for _, client := range after.Clients {
-		who := x.session.Trust.CallerOf(ctx, client.String())
+		who := x.session.Trust.LookupCaller(ctx, client.String())
 		if slices.Contains(before.Clients, client) {
 			x.detail("stays", who.String())
 		} else {
 			x.detail("ADDED", who.String()+"  compare the fingerprint with its owner")
 		}
-		x.mark(UnknownKey, who.Role == "")
+		x.mark(LineUnknownKey, who.Role == "")
 	}
 	for _, client := range before.Clients {
 		if !slices.Contains(after.Clients, client) {
-			who := x.session.Trust.CallerOf(ctx, client.String())
+			who := x.session.Trust.LookupCaller(ctx, client.String())
 			x.detail("removed", who.String())
-			x.mark(UnknownKey, who.Role == "")
+			x.mark(LineUnknownKey, who.Role == "")
 		}
 	}
 }
@@ -194,13 +194,13 @@ func (x *explainer) explainExport(ctx context.Context) {
 }
 
 func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) string {
-	key, err := s.Client.KeyShow(s.Traced(ctx), api.KeyQuery{Key: e.Name})
+	key, err := s.Client.KeyShow(s.WithTrace(ctx), api.KeyQuery{Key: e.Name})
 	if err != nil {
 		return "not known: " + err.Error()
 	}
 	for _, v := range key.Versions {
 		if uint64(v.Number) == e.N {
-			return describe.Version(v)
+			return describe.VersionState(v)
 		}
 	}
 	return "not known: the node shows no such version"
@@ -222,7 +222,7 @@ func whoFetches(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who,
 			return "the program of node " + m.Name + " alone, " + to, ""
 		}
 	}
-	return "NOBODY IN YOUR CLUSTER FILE, " + to, UnknownKey
+	return "NOBODY IN YOUR CLUSTER FILE, " + to, LineUnknownKey
 }
 
 // explainImport shows which keys come in, and who sees them.
@@ -237,13 +237,13 @@ func (x *explainer) explainImport(ctx context.Context) {
 	if i.Type.Symmetric() {
 		identity = "identified as"
 	}
-	x.add(Line{Label: label, Text: WhoSeesImport(x.session, o, to), Warning: hostGetsDKEK})
+	x.add(Line{Label: label, Text: DescribeImportExposure(x.session, o, to), Warning: hostGetsDKEK})
 	x.row("key", fmt.Sprintf("%s, %s", i.Name, i.Type))
 	for _, k := range i.Keys {
 		x.detail(fmt.Sprintf("version %d", k.Version), identity+" "+k.Source.String())
 	}
-	if keytype.Named(i.Type).Generic {
-		st, _ := x.session.Client.ClusterStatus(x.session.Traced(ctx)) // a warning must not make the review fail
+	if keytype.ByName(i.Type).Generic {
+		st, _ := x.session.Client.ClusterStatus(x.session.WithTrace(ctx)) // a warning must not make the review fail
 		if text := safety.SoleDeviceWarning(&st, to.Node.Node.String(), string(i.Type)); text != "" {
 			x.warnUnverified(text)
 		}
@@ -268,8 +268,8 @@ func (x *explainer) explainImport(ctx context.Context) {
 		by.Name+" "+words.ShortID(by.Fingerprint)+", and whoever else has their files: no rule binds them")
 }
 
-// InputOf says what the digest of a use is, and by which hash it is made of a file.
-func InputOf(u *fsm.KeyUse) (what, hash string) {
+// DescribeInput says what the digest of a use is, and by which hash it is made of a file.
+func DescribeInput(u *fsm.KeyUse) (what, hash string) {
 	switch {
 	case u.Action == fsm.ActionSign && u.Input.Hash != "":
 		return u.Input.Hash + " digest", u.Input.Hash
@@ -281,8 +281,8 @@ func InputOf(u *fsm.KeyUse) (what, hash string) {
 	return "sha256 of the message", api.SHA256
 }
 
-// WhoSeesImport says which host gets the keys of an import in the clear, and whether it gets the DKEK for that.
-func WhoSeesImport(s *session.Session, o *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
+// DescribeImportExposure says which host gets the keys of an import in the clear, and whether it gets the DKEK for that.
+func DescribeImportExposure(s *session.Session, o *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
 	name := s.NodeName(to.Node.Node)
 	if o.Source == (fsm.SharingRef{}) {
 		return "the keys go to " + name + ", whose software device wraps them; no share moves"

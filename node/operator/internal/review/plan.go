@@ -25,8 +25,8 @@ type Step struct {
 	Warnings []string
 }
 
-// Field adds a value to the details, with the former one if that differs.
-func (s *Step) Field(name, before, after string) {
+// AddField adds a value to the details, with the former one if that differs.
+func (s *Step) AddField(name, before, after string) {
 	if before != after {
 		after = cmp.Or(before, "none") + " -> " + cmp.Or(after, "none")
 	}
@@ -45,8 +45,8 @@ type PlanSummary struct {
 	Effects  []Line // on the protections
 }
 
-// Plan describes a plan as a whole. An approver must see its steps too.
-func Plan(s *session.Session, p PlanSummary) []Line {
+// ExplainPlan describes a plan as a whole. An approver must see its steps too.
+func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	x := &explainer{session: s}
 	x.row("plan", p.ID)
 	x.row("author", p.Author)
@@ -89,7 +89,7 @@ func Plan(s *session.Session, p PlanSummary) []Line {
 }
 
 func (x *explainer) explainPlanMembers(members []plandoc.Member) {
-	unaccepted := x.session.Trust.NewMembers()
+	unaccepted := x.session.Trust.UnacceptedMembers()
 	for _, m := range members {
 		text := fmt.Sprintf("%s at %s, key %s", m.Name, m.Address, m.Fingerprint)
 		if m.DeviceKind+m.DeviceSerial != "" {
@@ -100,7 +100,7 @@ func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 			x.add(Line{Label: "stolen", Text: text, Warning: true})
 		case m.Leaves:
 			x.add(Line{Label: "leaves", Text: text, Warning: true})
-		case m.Joins || clusterfile.Has(unaccepted, m.Endpoint):
+		case m.Joins || clusterfile.ContainsMember(unaccepted, m.Endpoint):
 			x.add(Line{Label: "new member", Text: text + ": compare the key with that machine's own", Warning: true})
 		case m.DeviceKind+m.DeviceSerial != "":
 			x.row("member", text)
@@ -108,8 +108,8 @@ func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 	}
 }
 
-// Warnings returns a line for each text.
-func Warnings(texts []string) (lines []Line) {
+// WarningLines returns a line for each text.
+func WarningLines(texts []string) (lines []Line) {
 	for _, text := range texts {
 		lines = append(lines, Line{Label: "WARNING", Text: api.OneLine(text), Warning: true})
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Recovery describes what a signature would approve.
-func Recovery(statement *fsm.RecoverStatement, nameOf func(dkek.NodeID) string) string {
+// DescribeRecovery describes what a signature would approve.
+func DescribeRecovery(statement *fsm.RecoverStatement, nameOf func(dkek.NodeID) string) string {
 	if statement.LogKey != "" {
 		return fmt.Sprintf("until %s, the programs around the nodes of cluster %s may encrypt, decrypt, "+
 			"derive and take MACs with key %q without approvals, even if it is not enabled: "+

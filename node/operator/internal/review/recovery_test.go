@@ -14,7 +14,7 @@ func TestWhatAPlanSaysOfMembers(t *testing.T) {
 	names := map[string]string{dkek.NodeID{1}.String(): "anna", dkek.NodeID{2}.String(): "bert"}
 	for _, restore := range []*fsm.RestoreTerms{nil, {Loses: 3}, {Back: []dkek.NodeID{{2}}}} {
 		for _, lost := range [][]dkek.NodeID{nil, {{1}}} {
-			said := Recovery(&fsm.RecoverStatement{Lost: lost, Restore: restore},
+			said := DescribeRecovery(&fsm.RecoverStatement{Lost: lost, Restore: restore},
 				func(id dkek.NodeID) string { return names[id.String()] })
 			if strings.Contains(said, "nobody") || strings.Contains(said, "removed for ever") != (lost != nil) ||
 				strings.Contains(said, "without anna") != (lost != nil) {
@@ -31,7 +31,7 @@ func TestWhatAPlanSaysOfMembers(t *testing.T) {
 func TestAPlanNamesItsBackupByHash(t *testing.T) {
 	t.Parallel()
 	state, backup := dkek.Hash{1}, dkek.Hash{2}
-	said := Recovery(&fsm.RecoverStatement{State: state, Restore: &fsm.RestoreTerms{Backup: backup}}, nil)
+	said := DescribeRecovery(&fsm.RecoverStatement{State: state, Restore: &fsm.RestoreTerms{Backup: backup}}, nil)
 	if !strings.Contains(said, "the backup with the hash "+backup.String()) || strings.Contains(said, state.String()) {
 		t.Error(said)
 	}

@@ -31,9 +31,9 @@ type Line struct {
 
 // The codes of lines: see operator.LineCode.
 const (
-	UnknownKey = "unknown_key"
-	Routine    = "routine"
-	Quote      = "quote"
+	LineUnknownKey = "unknown_key"
+	LineRoutine    = "routine"
+	LineQuote      = "quote"
 )
 
 // Explanation is a ceremony in words.
@@ -44,8 +44,8 @@ type Explanation struct {
 	UnknownKeys []string     // the fingerprints that should be pinned, and are not
 }
 
-// Ceremony describes the request o of the ceremony c, with the recipients that o names.
-func Ceremony(
+// ExplainCeremony describes the request o of the ceremony c, with the recipients that o names.
+func ExplainCeremony(
 	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.CeremonyRequest,
 	recipients []*fsm.RecipientStatement,
 ) (_ Explanation, err error) {
@@ -57,7 +57,7 @@ func Ceremony(
 		}
 	}
 	if kind.requester != nil {
-		x.requester = s.Trust.CallerOf(ctx, kind.requester(o).String())
+		x.requester = s.Trust.LookupCaller(ctx, kind.requester(o).String())
 	}
 	x.explain(ctx, kind, c)
 	return Explanation{
@@ -112,11 +112,11 @@ func (x *explainer) warnUnverified(text string) {
 func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	o := x.open
 	if o.Use != nil {
-		x.coded(Quote, "request", kind.summaryOf(o, x.requester.Name))
+		x.coded(LineQuote, "request", kind.summaryOf(o, x.requester.Name))
 	}
-	x.coded(Routine, "ceremony", o.Ceremony.String())
+	x.coded(LineRoutine, "ceremony", o.Ceremony.String())
 	x.row("kind", o.Kind.String()+": "+kind.purposeOf(o))
-	x.mark(Routine, len(o.Files) == 0) // only this line says that the shares come from outside
+	x.mark(LineRoutine, len(o.Files) == 0) // only this line says that the shares come from outside
 	if o.AcceptsOutage() {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
 	}
@@ -133,12 +133,12 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 	if o.Purpose != "" {
 		x.row("purpose", o.Purpose)
 	}
-	x.coded(Quote, "reason", o.Reason)
+	x.coded(LineQuote, "reason", o.Reason)
 	for _, stuck := range c.Waiting {
 		x.unverified("waits for", stuck.Node+": "+stuck.Why)
 	}
-	x.coded(Routine, "opened by", x.session.NodeName(o.Opener.Node))
-	x.coded(Routine, "expires", words.Time(time.UnixMilli(o.Expires)))
+	x.coded(LineRoutine, "opened by", x.session.NodeName(o.Opener.Node))
+	x.coded(LineRoutine, "expires", words.Time(time.UnixMilli(o.Expires)))
 	if o.Source.Epoch > 0 {
 		what := "shares of epoch"
 		if len(o.Files) > 0 {
@@ -162,7 +162,7 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 			words.ShortID(r.Node.Fingerprint.String())))
 	}
 	x.explainHolders(o)
-	for _, m := range x.session.NewMembersIn(o) {
+	for _, m := range x.session.UnacceptedMembersIn(o) {
 		x.row("new member", describe.Member(m)+", not accepted yet")
 	}
 	if kind.terms != nil {
@@ -173,20 +173,20 @@ func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
 
 // explainProgress shows the state, the approvals and the denials, as the node reports them.
 func (x *explainer) explainProgress(c api.Ceremony) {
-	x.unverified("state (unverified)", describe.State(c)+" "+c.Detail)
-	x.mark(Routine, true)
+	x.unverified("state (unverified)", describe.CeremonyState(c)+" "+c.Detail)
+	x.mark(LineRoutine, true)
 	if c.EndedAt != nil {
 		x.unverified("ended (unverified)", words.Time(*c.EndedAt))
 	}
 	x.unverified("approvals (unverified)", fmt.Sprintf("%d of %d", len(c.Approvals), c.Needed))
-	x.mark(Routine, true)
+	x.mark(LineRoutine, true)
 	for _, a := range c.Approvals {
 		text := a.Name + " " + words.ShortID(a.Operator) + " " + words.Time(a.At)
 		x.add(Line{Text: text, Detail: true, Unverified: true})
 	}
 	for _, d := range c.Denials {
 		x.unverified("denied by (unverified)", strings.TrimSuffix(d.Name+": "+d.Reason, ": "))
-		x.mark(Routine, true)
+		x.mark(LineRoutine, true)
 	}
 }
 
@@ -214,13 +214,13 @@ func (x *explainer) explainHolders(o *fsm.CeremonyRequest) {
 			x.detail("without", x.session.NodeName(o.Successor.Replaced))
 		}
 	}
-	for _, h := range wire.HoldersOf(o) {
+	for _, h := range wire.PlannedHolders(o) {
 		note := ""
 		if err := x.session.Trust.CheckHolder(h); err != nil {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
 		}
 		x.detail("holder", x.session.NodeName(h.Node)+" "+words.ShortID(h.Fingerprint.String())+note)
-		x.mark(UnknownKey, note != "")
+		x.mark(LineUnknownKey, note != "")
 	}
 }
 
@@ -230,12 +230,12 @@ func (x *explainer) unknownKeys(kind kind) []string {
 	if kind.dropUnpinned != nil {
 		kind.dropUnpinned(&o)
 	}
-	keys := wire.FingerprintsIn(reflect.ValueOf([]any{o, x.recipients}))
+	keys := wire.CollectFingerprints(reflect.ValueOf([]any{o, x.recipients}))
 	if kind.requester != nil && x.requester.Source == "" { // one with a Source is a client, which no file pins
 		keys = append(keys, x.requester.Fingerprint)
 	}
 	slices.Sort(keys)
-	return unknownOf(slices.Compact(keys), x.session.Trust.File, x.session.NewMembersIn(x.open))
+	return unknownOf(slices.Compact(keys), x.session.Trust.File, x.session.UnacceptedMembersIn(x.open))
 }
 
 // unknownOf returns the fingerprints that are neither a pinned operator's nor an accepted member's. A

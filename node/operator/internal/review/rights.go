@@ -19,18 +19,18 @@ import (
 
 // Warnings about a new policy.
 const (
-	AllMustApprove = "all operators must approve from then on: if one of them loses their key, " +
+	AllMustApproveWarning = "all operators must approve from then on: if one of them loses their key, " +
 		"no ceremony and no restore can ever be approved again"
-	DualControlEnds = "it turns dual control off: " +
+	DualControlOffWarning = "it turns dual control off: " +
 		"one operator can then add clients and nodes, and destroy a key at once"
-	RequireAuditEnds = "it turns required auditing off: " +
+	RequireAuditOffWarning = "it turns required auditing off: " +
 		"a node without a required audit sink can then use keys without a record"
-	RebuildEnds = "it ends the rebuild, so keys can be used. Unless nodectl cluster setup --from does this, " +
+	EndRebuildWarning = "it ends the rebuild, so keys can be used. Unless nodectl cluster setup --from does this, " +
 		"nobody has compared them with the backup: one may be missing, or have another name and no rule"
 )
 
-// FetcherAccess tells approvers what a client with [fsm.RoleFetcher] can read.
-const FetcherAccess = "every backup: all wrapped keys with their names, and the clients, rules, members and " +
+// FetcherAccessText tells approvers what a client with [fsm.RoleFetcher] can read.
+const FetcherAccessText = "every backup: all wrapped keys with their names, and the clients, rules, members and " +
 	"audit records. Anyone who also has the DKEK can unwrap those keys"
 
 // explainProposal shows how the operators and the policy would change.
@@ -53,28 +53,28 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	}
 	x.row("policy from then on", describe.Policy(apiform.Policy(p.Policy)))
 	if p.EndsRebuild {
-		x.warn(RebuildEnds)
+		x.warn(EndRebuildWarning)
 	}
 	if p.EndsRequireAudit {
-		x.warn(RequireAuditEnds)
+		x.warn(RequireAuditOffWarning)
 	}
 	if p.EndsDualControl {
-		x.warn(DualControlEnds)
+		x.warn(DualControlOffWarning)
 	}
-	for _, warning := range ReturningOperators(ctx, x.session, set, next) {
+	for _, warning := range ReturningOperatorWarnings(ctx, x.session, set, next) {
 		x.warnUnverified(warning)
 	}
-	for _, warning := range describe.Stranded(ctx, x.session.Client, set, p.Operators) {
+	for _, warning := range describe.OperatorChangeWarnings(ctx, x.session.Client, set, p.Operators) {
 		x.warnUnverified(warning)
 	}
-	for _, row := range describe.LeftBy(ctx, x.session.Client, describe.RemovedBy(set, x.open)) {
+	for _, row := range describe.OperatorRemovalEffects(ctx, x.session.Client, describe.RemovedOperators(set, x.open)) {
 		x.unverified(row[0], row[1]+" (the node's word)")
 	}
 }
 
-// ReturningOperators warns of each key that next adds under the name of a removed operator, as a node reports it.
-func ReturningOperators(ctx context.Context, s *session.Session, set, next fsm.OperatorSet) (warnings []string) {
-	d, _ := s.Client.DKEKStatus(s.Traced(ctx)) // a warning must not make the review fail
+// ReturningOperatorWarnings warns of each key that next adds under the name of a removed operator, as a node reports it.
+func ReturningOperatorWarnings(ctx context.Context, s *session.Session, set, next fsm.OperatorSet) (warnings []string) {
+	d, _ := s.Client.DKEKStatus(s.WithTrace(ctx)) // a warning must not make the review fail
 	for _, o := range next.Operators {
 		if _, stays := set.Find(o.Fingerprint()); !stays && slices.Contains(d.FormerOperators, o.Name) {
 			warnings = append(warnings, "an operator key of "+o.Name+" was removed: check that this is a new key")
@@ -87,17 +87,17 @@ func ReturningOperators(ctx context.Context, s *session.Session, set, next fsm.O
 func (x *explainer) explainPermit(ctx context.Context) {
 	p := x.open.Permit
 	if p.Delete != nil {
-		x.explainUse(p.Delete, x.session.Trust.CallerOf(ctx, p.Delete.By.String()))
+		x.explainUse(p.Delete, x.session.Trust.LookupCaller(ctx, p.Delete.By.String()))
 		return
 	}
 	x.row("asked for by", x.requester.String())
-	x.mark(UnknownKey, x.requester.Role == "")
+	x.mark(LineUnknownKey, x.requester.Role == "")
 	x.row("permits", "to "+p.String()+", once")
 	switch {
 	case p.Client != nil:
 		x.explainRights(p.Client, p.Before)
-		if p.Before == nil && describe.RemovedClients(ctx, x.session.Client)[p.Client.Fingerprint.String()] {
-			x.warnUnverified(Revival(p.Client.Name, api.ClientAuth(p.Client.Auth)))
+		if p.Before == nil && describe.FetchRemovedClients(ctx, x.session.Client)[p.Client.Fingerprint.String()] {
+			x.warnUnverified(ReaddedClientWarning(p.Client.Name, api.ClientAuth(p.Client.Auth)))
 		}
 	case p.Token != nil:
 		lifetime := (time.Duration(p.Token.Seconds) * time.Second).Round(time.Minute)
@@ -130,17 +130,17 @@ func (x *explainer) explainErasedObjects(ctx context.Context) {
 		x.unverified("object", describe.ObjectInSlot(d, p.Slot)+" (as the node reports)")
 	default:
 		if len(d.Aside) > 0 {
-			x.unverified("quarantined objects", describe.Quarantined(d)+" (as the node reports); "+
+			x.unverified("quarantined objects", describe.QuarantinedObjects(d)+" (as the node reports); "+
 				"the node refuses the wipe while the cluster has no copy of them")
 		}
 		if len(d.Copies) > 0 {
-			x.unverified("objects of other programs", describe.OthersCopies(d)+" (as the node reports)")
+			x.unverified("objects of other programs", describe.ForeignCopies(d)+" (as the node reports)")
 		}
 	}
 }
 
-// Revival returns the warning about a new client whose key, token or login was removed earlier.
-func Revival(name string, auth api.ClientAuth) string {
+// ReaddedClientWarning returns the warning about a new client whose key, token or login was removed earlier.
+func ReaddedClientWarning(name string, auth api.ClientAuth) string {
 	return fmt.Sprintf("client %s REVIVES A REMOVED %s: whoever has that %s gets access again",
 		name, strings.ToUpper(string(cmp.Or(auth, "key"))), cmp.Or(auth, "key"))
 }
@@ -159,7 +159,7 @@ func (x *explainer) explainRights(after, before *fsm.ClientPermissions) {
 		}},
 		{"verbs", func(r *fsm.ClientPermissions) string { return r.Verbs.String() }},
 		{"limits", func(r *fsm.ClientPermissions) string {
-			return wire.JoinFunc(r.Limits, func(l fsm.UseLimit) string { return wire.LimitText(apiform.Limit(l)) })
+			return wire.JoinFunc(r.Limits, func(l fsm.UseLimit) string { return wire.FormatLimit(apiform.Limit(l)) })
 		}},
 	} {
 		x.row(row.name, cmp.Or(row.text(after), "none"))
@@ -168,7 +168,7 @@ func (x *explainer) explainRights(after, before *fsm.ClientPermissions) {
 		}
 	}
 	if after.Role == fsm.RoleFetcher {
-		x.row("can read", FetcherAccess)
+		x.row("can read", FetcherAccessText)
 	}
 	endChanges := (before != nil && before.Ends != after.Ends) || after.ValidFor != 0
 	if endChanges || after.Ends != 0 || after.Auth != fsm.AuthKey {

@@ -26,7 +26,7 @@ func Hint(err error) string {
 		return hintErr.Hint
 	}
 	if apiErr, ok := errors.AsType[*api.Error](err); ok {
-		return cmp.Or(apiErr.Hint, hints.Of(apiErr.Code))
+		return cmp.Or(apiErr.Hint, hints.Default(apiErr.Code))
 	}
 	return ""
 }
@@ -35,8 +35,8 @@ type invalidError struct{ error }
 
 func (e invalidError) Unwrap() []error { return []error{e.error, ErrInvalid} }
 
-// Invalid returns an error that matches [ErrInvalid].
-func Invalid(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }
+// Invalidf returns an error that matches [ErrInvalid].
+func Invalidf(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }
 
 // Blocked is the error of a procedure that a guard has stopped. [Hint] returns the remedy.
 type Blocked struct {
@@ -60,9 +60,9 @@ const (
 	GuardComparison Guard = "comparison"
 )
 
-// Block returns a [Blocked] error whose hint is remedy.
-func Block(guard Guard, remedy string, err error) error {
-	return &Blocked{Guard: guard, Err: hints.With(remedy, err)}
+// NewBlocked returns a [Blocked] error whose hint is remedy.
+func NewBlocked(guard Guard, remedy string, err error) error {
+	return &Blocked{Guard: guard, Err: hints.Wrap(remedy, err)}
 }
 
 // IsQueryFailure reports whether a check failed because it got no answer, and not because it found a difference.

@@ -40,8 +40,8 @@ const (
 	TopicRepeatStep    Topic = "repeat-step"
 )
 
-// Ask puts a question to the person, and returns nil if they agree.
-func (s *Session) Ask(ctx context.Context, topic Topic, text string) error {
+// AskToConfirm puts a question to the person, and returns nil if they agree.
+func (s *Session) AskToConfirm(ctx context.Context, topic Topic, text string) error {
 	text = api.OneLine(text)
 	if s.user.Confirm == nil {
 		return fmt.Errorf("%s: %w", text, ErrNotConfirmed)
@@ -67,35 +67,39 @@ func (s *Session) notify(kind EventKind, text string) (shown bool) {
 	return true
 }
 
-func (s *Session) Say(format string, args ...any)  { s.notify(EventInfo, fmt.Sprintf(format, args...)) }
-func (s *Session) Note(format string, args ...any) { s.notify(EventNote, fmt.Sprintf(format, args...)) }
-func (s *Session) Warn(format string, args ...any) {
+func (s *Session) Infof(format string, args ...any) {
+	s.notify(EventInfo, fmt.Sprintf(format, args...))
+}
+func (s *Session) Notef(format string, args ...any) {
+	s.notify(EventNote, fmt.Sprintf(format, args...))
+}
+func (s *Session) Warnf(format string, args ...any) {
 	s.notify(EventWarning, fmt.Sprintf(format, args...))
 }
-func (s *Session) Progress(text string) { s.notify(EventProgress, text) }
-func (s *Session) Idle()                { s.notify(EventIdle, "") }
+func (s *Session) ShowProgress(text string) { s.notify(EventProgress, text) }
+func (s *Session) ShowIdle()                { s.notify(EventIdle, "") }
 
 // ShowWarnings shows the warnings of a node's answer. sent is WarningCauses of that answer.
 func (s *Session) ShowWarnings(warnings []string, sent map[string]api.Cause) {
 	for _, text := range warnings {
-		if s.muted == nil || !s.muted(EventWarning, causes.OfWarning(sent, "", text)) {
+		if s.muted == nil || !s.muted(EventWarning, causes.FromWarning(sent, "", text)) {
 			s.notify(EventWarning, text)
 		}
 	}
 }
 
-// Busy reports work that is worth showing only if it takes long.
-func (s *Session) Busy(what string) (done func()) {
+// StartProgress reports work that is worth showing only if it takes long.
+func (s *Session) StartProgress(what string) (done func()) {
 	if !s.notify(EventBusy, what) {
 		return func() {}
 	}
-	return s.Idle
+	return s.ShowIdle
 }
 
-// Traced returns a context whose requests cause an [EventBusy], and notes about their answers.
-func (s *Session) Traced(ctx context.Context) context.Context {
+// WithTrace returns a context whose requests cause an [EventBusy], and notes about their answers.
+func (s *Session) WithTrace(ctx context.Context) context.Context {
 	return client.WithTrace(ctx, func(route string) func(client.Answer, error) {
-		done := s.Busy(describe.Doing(route))
+		done := s.StartProgress(describe.RouteActivity(route))
 		return func(answer client.Answer, err error) {
 			done()
 			s.noteAnswer(answer, err)
@@ -103,8 +107,8 @@ func (s *Session) Traced(ctx context.Context) context.Context {
 	})
 }
 
-// Polling is Traced without the [EventBusy], for loops that report their own progress.
-func (s *Session) Polling(ctx context.Context) context.Context {
+// WithPollTrace is Traced without the [EventBusy], for loops that report their own progress.
+func (s *Session) WithPollTrace(ctx context.Context) context.Context {
 	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return s.noteAnswer })
 }
 
@@ -112,7 +116,7 @@ func (s *Session) noteAnswer(answer client.Answer, err error) {
 	if err != nil {
 		return
 	}
-	for _, text := range describe.AnswerNotes(answer, s.Trust.File != nil) {
+	for _, text := range describe.ResponseNotes(answer, s.Trust.File != nil) {
 		s.notify(EventNote, text)
 	}
 }

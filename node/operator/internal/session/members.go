@@ -14,29 +14,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Member finds a pinned member.
-func (s *Session) Member(name string) (api.Endpoint, error) {
+// FindMember finds a pinned member.
+func (s *Session) FindMember(name string) (api.Endpoint, error) {
 	return trust.FindMember(s.Trust.Members(), name)
 }
 
-// Members finds distinct pinned members, and returns their IDs too.
-func (s *Session) Members(names []string) (members []api.Endpoint, ids []string, err error) {
+// FindMembers finds distinct pinned members, and returns their IDs too.
+func (s *Session) FindMembers(names []string) (members []api.Endpoint, ids []string, err error) {
 	for _, name := range names {
-		m, err := s.Member(name)
+		m, err := s.FindMember(name)
 		if err != nil {
 			return nil, nil, err
 		}
 		if slices.Contains(members, m) {
-			return nil, nil, Invalid("%s is named twice", m.Name)
+			return nil, nil, Invalidf("%s is named twice", m.Name)
 		}
 		members, ids = append(members, m), append(ids, m.ID)
 	}
 	return members, ids, nil
 }
 
-// MemberOf returns the pinned member with this ID and key. If there is none, the result has no name and no address.
-func (s *Session) MemberOf(h dkek.Holder) api.Endpoint {
-	if m, err := s.Member(h.Node.String()); err == nil && m.ID == h.Node.String() && s.Trust.CheckHolder(h) == nil {
+// HolderEndpoint returns the pinned member with this ID and key. If there is none, the result has no name and no address.
+func (s *Session) HolderEndpoint(h dkek.Holder) api.Endpoint {
+	if m, err := s.FindMember(h.Node.String()); err == nil && m.ID == h.Node.String() && s.Trust.CheckHolder(h) == nil {
 		return m
 	}
 	return api.Endpoint{ID: h.Node.String(), Fingerprint: h.Fingerprint.String()}
@@ -45,10 +45,10 @@ func (s *Session) MemberOf(h dkek.Holder) api.Endpoint {
 // NodeName returns a node's name in the cluster file, else its ID.
 func (s *Session) NodeName(id dkek.NodeID) string { return describe.NodeName(s.Trust.Members(), id) }
 
-// LearnMembers refreshes the cluster file if it lacks a node that a ceremony names, so that the node
+// RefreshMembersIfUnknown refreshes the cluster file if it lacks a node that a ceremony names, so that the node
 // is shown by its name. After a failure it is shown as unknown, and the check of the pins reports the cause.
-func (s *Session) LearnMembers(ctx context.Context, o *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement) {
-	nodes := append(wire.HoldersOf(o), o.Opener)
+func (s *Session) RefreshMembersIfUnknown(ctx context.Context, o *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement) {
+	nodes := append(wire.PlannedHolders(o), o.Opener)
 	for _, r := range recipients {
 		nodes = append(nodes, r.Node)
 	}
@@ -60,32 +60,32 @@ func (s *Session) LearnMembers(ctx context.Context, o *fsm.CeremonyRequest, reci
 	}
 }
 
-// NewMembersIn returns the members that a ceremony names, and that the operator has not accepted.
+// UnacceptedMembersIn returns the members that a ceremony names, and that the operator has not accepted.
 // The node that only opened it does not count: it gets nothing.
-func (s *Session) NewMembersIn(o *fsm.CeremonyRequest) []api.Endpoint {
+func (s *Session) UnacceptedMembersIn(o *fsm.CeremonyRequest) []api.Endpoint {
 	named := *o
 	named.Opener.Fingerprint = [32]byte{}
-	recipients, _ := trust.RecipientsOf(o) // the callers have checked them
-	keys := wire.FingerprintsIn(reflect.ValueOf([]any{named, recipients}))
-	return s.NewMembersWith(keys)
+	recipients, _ := trust.VerifiedRecipients(o) // the callers have checked them
+	keys := wire.CollectFingerprints(reflect.ValueOf([]any{named, recipients}))
+	return s.UnacceptedMembersByKey(keys)
 }
 
-// NewMembersWith returns the members with these fingerprints that the operator has not accepted.
-func (s *Session) NewMembersWith(keys []string) []api.Endpoint {
-	return slices.DeleteFunc(s.Trust.NewMembers(), func(m api.Endpoint) bool {
+// UnacceptedMembersByKey returns the members with these fingerprints that the operator has not accepted.
+func (s *Session) UnacceptedMembersByKey(keys []string) []api.Endpoint {
+	return slices.DeleteFunc(s.Trust.UnacceptedMembers(), func(m api.Endpoint) bool {
 		return !slices.Contains(keys, m.Fingerprint)
 	})
 }
 
 // ConfirmNewMembers asks before a ceremony is approved that names members which were not accepted.
 func (s *Session) ConfirmNewMembers(ctx context.Context, o *fsm.CeremonyRequest) error {
-	members := s.NewMembersIn(o)
+	members := s.UnacceptedMembersIn(o)
 	if len(members) == 0 {
 		return nil
 	}
-	text := "the ceremony names members that you have not accepted: " + describe.Names(members)
-	if err := s.Ask(ctx, TopicNewMembers, text); err != nil {
-		return hints.With("get their fingerprints from their own machines, call AcceptMembers, and repeat", err)
+	text := "the ceremony names members that you have not accepted: " + describe.MemberNames(members)
+	if err := s.AskToConfirm(ctx, TopicNewMembers, text); err != nil {
+		return hints.Wrap("get their fingerprints from their own machines, call AcceptMembers, and repeat", err)
 	}
 	return nil
 }

@@ -41,24 +41,24 @@ type User struct {
 // New returns a session with the pins of a cluster file, which is saved at path. It sends no request.
 func New(c *client.Client, file *client.ClusterFile, path string, skew time.Duration, user User) *Session {
 	s := &Session{Client: c, ClockSkew: skew, user: user}
-	s.Trust = &trust.Store{Client: c, File: file, Path: path, Say: s.Say, Note: s.Note, Busy: s.Busy}
+	s.Trust = &trust.Store{Client: c, File: file, Path: path, Infof: s.Infof, Notef: s.Notef, Busy: s.StartProgress}
 	if c != nil && file != nil && file.Operators == nil {
 		members := c.Pins().Cluster.Members
-		s.Trust.Follows = len(members) > 0 && members[0].ID != "" // only a client that keeps the file knows IDs
+		s.Trust.ClientUpdatesFile = len(members) > 0 && members[0].ID != "" // only a client that keeps the file knows IDs
 	}
 	return s
 }
 
 // PinnedOperators returns the operator set that the cluster file pins.
 func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) {
-	return s.Trust.Operators(s.Traced(ctx))
+	return s.Trust.RefreshOperators(s.WithTrace(ctx))
 }
 
 // PinOperatorChange pins the operator set after a completed change of the operators or the policy. A rebuild relies on
 // the pin to recognise an outdated backup. A failure is only a warning, because the change has taken effect.
 func (s *Session) PinOperatorChange(ctx context.Context) {
-	if _, err := s.Trust.Operators(s.Traced(ctx)); err != nil {
-		s.Warn("the change is done, but not pinned in the cluster file (nodectl operator pin): %v", err)
+	if _, err := s.Trust.RefreshOperators(s.WithTrace(ctx)); err != nil {
+		s.Warnf("the change is done, but not pinned in the cluster file (nodectl operator pin): %v", err)
 	}
 }
 
@@ -74,12 +74,12 @@ func (s *Session) Reconnect() error {
 
 // ListCeremonies fails if the node has heard from no quorum since its start, as it then knows of no ceremony.
 func (s *Session) ListCeremonies(ctx context.Context, q api.CeremonyListQuery) ([]api.Ceremony, error) {
-	defer s.Busy(describe.Doing(api.CeremonyList))()
+	defer s.StartProgress(describe.RouteActivity(api.CeremonyList))()
 	var list api.Ceremonies
 	q.Limit = api.MaxPage // more can be open than a default page has
 	answer, err := s.Client.Do(ctx, api.CeremonyList, q, &list)
 	if err == nil && answer.StateAge < 0 {
-		err = hints.With("try again in a moment; if that does not help, bring the other nodes back", &api.Error{
+		err = hints.Wrap("try again in a moment; if that does not help, bring the other nodes back", &api.Error{
 			Code:    api.CodeNoQuorum,
 			Message: "this node has heard from no quorum since its start, and cannot tell which ceremonies there are",
 		})
@@ -102,8 +102,8 @@ func (s *Session) Signer(ctx context.Context) (key crypto.Signer, fingerprint st
 	return s.user.Key, fingerprint, err
 }
 
-// Unsigned reports whether the caller acts on a node's socket without a key.
-func (s *Session) Unsigned() bool {
+// IsKeylessOnSocket reports whether the caller acts on a node's socket without a key.
+func (s *Session) IsKeylessOnSocket() bool {
 	isSocket := func(address string) bool { return strings.HasPrefix(address, "unix:") }
 	return s.user.Key == nil && slices.ContainsFunc(s.Client.Addresses(), isSocket)
 }
@@ -136,12 +136,12 @@ func (s *Session) sendSignature(
 		send = s.Client.CeremonyApprove
 	}
 	request := api.CeremonySignRequest{ID: c.ID, Operator: fingerprint, Signature: signature, Reason: reason}
-	after, err := send(s.Traced(ctx), request)
+	after, err := send(s.WithTrace(ctx), request)
 	if err != nil {
 		return after, err
 	}
 	if after.ID != c.ID || !bytes.Equal(after.Open, c.Open) {
-		return after, trust.ErrAnotherCeremony
+		return after, trust.ErrCeremonyMismatch
 	}
 	return after, nil
 }
@@ -153,6 +153,6 @@ func (s *Session) SignStatement(ctx context.Context, domain fsm.Domain, statemen
 		return fsm.Approval{}, err
 	}
 	own, _ := client.KeyFingerprint(key.Public()) // Signer has checked the key
-	signature, err := trust.SignStatement(ctx, key, domain, statement, s.Say)
+	signature, err := trust.SignStatement(ctx, key, domain, statement, s.Infof)
 	return fsm.Approval{Operator: dkek.Fingerprint(own), Signature: signature}, err
 }

@@ -22,13 +22,13 @@ import (
 func (v *Verbs) attach(
 	ctx context.Context, set fsm.OperatorSet, want intent,
 ) (_ api.Ceremony, differences map[string]error, _ error) {
-	list, err := v.Client.CeremonyList(v.Traced(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
+	list, err := v.Client.CeremonyList(v.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) { // the request itself explains that better
 		return api.Ceremony{}, nil, err
 	}
 	differences = map[string]error{}
 	for _, listed := range list.Ceremonies {
-		if listed.Kind != want.kind.String() || wire.HasEnded(listed) || !v.Approver.MayAttach(listed.Reason) {
+		if listed.Kind != want.kind.String() || wire.HasEnded(listed) || !v.Approver.MayReuseCeremony(listed.Reason) {
 			continue
 		}
 		if err := v.checkUpToDate(ctx); err != nil { // it may have ended
@@ -38,7 +38,7 @@ func (v *Verbs) attach(
 		if err != nil {
 			return api.Ceremony{}, nil, err
 		}
-		c, err := v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: listed.ID})
+		c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: listed.ID})
 		if err == nil {
 			err = v.checkRepeat(ctx, set, c, want, own)
 		}
@@ -49,13 +49,13 @@ func (v *Verbs) attach(
 			differences[listed.ID] = err
 			continue
 		}
-		v.Say("attached to ceremony %s (%s), which you opened before, until %s", c.ID, c.Kind, words.Time(c.ExpiresAt))
+		v.Infof("attached to ceremony %s (%s), which you opened before, until %s", c.ID, c.Kind, words.Time(c.ExpiresAt))
 		if err := v.examine(ctx, set, c, want); err != nil {
-			return c, nil, hints.With(stillOpenHint(c), err)
+			return c, nil, hints.Wrap(stillOpenHint(c), err)
 		}
-		signed := wire.SignedBy(c, own)
+		signed := wire.IsApprovedBy(c, own)
 		if c.State == api.CeremonyOpen && !signed {
-			c, err = v.ApproveOwn(ctx, c)
+			c, err = v.ApproveOpened(ctx, c)
 		} else if c.State == api.CeremonyOpen {
 			v.sayMissing(c)
 		}
@@ -87,6 +87,6 @@ func (v *Verbs) checkRepeat(ctx context.Context, set fsm.OperatorSet, c api.Cere
 
 // checkAnsweringNode checks that id is the node that answers, which is the default if a request names no node.
 func (v *Verbs) checkAnsweringNode(ctx context.Context, id dkek.NodeID) error {
-	status, err := v.Client.ClusterStatus(v.Traced(ctx))
+	status, err := v.Client.ClusterStatus(v.WithTrace(ctx))
 	return cmp.Or(err, verify.Equal("node", v.NodeName(id), status.Node.Name))
 }

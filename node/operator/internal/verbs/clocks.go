@@ -17,7 +17,7 @@ const minReportedSkew = 10 * time.Second
 // clocks describes the clocks of this machine and of the cluster, as the answering node sees them.
 func (v *Verbs) clocks(ctx context.Context) string {
 	asked := time.Now()
-	st, err := v.Client.ClusterStatus(v.Polling(ctx))
+	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	if err != nil {
 		return "not known, because no node answered: " + api.Plain(err.Error())
 	}

@@ -24,24 +24,24 @@ import (
 func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ceremony, error) {
 	var target, replaced api.Endpoint
 	c, err := v.open(ctx, func(fsm.OperatorSet) (_ intent, err error) {
-		if target, err = v.Member(q.Node); err != nil {
+		if target, err = v.FindMember(q.Node); err != nil {
 			return intent{}, err
 		}
 		if q.Replaces != "" {
-			if replaced, err = v.Member(q.Replaces); err != nil {
+			if replaced, err = v.FindMember(q.Replaces); err != nil {
 				return intent{}, err
 			}
 		}
-		for _, text := range describe.FormerDevices(v.Traced(ctx), v.Client, target) {
-			v.Say("%s", text)
+		for _, text := range describe.FormerDevices(v.WithTrace(ctx), v.Client, target) {
+			v.Infof("%s", text)
 		}
-		v.warnOfLowered(ctx, (*safety.Projection).Fill, target.ID)
+		v.warnOfLowered(ctx, (*safety.Projection).Provision, target.ID)
 		q.Node, q.Replaces = target.ID, replaced.ID
 		check := func(o *fsm.CeremonyRequest) error {
 			return cmp.Or(verify.Recipients(o, target), verify.SuccessorReshare(o, v.Trust.Members(), replaced))
 		}
 		checkEarlier := func(o *fsm.CeremonyRequest) error {
-			now, err := v.Client.DKEKStatus(v.Traced(ctx))
+			now, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 			// Until the keys are rewrapped, a device can load them only with the former DKEK, so a node gives that one.
 			wantKCV, r := now.KCV, now.Rekey
 			needsFormer := r != nil && r.Step == api.RekeyRewrap && r.NotRewrapped+r.FormerBlobs > 0
@@ -65,9 +65,9 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 		c, err = v.resumeReplacement(ctx, target, replaced, err)
 	}
 	if err == nil {
-		st, _ := v.Client.ClusterStatus(v.Traced(ctx)) // without it, the caution is the general one
-		old := wire.DeviceOf(st, replaced.ID)
-		v.Say("the device of %s still has the DKEK, which no reshare changes: %swipe or destroy it",
+		st, _ := v.Client.ClusterStatus(v.WithTrace(ctx)) // without it, the caution is the general one
+		old := wire.MemberDevice(st, replaced.ID)
+		v.Infof("the device of %s still has the DKEK, which no reshare changes: %swipe or destroy it",
 			replaced.Name, hints.BeforeWiping(old.Kind, old.OnlyCopies))
 	}
 	return c, err
@@ -83,7 +83,7 @@ func (v *Verbs) resumeReplacement(
 		return none, cmp.Or(err, sendErr)
 	}
 	v.awaitReports(ctx, c)
-	st, err := v.Client.ClusterStatus(v.Traced(ctx))
+	st, err := v.Client.ClusterStatus(v.WithTrace(ctx))
 	hasDKEK := slices.ContainsFunc(st.Devices, func(d api.Device) bool {
 		return d.Node == target.ID && !d.Silent && d.State == "ready" && d.KCV == st.DKEK.KCV
 	})
@@ -94,14 +94,14 @@ func (v *Verbs) resumeReplacement(
 	case err != nil || !hasDKEK:
 		return none, cmp.Or(err, sendErr)
 	case holds && !pending:
-		return none, hints.With("reshare among the others: nodectl dkek reshare --holder NODE ...", &api.Error{
+		return none, hints.Wrap("reshare among the others: nodectl dkek reshare --holder NODE ...", &api.Error{
 			Code:    api.CodeWrongState,
 			Message: fmt.Sprintf("the device of %s is filled, but %s still holds a share", target.Name, replaced.Name),
 		})
 	case !pending && successor.State != api.CeremonyDone: // another reshare has dropped it
 		return none, sendErr
 	}
-	v.Say("ceremony %s, which you opened before, has filled the device of %s", c.ID, target.Name)
+	v.Infof("ceremony %s, which you opened before, has filled the device of %s", c.ID, target.Name)
 	return c, nil
 }
 
@@ -118,12 +118,12 @@ func (v *Verbs) findReplacement(
 	if err != nil {
 		return provision, successor, err
 	}
-	list, err := v.Client.CeremonyList(v.Traced(ctx), api.CeremonyListQuery{Limit: api.MaxPage})
+	list, err := v.Client.CeremonyList(v.WithTrace(ctx), api.CeremonyListQuery{Limit: api.MaxPage})
 	for _, listed := range list.Ceremonies {
 		if listed.Kind != fsm.CeremonyProvision.String() || listed.State != api.CeremonyDone {
 			continue
 		}
-		c, err := v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: listed.ID})
+		c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: listed.ID})
 		if err != nil {
 			return provision, successor, err
 		}
@@ -135,7 +135,7 @@ func (v *Verbs) findReplacement(
 		}
 	}
 	if provision.Successor != "" {
-		successor, err = v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: provision.Successor})
+		successor, err = v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: provision.Successor})
 	}
 	return provision, successor, err
 }
@@ -148,7 +148,7 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		check := func(*fsm.CeremonyRequest) error { return nil } // any member may be chosen
 		if q.Node != "" {
-			target, err := v.Member(q.Node)
+			target, err := v.FindMember(q.Node)
 			if err != nil {
 				return intent{}, err
 			}
@@ -156,12 +156,12 @@ func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, er
 			check = func(o *fsm.CeremonyRequest) error { return verify.Recipients(o, target) }
 		}
 		checkEarlier := func(o *fsm.CeremonyRequest) error {
-			now, err := v.Client.DKEKStatus(v.Traced(ctx))
+			now, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 			wantEpoch := now.Epoch
 			if !q.InForce && now.Unproven != 0 { // shares that wait for their proof are drilled first
 				wantEpoch = now.Unproven
 			}
-			if recipients, _ := trust.RecipientsOf(o); err == nil && q.Node == "" { // verifyOpen has read them
+			if recipients, _ := trust.VerifiedRecipients(o); err == nil && q.Node == "" { // verifyOpen has read them
 				err = v.checkAnsweringNode(ctx, recipients[0].Node.Node)
 			}
 			return cmp.Or(err, verify.Equal("epoch", o.Source.Epoch, wantEpoch),
@@ -180,26 +180,26 @@ func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.Form
 	if err != nil {
 		return d, api.Ack{}, err
 	}
-	if err := v.Approver.Confirm(ctx, session.TopicRetireDevice, describe.Retired(d, q)); err != nil {
+	if err := v.Approver.Confirm(ctx, session.TopicRetireDevice, describe.DeviceRetirement(d, q)); err != nil {
 		return d, api.Ack{}, err
 	}
 	q.Serial, q.Index = d.Serial, d.Index
-	ack, err := v.Client.DeviceRetire(v.Traced(ctx), q)
+	ack, err := v.Client.DeviceRetire(v.WithTrace(ctx), q)
 	return d, ack, err
 }
 
 // deviceToRetire returns the entry of a device. With a check value the device needs none.
 func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.FormerDevice, err error) {
 	if q.Kept { // an older node would only report an unknown field
-		st, err := v.Client.ClusterStatus(v.Traced(ctx))
+		st, err := v.Client.ClusterStatus(v.WithTrace(ctx))
 		if need := fsm.MinCommandVersion(fsm.KindDeviceKeep); err == nil && st.CommandVersion < need {
-			return d, hints.With("upgrade every member, and run nodectl cluster upgrade", &api.Error{
+			return d, hints.Wrap("upgrade every member, and run nodectl cluster upgrade", &api.Error{
 				Code:    api.CodeWrongState,
 				Message: fmt.Sprintf("recording a device as kept requires command version %d", need),
 			})
 		}
 	}
-	status, err := v.Client.DKEKStatus(v.Traced(ctx))
+	status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 	if err != nil {
 		return d, err
 	}
@@ -209,11 +209,11 @@ func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.
 	// The cluster would take a mistyped value for a DKEK that was replaced long ago, and not warn of the device.
 	isFormer := status.Rekey != nil && strings.EqualFold(q.KCV, status.Rekey.FormerKCV)
 	if !isFormer && !strings.EqualFold(q.KCV, status.KCV) {
-		return d, hints.With("nodectl dkek status shows both; "+
+		return d, hints.Wrap("nodectl dkek status shows both; "+
 			"for a still older DKEK give the former one, and if in doubt the one in force",
 			fmt.Errorf("%s is the check value of neither the DKEK in force nor the former one", q.KCV))
 	}
-	if q.Serial != hints.Unlisted {
+	if q.Serial != hints.UnlistedDevices {
 		d.Serial = q.Serial
 	}
 	return d, nil
@@ -224,7 +224,7 @@ func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.
 func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found api.FormerDevice, err error) {
 	var names []string
 	for _, d := range all {
-		serial := cmp.Or(d.Serial, hints.Unlisted)
+		serial := cmp.Or(d.Serial, hints.UnlistedDevices)
 		numbered := fmt.Sprintf("%s@%d", serial, d.Index)
 		isNodeName := name != "" && (name == d.Name || name+wire.PreviousMemberSuffix == d.Name)
 		named := name == serial || name == numbered || isNodeName
@@ -236,12 +236,12 @@ func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found 
 	}
 	switch len(names) {
 	case 0:
-		return found, hints.With("nodectl cluster status names those that do; "+
+		return found, hints.Wrap("nodectl cluster status names those that do; "+
 			"remove the node or take its device out first; for another lost device, add --kcv",
 			fmt.Errorf("no device %q waits to be retired", name))
 	case 1:
 		return found, nil
 	}
-	return found, hints.With("name one of "+strings.Join(names, ", "),
+	return found, hints.Wrap("name one of "+strings.Join(names, ", "),
 		fmt.Errorf("%q fits %d devices", name, len(names)))
 }

@@ -37,11 +37,11 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 		d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
 	if n := len(d.Copies); n > 0 {
 		what += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
-			"objects that other programs made are erased too, and do not come back") + ": " + describe.OthersCopies(d)
+			"objects that other programs made are erased too, and do not come back") + ": " + describe.ForeignCopies(d)
 	}
 	if len(d.Aside) > 0 {
 		what += "; the node refuses the wipe while the cluster has no copy of these quarantined objects: " +
-			describe.Quarantined(d) + " (see nodectl device quarantine --node " + d.Name + ")"
+			describe.QuarantinedObjects(d) + " (see nodectl device quarantine --node " + d.Name + ")"
 	}
 	v.warnOfLowered(ctx, (*safety.Projection).Wipe, d.Node)
 	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, what); err != nil {
@@ -51,7 +51,7 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 	if q.OperatorWord, err = v.signOrder(ctx, d, fsm.DeviceStatement{Act: fsm.ActWipe}); err != nil {
 		return d, ack, err
 	}
-	ack, err = SendGuarded(v.Traced(ctx), v, v.Client.DeviceWipe, q)
+	ack, err = SendGuarded(v.WithTrace(ctx), v, v.Client.DeviceWipe, q)
 	return d, ack, err
 }
 
@@ -65,12 +65,12 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 	keyLost := false // the object was a key's version, and the cluster has no key of this name
 	i := slices.IndexFunc(d.Aside, func(o api.AsideObject) bool { return o.Slot == slot && o.Incarnation > 0 })
 	if i >= 0 { // a custodian made it
-		_, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: key})
+		_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: key})
 		keyLost = errors.Is(err, &api.Error{Code: api.CodeNotFound})
 	}
 	ack, err := v.orderAside(ctx, d, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: slot, Name: name})
 	if err != nil {
-		return ack, hints.ForCode(api.CodeNotAllowed,
+		return ack, hints.WrapIfCode(api.CodeNotAllowed,
 			"an operator adopts an object, and a version of a key with a rule only under that key's name", err)
 	}
 	if keyLost {
@@ -78,17 +78,17 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 		if label, _, _ := strings.Cut(d.Aside[i].Label, "@"); !strings.HasSuffix(key, label) {
 			usage = "the default usage of its type" // under another name it is an ordinary import
 		}
-		v.Warn("the cluster had no key %[1]s, and a device does not keep a key's settings: it has %[2]s, "+
+		v.Warnf("the cluster had no key %[1]s, and a device does not keep a key's settings: it has %[2]s, "+
 			"no labels and no list of clients, so only the rights of clients and a rule restrict its use; "+
 			"see nodectl key show %[1]s", key, usage)
 	}
 	if i >= 0 && !hsm.KeyType(d.Aside[i].Type).Symmetric() {
-		v.Warn("an adoption brings back no certificate: if this version had one and now lacks it, "+
+		v.Warnf("an adoption brings back no certificate: if this version had one and now lacks it, "+
 			"run nodectl key certificate set %s FILE", name)
 	}
 	for _, object := range d.Aside {
 		if object.Slot == slot && object.Incarnation == 0 {
-			v.warnOfLostIdentity(v.Traced(ctx), key, object.Label)
+			v.warnOfLostIdentity(v.WithTrace(ctx), key, object.Label)
 		}
 	}
 	return ack, nil
@@ -98,15 +98,15 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 func (v *Verbs) warnOfLostIdentity(ctx context.Context, name, label string) {
 	key, err := v.Client.KeyShow(ctx, api.KeyQuery{Key: name})
 	if err != nil || key.Newest != 1 {
-		v.Warn("check the PKCS #11 ID and label, which only version 1 retains: nodectl key show %s", name)
+		v.Warnf("check the PKCS #11 ID and label, which only version 1 retains: nodectl key show %s", name)
 		return
 	}
 	// Nodes do not report an object's ID, but they leave the key label empty if they cannot store it.
 	if id, ok := key.Labels[keylabel.PKCS11ID]; ok && id == "" {
-		v.Warn("key %s does not get its PKCS #11 ID: it stays with another key, or is reserved or too long", name)
+		v.Warnf("key %s does not get its PKCS #11 ID: it stays with another key, or is reserved or too long", name)
 	}
-	for _, text := range keyidentity.Warnings(ctx, v.Client.KeyList, key, keylabel.Identity(name, nil, label)) {
-		v.Warn("%s", text)
+	for _, text := range keyidentity.Warnings(ctx, v.Client.KeyList, key, keylabel.IdentityAttributes(name, nil, label)) {
+		v.Warnf("%s", text)
 	}
 }
 
@@ -124,23 +124,23 @@ func (v *Verbs) orderAside(ctx context.Context, d api.DeviceDetails, s fsm.Devic
 	if err != nil {
 		return api.Ack{}, err
 	}
-	return SendGuarded(v.Traced(ctx), v, v.Client.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order})
+	return SendGuarded(v.WithTrace(ctx), v, v.Client.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order})
 }
 
 // deviceOf asks a node about its device before the caller signs a change to it. The cluster file
 // says which node is meant, not the node that answers, except on a node's own socket.
 func (v *Verbs) deviceOf(ctx context.Context, node string) (api.DeviceDetails, error) {
-	if v.Unsigned() {
-		return v.Client.DeviceInfo(v.Traced(ctx), api.DeviceQuery{Node: node})
+	if v.IsKeylessOnSocket() {
+		return v.Client.DeviceInfo(v.WithTrace(ctx), api.DeviceQuery{Node: node})
 	}
 	if v.Trust.File == nil {
-		return api.DeviceDetails{}, session.Invalid("there is no cluster file")
+		return api.DeviceDetails{}, session.Invalidf("there is no cluster file")
 	}
-	m, err := v.Trust.Member(ctx, node)
+	m, err := v.Trust.ResolveMember(ctx, node)
 	if err != nil {
 		return api.DeviceDetails{}, err
 	}
-	d, err := v.Client.DeviceInfo(v.Traced(ctx), api.DeviceQuery{Node: m.ID})
+	d, err := v.Client.DeviceInfo(v.WithTrace(ctx), api.DeviceQuery{Node: m.ID})
 	if err == nil && d.Node != m.ID {
 		err = fmt.Errorf("the node was asked about the device of %s, and answered about another", m.Name)
 	}
@@ -152,7 +152,7 @@ func (v *Verbs) deviceOf(ctx context.Context, node string) (api.DeviceDetails, e
 func (v *Verbs) signOrder(
 	ctx context.Context, d api.DeviceDetails, statement fsm.DeviceStatement,
 ) (order api.OperatorWord, err error) {
-	if v.Unsigned() {
+	if v.IsKeylessOnSocket() {
 		return order, nil
 	}
 	if statement.Cluster, err = trust.ParseClusterID(v.Trust.File.Cluster.ID); err != nil {
@@ -178,7 +178,7 @@ func (v *Verbs) signOrder(
 // Config.ClockSkew: the node that has the device goes by the later of its clock and the log's time.
 func (v *Verbs) orderStart(ctx context.Context) time.Time {
 	start := time.Now()
-	st, err := v.Client.ClusterStatus(v.Polling(ctx))
+	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	if err != nil {
 		return start
 	}

@@ -23,7 +23,7 @@ import (
 // Govern opens the ceremony that changes the operators, the number of approvals or the policy, and approves it.
 func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
-		present, err := retry.ConfirmedPolicy(v.Traced(ctx), v.Client)
+		present, err := retry.FetchConfirmedPolicy(v.WithTrace(ctx), v.Client)
 		if err != nil {
 			return intent{}, err
 		}
@@ -79,24 +79,24 @@ func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, 
 // announceProposal reports the consequences of replacing set by next.
 func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet, removed []string, policy api.Policy) {
 	if len(removed) > 0 {
-		for _, warning := range describe.Stranded(ctx, v.Client, set, next.Operators) {
-			v.Warn("%s", warning)
+		for _, warning := range describe.OperatorChangeWarnings(ctx, v.Client, set, next.Operators) {
+			v.Warnf("%s", warning)
 		}
-		for _, row := range describe.LeftBy(ctx, v.Client, removed) {
-			v.Say("%s: %s", row[0], row[1])
+		for _, row := range describe.OperatorRemovalEffects(ctx, v.Client, removed) {
+			v.Infof("%s: %s", row[0], row[1])
 		}
 	}
-	v.Approver.Forewarn(func() []string { return review.ReturningOperators(ctx, v.Session, set, next) })
+	v.Approver.WarnIfUnseen(func() []string { return review.ReturningOperatorWarnings(ctx, v.Session, set, next) })
 	if next.Approvals > 1 && next.Approvals == len(next.Operators) {
-		v.Warn(review.AllMustApprove)
+		v.Warnf(review.AllMustApproveWarning)
 	}
 	if describe.HasDualControl(policy) && next.Approvals == 1 {
-		v.Warn(describe.OneApproval)
+		v.Warnf(describe.SingleApprovalWarning)
 	}
-	if describe.EndsRequireAudit(policy) {
-		v.Warn(review.RequireAuditEnds)
+	if describe.DisablesRequireAudit(policy) {
+		v.Warnf(review.RequireAuditOffWarning)
 	}
-	v.Say("policy from then on: %s", describe.Policy(policy))
+	v.Infof("policy from then on: %s", describe.Policy(policy))
 }
 
 // proposed returns the set that a request leads to. It also prepares the request for a node: names to remove become
@@ -112,7 +112,7 @@ func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet,
 		at := slices.IndexFunc(set.Operators,
 			func(o fsm.Operator) bool { return o.Name == who || o.Fingerprint().String() == who })
 		if at < 0 {
-			return next, hints.With("see nodectl operator list", fmt.Errorf("%.80q is no operator", who))
+			return next, hints.Wrap("see nodectl operator list", fmt.Errorf("%.80q is no operator", who))
 		}
 		remove[set.Operators[at].Fingerprint()] = true
 		request.Remove[i] = set.Operators[at].Fingerprint().String()
@@ -132,7 +132,7 @@ func proposed(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet,
 	trust.SortOperators(next.Operators)
 	request.Number = cmp.Or(request.Number, set.Number)
 	if err := next.Validate(); err != nil {
-		return next, session.Invalid("%w", err)
+		return next, session.Invalidf("%w", err)
 	}
 	return next, nil
 }

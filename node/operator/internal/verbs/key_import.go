@@ -43,7 +43,7 @@ type plainVersion struct {
 
 // in returns the version as a key in the cluster has it, or the zero value.
 func (v plainVersion) in(key api.Key) api.KeyVersion {
-	return wire.FirstOf(key.Versions, func(here api.KeyVersion) bool {
+	return wire.FindFirst(key.Versions, func(here api.KeyVersion) bool {
 		return here.Number == v.number && here.Imported == v.Source.String()
 	})
 }
@@ -52,24 +52,24 @@ func (v plainVersion) in(key api.Key) api.KeyVersion {
 func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending *api.Ceremony, _ error) {
 	request := q.Request
 	if len(q.Versions) == 0 {
-		return api.Key{}, nil, session.Invalid("there is no version to import")
+		return api.Key{}, nil, session.Invalidf("there is no version to import")
 	}
 	var versions []plainVersion
 	for _, version := range q.Versions {
 		plain, release, err := plainkey.Borrow(version.Key, hsm.KeyType(request.Type))
 		defer release()
 		if err != nil {
-			return api.Key{}, nil, session.Invalid("version %d: %w", version.Number, err)
+			return api.Key{}, nil, session.Invalidf("version %d: %w", version.Number, err)
 		}
 		request.Type = string(plain.Type)
 		versions = append(versions, plainVersion{plain, version.Number, version.Chain})
 	}
 	var key api.Key
-	answer, err := v.Client.Do(v.Traced(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
+	answer, err := v.Client.Do(v.WithTrace(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return api.Key{}, nil, err
 	} else if err == nil && answer.StateAge != 0 { // a stale node may show a version that is gone
-		return api.Key{}, nil, retry.Unconfirmed()
+		return api.Key{}, nil, retry.StaleReadError()
 	}
 	imported := func(version plainVersion) bool { return !version.in(key).Gone() && version.in(key).Number != 0 }
 	left := slices.DeleteFunc(slices.Clone(versions), imported)
@@ -77,7 +77,7 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 		Name: request.Name, Type: request.Type, Node: request.Node, CeremonyTerms: request.CeremonyTerms,
 	}
 	if here := len(versions) - len(left); here > 0 {
-		v.Say("%s imported already, and the key keeps its settings", words.Count(here, "version is", "versions are"))
+		v.Infof("%s imported already, and the key keeps its settings", words.Count(here, "version is", "versions are"))
 		request = further
 	}
 	for batch := range slices.Chunk(left, fsm.MaxImportKeys) {
@@ -113,23 +113,23 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 	if err != nil {
 		return opened, err
 	}
-	to, err := trust.RecipientsOf(o)
+	to, err := trust.VerifiedRecipients(o)
 	if err != nil {
 		return opened, err
 	}
 	sealed, err := plainkey.Seal(to[0].Key, fsm.HashCeremonyRequest(opened.Open), keys)
 	if err == nil {
-		_, err = v.Client.KeyImportSend(v.Traced(ctx), api.PrivateKeysRequest{Ceremony: opened.ID, Sealed: sealed})
+		_, err = v.Client.KeyImportSend(v.WithTrace(ctx), api.PrivateKeysRequest{Ceremony: opened.ID, Sealed: sealed})
 	}
 	if err != nil {
-		err = hints.With("end the ceremony with nodectl ceremony deny "+opened.ID+", and repeat this command", err)
+		err = hints.Wrap("end the ceremony with nodectl ceremony deny "+opened.ID+", and repeat this command", err)
 	}
 	return opened, err
 }
 
 // finishImport checks that the cluster has each version, and stores the chains that it lacks.
 func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainVersion) (api.Key, error) {
-	key, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: name})
+	key, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: name})
 	if err != nil {
 		return key, err
 	}
@@ -137,23 +137,23 @@ func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainV
 		ref := fmt.Sprintf("%s@%d", name, version.number)
 		here := version.in(key)
 		if here.Number == 0 || !slices.Equal(here.Public, version.Public) {
-			return key, hints.With("keep the file, and ask another node with --addr",
+			return key, hints.Wrap("keep the file, and ask another node with --addr",
 				fmt.Errorf("the node does not show %s as this key", ref))
 		}
 		if here.State != api.VersionEnabled && here.State != api.VersionDisabled {
-			return key, hints.With("keep the file; nodectl key undelete "+ref+" brings the version back",
+			return key, hints.Wrap("keep the file; nodectl key undelete "+ref+" brings the version back",
 				fmt.Errorf("%s is this key, and is deleted", ref))
 		}
 		if len(here.HeldBy) < key.Copies {
-			v.Warn("%s is in %s, and %d are wanted: keep the file",
+			v.Warnf("%s is in %s, and %d are wanted: keep the file",
 				ref, words.Count(len(here.HeldBy), "device"), key.Copies)
 		}
 		if len(version.chain) == 0 || here.Certificate != nil {
 			continue
 		}
 		request := api.KeyCertificateRequest{Key: ref, Chain: version.chain.DER()}
-		if key, err = v.Client.KeyCertificateSet(v.Traced(ctx), request); err != nil {
-			return key, hints.With("the key is imported; store its chain with nodectl key certificate set", err)
+		if key, err = v.Client.KeyCertificateSet(v.WithTrace(ctx), request); err != nil {
+			return key, hints.Wrap("the key is imported; store its chain with nodectl key certificate set", err)
 		}
 	}
 	return key, nil

@@ -43,14 +43,14 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 		}
 		unchanged := false
 		if q.IfChanged {
-			present, err := v.PresentRule(ctx, q.Key)
+			present, err := v.CurrentRule(ctx, q.Key)
 			if err != nil {
 				return intent{}, err
 			}
 			unchanged = present.Equal(want)
 		}
 		if !setsRule && unchanged { // there is no rule to remove, so the name may be mistyped
-			if _, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key}); err != nil {
+			if _, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key}); err != nil {
 				return intent{}, err
 			}
 		}
@@ -60,9 +60,9 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 			}
 		}
 		if setsRule {
-			_, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key})
+			_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key})
 			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-				v.Note("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
+				v.Notef("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
 			}
 		}
 		confirm := func(context.Context, *fsm.CeremonyRequest) error {
@@ -80,9 +80,9 @@ func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Cerem
 	})
 }
 
-// PresentRule returns the rule of a key as a node reports it, or zero if there is none.
-func (v *Verbs) PresentRule(ctx context.Context, key string) (rule fsm.KeyRule, _ error) {
-	list, err := v.Client.KeyRuleList(v.Traced(ctx), api.KeyRuleQuery{Key: key})
+// CurrentRule returns the rule of a key as a node reports it, or zero if there is none.
+func (v *Verbs) CurrentRule(ctx context.Context, key string) (rule fsm.KeyRule, _ error) {
+	list, err := v.Client.KeyRuleList(v.WithTrace(ctx), api.KeyRuleQuery{Key: key})
 	for _, r := range list.Rules { // at most one
 		rule = describe.RuleFromWire(r)
 	}
@@ -99,7 +99,7 @@ func (v *Verbs) wantedRule(ctx context.Context, set fsm.OperatorSet, request api
 		name, fingerprint, given := strings.Cut(text, "=")
 		named := func(o fsm.Operator) bool { return o.Name == name }
 		if slices.ContainsFunc(rule.Named(), named) {
-			return rule, session.Invalid("approver %s is named twice", name)
+			return rule, session.Invalidf("approver %s is named twice", name)
 		}
 		var approver fsm.Operator
 		var err error
@@ -111,12 +111,12 @@ func (v *Verbs) wantedRule(ctx context.Context, set fsm.OperatorSet, request api
 		} else {
 			rule.Clients = append(rule.Clients, approver)
 			if !given {
-				v.Note("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that",
+				v.Notef("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that",
 					name, approver.Fingerprint())
 			}
 		}
 		if given && !strings.EqualFold(fingerprint, approver.Fingerprint().String()) {
-			return rule, hints.With("nothing was opened: ask the approver, and see nodectl client list",
+			return rule, hints.Wrap("nothing was opened: ask the approver, and see nodectl client list",
 				fmt.Errorf("approver %s has the key %s, not %.64q", name, approver.Fingerprint(), fingerprint))
 		}
 	}
@@ -128,7 +128,7 @@ func (v *Verbs) wantedRule(ctx context.Context, set fsm.OperatorSet, request api
 // clientApprover returns the client with the role approver that has a name, as the node tells it.
 func (v *Verbs) clientApprover(ctx context.Context, name string) (fsm.Operator, error) {
 	var list api.Clients
-	answer, err := v.Client.Do(v.Traced(ctx), api.ClientList, nil, &list)
+	answer, err := v.Client.Do(v.WithTrace(ctx), api.ClientList, nil, &list)
 	if err != nil {
 		return fsm.Operator{}, err
 	}
@@ -138,12 +138,12 @@ func (v *Verbs) clientApprover(ctx context.Context, name string) (fsm.Operator, 
 		}
 	}
 	if answer.StateAge != 0 {
-		return fsm.Operator{}, hints.With("try again, or bring the other nodes back", &api.Error{
+		return fsm.Operator{}, hints.Wrap("try again, or bring the other nodes back", &api.Error{
 			Code:    api.CodeNoQuorum,
 			Message: fmt.Sprintf("the node knows no approver %.80q, but no majority confirms its state", name),
 		})
 	}
-	return fsm.Operator{}, hints.With("see nodectl operator list and nodectl client list; "+
+	return fsm.Operator{}, hints.Wrap("see nodectl operator list and nodectl client list; "+
 		"nodectl client add --role approver adds an approver",
 		fmt.Errorf("%.80q is no operator, and no client with the role approver", name))
 }
@@ -155,28 +155,28 @@ func (v *Verbs) judgeRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) err
 	spare := rule.Spare(named, set)
 	switch {
 	case rule.Approvals > len(named):
-		return hints.With(more,
+		return hints.Wrap(more,
 			fmt.Errorf("%d approvals cannot come from %s", rule.Approvals, words.Count(len(named), "approver")))
 	case spare < 0:
-		return hints.With(more,
+		return hints.Wrap(more,
 			fmt.Errorf("no operator could get the approval of %s, not even to change the rule", rule))
 	}
-	v.Say("key %s needs from then on: %s", key, rule)
-	v.Say("%s", describe.OwnRequest(rule.ExcludesAsker))
+	v.Infof("key %s needs from then on: %s", key, rule)
+	v.Infof("%s", describe.SelfApproval(rule.ExcludesAsker))
 	if len(rule.Clients) > 0 {
-		v.Say("to enable, delete or export it, or to change its rule, %d of the operators must approve too",
+		v.Infof("to enable, delete or export it, or to change its rule, %d of the operators must approve too",
 			set.Approvals)
 	}
 	if rule.Approvals == len(named) {
-		v.Warn("all approvers must sign: if one of them loses their key, nobody can use %s or change its rule", key)
+		v.Warnf("all approvers must sign: if one of them loses their key, nobody can use %s or change its rule", key)
 		if rule.ExcludesAsker && len(rule.Approvers) > 0 {
-			v.Warn("no request of an approver can be approved: somebody else has to ask")
+			v.Warnf("no request of an approver can be approved: somebody else has to ask")
 		}
 	} else if spare == 0 {
-		v.Warn("if one approver loses their key, no present operator can use %s or change its rule", key)
+		v.Warnf("if one approver loses their key, no present operator can use %s or change its rule", key)
 	}
 	if rule.Approvals > set.Approvals {
-		v.Warn("%d of the operators can take the DKEK, and with it this key: nodectl operator policy --approvals %d",
+		v.Warnf("%d of the operators can take the DKEK, and with it this key: nodectl operator policy --approvals %d",
 			set.Approvals, rule.Approvals)
 	}
 	return nil
@@ -188,7 +188,7 @@ func (v *Verbs) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Cere
 		check := func(o *fsm.CeremonyRequest) error { return verify.KeyPolicyChange(o, q) }
 		send := func(ctx context.Context) (api.Ceremony, error) {
 			c, err := v.Client.KeySet(ctx, q)
-			if causes.OfError(err) == api.CauseKeyUnchanged {
+			if causes.FromError(err) == api.CauseKeyUnchanged {
 				return c, session.ErrUnchanged
 			}
 			return c, err

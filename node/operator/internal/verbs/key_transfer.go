@@ -34,7 +34,7 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 			if strings.Contains(q.Key, "@") {
 				return nil // check has compared the version; without one, the newest is meant
 			}
-			key, err := v.Client.KeyShow(v.Traced(ctx), api.KeyQuery{Key: q.Key})
+			key, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key})
 			return cmp.Or(err, verify.Equal("version", o.Export.N, uint64(key.Newest)))
 		}
 		send := sending(v.Client.KeyExport, q)
@@ -47,14 +47,14 @@ func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Cere
 // checkNoRekeySince returns an error if the DKEK was replaced after an export was opened. Such an export stays open,
 // but names a wrapped key that no node hands out.
 func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error {
-	now, err := v.Client.DKEKStatus(v.Traced(ctx))
+	now, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 	if err != nil {
 		return err
 	}
 	if now.Rekey == nil || now.Rekey.ReplacedAt == nil {
 		return nil
 	}
-	c, err := v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: id.String()})
+	c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: id.String()})
 	if err == nil && !c.OpenedAt.After(*now.Rekey.ReplacedAt) {
 		return errors.New("the DKEK was replaced since it was opened")
 	}
@@ -74,16 +74,16 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 	if o.Export == nil {
 		return nil, fmt.Errorf("ceremony %s is a %s and exports no key", c.ID, o.Kind)
 	}
-	file, err := v.Client.KeyFetch(v.Traced(ctx), api.KeyFileRequest{Ceremony: c.ID})
+	file, err := v.Client.KeyFetch(v.WithTrace(ctx), api.KeyFileRequest{Ceremony: c.ID})
 	if err != nil {
-		return nil, hints.ForCode(api.CodeWrongState, "see its progress: nodectl ceremony show "+c.ID, err)
+		return nil, hints.WrapIfCode(api.CodeWrongState, "see its progress: nodectl ceremony show "+c.ID, err)
 	}
 	approvals, err := trust.ApprovalsFromWire(c.Approvals)
 	if err == nil {
 		err = fsm.VerifyApprovals(set, c.Open, approvals)
 	}
 	if err != nil {
-		return nil, hints.With("ask another node with --addr, and check the one that answered",
+		return nil, hints.Wrap("ask another node with --addr, and check the one that answered",
 			fmt.Errorf("the node gave a key that your operators have not approved: nothing is written: %w", err))
 	}
 	key, err := keyfile.Read(file.File)
@@ -91,7 +91,7 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 		return nil, err
 	}
 	if dkek.Hash(sha256.Sum256(key.Blob)) != o.Export.Blob || key.Type != o.Export.Type {
-		return nil, hints.With("ask another node with --addr, and check the one that answered",
+		return nil, hints.Wrap("ask another node with --addr, and check the one that answered",
 			errors.New("the node gave another key than the one that was approved: nothing is written"))
 	}
 	if key.Public != nil {
@@ -104,13 +104,13 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 // holds only the key's own certificate, and only if that is small enough for sc-hsm-tool.
 func (v *Verbs) warnOfOmittedCertificates(ctx context.Context, ref string, fileHasCertificate bool) {
 	const advice = "save the chain with nodectl key certificate show %[1]s"
-	switch stored, err := v.Client.KeyCertificateShow(v.Traced(ctx), api.KeyQuery{Key: ref}); {
+	switch stored, err := v.Client.KeyCertificateShow(v.WithTrace(ctx), api.KeyQuery{Key: ref}); {
 	case err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}):
-		v.Warn("cannot check whether the file of %s omits certificates: %v", ref, err)
+		v.Warnf("cannot check whether the file of %s omits certificates: %v", ref, err)
 	case len(stored.Chain) > 0 && !fileHasCertificate:
-		v.Warn("the file of %s omits the key's certificate of %d bytes: "+advice, ref, len(stored.Chain[0]))
+		v.Warnf("the file of %s omits the key's certificate of %d bytes: "+advice, ref, len(stored.Chain[0]))
 	case len(stored.Chain) > 1:
-		v.Warn("the file of %s omits the issuers' certificates: "+advice, ref)
+		v.Warnf("the file of %s omits the issuers' certificates: "+advice, ref)
 	}
 }
 
@@ -118,15 +118,15 @@ func (v *Verbs) warnOfOmittedCertificates(ctx context.Context, ref string, fileH
 func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		if q.Node != "" {
-			host, err := v.Member(q.Node)
+			host, err := v.FindMember(q.Node)
 			if err != nil {
 				return intent{}, err
 			}
 			q.Node = host.ID
 		}
 		confirm := func(ctx context.Context, o *fsm.CeremonyRequest) error {
-			recipients, _ := trust.RecipientsOf(o) // verify.KeyImport has read them
-			v.Say("%s", review.WhoSeesImport(v.Session, o, recipients[0]))
+			recipients, _ := trust.VerifiedRecipients(o) // verify.KeyImport has read them
+			v.Infof("%s", review.DescribeImportExposure(v.Session, o, recipients[0]))
 			if getsDKEK := o.Source != (fsm.SharingRef{}); getsDKEK && q.Node == "" {
 				return v.Approver.Confirm(ctx, session.TopicDKEKHost,
 					"that host gets the DKEK, and --node would choose another")

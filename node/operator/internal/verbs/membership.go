@@ -50,7 +50,7 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 	}
 	q.Fingerprint = registered.String()
 	q.ExpiresSeconds = cmp.Or(q.ExpiresSeconds, 3600)
-	made, err := SendGuarded(v.Traced(ctx), v, v.Client.TokenCreate, q)
+	made, err := SendGuarded(v.WithTrace(ctx), v, v.Client.TokenCreate, q)
 	if err != nil {
 		return "", api.Token{}, err
 	}
@@ -65,13 +65,13 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 func (v *Verbs) sponsor(ctx context.Context, via string) (api.Endpoint, string, error) {
 	candidates := v.Trust.Members()
 	if via != "" {
-		m, err := v.Trust.Member(ctx, via)
+		m, err := v.Trust.ResolveMember(ctx, via)
 		if err != nil {
 			return m, "", err
 		}
 		candidates = []api.Endpoint{m}
 	}
-	list, err := v.Client.MemberList(v.Traced(ctx))
+	list, err := v.Client.MemberList(v.WithTrace(ctx))
 	if err != nil {
 		return api.Endpoint{}, "", err
 	}
@@ -100,74 +100,74 @@ func (v *Verbs) sponsor(ctx context.Context, via string) (api.Endpoint, string, 
 
 // RemoveMember removes a member for ever, and drops its pin and no other.
 func (v *Verbs) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (api.Ack, error) {
-	m, err := v.Member(q.Node)
+	m, err := v.FindMember(q.Node)
 	if err != nil || m.ID != q.Node { // a pinned ID needs no refresh
-		m, err = v.Trust.ExactMember(ctx, q.Node)
+		m, err = v.Trust.ResolveMemberExact(ctx, q.Node)
 	}
 	if err != nil {
 		return api.Ack{}, err
 	}
 	q.Node = m.ID
 	v.warnOfLowered(ctx, (*safety.Projection).Remove, m.ID)
-	ack, err := SendGuarded(v.Traced(ctx), v, v.Client.MemberRemove, q)
+	ack, err := SendGuarded(v.WithTrace(ctx), v, v.Client.MemberRemove, q)
 	if err != nil {
 		return ack, err
 	}
 	v.Trust.Unpin(ctx, m)
-	for _, text := range describe.DevicesOfRemoved(v.Traced(ctx), v.Client, m) {
-		v.Say("%s", text)
+	for _, text := range describe.RemovedMemberDevices(v.WithTrace(ctx), v.Client, m) {
+		v.Infof("%s", text)
 	}
-	for _, text := range describe.KeysNaming(ctx, v.Client, m.Name, m.Fingerprint) {
-		v.Warn("%s", text)
+	for _, text := range describe.RestrictedKeyWarnings(ctx, v.Client, m.Name, m.Fingerprint) {
+		v.Warnf("%s", text)
 	}
 	return ack, nil
 }
 
 // RemoveStolen removes a member and records its device as lost, unless that is done. It asks only other members.
 func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string) error {
-	st, other, err := v.StatusWithout(ctx, m)
+	st, other, err := v.StatusFromOtherMember(ctx, m)
 	if err != nil {
 		return err
 	}
 	ctx = client.WithMember(ctx, other)
 	if wire.IsMember(st, m.ID) {
-		_, err := v.Client.MemberRemove(v.Traced(ctx), api.MemberRemoveRequest{Node: m.ID})
-		if causes.OfError(err) == api.CauseLastCopy { // the removal protects the cluster, so it only warns
-			after := safety.Project(st)
+		_, err := v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID})
+		if causes.FromError(err) == api.CauseLastCopy { // the removal protects the cluster, so it only warns
+			after := safety.NewProjection(st)
 			after.Remove(m.ID)
-			v.Warn("%s may have %s", m.Name, cmp.Or(after.LastCopies(), "the last copy of quarantined keys"))
-			_, err = v.Client.MemberRemove(v.Traced(ctx), api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
+			v.Warnf("%s may have %s", m.Name, cmp.Or(after.DescribeLastCopies(), "the last copy of quarantined keys"))
+			_, err = v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
 		}
 		if err != nil {
-			return hints.ForCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
+			return hints.WrapIfCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
 				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
 		}
-		v.Say("removed %s: the other members no longer accept its key", m.Name)
+		v.Infof("removed %s: the other members no longer accept its key", m.Name)
 		if st.CommandVersion < fsm.MinCommandVersion(fsm.KindDeviceRetire) {
-			v.Warn("the device of %s is not recorded as lost, because the cluster is at command version %d. "+
+			v.Warnf("the device of %s is not recorded as lost, because the cluster is at command version %d. "+
 				"The status will not warn of the keys that the thief has: see docs/repair/stolen.md",
 				m.Name, st.CommandVersion)
 		}
 		if st.HostLog != nil { // a rekey does not wait for that
-			v.Warn("the host's administrator must shut the stolen server %s out of the host's Raft group: "+
+			v.Warnf("the host's administrator must shut the stolen server %s out of the host's Raft group: "+
 				"until then it gets the log, and may lead it", m.Name)
 		}
-		for _, text := range describe.KeysNaming(ctx, v.Client, m.Name, m.Fingerprint) {
-			v.Warn("%s", text)
+		for _, text := range describe.RestrictedKeyWarnings(ctx, v.Client, m.Name, m.Fingerprint) {
+			v.Warnf("%s", text)
 		}
 	}
 	v.Trust.Unpin(ctx, m)
 	if st.HostLog != nil { // if the member led, nothing can be changed until its host has given up the lead
-		if _, other, err = v.StatusWithout(ctx, m); err != nil {
+		if _, other, err = v.StatusFromOtherMember(ctx, m); err != nil {
 			return fmt.Errorf("the device of %s could not be recorded as lost: %w", m.Name, err)
 		}
 		ctx = client.WithMember(ctx, other) // the first one may not know the new leader yet
 	}
-	st.DKEK, err = v.Client.DKEKStatus(v.Traced(ctx))               // the removal has made its device a former one
-	if d := wire.LastDeviceOf(st, m.ID); err == nil && d.Open > 0 { // not retired yet
+	st.DKEK, err = v.Client.DKEKStatus(v.WithTrace(ctx))                // the removal has made its device a former one
+	if d := wire.LastFormerDevice(st, m.ID); err == nil && d.Open > 0 { // not retired yet
 		q := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
-		if _, err = v.Client.DeviceRetire(v.Traced(ctx), q); err == nil {
-			v.Say("recorded the device %s %s as lost", d.Kind, d.Serial)
+		if _, err = v.Client.DeviceRetire(v.WithTrace(ctx), q); err == nil {
+			v.Infof("recorded the device %s %s as lost", d.Kind, d.Serial)
 		}
 	}
 	return err
@@ -176,8 +176,8 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 // electionTime is how long members without a majority are asked again: the replaced member may have been their leader.
 const electionTime = 10 * time.Second
 
-// StatusWithout returns the status at a member other than old that has a majority, and that member.
-func (v *Verbs) StatusWithout(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
+// StatusFromOtherMember returns the status at a member other than old that has a majority, and that member.
+func (v *Verbs) StatusFromOtherMember(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
 	const noMajority = "no majority of the members is working"
 	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
 		"and if their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
@@ -188,7 +188,7 @@ func (v *Verbs) StatusWithout(ctx context.Context, old api.Endpoint) (st api.Sta
 			if m.ID == old.ID {
 				continue
 			}
-			switch st, err := v.Client.ClusterStatus(client.WithMember(v.Traced(ctx), m)); {
+			switch st, err := v.Client.ClusterStatus(client.WithMember(v.WithTrace(ctx), m)); {
 			case err == nil && st.Quorum && st.StateAgeSeconds == 0:
 				return st, m, nil
 			case err == nil && st.HostLog != nil && slices.Contains(st.Topics, api.TopicLeader):
@@ -206,11 +206,11 @@ func (v *Verbs) StatusWithout(ctx context.Context, old api.Endpoint) (st api.Sta
 		if !answered || time.Since(began) > electionTime {
 			break
 		}
-		if err := retry.Pause(ctx, time.Second); err != nil {
+		if err := retry.Sleep(ctx, time.Second); err != nil {
 			return st, at, err
 		}
 	}
-	return st, at, hints.With(remedy+"; nodectl cluster diagnose says more", &api.Error{
+	return st, at, hints.Wrap(remedy+"; nodectl cluster diagnose says more", &api.Error{
 		Code: api.CodeNoQuorum, Message: cause + ", so nothing was changed",
 	})
 }

@@ -88,19 +88,19 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	}
 	var id fsm.CeremonyID // of the request and of the ceremony
 	rand.Read(id[:])
-	opened, err := want.send(client.WithRequestID(v.Traced(ctx), id))
+	opened, err := want.send(client.WithRequestID(v.WithTrace(ctx), id))
 	if err != nil && want.unchanged {
 		return opened, v.asUnchanged(ctx, err)
 	} else if err != nil {
 		for other, differenceErr := range differences {
-			if causes.NamesCeremony(err, other) {
+			if causes.MentionsCeremony(err, other) {
 				err = fmt.Errorf("%w. That ceremony differs from your request: %v", err, differenceErr)
 			}
 		}
-		return opened, hints.ForCode(api.CodeWrongState,
+		return opened, hints.WrapIfCode(api.CodeWrongState,
 			"nothing was opened: do what the error says; nodectl device list and nodectl dkek status show more", err)
 	}
-	v.Say("opened ceremony %s (%s), until %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
+	v.Infof("opened ceremony %s (%s), until %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
 	// Without approvals nothing is signed. But the caller goes on to send or fetch keys in these two kinds.
 	if opened.Needed == 0 && want.kind != fsm.CeremonyKeyImport && want.kind != fsm.CeremonyKeyExport {
 		return opened, nil
@@ -111,11 +111,11 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	if opened.Needed == 0 {
 		return opened, nil
 	}
-	approved, err := v.ApproveOwn(ctx, opened)
+	approved, err := v.ApproveOpened(ctx, opened)
 	if errors.Is(err, session.ErrNotConfirmed) && session.Hint(err) != "" { // that hint says how to confirm
 		return opened, err
 	} else if err != nil {
-		return opened, hints.With(stillOpenHint(opened), err)
+		return opened, hints.Wrap(stillOpenHint(opened), err)
 	}
 	return approved, nil
 }
@@ -136,7 +136,7 @@ func (v *Verbs) asUnchanged(ctx context.Context, sendErr error) error {
 // checkUpToDate returns an error if no node with a majority answers. The client asks that node first afterwards.
 func (v *Verbs) checkUpToDate(ctx context.Context) error {
 	query := api.CeremonyListQuery{Limit: 1, WaitSeconds: 1} // a node without a majority refuses to wait
-	if _, err := v.Client.CeremonyList(v.Traced(ctx), query); retry.IsTransient(err) {
+	if _, err := v.Client.CeremonyList(v.WithTrace(ctx), query); retry.IsTransient(err) {
 		return err
 	}
 	return ctx.Err()
@@ -177,7 +177,7 @@ func (v *Verbs) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony
 			return err
 		}
 	}
-	return v.Approver.Examine(ctx, o, want.lifetime())
+	return v.Approver.CheckMembersAndExpiry(ctx, o, want.lifetime())
 }
 
 // withdraw denies a ceremony that the caller has opened and does not sign, and returns an error
@@ -186,7 +186,7 @@ func (v *Verbs) examine(ctx context.Context, set fsm.OperatorSet, c api.Ceremony
 // another operator's, which the node shows instead.
 func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, examineErr error) error {
 	if session.IsQueryFailure(ctx, examineErr) {
-		return hints.With(stillOpenHint(c), examineErr)
+		return hints.Wrap(stillOpenHint(c), examineErr)
 	}
 	hint := "see with nodectl ceremony show " + c.ID +
 		" what was opened, and try again: if that differs too, tell the other operators"
@@ -201,13 +201,13 @@ func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony,
 	}
 	o, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || o.Ceremony != id || c.ID != id.String() || len(c.Approvals) > 0 {
-		return hints.With(stillOpenHint(c), examineErr)
+		return hints.Wrap(stillOpenHint(c), examineErr)
 	}
 	if _, err := v.SignDenial(ctx, c, ""); err != nil {
-		return hints.With("deny it: nodectl ceremony deny "+c.ID+"; then "+hint,
+		return hints.Wrap("deny it: nodectl ceremony deny "+c.ID+"; then "+hint,
 			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", examineErr, err))
 	}
-	return hints.With(hint,
+	return hints.Wrap(hint,
 		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", examineErr, c.ID))
 }
 
@@ -217,19 +217,19 @@ func stillOpenHint(c api.Ceremony) string {
 		"nodectl ceremony deny %[1]s", c.ID)
 }
 
-// ApproveOwn lets the approver sign a ceremony that the caller has opened, and says who else must approve.
-func (v *Verbs) ApproveOwn(ctx context.Context, opened api.Ceremony) (api.Ceremony, error) {
+// ApproveOpened lets the approver sign a ceremony that the caller has opened, and says who else must approve.
+func (v *Verbs) ApproveOpened(ctx context.Context, opened api.Ceremony) (api.Ceremony, error) {
 	v.ShowWarnings(opened.Warnings, opened.WarningCauses)
 	approved, err := v.Approver.Approve(ctx, opened)
 	// An operator may ask to change a rule without being one of its approvers.
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
-		v.Say("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)
+		v.Infof("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)
 		return opened, nil
 	}
 	if err != nil {
 		return opened, err
 	}
-	v.Say("signed your own approval: %d of %d", len(approved.Approvals), approved.Needed)
+	v.Infof("signed your own approval: %d of %d", len(approved.Approvals), approved.Needed)
 	v.sayMissing(approved)
 	return approved, nil
 }
@@ -241,7 +241,7 @@ func (v *Verbs) sayMissing(c api.Ceremony) {
 		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
 			who = "other operators or the key's approvers"
 		}
-		v.Say("%d more needed: %s run nodectl ceremony approve %s", left, who, c.ID)
+		v.Infof("%d more needed: %s run nodectl ceremony approve %s", left, who, c.ID)
 	}
 }
 

@@ -28,7 +28,7 @@ func TestAKeyExportWithoutApprovalsIsChecked(t *testing.T) {
 		}
 		lie.Needed = 0
 		s := session.New(config.Client, config.Cluster, "", time.Minute, session.User{Key: config.Signer})
-		err = verbs.ByPerson(s).OpenExportAnswered(ctx, "wanted", lie)
+		err = verbs.NewInteractive(s).OpenExportAnswered(ctx, "wanted", lie)
 		if err == nil || !strings.Contains(err.Error(), "the node would export other@1") {
 			t.Error(err)
 		}

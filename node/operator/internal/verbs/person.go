@@ -19,28 +19,28 @@ import (
 // person approves what they have just asked for or reviewed, and is asked every question.
 type person struct{ *session.Session }
 
-// ByPerson returns the verbs whose approver is the person.
-func ByPerson(s *session.Session) *Verbs { return &Verbs{Session: s, Approver: person{s}} }
+// NewInteractive returns the verbs whose approver is the person.
+func NewInteractive(s *session.Session) *Verbs { return &Verbs{Session: s, Approver: person{s}} }
 
 func (p person) RefreshPins(ctx context.Context) error { return p.Trust.Refresh(ctx) }
 
-func (p person) Forewarn(find func() []string) {
+func (p person) WarnIfUnseen(find func() []string) {
 	for _, text := range find() {
-		p.Warn("%s", text)
+		p.Warnf("%s", text)
 	}
 }
 
 func (p person) Confirm(ctx context.Context, topic session.Topic, text string) error {
-	return p.Ask(ctx, topic, text)
+	return p.AskToConfirm(ctx, topic, text)
 }
 
-// MayAttach has every ceremony compared, so that an error can say how the one that is in the way differs.
-func (person) MayAttach(string) bool { return true }
+// MayReuseCeremony has every ceremony compared, so that an error can say how the one that is in the way differs.
+func (person) MayReuseCeremony(string) bool { return true }
 
 func (person) AcceptsLifetime(got, want time.Duration) bool { return (got - want).Abs() <= time.Minute }
 
-func (p person) Examine(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error {
-	p.Trust.NoteNew(p.NewMembersIn(o))
+func (p person) CheckMembersAndExpiry(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error {
+	p.Trust.ReportUnaccepted(p.UnacceptedMembersIn(o))
 	if err := p.ConfirmNewMembers(ctx, o); err != nil {
 		return err
 	}
@@ -62,9 +62,9 @@ func (p person) SendGuarded(
 			return false
 		}
 		tried = pending.Ceremony
-		signed, err := ByPerson(p.Session).approvePermit(ctx, matches, pending.Ceremony, approval.Expires)
+		signed, err := NewInteractive(p.Session).approvePermit(ctx, matches, pending.Ceremony, approval.Expires)
 		if err != nil {
-			p.Warn("you have not approved: %v", err)
+			p.Warnf("you have not approved: %v", err)
 		}
 		return signed
 	}
@@ -96,13 +96,13 @@ func (v *Verbs) approvePermit(
 	if err != nil {
 		return false, err
 	}
-	c, err := v.Client.CeremonyShow(v.Traced(ctx), api.CeremonyQuery{ID: id})
+	c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: id})
 	if errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
 		return false, nil // the caller is a client
 	} else if err != nil {
 		return false, err
 	}
-	if c.Kind != fsm.CeremonyPermit.String() || wire.SignedBy(c, own) {
+	if c.Kind != fsm.CeremonyPermit.String() || wire.IsApprovedBy(c, own) {
 		return false, nil
 	}
 	set, err := v.PinnedOperators(ctx)
@@ -121,7 +121,7 @@ func (v *Verbs) approvePermit(
 		return false, fmt.Errorf("ceremony %s is open for longer than you asked: "+
 			"read it with nodectl ceremony approve %[1]s", c.ID)
 	}
-	_, err = v.ApproveOwn(ctx, c)
+	_, err = v.ApproveOpened(ctx, c)
 	return err == nil, err
 }
 
@@ -136,14 +136,14 @@ func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Ceremon
 	}
 	o, err := v.verifyOpen(ctx, set, c)
 	if errors.Is(err, trust.ErrMemberGone) {
-		return nil, hints.With("ask the other operators whether that is right; if so: nodectl cluster refresh, "+
+		return nil, hints.Wrap("ask the other operators whether that is right; if so: nodectl cluster refresh, "+
 			"and repeat", err)
 	}
 	if err != nil {
-		return nil, hints.With("do not approve it; ask the other operators", err)
+		return nil, hints.Wrap("do not approve it; ask the other operators", err)
 	}
 	if err := verify.NotExpired(o, v.ClockSkew); err != nil {
-		return nil, hints.With("open another one; if this one should have time left, set the clock that is wrong",
+		return nil, hints.Wrap("open another one; if this one should have time left, set the clock that is wrong",
 			fmt.Errorf("%w. Clocks: %s", err, v.clocks(ctx)))
 	}
 	return o, nil

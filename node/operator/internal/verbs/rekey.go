@@ -76,7 +76,7 @@ func (r *rekeyer) checkLostDevices(st api.Status) error {
 		case api.RekeyDone, api.RekeyDeal:
 			return true
 		case api.RekeyRefill:
-			return slices.Contains(now.NotRefilled, wire.DeviceOf(st, id).Name)
+			return slices.Contains(now.NotRefilled, wire.MemberDevice(st, id).Name)
 		}
 		return false
 	})
@@ -84,9 +84,9 @@ func (r *rekeyer) checkLostDevices(st api.Status) error {
 
 // check asks a node what stands in the way, and sorts that into obstacles and warnings by the caller's options.
 func (r *rekeyer) check(ctx context.Context, now *api.Rekey) (api.RekeyCheck, error) {
-	found, err := r.Client.DKEKRekeyCheck(r.Traced(ctx), r.Hosts)
+	found, err := r.Client.DKEKRekeyCheck(r.WithTrace(ctx), r.Hosts)
 	if retry.IsUnknownRoute(err) {
-		return found, hints.With("upgrade every member first: docs/tasks/upgrade.md",
+		return found, hints.Wrap("upgrade every member first: docs/tasks/upgrade.md",
 			errors.New("the node that answers is too old to replace the DKEK"))
 	}
 	if r.AcceptOutage {
@@ -123,7 +123,7 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	state.Done = now.Step == api.RekeyRetire || (now.Step == api.RekeyDone && !begins) // Retire runs separately
 	if state.Done {
 		if st.StateAgeSeconds != 0 { // a stale node may have missed a later rekey
-			return State{}, retry.Unconfirmed()
+			return State{}, retry.StaleReadError()
 		}
 		return state, nil
 	}
@@ -134,12 +134,12 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 		c, err := r.deal(ctx, st)
 		return stateOf(api.RekeyDeal, c), err
 	}
-	r.Say("step %d of 5: %s", now.Number, now.Step)
+	r.Infof("step %d of 5: %s", now.Number, now.Step)
 	switch {
 	case len(now.Ceremonies) > 0:
 		state.Ceremonies, err = r.rejoin(ctx, st)
 	case now.Step == api.RekeyDeal:
-		err = session.Block(session.GuardObstacle,
+		err = session.NewBlocked(session.GuardObstacle,
 			"run nodectl dkek drill --node NODE for each holder with a scratch device, then this again",
 			fmt.Errorf("the new DKEK of epoch %d waits for its proof", st.DKEK.Unproven))
 	case now.Step == api.RekeyRewrap:
@@ -169,9 +169,9 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 		state.Ceremonies[i] = c
 		switch {
 		case err != nil && ctx.Err() != nil:
-			return hints.With("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
+			return hints.Wrap("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
 		case err != nil && c.State == api.CeremonyFailed:
-			return hints.With(afterFailure(c), err)
+			return hints.Wrap(afterFailure(c), err)
 		case err != nil:
 			return err
 		}
@@ -196,12 +196,12 @@ func dropping(st api.Status) (string, error) {
 	return "", nil
 }
 
-// StallTime is how long a rekey waits for work of the nodes that shows no progress.
-const StallTime = 2 * time.Minute
+// StallTimeout is how long a rekey waits for work of the nodes that shows no progress.
+const StallTimeout = 2 * time.Minute
 
 // poll reports the text that progress returns, until that is "". stalled is the hint if the text does not change.
 func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.Status) (string, error)) error {
-	defer r.Idle()
+	defer r.ShowIdle()
 	last, changed := "", time.Now()
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		text := "waiting for a node that answers"
@@ -216,14 +216,14 @@ func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.St
 		} else if !retry.IsTransient(err) {
 			return err
 		}
-		r.Progress(text)
+		r.ShowProgress(text)
 		if text != last {
 			last, changed = text, time.Now()
-		} else if time.Since(changed) > StallTime {
-			return hints.With(stalled+": see nodectl cluster status, and run this again",
-				fmt.Errorf("no progress for %s: %s", words.Duration(StallTime), text))
+		} else if time.Since(changed) > StallTimeout {
+			return hints.Wrap(stalled+": see nodectl cluster status, and run this again",
+				fmt.Errorf("no progress for %s: %s", words.Duration(StallTimeout), text))
 		}
-		if err := retry.Pause(ctx, pause); err != nil {
+		if err := retry.Sleep(ctx, pause); err != nil {
 			return err
 		}
 	}
@@ -231,7 +231,7 @@ func (r *rekeyer) poll(ctx context.Context, stalled string, progress func(api.St
 
 // RekeyStatus returns the cluster's status, in which DKEK.Rekey is never nil.
 func (v *Verbs) RekeyStatus(ctx context.Context) (api.Status, error) {
-	st, err := v.Client.ClusterStatus(v.Polling(ctx))
+	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
 	return st, err
 }
@@ -252,7 +252,7 @@ func failedDeal(list []api.Ceremony) string {
 	if last < 0 || list[last].State != api.CeremonyFailed {
 		return ""
 	}
-	return fmt.Sprintf("the last attempt at a rekey failed (%s): %s", describe.State(list[last]),
+	return fmt.Sprintf("the last attempt at a rekey failed (%s): %s", describe.CeremonyState(list[last]),
 		afterFailure(list[last]))
 }
 
@@ -260,8 +260,8 @@ func failedDeal(list []api.Ceremony) string {
 func (r *rekeyer) warnOfFailedDeal(ctx context.Context) {
 	list, err := r.ListCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {
-		r.Warn("it is not known whether the last attempt at a rekey failed: %s", api.Plain(err.Error()))
+		r.Warnf("it is not known whether the last attempt at a rekey failed: %s", api.Plain(err.Error()))
 	} else if warning := failedDeal(list); warning != "" {
-		r.Warn("%s", warning)
+		r.Warnf("%s", warning)
 	}
 }

@@ -18,7 +18,7 @@ func (r *rekeyer) resumes(ctx context.Context, st api.Status) bool {
 	if !r.Resume || st.DKEK.Rekey.FormerKCV == "" {
 		return false
 	}
-	b, err := backupfile.Verify(ctx, r.Busy, r.Before, r.Before)
+	b, err := backupfile.Verify(ctx, r.StartProgress, r.Before, r.Before)
 	return err == nil && b.Cluster.String() == st.Cluster.ID && backupfile.RequiredKCV(b) == st.DKEK.Rekey.FormerKCV
 }
 
@@ -30,19 +30,19 @@ func (r *rekeyer) checkBefore(ctx context.Context, now *api.Rekey) error {
 		"then give --before a new file"
 	switch {
 	case now.Step == api.RekeyDone && r.Before == "":
-		r.Say("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
+		r.Infof("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
 		r.warnOfFailedDeal(ctx)
 	case now.Step == api.RekeyDone, now.Step == api.RekeyDeal: // no earlier rekey is in the way
 	case now.Step == api.RekeyRetire && r.Before != "":
-		return session.Block(session.GuardOrder, retire, notBegunErr)
+		return session.NewBlocked(session.GuardOrder, retire, notBegunErr)
 	case now.Step == api.RekeyRetire:
-		r.Warn("%v; %s", notBegunErr, retire)
+		r.Warnf("%v; %s", notBegunErr, retire)
 	case r.Before == "": // the caller only wants to go on
 	case now.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before): // too late to write that backup
-		return session.Block(session.GuardOrder,
+		return session.NewBlocked(session.GuardOrder,
 			"run nodectl dkek rekey without --before: it says what is left of that one", notBegunErr)
 	default:
-		r.Warn("%v, and this command goes on with it. "+
+		r.Warnf("%v, and this command goes on with it. "+
 			"If its new DKEK may have been stolen, another rekey must follow", notBegunErr)
 	}
 	return nil
@@ -58,10 +58,10 @@ func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
 		return err
 	}
 	if !complete {
-		return session.Block(session.GuardBackup, "to begin a rekey, name another file with --before",
+		return session.NewBlocked(session.GuardBackup, "to begin a rekey, name another file with --before",
 			fmt.Errorf("%s is there already, and is no backup of the present keys and DKEK", r.Before))
 	}
-	r.Say("%s is a backup with all present keys, and stays", r.Before)
+	r.Infof("%s is a backup with all present keys, and stays", r.Before)
 	return nil
 }
 
@@ -69,7 +69,7 @@ func (r *rekeyer) writeBefore(ctx context.Context, st api.Status) error {
 // No file is overwritten.
 func (r *rekeyer) completeBefore(ctx context.Context, st api.Status) error {
 	if r.Before == "" {
-		r.Say("if keys were made since the backup from before the rekey, " +
+		r.Infof("if keys were made since the backup from before the rekey, " +
 			"make another one before step 3: nodectl cluster backup")
 		return nil
 	}
@@ -91,9 +91,9 @@ func (r *rekeyer) addBackup(ctx context.Context, st api.Status, kcv string) erro
 }
 
 func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
-	_, err := localfile.Backup(ctx, r.Session, path)
+	_, err := localfile.WriteBackup(ctx, r.Session, path)
 	if err == nil {
-		r.Say("wrote the backup %s: keep it until the former DKEK is retired", path)
+		r.Infof("wrote the backup %s: keep it until the former DKEK is retired", path)
 	}
 	return err
 }
@@ -101,11 +101,11 @@ func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
 // hasAllKeys reports whether a file is a backup under a DKEK, with every live key version of the cluster.
 func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
 	held := newBackedUp()
-	b, err := backupfile.Scan(ctx, r.Busy, path, held.addKey, held.addVersion)
+	b, err := backupfile.Scan(ctx, r.StartProgress, path, held.addKey, held.addVersion)
 	if err != nil || b.Cluster.String() != st.Cluster.ID || backupfile.RequiredKCV(b) != kcv {
 		return false, ctx.Err() // an unreadable file is just no such backup, unless the scan was interrupted
 	}
-	defer r.Busy(describe.Doing(api.KeyList))()
+	defer r.StartProgress(describe.RouteActivity(api.KeyList))()
 	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
 		if err != nil || !held.has(key) {
 			return false, err

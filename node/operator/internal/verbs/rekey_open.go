@@ -36,7 +36,7 @@ func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, st api.Status) (api.Cer
 func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck, error) {
 	found, err := r.check(ctx, st.DKEK.Rekey)
 	if err == nil && len(found.Obstacles) > 0 {
-		err = session.Block(session.GuardObstacle, "nothing was changed: do what that says, and run this again",
+		err = session.NewBlocked(session.GuardObstacle, "nothing was changed: do what that says, and run this again",
 			errors.New("the rekey is blocked: "+strings.Join(found.Obstacles, "; ")))
 	}
 	return found, err
@@ -56,12 +56,12 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	}
 	r.ShowWarnings(found.Warnings, found.WarningCauses)
 	for _, device := range st.Devices {
-		if text := describe.ErasedByRekey(r.Traced(ctx), r.Client, device); text != "" {
-			r.Warn("%s", text)
+		if text := describe.RekeyErasureWarning(r.WithTrace(ctx), r.Client, device); text != "" {
+			r.Warnf("%s", text)
 		}
 	}
 	what := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
-		"no key can be made until devices have the new one; %s", st.DKEK.KCV, review.Exposure(found.RekeyHosts))
+		"no key can be made until devices have the new one; %s", st.DKEK.KCV, review.DescribeRewrapExposure(found.RekeyHosts))
 	if err := r.Approver.Confirm(ctx, session.TopicRekey, what); err != nil {
 		return none, err
 	}
@@ -69,7 +69,7 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 	if st.DKEK.Rekey.Step == api.RekeyDeal { // an interrupted call has opened it
 		err = r.completeBefore(ctx, st)
 	} else if err = r.writeBefore(ctx, st); err == nil {
-		r.Say("step 1 of 5: %s", api.RekeyDeal)
+		r.Infof("step 1 of 5: %s", api.RekeyDeal)
 	}
 	if err != nil {
 		return none, err
@@ -96,11 +96,11 @@ func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, e
 // confirmHolders asks before a new DKEK is approved that leaves out pinned members. Only a node says who the present
 // holders are, and one that is left out takes no part in the deal, so it cannot refuse.
 func (v *Verbs) confirmHolders(ctx context.Context, o *fsm.CeremonyRequest) error {
-	warning := review.FewerHolders(v.Session, o)
+	warning := review.FewerHoldersWarning(v.Session, o)
 	if warning == "" {
 		return nil
 	}
-	v.Warn("%s", warning)
+	v.Warnf("%s", warning)
 	return v.Approver.Confirm(ctx, session.TopicFewerHolders, warning)
 }
 
@@ -125,12 +125,12 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 	namedByCaller := chosen == r.Hosts
 	confirmedAtDeal := found.RekeyHosts == r.confirmed
 	if !namedByCaller && !confirmedAtDeal {
-		if err := r.Approver.Confirm(ctx, session.TopicDKEKHost, review.Exposure(found.RekeyHosts)); err != nil {
+		if err := r.Approver.Confirm(ctx, session.TopicDKEKHost, review.DescribeRewrapExposure(found.RekeyHosts)); err != nil {
 			return none, err
 		}
 	}
 	return r.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		hosts, ids, err := r.Members(slices.Compact(names))
+		hosts, ids, err := r.FindMembers(slices.Compact(names))
 		if err != nil {
 			return intent{}, err
 		}
@@ -149,7 +149,7 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 // not signed; all others need a review.
 func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony, err error) {
 	for _, id := range st.DKEK.Rekey.Ceremonies {
-		c, err := r.Client.CeremonyShow(r.Traced(ctx), api.CeremonyQuery{ID: id})
+		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: id})
 		if err != nil {
 			return nil, err
 		}
@@ -169,7 +169,7 @@ func (r *rekeyer) rejoin(ctx context.Context, st api.Status) (all []api.Ceremony
 			}
 		}
 		if c.State == api.CeremonyOpen {
-			r.Say("ceremony %s has %d of %s: operators run nodectl ceremony approve %[1]s",
+			r.Infof("ceremony %s has %d of %s: operators run nodectl ceremony approve %[1]s",
 				c.ID, len(c.Approvals), words.Count(c.Needed, "approval"))
 		}
 		all = append(all, c)
@@ -185,7 +185,7 @@ func (v *Verbs) lacksOwnApproval(ctx context.Context, c api.Ceremony) bool {
 	}
 	set, err := v.PinnedOperators(ctx)
 	asker := o.Requester(set).String()
-	if err != nil || wire.SignedBy(c, asker) {
+	if err != nil || wire.IsApprovedBy(c, asker) {
 		return false
 	}
 	_, own, err := v.Signer(ctx)
@@ -204,7 +204,7 @@ func (r *rekeyer) repeat(ctx context.Context, st api.Status, c api.Ceremony) (ap
 		due, _, _ := verify.NextToReprovision(st, r.WithoutEscrow) // none if a guard stops them
 		targets, _ := filledBy(c)
 		for _, d := range due {
-			if m, err := r.Member(d.Name); err == nil && slices.Contains(targets, m.ID) {
+			if m, err := r.FindMember(d.Name); err == nil && slices.Contains(targets, m.ID) {
 				return r.provision(ctx, st, d)
 			}
 		}
@@ -217,7 +217,7 @@ func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) err
 	if o.Rewrap == nil {
 		return nil
 	}
-	recipients, err := trust.RecipientsOf(o)
+	recipients, err := trust.VerifiedRecipients(o)
 	if err != nil {
 		return err
 	}
@@ -232,7 +232,7 @@ func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) err
 		if m, err := trust.FindMember(members, named); err != nil {
 			return err
 		} else if m.ID != host.Node.Node.String() {
-			return session.Block(session.GuardOrder, "end it first: nodectl ceremony deny "+o.Ceremony.String(),
+			return session.NewBlocked(session.GuardOrder, "end it first: nodectl ceremony deny "+o.Ceremony.String(),
 				fmt.Errorf("a rewrap is open, and its %s is not %s", role, m.Name))
 		}
 	}
@@ -254,7 +254,7 @@ func (r *rekeyer) refill(ctx context.Context, st api.Status) (State, error) {
 }
 
 func (r *rekeyer) provision(ctx context.Context, st api.Status, d safety.Device) (api.Ceremony, error) {
-	r.Say("refilling device %s %s of %s", d.Kind, d.Serial, d.Name)
+	r.Infof("refilling device %s %s of %s", d.Kind, d.Serial, d.Name)
 	r.refilling = append(r.refilling, d.Name)
 	q := api.ReplaceRequest{Node: d.Name, AcceptOutage: r.outageField(st), CeremonyTerms: r.Terms}
 	return r.ReplaceDevice(ctx, q)

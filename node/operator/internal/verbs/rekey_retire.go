@@ -49,33 +49,33 @@ func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (State, error) {
 
 func (r retirer) step(ctx context.Context) (none State, err error) {
 	if r.After == "" || (r.Before == "") != r.WithoutComparison {
-		return none, session.Invalid("a retire needs After, and either Before or WithoutComparison")
+		return none, session.Invalidf("a retire needs After, and either Before or WithoutComparison")
 	}
 	if len(r.Holders) > 0 { // a wrong name fails before a file is written
 		if err := r.Trust.Refresh(ctx); err != nil {
 			return none, err
 		}
-		if _, _, err := r.Members(r.Holders); err != nil {
+		if _, _, err := r.FindMembers(r.Holders); err != nil {
 			return none, err
 		}
 	}
 	var d api.DKEK
-	answer, err := r.Client.Do(r.Traced(ctx), api.DKEKStatus, nil, &d)
+	answer, err := r.Client.Do(r.WithTrace(ctx), api.DKEKStatus, nil, &d)
 	switch now := d.Rekey; {
 	case err != nil:
 		return none, err
 	case answer.StateAge != 0 && (now == nil || now.Step == api.RekeyDone): // a stale node may have missed a rekey
-		return none, retry.Unconfirmed()
+		return none, retry.StaleReadError()
 	case now == nil:
-		return none, session.Block(session.GuardOrder, "nodectl dkek rekey replaces the DKEK",
+		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey replaces the DKEK",
 			errors.New("there is no former DKEK to retire"))
 	case now.Step == api.RekeyDone && !r.Again:
 		return State{Done: true, Step: api.RekeyDone}, nil
 	case now.Step != api.RekeyRetire && now.Step != api.RekeyDone:
-		return none, session.Block(session.GuardOrder, "nodectl dkek rekey goes on with it",
+		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey goes on with it",
 			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", now.Number, now.Step))
 	case len(now.Ceremonies) > 0 && !r.Again: // already open: go on below only to add the caller's approval
-		c, err := r.Client.CeremonyShow(r.Traced(ctx), api.CeremonyQuery{ID: now.Ceremonies[0]})
+		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: now.Ceremonies[0]})
 		if err != nil || !r.lacksOwnApproval(ctx, c) {
 			return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
 		}
@@ -110,35 +110,35 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 			return d.Rekey.ReplacedAt != nil && f.Time <= d.Rekey.ReplacedAt.UnixMilli()
 		}
 		q := backupfile.Query{Cluster: cluster, Match: predatesRekey}
-		if r.Before, err = backupfile.Pick(ctx, r, r.Before, q); err != nil {
+		if r.Before, err = backupfile.SelectNewest(ctx, r, r.Before, q); err != nil {
 			return err
 		}
 		before, err := had.read(ctx, r.Verbs, r.Before)
 		if errors.Is(err, fs.ErrNotExist) {
-			return session.Block(session.GuardBackup,
+			return session.NewBlocked(session.GuardBackup,
 				"name a backup from before the rekey, or give --no-compare if none is left", err)
 		}
 		if err != nil {
 			return err
 		}
 		if kcv := backupfile.RequiredKCV(before); kcv != d.Rekey.FormerKCV {
-			return session.Block(session.GuardBackup,
+			return session.NewBlocked(session.GuardBackup,
 				"give --before the file that nodectl dkek rekey --before wrote, "+
 					"or another backup from before the rekey",
 				fmt.Errorf("%s is a backup under the DKEK %s, and the former one is %s",
 					r.Before, cmp.Or(kcv, "none"), d.Rekey.FormerKCV))
 		}
 	}
-	if r.After, err = backupfile.Pick(ctx, r, r.After, backupfile.Query{Cluster: cluster}); err != nil {
+	if r.After, err = backupfile.SelectNewest(ctx, r, r.After, backupfile.Query{Cluster: cluster}); err != nil {
 		return err
 	}
 	if localfile.IsAbsent(r.After) {
-		if _, err := localfile.Backup(ctx, r.Session, r.After); err != nil {
+		if _, err := localfile.WriteBackup(ctx, r.Session, r.After); err != nil {
 			return err
 		}
-		r.Say("wrote the backup %s", r.After)
+		r.Infof("wrote the backup %s", r.After)
 	} else {
-		r.Say("%s is there already, and stays: it lacks any keys that were made after it", r.After)
+		r.Infof("%s is there already, and stays: it lacks any keys that were made after it", r.After)
 	}
 	var has backupVersions
 	after, err := has.read(ctx, r.Verbs, r.After)
@@ -147,30 +147,30 @@ func (r retirer) compare(ctx context.Context, d api.DKEK) (err error) {
 	}
 	counts := after.State.RekeyCounts()
 	if backupfile.RequiredKCV(after) != d.KCV || after.State.RewrapDue() || counts.NotRewrapped+counts.FormerBlobs > 0 {
-		return session.Block(session.GuardBackup, "give --backup the name of a new file",
+		return session.NewBlocked(session.GuardBackup, "give --backup the name of a new file",
 			fmt.Errorf("%s is from before the former wrapped keys were dropped", r.After))
 	}
 	missing, destroyed := had.lackingIn(has)
 	if missing != nil {
-		return session.Block(session.GuardComparison, "nothing was erased. Find out why, and see docs/tasks/rekey.md; "+
+		return session.NewBlocked(session.GuardComparison, "nothing was erased. Find out why, and see docs/tasks/rekey.md; "+
 			"after the restore of an earlier backup that is right: --no-compare",
 			fmt.Errorf("%s of %s: %s",
 				words.Count(len(missing), "key version is missing or changed", "key versions are missing or changed"),
-				r.Before, wire.SomeOf(missing)))
+				r.Before, wire.JoinTruncated(missing)))
 	}
 	if destroyed != nil {
 		text := fmt.Sprintf("%s, and will be lost for good: %s",
 			words.Count(len(destroyed), "key version of "+r.Before+" was destroyed since",
 				"key versions of "+r.Before+" were destroyed since"),
-			wire.SomeOf(destroyed))
+			wire.JoinTruncated(destroyed))
 		if !r.asksIfDestroyed {
-			r.Say("%s", text)
+			r.Infof("%s", text)
 		} else if err := r.Approver.Confirm(ctx, session.TopicDestroyedKeys, text); err != nil {
 			return err
 		}
 	}
 	if !r.WithoutComparison {
-		r.Say("%s has every key version of %s that was not destroyed, under the new DKEK only",
+		r.Infof("%s has every key version of %s that was not destroyed, under the new DKEK only",
 			r.After, r.Before)
 	}
 	return nil
@@ -185,7 +185,7 @@ type backupVersions struct {
 func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string) (*fsm.BackupSummary, error) {
 	versions.names, versions.marks = map[fsm.KeyID]string{}, map[fsm.VersionRef]dkek.Hash{}
 	addKey := func(k *fsm.Key) { versions.names[k.ID] = k.Name }
-	b, err := backupfile.Scan(ctx, v.Busy, path, addKey, func(version *fsm.Version) {
+	b, err := backupfile.Scan(ctx, v.StartProgress, path, addKey, func(version *fsm.Version) {
 		var mark dkek.Hash
 		if version.State.Live() {
 			mark = sha256.Sum256(slices.Concat(version.Material.Public, version.Material.Check))
@@ -195,7 +195,7 @@ func (versions *backupVersions) read(ctx context.Context, v *Verbs, path string)
 	if err != nil {
 		return nil, err
 	}
-	if _, err := backupfile.Compare(b, v.Trust.File); err != nil {
+	if _, err := backupfile.CheckOrigin(b, v.Trust.File); err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	return b, nil

@@ -37,7 +37,7 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 		var err error
 		if q.KCV != "" {
 			if kcv, err = dkek.ParseKCV(q.KCV); err != nil {
-				return intent{}, session.Invalid("KCV: %w", err)
+				return intent{}, session.Invalidf("KCV: %w", err)
 			}
 		}
 		if q.At, err = v.resolveParts(q.At); err != nil {
@@ -64,7 +64,7 @@ func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ce
 // Reshare opens the ceremony that deals new shares of the same DKEK, and approves it.
 func (v *Verbs) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
 	if q.Retire != "" {
-		return api.Ceremony{}, session.Invalid(
+		return api.Ceremony{}, session.Invalidf(
 			"only the procedure Retire retires a DKEK, after it has compared the backups")
 	}
 	return v.reshare(ctx, q)
@@ -72,7 +72,7 @@ func (v *Verbs) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 
 func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		holders, ids, err := v.Members(q.Holders)
+		holders, ids, err := v.FindMembers(q.Holders)
 		if err != nil {
 			return intent{}, err
 		}
@@ -95,7 +95,7 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 // sameThreshold returns a check for exactly this threshold. 0 is the least that the policy allows.
 func (v *Verbs) sameThreshold(ctx context.Context, threshold int) func(*fsm.CeremonyRequest) error {
 	return func(o *fsm.CeremonyRequest) error {
-		policy, err := v.Client.PolicyShow(v.Traced(ctx))
+		policy, err := v.Client.PolicyShow(v.WithTrace(ctx))
 		least := fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(o.Plan.Holders))
 		return cmp.Or(err, verify.Equal("threshold", o.Plan.Threshold, cmp.Or(threshold, least)))
 	}
@@ -107,7 +107,7 @@ func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
 	for _, part := range parts {
 		names = append(names, part.Node)
 	}
-	_, ids, err := v.Members(names)
+	_, ids, err := v.FindMembers(names)
 	parts = slices.Clone(parts)
 	for i, id := range ids {
 		parts[i].Node = id
@@ -119,26 +119,26 @@ func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
 func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		if n := len(q.People); q.Threshold < 2 || q.Threshold > n {
-			return intent{}, session.Invalid("threshold %d of %d people: it must be from 2 to their number",
+			return intent{}, session.Invalidf("threshold %d of %d people: it must be from 2 to their number",
 				q.Threshold, n)
 		}
 		q.People = slices.Clone(q.People)
 		for i, p := range q.People {
 			// A secret key may stand where the recipient should, and must not reach a node.
 			if err := escrow.CheckRecipient(dkek.Person{Name: p.Name, Recipient: p.Recipient}); err != nil {
-				return intent{}, session.Invalid("person %d: %w", i+1, err)
+				return intent{}, session.Invalidf("person %d: %w", i+1, err)
 			}
 			if p.Node != "" {
-				writer, err := v.Member(p.Node)
+				writer, err := v.FindMember(p.Node)
 				if err != nil {
 					return intent{}, err
 				}
 				q.People[i].Node = writer.ID
 			}
 		}
-		v.Approver.Forewarn(func() []string {
-			d, _ := v.Client.DKEKStatus(v.Traced(ctx)) // a warning must not make the command fail
-			return review.SharesOfFormerOperators(d, q.People)
+		v.Approver.WarnIfUnseen(func() []string {
+			d, _ := v.Client.DKEKStatus(v.WithTrace(ctx)) // a warning must not make the command fail
+			return review.RemovedOperatorWarnings(d, q.People)
 		})
 		check := func(o *fsm.CeremonyRequest) error { return verify.Escrow(o.Escrow, q) }
 		checkEarlier := func(o *fsm.CeremonyRequest) (err error) {
@@ -160,7 +160,7 @@ func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, 
 // ExportDKEK opens the ceremony that exports the DKEK as share files, and approves it.
 func (v *Verbs) ExportDKEK(ctx context.Context, q api.ExportDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		holders, ids, err := v.Members(q.Holders)
+		holders, ids, err := v.FindMembers(q.Holders)
 		if err != nil {
 			return intent{}, err
 		}

@@ -26,18 +26,18 @@ type Verbs struct {
 type Approver interface {
 	// RefreshPins updates the pinned members, before a ceremony is compared with them.
 	RefreshPins(ctx context.Context) error
-	// Forewarn shows the warnings that find returns, unless the person has already seen them.
-	Forewarn(find func() []string)
+	// WarnIfUnseen shows the warnings that find returns, unless the person has already seen them.
+	WarnIfUnseen(find func() []string)
 	// Confirm answers a question: nil agrees.
 	Confirm(ctx context.Context, topic session.Topic, text string) error
 
-	// MayAttach reports whether an open ceremony with this reason may be an earlier attempt at the same request.
-	MayAttach(reason string) bool
+	// MayReuseCeremony reports whether an open ceremony with this reason may be an earlier attempt at the same request.
+	MayReuseCeremony(reason string) bool
 	// AcceptsLifetime reports whether the lifetime of such an attempt fits the wanted one.
 	AcceptsLifetime(got, want time.Duration) bool
 
-	// Examine checks the members and the expiry of a ceremony request that matches what was asked for.
-	Examine(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error
+	// CheckMembersAndExpiry checks the members and the expiry of a ceremony request that matches what was asked for.
+	CheckMembersAndExpiry(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error
 	// Approve signs the caller's approval, or returns the reason not to.
 	Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error)
 	// SendGuarded calls send, and approves the ceremony that dual control may open for that request.
@@ -49,7 +49,7 @@ type Approver interface {
 func SendGuarded[R verify.GuardedRequest, A any](
 	ctx context.Context, v *Verbs, send func(context.Context, R) (A, error), request R,
 ) (answer A, err error) {
-	if v.Unsigned() {
+	if v.IsKeylessOnSocket() {
 		return send(ctx, request)
 	}
 	sendRequest := func(ctx context.Context) (err error) {
@@ -62,7 +62,7 @@ func SendGuarded[R verify.GuardedRequest, A any](
 
 // warnOfLowered warns of what a change of a node does to the cluster's protections.
 func (v *Verbs) warnOfLowered(ctx context.Context, change func(*safety.Projection, string), node string) {
-	v.Approver.Forewarn(func() []string { return describe.Lowered(v.Traced(ctx), v.Client, change, node) })
+	v.Approver.WarnIfUnseen(func() []string { return describe.LoweredProtections(v.WithTrace(ctx), v.Client, change, node) })
 }
 
 // Procedure is work of several steps: a [Rekey] or a [Retire].

@@ -41,38 +41,38 @@ func (v *Verbs) Wait(ctx context.Context, c api.Ceremony) (api.Ceremony, error) 
 
 // WaitFor follows a ceremony until it has a state, such as [api.CeremonyApproved], or ends.
 func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.Ceremony, error) {
-	defer v.Idle()
+	defer v.ShowIdle()
 	heard := time.Now()
 	for !wire.HasEnded(c) && c.State != state {
-		v.Progress(ProgressText(c))
+		v.ShowProgress(ProgressText(c))
 		query := api.CeremonyQuery{ID: c.ID, After: c.Revision, WaitSeconds: waitSeconds}
-		next, err := v.Client.CeremonyShow(v.Polling(ctx), query)
+		next, err := v.Client.CeremonyShow(v.WithPollTrace(ctx), query)
 		if err != nil {
 			if !retry.IsTransient(err) || time.Since(heard) > FollowTimeout {
-				return c, hints.With("the ceremony goes on without you: nodectl ceremony show "+c.ID, err)
+				return c, hints.Wrap("the ceremony goes on without you: nodectl ceremony show "+c.ID, err)
 			}
-			v.Progress("waiting for a node that answers")
-			if err := retry.Pause(ctx, time.Second); err != nil {
+			v.ShowProgress("waiting for a node that answers")
+			if err := retry.Sleep(ctx, time.Second); err != nil {
 				return c, err
 			}
 			continue
 		}
 		if next.ID != c.ID || c.Open != nil && !bytes.Equal(next.Open, c.Open) {
-			return c, trust.ErrAnotherCeremony
+			return c, trust.ErrCeremonyMismatch
 		}
 		heard, c = time.Now(), next
 	}
-	v.Progress(c.Kind + ": " + describe.State(c))
+	v.ShowProgress(c.Kind + ": " + describe.CeremonyState(c))
 	if c.State == api.CeremonyFailed {
 		hint := "see nodectl ceremony show " + c.ID
 		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && len(o.Files) > 0 && causes.IsWrongKCV(c.Detail) {
 			hint += "; escrow files also fail like this if they belong to two escrows of one DKEK, or if --with " +
 				"differs between nodes: nodectl dkek check must print the same sharing for all of them"
 		}
-		return c, hints.With(hint, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
+		return c, hints.Wrap(hint, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
 	}
 	if c.Outcome == string(fsm.OutcomeUnproven) {
-		return c, hints.With("plug in a scratch device at each of them and run: nodectl dkek drill --node NODE",
+		return c, hints.Wrap("plug in a scratch device at each of them and run: nodectl dkek drill --node NODE",
 			fmt.Errorf("the new shares wait for their proof: %s", c.Detail))
 	}
 	return c, nil
@@ -85,17 +85,17 @@ func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 	if err != nil || open.Successor == nil {
 		return nil
 	}
-	defer v.Idle()
+	defer v.ShowIdle()
 	for since := time.Now(); c.Successor == ""; {
-		v.Progress("waiting for the reshare that drops the old share")
+		v.ShowProgress("waiting for the reshare that drops the old share")
 		if time.Since(since) > FollowTimeout {
-			return hints.With("see nodectl ceremony list and nodectl cluster status",
+			return hints.Wrap("see nodectl ceremony list and nodectl cluster status",
 				errors.New("the device is filled, but no node has opened the reshare that drops the old share"))
 		}
-		if err := retry.Pause(ctx, time.Second); err != nil {
+		if err := retry.Sleep(ctx, time.Second); err != nil {
 			return err
 		}
-		if next, err := v.Client.CeremonyShow(v.Polling(ctx), api.CeremonyQuery{ID: c.ID}); err == nil {
+		if next, err := v.Client.CeremonyShow(v.WithPollTrace(ctx), api.CeremonyQuery{ID: c.ID}); err == nil {
 			c.Successor = next.Successor
 		} else if !retry.IsTransient(err) {
 			return err
@@ -134,7 +134,7 @@ const reportTime = 5 * time.Second
 // to do what was just done. If the reports take longer, the wait still succeeds.
 func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 	targets, kcv := filledBy(c)
-	done := v.Busy("waiting for the nodes' reports")
+	done := v.StartProgress("waiting for the nodes' reports")
 	var missing []string
 	for began := time.Now(); ; {
 		st, err := v.Client.ClusterStatus(ctx)
@@ -145,13 +145,13 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 		if len(missing) == 0 || time.Since(began) > reportTime {
 			break
 		}
-		if retry.Pause(ctx, 100*time.Millisecond) != nil {
+		if retry.Sleep(ctx, 100*time.Millisecond) != nil {
 			break
 		}
 	}
 	done()
 	if len(missing) > 0 {
-		v.Note("not reported yet: %s; nodectl cluster status says when they are", strings.Join(missing, ", "))
+		v.Notef("not reported yet: %s; nodectl cluster status says when they are", strings.Join(missing, ", "))
 	}
 }
 
@@ -162,7 +162,7 @@ func filledBy(c api.Ceremony) (ids []string, kcv string) {
 	if err != nil || open.Kind != fsm.CeremonyCreate && open.Kind != fsm.CeremonyProvision {
 		return nil, ""
 	}
-	recipients, err := trust.RecipientsOf(open)
+	recipients, err := trust.VerifiedRecipients(open)
 	if err != nil {
 		return nil, ""
 	}

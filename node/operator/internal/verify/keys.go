@@ -66,7 +66,7 @@ func KeyExport(req *fsm.CeremonyRequest, keyRef, requester string) error {
 // KeyImport checks that req imports the requested private keys, under the requested name, type and
 // settings. If want.Node is set, it must be a node ID, and the keys must be sent to that node.
 func KeyImport(req *fsm.CeremonyRequest, want api.PrivateImportRequest) error {
-	recipients, err := trust.RecipientsOf(req) // an import has exactly one recipient
+	recipients, err := trust.VerifiedRecipients(req) // an import has exactly one recipient
 	if err != nil {
 		return err
 	}

@@ -126,7 +126,7 @@ func credentialMatches(client *fsm.ClientPermissions, req api.ClientAddRequest) 
 		return client.Fingerprint == (*fsm.LoginBinding)(req.Login).Fingerprint()
 	}
 	// Standard normalises the encoding of an elliptic curve key, on which the fingerprint depends.
-	return client.Fingerprint == fsm.FingerprintOf(publickey.Standard(req.Public))
+	return client.Fingerprint == fsm.FingerprintOf(publickey.NormaliseSPKI(req.Public))
 }
 
 // clientExpiryMatches reports whether a client has the requested expiry. A request specifies either
@@ -178,14 +178,14 @@ func limitsMatch(client *fsm.ClientPermissions, previous []fsm.UseLimit, changes
 	textByPattern := func(limits []fsm.UseLimit) map[string]string {
 		texts := map[string]string{}
 		for _, limit := range limits {
-			texts[limit.Keys] = wire.LimitText(apiform.Limit(limit))
+			texts[limit.Keys] = wire.FormatLimit(apiform.Limit(limit))
 		}
 		return texts
 	}
 	want := textByPattern(previous)
 	for _, change := range changes {
-		want[change.Keys] = wire.LimitText(change)
-		if !wire.Restricts(change) {
+		want[change.Keys] = wire.FormatLimit(change)
+		if !wire.LimitHasEffect(change) {
 			delete(want, change.Keys)
 		}
 	}
@@ -216,7 +216,7 @@ func ProposedPolicy(want api.Policy, proposal *fsm.Proposal) error {
 	if proposal.EndsRebuild && !describe.EndsRebuild(want) {
 		return errors.New("the node proposes to end the rebuild, which you did not ask for")
 	}
-	if proposal.EndsRequireAudit && !describe.EndsRequireAudit(want) {
+	if proposal.EndsRequireAudit && !describe.DisablesRequireAudit(want) {
 		return errors.New("the node proposes to turn required auditing off, which you did not request")
 	}
 	if got := apiform.Policy(proposal.Policy); !wire.SamePolicy(want, got) {

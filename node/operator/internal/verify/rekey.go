@@ -19,7 +19,7 @@ import (
 // This file has the safeguards against losing keys, or exposing the DKEK, during a rekey or the
 // removal of a member. They examine what the nodes have reported, and send no requests. When a
 // safeguard applies, the error is a [session.Blocked] with a hint that tells the operator what to do.
-// [session.Block] creates one from three arguments: a code for the kind of safeguard, the hint, and
+// [session.NewBlocked] creates one from three arguments: a code for the kind of safeguard, the hint, and
 // the cause.
 //
 // A rekey deals a new DKEK, rewraps every key under it, and then reprovisions ("refills") each
@@ -35,7 +35,7 @@ import (
 func SharesNotLost(status api.Status) error {
 	// Topics[i] is the topic of Warnings[i]. A faulty node could send lists of different lengths.
 	if i := slices.Index(status.Topics, api.TopicLost); i >= 0 && i < len(status.Warnings) {
-		return session.Block(session.GuardObstacle, "do what that says",
+		return session.NewBlocked(session.GuardObstacle, "do what that says",
 			errors.New("the rekey is blocked: "+status.Warnings[i]))
 	}
 	return nil
@@ -49,7 +49,7 @@ func NoLostDeviceGetsDKEK(status api.Status, reason string, getsDKEK func(nodeID
 		if !getsDKEK(device.Node) {
 			continue
 		}
-		if err := DeviceNotLost(safety.LostDevicesOf(status), device.Name, device.Serial, reason); err != nil {
+		if err := DeviceNotLost(safety.LostDevicesFromStatus(status), device.Name, device.Serial, reason); err != nil {
 			return err
 		}
 	}
@@ -64,7 +64,7 @@ func NoLostDeviceGetsDKEK(status api.Status, reason string, getsDKEK func(nodeID
 // declares that this device is not lost, the device is accepted. See [safety.LostDevices.Check].
 func DeviceNotLost(lost safety.LostDevices, memberName, serial, reason string) error {
 	if err := lost.Check(memberName, serial, reason); err != nil {
-		return session.Block(session.GuardOrder, safety.LostDeviceRemedy(memberName, serial), err)
+		return session.NewBlocked(session.GuardOrder, safety.LostDeviceRemedy(memberName, serial), err)
 	}
 	return nil
 }
@@ -85,7 +85,7 @@ func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
 // first. If withoutEscrow is true, a missing escrow of the new DKEK is not such an error.
 func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Device, waitReason string, err error) {
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
-		return nil, "", session.Block(session.GuardEscrow,
+		return nil, "", session.NewBlocked(session.GuardEscrow,
 			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup, and keep the former files "+
 				"until then. Then run nodectl dkek rekey again; --without-escrow goes on without",
 			errors.New("people have files of the former DKEK only, and those open no backup that is made after "+
@@ -97,7 +97,7 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 	case remaining.Software != nil:
 		return remaining.Software, "", nil
 	case remaining.Hardware == nil: // all remaining devices are unavailable
-		return nil, "", session.Block(session.GuardDevices, "do what that says, and run this again",
+		return nil, "", session.NewBlocked(session.GuardDevices, "do what that says, and run this again",
 			errors.New(strings.Join(remaining.Unavailable, "; ")))
 	}
 	waitReason, err = KeyLoadingProgress(status)
@@ -124,9 +124,9 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 		copy(kcv[:], decoded)
 		return kcv
 	}
-	// The classification is done by Facts.Refills, which the nodes use too. Convert status to its input.
+	// The classification is done by Facts.PendingRefills, which the nodes use too. Convert status to its input.
 	facts := safety.Facts{
-		Present: safety.DKEK{KCV: parseKCV(status.DKEK.KCV)}, // the new DKEK
+		Current: safety.DKEK{KCV: parseKCV(status.DKEK.KCV)}, // the new DKEK
 		Former: safety.DKEK{
 			KCV:       parseKCV(status.DKEK.Rekey.FormerKCV),
 			Threshold: status.DKEK.Rekey.FormerThreshold,
@@ -134,13 +134,13 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 	}
 	for _, d := range status.Devices {
 		facts.Devices = append(facts.Devices, safety.Device{
-			Device:  fsm.Device{Kind: d.Kind, Serial: d.Serial, State: d.State, KCV: parseKCV(d.KCV)},
-			Name:    d.Name,
-			Answers: !d.Silent,                            // whether the member responds
-			Loaded:  *cmp.Or(d.Restored, &api.Restored{}), // progress in loading keys; zero if not reported
+			Device:     fsm.Device{Kind: d.Kind, Serial: d.Serial, State: d.State, KCV: parseKCV(d.KCV)},
+			Name:       d.Name,
+			Responsive: !d.Silent,                            // whether the member responds
+			Loaded:     *cmp.Or(d.Restored, &api.Restored{}), // progress in loading keys; zero if not reported
 		})
 	}
-	return facts.Refills()
+	return facts.PendingRefills()
 }
 
 // KeyLoadingProgress determines whether a rekey may erase the next hardware device. It may once the
@@ -156,7 +156,7 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 func KeyLoadingProgress(status api.Status) (string, error) {
 	devices := ClassifyForReprovision(status)
 	if devices.Failures != nil {
-		return "", session.Block(session.GuardDevices, "do what that says, and run this again; "+
+		return "", session.NewBlocked(session.GuardDevices, "do what that says, and run this again; "+
 			"nodectl device replace --node NODE --reason TEXT refills another one all the same",
 			errors.New("no further device is erased: "+strings.Join(devices.Failures, "; ")))
 	}
@@ -167,8 +167,8 @@ func KeyLoadingProgress(status api.Status) (string, error) {
 // of a rekey, announces that the rekey will pause until the new DKEK has an escrow.
 func EscrowDueMatcher(check api.RekeyCheck) func(warning string) bool {
 	return func(warning string) bool {
-		// OfWarning returns the machine-readable code of a warning. Only warnings in a status have a topic.
-		return causes.OfWarning(check.WarningCauses, "" /* topic */, warning) == api.CauseEscrowDue
+		// FromWarning returns the machine-readable code of a warning. Only warnings in a status have a topic.
+		return causes.FromWarning(check.WarningCauses, "" /* topic */, warning) == api.CauseEscrowDue
 	}
 }
 
@@ -185,7 +185,7 @@ func NoEscrowDue(check api.RekeyCheck, dkekAdjective string) error {
 // although people have files of the old one. The arguments become part of the message: people names
 // the owners of the files, and dkekAdjective describes the old DKEK as "former" or "stolen".
 func EscrowRequiredError(people, dkekAdjective string) error {
-	return session.Block(session.GuardEscrow,
+	return session.NewBlocked(session.GuardEscrow,
 		"add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
 		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the %s one", people, dkekAdjective))
 }
@@ -200,22 +200,22 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 	if projection == nil {
 		return nil
 	}
-	// LostKeys describes the keys that would have no working device left, and LastCopies the quarantined
+	// DescribeLostKeys describes the keys that would have no working device left, and DescribeLastCopies the quarantined
 	// keys that might be lost. Each returns "" if there are no such keys.
-	if projection.LostKeys() == "" {
-		if lastCopies := projection.LastCopies(); lastCopies != "" {
-			return session.Block(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
+	if projection.DescribeLostKeys() == "" {
+		if lastCopies := projection.DescribeLastCopies(); lastCopies != "" {
+			return session.NewBlocked(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
 				errors.New("the plan removes members that may have "+lastCopies))
 		}
 		return nil
 	}
 
-	err := fmt.Errorf("%s has the last working device for %s", memberName, projection.LostKeys())
+	err := fmt.Errorf("%s has the last working device for %s", memberName, projection.DescribeLostKeys())
 	if projection.AwaitsRewrap() { // some keys are still wrapped only under the former DKEK
-		return session.Block(session.GuardDevices, "run nodectl dkek rekey, and then this command again",
+		return session.NewBlocked(session.GuardDevices, "run nodectl dkek rekey, and then this command again",
 			fmt.Errorf("%w, and a device with the new DKEK cannot load keys yet: rewrap the keys first", err))
 	}
-	return session.Block(session.GuardDevices,
+	return session.NewBlocked(session.GuardDevices,
 		"take a new node whose device can hold those keys (docs/reference/devices.md), or bring "+
 			"back another member that has them; with --accept-loss, nobody can use them until such a device is added",
 		err)

@@ -144,7 +144,7 @@ func SuccessorReshare(req *fsm.CeremonyRequest, members []api.Endpoint, replaced
 // Recipients checks that the nodes to which req sends shares are exactly targets. It compares both
 // the node IDs and the fingerprints of the node keys.
 func Recipients(req *fsm.CeremonyRequest, targets ...api.Endpoint) error {
-	recipients, err := trust.RecipientsOf(req)
+	recipients, err := trust.VerifiedRecipients(req)
 	if err != nil {
 		return err
 	}

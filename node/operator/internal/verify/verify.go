@@ -54,8 +54,8 @@ func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string
 	}
 
 	// Collect the holders and dealers. CheckHolder compares any node's ID and key with the cluster file.
-	nodes := wire.HoldersOf(req) // the holders of the new sharing, if any
-	if len(req.Files) > 0 {      // the DKEK comes from share files, which are entered at the dealers
+	nodes := wire.PlannedHolders(req) // the holders of the new sharing, if any
+	if len(req.Files) > 0 {           // the DKEK comes from share files, which are entered at the dealers
 		nodes = append(nodes, req.Plan.Dealers...)
 	}
 	if req.Escrow != nil {
@@ -67,7 +67,7 @@ func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string
 		}
 	}
 
-	recipients, err := trust.RecipientsOf(req)
+	recipients, err := trust.VerifiedRecipients(req)
 	if err != nil {
 		return err
 	}
@@ -90,8 +90,8 @@ func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string
 // CeremonyNotEnded returns an error if a ceremony has completed or failed.
 func CeremonyNotEnded(c api.Ceremony) error {
 	if wire.HasEnded(c) {
-		return hints.With("nodectl ceremony list has those that are open",
-			fmt.Errorf("ceremony %s has ended: %s", c.ID, describe.State(c)))
+		return hints.Wrap("nodectl ceremony list has those that are open",
+			fmt.Errorf("ceremony %s has ended: %s", c.ID, describe.CeremonyState(c)))
 	}
 	return nil
 }

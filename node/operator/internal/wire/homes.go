@@ -7,9 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ImportAt returns the device that should import a wrapped key, and the names of the nodes whose devices can then hold
+// ChooseImportDevice returns the device that should import a wrapped key, and the names of the nodes whose devices can then hold
 // the key. An import wraps it again, in the format that most devices read. Both are zero if no device can import it.
-func ImportAt(devices []api.Device, keyType, blobKind string) (best api.Device, homes []string) {
+func ChooseImportDevice(devices []api.Device, keyType, blobKind string) (best api.Device, homes []string) {
 	reads := func(d api.Device, kind string) bool {
 		return slices.Contains(d.Types, keyType) && slices.Contains(d.BlobKinds, kind)
 	}

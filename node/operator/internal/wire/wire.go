@@ -20,13 +20,13 @@ func IsMember(st api.Status, id string) bool {
 	return slices.ContainsFunc(st.Members, func(m api.Member) bool { return m.ID == id })
 }
 
-// DeviceOf returns the device of a member, or zero.
-func DeviceOf(st api.Status, id string) api.Device {
-	return FirstOf(st.Devices, func(d api.Device) bool { return d.Node == id })
+// MemberDevice returns the device of a member, or zero.
+func MemberDevice(st api.Status, id string) api.Device {
+	return FindFirst(st.Devices, func(d api.Device) bool { return d.Node == id })
 }
 
-// LastDeviceOf returns the last device that left with the DKEK from the member with this ID or name, or zero.
-func LastDeviceOf(st api.Status, member string) (last api.FormerDevice) {
+// LastFormerDevice returns the last device that left with the DKEK from the member with this ID or name, or zero.
+func LastFormerDevice(st api.Status, member string) (last api.FormerDevice) {
 	for _, d := range st.DKEK.FormerDevices {
 		if (d.Node == member || d.Name == member) && d.Index > last.Index {
 			last = d
@@ -35,14 +35,14 @@ func LastDeviceOf(st api.Status, member string) (last api.FormerDevice) {
 	return last
 }
 
-// IsFilled reports whether the device of a member is ready, with the DKEK in force.
-func IsFilled(st api.Status, id string) bool {
-	d := DeviceOf(st, id)
+// IsProvisioned reports whether the device of a member is ready, with the DKEK in force.
+func IsProvisioned(st api.Status, id string) bool {
+	d := MemberDevice(st, id)
 	return d.KCV == st.DKEK.KCV && d.State == string(hsm.Ready)
 }
 
-// RekeyIsPast reports whether the replacement of a DKEK has finished a step.
-func RekeyIsPast(st api.Status, former, step string) bool {
+// IsRekeyStepDone reports whether the replacement of a DKEK has finished a step.
+func IsRekeyStepDone(st api.Status, former, step string) bool {
 	order := []string{api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire, api.RekeyDone}
 	now := st.DKEK.Rekey
 	return now != nil && now.FormerKCV == former && slices.Index(order, now.Step) > slices.Index(order, step)
@@ -52,13 +52,13 @@ func HasEnded(c api.Ceremony) bool {
 	return c.State == api.CeremonyDone || c.State == api.CeremonyFailed
 }
 
-// SignedBy reports whether a ceremony lists an approval by this key.
-func SignedBy(c api.Ceremony, fingerprint string) bool {
+// IsApprovedBy reports whether a ceremony lists an approval by this key.
+func IsApprovedBy(c api.Ceremony, fingerprint string) bool {
 	return slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == fingerprint })
 }
 
-// HoldersOf returns all nodes that would hold a share afterwards.
-func HoldersOf(o *fsm.CeremonyRequest) []dkek.Holder {
+// PlannedHolders returns all nodes that would hold a share afterwards.
+func PlannedHolders(o *fsm.CeremonyRequest) []dkek.Holder {
 	var holders []dkek.Holder
 	if o.Plan != nil {
 		holders = append(holders, o.Plan.Holders...)
@@ -69,8 +69,8 @@ func HoldersOf(o *fsm.CeremonyRequest) []dkek.Holder {
 	return holders
 }
 
-// FingerprintsIn finds the fingerprints in exported fields and slices by their type, for any kind of ceremony.
-func FingerprintsIn(v reflect.Value) (found []string) {
+// CollectFingerprints finds the fingerprints in exported fields and slices by their type, for any kind of ceremony.
+func CollectFingerprints(v reflect.Value) (found []string) {
 	if !v.IsValid() || !v.CanInterface() {
 		return nil
 	}
@@ -87,14 +87,14 @@ func FingerprintsIn(v reflect.Value) (found []string) {
 	}
 	switch v.Kind() {
 	case reflect.Pointer, reflect.Interface:
-		return FingerprintsIn(v.Elem())
+		return CollectFingerprints(v.Elem())
 	case reflect.Slice:
 		for i := range v.Len() {
-			found = append(found, FingerprintsIn(v.Index(i))...)
+			found = append(found, CollectFingerprints(v.Index(i))...)
 		}
 	case reflect.Struct:
 		for i := range v.NumField() {
-			found = append(found, FingerprintsIn(v.Field(i))...)
+			found = append(found, CollectFingerprints(v.Field(i))...)
 		}
 	}
 	return found
@@ -112,7 +112,7 @@ func VerbList(set fsm.Verbs) []api.Verb {
 	return slices.DeleteFunc(api.Verbs(), func(verb api.Verb) bool { return VerbSet([]api.Verb{verb})&set == 0 })
 }
 
-func ClientOf(r *fsm.ClientPermissions) *api.Client {
+func ToAPIClient(r *fsm.ClientPermissions) *api.Client {
 	if r == nil {
 		return nil
 	}
@@ -122,15 +122,15 @@ func ClientOf(r *fsm.ClientPermissions) *api.Client {
 	}))
 }
 
-func LimitText(l api.Limit) string {
-	if terms := LimitTerms(l); terms != "" {
+func FormatLimit(l api.Limit) string {
+	if terms := FormatLimitTerms(l); terms != "" {
 		return l.Keys + ", " + terms
 	}
 	return l.Keys
 }
 
-// LimitTerms describes the count and the hours of a limit, without its keys.
-func LimitTerms(l api.Limit) string {
+// FormatLimitTerms describes the count and the hours of a limit, without its keys.
+func FormatLimitTerms(l api.Limit) string {
 	var terms []string
 	if l.Count > 0 {
 		terms = append(terms, words.Count(int(l.Count), "use")+" in "+describe.Seconds(l.PerSeconds))
@@ -141,8 +141,8 @@ func LimitTerms(l api.Limit) string {
 	return strings.Join(terms, ", ")
 }
 
-// Restricts reports whether a limit has any effect.
-func Restricts(l api.Limit) bool { return l.Count != 0 || l.Hours != nil }
+// LimitHasEffect reports whether a limit has any effect.
+func LimitHasEffect(l api.Limit) bool { return l.Count != 0 || l.Hours != nil }
 
 // SamePolicy compares the policy of a request with one in the form that nodes give.
 func SamePolicy(want, got api.Policy) bool {
@@ -166,8 +166,8 @@ func SameRule(a, b fsm.KeyRule) bool {
 		slices.EqualFunc(a.Approvers, b.Approvers, same) && slices.EqualFunc(a.Clients, b.Clients, same)
 }
 
-// FirstOf returns the first element that fits, or zero.
-func FirstOf[T any](list []T, fits func(T) bool) (none T) {
+// FindFirst returns the first element that fits, or zero.
+func FindFirst[T any](list []T, fits func(T) bool) (none T) {
 	if i := slices.IndexFunc(list, fits); i >= 0 {
 		return list[i]
 	}
@@ -188,8 +188,8 @@ func SameSet[T ~string](have []string, want []T) bool {
 		!slices.ContainsFunc(want, func(x T) bool { return !slices.Contains(have, string(x)) })
 }
 
-// SomeOf lists up to 50 names.
-func SomeOf(names []string) string {
+// JoinTruncated lists up to 50 names.
+func JoinTruncated(names []string) string {
 	const most = 50
 	if len(names) > most {
 		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
