@@ -46,23 +46,23 @@ func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 		if !found {
 			return nil, fmt.Errorf("PKCS#1 v1.5 does not support %v", hash)
 		}
-		name, err := asn1.Marshal(oid)
+		encodedOID, err := asn1.Marshal(oid)
 		if err != nil {
 			return nil, err
 		}
-		algorithm := cvc.Append(nil, 0x30, name, []byte{0x05, 0x00})
+		algorithm := cvc.Append(nil, 0x30, encodedOID, []byte{0x05, 0x00})
 		info = cvc.Append(nil, 0x30, algorithm, cvc.Append(nil, 0x04, input))
 	}
-	filled := size - 3 - len(info)
-	if filled < 8 {
+	paddingLen := size - 3 - len(info)
+	if paddingLen < 8 {
 		return nil, errors.New("the input is too long for the key")
 	}
 	out := make([]byte, size)
 	out[1] = 1
-	for i := range filled {
+	for i := range paddingLen {
 		out[2+i] = 0xFF
 	}
-	copy(out[3+filled:], info)
+	copy(out[3+paddingLen:], info)
 	return out, nil
 }
 
@@ -84,7 +84,7 @@ func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 	block := out[:size-n-1]
 	block[len(block)-n-1] = 1
 	copy(block[len(block)-n:], salt)
-	mask(block, hash, sum)
+	mgf1XOR(block, hash, sum)
 	block[0] &= 0xFF >> (8*size - (bits - 1))
 	copy(out[len(block):], sum)
 	out[size-1] = 0xBC
@@ -93,8 +93,8 @@ func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 	return full, nil
 }
 
-// mask XORs MGF1 of a seed (RFC 8017, appendix B.2.1) over out.
-func mask(out []byte, hash crypto.Hash, seed []byte) {
+// mgf1XOR XORs MGF1 of a seed (RFC 8017, appendix B.2.1) over out.
+func mgf1XOR(out []byte, hash crypto.Hash, seed []byte) {
 	h := hash.New()
 	var counter [4]byte
 	for n := uint32(0); len(out) > 0; n++ {
@@ -111,15 +111,15 @@ func mask(out []byte, hash crypto.Hash, seed []byte) {
 // OpenPKCS1 undoes RSAES-PKCS1-v1_5 (RFC 8017, section 7.2.2): 00 02, at least 8 bytes that are
 // not zero, 00, the message. The time does not show how long the message is, or what is wrong.
 func OpenPKCS1(padded []byte) ([]byte, bool) {
-	good := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeByteEq(padded[1], 2)
-	looking, start := 1, 0
+	valid := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeByteEq(padded[1], 2)
+	searching, start := 1, 0
 	for i := 2; i < len(padded); i++ {
 		zero := subtle.ConstantTimeByteEq(padded[i], 0)
-		start = subtle.ConstantTimeSelect(looking&zero, i+1, start)
-		looking = subtle.ConstantTimeSelect(zero, 0, looking)
+		start = subtle.ConstantTimeSelect(searching&zero, i+1, start)
+		searching = subtle.ConstantTimeSelect(zero, 0, searching)
 	}
-	good &= subtle.ConstantTimeEq(int32(looking), 0) & subtle.ConstantTimeLessOrEq(2+8+1, start)
-	if good != 1 {
+	valid &= subtle.ConstantTimeEq(int32(searching), 0) & subtle.ConstantTimeLessOrEq(2+8+1, start)
+	if valid != 1 {
 		return nil, false
 	}
 	return padded[start:], true
@@ -135,18 +135,18 @@ func OpenOAEP(padded []byte, hash crypto.Hash, label []byte) ([]byte, bool) {
 	h.Write(label)
 	labelSum := h.Sum(nil)
 	seed, block := padded[1:1+n], padded[1+n:]
-	mask(seed, hash, block)
-	mask(block, hash, seed)
-	good := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeCompare(labelSum, block[:n])
+	mgf1XOR(seed, hash, block)
+	mgf1XOR(block, hash, seed)
+	valid := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeCompare(labelSum, block[:n])
 	rest := block[n:]
-	looking, bad, start := 1, 0, 0
+	searching, badPadding, start := 1, 0, 0
 	for i := range rest {
 		zero, one := subtle.ConstantTimeByteEq(rest[i], 0), subtle.ConstantTimeByteEq(rest[i], 1)
-		start = subtle.ConstantTimeSelect(looking&one, i+1, start)
-		looking = subtle.ConstantTimeSelect(one, 0, looking)
-		bad = subtle.ConstantTimeSelect(looking&^zero, 1, bad)
+		start = subtle.ConstantTimeSelect(searching&one, i+1, start)
+		searching = subtle.ConstantTimeSelect(one, 0, searching)
+		badPadding = subtle.ConstantTimeSelect(searching&^zero, 1, badPadding)
 	}
-	if good&^bad&^looking != 1 {
+	if valid&^badPadding&^searching != 1 {
 		return nil, false
 	}
 	return rest[start:], true

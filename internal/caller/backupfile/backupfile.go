@@ -28,10 +28,10 @@ type ProgressFunc func(what string) (done func())
 // Open verifies a backup file with open, which may go on reading it until closeFile is called. The bytes of a file
 // that can be read only once, as a pipe, are kept in memory.
 func Open[T any](
-	ctx context.Context, busy ProgressFunc, path string, open func(io.ReaderAt) (*T, error),
+	ctx context.Context, progress ProgressFunc, path string, open func(io.ReaderAt) (*T, error),
 ) (b *T, closeFile func(), err error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
-		b, err = readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*T, error) {
+		b, err = readBackup(ctx, progress, path, path, func(r io.Reader, _ int64) (*T, error) {
 			var content bytes.Buffer
 			if _, err := fsm.VerifyBackup(io.TeeReader(r, &content)); err != nil { // other input may have no end
 				return nil, err
@@ -45,7 +45,7 @@ func Open[T any](
 		return nil, nil, err
 	}
 	read := func(_ io.Reader, size int64) (*T, error) { return open(io.NewSectionReader(file, 0, size)) }
-	if b, err = readBackup(ctx, busy, path, path, read); err != nil {
+	if b, err = readBackup(ctx, progress, path, path, read); err != nil {
 		file.Close()
 		return nil, nil, err
 	}
@@ -53,26 +53,26 @@ func Open[T any](
 }
 
 // Verify verifies a backup without memory for the keys. Errors call the file name. See [CheckOrigin] for whose it is.
-func Verify(ctx context.Context, busy ProgressFunc, name, path string) (*fsm.BackupSummary, error) {
-	return readBackup(ctx, busy, name, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
+func Verify(ctx context.Context, progress ProgressFunc, name, path string) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, progress, name, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
 		return fsm.VerifyBackup(r)
 	})
 }
 
 // Scan is Verify that shows each key and version: see [fsm.ScanBackup].
 func Scan(
-	ctx context.Context, busy ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),
+	ctx context.Context, progress ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),
 ) (*fsm.BackupSummary, error) {
-	return readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, progress, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
 		return fsm.ScanBackup(r, key, version)
 	})
 }
 
 // ScanAllowUnsigned is like Scan, but also accepts an unsigned backup. Only a rebuild may use it.
 func ScanAllowUnsigned(
-	ctx context.Context, busy ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),
+	ctx context.Context, progress ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),
 ) (*fsm.BackupSummary, error) {
-	return readBackup(ctx, busy, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, progress, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
 		return fsm.ScanBackupOrUnsigned(r, key, version)
 	})
 }
@@ -80,12 +80,12 @@ func ScanAllowUnsigned(
 // readBackup calls read with the backup in a file, and with the size that its header declares. It tolerates line ends
 // after the backup, which editors and some transfers append.
 func readBackup[T any](
-	ctx context.Context, busy ProgressFunc, name, path string, read func(r io.Reader, size int64) (*T, error),
+	ctx context.Context, progress ProgressFunc, name, path string, read func(r io.Reader, size int64) (*T, error),
 ) (*T, error) {
-	defer busy("reading and verifying the backup")()
+	defer progress("reading and verifying the backup")()
 	return userfile.Read(ctx, path, func(file *os.File) (*T, error) {
 		var header bytes.Buffer
-		statement, err := peek(name, file, &header)
+		statement, err := readStatement(name, file, &header)
 		if err != nil {
 			return nil, err
 		}
@@ -107,8 +107,8 @@ func readBackup[T any](
 // maxLineEnds is the number of CR and LF bytes that may follow a backup.
 const maxLineEnds = 16
 
-// peek returns the unverified statement at the start of a file, and copies the bytes that it has read to header.
-func peek(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatement, error) {
+// readStatement returns the unverified statement at the start of a file, and copies the bytes that it has read to header.
+func readStatement(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatement, error) {
 	statement, err := fsm.PeekBackup(io.TeeReader(file, header))
 	if err != nil {
 		compressedErr := userfile.CheckUncompressed(name, header.Bytes())

@@ -44,10 +44,10 @@ func ComparePositions(a, b fsm.BackupStatement) int {
 	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Index, b.Index))
 }
 
-// list reads the headers of the backups in dir. The files of each cluster are ordered newest first.
-func list(dir string) (files []File, unreadable []error) {
+// listBackups reads the headers of the backups in dir. The files of each cluster are ordered newest first.
+func listBackups(dir string) (files []File, unreadable []error) {
 	files, unreadable = userfile.ReadDir(dir, ".backup", func(file *os.File) (File, error) {
-		statement, err := peek(file.Name(), file, new(bytes.Buffer))
+		statement, err := readStatement(file.Name(), file, new(bytes.Buffer))
 		return File{file.Name(), statement}, err
 	})
 	slices.SortStableFunc(files, func(a, b File) int {
@@ -78,7 +78,7 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 		return path, nil
 	}
 	const moveHint = "it may be the newest backup; to use another, name that file or move this one out of the directory"
-	files, unreadable := list(path)
+	files, unreadable := listBackups(path)
 	if unreadable != nil {
 		return "", hints.Wrap(moveHint, unreadable[0])
 	}
@@ -129,7 +129,7 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 func SubdirectoryWarnings(dir string, after int64) (warnings []string) {
 	entries, _ := os.ReadDir(dir)
 	for _, entry := range entries {
-		files, _ := list(filepath.Join(dir, entry.Name())) // none, unless the entry is a directory
+		files, _ := listBackups(filepath.Join(dir, entry.Name())) // none, unless the entry is a directory
 		for _, f := range newestPerCluster(files) {
 			if f.Time > after {
 				warnings = append(warnings, fmt.Sprintf("a newer backup in a subdirectory is not used: %v", f))
@@ -157,7 +157,7 @@ func currentClusters(candidates map[File]*fsm.BackupSummary, preferred string) (
 }
 
 // IsRebuiltFrom reports whether the cluster of b descends from another through one or more rebuilds.
-func IsRebuiltFrom(b *fsm.BackupSummary, former dkek.ClusterID) bool {
+func IsRebuiltFrom(b *fsm.BackupSummary, ancestor dkek.ClusterID) bool {
 	cluster, _ := b.State.Cluster() // every verified backup has one
-	return slices.Contains(cluster.RebuiltFrom, former)
+	return slices.Contains(cluster.RebuiltFrom, ancestor)
 }

@@ -12,12 +12,12 @@ import (
 
 // NewestCreatedAfter returns, by path, the newest backup of each cluster in dir, if it is intact and was made after the given
 // time in Unix milliseconds.
-func NewestCreatedAfter(ctx context.Context, busy ProgressFunc, dir string, after int64) map[string]*fsm.BackupSummary {
+func NewestCreatedAfter(ctx context.Context, progress ProgressFunc, dir string, after int64) map[string]*fsm.BackupSummary {
 	found := map[string]*fsm.BackupSummary{}
-	files, _ := list(dir)
+	files, _ := listBackups(dir)
 	files = slices.DeleteFunc(files, File.Unsigned) // they must not hide the newest signed backup
 	for _, f := range slices.DeleteFunc(newestPerCluster(files), func(f File) bool { return f.Time <= after }) {
-		if b, err := Verify(ctx, busy, f.Path, f.Path); err == nil {
+		if b, err := Verify(ctx, progress, f.Path, f.Path); err == nil {
 			found[f.Path] = b
 		}
 	}
@@ -25,9 +25,9 @@ func NewestCreatedAfter(ctx context.Context, busy ProgressFunc, dir string, afte
 }
 
 // OutdatedWarnings returns warnings if the backups beside path, or the cluster file, show that b is outdated. known may be nil.
-func OutdatedWarnings(ctx context.Context, busy ProgressFunc, path string, b *fsm.BackupSummary, known *client.ClusterFile) []string {
+func OutdatedWarnings(ctx context.Context, progress ProgressFunc, path string, b *fsm.BackupSummary, known *client.ClusterFile) []string {
 	var warnings []string
-	for name, other := range NewestCreatedAfter(ctx, busy, filepath.Dir(path), b.Time) {
+	for name, other := range NewestCreatedAfter(ctx, progress, filepath.Dir(path), b.Time) {
 		if other.Cluster == b.Cluster && ComparePositions(other.BackupStatement, b.BackupStatement) > 0 {
 			warnings = append(warnings, path+" is outdated: "+name+" is a newer backup")
 		} else if IsRebuiltFrom(other, b.Cluster) && !other.State.Rebuilding() {

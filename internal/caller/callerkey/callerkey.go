@@ -20,13 +20,13 @@ import (
 // MaxSize bounds a key file, in bytes.
 const MaxSize = 64 << 10
 
-const header = "age-encryption.org/v1\n" // of a file that is not armoured
+const ageHeader = "age-encryption.org/v1\n" // of a file that is not armoured
 
 func isArmoured(content []byte) bool { return bytes.HasPrefix(content, []byte(armor.Header)) }
 
 // IsAgeEncrypted tells whether a key file takes a passphrase.
 func IsAgeEncrypted(content []byte) bool {
-	return isArmoured(content) || bytes.HasPrefix(content, []byte(header))
+	return isArmoured(content) || bytes.HasPrefix(content, []byte(ageHeader))
 }
 
 // IsVisiblyEncrypted tells whether a key file takes a passphrase, whichever program has encrypted it. It returns
@@ -38,15 +38,15 @@ func IsVisiblyEncrypted(content []byte) bool {
 		return true
 	}
 	file, err := textfile.Blocks(text)
-	locked := false
+	encrypted := false
 	for _, block := range file.Blocks {
 		if strings.HasSuffix(block.Type, "PRIVATE KEY") {
-			if locked = block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != ""; !locked {
+			if encrypted = block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != ""; !encrypted {
 				return false
 			}
 		}
 	}
-	return err == nil && locked
+	return err == nil && encrypted
 }
 
 // DecryptIfNeeded returns the content of a key file as plain text, decrypted if nodectl or age has encrypted it.

@@ -27,7 +27,7 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 		return nil, err
 	}
 	defer secret.Wipe(content)
-	if rest, err := asn1.Unmarshal(content, new(asn1.RawValue)); err == nil && len(rest) == 0 && content[0] == sequence {
+	if rest, err := asn1.Unmarshal(content, new(asn1.RawValue)); err == nil && len(rest) == 0 && content[0] == derSequenceTag {
 		return nil, errors.New("there is no PEM in it, but DER or PKCS #12: openssl pkey -in FILE -out NEW converts a key")
 	}
 	file, err := textfile.Blocks(content)
@@ -44,8 +44,8 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 			return nil, err
 		}
 		defer secret.Wipe(der)
-		if what := privatekey.DescribeUnsupported(der); what != "" {
-			return nil, fmt.Errorf("a caller's key must be Ed25519 or ECDSA P-256, not %s", what)
+		if unsupported := privatekey.DescribeUnsupported(der); unsupported != "" {
+			return nil, fmt.Errorf("a caller's key must be Ed25519 or ECDSA P-256, not %s", unsupported)
 		}
 		*block = pem.Block{Type: kind, Bytes: der}
 	}

@@ -33,7 +33,7 @@ func ParsePublic(content []byte) (name string, spki []byte, err error) {
 // ssh-keygen. It returns the name in a line "# name" before the key, if there is one, and the key as
 // a SubjectPublicKeyInfo in its standard form. A file with something else than one key is refused.
 func ParseAnyPublic(content []byte) (name string, spki []byte, err error) {
-	if spki, ok := readDER(content); ok {
+	if spki, ok := parseSPKI(content); ok {
 		return "", bytes.Clone(spki), nil
 	}
 	if name, spki, err = parseText(content); err == nil && countKeys(content) > 1 {
@@ -42,53 +42,53 @@ func ParseAnyPublic(content []byte) (name string, spki []byte, err error) {
 	return name, spki, err
 }
 
-// readDER returns a SubjectPublicKeyInfo in its standard form, and whether it is one.
-func readDER(der []byte) (spki []byte, ok bool) {
+// parseSPKI returns a SubjectPublicKeyInfo in its standard form, and whether it is one.
+func parseSPKI(der []byte) (spki []byte, ok bool) {
 	spki = publickey.NormaliseSPKI(der)
 	_, err := keytype.ParsePublic(spki)
 	return spki, err == nil
 }
 
-// keyBegins matches the beginning of a key in PEM or in the line of ssh-keygen.
-var keyBegins = regexp.MustCompile(`-----BEGIN |(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
+// keyStart matches the beginning of a key in PEM or in the line of ssh-keygen.
+var keyStart = regexp.MustCompile(`-----BEGIN |(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
 
 // countKeys also counts the keys that parseText takes for a comment or for other text. They come from
 // files that were joined without a line end between them, or in different encodings.
 func countKeys(content []byte) (count int) {
-	narrow := bytes.ReplaceAll(content, []byte{0}, nil) // ASCII in UTF-16 is ASCII then
-	for _, line := range lines(narrow) {
+	withoutNULs := bytes.ReplaceAll(content, []byte{0}, nil) // ASCII in UTF-16 is ASCII then
+	for _, line := range nonBlankLines(withoutNULs) {
 		if !strings.HasPrefix(strings.TrimLeft(strings.ToValidUTF8(line, ""), "\uFEFF"), "#") { // without byte order marks
-			count += len(keyBegins.FindAllString(line, -1))
+			count += len(keyStart.FindAllString(line, -1))
 		}
 	}
 	for i := range content {
 		var value asn1.RawValue
-		if content[i] != sequence {
+		if content[i] != derSequenceTag {
 			continue
 		}
 		if _, err := asn1.Unmarshal(content[i:], &value); err != nil {
 			continue
 		}
-		if _, ok := readDER(value.FullBytes); ok {
+		if _, ok := parseSPKI(value.FullBytes); ok {
 			count++
 		}
 	}
 	return count
 }
 
-// sequence is the first byte of a key in DER.
-const sequence = 0x30
+// derSequenceTag is the first byte of a key in DER.
+const derSequenceTag = 0x30
 
 // IsPublic reports whether a file has a public key or an age recipient, and no private key.
 func IsPublic(content []byte) bool {
 	text := textfile.Plain(bytes.Clone(content))
 	defer secret.Wipe(text)
-	return publicWords.Match(text) && !privateWords.Match(text)
+	return publicMarkers.Match(text) && !privateMarkers.Match(text)
 }
 
 var (
-	publicWords  = regexp.MustCompile(`(?m)PUBLIC KEY-----|^(ssh-|ecdsa-sha2-|age1)|(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
-	privateWords = regexp.MustCompile(`(?i)PRIVATE KEY|AGE-SECRET-KEY|AGE-PLUGIN|age-encryption|AGE ENCRYPTED`)
+	publicMarkers  = regexp.MustCompile(`(?m)PUBLIC KEY-----|^(ssh-|ecdsa-sha2-|age1)|(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
+	privateMarkers = regexp.MustCompile(`(?i)PRIVATE KEY|AGE-SECRET-KEY|AGE-PLUGIN|age-encryption|AGE ENCRYPTED`)
 )
 
 // parseText reads the first key of a text, and refuses others in the same encoding.
@@ -97,17 +97,17 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	if err != nil {
 		return "", nil, err
 	}
-	others := lines(file.Before)
-	if len(others) > 0 {
-		if text, found := strings.CutPrefix(others[0], "#"); found {
+	leadingLines := nonBlankLines(file.Before)
+	if len(leadingLines) > 0 {
+		if text, found := strings.CutPrefix(leadingLines[0], "#"); found {
 			name = strings.TrimSpace(text)
 		}
 	}
 	if len(file.Blocks) == 0 {
-		spki, err = parseLine(others)
+		spki, err = parseSSHKey(leadingLines)
 		return name, spki, err
 	}
-	for _, line := range append(others, lines(file.After)...) {
+	for _, line := range append(leadingLines, nonBlankLines(file.After)...) {
 		if _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line)); err == nil {
 			return "", nil, fmt.Errorf("holds %s and the key of ssh-keygen: give each key in a file of its own", file.DescribeTypes())
 		}
@@ -118,7 +118,7 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	block := file.Blocks[0]
 	switch {
 	case block.Type == "PUBLIC KEY":
-		if spki, ok := readDER(block.Bytes); ok {
+		if spki, ok := parseSPKI(block.Bytes); ok {
 			return name, spki, nil
 		}
 		return "", nil, errors.New("not a public key that can be read")
@@ -137,8 +137,8 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY", file.DescribeTypes())
 }
 
-// parseLine reads the public key of ssh-keygen, which is one line. The options that it has in authorized_keys are ignored.
-func parseLine(lines []string) (spki []byte, err error) {
+// parseSSHKey reads the public key of ssh-keygen, which is one line. The options that it has in authorized_keys are ignored.
+func parseSSHKey(lines []string) (spki []byte, err error) {
 	for _, line := range lines {
 		if strings.HasPrefix(line, "#") {
 			continue
@@ -170,8 +170,8 @@ func parseLine(lines []string) (spki []byte, err error) {
 	return spki, nil
 }
 
-// lines returns the lines that are not blank, without blanks around them.
-func lines(text []byte) (all []string) {
+// nonBlankLines returns the lines that are not blank, without blanks around them.
+func nonBlankLines(text []byte) (all []string) {
 	for line := range strings.Lines(string(text)) {
 		if line = strings.TrimSpace(line); line != "" {
 			all = append(all, line)

@@ -23,19 +23,19 @@ func OpenAgentKey(ctx context.Context, name string, content []byte, config clien
 		config.Name = strings.TrimSpace(strings.TrimPrefix(name, agentPrefix))
 		return client.OpenSSHAgentKey(ctx, config)
 	}
-	const private = "name the file with the private half: mostly it has the same name, without .pub"
+	const privateKeyHint = "name the file with the private half: mostly it has the same name, without .pub"
 	_, spki, err := ParsePublic(content)
 	if err == nil {
 		config.Public, err = x509.ParsePKIXPublicKey(spki)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: not a private key, but a PUBLIC KEY: %w", name,
-			&client.SSHAgentError{Err: fmt.Errorf("the file names none of its keys: %w", err), Hint: private + ". Or name one Ed25519 or P-256 key"})
+			&client.SSHAgentError{Err: fmt.Errorf("the file names none of its keys: %w", err), Hint: privateKeyHint + ". Or name one Ed25519 or P-256 key"})
 	}
 	key, err := client.OpenSSHAgentKey(ctx, config)
-	var failed *client.SSHAgentError
-	if errors.As(err, &failed) {
-		failed.Hint = private + ". For a key in ssh-agent: " + failed.Hint
+	var agentErr *client.SSHAgentError
+	if errors.As(err, &agentErr) {
+		agentErr.Hint = privateKeyHint + ". For a key in ssh-agent: " + agentErr.Hint
 		return nil, fmt.Errorf("%s: not a private key, but a PUBLIC KEY: %w", name, err)
 	}
 	return key, err

@@ -11,15 +11,15 @@ import (
 
 // OutdatedWarning returns a warning if the files at hand show that f has been superseded, or else "". It examines the escrow
 // files and backups beside f, and the backups in dirs. successor is the ID of the cluster that replaced f's, if known.
-func (f File) OutdatedWarning(ctx context.Context, busy backupfile.ProgressFunc, successor string, dirs ...string) string {
+func (f File) OutdatedWarning(ctx context.Context, progress backupfile.ProgressFunc, successor string, dirs ...string) string {
 	const newerDKEK = "%s is outdated: %s is for the newer DKEK %s; " +
 		"check your file of that DKEK, and keep this one for the backups that need it"
 	files, _ := List(filepath.Dir(f.Path))
-	related := relatedClusters(append(files, f), f.cluster(), successor)
+	related := relatedClusters(append(files, f), f.clusterID(), successor)
 	newest := f
 	for _, other := range files {
 		isNewer := other.Time > newest.Time || (other.Time == newest.Time && other.PersonName == f.PersonName)
-		if isNewer && related[other.cluster()] {
+		if isNewer && related[other.clusterID()] {
 			newest = other
 		}
 	}
@@ -27,7 +27,7 @@ func (f File) OutdatedWarning(ctx context.Context, busy backupfile.ProgressFunc,
 		return fmt.Sprintf(newerDKEK, f.Path, newest.Path, newest.KCV())
 	}
 	for _, dir := range slices.Compact(append(dirs, filepath.Dir(f.Path))) {
-		for path, b := range backupfile.NewestCreatedAfter(ctx, busy, dir, f.Time) {
+		for path, b := range backupfile.NewestCreatedAfter(ctx, progress, dir, f.Time) {
 			isRelated := related[b.Cluster.String()] || backupfile.IsRebuiltFrom(b, f.Sharing.Plan.Cluster)
 			proven, hasDKEK := b.State.ProvenSharing()
 			// Until the rewrap, a backup records the new DKEK but requires the former one, so neither is outdated.

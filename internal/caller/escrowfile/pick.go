@@ -23,7 +23,7 @@ func PreferSharing(hash string) Preference {
 func PreferDKEK(kcv string) Preference { return func(f File) bool { return f.KCV() == kcv } }
 
 // PreferCluster prefers the files that the cluster with this ID has written.
-func PreferCluster(id string) Preference { return func(f File) bool { return f.cluster() == id } }
+func PreferCluster(id string) Preference { return func(f File) bool { return f.clusterID() == id } }
 
 // PreferHolders prefers the files of escrows in which all these people have a share.
 func PreferHolders(people []string) Preference {
@@ -35,8 +35,8 @@ func PreferHolders(people []string) Preference {
 // PreferEncryptedTo prefers the files that are encrypted to one of keys.
 func PreferEncryptedTo(keys []*age.X25519Identity) Preference {
 	return func(f File) bool {
-		opens := func(k *age.X25519Identity) bool { return k.Recipient().String() == f.Person().Recipient }
-		return slices.ContainsFunc(keys, opens)
+		decrypts := func(k *age.X25519Identity) bool { return k.Recipient().String() == f.Person().Recipient }
+		return slices.ContainsFunc(keys, decrypts)
 	}
 }
 
@@ -74,8 +74,8 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 			files = slices.DeleteFunc(files, func(f File) bool { return !prefers(f) })
 		}
 	}
-	related := relatedClusters(all, files[0].cluster())
-	if i := slices.IndexFunc(files, func(f File) bool { return !related[f.cluster()] }); i >= 0 {
+	related := relatedClusters(all, files[0].clusterID())
+	if i := slices.IndexFunc(files, func(f File) bool { return !related[f.clusterID()] }); i >= 0 {
 		return File{}, hints.Wrap("name the file to use; nodectl dkek check shows the cluster of each",
 			fmt.Errorf("%s has escrow files of several clusters, such as %v and %v", dir, files[0], files[i]))
 	}
@@ -83,7 +83,7 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 	return files[0], nil
 }
 
-func (f File) cluster() string { return f.Sharing.Plan.Cluster.String() }
+func (f File) clusterID() string { return f.Sharing.Plan.Cluster.String() }
 
 // relatedClusters returns the given cluster IDs and those that files link to them. A rebuild changes the ID but not
 // the DKEK, and a rekey does the opposite, so the links lead through any sequence of both.
@@ -95,8 +95,8 @@ func relatedClusters(files []File, ids ...string) map[string]bool {
 	for known := 0; known < len(clusters)+len(dkeks); {
 		known = len(clusters) + len(dkeks)
 		for _, f := range files {
-			if clusters[f.cluster()] || dkeks[f.KCV()] {
-				clusters[f.cluster()], dkeks[f.KCV()] = true, true
+			if clusters[f.clusterID()] || dkeks[f.KCV()] {
+				clusters[f.clusterID()], dkeks[f.KCV()] = true, true
 			}
 		}
 	}

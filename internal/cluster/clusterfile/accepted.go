@@ -23,7 +23,7 @@ type acceptedFile struct {
 // ReadAccepted returns the accepted members of the cluster file at path, whose content is cluster. Before the
 // first new member, these are all of its members. If the list cannot be read, there are none.
 func ReadAccepted(path string, cluster api.Cluster) []api.Endpoint {
-	content, err := os.ReadFile(beside(path, acceptedSuffix))
+	content, err := os.ReadFile(sidecarPath(path, acceptedSuffix))
 	if errors.Is(err, fs.ErrNotExist) {
 		return slices.Clone(cluster.Members)
 	}

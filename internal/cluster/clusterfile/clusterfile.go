@@ -21,7 +21,7 @@ func Write[T any](clusterPath, suffix string, value T) error {
 	if err != nil {
 		return err
 	}
-	file, err := atomicfile.Create(beside(clusterPath, suffix), atomicfile.Options{Mode: 0o600, ReferencePath: clusterPath})
+	file, err := atomicfile.Create(sidecarPath(clusterPath, suffix), atomicfile.Options{Mode: 0o600, ReferencePath: clusterPath})
 	if err != nil {
 		return err
 	}
@@ -32,9 +32,9 @@ func Write[T any](clusterPath, suffix string, value T) error {
 	return file.Commit()
 }
 
-// beside returns the path of a file that belongs to a cluster file. For a link it lies beside the target, so that all
+// sidecarPath returns the path of a file that belongs to a cluster file. For a link it lies beside the target, so that all
 // who see a new member also see that it is not accepted. A file that already lies beside the link stays in use.
-func beside(clusterPath, suffix string) string {
+func sidecarPath(clusterPath, suffix string) string {
 	target, err := atomicfile.Resolve(clusterPath)
 	if _, statErr := os.Lstat(clusterPath + suffix); err != nil || statErr == nil {
 		return clusterPath + suffix

@@ -19,7 +19,7 @@ func DetachSymlink(path string) (target string, err error) {
 		return "", err
 	}
 	for _, suffix := range []string{acceptedSuffix, pendingSuffix} {
-		if err := copyPrivate(beside(path, suffix), path+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err := copyPrivate(sidecarPath(path, suffix), path+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return "", err
 		}
 	}

@@ -34,7 +34,7 @@ type pendingFile struct {
 
 // ReadPending returns what is pending for the cluster file at path, whose content is cluster.
 func ReadPending(path string, cluster api.Cluster) (Pending, error) {
-	content, err := os.ReadFile(beside(path, pendingSuffix))
+	content, err := os.ReadFile(sidecarPath(path, pendingSuffix))
 	if errors.Is(err, fs.ErrNotExist) {
 		return Pending{}, nil
 	}
@@ -44,7 +44,7 @@ func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 	var file pendingFile
 	switch {
 	case textfile.JSON(content, &file, true) != nil || file.Format != format:
-		return Pending{}, fmt.Errorf("%s is damaged: nodectl cluster refresh removes it", beside(path, pendingSuffix))
+		return Pending{}, fmt.Errorf("%s is damaged: nodectl cluster refresh removes it", sidecarPath(path, pendingSuffix))
 	case file.Cluster != cluster.ID:
 		return Pending{}, nil
 	case file.List != cluster.Version(): // somebody has replaced the cluster file, perhaps to get rid of a stolen key
@@ -74,5 +74,5 @@ func (p Pending) replace(path string, cluster api.Cluster) error {
 	if len(p.Unconfirmed) > 0 || len(p.Dropped) > 0 || p.Announced != "" {
 		return Write(path, pendingSuffix, pendingFile{format, cluster.ID, cluster.Version(), p})
 	}
-	return os.Remove(beside(path, pendingSuffix))
+	return os.Remove(sidecarPath(path, pendingSuffix))
 }

@@ -20,8 +20,8 @@ func Wrap(hint string, err error) error { return &Error{Cause: err, Hint: hint} 
 
 // WrapIfCode adds a hint to a refusal with this code, if the node gave none.
 func WrapIfCode(code api.Code, hint string, err error) error {
-	var said *api.Error
-	if errors.As(err, &said) && said.Code == code && said.Hint == "" {
+	var apiErr *api.Error
+	if errors.As(err, &apiErr) && apiErr.Code == code && apiErr.Hint == "" {
 		return Wrap(hint, err)
 	}
 	return err

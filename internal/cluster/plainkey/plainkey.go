@@ -43,7 +43,7 @@ func New(private any) (Key, error) {
 	if p, copied := private.(*mldsa.PrivateKey); copied {
 		*p = mldsa.PrivateKey{}
 	}
-	return of(converted)
+	return identifyOrWipe(converted)
 }
 
 // Borrow is New for a key that stays the caller's, and must be of the type want, if that is set. It also takes a
@@ -91,8 +91,8 @@ func convert(private crypto.PrivateKey) (keyblob.PrivateKey, error) {
 	return nil, fmt.Errorf("%w: it is no key of RSA, ECDSA, Ed25519 or ML-DSA", ErrUnsupported)
 }
 
-// of wipes a key that it refuses.
-func of(private keyblob.PrivateKey) (k Key, err error) {
+// identifyOrWipe wipes a key that it refuses.
+func identifyOrWipe(private keyblob.PrivateKey) (k Key, err error) {
 	if k, err = identify(private); err != nil {
 		private.Wipe()
 	}
@@ -128,7 +128,7 @@ func Wipe(keys ...Key) {
 }
 
 // Seal encrypts keys to the recipient of the ceremony whose request has this hash.
-func Seal(to dkek.PublicKey, open dkek.Hash, keys []Key) ([]byte, error) {
+func Seal(to dkek.PublicKey, requestHash dkek.Hash, keys []Key) ([]byte, error) {
 	parts, size := make([][]byte, len(keys)), 0
 	for i, k := range keys {
 		var err error
@@ -138,25 +138,25 @@ func Seal(to dkek.PublicKey, open dkek.Hash, keys []Key) ([]byte, error) {
 		defer secret.Wipe(parts[i])
 		size += 2 + len(parts[i])
 	}
-	all := secret.New(size)
-	defer all.Wipe()
-	all.With(func(p []byte) {
+	plaintext := secret.New(size)
+	defer plaintext.Wipe()
+	plaintext.With(func(p []byte) {
 		for _, part := range parts {
 			binary.BigEndian.PutUint16(p, uint16(len(part)))
 			p = p[2+copy(p[2:], part):]
 		}
 	})
-	return to.SealImport(open, all)
+	return to.SealImport(requestHash, plaintext)
 }
 
 // Open reverses Seal for keys of one type. The caller wipes them.
-func Open(with *dkek.RecipientKey, open dkek.Hash, sealed []byte, keyType hsm.KeyType) (keys []Key, err error) {
-	all, err := with.OpenImport(open, sealed)
+func Open(recipient *dkek.RecipientKey, requestHash dkek.Hash, sealed []byte, keyType hsm.KeyType) (keys []Key, err error) {
+	plaintext, err := recipient.OpenImport(requestHash, sealed)
 	if err != nil {
 		return nil, errors.New("the keys are not encrypted to this node for this ceremony")
 	}
-	defer all.Wipe()
-	all.With(func(p []byte) { keys, err = parse(p, keyType) })
+	defer plaintext.Wipe()
+	plaintext.With(func(p []byte) { keys, err = parseKeys(p, keyType) })
 	if err != nil {
 		Wipe(keys...)
 		return nil, err
@@ -164,8 +164,8 @@ func Open(with *dkek.RecipientKey, open dkek.Hash, sealed []byte, keyType hsm.Ke
 	return keys, nil
 }
 
-// parse also returns the keys that it has read before an error.
-func parse(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
+// parseKeys also returns the keys that it has read before an error.
+func parseKeys(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
 	for len(p) > 0 {
 		if len(p) < 2 || len(p) < 2+int(binary.BigEndian.Uint16(p)) {
 			return keys, errors.New("the last key is cut off")
@@ -175,7 +175,7 @@ func parse(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
 		if err != nil {
 			return keys, err
 		}
-		k, err := of(private)
+		k, err := identifyOrWipe(private)
 		if err != nil {
 			return keys, err
 		}

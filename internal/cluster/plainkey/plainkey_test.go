@@ -48,7 +48,7 @@ func FuzzParse(f *testing.F) {
 	f.Add(append([]byte("\x00\x30\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20"), make([]byte, 32)...))
 	f.Fuzz(func(t *testing.T, plain []byte) {
 		for _, keyType := range []hsm.KeyType{hsm.AES128, hsm.Ed25519, hsm.ECDSAP256, hsm.RSA2048, "unknown"} {
-			keys, err := parse(plain, keyType)
+			keys, err := parseKeys(plain, keyType)
 			for _, k := range keys {
 				if err == nil && k.Type != keyType {
 					t.Errorf("a key of type %s among those of %s", k.Type, keyType)

@@ -117,7 +117,7 @@ func DecodeCanonical[T any](content []byte, into T) error {
 	if err := textfile.JSON(content, into, true); err != nil {
 		return err
 	}
-	if again, err := json.Marshal(into); err != nil || !bytes.Equal(again, content) {
+	if canonical, err := json.Marshal(into); err != nil || !bytes.Equal(canonical, content) {
 		return errors.New("it is not in the canonical form")
 	}
 	return nil
@@ -139,20 +139,20 @@ func Parse(content []byte) (*Document, error) {
 		return nil, fmt.Errorf("the plan has %d steps, and the limit is %d", len(d.Steps), MaxSteps)
 	case lifetime < time.Minute || lifetime > MaxLifetime:
 		return nil, fmt.Errorf("a plan must last from a minute to %s", words.Duration(MaxLifetime))
-	case !isLine(d.Intention) || !isLine(d.Reason):
-		return nil, fmt.Errorf("a plan's reason and intention must each be one line of at most %d bytes", maxText)
+	case !isShortLine(d.Intention) || !isShortLine(d.Reason):
+		return nil, fmt.Errorf("a plan's reason and intention must each be one line of at most %d bytes", maxTextLen)
 	}
 	return d, checkMembers(d.Members)
 }
 
-// maxText leaves room for the plan and the step in the reason of a ceremony.
-const maxText = fsm.MaxReasonLen - 128
+// maxTextLen leaves room for the plan and the step in the reason of a ceremony.
+const maxTextLen = fsm.MaxReasonLen - 128
 
-func isLine(text string) bool { return len(text) <= maxText && api.OneLine(text) == text }
+func isShortLine(text string) bool { return len(text) <= maxTextLen && api.OneLine(text) == text }
 
 func checkMembers(members []Member) error {
-	if most := fsm.MaxVoters + fsm.MaxNonvoters; len(members) == 0 || len(members) > most {
-		return fmt.Errorf("a plan must have from 1 to %d members", most)
+	if limit := fsm.MaxVoters + fsm.MaxNonvoters; len(members) == 0 || len(members) > limit {
+		return fmt.Errorf("a plan must have from 1 to %d members", limit)
 	}
 	for i, m := range members {
 		if fsm.ValidateName(m.Name) != nil || len(m.ID) != 32 || len(m.Fingerprint) != 64 ||

@@ -28,10 +28,10 @@ import (
 // MaxSet is the most entries that a JWK set may have.
 const MaxSet = 100
 
-// ed25519Digits is the length of such a key in base64. The library pads or cuts one of another length.
-const ed25519Digits = 43
+// ed25519Base64Len is the length of such a key in base64. The library pads or cuts one of another length.
+const ed25519Base64Len = 43
 
-const wanted = "want RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
+const typesHint = "want RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
 
 // Key is a key of an issuer.
 type Key struct {
@@ -83,8 +83,8 @@ func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 		}
 	}
 	if len(keys) == 0 {
-		why := cmp.Or(strings.Join(skipped, "; "), wanted)
-		return nil, skipped, errors.New("the JWK set has no public key for signatures: " + why)
+		reason := cmp.Or(strings.Join(skipped, "; "), typesHint)
+		return nil, skipped, errors.New("the JWK set has no public key for signatures: " + reason)
 	}
 	return keys, skipped, nil
 }
@@ -103,27 +103,27 @@ func parseJWK(entry []byte) (Key, error) {
 	case k.Use != "" && k.Use != "sig" && k.Use != "jwt-svid": // the last is SPIFFE's
 		return key, fmt.Errorf("its use is %.20q, not sig", k.Use)
 	case k.Kty != "RSA" && (k.Kty != "EC" || size == 0) && (k.Kty != "OKP" || k.Crv != "Ed25519"):
-		return key, fmt.Errorf("its type is %.20q: %s", strings.TrimSpace(k.Kty+" "+k.Crv), wanted)
+		return key, fmt.Errorf("its type is %.20q: %s", strings.TrimSpace(k.Kty+" "+k.Crv), typesHint)
 	}
 	fields := map[string]string{"kty": k.Kty, "crv": k.Crv,
-		"n": canonical(k.N, 0), "e": canonical(k.E, 0), "x": canonical(k.X, size), "y": canonical(k.Y, size)}
+		"n": canonicalNumber(k.N, 0), "e": canonicalNumber(k.E, 0), "x": canonicalNumber(k.X, size), "y": canonicalNumber(k.Y, size)}
 	maps.DeleteFunc(fields, func(_, value string) bool { return value == "" })
 	entry, _ = json.Marshal(fields) // strings cannot fail
 	var parsed jose.JSONWebKey
-	if parsed.UnmarshalJSON(entry) != nil || k.Kty == "OKP" && len(fields["x"]) != ed25519Digits {
+	if parsed.UnmarshalJSON(entry) != nil || k.Kty == "OKP" && len(fields["x"]) != ed25519Base64Len {
 		return key, errors.New("its numbers (n and e, or x and y) are missing or damaged")
 	}
 	if key.Public = parsed.Key; !Supported(key.Public) {
-		return key, errors.New("its size or exponent is not supported: " + wanted)
+		return key, errors.New("its size or exponent is not supported: " + typesHint)
 	}
 	return key, nil
 }
 
 var toBase64URL = strings.NewReplacer("+", "-", "/", "_", "=", "")
 
-// canonical rewrites a number as RFC 7518 wants it, with size bytes unless that is 0, or returns "". Issuers also
+// canonicalNumber rewrites a number as RFC 7518 wants it, with size bytes unless that is 0, or returns "". Issuers also
 // publish padding, the other alphabet of base64, and coordinates with too few or too many leading zeros.
-func canonical(number string, size int) string {
+func canonicalNumber(number string, size int) string {
 	raw, err := base64.RawURLEncoding.DecodeString(toBase64URL.Replace(number))
 	if err != nil {
 		return ""
@@ -158,7 +158,7 @@ func parsePEM(content []byte) (keys []Key, err error) {
 			return nil, fmt.Errorf("PEM block %d is neither a public key nor a certificate", i+1)
 		}
 		if err != nil || !Supported(key.Public) {
-			return nil, fmt.Errorf("PEM block %d is damaged or has another type of key: %s", i+1, wanted)
+			return nil, fmt.Errorf("PEM block %d is damaged or has another type of key: %s", i+1, typesHint)
 		}
 		keys = append(keys, key)
 	}

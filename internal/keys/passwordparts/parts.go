@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// size is the length of a password and of a share value in bytes.
-const size = 8
+// valueSize is the length of a password and of a share value in bytes.
+const valueSize = 8
 
 // Max is how many custodians there can be.
 const Max = 255
@@ -29,24 +29,24 @@ type Parts struct {
 func (p *Parts) Add(text *secret.Bytes) error {
 	var err error
 	text.With(func(text []byte) {
-		var read part
-		if read, err = p.read(text); err != nil {
+		var parsed part
+		if parsed, err = p.parsePart(text); err != nil {
 			return
 		}
-		if read.lines < len(Labels) {
-			err = fmt.Errorf("the %s is missing", names[read.lines])
+		if parsed.lines < len(Labels) {
+			err = fmt.Errorf("the %s is missing", lineNames[parsed.lines])
 			return
 		}
-		value := secret.New(size)
-		value.With(func(b []byte) { binary.BigEndian.PutUint64(b, read.value) })
-		p.prime, p.ids, p.values = read.prime, append(p.ids, read.id), append(p.values, value)
+		value := secret.New(valueSize)
+		value.With(func(b []byte) { binary.BigEndian.PutUint64(b, parsed.value) })
+		p.prime, p.ids, p.values = parsed.prime, append(p.ids, parsed.id), append(p.values, value)
 	})
 	return err
 }
 
 // Check returns an error if [Add] would refuse the lines that were typed so far.
 func (p *Parts) Check(typed []byte) error {
-	_, err := p.read(typed)
+	_, err := p.parsePart(typed)
 	return err
 }
 
@@ -61,17 +61,17 @@ func (p *Parts) SamePassword(others *Parts) bool { return p.prime == others.prim
 // then does not open its file. Before version 0.16 it also made passwords that are larger than the
 // prime. Their parts give the rest of a division by the prime.
 func (p *Parts) Passwords() []*secret.Bytes {
-	rest := secret.New(size)
-	passwords := []*secret.Bytes{rest}
-	rest.With(func(sum []byte) {
+	remainder := secret.New(valueSize)
+	passwords := []*secret.Bytes{remainder}
+	remainder.With(func(sum []byte) {
 		for i, value := range p.values {
 			value.With(func(y []byte) {
-				term := p.prime.times(binary.BigEndian.Uint64(y), p.prime.weight(p.ids, i))
-				binary.BigEndian.PutUint64(sum, p.prime.plus(binary.BigEndian.Uint64(sum), term))
+				term := p.prime.mul(binary.BigEndian.Uint64(y), p.prime.lagrangeCoefficient(p.ids, i))
+				binary.BigEndian.PutUint64(sum, p.prime.add(binary.BigEndian.Uint64(sum), term))
 			})
 		}
 		if larger := binary.BigEndian.Uint64(sum) + uint64(p.prime); larger >= uint64(p.prime) { // no overflow
-			other := secret.New(size)
+			other := secret.New(valueSize)
 			other.With(func(b []byte) { binary.BigEndian.PutUint64(b, larger) })
 			passwords = append(passwords, other)
 		}
@@ -86,4 +86,4 @@ func (p *Parts) Wipe() {
 	}
 }
 
-func (p *Parts) has(id uint64) bool { return slices.Contains(p.ids, id) }
+func (p *Parts) hasID(id uint64) bool { return slices.Contains(p.ids, id) }

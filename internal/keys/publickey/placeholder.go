@@ -28,18 +28,18 @@ func ReplaceSPKI(tbs, spki []byte) (rewritten, previous []byte, err error) {
 	if _, err := asn1.Unmarshal(tbs, &fields); err != nil {
 		return nil, nil, err
 	}
-	var at int
+	var spkiIndex int
 	switch {
 	case len(fields) == 4: // a request
-		at = 2
+		spkiIndex = 2
 	case len(fields) > 5 && fields[0].Class == asn1.ClassUniversal: // a version 1 certificate omits its version
-		at = 5
+		spkiIndex = 5
 	case len(fields) > 6:
-		at = 6
+		spkiIndex = 6
 	default:
 		return nil, nil, errors.New("neither a certificate nor a request")
 	}
-	previous, fields[at].FullBytes = fields[at].FullBytes, spki
+	previous, fields[spkiIndex].FullBytes = fields[spkiIndex].FullBytes, spki
 	rewritten, err = asn1.Marshal(fields)
 	return rewritten, previous, err
 }

@@ -11,8 +11,8 @@ import (
 	"syscall"
 )
 
-// maxNameInTemporary keeps the name of a temporary file within the 255 bytes that file systems allow.
-const maxNameInTemporary = 220
+// maxTempBaseLen keeps the name of a temporary file within the 255 bytes that file systems allow.
+const maxTempBaseLen = 220
 
 // Options say how a file is replaced.
 type Options struct {
@@ -45,42 +45,42 @@ func Create(path string, o Options) (*File, error) {
 	if old != nil && !old.Mode().IsRegular() {
 		return nil, &fs.PathError{Op: "replace", Path: path, Err: errors.New("not a regular file")}
 	}
-	folder, name := filepath.Split(target)
-	name = strings.ToValidUTF8(name[:min(len(name), maxNameInTemporary)], "")
-	beside := folder + cmp.Or(o.TempName, "."+name+"."+rand.Text()+".new")
+	dir, name := filepath.Split(target)
+	name = strings.ToValidUTF8(name[:min(len(name), maxTempBaseLen)], "")
+	tempPath := dir + cmp.Or(o.TempName, "."+name+"."+rand.Text()+".new")
 	if o.TempName != "" {
-		syscall.Unlink(beside) // left by a crash
+		syscall.Unlink(tempPath) // left by a crash
 	}
-	file, err := openFile(beside, os.O_RDWR|os.O_CREATE|os.O_EXCL, o.Mode)
+	file, err := openFile(tempPath, os.O_RDWR|os.O_CREATE|os.O_EXCL, o.Mode)
 	if err != nil {
 		return nil, explainCreate(path, target, err)
 	}
 	f := &File{file, path, target}
-	if like, err := os.Stat(o.ReferencePath); err == nil {
-		f.giveTo(OwnerOf(like))
-		f.setAccess(o.ReferencePath, OwnerOf(like).Group, like.Mode().Perm())
+	if reference, err := os.Stat(o.ReferencePath); err == nil {
+		f.setOwner(OwnerOf(reference))
+		f.setAccess(o.ReferencePath, OwnerOf(reference).Group, reference.Mode().Perm())
 	} else if old != nil {
-		f.inherit(old, o.Mode&0o077 == 0)
+		f.inheritAttributes(old, o.Mode&0o077 == 0)
 	}
 	return f, nil
 }
 
-// inherit takes over the owner, the mode and the ACL of the old file, where that is possible and safe.
-func (f *File) inherit(old fs.FileInfo, private bool) {
+// inheritAttributes takes over the owner, the mode and the ACL of the old file, where that is possible and safe.
+func (f *File) inheritAttributes(old fs.FileInfo, private bool) {
 	owner, mode := OwnerOf(old), old.Mode().Perm()
-	shared := fs.ModeSticky // the bits of a folder in which another user may have made the file in order to get ours
+	sharedDirBits := fs.ModeSticky // the bits of a folder in which another user may have made the file in order to get ours
 	if private {
-		mode, shared = mode&0o600|0o400, shared|0o022
+		mode, sharedDirBits = mode&0o600|0o400, sharedDirBits|0o022
 	}
-	if isForeign(old) {
-		folder, err := os.Stat(filepath.Dir(f.target))
-		if err != nil || folder.Mode()&shared != 0 && OwnerOf(folder).User != owner.User {
+	if hasUntrustedOwner(old) {
+		dir, err := os.Stat(filepath.Dir(f.target))
+		if err != nil || dir.Mode()&sharedDirBits != 0 && OwnerOf(dir).User != owner.User {
 			return
 		}
 	}
 	fromMktemp := old.Size() == 0 && mode == 0o600 // nobody has chosen that mode
 	// Under another owner, a narrow mode would lock the file's readers out.
-	if kept := f.giveTo(owner); (kept || mode&0o004 != 0) && !fromMktemp {
+	if ownerSet := f.setOwner(owner); (ownerSet || mode&0o004 != 0) && !fromMktemp {
 		f.setAccess(f.target, owner.Group, mode)
 	}
 }
@@ -106,8 +106,8 @@ func (f *File) setAccess(source string, sourceGroup int, mode fs.FileMode) {
 	f.Chmod(mode) // fails only on file systems without modes
 }
 
-// giveTo sets the group separately, since its members may do that. It reports whether both are set.
-func (f *File) giveTo(o Owner) bool {
+// setOwner sets the group separately, since its members may do that. It reports whether both are set.
+func (f *File) setOwner(o Owner) bool {
 	if info, err := f.Stat(); err == nil && OwnerOf(info) == o { // some sandboxes kill a process that calls chown
 		return true
 	}

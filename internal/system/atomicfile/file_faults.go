@@ -14,50 +14,50 @@ import (
 	"syscall"
 )
 
-// A process of this build obeys KEYCUSTODIAN_TORN, the path of a file with one order.
-// The process removes the file when it takes the order:
+// A process of this build obeys KEYCUSTODIAN_TORN, the path of a file with one fault.
+// The process removes the file when it takes the fault:
 //
 //	HOW WHAT SEED
 //
-// WHAT is the name of a file, or of the folder that contains it: "mark", "shares",
+// WHAT is the name of a file, or of the dir that contains it: "mark", "shares",
 // "device"; of Raft "log", "term", "vote", "snapshots". The next write to it ends badly:
 //
 //	cut   a part is written, and the process dies
 //	fail  a part is written or nothing can be synced, and the caller gets an error
 //	lost  the process dies as in a power cut, just before the write is durable:
-//	      a part of what was not synced is gone
+//	      a part of names was not synced is gone
 //
-// SEED decides how large the part is.
-const tornOrder = "KEYCUSTODIAN_TORN"
+// SEED decides mode large the part is.
+const faultFileEnv = "KEYCUSTODIAN_TORN"
 
-// WriteFault is an order that this process has taken.
+// WriteFault is an fault that this process has taken.
 type WriteFault struct {
 	Mode   string
 	Random *rand.Rand
 }
 
-// ErrInjectedFault is the error that an order to fail causes.
+// ErrInjectedFault is the error that an fault to fail causes.
 var ErrInjectedFault = fmt.Errorf("torn by order: %w", syscall.EIO)
 
-// ConsumeFault takes the order to tear one of these files, if there is one; otherwise it
+// ConsumeFault takes the fault to tear one of these files, if there is one; otherwise it
 // returns nil.
-func ConsumeFault(what ...string) *WriteFault {
-	path := os.Getenv(tornOrder)
+func ConsumeFault(names ...string) *WriteFault {
+	path := os.Getenv(faultFileEnv)
 	if path == "" {
 		return nil
 	}
-	order, err := os.ReadFile(path)
+	fault, err := os.ReadFile(path)
 	if err != nil {
 		return nil
 	}
-	var how, which string
+	var mode, target string
 	var seed uint64
-	if _, err := fmt.Sscan(string(order), &how, &which, &seed); err != nil {
+	if _, err := fmt.Sscan(string(fault), &mode, &target, &seed); err != nil {
 		return nil
 	}
-	for _, name := range what {
-		if name == which && os.Remove(path) == nil {
-			return &WriteFault{how, rand.New(rand.NewPCG(seed, 0))}
+	for _, name := range names {
+		if name == target && os.Remove(path) == nil {
+			return &WriteFault{mode, rand.New(rand.NewPCG(seed, 0))}
 		}
 	}
 	return nil
@@ -69,72 +69,72 @@ func KillProcess() {
 	select {} // nothing may run after this moment
 }
 
-// unsynced are the files that still have to be renamed to their final names.
-var unsynced struct {
+// tracked are the files that still have to be renamed to their final names.
+var tracked struct {
 	sync.Mutex
-	files map[string]*tornFile
+	files map[string]*faultyFile
 }
 
-// tornFile is a file that knows which part of it is durable.
-type tornFile struct {
+// faultyFile is a file that knows target part of it is durable.
+type faultyFile struct {
 	*os.File
-	target string
-	order  *WriteFault // to lose what is not durable
-	begun  int64       // bytes that were there before
-	synced bool        // all that was written is durable
+	target      string
+	fault       *WriteFault // to lose names is not durable
+	initialSize int64       // bytes that were there before
+	synced      bool        // all that was written is durable
 }
 
-type handle = tornFile
+type handle = faultyFile
 
-func openFile(path string, flags int, mode fs.FileMode) (*tornFile, error) {
+func openFile(path string, flags int, mode fs.FileMode) (*faultyFile, error) {
 	file, err := os.OpenFile(path, flags, mode)
 	if err != nil {
 		return nil, err
 	}
-	f := &tornFile{File: file, target: targetOf(path)}
+	f := &faultyFile{File: file, target: targetOf(path)}
 	if info, err := file.Stat(); err == nil {
-		f.begun = info.Size()
+		f.initialSize = info.Size()
 	}
-	unsynced.Lock()
-	defer unsynced.Unlock()
-	if unsynced.files == nil {
-		unsynced.files = map[string]*tornFile{}
+	tracked.Lock()
+	defer tracked.Unlock()
+	if tracked.files == nil {
+		tracked.files = map[string]*faultyFile{}
 	}
-	unsynced.files[path] = f
+	tracked.files[path] = f
 	return f, nil
 }
 
 // targetOf returns the name of the file that a file called ".NAME.RANDOM.new" will replace.
 func targetOf(path string) string {
-	folder, name := filepath.Split(path)
+	dir, name := filepath.Split(path)
 	if inner, ok := strings.CutSuffix(name, ".new"); ok && strings.HasPrefix(inner, ".") {
 		if at := strings.LastIndexByte(inner, '.'); at > 0 {
 			name = inner[1:at]
 		}
 	}
-	return filepath.Join(folder, name)
+	return filepath.Join(dir, name)
 }
 
-func (f *tornFile) Write(content []byte) (int, error) {
-	f.order = ConsumeFault(filepath.Base(f.target), filepath.Base(filepath.Dir(f.target)))
-	if f.order == nil || f.order.Mode == "lost" || f.order.Mode == "fail" && f.order.Random.IntN(2) == 0 {
+func (f *faultyFile) Write(content []byte) (int, error) {
+	f.fault = ConsumeFault(filepath.Base(f.target), filepath.Base(filepath.Dir(f.target)))
+	if f.fault == nil || f.fault.Mode == "lost" || f.fault.Mode == "fail" && f.fault.Random.IntN(2) == 0 {
 		return f.File.Write(content)
 	}
-	n, err := f.File.Write(content[:f.order.Random.IntN(len(content)+1)])
-	if f.order.Mode == "cut" {
+	n, err := f.File.Write(content[:f.fault.Random.IntN(len(content)+1)])
+	if f.fault.Mode == "cut" {
 		KillProcess()
 	}
-	f.order = nil
+	f.fault = nil
 	return n, errors.Join(err, ErrInjectedFault)
 }
 
-func (f *tornFile) Sync() error {
-	if f.order != nil && f.order.Mode == "fail" {
-		f.order = nil
+func (f *faultyFile) Sync() error {
+	if f.fault != nil && f.fault.Mode == "fail" {
+		f.fault = nil
 		return ErrInjectedFault
 	}
-	if f.order != nil && f.File.Name() == f.target { // no rename follows
-		f.lose()
+	if f.fault != nil && f.File.Name() == f.target { // no rename follows
+		f.truncateUnsynced()
 		KillProcess()
 	}
 	err := f.File.Sync()
@@ -142,36 +142,36 @@ func (f *tornFile) Sync() error {
 	return err
 }
 
-// lose drops a part of what is not durable.
-func (f *tornFile) lose() {
+// lose drops a part of names is not durable.
+func (f *faultyFile) truncateUnsynced() {
 	info, err := os.Stat(f.File.Name())
 	if err != nil || f.synced {
 		return
 	}
-	os.Truncate(f.File.Name(), f.begun+f.order.Random.Int64N(info.Size()-f.begun+1))
+	os.Truncate(f.File.Name(), f.initialSize+f.fault.Random.Int64N(info.Size()-f.initialSize+1))
 }
 
-// Close closes the file, and forgets it unless an order has to be carried out at its rename.
-func (f *tornFile) Close() error {
-	if f.File.Name() == f.target || f.order == nil {
-		unsynced.Lock()
-		delete(unsynced.files, f.File.Name())
-		unsynced.Unlock()
+// Close closes the file, and forgets it unless an fault has to be carried out at its rename.
+func (f *faultyFile) Close() error {
+	if f.File.Name() == f.target || f.fault == nil {
+		tracked.Lock()
+		delete(tracked.files, f.File.Name())
+		tracked.Unlock()
 	}
 	return f.File.Close()
 }
 
-// renameFile carries out an order to die, when the new name may or may not be durable.
+// renameFile carries out an fault to die, when the new name may or may not be durable.
 func renameFile(from, to string) error {
-	unsynced.Lock()
-	f := unsynced.files[from]
-	delete(unsynced.files, from)
-	unsynced.Unlock()
-	if f == nil || f.order == nil {
+	tracked.Lock()
+	f := tracked.files[from]
+	delete(tracked.files, from)
+	tracked.Unlock()
+	if f == nil || f.fault == nil {
 		return os.Rename(from, to)
 	}
-	f.lose()
-	if f.order.Random.IntN(2) == 0 {
+	f.truncateUnsynced()
+	if f.fault.Random.IntN(2) == 0 {
 		os.Rename(from, to)
 	}
 	KillProcess()

@@ -18,22 +18,22 @@ const maxLinks = 40 // as in Linux
 // or root must own it, and each further one. Links to folders are not checked.
 func Resolve(path string) (string, error) {
 	for range maxLinks {
-		folder, name := filepath.Split(path)
-		if resolved, err := filepath.EvalSymlinks(folder); err == nil {
+		dir, name := filepath.Split(path)
+		if resolved, err := filepath.EvalSymlinks(dir); err == nil {
 			path = filepath.Join(resolved, name)
 		}
 		info, err := os.Lstat(path)
 		if err != nil || info.Mode()&fs.ModeSymlink == 0 || isDescriptor(path) {
 			return path, nil
 		}
-		if isForeign(info) {
+		if hasUntrustedOwner(info) {
 			return "", &fs.PathError{Op: "follow", Path: path, Err: ErrForeignLink}
 		}
 		if path, err = os.Readlink(path); err != nil {
 			return "", err
 		}
 		if !filepath.IsAbs(path) {
-			path = folder + path // Join would remove a ".." that follows a link
+			path = dir + path // Join would remove a ".." that follows a link
 		}
 	}
 	return "", &fs.PathError{Op: "follow", Path: path, Err: syscall.ELOOP}
@@ -48,11 +48,11 @@ func IsStream(path string) bool {
 }
 
 func isDescriptor(resolved string) bool {
-	folder := filepath.Dir(resolved)
-	return folder == "/dev/fd" || strings.HasPrefix(folder, "/proc/") && filepath.Base(folder) == "fd"
+	dir := filepath.Dir(resolved)
+	return dir == "/dev/fd" || strings.HasPrefix(dir, "/proc/") && filepath.Base(dir) == "fd"
 }
 
-func isForeign(info fs.FileInfo) bool {
+func hasUntrustedOwner(info fs.FileInfo) bool {
 	user := OwnerOf(info).User
 	return user != 0 && user != os.Geteuid()
 }

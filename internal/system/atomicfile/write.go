@@ -31,10 +31,10 @@ func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	if !IsStream(path) {
 		return Write(path, content, mode)
 	}
-	for _, own := range []*os.File{os.Stdout, os.Stderr} { // opened again, they would have a second offset
-		named, _ := os.Stat(path)
-		if info, err := own.Stat(); err == nil && os.SameFile(info, named) {
-			_, err = own.Write(content)
+	for _, std := range []*os.File{os.Stdout, os.Stderr} { // opened again, they would have a second offset
+		pathInfo, _ := os.Stat(path)
+		if info, err := std.Stat(); err == nil && os.SameFile(info, pathInfo) {
+			_, err = std.Write(content)
 			return err
 		}
 	}
@@ -74,14 +74,14 @@ func Append(path string, content []byte) error {
 }
 
 // SyncDir makes renames, creations and removals in a folder durable.
-func SyncDir(folder string) error {
-	handle, err := os.Open(folder)
+func SyncDir(dir string) error {
+	handle, err := os.Open(dir)
 	if err != nil {
 		return fmt.Errorf("sync folder: %w", err)
 	}
 	defer handle.Close()
 	if err := handle.Sync(); err != nil {
-		return fmt.Errorf("sync folder %s: %w", folder, err)
+		return fmt.Errorf("sync folder %s: %w", dir, err)
 	}
 	return nil
 }

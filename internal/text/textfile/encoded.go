@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// heading is what openssl dgst -hex and Vault write in front of their bytes.
-var heading = regexp.MustCompile(`^([\w/-]+\(.*\)= |vault:v\d+:)`)
+// toolPrefix is what openssl dgst -hex and Vault write in front of their bytes.
+var toolPrefix = regexp.MustCompile(`^([\w/-]+\(.*\)= |vault:v\d+:)`)
 
 // DecodeCandidates returns the bytes that a text may stand for, the likely ones first: in hexadecimal digits, with
 // colons or without, in base64 or base64url, in PEM, or in the named field of a JSON object. The
@@ -32,7 +32,7 @@ func DecodeCandidates(content []byte, field string) (all [][]byte) {
 	if file, err := Blocks(bytes.Clone(text)); err == nil && len(file.Blocks) == 1 {
 		return [][]byte{file.Blocks[0].Bytes}
 	}
-	text = text[len(heading.Find(text)):]
+	text = text[len(toolPrefix.Find(text)):]
 	compact := strings.Join(strings.Fields(string(text)), "")
 	if compact == "" {
 		return nil

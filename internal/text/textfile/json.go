@@ -19,22 +19,22 @@ func JSON(content []byte, into any, strict bool) error {
 	err := decoder.Decode(into)
 	end := decoder.InputOffset()
 	if err == nil {
-		if _, more := decoder.Token(); more != io.EOF {
+		if _, tokenErr := decoder.Token(); tokenErr != io.EOF {
 			return fmt.Errorf("line %d: it goes on after its end", lineAt(text, end))
 		}
 		return nil
 	}
-	var syntax *json.SyntaxError
-	var kind *json.UnmarshalTypeError
+	var syntaxErr *json.SyntaxError
+	var typeErr *json.UnmarshalTypeError
 	switch {
 	case errors.Is(err, io.EOF):
 		return errors.New("it is empty")
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		return errors.New("it ends too early: a part is missing")
-	case errors.As(err, &syntax):
-		end = syntax.Offset
-	case errors.As(err, &kind):
-		end = kind.Offset
+	case errors.As(err, &syntaxErr):
+		end = syntaxErr.Offset
+	case errors.As(err, &typeErr):
+		end = typeErr.Offset
 	}
 	return fmt.Errorf("line %d: %w", lineAt(text, end), err)
 }

@@ -17,17 +17,17 @@ type PEM struct {
 	After []byte
 }
 
-// wideBegin is a part of a block's first line in UTF-16 of either byte order.
-var wideBegin = []byte("-\x00-\x00B\x00E\x00G\x00I\x00N\x00")
+// utf16Begin is a part of a block's first line in UTF-16 of either byte order.
+var utf16Begin = []byte("-\x00-\x00B\x00E\x00G\x00I\x00N\x00")
 
 // Blocks reads PEM as people save it: see [Plain]. Its lines may be indented, as in a YAML file. It
 // takes over content. An error means that a block is damaged or cut off, and names its line.
 func Blocks(content []byte) (PEM, error) {
-	if narrow, wide := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, wideBegin); narrow >= 0 && wide >= 0 {
-		line := 1 + bytes.Count(content[:max(narrow, wide)], []byte("\n"))
+	if utf8At, utf16At := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, utf16Begin); utf8At >= 0 && utf16At >= 0 {
+		line := 1 + bytes.Count(content[:max(utf8At, utf16At)], []byte("\n"))
 		return PEM{}, fmt.Errorf("line %d: only a part of the file is in UTF-16: save all of it in UTF-8", line)
 	}
-	text := withoutIndent(Plain(content))
+	text := normaliseLines(Plain(content))
 	file := PEM{Before: text}
 	rest := text
 	for {
@@ -39,7 +39,7 @@ func Blocks(content []byte) (PEM, error) {
 				skipped = skipped[:end]
 			}
 		}
-		if at := beginIn(skipped); at >= 0 {
+		if at := indexBeginLine(skipped); at >= 0 {
 			line := 1 + bytes.Count(text[:len(text)-len(rest)+at], []byte("\n"))
 			return PEM{}, fmt.Errorf("line %d: the PEM block that begins there is damaged or has no end", line)
 		}
@@ -57,8 +57,8 @@ func Blocks(content []byte) (PEM, error) {
 	return file, nil
 }
 
-// beginIn returns where a line begins a PEM block, or -1.
-func beginIn(text []byte) int {
+// indexBeginLine returns where a line begins a PEM block, or -1.
+func indexBeginLine(text []byte) int {
 	const begin = "-----BEGIN "
 	if bytes.HasPrefix(text, []byte(begin)) {
 		return 0
@@ -69,26 +69,26 @@ func beginIn(text []byte) int {
 	return -1
 }
 
-// withoutIndent removes the blanks at the beginning of each line, in place, and the line ends of
+// normaliseLines removes the blanks at the beginning of each line, in place, and the line ends of
 // Windows and of old Macs. A byte-order mark counts as a blank: files that were joined have several.
-func withoutIndent(text []byte) []byte {
+func normaliseLines(text []byte) []byte {
 	out := text[:0]
-	begins := true
+	atLineStart := true
 	for i := 0; i < len(text); i++ {
 		c := text[i]
 		switch {
-		case begins && bytes.HasPrefix(text[i:], mark):
-			i += len(mark) - 1
+		case atLineStart && bytes.HasPrefix(text[i:], utf8BOM):
+			i += len(utf8BOM) - 1
 			continue
 		case c == '\r' && i+1 < len(text) && text[i+1] == '\n':
 			continue
 		case c == '\r':
 			c = '\n'
-		case begins && (c == ' ' || c == '\t'):
+		case atLineStart && (c == ' ' || c == '\t'):
 			continue
 		}
 		out = append(out, c)
-		begins = c == '\n'
+		atLineStart = c == '\n'
 	}
 	clear(text[len(out):])
 	return out

@@ -14,47 +14,47 @@ import (
 )
 
 var (
-	mark         = []byte("\xEF\xBB\xBF")
-	littleEndian = []byte("\xFF\xFE")
-	bigEndian    = []byte("\xFE\xFF")
+	utf8BOM    = []byte("\xEF\xBB\xBF")
+	utf16LEBOM = []byte("\xFF\xFE")
+	utf16BEBOM = []byte("\xFE\xFF")
 )
 
 // Plain returns the text in UTF-8 and without a byte-order mark. It takes over content: the result
 // is a part of it, or content was wiped.
 func Plain(content []byte) []byte {
 	switch {
-	case bytes.HasPrefix(content, mark):
-		return content[len(mark):]
-	case bytes.HasPrefix(content, littleEndian):
-		return fromUTF16(content, len(littleEndian), binary.LittleEndian)
-	case bytes.HasPrefix(content, bigEndian):
-		return fromUTF16(content, len(bigEndian), binary.BigEndian)
-	case isWide(content, 0):
+	case bytes.HasPrefix(content, utf8BOM):
+		return content[len(utf8BOM):]
+	case bytes.HasPrefix(content, utf16LEBOM):
+		return fromUTF16(content, len(utf16LEBOM), binary.LittleEndian)
+	case bytes.HasPrefix(content, utf16BEBOM):
+		return fromUTF16(content, len(utf16BEBOM), binary.BigEndian)
+	case isASCIIInUTF16(content, 0):
 		return fromUTF16(content, 0, binary.LittleEndian)
-	case isWide(content, 1):
+	case isASCIIInUTF16(content, 1):
 		return fromUTF16(content, 0, binary.BigEndian)
 	}
 	return content
 }
 
-// isWide reports whether content is ASCII in UTF-16 without a mark. at is the place of the
+// isASCIIInUTF16 reports whether content is ASCII in UTF-16 without a mark. at is the place of the
 // character in its two bytes.
-func isWide(content []byte, at int) bool {
+func isASCIIInUTF16(content []byte, offset int) bool {
 	if len(content) < 4 || len(content)%2 == 1 {
 		return false
 	}
 	for i := 0; i < len(content); i += 2 {
-		if c := content[i+at]; c == 0 || c >= utf8.RuneSelf || content[i+1-at] != 0 {
+		if c := content[i+offset]; c == 0 || c >= utf8.RuneSelf || content[i+1-offset] != 0 {
 			return false
 		}
 	}
 	return true
 }
 
-func fromUTF16(content []byte, begin int, order binary.ByteOrder) []byte {
+func fromUTF16(content []byte, start int, order binary.ByteOrder) []byte {
 	defer clear(content)
 	plain := make([]byte, 0, len(content)/2*utf8.UTFMax) // it does not grow, which would leave a copy behind
-	rest := content[begin:]
+	rest := content[start:]
 	for len(rest) >= 2 {
 		r := rune(order.Uint16(rest))
 		rest = rest[2:]
