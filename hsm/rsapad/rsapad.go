@@ -1,10 +1,11 @@
-// Package rsapad pads and unpads the data of an RSA key's private operation, for devices that do only that
-// operation: PKCS#1 v1.5, PSS and OAEP with any hash. It is for device drivers. Its API may change in any
-// release.
+// Package rsapad adds and removes RSA padding (PKCS #1 v1.5, PSS and OAEP) for devices that perform only the raw
+// private-key operation. It is for device drivers. Its API may change in any release.
 //
-// Guaranteed: the time does not show what is wrong with a padding, or how long the
-// message is. Not guaranteed: secrecy of these facts from a caller that learns whether
-// the unpadding failed.
+// [OpenPKCS1] and [OpenOAEP] check the padding in constant time, so their timing reveals neither what is wrong with
+// it nor how long the message is. They do not protect against a padding oracle attack by somebody who can observe
+// whether they succeed.
+//
+// [PKCS1] and [PSS] prepare the input for a signature:
 //
 //	padded, err := rsapad.PSS(public.N.BitLen(), crypto.SHA256, digest)
 package rsapad
@@ -21,7 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
-// hashOIDs are the hashes of a DigestInfo (RFC 8017, appendix B.1).
+// hashOIDs maps each hash to its object identifier in a DigestInfo (RFC 8017, appendix B.1).
 var hashOIDs = map[crypto.Hash]asn1.ObjectIdentifier{
 	crypto.MD5:        {1, 2, 840, 113549, 2, 5},
 	crypto.SHA1:       {1, 3, 14, 3, 2, 26},
@@ -37,8 +38,9 @@ var hashOIDs = map[crypto.Hash]asn1.ObjectIdentifier{
 	crypto.SHA3_512:   {2, 16, 840, 1, 101, 3, 4, 2, 10},
 }
 
-// PKCS1 is EMSA-PKCS1-v1_5 (RFC 8017, section 9.2): 00 01 FF.. 00 DigestInfo, size bytes
-// in all. Without a hash, the input itself takes the place of the DigestInfo.
+// PKCS1 pads a digest for a PKCS #1 v1.5 signature (EMSA-PKCS1-v1_5, RFC 8017, section 9.2). size is the length of
+// the modulus in bytes. The result has that length and the form 00 01 FF... 00 DigestInfo. If hash is zero, input is
+// used directly in place of the DigestInfo.
 func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 	info := input
 	if hash != 0 {
@@ -50,6 +52,7 @@ func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
+		// The DER tags are 0x30 for SEQUENCE, 0x05 for NULL and 0x04 for OCTET STRING.
 		algorithm := cvc.Append(nil, 0x30, encodedOID, []byte{0x05, 0x00})
 		info = cvc.Append(nil, 0x30, algorithm, cvc.Append(nil, 0x04, input))
 	}
@@ -66,8 +69,9 @@ func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 	return out, nil
 }
 
-// PSS is EMSA-PSS (RFC 8017, section 9.1.1) with a random salt as long as the hash, and
-// MGF1 with the same hash.
+// PSS pads a digest for a PSS signature (EMSA-PSS, RFC 8017, section 9.1.1). bits is the length of the modulus, and
+// the result has as many bytes as the modulus. The salt is random and as long as the hash. The mask generation
+// function MGF1 uses the same hash.
 func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 	size, n := (bits+6)/8, hash.Size() // the encoded message has bits-1 bits
 	if size < 2*n+2 {
@@ -80,6 +84,8 @@ func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 	h.Write(digest)
 	h.Write(salt)
 	sum := h.Sum(nil)
+
+	// The encoded message consists of the masked block (zeros, 01, salt), sum, and the trailer byte BC.
 	out := make([]byte, size)
 	block := out[:size-n-1]
 	block[len(block)-n-1] = 1
@@ -93,7 +99,7 @@ func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 	return full, nil
 }
 
-// mgf1XOR XORs MGF1 of a seed (RFC 8017, appendix B.2.1) over out.
+// mgf1XOR XORs out with the mask that MGF1 generates from seed (RFC 8017, appendix B.2.1).
 func mgf1XOR(out []byte, hash crypto.Hash, seed []byte) {
 	h := hash.New()
 	var counter [4]byte
@@ -108,11 +114,12 @@ func mgf1XOR(out []byte, hash crypto.Hash, seed []byte) {
 	}
 }
 
-// OpenPKCS1 undoes RSAES-PKCS1-v1_5 (RFC 8017, section 7.2.2): 00 02, at least 8 bytes that are
-// not zero, 00, the message. The time does not show how long the message is, or what is wrong.
+// OpenPKCS1 removes PKCS #1 v1.5 encryption padding (RFC 8017, section 7.2.2), and reports whether it was valid.
+// Valid input consists of 00 02, at least 8 non-zero bytes, 00 and the message. The check takes constant time.
+// padded must have at least two bytes, and the result is a subslice of it.
 func OpenPKCS1(padded []byte) ([]byte, bool) {
 	valid := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeByteEq(padded[1], 2)
-	searching, start := 1, 0
+	searching, start := 1, 0 // searching is 1 until the separator 00 is found
 	for i := 2; i < len(padded); i++ {
 		zero := subtle.ConstantTimeByteEq(padded[i], 0)
 		start = subtle.ConstantTimeSelect(searching&zero, i+1, start)
@@ -125,7 +132,8 @@ func OpenPKCS1(padded []byte) ([]byte, bool) {
 	return padded[start:], true
 }
 
-// OpenOAEP undoes RSAES-OAEP (RFC 8017, section 7.1.2). The same holds for its time.
+// OpenOAEP removes OAEP padding (RFC 8017, section 7.1.2), and reports whether it was valid. The check takes constant
+// time. OpenOAEP unmasks padded in place, and returns a subslice of it.
 func OpenOAEP(padded []byte, hash crypto.Hash, label []byte) ([]byte, bool) {
 	n := hash.Size()
 	if len(padded) < 2*n+2 {
@@ -138,6 +146,8 @@ func OpenOAEP(padded []byte, hash crypto.Hash, label []byte) ([]byte, bool) {
 	mgf1XOR(seed, hash, block)
 	mgf1XOR(block, hash, seed)
 	valid := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeCompare(labelSum, block[:n])
+
+	// The label's hash must be followed by any number of zeros, the separator 01, and the message.
 	rest := block[n:]
 	searching, badPadding, start := 1, 0, 0
 	for i := range rest {

@@ -1,5 +1,9 @@
 // Package backupfile reads and verifies backup files, compares them with a cluster file, and picks the right one from
 // a directory. Programs outside this module cannot import it.
+//
+// Start with [Verify], which shows only that a backup is intact and consistent with itself. [CheckOrigin] then
+// compares it with the user's cluster file, which lists the trusted members and may pin the operators.
+// [SelectNewest] chooses among the backups in a directory.
 package backupfile
 
 import (
@@ -22,18 +26,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// ProgressFunc reports slow work, until done is called.
+// A ProgressFunc shows the user that a slow task is running, until done is called.
 type ProgressFunc func(what string) (done func())
 
-// Open verifies a backup file with open, which may go on reading it until closeFile is called. The bytes of a file
-// that can be read only once, as a pipe, are kept in memory.
+// Open passes a backup file to open, which must verify it. The result of open may continue to read from the file
+// until closeFile is called. A file that can be read only once, such as a pipe, is buffered in memory.
 func Open[T any](
 	ctx context.Context, progress ProgressFunc, path string, open func(io.ReaderAt) (*T, error),
 ) (b *T, closeFile func(), err error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
 		b, err = readBackup(ctx, progress, path, path, func(r io.Reader, _ int64) (*T, error) {
 			var content bytes.Buffer
-			if _, err := fsm.VerifyBackup(io.TeeReader(r, &content)); err != nil { // other input may have no end
+			// Verifying while reading stops early on input that is not a backup, and that might be endless.
+			if _, err := fsm.VerifyBackup(io.TeeReader(r, &content)); err != nil {
 				return nil, err
 			}
 			return open(bytes.NewReader(content.Bytes()))
@@ -52,14 +57,15 @@ func Open[T any](
 	return b, func() { file.Close() }, nil
 }
 
-// Verify verifies a backup without memory for the keys. Errors call the file name. See [CheckOrigin] for whose it is.
+// Verify verifies the backup at path without holding its keys in memory. Verification errors refer to the file as name.
+// Use [CheckOrigin] to check that the backup comes from the expected cluster.
 func Verify(ctx context.Context, progress ProgressFunc, name, path string) (*fsm.BackupSummary, error) {
 	return readBackup(ctx, progress, name, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
 		return fsm.VerifyBackup(r)
 	})
 }
 
-// Scan is Verify that shows each key and version: see [fsm.ScanBackup].
+// Scan is like [Verify], but also passes each key and key version to the callbacks. See [fsm.ScanBackup].
 func Scan(
 	ctx context.Context, progress ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),
 ) (*fsm.BackupSummary, error) {
@@ -107,7 +113,8 @@ func readBackup[T any](
 // maxLineEnds is the number of CR and LF bytes that may follow a backup.
 const maxLineEnds = 16
 
-// readStatement returns the unverified statement at the start of a file, and copies the bytes that it has read to header.
+// readStatement returns the unverified statement that describes the backup at the start of file. It copies the bytes
+// that it has read to header.
 func readStatement(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatement, error) {
 	statement, err := fsm.PeekBackup(io.TeeReader(file, header))
 	if err != nil {
@@ -131,11 +138,11 @@ func withBackupHint(err error) error {
 	return hints.Wrap("this file restores nothing: take another backup", err)
 }
 
-// OriginChecks say what is known of a backup's origin, and what is not.
+// OriginChecks describes what [CheckOrigin] could and could not confirm about a backup's origin.
 type OriginChecks struct {
-	Checked, Unchecked []string // for people
-	Older              bool     // it ends before the operator set that the cluster file pins
-	UnknownSigner      bool     // the cluster file lacks the key that signed it
+	Checked, Unchecked []string // descriptions of the checks, to show to the user
+	Older              bool     // the backup predates the operator set that the cluster file pins
+	UnknownSigner      bool     // the backup is unsigned, or its signer's key is not in the cluster file
 }
 
 // CheckOrigin compares a backup with a cluster file, which may be nil. It returns an error if they
@@ -197,8 +204,8 @@ func (c OriginChecks) Err() error {
 			"it is older than changes of both, or forged"))
 }
 
-// RequiredKCV returns the key check value of the DKEK that opens all keys in a backup, or "" if it has no DKEK.
-// During a rekey, that is the former DKEK until the keys have been rewrapped.
+// RequiredKCV returns the key check value (KCV) of the DKEK that can unwrap all keys in a backup, or "" if the backup
+// has no DKEK. During a rekey, that is the former DKEK until the keys have been rewrapped.
 func RequiredKCV(b *fsm.BackupSummary) string {
 	proven, ok := b.State.ProvenSharing()
 	if !ok {

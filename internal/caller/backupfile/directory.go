@@ -44,7 +44,7 @@ func ComparePositions(a, b fsm.BackupStatement) int {
 	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Index, b.Index))
 }
 
-// listBackups reads the headers of the backups in dir. The files of each cluster are ordered newest first.
+// listBackups reads the headers of the backups in dir. It groups the files by cluster, newest first.
 func listBackups(dir string) (files []File, unreadable []error) {
 	files, unreadable = userfile.ReadDir(dir, ".backup", func(file *os.File) (File, error) {
 		statement, err := readStatement(file.Name(), file, new(bytes.Buffer))
@@ -57,22 +57,24 @@ func listBackups(dir string) (files []File, unreadable []error) {
 	return files, unreadable
 }
 
+// newestPerCluster returns the newest file of each cluster. files must be in the order of listBackups.
 func newestPerCluster(files []File) []File {
 	return slices.CompactFunc(slices.Clone(files), func(a, b File) bool { return a.Cluster == b.Cluster })
 }
 
 // A Query narrows the choice of [SelectNewest]. All its fields are optional.
 type Query struct {
-	Match          func(File) bool // selects the candidates, unless it selects none
+	Match          func(File) bool // filters the files; ignored if no file matches
 	Cluster        string          // ID of the cluster to prefer to unrelated ones
 	SkipUnfinished bool            // ignore clusters whose newest backup was made during their rebuild
 }
 
-// SelectNewest returns the newest backup in the directory at path, and reports its choice. Any other path is returned as it
-// is. Pick verifies at most one file per cluster. The caller must still [CheckOrigin] the result with the cluster file.
+// SelectNewest returns the path of the newest backup in the directory at path, and reports its choice to out. If path
+// is not a directory, it is returned unchanged. SelectNewest verifies at most one file per cluster, and the caller
+// must still call [CheckOrigin] on the result.
 //
-// A rebuilt cluster supersedes its predecessors. Pick fails rather than return an older backup if the newest is
-// damaged, if a file's age cannot be read, or if several clusters or histories remain to choose from.
+// A rebuilt cluster supersedes its predecessors. SelectNewest fails rather than return an older backup if the newest
+// is damaged, if a file's age cannot be read, or if several clusters or histories remain to choose from.
 func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (string, error) {
 	if !userfile.IsDir(path) {
 		return path, nil
@@ -114,7 +116,8 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	}
 	for f := range candidates {
 		if f != choices[0] && choices[0].Cluster.String() != q.Cluster { // no cluster file confirms the successor
-			out.Infof("warning: passing over %v, whose cluster was rebuilt; if that was only a drill, name this file", f)
+			out.Infof(
+				"warning: passing over %v, whose cluster was rebuilt; if that was only a drill, name this file", f)
 		}
 	}
 	out.Infof("using the backup %v", choices[0])
@@ -124,8 +127,8 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	return choices[0].Path, nil
 }
 
-// SubdirectoryWarnings names the backups one level below dir that were made after the given time in Unix
-// milliseconds. Repeating cp -r or scp -r puts the newer copy there. It returns nil if dir is not a directory.
+// SubdirectoryWarnings returns warnings about backups one level below dir that were created after the given time in
+// Unix milliseconds. Repeating cp -r or scp -r puts the newer copy there. It returns nil if dir is not a directory.
 func SubdirectoryWarnings(dir string, after int64) (warnings []string) {
 	entries, _ := os.ReadDir(dir)
 	for _, entry := range entries {
@@ -156,7 +159,7 @@ func currentClusters(candidates map[File]*fsm.BackupSummary, preferred string) (
 	return current
 }
 
-// IsRebuiltFrom reports whether the cluster of b descends from another through one or more rebuilds.
+// IsRebuiltFrom reports whether the cluster of b descends from ancestor through one or more rebuilds.
 func IsRebuiltFrom(b *fsm.BackupSummary, ancestor dkek.ClusterID) bool {
 	cluster, _ := b.State.Cluster() // every verified backup has one
 	return slices.Contains(cluster.RebuiltFrom, ancestor)

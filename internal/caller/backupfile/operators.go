@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// ConfirmedOperators returns the newest operators of a backup's cluster that do not depend on the word of the member
-// that signed the backup. They are the pinned operators of known, or the successors that those have signed.
+// ConfirmedOperators returns the newest operator set of a backup's cluster that can be verified without trusting the
+// member that signed the backup. That is the set pinned in known, or a later set that a chain of signatures links to it.
 func ConfirmedOperators(b *fsm.BackupSummary, known *client.ClusterFile) (none fsm.OperatorSet, _ error) {
 	if known == nil || known.Operators == nil {
 		return none, hints.Wrap("name an operator's file of the lost cluster with --cluster, or use .person files",

@@ -10,9 +10,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// NewestCreatedAfter returns, by path, the newest backup of each cluster in dir, if it is intact and was made after the given
-// time in Unix milliseconds.
-func NewestCreatedAfter(ctx context.Context, progress ProgressFunc, dir string, after int64) map[string]*fsm.BackupSummary {
+// NewestCreatedAfter returns the newest signed backup of each cluster in dir, keyed by path. It omits a cluster
+// unless that backup is intact and was created after the given time in Unix milliseconds.
+func NewestCreatedAfter(
+	ctx context.Context, progress ProgressFunc, dir string, after int64,
+) map[string]*fsm.BackupSummary {
 	found := map[string]*fsm.BackupSummary{}
 	files, _ := listBackups(dir)
 	files = slices.DeleteFunc(files, File.Unsigned) // they must not hide the newest signed backup
@@ -24,8 +26,11 @@ func NewestCreatedAfter(ctx context.Context, progress ProgressFunc, dir string, 
 	return found
 }
 
-// OutdatedWarnings returns warnings if the backups beside path, or the cluster file, show that b is outdated. known may be nil.
-func OutdatedWarnings(ctx context.Context, progress ProgressFunc, path string, b *fsm.BackupSummary, known *client.ClusterFile) []string {
+// OutdatedWarnings returns warnings if the backup b, which was read from path, is outdated according to the other
+// backups in its directory or to the cluster file known, which may be nil.
+func OutdatedWarnings(
+	ctx context.Context, progress ProgressFunc, path string, b *fsm.BackupSummary, known *client.ClusterFile,
+) []string {
 	var warnings []string
 	for name, other := range NewestCreatedAfter(ctx, progress, filepath.Dir(path), b.Time) {
 		if other.Cluster == b.Cluster && ComparePositions(other.BackupStatement, b.BackupStatement) > 0 {

@@ -1,5 +1,6 @@
-// Package callerkey reads the key files of operators and clients: the private ones, which may be
-// encrypted with a passphrase, and the public ones. docs/format.md describes them.
+// Package callerkey reads the key files of callers, that is, of operators and clients. [Parse] reads a private key,
+// which may be encrypted with a passphrase, [ParsePublic] reads a public key, and [OpenAgentKey] opens a key in
+// ssh-agent. docs/format.md describes the files.
 package callerkey
 
 import (
@@ -17,20 +18,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// MaxSize bounds a key file, in bytes.
+// MaxSize is the maximum size of a key file in bytes.
 const MaxSize = 64 << 10
 
-const ageHeader = "age-encryption.org/v1\n" // of a file that is not armoured
+const ageHeader = "age-encryption.org/v1\n" // the first line of an age file without ASCII armour
 
 func isArmoured(content []byte) bool { return bytes.HasPrefix(content, []byte(armor.Header)) }
 
-// IsAgeEncrypted tells whether a key file takes a passphrase.
+// IsAgeEncrypted reports whether content starts like a file that is encrypted with age, in binary or armoured form.
 func IsAgeEncrypted(content []byte) bool {
 	return isArmoured(content) || bytes.HasPrefix(content, []byte(ageHeader))
 }
 
-// IsVisiblyEncrypted tells whether a key file takes a passphrase, whichever program has encrypted it. It returns
-// false for a key of ssh-keygen, which does not show it.
+// IsVisiblyEncrypted reports whether a key file is encrypted with age, or contains PEM private keys that are all
+// marked as encrypted. It returns false for an OpenSSH key, whose PEM block has no such mark.
 func IsVisiblyEncrypted(content []byte) bool {
 	text := textfile.Plain(bytes.Clone(content))
 	defer secret.Wipe(text)
@@ -49,8 +50,8 @@ func IsVisiblyEncrypted(content []byte) bool {
 	return err == nil && encrypted
 }
 
-// DecryptIfNeeded returns the content of a key file as plain text, decrypted if nodectl or age has encrypted it.
-// It takes over content. The caller wipes the result.
+// DecryptIfNeeded returns the text of a key file, and decrypts it if it is in the age format, which nodectl writes.
+// It takes ownership of content. The caller must wipe the result.
 func DecryptIfNeeded(content []byte, passphrases func() ([]string, error)) ([]byte, error) {
 	content = textfile.Plain(content)
 	if !IsAgeEncrypted(content) {
@@ -76,8 +77,8 @@ func decrypt(content []byte, passphrase string) ([]byte, error) {
 	return io.ReadAll(io.LimitReader(r, MaxSize))
 }
 
-// FetchPassphrases fetches a passphrase, and what else its file may stand for: see [secret.Alternatives]. Age
-// needs them as strings, which cannot be wiped.
+// FetchPassphrases returns the passphrase from source, followed by its [secret.Alternatives]. The results are strings,
+// which cannot be wiped, because package age requires strings.
 func FetchPassphrases(ctx context.Context, source secret.Source) ([]string, error) {
 	passphrase, err := source(ctx)
 	if err != nil {

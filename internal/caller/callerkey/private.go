@@ -15,12 +15,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// ErrPassphrase means that no passphrase fits.
+// ErrPassphrase means that none of the passphrases decrypts the key.
 var ErrPassphrase = privatekey.ErrPassphrase
 
-// Parse reads the key of an operator or a client: in the forms of [client.ParseKey], as ssh-keygen
-// writes it, or encrypted by nodectl, openssl or ssh-keygen. It calls passphrases only for an
-// encrypted key, and wipes content.
+// Parse parses the private key of an operator or a client. It accepts the formats of [client.ParseKey], the OpenSSH
+// format, and keys that nodectl, openssl or ssh-keygen has encrypted. It calls passphrases only for an encrypted key,
+// and wipes content.
 func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer, error) {
 	content, err := DecryptIfNeeded(content, passphrases)
 	if err != nil {
@@ -49,6 +49,8 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 		}
 		*block = pem.Block{Type: kind, Bytes: der}
 	}
+
+	// Encode the decrypted blocks as PEM again. The buffer is grown by hand, so that each old copy can be wiped.
 	var plain []byte
 	defer func() { secret.Wipe(plain) }()
 	for _, block := range file.Blocks {
@@ -61,7 +63,8 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 	return client.ParseKey(plain)
 }
 
-// decryptBlock returns the type and the bytes of a private key's block in a form that [client.ParseKey] reads.
+// decryptBlock decrypts or converts a private key block if necessary, and returns a PEM type and DER bytes for
+// [client.ParseKey].
 func decryptBlock(block *pem.Block, passphrases privatekey.PassphraseFunc) (kind string, der []byte, err error) {
 	switch {
 	case block.Type == "ENCRYPTED PRIVATE KEY":
@@ -71,7 +74,7 @@ func decryptBlock(block *pem.Block, passphrases privatekey.PassphraseFunc) (kind
 		if key, err = privatekey.ParseOpenSSH(block, passphrases); err == nil {
 			der, err = x509.MarshalPKCS8PrivateKey(key)
 		}
-	case block.Headers["DEK-Info"] != "":
+	case block.Headers["DEK-Info"] != "": // OpenSSL's legacy PEM encryption
 		der, err = privatekey.DecryptPEM(block, passphrases)
 		return block.Type, der, err
 	default:

@@ -29,9 +29,9 @@ func ParsePublic(content []byte) (name string, spki []byte, err error) {
 	return name, spki, nil
 }
 
-// ParseAnyPublic reads the file of one public key: PEM or DER as openssl writes it, or the line of
-// ssh-keygen. It returns the name in a line "# name" before the key, if there is one, and the key as
-// a SubjectPublicKeyInfo in its standard form. A file with something else than one key is refused.
+// ParseAnyPublic parses a file that contains exactly one public key, in PEM, DER or OpenSSH's one-line format. It
+// returns the key as a normalised SubjectPublicKeyInfo (SPKI). If the file starts with a comment line "# name", it
+// also returns that name.
 func ParseAnyPublic(content []byte) (name string, spki []byte, err error) {
 	if spki, ok := parseSPKI(content); ok {
 		return "", bytes.Clone(spki), nil
@@ -42,25 +42,28 @@ func ParseAnyPublic(content []byte) (name string, spki []byte, err error) {
 	return name, spki, err
 }
 
-// parseSPKI returns a SubjectPublicKeyInfo in its standard form, and whether it is one.
+// parseSPKI normalises a DER SubjectPublicKeyInfo, and reports whether it is valid.
 func parseSPKI(der []byte) (spki []byte, ok bool) {
 	spki = publickey.NormaliseSPKI(der)
 	_, err := keytype.ParsePublic(spki)
 	return spki, err == nil
 }
 
-// keyStart matches the beginning of a key in PEM or in the line of ssh-keygen.
+// keyStart matches the start of a PEM block or of an OpenSSH public key.
 var keyStart = regexp.MustCompile(`-----BEGIN |(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
 
-// countKeys also counts the keys that parseText takes for a comment or for other text. They come from
-// files that were joined without a line end between them, or in different encodings.
+// countKeys counts the keys in content, including those that parseText would mistake for a comment or other text.
+// Such keys result from concatenating files that have no final line end, or that have different encodings.
 func countKeys(content []byte) (count int) {
-	withoutNULs := bytes.ReplaceAll(content, []byte{0}, nil) // ASCII in UTF-16 is ASCII then
+	withoutNULs := bytes.ReplaceAll(content, []byte{0}, nil) // converts ASCII characters in UTF-16 to plain ASCII
 	for _, line := range nonBlankLines(withoutNULs) {
-		if !strings.HasPrefix(strings.TrimLeft(strings.ToValidUTF8(line, ""), "\uFEFF"), "#") { // without byte order marks
+		// Skip comment lines, even if a byte-order mark precedes the #.
+		if !strings.HasPrefix(strings.TrimLeft(strings.ToValidUTF8(line, ""), "\uFEFF"), "#") {
 			count += len(keyStart.FindAllString(line, -1))
 		}
 	}
+
+	// A key in DER can start at any offset.
 	for i := range content {
 		var value asn1.RawValue
 		if content[i] != derSequenceTag {
@@ -76,10 +79,10 @@ func countKeys(content []byte) (count int) {
 	return count
 }
 
-// derSequenceTag is the first byte of a key in DER.
+// derSequenceTag is the tag of an ASN.1 SEQUENCE, and therefore the first byte of a key in DER.
 const derSequenceTag = 0x30
 
-// IsPublic reports whether a file has a public key or an age recipient, and no private key.
+// IsPublic reports whether a file appears to contain a public key or an age recipient, and no private key.
 func IsPublic(content []byte) bool {
 	text := textfile.Plain(bytes.Clone(content))
 	defer secret.Wipe(text)
@@ -91,7 +94,8 @@ var (
 	privateMarkers = regexp.MustCompile(`(?i)PRIVATE KEY|AGE-SECRET-KEY|AGE-PLUGIN|age-encryption|AGE ENCRYPTED`)
 )
 
-// parseText reads the first key of a text, and refuses others in the same encoding.
+// parseText parses a public key in PEM or OpenSSH format. It returns an error if it finds a second key, but can
+// overlook one: see countKeys.
 func parseText(content []byte) (name string, spki []byte, err error) {
 	file, err := textfile.Blocks(bytes.Clone(content))
 	if err != nil {
@@ -109,7 +113,8 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	}
 	for _, line := range append(leadingLines, nonBlankLines(file.After)...) {
 		if _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line)); err == nil {
-			return "", nil, fmt.Errorf("holds %s and the key of ssh-keygen: give each key in a file of its own", file.DescribeTypes())
+			return "", nil, fmt.Errorf("holds %s and the key of ssh-keygen: give each key in a file of its own",
+				file.DescribeTypes())
 		}
 	}
 	if len(file.Blocks) > 1 {
@@ -130,14 +135,16 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 		spki, err = x509.MarshalPKIXPublicKey(key)
 		return name, spki, err
 	case block.Type == "CERTIFICATE":
-		return "", nil, errors.New("holds a CERTIFICATE, not a PUBLIC KEY: openssl x509 -pubkey -noout -in FILE shows its key")
+		return "", nil, errors.New(
+			"holds a CERTIFICATE, not a PUBLIC KEY: openssl x509 -pubkey -noout -in FILE shows its key")
 	case strings.HasSuffix(block.Type, "PRIVATE KEY"):
-		return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY: openssl pkey -pubout -in FILE shows its public half", file.DescribeTypes())
+		return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY: openssl pkey -pubout -in FILE shows its public half",
+			file.DescribeTypes())
 	}
 	return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY", file.DescribeTypes())
 }
 
-// parseSSHKey reads the public key of ssh-keygen, which is one line. The options that it has in authorized_keys are ignored.
+// parseSSHKey returns the single OpenSSH public key in lines. It ignores any authorized_keys options before the key.
 func parseSSHKey(lines []string) (spki []byte, err error) {
 	for _, line := range lines {
 		if strings.HasPrefix(line, "#") {
@@ -170,7 +177,7 @@ func parseSSHKey(lines []string) (spki []byte, err error) {
 	return spki, nil
 }
 
-// nonBlankLines returns the lines that are not blank, without blanks around them.
+// nonBlankLines returns the lines of text that are not blank, with surrounding white space removed.
 func nonBlankLines(text []byte) (all []string) {
 	for line := range strings.Lines(string(text)) {
 		if line = strings.TrimSpace(line); line != "" {

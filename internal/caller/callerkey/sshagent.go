@@ -10,15 +10,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// agentPrefix begins the name of a key in ssh-agent, in the place of a file's path.
+// agentPrefix distinguishes the name of a key in ssh-agent from the path of a key file.
 const agentPrefix = "ssh-agent:"
 
-// IsAgentKeyName reports whether the name of a key is ssh-agent:NAME, and so no path.
+// IsAgentKeyName reports whether name has the form ssh-agent:NAME, and is therefore not a path.
 func IsAgentKeyName(name string) bool { return strings.HasPrefix(name, agentPrefix) }
 
-// OpenAgentKey opens a key in ssh-agent. name is ssh-agent:NAME, or else the path of a public key's file
-// with this content. config has the socket.
-func OpenAgentKey(ctx context.Context, name string, content []byte, config client.SSHAgentConfig) (*client.SSHAgentKey, error) {
+// OpenAgentKey opens a key in the ssh-agent whose socket config specifies. name is either ssh-agent:NAME or the path
+// of a public key file. In the latter case, content must hold the content of that file.
+func OpenAgentKey(
+	ctx context.Context, name string, content []byte, config client.SSHAgentConfig,
+) (*client.SSHAgentKey, error) {
 	if IsAgentKeyName(name) {
 		config.Name = strings.TrimSpace(strings.TrimPrefix(name, agentPrefix))
 		return client.OpenSSHAgentKey(ctx, config)
@@ -29,8 +31,10 @@ func OpenAgentKey(ctx context.Context, name string, content []byte, config clien
 		config.Public, err = x509.ParsePKIXPublicKey(spki)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s: not a private key, but a PUBLIC KEY: %w", name,
-			&client.SSHAgentError{Err: fmt.Errorf("the file names none of its keys: %w", err), Hint: privateKeyHint + ". Or name one Ed25519 or P-256 key"})
+		return nil, fmt.Errorf("%s: not a private key, but a PUBLIC KEY: %w", name, &client.SSHAgentError{
+			Err:  fmt.Errorf("the file names none of its keys: %w", err),
+			Hint: privateKeyHint + ". Or name one Ed25519 or P-256 key",
+		})
 	}
 	key, err := client.OpenSSHAgentKey(ctx, config)
 	var agentErr *client.SSHAgentError

@@ -1,7 +1,9 @@
-// Package escrowfile finds escrow files in a directory, picks one by its content, and detects outdated ones. Start
-// with [List]. It reads only the public part of a file, which is not authenticated, so callers must still check the
-// file that they get. [File.PaperText] converts a file to a text form for paper. Programs outside this module cannot import
-// the package.
+// Package escrowfile finds escrow files in a directory, selects one by its content, and detects outdated ones.
+// Programs outside this module cannot import it.
+//
+// An escrow file holds one person's encrypted share of the DKEK, for use if the cluster is lost. Start with [List] or
+// [Select]. [File.PaperText] converts a file to a text form for printing. The package reads only the public part of a
+// file, which is not authenticated, so callers must still verify the files that it returns.
 package escrowfile
 
 import (
@@ -39,8 +41,8 @@ func (f File) String() string {
 		f.Path, f.PersonName, f.KCV(), words.Time(time.UnixMilli(f.Time)), f.SharingHash())
 }
 
-// Parse is [escrow.Parse] for a user's file. It also accepts the text form of [File.PaperText], and ignores appended line
-// ends. Its errors name the file and a remedy.
+// Parse is like [escrow.Parse], but also accepts the text form of [File.PaperText], and ignores appended line ends.
+// Its errors include path and, where one is known, a remedy.
 func Parse(path string, content []byte) (File, error) {
 	if err := userfile.CheckUncompressed(path, content); err != nil {
 		return File{}, err

@@ -9,9 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 )
 
-// OutdatedWarning returns a warning if the files at hand show that f has been superseded, or else "". It examines the escrow
-// files and backups beside f, and the backups in dirs. successor is the ID of the cluster that replaced f's, if known.
-func (f File) OutdatedWarning(ctx context.Context, progress backupfile.ProgressFunc, successor string, dirs ...string) string {
+// OutdatedWarning returns a warning if local files show that f has been superseded, and "" otherwise. It examines the
+// escrow files and backups in f's directory, and the backups in dirs. successor is the ID of the cluster that was
+// rebuilt from f's cluster, or "" if none is known.
+func (f File) OutdatedWarning(
+	ctx context.Context, progress backupfile.ProgressFunc, successor string, dirs ...string,
+) string {
 	const newerDKEK = "%s is outdated: %s is for the newer DKEK %s; " +
 		"check your file of that DKEK, and keep this one for the backups that need it"
 	files, _ := List(filepath.Dir(f.Path))

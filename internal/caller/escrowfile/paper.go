@@ -39,6 +39,7 @@ Then run: nodectl dkek check FILE --identity KEYFILE
 `
 
 var (
+	// crockford is Crockford's base32 encoding, whose alphabet omits letters that are easily misread.
 	crockford = base32.NewEncoding("0123456789ABCDEFGHJKMNPQRSTVWXYZ").WithPadding(base32.NoPadding)
 
 	lookAlikes = strings.NewReplacer("O", "0", "Ø", "0", "I", "1", "L", "1", "|", "1", "U", "V", "\r", "\n")
@@ -101,7 +102,7 @@ func parseLines(text string) (map[int][]byte, error) {
 		data, err := crockford.DecodeString(m[2])
 		isCorrect := first >= 0 && (isFirst(m) || m[3] == lineChecksum(matches[first][2], number, m[2]))
 		switch {
-		case err != nil || !isCorrect:
+		case err != nil || !isCorrect: // skip the line
 		case lines[number] != nil:
 			return nil, fmt.Errorf("line %03d appears twice", number)
 		case number < previous:

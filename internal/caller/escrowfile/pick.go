@@ -40,23 +40,23 @@ func PreferEncryptedTo(keys []*age.X25519Identity) Preference {
 	}
 }
 
-// PreferencesForBackup returns the preferences for a rebuild from a backup: the DKEK that opens all its keys, and then an escrow
-// that was completed, or at least is not known to have failed.
+// PreferencesForBackup returns the preferences for a rebuild from b. They first prefer the DKEK that can unwrap all
+// keys in b, and then an escrow that was completed, or at least is not known to have failed.
 func PreferencesForBackup(b *fsm.BackupSummary) []Preference {
 	isComplete := func(f File) bool {
 		c, recorded := b.State.Ceremony(f.Ceremony)
 		return recorded && c.Outcome == fsm.OutcomeSuccess
 	}
-	mayBeComplete := func(f File) bool { // a backup has neither very old ceremonies nor later ones
+	mayBeComplete := func(f File) bool { // a backup omits very old ceremonies, and those that started after it
 		c, recorded := b.State.Ceremony(f.Ceremony)
 		return !recorded || c.Outcome == fsm.OutcomeOpen
 	}
 	return []Preference{PreferDKEK(backupfile.RequiredKCV(b)), isComplete, mayBeComplete}
 }
 
-// Select chooses an escrow file in dir, and reports its choice and any unreadable files through logf. Each preference in
-// turn narrows the candidates, unless none satisfies it. Pick returns the newest that remains, or fails if they belong
-// to unrelated clusters.
+// Select chooses an escrow file in dir, and reports its choice and any unreadable files through logf. Each preference
+// in turn narrows the candidates, but is skipped if no candidate satisfies it. Select returns the newest remaining
+// file, or an error if the remaining files belong to unrelated clusters.
 func Select(logf func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
 	all, unreadable := List(dir)
 	if all == nil && unreadable != nil {
@@ -85,8 +85,9 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 
 func (f File) clusterID() string { return f.Sharing.Plan.Cluster.String() }
 
-// relatedClusters returns the given cluster IDs and those that files link to them. A rebuild changes the ID but not
-// the DKEK, and a rekey does the opposite, so the links lead through any sequence of both.
+// relatedClusters returns ids together with the IDs of all clusters that files connect to them through a common DKEK,
+// directly or indirectly. A rebuild changes the cluster ID but not the DKEK, and a rekey does the opposite, so the
+// connections span any sequence of both.
 func relatedClusters(files []File, ids ...string) map[string]bool {
 	clusters, dkeks := map[string]bool{}, map[string]bool{}
 	for _, id := range ids {

@@ -29,7 +29,8 @@ func RetirementAdvice(dir string, d api.DKEK) []string {
 	files, _ := List(dir)
 	var keep, destroy string
 	for _, f := range files { // newest first
-		entry := fmt.Sprintf("; %s (sharing %.16s, cluster %.8s)", words.ShellQuote(f.Path), f.SharingHash(), f.clusterID())
+		entry := fmt.Sprintf("; %s (sharing %.16s, cluster %.8s)",
+			words.ShellQuote(f.Path), f.SharingHash(), f.clusterID())
 		if f.KCV() == d.KCV {
 			keep += entry
 		} else if f.KCV() == d.Rekey.FormerKCV && keep != "" {

@@ -12,26 +12,27 @@ import (
 
 const acceptedSuffix = ".accepted"
 
-// acceptedFile has the members that an operator has accepted. It lists these and not the new ones, so
-// that a member is also new if a build has added it that does not know this file.
+// acceptedFile lists the members that an operator has accepted. Listing the unaccepted members instead would be unsafe:
+// a release that does not know this file could add a member, which would then count as accepted.
 type acceptedFile struct {
 	Format  int            `json:"format"`
 	Cluster string         `json:"cluster"`
 	Members []api.Endpoint `json:"members"`
 }
 
-// ReadAccepted returns the accepted members of the cluster file at path, whose content is cluster. Before the
-// first new member, these are all of its members. If the list cannot be read, there are none.
+// ReadAccepted returns the accepted members for the cluster file at path, whose content is cluster. No list is stored
+// until the first new member appears, so without a list for this cluster, all members count as accepted. If the list
+// is unreadable or damaged, none do.
 func ReadAccepted(path string, cluster api.Cluster) []api.Endpoint {
 	content, err := os.ReadFile(sidecarPath(path, acceptedSuffix))
 	if errors.Is(err, fs.ErrNotExist) {
 		return slices.Clone(cluster.Members)
 	}
 	var list acceptedFile
-	if err != nil || textfile.JSON(content, &list, true) != nil || list.Format != format {
+	if err != nil || textfile.JSON(content, &list, true /* strict */) != nil || list.Format != format {
 		return nil
 	}
-	if list.Cluster != cluster.ID { // left from a former cluster
+	if list.Cluster != cluster.ID { // the list is left over from a previous cluster
 		return slices.Clone(cluster.Members)
 	}
 	return list.Members

@@ -1,5 +1,8 @@
-// Package clusterfile reads and writes the files that lie beside a cluster file, for nodectl and
-// node/client. They are separate files because released builds refuse unknown fields in the cluster file.
+// Package clusterfile manages the sidecar files of a cluster file, for nodectl and node/client.
+//
+// A cluster file is a caller's list of the members' addresses and fingerprints. Its sidecar files record which members
+// an operator has accepted ([ReadAccepted]) and which membership changes await confirmation ([Pending]). They are
+// separate files because released builds reject unknown fields in the cluster file.
 package clusterfile
 
 import (
@@ -11,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// format is the format number of the files.
+// format is the format version of the sidecar files.
 const format = 1
 
 // Write atomically replaces the file at clusterPath+suffix with a value in JSON. The file gets the mode,
@@ -21,7 +24,8 @@ func Write[T any](clusterPath, suffix string, value T) error {
 	if err != nil {
 		return err
 	}
-	file, err := atomicfile.Create(sidecarPath(clusterPath, suffix), atomicfile.Options{Mode: 0o600, ReferencePath: clusterPath})
+	file, err := atomicfile.Create(sidecarPath(clusterPath, suffix),
+		atomicfile.Options{Mode: 0o600, ReferencePath: clusterPath})
 	if err != nil {
 		return err
 	}
@@ -32,8 +36,9 @@ func Write[T any](clusterPath, suffix string, value T) error {
 	return file.Commit()
 }
 
-// sidecarPath returns the path of a file that belongs to a cluster file. For a link it lies beside the target, so that all
-// who see a new member also see that it is not accepted. A file that already lies beside the link stays in use.
+// sidecarPath returns the path of a cluster file's sidecar file. If clusterPath is a symbolic link, the sidecar is
+// next to the link's target, so that every user who sees a new member also sees that it is not accepted. A sidecar
+// that already exists next to the link takes precedence.
 func sidecarPath(clusterPath, suffix string) string {
 	target, err := atomicfile.Resolve(clusterPath)
 	if _, statErr := os.Lstat(clusterPath + suffix); err != nil || statErr == nil {
@@ -42,17 +47,19 @@ func sidecarPath(clusterPath, suffix string) string {
 	return target + suffix
 }
 
-// ContainsMember reports whether a list has a member with the ID and the key of m.
+// ContainsMember reports whether list contains a member with the same ID and key as m.
 func ContainsMember(list []api.Endpoint, m api.Endpoint) bool {
-	return slices.ContainsFunc(list, func(o api.Endpoint) bool { return o.ID == m.ID && o.Fingerprint == m.Fingerprint })
+	return slices.ContainsFunc(list, func(o api.Endpoint) bool {
+		return o.ID == m.ID && o.Fingerprint == m.Fingerprint
+	})
 }
 
-// ContainsID reports whether a list has a member with the given ID, whatever its key.
+// ContainsID reports whether list contains a member with the given ID, regardless of its key.
 func ContainsID(list []api.Endpoint, id string) bool {
 	return slices.ContainsFunc(list, func(m api.Endpoint) bool { return m.ID == id })
 }
 
-// SubtractMembers returns the members of a list that others does not have.
+// SubtractMembers returns the members of list that are not in others, compared by ID and key.
 func SubtractMembers(list, others []api.Endpoint) []api.Endpoint {
 	return slices.DeleteFunc(slices.Clone(list), func(m api.Endpoint) bool { return ContainsMember(others, m) })
 }

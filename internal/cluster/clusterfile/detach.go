@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// DetachSymlink replaces the symbolic link at path with a private copy of the cluster file that it points to, and returns the
-// link's target. It returns an error if path is not a symbolic link.
+// DetachSymlink replaces the symbolic link at path with a private copy of the cluster file that it points to, and
+// returns the link's target. It returns an error if path is not a symbolic link.
 //
 // The accepted and pending members are copied first. Without them, every member of the copy would count as accepted
 // and confirmed, and dropped members would be forgotten.

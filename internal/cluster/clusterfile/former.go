@@ -2,5 +2,6 @@ package clusterfile
 
 import "fmt"
 
-// FormerPath returns where a rebuild keeps the cluster file that was at path, and that describes the given cluster.
+// FormerPath returns the path under which a rebuild preserves the old cluster file that was at path.
+// cluster is the ID of the old cluster.
 func FormerPath(path, cluster string) string { return fmt.Sprintf("%s.former-%.8s", path, cluster) }

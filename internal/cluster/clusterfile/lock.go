@@ -1,8 +1,8 @@
 package clusterfile
 
-// Lock makes programs that change the cluster file at path take turns. It locks the folder, since the
-// files are replaced. It returns without the lock if the disk has none, or after lockTimeout: a program
-// that was stopped must not block all others.
+// Lock serialises the programs that modify the cluster file at path. It locks the directory, because each write
+// replaces the file. The lock is best effort: Lock returns without it if locking is not possible, or after
+// lockTimeout, so that a suspended program cannot block all others.
 func Lock(path string) (unlock func()) {
 	unlock, _ = TryLock(path)
 	return unlock

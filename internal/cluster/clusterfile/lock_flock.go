@@ -12,10 +12,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// lockTimeout is much longer than a program needs to write the files.
+// lockTimeout is how long to wait for the lock. It is much longer than a program needs to write the files.
 const lockTimeout = 2 * time.Second
 
-// TryLock is [Lock] for a caller that must not go on if another program has kept the lock, which busy reports.
+// TryLock is like [Lock], but reports busy if another program still holds the lock after lockTimeout.
+// The caller must call unlock in either case.
 func TryLock(path string) (unlock func(), busy bool) {
 	target, _ := atomicfile.Resolve(path) // the write reports the error
 	dir, err := os.Open(filepath.Dir(cmp.Or(target, path)))

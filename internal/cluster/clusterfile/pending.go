@@ -13,15 +13,17 @@ import (
 
 const pendingSuffix = ".pending"
 
-// Pending has the changes of members that still lack a confirmation.
+// Pending holds the membership changes that await confirmation.
 type Pending struct {
-	// Unconfirmed are members that too few others have named. A client asks them, but their lists of
-	// members confirm nothing. An operator's command may have put them into the cluster file too.
+	// Unconfirmed lists the members that too few other members have reported. A client sends requests to them, but
+	// does not count their member lists as confirmation. An operator's command may also have added them to the
+	// cluster file.
 	Unconfirmed []api.Endpoint `json:"unconfirmed,omitempty"`
-	// Dropped are members that were taken out of a file with operators because other members confirmed their
-	// removal. Nobody connects to them, but an operator signs nothing without them until nodectl cluster refresh.
+	// Dropped lists the members that were removed from a cluster file with pinned operators because other members
+	// confirmed their removal. Clients no longer connect to them, but an operator signs nothing without them until
+	// nodectl cluster refresh has been run.
 	Dropped []api.Endpoint `json:"dropped,omitempty"`
-	// Announced is the value of api.HeaderMembers for which the members were last asked.
+	// Announced is the version of the member list (see api.HeaderMembers) for which the members were last queried.
 	Announced string `json:"announced,omitempty"`
 }
 
@@ -32,7 +34,7 @@ type pendingFile struct {
 	Pending
 }
 
-// ReadPending returns what is pending for the cluster file at path, whose content is cluster.
+// ReadPending returns the pending changes for the cluster file at path, whose content is cluster.
 func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 	content, err := os.ReadFile(sidecarPath(path, pendingSuffix))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -43,8 +45,9 @@ func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 	}
 	var file pendingFile
 	switch {
-	case textfile.JSON(content, &file, true) != nil || file.Format != format:
-		return Pending{}, fmt.Errorf("%s is damaged: nodectl cluster refresh removes it", sidecarPath(path, pendingSuffix))
+	case textfile.JSON(content, &file, true /* strict */) != nil || file.Format != format:
+		return Pending{}, fmt.Errorf("%s is damaged: nodectl cluster refresh removes it",
+			sidecarPath(path, pendingSuffix))
 	case file.Cluster != cluster.ID:
 		return Pending{}, nil
 	case file.List != cluster.Version(): // somebody has replaced the cluster file, perhaps to get rid of a stolen key
@@ -53,9 +56,9 @@ func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 	return file.Pending, nil
 }
 
-// Write stores p for the cluster file at path, before that gets cluster as its content. If nothing is
-// pending, there is no file. A file that cannot be replaced or removed, as in a read-only folder, is no error
-// if it already reads as p.
+// Write stores p for the cluster file at path, and must be called before cluster is written to that file. If p is
+// empty, Write removes the sidecar file. A failure to replace or remove the file, as in a read-only directory, is
+// ignored if the stored state already matches p.
 func (p Pending) Write(path string, cluster api.Cluster) error {
 	if err := p.replace(path, cluster); err != nil && !p.isStored(path, cluster) {
 		return err

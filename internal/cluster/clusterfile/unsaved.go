@@ -2,5 +2,5 @@ package clusterfile
 
 import "errors"
 
-// ErrNotSaved means that a client could not store the members that it knows.
+// ErrNotSaved means that a client could not save its current member list to the cluster file.
 var ErrNotSaved = errors.New("the cluster file was not refreshed")

@@ -1,29 +1,29 @@
-// Package hints says what to do about an error, for nodes and for nodectl alike.
+// Package hints provides the advice that nodes and nodectl show with an error. [Wrap] attaches a hint to an error, and
+// [Default] returns the fallback hint for an error code.
 package hints
 
 import "github.com/keycustodian/keycustodian/node/api"
 
-// Default returns what to do about an error with this code if nothing more is known; empty
-// for an unknown code.
+// Default returns the hint for an error that has no more specific one, or "" if the code is unknown.
 func Default(code api.Code) string { return byCode[code] }
 
-// RestoreLaterBackup says what to do if the program around the nodes was restored from a backup that was made before
-// they had a cluster.
+// RestoreLaterBackup is the hint for embedded nodes whose host program was restored from a backup that predates
+// their cluster.
 const RestoreLaterBackup = "restore the program from a backup that was made after cluster init; " +
 	"only then does nodectl cluster resume work. " +
 	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted. " +
 	"If there is no such backup, the keys can be given up: stop all members, move those folders aside, and begin a new cluster with blank devices"
 
-// KeepDataDir follows any advice to start with an empty data folder. The same error can occur on every node, and
-// deleting all the folders would destroy the DKEK.
+// KeepDataDir follows any advice to start with an empty data directory. The same error can occur on every node, and
+// deleting all the directories would destroy the DKEK.
 const KeepDataDir = " (keep the old folder, which may hold a share of the DKEK)"
 
 // Rejoin is the last resort for a node whose own files are unusable.
 const Rejoin = "remove this node (nodectl cluster remove), but only if the others work and have enough shares, " +
 	"and join again with an empty data folder" + KeepDataDir
 
-// SocketCommand returns the start of a command that is run on a node's machine. The program that embeds a node chooses the
-// path of its socket, so the command then has a placeholder.
+// SocketCommand returns the start of a nodectl command that connects to a node's local socket. For an embedded node,
+// the path is a placeholder, because the host program chooses it.
 func SocketCommand(embedded bool) string {
 	if embedded {
 		return "nodectl --addr unix:SOCKET"
@@ -31,19 +31,20 @@ func SocketCommand(embedded bool) string {
 	return "nodectl --addr unix:/run/keycustodian/socket"
 }
 
-// FinishRebuild says what to do about anything that waits for the end of a rebuild.
+// FinishRebuild is the hint for an operation that is blocked until a rebuild completes.
 const FinishRebuild = "to finish the rebuild, the operators repeat nodectl cluster setup --from"
 
 // OrImportDKEK follows the advice to create a DKEK.
 const OrImportDKEK = "keys from a backup or a card need their own DKEK instead: nodectl dkek import"
 
-// RejoinEmptiedNode says how a member comes back whose data folder was emptied. nodectl is the command with the address of
-// that node's socket.
+// RejoinEmptiedNode returns the hint for a member whose data directory was emptied. nodectl is the start of a command
+// that connects to that node's socket, and must end with a space.
 func RejoinEmptiedNode(name, nodectl string) string {
 	return "if its data folder was emptied and cannot be put back: nodectl node replace (docs/repair/repair-node.md), " +
 		"or by hand: nodectl cluster remove " + name +
 		"; then nodectl cluster token, and with that token, on its node: " +
-		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name + " --reason TEXT"
+		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name +
+		" --reason TEXT"
 }
 
 var byCode = map[api.Code]string{
@@ -77,7 +78,8 @@ var byCode = map[api.Code]string{
 	api.CodeInternal:        "see the node's log",
 }
 
-// SeeDiagnosis ends an error that does not name its cause. The diagnosis itself leaves it out.
+// SeeDiagnosis is appended to an error that does not state its cause. nodectl cluster diagnose removes it from the
+// errors that it prints.
 const SeeDiagnosis = ": nodectl cluster diagnose says why"
 
 // CurveDevice is the advice for a key on a curve that software devices refuse, if no other device can hold it.

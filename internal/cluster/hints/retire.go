@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// UnlistedDevices is how nodectl device retire names the former devices that are only counted.
+// UnlistedDevices is the argument of nodectl device retire that selects the former devices of which the cluster has
+// only a count, and no serial numbers.
 const UnlistedDevices = "unlisted"
 
 // SecondCluster is the advice while members that a recovery declared lost still run.
@@ -18,13 +19,15 @@ const SecondCluster = `wipe no device, and see "If the lost nodes return" in doc
 // RescueFirst replaces the advice to wipe a device that may belong to such a second cluster.
 const RescueFirst = "first rescue the keys that only one of the two clusters has; until then, " + SecondCluster
 
-// RetireDevice says what to do about a device that left with the DKEK. device is its serial, or its node's name.
+// RetireDevice returns the hint for a device that left the cluster while it held the DKEK. device is the device's
+// serial number or the name of its node.
 func RetireDevice(device string) string {
-	return "wipe or destroy it, then run nodectl device retire " + device + " --wiped --reason TEXT; if somebody else may have it, use --lost"
+	return "wipe or destroy it, then run nodectl device retire " + device +
+		" --wiped --reason TEXT; if somebody else may have it, use --lost"
 }
 
-// RetireOrKeep is [RetireDevice] for a listed device. It first names what would be lost with the device, and then also
-// offers to keep it.
+// RetireOrKeep is like [RetireDevice], for a device whose kind and serial number are known. If wiping the device could
+// lose data, the hint starts with the warning of [BeforeWiping], and also explains how to keep the device.
 func RetireOrKeep(kind, serial, onlyCopies string) string {
 	caution := BeforeWiping(kind, onlyCopies)
 	if caution == "" {
@@ -40,6 +43,8 @@ const BeforeWipingInherited = "a device from before the rebuild may hold keys th
 // BeforeWiping returns the text that must precede any advice to wipe or destroy a device. It is empty for a software
 // device with nothing to lose. Hardware always needs a check: its owner may have stored objects after the last report,
 // and nothing is reported below command version 13.
+//
+// onlyCopies describes the objects in the device of which the cluster has no copy, and may be empty.
 func BeforeWiping(kind, onlyCopies string) (caution string) {
 	if onlyCopies != "" {
 		caution = "when its node last reported, it held " + onlyCopies + ", of which the cluster had no copy; "

@@ -1,5 +1,6 @@
-// Package plainkey has private keys that are not wrapped under a DKEK, on their way from an
-// operator's machine to the node that imports them. docs/format.md has the format.
+// Package plainkey carries private keys that are not yet wrapped under a DKEK from an operator's machine to the node
+// that imports them. The sender creates each [Key] with [New] or [Borrow] and encrypts the keys with [Seal]. The node
+// decrypts them with [Open]. docs/format.md specifies the format.
 package plainkey
 
 import (
@@ -26,15 +27,16 @@ import (
 // ErrUnsupported means that no cluster can hold a key of this kind or size.
 var ErrUnsupported = errors.New("not supported")
 
-// Key is a private key of a type that clusters have. It cannot be printed or encoded.
+// A Key is a private or symmetric key of a supported type. Its secret part cannot be printed or encoded.
 type Key struct {
 	Private keyblob.PrivateKey
 	Type    hsm.KeyType
 	Public  []byte    // DER SubjectPublicKeyInfo; nil for a symmetric key
-	Source  dkek.Hash // identifies the key, and gives nothing of it away
+	Source  dkek.Hash // identifies the key without revealing it
 }
 
-// New takes over a private key of package crypto, mldsa or keyblob, or the bytes of an AES key.
+// New creates a Key from a private key of the standard library, mldsa or keyblob, or from the bytes of an AES key.
+// It takes ownership of private, which the caller must not use afterwards.
 func New(private any) (Key, error) {
 	converted, err := convert(private)
 	if err != nil {
@@ -46,8 +48,10 @@ func New(private any) (Key, error) {
 	return identifyOrWipe(converted)
 }
 
-// Borrow is New for a key that stays the caller's, and must be of the type want, if that is set. It also takes a
-// secret with a symmetric key of that type. release wipes what was copied; call it after an error too.
+// Borrow is like [New], but the caller retains ownership of private. If want is not empty, the key must have that
+// type. If want is a symmetric type, private may also be a [*secret.Bytes] that holds the raw key.
+//
+// The caller must call release, even after an error, to wipe any copy that Borrow has made.
 func Borrow(private crypto.PrivateKey, want hsm.KeyType) (k Key, release func(), err error) {
 	release = func() {}
 	var converted keyblob.PrivateKey
@@ -70,7 +74,8 @@ func Borrow(private crypto.PrivateKey, want hsm.KeyType) (k Key, release func(),
 	return k, release, err
 }
 
-// convert copies only a key of ML-DSA. Every other result shares its memory with private.
+// convert returns private as a [keyblob.PrivateKey]. The result shares memory with private, except that an
+// [*mldsa.PrivateKey] is copied.
 func convert(private crypto.PrivateKey) (keyblob.PrivateKey, error) {
 	switch p := private.(type) {
 	case *rsa.PrivateKey:
@@ -91,7 +96,7 @@ func convert(private crypto.PrivateKey) (keyblob.PrivateKey, error) {
 	return nil, fmt.Errorf("%w: it is no key of RSA, ECDSA, Ed25519 or ML-DSA", ErrUnsupported)
 }
 
-// identifyOrWipe wipes a key that it refuses.
+// identifyOrWipe is like identify, but wipes the key on an error.
 func identifyOrWipe(private keyblob.PrivateKey) (k Key, err error) {
 	if k, err = identify(private); err != nil {
 		private.Wipe()
@@ -99,12 +104,13 @@ func identifyOrWipe(private keyblob.PrivateKey) (k Key, err error) {
 	return k, err
 }
 
+// identify validates a key, and derives its type, public key and Source hash.
 func identify(private keyblob.PrivateKey) (k Key, err error) {
 	k.Private, k.Type = private, hsm.KeyType(keyblob.TypeNameOf(private))
 	if k.Type.Family() == "" {
 		return Key{}, fmt.Errorf("%w: a key of type %s", ErrUnsupported, k.Type)
 	}
-	plain, err := keyblob.MarshalPlain(private) // which checks the key
+	plain, err := keyblob.MarshalPlain(private) // also validates the key
 	if err != nil {
 		return Key{}, err
 	}
@@ -120,14 +126,15 @@ func identify(private keyblob.PrivateKey) (k Key, err error) {
 	return k, err
 }
 
-// Wipe overwrites keys, as far as [keyblob.PrivateKey] can.
+// Wipe overwrites keys in memory, within the limits of [keyblob.PrivateKey].
 func Wipe(keys ...Key) {
 	for _, k := range keys {
 		k.Private.Wipe()
 	}
 }
 
-// Seal encrypts keys to the recipient of the ceremony whose request has this hash.
+// Seal encrypts keys to the recipient of an import ceremony, and binds them to the hash of the ceremony's request.
+// In the plaintext, each key is preceded by its length in two bytes.
 func Seal(to dkek.PublicKey, requestHash dkek.Hash, keys []Key) ([]byte, error) {
 	parts, size := make([][]byte, len(keys)), 0
 	for i, k := range keys {
@@ -149,7 +156,7 @@ func Seal(to dkek.PublicKey, requestHash dkek.Hash, keys []Key) ([]byte, error) 
 	return to.SealImport(requestHash, plaintext)
 }
 
-// Open reverses Seal for keys of one type. The caller wipes them.
+// Open decrypts the result of [Seal]. All keys must have the type keyType. The caller must wipe them.
 func Open(recipient *dkek.RecipientKey, requestHash dkek.Hash, sealed []byte, keyType hsm.KeyType) (keys []Key, err error) {
 	plaintext, err := recipient.OpenImport(requestHash, sealed)
 	if err != nil {
@@ -164,7 +171,7 @@ func Open(recipient *dkek.RecipientKey, requestHash dkek.Hash, sealed []byte, ke
 	return keys, nil
 }
 
-// parseKeys also returns the keys that it has read before an error.
+// parseKeys parses length-prefixed keys. On an error, it also returns the keys parsed so far, for the caller to wipe.
 func parseKeys(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
 	for len(p) > 0 {
 		if len(p) < 2 || len(p) < 2+int(binary.BigEndian.Uint16(p)) {

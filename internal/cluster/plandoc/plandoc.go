@@ -1,5 +1,8 @@
-// Package plandoc has the document of a plan and its signatures, for package operator and for nodes that are being set
-// up. Of the steps it knows only Init. Programs outside this module cannot import it.
+// Package plandoc parses plan documents and verifies their signatures, for package operator and for nodes that are
+// being set up. Programs outside this module cannot import it.
+//
+// A plan is a list of steps that each approver reviews and signs once. Start with [Parse], which accepts only
+// canonical JSON. [Init] is the only kind of step that this package interprets.
 package plandoc
 
 import (
@@ -16,44 +19,46 @@ import (
 )
 
 const (
-	// Format is the first field of every document.
+	// Format is the supported version of the document format.
 	Format = 1
 	// MaxSteps is the largest number of steps in a plan.
 	MaxSteps = 10_000
 	// MaxLifetime is the longest time from the creation of a plan to its deadline.
 	MaxLifetime = 30 * 24 * time.Hour
-	// ReportTTL is the time after which a program that has not reported again counts as stopped.
+	// ReportTTL is how long a program that works on a plan counts as running after its latest progress report.
 	ReportTTL = 15 * time.Second
 )
 
-// The message in both domains is the plan's ID in hexadecimal, which is short enough for every card.
+// These signature domains separate the approval of a plan from its cancellation. In both, the signed message is the
+// plan's ID in hexadecimal, which is short enough for every card to sign.
 const (
 	DomainApproval fsm.Domain = "plan"
 	DomainCancel   fsm.Domain = "plan-cancel"
 )
 
-// Document is all that the approvers of a plan agree to.
+// A Document contains everything that the approvers of a plan agree to.
 type Document struct {
 	Format int `json:"format"`
-	// Intention identifies the author's command, so that it finds its plan again. Nothing is concluded from it.
+	// Intention identifies the author's command, so that the command finds its plan when it is repeated.
+	// It is only a lookup key, and authorises nothing.
 	Intention string    `json:"intention"`
 	Reason    string    `json:"reason,omitempty"`
-	Author    string    `json:"author"` // the fingerprint of the operator who carries the steps out
+	Author    string    `json:"author"` // the fingerprint of the operator who executes the steps
 	Nonce     string    `json:"nonce"`
 	Created   time.Time `json:"created"`
 	Deadline  time.Time `json:"deadline"`
 	// Cluster is empty if the plan creates the cluster.
 	Cluster     string          `json:"cluster,omitempty"`
 	Incarnation uint64          `json:"incarnation"`
-	Operators   api.OperatorSet `json:"operators"` // at the start
-	// Epoch and KCV are those of the sharing at the start, if there is one.
+	Operators   api.OperatorSet `json:"operators"` // the operator set when the plan starts
+	// Epoch and KCV (key check value) identify the sharing of the DKEK when the plan starts, if there is one.
 	Epoch   uint64   `json:"epoch,omitempty"`
 	KCV     string   `json:"kcv,omitempty"`
 	Members []Member `json:"members"`
 	Steps   []Step   `json:"steps"`
 }
 
-// Summary is what a node reads of a posted document, in order to report a plan that has stopped.
+// A Summary holds the fields of a posted document that a node needs in order to report a stalled plan.
 type Summary struct {
 	Author, Intention string
 	Incarnation       uint64
@@ -61,7 +66,7 @@ type Summary struct {
 	Steps             int
 }
 
-// Summarise returns the zero Summary for content that is no document.
+// Summarise parses a document and returns its Summary, or the zero Summary if the document is invalid.
 func Summarise(content []byte) Summary {
 	d, err := Parse(content)
 	if err != nil {
@@ -73,48 +78,51 @@ func Summarise(content []byte) Summary {
 // Member is a node that is a member at some time during the plan.
 type Member struct {
 	api.Endpoint
-	// Joins says that it is not a member at the start.
+	// Joins is set if the node is not yet a member when the plan starts.
 	Joins bool `json:"joins,omitempty"`
-	// Leaves says that the plan removes it. It is sent no share, and is not asked about the progress.
+	// Leaves is set if the plan removes the node. The node receives no share, and is not queried about progress.
 	Leaves bool `json:"leaves,omitempty"`
-	// Stolen says that it leaves, and may not open a ceremony or deal a share either.
+	// Stolen is set if a leaving node must also not open a ceremony or deal a share. It requires Leaves.
 	Stolen bool `json:"stolen,omitempty"`
-	// DeviceKind and DeviceSerial, where set, name the only device that a create or provision may fill at this node.
+	// DeviceKind and DeviceSerial, if set, identify the only device of this node into which a create or provision
+	// step may load the DKEK.
 	DeviceKind   string `json:"device_kind,omitempty"`
 	DeviceSerial string `json:"device_serial,omitempty"`
 }
 
-// Step is one step, whose terms depend on its kind.
+// A Step is one action of a plan. Terms holds its parameters, whose structure depends on Kind.
 type Step struct {
 	Kind  string          `json:"kind"`
 	Terms json.RawMessage `json:"terms"`
 }
 
-// KindInit is the kind of the step that begins a cluster. Its terms are an [Init].
+// KindInit is the kind of the step that initialises a cluster. Its terms are an [Init].
 const KindInit = "init"
 
-// Init says which node begins the cluster, and how.
+// Init specifies which node initialises the cluster, and with which settings.
 type Init struct {
 	Name        string `json:"name"`
-	Node        string `json:"node"` // its ID
+	Node        string `json:"node"` // the node's ID
 	DualControl bool   `json:"dual_control"`
-	// RebuiltFrom makes the cluster begin as a rebuild of those with these IDs, newest first.
+	// RebuiltFrom, if not empty, starts the cluster as a rebuild of the clusters with these IDs, newest first.
 	RebuiltFrom []string `json:"rebuilt_from,omitempty"`
-	// Policy is the first policy; nil is the default. Its DualControl, Rebuilding and RequireAudit are ignored.
+	// Policy is the initial policy, or nil for the default. Its DualControl, Rebuilding and RequireAudit are ignored.
 	Policy *api.Policy `json:"policy,omitempty"`
 	// RequireAudit makes the cluster start with required auditing.
 	RequireAudit bool `json:"require_audit,omitempty"`
 }
 
-// InitTerms returns the terms of the first step, if that begins a cluster.
+// InitTerms returns the terms of the first step, and reports whether that step initialises a new cluster.
 func (d *Document) InitTerms() (terms Init, ok bool) {
-	ok = d.Cluster == "" && len(d.Steps) > 0 && d.Steps[0].Kind == KindInit && DecodeCanonical(d.Steps[0].Terms, &terms) == nil
+	ok = d.Cluster == "" && len(d.Steps) > 0 && d.Steps[0].Kind == KindInit &&
+		DecodeCanonical(d.Steps[0].Terms, &terms) == nil
 	return terms, ok
 }
 
-// DecodeCanonical accepts only the bytes that json.Marshal gives for the result, so that no two readers can disagree.
+// DecodeCanonical decodes JSON, and returns an error unless content is exactly what [json.Marshal] produces for the
+// result. This prevents two readers from interpreting the same signed bytes differently.
 func DecodeCanonical[T any](content []byte, into T) error {
-	if err := textfile.JSON(content, into, true); err != nil {
+	if err := textfile.JSON(content, into, true /* strict */); err != nil {
 		return err
 	}
 	if canonical, err := json.Marshal(into); err != nil || !bytes.Equal(canonical, content) {
@@ -123,7 +131,7 @@ func DecodeCanonical[T any](content []byte, into T) error {
 	return nil
 }
 
-// Parse reads a document and checks its form.
+// Parse decodes a document and checks that it is well formed. It checks neither signatures nor the terms of the steps.
 func Parse(content []byte) (*Document, error) {
 	if len(content) > api.MaxPlan {
 		return nil, fmt.Errorf("the plan has %d bytes, and the limit is %d", len(content), api.MaxPlan)
@@ -145,11 +153,13 @@ func Parse(content []byte) (*Document, error) {
 	return d, checkMembers(d.Members)
 }
 
-// maxTextLen leaves room for the plan and the step in the reason of a ceremony.
+// maxTextLen limits a plan's reason and intention. It reserves 128 bytes of a ceremony's reason for the text that
+// identifies the plan and the step.
 const maxTextLen = fsm.MaxReasonLen - 128
 
 func isShortLine(text string) bool { return len(text) <= maxTextLen && api.OneLine(text) == text }
 
+// checkMembers checks that the members are well formed and distinct. Two may share a name if exactly one of them leaves.
 func checkMembers(members []Member) error {
 	if limit := fsm.MaxVoters + fsm.MaxNonvoters; len(members) == 0 || len(members) > limit {
 		return fmt.Errorf("a plan must have from 1 to %d members", limit)
@@ -169,7 +179,8 @@ func checkMembers(members []Member) error {
 	return nil
 }
 
-// VerifySigner returns the operator with this fingerprint, and whether the signature is theirs for the plan with this ID.
+// VerifySigner looks up the operator with the given fingerprint, and reports whether signature is that operator's
+// signature of the plan ID id in domain.
 func VerifySigner(
 	operators []api.OperatorKey, domain fsm.Domain, id, fingerprint string, signature []byte,
 ) (api.OperatorKey, bool) {

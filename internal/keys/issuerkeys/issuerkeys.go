@@ -1,5 +1,6 @@
-// Package issuerkeys reads the public keys with which an issuer signs JWTs: RSA with 2048 to 4096 bits, P-256, P-384
-// and Ed25519. Its errors never repeat a key. Programs outside this module cannot import it.
+// Package issuerkeys parses the public keys that verify an issuer's JSON Web Tokens (JWTs), from PEM or from a JSON Web
+// Key (JWK) set. It supports RSA with 2048 to 4096 bits, P-256, P-384 and Ed25519. Its errors never quote key material.
+// Programs outside this module cannot import it.
 package issuerkeys
 
 import (
@@ -25,22 +26,24 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// MaxSet is the most entries that a JWK set may have.
+// MaxSet is the maximum number of entries in a JWK set.
 const MaxSet = 100
 
-// ed25519Base64Len is the length of such a key in base64. The library pads or cuts one of another length.
+// ed25519Base64Len is the length of an Ed25519 public key in unpadded base64. It is checked here because go-jose
+// silently pads or truncates a key of another length.
 const ed25519Base64Len = 43
 
 const typesHint = "want RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
 
-// Key is a key of an issuer.
+// A Key is one of an issuer's public keys.
 type Key struct {
-	ID     string // its kid; may be empty
+	ID     string // the "kid" (key ID) of the JWK; may be empty
 	Public crypto.PublicKey
 }
 
-// Parse reads a file with keys to pin: a JWK set, or PEM with public keys or certificates. It returns each key once,
-// as DER SubjectPublicKeyInfo, in ascending order, and what [ParseSet] has skipped. It takes over content.
+// Parse parses a file of keys to pin, which is either a JWK set or PEM with public keys or certificates. It returns the
+// keys as DER SubjectPublicKeyInfo, sorted and without duplicates. skipped is as for [ParseSet]. Parse takes ownership
+// of content.
 func Parse(content []byte) (all [][]byte, skipped []string, err error) {
 	var keys []Key
 	if content = textfile.Plain(content); bytes.HasPrefix(bytes.TrimSpace(content), []byte("{")) {
@@ -61,11 +64,12 @@ func Parse(content []byte) (all [][]byte, skipped []string, err error) {
 	return slices.CompactFunc(all, bytes.Equal), skipped, nil
 }
 
-// ParseSet reads a JWK set. skipped has a line for each key that cannot verify a JWT here. One key must be left.
+// ParseSet parses a JWK set. It skips the keys that cannot be used to verify JWTs, and returns a message for each in
+// skipped. It returns an error if no usable key remains.
 func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 	var set struct{ Keys []json.RawMessage }
 	err = json.Unmarshal(content, &set)
-	if syntax, ok := errors.AsType[*json.SyntaxError](err); ok { // its own text repeats a character
+	if syntax, ok := errors.AsType[*json.SyntaxError](err); ok { // the error's own text would quote the input
 		line := 1 + bytes.Count(content[:max(syntax.Offset-1, 0)], []byte("\n"))
 		return nil, nil, fmt.Errorf("not a JWK set: JSON syntax error in line %d", line)
 	}
@@ -89,8 +93,8 @@ func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 	return keys, skipped, nil
 }
 
-// parseJWK returns the ID with an error too. The library gets only the fields that make up the key, because it refuses
-// a key for a flaw in any other, such as x5c or x5t.
+// parseJWK parses one entry of a JWK set, and returns the key's ID even with an error. It passes only the key material
+// to go-jose, which would reject the key for a flaw in any other field, such as x5c or x5t.
 func parseJWK(entry []byte) (Key, error) {
 	var k struct{ Kid, Use, Kty, Crv, N, E, X, Y, D string }
 	err := json.Unmarshal(entry, &k)
@@ -100,7 +104,7 @@ func parseJWK(entry []byte) (Key, error) {
 		return key, errors.New("want an object whose kid, use, type and numbers are strings")
 	case k.D != "" || k.Kty == "oct":
 		return key, errors.New("it is a private or secret key")
-	case k.Use != "" && k.Use != "sig" && k.Use != "jwt-svid": // the last is SPIFFE's
+	case k.Use != "" && k.Use != "sig" && k.Use != "jwt-svid": // SPIFFE uses "jwt-svid"
 		return key, fmt.Errorf("its use is %.20q, not sig", k.Use)
 	case k.Kty != "RSA" && (k.Kty != "EC" || size == 0) && (k.Kty != "OKP" || k.Crv != "Ed25519"):
 		return key, fmt.Errorf("its type is %.20q: %s", strings.TrimSpace(k.Kty+" "+k.Crv), typesHint)
@@ -108,7 +112,7 @@ func parseJWK(entry []byte) (Key, error) {
 	fields := map[string]string{"kty": k.Kty, "crv": k.Crv,
 		"n": canonicalNumber(k.N, 0), "e": canonicalNumber(k.E, 0), "x": canonicalNumber(k.X, size), "y": canonicalNumber(k.Y, size)}
 	maps.DeleteFunc(fields, func(_, value string) bool { return value == "" })
-	entry, _ = json.Marshal(fields) // strings cannot fail
+	entry, _ = json.Marshal(fields) // encoding a map of strings cannot fail
 	var parsed jose.JSONWebKey
 	if parsed.UnmarshalJSON(entry) != nil || k.Kty == "OKP" && len(fields["x"]) != ed25519Base64Len {
 		return key, errors.New("its numbers (n and e, or x and y) are missing or damaged")
@@ -121,8 +125,9 @@ func parseJWK(entry []byte) (Key, error) {
 
 var toBase64URL = strings.NewReplacer("+", "-", "/", "_", "=", "")
 
-// canonicalNumber rewrites a number as RFC 7518 wants it, with size bytes unless that is 0, or returns "". Issuers also
-// publish padding, the other alphabet of base64, and coordinates with too few or too many leading zeros.
+// canonicalNumber re-encodes a number in unpadded base64url, as RFC 7518 requires, or returns "" if it is not base64.
+// A number that fits in size bytes gets exactly that length. This is needed because some issuers publish padding, the
+// standard base64 alphabet, or coordinates with too few or too many leading zeros.
 func canonicalNumber(number string, size int) string {
 	raw, err := base64.RawURLEncoding.DecodeString(toBase64URL.Replace(number))
 	if err != nil {

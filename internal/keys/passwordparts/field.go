@@ -5,7 +5,7 @@ import (
 	"math/bits"
 )
 
-// field is the prime of a finite field. It has 64 bits, like every prime of sc-hsm-tool.
+// A field is a finite field, represented by its prime modulus. sc-hsm-tool uses primes of exactly 64 bits.
 type field uint64
 
 func (p field) valid() bool {
@@ -22,7 +22,7 @@ func (p field) add(a, b uint64) uint64 {
 
 func (p field) sub(a, b uint64) uint64 {
 	if a < b {
-		a += uint64(p) // may overflow, and the subtraction takes that back
+		a += uint64(p) // any overflow is undone by the subtraction
 	}
 	return a - b
 }
@@ -32,7 +32,7 @@ func (p field) mul(a, b uint64) uint64 {
 	return bits.Rem64(high, low, uint64(p))
 }
 
-// inverse returns a^(p-2), which times a is 1 (Fermat).
+// inverse returns the multiplicative inverse of a, which is a^(p-2) by Fermat's little theorem.
 func (p field) inverse(a uint64) uint64 {
 	result := uint64(1)
 	for n := uint64(p) - 2; n > 0; n >>= 1 {
@@ -44,8 +44,8 @@ func (p field) inverse(a uint64) uint64 {
 	return result
 }
 
-// lagrangeCoefficient returns the factor of the i-th point in the value at 0 of the polynomial through the
-// points at x (Lagrange).
+// lagrangeCoefficient returns the weight of the i-th point when the polynomial through the points with the
+// coordinates x is evaluated at 0.
 func (p field) lagrangeCoefficient(x []uint64, i int) uint64 {
 	numerator, denominator := uint64(1), uint64(1)
 	for j := range x {

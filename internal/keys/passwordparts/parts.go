@@ -1,6 +1,8 @@
-// Package passwordparts recovers a password from the parts of its custodians. sc-hsm-tool makes
-// such a password for a DKEK share file (--pwd-shares-threshold), divides it by Shamir's scheme,
-// and shows each custodian a part: a prime, a share ID and a share value.
+// Package passwordparts recovers the password of a DKEK share file from the parts that its custodians hold. With
+// --pwd-shares-threshold, sc-hsm-tool generates the password, splits it with Shamir's secret sharing, and shows each
+// custodian one part: a prime, a share ID and a share value.
+//
+// Collect the parts with [Parts.Add], and then call [Parts.Passwords].
 package passwordparts
 
 import (
@@ -11,21 +13,21 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// valueSize is the length of a password and of a share value in bytes.
+// valueSize is the length in bytes of a password and of a share value.
 const valueSize = 8
 
-// Max is how many custodians there can be.
+// Max is the maximum number of custodians.
 const Max = 255
 
-// Parts are parts of one password. The zero value has none.
+// Parts collects the parts of one password. The zero value is empty and ready to use.
 type Parts struct {
 	prime  field
 	ids    []uint64
 	values []*secret.Bytes // in the order of ids
 }
 
-// Add reads the part of another custodian: three lines, each with its label or without. Its errors
-// name the wrong line, and do not repeat it.
+// Add parses and adds one custodian's part, which consists of three lines with optional [Labels]. An error identifies
+// the invalid line without quoting it.
 func (p *Parts) Add(text *secret.Bytes) error {
 	var err error
 	text.With(func(text []byte) {
@@ -44,22 +46,22 @@ func (p *Parts) Add(text *secret.Bytes) error {
 	return err
 }
 
-// Check returns an error if [Add] would refuse the lines that were typed so far.
+// Check returns an error if [Parts.Add] would reject one of the lines typed so far. The part may be incomplete.
 func (p *Parts) Check(typed []byte) error {
 	_, err := p.parsePart(typed)
 	return err
 }
 
-// SamePassword reports whether the parts belong to the same password as others: sc-hsm-tool
-// chooses another prime for each.
+// SamePassword reports whether p and others belong to the same password. It compares their primes, because
+// sc-hsm-tool chooses a new prime for each password.
 func (p *Parts) SamePassword(others *Parts) bool { return p.prime == others.prime }
 
-// Passwords returns the passwords that the parts can stand for, the likely one first. Whether
-// there are enough parts, and whether their values are right, only the share file shows.
+// Passwords returns one or two candidate passwords, the more likely one first. Only decrypting the share file shows
+// whether there are enough parts, and whether their values are correct.
 //
-// A password has 8 bytes, also if the first are zero; sc-hsm-tool itself leaves out those, and
-// then does not open its file. Before version 0.16 it also made passwords that are larger than the
-// prime. Their parts give the rest of a division by the prime.
+// A password has 8 bytes, including any leading zeros. (sc-hsm-tool omits those, and then fails to decrypt its own
+// file.) Before version 0.16, sc-hsm-tool also generated passwords that are larger than the prime. The parts yield
+// the password modulo the prime, so the second candidate is the first plus the prime.
 func (p *Parts) Passwords() []*secret.Bytes {
 	remainder := secret.New(valueSize)
 	passwords := []*secret.Bytes{remainder}
@@ -79,7 +81,7 @@ func (p *Parts) Passwords() []*secret.Bytes {
 	return passwords
 }
 
-// Wipe overwrites the values.
+// Wipe overwrites the share values in memory.
 func (p *Parts) Wipe() {
 	for _, value := range p.values {
 		value.Wipe()

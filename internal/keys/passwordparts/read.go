@@ -14,20 +14,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Labels are the lines of a part, as sc-hsm-tool shows them.
+// Labels are the labels that sc-hsm-tool prints before the three lines of a part.
 var Labels = []string{"Prime", "Share ID", "Share value"}
 
-// lineNames are the lines in errors.
+// lineNames are the names of those lines in error messages.
 var lineNames = []string{"prime", "share ID", "share value"}
 
-// part is the text of a part, or its first lines.
+// A part holds the values parsed from one custodian's text, which may be incomplete.
 type part struct {
-	lines     int
+	lines     int // the number of lines parsed
 	prime     field
 	id, value uint64
 }
 
-// parsePart reads the lines of another part, and checks them against the parts that are there.
+// parsePart parses up to three lines of a new part, and checks them against the parts already added.
 func (p *Parts) parsePart(text []byte) (part, error) {
 	var parsed part
 	text = normalise(text)
@@ -72,14 +72,14 @@ func (p *Parts) parsePrime(digits []byte, parsed *part) error {
 	return nil
 }
 
-// parseID reads a share ID. sc-hsm-tool shows it in decimal digits, but takes hexadecimal ones, so
-// some custodians have noted A for 10.
+// parseID parses a share ID. sc-hsm-tool prints the ID in decimal but reads it in hexadecimal, so some custodians
+// have written down A for 10.
 func (p *Parts) parseID(digits []byte, parsed *part) error {
 	base := 10
 	if rest, found := bytes.CutPrefix(digits, []byte("0x")); found || bytes.ContainsAny(digits, "abcdef") {
 		digits, base = rest, 16
 	}
-	if len(digits) <= 3 { // a longer text may be a share value, of which no string is made
+	if len(digits) <= 3 { // longer text may be a secret share value, and a string cannot be wiped
 		parsed.id, _ = strconv.ParseUint(string(digits), base, 16)
 	}
 	switch {
@@ -94,13 +94,14 @@ func (p *Parts) parseID(digits []byte, parsed *part) error {
 func (p *Parts) parseValue(digits []byte, parsed *part) (err error) {
 	parsed.value, err = parseHex(digits, lineNames[2])
 	if err == nil && parsed.value >= uint64(parsed.prime) {
-		err = errors.New("the share value is larger than the prime: a digit is wrong, or it belongs to another share file")
+		err = errors.New(
+			"the share value is larger than the prime: a digit is wrong, or it belongs to another share file")
 	}
 	return err
 }
 
-// parseHex reads a number of up to 8 bytes. sc-hsm-tool shows two digits for each byte, and
-// leaves out zero bytes at the beginning.
+// parseHex parses a hexadecimal number of up to 8 bytes. sc-hsm-tool prints two digits for each byte, and omits
+// leading zero bytes. name identifies the number in errors.
 func parseHex(digits []byte, name string) (uint64, error) {
 	digits = bytes.TrimPrefix(digits, []byte("0x"))
 	if len(digits) == 0 || len(digits) > 2*valueSize || len(digits)%2 == 1 {
@@ -114,8 +115,8 @@ func parseHex(digits []byte, name string) (uint64, error) {
 	return binary.BigEndian.Uint64(number[:]), nil
 }
 
-// normalise returns text in lower case, without blanks, separators and byte-order marks. The caller
-// wipes the result.
+// normalise returns a lower-case copy of text without spaces, separators and byte-order marks. It preserves line
+// breaks. The caller must wipe the result.
 func normalise(text []byte) []byte {
 	out := make([]byte, 0, len(text))
 	for len(text) > 0 {
@@ -123,7 +124,7 @@ func normalise(text []byte) []byte {
 		switch {
 		case r == '\n' || r == '\r':
 			out = append(out, '\n')
-		case text[0] >= 0xFE, r == 0: // UTF-16
+		case text[0] >= 0xFE, r == 0: // skip the byte-order mark and the zero bytes of UTF-16
 		case unicode.IsSpace(r), strings.ContainsRune(":-\uFEFF", r):
 		case r < utf8.RuneSelf:
 			out = append(out, byte(unicode.ToLower(r)))

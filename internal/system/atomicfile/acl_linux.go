@@ -17,7 +17,7 @@ const (
 )
 
 // copyACL sets the POSIX ACL of f to that of the file at source, with the permissions of the owning group limited to
-// groupLimit (0 to 7). If source has none, copyACL removes the ACL that f may have inherited from its directory.
+// groupLimit (0 to 7). If source has no ACL, copyACL removes the ACL that f may have inherited from its directory.
 func (f *File) copyACL(source string, groupLimit fs.FileMode) (copied bool, err error) {
 	acl := make([]byte, maxAttributeSize)
 	size, err := unix.Getxattr(source, aclAttribute, acl)

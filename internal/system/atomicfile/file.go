@@ -11,37 +11,41 @@ import (
 	"syscall"
 )
 
-// maxTempBaseLen keeps the name of a temporary file within the 255 bytes that file systems allow.
+// maxTempBaseLen limits how much of a file's name is repeated in the name of its temporary file, so that the latter
+// stays within the 255 bytes that file systems allow.
 const maxTempBaseLen = 220
 
-// Options say how a file is replaced.
+// Options control how a file is replaced.
 type Options struct {
-	// Mode is that of a new file, before the umask. With 0600 the content is private, and never gets a wider mode.
+	// Mode is the mode of a new file, before the umask. A mode without group and other bits, such as 0600, marks
+	// the content as private: the file then does not inherit such bits from the file that it replaces.
 	Mode fs.FileMode
-	// ReferencePath is the path of a file whose owner, mode and ACL are used instead of Mode and those of the replaced file.
-	// It is ignored if that file does not exist.
+	// ReferencePath names a file whose owner, mode and ACL are copied. They take precedence over Mode and over the
+	// attributes of the replaced file. ReferencePath is ignored if that file does not exist.
 	ReferencePath string
-	// TempName is a fixed name for the unfinished file, where only one process writes. By default it is random.
+	// TempName is a fixed name for the temporary file, which has a random name by default. Set it only if a single
+	// process writes the file.
 	TempName string
 }
 
-// Owner has the numeric IDs of a file's user and group.
+// Owner holds the numeric IDs of a file's user and group.
 type Owner struct{ User, Group int }
 
-// File is the next content of a file. It lies beside that file until Commit.
+// A File is a temporary file in the same directory as its target. [File.Commit] renames it over the target.
 type File struct {
 	*handle
 	path   string // as the caller passed it
 	target string // path with its symbolic links resolved
 }
 
-// Create begins to replace the file that path leads to: see [Resolve]. The caller defers Discard.
+// Create opens a temporary file that will replace the file at path. It follows symbolic links as [Resolve] does.
+// The caller should defer [File.Discard], write the content, and call [File.Commit].
 func Create(path string, o Options) (*File, error) {
 	target, err := Resolve(path)
 	if err != nil {
 		return nil, err
 	}
-	old, _ := os.Lstat(target) // nil if there is none
+	old, _ := os.Lstat(target) // nil if the target does not exist
 	if old != nil && !old.Mode().IsRegular() {
 		return nil, &fs.PathError{Op: "replace", Path: path, Err: errors.New("not a regular file")}
 	}
@@ -49,7 +53,7 @@ func Create(path string, o Options) (*File, error) {
 	name = strings.ToValidUTF8(name[:min(len(name), maxTempBaseLen)], "")
 	tempPath := dir + cmp.Or(o.TempName, "."+name+"."+rand.Text()+".new")
 	if o.TempName != "" {
-		syscall.Unlink(tempPath) // left by a crash
+		syscall.Unlink(tempPath) // a crash may have left the file behind
 	}
 	file, err := openFile(tempPath, os.O_RDWR|os.O_CREATE|os.O_EXCL, o.Mode)
 	if err != nil {
@@ -65,10 +69,13 @@ func Create(path string, o Options) (*File, error) {
 	return f, nil
 }
 
-// inheritAttributes takes over the owner, the mode and the ACL of the old file, where that is possible and safe.
+// inheritAttributes copies the owner, mode and ACL of the old file to f, where that is possible and safe.
+// If private is set, the group and other users get no permissions.
 func (f *File) inheritAttributes(old fs.FileInfo, private bool) {
 	owner, mode := OwnerOf(old), old.Mode().Perm()
-	sharedDirBits := fs.ModeSticky // the bits of a folder in which another user may have made the file in order to get ours
+	// In a shared directory, another user may have created the old file in order to become the owner of the new one.
+	// A directory counts as shared if it is sticky or, for private content, writable by its group or by everybody.
+	sharedDirBits := fs.ModeSticky
 	if private {
 		mode, sharedDirBits = mode&0o600|0o400, sharedDirBits|0o022
 	}
@@ -78,8 +85,10 @@ func (f *File) inheritAttributes(old fs.FileInfo, private bool) {
 			return
 		}
 	}
-	fromMktemp := old.Size() == 0 && mode == 0o600 // nobody has chosen that mode
-	// Under another owner, a narrow mode would lock the file's readers out.
+
+	// An empty file with mode 0600 probably comes from mktemp, so its mode is not the user's choice.
+	fromMktemp := old.Size() == 0 && mode == 0o600
+	// If the owner cannot be preserved, a mode that is not world-readable would lock out the file's readers.
 	if ownerSet := f.setOwner(owner); (ownerSet || mode&0o004 != 0) && !fromMktemp {
 		f.setAccess(f.target, owner.Group, mode)
 	}
@@ -106,7 +115,8 @@ func (f *File) setAccess(source string, sourceGroup int, mode fs.FileMode) {
 	f.Chmod(mode) // fails only on file systems without modes
 }
 
-// setOwner sets the group separately, since its members may do that. It reports whether both are set.
+// setOwner changes the user and group of f, and reports whether both are now set. It changes the group in a separate
+// call, because an unprivileged member of the group may do that, but may not change the user.
 func (f *File) setOwner(o Owner) bool {
 	if info, err := f.Stat(); err == nil && OwnerOf(info) == o { // some sandboxes kill a process that calls chown
 		return true
@@ -114,7 +124,8 @@ func (f *File) setOwner(o Owner) bool {
 	return errors.Join(f.Chown(-1, o.Group), f.Chown(o.User, -1)) == nil
 }
 
-// Commit syncs and closes the file, and gives it its name. The name is durable after [SyncDir].
+// Commit syncs and closes the temporary file, and renames it over the target. To make the rename durable, the caller
+// must call [SyncDir].
 func (f *File) Commit() error {
 	if err := errors.Join(f.Sync(), f.Close()); err != nil {
 		return err
@@ -122,14 +133,14 @@ func (f *File) Commit() error {
 	return explainRename(f.path, f.target, renameFile(f.Name(), f.target))
 }
 
-// Discard removes the file, unless it was committed.
+// Discard closes and removes the temporary file. It has no effect after a successful [File.Commit].
 func (f *File) Discard() {
 	f.Close()
 	os.Remove(f.Name())
 }
 
-// RemoveUnfinished removes, as far as it can, the files that killed processes have left beside path. A write to path
-// that is in progress fails.
+// RemoveUnfinished removes the randomly named temporary files for path that killed processes have left behind.
+// It ignores errors, and causes a concurrent write to path to fail.
 func RemoveUnfinished(path string) {
 	entries, _ := os.ReadDir(filepath.Dir(path))
 	for _, entry := range entries {

@@ -14,33 +14,33 @@ import (
 	"syscall"
 )
 
-// A process of this build obeys KEYCUSTODIAN_TORN, the path of a file with one fault.
-// The process removes the file when it takes the fault:
+// faultFileEnv is the environment variable through which tests inject write faults. It holds the path of a file that
+// describes one fault, and that the process removes when it consumes the fault:
 //
-//	HOW WHAT SEED
+//	MODE TARGET SEED
 //
-// WHAT is the name of a file, or of the dir that contains it: "mark", "shares",
-// "device"; of Raft "log", "term", "vote", "snapshots". The next write to it ends badly:
+// TARGET is the name of a file or of its directory, such as "mark", "shares" or "device", or a part of Raft's
+// storage: "log", "term", "vote" or "snapshots". MODE specifies how the next write to the target fails:
 //
-//	cut   a part is written, and the process dies
-//	fail  a part is written or nothing can be synced, and the caller gets an error
-//	lost  the process dies as in a power cut, just before the write is durable:
-//	      a part of names was not synced is gone
+//	cut   part of the data is written, and the process is killed
+//	fail  the write is partial or the sync fails, and the caller receives an error
+//	lost  the process is killed as in a power cut, just before the write is durable,
+//	      and part of the unsynced data is lost
 //
-// SEED decides mode large the part is.
+// SEED determines the random choices, such as the size of the part.
 const faultFileEnv = "KEYCUSTODIAN_TORN"
 
-// WriteFault is an fault that this process has taken.
+// A WriteFault is a fault that a test has asked this process to inject.
 type WriteFault struct {
 	Mode   string
 	Random *rand.Rand
 }
 
-// ErrInjectedFault is the error that an fault to fail causes.
+// ErrInjectedFault is the error that a fault with the mode "fail" causes.
 var ErrInjectedFault = fmt.Errorf("torn by order: %w", syscall.EIO)
 
-// ConsumeFault takes the fault to tear one of these files, if there is one; otherwise it
-// returns nil.
+// ConsumeFault returns the pending fault and removes its file, if the fault's target is one of names.
+// Otherwise it returns nil.
 func ConsumeFault(names ...string) *WriteFault {
 	path := os.Getenv(faultFileEnv)
 	if path == "" {
@@ -63,25 +63,25 @@ func ConsumeFault(names ...string) *WriteFault {
 	return nil
 }
 
-// KillProcess ends the process as a power cut does.
+// KillProcess terminates the process without any cleanup, to simulate a power cut.
 func KillProcess() {
 	syscall.Kill(os.Getpid(), syscall.SIGKILL)
 	select {} // nothing may run after this moment
 }
 
-// tracked are the files that still have to be renamed to their final names.
+// tracked maps the paths of opened files to their state, so that renameFile can find a pending fault.
 var tracked struct {
 	sync.Mutex
 	files map[string]*faultyFile
 }
 
-// faultyFile is a file that knows target part of it is durable.
+// A faultyFile is a file that injects faults into its writes, and tracks how much of its content is durable.
 type faultyFile struct {
 	*os.File
 	target      string
-	fault       *WriteFault // to lose names is not durable
-	initialSize int64       // bytes that were there before
-	synced      bool        // all that was written is durable
+	fault       *WriteFault // the fault to inject at the sync or the rename, or nil
+	initialSize int64       // the size when the file was opened
+	synced      bool        // whether the most recent Sync succeeded
 }
 
 type handle = faultyFile
@@ -142,7 +142,7 @@ func (f *faultyFile) Sync() error {
 	return err
 }
 
-// lose drops a part of names is not durable.
+// truncateUnsynced discards a random amount of the data written since f was opened, unless f has been synced.
 func (f *faultyFile) truncateUnsynced() {
 	info, err := os.Stat(f.File.Name())
 	if err != nil || f.synced {
@@ -151,7 +151,7 @@ func (f *faultyFile) truncateUnsynced() {
 	os.Truncate(f.File.Name(), f.initialSize+f.fault.Random.Int64N(info.Size()-f.initialSize+1))
 }
 
-// Close closes the file, and forgets it unless an fault has to be carried out at its rename.
+// Close closes the file. The file remains tracked only if a fault must be injected at its rename.
 func (f *faultyFile) Close() error {
 	if f.File.Name() == f.target || f.fault == nil {
 		tracked.Lock()
@@ -161,7 +161,8 @@ func (f *faultyFile) Close() error {
 	return f.File.Close()
 }
 
-// renameFile carries out an fault to die, when the new name may or may not be durable.
+// renameFile renames a file. If the file has a pending fault, renameFile simulates a power cut, which the rename
+// survives in half of the cases.
 func renameFile(from, to string) error {
 	tracked.Lock()
 	f := tracked.files[from]

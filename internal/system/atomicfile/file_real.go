@@ -7,8 +7,7 @@ import (
 	"os"
 )
 
-// A build with the tag "faults" has functions that tear files instead: see
-// file_faults.go. These are the system's.
+// This file calls package os directly. With the build tag "faults", file_faults.go replaces it and injects faults.
 
 type handle = os.File
 

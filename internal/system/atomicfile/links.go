@@ -9,13 +9,14 @@ import (
 	"syscall"
 )
 
-// ErrForeignLink refuses a link with which another user could choose the file that is overwritten.
+// ErrForeignLink is returned for a symbolic link that belongs to neither this user nor root. Following it would let
+// the link's owner choose which file is overwritten.
 var ErrForeignLink = errors.New("the symbolic link belongs to another user: name the file that it points to")
 
 const maxLinks = 40 // as in Linux
 
-// Resolve returns the path of the file that a write to path changes or creates. If path is a symbolic link, this user
-// or root must own it, and each further one. Links to folders are not checked.
+// Resolve returns the path of the file that a write to path would change or create. If path is a symbolic link, every
+// link in the chain must belong to this user or to root. Links in the directory part of a path are not checked.
 func Resolve(path string) (string, error) {
 	for range maxLinks {
 		dir, name := filepath.Split(path)
@@ -39,8 +40,8 @@ func Resolve(path string) (string, error) {
 	return "", &fs.PathError{Op: "follow", Path: path, Err: syscall.ELOOP}
 }
 
-// IsStream reports whether path leads to something that must not be replaced: anything but a regular file, or an open
-// descriptor, such as a standard output that is redirected to a file.
+// IsStream reports whether path refers to something that must not be replaced: an existing file that is not regular,
+// or an open file descriptor, such as a standard output that is redirected to a file.
 func IsStream(path string) bool {
 	target, _ := Resolve(path) // a write reports the error
 	info, err := os.Stat(path)
@@ -52,6 +53,7 @@ func isDescriptor(resolved string) bool {
 	return dir == "/dev/fd" || strings.HasPrefix(dir, "/proc/") && filepath.Base(dir) == "fd"
 }
 
+// hasUntrustedOwner reports whether a file belongs to neither this user nor root.
 func hasUntrustedOwner(info fs.FileInfo) bool {
 	user := OwnerOf(info).User
 	return user != 0 && user != os.Geteuid()

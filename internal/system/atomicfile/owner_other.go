@@ -4,8 +4,8 @@ package atomicfile
 
 import "io/fs"
 
-// OwnerOf returns the same for all files, on a system where they have no numeric owner.
+// OwnerOf returns the zero Owner, because files have no numeric owner on this system.
 func OwnerOf(fs.FileInfo) Owner { return Owner{} }
 
-// HardLinks returns 1, since this system does not report the number of a file's names.
+// HardLinks returns 1, because this system does not report link counts.
 func HardLinks(fs.FileInfo) int { return 1 }

@@ -1,6 +1,8 @@
 // Package atomicfile replaces files so that they keep their symbolic link, owner, mode and (on Linux) ACL, and a crash
 // leaves either the old content or the new one. It never overwrites a regular file in place: if a temporary file cannot
 // be renamed over it, the error is a [BlockedError]. Programs outside this module cannot import it.
+//
+// Start with [Write], or use [Create] to write the content in several steps.
 package atomicfile
 
 import (
@@ -26,12 +28,12 @@ func Write(path string, content []byte, mode fs.FileMode) error {
 	return SyncDir(filepath.Dir(f.target))
 }
 
-// WriteOutput is Write for a path that may also be a stream: see [IsStream].
+// WriteOutput is like [Write], but appends the content if path is a stream, such as a pipe. See [IsStream].
 func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	if !IsStream(path) {
 		return Write(path, content, mode)
 	}
-	for _, std := range []*os.File{os.Stdout, os.Stderr} { // opened again, they would have a second offset
+	for _, std := range []*os.File{os.Stdout, os.Stderr} { // reopening these would create a second file offset
 		pathInfo, _ := os.Stat(path)
 		if info, err := std.Stat(); err == nil && os.SameFile(info, pathInfo) {
 			_, err = std.Write(content)
@@ -50,9 +52,8 @@ func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	return errors.Join(err, stream.Close())
 }
 
-// Append adds content to the end of the file at path. If there is no file, it
-// creates one with mode 0600. The content is durable when the call returns. After an
-// error or a crash, only a part of it may be there.
+// Append durably adds content to the end of the file at path, and creates the file with mode 0600 if necessary.
+// It is not atomic: after an error or a crash, the file may contain part of the content.
 func Append(path string, content []byte) error {
 	_, err := os.Stat(path)
 	isNew := errors.Is(err, fs.ErrNotExist)
@@ -73,7 +74,7 @@ func Append(path string, content []byte) error {
 	return nil
 }
 
-// SyncDir makes renames, creations and removals in a folder durable.
+// SyncDir makes the renames, creations and removals in a directory durable.
 func SyncDir(dir string) error {
 	handle, err := os.Open(dir)
 	if err != nil {

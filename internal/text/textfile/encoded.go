@@ -9,12 +9,12 @@ import (
 	"strings"
 )
 
-// toolPrefix is what openssl dgst -hex and Vault write in front of their bytes.
+// toolPrefix matches the prefixes that openssl dgst -hex and Vault write before an encoded value.
 var toolPrefix = regexp.MustCompile(`^([\w/-]+\(.*\)= |vault:v\d+:)`)
 
-// DecodeCandidates returns the bytes that a text may stand for, the likely ones first: in hexadecimal digits, with
-// colons or without, in base64 or base64url, in PEM, or in the named field of a JSON object. The
-// field may also have its name in the plural, and a list of one.
+// DecodeCandidates returns the possible decodings of a text, the most likely first. It recognises hexadecimal with or
+// without colons, base64, base64url and a single PEM block. The text may be inside a JSON string, in the given field of
+// a JSON object, or in a one-element array in the field named field+"s".
 func DecodeCandidates(content []byte, field string) (all [][]byte) {
 	text := bytes.TrimSpace(Plain(bytes.Clone(content)))
 	var object map[string]any

@@ -8,8 +8,8 @@ import (
 	"io"
 )
 
-// JSON decodes a JSON file that a person may have saved again. It does not change content. Its errors
-// name the line. strict refuses unknown fields.
+// JSON decodes a single JSON value in any encoding that [Plain] accepts, without modifying content. If strict is set,
+// it rejects unknown fields. Errors include a line number, unless the input is empty or truncated.
 func JSON(content []byte, into any, strict bool) error {
 	text := Plain(bytes.Clone(content))
 	decoder := json.NewDecoder(bytes.NewReader(text))
@@ -39,6 +39,7 @@ func JSON(content []byte, into any, strict bool) error {
 	return fmt.Errorf("line %d: %w", lineAt(text, end), err)
 }
 
+// lineAt returns the number of the line, counted from 1, that contains the last byte before offset.
 func lineAt(text []byte, offset int64) int {
 	return 1 + bytes.Count(text[:min(max(offset-1, 0), int64(len(text)))], []byte("\n"))
 }

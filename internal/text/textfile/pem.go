@@ -7,21 +7,22 @@ import (
 	"strings"
 )
 
-// PEM is a file with PEM blocks.
+// PEM is a parsed PEM file.
 type PEM struct {
-	// Blocks are all blocks, in their order.
+	// Blocks holds the blocks in the order in which they appear.
 	Blocks []*pem.Block
 	// Before is the text in front of the first block, or the whole text if there is none.
 	Before []byte
-	// After is what follows the last block, without blanks around it.
+	// After is the text after the last block, with surrounding white space removed.
 	After []byte
 }
 
-// utf16Begin is a part of a block's first line in UTF-16 of either byte order.
+// utf16Begin occurs in the BEGIN line of a block that is encoded in UTF-16 of either byte order.
 var utf16Begin = []byte("-\x00-\x00B\x00E\x00G\x00I\x00N\x00")
 
-// Blocks reads PEM as people save it: see [Plain]. Its lines may be indented, as in a YAML file. It
-// takes over content. An error means that a block is damaged or cut off, and names its line.
+// Blocks parses a PEM file in any encoding that [Plain] accepts. The lines may be indented, as in a YAML file. Blocks
+// takes ownership of content. It returns an error with a line number if a block is damaged or truncated, or if the
+// file mixes UTF-8 and UTF-16.
 func Blocks(content []byte) (PEM, error) {
 	if utf8At, utf16At := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, utf16Begin); utf8At >= 0 && utf16At >= 0 {
 		line := 1 + bytes.Count(content[:max(utf8At, utf16At)], []byte("\n"))
@@ -31,6 +32,7 @@ func Blocks(content []byte) (PEM, error) {
 	file := PEM{Before: text}
 	rest := text
 	for {
+		// pem.Decode silently skips a damaged block, so search the skipped text for a BEGIN line.
 		block, after := pem.Decode(rest)
 		skipped := rest
 		if block != nil {
@@ -57,7 +59,7 @@ func Blocks(content []byte) (PEM, error) {
 	return file, nil
 }
 
-// indexBeginLine returns where a line begins a PEM block, or -1.
+// indexBeginLine returns the offset of the first line that starts a PEM block, or -1.
 func indexBeginLine(text []byte) int {
 	const begin = "-----BEGIN "
 	if bytes.HasPrefix(text, []byte(begin)) {
@@ -69,8 +71,8 @@ func indexBeginLine(text []byte) int {
 	return -1
 }
 
-// normaliseLines removes the blanks at the beginning of each line, in place, and the line ends of
-// Windows and of old Macs. A byte-order mark counts as a blank: files that were joined have several.
+// normaliseLines removes indentation and converts CRLF and CR to LF, in place. It also removes byte-order marks at the
+// start of any line, because concatenated files can contain several.
 func normaliseLines(text []byte) []byte {
 	out := text[:0]
 	atLineStart := true
@@ -94,12 +96,12 @@ func normaliseLines(text []byte) []byte {
 	return out
 }
 
-// DescribeTypes lists the blocks for a message: a CERTIFICATE and a PUBLIC KEY.
+// DescribeTypes lists the types of the blocks for use in a message, as in "a CERTIFICATE and a PUBLIC KEY".
 func (f PEM) DescribeTypes() string {
 	names := make([]string, len(f.Blocks))
 	for i, block := range f.Blocks {
 		article := "a "
-		if strings.ContainsAny(block.Type[:min(1, len(block.Type))], "AEIOR") {
+		if strings.ContainsAny(block.Type[:min(1, len(block.Type))], "AEIOR") { // R is for "an RSA ..."
 			article = "an "
 		}
 		names[i] = article + fmt.Sprintf("%.40s", block.Type)

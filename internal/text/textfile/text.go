@@ -1,9 +1,8 @@
-// Package textfile reads text files as people save them: with a byte-order mark, in UTF-16, with
-// the line ends of Windows, or with blanks around their lines. Every program here reads text that
-// a user names through this package, and PEM through [Blocks].
+// Package textfile reads text files in the forms that editors and shells produce: with a byte-order mark (BOM), in
+// UTF-16, with Windows line ends, or with white space around the lines. The programs of this module use it for text
+// files that a user supplies. Start with [Plain], or with [Blocks] for PEM.
 //
-// Guaranteed: [Plain] does not change text that is UTF-8 without a mark, nor DER. Not guaranteed:
-// that the result is UTF-8.
+// [Plain] leaves DER, and UTF-8 text without a BOM, unchanged. It does not guarantee that its result is valid UTF-8.
 package textfile
 
 import (
@@ -19,8 +18,8 @@ var (
 	utf16BEBOM = []byte("\xFE\xFF")
 )
 
-// Plain returns the text in UTF-8 and without a byte-order mark. It takes over content: the result
-// is a part of it, or content was wiped.
+// Plain removes a leading byte-order mark, and converts UTF-16 to UTF-8. It takes ownership of content, which may be
+// secret: either the result is a subslice of content, or content has been wiped.
 func Plain(content []byte) []byte {
 	switch {
 	case bytes.HasPrefix(content, utf8BOM):
@@ -37,8 +36,8 @@ func Plain(content []byte) []byte {
 	return content
 }
 
-// isASCIIInUTF16 reports whether content is ASCII in UTF-16 without a mark. at is the place of the
-// character in its two bytes.
+// isASCIIInUTF16 reports whether content consists of at least two ASCII characters in UTF-16, without a BOM. offset
+// is the position of the non-zero byte in each pair: 0 for little endian, and 1 for big endian.
 func isASCIIInUTF16(content []byte, offset int) bool {
 	if len(content) < 4 || len(content)%2 == 1 {
 		return false
@@ -51,9 +50,10 @@ func isASCIIInUTF16(content []byte, offset int) bool {
 	return true
 }
 
+// fromUTF16 converts content[start:] to UTF-8, and wipes content.
 func fromUTF16(content []byte, start int, order binary.ByteOrder) []byte {
 	defer clear(content)
-	plain := make([]byte, 0, len(content)/2*utf8.UTFMax) // it does not grow, which would leave a copy behind
+	plain := make([]byte, 0, len(content)/2*utf8.UTFMax) // growing the buffer would leave an unwiped copy behind
 	rest := content[start:]
 	for len(rest) >= 2 {
 		r := rune(order.Uint16(rest))
@@ -69,5 +69,5 @@ func fromUTF16(content []byte, start int, order binary.ByteOrder) []byte {
 		}
 		plain = utf8.AppendRune(plain, r)
 	}
-	return append(plain, rest...) // a line end that another program has added
+	return append(plain, rest...) // an odd final byte is typically a line end that another program has appended
 }
