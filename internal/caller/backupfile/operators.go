@@ -10,7 +10,7 @@ import (
 )
 
 // ConfirmedOperators returns the newest operator set of a backup's cluster that can be verified without trusting the
-// member that signed the backup. That is the set pinned in known, or a later set that a chain of signatures links to it.
+// member that signed the backup. That is the set pinned in known, or a later set linked to it by signatures.
 func ConfirmedOperators(b *fsm.BackupSummary, known *client.ClusterFile) (none fsm.OperatorSet, _ error) {
 	if known == nil || known.Operators == nil {
 		return none, hints.Wrap("name an operator's file of the lost cluster with --cluster, or use .person files",

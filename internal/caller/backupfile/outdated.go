@@ -42,7 +42,8 @@ func OutdatedWarnings(
 	if known != nil && known.Cluster.ID == b.Cluster.String() {
 		cluster, _ := b.State.Cluster()
 		checks, _ := CheckOrigin(b, known)
-		if checks.Older || (api.Cluster{Incarnation: b.Incarnation, Changes: cluster.Changes}).OlderThan(known.Cluster) {
+		atBackup := api.Cluster{Incarnation: b.Incarnation, Changes: cluster.Changes}
+		if checks.Older || atBackup.OlderThan(known.Cluster) {
 			warnings = append(warnings, path+" is outdated: your cluster file shows a later restore, "+
 				"or a later change of the members, the operators or the policy")
 		}

@@ -27,8 +27,10 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 		return nil, err
 	}
 	defer secret.Wipe(content)
-	if rest, err := asn1.Unmarshal(content, new(asn1.RawValue)); err == nil && len(rest) == 0 && content[0] == derSequenceTag {
-		return nil, errors.New("there is no PEM in it, but DER or PKCS #12: openssl pkey -in FILE -out NEW converts a key")
+	rest, err := asn1.Unmarshal(content, new(asn1.RawValue))
+	if err == nil && len(rest) == 0 && content[0] == derSequenceTag {
+		return nil, errors.New(
+			"there is no PEM in it, but DER or PKCS #12: openssl pkey -in FILE -out NEW converts a key")
 	}
 	file, err := textfile.Blocks(content)
 	if err != nil {

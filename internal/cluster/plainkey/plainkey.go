@@ -59,7 +59,8 @@ func Borrow(private crypto.PrivateKey, want hsm.KeyType) (k Key, release func(),
 	if s, ok := private.(*secret.Bytes); ok && want.Symmetric() {
 		var raw []byte
 		s.With(func(p []byte) { raw = bytes.Clone(p) })
-		if converted, copied = (keyblob.HMAC{Key: raw}), true; want.Family() == hsm.FamilyAES {
+		converted, copied = keyblob.HMAC{Key: raw}, true
+		if want.Family() == hsm.FamilyAES {
 			converted = keyblob.AES{Key: raw}
 		}
 	} else if converted, err = convert(private); err != nil {
@@ -157,7 +158,9 @@ func Seal(to dkek.PublicKey, requestHash dkek.Hash, keys []Key) ([]byte, error) 
 }
 
 // Open decrypts the result of [Seal]. All keys must have the type keyType. The caller must wipe them.
-func Open(recipient *dkek.RecipientKey, requestHash dkek.Hash, sealed []byte, keyType hsm.KeyType) (keys []Key, err error) {
+func Open(
+	recipient *dkek.RecipientKey, requestHash dkek.Hash, sealed []byte, keyType hsm.KeyType,
+) (keys []Key, err error) {
 	plaintext, err := recipient.OpenImport(requestHash, sealed)
 	if err != nil {
 		return nil, errors.New("the keys are not encrypted to this node for this ceremony")
@@ -186,7 +189,8 @@ func parseKeys(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
 		if err != nil {
 			return keys, err
 		}
-		if keys, p = append(keys, k), p[end:]; k.Type != keyType {
+		keys, p = append(keys, k), p[end:]
+		if k.Type != keyType {
 			return keys, fmt.Errorf("a key is of type %s, not %s", k.Type, keyType)
 		}
 	}

@@ -159,19 +159,19 @@ const maxTextLen = fsm.MaxReasonLen - 128
 
 func isShortLine(text string) bool { return len(text) <= maxTextLen && api.OneLine(text) == text }
 
-// checkMembers checks that the members are well formed and distinct. Two may share a name if exactly one of them leaves.
+// checkMembers checks that the members are well formed and distinct. Two may share a name if exactly one leaves.
 func checkMembers(members []Member) error {
 	if limit := fsm.MaxVoters + fsm.MaxNonvoters; len(members) == 0 || len(members) > limit {
 		return fmt.Errorf("a plan must have from 1 to %d members", limit)
 	}
 	for i, m := range members {
 		if fsm.ValidateName(m.Name) != nil || len(m.ID) != 32 || len(m.Fingerprint) != 64 ||
-			m.Stolen && !m.Leaves || m.Joins && m.Leaves {
+			(m.Stolen && !m.Leaves) || (m.Joins && m.Leaves) {
 			return fmt.Errorf("member %d of the plan is malformed", i+1)
 		}
 		for _, other := range members[:i] {
 			if m.ID == other.ID || m.Fingerprint == other.Fingerprint ||
-				m.Name == other.Name && m.Leaves == other.Leaves {
+				(m.Name == other.Name && m.Leaves == other.Leaves) {
 				return fmt.Errorf("the members %s and %s of the plan have the same name, ID or key", other.Name, m.Name)
 			}
 		}

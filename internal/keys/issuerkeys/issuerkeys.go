@@ -110,11 +110,12 @@ func parseJWK(entry []byte) (Key, error) {
 		return key, fmt.Errorf("its type is %.20q: %s", strings.TrimSpace(k.Kty+" "+k.Crv), typesHint)
 	}
 	fields := map[string]string{"kty": k.Kty, "crv": k.Crv,
-		"n": canonicalNumber(k.N, 0), "e": canonicalNumber(k.E, 0), "x": canonicalNumber(k.X, size), "y": canonicalNumber(k.Y, size)}
+		"n": canonicalNumber(k.N, 0), "e": canonicalNumber(k.E, 0),
+		"x": canonicalNumber(k.X, size), "y": canonicalNumber(k.Y, size)}
 	maps.DeleteFunc(fields, func(_, value string) bool { return value == "" })
 	entry, _ = json.Marshal(fields) // encoding a map of strings cannot fail
 	var parsed jose.JSONWebKey
-	if parsed.UnmarshalJSON(entry) != nil || k.Kty == "OKP" && len(fields["x"]) != ed25519Base64Len {
+	if parsed.UnmarshalJSON(entry) != nil || (k.Kty == "OKP" && len(fields["x"]) != ed25519Base64Len) {
 		return key, errors.New("its numbers (n and e, or x and y) are missing or damaged")
 	}
 	if key.Public = parsed.Key; !Supported(key.Public) {

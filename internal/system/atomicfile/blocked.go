@@ -29,7 +29,8 @@ func explainCreate(path, target string, err error) error {
 		return newBlockedError(path, target, err, "the directory "+dir+" is on a read-only file system",
 			"use a file on a writable file system")
 	case errors.Is(err, fs.ErrPermission):
-		return newBlockedError(path, target, err, "the directory "+dir+" is not writable, and a temporary file is needed there",
+		return newBlockedError(path, target, err,
+			"the directory "+dir+" is not writable, and a temporary file is needed there",
 			"use a file in a directory that you can write to")
 	}
 	return err
@@ -45,10 +46,12 @@ func explainRename(path, target string, err error) error {
 		return err
 	}
 	if dir, statErr := os.Stat(filepath.Dir(target)); statErr == nil && dir.Mode()&fs.ModeSticky != 0 {
-		return newBlockedError(path, target, err, "the file is in a sticky directory, where only its owner can replace it",
+		return newBlockedError(path, target, err,
+			"the file is in a sticky directory, where only its owner can replace it",
 			"run the command as the file's owner, or use another file")
 	}
-	return newBlockedError(path, target, err, "the file cannot be replaced by renaming, and may be immutable or append-only",
+	return newBlockedError(path, target, err,
+		"the file cannot be replaced by renaming, and may be immutable or append-only",
 		"check its attributes with lsattr, or use another file")
 }
 

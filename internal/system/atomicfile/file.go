@@ -81,7 +81,7 @@ func (f *File) inheritAttributes(old fs.FileInfo, private bool) {
 	}
 	if hasUntrustedOwner(old) {
 		dir, err := os.Stat(filepath.Dir(f.target))
-		if err != nil || dir.Mode()&sharedDirBits != 0 && OwnerOf(dir).User != owner.User {
+		if err != nil || (dir.Mode()&sharedDirBits != 0 && OwnerOf(dir).User != owner.User) {
 			return
 		}
 	}

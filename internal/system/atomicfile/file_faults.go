@@ -117,7 +117,7 @@ func targetOf(path string) string {
 
 func (f *faultyFile) Write(content []byte) (int, error) {
 	f.fault = ConsumeFault(filepath.Base(f.target), filepath.Base(filepath.Dir(f.target)))
-	if f.fault == nil || f.fault.Mode == "lost" || f.fault.Mode == "fail" && f.fault.Random.IntN(2) == 0 {
+	if f.fault == nil || f.fault.Mode == "lost" || (f.fault.Mode == "fail" && f.fault.Random.IntN(2) == 0) {
 		return f.File.Write(content)
 	}
 	n, err := f.File.Write(content[:f.fault.Random.IntN(len(content)+1)])

@@ -45,12 +45,12 @@ func Resolve(path string) (string, error) {
 func IsStream(path string) bool {
 	target, _ := Resolve(path) // a write reports the error
 	info, err := os.Stat(path)
-	return isDescriptor(target) || err == nil && !info.Mode().IsRegular()
+	return isDescriptor(target) || (err == nil && !info.Mode().IsRegular())
 }
 
 func isDescriptor(resolved string) bool {
 	dir := filepath.Dir(resolved)
-	return dir == "/dev/fd" || strings.HasPrefix(dir, "/proc/") && filepath.Base(dir) == "fd"
+	return dir == "/dev/fd" || (strings.HasPrefix(dir, "/proc/") && filepath.Base(dir) == "fd")
 }
 
 // hasUntrustedOwner reports whether a file belongs to neither this user nor root.

@@ -24,7 +24,8 @@ var utf16Begin = []byte("-\x00-\x00B\x00E\x00G\x00I\x00N\x00")
 // takes ownership of content. It returns an error with a line number if a block is damaged or truncated, or if the
 // file mixes UTF-8 and UTF-16.
 func Blocks(content []byte) (PEM, error) {
-	if utf8At, utf16At := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, utf16Begin); utf8At >= 0 && utf16At >= 0 {
+	utf8At, utf16At := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, utf16Begin)
+	if utf8At >= 0 && utf16At >= 0 {
 		line := 1 + bytes.Count(content[:max(utf8At, utf16At)], []byte("\n"))
 		return PEM{}, fmt.Errorf("line %d: only a part of the file is in UTF-16: save all of it in UTF-8", line)
 	}
