@@ -30,7 +30,7 @@ func (c *cache) add(id uint64, k *key) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for range len(c.ring) {
-		if victim := c.get(c.ring[c.hand]); victim == nil || !victim.seen.Swap(false) {
+		if victim := c.get(c.ring[c.hand]); victim == nil || !victim.recentlyUsed.Swap(false) {
 			break
 		}
 		c.hand = (c.hand + 1) % len(c.ring)
@@ -40,34 +40,34 @@ func (c *cache) add(id uint64, k *key) {
 	c.hand = (c.hand + 1) % len(c.ring)
 }
 
-// key returns the private key in a slot, ready for use.
-func (d *Device) key(op string, slot hsm.Slot) (*key, error) {
+// privateKey returns the private key in a slot, ready for use.
+func (d *Device) privateKey(op string, slot hsm.Slot) (*key, error) {
 	d.mu.RLock()
-	if err := d.ready(op); err != nil {
+	if err := d.checkLoggedInLocked(op); err != nil {
 		d.mu.RUnlock()
 		return nil, err
 	}
 	e := d.entries.Get(slot)
 	if e == nil {
 		d.mu.RUnlock()
-		return nil, d.fail(op, hsm.ErrNoKey, "")
+		return nil, d.opError(op, hsm.ErrNoKey, "")
 	}
 	if k := d.cache.get(e.id); k != nil {
 		d.mu.RUnlock()
-		if !k.seen.Load() { // storing each time would make the cores compete for the cache line
-			k.seen.Store(true)
+		if !k.recentlyUsed.Load() { // storing each time would make the cores compete for the cache line
+			k.recentlyUsed.Store(true)
 		}
 		return k, nil
 	}
-	record, err := d.log.read(e.at)
+	record, err := d.log.read(e.location)
 	id := e.id
 	d.mu.RUnlock()
 	if err != nil {
-		return nil, d.fail(op, hsm.ErrStorage, "the key's record does not read: "+err.Error())
+		return nil, d.opError(op, hsm.ErrStorage, "the key's record does not read: "+err.Error())
 	}
-	k, err := parse(record)
+	k, err := parseAndWipeRecord(record)
 	if err != nil {
-		return nil, d.fail(op, hsm.ErrStorage, "the key's record does not parse")
+		return nil, d.opError(op, hsm.ErrStorage, "the key's record does not parse")
 	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()
@@ -77,8 +77,8 @@ func (d *Device) key(op string, slot hsm.Slot) (*key, error) {
 	return k, nil
 }
 
-// parse reads the private key out of a record and wipes the record.
-func parse(record []byte) (*key, error) {
+// parseAndWipeRecord reads the private key out of a record and wipes the record.
+func parseAndWipeRecord(record []byte) (*key, error) {
 	defer secret.Wipe(record)
 	r, err := decodeKey(record[1:])
 	if err != nil {

@@ -34,7 +34,7 @@ func TestKeyThatIsDeletedDuringItsUseIsNotCached(t *testing.T) {
 		_, err := d.Generate(t.Context(), 1, hsm.ECDSAP521, hsm.Attributes{})
 		ok(t, err)
 		d.cache = &cache{}
-		_, err = d.key("sign", 1)
+		_, err = d.privateKey("sign", 1)
 		ok(t, err)
 		ok(t, <-deleted)
 		if d.cache.get(d.lastID) != nil {

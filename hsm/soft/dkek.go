@@ -14,69 +14,69 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	if err := d.checkInit(op, options); err != nil {
+	if err := d.validateInitOptions(op, options); err != nil {
 		return err
 	}
-	d.changing.Lock()
-	defer d.changing.Unlock()
+	d.stateChangeMu.Lock()
+	defer d.stateChangeMu.Unlock()
 	d.mu.RLock()
 	s, closed := d.state, d.closed
 	d.mu.RUnlock()
 	if closed {
-		return d.fail(op, hsm.ErrGone, "")
+		return d.opError(op, hsm.ErrGone, "")
 	}
 	if s.initialised {
 		var err error
-		if s, err = d.spendSOTry(op, s, options.SOPIN); err != nil {
+		if s, err = d.attemptSOPIN(op, s, options.SOPIN); err != nil {
 			return err
 		}
 	}
 	soPIN := hsm.SOPINBytes(options.SOPIN)
 	defer soPIN.Wipe()
 	fresh := newState(s.serial)
-	fresh.label, fresh.initialised, fresh.soLeft = options.Label, true, s.soLeft
-	fresh.shares, fresh.missing = options.Shares, options.Shares
+	fresh.label, fresh.initialised, fresh.soTriesLeft = options.Label, true, s.soTriesLeft
+	fresh.shares, fresh.missingShares = options.Shares, options.Shares
 	if fresh.tries = options.Tries; fresh.tries == 0 {
 		fresh.tries = defaultTries
 	}
-	fresh.left = fresh.tries
+	fresh.triesLeft = fresh.tries
 	fresh.setPINs(options.PIN, soPIN)
-	return d.begin(op, fresh)
+	return d.reset(op, fresh)
 }
 
-// begin wipes the device and starts it again from this state.
-func (d *Device) begin(op string, fresh state) error {
+// reset wipes the device and starts it again from this state.
+func (d *Device) reset(op string, fresh state) error {
 	d.mu.Lock()
-	err := d.rewrite(fresh, entries{})
+	err := d.rewriteLocked(fresh, entries{})
 	if err == nil {
-		err = d.takeState(fresh)
+		err = d.setStateLocked(fresh)
 	}
 	if err == nil {
-		d.life++
+		d.generation++
 		d.loggedIn = false
-		d.forgetAll()
+		d.clearEntriesLocked()
 	}
 	d.mu.Unlock()
 	if err != nil {
-		return d.fail(op, hsm.ErrStorage, err.Error())
+		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
 	return d.sync(context.Background(), op)
 }
 
-func (d *Device) checkInit(op string, o hsm.InitOptions) error {
+func (d *Device) validateInitOptions(op string, o hsm.InitOptions) error {
 	switch {
 	case o.Shares < 1 || o.Shares > maxShares:
-		return d.fail(op, hsm.ErrBadInput, "a DKEK has 1 to 255 shares: without them no key could ever leave the device")
+		return d.opError(op, hsm.ErrBadInput, "a DKEK has 1 to 255 shares: without them no key could ever leave the device")
 	case o.Tries < 0 || o.Tries > maxTries:
-		return d.fail(op, hsm.ErrBadInput, "PIN tries are 1 to 10")
+		return d.opError(op, hsm.ErrBadInput, "PIN tries are 1 to 10")
 	case len(o.Label) > maxInitLabel:
-		return d.fail(op, hsm.ErrBadInput, "a label has up to 32 bytes")
-	case !d.goodPIN(o.PIN):
-		return d.badPIN(op)
+		return d.opError(op, hsm.ErrBadInput, "a label has up to 32 bytes")
+	case !d.isValidPINLength(o.PIN):
+		return d.pinFormatError(op)
 	}
 	soPIN := hsm.SOPINBytes(o.SOPIN)
 	if soPIN == nil {
-		return d.badSOPIN(op)
+		return d.soPINFormatError(op)
 	}
 	soPIN.Wipe()
 	return nil
@@ -84,29 +84,29 @@ func (d *Device) checkInit(op string, o hsm.InitOptions) error {
 
 // ImportShare XORs a share into the DKEK.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
-	return d.importShare(ctx, share, d.ready)
+	return d.importShare(ctx, share, d.checkLoggedInLocked)
 }
 
-func (d *Device) importShare(ctx context.Context, share *hsm.Secret, ready func(op string) error) (hsm.DKEKStatus, error) {
+func (d *Device) importShare(ctx context.Context, share *hsm.Secret, checkAccess func(op string) error) (hsm.DKEKStatus, error) {
 	const op = "import share"
 	if err := ctx.Err(); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
-	d.changing.Lock()
-	defer d.changing.Unlock()
+	d.stateChangeMu.Lock()
+	defer d.stateChangeMu.Unlock()
 	d.mu.RLock()
-	err, s := ready(op), d.state
+	err, s := checkAccess(op), d.state
 	d.mu.RUnlock()
 	switch {
 	case err != nil:
 		return hsm.DKEKStatus{}, err
 	case share.Len() != hsm.ShareSize:
-		return hsm.DKEKStatus{}, d.fail(op, hsm.ErrBadInput, "a share has 32 bytes")
-	case s.missing == 0:
-		return hsm.DKEKStatus{}, d.fail(op, hsm.ErrTooManyShares, "")
+		return hsm.DKEKStatus{}, d.opError(op, hsm.ErrBadInput, "a share has 32 bytes")
+	case s.missingShares == 0:
+		return hsm.DKEKStatus{}, d.opError(op, hsm.ErrTooManyShares, "")
 	}
 	s.dkek = s.withShare(share)
-	s.missing--
+	s.missingShares--
 	if err := d.persist(op, s); err != nil {
 		return hsm.DKEKStatus{}, err // the new DKEK, which was not stored, is wiped when it is collected
 	}
@@ -121,32 +121,32 @@ func (d *Device) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
 		return err
 	}
 	if dkek.Len() != hsm.ShareSize {
-		return d.fail(op, hsm.ErrBadInput, "a DKEK has 32 bytes")
+		return d.opError(op, hsm.ErrBadInput, "a DKEK has 32 bytes")
 	}
-	d.changing.Lock()
-	defer d.changing.Unlock()
-	if err := d.rewriteWith(op, dkek); err != nil {
+	d.stateChangeMu.Lock()
+	defer d.stateChangeMu.Unlock()
+	if err := d.rewriteWithDKEK(op, dkek); err != nil {
 		return err
 	}
 	return d.sync(context.Background(), op)
 }
 
-func (d *Device) rewriteWith(op string, dkek *hsm.Secret) error {
+func (d *Device) rewriteWithDKEK(op string, dkek *hsm.Secret) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if err := d.ready(op); err != nil {
+	if err := d.checkLoggedInLocked(op); err != nil {
 		return err
 	}
 	s := d.state
-	if s.missing > 0 {
-		return d.fail(op, hsm.ErrSharesMissing, "")
+	if s.missingShares > 0 {
+		return d.opError(op, hsm.ErrSharesMissing, "")
 	}
 	s.dkek = dkek.Clone()
-	if err := d.rewrite(s, d.entries); err != nil {
+	if err := d.rewriteLocked(s, d.entries); err != nil {
 		s.dkek.Wipe()
-		return d.fail(op, hsm.ErrStorage, err.Error())
+		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
-	return d.takeState(s)
+	return d.setStateLocked(s)
 }
 
 // DKEK returns how many shares were imported, and the KCV once the DKEK is complete.
@@ -156,15 +156,15 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	if err := d.ready("DKEK"); err != nil {
+	if err := d.checkLoggedInLocked("DKEK"); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
 	return d.state.dkekStatus(), nil
 }
 
 func (s state) dkekStatus() hsm.DKEKStatus {
-	status := hsm.DKEKStatus{Shares: s.shares, Missing: s.missing}
-	if s.missing == 0 {
+	status := hsm.DKEKStatus{Shares: s.shares, Missing: s.missingShares}
+	if s.missingShares == 0 {
 		if keys, err := keyblob.NewKeys(s.dkek); err == nil {
 			status.KCV = keys.KCV()
 			keys.Wipe()

@@ -9,9 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// unsure returns the error of a change that was made but may not be durable. It is not an
+// unknownOutcomeError returns the error of a change that was made but may not be durable. It is not an
 // *hsm.Error, which would say that nothing changed.
-func (d *Device) unsure(op string, cause error) error {
+func (d *Device) unknownOutcomeError(op string, cause error) error {
 	return fmt.Errorf("hsm: %s: soft %s: %w: %v", op, d.serial, hsm.ErrStorage, cause)
 }
 
@@ -24,14 +24,14 @@ func (d *Device) Sync(ctx context.Context) error {
 	closed := d.closed
 	d.mu.RUnlock()
 	if closed {
-		return d.fail("sync", hsm.ErrGone, "")
+		return d.opError("sync", hsm.ErrGone, "")
 	}
 	return d.sync(ctx, "sync")
 }
 
 func (d *Device) sync(ctx context.Context, op string) error {
 	err := d.log.sync(ctx)
-	if !errors.Is(err, errSuspect) {
+	if !errors.Is(err, errSyncFailed) {
 		return err // nil or the context's
 	}
 	// The system may have dropped pages that it could not write. So write a new file with
@@ -39,62 +39,62 @@ func (d *Device) sync(ctx context.Context, op string) error {
 	d.mu.Lock()
 	if d.closed {
 		d.mu.Unlock()
-		return d.fail(op, hsm.ErrGone, "")
+		return d.opError(op, hsm.ErrGone, "")
 	}
-	if d.log.doubtful() {
-		if err := d.rewrite(d.state, d.entries); err != nil {
+	if d.log.needsRewrite() {
+		if err := d.rewriteLocked(d.state, d.entries); err != nil {
 			d.mu.Unlock()
-			return d.unsure(op, err)
+			return d.unknownOutcomeError(op, err)
 		}
 	}
 	d.mu.Unlock()
-	if err = d.log.sync(ctx); errors.Is(err, errSuspect) {
-		return d.unsure(op, err)
+	if err = d.log.sync(ctx); errors.Is(err, errSyncFailed) {
+		return d.unknownOutcomeError(op, err)
 	}
 	return err
 }
 
-// rewrite replaces the file by one that holds only this state and these keys. The new
+// rewriteLocked replaces the file by one that holds only this state and these keys. The new
 // file is durable after the next sync. Callers hold mu.
-func (d *Device) rewrite(s state, entries entries) error {
-	return d.rewriteIn(d.log.box, s, entries)
+func (d *Device) rewriteLocked(s state, entries entries) error {
+	return d.rewriteWithBoxLocked(d.log.box, s, entries)
 }
 
-// rewriteIn is rewrite with another box, which seals the log from then on.
-func (d *Device) rewriteIn(box *secret.Box, s state, entries entries) error {
+// rewriteWithBoxLocked is rewrite with another box, which seals the log from then on.
+func (d *Device) rewriteWithBoxLocked(box *secret.Box, s state, entries entries) error {
 	live := make([]*entry, 0, entries.Len())
 	for _, e := range entries.All {
 		live = append(live, e)
 	}
-	places, err := d.log.rewrite(box, 1+len(live), func(i int) ([]byte, error) {
+	locations, err := d.log.rewrite(box, 1+len(live), func(i int) ([]byte, error) {
 		if i == 0 {
 			return s.encode(), nil
 		}
-		return d.log.read(live[i-1].at)
+		return d.log.read(live[i-1].location)
 	})
 	if err != nil {
 		return err
 	}
 	for i, e := range live {
-		e.at = places[i+1]
+		e.location = locations[i+1]
 	}
 	return nil
 }
 
-// compact rewrites the file when at least half of it, and at least compactFrom bytes, is
+// maybeCompactLocked rewrites the file when at least half of it, and at least compactThreshold bytes, is
 // garbage. A failure costs only disk space: it is tried again later. Callers hold mu.
-func (d *Device) compact() {
+func (d *Device) maybeCompactLocked() {
 	size := d.log.size()
-	if garbage := size - d.used; garbage < compactFrom || garbage < d.used || size < d.retry {
+	if garbage := size - d.usedBytes; garbage < compactThreshold || garbage < d.usedBytes || size < d.compactRetrySize {
 		return
 	}
-	if d.rewrite(d.state, d.entries) != nil {
-		d.retry = size + compactFrom
+	if d.rewriteLocked(d.state, d.entries) != nil {
+		d.compactRetrySize = size + compactThreshold
 		return
 	}
-	var kept texts
+	var kept metadataArena
 	for _, e := range d.entries.All {
-		e.text = kept.add(d.texts.at(e.text))
+		e.metadata = kept.add(d.metadata.at(e.metadata))
 	}
-	d.texts, d.retry = kept, 0
+	d.metadata, d.compactRetrySize = kept, 0
 }

@@ -218,7 +218,7 @@ func TestSyncDuringRewrite(t *testing.T) {
 		disk.set(func() { disk.noSync = 1 }) // the running sync fails, because its file is closed
 		before := disk.replaced
 		d.mu.Lock()
-		err := d.rewrite(d.state, d.entries)
+		err := d.rewriteLocked(d.state, d.entries)
 		d.mu.Unlock()
 		ok(t, err)
 		ok(t, <-done)
@@ -283,7 +283,7 @@ func TestCompaction(t *testing.T) {
 		ok(t, d.Delete(ctx, 3))
 		largest = max(largest, d.log.size())
 	}
-	if size := d.log.size(); size > 10<<10 || largest > 2*compactFrom {
+	if size := d.log.size(); size > 10<<10 || largest > 2*compactThreshold {
 		t.Errorf("%d bytes after compaction, %d at most before", size, largest)
 	}
 	generate256(t, d, 4)
@@ -353,15 +353,15 @@ func TestKeyOfALifeBefore(t *testing.T) {
 	d := NewMemory(Options{})
 	defer d.Close()
 	prepare(t, d)
-	life, _, err := d.reserve(ctx, "generate", 1, hsm.AES128, hsm.Attributes{})
+	life, _, err := d.reserveSlot(ctx, "generate", 1, hsm.AES128, hsm.Attributes{})
 	ok(t, err)
 	prepare(t, d)
 	k, err := generate(hsm.AES128)
 	ok(t, err)
-	if _, err := d.store("generate", life, 1, hsm.AES128, k, hsm.Attributes{}); !errors.Is(err, hsm.ErrNotLoggedIn) {
+	if _, err := d.storeKey("generate", life, 1, hsm.AES128, k, hsm.Attributes{}); !errors.Is(err, hsm.ErrNotLoggedIn) {
 		t.Errorf("got %v", err)
 	}
-	d.release(1)
+	d.releaseSlot(1)
 	if objects, err := d.List(ctx); err != nil || len(objects) != 0 {
 		t.Errorf("%d keys, %v", len(objects), err)
 	}
@@ -411,12 +411,12 @@ func usesBesideEachOther(t *testing.T, keyType hsm.KeyType) {
 			}
 		})
 	}
-	keys := d.keys
+	keys := d.wrappingKeys
 	for range 500 {
 		ok(t, d.Login(ctx, pin()))
 	}
 	group.Wait()
-	if d.keys != keys {
+	if d.wrappingKeys != keys {
 		t.Error("a login replaced the wrapping keys, and wiped those in use")
 	}
 }

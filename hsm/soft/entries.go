@@ -16,16 +16,16 @@ import (
 // entry is a key in a slot. It has no pointer, so the garbage collector does not read it. Both halves of the key
 // are parsed only when they are needed.
 type entry struct {
-	id   uint64 // in the cache; no two entries of a Device ever have the same
-	at   place
-	text span
+	id       uint64 // in the cache; no two entries of a Device ever have the same
+	location location
+	metadata span
 }
 
 type entries = paged.Table[hsm.Slot, entry]
 
-// texts has what List shows: the records of the keys without their private parts, many in a chunk. Its bytes never
+// metadataArena has what List shows: the records of the keys without their private parts, many in a chunk. Its bytes never
 // change, so a clone of the slice can be read without a lock. Compaction drops the texts of deleted keys.
-type texts [][]byte
+type metadataArena [][]byte
 
 // span is where a text lies.
 type span struct {
@@ -33,20 +33,20 @@ type span struct {
 	start, end uint16
 }
 
-func (t *texts) add(text []byte) span {
+func (t *metadataArena) add(encoded []byte) span {
 	last := len(*t) - 1
-	if last < 0 || len((*t)[last])+len(text) > chunkSize {
+	if last < 0 || len((*t)[last])+len(encoded) > chunkSize {
 		*t, last = append(*t, make([]byte, 0, chunkSize)), last+1
 	}
 	start := len((*t)[last])
-	(*t)[last] = append((*t)[last], text...)
-	return span{uint32(last), uint16(start), uint16(start + len(text))}
+	(*t)[last] = append((*t)[last], encoded...)
+	return span{uint32(last), uint16(start), uint16(start + len(encoded))}
 }
 
-func (t texts) at(s span) []byte { return t[s.chunk][s.start:s.end] }
+func (t metadataArena) at(s span) []byte { return t[s.chunk][s.start:s.end] }
 
-func (t texts) record(s span) keyRecord {
-	r, _ := splitKey(t.at(s)) // it was checked before it was added
+func (t metadataArena) record(s span) keyRecord {
+	r, _ := decodeKeyFields(t.at(s)) // it was checked before it was added
 	return r
 }
 
@@ -71,28 +71,28 @@ func (x tagIndex) item(tag []byte, slot hsm.Slot) uint64 {
 	return maphash.Bytes(x.seed, tag[:min(len(tag), hsm.TagKeySize)])<<32 | uint64(slot)
 }
 
-// keep puts a key into its slot, which is empty, and returns its ID. encoded is its record without the kind.
+// addEntryLocked puts a key into its slot, which is empty, and returns its ID. encoded is its record without the kind.
 // Callers hold mu.
-func (d *Device) keep(r keyRecord, encoded []byte, at place) uint64 {
+func (d *Device) addEntryLocked(r keyRecord, encoded []byte, at location) uint64 {
 	d.lastID++
-	*d.entries.Put(r.slot) = entry{d.lastID, at, d.texts.add(encoded[:len(encoded)-len(r.private)])}
+	*d.entries.Put(r.slot) = entry{d.lastID, at, d.metadata.add(encoded[:len(encoded)-len(r.private)])}
 	d.tags.items.ReplaceOrInsert(d.tags.item(r.tag, r.slot))
-	d.used += int64(at.length)
+	d.usedBytes += int64(at.length)
 	return d.lastID
 }
 
-// forget removes a slot's key from memory. Callers hold mu.
-func (d *Device) forget(slot hsm.Slot) {
+// removeEntryLocked removes a slot's key from memory. Callers hold mu.
+func (d *Device) removeEntryLocked(slot hsm.Slot) {
 	e := d.entries.Get(slot)
-	d.used -= int64(e.at.length)
+	d.usedBytes -= int64(e.location.length)
 	d.cache.keys.Delete(e.id)
-	d.tags.items.Delete(d.tags.item(d.texts.record(e.text).tag, slot))
+	d.tags.items.Delete(d.tags.item(d.metadata.record(e.metadata).tag, slot))
 	d.entries.Delete(slot)
 }
 
-// forgetAll removes all keys from memory. Callers hold mu.
-func (d *Device) forgetAll() {
-	d.entries, d.texts, d.tags, d.cache, d.used = entries{}, nil, newTagIndex(), &cache{}, 0
+// clearEntriesLocked removes all keys from memory. Callers hold mu.
+func (d *Device) clearEntriesLocked() {
+	d.entries, d.metadata, d.tags, d.cache, d.usedBytes = entries{}, nil, newTagIndex(), &cache{}, 0
 }
 
 var _ hsm.Searcher = (*Device)(nil)
@@ -103,69 +103,69 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 }
 
 // Select implements [hsm.Searcher]. Other calls do not wait for wants.
-func (d *Device) Select(ctx context.Context, wants func(hsm.Summary) bool) ([]hsm.Object, error) {
+func (d *Device) Select(ctx context.Context, match func(hsm.Summary) bool) ([]hsm.Object, error) {
 	var spans []span
-	var texts texts
-	if err := d.listing(ctx, func() { spans, texts = d.spans(), slices.Clone(d.texts) }); err != nil {
+	var metadata metadataArena
+	if err := d.withListAccess(ctx, func() { spans, metadata = d.spansLocked(), slices.Clone(d.metadata) }); err != nil {
 		return nil, err
 	}
-	var text []byte // a copy, which wants may change
-	return d.objects(texts, slices.DeleteFunc(spans, func(s span) bool {
-		text = append(text[:0], texts.at(s)...)
-		r, _ := splitKey(text)
+	var encoded []byte // a copy, which wants may change
+	return d.decodeObjects(metadata, slices.DeleteFunc(spans, func(s span) bool {
+		encoded = append(encoded[:0], metadata.at(s)...)
+		r, _ := decodeKeyFields(encoded)
 		summary := hsm.Summary{Slot: r.slot, Type: r.keyType, Tag: r.tag}
 		if r.keyType.Family() != hsm.FamilyRSA {
 			summary.Public = r.public
 		}
-		return !wants(summary)
+		return !match(summary)
 	}))
 }
 
-// spans returns the texts of all keys. Callers hold mu.
-func (d *Device) spans() []span {
+// spansLocked returns the texts of all keys. Callers hold mu.
+func (d *Device) spansLocked() []span {
 	spans := make([]span, 0, d.entries.Len())
 	for _, e := range d.entries.All {
-		spans = append(spans, e.text)
+		spans = append(spans, e.metadata)
 	}
 	return spans
 }
 
 // Find implements [hsm.Searcher].
 func (d *Device) Find(ctx context.Context, tag [hsm.TagKeySize]byte) (objects []hsm.Object, err error) {
-	refusal := d.listing(ctx, func() {
+	accessErr := d.withListAccess(ctx, func() {
 		var found []span
 		d.tags.items.AscendRange(d.tags.item(tag[:], 0), d.tags.item(tag[:], MaxSlots+1), func(item uint64) bool {
-			if s := d.entries.Get(hsm.Slot(uint32(item))).text; bytes.HasPrefix(d.texts.record(s).tag, tag[:]) {
+			if s := d.entries.Get(hsm.Slot(uint32(item))).metadata; bytes.HasPrefix(d.metadata.record(s).tag, tag[:]) {
 				found = append(found, s)
 			}
 			return true
 		})
-		objects, err = d.objects(d.texts, found)
+		objects, err = d.decodeObjects(d.metadata, found)
 	})
-	return objects, cmp.Or(refusal, err)
+	return objects, cmp.Or(accessErr, err)
 }
 
-// listing calls list with mu held, if the device may be listed.
-func (d *Device) listing(ctx context.Context, list func()) error {
+// withListAccess calls list with mu held, if the device may be listed.
+func (d *Device) withListAccess(ctx context.Context, list func()) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	if err := d.ready("list"); err != nil {
+	if err := d.checkLoggedInLocked("list"); err != nil {
 		return err
 	}
 	list()
 	return nil
 }
 
-// objects returns the keys with these texts in slot order.
-func (d *Device) objects(texts texts, spans []span) ([]hsm.Object, error) {
+// decodeObjects returns the keys with these texts in slot order.
+func (d *Device) decodeObjects(metadata metadataArena, spans []span) ([]hsm.Object, error) {
 	objects := make([]hsm.Object, 0, len(spans))
 	for _, s := range spans {
-		object, err := texts.record(s).object()
+		object, err := metadata.record(s).object()
 		if err != nil {
-			return nil, d.fail("list", hsm.ErrStorage, "a key's record does not parse")
+			return nil, d.opError("list", hsm.ErrStorage, "a key's record does not parse")
 		}
 		objects = append(objects, object)
 	}

@@ -16,7 +16,7 @@ func TestCompactionDropsTheTextsOfDeletedKeys(t *testing.T) {
 	d := NewMemory(Options{})
 	prepare(t, d)
 	var want []hsm.Object
-	for slot, file := hsm.Slot(1), d.log.file; d.log.file == file; slot++ {
+	for slot, file := hsm.Slot(1), d.log.fileGeneration; d.log.fileGeneration == file; slot++ {
 		attributes := hsm.Attributes{Label: fmt.Sprintf("%*d", hsm.MaxLabel, slot)}
 		object, err := d.Generate(t.Context(), slot, hsm.AES128, attributes)
 		ok(t, err)
@@ -26,8 +26,8 @@ func TestCompactionDropsTheTextsOfDeletedKeys(t *testing.T) {
 			ok(t, d.Delete(t.Context(), slot))
 		}
 	}
-	if got, err := d.List(t.Context()); err != nil || !reflect.DeepEqual(got, want) || len(d.texts) != 1 {
-		t.Errorf("%v in %d chunks, want %v: %v", got, len(d.texts), want, err)
+	if got, err := d.List(t.Context()); err != nil || !reflect.DeepEqual(got, want) || len(d.metadata) != 1 {
+		t.Errorf("%v in %d chunks, want %v: %v", got, len(d.metadata), want, err)
 	}
 }
 

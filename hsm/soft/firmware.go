@@ -34,7 +34,7 @@ func (f Firmware) Object(slot hsm.Slot) (hsm.Object, bool) {
 	if e == nil {
 		return hsm.Object{}, false
 	}
-	object, err := f.d.texts.record(e.text).object()
+	object, err := f.d.metadata.record(e.metadata).object()
 	return object, err == nil
 }
 
@@ -42,27 +42,27 @@ func (f Firmware) Object(slot hsm.Slot) (hsm.Object, bool) {
 func (f Firmware) Objects() []hsm.Object {
 	f.d.mu.RLock()
 	defer f.d.mu.RUnlock()
-	objects, _ := f.d.objects(f.d.texts, f.d.spans()) // only a record that this package has not written fails
+	objects, _ := f.d.decodeObjects(f.d.metadata, f.d.spansLocked()) // only a record that this package has not written fails
 	return objects
 }
 
 // ImportShare is Device.ImportShare without login: cards ask for none.
 func (f Firmware) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
-	return f.d.importShare(ctx, share, f.d.initialised)
+	return f.d.importShare(ctx, share, f.d.checkInitialisedLocked)
 }
 
 // ClearDKEK forgets the DKEK and keeps the keys, so that all shares are missing again. It needs a login.
 func (f Firmware) ClearDKEK() error {
 	const op = "clear DKEK"
-	f.d.changing.Lock()
-	defer f.d.changing.Unlock()
+	f.d.stateChangeMu.Lock()
+	defer f.d.stateChangeMu.Unlock()
 	f.d.mu.RLock()
-	err, s := f.d.ready(op), f.d.state
+	err, s := f.d.checkLoggedInLocked(op), f.d.state
 	f.d.mu.RUnlock()
 	if err != nil {
 		return err
 	}
-	s.dkek, s.missing = secret.New(hsm.ShareSize), s.shares
+	s.dkek, s.missingShares = secret.New(hsm.ShareSize), s.shares
 	return f.d.persist(op, s)
 }
 
@@ -70,7 +70,7 @@ func (f Firmware) ClearDKEK() error {
 func (f Firmware) DKEK() (hsm.DKEKStatus, error) {
 	f.d.mu.RLock()
 	defer f.d.mu.RUnlock()
-	if err := f.d.initialised("DKEK"); err != nil {
+	if err := f.d.checkInitialisedLocked("DKEK"); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
 	return f.d.state.dkekStatus(), nil
@@ -78,7 +78,7 @@ func (f Firmware) DKEK() (hsm.DKEKStatus, error) {
 
 // CheckSOPIN compares the SO-PIN; a wrong one costs one of the tries for life.
 func (f Firmware) CheckSOPIN(ctx context.Context, soPIN *hsm.Secret) error {
-	return f.soPIN(ctx, "check SO-PIN", soPIN, func(s state) state { return s })
+	return f.updateWithSOPIN(ctx, "check SO-PIN", soPIN, func(s state) state { return s })
 }
 
 // ChangeSOPIN replaces the SO-PIN.
@@ -86,23 +86,23 @@ func (f Firmware) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
 	bytes := hsm.SOPINBytes(new)
 	if bytes == nil {
-		return f.d.badSOPIN(op)
+		return f.d.soPINFormatError(op)
 	}
 	defer bytes.Wipe()
-	return f.soPIN(ctx, op, old, func(s state) state {
-		s.soPIN = s.check('S', bytes)
+	return f.updateWithSOPIN(ctx, op, old, func(s state) state {
+		s.soPINHash = s.hashPIN('S', bytes)
 		return s
 	})
 }
 
-func (f Firmware) soPIN(ctx context.Context, op string, soPIN *hsm.Secret, change func(state) state) error {
-	f.d.changing.Lock()
-	defer f.d.changing.Unlock()
-	s, err := f.d.present(ctx, op)
+func (f Firmware) updateWithSOPIN(ctx context.Context, op string, soPIN *hsm.Secret, change func(state) state) error {
+	f.d.stateChangeMu.Lock()
+	defer f.d.stateChangeMu.Unlock()
+	s, err := f.d.initialisedState(ctx, op)
 	if err != nil {
 		return err
 	}
-	if s, err = f.d.spendSOTry(op, s, soPIN); err != nil {
+	if s, err = f.d.attemptSOPIN(op, s, soPIN); err != nil {
 		return err
 	}
 	return f.d.persist(op, change(s))
@@ -111,37 +111,37 @@ func (f Firmware) soPIN(ctx context.Context, op string, soPIN *hsm.Secret, chang
 // ChangePIN replaces the user PIN. A card gets the old and the new PIN without a separator,
 // and only check values are stored. So ChangePIN tries every split at which both parts have
 // the length of a PIN. All of them together cost one try, which is stored as spent first.
-func (f Firmware) ChangePIN(ctx context.Context, both *hsm.Secret) error {
+func (f Firmware) ChangePIN(ctx context.Context, oldAndNew *hsm.Secret) error {
 	const op = "change PIN"
-	f.d.changing.Lock()
-	defer f.d.changing.Unlock()
-	s, err := f.d.present(ctx, op)
+	f.d.stateChangeMu.Lock()
+	defer f.d.stateChangeMu.Unlock()
+	s, err := f.d.initialisedState(ctx, op)
 	if err != nil {
 		return err
 	}
-	n := both.Len()
-	var new *secret.Bytes
-	s, err = f.d.spendTryOf(op, s, n >= 2*hsm.MinPIN && n <= 2*f.d.maxPIN, func(s state) bool {
+	n := oldAndNew.Len()
+	var newPIN *secret.Bytes
+	s, err = f.d.attemptPINFunc(op, s, n >= 2*hsm.MinPIN && n <= 2*f.d.maxPIN, func(s state) bool {
 		for at := max(hsm.MinPIN, n-f.d.maxPIN); at <= min(f.d.maxPIN, n-hsm.MinPIN); at++ {
-			old, rest := cut(both, at)
-			if new == nil && s.isPIN(old) {
-				new = rest
+			old, rest := splitSecret(oldAndNew, at)
+			if newPIN == nil && s.isPIN(old) {
+				newPIN = rest
 			} else {
 				rest.Wipe()
 			}
 			old.Wipe()
 		}
-		return new != nil
+		return newPIN != nil
 	})
 	if err != nil {
 		return err
 	}
-	defer new.Wipe()
-	s.pin, s.left = s.check('U', new), s.tries
+	defer newPIN.Wipe()
+	s.pinHash, s.triesLeft = s.hashPIN('U', newPIN), s.tries
 	return f.d.persist(op, s)
 }
 
-func cut(both *secret.Bytes, at int) (a, b *secret.Bytes) {
+func splitSecret(both *secret.Bytes, at int) (a, b *secret.Bytes) {
 	both.With(func(p []byte) {
 		a, b = secret.Take(bytes.Clone(p[:at])), secret.Take(bytes.Clone(p[at:]))
 	})
@@ -160,22 +160,22 @@ func (f Firmware) RSA(ctx context.Context, slot hsm.Slot, input []byte) ([]byte,
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	k, err := f.d.key(op, slot)
+	k, err := f.d.privateKey(op, slot)
 	if err != nil {
 		return nil, err
 	}
 	p, ok := k.private.(*rsa.PrivateKey)
 	if !ok {
-		return nil, f.d.fail(op, hsm.ErrBadInput, "only an RSA key does this")
+		return nil, f.d.opError(op, hsm.ErrBadInput, "only an RSA key does this")
 	}
 	number := new(big.Int).SetBytes(input)
 	if len(input) != p.Size() || number.Cmp(p.N) >= 0 {
-		return nil, f.d.fail(op, hsm.ErrBadInput, "the input must be as long as the modulus, and smaller")
+		return nil, f.d.opError(op, hsm.ErrBadInput, "the input must be as long as the modulus, and smaller")
 	}
 	var blind, unblind *big.Int
 	for unblind == nil {
 		if blind, err = rand.Int(rand.Reader, p.N); err != nil {
-			return nil, f.d.fail(op, hsm.ErrStorage, err.Error())
+			return nil, f.d.opError(op, hsm.ErrStorage, err.Error())
 		}
 		unblind = new(big.Int).ModInverse(blind, p.N)
 	}
@@ -188,12 +188,12 @@ func (f Firmware) RSA(ctx context.Context, slot hsm.Slot, input []byte) ([]byte,
 // of zeros.
 func (f Firmware) CBC(ctx context.Context, slot hsm.Slot, decrypt bool, data []byte) ([]byte, error) {
 	const op = "AES-CBC"
-	k, err := f.d.symmetric(ctx, op, slot, len(data))
+	k, err := f.d.aesKey(ctx, op, slot, len(data))
 	if err != nil {
 		return nil, err
 	}
 	if len(data) == 0 || len(data)%aes.BlockSize != 0 {
-		return nil, f.d.fail(op, hsm.ErrBadInput, "the input must be whole blocks of 16 bytes")
+		return nil, f.d.opError(op, hsm.ErrBadInput, "the input must be whole blocks of 16 bytes")
 	}
 	out, mode := make([]byte, len(data)), cipher.NewCBCEncrypter
 	if decrypt {

@@ -10,7 +10,7 @@ import (
 // load reads the file into memory; private keys stay sealed in the file.
 func (d *Device) load() error {
 	first := true
-	err := d.log.open(func(at place, record []byte) error {
+	err := d.log.replay(func(at location, record []byte) error {
 		if len(record) == 0 || first != (record[0] == kindState && d.serial == "") {
 			return errRecord
 		}
@@ -30,7 +30,7 @@ func (d *Device) load() error {
 			if err != nil || d.entries.Get(slot) == nil {
 				return errRecord
 			}
-			d.forget(slot)
+			d.removeEntryLocked(slot)
 		case kindMark:
 		default:
 			return fmt.Errorf("record kind %d is unknown: written by a newer version", record[0])
@@ -40,12 +40,12 @@ func (d *Device) load() error {
 	if err != nil {
 		return err
 	}
-	return d.takeState(d.state)
+	return d.setStateLocked(d.state)
 }
 
-// takeState makes s the device's state. Callers hold mu.
-func (d *Device) takeState(s state) error {
-	if s.dkek == d.state.dkek && d.keys != nil {
+// setStateLocked makes s the device's state. Callers hold mu.
+func (d *Device) setStateLocked(s state) error {
+	if s.dkek == d.state.dkek && d.wrappingKeys != nil {
 		d.state = s // keep d.keys: calls under way may be wrapping with them
 		return nil
 	}
@@ -56,17 +56,17 @@ func (d *Device) takeState(s state) error {
 			return err
 		}
 	}
-	if d.keys != nil {
-		d.keys.Wipe()
+	if d.wrappingKeys != nil {
+		d.wrappingKeys.Wipe()
 	}
 	if d.state.dkek != s.dkek {
 		d.state.dkek.Wipe()
 	}
-	d.state, d.keys = s, keys
+	d.state, d.wrappingKeys = s, keys
 	return nil
 }
 
-func (d *Device) loadKey(at place, record []byte) error {
+func (d *Device) loadKey(at location, record []byte) error {
 	k, err := decodeKey(record)
 	if err != nil {
 		return err
@@ -74,6 +74,6 @@ func (d *Device) loadKey(at place, record []byte) error {
 	if d.entries.Get(k.slot) != nil {
 		return errRecord
 	}
-	d.keep(k, record, at)
+	d.addEntryLocked(k, record, at)
 	return nil
 }

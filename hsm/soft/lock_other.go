@@ -13,4 +13,4 @@ func lock(string) (io.Closer, error) {
 	return nil, errors.New("software device files are not supported on this system")
 }
 
-func keepOwner(*os.File, string) error { return nil }
+func preserveOwner(*os.File, string) error { return nil }

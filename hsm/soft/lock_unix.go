@@ -19,7 +19,7 @@ func lock(device string) (io.Closer, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := keepOwner(file, device); err != nil {
+	if err := preserveOwner(file, device); err != nil {
 		file.Close()
 		return nil, err
 	}
@@ -41,9 +41,9 @@ func (l lockedFile) Close() error {
 	return l.file.Close()
 }
 
-// keepOwner gives a file that root makes beside a device, or in its place, to the owner of the
+// preserveOwner gives a file that root makes beside a device, or in its place, to the owner of the
 // device. Otherwise the device's node could not open it any more.
-func keepOwner(file *os.File, device string) error {
+func preserveOwner(file *os.File, device string) error {
 	info, err := os.Stat(device)
 	if os.Geteuid() != 0 || errors.Is(err, fs.ErrNotExist) {
 		return nil

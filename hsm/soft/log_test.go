@@ -95,7 +95,7 @@ func TestDamageIsNotTakenForATornTail(t *testing.T) {
 			t.Fatalf("flip at byte %d: the error does not say what to do: %v", at, err)
 		}
 	}
-	var found *damage
+	var found *corruptionError
 	flipped := bytes.Clone(whole)
 	flipped[last-1] ^= 1
 	if _, err := load(flipped); !errors.As(err, &found) || found.offset >= int64(last) || found.offset < int64(headerSize) {
@@ -107,7 +107,7 @@ func TestDamageIsNotTakenForATornTail(t *testing.T) {
 func frames(content []byte) (header []byte, records [][]byte) {
 	header, rest := content[:headerSize], content[headerSize:]
 	for len(rest) > 0 {
-		n := frameSize + int(binary.BigEndian.Uint32(rest[8:]))
+		n := frameHeaderSize + int(binary.BigEndian.Uint32(rest[8:]))
 		records, rest = append(records, rest[:n]), rest[n:]
 	}
 	return header, records
@@ -194,7 +194,7 @@ func TestCutRecordsDoNotComeBack(t *testing.T) {
 	for _, want := range [][]string{{"first", "\x04"}, {"first", "\x04", "later"}} {
 		l = &log{box: testBox, media: disk}
 		var got []string
-		ok(t, l.open(func(_ place, record []byte) error {
+		ok(t, l.replay(func(_ location, record []byte) error {
 			got = append(got, string(record))
 			return nil
 		}))

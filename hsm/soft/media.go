@@ -31,9 +31,9 @@ type disk struct {
 	path string
 	lock io.Closer
 
-	mu     sync.Mutex
-	file   *os.File
-	folder bool // the folder has a rename that may not be durable
+	mu           sync.Mutex
+	file         *os.File
+	needsDirSync bool // the folder has a rename that may not be durable
 }
 
 // openDisk opens the file at path and locks it against other processes. If there is no
@@ -60,18 +60,20 @@ func openDisk(path string) (d *disk, exists bool, err error) {
 	return d, err == nil, nil
 }
 
-func (d *disk) current() *os.File {
+func (d *disk) currentFile() *os.File {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.file
 }
 
-func (d *disk) ReadAt(p []byte, offset int64) (int, error)  { return d.current().ReadAt(p, offset) }
-func (d *disk) WriteAt(p []byte, offset int64) (int, error) { return d.current().WriteAt(p, offset) }
-func (d *disk) truncate(size int64) error                   { return d.current().Truncate(size) }
+func (d *disk) ReadAt(p []byte, offset int64) (int, error) { return d.currentFile().ReadAt(p, offset) }
+func (d *disk) WriteAt(p []byte, offset int64) (int, error) {
+	return d.currentFile().WriteAt(p, offset)
+}
+func (d *disk) truncate(size int64) error { return d.currentFile().Truncate(size) }
 
 func (d *disk) size() (int64, error) {
-	info, err := d.current().Stat()
+	info, err := d.currentFile().Stat()
 	if err != nil {
 		return 0, err
 	}
@@ -80,12 +82,12 @@ func (d *disk) size() (int64, error) {
 
 func (d *disk) sync() error {
 	d.mu.Lock()
-	file, folder := d.file, d.folder
+	file, needsDirSync := d.file, d.needsDirSync
 	d.mu.Unlock()
 	if err := file.Sync(); err != nil {
 		return err
 	}
-	if !folder {
+	if !needsDirSync {
 		return nil
 	}
 	if err := atomicfile.SyncDir(filepath.Dir(d.path)); err != nil {
@@ -94,7 +96,7 @@ func (d *disk) sync() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.file == file {
-		d.folder = false
+		d.needsDirSync = false
 	}
 	return nil
 }
@@ -110,7 +112,7 @@ func (d *disk) replace(write func(w io.Writer) error) error {
 		return err
 	}
 	buffered := bufio.NewWriterSize(next, 256<<10)
-	if err = errors.Join(keepOwner(file, d.path), write(buffered), buffered.Flush()); err == nil {
+	if err = errors.Join(preserveOwner(file, d.path), write(buffered), buffered.Flush()); err == nil {
 		err = next.Commit()
 	}
 	if err != nil {
@@ -119,7 +121,7 @@ func (d *disk) replace(write func(w io.Writer) error) error {
 	}
 	d.mu.Lock()
 	old := d.file
-	d.file, d.folder = file, true
+	d.file, d.needsDirSync = file, true
 	d.mu.Unlock()
 	if old != nil {
 		old.Close()
@@ -129,7 +131,7 @@ func (d *disk) replace(write func(w io.Writer) error) error {
 
 func (d *disk) close() error {
 	var err error
-	if file := d.current(); file != nil {
+	if file := d.currentFile(); file != nil {
 		err = file.Close()
 	}
 	return errors.Join(err, d.lock.Close())

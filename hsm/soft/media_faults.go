@@ -10,71 +10,71 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// tearable lets a test interrupt the device's writes: see ConsumeFault in internal/system/atomicfile.
-func tearable(d *disk) media {
+// withFaults lets a test interrupt the device's writes: see ConsumeFault in internal/system/atomicfile.
+func withFaults(d *disk) media {
 	size, err := d.size()
 	if err != nil {
 		size = 0 // there is no file yet
 	}
-	return &tornDisk{disk: d, synced: size}
+	return &faultyDisk{disk: d, synced: size}
 }
 
-// tornDisk is a disk that knows how much of its file is durable. Writes always go to the
+// faultyDisk is a disk that knows how much of its file is durable. Writes always go to the
 // end of the file.
-type tornDisk struct {
+type faultyDisk struct {
 	*disk
 
-	mu     sync.Mutex
-	synced int64
-	lost   *atomicfile.WriteFault // set: lose a part of what is not durable at the next sync, then die
-	broken bool                   // set: fail the next sync
+	mu           sync.Mutex
+	synced       int64
+	lost         *atomicfile.WriteFault // set: lose a part of what is not durable at the next sync, then die
+	failNextSync bool                   // set: fail the next sync
 }
 
-func (d *tornDisk) order() *atomicfile.WriteFault {
+func (d *faultyDisk) nextFault() *atomicfile.WriteFault {
 	return atomicfile.ConsumeFault(filepath.Base(d.path))
 }
 
-func (d *tornDisk) WriteAt(p []byte, offset int64) (int, error) {
-	order := d.order()
-	if order == nil {
+func (d *faultyDisk) WriteAt(p []byte, offset int64) (int, error) {
+	fault := d.nextFault()
+	if fault == nil {
 		return d.disk.WriteAt(p, offset)
 	}
 	d.mu.Lock()
 	d.synced = min(d.synced, offset)
 	d.mu.Unlock()
 	switch {
-	case order.Mode == "lost":
+	case fault.Mode == "lost":
 		d.mu.Lock()
-		d.lost = order
+		d.lost = fault
 		d.mu.Unlock()
 		return d.disk.WriteAt(p, offset)
-	case order.Mode == "fail" && order.Random.IntN(2) == 0:
+	case fault.Mode == "fail" && fault.Random.IntN(2) == 0:
 		d.mu.Lock()
-		d.broken = true
+		d.failNextSync = true
 		d.mu.Unlock()
 		return d.disk.WriteAt(p, offset)
 	}
-	n, _ := d.disk.WriteAt(p[:order.Random.IntN(len(p)+1)], offset)
-	if order.Mode == "cut" {
+	n, _ := d.disk.WriteAt(p[:fault.Random.IntN(len(p)+1)], offset)
+	if fault.Mode == "cut" {
 		atomicfile.KillProcess()
 	}
 	return n, atomicfile.ErrInjectedFault
 }
 
-func (d *tornDisk) sync() error {
+func (d *faultyDisk) sync() error {
 	size, err := d.disk.size()
 	if err != nil {
 		return err
 	}
 	d.mu.Lock()
-	lost, broken, synced := d.lost, d.broken, d.synced
-	d.broken = false
+	lost, fail, synced := d.lost, d.failNextSync, d.synced
+	d.failNextSync = false
 	d.mu.Unlock()
 	if lost != nil {
 		d.disk.truncate(min(size, synced+lost.Random.Int64N(size-min(synced, size)+1)))
 		atomicfile.KillProcess()
 	}
-	if broken {
+	if fail {
 		return atomicfile.ErrInjectedFault
 	}
 	if err := d.disk.sync(); err != nil {
@@ -86,12 +86,12 @@ func (d *tornDisk) sync() error {
 	return nil
 }
 
-func (d *tornDisk) replace(write func(w io.Writer) error) error {
-	if order := d.order(); order != nil {
+func (d *faultyDisk) replace(write func(w io.Writer) error) error {
+	if fault := d.nextFault(); fault != nil {
 		switch {
-		case order.Mode == "fail":
+		case fault.Mode == "fail":
 			return atomicfile.ErrInjectedFault
-		case order.Random.IntN(2) == 0:
+		case fault.Random.IntN(2) == 0:
 			atomicfile.KillProcess()
 		}
 		d.disk.replace(write)

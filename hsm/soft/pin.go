@@ -15,26 +15,26 @@ func (d *Device) persist(op string, s state) error {
 	d.mu.Lock()
 	if d.closed {
 		d.mu.Unlock()
-		return d.fail(op, hsm.ErrGone, "")
+		return d.opError(op, hsm.ErrGone, "")
 	}
 	record := s.encode()
 	_, err := d.log.append(record)
 	secret.Wipe(record)
 	if err == nil {
-		err = d.takeState(s)
+		err = d.setStateLocked(s)
 	}
 	if err == nil {
-		d.compact()
+		d.maybeCompactLocked()
 	}
 	d.mu.Unlock()
 	if err != nil {
-		return d.fail(op, hsm.ErrStorage, err.Error())
+		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
 	return d.sync(context.Background(), op)
 }
 
-// present returns the state that a PIN operation starts from. Callers hold changing.
-func (d *Device) present(ctx context.Context, op string) (state, error) {
+// initialisedState returns the state that a PIN operation starts from. Callers hold changing.
+func (d *Device) initialisedState(ctx context.Context, op string) (state, error) {
 	if err := ctx.Err(); err != nil {
 		return state{}, err
 	}
@@ -42,9 +42,9 @@ func (d *Device) present(ctx context.Context, op string) (state, error) {
 	defer d.mu.RUnlock()
 	switch {
 	case d.closed:
-		return state{}, d.fail(op, hsm.ErrGone, "")
+		return state{}, d.opError(op, hsm.ErrGone, "")
 	case !d.state.initialised:
-		return state{}, d.fail(op, hsm.ErrNotInitialised, "")
+		return state{}, d.opError(op, hsm.ErrNotInitialised, "")
 	}
 	return d.state, nil
 }
@@ -55,70 +55,70 @@ func (d *Device) setLoggedIn(in bool) {
 	d.loggedIn = in
 }
 
-// goodPIN reports whether a user PIN has a permitted length.
-func (d *Device) goodPIN(pin *secret.Bytes) bool {
+// isValidPINLength reports whether a user PIN has a permitted length.
+func (d *Device) isValidPINLength(pin *secret.Bytes) bool {
 	return pin.Len() >= hsm.MinPIN && pin.Len() <= d.maxPIN
 }
 
-// badPIN returns the error for a user PIN of another length.
-func (d *Device) badPIN(op string) error {
-	return d.fail(op, hsm.ErrBadPINFormat, fmt.Sprintf("a PIN has %d to %d characters", hsm.MinPIN, d.maxPIN))
+// pinFormatError returns the error for a user PIN of another length.
+func (d *Device) pinFormatError(op string) error {
+	return d.opError(op, hsm.ErrBadPINFormat, fmt.Sprintf("a PIN has %d to %d characters", hsm.MinPIN, d.maxPIN))
 }
 
-// badSOPIN returns the error for an SO-PIN of another form.
-func (d *Device) badSOPIN(op string) error {
-	return d.fail(op, hsm.ErrBadPINFormat, "an SO-PIN has 16 hexadecimal digits")
+// soPINFormatError returns the error for an SO-PIN of another form.
+func (d *Device) soPINFormatError(op string) error {
+	return d.opError(op, hsm.ErrBadPINFormat, "an SO-PIN has 16 hexadecimal digits")
 }
 
-// spendTry stores a try of the user PIN as spent, then compares the PIN: a kill in
+// attemptPIN stores a try of the user PIN as spent, then compares the PIN: a kill in
 // between cannot give the try back. It returns the state with the try spent.
-func (d *Device) spendTry(op string, s state, pin *secret.Bytes) (state, error) {
-	good := slices.ContainsFunc(formsOf(pin), d.goodPIN)
-	return d.spendTryOf(op, s, good, func(s state) bool { return slices.ContainsFunc(formsOf(pin), s.isPIN) })
+func (d *Device) attemptPIN(op string, s state, pin *secret.Bytes) (state, error) {
+	validLength := slices.ContainsFunc(pinVariants(pin), d.isValidPINLength)
+	return d.attemptPINFunc(op, s, validLength, func(s state) bool { return slices.ContainsFunc(pinVariants(pin), s.isPIN) })
 }
 
-// formsOf returns a PIN, and the PIN that the first release read in its file: it may have set that.
-func formsOf(pin *secret.Bytes) []*secret.Bytes {
+// pinVariants returns a PIN, and the PIN that the first release read in its file: it may have set that.
+func pinVariants(pin *secret.Bytes) []*secret.Bytes {
 	return append([]*secret.Bytes{pin}, secret.Alternatives(pin)...)
 }
 
-// spendTryOf is spendTry with another comparison, which it calls once.
-func (d *Device) spendTryOf(op string, s state, good bool, right func(state) bool) (state, error) {
-	if s.left == 0 {
-		return s, d.fail(op, hsm.ErrPINBlocked, "")
+// attemptPINFunc is attemptPIN with another comparison, which it calls once.
+func (d *Device) attemptPINFunc(op string, s state, validLength bool, matches func(state) bool) (state, error) {
+	if s.triesLeft == 0 {
+		return s, d.opError(op, hsm.ErrPINBlocked, "")
 	}
-	if !good {
-		return s, d.badPIN(op)
+	if !validLength {
+		return s, d.pinFormatError(op)
 	}
-	s.left--
+	s.triesLeft--
 	if err := d.persist(op, s); err != nil {
-		return s, d.fail(op, hsm.ErrStorage, "the try could not be stored, so the PIN was not compared: "+err.Error())
+		return s, d.opError(op, hsm.ErrStorage, "the try could not be stored, so the PIN was not compared: "+err.Error())
 	}
-	if !right(s) {
+	if !matches(s) {
 		d.setLoggedIn(false)
-		return s, d.fail(op, &hsm.PINError{Left: s.left}, "")
+		return s, d.opError(op, &hsm.PINError{Left: s.triesLeft}, "")
 	}
 	return s, nil
 }
 
-// spendSOTry does the same for the SO-PIN. A right SO-PIN restores only its own try, not
+// attemptSOPIN does the same for the SO-PIN. A right SO-PIN restores only its own try, not
 // those of wrong ones: 15 wrong SO-PINs block it permanently.
-func (d *Device) spendSOTry(op string, s state, soPIN *secret.Bytes) (state, error) {
-	if s.soLeft == 0 {
-		return s, d.fail(op, hsm.ErrSOPINBlocked, "")
+func (d *Device) attemptSOPIN(op string, s state, soPIN *secret.Bytes) (state, error) {
+	if s.soTriesLeft == 0 {
+		return s, d.opError(op, hsm.ErrSOPINBlocked, "")
 	}
 	bytes := hsm.SOPINBytes(soPIN)
 	if bytes == nil {
-		return s, d.badSOPIN(op)
+		return s, d.soPINFormatError(op)
 	}
 	defer bytes.Wipe()
 	spent := s
-	spent.soLeft--
+	spent.soTriesLeft--
 	if err := d.persist(op, spent); err != nil {
-		return s, d.fail(op, hsm.ErrStorage, "the try could not be stored, so the SO-PIN was not compared: "+err.Error())
+		return s, d.opError(op, hsm.ErrStorage, "the try could not be stored, so the SO-PIN was not compared: "+err.Error())
 	}
 	if !s.isSOPIN(bytes) {
-		return spent, d.fail(op, &hsm.PINError{SO: true, Left: spent.soLeft}, "")
+		return spent, d.opError(op, &hsm.PINError{SO: true, Left: spent.soTriesLeft}, "")
 	}
 	return s, nil // the caller stores this state, in which the try is not spent
 }
@@ -126,18 +126,18 @@ func (d *Device) spendSOTry(op string, s state, soPIN *secret.Bytes) (state, err
 // Login compares the user PIN. Each wrong PIN costs a try; a right one restores all tries.
 func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	const op = "login"
-	d.changing.Lock()
-	defer d.changing.Unlock()
-	s, err := d.present(ctx, op)
+	d.stateChangeMu.Lock()
+	defer d.stateChangeMu.Unlock()
+	s, err := d.initialisedState(ctx, op)
 	if err != nil {
 		return err
 	}
-	if s, err = d.spendTry(op, s, pin); err != nil {
+	if s, err = d.attemptPIN(op, s, pin); err != nil {
 		return err
 	}
-	s.left = s.tries
+	s.triesLeft = s.tries
 	if err := d.persist(op, s); err != nil {
-		return d.fail(op, hsm.ErrStorage, err.Error())
+		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
 	d.setLoggedIn(true)
 	return nil
@@ -151,25 +151,25 @@ func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if d.closed {
-		return hsm.PINTries{}, d.fail("tries", hsm.ErrGone, "")
+		return hsm.PINTries{}, d.opError("tries", hsm.ErrGone, "")
 	}
-	return hsm.PINTries{User: d.state.left, SO: d.state.soLeft, UserMax: d.state.tries, SOMax: soTries}, nil
+	return hsm.PINTries{User: d.state.triesLeft, SO: d.state.soTriesLeft, UserMax: d.state.tries, SOMax: soTries}, nil
 }
 
 // ChangePIN replaces the user PIN; a wrong old PIN costs a try. The login stays.
 func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change PIN"
-	d.changing.Lock()
-	defer d.changing.Unlock()
-	return d.setPIN(ctx, op, new, func(s state) (state, error) { return d.spendTry(op, s, old) })
+	d.stateChangeMu.Lock()
+	defer d.stateChangeMu.Unlock()
+	return d.setPIN(ctx, op, new, func(s state) (state, error) { return d.attemptPIN(op, s, old) })
 }
 
 // UnblockPIN sets a new user PIN with full tries, and logs out.
 func (d *Device) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	const op = "unblock PIN"
-	d.changing.Lock()
-	defer d.changing.Unlock()
-	if err := d.setPIN(ctx, op, new, func(s state) (state, error) { return d.spendSOTry(op, s, soPIN) }); err != nil {
+	d.stateChangeMu.Lock()
+	defer d.stateChangeMu.Unlock()
+	if err := d.setPIN(ctx, op, new, func(s state) (state, error) { return d.attemptSOPIN(op, s, soPIN) }); err != nil {
 		return err
 	}
 	d.setLoggedIn(false)
@@ -191,17 +191,17 @@ func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 
 // setPIN stores a new user PIN with full tries, after spend has checked the old PIN or
 // the SO-PIN. Callers hold changing.
-func (d *Device) setPIN(ctx context.Context, op string, new *hsm.Secret, spend func(state) (state, error)) error {
-	s, err := d.present(ctx, op)
+func (d *Device) setPIN(ctx context.Context, op string, new *hsm.Secret, authenticate func(state) (state, error)) error {
+	s, err := d.initialisedState(ctx, op)
 	if err != nil {
 		return err
 	}
-	if !d.goodPIN(new) {
-		return d.badPIN(op)
+	if !d.isValidPINLength(new) {
+		return d.pinFormatError(op)
 	}
-	if s, err = spend(s); err != nil {
+	if s, err = authenticate(s); err != nil {
 		return err
 	}
-	s.pin, s.left = s.check('U', new), s.tries
+	s.pinHash, s.triesLeft = s.hashPIN('U', new), s.tries
 	return d.persist(op, s)
 }

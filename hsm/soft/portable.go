@@ -10,9 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// portable returns the key in the form that keyblob wraps, with this algorithm list; nil is
+// toKeyblob returns the key in the form that keyblob wraps, with this algorithm list; nil is
 // the default list. The result shares memory with k.
-func (k *key) portable(algorithms []byte) keyblob.PrivateKey {
+func (k *key) toKeyblob(algorithms []byte) keyblob.PrivateKey {
 	switch p := k.private.(type) {
 	case *rsa.PrivateKey:
 		return keyblob.RSA{Key: p, Algorithms: algorithms}
@@ -26,13 +26,13 @@ func (k *key) portable(algorithms []byte) keyblob.PrivateKey {
 	return keyblob.AES{Key: k.raw, Algorithms: algorithms}
 }
 
-// fromPortable takes over an unwrapped key. It does not keep the algorithms that the old
+// fromKeyblob takes over an unwrapped key. It does not keep the algorithms that the old
 // device allowed: this device allows what the custodian asks for.
-func fromPortable(wrapped keyblob.PrivateKey) (keyType hsm.KeyType, k *key, err error) {
-	if keyType = hsm.KeyType(keyblob.TypeNameOf(wrapped)); typeNumbers[keyType] == 0 {
+func fromKeyblob(unwrapped keyblob.PrivateKey) (keyType hsm.KeyType, k *key, err error) {
+	if keyType = hsm.KeyType(keyblob.TypeNameOf(unwrapped)); typeNumbers[keyType] == 0 {
 		return "", nil, fmt.Errorf("the software device holds no %s keys", keyType)
 	}
-	switch p := wrapped.(type) {
+	switch p := unwrapped.(type) {
 	case keyblob.RSA:
 		k = &key{private: p.Key}
 	case keyblob.EC:
@@ -42,7 +42,7 @@ func fromPortable(wrapped keyblob.PrivateKey) (keyType hsm.KeyType, k *key, err 
 	case keyblob.AES:
 		k, err = newAES(p.Key)
 	default:
-		k = &key{private: wrapped}
+		k = &key{private: unwrapped}
 	}
 	return keyType, k, err
 }

@@ -11,13 +11,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// damage is the error for a file that no crash can have left in this state.
-type damage struct {
+// corruptionError is the error for a file that no crash can have left in this state.
+type corruptionError struct {
 	offset int64
 	cause  string
 }
 
-func (d *damage) Error() string {
+func (d *corruptionError) Error() string {
 	return fmt.Sprintf("damaged at byte %d (%s): wipe and replace this device: keys come back from the cluster", d.offset, d.cause)
 }
 
@@ -25,16 +25,16 @@ func (d *damage) Error() string {
 var errSeal = errors.New("does not open: wrong seal secret, or the beginning of the file is damaged " +
 	"(give the seal secret under which the file was written, or wipe and replace this device: keys come back from the cluster)")
 
-// open reads all records in order. It cuts off a torn tail; any other record that cannot
+// replay reads all records in order. It cuts off a torn tail; any other record that cannot
 // be read is an error.
-func (l *log) open(visit func(at place, record []byte) error) error {
+func (l *log) replay(visit func(at location, record []byte) error) error {
 	size, err := l.media.size()
 	if err != nil {
 		return err
 	}
 	in := bufio.NewReaderSize(io.NewSectionReader(l.media, 0, size), 256<<10)
 	if _, err := io.ReadFull(in, l.header[:]); err != nil || !bytes.HasPrefix(l.header[:], []byte(magic)) {
-		return &damage{0, "not a software device file of this version"}
+		return &corruptionError{0, "not a software device file of this version"}
 	}
 	l.end = int64(headerSize)
 	buffer := make([]byte, maxSealed)
@@ -47,24 +47,24 @@ func (l *log) open(visit func(at place, record []byte) error) error {
 			if l.next == 0 {
 				return errSeal
 			}
-			return l.cut(size)
+			return l.truncateTornTail(size)
 		}
 		err = visit(at, plain[8:])
 		secret.Wipe(plain)
 		if err != nil {
-			return &damage{at.offset, err.Error()}
+			return &corruptionError{at.offset, err.Error()}
 		}
 		l.next, l.end = at.number+1, at.end()
 	}
 	if l.next == 0 {
 		return errSeal
 	}
-	return l.settle()
+	return l.syncReplayed()
 }
 
-// settle makes the records in the file durable. A process that was killed before its sync
+// syncReplayed makes the records in the file durable. A process that was killed before its sync
 // may have left them only in the system's cache.
-func (l *log) settle() error {
+func (l *log) syncReplayed() error {
 	if err := l.media.sync(); err != nil {
 		return err
 	}
@@ -76,61 +76,61 @@ func (l *log) settle() error {
 var errTorn = errors.New("record is incomplete")
 
 // readNext decrypts the next record into buffer.
-func (l *log) readNext(in *bufio.Reader, buffer []byte) (place, []byte, error) {
-	frame, err := in.Peek(frameSize)
+func (l *log) readNext(in *bufio.Reader, buffer []byte) (location, []byte, error) {
+	frame, err := in.Peek(frameHeaderSize)
 	if err != nil {
-		return place{}, nil, torn(err)
+		return location{}, nil, eofAsTorn(err)
 	}
 	number, length := binary.BigEndian.Uint64(frame), binary.BigEndian.Uint32(frame[8:])
 	if number != l.next || length > maxSealed {
-		return place{}, nil, errTorn
+		return location{}, nil, errTorn
 	}
-	if frame, err = in.Peek(frameSize + int(length)); err != nil {
-		return place{}, nil, torn(err)
+	if frame, err = in.Peek(frameHeaderSize + int(length)); err != nil {
+		return location{}, nil, eofAsTorn(err)
 	}
-	plain, err := l.box.OpenInto(buffer, frame[frameSize:], l.context(number))
+	plain, err := l.box.OpenInto(buffer, frame[frameHeaderSize:], l.associatedData(number))
 	in.Discard(len(frame))
 	if err != nil || len(plain) < 8 {
-		return place{}, nil, errTorn
+		return location{}, nil, errTorn
 	}
-	return place{l.end, number, int32(length)}, plain, nil
+	return location{l.end, number, int32(length)}, plain, nil
 }
 
-// torn tells the end of the file from a disk that cannot be read. A tail that cannot be
+// eofAsTorn tells the end of the file from a disk that cannot be read. A tail that cannot be
 // read is not cut off.
-func torn(err error) error {
+func eofAsTorn(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return errTorn
 	}
 	return err
 }
 
-// cut removes everything after the last complete record. If a later record's mark shows
+// truncateTornTail removes everything after the last complete record. If a later record's mark shows
 // that this place was durable before, the file is damaged, and cut refuses.
-func (l *log) cut(size int64) error {
+func (l *log) truncateTornTail(size int64) error {
 	tail := make([]byte, size-l.end)
 	if _, err := l.media.ReadAt(tail, l.end); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
-	for i := 1; i+frameSize < len(tail); i++ {
+	for i := 1; i+frameHeaderSize < len(tail); i++ {
 		number := binary.BigEndian.Uint64(tail[i:])
 		length := int(binary.BigEndian.Uint32(tail[i+8:]))
-		from := i + frameSize
+		from := i + frameHeaderSize
 		if number < l.next || number > l.next+uint64(i) || length > maxSealed || length > len(tail)-from {
 			continue
 		}
-		plain, err := l.box.Open(tail[from:from+length], l.context(number))
+		plain, err := l.box.Open(tail[from:from+length], l.associatedData(number))
 		if err != nil || len(plain) < 8 {
 			continue
 		}
 		mark := int64(binary.BigEndian.Uint64(plain))
 		secret.Wipe(plain)
 		if mark > l.end {
-			return &damage{l.end, "a record does not open, and later ones show that it was durable"}
+			return &corruptionError{l.end, "a record does not open, and later ones show that it was durable"}
 		}
 	}
 	if err := l.media.truncate(l.end); err != nil {
 		return err
 	}
-	return l.settle()
+	return l.syncReplayed()
 }

@@ -34,28 +34,28 @@ func (d *Device) Reseal(ctx context.Context, r Resealing) error {
 	}
 	box, err := secret.NewBox(r.Seal, purpose)
 	if err != nil {
-		return d.fail(op, hsm.ErrBadInput, err.Error())
+		return d.opError(op, hsm.ErrBadInput, err.Error())
 	}
-	d.changing.Lock()
-	defer d.changing.Unlock()
-	if err := d.resealIn(op, box, r); err != nil {
+	d.stateChangeMu.Lock()
+	defer d.stateChangeMu.Unlock()
+	if err := d.resealWithBox(op, box, r); err != nil {
 		return err
 	}
 	return d.sync(context.Background(), op)
 }
 
-func (d *Device) resealIn(op string, box *secret.Box, r Resealing) error {
+func (d *Device) resealWithBox(op string, box *secret.Box, r Resealing) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.closed {
-		return d.fail(op, hsm.ErrGone, "")
+		return d.opError(op, hsm.ErrGone, "")
 	}
 	s := d.state
 	if err := d.changePINs(op, &s, r.PIN, r.SOPIN); err != nil {
 		return err
 	}
-	if err := d.rewriteIn(box, s, d.entries); err != nil {
-		return d.fail(op, hsm.ErrStorage, err.Error())
+	if err := d.rewriteWithBoxLocked(box, s, d.entries); err != nil {
+		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
 	d.state = s
 	return nil
@@ -67,10 +67,10 @@ func (d *Device) changePINs(op string, s *state, pin, soPIN PINChange) error {
 		return nil
 	}
 	if pin.New != nil && s.isPIN(pin.Old) {
-		if !d.goodPIN(pin.New) {
-			return d.badPIN(op)
+		if !d.isValidPINLength(pin.New) {
+			return d.pinFormatError(op)
 		}
-		s.pin = s.check('U', pin.New)
+		s.pinHash = s.hashPIN('U', pin.New)
 	}
 	if soPIN.New == nil {
 		return nil
@@ -80,9 +80,9 @@ func (d *Device) changePINs(op string, s *state, pin, soPIN PINChange) error {
 	defer next.Wipe()
 	if old != nil && s.isSOPIN(old) {
 		if next == nil {
-			return d.badSOPIN(op)
+			return d.soPINFormatError(op)
 		}
-		s.soPIN = s.check('S', next)
+		s.soPINHash = s.hashPIN('S', next)
 	}
 	return nil
 }
@@ -92,16 +92,16 @@ func (d *Device) SealedUnder(seal *hsm.Secret) (bool, error) {
 	const op = "seal"
 	box, err := secret.NewBox(seal, purpose)
 	if err != nil {
-		return false, d.fail(op, hsm.ErrBadInput, err.Error())
+		return false, d.opError(op, hsm.ErrBadInput, err.Error())
 	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if d.closed {
-		return false, d.fail(op, hsm.ErrGone, "")
+		return false, d.opError(op, hsm.ErrGone, "")
 	}
-	is, err := d.log.sealedIn(box)
+	sealed, err := d.log.isSealedWith(box)
 	if err != nil {
 		return false, fmt.Errorf("soft: %s: %w", op, err)
 	}
-	return is, nil
+	return sealed, nil
 }

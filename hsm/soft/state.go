@@ -13,24 +13,24 @@ import (
 // state is everything that a device knows, except its keys. A change is written as a
 // changed copy, which then becomes the state: a failed write changes nothing.
 type state struct {
-	serial      string
-	label       string
-	initialised bool
-	tries       int // of the user PIN
-	left        int // how many of them are left
-	soLeft      int
-	shares      int
-	missing     int
-	salt        [16]byte
-	pin         [sha256.Size]byte
-	soPIN       [sha256.Size]byte
+	serial        string
+	label         string
+	initialised   bool
+	tries         int // of the user PIN
+	triesLeft     int // how many of them are left
+	soTriesLeft   int
+	shares        int
+	missingShares int
+	salt          [16]byte
+	pinHash       [sha256.Size]byte
+	soPINHash     [sha256.Size]byte
 	// dkek is the XOR of the shares imported so far. Several states may share it, so it
 	// is never changed in place.
 	dkek *secret.Bytes
 }
 
 func newState(serial string) state {
-	return state{serial: serial, soLeft: soTries, dkek: secret.New(hsm.ShareSize)}
+	return state{serial: serial, soTriesLeft: soTries, dkek: secret.New(hsm.ShareSize)}
 }
 
 // newSerial returns KCS and ten random hexadecimal digits.
@@ -52,7 +52,7 @@ func (s state) status() hsm.State {
 	switch {
 	case !s.initialised:
 		return hsm.Blank
-	case s.missing > 0:
+	case s.missingShares > 0:
 		return hsm.SharesMissing
 	}
 	return hsm.Ready
@@ -69,10 +69,10 @@ func (s state) encode() []byte {
 	if s.initialised {
 		initialised = 1
 	}
-	b = append(b, initialised, byte(s.tries), byte(s.left), byte(s.soLeft), byte(s.shares), byte(s.missing))
+	b = append(b, initialised, byte(s.tries), byte(s.triesLeft), byte(s.soTriesLeft), byte(s.shares), byte(s.missingShares))
 	b = append(b, s.salt[:]...)
-	b = append(b, s.pin[:]...)
-	b = append(b, s.soPIN[:]...)
+	b = append(b, s.pinHash[:]...)
+	b = append(b, s.soPINHash[:]...)
 	s.dkek.With(func(p []byte) { b = append(b, p...) })
 	return b
 }
@@ -80,17 +80,17 @@ func (s state) encode() []byte {
 // decodeState decodes a state record without its first byte, the kind.
 func decodeState(b []byte) (state, error) {
 	r := &reader{b: b}
-	s := state{serial: string(r.take(int(r.byte()))), label: string(r.take(int(r.byte())))}
+	s := state{serial: string(r.next(int(r.byte()))), label: string(r.next(int(r.byte())))}
 	initialised := r.byte()
 	s.initialised = initialised == 1
-	s.tries, s.left, s.soLeft = int(r.byte()), int(r.byte()), int(r.byte())
-	s.shares, s.missing = int(r.byte()), int(r.byte())
-	copy(s.salt[:], r.take(len(s.salt)))
-	copy(s.pin[:], r.take(len(s.pin)))
-	copy(s.soPIN[:], r.take(len(s.soPIN)))
-	dkek := r.take(hsm.ShareSize)
+	s.tries, s.triesLeft, s.soTriesLeft = int(r.byte()), int(r.byte()), int(r.byte())
+	s.shares, s.missingShares = int(r.byte()), int(r.byte())
+	copy(s.salt[:], r.next(len(s.salt)))
+	copy(s.pinHash[:], r.next(len(s.pinHash)))
+	copy(s.soPINHash[:], r.next(len(s.soPINHash)))
+	dkek := r.next(hsm.ShareSize)
 	if r.failed || len(r.b) != 0 || initialised > 1 || s.serial == "" || len(s.serial) > maxSerial || len(s.label) > maxInitLabel ||
-		s.tries > maxTries || s.left > s.tries || s.soLeft > soTries || s.missing > s.shares || s.initialised != (s.shares > 0) {
+		s.tries > maxTries || s.triesLeft > s.tries || s.soTriesLeft > soTries || s.missingShares > s.shares || s.initialised != (s.shares > 0) {
 		return state{}, errRecord
 	}
 	s.dkek = secret.New(hsm.ShareSize)
@@ -102,11 +102,11 @@ func decodeState(b []byte) (state, error) {
 // check values lie in the same sealed record as the DKEK.
 func (s *state) setPINs(pin, soPIN *secret.Bytes) {
 	rand.Read(s.salt[:])
-	s.pin = s.check('U', pin)
-	s.soPIN = s.check('S', soPIN)
+	s.pinHash = s.hashPIN('U', pin)
+	s.soPINHash = s.hashPIN('S', soPIN)
 }
 
-func (s *state) check(kind byte, pin *secret.Bytes) (sum [sha256.Size]byte) {
+func (s *state) hashPIN(kind byte, pin *secret.Bytes) (sum [sha256.Size]byte) {
 	mac := hmac.New(sha256.New, s.salt[:])
 	mac.Write([]byte{kind})
 	pin.With(func(p []byte) { mac.Write(p) })
@@ -115,13 +115,13 @@ func (s *state) check(kind byte, pin *secret.Bytes) (sum [sha256.Size]byte) {
 }
 
 func (s *state) isPIN(pin *secret.Bytes) bool {
-	sum := s.check('U', pin)
-	return subtle.ConstantTimeCompare(sum[:], s.pin[:]) == 1
+	sum := s.hashPIN('U', pin)
+	return subtle.ConstantTimeCompare(sum[:], s.pinHash[:]) == 1
 }
 
 func (s *state) isSOPIN(soPIN *secret.Bytes) bool {
-	sum := s.check('S', soPIN)
-	return subtle.ConstantTimeCompare(sum[:], s.soPIN[:]) == 1
+	sum := s.hashPIN('S', soPIN)
+	return subtle.ConstantTimeCompare(sum[:], s.soPINHash[:]) == 1
 }
 
 // withShare returns the DKEK with one more share XORed in.

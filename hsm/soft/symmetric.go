@@ -13,20 +13,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// symmetric returns the AES key in a slot, and refuses an input that is too large.
-func (d *Device) symmetric(ctx context.Context, op string, slot hsm.Slot, size int) (*key, error) {
+// aesKey returns the AES key in a slot, and refuses an input that is too large.
+func (d *Device) aesKey(ctx context.Context, op string, slot hsm.Slot, size int) (*key, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	k, err := d.key(op, slot)
+	k, err := d.privateKey(op, slot)
 	if err != nil {
 		return nil, err
 	}
 	if k.block == nil {
-		return nil, d.fail(op, hsm.ErrBadInput, "this needs an AES key")
+		return nil, d.opError(op, hsm.ErrBadInput, "this needs an AES key")
 	}
 	if size > maxSymmetric {
-		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
+		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
 	}
 	return k, nil
 }
@@ -34,7 +34,7 @@ func (d *Device) symmetric(ctx context.Context, op string, slot hsm.Slot, size i
 // Seal encrypts with AES-GCM: nonce (12) || ciphertext || tag (16).
 func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
 	const op = "seal"
-	k, err := d.symmetric(ctx, op, slot, max(len(plaintext), len(additional)))
+	k, err := d.aesKey(ctx, op, slot, max(len(plaintext), len(additional)))
 	if err != nil {
 		return nil, err
 	}
@@ -45,20 +45,20 @@ func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional 
 func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
 	const op = "open"
 	const overhead = 12 + 16
-	k, err := d.symmetric(ctx, op, slot, max(len(sealed)-overhead, len(additional)))
+	k, err := d.aesKey(ctx, op, slot, max(len(sealed)-overhead, len(additional)))
 	if err != nil {
 		return nil, err
 	}
 	plaintext, err := k.gcm.Open(nil, nil, sealed, additional)
 	if err != nil {
-		return nil, d.fail(op, hsm.ErrDecryption, "")
+		return nil, d.opError(op, hsm.ErrDecryption, "")
 	}
 	return plaintext, nil
 }
 
 // CMAC returns the 16-byte AES-CMAC of a message.
 func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error) {
-	k, err := d.symmetric(ctx, "CMAC", slot, len(message))
+	k, err := d.aesKey(ctx, "CMAC", slot, len(message))
 	if err != nil {
 		return nil, err
 	}
@@ -70,9 +70,9 @@ func (d *Device) hmac(k *key, secret keyblob.HMAC, message []byte, options hsm.S
 	const op = "sign"
 	switch {
 	case options.Scheme != hsm.HMAC || !keytype.IsHMACHash(options.Hash):
-		return nil, d.fail(op, hsm.ErrBadInput, "an HMAC key takes scheme hmac, and SHA-256, SHA-384 or SHA-512")
+		return nil, d.opError(op, hsm.ErrBadInput, "an HMAC key takes scheme hmac, and SHA-256, SHA-384 or SHA-512")
 	case len(message) > maxSymmetric:
-		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
+		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
 	}
 	mac := k.idleMAC.Swap(nil)
 	if mac == nil || mac.hash != options.Hash {
@@ -98,15 +98,15 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 		return nil, err
 	}
 	d.mu.RLock()
-	err := d.ready(op)
+	err := d.checkLoggedInLocked(op)
 	d.mu.RUnlock()
 	switch {
 	case err != nil:
 		return nil, err
 	case n < 0:
-		return nil, d.fail(op, hsm.ErrBadInput, "a negative number of bytes")
+		return nil, d.opError(op, hsm.ErrBadInput, "a negative number of bytes")
 	case n > hsm.MaxRandom:
-		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
+		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
 	}
 	out := make([]byte, n)
 	rand.Read(out)

@@ -70,23 +70,23 @@ func CheckConstraints(names []Name, constraints []byte) (warning string, err err
 		return "has name constraints that are not understood", nil
 	}
 	for _, n := range names {
-		var confined, permitted, excluded bool
+		var restricted, permitted, excluded bool
 		for _, s := range subtrees {
 			if !s.appliesTo(n) {
 				continue
 			}
-			inside, sure := s.contains(n)
-			if !sure || s.bounded {
+			inside, certain := s.contains(n)
+			if !certain || s.bounded {
 				inside = !s.excluded
 				warning = fmt.Sprintf("has a constraint on the %s that is not understood, or where verifiers differ", n)
 			}
 			if s.excluded {
 				excluded = excluded || inside
 			} else {
-				confined, permitted = true, permitted || inside
+				restricted, permitted = true, permitted || inside
 			}
 		}
-		if excluded || confined && !permitted {
+		if excluded || restricted && !permitted {
 			return "", fmt.Errorf("does not permit the %s", n)
 		}
 	}
@@ -94,26 +94,26 @@ func CheckConstraints(names []Name, constraints []byte) (warning string, err err
 }
 
 func (s subtree) appliesTo(n Name) bool {
-	oid, _ := n.other()
-	baseOID, _ := s.base.other()
+	oid, _ := n.parseOtherName()
+	baseOID, _ := s.base.parseOtherName()
 	return n.Kind == s.base.Kind && oid == baseOID || oid == oidUTF8Email && s.base.Kind == Email
 }
 
 // contains reports whether a name is in the subtree. A URI or a mail address without a host violates every constraint
 // of its kind. An empty constraint of these two kinds has no name for openssl, and all names for Go.
-func (s subtree) contains(n Name) (inside, sure bool) {
+func (s subtree) contains(n Name) (inside, certain bool) {
 	base, name := s.base.Value, n.Value
 	switch n.Kind {
 	case DNS:
-		inside = base == "" || onHost(name, base) || onHost(name, "."+base)
+		inside = base == "" || matchesHost(name, base) || matchesHost(name, "."+base)
 		_, parent, _ := strings.Cut(base, ".")
-		return inside, inside || !s.excluded || !onHost(name, "*."+parent) // a wildcard may cover an excluded name
+		return inside, inside || !s.excluded || !matchesHost(name, "*."+parent) // a wildcard may cover an excluded name
 	case Email:
 		at, baseAt := strings.LastIndex(name, "@"), strings.LastIndex(base, "@")
 		if at < 0 {
 			return s.excluded, true
 		}
-		return onHost(name[at+1:], base[baseAt+1:]) && (baseAt <= 0 || name[:at] == base[:baseAt]), base != ""
+		return matchesHost(name[at+1:], base[baseAt+1:]) && (baseAt <= 0 || name[:at] == base[:baseAt]), base != ""
 	case URI:
 		u, err := url.Parse(name)
 		if err != nil || u.Hostname() == "" {
@@ -125,8 +125,8 @@ func (s subtree) contains(n Name) (inside, sure bool) {
 		if !hasColon {
 			host, _, _ = strings.Cut(rest, "/")
 		}
-		inside = onHost(u.Hostname(), base)
-		return inside, base != "" && (inside == s.excluded || inside == onHost(host, base))
+		inside = matchesHost(u.Hostname(), base)
+		return inside, base != "" && (inside == s.excluded || inside == matchesHost(host, base))
 	case IP:
 		inside = len(base) == 2*len(name)
 		for i := 0; inside && i < len(name); i++ {
@@ -134,15 +134,15 @@ func (s subtree) contains(n Name) (inside, sure bool) {
 		}
 		return inside, true
 	case Directory:
-		parts, ok := canonical([]byte(name))
-		prefix, alsoOK := canonical([]byte(base))
-		return len(prefix) <= len(parts) && slices.Equal(prefix, parts[:len(prefix)]), ok && alsoOK
+		parts, ok := canonicalRDNs([]byte(name))
+		prefix, prefixOK := canonicalRDNs([]byte(base))
+		return len(prefix) <= len(parts) && slices.Equal(prefix, parts[:len(prefix)]), ok && prefixOK
 	}
 	return false, false
 }
 
-// onHost reports whether host is base, or is below a base that begins with a dot.
-func onHost(host, base string) bool {
-	host, base = lower(host), lower(base)
+// matchesHost reports whether host is base, or is below a base that begins with a dot.
+func matchesHost(host, base string) bool {
+	host, base = lowerASCII(host), lowerASCII(base)
 	return host == base || strings.HasPrefix(base, ".") && strings.HasSuffix(host, base)
 }

@@ -74,7 +74,7 @@ func (n Name) describe() (text string, valid bool) {
 		ok := len(n.Value) <= 128 && oid.UnmarshalBinary([]byte(n.Value)) == nil
 		return "registered ID " + oid.String(), ok
 	case Other:
-		oid, value := n.other()
+		oid, value := n.parseOtherName()
 		if oid == oidUPN {
 			return fmt.Sprintf("UPN %+.100q", value), true
 		}
@@ -83,8 +83,8 @@ func (n Name) describe() (text string, valid bool) {
 	return fmt.Sprintf("name with the tag %#x", uint8(n.Kind)), false
 }
 
-// other returns the type and the content of an otherName, and nothing for all other names.
-func (n Name) other() (oid, value string) {
+// parseOtherName returns the type and the content of an otherName, and nothing for all other names.
+func (n Name) parseOtherName() (oid, value string) {
 	var id stdasn1.ObjectIdentifier
 	var wrapped, content cryptobyte.String
 	if s := cryptobyte.String(n.Value); n.Kind != Other || !s.ReadASN1ObjectIdentifier(&id) ||
@@ -148,15 +148,15 @@ func (a attribute) text() (text string) {
 	return fmt.Sprintf("#%x", a.Value.FullBytes)
 }
 
-// canonical returns the parts of a distinguished name as openssl compares them: string types, the case of ASCII
+// canonicalRDNs returns the parts of a distinguished name as openssl compares them: string types, the case of ASCII
 // letters, additional white space and the order within a part do not count.
-func canonical(der []byte) (parts []string, ok bool) {
+func canonicalRDNs(der []byte) (parts []string, ok bool) {
 	var name []attributeSET
 	_, err := stdasn1.Unmarshal(der, &name)
 	for _, set := range name {
 		var values []string
 		for _, a := range set {
-			fields := strings.FieldsFunc(lower(a.text()), func(r rune) bool { return r <= ' ' && unicode.IsSpace(r) })
+			fields := strings.FieldsFunc(lowerASCII(a.text()), func(r rune) bool { return r <= ' ' && unicode.IsSpace(r) })
 			values = append(values, fmt.Sprintf("%s=%q", a.Type, fields))
 		}
 		slices.Sort(values)
@@ -165,7 +165,7 @@ func canonical(der []byte) (parts []string, ok bool) {
 	return parts, err == nil
 }
 
-func lower(text string) string {
+func lowerASCII(text string) string {
 	return strings.Map(func(r rune) rune {
 		if r > unicode.MaxASCII {
 			return r
@@ -179,7 +179,7 @@ func EqualDN(a, b []byte) bool {
 	if slices.Equal(a, b) {
 		return true
 	}
-	first, ok := canonical(a)
-	second, alsoOK := canonical(b)
-	return ok && alsoOK && slices.Equal(first, second)
+	first, ok := canonicalRDNs(a)
+	second, secondOK := canonicalRDNs(b)
+	return ok && secondOK && slices.Equal(first, second)
 }

@@ -27,37 +27,37 @@ var (
 	// A plus or a semicolon is a separator only before a type, so that O=A+B is one value.
 	comma, slash    = regexp.MustCompile(`^,`), regexp.MustCompile(`^/`)
 	plus, semicolon = regexp.MustCompile(`^\+ *[\w.-]+ *=`), regexp.MustCompile(`^; *[\w.-]+ *=`)
-	// value finds a value between white space. It does not match if a lone backslash ends the text.
-	value      = regexp.MustCompile(`^\pZ*((?:[^\\]|\\.)*?)\pZ*$`)
-	oldEscapes = regexp.MustCompile(`^(?:[^\\]|\\.)*\\x[[:xdigit:]]{2}`)
+	// trimmedValue finds a value between white space. It does not match if a lone backslash ends the text.
+	trimmedValue    = regexp.MustCompile(`^\pZ*((?:[^\\]|\\.)*?)\pZ*$`)
+	legacyHexEscape = regexp.MustCompile(`^(?:[^\\]|\\.)*\\x[[:xdigit:]]{2}`)
 )
 
 // ParseSubject reads a name as RFC 4514 writes it, the most specific part first, or as openssl's -subj takes it.
 // A text without = is a common name. The warning is for a text that may be in the opposite order.
 func ParseSubject(text string) (der []byte, warning string, err error) {
-	if !isText(text) {
-		return nil, "", errNoText
+	if !isValidText(text) {
+		return nil, "", errInvalidText
 	}
 	if !strings.Contains(text, "=") {
 		text = "/CN=" + strings.NewReplacer(`\`, `\\`, "/", `\/`).Replace(text)
 	}
-	text, slashes := strings.CutPrefix(text, "/")
-	parts := split(text, slash)
-	if !slashes {
-		parts = split(text, comma)
+	text, slashForm := strings.CutPrefix(text, "/")
+	parts := splitUnescaped(text, slash)
+	if !slashForm {
+		parts = splitUnescaped(text, comma)
 		slices.Reverse(parts)
 	}
 	name := make([]attributeSET, len(parts))
 	for i, part := range parts {
-		for _, pair := range split(part, plus) {
-			a, err := parseAttribute(pair, slashes)
+		for _, pair := range splitUnescaped(part, plus) {
+			a, err := parseAttribute(pair, slashForm)
 			if err != nil {
 				return nil, "", fmt.Errorf("%.80q: %w", pair, err)
 			}
 			name[i] = append(name[i], a)
 		}
 	}
-	if !slashes && len(parts) > 1 && strings.HasPrefix(parts[0], " ") {
+	if !slashForm && len(parts) > 1 && strings.HasPrefix(parts[0], " ") {
 		const order = "it looks like openssl's default output, whose order is the opposite of RFC 4514: " +
 			"print the name with -nameopt RFC2253, or write it without blanks around = and after commas"
 		kind, _, _ := strings.Cut(text, "=")
@@ -71,14 +71,14 @@ func ParseSubject(text string) (der []byte, warning string, err error) {
 	return der, warning, err
 }
 
-var errNoText = errors.New("it has control characters, or is not UTF-8")
+var errInvalidText = errors.New("it has control characters, or is not UTF-8")
 
-func isText(text string) bool {
+func isValidText(text string) bool {
 	return utf8.ValidString(text) && !strings.ContainsFunc(text, unicode.IsControl)
 }
 
-// split cuts a text at each unescaped character at which the separator matches. It keeps the escapes.
-func split(text string, separator *regexp.Regexp) (parts []string) {
+// splitUnescaped cuts a text at each unescaped character at which the separator matches. It keeps the escapes.
+func splitUnescaped(text string, separator *regexp.Regexp) (parts []string) {
 	start := 0
 	for i := 0; i < len(text); i++ {
 		if text[i] == '\\' {
@@ -90,45 +90,45 @@ func split(text string, separator *regexp.Regexp) (parts []string) {
 	return append(parts, text[start:])
 }
 
-func parseAttribute(pair string, slashes bool) (a attribute, err error) {
+func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 	kind, text, _ := strings.Cut(pair, "=")
 	kind = strings.ToUpper(strings.TrimSpace(kind))
 	for number := range strings.SplitSeq(cmp.Or(attributeTypes[kind], kind), ".") {
-		n, failed := strconv.ParseUint(number, 10, 30)
-		a.Type, err = append(a.Type, int(n)), errors.Join(err, failed)
+		n, parseErr := strconv.ParseUint(number, 10, 30)
+		a.Type, err = append(a.Type, int(n)), errors.Join(err, parseErr)
 	}
 	if err != nil || strings.TrimSpace(text) == "" {
 		return a, errors.New(`want CN, O, OU, C, ST, L, street, postalCode, serialNumber, emailAddress, DC, UID, ` +
 			`SN, GN, title or an OID, and a value; write \, for a comma in a value, and \+ for a plus`)
 	}
-	found := value.FindStringSubmatch(text)
-	if found == nil || oldEscapes.MatchString(text) {
+	found := trimmedValue.FindStringSubmatch(text)
+	if found == nil || legacyHexEscape.MatchString(text) {
 		return a, errors.New(`write \\ for a backslash, and a letter itself in place of \x and its code`)
 	}
 	switch text = found[1]; {
-	case slashes:
+	case slashForm:
 	case hexValue.MatchString(text):
 		a.Value.FullBytes, _ = hex.DecodeString(text[1:])
 		if rest, err := asn1.Unmarshal(a.Value.FullBytes, new(asn1.RawValue)); err != nil || len(rest) > 0 {
 			break // a text such as #123456
 		}
-		if _, err := asn1.Unmarshal(a.Value.FullBytes, &text); err != nil || !isText(text) {
+		if _, err := asn1.Unmarshal(a.Value.FullBytes, &text); err != nil || !isValidText(text) {
 			return a, errors.New(`want the DER of a string after #; write \# for that character`)
 		}
 		return a, nil
-	case len(split(text, semicolon)) > 1 || strings.HasPrefix(text, `"`) && strings.HasSuffix(text, `"`):
+	case len(splitUnescaped(text, semicolon)) > 1 || strings.HasPrefix(text, `"`) && strings.HasSuffix(text, `"`):
 		return a, errors.New(`RFC 4514 has no quoted values and no ; between parts: write \" and \; in a value`)
 	}
 	text = escape.ReplaceAllStringFunc(text, func(escaped string) string {
-		if code, err := hex.DecodeString(escaped[1:]); err == nil && !slashes {
+		if code, err := hex.DecodeString(escaped[1:]); err == nil && !slashForm {
 			return string(code)
 		}
 		return escaped[1:]
 	})
 	var stringType string // PrintableString if possible, or else UTF8String
 	switch oid := a.Type.String(); {
-	case !isText(text):
-		return a, errNoText
+	case !isValidText(text):
+		return a, errInvalidText
 	case oid == attributeTypes["C"] && !countryCode.MatchString(text):
 		return a, errors.New("a country is two capital letters")
 	case oid == oidEmail || oid == attributeTypes["DC"]:

@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	outage     = "[outage accepted]"
-	askedForBy = "asked for by "
+	outage          = "[outage accepted]"
+	requesterPrefix = "asked for by "
 )
 
 var planStep = regexp.MustCompile(`^\[plan ([0-9a-f]{32}) step ([1-9][0-9]{0,8})\](?: |$)`)
@@ -56,7 +56,7 @@ func NotLostSerials(reason string) (serials []string) {
 }
 
 // RequestedBy returns the purpose that names a requester.
-func RequestedBy(name string) string { return askedForBy + name }
+func RequestedBy(name string) string { return requesterPrefix + name }
 
 // Remark returns what a node appends to a purpose to tell the approvers something.
 func Remark(text string) string { return " (" + text + ")" }
@@ -64,7 +64,7 @@ func Remark(text string) string { return " (" + text + ")" }
 // ParseRequester returns the name in a purpose without its [Remark], or "". Audit records are replicated and have this
 // name, so the result must stay the same for every input.
 func ParseRequester(purpose string) string {
-	rest, ok := strings.CutPrefix(purpose, askedForBy)
+	rest, ok := strings.CutPrefix(purpose, requesterPrefix)
 	if !ok {
 		return ""
 	}
