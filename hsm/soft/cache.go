@@ -7,14 +7,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// cache keeps the parsed private keys that were used lately. A clock hand chooses which
-// key to drop when it is full. Go's parsed keys cannot be wiped while another call may
-// hold them: a dropped key is left to the garbage collector.
+// cache holds recently used private keys in parsed form. It evicts with the clock (second-chance)
+// algorithm. An evicted key is left to the garbage collector, because it cannot be wiped while
+// another call may still be using it.
 type cache struct {
-	keys sync.Map // the ID of an entry to its *key
-	mu   sync.Mutex
-	ring [cachedKeys]uint64 // IDs
-	hand int
+	keys sync.Map // maps entry.id to *key
+
+	mu   sync.Mutex         // protects the following fields
+	ring [cachedKeys]uint64 // entry IDs, in the order in which the hand visits them
+	hand int                // index in ring of the next candidate for eviction
 }
 
 func (c *cache) get(id uint64) *key {
@@ -25,10 +26,12 @@ func (c *cache) get(id uint64) *key {
 
 func (c *cache) add(id uint64, k *key) {
 	if _, loaded := c.keys.LoadOrStore(id, k); loaded {
-		return // another call was faster
+		return // a concurrent call has already cached the key
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// Advance the hand to a free position, or to a key that was not used since the hand last passed it.
 	for range len(c.ring) {
 		if victim := c.get(c.ring[c.hand]); victim == nil || !victim.recentlyUsed.Swap(false) {
 			break
@@ -40,7 +43,8 @@ func (c *cache) add(id uint64, k *key) {
 	c.hand = (c.hand + 1) % len(c.ring)
 }
 
-// privateKey returns the private key in a slot, ready for use.
+// privateKey returns the parsed private key in a slot. On a cache miss, it reads the key from the
+// file. It requires a login.
 func (d *Device) privateKey(op string, slot hsm.Slot) (*key, error) {
 	d.mu.RLock()
 	if err := d.checkLoggedInLocked(op); err != nil {
@@ -65,19 +69,21 @@ func (d *Device) privateKey(op string, slot hsm.Slot) (*key, error) {
 	if err != nil {
 		return nil, d.opError(op, hsm.ErrStorage, "the key's record does not read: "+err.Error())
 	}
+
+	// Parsing can be slow, so it runs without the lock.
 	k, err := parseAndWipeRecord(record)
 	if err != nil {
 		return nil, d.opError(op, hsm.ErrStorage, "the key's record does not parse")
 	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	if e := d.entries.Get(slot); e != nil && e.id == id { // otherwise it was deleted meanwhile
+	if e := d.entries.Get(slot); e != nil && e.id == id { // do not cache a key that was deleted meanwhile
 		d.cache.add(id, k)
 	}
 	return k, nil
 }
 
-// parseAndWipeRecord reads the private key out of a record and wipes the record.
+// parseAndWipeRecord returns the private key in a kindKey record, and wipes the record.
 func parseAndWipeRecord(record []byte) (*key, error) {
 	defer secret.Wipe(record)
 	r, err := decodeKey(record[1:])

@@ -7,8 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// Initialise wipes the device and prepares it for shares. A new file without the old keys
-// replaces the old file in one step.
+// Initialise erases the keys and the DKEK, sets the PINs, and prepares the device to import shares. It
+// replaces the file atomically and logs out. If the device is already initialised, options.SOPIN must
+// match the current SO-PIN.
 func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error {
 	const op = "initialise"
 	if err := ctx.Err(); err != nil {
@@ -17,6 +18,7 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 	if err := d.validateInitOptions(op, options); err != nil {
 		return err
 	}
+
 	d.stateChangeMu.Lock()
 	defer d.stateChangeMu.Unlock()
 	d.mu.RLock()
@@ -31,6 +33,7 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 			return err
 		}
 	}
+
 	soPIN := hsm.SOPINBytes(options.SOPIN)
 	defer soPIN.Wipe()
 	fresh := newState(s.serial)
@@ -44,7 +47,8 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 	return d.reset(op, fresh)
 }
 
-// reset wipes the device and starts it again from this state.
+// reset replaces the file with one that contains the state fresh and no keys, logs out, and syncs.
+// The caller must hold d.stateChangeMu.
 func (d *Device) reset(op string, fresh state) error {
 	d.mu.Lock()
 	err := d.rewriteLocked(fresh, entries{})
@@ -82,12 +86,14 @@ func (d *Device) validateInitOptions(op string, o hsm.InitOptions) error {
 	return nil
 }
 
-// ImportShare XORs a share into the DKEK.
+// ImportShare XORs a share into the DKEK and persists the result. It requires a login.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
 	return d.importShare(ctx, share, d.checkLoggedInLocked)
 }
 
-func (d *Device) importShare(ctx context.Context, share *hsm.Secret, checkAccess func(op string) error) (hsm.DKEKStatus, error) {
+// importShare imports a share if checkAccess, which is called with d.mu held, returns nil.
+func (d *Device) importShare(ctx context.Context, share *hsm.Secret,
+	checkAccess func(op string) error) (hsm.DKEKStatus, error) {
 	const op = "import share"
 	if err := ctx.Err(); err != nil {
 		return hsm.DKEKStatus{}, err
@@ -105,16 +111,17 @@ func (d *Device) importShare(ctx context.Context, share *hsm.Secret, checkAccess
 	case s.missingShares == 0:
 		return hsm.DKEKStatus{}, d.opError(op, hsm.ErrTooManyShares, "")
 	}
+
 	s.dkek = s.withShare(share)
 	s.missingShares--
 	if err := d.persist(op, s); err != nil {
-		return hsm.DKEKStatus{}, err // the new DKEK, which was not stored, is wiped when it is collected
+		return hsm.DKEKStatus{}, err // if the new DKEK was not stored, it is wiped on garbage collection
 	}
 	return s.dkekStatus(), nil
 }
 
-// ChangeDKEK replaces the DKEK and keeps the keys. A new file replaces the old one in one step, so the
-// old DKEK is in no record any more.
+// ChangeDKEK replaces a complete DKEK and retains the keys. It rewrites the file atomically, so that no
+// record of the old DKEK remains in it.
 func (d *Device) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
 	const op = "change DKEK"
 	if err := ctx.Err(); err != nil {
@@ -131,6 +138,8 @@ func (d *Device) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
 	return d.sync(context.Background(), op)
 }
 
+// rewriteWithDKEK rewrites the file with a copy of dkek as the DKEK. The caller must hold
+// d.stateChangeMu, and sync afterwards.
 func (d *Device) rewriteWithDKEK(op string, dkek *hsm.Secret) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -149,7 +158,8 @@ func (d *Device) rewriteWithDKEK(op string, dkek *hsm.Secret) error {
 	return d.setStateLocked(s)
 }
 
-// DKEK returns how many shares were imported, and the KCV once the DKEK is complete.
+// DKEK returns how many shares the DKEK has and how many are missing. Once the DKEK is complete, the
+// result includes its key check value (KCV).
 func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	if err := ctx.Err(); err != nil {
 		return hsm.DKEKStatus{}, err

@@ -9,13 +9,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// unknownOutcomeError returns the error of a change that was made but may not be durable. It is not an
-// *hsm.Error, which would say that nothing changed.
+// unknownOutcomeError returns the error for a change that was applied but may not be durable. It is
+// deliberately not an [*hsm.Error], which would mean that the operation did not take effect.
 func (d *Device) unknownOutcomeError(op string, cause error) error {
 	return fmt.Errorf("hsm: %s: soft %s: %w: %v", op, d.serial, hsm.ErrStorage, cause)
 }
 
-// Sync returns once every earlier change is durable. Concurrent calls share one write to the disk.
+// Sync blocks until all previous changes are durable. Concurrent calls can share one fsync.
 func (d *Device) Sync(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -29,13 +29,15 @@ func (d *Device) Sync(ctx context.Context) error {
 	return d.sync(ctx, "sync")
 }
 
+// sync syncs the log. If that fails, it rewrites the file and retries once. The caller must not hold d.mu.
 func (d *Device) sync(ctx context.Context, op string) error {
 	err := d.log.sync(ctx)
 	if !errors.Is(err, errSyncFailed) {
-		return err // nil or the context's
+		return err // nil or ctx.Err()
 	}
-	// The system may have dropped pages that it could not write. So write a new file with
-	// every record that still opens.
+
+	// The kernel may have dropped the pages that it could not write, so repeating the fsync would prove
+	// nothing. Write a new file instead, unless a concurrent call has already done so.
 	d.mu.Lock()
 	if d.closed {
 		d.mu.Unlock()
@@ -54,13 +56,14 @@ func (d *Device) sync(ctx context.Context, op string) error {
 	return err
 }
 
-// rewriteLocked replaces the file by one that holds only this state and these keys. The new
-// file is durable after the next sync. Callers hold mu.
+// rewriteLocked replaces the file with one that contains only the state s and the keys in entries, and
+// updates the locations in entries. It fails if the record of one of those keys cannot be read. The
+// replacement is durable after the next sync.
 func (d *Device) rewriteLocked(s state, entries entries) error {
 	return d.rewriteWithBoxLocked(d.log.box, s, entries)
 }
 
-// rewriteWithBoxLocked is rewrite with another box, which seals the log from then on.
+// rewriteWithBoxLocked is like rewriteLocked, but seals the new file and all later records with box.
 func (d *Device) rewriteWithBoxLocked(box *secret.Box, s state, entries entries) error {
 	live := make([]*entry, 0, entries.Len())
 	for _, e := range entries.All {
@@ -81,8 +84,9 @@ func (d *Device) rewriteWithBoxLocked(box *secret.Box, s state, entries entries)
 	return nil
 }
 
-// maybeCompactLocked rewrites the file when at least half of it, and at least compactThreshold bytes, is
-// garbage. A failure costs only disk space: it is tried again later. Callers hold mu.
+// maybeCompactLocked rewrites the file if at least half of it, and at least compactThreshold bytes, is
+// garbage. A failure only wastes space, so it is not reported. The compaction is retried once the file
+// has grown by another compactThreshold bytes.
 func (d *Device) maybeCompactLocked() {
 	size := d.log.size()
 	if garbage := size - d.usedBytes; garbage < compactThreshold || garbage < d.usedBytes || size < d.compactRetrySize {
@@ -92,6 +96,8 @@ func (d *Device) maybeCompactLocked() {
 		d.compactRetrySize = size + compactThreshold
 		return
 	}
+
+	// Also free the metadata of deleted keys.
 	var kept metadataArena
 	for _, e := range d.entries.All {
 		e.metadata = kept.add(d.metadata.at(e.metadata))

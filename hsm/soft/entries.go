@@ -13,21 +13,22 @@ import (
 	"github.com/keycustodian/keycustodian/internal/paged"
 )
 
-// entry is a key in a slot. It has no pointer, so the garbage collector does not read it. Both halves of the key
-// are parsed only when they are needed.
+// entry is the in-memory index entry of a stored key. It contains no pointers, so the garbage collector
+// does not scan it. The public and the private key are parsed on demand.
 type entry struct {
-	id       uint64 // in the cache; no two entries of a Device ever have the same
-	location location
-	metadata span
+	id       uint64   // identifies the key in the cache; a Device never reuses an ID
+	location location // where the key's record is in the file
+	metadata span     // where the key's metadata is in Device.metadata
 }
 
 type entries = paged.Table[hsm.Slot, entry]
 
-// metadataArena has what List shows: the records of the keys without their private parts, many in a chunk. Its bytes never
-// change, so a clone of the slice can be read without a lock. Compaction drops the texts of deleted keys.
+// metadataArena stores the data that List returns: the key records without their private keys, packed
+// into large chunks. Stored bytes are never modified, so a shallow clone of the arena can be read without
+// a lock. Compaction replaces the arena with one that omits deleted keys.
 type metadataArena [][]byte
 
-// span is where a text lies.
+// span is the position of one key's metadata in a metadataArena.
 type span struct {
 	chunk      uint32
 	start, end uint16
@@ -46,10 +47,11 @@ func (t *metadataArena) add(encoded []byte) span {
 func (t metadataArena) at(s span) []byte { return t[s.chunk][s.start:s.end] }
 
 func (t metadataArena) record(s span) keyRecord {
-	r, _ := decodeKeyFields(t.at(s)) // it was checked before it was added
+	r, _ := decodeKeyFields(t.at(s)) // the record was validated before it was added
 	return r
 }
 
+// object converts the record to an [hsm.Object] that shares no memory with it.
 func (k keyRecord) object() (hsm.Object, error) {
 	public, err := decodePublic(k.keyType, bytes.Clone(k.public))
 	if err != nil {
@@ -59,7 +61,9 @@ func (k keyRecord) object() (hsm.Object, error) {
 	return hsm.Object{Slot: k.slot, Type: k.keyType, Public: public, Attributes: attributes}, nil
 }
 
-// tagIndex finds slots by the beginnings of their tags. An item has 32 bits of their hash, and then the slot.
+// tagIndex finds slots by the first hsm.TagKeySize bytes of a key's tag. The upper 32 bits of an item are
+// a hash of that prefix and the lower 32 bits are the slot, so the slots for one prefix form a range.
+// Hashes can collide, so a lookup must also compare the tags.
 type tagIndex struct {
 	seed  maphash.Seed
 	items *btree.BTreeG[uint64]
@@ -71,8 +75,8 @@ func (x tagIndex) item(tag []byte, slot hsm.Slot) uint64 {
 	return maphash.Bytes(x.seed, tag[:min(len(tag), hsm.TagKeySize)])<<32 | uint64(slot)
 }
 
-// addEntryLocked puts a key into its slot, which is empty, and returns its ID. encoded is its record without the kind.
-// Callers hold mu.
+// addEntryLocked indexes the key r, whose slot must be empty, and returns the ID of the new entry.
+// encoded is the key's record without the leading kind byte.
 func (d *Device) addEntryLocked(r keyRecord, encoded []byte, at location) uint64 {
 	d.lastID++
 	*d.entries.Put(r.slot) = entry{d.lastID, at, d.metadata.add(encoded[:len(encoded)-len(r.private)])}
@@ -81,7 +85,7 @@ func (d *Device) addEntryLocked(r keyRecord, encoded []byte, at location) uint64
 	return d.lastID
 }
 
-// removeEntryLocked removes a slot's key from memory. Callers hold mu.
+// removeEntryLocked removes the key in an occupied slot from the indexes and the cache.
 func (d *Device) removeEntryLocked(slot hsm.Slot) {
 	e := d.entries.Get(slot)
 	d.usedBytes -= int64(e.location.length)
@@ -90,7 +94,7 @@ func (d *Device) removeEntryLocked(slot hsm.Slot) {
 	d.entries.Delete(slot)
 }
 
-// clearEntriesLocked removes all keys from memory. Callers hold mu.
+// clearEntriesLocked empties the indexes, the metadata and the cache.
 func (d *Device) clearEntriesLocked() {
 	d.entries, d.metadata, d.tags, d.cache, d.usedBytes = entries{}, nil, newTagIndex(), &cache{}, 0
 }
@@ -102,14 +106,18 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	return d.Select(ctx, func(hsm.Summary) bool { return true })
 }
 
-// Select implements [hsm.Searcher]. Other calls do not wait for wants.
+// Select returns the keys for which match returns true, in slot order. It calls match without holding a
+// lock, so a slow match does not block other operations. It implements [hsm.Searcher].
 func (d *Device) Select(ctx context.Context, match func(hsm.Summary) bool) ([]hsm.Object, error) {
 	var spans []span
 	var metadata metadataArena
-	if err := d.withListAccess(ctx, func() { spans, metadata = d.spansLocked(), slices.Clone(d.metadata) }); err != nil {
+	if err := d.withListAccess(ctx, func() {
+		spans, metadata = d.spansLocked(), slices.Clone(d.metadata)
+	}); err != nil {
 		return nil, err
 	}
-	var encoded []byte // a copy, which wants may change
+
+	var encoded []byte // a copy, so that match cannot modify the arena
 	return d.decodeObjects(metadata, slices.DeleteFunc(spans, func(s span) bool {
 		encoded = append(encoded[:0], metadata.at(s)...)
 		r, _ := decodeKeyFields(encoded)
@@ -121,7 +129,7 @@ func (d *Device) Select(ctx context.Context, match func(hsm.Summary) bool) ([]hs
 	}))
 }
 
-// spansLocked returns the texts of all keys. Callers hold mu.
+// spansLocked returns the position of every key's metadata.
 func (d *Device) spansLocked() []span {
 	spans := make([]span, 0, d.entries.Len())
 	for _, e := range d.entries.All {
@@ -130,7 +138,7 @@ func (d *Device) spansLocked() []span {
 	return spans
 }
 
-// Find implements [hsm.Searcher].
+// Find returns the keys whose tags start with tag, in slot order. It implements [hsm.Searcher].
 func (d *Device) Find(ctx context.Context, tag [hsm.TagKeySize]byte) (objects []hsm.Object, err error) {
 	accessErr := d.withListAccess(ctx, func() {
 		var found []span
@@ -145,7 +153,7 @@ func (d *Device) Find(ctx context.Context, tag [hsm.TagKeySize]byte) (objects []
 	return objects, cmp.Or(accessErr, err)
 }
 
-// withListAccess calls list with mu held, if the device may be listed.
+// withListAccess checks the context and the login, and then calls list with d.mu held for reading.
 func (d *Device) withListAccess(ctx context.Context, list func()) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -159,7 +167,7 @@ func (d *Device) withListAccess(ctx context.Context, list func()) error {
 	return nil
 }
 
-// decodeObjects returns the keys with these texts in slot order.
+// decodeObjects decodes the metadata at spans and returns the objects in slot order.
 func (d *Device) decodeObjects(metadata metadataArena, spans []span) ([]hsm.Object, error) {
 	objects := make([]hsm.Object, 0, len(spans))
 	for _, s := range spans {

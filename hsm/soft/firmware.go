@@ -13,20 +13,21 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Firmware offers what the firmware of a card can do and the user of an hsm.Device
-// cannot: hsm/applet builds a card's commands on it. Its methods obey the same rules
-// about PINs, shares and slots as those of Device, return the same errors, and may be
-// called concurrently.
+// Firmware exposes operations that a card's firmware supports but [hsm.Device] does not. The card
+// emulator in hsm/applet implements its commands with them. Except where noted, the methods enforce the
+// same rules for PINs, shares and slots as those of [Device], and return the same errors. They are safe
+// for concurrent use.
 type Firmware struct{ d *Device }
 
-// Firmware returns the firmware of the device. It gives out no private key, PIN,
-// share or DKEK either.
+// Firmware returns the device's low-level interface. Like the Device itself, it reveals no private key,
+// PIN, share or DKEK.
 func (d *Device) Firmware() Firmware { return Firmware{d} }
 
-// Logout forgets the login, as a card does when it is reset or selected.
+// Logout ends the login, as a card does when it is reset or its applet is selected.
 func (f Firmware) Logout() { f.d.setLoggedIn(false) }
 
-// Object returns the key in a slot, without login.
+// Object returns the description of the key in a slot, or false if the slot is empty or its public key
+// cannot be parsed. It does not require a login.
 func (f Firmware) Object(slot hsm.Slot) (hsm.Object, bool) {
 	f.d.mu.RLock()
 	defer f.d.mu.RUnlock()
@@ -38,20 +39,21 @@ func (f Firmware) Object(slot hsm.Slot) (hsm.Object, bool) {
 	return object, err == nil
 }
 
-// Objects returns every key in slot order, without login.
+// Objects lists all keys in slot order. It does not require a login.
 func (f Firmware) Objects() []hsm.Object {
 	f.d.mu.RLock()
 	defer f.d.mu.RUnlock()
-	objects, _ := f.d.decodeObjects(f.d.metadata, f.d.spansLocked()) // only a record that this package has not written fails
+	// Decoding cannot fail for records that this package wrote.
+	objects, _ := f.d.decodeObjects(f.d.metadata, f.d.spansLocked())
 	return objects
 }
 
-// ImportShare is Device.ImportShare without login: cards ask for none.
+// ImportShare is like [Device.ImportShare] but, as on a card, does not require a login.
 func (f Firmware) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
 	return f.d.importShare(ctx, share, f.d.checkInitialisedLocked)
 }
 
-// ClearDKEK forgets the DKEK and keeps the keys, so that all shares are missing again. It needs a login.
+// ClearDKEK resets the DKEK, so that all shares are missing again, and retains the keys. It requires a login.
 func (f Firmware) ClearDKEK() error {
 	const op = "clear DKEK"
 	f.d.stateChangeMu.Lock()
@@ -66,7 +68,7 @@ func (f Firmware) ClearDKEK() error {
 	return f.d.persist(op, s)
 }
 
-// DKEK is Device.DKEK without login.
+// DKEK is like [Device.DKEK] but does not require a login.
 func (f Firmware) DKEK() (hsm.DKEKStatus, error) {
 	f.d.mu.RLock()
 	defer f.d.mu.RUnlock()
@@ -76,12 +78,12 @@ func (f Firmware) DKEK() (hsm.DKEKStatus, error) {
 	return f.d.state.dkekStatus(), nil
 }
 
-// CheckSOPIN compares the SO-PIN; a wrong one costs one of the tries for life.
+// CheckSOPIN verifies the SO-PIN. A wrong SO-PIN permanently consumes one try.
 func (f Firmware) CheckSOPIN(ctx context.Context, soPIN *hsm.Secret) error {
 	return f.updateWithSOPIN(ctx, "check SO-PIN", soPIN, func(s state) state { return s })
 }
 
-// ChangeSOPIN replaces the SO-PIN.
+// ChangeSOPIN replaces the SO-PIN. A wrong old SO-PIN permanently consumes one try.
 func (f Firmware) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
 	bytes := hsm.SOPINBytes(new)
@@ -95,6 +97,7 @@ func (f Firmware) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	})
 }
 
+// updateWithSOPIN verifies soPIN and then persists the state that change returns.
 func (f Firmware) updateWithSOPIN(ctx context.Context, op string, soPIN *hsm.Secret, change func(state) state) error {
 	f.d.stateChangeMu.Lock()
 	defer f.d.stateChangeMu.Unlock()
@@ -108,9 +111,10 @@ func (f Firmware) updateWithSOPIN(ctx context.Context, op string, soPIN *hsm.Sec
 	return f.d.persist(op, change(s))
 }
 
-// ChangePIN replaces the user PIN. A card gets the old and the new PIN without a separator,
-// and only check values are stored. So ChangePIN tries every split at which both parts have
-// the length of a PIN. All of them together cost one try, which is stored as spent first.
+// ChangePIN replaces the user PIN. As in the card's command, oldAndNew is the old PIN followed by the new
+// one, without a separator. The device stores only a hash of the old PIN and does not know its length, so
+// ChangePIN tests every split at which both parts have a valid length. These tests together count as one
+// try, which is persisted before the first comparison.
 func (f Firmware) ChangePIN(ctx context.Context, oldAndNew *hsm.Secret) error {
 	const op = "change PIN"
 	f.d.stateChangeMu.Lock()
@@ -119,6 +123,7 @@ func (f Firmware) ChangePIN(ctx context.Context, oldAndNew *hsm.Secret) error {
 	if err != nil {
 		return err
 	}
+
 	n := oldAndNew.Len()
 	var newPIN *secret.Bytes
 	s, err = f.d.attemptPINFunc(op, s, n >= 2*hsm.MinPIN && n <= 2*f.d.maxPIN, func(s state) bool {
@@ -141,6 +146,7 @@ func (f Firmware) ChangePIN(ctx context.Context, oldAndNew *hsm.Secret) error {
 	return f.d.persist(op, s)
 }
 
+// splitSecret returns copies of both[:at] and both[at:]. The caller must wipe them.
 func splitSecret(both *secret.Bytes, at int) (a, b *secret.Bytes) {
 	both.With(func(p []byte) {
 		a, b = secret.Take(bytes.Clone(p[:at])), secret.Take(bytes.Clone(p[at:]))
@@ -148,13 +154,14 @@ func splitSecret(both *secret.Bytes, at int) (a, b *secret.Bytes) {
 	return a, b
 }
 
-// Wrap is Device.Wrap with the key's algorithm list in the blob; nil is the default list.
+// Wrap is like [Device.Wrap] for the card's format, but records in the blob which algorithms the key may
+// be used with. A nil list selects the default algorithms.
 func (f Firmware) Wrap(ctx context.Context, slot hsm.Slot, algorithms []byte) ([]byte, error) {
 	return f.d.wrap(ctx, slot, hsm.BlobSmartCardHSM, algorithms)
 }
 
-// RSA raises input to the private exponent. The input must be as long as the modulus and
-// smaller. The calculation is blinded, because the time that math/big takes depends on the key.
+// RSA performs the raw RSA private-key operation, without padding. The input must have the same length as
+// the modulus and be numerically smaller. The computation is blinded, because math/big is not constant-time.
 func (f Firmware) RSA(ctx context.Context, slot hsm.Slot, input []byte) ([]byte, error) {
 	const op = "RSA"
 	if err := ctx.Err(); err != nil {
@@ -172,6 +179,8 @@ func (f Firmware) RSA(ctx context.Context, slot hsm.Slot, input []byte) ([]byte,
 	if len(input) != p.Size() || number.Cmp(p.N) >= 0 {
 		return nil, f.d.opError(op, hsm.ErrBadInput, "the input must be as long as the modulus, and smaller")
 	}
+
+	// Choose a random invertible r, and compute (input * r^e)^d / r, which equals input^d modulo N.
 	var blind, unblind *big.Int
 	for unblind == nil {
 		if blind, err = rand.Int(rand.Reader, p.N); err != nil {

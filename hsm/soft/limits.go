@@ -2,20 +2,20 @@ package soft
 
 // The limits of the software device.
 const (
-	// DefaultSlots is the number of slots where Options.Slots is 0.
+	// DefaultSlots is the number of slots if [Options.Slots] is zero.
 	DefaultSlots = MaxSlots
-	// MaxSlots is the largest Options.Slots.
+	// MaxSlots is the maximum value of [Options.Slots].
 	MaxSlots = 1 << 20
 
-	maxSerial        = 32       // bytes of Options.Serial
-	maxInitLabel     = 32       // bytes of a device label
-	maxTries         = 10       // user PIN tries
-	defaultTries     = 3        // user PIN tries where InitOptions.Tries is 0
-	soTries          = 15       // SO-PIN tries for the life of the device
-	maxShares        = 255      // one byte in the card's commands
-	maxSealed        = 16 << 10 // bytes of one sealed record
-	chunkSize        = 32 << 10 // bytes of one chunk of texts: at least maxSealed, and less than 1 << 16
-	maxSymmetric     = 1 << 20  // bytes of one Seal or CMAC
-	cachedKeys       = 2048     // parsed private keys kept in memory
-	compactThreshold = 1 << 20  // garbage bytes from which a file is rewritten
+	maxSerial        = 32       // maximum length of Options.Serial in bytes
+	maxInitLabel     = 32       // maximum length of the device's label in bytes
+	maxTries         = 10       // maximum value of InitOptions.Tries
+	defaultTries     = 3        // user PIN tries if InitOptions.Tries is zero
+	soTries          = 15       // SO-PIN tries over the lifetime of the device
+	maxShares        = 255      // the card's commands encode the number of shares in one byte
+	maxSealed        = 16 << 10 // maximum size of a sealed record in bytes
+	chunkSize        = 32 << 10 // size of a metadataArena chunk; must be at least maxSealed and fit in a uint16
+	maxSymmetric     = 1 << 20  // maximum input size of an AES or HMAC operation in bytes
+	cachedKeys       = 2048     // capacity of the cache of parsed private keys
+	compactThreshold = 1 << 20  // minimum bytes of garbage for a compaction
 )

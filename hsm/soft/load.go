@@ -7,10 +7,12 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// load reads the file into memory; private keys stay sealed in the file.
+// load replays the log to rebuild the state and the key indexes. It does not retain the private keys,
+// which are read again on demand. It needs no lock, because the Device is not shared yet.
 func (d *Device) load() error {
 	first := true
 	err := d.log.replay(func(at location, record []byte) error {
+		// The first record must be a state record, which sets d.serial.
 		if len(record) == 0 || first != (record[0] == kindState && d.serial == "") {
 			return errRecord
 		}
@@ -43,12 +45,14 @@ func (d *Device) load() error {
 	return d.setStateLocked(d.state)
 }
 
-// setStateLocked makes s the device's state. Callers hold mu.
+// setStateLocked makes s the in-memory state. If the DKEK has changed, it wipes the old DKEK and wrapping
+// keys. It derives new wrapping keys once the DKEK is complete.
 func (d *Device) setStateLocked(s state) error {
 	if s.dkek == d.state.dkek && d.wrappingKeys != nil {
-		d.state = s // keep d.keys: calls under way may be wrapping with them
+		d.state = s // retain d.wrappingKeys, which concurrent calls may be using
 		return nil
 	}
+
 	var keys *keyblob.Keys
 	if s.status() == hsm.Ready {
 		var err error

@@ -8,7 +8,7 @@ import (
 	"os"
 )
 
-// lock refuses: without a lock two processes could write the same file.
+// lock always fails on this platform. Without a file lock, two processes could write to the same file.
 func lock(string) (io.Closer, error) {
 	return nil, errors.New("software device files are not supported on this system")
 }

@@ -12,8 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// lock takes an exclusive lock on a device file that the system releases when the process ends. The
-// lock file is separate and is never removed, because the device file is replaced by renaming.
+// lock acquires an exclusive lock for the device file at the given path, or returns [hsm.ErrInUse] if the
+// lock is already held. The kernel releases the lock when the process exits. The lock is on a separate
+// file that is never removed, because each rewrite replaces the inode of the device file.
 func lock(device string) (io.Closer, error) {
 	file, err := os.OpenFile(device+".lock", os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
@@ -35,14 +36,15 @@ func lock(device string) (io.Closer, error) {
 
 type lockedFile struct{ file *os.File }
 
-// Close unlocks the file first, because a child process that is just starting has a copy of it.
+// Close unlocks and closes the file. Closing alone would not release the lock while a child process,
+// between fork and exec, has a copy of the descriptor.
 func (l lockedFile) Close() error {
 	syscall.Flock(int(l.file.Fd()), syscall.LOCK_UN)
 	return l.file.Close()
 }
 
-// preserveOwner gives a file that root makes beside a device, or in its place, to the owner of the
-// device. Otherwise the device's node could not open it any more.
+// preserveOwner sets the owner and group of file to those of the device file, if that exists and the
+// process runs as root. Otherwise, a node could not open a lock file or device file that root had created.
 func preserveOwner(file *os.File, device string) error {
 	info, err := os.Stat(device)
 	if os.Geteuid() != 0 || errors.Is(err, fs.ErrNotExist) {

@@ -11,60 +11,62 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// The layout of a device file; hsm/soft/DESIGN.md, "Software device file".
+// The layout of a device file is described in hsm/soft/DESIGN.md, "Software device file".
 const (
-	magic           = "KCSOFT\x00\x01" // the last two bytes are the format, 1
-	headerSize      = len(magic) + 16  // magic, file ID
-	frameHeaderSize = 8 + 4            // record number, length of the sealed part
-	purpose         = "soft device"    // what the seal secret is used for
+	magic           = "KCSOFT\x00\x01" // the last two bytes are the format version
+	headerSize      = len(magic) + 16  // the magic, then a random file ID
+	frameHeaderSize = 8 + 4            // the record number, then the length of the sealed record
+	purpose         = "soft device"    // separates this use of the seal secret from others
 )
 
-// location is where a record lies.
+// location is the position of a record in the file.
 type location struct {
-	offset int64 // of its frame
-	number uint64
-	length int32 // of the sealed part
+	offset int64  // file offset of the frame header
+	number uint64 // sequence number, starting at 0
+	length int32  // size of the sealed record, excluding the frame header
 }
 
 func (p location) end() int64 { return p.offset + frameHeaderSize + int64(p.length) }
 
-// log is an append-only sequence of sealed records. Each record is bound to the file's header
-// and to its own number, so it opens only in its own file and at its own place in the order.
+// log is an append-only sequence of sealed (encrypted and authenticated) records. Each record is bound to
+// the file header and to its sequence number, so it cannot be decrypted in another file or position.
 //
-// Every record also has a mark: how much of the file was known to be durable when the record
-// was written. By the marks, open tells a torn tail, which was never acknowledged, from damage.
+// Each record also carries a mark: the offset up to which the file was known to be durable when the record
+// was written. [log.replay] uses the marks to distinguish corruption from a torn tail, which consists of
+// writes that a crash interrupted before they were acknowledged.
 type log struct {
 	box   *secret.Box
 	media media
 
 	mu             sync.Mutex
 	header         [headerSize]byte
-	next           uint64 // number of the next record
-	end            int64  // the offset at which it will be written
-	mark           int64  // durable up to here
-	fileGeneration uint64 // counts replacements of the file
-	changes        uint64 // counts records written by this process
-	durable        uint64 // how many of changes are durable
-	runningSync    *syncCall
-	syncFailed     bool // a sync failed: what reached the disk is unknown
+	next           uint64    // sequence number of the next record
+	end            int64     // offset at which the next record will be written
+	mark           int64     // offset up to which the file is known to be durable
+	fileGeneration uint64    // incremented by each rewrite
+	changes        uint64    // number of appends and rewrites since the log was opened
+	durable        uint64    // number of those changes that are durable
+	runningSync    *syncCall // nil unless a sync is in progress
+	syncFailed     bool      // a sync of this file failed, so its content on disk is unknown
 }
 
-// syncCall is one sync that several callers wait for.
+// syncCall is a sync in progress, for which several callers can wait.
 type syncCall struct {
 	done chan struct{}
-	goal uint64
+	goal uint64 // value of log.changes when the sync started
 	err  error
 }
 
-// errSyncFailed asks for a rewrite. After a failed sync the system may have dropped pages,
-// and another sync may still report success.
+// errSyncFailed means that the file must be rewritten. After a failed sync the kernel may have dropped
+// unwritten pages, and a second sync could still report success.
 var errSyncFailed = errors.New("an earlier sync failed")
 
+// associatedData returns the authenticated data that binds a record to this file and its sequence number.
 func (l *log) associatedData(number uint64) []byte {
 	return binary.BigEndian.AppendUint64(l.header[:], number)
 }
 
-// appendFrame appends the record to buffer in the form that it has in the file.
+// appendFrame seals mark and record together, and appends a frame header and the result to buffer.
 func (l *log) appendFrame(buffer []byte, number uint64, mark int64, record []byte) []byte {
 	plain := make([]byte, 8, 8+len(record))
 	binary.BigEndian.PutUint64(plain, uint64(mark))
@@ -84,7 +86,7 @@ func (l *log) append(record []byte) (location, error) {
 	framed := l.appendFrame(nil, l.next, l.mark, record)
 	at := location{offset: l.end, number: l.next, length: int32(len(framed) - frameHeaderSize)}
 	if _, err := l.media.WriteAt(framed, l.end); err != nil {
-		// If this fails too, the next record overwrites the rest, or open cuts it off.
+		// If truncation fails too, the next append overwrites the partial record, or replay removes it.
 		l.media.truncate(l.end)
 		return location{}, err
 	}
@@ -94,7 +96,8 @@ func (l *log) append(record []byte) (location, error) {
 	return at, nil
 }
 
-// read returns the record at a place. The caller wipes it.
+// read decrypts the record at a location and returns it without its mark. The caller must wipe the result.
+// read does not acquire l.mu, so the caller must hold Device.mu to exclude a concurrent rewrite.
 func (l *log) read(at location) ([]byte, error) {
 	sealed := make([]byte, at.length)
 	if _, err := l.media.ReadAt(sealed, at.offset+frameHeaderSize); err != nil {
@@ -110,8 +113,8 @@ func (l *log) read(at location) ([]byte, error) {
 	return plain[8:], nil
 }
 
-// sync returns once every earlier record is durable. Callers that come while a sync runs
-// share the next one.
+// sync blocks until all previous changes are durable. Callers whose changes a running sync does not
+// cover wait for it and then share the next one (group commit). The error is errSyncFailed or ctx.Err().
 func (l *log) sync(ctx context.Context) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -138,7 +141,8 @@ func (l *log) sync(ctx context.Context) error {
 	return nil
 }
 
-// runSyncLocked runs one sync. It releases the lock while the disk works.
+// runSyncLocked syncs the file and records the outcome. The caller must hold l.mu, which is released
+// during the I/O.
 func (l *log) runSyncLocked() {
 	call := &syncCall{done: make(chan struct{}), goal: l.changes}
 	l.runningSync = call
@@ -146,11 +150,12 @@ func (l *log) runSyncLocked() {
 	l.mu.Unlock()
 	call.err = l.media.sync()
 	l.mu.Lock()
+
 	l.runningSync = nil
 	switch {
 	case call.err != nil && l.fileGeneration != generation:
-		// The file was replaced and closed during the sync. The next round syncs the new
-		// file, which has every record.
+		// A rewrite replaced and closed the file during the sync. The caller's next iteration syncs
+		// the new file, which includes every change.
 	case call.err != nil:
 		l.syncFailed = true
 	default:
@@ -162,8 +167,9 @@ func (l *log) runSyncLocked() {
 	close(call.done)
 }
 
-// rewrite replaces the file by a new one that holds only these records, sealed in box,
-// and returns their places. The new file is durable after the next sync.
+// rewrite atomically replaces the file with one that contains record(0) to record(records-1), sealed with
+// box, and returns their locations. It wipes the slices that record returns. The replacement is durable
+// after the next sync.
 func (l *log) rewrite(box *secret.Box, records int, record func(i int) ([]byte, error)) ([]location, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -177,8 +183,10 @@ func (l *log) rewrite(box *secret.Box, records int, record func(i int) ([]byte, 
 			return err
 		}
 		var buffer []byte
+		// One extra record ends the file, with a mark that covers all the others. That mark is valid
+		// because the content is synced before it replaces the old file.
 		for i := range records + 1 {
-			plain, mark := []byte{kindMark}, fresh.end // the last record is a mark
+			plain, mark := []byte{kindMark}, fresh.end
 			if i < records {
 				var err error
 				if plain, err = record(i); err != nil {
@@ -202,14 +210,15 @@ func (l *log) rewrite(box *secret.Box, records int, record func(i int) ([]byte, 
 	if err != nil {
 		return nil, err
 	}
+
 	l.box, l.header, l.next, l.end, l.mark = box, fresh.header, fresh.next, fresh.end, fresh.end
 	l.fileGeneration++
-	l.changes++ // the replacement itself
+	l.changes++ // the rename still needs a sync
 	l.syncFailed = false
 	return locations, nil
 }
 
-// isSealedWith reports whether box opens the first record, which every file has.
+// isSealedWith reports whether box can decrypt the first record, which every file has.
 func (l *log) isSealedWith(box *secret.Box) (bool, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -230,7 +239,8 @@ func (l *log) isSealedWith(box *secret.Box) (bool, error) {
 	return err == nil, nil
 }
 
-// close makes all records durable, adds a mark that says so, and closes the file.
+// close syncs and closes the file. If the log has changed since it was opened, close also appends a
+// kindMark record, so that replay cannot mistake corruption of the last records for a torn tail.
 func (l *log) close() error {
 	err := l.sync(context.Background())
 	if err == nil && l.changes > 0 {
@@ -248,7 +258,7 @@ func (l *log) needsRewrite() bool {
 	return l.syncFailed
 }
 
-// size is the length of the file in bytes.
+// size returns the length of the file in bytes.
 func (l *log) size() int64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -12,34 +12,35 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// media stores the bytes of a log.
+// media is the storage backend of a log: a file or a buffer in memory.
 type media interface {
 	io.ReaderAt
 	io.WriterAt
 	size() (int64, error)
 	truncate(size int64) error
-	// sync makes all writes, and a replacement, durable.
+	// sync makes all previous writes and replacements durable.
 	sync() error
-	// replace exchanges the whole content in one step. The new content is durable
+	// replace atomically replaces the content with the output of write. The replacement is durable
 	// after the next sync.
 	replace(write func(w io.Writer) error) error
 	close() error
 }
 
-// disk is a file. Only one process may have it open: see lock.
+// disk implements media with a file, for which it holds an exclusive lock.
 type disk struct {
 	path string
 	lock io.Closer
 
 	mu           sync.Mutex
 	file         *os.File
-	needsDirSync bool // the folder has a rename that may not be durable
+	needsDirSync bool // the rename that installed file may not be durable yet
 }
 
-// openDisk opens the file at path and locks it against other processes. If there is no
-// file, exists is false, and replace makes one.
+// openDisk locks and opens the file at path. If the file is missing, exists is false, and the caller must
+// create the file with [disk.replace].
 func openDisk(path string) (d *disk, exists bool, err error) {
-	if target, err := filepath.EvalSymlinks(path); err == nil { // for the lock, and the folder that is synced
+	// Resolve symbolic links, so that the lock and the directory sync apply to the real file.
+	if target, err := filepath.EvalSymlinks(path); err == nil {
 		path = target
 	}
 	guard, err := lock(path)
@@ -47,7 +48,8 @@ func openDisk(path string) (d *disk, exists bool, err error) {
 		return nil, false, err
 	}
 	d = &disk{path: path, lock: guard}
-	// An interrupted replace may have left this file, which is not needed.
+
+	// Remove the temporary file that an interrupted replace may have left behind.
 	if err := os.Remove(path + ".new"); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		guard.Close()
 		return nil, false, err
@@ -95,7 +97,7 @@ func (d *disk) sync() error {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.file == file {
+	if d.file == file { // otherwise a concurrent replace needs another directory sync
 		d.needsDirSync = false
 	}
 	return nil
@@ -119,6 +121,7 @@ func (d *disk) replace(write func(w io.Writer) error) error {
 		file.Close()
 		return err
 	}
+
 	d.mu.Lock()
 	old := d.file
 	d.file, d.needsDirSync = file, true
@@ -137,7 +140,7 @@ func (d *disk) close() error {
 	return errors.Join(err, d.lock.Close())
 }
 
-// memory keeps a log in memory only.
+// memory implements media with a byte slice.
 type memory struct {
 	mu   sync.RWMutex
 	data []byte
@@ -156,7 +159,7 @@ func (m *memory) ReadAt(p []byte, offset int64) (int, error) {
 	return n, nil
 }
 
-// WriteAt writes at or before the end; a log needs no more.
+// WriteAt writes p at offset, which must not be beyond the end of the data. A log leaves no gaps.
 func (m *memory) WriteAt(p []byte, offset int64) (int, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

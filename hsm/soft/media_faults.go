@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// withFaults lets a test interrupt the device's writes: see ConsumeFault in internal/system/atomicfile.
+// withFaults wraps d so that tests can inject write failures and crashes. See [atomicfile.ConsumeFault].
 func withFaults(d *disk) media {
 	size, err := d.size()
 	if err != nil {
@@ -19,15 +19,15 @@ func withFaults(d *disk) media {
 	return &faultyDisk{disk: d, synced: size}
 }
 
-// faultyDisk is a disk that knows how much of its file is durable. Writes always go to the
-// end of the file.
+// faultyDisk is a disk that injects faults. To simulate a power cut, it tracks how much of the file is
+// durable. One offset is enough for that, because the log only appends.
 type faultyDisk struct {
 	*disk
 
 	mu           sync.Mutex
-	synced       int64
-	lost         *atomicfile.WriteFault // set: lose a part of what is not durable at the next sync, then die
-	failNextSync bool                   // set: fail the next sync
+	synced       int64                  // offset up to which the file is durable
+	lost         *atomicfile.WriteFault // if set, the next sync drops some unsynced data and kills the process
+	failNextSync bool
 }
 
 func (d *faultyDisk) nextFault() *atomicfile.WriteFault {
@@ -54,6 +54,8 @@ func (d *faultyDisk) WriteAt(p []byte, offset int64) (int, error) {
 		d.mu.Unlock()
 		return d.disk.WriteAt(p, offset)
 	}
+
+	// Write a random prefix of p, and then crash or fail.
 	n, _ := d.disk.WriteAt(p[:fault.Random.IntN(len(p)+1)], offset)
 	if fault.Mode == "cut" {
 		atomicfile.KillProcess()
@@ -71,6 +73,7 @@ func (d *faultyDisk) sync() error {
 	d.failNextSync = false
 	d.mu.Unlock()
 	if lost != nil {
+		// Simulate a power cut that only a random prefix of the unsynced data survives.
 		d.disk.truncate(min(size, synced+lost.Random.Int64N(size-min(synced, size)+1)))
 		atomicfile.KillProcess()
 	}
@@ -88,6 +91,7 @@ func (d *faultyDisk) sync() error {
 
 func (d *faultyDisk) replace(write func(w io.Writer) error) error {
 	if fault := d.nextFault(); fault != nil {
+		// Either fail, or crash just before or just after the replacement.
 		switch {
 		case fault.Mode == "fail":
 			return atomicfile.ErrInjectedFault

@@ -2,6 +2,6 @@
 
 package soft
 
-// withFaults returns the disk unchanged. A build with the tag "faults" puts a layer that
-// fails on purpose between a device and its disk: see media_faults.go.
+// withFaults returns d unchanged. In a build with the tag "faults", the version in media_faults.go adds
+// fault injection.
 func withFaults(d *disk) media { return d }

@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// persist makes s the device's state and makes that durable. An *hsm.Error means that
-// nothing changed. Callers hold changing.
+// persist appends s to the log, makes it the device's state, and syncs. An [*hsm.Error] means that the
+// state is unchanged. The caller must hold d.stateChangeMu.
 func (d *Device) persist(op string, s state) error {
 	d.mu.Lock()
 	if d.closed {
@@ -33,7 +33,8 @@ func (d *Device) persist(op string, s state) error {
 	return d.sync(context.Background(), op)
 }
 
-// initialisedState returns the state that a PIN operation starts from. Callers hold changing.
+// initialisedState returns a copy of the state, or an error if the device is closed or blank. The caller
+// must hold d.stateChangeMu, so that the copy does not become stale.
 func (d *Device) initialisedState(ctx context.Context, op string) (state, error) {
 	if err := ctx.Err(); err != nil {
 		return state{}, err
@@ -60,29 +61,33 @@ func (d *Device) isValidPINLength(pin *secret.Bytes) bool {
 	return pin.Len() >= hsm.MinPIN && pin.Len() <= d.maxPIN
 }
 
-// pinFormatError returns the error for a user PIN of another length.
+// pinFormatError returns the error for a user PIN of invalid length.
 func (d *Device) pinFormatError(op string) error {
 	return d.opError(op, hsm.ErrBadPINFormat, fmt.Sprintf("a PIN has %d to %d characters", hsm.MinPIN, d.maxPIN))
 }
 
-// soPINFormatError returns the error for an SO-PIN of another form.
+// soPINFormatError returns the error for a malformed SO-PIN.
 func (d *Device) soPINFormatError(op string) error {
 	return d.opError(op, hsm.ErrBadPINFormat, "an SO-PIN has 16 hexadecimal digits")
 }
 
-// attemptPIN stores a try of the user PIN as spent, then compares the PIN: a kill in
-// between cannot give the try back. It returns the state with the try spent.
+// attemptPIN verifies the user PIN, and logs out if it is wrong. It persists the decremented try counter
+// before the comparison, so that killing the process cannot yield a free guess. Even for a correct PIN,
+// the returned state has the try deducted. The caller must hold d.stateChangeMu.
 func (d *Device) attemptPIN(op string, s state, pin *secret.Bytes) (state, error) {
 	validLength := slices.ContainsFunc(pinVariants(pin), d.isValidPINLength)
-	return d.attemptPINFunc(op, s, validLength, func(s state) bool { return slices.ContainsFunc(pinVariants(pin), s.isPIN) })
+	return d.attemptPINFunc(op, s, validLength,
+		func(s state) bool { return slices.ContainsFunc(pinVariants(pin), s.isPIN) })
 }
 
-// pinVariants returns a PIN, and the PIN that the first release read in its file: it may have set that.
+// pinVariants returns pin followed by its [secret.Alternatives]. The first release trimmed PIN files
+// differently, so it may have set one of the alternatives as the device's PIN.
 func pinVariants(pin *secret.Bytes) []*secret.Bytes {
 	return append([]*secret.Bytes{pin}, secret.Alternatives(pin)...)
 }
 
-// attemptPINFunc is attemptPIN with another comparison, which it calls once.
+// attemptPINFunc is like attemptPIN, but compares the PIN by calling matches, at most once. If
+// validLength is false, it fails without consuming a try.
 func (d *Device) attemptPINFunc(op string, s state, validLength bool, matches func(state) bool) (state, error) {
 	if s.triesLeft == 0 {
 		return s, d.opError(op, hsm.ErrPINBlocked, "")
@@ -90,6 +95,7 @@ func (d *Device) attemptPINFunc(op string, s state, validLength bool, matches fu
 	if !validLength {
 		return s, d.pinFormatError(op)
 	}
+
 	s.triesLeft--
 	if err := d.persist(op, s); err != nil {
 		return s, d.opError(op, hsm.ErrStorage, "the try could not be stored, so the PIN was not compared: "+err.Error())
@@ -101,8 +107,10 @@ func (d *Device) attemptPINFunc(op string, s state, validLength bool, matches fu
 	return s, nil
 }
 
-// attemptSOPIN does the same for the SO-PIN. A right SO-PIN restores only its own try, not
-// those of wrong ones: 15 wrong SO-PINs block it permanently.
+// attemptSOPIN verifies the SO-PIN. Like attemptPIN, it persists the try before the comparison. If the
+// SO-PIN is correct, it returns s unchanged, and the caller refunds the try by persisting that counter.
+// Wrong tries are never refunded, so 15 of them block the SO-PIN permanently. The caller must hold
+// d.stateChangeMu.
 func (d *Device) attemptSOPIN(op string, s state, soPIN *secret.Bytes) (state, error) {
 	if s.soTriesLeft == 0 {
 		return s, d.opError(op, hsm.ErrSOPINBlocked, "")
@@ -112,6 +120,7 @@ func (d *Device) attemptSOPIN(op string, s state, soPIN *secret.Bytes) (state, e
 		return s, d.soPINFormatError(op)
 	}
 	defer bytes.Wipe()
+
 	spent := s
 	spent.soTriesLeft--
 	if err := d.persist(op, spent); err != nil {
@@ -120,10 +129,11 @@ func (d *Device) attemptSOPIN(op string, s state, soPIN *secret.Bytes) (state, e
 	if !s.isSOPIN(bytes) {
 		return spent, d.opError(op, &hsm.PINError{SO: true, Left: spent.soTriesLeft}, "")
 	}
-	return s, nil // the caller stores this state, in which the try is not spent
+	return s, nil
 }
 
-// Login compares the user PIN. Each wrong PIN costs a try; a right one restores all tries.
+// Login verifies the user PIN and logs in. A correct PIN resets the try counter. A wrong PIN consumes a
+// try and logs out, except that a PIN of invalid length is rejected without either effect.
 func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	const op = "login"
 	d.stateChangeMu.Lock()
@@ -143,7 +153,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	return nil
 }
 
-// Tries returns how many wrong PINs the device still accepts.
+// Tries returns the remaining and maximum tries of the user PIN and the SO-PIN. It does not require a login.
 func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 	if err := ctx.Err(); err != nil {
 		return hsm.PINTries{}, err
@@ -156,7 +166,8 @@ func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 	return hsm.PINTries{User: d.state.triesLeft, SO: d.state.soTriesLeft, UserMax: d.state.tries, SOMax: soTries}, nil
 }
 
-// ChangePIN replaces the user PIN; a wrong old PIN costs a try. The login stays.
+// ChangePIN replaces the user PIN. A successful change does not affect the login. A wrong old PIN has the
+// same effects as in [Device.Login].
 func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change PIN"
 	d.stateChangeMu.Lock()
@@ -164,7 +175,7 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	return d.setPIN(ctx, op, new, func(s state) (state, error) { return d.attemptPIN(op, s, old) })
 }
 
-// UnblockPIN sets a new user PIN with full tries, and logs out.
+// UnblockPIN verifies the SO-PIN, sets a new user PIN, resets its try counter, and logs out.
 func (d *Device) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	const op = "unblock PIN"
 	d.stateChangeMu.Lock()
@@ -176,12 +187,12 @@ func (d *Device) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	return nil
 }
 
-// ChangeSOPIN replaces the SO-PIN; a wrong old SO-PIN costs a try permanently.
+// ChangeSOPIN replaces the SO-PIN. A wrong old SO-PIN permanently consumes one try.
 func (d *Device) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	return d.Firmware().ChangeSOPIN(ctx, old, new)
 }
 
-// Peek lists the keys without login.
+// Peek lists the keys in slot order. Unlike [Device.List], it does not require a login.
 func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -189,9 +200,10 @@ func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 	return d.Firmware().Objects(), nil
 }
 
-// setPIN stores a new user PIN with full tries, after spend has checked the old PIN or
-// the SO-PIN. Callers hold changing.
-func (d *Device) setPIN(ctx context.Context, op string, new *hsm.Secret, authenticate func(state) (state, error)) error {
+// setPIN persists a new user PIN and resets its try counter, after authenticate has verified the old PIN
+// or the SO-PIN. The caller must hold d.stateChangeMu.
+func (d *Device) setPIN(ctx context.Context, op string, new *hsm.Secret,
+	authenticate func(state) (state, error)) error {
 	s, err := d.initialisedState(ctx, op)
 	if err != nil {
 		return err

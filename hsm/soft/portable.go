@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// toKeyblob returns the key in the form that keyblob wraps, with this algorithm list; nil is
-// the default list. The result shares memory with k.
+// toKeyblob converts k to the type that package keyblob wraps. algorithms lists the algorithms that the
+// blob permits, or is nil for the default list. ML-DSA and HMAC keys ignore it. The result shares memory with k.
 func (k *key) toKeyblob(algorithms []byte) keyblob.PrivateKey {
 	switch p := k.private.(type) {
 	case *rsa.PrivateKey:
@@ -26,8 +26,8 @@ func (k *key) toKeyblob(algorithms []byte) keyblob.PrivateKey {
 	return keyblob.AES{Key: k.raw, Algorithms: algorithms}
 }
 
-// fromKeyblob takes over an unwrapped key. It does not keep the algorithms that the old
-// device allowed: this device allows what the custodian asks for.
+// fromKeyblob converts an unwrapped key and takes ownership of its memory. It discards the blob's list of
+// permitted algorithms, because this device leaves such restrictions to its caller.
 func fromKeyblob(unwrapped keyblob.PrivateKey) (keyType hsm.KeyType, k *key, err error) {
 	if keyType = hsm.KeyType(keyblob.TypeNameOf(unwrapped)); typeNumbers[keyType] == 0 {
 		return "", nil, fmt.Errorf("the software device holds no %s keys", keyType)

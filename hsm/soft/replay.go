@@ -11,22 +11,23 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// corruptionError is the error for a file that no crash can have left in this state.
+// corruptionError reports damage to the file that a crash cannot explain.
 type corruptionError struct {
 	offset int64
 	cause  string
 }
 
 func (d *corruptionError) Error() string {
-	return fmt.Sprintf("damaged at byte %d (%s): wipe and replace this device: keys come back from the cluster", d.offset, d.cause)
+	return fmt.Sprintf("damaged at byte %d (%s): wipe and replace this device: keys come back from the cluster",
+		d.offset, d.cause)
 }
 
-// errSeal is the error for a file whose first record does not open.
+// errSeal is returned if the first record is missing or cannot be decrypted.
 var errSeal = errors.New("does not open: wrong seal secret, or the beginning of the file is damaged " +
 	"(give the seal secret under which the file was written, or wipe and replace this device: keys come back from the cluster)")
 
-// replay reads all records in order. It cuts off a torn tail; any other record that cannot
-// be read is an error.
+// replay calls visit for each record in order, and prepares the log for appending. Each record is wiped
+// when visit returns. A torn tail (see [log]) is truncated. Any other unreadable record is an error.
 func (l *log) replay(visit func(at location, record []byte) error) error {
 	size, err := l.media.size()
 	if err != nil {
@@ -36,6 +37,7 @@ func (l *log) replay(visit func(at location, record []byte) error) error {
 	if _, err := io.ReadFull(in, l.header[:]); err != nil || !bytes.HasPrefix(l.header[:], []byte(magic)) {
 		return &corruptionError{0, "not a software device file of this version"}
 	}
+
 	l.end = int64(headerSize)
 	buffer := make([]byte, maxSealed)
 	for l.end < size {
@@ -62,8 +64,8 @@ func (l *log) replay(visit func(at location, record []byte) error) error {
 	return l.syncReplayed()
 }
 
-// syncReplayed makes the records in the file durable. A process that was killed before its sync
-// may have left them only in the system's cache.
+// syncReplayed makes the replayed records durable and advances the mark. If the previous process was
+// killed before it synced, the records may exist only in the page cache.
 func (l *log) syncReplayed() error {
 	if err := l.media.sync(); err != nil {
 		return err
@@ -72,10 +74,11 @@ func (l *log) syncReplayed() error {
 	return nil
 }
 
-// errTorn is the error for an incomplete record.
+// errTorn reports a record that is incomplete, is out of sequence or cannot be decrypted.
+// [log.truncateTornTail] decides whether a crash can explain it.
 var errTorn = errors.New("record is incomplete")
 
-// readNext decrypts the next record into buffer.
+// readNext decrypts the next record into buffer. The returned plaintext starts with the mark.
 func (l *log) readNext(in *bufio.Reader, buffer []byte) (location, []byte, error) {
 	frame, err := in.Peek(frameHeaderSize)
 	if err != nil {
@@ -96,8 +99,8 @@ func (l *log) readNext(in *bufio.Reader, buffer []byte) (location, []byte, error
 	return location{l.end, number, int32(length)}, plain, nil
 }
 
-// eofAsTorn tells the end of the file from a disk that cannot be read. A tail that cannot be
-// read is not cut off.
+// eofAsTorn converts an end-of-file error to errTorn. It returns other errors unchanged, so that an I/O
+// error does not cause the file to be truncated.
 func eofAsTorn(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return errTorn
@@ -105,13 +108,16 @@ func eofAsTorn(err error) error {
 	return err
 }
 
-// truncateTornTail removes everything after the last complete record. If a later record's mark shows
-// that this place was durable before, the file is damaged, and cut refuses.
+// truncateTornTail truncates the file, whose length is size, at the first invalid record, which starts at
+// l.end. If the mark of a later record shows that the invalid record was once durable, it returns a
+// corruptionError instead.
 func (l *log) truncateTornTail(size int64) error {
 	tail := make([]byte, size-l.end)
 	if _, err := l.media.ReadAt(tail, l.end); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
+
+	// The length of the invalid record cannot be trusted, so look for a later frame at every offset.
 	for i := 1; i+frameHeaderSize < len(tail); i++ {
 		number := binary.BigEndian.Uint64(tail[i:])
 		length := int(binary.BigEndian.Uint32(tail[i+8:]))
@@ -129,6 +135,7 @@ func (l *log) truncateTornTail(size int64) error {
 			return &corruptionError{l.end, "a record does not open, and later ones show that it was durable"}
 		}
 	}
+
 	if err := l.media.truncate(l.end); err != nil {
 		return err
 	}

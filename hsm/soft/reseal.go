@@ -8,25 +8,24 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Resealing is what Reseal changes.
+// Resealing holds the parameters of [Device.Reseal].
 type Resealing struct {
-	// Seal is the new seal secret, 32 bytes. The caller keeps and wipes it.
+	// Seal is the new 32-byte seal secret. The caller remains responsible for wiping it.
 	Seal *hsm.Secret
-	// PIN and SOPIN are for a host that derives its PINs from its seal secret.
+	// PIN and SOPIN update the user PIN and the SO-PIN, for callers that derive them from the seal secret.
 	PIN, SOPIN PINChange
 }
 
-// PINChange replaces the PIN Old by New. If the device has another PIN than Old, a person
-// set it, and it stays. The zero value changes nothing.
+// PINChange replaces the PIN Old with New. If the device's PIN is not Old, it is assumed to have been set
+// by a person and is left unchanged. The zero value changes nothing.
 type PINChange struct{ Old, New *hsm.Secret }
 
-// Reseal rewrites the file under another seal secret and changes the PINs that were
-// derived from the old one, in one step. After a crash the file is complete: either under
-// the old secret with the old PINs, or under the new secret with the new ones. DKEK,
-// keys, tries and login stay. It costs no try, because the holder of the seal secret can
-// read the whole device.
+// Reseal atomically re-encrypts the file under a new seal secret and replaces the PINs that were derived
+// from the old one. After a crash, the file has either the old secret and the old PINs, or the new secret
+// and the new PINs. The DKEK, the keys, the try counters and the login are unaffected. Comparing the old
+// PINs consumes no tries, because anyone with the seal secret can already read the whole device.
 //
-// After an error that is not an *hsm.Error, ask [Device.SealedUnder] which secret applies.
+// After an error that is not an [*hsm.Error], call [Device.SealedUnder] to find out which secret applies.
 func (d *Device) Reseal(ctx context.Context, r Resealing) error {
 	const op = "reseal"
 	if err := ctx.Err(); err != nil {
@@ -44,6 +43,8 @@ func (d *Device) Reseal(ctx context.Context, r Resealing) error {
 	return d.sync(context.Background(), op)
 }
 
+// resealWithBox applies the PIN changes in r and rewrites the file with box. The caller must hold
+// d.stateChangeMu, and sync afterwards.
 func (d *Device) resealWithBox(op string, box *secret.Box, r Resealing) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -61,7 +62,7 @@ func (d *Device) resealWithBox(op string, box *secret.Box, r Resealing) error {
 	return nil
 }
 
-// changePINs replaces each PIN in s that equals its Old.
+// changePINs applies each change to s if its Old matches the current PIN.
 func (d *Device) changePINs(op string, s *state, pin, soPIN PINChange) error {
 	if !s.initialised {
 		return nil
@@ -72,6 +73,7 @@ func (d *Device) changePINs(op string, s *state, pin, soPIN PINChange) error {
 		}
 		s.pinHash = s.hashPIN('U', pin.New)
 	}
+
 	if soPIN.New == nil {
 		return nil
 	}
@@ -87,7 +89,7 @@ func (d *Device) changePINs(op string, s *state, pin, soPIN PINChange) error {
 	return nil
 }
 
-// SealedUnder reports whether the file opens under this seal secret.
+// SealedUnder reports whether the file is encrypted under the given seal secret.
 func (d *Device) SealedUnder(seal *hsm.Secret) (bool, error) {
 	const op = "seal"
 	box, err := secret.NewBox(seal, purpose)

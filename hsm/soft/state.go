@@ -10,22 +10,22 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// state is everything that a device knows, except its keys. A change is written as a
-// changed copy, which then becomes the state: a failed write changes nothing.
+// state is the persistent state of a device, excluding its keys. An operation modifies a copy, and
+// installs the copy only after writing it to the log, so a failed write changes nothing.
 type state struct {
 	serial        string
 	label         string
 	initialised   bool
-	tries         int // of the user PIN
-	triesLeft     int // how many of them are left
+	tries         int // number of consecutive wrong tries that block the user PIN
+	triesLeft     int // remaining tries of the user PIN
 	soTriesLeft   int
-	shares        int
+	shares        int // total number of DKEK shares
 	missingShares int
 	salt          [16]byte
 	pinHash       [sha256.Size]byte
 	soPINHash     [sha256.Size]byte
-	// dkek is the XOR of the shares imported so far. Several states may share it, so it
-	// is never changed in place.
+	// dkek is the XOR of the shares imported so far. Copies of a state point to the same buffer, so a
+	// change of the DKEK must allocate a new one.
 	dkek *secret.Bytes
 }
 
@@ -33,7 +33,7 @@ func newState(serial string) state {
 	return state{serial: serial, soTriesLeft: soTries, dkek: secret.New(hsm.ShareSize)}
 }
 
-// newSerial returns KCS and ten random hexadecimal digits.
+// newSerial returns "KCS" followed by ten random hexadecimal digits.
 func newSerial() string {
 	var b [5]byte
 	rand.Read(b[:])
@@ -58,8 +58,9 @@ func (s state) status() hsm.State {
 	return hsm.Ready
 }
 
-// encode returns the kindState record. It holds the DKEK: the caller wipes it.
+// encode returns the kindState record. It contains the DKEK, so the caller must wipe it.
 func (s state) encode() []byte {
+	// The fixed part is the kind, two lengths, six one-byte fields, the salt, two PIN hashes and the DKEK.
 	const fixed = 1 + 2 + 6 + 16 + 2*sha256.Size + hsm.ShareSize
 	b := make([]byte, 0, fixed+len(s.serial)+len(s.label))
 	b = append(b, kindState)
@@ -69,7 +70,8 @@ func (s state) encode() []byte {
 	if s.initialised {
 		initialised = 1
 	}
-	b = append(b, initialised, byte(s.tries), byte(s.triesLeft), byte(s.soTriesLeft), byte(s.shares), byte(s.missingShares))
+	b = append(b, initialised, byte(s.tries), byte(s.triesLeft), byte(s.soTriesLeft),
+		byte(s.shares), byte(s.missingShares))
 	b = append(b, s.salt[:]...)
 	b = append(b, s.pinHash[:]...)
 	b = append(b, s.soPINHash[:]...)
@@ -77,7 +79,7 @@ func (s state) encode() []byte {
 	return b
 }
 
-// decodeState decodes a state record without its first byte, the kind.
+// decodeState decodes the body of a state record, which follows the kind byte.
 func decodeState(b []byte) (state, error) {
 	r := &reader{b: b}
 	s := state{serial: string(r.next(int(r.byte()))), label: string(r.next(int(r.byte())))}
@@ -89,6 +91,7 @@ func decodeState(b []byte) (state, error) {
 	copy(s.pinHash[:], r.next(len(s.pinHash)))
 	copy(s.soPINHash[:], r.next(len(s.soPINHash)))
 	dkek := r.next(hsm.ShareSize)
+
 	if r.failed || len(r.b) != 0 || initialised > 1 || s.serial == "" || len(s.serial) > maxSerial || len(s.label) > maxInitLabel ||
 		s.tries > maxTries || s.triesLeft > s.tries || s.soTriesLeft > soTries || s.missingShares > s.shares || s.initialised != (s.shares > 0) {
 		return state{}, errRecord
@@ -98,14 +101,15 @@ func decodeState(b []byte) (state, error) {
 	return s, nil
 }
 
-// setPINs stores only check values. A fast hash is enough, although PINs are short: the
-// check values lie in the same sealed record as the DKEK.
+// setPINs generates a new salt and sets the hashes of both PINs. A fast hash is sufficient even for short
+// PINs, because anyone who can read the hashes can also read the DKEK in the same sealed record.
 func (s *state) setPINs(pin, soPIN *secret.Bytes) {
 	rand.Read(s.salt[:])
 	s.pinHash = s.hashPIN('U', pin)
 	s.soPINHash = s.hashPIN('S', soPIN)
 }
 
+// hashPIN returns the salted hash of a PIN. kind is 'U' for the user PIN and 'S' for the SO-PIN.
 func (s *state) hashPIN(kind byte, pin *secret.Bytes) (sum [sha256.Size]byte) {
 	mac := hmac.New(sha256.New, s.salt[:])
 	mac.Write([]byte{kind})
@@ -124,7 +128,7 @@ func (s *state) isSOPIN(soPIN *secret.Bytes) bool {
 	return subtle.ConstantTimeCompare(sum[:], s.soPINHash[:]) == 1
 }
 
-// withShare returns the DKEK with one more share XORed in.
+// withShare returns the XOR of s.dkek and share in a new buffer.
 func (s *state) withShare(share *secret.Bytes) *secret.Bytes {
 	sum := s.dkek.Clone()
 	sum.With(func(p []byte) {

@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// aesKey returns the AES key in a slot, and refuses an input that is too large.
+// aesKey returns the AES key in a slot. It fails if size, the length of the input, exceeds maxSymmetric.
 func (d *Device) aesKey(ctx context.Context, op string, slot hsm.Slot, size int) (*key, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -31,7 +31,8 @@ func (d *Device) aesKey(ctx context.Context, op string, slot hsm.Slot, size int)
 	return k, nil
 }
 
-// Seal encrypts with AES-GCM: nonce (12) || ciphertext || tag (16).
+// Seal encrypts plaintext with AES-GCM and also authenticates additional. The result consists of a random
+// 12-byte nonce, the ciphertext and a 16-byte tag.
 func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error) {
 	const op = "seal"
 	k, err := d.aesKey(ctx, op, slot, max(len(plaintext), len(additional)))
@@ -41,10 +42,10 @@ func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional 
 	return k.gcm.Seal(nil, nil, plaintext, additional), nil
 }
 
-// Open reverses Seal.
+// Open decrypts the result of [Device.Seal]. It returns [hsm.ErrDecryption] if authentication fails.
 func (d *Device) Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error) {
 	const op = "open"
-	const overhead = 12 + 16
+	const overhead = 12 + 16 // nonce and tag
 	k, err := d.aesKey(ctx, op, slot, max(len(sealed)-overhead, len(additional)))
 	if err != nil {
 		return nil, err
@@ -66,6 +67,7 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 	return mac[:], nil
 }
 
+// hmac implements [Device.Sign] for the HMAC key k, whose key material is secret.
 func (d *Device) hmac(k *key, secret keyblob.HMAC, message []byte, options hsm.SignOptions) ([]byte, error) {
 	const op = "sign"
 	switch {
@@ -74,6 +76,7 @@ func (d *Device) hmac(k *key, secret keyblob.HMAC, message []byte, options hsm.S
 	case len(message) > maxSymmetric:
 		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
 	}
+
 	mac := k.idleMAC.Swap(nil)
 	if mac == nil || mac.hash != options.Hash {
 		mac = &keyedMAC{hmac.New(options.Hash.New, secret.Key), options.Hash}
@@ -85,13 +88,14 @@ func (d *Device) hmac(k *key, secret keyblob.HMAC, message []byte, options hsm.S
 	return sum, nil
 }
 
-// keyedMAC is kept for the next message, because setting it up takes longer than hashing a short one.
+// keyedMAC is an HMAC state that is reused between messages, because creating it takes longer than
+// hashing a short message.
 type keyedMAC struct {
 	hash.Hash
 	hash crypto.Hash
 }
 
-// Random returns n bytes from the system's generator.
+// Random returns n bytes from crypto/rand. It requires a login, and n must not exceed [hsm.MaxRandom].
 func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	const op = "random"
 	if err := ctx.Err(); err != nil {

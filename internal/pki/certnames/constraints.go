@@ -14,11 +14,12 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
-// hostInCN matches the common names that openssl takes for host names.
+// hostInCN matches the common names (CN) that OpenSSL treats as host names.
 var hostInCN = regexp.MustCompile(`^\w([\w-]*\w)?(\.\w([\w-]*\w)?)+$`)
 
-// ConstrainedNames returns the names of a certificate to which constraints apply: its alternative names, its subject, the
-// mail addresses in that, and a host name in the common name of an end entity that has no DNS name.
+// ConstrainedNames returns the names in a certificate to which name constraints apply: the subject
+// alternative names, the subject unless it is empty, and the email addresses in the subject. For an
+// end-entity certificate without DNS names, it adds each common name that looks like a host name.
 func ConstrainedNames(c *x509.Certificate) ([]Name, error) {
 	var subject []attributeSET
 	if _, err := stdasn1.Unmarshal(c.RawSubject, &subject); err != nil {
@@ -28,6 +29,7 @@ func ConstrainedNames(c *x509.Certificate) ([]Name, error) {
 	if len(subject) > 0 {
 		names = append(names, Name{Directory, string(c.RawSubject)})
 	}
+
 	usesCN := !c.IsCA && !HasKind(names, DNS)
 	for _, a := range slices.Concat(subject...) {
 		if oid := a.Type.String(); oid == oidEmail && a.Value.Tag != stdasn1.TagIA5String {
@@ -41,13 +43,15 @@ func ConstrainedNames(c *x509.Certificate) ([]Name, error) {
 	return names, err
 }
 
-// subtree is one name constraint.
+// subtree is one name constraint, a GeneralSubtree of RFC 5280.
 type subtree struct {
 	base     Name
-	excluded bool
-	bounded  bool // it has a minimum or a maximum, which RFC 5280 forbids
+	excluded bool // the subtree is excluded rather than permitted
+	bounded  bool // the subtree has a minimum or maximum field, which RFC 5280 forbids
 }
 
+// readSubtrees parses the value of a name constraints extension, which lists the permitted subtrees under
+// tag [0] and the excluded subtrees under tag [1]. ok is false if the value is malformed.
 func readSubtrees(s cryptobyte.String) (all []subtree, ok bool) {
 	var lists cryptobyte.String
 	ok = s.ReadASN1(&lists, asn1.SEQUENCE) && s.Empty()
@@ -62,14 +66,18 @@ func readSubtrees(s cryptobyte.String) (all []subtree, ok bool) {
 	return all, ok && lists.Empty()
 }
 
-// CheckConstraints compares names with the value of a name constraints extension (RFC 5280, 4.2.1.10). The subject of the
-// warning and the error is the CA's certificate, which the caller puts before them.
+// CheckConstraints checks names against the value of a name constraints extension (RFC 5280, 4.2.1.10).
+// It returns an error if a name certainly violates the constraints. Otherwise it returns a warning if a
+// constraint cannot be evaluated, or if verifiers disagree about it.
+//
+// Both messages start with a verb. The caller must prefix them with a description of the CA certificate.
 func CheckConstraints(names []Name, constraints []byte) (warning string, err error) {
 	subtrees, ok := readSubtrees(constraints)
 	if !ok {
 		return "has name constraints that are not understood", nil
 	}
 	for _, n := range names {
+		// A name is restricted if any permitted subtree applies to it, and must then be inside one of them.
 		var restricted, permitted, excluded bool
 		for _, s := range subtrees {
 			if !s.appliesTo(n) {
@@ -77,7 +85,7 @@ func CheckConstraints(names []Name, constraints []byte) (warning string, err err
 			}
 			inside, certain := s.contains(n)
 			if !certain || s.bounded {
-				inside = !s.excluded
+				inside = !s.excluded // assume the result that allows the name
 				warning = fmt.Sprintf("has a constraint on the %s that is not understood, or where verifiers differ", n)
 			}
 			if s.excluded {
@@ -93,33 +101,41 @@ func CheckConstraints(names []Name, constraints []byte) (warning string, err err
 	return warning, nil
 }
 
+// appliesTo reports whether the subtree constrains names of n's kind and, for an otherName, of its type.
+// An email constraint also applies to internationalised addresses, which are encoded as otherNames.
 func (s subtree) appliesTo(n Name) bool {
 	oid, _ := n.parseOtherName()
 	baseOID, _ := s.base.parseOtherName()
 	return n.Kind == s.base.Kind && oid == baseOID || oid == oidUTF8Email && s.base.Kind == Email
 }
 
-// contains reports whether a name is in the subtree. A URI or a mail address without a host violates every constraint
-// of its kind. An empty constraint of these two kinds has no name for openssl, and all names for Go.
+// contains reports whether n is inside the subtree. certain is false if the comparison is unsupported or
+// if verifiers disagree about the result.
+//
+// A URI without a host, or an email address without "@", violates every constraint of its kind. An empty
+// constraint of these two kinds matches no name in OpenSSL, but every name in Go.
 func (s subtree) contains(n Name) (inside, certain bool) {
 	base, name := s.base.Value, n.Value
 	switch n.Kind {
 	case DNS:
 		inside = base == "" || matchesHost(name, base) || matchesHost(name, "."+base)
 		_, parent, _ := strings.Cut(base, ".")
-		return inside, inside || !s.excluded || !matchesHost(name, "*."+parent) // a wildcard may cover an excluded name
+		// The result is uncertain for a wildcard that covers an excluded name.
+		return inside, inside || !s.excluded || !matchesHost(name, "*."+parent)
 	case Email:
 		at, baseAt := strings.LastIndex(name, "@"), strings.LastIndex(base, "@")
 		if at < 0 {
 			return s.excluded, true
 		}
+		// If the constraint has a local part, that part must match exactly.
 		return matchesHost(name[at+1:], base[baseAt+1:]) && (baseAt <= 0 || name[:at] == base[:baseAt]), base != ""
 	case URI:
 		u, err := url.Parse(name)
 		if err != nil || u.Hostname() == "" {
 			return s.excluded, true
 		}
-		// OpenSSL 3.0 takes everything up to the next colon for the host, or else up to the next slash.
+		// OpenSSL 3.0 treats everything up to the next colon as the host or, if there is none, up to the next
+		// slash. A violation is certain, but a pass is certain only if OpenSSL's host passes too.
 		_, rest, _ := strings.Cut(name, "://")
 		host, _, hasColon := strings.Cut(rest, ":")
 		if !hasColon {
@@ -128,6 +144,7 @@ func (s subtree) contains(n Name) (inside, certain bool) {
 		inside = matchesHost(u.Hostname(), base)
 		return inside, base != "" && (inside == s.excluded || inside == matchesHost(host, base))
 	case IP:
+		// The constraint is an address followed by a mask of the same length.
 		inside = len(base) == 2*len(name)
 		for i := 0; inside && i < len(name); i++ {
 			inside = (name[i]^base[i])&base[len(name)+i] == 0
@@ -141,7 +158,8 @@ func (s subtree) contains(n Name) (inside, certain bool) {
 	return false, false
 }
 
-// matchesHost reports whether host is base, or is below a base that begins with a dot.
+// matchesHost reports whether host equals base or, if base starts with a dot, is a subdomain of it.
+// It ignores the case of ASCII letters.
 func matchesHost(host, base string) bool {
 	host, base = lowerASCII(host), lowerASCII(base)
 	return host == base || strings.HasPrefix(base, ".") && strings.HasSuffix(host, base)

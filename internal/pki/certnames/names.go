@@ -1,5 +1,9 @@
-// Package certnames reads the names in certificates and requests without changing their bytes, and compares them
-// with name constraints. crypto/x509 has only four kinds of alternative name, and rewrites some.
+// Package certnames parses the names in X.509 certificates and certificate requests without altering their
+// bytes, and checks them against name constraints. crypto/x509 is not sufficient for this, because it
+// supports only four kinds of subject alternative name (SAN) and normalises some of them.
+//
+// Start with [Name], which [ParseSANs] decodes, [SANExtension] encodes and [CheckConstraints] checks.
+// [ParseSubject] and [EqualDN] handle distinguished names (DN).
 package certnames
 
 import (
@@ -17,13 +21,13 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
-// The extensions that this package reads.
+// These object identifiers (OIDs) identify the extensions that this package parses.
 var (
 	OIDSubjectAltName  = stdasn1.ObjectIdentifier{2, 5, 29, 17}
 	OIDNameConstraints = stdasn1.ObjectIdentifier{2, 5, 29, 30}
 )
 
-// The kinds of name, by their tags.
+// The values of [Name.Kind] are the ASN.1 tags of the corresponding GeneralName choices.
 const (
 	Other        asn1.Tag = 0xa0
 	Email        asn1.Tag = 0x81
@@ -37,27 +41,28 @@ const (
 const (
 	oidCommonName = "2.5.4.3"
 	oidEmail      = "1.2.840.113549.1.9.1"
-	oidUPN        = "1.3.6.1.4.1.311.20.2.3"
-	oidUTF8Email  = "1.3.6.1.5.5.7.8.9"
+	oidUPN        = "1.3.6.1.4.1.311.20.2.3" // Microsoft's user principal name
+	oidUTF8Email  = "1.3.6.1.5.5.7.8.9"      // SmtpUTF8Mailbox, an internationalised email address
 
 	tag0, tag1 asn1.Tag = 0xa0, 0xa1 // [0] and [1], constructed
 )
 
 var errDamaged = errors.New("the alternative names are damaged")
 
-// Name is a GeneralName of RFC 5280: its tag and its content.
+// Name is a GeneralName of RFC 5280. Kind is its ASN.1 tag, and Value holds its raw content bytes.
 type Name struct {
 	Kind  asn1.Tag
 	Value string
 }
 
-// String returns the name for a message, in ASCII.
+// String returns an ASCII description of the name for use in messages. Long values are truncated.
 func (n Name) String() string {
 	text, _ := n.describe()
 	return text
 }
 
-// describe also reports whether the name is of a known kind, and is encoded as that kind demands.
+// describe returns the text for [Name.String], and reports whether the name is of a supported kind and
+// correctly encoded.
 func (n Name) describe() (text string, valid bool) {
 	switch n.Kind {
 	case Email, DNS, URI:
@@ -83,7 +88,8 @@ func (n Name) describe() (text string, valid bool) {
 	return fmt.Sprintf("name with the tag %#x", uint8(n.Kind)), false
 }
 
-// parseOtherName returns the type and the content of an otherName, and nothing for all other names.
+// parseOtherName returns the type and content of an otherName. It returns empty strings if n is malformed
+// or of a different kind.
 func (n Name) parseOtherName() (oid, value string) {
 	var id stdasn1.ObjectIdentifier
 	var wrapped, content cryptobyte.String
@@ -98,6 +104,7 @@ func isASCII(text string) bool {
 	return !strings.ContainsFunc(text, func(r rune) bool { return r > unicode.MaxASCII })
 }
 
+// read consumes one GeneralName from s, stores it in n, and reports whether it succeeded.
 func (n *Name) read(s *cryptobyte.String) bool {
 	var content cryptobyte.String
 	ok := s.ReadAnyASN1(&content, &n.Kind)
@@ -105,11 +112,12 @@ func (n *Name) read(s *cryptobyte.String) bool {
 	return ok
 }
 
-// ParseSANs returns the subject's alternative names in their order.
+// ParseSANs returns the subject alternative names in extensions, in their original order.
 func ParseSANs(extensions []pkix.Extension) (names []Name, err error) {
 	for _, e := range extensions {
 		var list cryptobyte.String
 		s := cryptobyte.String(e.Value)
+		// For any other extension, list remains empty.
 		if e.Id.Equal(OIDSubjectAltName) && (!s.ReadASN1(&list, asn1.SEQUENCE) || !s.Empty()) {
 			return nil, errDamaged
 		}
@@ -124,39 +132,43 @@ func ParseSANs(extensions []pkix.Extension) (names []Name, err error) {
 	return names, nil
 }
 
-// HasKind reports whether one of the names is of this kind.
+// HasKind reports whether names contains a name of the given kind.
 func HasKind(names []Name, kind asn1.Tag) bool {
 	return slices.ContainsFunc(names, func(n Name) bool { return n.Kind == kind })
 }
 
-// attribute is one value in a distinguished name. encoding/asn1 reads a type whose name ends in SET as a SET OF.
 type (
+	// attribute is one type and value in a distinguished name, such as CN=example.
 	attribute struct {
 		Type  stdasn1.ObjectIdentifier
 		Value stdasn1.RawValue
 	}
+	// attributeSET is a relative distinguished name (RDN), one component of a distinguished name.
+	// The suffix SET makes encoding/asn1 treat the type as a SET OF.
 	attributeSET []attribute
 )
 
-// text returns the value in UTF-8, or in hexadecimal if it is no string.
+// text returns the value as UTF-8, or as "#" and its DER in hexadecimal if it is not a string.
 func (a attribute) text() (text string) {
 	if _, err := stdasn1.Unmarshal(a.Value.FullBytes, &text); err == nil {
 		return text
-	} else if a.Value.Tag == stdasn1.TagPrintableString { // old CAs wrote _ and @ in it
+	} else if a.Value.Tag == stdasn1.TagPrintableString { // old CAs used the invalid characters _ and @
 		return string(a.Value.Bytes)
 	}
 	return fmt.Sprintf("#%x", a.Value.FullBytes)
 }
 
-// canonicalRDNs returns the parts of a distinguished name as openssl compares them: string types, the case of ASCII
-// letters, additional white space and the order within a part do not count.
+// canonicalRDNs returns the components of a distinguished name, normalised as OpenSSL does for comparison.
+// The result is independent of string types, the case of ASCII letters, redundant white space and the
+// order of attributes within a component. ok is false if der is malformed.
 func canonicalRDNs(der []byte) (parts []string, ok bool) {
 	var name []attributeSET
 	_, err := stdasn1.Unmarshal(der, &name)
 	for _, set := range name {
 		var values []string
 		for _, a := range set {
-			fields := strings.FieldsFunc(lowerASCII(a.text()), func(r rune) bool { return r <= ' ' && unicode.IsSpace(r) })
+			fields := strings.FieldsFunc(lowerASCII(a.text()),
+				func(r rune) bool { return r <= ' ' && unicode.IsSpace(r) })
 			values = append(values, fmt.Sprintf("%s=%q", a.Type, fields))
 		}
 		slices.Sort(values)
@@ -174,7 +186,8 @@ func lowerASCII(text string) string {
 	}, text)
 }
 
-// EqualDN reports whether two distinguished names in DER are the same name.
+// EqualDN reports whether two DER-encoded distinguished names are equal. Like OpenSSL, it ignores string
+// types, the case of ASCII letters and redundant white space.
 func EqualDN(a, b []byte) bool {
 	if slices.Equal(a, b) {
 		return true

@@ -10,8 +10,9 @@ import (
 	"golang.org/x/crypto/cryptobyte"
 )
 
-// RequestedExtensions returns the extensions that a request asks for. As in openssl, those under Microsoft's attribute count only
-// if the standard attribute is missing. present has those of all attributes.
+// RequestedExtensions returns the extensions that a certificate request asks for. Like OpenSSL, it falls
+// back to Microsoft's extension request attribute only if the standard attribute is missing. present lists
+// the extensions in all attributes of both types, including those that are ignored.
 func RequestedExtensions(r *x509.CertificateRequest) (extensions, present []pkix.Extension) {
 	const standard, microsoft = "1.2.840.113549.1.9.14", "1.3.6.1.4.1.311.2.1.14"
 	var info struct {
@@ -21,6 +22,7 @@ func RequestedExtensions(r *x509.CertificateRequest) (extensions, present []pkix
 	if _, err := asn1.Unmarshal(r.RawTBSCertificateRequest, &info); err != nil {
 		return r.Extensions, nil
 	}
+
 	lists := map[string][][]pkix.Extension{}
 	for _, raw := range info.Attributes {
 		var a struct {
@@ -31,6 +33,7 @@ func RequestedExtensions(r *x509.CertificateRequest) (extensions, present []pkix
 			lists[a.Type.String()] = append(lists[a.Type.String()], a.Values...)
 		}
 	}
+
 	all := slices.Concat(lists[standard], lists[microsoft])
 	if len(r.Extensions) > 0 || len(all) == 0 {
 		return r.Extensions, slices.Concat(all...)
@@ -38,7 +41,8 @@ func RequestedExtensions(r *x509.CertificateRequest) (extensions, present []pkix
 	return all[0], slices.Concat(all...)
 }
 
-// SANExtension returns the extension with these alternative names. It must be critical if the subject is empty.
+// SANExtension encodes names as a subject alternative name extension. It fails if a name is malformed or
+// of an unsupported kind. The caller must set critical if the certificate's subject is empty.
 func SANExtension(names []Name, critical bool) (e pkix.Extension, err error) {
 	var list cryptobyte.Builder
 	for _, n := range names {

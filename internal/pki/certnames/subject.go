@@ -14,6 +14,7 @@ import (
 	"unicode/utf8"
 )
 
+// attributeTypes maps the upper-case names of attribute types to their OIDs.
 var attributeTypes = map[string]string{
 	"CN": oidCommonName, "SN": "2.5.4.4", "SERIALNUMBER": "2.5.4.5", "C": "2.5.4.6", "L": "2.5.4.7", "ST": "2.5.4.8",
 	"STREET": "2.5.4.9", "O": "2.5.4.10", "OU": "2.5.4.11", "TITLE": "2.5.4.12", "POSTALCODE": "2.5.4.17",
@@ -24,16 +25,25 @@ var (
 	countryCode = regexp.MustCompile(`^[A-Z]{2}$`)
 	hexValue    = regexp.MustCompile(`^#([[:xdigit:]]{2}){3,}$`)
 	escape      = regexp.MustCompile(`\\([[:xdigit:]]{2}|.)`)
-	// A plus or a semicolon is a separator only before a type, so that O=A+B is one value.
+	// These patterns match separators. A plus or a semicolon counts as one only before "TYPE=", so that
+	// O=A+B is a single value.
 	comma, slash    = regexp.MustCompile(`^,`), regexp.MustCompile(`^/`)
 	plus, semicolon = regexp.MustCompile(`^\+ *[\w.-]+ *=`), regexp.MustCompile(`^; *[\w.-]+ *=`)
-	// trimmedValue finds a value between white space. It does not match if a lone backslash ends the text.
-	trimmedValue    = regexp.MustCompile(`^\pZ*((?:[^\\]|\\.)*?)\pZ*$`)
+	// trimmedValue captures a value without the unescaped white space around it. It does not match a text
+	// that ends in a lone backslash.
+	trimmedValue = regexp.MustCompile(`^\pZ*((?:[^\\]|\\.)*?)\pZ*$`)
+	// legacyHexEscape matches a value that contains a \xNN escape, which is not supported.
 	legacyHexEscape = regexp.MustCompile(`^(?:[^\\]|\\.)*\\x[[:xdigit:]]{2}`)
 )
 
-// ParseSubject reads a name as RFC 4514 writes it, the most specific part first, or as openssl's -subj takes it.
-// A text without = is a common name. The warning is for a text that may be in the opposite order.
+// ParseSubject converts a distinguished name from text to DER. It accepts three forms:
+//
+//   - RFC 4514, with the most specific component first: "CN=web,O=Example".
+//   - The slash form of OpenSSL's -subj option, in the opposite order: "/O=Example/CN=web".
+//   - A text without "=", which becomes the common name.
+//
+// It returns a warning if text looks like OpenSSL's default output, which resembles RFC 4514 but lists the
+// components in the opposite order.
 func ParseSubject(text string) (der []byte, warning string, err error) {
 	if !isValidText(text) {
 		return nil, "", errInvalidText
@@ -47,6 +57,7 @@ func ParseSubject(text string) (der []byte, warning string, err error) {
 		parts = splitUnescaped(text, comma)
 		slices.Reverse(parts)
 	}
+
 	name := make([]attributeSET, len(parts))
 	for i, part := range parts {
 		for _, pair := range splitUnescaped(part, plus) {
@@ -57,6 +68,9 @@ func ParseSubject(text string) (der []byte, warning string, err error) {
 			name[i] = append(name[i], a)
 		}
 	}
+
+	// OpenSSL prints a space after each comma. Warn if there is also a space before the first "=", or if
+	// the text ends with a common name but does not start with one.
 	if !slashForm && len(parts) > 1 && strings.HasPrefix(parts[0], " ") {
 		const order = "it looks like openssl's default output, whose order is the opposite of RFC 4514: " +
 			"print the name with -nameopt RFC2253, or write it without blanks around = and after commas"
@@ -77,7 +91,8 @@ func isValidText(text string) bool {
 	return utf8.ValidString(text) && !strings.ContainsFunc(text, unicode.IsControl)
 }
 
-// splitUnescaped cuts a text at each unescaped character at which the separator matches. It keeps the escapes.
+// splitUnescaped splits text at each unescaped position where separator matches. It removes only the first
+// byte of each match, and leaves escape sequences intact.
 func splitUnescaped(text string, separator *regexp.Regexp) (parts []string) {
 	start := 0
 	for i := 0; i < len(text); i++ {
@@ -90,6 +105,8 @@ func splitUnescaped(text string, separator *regexp.Regexp) (parts []string) {
 	return append(parts, text[start:])
 }
 
+// parseAttribute parses one "TYPE=value" pair, where TYPE is a name in attributeTypes or a dotted OID.
+// slashForm selects the syntax of OpenSSL's -subj option, which has no #DER values and no \NN escapes.
 func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 	kind, text, _ := strings.Cut(pair, "=")
 	kind = strings.ToUpper(strings.TrimSpace(kind))
@@ -101,16 +118,17 @@ func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 		return a, errors.New(`want CN, O, OU, C, ST, L, street, postalCode, serialNumber, emailAddress, DC, UID, ` +
 			`SN, GN, title or an OID, and a value; write \, for a comma in a value, and \+ for a plus`)
 	}
+
 	found := trimmedValue.FindStringSubmatch(text)
 	if found == nil || legacyHexEscape.MatchString(text) {
 		return a, errors.New(`write \\ for a backslash, and a letter itself in place of \x and its code`)
 	}
 	switch text = found[1]; {
-	case slashForm:
+	case slashForm: // the other cases apply only to RFC 4514
 	case hexValue.MatchString(text):
 		a.Value.FullBytes, _ = hex.DecodeString(text[1:])
 		if rest, err := asn1.Unmarshal(a.Value.FullBytes, new(asn1.RawValue)); err != nil || len(rest) > 0 {
-			break // a text such as #123456
+			break // not DER, so treat a value such as #123456 as text
 		}
 		if _, err := asn1.Unmarshal(a.Value.FullBytes, &text); err != nil || !isValidText(text) {
 			return a, errors.New(`want the DER of a string after #; write \# for that character`)
@@ -125,7 +143,8 @@ func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 		}
 		return escaped[1:]
 	})
-	var stringType string // PrintableString if possible, or else UTF8String
+
+	var stringType string // if empty, encoding/asn1 uses PrintableString where possible, and otherwise UTF8String
 	switch oid := a.Type.String(); {
 	case !isValidText(text):
 		return a, errInvalidText

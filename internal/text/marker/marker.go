@@ -1,6 +1,9 @@
-// Package marker writes and reads the texts that have a meaning in the reason or purpose of a ceremony.
-// Released programs depend on them, so they never change. A new permission is a field of fsm.CeremonyRequest, unless it overrides
-// a guard that applies at every command version, as [NotLost] does.
+// Package marker formats and parses markers: fixed phrases, such as "[outage accepted]", that programs
+// recognise in the free-text reason or purpose of a ceremony.
+//
+// Released programs depend on these phrases, so they must never change. Add a new permission as a field of
+// fsm.CeremonyRequest rather than as a marker, unless, like [NotLost], it overrides a guard that applies at
+// every command version.
 package marker
 
 import (
@@ -17,31 +20,34 @@ const (
 
 var planStep = regexp.MustCompile(`^\[plan ([0-9a-f]{32}) step ([1-9][0-9]{0,8})\](?: |$)`)
 
-// WithStep returns the reason for a step of a plan. id is the plan's ID in hexadecimal, and steps count from 1.
+// WithStep prefixes reason with a marker that identifies a step of a plan. id is the plan's ID in
+// hexadecimal, of which the first 32 digits are used. Steps are numbered from 1.
 func WithStep(id string, step int, reason string) string {
 	return strings.TrimSpace(fmt.Sprintf("[plan %.32s step %d] %s", id, step, reason))
 }
 
-// ParseStep returns the first 32 digits of the plan's ID and the step, if a reason begins exactly as [WithStep] writes it.
+// ParseStep returns the first 32 digits of the plan's ID and the step number. ok is false unless reason
+// starts with a marker exactly as [WithStep] formats it.
 func ParseStep(reason string) (id string, step int, ok bool) {
 	match := planStep.FindStringSubmatch(reason)
 	if match == nil {
 		return "", 0, false
 	}
-	step, _ = strconv.Atoi(match[2]) // nine digits fit
+	step, _ = strconv.Atoi(match[2]) // cannot fail: the pattern allows at most nine digits
 	return match[1], step, true
 }
 
-// HasStep reports whether a reason names a step of any plan.
+// HasStep reports whether reason starts with the marker of a step of any plan.
 func HasStep(reason string) bool { return planStep.MatchString(reason) }
 
-// WithOutage returns a reason that accepts an outage.
+// WithOutage prefixes reason with the marker by which the operators accept an outage.
 func WithOutage(reason string) string { return strings.TrimSpace(outage + " " + reason) }
 
-// HasOutage reports whether a reason accepts an outage. People type this marker too, so anything may follow it.
+// HasOutage reports whether reason starts with the marker of [WithOutage]. People also type this marker by
+// hand, so it need not be followed by a space.
 func HasOutage(reason string) bool { return strings.HasPrefix(reason, outage) }
 
-// NotLost returns the text with which a reason declares that a device is falsely recorded as lost.
+// NotLost returns the marker which declares that a device is wrongly recorded as lost.
 func NotLost(serial string) string { return "[device " + serial + " is not lost]" }
 
 var notLost = regexp.MustCompile(`\[device ([^\]]+) is not lost\]`)
@@ -55,14 +61,15 @@ func NotLostSerials(reason string) (serials []string) {
 	return serials
 }
 
-// RequestedBy returns the purpose that names a requester.
+// RequestedBy returns a purpose that identifies name as the requester of the ceremony.
 func RequestedBy(name string) string { return requesterPrefix + name }
 
-// Remark returns what a node appends to a purpose to tell the approvers something.
+// Remark formats a note for the approvers, which a node appends to a purpose.
 func Remark(text string) string { return " (" + text + ")" }
 
-// ParseRequester returns the name in a purpose without its [Remark], or "". Audit records are replicated and have this
-// name, so the result must stay the same for every input.
+// ParseRequester returns the name in a purpose that [RequestedBy] created, without any [Remark], or "" for
+// other purposes. The name is stored in replicated audit records, so the result for a given input must
+// not change between releases.
 func ParseRequester(purpose string) string {
 	rest, ok := strings.CutPrefix(purpose, requesterPrefix)
 	if !ok {
