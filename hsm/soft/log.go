@@ -16,6 +16,7 @@ const (
 	magic           = "KCSOFT\x00\x01" // the last two bytes are the format version
 	headerSize      = len(magic) + 16  // the magic, then a random file ID
 	frameHeaderSize = 8 + 4            // the record number, then the length of the sealed record
+	markSize        = 8                // the mark that starts the plaintext of each record
 	purpose         = "soft device"    // separates this use of the seal secret from others
 )
 
@@ -68,7 +69,7 @@ func (l *log) associatedData(number uint64) []byte {
 
 // appendFrame seals mark and record together, and appends a frame header and the result to buffer.
 func (l *log) appendFrame(buffer []byte, number uint64, mark int64, record []byte) []byte {
-	plain := make([]byte, 8, 8+len(record))
+	plain := make([]byte, markSize, markSize+len(record))
 	binary.BigEndian.PutUint64(plain, uint64(mark))
 	plain = append(plain, record...)
 	sealed := l.box.Seal(plain, l.associatedData(number))
@@ -107,10 +108,10 @@ func (l *log) read(at location) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(plain) < 8 {
+	if len(plain) < markSize {
 		return nil, errRecord
 	}
-	return plain[8:], nil
+	return plain[markSize:], nil
 }
 
 // sync blocks until all previous changes are durable. Callers whose changes a running sync does not

@@ -114,7 +114,10 @@ func (d *disk) replace(write func(w io.Writer) error) error {
 		return err
 	}
 	buffered := bufio.NewWriterSize(next, 256<<10)
-	if err = errors.Join(preserveOwner(file, d.path), write(buffered), buffered.Flush()); err == nil {
+	ownerErr := preserveOwner(file, d.path)
+	writeErr := write(buffered)
+	flushErr := buffered.Flush()
+	if err = errors.Join(ownerErr, writeErr, flushErr); err == nil {
 		err = next.Commit()
 	}
 	if err != nil {

@@ -51,7 +51,7 @@ func (l *log) replay(visit func(at location, record []byte) error) error {
 			}
 			return l.truncateTornTail(size)
 		}
-		err = visit(at, plain[8:])
+		err = visit(at, plain[markSize:])
 		secret.Wipe(plain)
 		if err != nil {
 			return &corruptionError{at.offset, err.Error()}
@@ -93,7 +93,7 @@ func (l *log) readNext(in *bufio.Reader, buffer []byte) (location, []byte, error
 	}
 	plain, err := l.box.OpenInto(buffer, frame[frameHeaderSize:], l.associatedData(number))
 	in.Discard(len(frame))
-	if err != nil || len(plain) < 8 {
+	if err != nil || len(plain) < markSize {
 		return location{}, nil, errTorn
 	}
 	return location{l.end, number, int32(length)}, plain, nil
@@ -122,11 +122,12 @@ func (l *log) truncateTornTail(size int64) error {
 		number := binary.BigEndian.Uint64(tail[i:])
 		length := int(binary.BigEndian.Uint32(tail[i+8:]))
 		from := i + frameHeaderSize
-		if number < l.next || number > l.next+uint64(i) || length > maxSealed || length > len(tail)-from {
+		plausibleNumber := number >= l.next && number <= l.next+uint64(i)
+		if !plausibleNumber || length > maxSealed || length > len(tail)-from {
 			continue
 		}
 		plain, err := l.box.Open(tail[from:from+length], l.associatedData(number))
-		if err != nil || len(plain) < 8 {
+		if err != nil || len(plain) < markSize {
 			continue
 		}
 		mark := int64(binary.BigEndian.Uint64(plain))

@@ -92,8 +92,11 @@ func decodeState(b []byte) (state, error) {
 	copy(s.soPINHash[:], r.next(len(s.soPINHash)))
 	dkek := r.next(hsm.ShareSize)
 
-	if r.failed || len(r.b) != 0 || initialised > 1 || s.serial == "" || len(s.serial) > maxSerial || len(s.label) > maxInitLabel ||
-		s.tries > maxTries || s.triesLeft > s.tries || s.soTriesLeft > soTries || s.missingShares > s.shares || s.initialised != (s.shares > 0) {
+	badEncoding := r.failed || len(r.b) != 0 || initialised > 1
+	badNames := s.serial == "" || len(s.serial) > maxSerial || len(s.label) > maxInitLabel
+	badTries := s.tries > maxTries || s.triesLeft > s.tries || s.soTriesLeft > soTries
+	badShares := s.missingShares > s.shares || s.initialised != (s.shares > 0)
+	if badEncoding || badNames || badTries || badShares {
 		return state{}, errRecord
 	}
 	s.dkek = secret.New(hsm.ShareSize)

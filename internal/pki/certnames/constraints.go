@@ -94,7 +94,7 @@ func CheckConstraints(names []Name, constraints []byte) (warning string, err err
 				restricted, permitted = true, permitted || inside
 			}
 		}
-		if excluded || restricted && !permitted {
+		if excluded || (restricted && !permitted) {
 			return "", fmt.Errorf("does not permit the %s", n)
 		}
 	}
@@ -106,7 +106,7 @@ func CheckConstraints(names []Name, constraints []byte) (warning string, err err
 func (s subtree) appliesTo(n Name) bool {
 	oid, _ := n.parseOtherName()
 	baseOID, _ := s.base.parseOtherName()
-	return n.Kind == s.base.Kind && oid == baseOID || oid == oidUTF8Email && s.base.Kind == Email
+	return (n.Kind == s.base.Kind && oid == baseOID) || (oid == oidUTF8Email && s.base.Kind == Email)
 }
 
 // contains reports whether n is inside the subtree. certain is false if the comparison is unsupported or
@@ -162,5 +162,5 @@ func (s subtree) contains(n Name) (inside, certain bool) {
 // It ignores the case of ASCII letters.
 func matchesHost(host, base string) bool {
 	host, base = lowerASCII(host), lowerASCII(base)
-	return host == base || strings.HasPrefix(base, ".") && strings.HasSuffix(host, base)
+	return host == base || (strings.HasPrefix(base, ".") && strings.HasSuffix(host, base))
 }

@@ -134,7 +134,7 @@ func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 			return a, errors.New(`want the DER of a string after #; write \# for that character`)
 		}
 		return a, nil
-	case len(splitUnescaped(text, semicolon)) > 1 || strings.HasPrefix(text, `"`) && strings.HasSuffix(text, `"`):
+	case len(splitUnescaped(text, semicolon)) > 1 || (strings.HasPrefix(text, `"`) && strings.HasSuffix(text, `"`)):
 		return a, errors.New(`RFC 4514 has no quoted values and no ; between parts: write \" and \; in a value`)
 	}
 	text = escape.ReplaceAllStringFunc(text, func(escaped string) string {
