@@ -12,7 +12,7 @@ import (
 var (
 	ErrNotLoggedIn    = errors.New("not logged in")
 	ErrPINBlocked     = errors.New("PIN is blocked: unblock it with the SO-PIN")
-	ErrSOPINBlocked   = error(soPINBlocked{})                        // also an ErrPINBlocked
+	ErrSOPINBlocked   = error(soPINBlockedError{})                   // also an ErrPINBlocked
 	ErrBadPINFormat   = errors.New("PIN has a wrong length or form") // the detail says which is right
 	ErrNotInitialised = errors.New("device is not initialised")
 	ErrSharesMissing  = errors.New("DKEK is incomplete: shares are missing")
@@ -23,7 +23,7 @@ var (
 	ErrBadSlot        = errors.New("no such slot")
 	ErrFull           = errors.New("device is full")
 	ErrUnsupported    = errors.New("device cannot do this")
-	ErrWrapsNothing   = error(wrapsNothing{}) // also an ErrUnsupported; initialising does not help
+	ErrWrapsNothing   = error(wrapsNothingError{}) // also an ErrUnsupported; initialising does not help
 	ErrWrongState     = errors.New("device does not allow this in its current state")
 	ErrWrongDKEK      = errors.New("blob was wrapped under another DKEK")
 	ErrBadBlob        = errors.New("blob is damaged")
@@ -88,21 +88,21 @@ func (e *ClashError) Error() string {
 	return fmt.Sprintf("the key in slot %d has the same object number", e.Slot)
 }
 
-// wrapsNothing is the type of ErrWrapsNothing.
-type wrapsNothing struct{}
+// wrapsNothingError is the type of ErrWrapsNothing.
+type wrapsNothingError struct{}
 
-func (wrapsNothing) Error() string {
+func (wrapsNothingError) Error() string {
 	return "device wraps no keys: the keys on it can be used, but it can make none for a cluster; " +
 		"a SmartCard-HSM or Nitrokey HSM is opened as smartcard-hsm:, not as pkcs11:"
 }
 
-func (wrapsNothing) Is(target error) bool { return target == ErrUnsupported }
+func (wrapsNothingError) Is(target error) bool { return target == ErrUnsupported }
 
-// soPINBlocked is the type of ErrSOPINBlocked.
-type soPINBlocked struct{}
+// soPINBlockedError is the type of ErrSOPINBlocked.
+type soPINBlockedError struct{}
 
-func (soPINBlocked) Error() string {
+func (soPINBlockedError) Error() string {
 	return "SO-PIN is blocked for good: this device cannot be initialised or unblocked any more"
 }
 
-func (soPINBlocked) Is(target error) bool { return target == ErrPINBlocked }
+func (soPINBlockedError) Is(target error) bool { return target == ErrPINBlocked }

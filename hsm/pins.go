@@ -20,14 +20,14 @@ const soPINSize = 8
 // digits, or nil for anything else. The caller wipes the result.
 func SOPINBytes(soPIN *Secret) *Secret {
 	for _, form := range append([]*Secret{soPIN}, secret.Alternatives(soPIN)...) {
-		if raw := soPINBytes(form); raw != nil {
+		if raw := decodeSOPIN(form); raw != nil {
 			return raw
 		}
 	}
 	return nil
 }
 
-func soPINBytes(soPIN *Secret) *Secret {
+func decodeSOPIN(soPIN *Secret) *Secret {
 	switch soPIN.Len() {
 	case soPINSize:
 		return soPIN.Clone()
@@ -84,23 +84,23 @@ func CheckSOPIN(device Device, soPIN *Secret) error {
 // needs none: it keeps its PIN.
 func NeedsSOPIN(device Device) bool { return CheckSOPIN(device, nil) != nil }
 
-// sendInBothForms sends a PIN. If the device rejects it, and the PIN's file had a byte-order mark or
+// sendWithFallback sends a PIN. If the device rejects it, and the PIN's file had a byte-order mark or
 // blanks, it sends the PIN with them, as they are part of PINs that the first release has set. It
 // leaves one try.
-func sendInBothForms(pin *Secret, send func(*Secret) error) error {
+func sendWithFallback(pin *Secret, send func(*Secret) error) error {
 	err := send(pin)
-	others := secret.Alternatives(pin)
-	if err == nil || len(others) == 0 {
+	untrimmed := secret.Alternatives(pin)
+	if err == nil || len(untrimmed) == 0 {
 		return err
 	}
-	var wrong *PINError
-	unfit := errors.Is(err, ErrBadPINFormat)
-	if !unfit && (!errors.As(err, &wrong) || wrong.Left == 0 || wrong.Left == 1) {
+	var pinErr *PINError
+	badFormat := errors.Is(err, ErrBadPINFormat)
+	if !badFormat && (!errors.As(err, &pinErr) || pinErr.Left == 0 || pinErr.Left == 1) {
 		return err
 	}
-	again := send(others[0])
-	if errors.Is(again, ErrBadPINFormat) {
+	retryErr := send(untrimmed[0])
+	if errors.Is(retryErr, ErrBadPINFormat) {
 		return err
 	}
-	return again
+	return retryErr
 }

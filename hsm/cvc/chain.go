@@ -27,15 +27,15 @@ const (
 	RoleRoot   Role = 4
 )
 
-// oidRights is 1.3.6.1.4.1.24991.3.1.1, the type of authorization template that SmartCard-HSMs have.
-const oidRights = "\x2B\x06\x01\x04\x01\x81\xC3\x1F\x03\x01\x01"
+// oidAuthorisation is 1.3.6.1.4.1.24991.3.1.1, the type of authorization template that SmartCard-HSMs have.
+const oidAuthorisation = "\x2B\x06\x01\x04\x01\x81\xC3\x1F\x03\x01\x01"
 
-func (r Role) rights() []byte {
-	return Append(Append(nil, tagOID, []byte(oidRights)), tagRole, []byte{byte(r-1) << 6})
+func (r Role) marshalAuthorisation() []byte {
+	return Append(Append(nil, tagOID, []byte(oidAuthorisation)), tagRole, []byte{byte(r-1) << 6})
 }
 
-func parseRole(rights []byte) Role {
-	fields, _ := Split(rights)
+func parseRole(authorisation []byte) Role {
+	fields, _ := Split(authorisation)
 	if value, _ := Find(fields, tagRole); len(value) > 0 {
 		return Role(value[0]>>6) + 1
 	}

@@ -28,18 +28,18 @@ import (
 
 // Tags of TR-03110, part 3, appendix C.
 const (
-	tagRequest     = 0x67   // an authenticated request
-	tagCertificate = 0x7F21 // a certificate
-	tagBody        = 0x7F4E // the signed part of both
-	tagProfile     = 0x5F29
-	tagAuthority   = 0x42
-	tagPublicKey   = 0x7F49
-	tagHolder      = 0x5F20
-	tagRights      = 0x7F4C // the holder's authorization template
-	tagRole        = 0x53   // in tagRights
-	tagEffective   = 0x5F25
-	tagExpires     = 0x5F24
-	tagSignature   = 0x5F37
+	tagRequest       = 0x67   // an authenticated request
+	tagCertificate   = 0x7F21 // a certificate
+	tagBody          = 0x7F4E // the signed part of both
+	tagProfile       = 0x5F29
+	tagAuthority     = 0x42
+	tagPublicKey     = 0x7F49
+	tagHolder        = 0x5F20
+	tagAuthorisation = 0x7F4C // the holder's authorization template
+	tagRole          = 0x53   // in tagAuthorisation
+	tagEffective     = 0x5F25
+	tagExpires       = 0x5F24
+	tagSignature     = 0x5F37
 )
 
 // MaxReference is the longest authority or holder reference, in bytes. TR-03110 allows 16, but
@@ -92,7 +92,7 @@ func Parse(data []byte) (*Certificate, []byte, error) {
 		return nil, nil, fmt.Errorf("%w: tag %X is not that of a certificate or request", ErrMalformed, element.Tag)
 	}
 	c, err := parseCertificate(element.Value)
-	if err == nil && !leavesOutCurve(c.key) {
+	if err == nil && !omitsCurve(c.key) {
 		c.Public, err = ParsePublic(c.key)
 	}
 	if err != nil {
@@ -144,12 +144,12 @@ func parseCertificate(value []byte) (*Certificate, error) {
 	for _, f := range fields {
 		switch f.Tag {
 		case tagAuthority:
-			c.Authority, err = reference(f.Value)
+			c.Authority, err = parseReference(f.Value)
 		case tagHolder:
-			c.Holder, err = reference(f.Value)
+			c.Holder, err = parseReference(f.Value)
 		case tagPublicKey:
 			c.key = clone(f.Value)
-		case tagRights:
+		case tagAuthorisation:
 			c.role = parseRole(f.Value)
 		default: // dates and extensions: covered by the signature, not read
 		}
@@ -160,7 +160,7 @@ func parseCertificate(value []byte) (*Certificate, error) {
 	return c, nil
 }
 
-func reference(b []byte) (string, error) {
+func parseReference(b []byte) (string, error) {
 	if len(b) > MaxReference {
 		return "", fmt.Errorf("%w: a reference of %d bytes, at most %d", ErrMalformed, len(b), MaxReference)
 	}

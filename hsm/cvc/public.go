@@ -23,19 +23,19 @@ const (
 
 // Tags in a public key.
 const (
-	tagOID   = 0x06
-	tagBits  = 0x02 // size of a modulus, in a command that makes a key
-	tagPrime = 0x81 // prime of the field; for RSA the modulus
-	tagA     = 0x82 // for RSA the public exponent
-	tagB     = 0x83
-	tagBase  = 0x84 // 04 || X || Y
-	tagOrder = 0x85
-	tagPoint = 0x86 // the public point, 04 || X || Y
-	tagCo    = 0x87 // the cofactor
+	tagOID      = 0x06
+	tagBits     = 0x02 // size of a modulus, in a command that makes a key
+	tagPrime    = 0x81 // prime of the field; for RSA the modulus
+	tagA        = 0x82 // for RSA the public exponent
+	tagB        = 0x83
+	tagBase     = 0x84 // 04 || X || Y
+	tagOrder    = 0x85
+	tagPoint    = 0x86 // the public point, 04 || X || Y
+	tagCofactor = 0x87 // the cofactor
 )
 
-// leavesOutCurve reports whether a public key has a point, and no field to which it belongs.
-func leavesOutCurve(value []byte) bool {
+// omitsCurve reports whether a public key has a point, and no field to which it belongs.
+func omitsCurve(value []byte) bool {
 	fields, err := Split(value)
 	_, hasPoint := Find(fields, tagPoint)
 	_, hasPrime := Find(fields, tagPrime)
@@ -117,13 +117,13 @@ func RequestRSA(bits int) []byte {
 
 // RequestCurve does the same for a key on a curve.
 func RequestCurve(curve elliptic.Curve) []byte {
-	d := domainOf(curve)
-	out := d.append(Append(nil, tagOID, []byte(oidECDSA)))
-	return Append(out, tagCo, []byte{1})
+	d := domainParamsOf(curve)
+	out := d.appendTo(Append(nil, tagOID, []byte(oidECDSA)))
+	return Append(out, tagCofactor, []byte{1})
 }
 
-// public returns the contents of a public key.
-func public(key crypto.PublicKey, withCurve bool) ([]byte, error) {
+// marshalPublic returns the contents of a public key.
+func marshalPublic(key crypto.PublicKey, withCurve bool) ([]byte, error) {
 	switch p := key.(type) {
 	case *rsa.PublicKey:
 		out := Append(nil, tagOID, []byte(oidRSA))
@@ -137,10 +137,10 @@ func public(key crypto.PublicKey, withCurve bool) ([]byte, error) {
 		if !withCurve {
 			return Append(Append(nil, tagOID, []byte(oidECDSA)), tagPoint, point), nil
 		}
-		d := domainOf(p.Curve)
-		out := d.append(Append(nil, tagOID, []byte(oidECDSA)))
+		d := domainParamsOf(p.Curve)
+		out := d.appendTo(Append(nil, tagOID, []byte(oidECDSA)))
 		out = Append(out, tagPoint, point)
-		return Append(out, tagCo, []byte{1}), nil
+		return Append(out, tagCofactor, []byte{1}), nil
 	}
 	return nil, fmt.Errorf("cvc: no certificate for a %T", key)
 }

@@ -37,7 +37,7 @@ func CheckStatement(statement, chain []byte) (Statement, error) {
 }
 
 func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Statement, error) {
-	outer, err := outerSignature(statement)
+	outer, err := parseOuterSignature(statement)
 	if err != nil {
 		return Statement{}, err
 	}
@@ -57,8 +57,8 @@ func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Stat
 	return Statement{Public: request.Public, Device: device, Serial: device[:len(device)-sequenceDigits]}, nil
 }
 
-// outerSignature returns the signer, the signed bytes and the signature of an authenticated request.
-func outerSignature(statement []byte) (*Certificate, error) {
+// parseOuterSignature returns the signer, the signed bytes and the signature of an authenticated request.
+func parseOuterSignature(statement []byte) (*Certificate, error) {
 	element, _, err := Take(statement)
 	if err != nil {
 		return nil, fmt.Errorf("%w: the statement", err)
@@ -72,6 +72,6 @@ func outerSignature(statement []byte) (*Certificate, error) {
 		return nil, fmt.Errorf("%w: the statement is not an authenticated request", ErrMalformed)
 	}
 	outer := &Certificate{body: slices.Concat(parts[0].Whole, parts[1].Whole), signature: parts[2].Value}
-	outer.Authority, err = reference(parts[1].Value)
+	outer.Authority, err = parseReference(parts[1].Value)
 	return outer, err
 }

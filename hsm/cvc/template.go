@@ -24,12 +24,12 @@ type Signer func(digest []byte) ([]byte, error)
 
 // Certificate returns the certificate (tag 7F21), signed.
 func (t Template) Certificate(sign Signer) ([]byte, error) {
-	key, err := public(t.Public, t.Role == 0 || t.Role == RoleRoot)
+	key, err := marshalPublic(t.Public, t.Role == 0 || t.Role == RoleRoot)
 	if err != nil {
 		return nil, err
 	}
 	for _, r := range []string{t.Authority, t.Holder} {
-		if _, err := reference([]byte(r)); err != nil {
+		if _, err := parseReference([]byte(r)); err != nil {
 			return nil, err
 		}
 	}
@@ -38,29 +38,29 @@ func (t Template) Certificate(sign Signer) ([]byte, error) {
 	body = Append(body, tagPublicKey, key)
 	body = Append(body, tagHolder, []byte(t.Holder))
 	if t.Role != 0 {
-		body = Append(body, tagRights, t.Role.rights())
+		body = Append(body, tagAuthorisation, t.Role.marshalAuthorisation())
 		body = Append(body, tagEffective, []byte{2, 0, 0, 1, 0, 1})
 		body = Append(body, tagExpires, []byte{9, 9, 1, 2, 3, 1})
 	}
 	body = Append(nil, tagBody, body)
-	return signed(tagCertificate, body, body, sign)
+	return signElement(tagCertificate, body, body, sign)
 }
 
 // Request returns an authenticated request (tag 67): the certificate that the key signed
 // for itself, with an outer signature by vouch, whose reference is voucher.
-func (t Template) Request(sign Signer, voucher string, vouch Signer) ([]byte, error) {
+func (t Template) Request(sign Signer, outerAuthority string, signOuter Signer) ([]byte, error) {
 	inner, err := t.Certificate(sign)
 	if err != nil {
 		return nil, err
 	}
-	if _, err := reference([]byte(voucher)); err != nil {
+	if _, err := parseReference([]byte(outerAuthority)); err != nil {
 		return nil, err
 	}
-	content := Append(inner, tagAuthority, []byte(voucher))
-	return signed(tagRequest, content, content, vouch)
+	content := Append(inner, tagAuthority, []byte(outerAuthority))
+	return signElement(tagRequest, content, content, signOuter)
 }
 
-func signed(tag uint32, content, over []byte, sign Signer) ([]byte, error) {
+func signElement(tag uint32, content, over []byte, sign Signer) ([]byte, error) {
 	digest := sha256.Sum256(over)
 	signature, err := sign(digest[:])
 	if err != nil {

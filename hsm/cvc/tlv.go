@@ -14,37 +14,37 @@ type Element struct {
 // to 3 bytes. Lengths are definite, have up to 3 bytes, and may be longer than necessary.
 // Errors: [ErrMalformed].
 func Take(data []byte) (Element, []byte, error) {
-	bad := fmt.Errorf("%w: not BER-TLV", ErrMalformed)
+	errInvalid := fmt.Errorf("%w: not BER-TLV", ErrMalformed)
 	if len(data) == 0 {
-		return Element{}, nil, bad
+		return Element{}, nil, errInvalid
 	}
 	tag, i := uint32(data[0]), 1
 	if tag&0x1F == 0x1F {
 		for more := true; more; i++ {
 			if i == len(data) || i == 3 {
-				return Element{}, nil, bad
+				return Element{}, nil, errInvalid
 			}
 			tag, more = tag<<8|uint32(data[i]), data[i]&0x80 != 0
 		}
 	}
 	if i == len(data) {
-		return Element{}, nil, bad
+		return Element{}, nil, errInvalid
 	}
 	n := int(data[i])
 	i++
 	if n >= 0x80 {
-		digits := n - 0x80
-		if digits < 1 || digits > 2 || digits > len(data)-i {
-			return Element{}, nil, bad
+		lengthBytes := n - 0x80
+		if lengthBytes < 1 || lengthBytes > 2 || lengthBytes > len(data)-i {
+			return Element{}, nil, errInvalid
 		}
 		n = 0
-		for _, b := range data[i : i+digits] {
+		for _, b := range data[i : i+lengthBytes] {
 			n = n<<8 | int(b)
 		}
-		i += digits
+		i += lengthBytes
 	}
 	if n > len(data)-i {
-		return Element{}, nil, bad
+		return Element{}, nil, errInvalid
 	}
 	end := i + n
 	return Element{Tag: tag, Value: data[i:end:end], Whole: data[:end:end]}, data[end:], nil

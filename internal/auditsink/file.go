@@ -21,11 +21,11 @@ type file struct {
 	last fs.FileInfo // of the file that took the last batch; nil after an error
 }
 
-func newFile(u *url.URL, given options) (*file, error) {
+func newFile(u *url.URL, opts options) (*file, error) {
 	if u.Host != "" || u.RawQuery != "" || !filepath.IsAbs(u.Path) || strings.HasSuffix(u.Path, "/") {
 		return nil, errors.New("want the absolute path of a file, as in file:/var/log/keycustodian/audit.jsonl")
 	}
-	return &file{path: filepath.Clean(u.Path)}, given.only()
+	return &file{path: filepath.Clean(u.Path)}, opts.rejectUnknown()
 }
 
 func (f *file) Send(_ context.Context, lines [][]byte) error {
@@ -41,20 +41,20 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 		return err
 	}
 	if !info.Mode().IsRegular() {
-		return f.irregular()
+		return f.notRegularError()
 	}
 	var content []byte
-	known := last != nil && os.SameFile(last, info) && last.Size() == info.Size()
-	if !known && f.endsWithinLine(info.Size()) {
+	unchanged := last != nil && os.SameFile(last, info) && last.Size() == info.Size()
+	if !unchanged && f.mayEndMidLine(info.Size()) {
 		content = []byte{'\n'}
 	}
-	if _, err := out.Write(joined(content, lines)); err != nil {
+	if _, err := out.Write(appendLines(content, lines)); err != nil {
 		return err
 	}
 	if err := out.Sync(); err != nil {
 		return err
 	}
-	if !known { // its name may not be on the disk yet
+	if !unchanged { // its name may not be on the disk yet
 		if err := atomicfile.SyncDir(filepath.Dir(f.path)); err != nil {
 			return err
 		}
@@ -69,10 +69,10 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 	return nil
 }
 
-func (f *file) irregular() error { return fmt.Errorf("%s is not a regular file", f.path) }
+func (f *file) notRegularError() error { return fmt.Errorf("%s is not a regular file", f.path) }
 
-// endsWithinLine reports whether a crash or a full disk may have left the beginning of a line.
-func (f *file) endsWithinLine(size int64) bool {
+// mayEndMidLine reports whether a crash or a full disk may have left the beginning of a line.
+func (f *file) mayEndMidLine(size int64) bool {
 	if size == 0 {
 		return false
 	}
@@ -91,7 +91,7 @@ func (f *file) Check(context.Context) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		_, err = os.Stat(filepath.Dir(f.path))
 	} else if err == nil && !info.Mode().IsRegular() {
-		err = f.irregular()
+		err = f.notRegularError()
 	}
 	return err
 }

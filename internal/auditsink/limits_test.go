@@ -42,9 +42,9 @@ func TestSyslogSendsAgainWhatAResetConnectionHad(t *testing.T) {
 	mustSend(t, s, "1")
 	mustSend(t, s, "2")
 	must(listener.Accept()).Close()
-	l := s.Destination.(*syslog).link
-	<-l.ended
-	l.lasted = shortLife
+	l := s.Destination.(*syslog).conn
+	<-l.done
+	l.lifetime = minHealthyLifetime
 	messages := daemon(t, listener)
 	mustSend(t, s, "3")
 	for _, line := range []string{"1", "2", "3"} {

@@ -47,7 +47,7 @@ type Sink struct {
 	Dir string
 }
 
-const forms = "file:/PATH, syslog:, syslog:/SOCKET, syslog+tls://HOST, syslog+tcp://HOST, syslog+udp://HOST or https://HOST/PATH"
+const urlForms = "file:/PATH, syslog:, syslog:/SOCKET, syslog+tls://HOST, syslog+tcp://HOST, syslog+udp://HOST or https://HOST/PATH"
 
 // ParseAndAppend reads the URL of a sink and appends the sink to a list. It opens nothing. host is what syslog
 // messages name as their origin.
@@ -69,12 +69,12 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	address, fragment, _ := strings.Cut(text, "#")
 	u, err := url.Parse(address)
 	if err != nil {
-		return nil, errors.New("a sink is not a URL: want " + forms)
+		return nil, errors.New("a sink is not a URL: want " + urlForms)
 	}
 	if u.User != nil {
 		return nil, errors.New("a sink has a user or password in its URL: put the token into a file, and append #token-source=file:PATH")
 	}
-	given, err := parseOptions(fragment)
+	opts, err := parseOptions(fragment)
 	if err != nil {
 		return nil, err
 	}
@@ -82,13 +82,13 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	switch u.Scheme {
 	case "file":
 		s.Name, s.Dir = "file:"+filepath.Clean(u.Path), filepath.Dir(u.Path)
-		s.Destination, err = newFile(u, given)
+		s.Destination, err = newFile(u, opts)
 	case "syslog", "syslog+tcp", "syslog+tls", "syslog+udp":
-		s.Name, s.Destination, err = newSyslog(u, given, host)
+		s.Name, s.Destination, err = newSyslog(u, opts, host)
 	case "https", "http":
-		s.Destination, err = newWebhook(u, given)
+		s.Destination, err = newWebhook(u, opts)
 	default:
-		return nil, errors.New("a sink is of no known kind: want " + forms)
+		return nil, errors.New("a sink is of no known kind: want " + urlForms)
 	}
 	switch {
 	case err != nil:
@@ -96,7 +96,7 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	case required && u.Scheme == "syslog+udp":
 		return nil, fmt.Errorf("%s cannot be required, because UDP does not tell whether a record has arrived: use syslog+tls, or make it best effort", s.Name)
 	}
-	if _, web := s.Destination.(*webhook); !web {
+	if _, isWebhook := s.Destination.(*webhook); !isWebhook {
 		address = s.Name
 	}
 	s.ID = fmt.Sprintf("%.16x", sha256.Sum256([]byte(address)))
@@ -107,20 +107,20 @@ func parse(text string, required bool, host string) (*Sink, error) {
 type options map[string]string
 
 func parseOptions(fragment string) (options, error) {
-	given := options{}
+	opts := options{}
 	for part := range strings.FieldsFuncSeq(fragment, func(r rune) bool { return r == '&' }) {
 		name, escaped, _ := strings.Cut(part, "=")
 		value, err := url.PathUnescape(escaped)
-		if err != nil || value == "" || given[name] != "" {
+		if err != nil || value == "" || opts[name] != "" {
 			return nil, errors.New("the options of a sink are NAME=VALUE, each once, after # and with & between them")
 		}
-		given[name] = value
+		opts[name] = value
 	}
-	return given, nil
+	return opts, nil
 }
 
-// only refuses other options. It does not repeat them: one may be a token.
-func (o options) only(known ...string) error {
+// rejectUnknown refuses other options. It does not repeat them: one may be a token.
+func (o options) rejectUnknown(known ...string) error {
 	for name := range o {
 		if len(known) == 0 {
 			return errors.New("it takes no options")
@@ -142,18 +142,18 @@ func checkHost(u *url.URL) error {
 	return nil
 }
 
-// trust names the files for TLS. They are read for each connection, so that renewed ones are used.
-type trust struct{ ca, cert, key string }
+// tlsFiles names the files for TLS. They are read for each connection, so that renewed ones are used.
+type tlsFiles struct{ ca, cert, key string }
 
-func (o options) trust() (trust, error) {
-	t := trust{o["ca"], o["cert"], o["key"]}
+func (o options) tlsFiles() (tlsFiles, error) {
+	t := tlsFiles{o["ca"], o["cert"], o["key"]}
 	if (t.cert == "") != (t.key == "") {
 		return t, errors.New("the options cert and key go together")
 	}
 	return t, nil
 }
 
-func (t trust) config() (*tls.Config, error) {
+func (t tlsFiles) loadConfig() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if t.ca != "" {
 		content, err := os.ReadFile(t.ca)
@@ -165,9 +165,9 @@ func (t trust) config() (*tls.Config, error) {
 		}
 	}
 	if t.cert != "" {
-		cert, errCert := os.ReadFile(t.cert)
-		key, errKey := os.ReadFile(t.key)
-		if err := errors.Join(secret.RedactPathError(errCert, secret.RedactKeyPath), secret.RedactPathError(errKey, secret.RedactKeyPath)); err != nil {
+		cert, certErr := os.ReadFile(t.cert)
+		key, keyErr := os.ReadFile(t.key)
+		if err := errors.Join(secret.RedactPathError(certErr, secret.RedactKeyPath), secret.RedactPathError(keyErr, secret.RedactKeyPath)); err != nil {
 			return nil, fmt.Errorf("cert and key: %w", err)
 		}
 		pair, err := certfile.Parse(textfile.Plain(cert), textfile.Plain(key))
@@ -179,8 +179,8 @@ func (t trust) config() (*tls.Config, error) {
 	return config, nil
 }
 
-// joined returns lines as the content of a file.
-func joined(content []byte, lines [][]byte) []byte {
+// appendLines returns lines as the content of a file.
+func appendLines(content []byte, lines [][]byte) []byte {
 	for _, line := range lines {
 		content = append(append(content, line...), '\n')
 	}

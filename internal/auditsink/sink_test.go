@@ -190,7 +190,7 @@ func TestSyslogOverTCP(t *testing.T) {
 	s := open(t, "syslog+tcp://"+listener.Addr().String())
 	mustSend(t, s, "1", "2")
 	must(listener.Accept()).Close()
-	<-s.Destination.(*syslog).link.ended
+	<-s.Destination.(*syslog).conn.done
 	if send(t, s, "3") == nil {
 		t.Error("the early end is no failure")
 	}

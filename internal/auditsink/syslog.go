@@ -17,17 +17,17 @@ import (
 )
 
 const (
-	application  = "keycustodian-audit"
+	appName      = "keycustodian-audit"
 	severityInfo = 6
-	// refusalTime is how long a server has to refuse a new connection. Its kernel acknowledges data
+	// rejectionWindow is how long a server has to refuse a new connection. Its kernel acknowledges data
 	// before that, and in TLS 1.3 it refuses a certificate after the client's handshake has ended.
-	refusalTime = 250 * time.Millisecond
-	// shortLife is the age below which a connection that the other host ends is a failure.
-	shortLife = 10 * time.Second
-	// maxKept is how many bytes of lines are kept for the next connection, apart from the last batch.
-	maxKept = 512 << 10
-	// askKernelEvery is how often the kernel is asked whether the other host has everything.
-	askKernelEvery = time.Millisecond
+	rejectionWindow = 250 * time.Millisecond
+	// minHealthyLifetime is the age below which a connection that the other host ends is a failure.
+	minHealthyLifetime = 10 * time.Second
+	// maxReplayBytes is how many bytes of lines are kept for the next connection, apart from the last batch.
+	maxReplayBytes = 512 << 10
+	// ackPollInterval is how often the kernel is asked whether the other host has everything.
+	ackPollInterval = time.Millisecond
 )
 
 var errClosed = errors.New("the syslog daemon closed the connection")
@@ -41,35 +41,35 @@ var facilities = map[string]int{
 // socket in the traditional form, which is the only one that journald reads.
 type syslog struct {
 	network, address string // network is unix, udp, tcp or tls
-	trust            trust
+	tlsFiles         tlsFiles
 	priority         int
 	host             string
 
-	link *link // nil: not connected
-	// kept are the last lines on a stream: the daemon may end before it has read them. The first
+	conn *syslogConn // nil: not connected
+	// replay are the last lines on a stream: the daemon may end before it has read them. The first
 	// resent of them were on an earlier connection too, and the last lastBatch are the last batch.
-	kept              [][]byte
+	replay            [][]byte
 	resent, lastBatch int
-	keptBytes         int
-	// trial is how long a connection must be open before it gets lines: longer than the last one
+	replayBytes       int
+	// probation is how long a connection must be open before it gets lines: longer than the last one
 	// lasted, if that was short.
-	trial time.Duration
+	probation time.Duration
 }
 
-// link is one connection to the daemon.
-type link struct {
+// syslogConn is one connection to the daemon.
+type syslogConn struct {
 	net.Conn
-	raw    net.Conn      // the connection below TLS
-	stream bool          // otherwise each write is one datagram
-	ended  chan struct{} // closed when the daemon has closed a stream
-	why    error         // set before that
-	lasted time.Duration // set before that
-	made   time.Time
-	used   bool // it has taken a batch
+	raw         net.Conn      // the connection below TLS
+	stream      bool          // otherwise each write is one datagram
+	done        chan struct{} // closed when the daemon has closed a stream
+	closeErr    error         // set before that
+	lifetime    time.Duration // set before that
+	connectedAt time.Time
+	used        bool // it has taken a batch
 }
 
-func newSyslog(u *url.URL, given options, host string) (name string, _ *syslog, err error) {
-	facility, ok := facilities[cmp.Or(given["facility"], "authpriv")]
+func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, err error) {
+	facility, ok := facilities[cmp.Or(opts["facility"], "authpriv")]
 	if !ok {
 		return "", nil, errors.New("its facility is not authpriv, auth, daemon, user, or local0 to local7")
 	}
@@ -82,7 +82,7 @@ func newSyslog(u *url.URL, given options, host string) (name string, _ *syslog, 
 			return "", nil, errors.New("want syslog: or syslog:/SOCKET for this machine, and syslog+tls://HOST for another one")
 		}
 		s.network, s.address = "unix", filepath.Clean(cmp.Or(u.Path, "/dev/log"))
-		return "syslog:" + s.address, s, given.only("facility")
+		return "syslog:" + s.address, s, opts.rejectUnknown("facility")
 	}
 	if err := checkHost(u); err != nil {
 		return "", nil, err
@@ -94,172 +94,172 @@ func newSyslog(u *url.URL, given options, host string) (name string, _ *syslog, 
 	if s.network = u.Scheme[len("syslog+"):]; s.network == "tls" {
 		port, known = "6514", append(known, "ca", "cert", "key")
 	}
-	if err := given.only(known...); err != nil {
+	if err := opts.rejectUnknown(known...); err != nil {
 		return "", nil, err
 	}
 	s.address = net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), port))
-	s.trust, err = given.trust()
+	s.tlsFiles, err = opts.tlsFiles()
 	return u.Scheme + "://" + s.address, s, err
 }
 
 func (s *syslog) Send(ctx context.Context, lines [][]byte) error {
-	if l := s.link; l != nil && l.used {
+	if conn := s.conn; conn != nil && conn.used {
 		err := s.write(ctx, lines)
 		if err == nil {
-			s.keep(lines)
+			s.bufferForReplay(lines)
 			return nil
 		}
 		if ctx.Err() != nil {
 			return err
 		}
-		if s.endedEarly(l) {
-			return s.earlyEnd(err)
+		if s.backOffIfShortLived(conn) {
+			return s.shortLivedError(err)
 		}
-		s.keepUnread(l) // the daemon was restarted since the last batch, or has closed an idle connection
+		s.dropDelivered(conn) // the daemon was restarted since the last batch, or has closed an idle connection
 	}
-	if s.link == nil {
+	if s.conn == nil {
 		if err := s.connect(ctx); err != nil {
 			return err
 		}
 	}
-	l := s.link
-	err := s.begin(ctx, lines)
+	conn := s.conn
+	err := s.sendFirstBatch(ctx, lines)
 	switch {
 	case err == nil:
-		l.used, s.trial, s.resent = true, 0, len(s.kept)
-		s.keep(lines)
+		conn.used, s.probation, s.resent = true, 0, len(s.replay)
+		s.bufferForReplay(lines)
 	case ctx.Err() == nil:
 		s.Close()
-		if s.endedEarly(l) {
-			return s.earlyEnd(err)
+		if s.backOffIfShortLived(conn) {
+			return s.shortLivedError(err)
 		}
 	}
 	return err
 }
 
-// remote reports whether the daemon is at the other end of a TCP connection.
-func (s *syslog) remote() bool { return s.network == "tcp" || s.network == "tls" }
+// usesTCP reports whether the daemon is at the other end of a TCP connection.
+func (s *syslog) usesTCP() bool { return s.network == "tcp" || s.network == "tls" }
 
-// begin sends the first batch of a connection, after the lines that are kept. A connection whose
+// sendFirstBatch sends the first batch of a connection, after the lines that are kept. A connection whose
 // trial outlasts the context stays open for the next call.
-func (s *syslog) begin(ctx context.Context, lines [][]byte) error {
-	l := s.link
-	if left := s.trial - time.Since(l.made); left > 0 {
-		if err := l.pause(ctx, left); err != nil {
+func (s *syslog) sendFirstBatch(ctx context.Context, lines [][]byte) error {
+	conn := s.conn
+	if left := s.probation - time.Since(conn.connectedAt); left > 0 {
+		if err := conn.sleep(ctx, left); err != nil {
 			return err
 		}
 	}
-	if err := s.write(ctx, slices.Concat(s.kept, lines)); err != nil || !s.remote() {
+	if err := s.write(ctx, slices.Concat(s.replay, lines)); err != nil || !s.usesTCP() {
 		return err
 	}
-	return l.pause(ctx, refusalTime)
+	return conn.sleep(ctx, rejectionWindow)
 }
 
-// endedEarly reports whether a connection, which is closed, was ended soon after it was made. The
+// backOffIfShortLived reports whether a connection, which is closed, was ended soon after it was made. The
 // next one then has to last longer. A proxy whose daemon is down ends each after the same time.
-func (s *syslog) endedEarly(l *link) bool {
-	if !s.remote() {
+func (s *syslog) backOffIfShortLived(conn *syslogConn) bool {
+	if !s.usesTCP() {
 		return false
 	}
-	<-l.ended
-	if l.lasted >= shortLife {
+	<-conn.done
+	if conn.lifetime >= minHealthyLifetime {
 		return false
 	}
-	s.trial = min(max(s.trial, l.lasted*3/2+refusalTime), shortLife)
+	s.probation = min(max(s.probation, conn.lifetime*3/2+rejectionWindow), minHealthyLifetime)
 	return true
 }
 
-func (s *syslog) earlyEnd(cause error) error {
+func (s *syslog) shortLivedError(cause error) error {
 	return fmt.Errorf("it ends connections soon after they are made, so it may not read them: %w", cause)
 }
 
-// keep adds a batch to the kept lines of a stream.
-func (s *syslog) keep(lines [][]byte) {
-	if !s.link.stream {
+// bufferForReplay adds a batch to the kept lines of a stream.
+func (s *syslog) bufferForReplay(lines [][]byte) {
+	if !s.conn.stream {
 		return
 	}
-	s.kept, s.lastBatch = append(s.kept, lines...), len(lines)
+	s.replay, s.lastBatch = append(s.replay, lines...), len(lines)
 	for _, line := range lines {
-		s.keptBytes += len(line)
+		s.replayBytes += len(line)
 	}
-	for s.keptBytes > maxKept && len(s.kept) > s.lastBatch {
-		s.forget(1)
+	for s.replayBytes > maxReplayBytes && len(s.replay) > s.lastBatch {
+		s.dropOldest(1)
 	}
 }
 
-// keepUnread forgets the lines that a connection which has lasted long has most likely delivered. A
+// dropDelivered forgets the lines that a connection which has lasted long has most likely delivered. A
 // host resets a connection that is closed with unread data, so an orderly end leaves few in doubt.
-func (s *syslog) keepUnread(l *link) {
-	if !l.stream {
+func (s *syslog) dropDelivered(conn *syslogConn) {
+	if !conn.stream {
 		return
 	}
-	if <-l.ended; errors.Is(l.why, errClosed) {
-		s.forget(len(s.kept) - s.lastBatch)
+	if <-conn.done; errors.Is(conn.closeErr, errClosed) {
+		s.dropOldest(len(s.replay) - s.lastBatch)
 	} else {
-		s.forget(s.resent)
+		s.dropOldest(s.resent)
 	}
 }
 
-func (s *syslog) forget(count int) {
-	for _, line := range s.kept[:count] {
-		s.keptBytes -= len(line)
+func (s *syslog) dropOldest(count int) {
+	for _, line := range s.replay[:count] {
+		s.replayBytes -= len(line)
 	}
-	s.kept, s.resent = s.kept[count:], max(0, s.resent-count)
+	s.replay, s.resent = s.replay[count:], max(0, s.resent-count)
 }
 
 func (s *syslog) connect(ctx context.Context) error {
-	config, err := s.trust.config()
+	config, err := s.tlsFiles.loadConfig()
 	if err != nil {
 		return err
 	}
 	var dialer net.Dialer
-	l := &link{ended: make(chan struct{}), stream: s.network == "tcp" || s.network == "tls"}
+	conn := &syslogConn{done: make(chan struct{}), stream: s.network == "tcp" || s.network == "tls"}
 	switch {
-	case l.stream:
-		l.raw, err = dialer.DialContext(ctx, "tcp", s.address)
+	case conn.stream:
+		conn.raw, err = dialer.DialContext(ctx, "tcp", s.address)
 	case s.network == "udp":
-		l.raw, err = dialer.DialContext(ctx, "udp", s.address)
+		conn.raw, err = dialer.DialContext(ctx, "udp", s.address)
 	default:
-		if l.raw, err = dialer.DialContext(ctx, "unixgram", s.address); errors.Is(err, syscall.EPROTOTYPE) {
-			l.stream = true
-			l.raw, err = dialer.DialContext(ctx, "unix", s.address)
+		if conn.raw, err = dialer.DialContext(ctx, "unixgram", s.address); errors.Is(err, syscall.EPROTOTYPE) {
+			conn.stream = true
+			conn.raw, err = dialer.DialContext(ctx, "unix", s.address)
 		}
 	}
 	if err != nil {
 		return err
 	}
-	l.Conn = l.raw
+	conn.Conn = conn.raw
 	if s.network == "tls" {
 		config.ServerName, _, _ = net.SplitHostPort(s.address)
-		secured := tls.Client(l.raw, config)
+		secured := tls.Client(conn.raw, config)
 		if err := secured.HandshakeContext(ctx); err != nil {
-			l.raw.Close()
+			conn.raw.Close()
 			return err
 		}
-		l.Conn = secured
+		conn.Conn = secured
 	}
-	l.made = time.Now()
-	if s.link = l; l.stream {
-		go l.watch()
+	conn.connectedAt = time.Now()
+	if s.conn = conn; conn.stream {
+		go conn.watchForClose()
 	}
 	if s.network == "tls" { // a write could hide the reason of a refusal
-		s.trial = max(s.trial, refusalTime)
+		s.probation = max(s.probation, rejectionWindow)
 	}
 	return nil
 }
 
 // watch notices the end of a stream. A write would succeed once more after it.
-func (l *link) watch() {
-	_, err := io.Copy(io.Discard, l.Conn)
-	l.why, l.lasted = cmp.Or(err, errClosed), time.Since(l.made)
-	close(l.ended)
+func (c *syslogConn) watchForClose() {
+	_, err := io.Copy(io.Discard, c.Conn)
+	c.closeErr, c.lifetime = cmp.Or(err, errClosed), time.Since(c.connectedAt)
+	close(c.done)
 }
 
 // pause waits, and returns an error if the stream or the context ends meanwhile.
-func (l *link) pause(ctx context.Context, d time.Duration) error {
+func (c *syslogConn) sleep(ctx context.Context, d time.Duration) error {
 	select {
-	case <-l.ended:
-		return l.why
+	case <-c.done:
+		return c.closeErr
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	case <-time.After(d):
@@ -269,8 +269,8 @@ func (l *link) pause(ctx context.Context, d time.Duration) error {
 
 // write sends lines on the connection, and closes it after an error.
 func (s *syslog) write(ctx context.Context, lines [][]byte) (err error) {
-	l := s.link
-	stop := context.AfterFunc(ctx, func() { l.raw.Close() })
+	conn := s.conn
+	stop := context.AfterFunc(ctx, func() { conn.raw.Close() })
 	defer func() {
 		if !stop() {
 			err = context.Cause(ctx)
@@ -280,14 +280,14 @@ func (s *syslog) write(ctx context.Context, lines [][]byte) (err error) {
 		}
 	}()
 	select {
-	case <-l.ended:
-		return l.why
+	case <-conn.done:
+		return conn.closeErr
 	default:
 	}
 	now := time.Now()
-	if !l.stream {
+	if !conn.stream {
 		for _, line := range lines {
-			if _, err := l.Write(s.message(now, line)); err != nil {
+			if _, err := conn.Write(s.formatMessage(now, line)); err != nil {
 				return err
 			}
 		}
@@ -295,33 +295,33 @@ func (s *syslog) write(ctx context.Context, lines [][]byte) (err error) {
 	}
 	var content []byte
 	for _, line := range lines {
-		if message := s.message(now, line); s.network == "unix" {
+		if message := s.formatMessage(now, line); s.network == "unix" {
 			content = append(append(content, message...), '\n')
 		} else {
 			content = fmt.Appendf(content, "%d %s", len(message), message) // RFC 5425 and RFC 6587
 		}
 	}
-	if _, err := l.Write(content); err != nil {
+	if _, err := conn.Write(content); err != nil {
 		return err
 	}
-	for s.network != "unix" && unacknowledged(l.raw) {
-		if err := l.pause(ctx, askKernelEvery); err != nil {
+	for s.network != "unix" && hasUnackedData(conn.raw) {
+		if err := conn.sleep(ctx, ackPollInterval); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (s *syslog) message(now time.Time, line []byte) []byte {
+func (s *syslog) formatMessage(now time.Time, line []byte) []byte {
 	if s.network == "unix" {
-		return fmt.Appendf(nil, "<%d>%s %s[%d]: %s", s.priority, now.Format(time.Stamp), application, os.Getpid(), line)
+		return fmt.Appendf(nil, "<%d>%s %s[%d]: %s", s.priority, now.Format(time.Stamp), appName, os.Getpid(), line)
 	}
 	return fmt.Appendf(nil, "<%d>1 %s %s %s %d - - %s",
-		s.priority, now.UTC().Format("2006-01-02T15:04:05.000Z"), cmp.Or(s.host, "-"), application, os.Getpid(), line)
+		s.priority, now.UTC().Format("2006-01-02T15:04:05.000Z"), cmp.Or(s.host, "-"), appName, os.Getpid(), line)
 }
 
 func (s *syslog) Check(context.Context) error {
-	_, err := s.trust.config()
+	_, err := s.tlsFiles.loadConfig()
 	if s.network == "unix" {
 		_, err = os.Stat(s.address)
 	}
@@ -329,8 +329,8 @@ func (s *syslog) Check(context.Context) error {
 }
 
 func (s *syslog) Close() {
-	if s.link != nil {
-		s.link.Close()
-		s.link = nil
+	if s.conn != nil {
+		s.conn.Close()
+		s.conn = nil
 	}
 }

@@ -7,9 +7,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// unacknowledged reports whether the other host may lack something that was written to a TCP
+// hasUnackedData reports whether the other host may lack something that was written to a TCP
 // connection.
-func unacknowledged(c net.Conn) bool {
+func hasUnackedData(c net.Conn) bool {
 	raw, err := c.(syscall.Conn).SyscallConn()
 	if err != nil {
 		return true

@@ -4,5 +4,5 @@ package auditsink
 
 import "net"
 
-// unacknowledged reports false: only Linux is asked what the other host has acknowledged.
-func unacknowledged(net.Conn) bool { return false }
+// hasUnackedData reports false: only Linux is asked what the other host has acknowledged.
+func hasUnackedData(net.Conn) bool { return false }

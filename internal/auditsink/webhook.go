@@ -18,20 +18,20 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/deadconn"
 )
 
-// maxAnswer is how much of an answer is read, so that its connection can be used again.
-const maxAnswer = 64 << 10
+// maxResponseBytes is how much of an answer is read, so that its connection can be used again.
+const maxResponseBytes = 64 << 10
 
 // webhook posts each batch as JSON lines. It uses the transport without a client, which follows no
 // redirects, and gives it no proxy.
 type webhook struct {
 	url       string
-	trust     trust
+	tlsFiles  tlsFiles
 	token     secret.Source // nil: none
 	transport *http.Transport
 	maxBody   int // half of the last body that was refused as too large; 0: none was
 }
 
-func newWebhook(u *url.URL, given options) (*webhook, error) {
+func newWebhook(u *url.URL, opts options) (*webhook, error) {
 	if err := checkHost(u); err != nil {
 		return nil, err
 	}
@@ -42,7 +42,7 @@ func newWebhook(u *url.URL, given options) (*webhook, error) {
 		}
 		known = known[:1]
 	}
-	if err := given.only(known...); err != nil {
+	if err := opts.rejectUnknown(known...); err != nil {
 		return nil, err
 	}
 	if u.Query().Has("token-source") {
@@ -50,33 +50,33 @@ func newWebhook(u *url.URL, given options) (*webhook, error) {
 	}
 	w := &webhook{url: u.String()}
 	var err error
-	if w.trust, err = given.trust(); err != nil {
+	if w.tlsFiles, err = opts.tlsFiles(); err != nil {
 		return nil, err
 	}
-	if source := given["token-source"]; source != "" {
+	if source := opts["token-source"]; source != "" {
 		if w.token, err = secret.ParseSource(source, "token"); err != nil || source == "prompt" || strings.HasPrefix(source, "fd:") {
 			return nil, errors.New("its token-source is not file:PATH or credential:NAME")
 		}
 	}
-	w.transport = &http.Transport{DialTLSContext: w.dialTLS, IdleConnTimeout: time.Minute, MaxResponseHeaderBytes: maxAnswer, DisableCompression: true}
+	w.transport = &http.Transport{DialTLSContext: w.dialTLS, IdleConnTimeout: time.Minute, MaxResponseHeaderBytes: maxResponseBytes, DisableCompression: true}
 	return w, nil
 }
 
-// handshakeTime bounds a connection attempt, which net/http lets go on after its request has ended.
-const handshakeTime = 10 * time.Second
+// handshakeTimeout bounds a connection attempt, which net/http lets go on after its request has ended.
+const handshakeTimeout = 10 * time.Second
 
-// deadAfter ends a connection that a firewall has forgotten so soon that net/http can send the batch
+// deadConnTimeout ends a connection that a firewall has forgotten so soon that net/http can send the batch
 // on a new one before the sink counts as failed.
-const deadAfter = 3 * time.Second
+const deadConnTimeout = 3 * time.Second
 
 func (w *webhook) dialTLS(ctx context.Context, network, address string) (net.Conn, error) {
-	config, err := w.trust.config()
+	config, err := w.tlsFiles.loadConfig()
 	if err != nil {
 		return nil, err
 	}
-	conn, err := (&tls.Dialer{NetDialer: &net.Dialer{Timeout: handshakeTime}, Config: config}).DialContext(ctx, network, address)
+	conn, err := (&tls.Dialer{NetDialer: &net.Dialer{Timeout: handshakeTimeout}, Config: config}).DialContext(ctx, network, address)
 	if err == nil {
-		deadconn.SetTimeout(conn.(*tls.Conn).NetConn(), deadAfter)
+		deadconn.SetTimeout(conn.(*tls.Conn).NetConn(), deadConnTimeout)
 	}
 	return conn, err
 }
@@ -86,13 +86,13 @@ func (w *webhook) authorization(ctx context.Context) (string, error) {
 	if w.token == nil {
 		return "", nil
 	}
-	read, err := w.token(ctx)
+	tokenSecret, err := w.token(ctx)
 	if err != nil {
 		return "", err
 	}
-	defer read.Wipe()
+	defer tokenSecret.Wipe()
 	var token string
-	read.With(func(p []byte) { token = string(p) })
+	tokenSecret.With(func(p []byte) { token = string(p) })
 	switch {
 	case strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }):
 		return "", errors.New("token: it is not one line of ASCII")
@@ -112,7 +112,7 @@ func (w *webhook) Send(ctx context.Context, lines [][]byte) error {
 		for ; count < len(lines) && (w.maxBody == 0 || size+len(lines[count]) < w.maxBody); count++ {
 			size += len(lines[count]) + 1
 		}
-		switch err := w.post(ctx, joined(nil, lines[:count])); {
+		switch err := w.post(ctx, appendLines(nil, lines[:count])); {
 		case err == nil:
 			lines = lines[count:]
 		case errors.Is(err, errTooLarge) && count > 1:
@@ -137,19 +137,19 @@ func (w *webhook) post(ctx context.Context, body []byte) error {
 		request.Header.Set("Authorization", authorization)
 	}
 	request.Header.Set("Content-Type", "application/x-ndjson")
-	request.Header.Set("User-Agent", application)
+	request.Header.Set("User-Agent", appName)
 	// With this header, net/http repeats the request if the server has just closed an idle connection.
 	request.Header.Set("Idempotency-Key", fmt.Sprintf(`"%x"`, sha256.Sum256(body)))
-	answer, err := w.transport.RoundTrip(request)
+	response, err := w.transport.RoundTrip(request)
 	if err != nil {
-		return withoutAnswer(err)
+		return redactResponse(err)
 	}
-	defer answer.Body.Close()
-	io.Copy(io.Discard, io.LimitReader(answer.Body, maxAnswer)) // the status decides
-	if answer.StatusCode == http.StatusRequestEntityTooLarge {
+	defer response.Body.Close()
+	io.Copy(io.Discard, io.LimitReader(response.Body, maxResponseBytes)) // the status decides
+	if response.StatusCode == http.StatusRequestEntityTooLarge {
 		return errTooLarge
 	}
-	switch code := answer.StatusCode; code / 100 {
+	switch code := response.StatusCode; code / 100 {
 	case 2:
 		return nil
 	case 3:
@@ -159,8 +159,8 @@ func (w *webhook) post(ctx context.Context, body []byte) error {
 	}
 }
 
-// withoutAnswer replaces an error in which net/http quotes a malformed answer. That may repeat the request.
-func withoutAnswer(err error) error {
+// redactResponse replaces an error in which net/http quotes a malformed answer. That may repeat the request.
+func redactResponse(err error) error {
 	if strings.Contains(err.Error(), "malformed") || strings.Contains(err.Error(), "transport connection broken") && strings.Contains(err.Error(), `"`) {
 		return errors.New("its answer is not HTTP")
 	}
@@ -168,9 +168,9 @@ func withoutAnswer(err error) error {
 }
 
 func (w *webhook) Check(ctx context.Context) error {
-	_, errTrust := w.trust.config()
-	_, errToken := w.authorization(ctx)
-	return errors.Join(errTrust, errToken)
+	_, tlsErr := w.tlsFiles.loadConfig()
+	_, tokenErr := w.authorization(ctx)
+	return errors.Join(tlsErr, tokenErr)
 }
 
 func (w *webhook) Close() { w.transport.CloseIdleConnections() }

@@ -66,11 +66,11 @@ func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
 }
 
 func (t Type) publicKeyInfo(point []byte) []byte {
-	return element(asn1.SEQUENCE, element(asn1.SEQUENCE, oidEC, t.OID), element(asn1.BIT_STRING, []byte{0}, point))
+	return derElement(asn1.SEQUENCE, derElement(asn1.SEQUENCE, oidEC, t.OID), derElement(asn1.BIT_STRING, []byte{0}, point))
 }
 
-// element returns a DER element with the concatenated content.
-func element(tag asn1.Tag, content ...[]byte) []byte {
+// derElement returns a DER element with the concatenated content.
+func derElement(tag asn1.Tag, content ...[]byte) []byte {
 	var b cryptobyte.Builder
 	b.AddASN1(tag, func(b *cryptobyte.Builder) { b.AddBytes(slices.Concat(content...)) })
 	return b.BytesOrPanic() // cannot panic: the tags are valid constants
@@ -78,12 +78,12 @@ func element(tag asn1.Tag, content ...[]byte) []byte {
 
 // FromPKCS8 returns the type of an EC key in PKCS #8 with a named curve. It does not read the private scalar.
 func FromPKCS8(pkcs8 []byte) Type {
-	t, _ := splitPrivate(pkcs8)
+	t, _ := splitPKCS8(pkcs8)
 	return t
 }
 
-// splitPrivate returns the type of an EC key in PKCS #8 and its ECPrivateKey (RFC 5915), which points into der.
-func splitPrivate(der cryptobyte.String) (Type, cryptobyte.String) {
+// splitPKCS8 returns the type of an EC key in PKCS #8 and its ECPrivateKey (RFC 5915), which points into der.
+func splitPKCS8(der cryptobyte.String) (Type, cryptobyte.String) {
 	var info, algorithm, key cryptobyte.String
 	wellFormed := der.ReadASN1(&info, asn1.SEQUENCE) && info.SkipASN1(asn1.INTEGER) &&
 		info.ReadASN1(&algorithm, asn1.SEQUENCE) && info.ReadASN1(&key, asn1.OCTET_STRING)
@@ -96,7 +96,7 @@ func splitPrivate(der cryptobyte.String) (Type, cryptobyte.String) {
 // ParsePrivate extends x509.ParsePKCS8PrivateKey to the generic curves. Like that function, it ignores trailing data
 // and the encoded public key. See [ParseScalar] for its timing.
 func ParsePrivate(pkcs8 []byte) (any, error) {
-	t, encoded := splitPrivate(pkcs8)
+	t, encoded := splitPKCS8(pkcs8)
 	if !t.Generic {
 		return x509.ParsePKCS8PrivateKey(pkcs8)
 	}
@@ -109,7 +109,7 @@ func ParsePrivate(pkcs8 []byte) (any, error) {
 	padded := make([]byte, t.Bits/8)
 	defer clear(padded)
 	if !wellFormed || version != 1 || len(scalar) > len(padded) {
-		return nil, errPrivate
+		return nil, errInvalidPrivateKey
 	}
 	copy(padded[len(padded)-len(scalar):], scalar)
 	key, err := ParseScalar(t.Curve, padded)
@@ -129,14 +129,14 @@ func MarshalPrivate(private any) ([]byte, error) {
 	t, scalar := ByCurve(key.Curve), key.D
 	point, err := MarshalPoint(&key.PublicKey)
 	if err != nil || !t.inField(scalar) {
-		return nil, errPrivate
+		return nil, errInvalidPrivateKey
 	}
 	// The scalar is written last, over a placeholder, so that no intermediate buffer holds a copy of it.
 	placeholder := make([]byte, t.Bits/8)
-	inner := element(asn1.SEQUENCE, element(asn1.INTEGER, []byte{1}), element(asn1.OCTET_STRING, placeholder),
-		element(asn1.Tag(1).ContextSpecific().Constructed(), element(asn1.BIT_STRING, []byte{0}, point)))
-	der := element(asn1.SEQUENCE, element(asn1.INTEGER, []byte{0}), element(asn1.SEQUENCE, oidEC, t.OID),
-		element(asn1.OCTET_STRING, inner))
+	inner := derElement(asn1.SEQUENCE, derElement(asn1.INTEGER, []byte{1}), derElement(asn1.OCTET_STRING, placeholder),
+		derElement(asn1.Tag(1).ContextSpecific().Constructed(), derElement(asn1.BIT_STRING, []byte{0}, point)))
+	der := derElement(asn1.SEQUENCE, derElement(asn1.INTEGER, []byte{0}), derElement(asn1.SEQUENCE, oidEC, t.OID),
+		derElement(asn1.OCTET_STRING, inner))
 	scalar.FillBytes(der[bytes.Index(der, placeholder):][:len(placeholder)])
 	return der, nil
 }

@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// longestNotice is the longest time before a certificate's end in which it causes a warning.
-const longestNotice = 90 * 24 * time.Hour
+// maxWarningPeriod is the longest time before a certificate's end in which it causes a warning.
+const maxWarningPeriod = 90 * 24 * time.Hour
 
 // Chain is the certificate of a key, followed by the issuer of each.
 type Chain []*x509.Certificate
@@ -20,8 +20,8 @@ type Chain []*x509.Certificate
 // It does not ask whether anybody trusts the chain, or whether it is valid now.
 func ParseChain(public []byte, der [][]byte) (Chain, error) {
 	var chain Chain
-	for i, one := range der {
-		c, err := ParseCertificate(one)
+	for i, certDER := range der {
+		c, err := ParseCertificate(certDER)
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("certificate %d: %w", i+1, err)
@@ -38,14 +38,14 @@ func ParseChain(public []byte, der [][]byte) (Chain, error) {
 // mayFollow reports whether an issuer may follow a certificate in a stored chain. Under an algorithm that
 // crypto/x509 does not verify, the names decide. Chains were stored under this rule, so it cannot get stricter.
 func mayFollow(issuer, c *x509.Certificate) bool {
-	if !namesIssuer(c, issuer) {
+	if !issuerNameMatches(c, issuer) {
 		return false
 	}
 	err := issuer.CheckSignature(c.SignatureAlgorithm, c.RawTBSCertificate, c.Signature)
 	return err == nil || errors.Is(err, x509.ErrUnsupportedAlgorithm) || errors.As(err, new(x509.InsecureAlgorithmError))
 }
 
-func namesIssuer(c, issuer *x509.Certificate) bool {
+func issuerNameMatches(c, issuer *x509.Certificate) bool {
 	return bytes.Equal(issuer.RawSubject, c.RawIssuer) || issuer.Subject.String() == c.Issuer.String()
 }
 
@@ -75,17 +75,17 @@ func (chain Chain) DER() [][]byte {
 
 // Expiry returns when the first certificate of a chain expires, and from when that is a warning: in the last
 // sixth of a certificate's lifetime, since programs renew one after two thirds, but for 90 days at most.
-func (chain Chain) Expiry() (expires, notice time.Time) {
+func (chain Chain) Expiry() (expires, warnFrom time.Time) {
 	for i, c := range chain {
-		from := c.NotAfter.Add(-min(max(0, c.NotAfter.Sub(c.NotBefore))/6, longestNotice))
+		from := c.NotAfter.Add(-min(max(0, c.NotAfter.Sub(c.NotBefore))/6, maxWarningPeriod))
 		if i == 0 || c.NotAfter.Before(expires) {
 			expires = c.NotAfter
 		}
-		if i == 0 || from.Before(notice) {
-			notice = from
+		if i == 0 || from.Before(warnFrom) {
+			warnFrom = from
 		}
 	}
-	return expires, notice
+	return expires, warnFrom
 }
 
 // TLSCertificate returns a key with its chain, after it has checked that they belong together.

@@ -19,7 +19,7 @@ import (
 // It ignores the template's SignatureAlgorithm.
 func CreateRequest(template x509.CertificateRequest, key crypto.Signer) ([]byte, error) {
 	template.SignatureAlgorithm = x509.UnknownSignatureAlgorithm
-	recorder := &tbsRecorder{public: encodable(key.Public())}
+	recorder := &tbsRecorder{public: keyOrPlaceholder(key.Public())}
 	if _, err := x509.CreateCertificateRequest(rand.Reader, &template, recorder); recorder.tbs == nil {
 		return nil, err
 	}
@@ -41,17 +41,17 @@ func Create(template, parent x509.Certificate, subject crypto.PublicKey, key cry
 		sum := sha256.Sum256(point)
 		template.SubjectKeyId = sum[:20]
 	}
-	recorder := &tbsRecorder{public: encodable(key.Public())}
+	recorder := &tbsRecorder{public: keyOrPlaceholder(key.Public())}
 	parent.PublicKey, template.SignatureAlgorithm = recorder.public, AlgorithmFor(key.Public()).id
-	_, err := x509.CreateCertificate(rand.Reader, &template, &parent, encodable(subject), recorder)
+	_, err := x509.CreateCertificate(rand.Reader, &template, &parent, keyOrPlaceholder(subject), recorder)
 	if recorder.tbs == nil {
 		return nil, err
 	}
 	return signWithSubjectKey(key, recorder.tbs, subject)
 }
 
-// encodable returns public, or a placeholder if crypto/x509 does not support its curve.
-func encodable(public crypto.PublicKey) crypto.PublicKey {
+// keyOrPlaceholder returns public, or a placeholder if crypto/x509 does not support its curve.
+func keyOrPlaceholder(public crypto.PublicKey) crypto.PublicKey {
 	if keytype.FromPublicKey(public).Generic {
 		return publickey.Placeholder()
 	}

@@ -28,10 +28,10 @@ func IsIssuerOf(issuer, c *x509.Certificate) bool { return new(verifier).issued(
 // IsCAWithUsage reports whether a certificate is a CA's with a key usage. As in openssl, a root needs no basic constraints
 // if it is older than version 3 or has key usages, and a CA without key usages has them all.
 func IsCAWithUsage(c *x509.Certificate, usage x509.KeyUsage) bool {
-	return new(verifier).maySign(c, usage)
+	return new(verifier).isCAWithUsage(c, usage)
 }
 
-func (v *verifier) maySign(c *x509.Certificate, usage x509.KeyUsage) bool {
+func (v *verifier) isCAWithUsage(c *x509.Certificate, usage x509.KeyUsage) bool {
 	oldRoot := !c.BasicConstraintsValid && (c.Version < 3 || c.KeyUsage != 0) && v.issued(c, c)
 	return (c.IsCA || oldRoot) && (c.KeyUsage == 0 || c.KeyUsage&usage != 0)
 }
@@ -47,18 +47,18 @@ func SameSubjectAndKey(a, b *x509.Certificate) bool {
 // The key's own certificate is the first one that is valid now, or a renewal of that one.
 // Order fails if the search requires too many slow signature checks.
 func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*x509.Certificate, err error) {
-	own := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
+	leaves := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
 		return !bytes.Equal(c.RawSubjectPublicKeyInfo, public)
 	})
 	switch {
-	case len(own) == 0 && len(all) == 1:
+	case len(leaves) == 0 && len(all) == 1:
 		return nil, nil, fmt.Errorf("the certificate of %s is for another key", QuotedSubject(all[0]))
-	case len(own) == 0:
+	case len(leaves) == 0:
 		return nil, nil, fmt.Errorf("none of the %d certificates is for this key", len(all))
 	}
 	s := newSearch(all)
-	first := own[max(0, slices.IndexFunc(own, func(c *x509.Certificate) bool { return Chain{c}.Problems(s.now) == nil }))]
-	chain = s.best(nil, func(c *x509.Certificate) bool {
+	first := leaves[max(0, slices.IndexFunc(leaves, func(c *x509.Certificate) bool { return Chain{c}.Problems(s.now) == nil }))]
+	chain = s.bestChain(nil, func(c *x509.Certificate) bool {
 		return SameSubjectAndKey(c, first) && s.sameIssuer(c, first) && !c.NotBefore.Before(first.NotBefore)
 	})
 	if s.isExhausted() {
@@ -69,7 +69,7 @@ func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*
 
 // sameIssuer reports whether two certificates of one holder name the same CA.
 func (v *verifier) sameIssuer(a, b *x509.Certificate) bool {
-	return certnames.EqualDN(a.RawIssuer, b.RawIssuer) && !differ(a.AuthorityKeyId, b.AuthorityKeyId) &&
+	return certnames.EqualDN(a.RawIssuer, b.RawIssuer) && !keyIDsConflict(a.AuthorityKeyId, b.AuthorityKeyId) &&
 		v.issued(a, a) == v.issued(b, b)
 }
 
@@ -82,11 +82,11 @@ func (chain Chain) Extend(all []*x509.Certificate) Chain { return newSearch(all)
 
 // CanExtend reports whether a certificate has issued the last one of a chain, which is no root, and does not lead
 // back into the chain, as the second of two link certificates does.
-func CanExtend(chain Chain, c *x509.Certificate) bool { return new(verifier).continues(chain, c) }
+func CanExtend(chain Chain, c *x509.Certificate) bool { return new(verifier).canExtend(chain, c) }
 
-func (v *verifier) continues(chain Chain, c *x509.Certificate) bool {
+func (v *verifier) canExtend(chain Chain, c *x509.Certificate) bool {
 	last := chain[len(chain)-1]
-	loops := func(has *x509.Certificate) bool { return SameSubjectAndKey(has, c) || v.issued(has, c) }
+	loops := func(existing *x509.Certificate) bool { return SameSubjectAndKey(existing, c) || v.issued(existing, c) }
 	return v.issued(c, last) && !v.issued(last, last) && !slices.ContainsFunc(chain, loops) && !v.isExhausted()
 }
 
@@ -107,14 +107,14 @@ func newestFirst(a, b *x509.Certificate) int {
 }
 
 func (s *search) extend(chain Chain) Chain {
-	return s.best(chain, func(c *x509.Certificate) bool { return s.continues(chain, c) })
+	return s.bestChain(chain, func(c *x509.Certificate) bool { return s.canExtend(chain, c) })
 }
 
-// best returns the best chain that goes on from start with a certificate that fits, or start if none does.
-func (s *search) best(start Chain, fits func(*x509.Certificate) bool) Chain {
+// bestChain returns the best chain that goes on from start with a certificate that fits, or start if none does.
+func (s *search) bestChain(start Chain, isCandidate func(*x509.Certificate) bool) Chain {
 	best, n := start, len(start)
 	for _, c := range s.all {
-		if len(best) > n && s.alternatives >= maxAlternatives || !fits(c) {
+		if len(best) > n && s.alternatives >= maxAlternatives || !isCandidate(c) {
 			continue
 		}
 		if len(best) > n {
@@ -135,69 +135,69 @@ func (s *search) rank(chain Chain, shared int) []int64 {
 		rootless = 1
 	}
 	expires, _ := chain[shared:].Expiry()
-	return []int64{int64(len(s.faults(chain, s.now))), rootless, -expires.Unix()}
+	return []int64{int64(len(s.problems(chain, s.now))), rootless, -expires.Unix()}
 }
 
 // ReplaceIssuer returns the chain with c in place of an issuer's older certificate, or nil if it has none. It fails if
 // c comes from another CA, which would change who trusts the chain, or if the result has more faults.
 func (chain Chain) ReplaceIssuer(c *x509.Certificate) (Chain, error) {
-	at := slices.IndexFunc(chain, func(has *x509.Certificate) bool { return SameSubjectAndKey(has, c) })
+	at := slices.IndexFunc(chain, func(existing *x509.Certificate) bool { return SameSubjectAndKey(existing, c) })
 	if at < 1 || c.Equal(chain[at]) {
 		return nil, nil
 	}
-	former, renewed, now := chain[at], slices.Clone(chain), time.Now()
+	old, renewed, now := chain[at], slices.Clone(chain), time.Now()
 	renewed[at] = c
 	var v verifier
-	sameCA := v.sameIssuer(c, former)
+	sameCA := v.sameIssuer(c, old)
 	if at+1 < len(chain) {
 		sameCA = v.issued(chain[at+1], c)
 	}
-	switch faults := v.faults(renewed, now); {
-	case newestFirst(c, former) > 0:
-		return nil, fmt.Errorf("the chain has a newer one: %s", Describe(former))
+	switch problems := v.problems(renewed, now); {
+	case newestFirst(c, old) > 0:
+		return nil, fmt.Errorf("the chain has a newer one: %s", Describe(old))
 	case !sameCA:
 		return nil, errors.New("it is from another CA than the one in the chain")
-	case len(faults) > len(v.faults(chain, now)):
-		return nil, errors.Join(faults...)
+	case len(problems) > len(v.problems(chain, now)):
+		return nil, errors.Join(problems...)
 	}
 	return renewed, nil
 }
 
 // Problems returns why verifiers may refuse a chain at a time. It does not check the constraints on names.
-func (chain Chain) Problems(now time.Time) []error { return new(verifier).faults(chain, now) }
+func (chain Chain) Problems(now time.Time) []error { return new(verifier).problems(chain, now) }
 
-func (v *verifier) faults(chain Chain, now time.Time) (faults []error) {
-	below := 0 // the CAs that count for a path length
+func (v *verifier) problems(chain Chain, now time.Time) (problems []error) {
+	casBelow := 0 // the CAs that count for a path length
 	for i, c := range chain {
-		fault := func(found bool, what string) {
+		reportIf := func(found bool, what string) {
 			if found {
-				faults = append(faults, fmt.Errorf("the certificate of %s %s", Describe(c), what))
+				problems = append(problems, fmt.Errorf("the certificate of %s %s", Describe(c), what))
 			}
 		}
-		fault(now.After(c.NotAfter), "has expired")
-		fault(now.Add(clockSkew).Before(c.NotBefore), "is not valid yet")
+		reportIf(now.After(c.NotAfter), "has expired")
+		reportIf(now.Add(clockSkew).Before(c.NotBefore), "is not valid yet")
 		if i == 0 {
 			continue
 		}
 		child := chain[i-1]
 		if err := v.checkLink(c, child).signatureErr; err != nil {
-			fault(true, "matches only by name: "+err.Error())
+			reportIf(true, "matches only by name: "+err.Error())
 		}
 		serial := AuthoritySerial(child)
-		fault(!v.maySign(c, x509.KeyUsageCertSign), "is not that of a CA, or lacks the key usage keyCertSign")
-		fault(c.Version >= 3 && !c.BasicConstraintsValid, "has no basic constraints")
-		fault(differ(child.AuthorityKeyId, c.SubjectKeyId), "has another key ID than "+QuotedSubject(child)+" names")
-		fault(serial != nil && serial.Cmp(c.SerialNumber) != 0, "has another serial number than "+QuotedSubject(child)+" names")
-		fault(c.IsCA && c.MaxPathLen >= 0 && below > c.MaxPathLen, "has more CAs below it than its path length allows")
+		reportIf(!v.isCAWithUsage(c, x509.KeyUsageCertSign), "is not that of a CA, or lacks the key usage keyCertSign")
+		reportIf(c.Version >= 3 && !c.BasicConstraintsValid, "has no basic constraints")
+		reportIf(keyIDsConflict(child.AuthorityKeyId, c.SubjectKeyId), "has another key ID than "+QuotedSubject(child)+" names")
+		reportIf(serial != nil && serial.Cmp(c.SerialNumber) != 0, "has another serial number than "+QuotedSubject(child)+" names")
+		reportIf(c.IsCA && c.MaxPathLen >= 0 && casBelow > c.MaxPathLen, "has more CAs below it than its path length allows")
 		if !certnames.EqualDN(c.RawSubject, c.RawIssuer) {
-			below++
+			casBelow++
 		}
 	}
-	return faults
+	return problems
 }
 
-// differ reports whether two key IDs are both present and not equal.
-func differ(a, b []byte) bool { return len(a) > 0 && len(b) > 0 && !bytes.Equal(a, b) }
+// keyIDsConflict reports whether two key IDs are both present and not equal.
+func keyIDsConflict(a, b []byte) bool { return len(a) > 0 && len(b) > 0 && !bytes.Equal(a, b) }
 
 // AuthoritySerial returns the serial number in a certificate's authority key identifier, or nil. easy-rsa writes
 // one, and OpenSSL then accepts only an issuer's certificate with that number.

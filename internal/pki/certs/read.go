@@ -29,15 +29,15 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 	if certificate, err := ParseCertificate(content); err == nil {
 		return []*x509.Certificate{certificate}, nil
 	}
-	bundle := bytes.Contains(content[:min(len(content), 20)], signedDataOID)
+	isBundle := bytes.Contains(content[:min(len(content), 20)], signedDataOID)
 	file, err := textfile.Blocks(content)
 	if err != nil {
 		return nil, err
 	}
 	var found []*x509.Certificate
-	var failed error
+	var parseErr error
 	for _, block := range file.Blocks {
-		bundle = bundle || block.Type == "PKCS7"
+		isBundle = isBundle || block.Type == "PKCS7"
 		if block.Type == "TRUSTED CERTIFICATE" { // OpenSSL's trust settings follow the certificate
 			settings, _ := asn1.Unmarshal(block.Bytes, new(asn1.RawValue))
 			block.Bytes = block.Bytes[:len(block.Bytes)-len(settings)]
@@ -46,15 +46,15 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 		}
 		certificate, err := ParseCertificate(block.Bytes)
 		if err != nil {
-			failed = errors.Join(failed, err)
+			parseErr = errors.Join(parseErr, err)
 			continue
 		}
 		found = append(found, certificate)
 	}
 	switch {
-	case len(found) > 0 || failed != nil:
-		return found, failed
-	case bundle:
+	case len(found) > 0 || parseErr != nil:
+		return found, parseErr
+	case isBundle:
 		return nil, errors.New("it is a PKCS #7 bundle: take its certificates out with openssl pkcs7 -print_certs")
 	case len(file.Blocks) > 0:
 		return nil, fmt.Errorf("there is no certificate in it, only %s", file.DescribeTypes())
@@ -67,7 +67,7 @@ func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 	request, err := publickey.ParseRequest(content)
 	if err != nil {
 		var der []byte
-		if der, err = onlyBlock(content, "certificate request", "CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST"); err != nil {
+		if der, err = singlePEMBlock(content, "certificate request", "CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST"); err != nil {
 			return nil, err
 		}
 		if request, err = publickey.ParseRequest(der); err != nil {
@@ -82,8 +82,8 @@ func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 	return request, nil
 }
 
-// onlyBlock returns the one PEM block of a type that has two names.
-func onlyBlock(content []byte, what, name, otherName string) (der []byte, err error) {
+// singlePEMBlock returns the one PEM block of a type that has two names.
+func singlePEMBlock(content []byte, what, name, otherName string) (der []byte, err error) {
 	file, err := textfile.Blocks(content)
 	if err != nil {
 		return nil, err

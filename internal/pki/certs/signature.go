@@ -36,7 +36,7 @@ var pssHashes = map[string]crypto.Hash{
 
 // CheckSignature checks that a key has signed a whole certificate, request or CRL. It identifies the signer and
 // does not judge the algorithm's strength, so it accepts SHA-1. It returns [ErrUnsupportedAlgorithm] if it cannot tell.
-func CheckSignature(signedDER []byte, by crypto.PublicKey) error {
+func CheckSignature(signedDER []byte, signer crypto.PublicKey) error {
 	var signed struct {
 		Content   asn1.RawValue
 		Algorithm pkix.AlgorithmIdentifier
@@ -58,22 +58,22 @@ func CheckSignature(signedDER []byte, by crypto.PublicKey) error {
 		h.Write(input)
 		input = h.Sum(nil)
 	}
-	var good bool
-	switch key := by.(type) {
+	var valid bool
+	switch key := signer.(type) {
 	case *rsa.PublicKey:
 		if oid == oidPSS {
-			good = rsa.VerifyPSS(key, algorithm.hash, input, signature, nil) == nil // with a salt of any length
+			valid = rsa.VerifyPSS(key, algorithm.hash, input, signature, nil) == nil // with a salt of any length
 		} else {
-			good = algorithm.key == x509.RSA && rsa.VerifyPKCS1v15(key, algorithm.hash, input, signature) == nil
+			valid = algorithm.key == x509.RSA && rsa.VerifyPKCS1v15(key, algorithm.hash, input, signature) == nil
 		}
 	case *ecdsa.PublicKey:
-		good = algorithm.key == x509.ECDSA && ecdsa.VerifyASN1(key, input, signature)
+		valid = algorithm.key == x509.ECDSA && ecdsa.VerifyASN1(key, input, signature)
 	case ed25519.PublicKey:
-		good = algorithm.key == x509.Ed25519 && ed25519.Verify(key, input, signature)
+		valid = algorithm.key == x509.Ed25519 && ed25519.Verify(key, input, signature)
 	default:
 		return ErrUnsupportedAlgorithm
 	}
-	if !good {
+	if !valid {
 		return errors.New("the signature does not match the key")
 	}
 	return nil

@@ -37,7 +37,7 @@ type linkResult struct {
 func (v *verifier) isExhausted() bool { return v.slowLinks > maxSlowLinks }
 
 func (v *verifier) issued(issuer, c *x509.Certificate) bool {
-	return namesIssuer(c, issuer) && v.checkLink(issuer, c).issued
+	return issuerNameMatches(c, issuer) && v.checkLink(issuer, c).issued
 }
 
 func (v *verifier) checkLink(issuer, c *x509.Certificate) linkResult {
