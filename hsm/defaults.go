@@ -7,26 +7,29 @@ import (
 	"fmt"
 )
 
-// The PIN and SO-PIN with which the SmartCard-HSM's manuals initialise a card. They are public.
+// The default PIN and SO-PIN, which the SmartCard-HSM manuals use to initialise a card. They are publicly known.
 const (
 	DefaultPIN   = "648219"
 	DefaultSOPIN = "3537363231383830"
 )
 
 var (
-	// ErrDefaultPIN means that the PIN is one of the above, so it was not sent.
+	// ErrDefaultPIN means that a PIN was not sent to the device because it is [DefaultPIN] or [DefaultSOPIN].
 	ErrDefaultPIN = errors.New("this is the PIN of the manuals, which everybody knows")
-	// ErrFewTries means that a wrong guess would leave too few tries.
+	// ErrFewTries means that [HasDefaultPIN] did not try the PIN, because a wrong guess could leave too few tries.
 	ErrFewTries = errors.New("too few tries are left to guess a PIN")
 )
 
-// RefuseDefaultPINs returns the device with an additional rule: the PINs of the manuals are not
-// sent, [ErrDefaultPIN]. They are accepted only as the old PINs in ChangePIN and ChangeSOPIN,
-// so that they can be replaced. A [SOPINChanger] or [Peeker] stays one, and the device's
-// [PINRules] hold.
+// RefuseDefaultPINs wraps device so that operations with [DefaultPIN] or [DefaultSOPIN] fail with
+// [ErrDefaultPIN] before the PIN is sent. The defaults are accepted only as the old PIN in ChangePIN
+// and ChangeSOPIN, so that they can be replaced.
+//
+// The wrapper forwards [SOPINChanger], [Peeker], [Attester], [KeyInspector], [Trier], [DKEKClearer] and
+// [PINRules] to device. If device rejects a PIN that its [Source] has normalised, the wrapper may retry
+// once with the original bytes, which can consume a second try.
 func RefuseDefaultPINs(device Device) Device { return defaultPINGuard{device} }
 
-// defaultPINGuard is a device whose first PINs are public.
+// defaultPINGuard is the wrapper that [RefuseDefaultPINs] returns.
 type defaultPINGuard struct{ Device }
 
 func (g defaultPINGuard) Login(ctx context.Context, pin *Secret) error {
@@ -85,7 +88,7 @@ func (g defaultPINGuard) Peek(ctx context.Context) ([]Object, error) {
 	return nil, &Error{Op: "peek", Device: deviceName(ctx, g.Device), Err: ErrUnsupported}
 }
 
-// Attestations calls the underlying device, if it is an Attester. Any other has none.
+// Attestations calls the underlying device, if it is an Attester. Otherwise it returns nil.
 func (g defaultPINGuard) Attestations(ctx context.Context) (map[string][]byte, error) {
 	if attester, ok := g.Device.(Attester); ok {
 		return attester.Attestations(ctx)
@@ -113,7 +116,7 @@ func (g defaultPINGuard) ClearDKEK(ctx context.Context) (bool, error) {
 	return false, &Error{Op: "clear DKEK", Device: deviceName(ctx, g.Device), Err: ErrUnsupported}
 }
 
-// CheckPIN applies the rules of the underlying device, and refuses the PIN of the manuals.
+// CheckPIN applies the rules of the underlying device, and also rejects the default PIN.
 func (g defaultPINGuard) CheckPIN(pin *Secret) error {
 	if err := CheckPIN(g.Device, pin); err != nil {
 		return err
@@ -124,7 +127,7 @@ func (g defaultPINGuard) CheckPIN(pin *Secret) error {
 	return nil
 }
 
-// CheckSOPIN is CheckPIN for an SO-PIN.
+// CheckSOPIN applies the rules of the underlying device, and also rejects the default SO-PIN.
 func (g defaultPINGuard) CheckSOPIN(soPIN *Secret) error {
 	if err := CheckSOPIN(g.Device, soPIN); err != nil {
 		return err
@@ -136,10 +139,11 @@ func (g defaultPINGuard) CheckSOPIN(soPIN *Secret) error {
 }
 
 func (g defaultPINGuard) defaultPINError(ctx context.Context, op, pinName string) error {
-	return &Error{Op: op, Device: deviceName(ctx, g.Device), Err: ErrDefaultPIN, Detail: "as the " + pinName + ", which was not sent"}
+	return &Error{Op: op, Device: deviceName(ctx, g.Device), Err: ErrDefaultPIN,
+		Detail: "as the " + pinName + ", which was not sent"}
 }
 
-// deviceName names a device in the same way as the device's own errors.
+// deviceName returns a device's name in the form that the device's own errors use.
 func deviceName(ctx context.Context, device Device) string {
 	info, err := device.Info(ctx)
 	if err != nil {
@@ -148,22 +152,26 @@ func deviceName(ctx context.Context, device Device) string {
 	return info.Kind + " " + info.Serial
 }
 
-// HasDefaultPIN reports whether the user PIN of a device is still that of the manuals, by
-// logging in with it. If the PIN is another one, this costs a try, which the next right PIN
-// restores. The device must have at least three tries left, and all of them if it reports its
-// maximum. Otherwise nothing is sent and the error is [ErrFewTries], since a guess must not
-// bring the PIN near its last try. The caller must ensure that the guess is not repeated.
+// HasDefaultPIN reports whether a device's user PIN is still [DefaultPIN], by logging in with it.
+// A wrong guess consumes one try, which the next successful login restores. The caller must
+// ensure that the guess is not repeated.
+//
+// A guess must not bring the PIN close to being blocked. The device must therefore have at least
+// three tries left, and all of its tries if it reports a maximum. Otherwise HasDefaultPIN sends no
+// PIN and returns [ErrFewTries].
 func HasDefaultPIN(ctx context.Context, device Device) (bool, error) {
 	if guard, ok := device.(defaultPINGuard); ok {
-		device = guard.Device
+		device = guard.Device // the guard would refuse to send the default PIN
 	}
 	tries, err := device.Tries(ctx)
 	if err != nil {
 		return false, err
 	}
 	if tries.User < 3 || tries.UserMax > tries.User {
-		return false, &Error{Op: "login", Device: deviceName(ctx, device), Err: ErrFewTries, Detail: fmt.Sprintf("%d of the PIN", tries.User)}
+		return false, &Error{Op: "login", Device: deviceName(ctx, device), Err: ErrFewTries,
+			Detail: fmt.Sprintf("%d of the PIN", tries.User)}
 	}
+
 	pin := NewSecret([]byte(DefaultPIN))
 	defer pin.Wipe()
 	err = device.Login(ctx, pin)

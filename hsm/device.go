@@ -10,6 +10,9 @@
 // obtain the DKEK. These are not Shamir shares: all of them are needed. No method returns the DKEK, a share or a
 // private key in the clear. The calling program, or host, decides which slot to use and which key to evict.
 //
+// A wrapped key is also called a blob. A device has two PINs: the user PIN authorises key operations, and the security
+// officer's PIN (SO-PIN) authorises initialising the device and resetting the user PIN.
+//
 // A new device needs a DKEK before it can create keys. In this example, check stands for your error handling:
 //
 //	token, err := drivers.Open(ctx, "soft:?memory")
@@ -52,59 +55,61 @@ import (
 // MarshalXML, MarshalYAML, GobEncode and GobDecode return an error.
 type Secret = secret.Bytes
 
-// Source fetches a PIN or another secret each time it is needed: func(context.Context)
-// (*Secret, error). The caller wipes the result, so a Source never returns the same Secret
-// twice.
+// Source fetches a PIN or another secret each time it is needed. It is a func(context.Context) (*Secret, error).
+// The caller wipes the result, so a Source must never return the same Secret twice.
 type Source = secret.Source
 
 // NewSecret moves b into a Secret and wipes b.
 func NewSecret(b []byte) *Secret { return secret.Take(b) }
 
-// ParseSource parses the name of a secret's source, never the secret itself:
+// ParseSource parses a specification of where to find a secret. The specification never contains
+// the secret itself, and has one of these forms:
 //
-//	file:/run/pin        a file that others than its owner and group cannot touch
+//	file:/run/pin        a file that only its owner and group can access
 //	credential:NAME      a systemd credential ($CREDENTIALS_DIRECTORY/NAME)
-//	fd:3                 an inherited descriptor, readable once
+//	fd:3                 an inherited file descriptor, which can be read only once
 //	prompt               the terminal, without echo
 //
-// One newline at the end is not part of the secret, except if the secret is 32 bytes that are
-// no text. An empty secret is refused. The parameter what names the secret in prompts and
-// errors.
+// The returned Source normalises text: it decodes UTF-16 and Latin-1, and strips a byte-order mark
+// and surrounding white space. Other input loses at most a final line break, and 32 bytes of binary
+// data are left unchanged. An empty secret is an error.
+//
+// The parameter what describes the secret in prompts and errors, for example "PIN".
 func ParseSource(source, what string) (Source, error) { return secret.ParseSource(source, what) }
 
 // Token is a device together with the sources of its PINs.
 type Token struct {
 	Device
-	// PIN is called once for each login. Nil: the device needs none.
+	// PIN provides the user PIN, and is called once for each login. It is nil if the device needs no PIN.
 	PIN Source
-	// PINDerived means that PIN is derived only from the secret that seals this device, so no
-	// other source can have another PIN.
+	// PINDerived is true if the PIN is derived solely from the secret that seals this device, so that no
+	// other source can provide a different PIN.
 	PINDerived bool
-	// SOPIN is called only to initialise, provision and unblock. Its result is never kept, so a
-	// provision calls it more than once. Nil: there is no source, and somebody must enter the
-	// SO-PIN.
+	// SOPIN provides the SO-PIN, and is called only to initialise or provision the device and to unblock
+	// its PIN. The result is never cached, so provisioning calls SOPIN more than once. If SOPIN is nil,
+	// an operator must enter the SO-PIN.
 	SOPIN Source
-	// Weakness says why this device protects less than it could, in words for status ("one disk
-	// is the DKEK"). Empty: no known weakness. It is what was known when the device was opened: see
-	// [Token.CurrentWeakness].
+	// Weakness describes why the device protects its keys less well than it could, for display in a status
+	// report ("one disk is the DKEK"). It is empty if no weakness was known when the device was opened.
+	// Use [Token.CurrentWeakness] for an up-to-date value.
 	Weakness string
-	// Inspect finds out the device's present weakness, which replaces Weakness. Nil: it never changes.
+	// Inspect determines the current weakness, which supersedes Weakness. It is nil if the weakness never changes.
 	Inspect func(ctx context.Context) (weakness string, err error)
-	// Pulled has a value after the device was pulled while it was idle, so that the host can check it
-	// at once. Nil: the next use or check finds out.
+	// Pulled receives a value when the device is unplugged while idle, so that the host can check it
+	// immediately. If Pulled is nil, the next operation or health check detects the removal.
 	Pulled <-chan struct{}
-	// Reseal replaces the host's present seal secret with the next one, where this device is
-	// sealed with it or derives its PINs from it. It changes everything or nothing, and may be
-	// repeated. It returns [ErrOwnSeal], before any change, if the device cannot follow the
-	// host's secret. Nil: nothing here depends on that secret.
+	// Reseal switches the device from the host's present seal secret to the next one. The seal secret is the
+	// secret under which the device is encrypted at rest, or from which its PINs are derived. Reseal is atomic
+	// and idempotent. It returns [ErrOwnSeal], without changing anything, if the device cannot use the host's
+	// secret. Reseal is nil if the device does not depend on that secret.
 	Reseal func(ctx context.Context, present, next *Secret) error
 }
 
-// WeaknessUnknown begins the weakness of a device that could not be checked. The reason follows.
+// WeaknessUnknown is the prefix of the weakness reported for a device that could not be checked. The reason follows it.
 const WeaknessUnknown = "the protection of its keys is unknown: "
 
-// CurrentWeakness says why the device protects less than it could now. It is empty if no weakness was
-// found, and begins with [WeaknessUnknown] if the device could not be checked.
+// CurrentWeakness describes why the device currently protects its keys less well than it could. The result is
+// empty if no weakness was found, and begins with [WeaknessUnknown] if the device could not be checked.
 func (t Token) CurrentWeakness(ctx context.Context) string {
 	if t.Inspect == nil {
 		return t.Weakness
@@ -116,8 +121,8 @@ func (t Token) CurrentWeakness(ctx context.Context) string {
 	return weakness
 }
 
-// Slot is the number of a place for one key in a device, 1 to Info.Slots. The host allocates
-// slots; a driver never chooses one.
+// Slot identifies the storage location of one key in a device. Slots are numbered from 1 to Info.Slots.
+// The host allocates them; a driver never chooses one.
 type Slot uint32
 
 // ShareSize is the length in bytes of a share for ImportShare, and of a DKEK.
@@ -126,100 +131,104 @@ const ShareSize = 32
 // KCV is a DKEK's key check value: the first 8 bytes of SHA-256(DKEK).
 type KCV [8]byte
 
-// Device is one HSM. Every method may be called concurrently; a driver serialises the calls
-// that its hardware cannot run at the same time. If a method returns an error that is neither
-// an *[Error] nor a context error, its outcome is unknown: call List or Info before you rely on
-// it. Methods check ctx before they start and, where they can, while they wait. An operation
-// that ctx has ended may still take effect.
+// Device is the interface that an HSM driver implements. Its methods may be called concurrently;
+// a driver serialises the calls that its hardware cannot run at the same time.
 //
-// Every change is visible to later calls at once. It is durable after a Sync that began after
-// it.
+// If a method returns an error that is neither an *[Error] nor a context error, the outcome is
+// unknown: call List or Info to learn the device's state. Methods check ctx before they start and,
+// where they can, while they wait. A cancelled operation may still take effect.
+//
+// A change is immediately visible to later calls. It is durable once a Sync that started after the
+// change has succeeded.
 type Device interface {
 	// Info identifies the device and reports its state. It works without a login and on a blank
 	// device.
 	Info(ctx context.Context) (Info, error)
-	// Capabilities reports what the device can do. Drivers probe this and do not assume it.
+	// Capabilities reports what the device supports. Drivers probe the device instead of assuming this.
 	Capabilities() Capabilities
 
-	// Initialise wipes the device and prepares it for a DKEK of options.Shares shares. Unless
-	// the device is blank, the SO-PIN must be its present one, except if the hardware does not
-	// check it.
+	// Initialise wipes the device and prepares it for a DKEK of options.Shares shares. Unless the
+	// device is blank, options.SOPIN must be its current SO-PIN, although some hardware does not check it.
 	Initialise(ctx context.Context, options InitOptions) error
-	// ImportShare gives the device one share of ShareSize bytes, which the device XORs with the
-	// earlier ones. A surplus share is [ErrTooManyShares]. The caller keeps the share and must
-	// wipe it. Needs a login.
+	// ImportShare imports one share of [ShareSize] bytes, which the device XORs with the previous
+	// shares. It requires a login, and returns [ErrTooManyShares] if the DKEK is already complete.
+	// The caller still owns share and must wipe it.
 	ImportShare(ctx context.Context, share *Secret) (DKEKStatus, error)
-	// DKEK reports how many shares were imported and, once none is missing, the KCV. Needs a
-	// login.
+	// DKEK reports how many shares are expected and missing and, once none is missing, the KCV.
+	// It requires a login.
 	DKEK(ctx context.Context) (DKEKStatus, error)
 
-	// Generate makes a key in an empty slot. Errors: ErrSlotUsed, ErrSharesMissing, ErrFull,
-	// ErrUnsupported.
+	// Generate generates a key in an empty slot. Its errors include [ErrSlotUsed], [ErrSharesMissing],
+	// [ErrFull] and [ErrUnsupported].
 	Generate(ctx context.Context, slot Slot, keyType KeyType, attributes Attributes) (Object, error)
-	// List returns every object, in slot order, as read from the device itself: its keys, and what
-	// other programs keep there and would lose by Initialise. On a blank device without any object
-	// it returns [ErrNotInitialised].
+	// List reads every object from the device and returns them in slot order. The result includes
+	// objects that other programs have stored and that Initialise would destroy. On a blank device
+	// without objects, List returns [ErrNotInitialised].
 	List(ctx context.Context) ([]Object, error)
 	// Delete empties a slot. If the slot is empty already, the error is [ErrNoKey].
 	Delete(ctx context.Context, slot Slot) error
 	// Wrap returns the key encrypted under the DKEK, the only form in which a private key
-	// leaves the device. kind is one of Capabilities().BlobKinds, or empty for the first; any
-	// other kind is [ErrUnsupported].
+	// leaves the device. kind must be one of Capabilities().BlobKinds, or empty to select the first
+	// of them. For any other kind, Wrap returns [ErrUnsupported].
 	Wrap(ctx context.Context, slot Slot, kind string) ([]byte, error)
-	// Unwrap puts a wrapped key into an empty slot. Errors: [ErrWrongDKEK] for a blob under
-	// another DKEK; [ErrBadBlob] for a damaged blob, or for one that visibly holds another type
-	// than attributes.Type; [ErrUnsupported] for a kind of blob that is not among
-	// Capabilities().BlobKinds; *[ClashError] if the device cannot hold the key together with
-	// another one. After these errors, no key stays in the slot. The caller must check that the
-	// returned public key is the expected one, and let the key prove it.
+	// Unwrap imports a wrapped key into an empty slot. The caller must check that the returned public
+	// key is the expected one, and test it with an operation on the imported key.
+	//
+	// The slot remains empty after these errors:
+	//
+	//   - [ErrWrongDKEK]: the blob was wrapped under a different DKEK.
+	//   - [ErrBadBlob]: the blob is damaged, or the driver can tell that its type is not attributes.Type.
+	//   - [ErrUnsupported]: the blob's kind is not among Capabilities().BlobKinds.
+	//   - *[ClashError]: the key conflicts with another key in the device.
 	Unwrap(ctx context.Context, slot Slot, blob []byte, attributes Attributes) (Object, error)
-	// Sync returns when all earlier changes are durable. Devices that store before they answer
-	// return at once.
+	// Sync waits until all earlier changes are durable. It returns immediately on a device that
+	// persists each change before it responds.
 	Sync(ctx context.Context) error
 
-	// Sign signs a digest (RSA, ECDSA) or a message (Ed25519, ML-DSA). RSA signatures
-	// have the modulus' length, ECDSA ones are ASN.1 DER, Ed25519 ones 64 bytes. With an HMAC key
-	// it returns the HMAC of a message of up to Capabilities().MaxCMAC bytes.
+	// Sign signs a digest (RSA, ECDSA) or a message (Ed25519, ML-DSA). An RSA signature is as long as
+	// the modulus, an ECDSA signature is in ASN.1 DER, and an Ed25519 signature has 64 bytes. With an
+	// HMAC key, Sign returns the HMAC of a message of up to Capabilities().MaxCMAC bytes.
 	Sign(ctx context.Context, slot Slot, input []byte, options SignOptions) ([]byte, error)
 	// Decrypt decrypts with an RSA key. If the decryption fails, the error is [ErrDecryption]
-	// and does not say why.
+	// and does not reveal the cause.
 	Decrypt(ctx context.Context, slot Slot, ciphertext []byte, options DecryptOptions) ([]byte, error)
-	// ECDH agrees with a peer's public key on the key's own curve. peer is an uncompressed
-	// point, 04 || X || Y. The result is the X coordinate of the shared point, as long as the
-	// curve's field.
+	// ECDH performs a Diffie-Hellman key agreement. peer must be an uncompressed point, 04 || X || Y,
+	// on the key's curve. The result is the X coordinate of the shared point, padded to the field size.
 	ECDH(ctx context.Context, slot Slot, peer []byte) (*Secret, error)
-	// Seal encrypts with AES-GCM and returns nonce (12, random) || ciphertext
-	// || tag (16). More than Capabilities().MaxSeal bytes is ErrTooLarge.
+	// Seal encrypts with AES-GCM and returns nonce || ciphertext || tag, with a random 12-byte nonce and
+	// a 16-byte tag. It returns [ErrTooLarge] if plaintext exceeds Capabilities().MaxSeal bytes.
 	Seal(ctx context.Context, slot Slot, plaintext, additional []byte) ([]byte, error)
-	// Open reverses Seal; a wrong tag is [ErrDecryption].
+	// Open decrypts the output of Seal. It returns [ErrDecryption] if authentication fails.
 	Open(ctx context.Context, slot Slot, sealed, additional []byte) ([]byte, error)
 	// CMAC returns the 16-byte AES-CMAC (RFC 4493, SP 800-38B) of message.
 	CMAC(ctx context.Context, slot Slot, message []byte) ([]byte, error)
-	// Random returns n bytes from the device's own generator, n up to MaxRandom.
+	// Random returns n bytes from the device's random number generator. n must not exceed [MaxRandom].
 	Random(ctx context.Context, n int) ([]byte, error)
 
-	// Login sends the user PIN once. A wrong PIN is a *[PINError] and costs a try. All methods
-	// that use keys, shares or the random generator need a login, and return [ErrNotLoggedIn]
-	// without one. That can happen at any time: the login belongs to the device, not to this
-	// handle.
+	// Login sends the user PIN once. A wrong PIN consumes one try and results in a *[PINError].
+	//
+	// All methods that use keys, shares or the random number generator require a login, and return
+	// [ErrNotLoggedIn] without one. That can happen at any time, because the login state belongs to
+	// the device and not to this handle.
 	Login(ctx context.Context, pin *Secret) error
-	// Tries reports how many wrong PINs are left, without spending one.
+	// Tries reports how many PIN attempts remain, without consuming one.
 	Tries(ctx context.Context) (PINTries, error)
 	// ChangePIN replaces the user PIN.
 	ChangePIN(ctx context.Context, old, new *Secret) error
-	// UnblockPIN uses the SO-PIN to set a new user PIN, and restores all its tries.
+	// UnblockPIN uses the SO-PIN to set a new user PIN and to reset its retry counter.
 	UnblockPIN(ctx context.Context, soPIN, new *Secret) error
 
-	// Close releases the device. Running calls may fail with ErrGone.
+	// Close releases the device. Calls in progress may fail with [ErrGone].
 	Close() error
 }
 
-// MaxRandom is the most bytes that one Random call may return.
+// MaxRandom is the maximum number of bytes that one call to Random may return.
 const MaxRandom = 64 << 10
 
-// State says whether a device is ready for use.
+// State is the initialisation state of a device.
 type State string
 
+// The states of a device.
 const (
 	Blank         State = "blank"          // never initialised, or wiped
 	SharesMissing State = "shares missing" // initialised, DKEK incomplete
@@ -227,47 +236,47 @@ const (
 	NoBackup      State = "no backup"      // initialised without shares: no key can leave it
 )
 
-// Info identifies a device.
+// Info describes a device's identity and current state.
 type Info struct {
 	Kind        string // "soft", "smartcard-hsm", "pkcs11"
-	Serial      string // permanent, printable
+	Serial      string // the permanent serial number, in printable characters
 	Label       string
 	Model       string
 	Firmware    string
 	Certificate []byte // the device's own certificate, or nil if it has none
 	State       State
-	StateHidden bool // only the device's user sees its state: State is Ready until a login
+	StateHidden bool // the true state is visible only after a login; until then, State is Ready
 	LoggedIn    bool
-	Slots       int // the most keys that fit
-	FreeSlots   int // at least this many more keys fit; -1: unknown
-	FreeBytes   int // free key memory; -1: unknown
-	HiddenKeys  int // how many keys of a token's owner the last List left out
+	Slots       int // the maximum number of keys
+	FreeSlots   int // a lower bound on the number of further keys that fit, or -1 if unknown
+	FreeBytes   int // the free key memory, or -1 if unknown
+	HiddenKeys  int // how many keys the last List omitted because they belong to the PKCS #11 token's owner
 }
 
-// Kinds of blob, which are formats of wrapped keys. A key can only move to devices that read
-// its kind of blob.
+// The blob kinds, which are the formats of wrapped keys. A key can be copied only to devices that
+// support its blob kind.
 const (
 	BlobSmartCardHSM = "smartcard-hsm"
 	BlobPKCS11       = "pkcs11"
 	BlobYubiHSM      = "yubihsm"
 )
 
-// Capabilities says what a device can do.
+// Capabilities describes what a device supports.
 type Capabilities struct {
-	// Types are the types of keys that the device holds and uses.
+	// Types lists the key types that the device can store and use.
 	Types []KeyType
-	// HeldOnly are those of Types of which no key may be made in the device: see Makes.
+	// HeldOnly is the subset of Types that must not be generated in the device. See [Capabilities.Makes].
 	HeldOnly []KeyType
 	// BlobKinds are the kinds of blob that the device reads and writes. Wrap writes the first
-	// one by default. Empty: see Wraps.
+	// one by default. The list is empty if the device cannot wrap keys.
 	BlobKinds []string
-	Combines  bool // XORs imported shares itself; otherwise its host does
-	MaxSeal   int  // largest plaintext of Seal in bytes
-	MaxCMAC   int  // largest message of CMAC in bytes
+	Combines  bool // the device XORs imported shares itself; otherwise its host does
+	MaxSeal   int  // the maximum plaintext size for Seal, in bytes
+	MaxCMAC   int  // the maximum message size for CMAC and HMAC, in bytes
 }
 
-// Wraps reports whether keys can leave the device. If not, no keys may be made there: see
-// [ErrWrapsNothing].
+// Wraps reports whether the device can export wrapped keys. If it cannot, no keys may be generated
+// in it: see [ErrWrapsNothing].
 func (c Capabilities) Wraps() bool { return len(c.BlobKinds) > 0 }
 
 // Supports reports whether the device can hold and use keys of this type.
@@ -275,9 +284,9 @@ func (c Capabilities) Supports(keyType KeyType) bool {
 	return slices.Contains(c.Types, keyType)
 }
 
-// Makes reports whether keys of this type can also be made in the device, and restored from a
-// backup. Generate refuses all others. Some devices make keys that can be guessed, and hold good
-// ones from elsewhere.
+// Makes reports whether the device can generate keys of this type and restore them from a backup.
+// Generate rejects all other types. A supported type can be excluded, because some devices generate
+// guessable keys but can safely use keys that were generated elsewhere.
 func (c Capabilities) Makes(keyType KeyType) bool {
 	return c.Supports(keyType) && !slices.Contains(c.HeldOnly, keyType)
 }
@@ -288,53 +297,52 @@ func (c Capabilities) CanHold(keyType KeyType, kind string) bool {
 	return c.Supports(keyType) && slices.Contains(c.BlobKinds, kind)
 }
 
-// InitOptions says how to initialise a device.
+// InitOptions holds the parameters for initialising a device.
 type InitOptions struct {
 	Label  string  // up to 32 bytes
 	SOPIN  *Secret // 8 bytes, or the 16 hexadecimal digits that encode them
-	PIN    *Secret // see CheckPIN
-	Tries  int     // wrong PINs until blocked, 1 to 10, or fewer for a short PIN; 0 is 3
-	Shares int     // how many shares make the DKEK, 1 to 255
+	PIN    *Secret // the new user PIN; see CheckPIN for its format
+	Tries  int     // wrong PINs until the PIN is blocked: 1 to 10, or fewer for a short PIN; 0 means 3
+	Shares int     // the number of shares that form the DKEK, 1 to 255
 }
 
-// DKEKStatus says how many shares of a DKEK are there.
+// DKEKStatus describes the progress of importing a DKEK.
 type DKEKStatus struct {
-	Shares  int // expected in all; 0: the device makes no backups
-	Missing int
+	Shares  int // the total number of shares expected, or 0 if the device makes no backups
+	Missing int // the number of shares that have yet to be imported
 	KCV     KCV // zero until Missing is 0
 }
 
-// Attributes are what a device stores with a key for its host.
+// Attributes holds the metadata that a device stores with a key, and hints for Unwrap.
 type Attributes struct {
-	// Label is for people, up to MaxLabel bytes.
+	// Label is a human-readable name of up to [MaxLabel] bytes.
 	Label string
-	// Tag is for the host, up to MaxTag bytes, stored as given.
+	// Tag is an opaque value of up to [MaxTag] bytes, which the device stores unchanged for the host.
 	Tag []byte
-	// Type tells Unwrap which type of key a blob holds; empty if the host does not know. A
-	// device may have no other way to tell AES-192 from AES-256, since their blobs have the
-	// same length. Generate ignores Type, and an Object has it empty.
+	// Type is the type of the key in a blob passed to Unwrap, or empty if the host does not know it. A
+	// device may have no other way to distinguish AES-192 from AES-256, since their blobs have the
+	// same length. Generate ignores this field, and it is empty in an [Object].
 	Type KeyType
-	// Expected tells Unwrap which public key the blob should have; nil if the host does not know. A
-	// device may have no other way to learn an RSA key's exponent. A driver returns it only after it
-	// has verified it. Generate ignores Expected, and an Object has it nil.
+	// Expected is the public key of a blob passed to Unwrap, or nil if the host does not know it. A
+	// device may have no other way to learn an RSA key's exponent. A driver verifies this key before
+	// returning it as Object.Public. Generate ignores this field, and it is nil in an [Object].
 	Expected crypto.PublicKey
 }
 
-// Limits of Attributes, in bytes.
+// The maximum lengths of the label and the tag in [Attributes], in bytes.
 const (
 	MaxLabel = 64
 	MaxTag   = 40
 )
 
-// Object is one key as the device lists it, or another object, such as a certificate.
+// Object describes a key or another object in a device, such as a certificate.
 type Object struct {
 	Slot Slot
-	// Type is one of [KeyTypes]. If an object has none of these types, it cannot be used here. Then
-	// Type is what the device calls it, such as "certificate" or "rsa-1536", or empty, and its
-	// Family is empty.
+	// Type is one of [KeyTypes] for a usable key. For any other object, Type is either empty or the
+	// device's own description, such as "certificate" or "rsa-1536", and Type.Family() is empty.
 	Type KeyType
-	// Public is *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of filippo.io/mldsa;
-	// nil for a symmetric key, and if the device did not keep the public key.
+	// Public is an *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey (filippo.io/mldsa).
+	// It is nil for a symmetric key, or if the device did not store the public key.
 	Public crypto.PublicKey
 	Attributes
 	// ID is the key's CKA_ID. List and Peek set it for the keys of other programs in a card or a PKCS #11 token, and
@@ -363,34 +371,35 @@ type Scheme string
 const (
 	ECDSA    Scheme = "ecdsa"
 	EdDSA    Scheme = "ed25519"
-	MLDSA    Scheme = "mldsa" // pure and hedged, with an empty context
+	MLDSA    Scheme = "mldsa" // pure ML-DSA in the hedged (randomised) variant, with an empty context
 	HMAC     Scheme = "hmac"
 	PKCS1v15 Scheme = "pkcs1v15" // RSASSA-PKCS1-v1_5 and RSAES-PKCS1-v1_5
 	PSS      Scheme = "pss"      // salt as long as the hash, MGF1 with the same hash
 	OAEP     Scheme = "oaep"     // MGF1 with the same hash
 )
 
-// SignOptions says how Sign signs.
+// SignOptions selects the signature scheme and hash function for Sign.
 type SignOptions struct {
 	Scheme Scheme
-	// Hash is the hash that made the digest. Its size must be that of the input. Zero for
-	// Ed25519 and ML-DSA, and for PKCS1v15 over an input without DigestInfo. For HMAC it is the
-	// hash that the device applies to the message.
+	// Hash is the hash function that produced the digest, and its size must match the input. It is zero
+	// for Ed25519 and ML-DSA, and for PKCS1v15 over an input without DigestInfo. For HMAC, it is the
+	// hash function that the device applies to the message.
 	Hash crypto.Hash
 }
 
-// DecryptOptions says how Decrypt decrypts.
+// DecryptOptions selects the padding scheme for Decrypt.
 type DecryptOptions struct {
 	Scheme Scheme      // PKCS1v15 or OAEP
-	Hash   crypto.Hash // of OAEP
-	Label  []byte      // of OAEP
+	Hash   crypto.Hash // the OAEP hash function
+	Label  []byte      // the OAEP label
 }
 
-// PINTries says how many wrong PINs are left.
+// PINTries holds the retry counters of the user PIN and the SO-PIN. A correct user PIN always resets
+// its counter, but a correct SO-PIN does not do so on every device.
 type PINTries struct {
-	User, SO       int // left; -1: unknown
-	UserMax, SOMax int // maximum; -1: unknown. A right PIN always restores User, but not always SO
-	// UserRight and SORight are for devices that do not count tries. True: the device reports
-	// no wrong PIN since the last right one.
+	User, SO       int // the remaining tries, or -1 if unknown
+	UserMax, SOMax int // the maximum number of tries, or -1 if unknown
+	// UserRight and SORight are for devices that report no counters. Each is true if the device
+	// reports that no wrong PIN has been entered since the last correct one.
 	UserRight, SORight bool
 }

@@ -7,13 +7,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// Reasons why a device operation failed, for callers to act on. Test with errors.Is; drivers
-// return them inside an *[Error].
+// These errors are the causes of a failed device operation that callers can act on. Drivers wrap
+// them in an *[Error], so test for them with [errors.Is].
 var (
 	ErrNotLoggedIn    = errors.New("not logged in")
 	ErrPINBlocked     = errors.New("PIN is blocked: unblock it with the SO-PIN")
-	ErrSOPINBlocked   = error(soPINBlockedError{})                   // also an ErrPINBlocked
-	ErrBadPINFormat   = errors.New("PIN has a wrong length or form") // the detail says which is right
+	ErrSOPINBlocked   = error(soPINBlockedError{})                   // also matches ErrPINBlocked
+	ErrBadPINFormat   = errors.New("PIN has a wrong length or form") // the detail describes the valid format
 	ErrNotInitialised = errors.New("device is not initialised")
 	ErrSharesMissing  = errors.New("DKEK is incomplete: shares are missing")
 	ErrTooManyShares  = errors.New("DKEK is complete: no more shares are taken")
@@ -23,7 +23,7 @@ var (
 	ErrBadSlot        = errors.New("no such slot")
 	ErrFull           = errors.New("device is full")
 	ErrUnsupported    = errors.New("device cannot do this")
-	ErrWrapsNothing   = error(wrapsNothingError{}) // also an ErrUnsupported; initialising does not help
+	ErrWrapsNothing   = error(wrapsNothingError{}) // also matches ErrUnsupported; initialising does not help
 	ErrWrongState     = errors.New("device does not allow this in its current state")
 	ErrWrongDKEK      = errors.New("blob was wrapped under another DKEK")
 	ErrBadBlob        = errors.New("blob is damaged")
@@ -39,12 +39,12 @@ var (
 	ErrNoSecret = errors.New("a secret of the device is missing")
 )
 
-// Error is a failed operation of a device with a known outcome: nothing was done.
+// Error describes a failed device operation whose outcome is known: the operation was not performed.
 type Error struct {
-	Op     string // "sign", "unwrap"
-	Device string // kind and serial: "soft DKEY00000012"
-	Err    error  // one of the errors above, a *PINError, or both
-	Detail string // for people; never a secret
+	Op     string // the operation, such as "sign" or "unwrap"
+	Device string // the device's kind and serial number, such as "soft DKEY00000012"
+	Err    error  // the cause, such as one of this package's Err values, a *PINError, or both
+	Detail string // a human-readable explanation, which never contains a secret
 }
 
 func (e *Error) Error() string {
@@ -57,10 +57,10 @@ func (e *Error) Error() string {
 
 func (e *Error) Unwrap() error { return e.Err }
 
-// PINError means that the device rejected a PIN. It has the number of tries left.
+// PINError means that the device rejected a wrong PIN.
 type PINError struct {
-	SO   bool // the SO-PIN, not the user PIN
-	Left int  // -1: unknown
+	SO   bool // true for the SO-PIN, false for the user PIN
+	Left int  // the remaining tries, or -1 if unknown
 }
 
 func (e *PINError) Error() string {
@@ -74,21 +74,21 @@ func (e *PINError) Error() string {
 	return fmt.Sprintf("wrong %s: %s left", name, words.Count(e.Left, "try", "tries"))
 }
 
-// Is makes a rejection that used up the last try also an ErrPINBlocked and, for the SO-PIN, an
-// ErrSOPINBlocked.
+// Is reports whether e matches target. If no tries are left, e matches [ErrPINBlocked] and, for the
+// SO-PIN, also [ErrSOPINBlocked].
 func (e *PINError) Is(target error) bool {
 	return e.Left == 0 && (target == ErrPINBlocked || e.SO && target == ErrSOPINBlocked)
 }
 
-// ClashError means that a device cannot hold a key as long as it holds the one in Slot. In a YubiHSM,
-// a key has the same object number as in the device that made it, and another key may have it too.
+// ClashError means that a key cannot be imported because it conflicts with the key in Slot. In a YubiHSM,
+// a key retains the object number from the device that generated it, so two keys can have the same number.
 type ClashError struct{ Slot Slot }
 
 func (e *ClashError) Error() string {
 	return fmt.Sprintf("the key in slot %d has the same object number", e.Slot)
 }
 
-// wrapsNothingError is the type of ErrWrapsNothing.
+// wrapsNothingError is the type of [ErrWrapsNothing], which means that a device cannot wrap keys.
 type wrapsNothingError struct{}
 
 func (wrapsNothingError) Error() string {
@@ -98,7 +98,7 @@ func (wrapsNothingError) Error() string {
 
 func (wrapsNothingError) Is(target error) bool { return target == ErrUnsupported }
 
-// soPINBlockedError is the type of ErrSOPINBlocked.
+// soPINBlockedError is the type of [ErrSOPINBlocked].
 type soPINBlockedError struct{}
 
 func (soPINBlockedError) Error() string {

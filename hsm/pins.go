@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Lengths of a user PIN, in bytes, unless the device has [PINRules].
+// The minimum and maximum length of a user PIN in bytes, unless the device implements [PINRules].
 const (
 	MinPIN = 6
 	MaxPIN = 15
@@ -43,19 +43,19 @@ func decodeSOPIN(soPIN *Secret) *Secret {
 	return nil
 }
 
-// PINRules is a Device with rules of its own for the form of PINs. The rules of all other
-// devices are [MinPIN] and [MaxPIN] for a user PIN, and [SOPINBytes] for an SO-PIN.
+// PINRules is a [Device] that has its own rules for the format of PINs. On other devices, a user PIN
+// must have [MinPIN] to [MaxPIN] bytes, and an SO-PIN must be in a form that [SOPINBytes] accepts.
 type PINRules interface {
-	// CheckPIN returns nil for a user PIN that the device can have, or else an error that wraps
-	// [ErrBadPINFormat] and says what the device accepts. It sends nothing.
+	// CheckPIN validates the format of a user PIN without sending it. For an invalid PIN, it returns
+	// an error that wraps [ErrBadPINFormat] and describes what the device accepts.
 	CheckPIN(pin *Secret) error
-	// CheckSOPIN is CheckPIN for an SO-PIN.
+	// CheckSOPIN is like CheckPIN, but validates an SO-PIN.
 	CheckSOPIN(soPIN *Secret) error
 }
 
-// CheckPIN returns the reason why Initialise would refuse a user PIN, as far as it is known
-// without sending the PIN: [ErrBadPINFormat], by the device's [PINRules], or [ErrDefaultPIN] for
-// a device of [RefuseDefaultPINs].
+// CheckPIN returns an error if Initialise would reject a user PIN, as far as that is known without
+// sending it. The error matches [ErrBadPINFormat] if the format is invalid (see [PINRules]). A device
+// wrapped by [RefuseDefaultPINs] can also cause [ErrDefaultPIN].
 func CheckPIN(device Device, pin *Secret) error {
 	if rules, ok := device.(PINRules); ok {
 		return rules.CheckPIN(pin)
@@ -66,8 +66,8 @@ func CheckPIN(device Device, pin *Secret) error {
 	return nil
 }
 
-// CheckSOPIN is CheckPIN for an SO-PIN. It does not check whether the SO-PIN is the device's
-// own.
+// CheckSOPIN is like [CheckPIN], but validates an SO-PIN. It does not check that soPIN is the
+// device's current SO-PIN.
 func CheckSOPIN(device Device, soPIN *Secret) error {
 	if rules, ok := device.(PINRules); ok {
 		return rules.CheckSOPIN(soPIN)
@@ -80,19 +80,21 @@ func CheckSOPIN(device Device, soPIN *Secret) error {
 	return nil
 }
 
-// NeedsSOPIN reports whether Initialise needs an SO-PIN. A token that its owner has initialised
-// needs none: it keeps its PIN.
+// NeedsSOPIN reports whether Initialise requires an SO-PIN. A PKCS #11 token that its owner has
+// initialised requires none, because it retains its PIN.
 func NeedsSOPIN(device Device) bool { return CheckSOPIN(device, nil) != nil }
 
-// sendWithFallback sends a PIN. If the device rejects it, and the PIN's file had a byte-order mark or
-// blanks, it sends the PIN with them, as they are part of PINs that the first release has set. It
-// leaves one try.
+// sendWithFallback calls send with pin. If the device rejects the PIN and its source has normalised it,
+// sendWithFallback retries once with the original bytes: a PIN set by the first release can include the
+// byte-order mark or white space of its file. It does not retry after a wrong PIN if the device reports
+// fewer than two remaining tries.
 func sendWithFallback(pin *Secret, send func(*Secret) error) error {
 	err := send(pin)
 	untrimmed := secret.Alternatives(pin)
 	if err == nil || len(untrimmed) == 0 {
 		return err
 	}
+
 	var pinErr *PINError
 	badFormat := errors.Is(err, ErrBadPINFormat)
 	if !badFormat && (!errors.As(err, &pinErr) || pinErr.Left == 0 || pinErr.Left == 1) {
@@ -100,7 +102,7 @@ func sendWithFallback(pin *Secret, send func(*Secret) error) error {
 	}
 	retryErr := send(untrimmed[0])
 	if errors.Is(retryErr, ErrBadPINFormat) {
-		return err
+		return err // the original bytes are not a valid PIN, so the first error is the relevant one
 	}
 	return retryErr
 }

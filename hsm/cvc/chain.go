@@ -14,20 +14,20 @@ import (
 	"github.com/ProtonMail/go-crypto/brainpool"
 )
 
-// maxChain is the most certificates in a card's file. The vendor's cards have two.
+// maxChain is the maximum number of certificates in a card's chain. The vendor's cards have two.
 const maxChain = 8
 
-// Role is the place of a certificate's holder in a chain. It is zero if the certificate names none.
+// Role is the position of a certificate's holder in a chain. It is zero if the certificate specifies no role.
 type Role byte
 
-// The roles. Each is one more than its two bits in a certificate.
+// The roles. A certificate encodes a role in two bits. Each constant is that value plus one, so that zero means none.
 const (
 	RoleDevice Role = 1
 	RoleIssuer Role = 3
 	RoleRoot   Role = 4
 )
 
-// oidAuthorisation is 1.3.6.1.4.1.24991.3.1.1, the type of authorization template that SmartCard-HSMs have.
+// oidAuthorisation is 1.3.6.1.4.1.24991.3.1.1, which identifies the authorisation template of SmartCard-HSMs.
 const oidAuthorisation = "\x2B\x06\x01\x04\x01\x81\xC3\x1F\x03\x01\x01"
 
 func (r Role) marshalAuthorisation() []byte {
@@ -44,8 +44,8 @@ func parseRole(authorisation []byte) Role {
 
 // Root is a vendor's root certificate, which the caller trusts.
 type Root struct {
-	Name   string            // the holder
-	SHA256 [sha256.Size]byte // of the certificate
+	Name   string            // the holder reference
+	SHA256 [sha256.Size]byte // the fingerprint of the certificate
 	key    *ecdsa.PublicKey
 }
 
@@ -64,6 +64,7 @@ func ParseRoot(data []byte) (*Root, error) {
 	case len(bytes.TrimSpace(rest)) > 0:
 		return nil, fmt.Errorf("%w: %d bytes after the root certificate", ErrMalformed, len(rest))
 	}
+
 	key, err := c.signingKey(nil)
 	if err != nil {
 		return nil, err
@@ -77,9 +78,9 @@ func ParseRoot(data []byte) (*Root, error) {
 // ForTests reports whether the root's name has the country code UT, which test roots use.
 func (r *Root) ForTests() bool { return strings.HasPrefix(r.Name, "UT") }
 
-// Verify is [CheckStatement], and also checks that chain leads from the card to this root: each
-// certificate is signed by the next, the first is that of a device, and the others are those of
-// authorities. It also returns [ErrUntrusted].
+// Verify is like [CheckStatement], but also verifies that chain leads from the card to this root. Each
+// certificate must be signed by the next one or, at the top, by the root. The first must certify a device,
+// and the others must certify authorities. Otherwise Verify returns [ErrUntrusted].
 func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 	path, err := parseChain(chain)
 	if err != nil {
@@ -90,6 +91,8 @@ func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 		return Statement{}, fmt.Errorf("%w: the card's certificates lead to %s, and the root is %s",
 			ErrUntrusted, path[len(path)-1].Authority, r.Name)
 	}
+
+	// Walk down from the root. name and key belong to the issuer of c and, after the loop, to the card.
 	name, key, issuers := r.Name, r.key, make([]string, top+1)
 	for i, c := range slices.Backward(path[:top+1]) {
 		switch {
@@ -105,6 +108,7 @@ func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 		}
 		issuers[i], name = name, c.Holder
 	}
+
 	checked, err := checkStatement(statement, name, key)
 	if err == nil {
 		checked.Issuers = issuers
@@ -112,8 +116,8 @@ func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 	return checked, err
 }
 
-// parseChain returns the certificates in file 2F02, at least one. It skips requests, with which
-// the file of some cards begins, and padding at the end.
+// parseChain parses file 2F02, in which a card stores its certificate chain. On success it returns at least one
+// certificate. It skips requests, with which the file begins on some cards, and trailing padding (00 or FF).
 func parseChain(file []byte) ([]*Certificate, error) {
 	var chain []*Certificate
 	for len(file) > 0 && file[0] != 0 && file[0] != 0xFF {
@@ -122,7 +126,8 @@ func parseChain(file []byte) ([]*Certificate, error) {
 			continue
 		}
 		if err != nil || element.Tag != tagCertificate || len(chain) == maxChain {
-			return nil, fmt.Errorf("%w: the card's chain is not a list of at most %d certificates", ErrMalformed, maxChain)
+			return nil, fmt.Errorf("%w: the card's chain is not a list of at most %d certificates",
+				ErrMalformed, maxChain)
 		}
 		c, err := parseCertificate(element.Value)
 		if err != nil {
@@ -136,17 +141,18 @@ func parseChain(file []byte) ([]*Certificate, error) {
 	return chain, nil
 }
 
-// signingKey returns the key of a certificate in a chain. A certificate without a curve has that of
-// its issuer. If that is unknown (nil), the curve is the one on which the point lies.
+// signingKey returns the public key of a certificate in a chain. If the certificate omits its curve, the key is on
+// inherited, the issuer's curve. If inherited is nil too, signingKey selects the curve on which the point lies.
 func (c *Certificate) signingKey(inherited elliptic.Curve) (*ecdsa.PublicKey, error) {
 	fields, _ := Split(c.key)
 	if oid, _ := Find(fields, tagOID); string(oid) != oidECDSA {
 		return nil, fmt.Errorf("%w: %s does not sign with ECDSA and SHA-256", ErrUnsupported, c.Holder)
 	}
 	curves := []elliptic.Curve{elliptic.P256(), elliptic.P384(), elliptic.P521()}
-	if !fips140.Enforced() { // crypto/ecdsa would panic
+	if !fips140.Enforced() { // in FIPS-only mode, crypto/ecdsa panics on Brainpool curves
 		curves = append(curves, brainpool.P256r1(), brainpool.P384r1(), brainpool.P512r1())
 	}
+
 	point, _ := Find(fields, tagPoint)
 	prime, explicit := Find(fields, tagPrime)
 	if !explicit && inherited != nil {

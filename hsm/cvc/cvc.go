@@ -1,18 +1,21 @@
 // Package cvc reads and writes the card verifiable certificates and certificate requests of BSI TR-03110,
-// as a SmartCard-HSM uses them. It also has the BER-TLV in which they and the card's commands are encoded.
-// It handles bytes only, and uses no card. It is for the card driver, its emulator and the code that
+// as a SmartCard-HSM uses them. It also implements BER-TLV, the tag-length-value encoding of these and of the card's
+// commands. It does not communicate with a card. It is for the card driver, its emulator and the code that
 // verifies attestations. Its API may change in any release.
 //
-// Start with [ParseRequest] for the answer of a card that made a key pair, or with [Parse] for a
-// card's file. [Template] writes certificates and requests. [CheckStatement] checks that a card
-// signed its answer, and [Root.Verify] also that a vendor certified the card.
+// When a card generates a key pair, it responds with an authenticated request: a certificate request that is signed
+// by the new key and carries an outer signature by the card's own key. This package also calls it a statement.
 //
-// Guaranteed: a public key that was read lies on a supported curve with exactly that
-// curve's parameters, or is an RSA key of 1024 to 4096 bits. [Certificate.Check] verifies
-// a signature over exactly the bytes that were read. Only [Root.Verify] establishes who
-// signed. Validity dates and revocation are not checked. Everything may be called concurrently.
+// Start with [ParseRequest] for such a response, or with [Parse] for a file on the card. [Template] encodes
+// certificates and requests. [CheckStatement] verifies that a card signed its response, and [Root.Verify] also
+// verifies that a vendor certified the card.
 //
-//	request, err := cvc.ParseRequest(answer)
+// A parsed public key either lies on a supported curve and has that curve's domain parameters, or is an RSA key of
+// 1024 to 4096 bits. [Certificate.Check] verifies a signature over exactly the bytes that were parsed. Only
+// [Root.Verify] authenticates the signer. Validity dates and revocation are not checked. All functions and methods
+// are safe for concurrent use.
+//
+//	request, err := cvc.ParseRequest(response)
 //	err = request.Check(request.Public) // checks that the new key signed the request
 package cvc
 
@@ -35,37 +38,36 @@ const (
 	tagAuthority     = 0x42
 	tagPublicKey     = 0x7F49
 	tagHolder        = 0x5F20
-	tagAuthorisation = 0x7F4C // the holder's authorization template
-	tagRole          = 0x53   // in tagAuthorisation
+	tagAuthorisation = 0x7F4C // the certificate holder authorisation template
+	tagRole          = 0x53   // nested in tagAuthorisation
 	tagEffective     = 0x5F25
 	tagExpires       = 0x5F24
 	tagSignature     = 0x5F37
 )
 
-// MaxReference is the longest authority or holder reference, in bytes. TR-03110 allows 16, but
-// some SmartCard-HSMs were made with longer holders.
+// MaxReference is the maximum length in bytes of a reference, which is the name of an authority (issuer) or
+// a holder (subject). TR-03110 allows 16 bytes, but some SmartCard-HSMs have longer holder references.
 const MaxReference = 20
 
 var (
-	// ErrMalformed means that the layout is not that of the format, or that the parts of a
-	// key do not belong together.
+	// ErrMalformed means that the encoding is invalid, or that the components of a key are inconsistent.
 	ErrMalformed = errors.New("cvc: malformed")
-	// ErrUnsupported means that the key has another curve or size than this package reads.
+	// ErrUnsupported means that a key's algorithm, curve or size is not supported.
 	ErrUnsupported = errors.New("cvc: not supported")
-	// ErrSignature means that a signature is wrong.
+	// ErrSignature means that a signature is invalid.
 	ErrSignature = errors.New("cvc: the signature does not verify")
-	// ErrNotAttested means that a request has no outer signature, or names another signer than the card.
+	// ErrNotAttested means that a request has no outer signature, or names a signer other than the card.
 	ErrNotAttested = errors.New("cvc: not a statement of this card")
-	// ErrUntrusted means that the certificates of a card do not lead to the root.
+	// ErrUntrusted means that a card's certificates do not form a valid chain to the root.
 	ErrUntrusted = errors.New("cvc: the root does not certify this card")
 )
 
 // Certificate is a parsed certificate or request.
 type Certificate struct {
-	Authority string // the issuer: country, name, 5 characters of number
+	Authority string // the issuer: a country code, a name and a 5-character sequence number
 	Holder    string // the owner of the key, in the same form
-	// Public is *rsa.PublicKey or *ecdsa.PublicKey. It is nil if the certificate leaves out the
-	// curve, as certificates below that of a root do. A request always has it.
+	// Public is an *rsa.PublicKey or *ecdsa.PublicKey. It is nil if the certificate omits the curve
+	// parameters, as certificates below the root do. [ParseRequest] always sets it.
 	Public crypto.PublicKey
 
 	body      []byte // the signed bytes
@@ -74,10 +76,11 @@ type Certificate struct {
 	role      Role
 }
 
-// Parse reads the certificate (tag 7F21) or authenticated request (tag 67) at the start of data,
-// and returns it with the rest of data. A card may keep several in one file. The Certificate keeps
-// no reference to data. Parse does not check the outer signature of a request, which the device
-// that made the key adds.
+// Parse parses the certificate (tag 7F21) or authenticated request (tag 67) at the start of data.
+// It also returns the rest of data, because a card may store several of them in one file. The
+// Certificate does not alias data.
+//
+// Parse verifies no signatures, and ignores the outer signature that a device adds to a request.
 func Parse(data []byte) (*Certificate, []byte, error) {
 	element, rest, err := Take(data)
 	if err != nil {
@@ -91,6 +94,7 @@ func Parse(data []byte) (*Certificate, []byte, error) {
 	if element.Tag != tagCertificate {
 		return nil, nil, fmt.Errorf("%w: tag %X is not that of a certificate or request", ErrMalformed, element.Tag)
 	}
+
 	c, err := parseCertificate(element.Value)
 	if err == nil && !omitsCurve(c.key) {
 		c.Public, err = ParsePublic(c.key)
@@ -101,7 +105,7 @@ func Parse(data []byte) (*Certificate, []byte, error) {
 	return c, rest, nil
 }
 
-// ParseCertificate is Parse for a certificate only.
+// ParseCertificate is like [Parse], but rejects an authenticated request.
 func ParseCertificate(data []byte) (*Certificate, []byte, error) {
 	if element, _, err := Take(data); err == nil && element.Tag != tagCertificate {
 		return nil, nil, fmt.Errorf("%w: tag %X is not that of a certificate", ErrMalformed, element.Tag)
@@ -109,8 +113,8 @@ func ParseCertificate(data []byte) (*Certificate, []byte, error) {
 	return Parse(data)
 }
 
-// ParseRequest is Parse for a request, which may lack the outer signature (tag 7F21). It has a
-// public key, and nothing may follow it in data.
+// ParseRequest parses a request with an outer signature (tag 67) or without one (tag 7F21). Unlike
+// [Parse], it rejects trailing data and a public key that omits its curve.
 func ParseRequest(data []byte) (*Certificate, error) {
 	c, rest, err := Parse(data)
 	switch {
@@ -137,6 +141,7 @@ func parseCertificate(value []byte) (*Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := &Certificate{body: clone(parts[0].Whole), signature: clone(parts[1].Value)}
 	if _, found := Find(fields, tagPublicKey); !found {
 		return nil, fmt.Errorf("%w: no public key", ErrMalformed)
@@ -151,7 +156,7 @@ func parseCertificate(value []byte) (*Certificate, error) {
 			c.key = clone(f.Value)
 		case tagAuthorisation:
 			c.role = parseRole(f.Value)
-		default: // dates and extensions: covered by the signature, not read
+		default: // dates and extensions are covered by the signature, but are not parsed
 		}
 		if err != nil {
 			return nil, err
@@ -160,6 +165,7 @@ func parseCertificate(value []byte) (*Certificate, error) {
 	return c, nil
 }
 
+// parseReference validates the name of an authority or holder, and returns it as a string.
 func parseReference(b []byte) (string, error) {
 	if len(b) > MaxReference {
 		return "", fmt.Errorf("%w: a reference of %d bytes, at most %d", ErrMalformed, len(b), MaxReference)
@@ -172,9 +178,9 @@ func parseReference(b []byte) (string, error) {
 	return string(b), nil
 }
 
-// Check verifies that public signed this certificate. With the certificate's own key it
-// proves that the requester has the private half. Signatures are SHA-256 with ECDSA or
-// with RSA PKCS#1 v1.5.
+// Check verifies the certificate's signature with public, and returns [ErrSignature] if it is invalid.
+// Passing the certificate's own key proves that the requester possesses the private key. The signature
+// must use SHA-256 with ECDSA or with RSA PKCS #1 v1.5.
 func (c *Certificate) Check(public crypto.PublicKey) error {
 	digest := sha256.Sum256(c.body)
 	switch p := public.(type) {
@@ -183,7 +189,7 @@ func (c *Certificate) Check(public crypto.PublicKey) error {
 			return nil
 		}
 	case *ecdsa.PublicKey:
-		half := len(c.signature) / 2
+		half := len(c.signature) / 2 // the signature is r || s
 		r, s := new(big.Int).SetBytes(c.signature[:half]), new(big.Int).SetBytes(c.signature[half:])
 		if len(c.signature)%2 == 0 && ecdsa.Verify(p, digest[:], r, s) {
 			return nil

@@ -10,13 +10,13 @@ import (
 	"math/big"
 )
 
-// Object identifiers of the signatures, DER contents: id-TA-RSA-v1-5-SHA-256 and
-// id-TA-ECDSA-SHA-256 of TR-03110.
+// The object identifiers of the signature algorithms id-TA-RSA-v1-5-SHA-256 and id-TA-ECDSA-SHA-256
+// (TR-03110), in DER without the tag and length.
 const (
 	oidRSA   = "\x04\x00\x7F\x00\x07\x02\x02\x02\x01\x02"
 	oidECDSA = "\x04\x00\x7F\x00\x07\x02\x02\x02\x02\x03"
-	// Every identifier of a family is accepted: the hash and padding of a signature say
-	// nothing about the key.
+	// A public key may have any identifier with one of these prefixes. The last arc selects the hash and
+	// padding of signatures, which do not affect the key.
 	oidRSAFamily   = "\x04\x00\x7F\x00\x07\x02\x02\x02\x01"
 	oidECDSAFamily = "\x04\x00\x7F\x00\x07\x02\x02\x02\x02"
 )
@@ -24,17 +24,17 @@ const (
 // Tags in a public key.
 const (
 	tagOID      = 0x06
-	tagBits     = 0x02 // size of a modulus, in a command that makes a key
-	tagPrime    = 0x81 // prime of the field; for RSA the modulus
-	tagA        = 0x82 // for RSA the public exponent
-	tagB        = 0x83
-	tagBase     = 0x84 // 04 || X || Y
+	tagBits     = 0x02 // the modulus size, in a key generation command
+	tagPrime    = 0x81 // the prime of the field or, for RSA, the modulus
+	tagA        = 0x82 // the coefficient a or, for RSA, the public exponent
+	tagB        = 0x83 // the coefficient b
+	tagBase     = 0x84 // the generator, 04 || X || Y
 	tagOrder    = 0x85
 	tagPoint    = 0x86 // the public point, 04 || X || Y
-	tagCofactor = 0x87 // the cofactor
+	tagCofactor = 0x87
 )
 
-// omitsCurve reports whether a public key has a point, and no field to which it belongs.
+// omitsCurve reports whether an encoded public key has a point, but no prime that identifies its curve.
 func omitsCurve(value []byte) bool {
 	fields, err := Split(value)
 	_, hasPoint := Find(fields, tagPoint)
@@ -42,8 +42,8 @@ func omitsCurve(value []byte) bool {
 	return err == nil && hasPoint && !hasPrime
 }
 
-// ParsePublic reads the contents of a public key (tag 7F49): *rsa.PublicKey, or
-// *ecdsa.PublicKey with all domain parameters.
+// ParsePublic parses the contents of a public key element (tag 7F49), and returns an *rsa.PublicKey or
+// *ecdsa.PublicKey. An EC key must include its domain parameters.
 func ParsePublic(value []byte) (crypto.PublicKey, error) {
 	fields, err := Split(value)
 	if err != nil {
@@ -79,8 +79,8 @@ func parseRSA(fields []Element) (crypto.PublicKey, error) {
 	return &rsa.PublicKey{N: n, E: int(e.Int64())}, nil
 }
 
-// ParseRequestedRSA returns the size in bits of the RSA key that a command requests. It
-// refuses a public exponent other than 65537.
+// ParseRequestedRSA returns the size in bits of the RSA key that a key generation command requests. It is
+// the inverse of [RequestRSA], and rejects a public exponent other than 65537.
 func ParseRequestedRSA(value []byte) (bits int, err error) {
 	fields, err := Split(value)
 	if err != nil {
@@ -95,7 +95,7 @@ func ParseRequestedRSA(value []byte) (bits int, err error) {
 	return int(new(big.Int).SetBytes(size).Int64()), nil
 }
 
-// ParseRequestedCurve returns the curve of the key that a command requests.
+// ParseRequestedCurve returns the curve that a key generation command requests. It is the inverse of [RequestCurve].
 func ParseRequestedCurve(value []byte) (elliptic.Curve, error) {
 	fields, err := Split(value)
 	if err != nil {
@@ -115,14 +115,15 @@ func RequestRSA(bits int) []byte {
 	return Append(out, tagBits, []byte{byte(bits >> 8), byte(bits)})
 }
 
-// RequestCurve does the same for a key on a curve.
+// RequestCurve returns the contents of a public key (tag 7F49) that requests a key on curve from a card.
 func RequestCurve(curve elliptic.Curve) []byte {
 	d := domainParamsOf(curve)
 	out := d.appendTo(Append(nil, tagOID, []byte(oidECDSA)))
 	return Append(out, tagCofactor, []byte{1})
 }
 
-// marshalPublic returns the contents of a public key.
+// marshalPublic encodes the contents of a public key element. If withCurve is true, an EC key includes
+// its domain parameters.
 func marshalPublic(key crypto.PublicKey, withCurve bool) ([]byte, error) {
 	switch p := key.(type) {
 	case *rsa.PublicKey:

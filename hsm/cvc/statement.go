@@ -7,10 +7,10 @@ import (
 	"slices"
 )
 
-// sequenceDigits is the length of the number at the end of a reference.
+// sequenceDigits is the length of the sequence number at the end of a holder or authority reference.
 const sequenceDigits = 5
 
-// Statement is what a card signs when it generates a key pair.
+// Statement is the content of the attestation that a card signs when it generates a key pair.
 type Statement struct {
 	Public crypto.PublicKey // the new key: *rsa.PublicKey or *ecdsa.PublicKey
 	Device string           // the holder of the card's certificate
@@ -19,11 +19,12 @@ type Statement struct {
 	Issuers []string
 }
 
-// CheckStatement checks that statement, an authenticated request (tag 67), is signed by the key that
-// it contains and by the first certificate in chain, which is the card's file 2F02. It does not
-// check who issued that certificate: anyone can make a pair that passes. See [Root.Verify].
+// CheckStatement verifies that statement, an authenticated request (tag 67), is signed both by the key
+// that it contains and by the key of the first certificate in chain, which is the card's file 2F02.
+// It does not check who issued that certificate, so anyone can forge a statement and a chain that pass.
+// Use [Root.Verify] to authenticate the card.
 //
-// Errors: [ErrNotAttested], [ErrSignature], [ErrMalformed], [ErrUnsupported].
+// An error matches [ErrNotAttested], [ErrSignature], [ErrMalformed] or [ErrUnsupported].
 func CheckStatement(statement, chain []byte) (Statement, error) {
 	certificates, err := parseChain(chain)
 	if err != nil {
@@ -36,17 +37,20 @@ func CheckStatement(statement, chain []byte) (Statement, error) {
 	return checkStatement(statement, certificates[0].Holder, key)
 }
 
+// checkStatement verifies both signatures on statement. device and key come from the card's certificate.
 func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Statement, error) {
 	outer, err := parseOuterSignature(statement)
 	if err != nil {
 		return Statement{}, err
 	}
 	if outer.Authority != device {
-		return Statement{}, fmt.Errorf("%w: its signer is %s, and the card is %s", ErrNotAttested, outer.Authority, device)
+		return Statement{}, fmt.Errorf("%w: its signer is %s, and the card is %s",
+			ErrNotAttested, outer.Authority, device)
 	}
 	if err := outer.Check(key); err != nil {
 		return Statement{}, fmt.Errorf("%w: the card's signature on the statement", err)
 	}
+
 	request, err := ParseRequest(statement)
 	if err != nil {
 		return Statement{}, err
@@ -57,7 +61,8 @@ func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Stat
 	return Statement{Public: request.Public, Device: device, Serial: device[:len(device)-sequenceDigits]}, nil
 }
 
-// parseOuterSignature returns the signer, the signed bytes and the signature of an authenticated request.
+// parseOuterSignature returns the signer, the signed bytes and the outer signature of an authenticated
+// request. It returns them as a Certificate, so that [Certificate.Check] can verify them.
 func parseOuterSignature(statement []byte) (*Certificate, error) {
 	element, _, err := Take(statement)
 	if err != nil {
@@ -66,6 +71,8 @@ func parseOuterSignature(statement []byte) (*Certificate, error) {
 	if element.Tag == tagCertificate {
 		return nil, fmt.Errorf("%w: the request has no outer signature", ErrNotAttested)
 	}
+
+	// The parts are the inner request, the signer's reference, and a signature over those two.
 	parts, err := Split(element.Value)
 	if err != nil || element.Tag != tagRequest || len(parts) != 3 ||
 		parts[1].Tag != tagAuthority || parts[2].Tag != tagSignature {

@@ -9,20 +9,21 @@ import (
 	"math/big"
 )
 
-// Template has the fields of a certificate or request.
+// Template holds the fields from which a certificate or request is created.
 type Template struct {
-	Authority string // up to MaxReference printable characters
-	Holder    string
+	Authority string           // the issuer, in up to MaxReference printable characters
+	Holder    string           // the subject, in the same form
 	Public    crypto.PublicKey // *rsa.PublicKey or *ecdsa.PublicKey
-	// Role is zero for a request. With a role, the certificate is valid from 2020 to 2099, and
-	// only that of a root has the parameters of the curve.
+	// Role is zero for a request. A certificate with a role is valid from 2020 to 2099, and includes
+	// the curve parameters only if the role is [RoleRoot].
 	Role Role
 }
 
-// Signer signs a SHA-256 digest, RSA with PKCS#1 v1.5, ECDSA as r || s; see [Plain].
+// Signer signs a SHA-256 digest. It returns an RSA PKCS #1 v1.5 signature, or an ECDSA signature
+// encoded as r || s (see [Plain]).
 type Signer func(digest []byte) ([]byte, error)
 
-// Certificate returns the certificate (tag 7F21), signed.
+// Certificate encodes the template as a certificate (tag 7F21) and signs it with sign.
 func (t Template) Certificate(sign Signer) ([]byte, error) {
 	key, err := marshalPublic(t.Public, t.Role == 0 || t.Role == RoleRoot)
 	if err != nil {
@@ -33,21 +34,22 @@ func (t Template) Certificate(sign Signer) ([]byte, error) {
 			return nil, err
 		}
 	}
+
 	body := Append(nil, tagProfile, []byte{0})
 	body = Append(body, tagAuthority, []byte(t.Authority))
 	body = Append(body, tagPublicKey, key)
 	body = Append(body, tagHolder, []byte(t.Holder))
 	if t.Role != 0 {
 		body = Append(body, tagAuthorisation, t.Role.marshalAuthorisation())
-		body = Append(body, tagEffective, []byte{2, 0, 0, 1, 0, 1})
+		body = Append(body, tagEffective, []byte{2, 0, 0, 1, 0, 1}) // YYMMDD, one digit in each byte
 		body = Append(body, tagExpires, []byte{9, 9, 1, 2, 3, 1})
 	}
 	body = Append(nil, tagBody, body)
 	return signElement(tagCertificate, body, body, sign)
 }
 
-// Request returns an authenticated request (tag 67): the certificate that the key signed
-// for itself, with an outer signature by vouch, whose reference is voucher.
+// Request returns an authenticated request (tag 67). The new key signs the inner request through sign.
+// signOuter adds the outer signature, and outerAuthority is the reference of that signer.
 func (t Template) Request(sign Signer, outerAuthority string, signOuter Signer) ([]byte, error) {
 	inner, err := t.Certificate(sign)
 	if err != nil {
@@ -69,8 +71,8 @@ func signElement(tag uint32, content, over []byte, sign Signer) ([]byte, error) 
 	return Append(nil, tag, content, Append(nil, tagSignature, signature)), nil
 }
 
-// Plain turns an ECDSA signature in ASN.1 DER into r || s, each as long as the
-// curve's field.
+// Plain converts an ECDSA signature from ASN.1 DER to the plain format r || s, in which both numbers
+// are padded to the curve's field size.
 func Plain(curve elliptic.Curve, der []byte) ([]byte, error) {
 	var signature struct{ R, S *big.Int }
 	rest, err := asn1.Unmarshal(der, &signature)

@@ -2,22 +2,24 @@ package cvc
 
 import "fmt"
 
-// Element is one BER-TLV element. Its slices point into the input.
+// Element is one BER-TLV (tag, length, value) element. Its slices alias the input.
 type Element struct {
-	// Tag is the tag's bytes as a number: 0x42, 0x7F49.
+	// Tag holds the tag's bytes as a big-endian number, such as 0x42 or 0x7F49.
 	Tag   uint32
 	Value []byte
 	Whole []byte // tag, length and value
 }
 
-// Take reads the element at the start of data, and returns it with the rest. Tags have up
-// to 3 bytes. Lengths are definite, have up to 3 bytes, and may be longer than necessary.
-// Errors: [ErrMalformed].
+// Take parses the element at the start of data, and returns it with the remaining bytes. The tag and
+// the length field may each have up to 3 bytes. The length must be definite, but its encoding need
+// not be minimal. An error matches [ErrMalformed].
 func Take(data []byte) (Element, []byte, error) {
 	errInvalid := fmt.Errorf("%w: not BER-TLV", ErrMalformed)
 	if len(data) == 0 {
 		return Element{}, nil, errInvalid
 	}
+
+	// If the low five bits are all set, the tag continues up to a byte whose high bit is clear.
 	tag, i := uint32(data[0]), 1
 	if tag&0x1F == 0x1F {
 		for more := true; more; i++ {
@@ -30,6 +32,8 @@ func Take(data []byte) (Element, []byte, error) {
 	if i == len(data) {
 		return Element{}, nil, errInvalid
 	}
+
+	// A length below 0x80 is stored directly. Otherwise the low bits count the length bytes that follow.
 	n := int(data[i])
 	i++
 	if n >= 0x80 {
@@ -50,7 +54,7 @@ func Take(data []byte) (Element, []byte, error) {
 	return Element{Tag: tag, Value: data[i:end:end], Whole: data[:end:end]}, data[end:], nil
 }
 
-// Split reads data as a sequence of at most 64 elements.
+// Split parses data as a sequence of at most 64 elements.
 func Split(data []byte) ([]Element, error) {
 	var all []Element
 	for len(data) > 0 {
@@ -66,7 +70,7 @@ func Split(data []byte) ([]Element, error) {
 	return all, nil
 }
 
-// Find returns the value of the first element with this tag.
+// Find returns the value of the first element with the given tag, and reports whether there is one.
 func Find(elements []Element, tag uint32) ([]byte, bool) {
 	for _, e := range elements {
 		if e.Tag == tag {
@@ -76,14 +80,15 @@ func Find(elements []Element, tag uint32) ([]byte, bool) {
 	return nil, false
 }
 
-// Append appends an element with the shortest possible length field. All parts together
-// are the value, of up to 65,535 bytes.
+// Append appends an element with the shortest possible length field to out. The element's value is the
+// concatenation of parts, and must not exceed 65,535 bytes.
 func Append(out []byte, tag uint32, parts ...[]byte) []byte {
 	for shift := 16; shift >= 0; shift -= 8 {
 		if b := byte(tag >> shift); tag>>shift != 0 {
 			out = append(out, b)
 		}
 	}
+
 	n := 0
 	for _, p := range parts {
 		n += len(p)

@@ -14,11 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// file appends to a file and syncs it. It opens the path for each batch, so it follows a rotation
-// without a signal.
+// file is a [Destination] that appends to a file and syncs it. It reopens the path for each batch, so
+// log rotation needs no signal.
 type file struct {
 	path string
-	last fs.FileInfo // of the file that took the last batch; nil after an error
+	last fs.FileInfo // the file's state after the last batch; nil initially and after an error
 }
 
 func newFile(u *url.URL, opts options) (*file, error) {
@@ -31,7 +31,8 @@ func newFile(u *url.URL, opts options) (*file, error) {
 func (f *file) Send(_ context.Context, lines [][]byte) error {
 	last := f.last
 	f.last = nil
-	out, err := os.OpenFile(f.path, os.O_WRONLY|os.O_APPEND|os.O_CREATE|syscall.O_NONBLOCK, 0o600) // a pipe would block
+	// Without O_NONBLOCK, opening a named pipe would block until it has a reader.
+	out, err := os.OpenFile(f.path, os.O_WRONLY|os.O_APPEND|os.O_CREATE|syscall.O_NONBLOCK, 0o600)
 	if err != nil {
 		return err
 	}
@@ -43,6 +44,8 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 	if !info.Mode().IsRegular() {
 		return f.notRegularError()
 	}
+
+	// Terminate a partial line, which would otherwise corrupt the first record of this batch.
 	var content []byte
 	unchanged := last != nil && os.SameFile(last, info) && last.Size() == info.Size()
 	if !unchanged && f.mayEndMidLine(info.Size()) {
@@ -54,11 +57,12 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 	if err := out.Sync(); err != nil {
 		return err
 	}
-	if !unchanged { // its name may not be on the disk yet
+	if !unchanged { // the file may be new, and its directory entry not yet durable
 		if err := atomicfile.SyncDir(filepath.Dir(f.path)); err != nil {
 			return err
 		}
 	}
+
 	if info, err = out.Stat(); err != nil {
 		return err
 	}
@@ -71,7 +75,8 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 
 func (f *file) notRegularError() error { return fmt.Errorf("%s is not a regular file", f.path) }
 
-// mayEndMidLine reports whether a crash or a full disk may have left the beginning of a line.
+// mayEndMidLine reports whether the file may end with a partial line, as it can after a crash or when
+// the disk was full. It returns true if a non-empty file cannot be read.
 func (f *file) mayEndMidLine(size int64) bool {
 	if size == 0 {
 		return false

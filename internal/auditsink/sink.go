@@ -1,6 +1,7 @@
-// Package auditsink delivers lines to a file, to syslog or to a webhook. It knows nothing about their
-// content. No error or name from this package contains a token, or the path or query of a webhook,
-// which may be secret too.
+// Package auditsink delivers audit records, as opaque lines, to a file, to syslog or to a webhook.
+//
+// Start with [ParseAndAppend], which turns a URL into a [Sink]. No error or name from this package
+// contains a token, or the path or query of a webhook, which may also be secret.
 package auditsink
 
 import (
@@ -22,35 +23,36 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// Destination takes lines. Its methods must not be called concurrently.
+// A Destination receives batches of lines. Its methods must not be called concurrently.
 type Destination interface {
-	// Send returns nil when all lines have arrived, as far as the kind of destination can tell. After
-	// an error any part of them may have arrived. The lines have no line ends.
+	// Send delivers lines, which must not include line terminators. It returns nil once all of them have
+	// arrived, as far as the protocol can confirm that. After an error, any part of them may have arrived.
 	Send(ctx context.Context, lines [][]byte) error
-	// Check reads the files that Send needs. It sends nothing.
+	// Check checks the local files that Send needs. It sends nothing.
 	Check(ctx context.Context) error
-	// Close ends the connection, if there is one.
+	// Close closes the connection, if there is one.
 	Close()
 }
 
 // Sink is a destination and its settings.
 type Sink struct {
 	Destination
-	// Name is for people and for metrics.
+	// Name identifies the sink in messages and metrics.
 	Name string
 	// Kind is the scheme of the URL. Nodes report it, so fsm.MemberSettings must accept every kind.
 	Kind string
-	// ID is the same as long as the address is, whatever the options are.
-	ID       string
+	// ID is a hash of the sink's address. It does not depend on the options.
+	ID string
+	// Required is true if operations must wait until the sink has received their records.
 	Required bool
-	// Dir is that of a file; it is empty for other destinations.
+	// Dir is the directory of a file sink. It is empty for other destinations.
 	Dir string
 }
 
 const urlForms = "file:/PATH, syslog:, syslog:/SOCKET, syslog+tls://HOST, syslog+tcp://HOST, syslog+udp://HOST or https://HOST/PATH"
 
-// ParseAndAppend reads the URL of a sink and appends the sink to a list. It opens nothing. host is what syslog
-// messages name as their origin.
+// ParseAndAppend parses text as the URL of a sink and appends the sink to sinks. It opens no file or
+// connection, and rejects a duplicate address. host is the origin that remote syslog messages report.
 func ParseAndAppend(sinks []*Sink, text string, required bool, host string) ([]*Sink, error) {
 	s, err := parse(text, required, host)
 	if err != nil {
@@ -59,6 +61,8 @@ func ParseAndAppend(sinks []*Sink, text string, required bool, host string) ([]*
 	if slices.ContainsFunc(sinks, func(other *Sink) bool { return other.ID == s.ID }) {
 		return nil, fmt.Errorf("%s is named twice", s.Name)
 	}
+
+	// Webhooks that differ only in their path or query have the same name, so number them.
 	for name, n := s.Name, 2; slices.ContainsFunc(sinks, func(other *Sink) bool { return other.Name == s.Name }); n++ {
 		s.Name = fmt.Sprintf("%s (%d)", name, n)
 	}
@@ -78,6 +82,7 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := &Sink{Required: required, Kind: u.Scheme, Name: u.Scheme + "://" + u.Host}
 	switch u.Scheme {
 	case "file":
@@ -96,6 +101,8 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	case required && u.Scheme == "syslog+udp":
 		return nil, fmt.Errorf("%s cannot be required, because UDP does not tell whether a record has arrived: use syslog+tls, or make it best effort", s.Name)
 	}
+
+	// The name is the normalised address, except that a webhook's name omits the path and query.
 	if _, isWebhook := s.Destination.(*webhook); !isWebhook {
 		address = s.Name
 	}
@@ -103,7 +110,7 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	return s, nil
 }
 
-// options are what follows the # in a URL: NAME=VALUE, with & between them.
+// options holds the NAME=VALUE pairs in the fragment of a sink's URL, where they are separated by &.
 type options map[string]string
 
 func parseOptions(fragment string) (options, error) {
@@ -119,7 +126,8 @@ func parseOptions(fragment string) (options, error) {
 	return opts, nil
 }
 
-// rejectUnknown refuses other options. It does not repeat them: one may be a token.
+// rejectUnknown returns an error if o has an option that is not in known. The error does not quote the
+// option, which may be a misplaced token.
 func (o options) rejectUnknown(known ...string) error {
 	for name := range o {
 		if len(known) == 0 {
@@ -142,7 +150,8 @@ func checkHost(u *url.URL) error {
 	return nil
 }
 
-// tlsFiles names the files for TLS. They are read for each connection, so that renewed ones are used.
+// tlsFiles holds the paths of the CA bundle and of the client's certificate and key. The files are read
+// for each connection, so that renewed certificates take effect.
 type tlsFiles struct{ ca, cert, key string }
 
 func (o options) tlsFiles() (tlsFiles, error) {
@@ -179,7 +188,7 @@ func (t tlsFiles) loadConfig() (*tls.Config, error) {
 	return config, nil
 }
 
-// appendLines returns lines as the content of a file.
+// appendLines appends each line, followed by a newline, to content.
 func appendLines(content []byte, lines [][]byte) []byte {
 	for _, line := range lines {
 		content = append(append(content, line...), '\n')

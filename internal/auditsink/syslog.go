@@ -16,17 +16,26 @@ import (
 	"time"
 )
 
+// Syslog has no acknowledgements, so a successful write does not prove that the daemon has read a line.
+// This file reduces the risk of losing lines in three ways, at the cost of occasional duplicates:
+//
+//   - On Linux, a write over TCP waits until the peer's kernel has acknowledged the data.
+//   - The most recent lines on a stream are buffered, and are replayed on the next connection.
+//   - If the peer closes a TCP connection soon after accepting it, the next connection must survive a
+//     probation period before it is used.
+//
+
 const (
 	appName      = "keycustodian-audit"
 	severityInfo = 6
-	// rejectionWindow is how long a server has to refuse a new connection. Its kernel acknowledges data
-	// before that, and in TLS 1.3 it refuses a certificate after the client's handshake has ended.
+	// rejectionWindow is how long to wait for a server to reject a new connection. Its kernel acknowledges data
+	// before that, and a TLS 1.3 server rejects a client certificate after the client has finished its handshake.
 	rejectionWindow = 250 * time.Millisecond
-	// minHealthyLifetime is the age below which a connection that the other host ends is a failure.
+	// minHealthyLifetime is how long a TCP connection must last for its closure not to count as a failure.
 	minHealthyLifetime = 10 * time.Second
-	// maxReplayBytes is how many bytes of lines are kept for the next connection, apart from the last batch.
+	// maxReplayBytes limits the replay buffer. The last batch is retained even if it exceeds the limit.
 	maxReplayBytes = 512 << 10
-	// ackPollInterval is how often the kernel is asked whether the other host has everything.
+	// ackPollInterval is how often the kernel is polled for data that the peer has not acknowledged.
 	ackPollInterval = time.Millisecond
 )
 
@@ -37,37 +46,38 @@ var facilities = map[string]int{
 	"local0": 16, "local1": 17, "local2": 18, "local3": 19, "local4": 20, "local5": 21, "local6": 22, "local7": 23,
 }
 
-// syslog sends each line as one message: to another host in the form of RFC 5424, and to a local
-// socket in the traditional form, which is the only one that journald reads.
+// syslog is a [Destination] that sends each line as one message. It uses the RFC 5424 format over the
+// network, and the traditional format on a local socket, because journald parses only that format.
 type syslog struct {
 	network, address string // network is unix, udp, tcp or tls
 	tlsFiles         tlsFiles
 	priority         int
 	host             string
 
-	conn *syslogConn // nil: not connected
-	// replay are the last lines on a stream: the daemon may end before it has read them. The first
-	// resent of them were on an earlier connection too, and the last lastBatch are the last batch.
+	conn *syslogConn // nil while disconnected
+	// replay holds the most recent lines written to a stream, because the daemon may exit before reading them.
+	// The lines in replay[:resent] have already been replayed, and the final lastBatch lines are the latest batch.
 	replay            [][]byte
 	resent, lastBatch int
 	replayBytes       int
-	// probation is how long a connection must be open before it gets lines: longer than the last one
-	// lasted, if that was short.
+	// probation is how long a new connection must stay open before lines are written to it.
+	// See backOffIfShortLived.
 	probation time.Duration
 }
 
 // syslogConn is one connection to the daemon.
 type syslogConn struct {
 	net.Conn
-	raw         net.Conn      // the connection below TLS
-	stream      bool          // otherwise each write is one datagram
-	done        chan struct{} // closed when the daemon has closed a stream
-	closeErr    error         // set before that
-	lifetime    time.Duration // set before that
+	raw         net.Conn      // the underlying connection, without TLS
+	stream      bool          // false if each write is one datagram
+	done        chan struct{} // closed when a stream has failed or either side has closed it
+	closeErr    error         // why the stream ended; valid once done is closed
+	lifetime    time.Duration // how long the stream was open; valid once done is closed
 	connectedAt time.Time
-	used        bool // it has taken a batch
+	used        bool // a batch has been sent successfully
 }
 
+// newSyslog returns the destination for a syslog URL, and its name, which is the normalised address.
 func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, err error) {
 	facility, ok := facilities[cmp.Or(opts["facility"], "authpriv")]
 	if !ok {
@@ -76,6 +86,7 @@ func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, e
 	if u.RawQuery != "" {
 		return "", nil, errors.New("its options follow #, not ?")
 	}
+
 	s := &syslog{priority: facility<<3 | severityInfo, host: host}
 	if u.Scheme == "syslog" {
 		if u.Host != "" || u.Opaque != "" {
@@ -84,6 +95,7 @@ func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, e
 		s.network, s.address = "unix", filepath.Clean(cmp.Or(u.Path, "/dev/log"))
 		return "syslog:" + s.address, s, opts.rejectUnknown("facility")
 	}
+
 	if err := checkHost(u); err != nil {
 		return "", nil, err
 	}
@@ -102,6 +114,8 @@ func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, e
 	return u.Scheme + "://" + s.address, s, err
 }
 
+// Send implements [Destination]. If an established connection fails, Send reconnects once, unless ctx
+// is done or it was a short-lived TCP connection.
 func (s *syslog) Send(ctx context.Context, lines [][]byte) error {
 	if conn := s.conn; conn != nil && conn.used {
 		err := s.write(ctx, lines)
@@ -117,6 +131,7 @@ func (s *syslog) Send(ctx context.Context, lines [][]byte) error {
 		}
 		s.dropDelivered(conn) // the daemon was restarted since the last batch, or has closed an idle connection
 	}
+
 	if s.conn == nil {
 		if err := s.connect(ctx); err != nil {
 			return err
@@ -137,11 +152,12 @@ func (s *syslog) Send(ctx context.Context, lines [][]byte) error {
 	return err
 }
 
-// usesTCP reports whether the daemon is at the other end of a TCP connection.
+// usesTCP reports whether the daemon is reached over TCP, with or without TLS.
 func (s *syslog) usesTCP() bool { return s.network == "tcp" || s.network == "tls" }
 
-// sendFirstBatch sends the first batch of a connection, after the lines that are kept. A connection whose
-// trial outlasts the context stays open for the next call.
+// sendFirstBatch waits for the probation to pass, and then sends the replay buffer followed by lines. Over
+// TCP, it then gives the server time to reject the connection. If ctx is done during the probation, the
+// connection stays open for the next call.
 func (s *syslog) sendFirstBatch(ctx context.Context, lines [][]byte) error {
 	conn := s.conn
 	if left := s.probation - time.Since(conn.connectedAt); left > 0 {
@@ -155,8 +171,9 @@ func (s *syslog) sendFirstBatch(ctx context.Context, lines [][]byte) error {
 	return conn.sleep(ctx, rejectionWindow)
 }
 
-// backOffIfShortLived reports whether a connection, which is closed, was ended soon after it was made. The
-// next one then has to last longer. A proxy whose daemon is down ends each after the same time.
+// backOffIfShortLived reports whether conn, which must be closed, was a TCP connection that lasted less
+// than minHealthyLifetime. If so, it extends the probation beyond that connection's lifetime, because a
+// proxy whose daemon is down accepts every connection and closes it after the same delay.
 func (s *syslog) backOffIfShortLived(conn *syslogConn) bool {
 	if !s.usesTCP() {
 		return false
@@ -173,7 +190,8 @@ func (s *syslog) shortLivedError(cause error) error {
 	return fmt.Errorf("it ends connections soon after they are made, so it may not read them: %w", cause)
 }
 
-// bufferForReplay adds a batch to the kept lines of a stream.
+// bufferForReplay adds a batch that was sent on a stream to the replay buffer, and evicts older lines
+// if the buffer is full.
 func (s *syslog) bufferForReplay(lines [][]byte) {
 	if !s.conn.stream {
 		return
@@ -187,8 +205,9 @@ func (s *syslog) bufferForReplay(lines [][]byte) {
 	}
 }
 
-// dropDelivered forgets the lines that a connection which has lasted long has most likely delivered. A
-// host resets a connection that is closed with unread data, so an orderly end leaves few in doubt.
+// dropDelivered removes from the replay buffer the lines that conn, which must be closed, has most likely
+// delivered. A host resets a connection that is closed with unread data, so after an orderly shutdown only
+// the last batch is retained. After any other failure, only the lines that were already replayed are removed.
 func (s *syslog) dropDelivered(conn *syslogConn) {
 	if !conn.stream {
 		return
@@ -200,6 +219,7 @@ func (s *syslog) dropDelivered(conn *syslogConn) {
 	}
 }
 
+// dropOldest removes the first count lines from the replay buffer.
 func (s *syslog) dropOldest(count int) {
 	for _, line := range s.replay[:count] {
 		s.replayBytes -= len(line)
@@ -220,6 +240,7 @@ func (s *syslog) connect(ctx context.Context) error {
 	case s.network == "udp":
 		conn.raw, err = dialer.DialContext(ctx, "udp", s.address)
 	default:
+		// EPROTOTYPE means that the daemon listens on a stream socket.
 		if conn.raw, err = dialer.DialContext(ctx, "unixgram", s.address); errors.Is(err, syscall.EPROTOTYPE) {
 			conn.stream = true
 			conn.raw, err = dialer.DialContext(ctx, "unix", s.address)
@@ -228,6 +249,7 @@ func (s *syslog) connect(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	conn.Conn = conn.raw
 	if s.network == "tls" {
 		config.ServerName, _, _ = net.SplitHostPort(s.address)
@@ -238,24 +260,26 @@ func (s *syslog) connect(ctx context.Context) error {
 		}
 		conn.Conn = secured
 	}
+
 	conn.connectedAt = time.Now()
 	if s.conn = conn; conn.stream {
 		go conn.watchForClose()
 	}
-	if s.network == "tls" { // a write could hide the reason of a refusal
+	if s.network == "tls" { // an early write could fail and hide the server's reason for a rejection
 		s.probation = max(s.probation, rejectionWindow)
 	}
 	return nil
 }
 
-// watch notices the end of a stream. A write would succeed once more after it.
+// watchForClose reads from a stream until it ends, and then closes c.done. Writing alone would detect the
+// end too late, because the first write after the peer has closed the connection still succeeds.
 func (c *syslogConn) watchForClose() {
 	_, err := io.Copy(io.Discard, c.Conn)
 	c.closeErr, c.lifetime = cmp.Or(err, errClosed), time.Since(c.connectedAt)
 	close(c.done)
 }
 
-// pause waits, and returns an error if the stream or the context ends meanwhile.
+// sleep waits for d. It returns early with an error if the stream ends or ctx is done.
 func (c *syslogConn) sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-c.done:
@@ -267,10 +291,10 @@ func (c *syslogConn) sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// write sends lines on the connection, and closes it after an error.
+// write sends lines on the current connection. If that fails, it closes the connection.
 func (s *syslog) write(ctx context.Context, lines [][]byte) (err error) {
 	conn := s.conn
-	stop := context.AfterFunc(ctx, func() { conn.raw.Close() })
+	stop := context.AfterFunc(ctx, func() { conn.raw.Close() }) // interrupts a blocked write
 	defer func() {
 		if !stop() {
 			err = context.Cause(ctx)
@@ -284,6 +308,7 @@ func (s *syslog) write(ctx context.Context, lines [][]byte) (err error) {
 		return conn.closeErr
 	default:
 	}
+
 	now := time.Now()
 	if !conn.stream {
 		for _, line := range lines {
@@ -293,12 +318,13 @@ func (s *syslog) write(ctx context.Context, lines [][]byte) (err error) {
 		}
 		return nil
 	}
+
 	var content []byte
 	for _, line := range lines {
 		if message := s.formatMessage(now, line); s.network == "unix" {
 			content = append(append(content, message...), '\n')
 		} else {
-			content = fmt.Appendf(content, "%d %s", len(message), message) // RFC 5425 and RFC 6587
+			content = fmt.Appendf(content, "%d %s", len(message), message) // octet counting (RFC 5425, RFC 6587)
 		}
 	}
 	if _, err := conn.Write(content); err != nil {

@@ -7,8 +7,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hasUnackedData reports whether the other host may lack something that was written to a TCP
-// connection.
+// hasUnackedData reports whether the peer may not yet have acknowledged all data written to a TCP
+// connection. It reads the size of the kernel's send queue.
 func hasUnackedData(c net.Conn) bool {
 	raw, err := c.(syscall.Conn).SyscallConn()
 	if err != nil {
@@ -16,7 +16,7 @@ func hasUnackedData(c net.Conn) bool {
 	}
 	waiting := 0
 	if raw.Control(func(fd uintptr) { waiting, err = unix.IoctlGetInt(int(fd), unix.SIOCOUTQ) }) != nil {
-		return true // it is closed
+		return true // the connection is closed
 	}
-	return err == nil && waiting != 0 // some sandboxes lack the call
+	return err == nil && waiting != 0 // some sandboxes do not support the ioctl
 }

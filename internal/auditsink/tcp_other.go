@@ -4,5 +4,5 @@ package auditsink
 
 import "net"
 
-// hasUnackedData reports false: only Linux is asked what the other host has acknowledged.
+// hasUnackedData returns false, because the TCP send queue is inspected only on Linux.
 func hasUnackedData(net.Conn) bool { return false }

@@ -18,17 +18,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/deadconn"
 )
 
-// maxResponseBytes is how much of an answer is read, so that its connection can be used again.
+// maxResponseBytes limits the size of a response's headers, and how much of its body is read.
 const maxResponseBytes = 64 << 10
 
-// webhook posts each batch as JSON lines. It uses the transport without a client, which follows no
-// redirects, and gives it no proxy.
+// webhook is a [Destination] that posts each batch as newline-delimited JSON. It calls an http.Transport
+// directly, so that redirects are not followed, and uses no proxy.
 type webhook struct {
 	url       string
 	tlsFiles  tlsFiles
-	token     secret.Source // nil: none
+	token     secret.Source // nil if no token is configured
 	transport *http.Transport
-	maxBody   int // half of the last body that was refused as too large; 0: none was
+	maxBody   int // half the size of the last batch that had to be split, or 0 for no limit
 }
 
 func newWebhook(u *url.URL, opts options) (*webhook, error) {
@@ -40,7 +40,7 @@ func newWebhook(u *url.URL, opts options) (*webhook, error) {
 		if !net.ParseIP(u.Hostname()).IsLoopback() {
 			return nil, errors.New("records and token would cross the network unencrypted: use https, or the address 127.0.0.1 or [::1]")
 		}
-		known = known[:1]
+		known = known[:1] // the TLS options do not apply
 	}
 	if err := opts.rejectUnknown(known...); err != nil {
 		return nil, err
@@ -48,6 +48,7 @@ func newWebhook(u *url.URL, opts options) (*webhook, error) {
 	if u.Query().Has("token-source") {
 		return nil, errors.New("its options follow #, not ?")
 	}
+
 	w := &webhook{url: u.String()}
 	var err error
 	if w.tlsFiles, err = opts.tlsFiles(); err != nil {
@@ -58,15 +59,16 @@ func newWebhook(u *url.URL, opts options) (*webhook, error) {
 			return nil, errors.New("its token-source is not file:PATH or credential:NAME")
 		}
 	}
-	w.transport = &http.Transport{DialTLSContext: w.dialTLS, IdleConnTimeout: time.Minute, MaxResponseHeaderBytes: maxResponseBytes, DisableCompression: true}
+	w.transport = &http.Transport{DialTLSContext: w.dialTLS, IdleConnTimeout: time.Minute,
+		MaxResponseHeaderBytes: maxResponseBytes, DisableCompression: true}
 	return w, nil
 }
 
-// handshakeTimeout bounds a connection attempt, which net/http lets go on after its request has ended.
+// handshakeTimeout bounds a connection attempt, which net/http continues even after its request is cancelled.
 const handshakeTimeout = 10 * time.Second
 
-// deadConnTimeout ends a connection that a firewall has forgotten so soon that net/http can send the batch
-// on a new one before the sink counts as failed.
+// deadConnTimeout is how soon a connection fails after a firewall has silently dropped it. It is short
+// enough for net/http to retry the batch on a new connection before the sink counts as failed.
 const deadConnTimeout = 3 * time.Second
 
 func (w *webhook) dialTLS(ctx context.Context, network, address string) (net.Conn, error) {
@@ -81,7 +83,8 @@ func (w *webhook) dialTLS(ctx context.Context, network, address string) (net.Con
 	return conn, err
 }
 
-// authorization returns the value of the header, or nothing. A token with a blank has its own scheme.
+// authorization returns the value of the Authorization header, or "" if no token is configured. A token
+// that contains a space already includes its scheme. Any other token is sent as a bearer token.
 func (w *webhook) authorization(ctx context.Context) (string, error) {
 	if w.token == nil {
 		return "", nil
@@ -102,12 +105,14 @@ func (w *webhook) authorization(ctx context.Context) (string, error) {
 	return "Bearer " + token, nil
 }
 
-// errTooLarge is the status 413.
+// errTooLarge means that the server responded with status 413.
 var errTooLarge = errors.New("it answers 413 Request Entity Too Large")
 
-// Send posts the lines in as many requests as the receiver's limit takes.
+// Send implements [Destination]. If the server rejects a request with several lines as too large, Send
+// limits this and later batches to requests of half that size.
 func (w *webhook) Send(ctx context.Context, lines [][]byte) error {
 	for len(lines) > 0 {
+		// Take as many lines as fit, but at least one. Each line needs one more byte for its newline.
 		count, size := 1, len(lines[0])+1
 		for ; count < len(lines) && (w.maxBody == 0 || size+len(lines[count]) < w.maxBody); count++ {
 			size += len(lines[count]) + 1
@@ -138,14 +143,16 @@ func (w *webhook) post(ctx context.Context, body []byte) error {
 	}
 	request.Header.Set("Content-Type", "application/x-ndjson")
 	request.Header.Set("User-Agent", appName)
-	// With this header, net/http repeats the request if the server has just closed an idle connection.
+	// With this header, net/http retries the request if the server has just closed an idle connection.
 	request.Header.Set("Idempotency-Key", fmt.Sprintf(`"%x"`, sha256.Sum256(body)))
+
 	response, err := w.transport.RoundTrip(request)
 	if err != nil {
 		return redactResponse(err)
 	}
 	defer response.Body.Close()
-	io.Copy(io.Discard, io.LimitReader(response.Body, maxResponseBytes)) // the status decides
+	// Only the status matters. The body is drained so that the connection can be reused.
+	io.Copy(io.Discard, io.LimitReader(response.Body, maxResponseBytes))
 	if response.StatusCode == http.StatusRequestEntityTooLarge {
 		return errTooLarge
 	}
@@ -153,13 +160,15 @@ func (w *webhook) post(ctx context.Context, body []byte) error {
 	case 2:
 		return nil
 	case 3:
-		return fmt.Errorf("it answers %d %s, and redirects are not followed: name the final URL", code, http.StatusText(code))
+		return fmt.Errorf("it answers %d %s, and redirects are not followed: name the final URL",
+			code, http.StatusText(code))
 	default:
 		return fmt.Errorf("it answers %d %s", code, http.StatusText(code))
 	}
 }
 
-// redactResponse replaces an error in which net/http quotes a malformed answer. That may repeat the request.
+// redactResponse replaces an error in which net/http quotes a malformed response, because the response
+// may echo the secrets in the request. It returns other errors unchanged.
 func redactResponse(err error) error {
 	if strings.Contains(err.Error(), "malformed") || strings.Contains(err.Error(), "transport connection broken") && strings.Contains(err.Error(), `"`) {
 		return errors.New("its answer is not HTTP")

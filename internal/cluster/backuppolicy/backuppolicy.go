@@ -1,7 +1,7 @@
 // Package backuppolicy decides how soon one backup may follow another, and which backup files are
 // retained. Nodes apply it to their backup directory, and so does the command that fetches backups.
 //
-// Start with [Delay] and [Retention]. Whether a backup is behind the state is decided by
+// Start with [Delay] and [Retention]. Whether a backup is out of date is decided by
 // [fsm.View.BackupDigest].
 package backuppolicy
 
@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// PollInterval is how often a remote caller checks whether its newest backup is behind.
+// PollInterval is how often a remote caller checks whether its newest backup is out of date.
 const PollInterval = 10 * time.Second
 
 // Delay returns how long to wait after a backup of state before a change causes the next one. It is 30
@@ -29,10 +29,10 @@ func Delay(state *fsm.View) time.Duration {
 type File struct {
 	Name        string
 	Time        time.Time // when the backup was made
-	Incarnation uint64    // of the state in it
+	Incarnation uint64    // the incarnation of the saved state, which grows with each recovery or restore
 }
 
-// A Retention describes the scheduled history: Keep backups, at least Every apart. Both must be positive.
+// A Retention describes the scheduled history: Keep backups, at least Interval apart. Both must be positive.
 // Its methods take the files of one cluster in the order in which they were written.
 type Retention struct {
 	Interval time.Duration
@@ -64,7 +64,8 @@ func (r Retention) IsDue(files []File, now time.Time) bool {
 
 // Expired returns the files to delete. It retains the last Keep scheduled backups and the newest file.
 // Within the period that these span, it also retains the last backup before each restore, which may
-// have keys that no other has. Other files remain only while there are at most Keep files in all.
+// contain keys that are in no other backup. The other files in that period expire, oldest first, while
+// more than Keep files remain.
 func (r Retention) Expired(files []File) (expired []File) {
 	history := r.scheduled(files)
 	history = history[max(0, len(history)-r.Keep):]

@@ -14,8 +14,8 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
-// p256Prefix is a SubjectPublicKeyInfo of P-256 up to the point. Operations on this curve are so fast that the
-// time of encoding/asn1 counts.
+// p256Prefix is the part of a P-256 SubjectPublicKeyInfo that precedes the point. It enables a fast path, because
+// operations on this curve are so fast that the overhead of encoding/asn1 is significant.
 const p256Prefix = "\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01" +
 	"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00"
 
@@ -30,15 +30,17 @@ func ParsePublic(der []byte) (crypto.PublicKey, error) {
 			return public, nil
 		}
 	}
+
 	parse := mldsax509.ParsePKIXPublicKey
-	if len(der) < mldsa.MLDSA44PublicKeySize { // spares other keys a second parse
+	if len(der) < mldsa.MLDSA44PublicKeySize { // too short for ML-DSA, so avoid parsing twice
 		parse = x509.ParsePKIXPublicKey
 	}
 	public, err := parse(der)
 	if err == nil {
 		return public, nil
 	}
-	// A key has a single encoding, which ends with the point.
+
+	// Try the generic curves. A key has only one encoding, which ends with a point of 1 + 2*Bits/8 bytes.
 	for _, t := range table {
 		if start := len(der) - 1 - t.Bits/4; t.Generic && start > 0 && bytes.Equal(der, t.publicKeyInfo(der[start:])) {
 			if public, err = ParsePoint(t.Curve, der[start:]); err == nil {
@@ -49,7 +51,7 @@ func ParsePublic(der []byte) (crypto.PublicKey, error) {
 	return nil, err
 }
 
-// MarshalPublic reverses ParsePublic.
+// MarshalPublic encodes a key as a SubjectPublicKeyInfo. It is the inverse of [ParsePublic].
 func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
 	if p, ok := public.(*ecdsa.PublicKey); ok && p.Curve == elliptic.P256() {
 		if point, err := p.Bytes(); err == nil {
@@ -66,7 +68,8 @@ func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
 }
 
 func (t Type) publicKeyInfo(point []byte) []byte {
-	return derElement(asn1.SEQUENCE, derElement(asn1.SEQUENCE, oidEC, t.OID), derElement(asn1.BIT_STRING, []byte{0}, point))
+	return derElement(asn1.SEQUENCE,
+		derElement(asn1.SEQUENCE, oidEC, t.OID), derElement(asn1.BIT_STRING, []byte{0}, point))
 }
 
 // derElement returns a DER element with the concatenated content.
@@ -100,6 +103,7 @@ func ParsePrivate(pkcs8 []byte) (any, error) {
 	if !t.Generic {
 		return x509.ParsePKCS8PrivateKey(pkcs8)
 	}
+
 	// Unlike encoding/asn1, cryptobyte makes no copies of the scalar.
 	var fields, scalar cryptobyte.String
 	var version int
@@ -119,7 +123,7 @@ func ParsePrivate(pkcs8 []byte) (any, error) {
 	return key, nil
 }
 
-// MarshalPrivate reverses ParsePrivate. The caller wipes the result.
+// MarshalPrivate encodes a key in PKCS #8. It is the inverse of [ParsePrivate]. The caller must wipe the result.
 func MarshalPrivate(private any) ([]byte, error) {
 	key, ok := private.(*ecdsa.PrivateKey)
 	if !ok || !ByCurve(key.Curve).Generic {
@@ -131,6 +135,7 @@ func MarshalPrivate(private any) ([]byte, error) {
 	if err != nil || !t.inField(scalar) {
 		return nil, errInvalidPrivateKey
 	}
+
 	// The scalar is written last, over a placeholder, so that no intermediate buffer holds a copy of it.
 	placeholder := make([]byte, t.Bits/8)
 	inner := derElement(asn1.SEQUENCE, derElement(asn1.INTEGER, []byte{1}), derElement(asn1.OCTET_STRING, placeholder),

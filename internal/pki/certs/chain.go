@@ -10,14 +10,14 @@ import (
 	"time"
 )
 
-// maxWarningPeriod is the longest time before a certificate's end in which it causes a warning.
+// maxWarningPeriod limits how long before its expiry a certificate causes a warning.
 const maxWarningPeriod = 90 * 24 * time.Hour
 
-// Chain is the certificate of a key, followed by the issuer of each.
+// Chain is a certificate chain. The leaf comes first, and each further certificate is the issuer of the previous one.
 type Chain []*x509.Certificate
 
-// ParseChain reads a chain, and checks that it is in order and for this key, a DER SubjectPublicKeyInfo.
-// It does not ask whether anybody trusts the chain, or whether it is valid now.
+// ParseChain parses a chain, and checks that it is in order and that its leaf certifies public, a
+// SubjectPublicKeyInfo in DER. It does not check whether the chain is trusted or currently valid.
 func ParseChain(public []byte, der [][]byte) (Chain, error) {
 	var chain Chain
 	for i, certDER := range der {
@@ -35,36 +35,37 @@ func ParseChain(public []byte, der [][]byte) (Chain, error) {
 	return chain, nil
 }
 
-// mayFollow reports whether an issuer may follow a certificate in a stored chain. Under an algorithm that
-// crypto/x509 does not verify, the names decide. Chains were stored under this rule, so it cannot get stricter.
+// mayFollow reports whether issuer may follow c in a stored chain. If crypto/x509 rejects the signature algorithm
+// as unsupported or insecure, matching names suffice. Stored chains rely on this rule, so it must not get stricter.
 func mayFollow(issuer, c *x509.Certificate) bool {
 	if !issuerNameMatches(c, issuer) {
 		return false
 	}
 	err := issuer.CheckSignature(c.SignatureAlgorithm, c.RawTBSCertificate, c.Signature)
-	return err == nil || errors.Is(err, x509.ErrUnsupportedAlgorithm) || errors.As(err, new(x509.InsecureAlgorithmError))
+	return err == nil || errors.Is(err, x509.ErrUnsupportedAlgorithm) ||
+		errors.As(err, new(x509.InsecureAlgorithmError))
 }
 
 func issuerNameMatches(c, issuer *x509.Certificate) bool {
 	return bytes.Equal(issuer.RawSubject, c.RawIssuer) || issuer.Subject.String() == c.Issuer.String()
 }
 
-// ErrMLDSA is the refusal of what crypto/x509 cannot write.
+// ErrMLDSA means that an ML-DSA key was to sign an X.509 object, which crypto/x509 does not support.
 var ErrMLDSA = errors.New("ML-DSA keys sign no requests, certificates and CRLs here")
 
-// QuotedSubject returns a certificate's subject for a message.
+// QuotedSubject returns a certificate's subject, quoted and truncated for use in a message.
 func QuotedSubject(c *x509.Certificate) string { return fmt.Sprintf("%.200q", c.Subject.String()) }
 
-// Describe is [QuotedSubject] with [Details].
+// Describe returns [QuotedSubject] followed by [Details].
 func Describe(c *x509.Certificate) string { return QuotedSubject(c) + " " + Details(c) }
 
-// Details returns what tells the certificates of one subject apart.
+// Details formats the serial number and expiry date, which distinguish certificates with the same subject.
 func Details(c *x509.Certificate) string {
 	return fmt.Sprintf("(serial %.60s, until %s)",
 		fmt.Sprintf("%#x", c.SerialNumber), c.NotAfter.UTC().Format(time.DateOnly))
 }
 
-// DER returns the certificates as they were signed.
+// DER returns the original encoding of each certificate.
 func (chain Chain) DER() [][]byte {
 	der := make([][]byte, len(chain))
 	for i, c := range chain {
@@ -73,8 +74,9 @@ func (chain Chain) DER() [][]byte {
 	return der
 }
 
-// Expiry returns when the first certificate of a chain expires, and from when that is a warning: in the last
-// sixth of a certificate's lifetime, since programs renew one after two thirds, but for 90 days at most.
+// Expiry returns the earliest expiry time in the chain, and the earliest time at which a warning is due.
+// A certificate causes a warning during the last sixth of its lifetime, since automatic renewal usually
+// happens after two thirds, but at most 90 days before it expires.
 func (chain Chain) Expiry() (expires, warnFrom time.Time) {
 	for i, c := range chain {
 		from := c.NotAfter.Add(-min(max(0, c.NotAfter.Sub(c.NotBefore))/6, maxWarningPeriod))
@@ -88,7 +90,7 @@ func (chain Chain) Expiry() (expires, warnFrom time.Time) {
 	return expires, warnFrom
 }
 
-// TLSCertificate returns a key with its chain, after it has checked that they belong together.
+// TLSCertificate combines key and its chain into a [tls.Certificate], after checking that they match.
 func TLSCertificate(key crypto.Signer, der [][]byte) (tls.Certificate, error) {
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
 	if err != nil {

@@ -15,6 +15,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
+// crypto/x509 cannot encode keys on the generic curves: Brainpool, secp256k1 and P-192. This file therefore lets it
+// build the to-be-signed (TBS) part with a placeholder key, substitutes the real key, and signs the result itself.
+
 // CreateRequest is [x509.CreateCertificateRequest] for keys on all curves of package keytype.
 // It ignores the template's SignatureAlgorithm.
 func CreateRequest(template x509.CertificateRequest, key crypto.Signer) ([]byte, error) {
@@ -41,6 +44,7 @@ func Create(template, parent x509.Certificate, subject crypto.PublicKey, key cry
 		sum := sha256.Sum256(point)
 		template.SubjectKeyId = sum[:20]
 	}
+
 	recorder := &tbsRecorder{public: keyOrPlaceholder(key.Public())}
 	parent.PublicKey, template.SignatureAlgorithm = recorder.public, AlgorithmFor(key.Public()).id
 	_, err := x509.CreateCertificate(rand.Reader, &template, &parent, keyOrPlaceholder(subject), recorder)
@@ -97,6 +101,7 @@ type Algorithm struct {
 // AlgorithmFor returns the algorithm that [Sign] uses with a key. For the keys that crypto/x509 supports, it is
 // that package's default.
 func AlgorithmFor(public crypto.PublicKey) Algorithm {
+	// These are AlgorithmIdentifiers in DER. ecdsaWithSHA2 omits the last byte, which selects the hash.
 	const ecdsaWithSHA2 = "\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03"
 	const sha256WithRSA = "\x30\x0d\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b\x05\x00"
 	switch public := public.(type) {

@@ -17,16 +17,16 @@ import (
 const (
 	// maxAlternatives bounds a search, since cross-signatures allow exponentially many chains.
 	maxAlternatives = 64
-	// clockSkew is how long before its start a certificate counts as valid: its issuer's clock may be ahead.
+	// clockSkew is how long before its NotBefore a certificate counts as valid, since its issuer's clock may be ahead.
 	clockSkew = 5 * time.Minute
 )
 
-// IsIssuerOf reports whether a certificate has the name and the key of another one's issuer. If the signature
-// cannot be checked ([ErrUnsupportedAlgorithm]), the name decides.
+// IsIssuerOf reports whether issuer has the name and the key of c's issuer. If the signature cannot be
+// checked ([ErrUnsupportedAlgorithm]), a matching name suffices.
 func IsIssuerOf(issuer, c *x509.Certificate) bool { return new(verifier).issued(issuer, c) }
 
-// IsCAWithUsage reports whether a certificate is a CA's with a key usage. As in openssl, a root needs no basic constraints
-// if it is older than version 3 or has key usages, and a CA without key usages has them all.
+// IsCAWithUsage reports whether c is a CA certificate that permits usage. As in OpenSSL, a root needs no basic
+// constraints if it is older than version 3 or has key usages, and a CA without key usages permits all of them.
 func IsCAWithUsage(c *x509.Certificate, usage x509.KeyUsage) bool {
 	return new(verifier).isCAWithUsage(c, usage)
 }
@@ -42,10 +42,12 @@ func SameSubjectAndKey(a, b *x509.Certificate) bool {
 		certnames.EqualDN(a.RawSubject, b.RawSubject)
 }
 
-// BuildChain finds the chain of a key among certificates in any order, and returns the others too. Of several chains
-// it prefers the one with the fewest [Chain.Problems], then one that reaches a root, then the one that lasts longest.
-// The key's own certificate is the first one that is valid now, or a renewal of that one.
-// Order fails if the search requires too many slow signature checks.
+// BuildChain builds the chain for public, a SubjectPublicKeyInfo in DER, from certificates in any order. It returns
+// the unused certificates as others.
+//
+// The leaf is the key's first currently valid certificate (its first certificate, if none is valid), or a renewal
+// of that certificate. Among several chains, BuildChain prefers the one with the fewest [Chain.Problems], then one
+// that reaches a root, then the one that expires last. It fails if the search requires too many slow signature checks.
 func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*x509.Certificate, err error) {
 	leaves := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
 		return !bytes.Equal(c.RawSubjectPublicKeyInfo, public)
@@ -56,6 +58,7 @@ func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*
 	case len(leaves) == 0:
 		return nil, nil, fmt.Errorf("none of the %d certificates is for this key", len(all))
 	}
+
 	s := newSearch(all)
 	first := leaves[max(0, slices.IndexFunc(leaves, func(c *x509.Certificate) bool { return Chain{c}.Problems(s.now) == nil }))]
 	chain = s.bestChain(nil, func(c *x509.Certificate) bool {
@@ -67,7 +70,7 @@ func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*
 	return chain, slices.DeleteFunc(slices.Clone(all), chain.Contains), nil
 }
 
-// sameIssuer reports whether two certificates of one holder name the same CA.
+// sameIssuer reports whether two certificates with the same subject and key name the same issuing CA.
 func (v *verifier) sameIssuer(a, b *x509.Certificate) bool {
 	return certnames.EqualDN(a.RawIssuer, b.RawIssuer) && !keyIDsConflict(a.AuthorityKeyId, b.AuthorityKeyId) &&
 		v.issued(a, a) == v.issued(b, b)
@@ -76,12 +79,13 @@ func (v *verifier) sameIssuer(a, b *x509.Certificate) bool {
 // Contains reports whether a certificate is in the chain.
 func (chain Chain) Contains(c *x509.Certificate) bool { return slices.ContainsFunc(chain, c.Equal) }
 
-// Extend returns the chain with the further issuers that [BuildChain] would choose among some certificates.
+// Extend returns the chain followed by the further issuers that [BuildChain] would choose from all.
 // If the search requires too many slow signature checks, it returns the best chain found until then.
 func (chain Chain) Extend(all []*x509.Certificate) Chain { return newSearch(all).extend(chain) }
 
-// CanExtend reports whether a certificate has issued the last one of a chain, which is no root, and does not lead
-// back into the chain, as the second of two link certificates does.
+// CanExtend reports whether c can be appended to chain, which must not be empty. c must have issued the last
+// certificate, which must not be a root. c must also not lead back into the chain, as happens when two CA keys
+// have certified each other with link certificates.
 func CanExtend(chain Chain, c *x509.Certificate) bool { return new(verifier).canExtend(chain, c) }
 
 func (v *verifier) canExtend(chain Chain, c *x509.Certificate) bool {
@@ -90,10 +94,11 @@ func (v *verifier) canExtend(chain Chain, c *x509.Certificate) bool {
 	return v.issued(c, last) && !v.issued(last, last) && !slices.ContainsFunc(chain, loops) && !v.isExhausted()
 }
 
+// search holds the state of a depth-first search for the best chain.
 type search struct {
 	verifier
-	all          []*x509.Certificate // the newest first
-	alternatives int
+	all          []*x509.Certificate // the candidates, newest first
+	alternatives int                 // how many branches were explored after the first one at their position
 	now          time.Time
 }
 
@@ -110,7 +115,8 @@ func (s *search) extend(chain Chain) Chain {
 	return s.bestChain(chain, func(c *x509.Certificate) bool { return s.canExtend(chain, c) })
 }
 
-// bestChain returns the best chain that goes on from start with a certificate that fits, or start if none does.
+// bestChain returns the best chain that continues start with a certificate for which isCandidate is true, or start
+// if there is none. Once the search has explored maxAlternatives, it follows only the first candidate.
 func (s *search) bestChain(start Chain, isCandidate func(*x509.Certificate) bool) Chain {
 	best, n := start, len(start)
 	for _, c := range s.all {
@@ -128,7 +134,8 @@ func (s *search) bestChain(start Chain, isCandidate func(*x509.Certificate) bool
 	return best
 }
 
-// rank is lower for the better of two chains that share their first certificates.
+// rank returns a sort key that is lower for a better chain. The chains being compared have chain[:shared] in
+// common, so the expiry of those certificates is ignored.
 func (s *search) rank(chain Chain, shared int) []int64 {
 	var rootless int64
 	if last := chain[len(chain)-1]; !s.issued(last, last) {
@@ -138,8 +145,9 @@ func (s *search) rank(chain Chain, shared int) []int64 {
 	return []int64{int64(len(s.problems(chain, s.now))), rootless, -expires.Unix()}
 }
 
-// ReplaceIssuer returns the chain with c in place of an issuer's older certificate, or nil if it has none. It fails if
-// c comes from another CA, which would change who trusts the chain, or if the result has more faults.
+// ReplaceIssuer returns a copy of the chain in which c replaces the CA certificate with the same subject and key.
+// It returns nil, nil if there is no such certificate or if it is already c. It fails if c is older, if c comes
+// from a different CA, which would change who trusts the chain, or if the result has more [Chain.Problems].
 func (chain Chain) ReplaceIssuer(c *x509.Certificate) (Chain, error) {
 	at := slices.IndexFunc(chain, func(existing *x509.Certificate) bool { return SameSubjectAndKey(existing, c) })
 	if at < 1 || c.Equal(chain[at]) {
@@ -163,11 +171,11 @@ func (chain Chain) ReplaceIssuer(c *x509.Certificate) (Chain, error) {
 	return renewed, nil
 }
 
-// Problems returns why verifiers may refuse a chain at a time. It does not check the constraints on names.
+// Problems returns the reasons why verifiers may reject the chain at time now. It does not check name constraints.
 func (chain Chain) Problems(now time.Time) []error { return new(verifier).problems(chain, now) }
 
 func (v *verifier) problems(chain Chain, now time.Time) (problems []error) {
-	casBelow := 0 // the CAs that count for a path length
+	casBelow := 0 // the CAs that count towards a path length constraint, which excludes self-issued ones
 	for i, c := range chain {
 		reportIf := func(found bool, what string) {
 			if found {
@@ -179,6 +187,7 @@ func (v *verifier) problems(chain Chain, now time.Time) (problems []error) {
 		if i == 0 {
 			continue
 		}
+
 		child := chain[i-1]
 		if err := v.checkLink(c, child).signatureErr; err != nil {
 			reportIf(true, "matches only by name: "+err.Error())
@@ -186,9 +195,12 @@ func (v *verifier) problems(chain Chain, now time.Time) (problems []error) {
 		serial := AuthoritySerial(child)
 		reportIf(!v.isCAWithUsage(c, x509.KeyUsageCertSign), "is not that of a CA, or lacks the key usage keyCertSign")
 		reportIf(c.Version >= 3 && !c.BasicConstraintsValid, "has no basic constraints")
-		reportIf(keyIDsConflict(child.AuthorityKeyId, c.SubjectKeyId), "has another key ID than "+QuotedSubject(child)+" names")
-		reportIf(serial != nil && serial.Cmp(c.SerialNumber) != 0, "has another serial number than "+QuotedSubject(child)+" names")
-		reportIf(c.IsCA && c.MaxPathLen >= 0 && casBelow > c.MaxPathLen, "has more CAs below it than its path length allows")
+		reportIf(keyIDsConflict(child.AuthorityKeyId, c.SubjectKeyId),
+			"has another key ID than "+QuotedSubject(child)+" names")
+		reportIf(serial != nil && serial.Cmp(c.SerialNumber) != 0,
+			"has another serial number than "+QuotedSubject(child)+" names")
+		reportIf(c.IsCA && c.MaxPathLen >= 0 && casBelow > c.MaxPathLen,
+			"has more CAs below it than its path length allows")
 		if !certnames.EqualDN(c.RawSubject, c.RawIssuer) {
 			casBelow++
 		}
@@ -208,7 +220,7 @@ func AuthoritySerial(c *x509.Certificate) *big.Int {
 		Serial *big.Int      `asn1:"optional,tag:2"`
 	}
 	for _, e := range c.Extensions {
-		if e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 35}) {
+		if e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 35}) { // id-ce-authorityKeyIdentifier
 			if _, err := asn1.Unmarshal(e.Value, &id); err == nil {
 				return id.Serial
 			}

@@ -1,4 +1,8 @@
-// Package certs reads, checks and orders the certificate chains of keys, and signs certificates and requests.
+// Package certs parses, checks and orders the X.509 certificate chains of keys, and signs certificates and requests.
+//
+// Start with [Decode] and [BuildChain] for a file that a user supplies, with [ParseChain] for a stored chain, or
+// with [Create] to issue a certificate. The package has no trust store: it checks that a chain is consistent, not
+// that it is trusted.
 package certs
 
 import (
@@ -13,18 +17,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// MaxFile is the longest file of certificates that is read, in bytes.
+// MaxFile is the maximum size of a certificate file, in bytes.
 const MaxFile = 1 << 20
 
-// signedDataOID begins a PKCS #7 bundle.
+// signedDataOID is the content type, in DER, that appears near the start of a PKCS #7 bundle.
 var signedDataOID = []byte("\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02")
 
 // ParseCertificate parses one certificate in DER with [publickey.ParseCertificate], which the device drivers use too.
 func ParseCertificate(der []byte) (*x509.Certificate, error) { return publickey.ParseCertificate(der) }
 
-// Decode accepts DER, and PEM as people save it: with a byte-order mark, with Windows line ends, with
-// text around it, and with a key or other blocks next to the certificates. It takes over content. If some
-// certificates cannot be read, it returns the others with the error.
+// Decode parses one certificate in DER, or any number in PEM. PEM input may have a byte-order mark, Windows
+// line endings, surrounding text, and other blocks such as a key. If some certificates cannot be parsed,
+// Decode returns the others together with the error. It takes ownership of content, and may overwrite it.
 func Decode(content []byte) ([]*x509.Certificate, error) {
 	if certificate, err := ParseCertificate(content); err == nil {
 		return []*x509.Certificate{certificate}, nil
@@ -34,6 +38,7 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var found []*x509.Certificate
 	var parseErr error
 	for _, block := range file.Blocks {
@@ -51,6 +56,7 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 		}
 		found = append(found, certificate)
 	}
+
 	switch {
 	case len(found) > 0 || parseErr != nil:
 		return found, parseErr
@@ -62,7 +68,8 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 	return nil, errors.New("there is no certificate in it, neither PEM nor DER")
 }
 
-// DecodeRequest reads a certificate request in DER or PEM, and checks its signature. It takes over content.
+// DecodeRequest parses a certificate request in DER or PEM, and verifies its signature. It takes ownership
+// of content, and may overwrite it.
 func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 	request, err := publickey.ParseRequest(content)
 	if err != nil {
@@ -82,7 +89,8 @@ func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 	return request, nil
 }
 
-// singlePEMBlock returns the one PEM block of a type that has two names.
+// singlePEMBlock returns the contents of the PEM block of type name or otherName, and fails unless there is
+// exactly one. what describes the block in errors.
 func singlePEMBlock(content []byte, what, name, otherName string) (der []byte, err error) {
 	file, err := textfile.Blocks(content)
 	if err != nil {
@@ -106,7 +114,7 @@ func singlePEMBlock(content []byte, what, name, otherName string) (der []byte, e
 	return nil, fmt.Errorf("there is no %s in it, neither PEM nor DER", what)
 }
 
-// EncodePEM writes certificates one after the other.
+// EncodePEM encodes DER certificates as consecutive PEM blocks.
 func EncodePEM(chain [][]byte) (text []byte) {
 	for _, der := range chain {
 		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)

@@ -11,11 +11,13 @@ import (
 	"errors"
 )
 
-// ErrUnsupportedAlgorithm means that a signature may be right or wrong.
+// ErrUnsupportedAlgorithm means that a signature cannot be checked, so its validity is unknown.
 var ErrUnsupportedAlgorithm = errors.New("the algorithm of the signature is not supported")
 
 const oidPSS, oidMGF1, oidSHA1 = "1.2.840.113549.1.1.10", "1.2.840.113549.1.1.8", "1.3.14.3.2.26"
 
+// signatureAlgorithms maps the OID of a signature algorithm to its key algorithm and hash. The hash is zero for
+// Ed25519, which signs the message itself, and for RSA-PSS, whose parameters specify the hash.
 var signatureAlgorithms = map[string]struct {
 	key  x509.PublicKeyAlgorithm
 	hash crypto.Hash
@@ -28,14 +30,16 @@ var signatureAlgorithms = map[string]struct {
 	"1.2.840.113549.1.1.13": {x509.RSA, crypto.SHA512}, "1.2.840.10045.4.3.4": {x509.ECDSA, crypto.SHA512},
 }
 
+// pssHashes maps the hash OID in RSA-PSS parameters to the hash. An absent OID means SHA-1.
 var pssHashes = map[string]crypto.Hash{
 	"": crypto.SHA1, oidSHA1: crypto.SHA1, "2.16.840.1.101.3.4.2.4": crypto.SHA224,
 	"2.16.840.1.101.3.4.2.1": crypto.SHA256, "2.16.840.1.101.3.4.2.2": crypto.SHA384,
 	"2.16.840.1.101.3.4.2.3": crypto.SHA512,
 }
 
-// CheckSignature checks that a key has signed a whole certificate, request or CRL. It identifies the signer and
-// does not judge the algorithm's strength, so it accepts SHA-1. It returns [ErrUnsupportedAlgorithm] if it cannot tell.
+// CheckSignature verifies that signer has signed signedDER, which is a complete certificate, request or CRL. Its
+// purpose is to identify the signer, not to judge the algorithm's strength, so it accepts SHA-1. It returns
+// [ErrUnsupportedAlgorithm] for an unknown algorithm or key type.
 func CheckSignature(signedDER []byte, signer crypto.PublicKey) error {
 	var signed struct {
 		Content   asn1.RawValue
@@ -45,6 +49,7 @@ func CheckSignature(signedDER []byte, signer crypto.PublicKey) error {
 	if rest, err := asn1.Unmarshal(signedDER, &signed); err != nil || len(rest) > 0 {
 		return errors.New("the signed data is malformed")
 	}
+
 	oid, input, signature := signed.Algorithm.Algorithm.String(), signed.Content.FullBytes, signed.Signature.RightAlign()
 	algorithm, known := signatureAlgorithms[oid]
 	if oid == oidPSS {
@@ -58,6 +63,7 @@ func CheckSignature(signedDER []byte, signer crypto.PublicKey) error {
 		h.Write(input)
 		input = h.Sum(nil)
 	}
+
 	var valid bool
 	switch key := signer.(type) {
 	case *rsa.PublicKey:
@@ -79,7 +85,8 @@ func CheckSignature(signedDER []byte, signer crypto.PublicKey) error {
 	return nil
 }
 
-// pssHash returns the hash in RSASSA-PSS-params (RFC 4055). crypto/rsa needs the mask to use the same one.
+// pssHash returns the hash in RSASSA-PSS-params (RFC 4055). The parameters are supported only if the mask
+// generation function is MGF1 with the same hash, as crypto/rsa requires.
 func pssHash(der []byte) (_ crypto.Hash, supported bool) {
 	var p struct {
 		Hash pkix.AlgorithmIdentifier `asn1:"optional,explicit,tag:0"`

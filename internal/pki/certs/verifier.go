@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// maxSlowLinks is the number of links that a verifier checks on generic curves, where one signature can take tens
-// of milliseconds. A chain of CAs with distinct names has one link for each certificate.
+// maxSlowLinks limits the links that a verifier checks on generic curves (see [keytype.Type]), where one signature
+// can take tens of milliseconds. A chain of CAs with distinct names has one link for each certificate.
 const maxSlowLinks = 32
 
 var errTooManyLinks = fmt.Errorf("more than %d signatures on Brainpool curves, secp256k1 or P-192 would have to "+
@@ -29,7 +29,7 @@ type link struct {
 }
 
 type linkResult struct {
-	issued       bool  // see Issued
+	issued       bool  // see IsIssuerOf
 	signatureErr error // from CheckSignature
 }
 
@@ -40,6 +40,8 @@ func (v *verifier) issued(issuer, c *x509.Certificate) bool {
 	return issuerNameMatches(c, issuer) && v.checkLink(issuer, c).issued
 }
 
+// checkLink verifies c's signature with issuer's key, or returns the cached result. Once the verifier is
+// exhausted, it rejects every link that is not cached.
 func (v *verifier) checkLink(issuer, c *x509.Certificate) linkResult {
 	l := link{c, string(issuer.RawSubject), string(issuer.RawSubjectPublicKeyInfo)}
 	if result, ok := v.results[l]; ok {
