@@ -77,7 +77,7 @@ func (e *PINError) Error() string {
 // Is reports whether e matches target. If no tries are left, e matches [ErrPINBlocked] and, for the
 // SO-PIN, also [ErrSOPINBlocked].
 func (e *PINError) Is(target error) bool {
-	return e.Left == 0 && (target == ErrPINBlocked || e.SO && target == ErrSOPINBlocked)
+	return e.Left == 0 && (target == ErrPINBlocked || (e.SO && target == ErrSOPINBlocked))
 }
 
 // ClashError means that a key cannot be imported because it conflicts with the key in Slot. In a YubiHSM,

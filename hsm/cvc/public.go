@@ -89,7 +89,8 @@ func ParseRequestedRSA(value []byte) (bits int, err error) {
 	oid, _ := Find(fields, tagOID)
 	size, _ := Find(fields, tagBits)
 	exponent, found := Find(fields, tagA)
-	if !bytes.HasPrefix(oid, []byte(oidRSAFamily)) || len(size) < 1 || len(size) > 3 || found && new(big.Int).SetBytes(exponent).Cmp(big.NewInt(65537)) != 0 {
+	wellFormed := bytes.HasPrefix(oid, []byte(oidRSAFamily)) && len(size) >= 1 && len(size) <= 3
+	if !wellFormed || (found && new(big.Int).SetBytes(exponent).Cmp(big.NewInt(65537)) != 0) {
 		return 0, fmt.Errorf("%w: not a request for an RSA key with the exponent 65537", ErrMalformed)
 	}
 	return int(new(big.Int).SetBytes(size).Int64()), nil

@@ -45,7 +45,7 @@ func (t Template) Certificate(sign Signer) ([]byte, error) {
 		body = Append(body, tagExpires, []byte{9, 9, 1, 2, 3, 1})
 	}
 	body = Append(nil, tagBody, body)
-	return signElement(tagCertificate, body, body, sign)
+	return signElement(tagCertificate, body, sign)
 }
 
 // Request returns an authenticated request (tag 67). The new key signs the inner request through sign.
@@ -59,11 +59,12 @@ func (t Template) Request(sign Signer, outerAuthority string, signOuter Signer) 
 		return nil, err
 	}
 	content := Append(inner, tagAuthority, []byte(outerAuthority))
-	return signElement(tagRequest, content, content, signOuter)
+	return signElement(tagRequest, content, signOuter)
 }
 
-func signElement(tag uint32, content, over []byte, sign Signer) ([]byte, error) {
-	digest := sha256.Sum256(over)
+// signElement returns an element whose value is content followed by a signature over content.
+func signElement(tag uint32, content []byte, sign Signer) ([]byte, error) {
+	digest := sha256.Sum256(content)
 	signature, err := sign(digest[:])
 	if err != nil {
 		return nil, fmt.Errorf("cvc: sign: %w", err)

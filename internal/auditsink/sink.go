@@ -144,7 +144,9 @@ func checkHost(u *url.URL) error {
 	if u.Hostname() == "" {
 		return fmt.Errorf("it names no host: want %s://HOST", u.Scheme)
 	}
-	if port, err := strconv.ParseUint(u.Port(), 10, 16); u.Port() != "" && (err != nil || port == 0) || strings.HasSuffix(u.Host, ":") {
+	port, err := strconv.ParseUint(u.Port(), 10, 16)
+	invalidPort := u.Port() != "" && (err != nil || port == 0)
+	if invalidPort || strings.HasSuffix(u.Host, ":") {
 		return errors.New("its port is not a number from 1 to 65535")
 	}
 	return nil
@@ -176,7 +178,9 @@ func (t tlsFiles) loadConfig() (*tls.Config, error) {
 	if t.cert != "" {
 		cert, certErr := os.ReadFile(t.cert)
 		key, keyErr := os.ReadFile(t.key)
-		if err := errors.Join(secret.RedactPathError(certErr, secret.RedactKeyPath), secret.RedactPathError(keyErr, secret.RedactKeyPath)); err != nil {
+		certErr = secret.RedactPathError(certErr, secret.RedactKeyPath)
+		keyErr = secret.RedactPathError(keyErr, secret.RedactKeyPath)
+		if err := errors.Join(certErr, keyErr); err != nil {
 			return nil, fmt.Errorf("cert and key: %w", err)
 		}
 		pair, err := certfile.Parse(textfile.Plain(cert), textfile.Plain(key))

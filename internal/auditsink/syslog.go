@@ -23,7 +23,6 @@ import (
 //   - The most recent lines on a stream are buffered, and are replayed on the next connection.
 //   - If the peer closes a TCP connection soon after accepting it, the next connection must survive a
 //     probation period before it is used.
-//
 
 const (
 	appName      = "keycustodian-audit"
@@ -212,7 +211,8 @@ func (s *syslog) dropDelivered(conn *syslogConn) {
 	if !conn.stream {
 		return
 	}
-	if <-conn.done; errors.Is(conn.closeErr, errClosed) {
+	<-conn.done
+	if errors.Is(conn.closeErr, errClosed) {
 		s.dropOldest(len(s.replay) - s.lastBatch)
 	} else {
 		s.dropOldest(s.resent)
@@ -262,7 +262,8 @@ func (s *syslog) connect(ctx context.Context) error {
 	}
 
 	conn.connectedAt = time.Now()
-	if s.conn = conn; conn.stream {
+	s.conn = conn
+	if conn.stream {
 		go conn.watchForClose()
 	}
 	if s.network == "tls" { // an early write could fail and hide the server's reason for a rejection

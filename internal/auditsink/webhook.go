@@ -55,7 +55,9 @@ func newWebhook(u *url.URL, opts options) (*webhook, error) {
 		return nil, err
 	}
 	if source := opts["token-source"]; source != "" {
-		if w.token, err = secret.ParseSource(source, "token"); err != nil || source == "prompt" || strings.HasPrefix(source, "fd:") {
+		// The token is read for every request, which rules out a prompt and a file descriptor.
+		w.token, err = secret.ParseSource(source, "token")
+		if err != nil || source == "prompt" || strings.HasPrefix(source, "fd:") {
 			return nil, errors.New("its token-source is not file:PATH or credential:NAME")
 		}
 	}
@@ -76,7 +78,8 @@ func (w *webhook) dialTLS(ctx context.Context, network, address string) (net.Con
 	if err != nil {
 		return nil, err
 	}
-	conn, err := (&tls.Dialer{NetDialer: &net.Dialer{Timeout: handshakeTimeout}, Config: config}).DialContext(ctx, network, address)
+	dialer := &tls.Dialer{NetDialer: &net.Dialer{Timeout: handshakeTimeout}, Config: config}
+	conn, err := dialer.DialContext(ctx, network, address)
 	if err == nil {
 		deadconn.SetTimeout(conn.(*tls.Conn).NetConn(), deadConnTimeout)
 	}
@@ -170,7 +173,8 @@ func (w *webhook) post(ctx context.Context, body []byte) error {
 // redactResponse replaces an error in which net/http quotes a malformed response, because the response
 // may echo the secrets in the request. It returns other errors unchanged.
 func redactResponse(err error) error {
-	if strings.Contains(err.Error(), "malformed") || strings.Contains(err.Error(), "transport connection broken") && strings.Contains(err.Error(), `"`) {
+	if strings.Contains(err.Error(), "malformed") ||
+		(strings.Contains(err.Error(), "transport connection broken") && strings.Contains(err.Error(), `"`)) {
 		return errors.New("its answer is not HTTP")
 	}
 	return err

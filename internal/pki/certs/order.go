@@ -60,7 +60,8 @@ func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*
 	}
 
 	s := newSearch(all)
-	first := leaves[max(0, slices.IndexFunc(leaves, func(c *x509.Certificate) bool { return Chain{c}.Problems(s.now) == nil }))]
+	isValidNow := func(c *x509.Certificate) bool { return Chain{c}.Problems(s.now) == nil }
+	first := leaves[max(0, slices.IndexFunc(leaves, isValidNow))]
 	chain = s.bestChain(nil, func(c *x509.Certificate) bool {
 		return SameSubjectAndKey(c, first) && s.sameIssuer(c, first) && !c.NotBefore.Before(first.NotBefore)
 	})
@@ -120,7 +121,7 @@ func (s *search) extend(chain Chain) Chain {
 func (s *search) bestChain(start Chain, isCandidate func(*x509.Certificate) bool) Chain {
 	best, n := start, len(start)
 	for _, c := range s.all {
-		if len(best) > n && s.alternatives >= maxAlternatives || !isCandidate(c) {
+		if (len(best) > n && s.alternatives >= maxAlternatives) || !isCandidate(c) {
 			continue
 		}
 		if len(best) > n {

@@ -74,7 +74,8 @@ func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 	request, err := publickey.ParseRequest(content)
 	if err != nil {
 		var der []byte
-		if der, err = singlePEMBlock(content, "certificate request", "CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST"); err != nil {
+		der, err = singlePEMBlock(content, "certificate request", "CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST")
+		if err != nil {
 			return nil, err
 		}
 		if request, err = publickey.ParseRequest(der); err != nil {

@@ -50,7 +50,8 @@ func CheckSignature(signedDER []byte, signer crypto.PublicKey) error {
 		return errors.New("the signed data is malformed")
 	}
 
-	oid, input, signature := signed.Algorithm.Algorithm.String(), signed.Content.FullBytes, signed.Signature.RightAlign()
+	oid := signed.Algorithm.Algorithm.String()
+	input, signature := signed.Content.FullBytes, signed.Signature.RightAlign()
 	algorithm, known := signatureAlgorithms[oid]
 	if oid == oidPSS {
 		algorithm.hash, known = pssHash(signed.Algorithm.Parameters.FullBytes)
@@ -95,7 +96,8 @@ func pssHash(der []byte) (_ crypto.Hash, supported bool) {
 			Hash     pkix.AlgorithmIdentifier
 		} `asn1:"optional,explicit,tag:1"`
 	}
-	if _, err := asn1.Unmarshal(der, &p); err != nil || p.Mask.Function != nil && p.Mask.Function.String() != oidMGF1 {
+	_, err := asn1.Unmarshal(der, &p)
+	if err != nil || (p.Mask.Function != nil && p.Mask.Function.String() != oidMGF1) {
 		return 0, false
 	}
 	hash := pssHashes[p.Hash.Algorithm.String()]
